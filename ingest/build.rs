@@ -23,7 +23,8 @@ fn main() -> Result<(), Box<dyn Error>> {
         argument += &format!(",--wrap=rd_kafka_{name},--undefined=__wrap_rd_kafka_{name}");
     }
     println!("cargo:rustc-link-arg={argument}");
-    // Cargo passes no link arguments on. A crate with a binary repeats DEP_KAFKA_GUARD_LINK_ARG in its build script.
+    // Cargo does not propagate link arguments. A crate with a binary repeats DEP_KAFKA_GUARD_LINK_ARG in its
+    // build script.
     println!("cargo:link_arg={argument}");
     Ok(())
 }

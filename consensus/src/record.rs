@@ -35,7 +35,7 @@ use cybermesh_proto::{ChainId, Epoch, Refusal, View};
 use serde::{Deserialize, Serialize};
 use serde_tuple::{Deserialize_tuple, Serialize_tuple};
 
-/// The number of a write of the safety record.
+/// The sequence number of a write of the safety record.
 #[derive(
     Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, serde::Serialize, serde::Deserialize,
 )]
@@ -82,9 +82,9 @@ pub struct SafetyRecord {
     pub high_qc: Arc<Qc>,
     /// The newest known TC, if any.
     pub high_tc: Option<Arc<Tc>>,
-    /// No new timeout is signed for this view or one below.
+    /// The node signs no new timeout at or below this view.
     pub highest_timeout_view: View,
-    /// No new proposal is made for this view or one below.
+    /// The node signs no new proposal at or below this view.
     pub last_proposal_view: View,
     /// The newest signed proposal, kept so that a restarted leader resends the same bytes.
     pub last_proposal: Option<Arc<Proposal>>,
@@ -128,8 +128,8 @@ impl SafetyRecord {
 
 impl Wire for SafetyRecord {
     const NAME: &'static str = "safety record";
-    /// 768 KiB fit a proposal (256 KiB), a QC (80 KiB), a TC (160 KiB), a vote and a timeout (8 KiB), with a
-    /// margin.
+    /// The limit of 768 KiB fits a proposal (256 KiB), a QC (80 KiB), a TC (160 KiB), a vote and a timeout (8
+    /// KiB), with a margin.
     const BYTES_MAX: usize = 768 * 1024;
 
     fn check_shape(&self) -> Result<(), Refusal> {

@@ -17,7 +17,7 @@ fn epochs(cluster: &Cluster) -> Vec<u64> {
     cluster.nodes.iter().map(|node| node.core.committee().epoch.get()).collect()
 }
 
-/// Five validators, of whom the fifth leaves with the block of height 4.
+/// Returns a cluster of five validators. The fifth validator leaves at height 4.
 fn reconfigured() -> Cluster {
     let mut cluster = Cluster::new(5);
     cluster.reconfigure = Some((Height::new(4), set_of(0..4)));
@@ -25,7 +25,7 @@ fn reconfigured() -> Cluster {
     cluster
 }
 
-/// Validator 0 of 4 with blocks of views 1 to 3, of which the first one is decided.
+/// Returns validator 0 of 4 with the blocks of views 1 to 3. The first block is decided.
 fn one_decided() -> (Forge, Replica, Vec<Header>) {
     let forge = Forge::new(4);
     let mut replica = Replica::ready(4, 0);
@@ -266,7 +266,8 @@ fn own_attestation_counts_after_restart() {
     let mut again = Replica::of(start, 0);
     again.receive_attestation(1, &decision);
     assert_eq!(again.core.certified(), Height::ZERO);
-    // The stored attestation completes the quorum. Nodes that restart together depend on this.
+    // The stored attestation completes the quorum. Nodes that restart together depend on their stored
+    // attestations.
     again.receive_attestation(2, &decision);
     assert_eq!(again.core.certified(), decision.height);
 }

@@ -67,7 +67,7 @@ pub enum OutboundBody {
 pub struct Applied {
     /// The summary of the result, which validators attest.
     pub decision: Decision,
-    /// The validators of the next epoch, when the decision ends this one.
+    /// The validators of the next epoch, if the decision ends the current epoch.
     pub next: Option<ValidatorSet>,
     /// The changed rows of the state.
     pub writes: Writes,

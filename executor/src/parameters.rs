@@ -63,7 +63,7 @@ parameters! {
     deny_score: 8_000 in 1_000..=10_000,
     /// The score below which an automatic rule is lifted.
     lift_score: 6_000 in 0..=10_000,
-    /// Points that make a subject corroborated.
+    /// The number of points at which a subject counts as corroborated.
     corroboration: 3 in 3..=16,
     /// The minimum weight at which a producer counts towards corroboration.
     corroboration_floor: 500 in 1..=10_000,

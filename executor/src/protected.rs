@@ -13,9 +13,9 @@ use cybermesh_proto::genesis;
 
 use crate::subject::{Kind, Net, Subject};
 
-/// Shorter IPv4 prefixes are protected.
+/// IPv4 prefixes shorter than this length are protected.
 const IPV4_LENGTH_MIN: u8 = 8;
-/// Shorter IPv6 prefixes are protected.
+/// IPv6 prefixes shorter than this length are protected.
 const IPV6_LENGTH_MIN: u8 = 32;
 
 /// The unspecified, loopback, link-local, multicast and broadcast addresses.

@@ -19,9 +19,9 @@ use serde_tuple::{Deserialize_tuple, Serialize_tuple};
 const HOST_BYTES_MAX: usize = 253;
 /// The maximum length of a DNS label.
 const LABEL_BYTES_MAX: usize = 63;
-/// Digits of a file's hash: MD5, SHA-1, SHA-256, SHA-384, SHA-512.
+/// The valid lengths of a file hash, in hex digits: MD5, SHA-1, SHA-256, SHA-384, SHA-512.
 const FILE_DIGITS: [usize; 5] = [32, 40, 64, 96, 128];
-/// Digits of a producer's key identity.
+/// The valid lengths of a producer's key id, in hex digits.
 const KID_DIGITS: [usize; 1] = [64];
 
 /// The kind of a subject.

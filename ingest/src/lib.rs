@@ -11,7 +11,7 @@
 //! - Every decided record reaches its topic. A verifying consumer applies each record once and in order.
 //! - A crashed or Byzantine node cannot suppress events or records, because another node takes over.
 
-// A broker chooses most numbers here, and an overflow would end the process.
+// Most numbers in this crate come from the broker, and an overflow would end the process.
 #![cfg_attr(not(test), deny(clippy::arithmetic_side_effects, clippy::indexing_slicing))]
 
 pub mod gateway;

@@ -62,7 +62,7 @@ fn three_partitions_that_end_at_the_largest_offset_are_read_and_counted() {
         writer.publish(&events.collect::<Vec<_>>()).unwrap();
         ends.insert(TopicPartition { topic: TOPIC.into(), partition: number }, 7);
     }
-    // An answer about offsets has the timestamp -1, then the offset.
+    // An offset response contains the timestamp -1, followed by the offset.
     let end = |offset: i64| [(-1_i64).to_be_bytes(), offset.to_be_bytes()].concat();
     let connection = altered(&broker, &end(7), &end(i64::MAX));
     let mut sources = InboundConsumer::new(&connection, "cybermesh-1", &[TOPIC], Limits::default()).unwrap();

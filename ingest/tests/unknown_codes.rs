@@ -27,7 +27,7 @@ const POLL: Duration = Duration::from_millis(10);
 const UNKNOWN: [i16; 5] = [i16::MIN, -50, 98, 140, 30000];
 /// A placeholder code that the proxy replaces, because the embedded broker accepts only known codes.
 const MARKER: RDKafkaRespErr = RDKafkaRespErr::RD_KAFKA_RESP_ERR_DUPLICATE_VOTER;
-/// The count of an array with one element.
+/// The length prefix of an array with one element.
 const ONE: &[u8] = &[0, 0, 0, 1];
 const TOPIC_NAME: &[u8] = b"\0\x01t";
 

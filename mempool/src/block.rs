@@ -48,8 +48,8 @@ pub enum Backlog {
     Normal,
     /// The backlog exceeds the limit, so leaders propose no events.
     High,
-    /// The backlog exceeds twice the limit, so voters refuse events. Voters allow this margin because a leader may
-    /// know other reports than they do.
+    /// The backlog exceeds twice the limit, so voters refuse events. Voters allow this margin because a
+    /// leader may have seen different reports.
     Excessive,
 }
 
@@ -78,8 +78,8 @@ impl Backlog {
     }
 }
 
-/// The properties of a block that restrict its payload. They follow from its header and from the state at its
-/// anchor.
+/// The properties of a block that restrict its payload. These properties follow from the block's header and
+/// from the state at its anchor.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct BlockParams {
     /// The epoch of the block.

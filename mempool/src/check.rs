@@ -10,7 +10,7 @@
 //! | evidence, report | signatures of an epoch that began by `reg` and ended at most a registry lag earlier | |
 //! | redrive | all signatures of an operator registered at `reg`; custody, if no replica has seen the event | |
 //!
-//! The additional checks refuse early the events that the executor would refuse. They do not apply to
+//! The additional checks refuse early the events that the executor would refuse. These checks do not apply to
 //! batches, because the state may change before execution.
 //!
 //! Cheap checks come first: size, decoding, registry, authorization, signatures. No check reads state newer
@@ -67,7 +67,7 @@ pub struct Checker<'a> {
     pub signatures: &'a dyn SignatureCheck,
 }
 
-/// The occasion of a check.
+/// The purpose of a check.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Purpose {
     /// A client submits an item to this node.
@@ -269,7 +269,7 @@ impl RegistryView<'_> {
         Ok(Prechecked::Event(Box::new(signed), key))
     }
 
-    /// Names the tenant or network of an event, and the one that its key allows.
+    /// Describes how an event's tenant or network differs from the allowed value.
     fn describe_mismatch(&self, event: &Event, tenant: &str) -> String {
         let network = &self.checker.rules.network;
         if event.network == *network {
@@ -366,8 +366,8 @@ impl RegistryView<'_> {
         Ok(ItemInfo { id: signed.id(), lane, owner, position: None, has_custody, reg: self.reg })
     }
 
-    /// Verifies a message of validators. Its epoch must have begun by `reg`, and ended at most a registry lag
-    /// earlier.
+    /// Verifies a message that validators signed. The message's epoch must have begun by `reg`, and ended at
+    /// most a registry lag earlier.
     fn verify<T: Checked>(&self, message: Decoded<T>, epoch: Epoch) -> Result<(), CheckError> {
         let past = self.checker.registry.committee(epoch);
         let Some(past) = past.filter(|past| past.committee.root.height <= self.reg) else {

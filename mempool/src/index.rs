@@ -21,8 +21,8 @@ use crate::rules::fresh_until;
 
 /// An author has at most 576 open batches: its window of 64 pushes, plus one full block that a leader named.
 const OPEN_MAX: usize = 64 + cybermesh_proto::limits::BLOCK_BATCHES_MAX;
-/// The index keeps 128 closed or header-only batches per author, twice the push window. Each takes 4 KB with
-/// hybrid signatures.
+/// The index keeps 128 closed or header-only batches per author, twice the push window. Each entry takes 4 KB
+/// with hybrid signatures.
 const CLOSED_MAX: usize = 128;
 
 /// The uses for which a known batch qualifies.
@@ -75,7 +75,7 @@ impl Open {
 pub(crate) struct BatchIndex {
     batches: BTreeMap<BatchId, IndexEntry>,
     open: Open,
-    /// The first batch seen of each number.
+    /// The first batch seen with each batch number.
     numbers: BTreeMap<(Epoch, ValidatorIndex, BatchSeq), BatchId>,
     /// The closed and header-only batches of each author, oldest first.
     closed: BTreeMap<ValidatorIndex, VecDeque<BatchId>>,
@@ -164,8 +164,8 @@ impl BatchIndex {
         }
     }
 
-    /// Closes the author's oldest unpinned batch if it has too many open ones. Only batches fetched for
-    /// blocks can cause that.
+    /// Closes an author's oldest unpinned batch if the author has too many open batches. Only batches fetched
+    /// for blocks can exceed the limit.
     fn enforce_open_limit(&mut self, author: ValidatorIndex) {
         if self.window(author).0 <= OPEN_MAX {
             return;

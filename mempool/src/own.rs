@@ -84,7 +84,8 @@ pub(crate) struct OwnItems {
     pub(crate) queue: Queue,
     events: Quota,
     system: Quota,
-    /// For each draft that is not on disk yet, whether it contains system items, and its number of items.
+    /// The drafts that are not on disk yet. Each entry records whether the draft contains system items, and
+    /// its item count.
     drafts: BTreeMap<Arrival, (bool, usize)>,
     batches: BTreeMap<BatchId, OwnBatch>,
     /// The bytes by which the window has grown beyond [`WINDOW_FIRST`].
@@ -181,7 +182,8 @@ impl OwnItems {
         let freshness = (header.epoch, header.reg);
         let mut has_unknown = false;
         for item in &ids {
-            // After a restart, an item can be in several stored batches. It belongs to the batch that lasts longest.
+            // After a restart, an item can be in several stored batches. The item belongs to the batch that
+            // expires last.
             if let Some(Entry { stage: Stage::Batched(other), .. }) = self.entries.get(item)
                 && self.batches.get(other).is_some_and(|other| other.freshness > freshness)
             {

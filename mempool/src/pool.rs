@@ -24,11 +24,12 @@ use crate::quota::{PoolSettings, micros};
 use crate::rules::{batch_bytes_max, fresh_until, push_horizon};
 
 /// At most 32 own event batches are undecided. This limit is half of the push window, so peers never decline
-/// a push for it.
+/// a push because the window is full.
 const EVENT_BATCHES_MAX: usize = 32;
 /// At most 4 own system batches are undecided, independently of the event batches.
 const SYSTEM_BATCHES_MAX: usize = 4;
-/// A node accepts 64 undecided pushed batches per author. It fetches further ones when a block names them.
+/// A node accepts 64 undecided pushed batches per author. The node fetches further batches when a block names
+/// them.
 const WINDOW_BATCHES: usize = 64;
 /// The undecided pushes of an author may total 2 blocks' worth of bytes. An honest author stops at 1.
 const WINDOW_BLOCKS: u64 = 2;
@@ -77,7 +78,8 @@ pub struct Pool {
     index: BatchIndex,
     finals: RecentIds<ItemId>,
     ordered: RecentIds<BatchId>,
-    /// The batches of executed blocks that are not applied yet. They stay open until their items have outcomes.
+    /// The batches of executed blocks that are not applied yet. These batches stay open until their items
+    /// have outcomes.
     executed: BTreeSet<BatchId>,
     refused: BTreeMap<Code, u64>,
 }
@@ -119,7 +121,8 @@ impl Pool {
         admission
     }
 
-    /// Returns the time at which the next batch is due, or `None` if waiting alone makes none due.
+    /// Returns the time at which the next batch is due, or `None` if no batch becomes due without further
+    /// input.
     #[must_use]
     pub fn pack_at(&self) -> Option<TimeUs> {
         self.due(true).into_iter().chain(self.due(false)).min()
@@ -289,7 +292,7 @@ impl Pool {
         self.index.release(blocks);
     }
 
-    /// Excludes the batches of an executed block from proposals, because consensus no longer does.
+    /// Excludes the batches of an executed block from proposals, because consensus no longer excludes them.
     pub(crate) fn executed(&mut self, batches: &[BatchRef]) {
         self.executed.extend(batches.iter().map(|batch| batch.id));
     }
@@ -338,7 +341,8 @@ impl Pool {
         self.requeue_closed();
     }
 
-    /// Returns whether such a block could order anything, now or after the next certificates (R13 b).
+    /// Returns whether a block with these parameters could order anything, now or after the next certificates
+    /// (R13 b).
     #[must_use]
     pub fn has_payload(&self, params: &BlockParams) -> bool {
         self.own.has_waiting(true)

@@ -22,7 +22,7 @@ const SYSTEM_BYTES_MAX: u64 = 8 * 1024 * 1024;
 /// A batch waits 10 ms per undecided own batch. Even a tiny batch costs every node a millisecond, which
 /// dominates the latency under load.
 const LINGER: Duration = Duration::from_millis(10);
-/// An item waits at most 15 minutes for a batch. After that, its submitter should try another node.
+/// An item waits at most 15 minutes for a batch. After that time, the submitter should try another node.
 const TTL: Duration = Duration::from_secs(15 * 60);
 /// An undecided batch is pushed again after 10 s. A peer that needs it requests it sooner, and resends add
 /// load to a busy cluster.
@@ -42,7 +42,7 @@ pub struct PoolSettings {
     pub linger: Duration,
     /// The longest time that an item may wait for a batch.
     pub ttl: Duration,
-    /// The delay before an undecided batch is pushed again. It doubles with each push.
+    /// The delay before an undecided batch is pushed again. The delay doubles with each push.
     pub resend: Duration,
     /// The weights of tenants by name. The default weight is 1.
     pub weights: BTreeMap<String, u32>,
@@ -90,8 +90,8 @@ const VALIDATOR_BYTES_MAX: u64 = 80 * 1024;
 /// An owner may use as many bytes as are still free. One flooding producer thus fills half of the pool, and
 /// two fill a third each. A small producer always finds space, without tuning and without eviction.
 ///
-/// The limit of a lane counts only that lane and the less urgent ones. It reserves space for urgent items,
-/// and a flood of critical items does not lock out the low-severity items of other producers.
+/// The limit of a lane counts only that lane and the less urgent ones. This rule reserves space for urgent
+/// items, and a flood of critical items does not lock out the low-severity items of other producers.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Quota {
     lanes: BTreeMap<Lane, u64>,
@@ -188,11 +188,11 @@ const BATCH_OVERHEAD: u64 = 4 * 1024;
 
 /// The batches that no applied block has ordered, with their expiry and the disk usage of each author.
 ///
-/// A node writes a pushed batch before any block names it, so that a vote need not wait for the disk. Without a quota
-/// and an expiry, an author whose batches are never ordered could fill the disks of all other nodes.
+/// A node writes a pushed batch before any block names it, so that a vote need not wait for the disk. Without
+/// a quota and an expiry, an author whose batches are never ordered could fill the disks of all other nodes.
 ///
-/// An ordered batch never expires. The machine inserts a batch before it writes it, and no block that names the batch
-/// can be applied before that write. Applying the block removes the entry.
+/// An ordered batch never expires. The machine inserts a batch before writing it, and no block that names the
+/// batch can be applied before that write. Applying the block removes the entry.
 #[derive(Debug)]
 pub(crate) struct UnorderedBatches {
     limits: Limits,

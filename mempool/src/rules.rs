@@ -76,8 +76,8 @@ pub(crate) fn fresh_until(limits: &Limits, reg: Height) -> Height {
     Height::new(reg.get().saturating_add(limits.registry_lag.into()))
 }
 
-/// The last height at which a voter accepts such a batch. Voters allow twice the leader's span as a safety
-/// margin. The state keeps the registry of `reg` up to this height.
+/// The last height at which a voter accepts a batch with the registry height `reg`. Voters allow twice the
+/// leader's span as a safety margin. The state keeps the registry of `reg` up to this height.
 pub(crate) fn readable_until(limits: &Limits, reg: Height) -> Height {
     fresh_until(limits, fresh_until(limits, reg))
 }
@@ -135,7 +135,8 @@ pub trait Registry {
     /// A key as of the state after `reg`, which is at most two registry lags old.
     fn key(&self, kid: &Kid, reg: Height) -> Result<Option<Arc<KnownKey>>, Unreadable>;
 
-    /// Whether a key was registered once and had ended by `reg`. Only the wording of a refusal depends on it.
+    /// Whether a key was registered once and had ended by `reg`. Only the wording of a refusal depends on the
+    /// result.
     fn has_ended(&self, kid: &Kid, reg: Height) -> Result<bool, Unreadable>;
 
     /// The administrators as of the state after `reg`.

@@ -74,7 +74,7 @@ fn event(producer: &NamedSigner, seq: u64) -> Item {
     ItemKind::Event.item(signed(&anomaly(producer, seq), producer)).unwrap()
 }
 
-/// An event with the signatures of another one of the same producer.
+/// Returns an event that carries the signatures of another event of the same producer.
 fn forged(producer: &NamedSigner, seq: u64) -> Item {
     let bytes = anomaly(producer, seq).encode_to_vec();
     let other = event_signing_bytes(&anomaly(producer, seq + 1).encode_to_vec());

@@ -45,7 +45,7 @@ domains! {
     KID = "cybermesh/kid/v1";
     /// Hash that identifies a chain.
     GENESIS = "cybermesh/genesis/v1";
-    /// Hash that identifies a block: over its header.
+    /// Hash of a block's header, which identifies the block.
     BLOCK = "cybermesh/block/v1";
     /// Hash of the statement that a QC certifies.
     QC = "cybermesh/qc/v1";
@@ -61,7 +61,7 @@ domains! {
     HEARTBEAT = "cybermesh/heartbeat/v1";
     /// Signature of a batch's author over its header.
     BATCH = "cybermesh/batch/v1";
-    /// Hash that identifies a batch: over its header.
+    /// Hash of a batch's header, which identifies the batch.
     BATCH_ID = "cybermesh/batch-id/v1";
     /// Hash of a decision.
     DECISION = "cybermesh/decision/v1";

@@ -29,7 +29,7 @@ pub const BLOCK_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// The item bytes of a batch, which are one validator's share of a full block at n = 4.
 pub const BATCH_BYTES_MAX: usize = 4 * 1024 * 1024;
 
-/// The number of items in a batch. This many of the smallest useful events fill 4 MiB.
+/// The maximum number of items in a batch. With the smallest useful events, such a batch takes 4 MiB.
 pub const BATCH_ITEMS_MAX: usize = 16 * 1024;
 
 /// The size of a batch item. The largest item is a redrive, which contains its event twice and two proofs.

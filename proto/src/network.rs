@@ -67,9 +67,11 @@ pub enum NetworkEvent {
 
 /// The operations that the engine needs from a network.
 ///
-/// No call blocks. A message that meets a full queue is dropped and counted, because consensus resends the messages it needs.
+/// No call blocks. A message for a full queue is dropped and counted, because consensus resends the messages
+/// it needs.
 pub trait Network: Send + Sync {
-    /// Sends a message. A message that exceeds the limit of its kind, or has no link to take, is dropped and counted.
+    /// Sends a message. A message that exceeds the limit of its kind, or has no link to its destination, is
+    /// dropped and counted.
     fn send(&self, to: Destination, kind: Kind, bytes: Arc<[u8]>);
     /// Reports the result of validating a gossiped message. A message without a report is not forwarded.
     fn report_validation(&self, id: MessageId, acceptance: MessageAcceptance);

@@ -52,7 +52,7 @@ macro_rules! kinds {
                 match self { $(Self::$kind => $max,)+ }
             }
 
-            /// The kind of a number on the wire.
+            /// Returns the kind with this wire number.
             #[must_use]
             pub const fn from_number(number: u8) -> Option<Self> {
                 match number { $($number => Some(Self::$kind),)+ _ => None }

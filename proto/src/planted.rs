@@ -15,7 +15,7 @@ pub enum Fault {
     VoteBeforePersist,
     /// R2 does not compare with `last_voted_view`.
     ForgetLastVoted,
-    /// A quorum is one too small.
+    /// The quorum size is too small by one.
     QuorumTooSmall,
     /// R4 claims the root instead of the highest QC, and so ignores the lock.
     TimeoutSkipsLock,

@@ -83,7 +83,7 @@ pub struct StateProof {
     pub key: StateKey,
     /// The value, or `None` if the key is absent.
     pub value: Option<StateValue>,
-    /// For an absent key, the leaf of another key at which the path ends, if any.
+    /// The leaf of another key at which the path of an absent key ends, if any.
     pub neighbour: Option<StateLeaf>,
     /// The sibling hashes from the leaf up to the root.
     pub siblings: List<Digest, STATE_PROOF_STEPS_MAX>,
@@ -117,7 +117,7 @@ impl StateProof {
     }
 }
 
-/// The bits of a digest.
+/// The number of bits in a digest.
 const KEY_BITS: usize = 256;
 
 /// Returns the path from the root to a hashed key. `true` selects the right child.

@@ -52,7 +52,7 @@ pub(super) struct Attestations {
     /// This node's attestations above the newest certificate.
     own: BTreeMap<Height, Attestation>,
     collected: BTreeMap<(Height, ValidatorIndex), Attestation>,
-    /// For each author, the height of its last attestation that arrived after the certificate.
+    /// The height of each author's last attestation that arrived after the certificate.
     late: BTreeMap<ValidatorIndex, Height>,
     /// The newest certificate on disk.
     newest: Option<SharedCertificate>,

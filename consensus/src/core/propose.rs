@@ -34,7 +34,7 @@ pub(super) struct Proposing {
     building: bool,
     /// The last build found no batch that is not already in the chain.
     nothing_to_order: bool,
-    /// The length of the running pause before an empty block.
+    /// The length of the current pause before an empty block.
     pause: Option<Duration>,
     /// Work has been pending at some time in this view.
     had_work: bool,

@@ -60,7 +60,8 @@ pub struct Start {
     /// Whether the payload store or the state store was lost while the record stayed intact. The driver
     /// persists this flag until [`Effect::Recovered`].
     pub lost_store: bool,
-    /// The validators after the newest decision that is applied and, where it ends an epoch, certified.
+    /// The committee after the newest applied decision. A decision that ends an epoch counts only once it is
+    /// certified.
     pub committee: Committee,
     /// The header of the newest applied block.
     pub applied: Header,
@@ -70,9 +71,9 @@ pub struct Start {
     pub uncertified: Vec<Decision>,
     /// The next validators, if the newest applied decision ends the epoch and this node has not left it.
     pub next: Option<ValidatorSet>,
-    /// The newest certificate, with its decision; none at the genesis.
+    /// The newest certificate with its decision, or `None` at the genesis.
     pub certified: Option<Box<(Decision, DecisionCertificate)>>,
-    /// Own attestations above the newest certificate.
+    /// This node's attestations above the newest certificate.
     pub attestations: Vec<Attestation>,
     /// The applied headers of this epoch's last 11 leader windows and the newest header before them,
     /// ascending.
@@ -81,7 +82,7 @@ pub struct Start {
     pub quarantines: Vec<Quarantine>,
     /// The due time from the newest execution result.
     pub due: Option<TimeUs>,
-    /// Stored blocks above the applied one, ascending by height.
+    /// The stored blocks above the newest applied block, ascending by height.
     pub blocks: Vec<Arc<Block>>,
 }
 

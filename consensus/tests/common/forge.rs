@@ -149,7 +149,7 @@ pub struct Replica {
 }
 
 impl Replica {
-    /// Validator `me` of n, ready to sign.
+    /// Returns validator `me` of `n`, ready to sign.
     pub fn ready(n: usize, me: usize) -> Self {
         Self::of(first_start(n, me), me)
     }
@@ -229,7 +229,7 @@ impl Replica {
         self.receive(from, Message::BlocksResponse(blocks));
     }
 
-    /// The result of the next decided block, which may name the validators of the next epoch.
+    /// Executes the next decided block. The result may name the validators of the next epoch.
     pub fn execute(
         &mut self,
         header: &Header,

@@ -58,7 +58,7 @@ pub fn first_header() -> Header {
     }
 }
 
-/// The first start of validator `number` of `n`.
+/// Returns the state for the first start of validator `number` of `n`.
 pub fn first_start(n: usize, number: usize) -> Start {
     first_start_with(n, number, &Fake)
 }

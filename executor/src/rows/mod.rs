@@ -38,7 +38,7 @@ pub enum Space {
     Keys = 4,
     /// The public-key bundles of registered keys.
     Bundles = 5,
-    /// Every public key in use or used, by its hash.
+    /// Every public key that is or was in use, by its hash.
     KeyParts = 6,
     /// The conduct and stream count of each producer.
     Conduct = 7,
@@ -60,7 +60,7 @@ pub enum Space {
     Seen = 15,
     /// The redrive state of sequence numbers.
     Redriven = 16,
-    /// Newest numbers of the outbound partitions, by topic.
+    /// The newest sequence numbers of the outbound partitions, by topic.
     Heads = 17,
     /// Frontiers of history, event log and audit log.
     Logs = 18,
@@ -68,7 +68,7 @@ pub enum Space {
     Recent = 19,
     /// The publisher's term.
     Publisher = 20,
-    /// Number of each validator's newest report.
+    /// The sequence number of each validator's newest report.
     Reported = 21,
     /// The positions that each validator reported, by topic.
     Runs = 22,

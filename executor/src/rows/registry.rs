@@ -94,7 +94,7 @@ impl Default for Conduct {
     }
 }
 
-/// The administrators from a height on.
+/// The administrator set that takes effect at a given height.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize_tuple, Deserialize_tuple)]
 pub struct Administrators {
     /// The number of administrators that must sign a transaction.

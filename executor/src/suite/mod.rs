@@ -51,7 +51,7 @@ pub trait SuiteStore: Sized {
     fn reopen(self) -> Result<Self, ViewError>;
 }
 
-/// Makes a test of each case, for one store.
+/// Generates one test for each case, against the given store.
 #[macro_export]
 macro_rules! store_suite {
     ($store:ty) => {

@@ -26,7 +26,7 @@ use update::Updater;
 
 /// The reads that tree updates and proofs need from a store.
 pub trait TreeStore {
-    /// A node by its encoded key.
+    /// Returns the node with this encoded key.
     fn node(&self, key: &[u8]) -> Result<Option<Vec<u8>>, ViewError>;
 
     /// Returns the newest value of a hashed key at or below a height.
@@ -42,7 +42,7 @@ pub struct TreeUpdate {
     pub root: Digest,
     /// Encoded node keys (version first, big endian) and nodes.
     pub nodes: Vec<(Vec<u8>, Vec<u8>)>,
-    /// Hashed keys with their new values; `None` for a deleted one.
+    /// The hashed keys with their new values. `None` marks a deleted key.
     pub values: Vec<(Digest, Option<Vec<u8>>)>,
     /// Nodes that no version from this height on refers to.
     pub stale_nodes: Vec<Vec<u8>>,

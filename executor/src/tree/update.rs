@@ -16,7 +16,7 @@ use super::node::{Child, Children, Node, read_required};
 use super::{TreeStore, key};
 use crate::view::{Row, ViewError};
 
-/// A hashed key, and the hash of its new value; `None` where it is deleted.
+/// A hashed key and the hash of its new value. `None` marks a deleted key.
 pub(super) type Change = (Digest, Option<Digest>);
 
 /// The builder of one tree version.

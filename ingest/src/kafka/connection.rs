@@ -15,8 +15,8 @@ const TRANSACTION_MS: &str = "60000";
 const DELIVERY_MS: &str = "50000";
 /// The retry backoff. The broker briefly refuses a new transaction while it completes the previous one.
 const RETRY_BACKOFF_MS: &str = "10";
-/// The prefetch queue of a consumer. All partitions share the queue, so a larger one would delay the records
-/// of quiet partitions.
+/// The size of a consumer's prefetch queue. All partitions share the queue, so a larger one would delay the
+/// records of quiet partitions.
 const PREFETCH_KIB: &str = "1024";
 /// The fetch size for one partition. A larger producer batch is still fetched whole.
 const PARTITION_FETCH_BYTES: &str = "131072";
@@ -83,7 +83,7 @@ impl Connection {
 
 /// The poll timeout for error events, which are already queued when the request fails.
 const ERROR_POLL: Duration = Duration::from_millis(100);
-/// The most error events to read, enough for a few from each broker.
+/// The maximum number of error events to read, enough for a few from each broker.
 const ERROR_POLLS_MAX: usize = 16;
 
 /// The most recent error that the client reported through its callback.

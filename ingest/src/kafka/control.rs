@@ -1,4 +1,4 @@
-//! Reads all `control.*` topics and feeds their records to the verifier, [`Records`].
+//! Reads all `control.*` topics and feeds their records to a [`RecordVerifier`].
 //!
 //! A record can arrive before its proof, which is in another partition. The record is refused as unproven
 //! only after the commits and epochs topics have been read to their ends. A partition is paused while too
@@ -18,7 +18,7 @@ use prost::Message as _;
 use super::reader::{Polled, Reader};
 use super::{Connection, KafkaError, TopicPartition};
 
-/// The most records that one poll passes to the verifier.
+/// The maximum number of records that one poll passes to the verifier.
 const POLL_RECORDS_MAX: usize = 256;
 /// The longest wait in one poll. After the timeout, the poll takes only prefetched records.
 const POLL_TIMEOUT: Duration = Duration::from_millis(10);

@@ -18,7 +18,7 @@ use crate::source::{
     dead_letter_ref, event_meta, resume_point, signed_event,
 };
 
-/// The most records read in one poll, so that the node's notifications are handled regularly.
+/// The maximum number of records read in one poll, so that the node's notifications are handled regularly.
 const POLL_RECORDS_MAX: usize = 512;
 /// The longest wait in one poll. After the timeout, the poll takes only prefetched records.
 const POLL_TIMEOUT: Duration = Duration::from_millis(10);

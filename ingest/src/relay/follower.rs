@@ -36,7 +36,7 @@ pub struct Follower {
     checkpoints: BTreeMap<Partition, Checkpoint>,
     /// The last reported value for each partition.
     reported: BTreeMap<Partition, u64>,
-    /// For each source partition, the offset below which records expired unread.
+    /// The offset in each source partition below which records expired unread.
     lost: BTreeMap<Partition, u64>,
 }
 

@@ -24,8 +24,8 @@ use cybermesh_verify::Partition;
 /// The size limit of a transaction, unless a single height is larger. Under load, several heights share the
 /// cost of one commit.
 const TRANSACTION_BYTES: usize = 4 * 1024 * 1024;
-/// The most heights in the first transaction; the limit doubles with each transaction. Loading a large
-/// backlog at once could take so long that every publisher loses its term before it writes.
+/// The maximum number of heights in the first transaction; the limit doubles with each transaction. Loading a
+/// large backlog at once could take so long that every publisher loses its term before it writes.
 const INITIAL_HEIGHTS: usize = 16;
 /// The greatest age of the newest certified block at which a node still trusts that it holds the term.
 const FRESH_MS: u64 = 5000;
@@ -111,7 +111,7 @@ pub struct Publisher {
     fenced: u32,
     last_seqs: BTreeMap<Partition, u64>,
     next: Height,
-    /// The most heights in the next transaction.
+    /// The maximum number of heights in the next transaction.
     heights: usize,
 }
 

@@ -7,12 +7,13 @@ use super::{EventMeta, Position, Record};
 /// The memory and time limits of one partition.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Limits {
-    /// The most buffered records that are not final.
+    /// The maximum number of buffered records that are not final.
     pub records: usize,
-    /// The most bytes in those records.
+    /// The maximum number of bytes in those records.
     pub bytes: usize,
-    /// The most events that wait for admission. All partitions share one admission queue, so this limit keeps
-    /// a busy partition from delaying the others. After admission, the mempool ensures fairness.
+    /// The maximum number of events that wait for admission. All partitions share one admission queue, so
+    /// this limit keeps a busy partition from delaying the others. After admission, the mempool ensures
+    /// fairness.
     pub in_flight: usize,
     /// The delay after which the node of the next rank submits an undecided event.
     pub takeover_ms: u64,

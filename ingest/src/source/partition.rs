@@ -26,14 +26,15 @@ use cybermesh_proto::{Count, Digest, ItemId, Kid, Refusal};
 use super::messages::{Effect, Input, Limits, Retry, retry_policy};
 use super::{EventMeta, Position, Record};
 
-/// The most dead letters remembered for unread records. Beyond the limit, this node writes its own.
+/// The maximum number of dead letters remembered for unread records. Beyond the limit, this node writes its
+/// own dead letters.
 const EARLY_DEAD_LETTERS_MAX: usize = 1024;
 
-/// The most events that may wait for a key or for their stream's window. Any client with write access can
-/// fabricate such events, so beyond the limit the first refusal is permanent.
+/// The maximum number of events that may wait for a key or for their stream's window. Any client with write
+/// access can fabricate such events, so beyond the limit the first refusal is permanent.
 const RETRY_LATER_MAX: usize = 1024;
-/// The most records read beyond the oldest non-final record. A restart rereads them, and the log's retention
-/// is limited.
+/// The maximum number of records read beyond the oldest non-final record. A restart rereads them, and the
+/// log's retention is limited.
 const READ_AHEAD_MAX: u64 = 128 * 1024;
 
 /// The state of a partition.
@@ -164,7 +165,8 @@ impl PartitionState {
         }
         let Some(entry) = self.window.get_mut(offset).filter(|entry| entry.hash == hash) else { return };
         entry.has_dead_letter = true;
-        // A dead letter counts only if this node has rejected the record, too. Its writer may be Byzantine.
+        // A dead letter counts only if this node has rejected the record, too. The dead letter's writer may
+        // be Byzantine.
         if matches!(entry.stage, Stage::Rejected(_)) || planted(Fault::DeadLettersTrusted) {
             self.window.finish(offset);
         }
@@ -177,7 +179,8 @@ impl PartitionState {
             return;
         }
         let retry = retry_policy(refusal.code);
-        // A busy node says nothing about the event, so only other refusals start the retry period.
+        // A refusal by a busy node says nothing about the event, so only other refusals start the retry
+        // period.
         let no_slot = retry == Retry::AfterStateChange && !self.reserve_retry_slot(offset);
         let Some(entry) = self.window.get_mut(offset) else { return };
         let since = if retry == Retry::NodeBusy { now } else { *entry.first_refused.get_or_insert(now) };

@@ -1,4 +1,4 @@
-//! A proxy that makes an honest broker hostile.
+//! A proxy that alters a broker's responses, to simulate a hostile broker.
 
 use std::io::{self, Read as _, Write as _};
 use std::net::{SocketAddr, TcpListener, TcpStream};
@@ -6,7 +6,7 @@ use std::thread::spawn;
 
 /// Honest bytes, and the hostile bytes of the same length that replace them.
 type Change = (Vec<u8>, Vec<u8>);
-/// The key of a request kind, and the body of its answer.
+/// The API key of a Kafka request, and the body of its response.
 type Invented = (u8, Vec<u8>);
 
 /// Starts a proxy and returns its address. The proxy applies `changes` to every response, and sends the
@@ -15,11 +15,11 @@ pub fn start(broker: &str, mut changes: Vec<Change>, invented: Option<Invented>)
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let proxy = listener.local_addr().unwrap();
     let broker = broker.parse().unwrap();
-    // The broker names its own address, which would lead clients around the proxy.
+    // The broker advertises its own address, so clients would otherwise bypass the proxy.
     let named = |at: SocketAddr| [b"127.0.0.1".as_slice(), &u32::from(at.port()).to_be_bytes()].concat();
     changes.push((named(broker), named(proxy)));
     if let Some((key, _)) = invented {
-        // Offers version 1 of this request kind in place of ShareFetch, which has key 78.
+        // The proxy offers version 1 of this request kind in place of ShareFetch, which has key 78.
         changes.push((vec![0, 78, 0, 1, 0, 1], vec![0, key, 0, 1, 0, 1]));
     }
     spawn(move || -> io::Result<()> {
@@ -41,7 +41,7 @@ fn serve(
     invented: Option<&Invented>,
 ) -> io::Result<()> {
     loop {
-        // A request begins with key, version and correlation id. An answer begins with that id.
+        // A request begins with API key, version and correlation id. A response begins with that id.
         let request = read(&mut client)?;
         let mut body = match invented {
             Some((key, body)) if *key == request[1] => body.clone(),

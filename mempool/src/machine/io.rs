@@ -31,8 +31,8 @@ pub struct Start {
     pub committees: Vec<Arc<Committee>>,
     /// The newest certified height.
     pub certified: Height,
-    /// The last applied blocks, oldest first. They must cover two registry lags, and every block that may have
-    /// ordered a batch in `unordered`.
+    /// The last applied blocks, oldest first. These blocks must cover two registry lags, and every block that
+    /// may have ordered a batch in `unordered`.
     pub applied: Vec<BlockSummary>,
     /// The headers of the stored batches that none of these blocks has ordered.
     pub unordered: Vec<BatchHeader>,
@@ -114,7 +114,8 @@ pub enum Input {
 
     /// The executor lacks these batches of its next block. The answer is [`Effect::WakeExecutor`].
     ExecutorNeeds(Vec<BatchRef>),
-    /// A block is executed, but its result is not on disk yet. The machine must learn this before consensus does.
+    /// A block is executed, but its result is not on disk yet. The machine must learn of the execution before
+    /// consensus does.
     Executed(Arc<Block>),
     /// A block is applied, and its items have these outcomes.
     Applied(BlockSummary, Vec<ItemOutcome>),
@@ -172,9 +173,9 @@ pub enum Effect {
     /// Keep a stored batch in memory for the executor. A driver may ignore this effect.
     Cache(BatchId, BatchData),
 
-    /// Push an own batch, which is now on disk, to all validators.
+    /// Push this node's batch, which is now on disk, to all validators.
     Broadcast(Arc<CheckedBatch>),
-    /// Read an undecided own batch from disk and push it again.
+    /// Read an undecided batch of this node from disk and push it again.
     Resend(BatchId),
     /// Request a missing batch.
     Request(BatchId, Source),
@@ -200,7 +201,8 @@ pub enum Source {
     Validator {
         /// The index of the validator.
         index: ValidatorIndex,
-        /// A number that rises with each attempt. Without a link to the validator, the driver picks another peer by it.
+        /// A number that rises with each attempt. Without a link to the validator, the driver uses this
+        /// number to pick another peer.
         rotation: usize,
     },
 }

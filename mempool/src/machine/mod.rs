@@ -253,7 +253,7 @@ impl BatchMachine {
             && self.now >= self.paused_until
             && let Some(draft) = self.pool.pack(self.now)
         {
-            // The number also follows the clock, so that a node that has lost its store repeats none.
+            // The number also follows the clock, so that a node that has lost its store reuses no number.
             self.last_number = BatchSeq::new(self.now.get().max(self.last_number.get().saturating_add(1)));
             self.signing = draft.items.iter().map(CheckedItem::id).collect();
             // `on_signed` continues the poll.
@@ -334,8 +334,8 @@ impl BatchMachine {
         self.resume_deferred(block.height);
     }
 
-    /// Returns the payload that voters accept in a block with this anchor. A node that has not applied the anchor
-    /// accepts any payload, and leaves the decision to the voters that have.
+    /// Returns the payload that voters accept in a block with this anchor. A node that has not applied the
+    /// anchor accepts any payload, and leaves the decision to the voters that have applied it.
     fn voter_policy(&self, anchor: Height) -> PayloadPolicy {
         if self.excessive_backlog.contains(&anchor) { PayloadPolicy::SystemOnly } else { PayloadPolicy::Any }
     }

@@ -8,14 +8,17 @@
 //!                └───────── received, and its block is decided ──▲
 //! ```
 //!
-//! **Requests.** The machine asks one peer at a time: first the peer that delivered the block, then the author,
-//! then every validator in turn. It stops when the block is abandoned or its height is applied.
-//! Each further block that names the batch causes one extra request to the peer that delivered that block.
+//! **Requests.** The machine asks one peer at a time: first the peer that delivered the block, then the
+//! author, then every validator in turn. The machine stops when the block is abandoned or its height is
+//! applied. Each further block that names the batch causes one extra request to the peer that delivered that
+//! block.
 //!
-//! **Decided blocks.** Their batches skip the check, because a quorum checked them before it voted. A check would
-//! wait for the results of nearly all earlier blocks, so a lagging node would never catch up with a busy cluster.
+//! **Decided blocks.** The batches of decided blocks skip the check, because a quorum checked them before it
+//! voted. A check would wait for the results of nearly all earlier blocks, so a lagging node would never
+//! catch up with a busy cluster.
 //!
-//! **Limits.** The machine drops a batch that exceeds a limit of this file, and requests it again if a block needs it.
+//! **Limits.** The machine drops a batch that exceeds a limit of this file, and requests it again if a block
+//! needs it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -39,13 +42,16 @@ const PUSH_WAIT_US: u64 = 200_000;
 const RETRY_US: u64 = 300_000;
 /// The delay doubles up to 4.8 s, because the answer may already wait in a queue of this node.
 const RETRY_MAX_US: u64 = 16 * RETRY_US;
-/// A batch younger than 2 s is not requested at once. Its author's push is probably on the way, so it would arrive twice.
+/// A batch younger than 2 s is not requested at once. The author's push is probably on the way, so the batch
+/// would arrive twice.
 const YOUNG_US: u64 = 2_000_000;
 /// At most 64 batches are deferred. Other validators pack about that many while this node lags by a few blocks.
 const DEFERRED_MAX: usize = 64;
-/// At most 16 deferred batches have the same author, so that an author that names unreachable heights displaces no other.
+/// At most 16 deferred batches have the same author, so that an author that names unreachable heights cannot
+/// displace the batches of other authors.
 const DEFERRED_PER_AUTHOR_MAX: usize = 16;
-/// At most 256 batches are fetched ahead of the executor. The executor asks for those of its next block itself.
+/// At most 256 batches are fetched ahead of the executor. The executor itself asks for the batches of its
+/// next block.
 const PREFETCH_MAX: usize = 256;
 /// At most 32 MiB of unchecked batches, or two full blocks, wait for the disk.
 const UNCHECKED_BYTES_MAX: usize = 32 * 1024 * 1024;
@@ -298,7 +304,7 @@ impl BatchMachine {
         let id = batch.id();
         let header = &batch.batch().header;
         if self.is_own(header.epoch, header.author) {
-            // The submitters of its items rely on an own batch, also across a restart.
+            // This batch must stay, because its submitters rely on it even across a restart.
             self.unordered.remove(&id);
         } else {
             // The batch may have expired during its check, when there was nothing to delete yet.
@@ -317,7 +323,7 @@ impl BatchMachine {
             return self.check(id, batch);
         }
         if !self.is_stored(&id) {
-            // The height may never come. If it does, the next check counts the batch again.
+            // The registry height may never be applied. A resumed check counts the batch again.
             self.unordered.remove(&id);
         }
         let author = header.author;

@@ -176,7 +176,7 @@ impl Driver {
         Arc::new(Block { header, qc: Qc::of_root(committee), batches })
     }
 
-    /// Applies and certifies a block. Its items get no outcome.
+    /// Applies and certifies a block. The block's items get no outcome.
     pub fn apply(&mut self, height: u64, batches: &[&CheckedBatch]) {
         self.apply_summary(BlockSummary::new(&self.block(height, batches), Backlog::Empty));
     }

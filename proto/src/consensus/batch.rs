@@ -120,7 +120,8 @@ impl Wire for BatchHeader {
 
 impl Wire for Batch {
     const NAME: &'static str = "batch";
-    /// The items' bytes, 8 bytes around each, and 8 KiB for the header and its signature.
+    /// The limit covers the items' bytes, 8 bytes of framing per item, and 8 KiB for the header and its
+    /// signature.
     const BYTES_MAX: usize = BATCH_BYTES_MAX + 8 * BATCH_ITEMS_MAX + 8 * 1024;
 
     fn check_shape(&self) -> Result<(), Refusal> {

@@ -51,7 +51,7 @@ impl Committee {
         quorum(self.set.n()).saturating_sub(usize::from(planted(Fault::QuorumTooSmall)))
     }
 
-    /// The committee of the next epoch, after the decision that ends this one.
+    /// Returns the committee of the next epoch, given the decision that ends this epoch.
     #[must_use]
     pub fn after(&self, last: &Decision, next: ValidatorSet) -> Self {
         let root = EpochRoot { height: last.height, block: last.block };

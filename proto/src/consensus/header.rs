@@ -43,7 +43,7 @@ pub struct Header {
     pub payload_root: Digest,
     /// The number of batches that the block orders.
     pub batch_count: Count,
-    /// Height of the newest certified decision its proposer had applied.
+    /// The height of the newest certified decision that the proposer had applied.
     pub anchor_height: Height,
     /// Hash of that decision.
     pub anchor_hash: DecisionHash,

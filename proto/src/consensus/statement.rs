@@ -77,7 +77,7 @@ impl<'de, S: DeserializeOwned> Deserialize<'de> for Signed<S> {
 
 impl<S: Statement> Wire for Signed<S> {
     const NAME: &'static str = S::SIGNED_NAME;
-    /// The statement, and 4 KiB for author and signature.
+    /// The limit covers the statement, and 4 KiB for the author and the signature.
     const BYTES_MAX: usize = S::BYTES_MAX + 4096;
 
     fn check_shape(&self) -> Result<(), Refusal> {

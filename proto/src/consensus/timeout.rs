@@ -68,7 +68,7 @@ pub struct Tc {
 }
 
 impl Tc {
-    /// The highest QC view that any of its authors claimed.
+    /// Returns the highest QC view that an author of this TC claimed.
     #[must_use]
     pub fn highest_claim(&self) -> View {
         self.claims.iter().map(|claim| claim.hqc_view).max().unwrap_or_default()

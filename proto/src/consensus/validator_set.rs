@@ -58,7 +58,7 @@ impl ValidatorSet {
         self.0.iter()
     }
 
-    /// The hash that decisions commit to: over all keys and names.
+    /// Returns the hash of all keys and names, which decisions commit to.
     #[must_use]
     pub fn hash(&self) -> Digest {
         tagged(Domain::VALIDATOR_SET, &encode_canonical(self))

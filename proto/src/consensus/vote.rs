@@ -42,7 +42,7 @@ pub struct Qc {
     pub height: Height,
     /// The block.
     pub block: BlockId,
-    /// The signatures of its voters.
+    /// The voters' signatures.
     pub votes: QuorumSignatures,
 }
 

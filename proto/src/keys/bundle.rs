@@ -25,7 +25,7 @@ const KEY_BYTES_MAX: usize = 2592;
 pub struct BundleKey {
     /// The algorithm.
     pub algorithm: Algorithm,
-    /// The bytes; the length is that of the algorithm.
+    /// The key bytes, whose length depends on the algorithm.
     pub key: Blob<KEY_BYTES_MAX>,
 }
 

@@ -27,7 +27,7 @@ pub struct Validator {
 
 impl Wire for Validator {
     const NAME: &'static str = "validator";
-    /// The limit covers four keys of 3,328 bytes and a name.
+    /// The limit covers four keys (3,328 bytes in total) and a name.
     const BYTES_MAX: usize = 4096;
 }
 

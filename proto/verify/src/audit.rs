@@ -75,8 +75,8 @@ pub struct Defect {
 pub struct Report {
     /// The first 1,000 defects.
     pub defects: Vec<Defect>,
-    /// For each topic and partition, the number of leading records that are older than every commits record.
-    /// The audit can neither prove nor refute these records.
+    /// The number of leading records in each partition that are older than every commits record. The audit
+    /// can neither prove nor refute these records.
     pub unchecked: BTreeMap<(String, u32), u64>,
     /// The number of records that are proven and in order.
     pub records: u64,
@@ -95,7 +95,7 @@ struct PartitionState {
     /// number.
     refused: Vec<usize>,
     /// True once a record of this partition was proven or refused. Unchecked records can occur only before
-    /// that.
+    /// that record.
     begun: bool,
 }
 

@@ -21,7 +21,7 @@ pub struct Trust<'a> {
     pub chain: ChainId,
     /// The epoch memory that an earlier call returned, if any.
     pub memory: Option<&'a EpochMemory>,
-    /// The producer's public keys, to re-check its own signature as well.
+    /// The producer's public keys, for verifying the producer's signatures as well.
     pub producer: Option<&'a KeyBundle>,
 }
 

@@ -24,7 +24,7 @@ pub struct SourcePosition {
 /// The part of the newest block's result that consensus needs to resume after a restart.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize_tuple, Deserialize_tuple)]
 pub struct ConsensusContext {
-    /// The validators of the next epoch, when the newest decision ends one.
+    /// The validators of the next epoch, if the newest decision ends an epoch.
     pub next: Option<ValidatorSet>,
     /// Current and recent quarantines, as (validator, start height, end height).
     pub quarantines: List<(ValidatorIndex, Height, Option<Height>), QUARANTINES_MAX>,

@@ -109,7 +109,7 @@ impl TestChain {
         applied
     }
 
-    /// Decides a block of one batch and gives the outcomes.
+    /// Decides a block of one batch and returns the outcomes.
     pub fn block(&mut self, now_ms: u64, items: Vec<Item>) -> Vec<Code> {
         codes(&self.batches(now_ms, vec![items]))
     }

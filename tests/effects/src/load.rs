@@ -96,7 +96,8 @@ fn ranks(subjects: Subjects) -> Vec<u64> {
     }
 }
 
-/// Cumulative weights of ranks 1, 2, … by 1 / rank^1.1, as whole numbers.
+/// Returns the cumulative integer weights of ranks 1, 2, …, where a rank's weight is proportional to 1 /
+/// rank^1.1.
 fn zipf(count: u64) -> Vec<u64> {
     let mut sum = 0;
     (1..=count)

@@ -20,7 +20,7 @@ use serde_json::{Value, json};
 use crate::TestChain;
 use crate::chain::codes;
 
-/// The line of a genesis.
+/// Returns the trace line for the genesis.
 #[must_use]
 pub fn genesis(fixture: &TestChain) -> Value {
     let genesis = fixture.trusted.genesis();
@@ -49,7 +49,7 @@ fn key(key: &RegisteredKey) -> Value {
     })
 }
 
-/// The line of a block that was just decided.
+/// Returns the trace line for a block that was just decided.
 #[must_use]
 pub fn block(fixture: &TestChain, now_ms: u64, items: &[Item], applied: &Applied) -> Value {
     let items = items.iter().zip(codes(applied)).map(|(item, code)| {

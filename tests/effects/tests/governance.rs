@@ -29,7 +29,7 @@ fn next_ms(fixture: &TestChain) -> u64 {
     NOW + fixture.parent.height.get()
 }
 
-/// Decides a block of transactions, each by two administrators, valid for 100 heights.
+/// Decides a block of transactions, each signed by two administrators and valid for 100 heights.
 fn act(fixture: &mut TestChain, nonce: u64, actions: &[Action]) -> Vec<Code> {
     let until = fixture.parent.height.get() + 100;
     let id = fixture.chain.id;

@@ -25,7 +25,7 @@ fn fixture(accounts: &[&Account]) -> TestChain {
     chain_of(genesis)
 }
 
-/// Decides a block of transactions, each by two administrators.
+/// Decides a block of transactions, each signed by two administrators.
 fn act(fixture: &mut TestChain, nonce: u64, actions: &[Action]) -> Vec<Code> {
     let until = fixture.parent.height.get() + 100;
     let id = fixture.chain.id;

@@ -11,7 +11,7 @@ use crate::local::{Event, Local, StepContext};
 use crate::messages::{committee, first_header};
 use crate::setting::Setting;
 
-/// The number of a local state.
+/// The index of a local state in the arena.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct LocalNo(u32);
 
@@ -30,7 +30,7 @@ pub struct Arena {
 }
 
 impl Arena {
-    /// The arena of a setting, and the local states that its honest validators start in.
+    /// Creates the arena for a setting, and returns it with the initial states of the honest validators.
     #[must_use]
     pub fn new(setting: &Setting) -> (Self, Vec<LocalNo>) {
         let committee = Arc::new(committee(setting.n));

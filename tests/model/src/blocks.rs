@@ -65,7 +65,7 @@ impl Blocks {
         &self.entries[usize::from(number.0)]
     }
 
-    /// The number of a block that is known.
+    /// Returns the number of a known block.
     #[must_use]
     pub fn number(&self, id: BlockId) -> BlockNo {
         self.by_id[&id]

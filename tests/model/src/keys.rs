@@ -32,7 +32,7 @@ const WAITING: u16 = 2;
 const END: u16 = u16::MAX;
 const NONE: u16 = u16::MAX - 1;
 
-/// The short key of a state.
+/// Returns the reduced key of a state.
 #[must_use]
 pub fn short(
     setting: &Setting,

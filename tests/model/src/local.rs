@@ -46,7 +46,7 @@ pub enum Event {
 pub struct Timeout {
     /// The view that timed out.
     pub view: u8,
-    /// The block of the certificate claimed.
+    /// The block of the claimed QC.
     pub claim: BlockNo,
     /// The TC with which the author entered the view, or `None` if it entered with a QC.
     pub entry: Option<TcSummary>,

@@ -70,7 +70,7 @@ pub fn first_decision() -> DecisionHash {
     DecisionHash(CHAIN.0)
 }
 
-/// The first start of a validator.
+/// Returns the state for a validator's first start.
 #[must_use]
 pub fn start(committee: &Committee, member: usize) -> Start {
     let anchor = Anchor { height: Height::ZERO, decision: first_decision() };

@@ -26,7 +26,7 @@ pub enum Claims {
     Every,
 }
 
-/// The equality of states.
+/// The criterion by which two states count as equal.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum States {
     /// Two states are equal if all honest cores are equal.
@@ -63,7 +63,7 @@ pub struct Setting {
     pub fault: Option<Fault>,
     /// The order of steps.
     pub search: Search,
-    /// The equality of states.
+    /// The criterion by which two states count as equal.
     pub states: States,
     /// The TCs that Byzantine validators build.
     pub claims: Claims,

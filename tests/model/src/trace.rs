@@ -8,7 +8,7 @@ use crate::local::{Event, Local, Sent, Timeout};
 use crate::model::{State, World};
 use crate::steps::Step;
 
-/// The schedule, a step on each line.
+/// Formats the schedule, with one step on each line.
 #[must_use]
 pub fn lines(world: &World, path: Path<State, Step>) -> Vec<String> {
     let arena = world.arena();
