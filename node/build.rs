@@ -1,4 +1,5 @@
-//! Generates the messages and services of the API, without protoc. Links the guard of the Kafka client (ADR 0022).
+//! Generates the messages and services of the API, without protoc, and links the guard of the Kafka client
+//! (ADR 0022).
 
 use std::error::Error;
 use std::path::PathBuf;

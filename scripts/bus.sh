@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# make kafka: tests four real validators, and the ingest crate alone, against Apache Kafka.
+# `make kafka` tests four real validators, and the ingest crate alone, against Apache Kafka.
 # The first scenario has KILLS (4) kills during EVENTS (3000) events, restarts the broker, and checks every record.
 # SCENARIOS lists the further scenarios. The default omits `stream-failover`, which needs Chromium, and `alerts`, which takes ten
 # minutes and needs Debian's Prometheus. SEED defaults to the current time.

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# make cluster: runs the scenarios that need no broker against four real validators (see `cybermesh-cluster --help`).
+# `make cluster` runs the scenarios that need no broker against four real validators (see `cybermesh-cluster --help`).
 # KILLS (8) and EVENTS (5000) size the `kills` scenario. ROUNDS (KILLS / 10 + 2) sizes `cluster-crash` and `leader-kills`.
 # MINUTES (1) is the duration of `steady-load`. SEED defaults to the current time.
 . "$(dirname "$0")/steps.sh"

@@ -11,7 +11,7 @@ VENV=$CYBERMESH_CACHE/venv
 PY=$VENV/bin/python
 export CYBERMESH_CACHE CARGO_TARGET_DIR LOCKED VENV PY
 
-# A shell that was open before rustup came does not have its folder in the path.
+# A shell that was opened before rustup was installed lacks rustup's folder in its PATH.
 cargo_bin=${CARGO_HOME:-$HOME/.cargo}/bin
 case ":$PATH:" in
     *":$cargo_bin:"*) ;;

@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
-# Runs Apache Kafka (KRaft, one broker) on the loopback interface, from the official Maven artifacts. Needs Java 17 and Maven.
+# Runs Apache Kafka (KRaft, one broker) on the loopback interface, from the official Maven artifacts.
+# The script needs Java 17 and Maven.
 #
 #   scripts/kafka.sh run <command…>   runs a command with a temporary broker, whose address is in KAFKA_BOOTSTRAP
 #   scripts/kafka.sh fetch            downloads the jars and prints their folder

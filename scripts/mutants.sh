@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# make mutants: leaves out each rule of the Python verifier once; a vector has to notice it.
+# `make mutants` disables each check of the Python verifier in turn. A test vector must detect each change.
 . "$(dirname "$0")/steps.sh"
 begin mutants
 step mutants nice "$PY" deploy/kits/python/run_mutants.py

@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
-# Unpacks Prometheus and promtool from Debian's package into the cache, without installing a service. Prints the folder.
+# Unpacks Prometheus and promtool from Debian's package into the cache, without installing a service.
+# The script prints the folder.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 . scripts/env.sh

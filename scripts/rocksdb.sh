@@ -1,14 +1,14 @@
-# RocksDB as the library that its authors publish; sourced by setup.sh (POSIX shell).
+# Installs the official prebuilt RocksDB library. setup.sh sources this file (POSIX shell).
 #
 # Compiling RocksDB takes up to half an hour, and Maven Central has the same version inside the jar of its Java client. setup.sh writes
 # `.cargo/rocksdb.toml`, which .cargo/config.toml includes, so every build in this clone links that library. `ROCKSDB_COMPILE=1` compiles
-# RocksDB into the program instead; `make image` does so, and so should every program that leaves this machine.
+# RocksDB into the program instead; `make image` does so, as should every build for distribution.
 
 rocksdb_version=$(sed -n '/^name = "librocksdb-sys"$/{n;s/.*+\(.*\)"$/\1/p;}' Cargo.lock)
 rocksdb_dir=$CYBERMESH_CACHE/rocksdb-$rocksdb_version
 rocksdb_config=.cargo/rocksdb.toml
 
-# The name of this machine's library inside the jar. Fails where the authors publish none that links here.
+# Prints the name of this platform's library inside the jar, or fails if no compatible library is published.
 rocksdb_published() {
     getconf GNU_LIBC_VERSION >/dev/null 2>&1 || return 1
     case $(uname -sm) in
@@ -18,7 +18,7 @@ rocksdb_published() {
     esac
 }
 
-# Cargo.lock fixes the version; these SHA-256 hashes (x86-64, Arm) fix the bytes. A new version needs new ones.
+# Cargo.lock fixes the version; these SHA-256 hashes (x86-64, Arm) fix the bytes. A new version needs new hashes.
 check_rocksdb() {
     hash=$(sha256sum <"$1")
     case "$rocksdb_version ${hash%% *}" in
@@ -37,12 +37,12 @@ fetch_rocksdb() {
     artifact=org.rocksdb:rocksdbjni:$rocksdb_version:jar
     [ "$(uname -m)" != x86_64 ] || artifact=$artifact:linux64
     new=$(mktemp -d "$CYBERMESH_CACHE/rocksdb.XXXXXX") || return 1
-    # Maven leaves its marks in the folder where it runs.
+    # Maven writes marker files into its working directory.
     (cd "$new" && mvn -q -B org.apache.maven.plugins:maven-dependency-plugin:3.6.1:unpack -DoutputDirectory="$new/jar" \
         -Dmdep.unpack.includes="$(rocksdb_published)" -Dartifact="$artifact") &&
         check_rocksdb "$new/jar/$(rocksdb_published)" &&
         mkdir -p "$rocksdb_dir" && mv "$new/jar/$(rocksdb_published)" "$rocksdb_dir/rocksdb.so" &&
-        # A linker script: programs name the library by its path, and need no LD_LIBRARY_PATH.
+        # With this linker script, programs reference the library by its path and need no LD_LIBRARY_PATH.
         echo "INPUT($rocksdb_dir/rocksdb.so)" >"$rocksdb_dir/librocksdb.so"
     code=$?
     rm -rf "$new"

@@ -58,7 +58,7 @@ missing_packages() {
     can_venv || echo python3-venv
 }
 
-root_prefix() { # sets $sudo, the word before a command that needs root
+root_prefix() { # Sets $sudo, the prefix for commands that need root.
     sudo=
     [ "$(id -u)" != 0 ] || return 0
     if have sudo && { sudo -n true 2>/dev/null || [ -t 0 ]; }; then sudo=sudo; return 0; fi
@@ -152,7 +152,7 @@ make_venv() {
 }
 
 mkdir -p "$CYBERMESH_CACHE"
-if have flock; then # two runs at once would build one venv twice
+if have flock; then # Concurrent runs would build the same venv twice.
     exec 9>"$CYBERMESH_CACHE/setup.lock"
     flock 9
 fi

@@ -3,8 +3,8 @@
 #   announce <product> <minutes>   say how long the first run takes, unless the target directory contains that product
 #   begin <target> [<need>]    enter the clone and install what is missing (needs: see setup.sh)
 #   step <name> <command…>     run the command and record its result; later steps run even after a failure
-#   not_run <name> <reason>    a step that could not run: the table and the closing line name it, and so does the gate
-#   finish [<words>]           the table, then the one closing line; its exit code is the script's
+#   not_run <name> <reason>    record a skipped step, which the table, the result line and the gate report
+#   finish [<words>]           print the table and the result line, and set the script's exit code
 
 set -uo pipefail
 
@@ -49,7 +49,7 @@ not_run() {
     [ -z "${NOT_RUN:-}" ] || echo "$1 ($2)" >>"$NOT_RUN"
 }
 
-# The closing line of each suite of cargo's test runner that ran a test, with the suite's name.
+# Prints the name and summary line of each cargo test suite that ran at least one test.
 closing() {
     awk '/^ +Running / { suite = $NF; gsub(/.*\/|-[0-9a-f]+\)$/, "", suite) }
          /^ +Doc-tests / { suite = $2 " (doc)" }

@@ -9,7 +9,7 @@ CLAIM_WAIT_S=7200
 
 claim() {
     local owner=$CARGO_TARGET_DIR/.owner me
-    me="$PWD $(ls -di . | awk '{ print $1 }')" # The inode tells a new clone at the same path apart.
+    me="$PWD $(ls -di . | awk '{ print $1 }')" # The inode distinguishes a new clone from an earlier clone at the same path.
     mkdir -p "$CARGO_TARGET_DIR"
     exec 8>>"$owner.lock" # Every command of this run inherits the shared lock.
     until lock -s && [ "$(cat "$owner" 2>/dev/null)" = "$me" ]; do

@@ -6,7 +6,7 @@ announce debug/cybermesh-sim 20
 begin test
 
 step rust cargo test --workspace --no-fail-fast $LOCKED
-# A run that tested nothing must not look like one that found nothing.
+# A run that executed no tests must not count as a pass.
 [ -n "$(closing "$log_dir/rust.log")" ] || step 'tests found' false
 
 # The later steps run the binaries of this build. `--workspace --tests` keeps the same features, so cargo compiles no

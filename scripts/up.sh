@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# make up|down|logs|image: the cluster of deploy/compose.yaml. Homes, keys and the producer's key are in deploy/net.
+# `make up|down|logs|image` manages the cluster of deploy/compose.yaml. Homes, keys and the producer's key are in deploy/net.
 #
 # net.sh explains PROFILE and BINARIES. `make down ALL=1` also removes homes and volumes.
 cd "$(dirname "$0")/.." || exit 1
@@ -21,7 +21,7 @@ need_docker() {
     exit 1
 }
 
-# The program with the libraries that it loads, as the image has them. A library that the program names by its path keeps that path.
+# Collects the program and its shared libraries for the image. A library that the program names by its path keeps that path.
 make_image() {
     local staging root name library
     build_program || return 1
@@ -46,7 +46,7 @@ for_containers() {
         { [ "$(id -u)" != 0 ] || chown -R "$owner" "$net"; }
 }
 
-# The health check of each container, as the image has it.
+# Runs the image's health check in a container.
 health() { compose exec -T "$1" /usr/bin/cybermesh health; }
 log() { compose logs --no-color "$1"; }
 

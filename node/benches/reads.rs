@@ -35,7 +35,7 @@ use tokio::net::TcpStream;
 
 /// The number of events per block.
 const BLOCK: u64 = 1000;
-/// The number of events per case. Each of them is in a different block.
+/// The number of events per case. Each event of a case is in a different block.
 const EVENTS_PER_CASE: u64 = 100;
 /// The number of distinct addresses.
 const SUBJECTS: u64 = 1 << 16;

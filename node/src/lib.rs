@@ -1,6 +1,6 @@
 //! The `cybermesh` program as a library, used by `main.rs` and by the tests and tools of this repository.
 //!
-//! **Promises**: every query result names its proof. Every refusal has a code, a reason and a remedy. The
+//! **Guarantees**: every query result names its proof. Every refusal has a code, a reason and a remedy. The
 //! exit codes are 0 ok, 1 error, 2 usage, 3 unhealthy, 4 access, 5 not found and 6 verification failed.
 //!
 //! This crate may depend on every other product crate, and no product crate depends on this crate.

@@ -8,8 +8,8 @@ use cybermesh_proto::message::pb::event::v1::Event;
 use cybermesh_proto::message::signature_list;
 use prost::Message as _;
 
-// A command that numbers events itself writes to a stream of its own. On a shared stream it would use up the next numbers
-// of a detector or gateway with the same key, and their events would be rejected.
+// A command that numbers events itself writes to a stream of its own. On a shared stream the command would
+// use up the next numbers of a detector or gateway with the same key, and their events would be rejected.
 
 /// The stream of `cybermesh bench`.
 pub(crate) const BENCH_STREAM: u32 = u32::MAX;
@@ -65,8 +65,8 @@ impl Producer {
         }
     }
 
-    /// Fills in the network, tenant, producer, sequence number and content hash. Returns the signed, encoded
-    /// event.
+    /// Fills in the network, tenant, producer, sequence number and content hash. The function returns the
+    /// signed, encoded event.
     pub fn sign(&mut self, event: Event) -> Result<Vec<u8>, SignError> {
         let kid = self.keys.bundle().kid();
         let event = Event {

@@ -52,7 +52,7 @@ impl Dev {
         while !printed.contains("cybermesh bench") {
             assert_ne!(stdout.read_line(&mut printed).unwrap(), 0, "dev exited early: {printed}");
         }
-        // Drain the remaining output, because a full pipe would block the process.
+        // A thread drains the remaining output, because a full pipe would block the process.
         std::thread::spawn(move || stdout.read_to_string(&mut String::new()));
         let endpoints = std::fs::read(folder.path().join("cluster").join(Endpoints::FILE)).unwrap();
         Self { process, folder, printed, endpoints: Endpoints::from_json(&endpoints).unwrap() }

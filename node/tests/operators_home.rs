@@ -142,7 +142,7 @@ fn a_validator_with_one_foreign_key_is_found_before_its_peers_refuse_it() {
     let file = workspace.home(1).join("keys/validator.key");
     let text = fs::read_to_string(&file).unwrap();
     let seed = Digest::from_hex(text.lines().last().unwrap().strip_prefix("seed: ").unwrap()).unwrap();
-    // Derive the keys from the file's seed, but replace the second key.
+    // The test derives the keys from the file's seed, but replaces the second key.
     let keys = KeySet::from_seeds(KeyRole::Validator, Algorithm::MlDsa44, |number| {
         let number = if number == 1 { 9 } else { u32::try_from(number).unwrap() };
         *sha256(&[b"cybermesh/open-key/v1\0", seed.as_bytes(), &number.to_be_bytes()]).as_bytes()

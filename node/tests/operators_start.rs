@@ -11,8 +11,8 @@ use tokio::net::TcpSocket;
 /// The settings for all listen addresses of a node.
 const LISTENERS: [&str; 4] = ["api.listen", "http.listen", "admin.listen", "network.listen"];
 
-/// Starts node 1 while another socket listens on the address of `listener`. Returns the exit code, standard
-/// error and the address.
+/// Starts node 1 while another socket listens on the address of `listener`, and returns the exit code,
+/// standard error and the address.
 fn start_with_port_taken(workspace: &Workspace, listener: &str) -> (Option<i32>, String, String) {
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let _in = runtime.enter();

@@ -2,7 +2,7 @@
 
     python cluster_test.py FOLDER      # the folder that contains the `cybermesh` program
 
-Prints one line for each check, then `N passed, M failed`.
+The script prints one line for each check, then `N passed, M failed`.
 """
 
 import json

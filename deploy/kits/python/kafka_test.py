@@ -2,7 +2,7 @@
 
     python kafka_test.py
 
-Prints one line for each check, then `N passed, M failed`.
+The script prints one line for each check, then `N passed, M failed`.
 """
 
 import io
@@ -42,7 +42,7 @@ FINDING = {
 
 
 def _mock_broker():
-    """Starts a mock broker. Returns the client that keeps the broker alive, and the broker's address."""
+    """Starts a mock broker, and returns the client that keeps the broker alive and the broker's address."""
     inner = client.Producer({"test.mock.num.brokers": 1, "log_level": 0})
     # The mock broker creates a topic on the first metadata request.
     brokers = [inner.list_topics(topic, 10).brokers for topic, _ in TOPICS][0]
@@ -80,7 +80,7 @@ def main() -> int:
 
 
 def assert_equal(found, expected) -> None:
-    """A plain `assert` would be gone under `python -O`."""
+    """Checks equality even under `python -O`, which removes `assert` statements."""
     if found != expected:
         raise AssertionError(f"expected {expected}, found {found}")
 
@@ -186,7 +186,7 @@ def expired_beginning_is_reported_as_a_gap(_settings: dict, _folder: Path) -> No
 
 
 def expired_proofs_and_partitions_are_gaps(_settings: dict, _folder: Path) -> None:
-    """No later record shows these gaps by its number."""
+    """The consumer detects gaps that no later sequence number reveals."""
     case = _vector()
     kept = [
         (partition_id, value)

@@ -2,7 +2,7 @@
 
     python run_vectors.py [DIR]
 
-Prints a line for each suite, every disagreement, and at the end `N passed, M failed`. The exit code is 1 if
+The script prints a line per suite and disagreement, and then `N passed, M failed`. The exit code is 1 if
 anything failed, if a suite is unknown, if the repository's own vectors lack one, or if no vector was found.
 
 A byte field may be given as a splice, `{"base": case, "at": n, "remove": n, "insert": hex}`: the same field
@@ -104,7 +104,7 @@ def disagreement(case: dict, answer: dict):
 
 
 def resolve(value, field: str, earlier: dict):
-    """A field's value, with splices against earlier cases put together."""
+    """Returns a field's value, after resolving splices that refer to earlier cases."""
     if isinstance(value, dict) and value.keys() == SPLICE:
         base = bytes.fromhex(earlier[value["base"]][field])
         at, end = value["at"], value["at"] + value["remove"]

@@ -197,7 +197,7 @@ def _key_set():
 
 
 def _event_files():
-    """The cases that `cybermesh event sign` is tested with, too."""
+    """Runs the cases that also test `cybermesh event sign`."""
     fixture = json.loads(Path(__file__).with_name("event_files.json").read_text(encoding="utf-8"))
     for case in fixture["cases"]:
         try:

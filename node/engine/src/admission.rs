@@ -45,8 +45,8 @@ pub(crate) fn refuse(shared: &Shared, answer: AdmissionReply, refusal: Refusal) 
     drop(answer.send(Err(refusal)));
 }
 
-/// Checks a group of submissions that begins with `first`. Returns the admissible items, and answers the
-/// other submissions.
+/// Checks a group of submissions that begins with `first`. The function returns the admissible items, and
+/// answers the other submissions.
 fn check(shared: &Shared, rules: &Rules, first: Submission) -> Vec<(CheckedItem, AdmissionReply)> {
     let more = std::iter::from_fn(|| shared.submissions.try_take()).take(GROUP_MAX - 1);
     let mut items = Vec::new();

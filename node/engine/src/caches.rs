@@ -83,13 +83,14 @@ const KEYS_MAX: usize = 16 * 1024;
 pub(crate) struct KeyCache(RwLock<CachedKeys>);
 
 struct CachedKeys {
-    /// No height above this one has changed the registry.
+    /// The newest height that may have changed the registry.
     changed: Height,
     keys: BTreeMap<Kid, (Option<Arc<KnownKey>>, Option<Height>)>,
 }
 
 impl KeyCache {
-    /// A starting node does not know which height changed the registry last: it may be the newest one.
+    /// A starting node does not know which height changed the registry last, so the cache assumes the newest
+    /// height.
     pub(crate) fn new(state: &StateReader) -> Self {
         Self(RwLock::new(CachedKeys { changed: state.newest().height, keys: BTreeMap::new() }))
     }

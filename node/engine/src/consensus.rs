@@ -294,8 +294,8 @@ impl ConsensusTask {
     /// Returns the reason why the node cannot take part in consensus, if there is one.
     fn not_ready_reason(&mut self, linked: &[[u8; 32]]) -> Option<String> {
         let set = &self.core.committee().set;
-        // More than f validators include an honest one with a correct clock. So the local clock is wrong, and
-        // the node cannot vote.
+        // Any f + 1 validators include an honest validator with a correct clock. The local clock is therefore
+        // wrong, and the node cannot vote.
         if self.skewed.len() > set.f() {
             return Some("the node's clock is far from the clocks of the other validators".into());
         }

@@ -232,7 +232,7 @@ impl Submissions {
         self.queues.is_half_free(&from)
     }
 
-    /// Waits for the next item. Returns `None` once the queues are closed.
+    /// Waits for the next item. The function returns `None` once the queues are closed.
     #[must_use]
     pub fn take(&self) -> Option<Submission> {
         match self.queues.take(None) {

@@ -92,7 +92,7 @@ impl<T, S: Ord> Inner<T, S> {
         }
         let served = self.served;
         if is_new {
-            // A sender that was served more than others is remembered until they have caught up.
+            // A sender that was served more than others is remembered until the other senders have caught up.
             self.queues.retain(|_, queue| !queue.waiting.is_empty() || queue.served > served);
         }
         let queue = self.queues.entry(from).or_insert_with(|| SenderQueue {
@@ -144,8 +144,8 @@ impl<T, S: Ord> Mailbox<T, S> {
         }
     }
 
-    /// Enqueues an item of an untrusted sender. `bytes` is the size of the item or of its response. Returns
-    /// `false` if the item is refused.
+    /// Enqueues an item of an untrusted sender. `bytes` is the size of the item or of its response. The
+    /// function returns `false` if the item is refused.
     pub(crate) fn offer(&self, from: S, bytes: usize, item: T) -> bool {
         let mut inner = self.lock();
         if inner.closed {
@@ -203,8 +203,8 @@ impl<T, S: Ord> Mailbox<T, S> {
         self.available.notify_all();
     }
 
-    /// Drops the unwanted offered items if all queues together exceed `tolerated` bytes. Also frees the spare
-    /// capacity of the queues.
+    /// Drops the unwanted offered items if all queues together exceed `tolerated` bytes. The function also
+    /// frees the spare capacity of the queues.
     pub(crate) fn sweep(&self, tolerated: usize, is_wanted: impl Fn(&T) -> bool) {
         let mut inner = self.lock();
         let total: usize = inner.queues.values().map(|queue| queue.bytes).sum();

@@ -54,7 +54,7 @@ pub(crate) enum ApplyMsg {
     Commit(Height, Option<Box<Attestation>>),
     /// A block, or a batch that was missing, is on disk.
     PayloadStored,
-    /// A height, and every one below, is certified.
+    /// All heights up to this height are certified.
     Certified(Height),
 }
 

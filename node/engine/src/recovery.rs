@@ -20,8 +20,8 @@ use crate::{EngineError, clock};
 
 /// Leader election depends on the headers of the last 11 windows of 2n views.
 const WINDOWS: u64 = 11;
-/// Recovery loads at most 1,024 blocks above the applied height. More exist only after a lost state store or
-/// a long execution lag. In that case the core requests the blocks from its peers in chunks.
+/// Recovery loads at most 1,024 blocks above the applied height. More blocks exist only after a lost state
+/// store or a long execution lag. In that case the core requests the blocks from its peers in chunks.
 const BLOCKS_ABOVE_MAX: usize = 1024;
 
 /// The stores and settings that recovery reads.

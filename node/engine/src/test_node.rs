@@ -63,7 +63,7 @@ pub(crate) struct TestNode {
     pub(crate) network: Arc<RecordingNetwork>,
     pub(crate) members: Vec<Member>,
     pub(crate) producer: NamedSigner,
-    /// Signs redrives.
+    /// The service key that signs redrives.
     pub(crate) service: NamedSigner,
     /// The state store, until a test takes it for writing.
     pub(crate) state: Option<StateStore>,

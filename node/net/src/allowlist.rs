@@ -80,7 +80,7 @@ impl PeerAllowlist {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Replaces the members. Returns the peers whose links must close, because they were removed or their
+    /// Replaces the members, and returns the peers whose links must close, because they were removed or their
     /// role or keys changed.
     pub(crate) fn replace(&self, members: &[Member]) -> Vec<PeerId> {
         let named =
@@ -88,8 +88,8 @@ impl PeerAllowlist {
         self.change(|lists| lists.members = named.collect())
     }
 
-    /// Enables or disables the fallback. Returns the peers whose links must close, or `None` if the fallback
-    /// is unchanged.
+    /// Enables or disables the fallback. The function returns the peers whose links must close, or `None` if
+    /// the fallback is unchanged.
     pub(crate) fn set_fallback(&self, fallback: bool) -> Option<Vec<PeerId>> {
         let changes = self.lists().fallback != fallback;
         changes.then(|| self.change(|lists| lists.fallback = fallback))
@@ -138,7 +138,7 @@ impl PeerAllowlist {
         lists.error.remove(&peer);
     }
 
-    /// Records a failed connection attempt of a listed peer. Returns whether the peer is listed.
+    /// Records a failed connection attempt of a listed peer, and returns whether the peer is listed.
     pub(crate) fn record_failure(&self, peer: PeerId, error: LinkError) -> bool {
         let mut lists = self.lists();
         let known = lists.entry(&peer).is_some();

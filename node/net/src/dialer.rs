@@ -72,8 +72,8 @@ impl Dialer {
         self.entries.get(peer)?.endpoints.first().map(ToString::to_string)
     }
 
-    /// Waits for the next due dial and marks it as in progress. Never returns if no dial is scheduled. This
-    /// method is cancel safe.
+    /// Waits for the next due dial and marks it as in progress. The function never returns if no dial is
+    /// scheduled. This method is cancel safe.
     pub(crate) async fn due(&mut self) -> (PeerId, Vec<HostPort>) {
         let next = self.entries.iter().filter_map(|(peer, entry)| match entry.state {
             DialState::At(at) => Some((at, *peer)),

@@ -2,7 +2,7 @@
 //!
 //! Link events have priority and are never dropped for lack of capacity, so [`NetworkEvent::Connected`]
 //! precedes the messages of its peer. Small messages, gossip and payload each have a channel. The receiver
-//! polls the three fairly, so a flood in one channel does not block the others.
+//! polls the three channels fairly, so a flood in one channel does not block the others.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -72,7 +72,8 @@ pub(crate) fn event_channel() -> (EventSender, EventReceiver) {
 }
 
 impl EventReceiver {
-    /// Waits for the next event. Returns `None` once the network has stopped. This method is cancel safe.
+    /// Waits for the next event. The function returns `None` once the network has stopped. This method is
+    /// cancel safe.
     pub async fn next(&mut self) -> Option<NetworkEvent> {
         loop {
             if let Some(link_events) = self.link_events.take() {
@@ -133,8 +134,8 @@ impl EventSender {
             .map_err(|_| ReceiverDropped)
     }
 
-    /// Enqueues a gossiped message. Returns `false` if the channel is full, because the swarm task must not
-    /// block.
+    /// Enqueues a gossiped message. The function returns `false` if the channel is full, because the swarm
+    /// task must not block.
     pub(crate) fn put_gossip(&self, from: Peer, kind: Kind, bytes: Vec<u8>, gossip_id: MessageId) -> bool {
         self.gossip
             .try_send(NetworkEvent::Message(RawMessage { from, kind, bytes, gossip_id: Some(gossip_id) }))

@@ -52,7 +52,8 @@ impl Directory {
         self.0.write().unwrap_or_else(PoisonError::into_inner).remove(&number);
     }
 
-    /// Pushes a message to the send queue of each recipient. Returns `false` if no recipient has a link.
+    /// Pushes a message to the send queue of each recipient. The function returns `false` if no recipient has
+    /// a link.
     pub(crate) fn enqueue(
         &self,
         kind: Kind,
@@ -127,7 +128,7 @@ impl NetworkHandle {
         self.peer_table.borrow().listening.clone()
     }
 
-    /// Waits until the peers meet a condition. Returns `false` if the network stops first.
+    /// Waits until the peers meet a condition. The function returns `false` if the network stops first.
     pub async fn wait_until(&self, mut condition: impl FnMut(&[PeerState]) -> bool) -> bool {
         self.peer_table.clone().wait_for(|peer_table| condition(&peer_table.peers)).await.is_ok()
     }

@@ -1,9 +1,9 @@
 //! The peer-to-peer network: authenticates peers and carries opaque messages between them. No other crate
 //! uses libp2p.
 //!
-//! [`start`] returns a [`NetworkHandle`] for sending and an [`EventReceiver`] for receiving. Both use the
-//! types of [`cybermesh_proto::network`]. A *member* is a validator as a peer. A *link* is the authenticated
-//! connection to a peer.
+//! [`start`] returns a [`NetworkHandle`] for sending and an [`EventReceiver`] for receiving. The handle and
+//! the receiver use the types of [`cybermesh_proto::network`]. A *member* is a validator as a peer. A *link*
+//! is the authenticated connection to a peer.
 //!
 //! **Guarantees**: a link carries no message before both sides have proved their keys (`handshake.rs`). Votes
 //! do not queue behind batches, except for bytes that the connection has already buffered. A peer that stops

@@ -79,7 +79,7 @@ pub(crate) fn peer_id(key: &Fixed<32>) -> Option<PeerId> {
     ed25519::PublicKey::try_from_bytes(&key.0).ok().map(|key| PublicKey::from(key).to_peer_id())
 }
 
-/// Extracts the network key from a peer id. Returns `None` unless the key is an Ed25519 key.
+/// Extracts the network key from a peer id. The function returns `None` unless the key is an Ed25519 key.
 pub(crate) fn network_key(peer: &PeerId) -> Option<Fixed<32>> {
     let key = PublicKey::try_decode_protobuf(peer.as_ref().digest()).ok()?;
     key.try_into_ed25519().ok().map(|key| Fixed(key.to_bytes()))

@@ -51,7 +51,7 @@ impl PeerScore {
         self.penalty(now) >= GRAYLISTED
     }
 
-    /// Adds points. Returns the duration of the ban if the peer is now banned.
+    /// Adds penalty points, and returns the duration of the ban if the peer is now banned.
     pub(crate) fn penalize(&mut self, points: f64, now: Instant) -> Option<Duration> {
         let before = self.penalty(now);
         if before == 0.0 {

@@ -20,8 +20,8 @@ async fn row() -> [Node; 3] {
     [first, middle, last]
 }
 
-/// Sends numbered messages from `first` until `middle` receives one by gossip. Reports `acceptance` for it
-/// and returns its number.
+/// Sends numbered messages from `first` until `middle` receives one by gossip. The function reports
+/// `acceptance` for that message and returns the message's number.
 async fn until_gossiped(
     first: &Node,
     middle: &mut Node,

@@ -116,8 +116,8 @@ impl Acceptor {
         self.refusals.add(self.service.setting, from, refusal);
     }
 
-    /// Returns the socket and, under TLS, the hash of the client certificate. Returns `None` if the client
-    /// closes without sending data.
+    /// Returns the socket and, under TLS, the hash of the client certificate. The function returns `None` if
+    /// the client closes without sending data.
     async fn handshake(&self, socket: TcpStream) -> Result<Option<(Socket, Option<Digest>)>, Refusal> {
         // `TCP_NODELAY` sends small responses immediately.
         if socket.set_nodelay(true).is_err() || !matches!(socket.peek(&mut [0]).await, Ok(1..)) {

@@ -24,7 +24,7 @@ const READ_AHEAD_MAX: usize = BYTES_MAX / 4 * 3;
 /// The process-wide counter for connection IDs.
 static CONNECTIONS: AtomicU64 = AtomicU64::new(0);
 
-/// Completes when the connection has to be closed.
+/// A future that completes when the connection has to be closed.
 pub(super) type Evicted = oneshot::Receiver<()>;
 
 /// The accounts of one service.

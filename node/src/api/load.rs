@@ -42,7 +42,7 @@ const RESULTS_MAX: usize = 256;
 /// The progress of one `Load` call.
 #[derive(Default)]
 struct LoadState {
-    /// True once the client has closed its request stream.
+    /// Whether the client has closed its request stream.
     input_closed: bool,
     /// The number and total size of the events that await admission.
     submitted: usize,
@@ -192,7 +192,7 @@ impl LoadState {
         }
     }
 
-    /// Drains the drop notifications, and turns those about this call's events into refusals.
+    /// Drains the drop notifications, and reports each dropped event of this call as a refusal.
     fn on_dropped(
         &mut self,
         first: Dropped,

@@ -78,8 +78,8 @@ impl CertifiedView {
         Ok(pb::RowsReply { decision, proofs: page.proofs, next })
     }
 
-    /// Adds the rows of a range until the page is full. Returns the first key of the next page, or an empty
-    /// key at the end of the range.
+    /// Adds the rows of a range until the page is full, and returns the first key of the next page, or an
+    /// empty key at the end of the range.
     fn scan_into(
         &self,
         height: Height,

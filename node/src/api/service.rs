@@ -20,7 +20,7 @@ const UNREAD_MAX: usize = 1;
 pub(super) struct Service {
     pub(super) reads: Arc<ReadPool>,
     pub(super) peers: PeerList,
-    /// Becomes true when the server shuts down.
+    /// A flag that becomes true when the server shuts down.
     pub(super) shutdown: watch::Receiver<bool>,
 }
 

@@ -24,8 +24,8 @@ pub(super) struct ScheduledEvent {
     pub(super) event: Vec<u8>,
 }
 
-/// Sends all events on schedule. Returns when every event has an outcome, or `timeout` after the last
-/// scheduled time.
+/// Sends all events on schedule. The function returns when every event has an outcome, or `timeout` after the
+/// last scheduled time.
 pub(super) async fn run(
     client: &mut Client,
     events: Vec<ScheduledEvent>,

@@ -107,8 +107,8 @@ fn parse(stat: &str) -> Option<(String, u64)> {
     Some((name, user.saturating_add(system).saturating_mul(TICK_US)))
 }
 
-/// Measures the CPU time in ns to verify the signatures of one event. Returns 0 if the time cannot be
-/// measured.
+/// Measures the CPU time in ns to verify the signatures of one event. The function returns 0 if the time
+/// cannot be measured.
 pub(super) fn signature_ns<'a>(events: impl Iterator<Item = &'a [u8]>, producers: &[Producer]) -> u64 {
     let bundles: BTreeMap<_, _> =
         producers.iter().map(|producer| (producer.keys.bundle().kid(), producer.keys.bundle())).collect();

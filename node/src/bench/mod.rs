@@ -3,7 +3,7 @@
 //! **Open loop**: each event has a scheduled time that does not depend on earlier events. Latency counts from
 //! that time, not from the actual send, so a stalled cluster shows in every delayed event.
 //!
-//! **Promises**: events are signed before the clock starts. Every event is counted as applied, ended with
+//! **Guarantees**: events are signed before the clock starts. Every event is counted as applied, ended with
 //! another code, refused or without outcome. CPU time is reported separately for nodes, their threads and
 //! this process. Each round is compared with the cost of signature verification alone.
 //!

@@ -155,8 +155,8 @@ async fn wait_until_drained(clients: &mut [Client]) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Searches for the highest sustained rate: doubles the rate until a round fails, then bisects. Returns all
-/// rounds.
+/// Searches for the highest sustained rate: doubles the rate until a round fails, then bisects. The function
+/// returns all rounds.
 pub(crate) async fn highest(
     clients: &mut [Client],
     producers: &mut [Producer],

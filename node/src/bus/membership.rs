@@ -20,7 +20,7 @@ impl Membership {
         Self { committee: engine.genesis.committee(), key: key.to_vec() }
     }
 
-    /// Applies the stored epoch changes. Returns whether the epoch has advanced.
+    /// Applies the stored epoch changes, and returns whether the epoch has advanced.
     pub(super) fn refresh(&mut self, engine: &EngineHandle) -> Result<bool, StoreReadError> {
         let before = self.committee.epoch;
         while let Some(bytes) = engine.payload.epoch_change(self.committee.epoch).map_err(store_error)? {

@@ -7,10 +7,10 @@
 //! ```
 //!
 //! **Guarantees**: consensus never waits for a broker. The threads do not use topics whose settings can lose
-//! records; they log the problem and wait until an operator fixes it. Kafka errors are retried, and a failed
-//! store read stops the node.
+//! records. The threads log the problem and wait until an operator fixes it. Kafka errors are retried, and a
+//! failed store read stops the node.
 
-// Numbers come from a broker here, and an overflow would end the process.
+// This module computes with numbers from a broker, and an overflow would end the process.
 #![deny(clippy::arithmetic_side_effects, clippy::indexing_slicing)]
 
 mod inbound;
@@ -145,7 +145,7 @@ impl Bus {
         drop(self.runtime.block_on(timeout(RETRY_INTERVAL, stopped.wait_for(|stop| *stop))));
     }
 
-    /// Repeats `work` until it succeeds. Returns `None` if the node stops first.
+    /// Repeats `work` until it succeeds. The function returns `None` if the node stops first.
     fn retry<T>(&self, mut work: impl FnMut() -> Result<T, KafkaError>) -> Option<T> {
         while !self.is_stopped() {
             match work() {
@@ -183,7 +183,7 @@ impl Bus {
         };
         let mut logged: Vec<String> = Vec::new();
         while let Some(problems) = self.retry(problems) {
-            // Both threads share this gauge, so each adds only its own change.
+            // Both threads share this gauge, so each thread adds only its own change.
             let count = |problems: &[String]| i64::try_from(problems.len()).unwrap_or(i64::MAX);
             self.metrics.topic_problems.add(count(&problems).saturating_sub(count(&logged)));
             let new = problems.iter().filter(|problem| !logged.contains(problem));

@@ -1,7 +1,8 @@
 //! Read access to the certified chain, shared by the API, the bus and the commands.
 //!
-//! A [`CertifiedView`] fixes the newest certified height when it is created, so all proofs in one response refer to the same height.
-//! Its methods block on disk reads and never write. They return an error for pruned or corrupt data.
+//! A [`CertifiedView`] fixes the newest certified height when it is created, so all proofs in one response
+//! refer to the same height. The view's methods block on disk reads and never write. The methods return an
+//! error for pruned or corrupt data.
 //!
 //! - `proofs` builds proofs of decisions, and receipts.
 //! - `outbound` rebuilds the outbound records of a block.

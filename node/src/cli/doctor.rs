@@ -25,9 +25,10 @@ use crate::time::{now_ms, utc_from_ms};
 /// Timeout for a TCP connection to a peer.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 const GIB: u64 = 1024 * 1024 * 1024;
-/// Less free space is an error: RocksDB needs space for compaction, and a full disk halts the node.
+/// Free space below this limit is an error: RocksDB needs space for compaction, and a full disk halts the
+/// node.
 const FREE_BYTES_MIN: u64 = GIB;
-/// Less free space is a warning: 100 GiB last three days at 100 events per second.
+/// Free space below this limit causes a warning: 100 GiB last three days at 100 events per second.
 const FREE_BYTES_WARN: u64 = 100 * GIB;
 /// Disk growth per hour at 100 events per second. An event needs 3.5 KB with hybrid signatures, plus 0.5 KB
 /// of state.

@@ -7,7 +7,7 @@ use cybermesh_proto::{Code, Refusal};
 use crate::client::ClientError;
 use crate::setup::SetupError;
 
-/// The exit code after the reader of the output has gone. Shells report the same number for SIGPIPE.
+/// The exit code after the reader has closed the output pipe. Shells report the same number for SIGPIPE.
 pub(crate) const EXIT_CLOSED_PIPE: u8 = 141;
 
 /// The exit codes of every command.

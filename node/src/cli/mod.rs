@@ -1,6 +1,7 @@
 //! The command line: parses the arguments and dispatches to one module for each command.
 //!
-//! A command returns an [`output::Answer`] or a [`Failure`]. [`output`] prints either as text or as JSON.
+//! A command returns an [`output::Answer`] or a [`Failure`]. [`output`] prints the answer or failure as text
+//! or JSON.
 
 mod audit;
 mod bench;

@@ -193,7 +193,8 @@ pub(super) fn judge(arguments: &Judge) -> Result<Answer, Failure> {
     })
 }
 
-/// Returns the action of the subject's operator rule in `scope`. Fails unless exactly one such rule exists.
+/// Returns the action of the subject's operator rule in `scope`. The function fails unless exactly one such
+/// rule exists.
 async fn only_rule(client: &mut Client, subject: &Subject, scope: &str) -> Result<RuleAction, Failure> {
     let mut found = Vec::new();
     for action in [RuleAction::Deny, RuleAction::Allow, RuleAction::Quarantine] {

@@ -34,7 +34,7 @@ impl PassphraseFile {
         Self { passphrase_file: self.passphrase_file.clone() }
     }
 
-    /// Opens a key file. Reads the passphrase only if the file is encrypted.
+    /// Opens a key file. The function reads the passphrase only if the file is encrypted.
     pub(super) fn open(&self, file: &Path) -> Result<KeySet, Failure> {
         std::fs::metadata(file).map_err(|error| Failure::file(file, &error))?;
         let keys = open_keys(file, || self.read(file))?;

@@ -214,7 +214,7 @@ async fn ready(cluster: &mut LocalCluster) -> Result<(), SetupError> {
     }
 }
 
-/// Restarts every node that exits. Returns only on an error.
+/// Restarts every node that exits. The function returns only on an error.
 async fn supervise(cluster: &mut LocalCluster) -> Result<(), SetupError> {
     let mut ticker = interval(POLL_INTERVAL);
     loop {

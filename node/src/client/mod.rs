@@ -1,11 +1,11 @@
 //! A verifying gRPC client that trusts no node.
 //!
-//! **Promises**: [`Client`] returns decided data only after verifying it against the genesis hash. The
+//! **Guarantees**: [`Client`] returns decided data only after verifying it against the genesis hash. The
 //! documentation of each method names the parts that cannot be proven, such as a node's status or the
 //! completeness of a list.
 //!
-//! **Refuses**: replies without a proof, from another chain or a past epoch, or to another request
-//! ([`ClientError::InvalidReply`]).
+//! **Refusals**: the client refuses replies without a proof, from another chain or a past epoch, or to
+//! another request ([`ClientError::InvalidReply`]).
 //!
 //! **Limits**: one node cannot prove that no newer decision exists, so every result includes its height and
 //! time.

@@ -231,7 +231,7 @@ impl Client {
     }
 
     /// Returns the outcome and receipt of an item. For a redriven event, the outcome belongs to the redrive.
-    /// Returns `None` if the node has no certified outcome within `wait_ms`.
+    /// The function returns `None` if the node has no certified outcome within `wait_ms`.
     pub async fn item(&mut self, id: ItemId, wait_ms: u32) -> Result<Option<ProvenItem>, ClientError> {
         self.receipt(pb::ItemRequest { wait_ms, ..receipt_request(id) }, id).await
     }

@@ -154,8 +154,8 @@ fn unknown(name: &str, written: &str) -> SetupError {
     SetupError::new(Code::ConfigField, format!("{written} is not a setting"), note)
 }
 
-/// Converts a TOML value to the syntax of environment variables. Returns `None` for types that no setting
-/// uses.
+/// Converts a TOML value to the syntax of environment variables. The function returns `None` for types that
+/// no setting uses.
 fn as_text(value: &Value) -> Option<String> {
     match value {
         Value::String(text) => Some(text.clone()),

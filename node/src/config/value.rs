@@ -18,7 +18,7 @@ pub trait Setting: Sized {
     /// Describes the valid values, for error messages.
     fn form() -> String;
 
-    /// Parses a value. Returns `None` if the text is invalid.
+    /// Parses a value. The function returns `None` if the text is invalid.
     fn parse(text: &str) -> Option<Self>;
 
     /// Converts the text of a valid value to TOML syntax.
@@ -86,11 +86,11 @@ pub struct Hex32(pub [u8; 32]);
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Host(pub String);
 
-/// Names with their values.
+/// A set of name-value pairs.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Pairs(pub BTreeMap<String, String>);
 
-/// Addresses by validator's name.
+/// Peer addresses by validator name.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Peers(pub BTreeMap<String, String>);
 

@@ -66,7 +66,7 @@ impl Authority {
         Ok(Self { issuer: Issuer::new(params, key), certificate })
     }
 
-    /// Opens a CA from its key file. Calls `passphrase` only if the key is encrypted.
+    /// Opens a CA from its key file. The function calls `passphrase` only if the key is encrypted.
     pub fn open<E: From<SetupError>>(
         key_file: &Path,
         passphrase: impl FnOnce() -> Result<String, E>,

@@ -54,7 +54,7 @@ pub(super) enum Readers {
     All,
 }
 
-/// Creates a file, and syncs the file and its directory. Fails if the file exists.
+/// Creates a file, and syncs the file and its directory. The function fails if the file exists.
 pub(super) fn write_new(path: &Path, bytes: &[u8], readers: Readers) -> Result<(), SetupError> {
     let mode = if readers == Readers::Owner { 0o600 } else { 0o644 };
     let written = fs::OpenOptions::new()

@@ -33,8 +33,8 @@ pub struct JoinPlan {
     pub settings: Vec<(String, String)>,
 }
 
-/// Creates the home of a joining node, with new keys. Returns the validator entry and the public key file,
-/// which administrators need to add the validator.
+/// Creates the home of a joining node, with new keys. The function returns the validator entry and the public
+/// key file, which administrators need to add the validator.
 pub fn make_joining(
     folder: &Path,
     plan: &JoinPlan,
@@ -112,8 +112,8 @@ pub(super) fn write_home(
     stores::init_data(folder, plan.chain)
 }
 
-/// Generates keys and writes their private and public files. Returns the keys and the path of the public
-/// file.
+/// Generates keys and writes their private and public files. The function returns the keys and the path of
+/// the public file.
 pub fn new_keys(
     file: &Path,
     role: KeyRole,

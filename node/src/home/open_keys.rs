@@ -28,7 +28,7 @@ const FILE_BYTES_MAX: usize = 64 * 1024;
 const ROLES: [KeyRole; 5] =
     [KeyRole::Producer, KeyRole::Service, KeyRole::Agent, KeyRole::Administrator, KeyRole::Validator];
 
-/// Opens a key file of either format. Calls `passphrase` only if the file is encrypted.
+/// Opens a key file of either format. The function calls `passphrase` only if the file is encrypted.
 pub fn open_keys<E: From<SetupError>>(
     file: &Path,
     passphrase: impl FnOnce() -> Result<String, E>,

@@ -191,7 +191,7 @@ fn instance(data: &Data) -> Result<InstanceId, SetupError> {
     Ok(instance)
 }
 
-/// Reads the instance id. Returns `None` if neither the id nor any store exists.
+/// Reads the instance id. The function returns `None` if neither the id nor any store exists.
 fn read_instance(data: &Data) -> Result<Option<InstanceId>, SetupError> {
     if data.instance.exists() {
         let bytes = layout::read(&data.instance, INSTANCE_BYTES_MAX)?;
@@ -303,7 +303,7 @@ impl LostStoreMarker {
         )
     }
 
-    /// Removes the marker durably. Call this only after the core has reported the end of recovery.
+    /// Removes the marker durably. Call this method only after the core has reported the end of recovery.
     pub fn clear(&self) -> io::Result<()> {
         match fs::remove_file(&self.path) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),

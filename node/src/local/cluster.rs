@@ -196,7 +196,7 @@ impl LocalCluster {
         Endpoints { genesis: self.chain, nodes, brokers, tls: None }
     }
 
-    /// Connects to a node. Returns `None` if the connection fails.
+    /// Connects to a node. The function returns `None` if the connection fails.
     pub async fn client(&self, index: usize) -> Option<Client> {
         let endpoint = self.nodes.get(index)?.endpoint();
         Client::connect(&Channels::default(), &endpoint, self.chain).await.ok()

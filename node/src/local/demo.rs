@@ -71,7 +71,7 @@ pub async fn demo(cluster: &mut LocalCluster) -> Result<(), SetupError> {
     run(cluster, &["verify", "receipt", &receipt, "--genesis", &chain, "--producer", &producer])
 }
 
-/// Kills the leader, measures the pause of decisions and that of records, and starts the node again.
+/// Kills the leader, measures how long decisions and outbound records pause, and restarts the node.
 async fn kill_leader(cluster: &mut LocalCluster, background: &Background) -> Result<(), SetupError> {
     let Background { producers, count, .. } = background;
     let leader = leader(cluster).await.unwrap_or_default();
@@ -82,7 +82,7 @@ async fn kill_leader(cluster: &mut LocalCluster, background: &Background) -> Res
     let mut survivor = survivor.ok_or_else(unreachable)?;
     let killed = Instant::now();
     cluster.kill(leader).map_err(|error| SetupError::file(&cluster.folder, &error))?;
-    // A count above this one includes an event that was sent after the kill.
+    // Once more than `sent` events are decided, at least one decided event was sent after the kill.
     let sent = count.sent.load(Ordering::Relaxed);
     print_line(&format!("{name} is down"));
     until(cluster, "new decisions", async || decided(&mut survivor, producers).await > Some(sent)).await?;
@@ -94,7 +94,7 @@ async fn kill_leader(cluster: &mut LocalCluster, background: &Background) -> Res
     print_line(
         "one node at a time publishes records; if that node fails, the next takes over after about 10 s",
     );
-    // The embedded broker keeps 5 MiB of a partition: on a slow machine, more events would overrun that.
+    // The embedded broker keeps 5 MiB of a partition: on a slow machine, more events would exceed that limit.
     background.end.send_replace(true);
     cluster.start(leader)?;
     wait_for_catch_up(cluster, leader).await?;
@@ -171,7 +171,7 @@ async fn height(cluster: &LocalCluster, index: usize) -> Option<u64> {
     Some(status.certified)
 }
 
-/// Waits for `condition`. Fails on a timeout, or if a node exits.
+/// Waits for `condition`. The function fails on a timeout, or if a node exits.
 async fn until(
     cluster: &mut LocalCluster,
     what: &'static str,

@@ -36,8 +36,8 @@ pub(super) struct Counters {
     pub(super) lost: AtomicU64,
 }
 
-/// Sends findings about `subject`, rotating through `producers`, until `end` is set. Then waits for the last
-/// outcomes and returns the id of the first event.
+/// Sends findings about `subject`, rotating through `producers`, until `end` is set. The function then waits
+/// for the last outcomes and returns the id of the first event.
 pub(super) fn stream(
     bus: &Connection,
     genesis: &TrustedGenesis,

@@ -1,6 +1,6 @@
 //! A cluster of real `cybermesh` processes on this machine, for `cybermesh dev`, the demo and tests.
 //!
-//! **Promises**: each node is a separate process with its own log file. No node outlives the process that
+//! **Guarantees**: each node is a separate process with its own log file. No node outlives the process that
 //! created the cluster.
 
 mod cluster;

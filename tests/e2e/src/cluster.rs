@@ -297,7 +297,7 @@ impl TestCluster {
         self.local.nodes.iter().enumerate().filter(|(_, node)| node.pid().is_some()).map(|(index, _)| index)
     }
 
-    /// Waits until `condition` is true. Fails after [`TIMEOUT`] or when a node exits.
+    /// Waits until `condition` is true. The function fails after [`TIMEOUT`] or when a node exits.
     pub async fn until(
         &mut self,
         what: &str,

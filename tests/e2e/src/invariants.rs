@@ -15,9 +15,9 @@ use crate::error::ensure;
 use crate::load::Sent;
 use crate::{TestCluster, TestError};
 
-/// The most items that a node returns in one response.
+/// The maximum number of items that a node returns in one response.
 const PAGE: u32 = 100;
-/// The most events listed in a failure message.
+/// The maximum number of events listed in a failure message.
 const LISTED_MAX: usize = 10;
 
 /// An event's producer, stream and sequence number.

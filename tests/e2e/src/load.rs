@@ -86,7 +86,7 @@ impl Load {
         self.count.done.load(Ordering::Relaxed)
     }
 
-    /// Waits until `events` more events have an outcome. Fails if a session fails.
+    /// Waits until `events` more events have an outcome. The function fails if a session fails.
     pub async fn await_events(&mut self, cluster: &mut TestCluster, events: u64) -> Result<(), TestError> {
         let goal = self.done() + events;
         let mut sessions = Ok(());
@@ -122,14 +122,14 @@ impl Load {
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// The time without any outcome after which a session moves to the next node.
 const SILENCE_MAX: Duration = Duration::from_secs(10);
-/// The most events in one request, about 100 KiB.
+/// The maximum number of events in one request, about 100 KiB.
 const EVENTS_PER_MESSAGE: usize = 256;
-/// The most requests queued for the connection.
+/// The maximum number of requests queued for the connection.
 const MESSAGES: usize = 4;
 
 /// The limits on a session's sending speed.
 struct Pace {
-    /// The most events without an outcome.
+    /// The maximum number of events without an outcome.
     in_flight: usize,
     /// The average events per second since the start. A delayed session catches up.
     rate: u64,
@@ -265,7 +265,7 @@ impl Session {
         Ok(())
     }
 
-    /// Handles a reply. Returns whether any event got its certified outcome.
+    /// Handles a reply, and returns whether any event got its certified outcome.
     fn on_reply(&mut self, call: &mut Call, reply: &pb::LoadReply) -> Result<bool, TestError> {
         let index = |number: u64| usize::try_from(number).ok();
         for refused in &reply.refused {

@@ -100,8 +100,8 @@ enum Scenario {
         #[arg(long, default_value_t = 500)]
         rate: u64,
     },
-    /// Sends events through Kafka while nodes are killed and the broker restarts. Needs `scripts/kafka.sh
-    /// run`.
+    /// Sends events through Kafka while nodes are killed and the broker restarts. The scenario needs
+    /// `scripts/kafka.sh run`.
     Kafka {
         /// The number of kills.
         #[arg(long, default_value_t = 4)]
@@ -173,15 +173,15 @@ enum Scenario {
     },
     /// Stops the broker while events arrive through the API.
     BrokerOutage {
-        /// The duration of the outage in seconds. The load generator gives up after 180.
+        /// The duration of the outage in seconds. The load generator gives up after 180 s.
         #[arg(long, default_value_t = 60)]
         seconds: u64,
     },
     /// Stops the broker for three times the maximum event age while producers keep writing.
     LongOutage,
-    /// Gives one node a wrong Kafka password. Needs `KAFKA_SECURE=1 scripts/kafka.sh run`.
+    /// Gives one node a wrong Kafka password. The scenario needs `KAFKA_SECURE=1 scripts/kafka.sh run`.
     WrongPassword,
-    /// Removes each required Kafka ACL in turn. Needs `KAFKA_SECURE=1 scripts/kafka.sh run`.
+    /// Removes each required Kafka ACL in turn. The scenario needs `KAFKA_SECURE=1 scripts/kafka.sh run`.
     MissingAcls,
     /// Registers, renews and revokes a key, and changes the validator set.
     Governance,

@@ -13,8 +13,8 @@ use tokio::process::Command;
 use crate::error::ensure;
 use crate::{TestCluster, TestError};
 
-/// Sends a GET request. Returns a line reader that includes the headers, since a streamed response never
-/// ends.
+/// Sends a GET request. The function returns a line reader that includes the headers, since a streamed
+/// response never ends.
 pub(crate) async fn get(address: SocketAddr, path: &str) -> Result<Lines<BufReader<TcpStream>>, TestError> {
     let mut stream = TcpStream::connect(address).await?;
     let request = format!("GET {path} HTTP/1.1\r\nhost: {address}\r\nconnection: close\r\n\r\n");

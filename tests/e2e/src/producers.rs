@@ -179,8 +179,8 @@ impl KafkaProducers {
             .collect()
     }
 
-    /// Waits for all outcomes and dead letters, and compares them with the expected sets. Returns the number
-    /// of rejected events.
+    /// Waits for all outcomes and dead letters, and compares them with the expected sets. The function
+    /// returns the number of rejected events.
     pub(crate) async fn check_outcomes(
         &mut self,
         cluster: &mut TestCluster,

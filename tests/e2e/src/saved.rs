@@ -40,7 +40,8 @@ fn alter(all: &mut [Saved], one: usize) {
     value.flat_map(|value| value.last_mut()).for_each(|byte| *byte ^= 1);
 }
 
-/// Saves all outbound topics, stops the broker, and runs the checks. Returns the number of records.
+/// Saves all outbound topics, stops the broker, and runs the checks. The function returns the number of
+/// records.
 pub(crate) async fn check(cluster: &TestCluster) -> Result<usize, TestError> {
     let connection = cluster.brokers.clone().ok_or_else(broker::missing)?;
     let topics = Topics::new(&cluster.local.genesis).ok_or_else(broker::missing)?;

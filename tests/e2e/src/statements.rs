@@ -118,7 +118,7 @@ impl Statements {
     }
 }
 
-/// Splits off the first record. Returns `None` if the record is incomplete.
+/// Splits off the first record. The function returns `None` if the record is incomplete.
 fn record(bytes: &[u8]) -> Option<(Kind, &[u8], &[u8])> {
     let (kind, rest) = bytes.split_first()?;
     let (length, rest) = rest.split_first_chunk::<4>()?;

@@ -44,7 +44,7 @@ pub trait SignScheme: fmt::Debug {
     /// Returns the scheme that the genesis declares.
     fn scheme(&self) -> Scheme;
 
-    /// A validator of this name with its signer.
+    /// Returns the validator with this name, and its signer.
     fn validator(&self, name: &str) -> (Validator, Rc<dyn Signer>);
 
     /// Returns an Ed25519 or ML-DSA-65 key for an account.
@@ -75,7 +75,7 @@ impl Keys {
     }
 }
 
-/// The scheme of a keyed hash.
+/// The simulated signature scheme, based on a keyed hash.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct KeyedHash;
 

@@ -63,7 +63,7 @@ thread_local! {
     static CACHE: RefCell<BTreeMap<Shape, Rc<Setup>>> = const { RefCell::new(BTreeMap::new()) };
 }
 
-/// The setup of this shape.
+/// Returns the setup for these parameters.
 #[must_use]
 pub fn setup(shape: Shape) -> Rc<Setup> {
     let known = CACHE.with_borrow(|cached| cached.get(&shape).cloned());

@@ -115,13 +115,13 @@ impl Row {
         self.reached.iter_mut().zip(other.reached).for_each(|(sum, count)| *sum += count);
     }
 
-    /// The hits of R1 to R16 as cells.
+    /// Formats the hit counts of R1 to R16 as table cells.
     #[must_use]
     pub fn rules(&self) -> String {
         self.reached.iter().skip(1).map(|count| format!("{:>7}", short(*count))).collect()
     }
 
-    /// The injections as one cell.
+    /// Formats the injection counts as one table cell.
     #[must_use]
     pub fn injections(&self) -> String {
         let noted = self.noted.iter().filter(|(kind, _)| !kind.starts_with("refused"));

@@ -10,13 +10,14 @@ use crate::lexer::{is_word_char, lex};
 use crate::tree::{File, assert_no_findings, files};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-/// Re-exports followed for one path. The limit ends glob imports that refer to each other.
+/// The maximum number of re-exports followed for one path. The limit ends glob imports that refer to each
+/// other.
 const MAX_REEXPORTS: usize = 6;
 
 /// The segments of a path such as `crate::store::Head`.
 type Path<'a> = Vec<&'a str>;
 
-/// For each module, the modules that it imports, each with one of the imported names.
+/// The modules that each module imports, each with one of the imported names.
 type Graph<'a> = BTreeMap<&'a str, BTreeMap<&'a str, &'a str>>;
 
 #[derive(Default)]
@@ -120,7 +121,7 @@ impl<'a> Modules<'a> {
         Self(modules)
     }
 
-    /// Returns the folder that `crate::` means. For shared code of integration tests, that is `tests`.
+    /// Returns the folder that `crate::` means. For shared code of integration tests, that folder is `tests`.
     fn crate_root(&self, module: &'a str) -> Option<&'a str> {
         match self.0.get(module) {
             Some(found) if !found.is_crate_root => self.crate_root(parent(module)?),

@@ -5,7 +5,7 @@ use std::fs;
 use crate::lexer::lex;
 use crate::tree::{assert_no_findings, files, root};
 
-/// A type of `proto`, and the words of `docs/wire.md` that its table or tuple follows.
+/// Pairs of a `proto` type and the text that precedes its table or tuple in `docs/wire.md`.
 const LAYOUTS: &[(&str, &str)] = &[
     ("AdministratorSet", "| administrators |"),
     ("RecoveryRequest", "**recovery request**"),

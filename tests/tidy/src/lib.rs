@@ -2,7 +2,7 @@
 //!
 //! Each module reads the files of the checkout and checks one property: the direction of dependencies and
 //! imports, the length of files, names and sentences, links, and the content of the shipped binary. A failed
-//! test lists every finding with its file and says how to mend it. The crate exports nothing.
+//! test lists every finding with its file and says how to fix it. The crate exports nothing.
 
 #![cfg(test)]
 

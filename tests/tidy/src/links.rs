@@ -52,7 +52,7 @@ fn anchors(text: &str) -> BTreeSet<String> {
             .filter(|c| c.is_alphanumeric() || " -_".contains(*c))
             .map(|c| if c == ' ' { '-' } else { c })
             .collect();
-        // A heading that is there twice gets -1, -2, …
+        // A repeated heading gets the suffix -1, -2, …
         let again = (1..).map(|n| format!("{slug}-{n}"));
         let free = std::iter::once(slug.clone()).chain(again).find(|s| !found.contains(s));
         found.extend(free);

@@ -5,7 +5,7 @@ use crate::tree::{assert_no_findings, root};
 use std::fs;
 use toml::{Table, Value};
 
-/// Crates whose result every replica must reproduce: they get the whole list of forbidden names.
+/// Crates whose result every replica must reproduce. These crates get the whole list of forbidden names.
 const DETERMINISTIC: &[&str] = &["proto", "consensus", "mempool", "executor"];
 /// The folders that get the list without its deterministic part. Clippy uses the nearest file upwards, so
 /// `proto/keys`, which does I/O, needs a copy of its own below `proto`.
@@ -15,7 +15,7 @@ fn read(path: &str) -> String {
     fs::read_to_string(root().join(path)).unwrap_or_else(|e| panic!("{path}: {e}"))
 }
 
-/// The source, with or without the lines between the marks.
+/// Returns the source configuration, with or without its deterministic sections.
 fn source(deterministic: bool) -> Table {
     let mut inside = false;
     let mut text = String::new();

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 /// Maps a rule number to the file and line of its first occurrence.
 type Seen = BTreeMap<u32, String>;
 
-/// Rules that a comment of this line names: `// R4`, `// R4, R5: why`. Doc comments explain and do not mark.
+/// Rules that a comment of this line names: `// R4`, `// R4, R5: why`. Doc comments do not count as markers.
 fn marked(line: &str) -> Vec<u32> {
     let Some(at) = line.find("// R").filter(|at| !line[..*at].ends_with('/')) else {
         return Vec::new();

@@ -29,7 +29,7 @@ pub fn packages(crate_name: &str, edges: &[&str]) -> Vec<Package> {
     packages
 }
 
-/// `name v1.2.3 (…)|feature,feature`
+/// Parses a line of the form `name v1.2.3 (…)|feature,feature`.
 fn package(line: &str) -> Option<Package> {
     let (package, features) = line.split_once('|')?;
     let features = features.split_once(' ').map_or(features, |(list, _repeated)| list);

@@ -75,7 +75,7 @@ pub fn assert_no_findings(findings: &[String], advice: &str) {
 
 #[test]
 fn a_test_built_from_another_checkout_is_refused() {
-    // Clones share a target directory, and cargo may take another clone's product for a fresh one.
+    // Clones share a target directory, and cargo may treat another clone's build artifact as up to date.
     let here = std::env::var("CARGO_MANIFEST_DIR").unwrap();
     assert_eq!(
         env!("CARGO_MANIFEST_DIR"),

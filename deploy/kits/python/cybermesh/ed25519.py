@@ -50,7 +50,7 @@ def key_is_valid(key: bytes) -> bool:
 
 
 def _read(key: bytes, message: bytes, signature: bytes):
-    """A, R, s and k, or None where a length, s or an encoding is wrong."""
+    """Returns A, R, s and k, or None if a length, s or an encoding is invalid."""
     if len(key) != 32 or len(signature) != 64:
         return None
     s = int.from_bytes(signature[32:], "little")
@@ -62,7 +62,7 @@ def _read(key: bytes, message: bytes, signature: bytes):
 
 
 def _decode(data: bytes):
-    """The point of an encoding, canonical or not; None when no point has this y."""
+    """Decodes a point from a possibly non-canonical encoding, or returns None if no point has this y."""
     if len(data) != 32:
         return None
     number = int.from_bytes(data, "little")
@@ -88,7 +88,7 @@ def _encode(point) -> bytes:
 
 
 def _add(one, other):
-    # Adds two points with the complete formula, which also handles equal, opposite and small-order points.
+    # The addition formula is complete, so it also handles equal, opposite and small-order points.
     (x1, y1, z1, t1), (x2, y2, z2, t2) = one, other
     a, b = (y1 - x1) * (y2 - x2) % P, (y1 + x1) * (y2 + x2) % P
     c, d = 2 * D * t1 * t2 % P, 2 * z1 * z2 % P

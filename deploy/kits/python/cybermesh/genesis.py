@@ -247,7 +247,7 @@ class Genesis(Record):
             ensure(possible, "genesis.field", "the continued height is too large")
 
     def _check_keys_distinct(self) -> None:
-        # Refuses a duplicate key, which would let one role sign for another.
+        # A duplicate key would let one role sign for another.
         bundles = [*self.administrators.keys, *(key.bundle for key in self.registry)]
         keys = self.validators.all_keys() + [one.key for bundle in bundles for one in bundle.content]
         ensure(len(set(keys)) == len(keys), "key.duplicate", "duplicate key in the genesis")

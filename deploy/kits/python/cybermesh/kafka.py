@@ -239,7 +239,7 @@ def follow_records(settings: dict, records: RecordVerifier, tail: int | None = N
 
 
 class _Gaps:
-    """Finds the gaps that do not show between the numbers of two proven records."""
+    """Finds the gaps that the sequence numbers of consecutive proven records do not reveal."""
 
     def __init__(self, records: RecordVerifier):
         self.records = records
@@ -272,7 +272,7 @@ class _Gaps:
         }
 
     def missing(self, announced: dict, ends: dict) -> list:
-        """A GAP without a leaf for each partition that was read to its end, and lacks an announced number."""
+        """Reports a GAP without a leaf for each fully read partition that lacks an announced number."""
         lacking = {partition_id: head for partition_id, head in announced.items() if self._lacks(partition_id, head)}
         self.reported |= lacking
         last = self.records.last

@@ -58,7 +58,7 @@ def open_key_file(path: str, passphrase: str | None = None) -> KeySet:
 
 
 def parse_private(text: str, passphrase: str | None = None) -> KeySet:
-    """The keys of the text of a private key file."""
+    """Parses the keys from the text of a private key file."""
     if text.startswith(OPEN_TITLE):
         return _parse_open(text)
     head, blank, rest = text.partition("\n\n")
@@ -97,7 +97,7 @@ def _parse_open(text: str) -> KeySet:
 
 
 def read_passphrase(path: str | None) -> str | None:
-    """The line of a passphrase file, if a file is named."""
+    """Reads the passphrase from a file, if a file is given."""
     if path is None:
         return None
     with open(path, encoding="utf-8") as file:

@@ -37,7 +37,7 @@ class KeyBundle(Newtype):
 
     @classmethod
     def of(cls, keys):
-        """A bundle of (algorithm, key) pairs, checked."""
+        """Builds and validates a bundle from (algorithm, key) pairs."""
         bundle = cls([BundleKey(algorithm=algorithm, key=key) for algorithm, key in keys])
         ensure(len(bundle.content) <= SIGNATURES_MAX, "key.bundle", "too many keys")
         bundle.check_shape()

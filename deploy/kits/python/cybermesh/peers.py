@@ -10,7 +10,7 @@ from .statements import Attestation, SignedRecoveryReport, SignedBatchHeader, Si
 
 
 def check_shapes(*parts) -> None:
-    """Checks the shape of each part that is there, in order."""
+    """Checks the structure of each part that is present, in order."""
     for part in parts:
         if part is not None:
             part.check_shape()

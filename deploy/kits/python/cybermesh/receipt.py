@@ -135,7 +135,10 @@ def verify_receipt(
 
 
 def prove(message, chain: bytes, known: KnownEpochs) -> Decision:
-    """Verifies the decision of a receipt or commits record. Returns the certified decision that proves it."""
+    """Verifies the decision of a receipt or commits record.
+
+    The function returns the certified decision that proves it.
+    """
     return _prove(message.decision, _certified(message, chain), known)
 
 

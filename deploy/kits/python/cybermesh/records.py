@@ -227,7 +227,7 @@ class RecordVerifier:
             one[2] = new if one[2] == old else one[2]
 
     def last(self, partition_id: tuple) -> int | None:
-        """The newest number applied of a partition."""
+        """Returns the last applied sequence number of a partition."""
         return len(self.known.committees) - 1 if partition_id == EPOCHS else self.streams[partition_id].last
 
     def skip_to(self, partition_id: tuple, number: int) -> None:

@@ -118,7 +118,10 @@ def follow_rules(settings: dict, genesis: bytes, chain: bytes, nodes: list, tls=
 
 
 def load_rules(records: RecordVerifier, nodes: list, tls=None) -> dict | None:
-    """Loads the rules of the newest proven height and advances `records`. Returns None if too few nodes answer."""
+    """Loads the rules of the newest proven height and advances `records`.
+
+    The function returns None if too few nodes answer.
+    """
     nodes = set(nodes)
     faulty = (len(records.known.committees[-1].validators.content) - 1) // 3
     needed = min(faulty + 1, len(nodes))
@@ -143,7 +146,7 @@ def load_rules(records: RecordVerifier, nodes: list, tls=None) -> dict | None:
 
 
 def _answers(nodes, ask):
-    """Asks all nodes at once. Yields node and result as they come, and logs each failure."""
+    """Queries all nodes concurrently, yields each (node, result) on arrival, and logs each failure."""
     pool = ThreadPoolExecutor(max(len(nodes), 1))
     asked = {pool.submit(ask, node): node for node in nodes}
     pool.shutdown(wait=False)
@@ -247,7 +250,7 @@ def _decision(records: RecordVerifier, proof: dict) -> Decision:
         decision_proof = HISTORY, HistoryProof(
             decision=_decode(Decision, proof["newer"]), certificate=certificate, path=path
         )
-    # A proof can record the end of an epoch, and several threads run this: each works on a copy.
+    # A proof can record the end of an epoch, so each thread works on its own copy.
     known = copy(records.known)
     known.ends = list(known.ends)
     top = prove(SimpleNamespace(decision=decision, decision_proof=decision_proof), records.chain, known)

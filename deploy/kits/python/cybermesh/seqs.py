@@ -19,7 +19,7 @@ class Seqs:
         )
 
     def next(self, kid: bytes, stream: int) -> int | None:
-        """Consumes and returns a stream's next number. Returns None for an unknown stream."""
+        """Consumes and returns a stream's next number. The function returns None for an unknown stream."""
         spend = "UPDATE spent SET seq = seq + 1 WHERE kid = ? AND stream = ? RETURNING seq"
         rows = self.file.execute(spend, (kid, stream)).fetchall()
         return rows[0][0] if rows else None

@@ -79,7 +79,7 @@ def verify_consistency(old_size: int, old_root: bytes, new_size: int, new_root: 
 
 
 def _check_lengths(*digests: bytes) -> None:
-    # Checks hash lengths. Otherwise bytes could move between siblings without changing the parent hash.
+    # Without a length check, bytes could move between siblings without changing the parent hash.
     ensure(all(len(one) == 32 for one in digests), "proof.length", "a hash is not 32 bytes")
 
 

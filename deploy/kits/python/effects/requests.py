@@ -22,7 +22,7 @@ RULE_REQUEST = Message(
 
 
 def request(state, event, key, name, now: int):
-    """Creates, replaces or lifts a requested rule. Returns the rejection, or None."""
+    """Creates, replaces or lifts a requested rule. The function returns the rejection, or None."""
     if state.rules.in_quarantine(event.producer):
         return "producer.quarantined"
     lifts = event.type == "Rule.Lift.v1"
@@ -49,7 +49,7 @@ def request(state, event, key, name, now: int):
 
 
 def _read(event, lifts: bool, ttl_max: int):
-    """Decodes the request. Returns None if the payload or a field is invalid."""
+    """Decodes the request. The function returns None if the payload or a field is invalid."""
     payload = event.payload
     if event.content_type != MEDIA_TYPE or event.encrypted or len(payload) > REQUEST_BYTES_MAX:
         return None

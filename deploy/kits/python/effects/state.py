@@ -74,7 +74,7 @@ class State:
         self.rules = Rules()
         self.subjects = {}
         self.conduct = {}
-        # Audit leaves of the block at hand: (kind, kid, stream, first, last, bitmap).
+        # The audit leaves of the current block: (kind, kid, stream, first, last, bitmap).
         self.audit = []
 
     def begin_block(self, now: int) -> None:

@@ -14,7 +14,7 @@ VERDICTS = {
 
 
 def apply_verdict(state, event, key, name, now: int):
-    """Applies a verdict. Returns the rejection, or None."""
+    """Applies a verdict, and returns the rejection, or None."""
     if state.rules.in_quarantine(event.producer):
         return "producer.quarantined"
     urn = EVENT_URN.match(event.resource)
@@ -40,7 +40,7 @@ def apply_verdict(state, event, key, name, now: int):
 
 
 def updated_conduct(conduct: int, verdict: str, parameters: dict) -> int:
-    """Conduct after a verdict."""
+    """Returns a producer's conduct score after a verdict."""
     if verdict == CONFIRMED:
         return conduct + bp_of(BP_SCALE - conduct, parameters["conduct_gain"])
     loss = parameters["conduct_loss" if verdict == REFUTED else "conduct_loss_false"]

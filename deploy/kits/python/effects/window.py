@@ -80,7 +80,10 @@ class Stream:
         return found
 
     def claim(self, seq: int, now: int, gap_ms: int):
-        """Consumes a number, advancing the window if needed. Returns the rejection (or None) and the audit leaves."""
+        """Consumes a number, advancing the window if needed.
+
+        The function returns the rejection (or None) and the audit leaves.
+        """
         if self.is_used(seq):
             return USED, []
         leaves = []
@@ -127,9 +130,12 @@ class Stream:
         return now >= self.beyond_ms + gap_ms
 
     def _advance(self, start: int) -> list:
-        """Advances the window. Returns one leaf for each chunk with holes and for each run of unused chunks."""
+        """Advances the window.
+
+        The function returns one leaf for each chunk with holes and for each run of unused chunks.
+        """
         leaves, seq = [], start_of(chunk_of(self.low))
-        # The chunk that begins at the new start stays; it only ends the last run.
+        # The chunk at the new start is kept. The loop visits that chunk only to end the last run.
         for number in [*sorted(one for one in self.chunks if start_of(one) < start), chunk_of(start)]:
             if seq < start_of(number):
                 leaves.append(("gap_closed", seq, start_of(number) - 1, None))
@@ -186,7 +192,7 @@ class Windows:
         self.streams = {}
 
     def claim(self, event, now: int, parameters: dict):
-        """Consumes an event's sequence number. Returns the rejection (or None) and the audit leaves."""
+        """Consumes an event's sequence number, and returns the rejection (or None) and the audit leaves."""
         producer, number, seq = event.producer, event.stream, event.seq
         stream = self.streams.get((producer, number))
         if stream is None:

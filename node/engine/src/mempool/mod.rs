@@ -1,7 +1,8 @@
 //! The `mempool` thread, which drives the [`BatchMachine`].
 //!
-//! The machine makes every decision about batches. This thread reads the clock and the stores for it, signs its
-//! batches, and passes its other effects to the threads that perform them. It never writes to disk itself.
+//! The machine makes every decision about batches. This thread reads the clock and the stores for it, signs
+//! its batches, and passes its other effects to the threads that perform them. The thread never writes to
+//! disk itself.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -309,7 +310,8 @@ impl MempoolTask {
     }
 }
 
-/// Returns the backlog of outbound records after a height. It counts as empty if this node lacks that state.
+/// Returns the backlog of outbound records after a height. The backlog counts as empty if this node lacks
+/// that state.
 pub(crate) fn backlog(shared: &Shared, height: Height) -> Backlog {
     if shared.chain.bus == Bus::None {
         return Backlog::Empty;

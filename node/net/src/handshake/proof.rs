@@ -84,7 +84,7 @@ impl HandshakeStatement {
         pae(Domain::HANDSHAKE, &parts.concat())
     }
 
-    /// Signs the claim, and may block. The result is empty if the signer lacks a validator key, as an
+    /// Signs the statement, and may block. The result is empty if the signer lacks a validator key, as an
     /// observer may.
     pub(super) fn sign(&self, signer: &dyn Signer) -> Vec<u8> {
         let halves = signer.sign(&self.signed_bytes());

@@ -163,7 +163,7 @@ impl ConnectionHandler for Handler {
 /// Creates a [`Handler`] for each connection and forwards its events to the swarm.
 #[derive(Debug, Default)]
 pub(crate) struct Streams {
-    /// At most five events per connection. Each poll of the swarm drains the queue.
+    /// The pending events, at most five per connection. Each poll of the swarm drains the queue.
     events: VecDeque<Event>,
 }
 

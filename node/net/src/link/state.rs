@@ -1,8 +1,8 @@
 //! The state of a link, which briefly may have several connections.
 //!
 //! Two validators that dial each other simultaneously get two connections. Both validators read both
-//! connections, so no message is lost. Both write to the connection that the peer with the lower key dialled,
-//! and that peer closes the other connection.
+//! connections, so no message is lost. Both validators write to the connection that the peer with the lower
+//! key dialled, and that peer closes the other connection.
 //!
 //! A connection that arrives much later replaces the old connection, because the peer has evidently lost the
 //! old one.
@@ -105,7 +105,7 @@ impl Link {
         self.connections.push(connection);
     }
 
-    /// Removes a connection and stops its writers. Returns whether no connection is left.
+    /// Removes a connection and stops its writers. The function returns whether no connection is left.
     pub(crate) fn remove(&mut self, id: ConnectionId) -> bool {
         self.connections.retain(|connection| connection.id != id);
         self.connections.is_empty()

@@ -18,8 +18,8 @@ use tokio::sync::oneshot;
 use super::connections::socket_address;
 use crate::metrics::Metrics;
 
-/// At most 256 handshakes are pending, eight times the largest hybrid validator set. Many more could exhaust
-/// the usual limit of 1,024 open files, and a store that cannot open a file ends the node.
+/// At most 256 handshakes are pending, eight times the largest hybrid validator set. A much higher limit
+/// could exhaust the usual limit of 1,024 open files, and a store that cannot open a file ends the node.
 const PENDING_MAX: usize = 256;
 
 /// A connection that has completed the handshake.
@@ -37,7 +37,7 @@ pub(crate) struct ConnectionLimiter {
 struct PendingConnections(VecDeque<(oneshot::Sender<()>, IpAddr)>);
 
 impl PendingConnections {
-    /// Adds a handshake. Returns its abort signal, and whether another handshake was evicted.
+    /// Adds a handshake, and returns its abort signal and whether another handshake was evicted.
     fn insert(&mut self, from: IpAddr) -> (oneshot::Receiver<()>, bool) {
         if self.0.len() >= PENDING_MAX {
             self.0.retain(|(stop, _)| !stop.is_closed());

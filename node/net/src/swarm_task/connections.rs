@@ -212,7 +212,7 @@ impl SwarmTask {
     }
 }
 
-/// Converts a multiaddr to a socket address. Returns `None` unless the multiaddr is TCP over IP.
+/// Converts a multiaddr to a socket address. The function returns `None` unless the multiaddr is TCP over IP.
 pub(super) fn socket_address(address: &Multiaddr) -> Option<SocketAddr> {
     let mut parts = address.iter();
     let host: IpAddr = match parts.next()? {

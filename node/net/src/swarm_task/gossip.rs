@@ -159,7 +159,7 @@ impl SwarmTask {
         }
     }
 
-    /// Publishes a message. Returns whether gossipsub accepted it.
+    /// Publishes a message, and returns whether gossipsub accepted it.
     fn gossip(&mut self, kind: Kind, bytes: &[u8]) -> bool {
         let topic = topic(kind).hash();
         if self.published.0.contains(&id(&topic, bytes)) {

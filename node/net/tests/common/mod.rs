@@ -153,7 +153,7 @@ impl Node {
         within(self.events.next()).await.expect("the network has ended")
     }
 
-    /// Returns the sender, kind, bytes and gossip id of the next message. Skips link events.
+    /// Returns the sender, kind, bytes and gossip id of the next message. The function skips link events.
     pub async fn message(&mut self) -> (Peer, Kind, Vec<u8>, Option<MessageId>) {
         loop {
             if let NetworkEvent::Message(RawMessage { from, kind, bytes, gossip_id }) = self.next().await {

@@ -59,7 +59,7 @@ pub(super) struct AppState {
     reads: Arc<ReadPool>,
     feed: Feed,
     streams: Arc<Semaphore>,
-    /// Becomes true when the server shuts down.
+    /// A flag that becomes true when the server shuts down.
     shutdown: watch::Receiver<bool>,
 }
 

@@ -305,8 +305,8 @@ impl Subscription {
         if self.cursor.account.can_spare(CHUNK_BYTES) { CHUNK_BYTES } else { LOW_MEMORY_CHUNK_BYTES }
     }
 
-    /// Appends the matching entries of a height to `text`. Returns false if the chunk fills up before the
-    /// height is complete.
+    /// Appends the matching entries of a height to `text`. The function returns false if the chunk fills up
+    /// before the height is complete.
     fn write(&mut self, entries: &[FeedEntry], text: &mut String) -> bool {
         let height = self.next.height;
         let name = self.name;

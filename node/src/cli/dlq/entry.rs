@@ -99,7 +99,7 @@ impl Filter {
 }
 
 impl DlqEntry {
-    /// Parses a record as a dead letter. Returns `None` for any other record.
+    /// Parses a record as a dead letter. The function returns `None` for any other record.
     pub(super) fn read(topic_partition: &TopicPartition, record: Record) -> Option<Self> {
         let topic_partition = topic_partition.clone();
         let offset = record.offset;

@@ -5,7 +5,7 @@
 //! retry writes a refused record to its topic again. A rejected event has used its sequence number and needs
 //! a signed [`redrive`] instead.
 
-// Numbers come from a broker here, and an overflow would end the process.
+// This module computes with numbers from a broker, and an overflow would end the process.
 #![deny(clippy::arithmetic_side_effects, clippy::indexing_slicing)]
 
 mod entry;

@@ -63,7 +63,8 @@ pub(super) async fn find_gaps(client: &mut Client, candidates: &mut [Candidate])
     Ok(())
 }
 
-/// Builds the signed redrive. Returns `None` if an earlier redrive was applied or no attempts are left.
+/// Builds the signed redrive. The function returns `None` if an earlier redrive was applied or no attempts
+/// are left.
 pub(super) async fn build(
     client: &mut Client,
     operator: &KeySet,

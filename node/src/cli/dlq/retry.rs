@@ -58,7 +58,7 @@ pub(in crate::cli) struct Retry {
 pub(super) fn retry(arguments: &Retry) -> Result<Answer, Failure> {
     let cluster = arguments.nodes.find()?;
     let filter = &arguments.filter;
-    // Open the key first, so that a bad key fails the command before any record is written.
+    // The key is opened first, so that a bad key fails the command before any record is written.
     let keys =
         arguments.key.as_deref().map(|file| open_service_keys(file, &arguments.passphrase)).transpose()?;
     let mut retries = Retries::new(Sender::new(&filter.brokers.find(&cluster)?)?);

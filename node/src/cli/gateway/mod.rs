@@ -1,6 +1,6 @@
 //! `cybermesh gateway`: turns unsigned Kafka records into signed events, for detectors that cannot sign.
 
-// Numbers come from a broker here, and an overflow would end the process.
+// This module computes with numbers from a broker, and an overflow would end the process.
 #![deny(clippy::arithmetic_side_effects, clippy::indexing_slicing)]
 
 mod serve;

@@ -19,8 +19,8 @@ pub(super) struct KeySigner {
 }
 
 impl KeySigner {
-    /// Refuses a key, tenant or network with which every event would become a dead letter. Returns `false` if
-    /// no node is reachable.
+    /// Refuses a key, tenant or network with which every event would become a dead letter. The function
+    /// returns `false` if no node is reachable.
     pub(super) fn check_registration(&self, settings: &Settings) -> Result<bool, Failure> {
         let kid = self.producer();
         let asked = block_on(async {

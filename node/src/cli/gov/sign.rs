@@ -74,8 +74,8 @@ pub(super) fn show(show: &Show) -> Result<Answer, Failure> {
     let genesis =
         TrustedGenesis::open(&files::read(file, GENESIS_BYTES_MAX)?, chain, &Fast).map_err(other)?;
     let registered = &genesis.genesis().administrators;
-    // Lower the threshold to the number of signers, so that an invalid signature is found before the proposal
-    // is complete.
+    // The check lowers the threshold to the number of signers, so that an invalid signature is found before
+    // the proposal is complete.
     let enough = usize::from(registered.threshold);
     let threshold = proposal.signers().len().min(enough);
     let administrators = Administrators { threshold, keys: &registered.keys };

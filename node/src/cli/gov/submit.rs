@@ -79,8 +79,8 @@ fn list(arguments: &List) -> Result<Answer, Failure> {
                 lines.push(transaction(&mut client, id).await?);
             }
         }
-        // The state orders transactions by last valid height, so sort by decided height. Pruned transactions
-        // have no height and come first.
+        // The state orders transactions by last valid height, so the command sorts them by decided height.
+        // Pruned transactions have no height and come first.
         lines.sort_by_key(|line| line.first().and_then(|height| height.parse::<u64>().ok()));
         let threshold =
             administrators.map_or_else(String::new, |row| format!("{} of {}", row.threshold, row.keys.len()));

@@ -12,7 +12,7 @@ use crate::{Plan, TestCluster, TestError, broker};
 
 /// The limit on unpublished records, set to the lowest allowed value.
 const BACKLOG: u64 = 1000;
-/// The most events in flight for each session.
+/// The maximum number of events in flight for each session.
 const IN_FLIGHT: usize = 100;
 /// The number of events before the outage and after it.
 const EVENTS: u64 = 500;

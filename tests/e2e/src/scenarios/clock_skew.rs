@@ -11,7 +11,7 @@ use crate::{Plan, TestCluster, TestError};
 
 /// The clock's offset, in seconds.
 const AHEAD: u64 = 600;
-/// The most events in flight for each session.
+/// The maximum number of events in flight for each session.
 const IN_FLIGHT: usize = 50;
 /// The number of events in each phase.
 const EVENTS: u64 = 500;

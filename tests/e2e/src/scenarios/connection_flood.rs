@@ -92,7 +92,7 @@ async fn scenario(cluster: &mut TestCluster) -> Result<Report, TestError> {
     Ok(Report { waited: [before, during], reconnects, applied })
 }
 
-/// Sends honest requests, each on a new connection. Returns the sorted response times.
+/// Sends honest requests, each on a new connection. The function returns the sorted response times.
 async fn probe(cluster: &mut TestCluster, time: Duration) -> Result<Vec<Duration>, TestError> {
     let silent = |what: &str| TestError::Violation(format!("an honest client got no answer from {what}"));
     let node = cluster.local.nodes.first().map(|node| node.plan.clone()).ok_or_else(|| silent("any node"))?;

@@ -13,7 +13,7 @@ use crate::error::ensure;
 use crate::load::Load;
 use crate::{Plan, TestCluster, TestError};
 
-/// The most events in flight for each session.
+/// The maximum number of events in flight for each session.
 const IN_FLIGHT: usize = 50;
 /// The number of events between two steps, enough for the node to sign several blocks.
 const STEP: u64 = 300;
@@ -33,7 +33,8 @@ pub enum DiskFault {
     Tampered,
 }
 
-/// Damages one node under load. Returns the node's error message, or an empty string if it recovered unaided.
+/// Damages one node under load, and returns the node's error message, or an empty string if it recovered
+/// unaided.
 pub async fn run(plan: &Plan, fault: DiskFault) -> Result<String, TestError> {
     TestCluster::run(plan, async |cluster| scenario(cluster, fault).await).await
 }
@@ -116,7 +117,8 @@ async fn await_participation(cluster: &mut TestCluster, index: usize) -> Result<
         .await
 }
 
-/// Starts the node and waits until it exits. Returns its last log line that contains `word`.
+/// Starts the node and waits until it exits. The function returns the node's last log line that contains
+/// `word`.
 async fn expect_exit(cluster: &mut TestCluster, index: usize, word: &str) -> Result<String, TestError> {
     cluster.start_node(index)?;
     let started = Instant::now();

@@ -126,8 +126,8 @@ async fn write(cluster: &mut TestCluster, connection: &Connection, events: u64) 
     ensure(refused == 0, || format!("the broker refused {refused} records"))
 }
 
-/// Checks the gateway's committed events. Returns the length of each stream, or `None` if events are still
-/// missing.
+/// Checks the gateway's committed events, and returns the length of each stream, or `None` if events are
+/// still missing.
 fn check_exactly_once(connection: &Connection, events: u64) -> Result<Option<Vec<usize>>, TestError> {
     let mut records = BTreeSet::new();
     let mut streams = BTreeMap::<u32, BTreeSet<u64>>::new();

@@ -23,7 +23,7 @@ use crate::load::Load;
 use crate::operator::{govern, path, run_cli};
 use crate::{Plan, TestCluster, TestError};
 
-/// The most events in flight for each session.
+/// The maximum number of events in flight for each session.
 const IN_FLIGHT: usize = 50;
 /// The number of heights during which an old key and its successor are both valid.
 const OVERLAP: u64 = 300;
@@ -122,7 +122,7 @@ async fn validators(cluster: &mut TestCluster) -> Result<Vec<String>, TestError>
     ])
 }
 
-/// Creates the home of a fifth node. Returns the node's index and the path of its public key.
+/// Creates the home of a fifth node, and returns the node's index and the path of its public key.
 async fn init_fifth_node(cluster: &mut TestCluster) -> Result<(usize, String), TestError> {
     let used = cluster.local.nodes.iter().map(|node| node.plan.p2p.port()).max().unwrap_or_default();
     let port = cybermesh::local::free_ports(used.saturating_add(10), 1);
@@ -161,7 +161,7 @@ fn public(cluster: &TestCluster, name: &str) -> String {
     path(cluster, &format!("{name}.key.pub"))
 }
 
-/// Sends one event. Returns its ID and outcome, or the code with which the nodes refused it.
+/// Sends one event, and returns its ID and outcome, or the code with which the nodes refused it.
 async fn send_event(
     cluster: &TestCluster,
     producer: &mut Producer,

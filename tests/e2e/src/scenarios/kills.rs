@@ -11,7 +11,7 @@ use crate::{Plan, TestCluster, TestError};
 
 /// The longest downtime of a killed node. Random downtimes fall on both sides of the view timeout.
 const DOWN_MS_MAX: u64 = 1500;
-/// The most events in flight for each session.
+/// The maximum number of events in flight for each session.
 const IN_FLIGHT: usize = 500;
 
 /// The results of a run.

@@ -90,8 +90,8 @@ trait RoundTrip {
     /// Polls briefly and returns the numbers that have arrived.
     fn read(&mut self) -> Result<Vec<u64>, TestError>;
 
-    /// Writes each message on schedule, without waiting for earlier messages. Returns the sorted latencies,
-    /// and the time from the end of the schedule to the last arrival.
+    /// Writes each message on schedule, without waiting for earlier messages. The function returns the sorted
+    /// latencies, and the time from the end of the schedule to the last arrival.
     fn measure(
         &mut self,
         pace: impl Fn(u64) -> Duration,

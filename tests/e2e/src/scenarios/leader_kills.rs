@@ -25,7 +25,7 @@ const IN_FLIGHT: usize = 20;
 pub struct Pauses {
     /// The longest pause after each kill.
     pub dead: Vec<Duration>,
-    /// The longest pause among as many decisions before each kill.
+    /// The longest pause before each kill, over the same number of decisions.
     pub alive: Vec<Duration>,
     /// The configured view timeout under load.
     pub timeout: Duration,

@@ -10,7 +10,7 @@ use crate::error::ensure;
 use crate::load::Load;
 use crate::{Plan, TestCluster, TestError};
 
-/// The most events in flight for each session.
+/// The maximum number of events in flight for each session.
 const IN_FLIGHT: usize = 100;
 /// The period in which no block may be decided. With a quorum, the period would span many views.
 const STALL: Duration = Duration::from_secs(5);

@@ -18,7 +18,7 @@ use crate::{Plan, TestCluster, TestError, broker};
 
 /// The topic with which the streams are compared.
 const TOPIC: &str = "control.events.v1";
-/// The most events in flight for each session.
+/// The maximum number of events in flight for each session.
 const IN_FLIGHT: usize = 100;
 
 /// The results of a run.

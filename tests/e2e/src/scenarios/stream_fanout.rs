@@ -25,7 +25,7 @@ use crate::{Plan, TestCluster, TestError};
 const STALLED: usize = 10;
 /// The receive buffer of a stalled client, small so that it fills quickly.
 const BUFFER: u32 = 4096;
-/// The most events in flight for each session.
+/// The maximum number of events in flight for each session.
 const IN_FLIGHT: usize = 500;
 /// The size of the read buffer.
 const READ_BYTES: usize = 64 * 1024;
@@ -133,7 +133,7 @@ async fn subscribe(mut stream: TcpStream) -> Result<TcpStream, TestError> {
     Ok(stream)
 }
 
-/// Reads until the connection closes. Returns each event ID with its arrival time.
+/// Reads until the connection closes, and returns each event ID with its arrival time.
 async fn read(mut stream: TcpStream, connected: Arc<AtomicU64>) -> Result<Vec<((u64, u64), u64)>, TestError> {
     let mut received = Vec::new();
     let mut text = Vec::new();

@@ -10,7 +10,7 @@ use crate::error::ensure;
 use crate::load::Load;
 use crate::{Plan, TestCluster, TestError};
 
-/// The most events in flight for each session.
+/// The maximum number of events in flight for each session.
 const IN_FLIGHT: usize = 50;
 /// The number of events in each phase.
 const EVENTS: u64 = 500;

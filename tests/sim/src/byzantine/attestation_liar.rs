@@ -1,4 +1,4 @@
-//! Attests wrong results to some or all peers. Attacks R11 and decision certificates.
+//! Attests wrong results to some or all peers. The behaviour attacks R11 and decision certificates.
 
 use std::rc::Rc;
 

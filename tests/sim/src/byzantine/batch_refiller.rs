@@ -1,5 +1,5 @@
-//! Sends two different batches with one number to different peers, and proposes decided batches again.
-//! Attacks R11 and the executor's guarantee that no item is applied twice.
+//! Sends two different batches with one number to different peers, and proposes decided batches again. The
+//! behaviour attacks R11 and the executor's guarantee that no item is applied twice.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -19,7 +19,7 @@ pub struct BatchRefiller {
     second: BTreeMap<BatchId, Option<Rc<Packet>>>,
 }
 
-/// A batch of the same number with other items.
+/// Builds a batch with the same number and different items.
 fn refilled(context: &Context<'_>, batch: &Batch) -> Option<Rc<Packet>> {
     let mut items: Vec<Item> = batch.items.to_vec();
     items.push(items.first()?.clone());

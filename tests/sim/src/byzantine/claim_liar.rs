@@ -1,4 +1,4 @@
-//! Sends timeouts that claim either the root or a QC that does not exist. Attacks R4 and R5.
+//! Sends timeouts that claim either the root or a QC that does not exist. The behaviour attacks R4 and R5.
 //!
 //! The seed selects one of the two claims for each node. The node withholds half of its proposals to cause
 //! timeouts.

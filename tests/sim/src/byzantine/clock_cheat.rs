@@ -1,5 +1,5 @@
 //! Dates blocks one µs after the parent to freeze block time, or at least two seconds ahead to advance it.
-//! Attacks both bounds of R9.
+//! The behaviour attacks both bounds of R9.
 //!
 //! The seed selects one of the two modes for each node. The node always chooses the early timestamp if the
 //! parent is very old.

@@ -1,5 +1,5 @@
 //! Votes for every block, even after a timeout, and sends conflicting votes and timeouts to different peers.
-//! Attacks R2 (`last_voted_view`), R4, R5 and R11.
+//! The behaviour attacks R2 (`last_voted_view`), R4, R5 and R11.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -15,7 +15,7 @@ use crate::net::{Kind, Packet};
 #[derive(Default)]
 pub struct EquivocatingVoter {
     observed: Observed,
-    /// For each view, the block that the wrapped core voted for and whether it timed out.
+    /// The block that the wrapped core voted for in each view, and whether the core timed out.
     signed: BTreeMap<(Epoch, View), (Option<BlockId>, bool)>,
     /// The delayed votes, indexed by timer token.
     late: Vec<Option<Vote>>,

@@ -1,4 +1,4 @@
-//! Forges QCs, TCs and decision certificates. Attacks certificate verification and R5.
+//! Forges QCs, TCs and decision certificates. The behaviour attacks certificate verification and R5.
 //!
 //! A forgery lacks one signature, repeats a signer, reuses the signatures of another view or block, or names
 //! a false root. The node sends forgeries in timeouts, proposals and unsolicited responses.
@@ -163,7 +163,7 @@ impl Forger {
         })
     }
 
-    /// A proposal of a real header with a forged QC of its view or the view before.
+    /// Builds a proposal for the current view that extends a real block and carries a forged QC.
     fn proposal(&self, context: &mut Context<'_>) -> Option<Proposal> {
         let (epoch, view) = context.view();
         let qc = self.qc(context, (epoch, View::new(view.get().saturating_sub(1))))?;

@@ -1,5 +1,5 @@
-//! Delays proposals and votes until just before the view times out. Attacks R12 and R13: views last as long
-//! as possible, and some nodes time out while other nodes vote.
+//! Delays proposals and votes until just before the view times out. The behaviour attacks R12 and R13: views
+//! last as long as possible, and some nodes time out while other nodes vote.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -17,7 +17,7 @@ pub struct LastMoment {
     /// The delayed packets and their recipients, by timer token.
     deferred: BTreeMap<u64, Vec<(u32, Rc<Packet>)>>,
     tokens: u64,
-    /// Packets with the token that they wait for.
+    /// The delayed packets, each with the token of its timer.
     known: Vec<(Rc<Packet>, u64)>,
 }
 

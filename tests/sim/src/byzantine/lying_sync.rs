@@ -1,5 +1,5 @@
-//! Sends false responses to lagging nodes. Attacks R16 and the rule that a single QC does not prove a
-//! decision.
+//! Sends false responses to lagging nodes. The behaviour attacks R16 and the rule that a single QC does not
+//! prove a decision.
 //!
 //! A response contains a forged fork, too few or too many blocks, blocks of another epoch, no blocks, or the
 //! wrong batch. The node also sends unsolicited forks.

@@ -1,5 +1,5 @@
-//! Sends two batches with one number, separated by a flood of batches with very high numbers. Attacks R11: a
-//! node that tracks only the highest numbers would miss the equivocation.
+//! Sends two batches with one number, separated by a flood of batches with very high numbers. The behaviour
+//! attacks R11: a node that tracks only the highest numbers would miss the equivocation.
 
 use std::rc::Rc;
 
@@ -54,7 +54,7 @@ impl Behaviour for NumberJumper {
     }
 
     fn timer(&mut self, context: &mut Context<'_>, _token: u64) {
-        // Two events must have been seen first.
+        // The attack is skipped until the node has seen two events.
         let _jumped = self.jump(context);
         context.after(PAUSE_US, 0);
     }

@@ -1,4 +1,4 @@
-//! Abuses signer recovery. Attacks R13 (e) and R15.
+//! Abuses signer recovery. The behaviour attacks R13 (e) and R15.
 //!
 //! The node constantly requests reports from one peer or all peers, reports a view that is too low, and
 //! replays old statements to their authors.

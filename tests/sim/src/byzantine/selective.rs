@@ -1,5 +1,5 @@
-//! Sends votes, timeouts or attestations to a single peer, which changes with the view. Attacks R6, R7, R12
-//! and R16.
+//! Sends votes, timeouts or attestations to a single peer, which changes with the view. The behaviour attacks
+//! R6, R7, R12 and R16.
 //!
 //! As leader, the node sends its block to so few peers that the QC needs its own vote. One peer then has a QC
 //! for a view in which the other peers time out.

@@ -1,5 +1,5 @@
-//! Proposes on an old QC, with or without a TC, and hides the newest QC. Attacks R2 (the comparison with the
-//! TC's claims), R3, R4 and R6.
+//! Proposes on an old QC, with or without a TC, and hides the newest QC. The behaviour attacks R2 (the
+//! comparison with the TC's claims), R3, R4 and R6.
 //!
 //! In the view before its own, the node sends its vote to a single peer in order to provoke a TC.
 
@@ -35,7 +35,7 @@ fn stale(observed: &Observed, context: &mut Context<'_>, honest: &Proposal) -> O
 }
 
 impl StaleQc {
-    /// A timeout that claims and shows an older QC than this node knows.
+    /// Builds a timeout that claims and carries an older QC than this node knows.
     fn hide(&self, context: &mut Context<'_>, packet: &Rc<Packet>) -> Outgoing {
         let Some(change) = packet.decode::<Timeout>() else { return Outgoing::Pass };
         let statement = &change.timeout.statement;

@@ -1,4 +1,4 @@
-//! Proposes payload that exceeds the limits of a block. Attacks the payload condition of R2.
+//! Proposes payload that exceeds the limits of a block. The behaviour attacks the payload condition of R2.
 //!
 //! A proposal has too many bytes, a batch with an outdated registry, a batch of the previous epoch, a
 //! duplicate batch, or a wrong batch number. The node creates large batches for this purpose and broadcasts

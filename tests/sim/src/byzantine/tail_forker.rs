@@ -1,4 +1,4 @@
-//! Tries to orphan the previous leader's block. Attacks R5, R6 and the locking rules.
+//! Tries to orphan the previous leader's block. The behaviour attacks R5, R6 and the locking rules.
 //!
 //! The node withholds its vote in the view before its own, times out at once, collects timeouts, and proposes
 //! on the older QC.

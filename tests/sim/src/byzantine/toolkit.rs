@@ -174,7 +174,7 @@ impl Context<'_> {
         }
     }
 
-    /// A vote for a block of this header.
+    /// Signs a vote for the block with this header.
     #[must_use]
     pub fn vote(&self, header: &Header) -> Option<Vote> {
         self.vote_for(header.epoch, header.view, header.height, header.id())
@@ -192,7 +192,7 @@ impl Context<'_> {
         self.sign(VoteStatement { chain: self.chain(), epoch, view, height, block })
     }
 
-    /// A timeout with any claim.
+    /// Signs a timeout with an arbitrary claim.
     #[must_use]
     pub fn timeout(
         &self,
@@ -205,27 +205,27 @@ impl Context<'_> {
     }
 }
 
-/// A message of any content as a packet.
+/// Encodes an arbitrary message as a packet.
 #[must_use]
 pub fn packet_of<T: Wire>(kind: Kind, message: &T) -> Rc<Packet> {
     Packet::new(kind, encode_canonical(message), None)
 }
 
-/// A proposal as a packet.
+/// Encodes a proposal as a packet.
 #[must_use]
 pub fn proposal_packet(proposal: &Proposal) -> Rc<Packet> {
     let slot = (proposal.header.epoch, proposal.header.view);
     Packet::new(Kind::Proposal, encode_canonical(proposal), Some(slot))
 }
 
-/// A vote as a packet.
+/// Encodes a vote as a packet.
 #[must_use]
 pub fn vote_packet(vote: &Vote) -> Rc<Packet> {
     let slot = (vote.statement.epoch, vote.statement.view);
     Packet::new(Kind::Vote, encode_canonical(vote), Some(slot))
 }
 
-/// A timeout as a packet.
+/// Encodes a timeout as a packet.
 #[must_use]
 pub fn timeout_packet(change: &Timeout) -> Rc<Packet> {
     let slot = (change.timeout.statement.epoch, change.timeout.statement.view);

@@ -81,7 +81,7 @@ pub struct Meter {
 }
 
 impl Meter {
-    /// A meter of a cluster in which these nodes are dead.
+    /// Creates a meter for a cluster in which these nodes are dead.
     #[must_use]
     pub fn new(committees: Committees, dead: Vec<u32>) -> Self {
         Self {

@@ -65,7 +65,7 @@ pub struct Measured {
     pub blocks: Vec<Times>,
     /// The totals of messages and signatures.
     pub sums: Sums,
-    /// For each complete window, whether the first dead node was a leader in it.
+    /// One flag per complete window, set if the first dead node was a leader in that window.
     pub led: Vec<bool>,
 }
 

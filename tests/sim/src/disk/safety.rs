@@ -12,7 +12,7 @@ use cybermesh_proto::planted::{Fault, planted};
 /// The two slots of the safety record, and the writes to them.
 #[derive(Clone, Debug)]
 pub struct SafetyFile {
-    /// `init` ran, and no record was synced since.
+    /// The first-boot marker, which exists from `init` until the first record is synced.
     marker: bool,
     /// The record in the slot that is overwritten next.
     older: Option<Box<SafetyRecord>>,
@@ -22,7 +22,7 @@ pub struct SafetyFile {
     writing: Option<Box<SafetyRecord>>,
     /// The record that waits for the current sync. A newer record replaces it.
     waiting: Option<Box<SafetyRecord>>,
-    /// The newest generation that was asked to be written.
+    /// The newest generation whose write was requested.
     requested: Generation,
     /// The newest generation that was ever synced, which the disk must not lose.
     durable: Generation,
@@ -88,7 +88,7 @@ impl SafetyFile {
         true
     }
 
-    /// Completes the sync. Returns the synced generation, and whether another write begins.
+    /// Completes the sync, and returns the synced generation and whether another write begins.
     pub fn sync(&mut self) -> Option<(Generation, bool)> {
         let record = self.writing.take()?;
         let generation = record.generation;
@@ -118,7 +118,7 @@ impl SafetyFile {
         self.synced.as_ref().map_or(Generation::default(), |record| record.generation)
     }
 
-    /// The newest generation that was asked to be written.
+    /// The newest generation whose write was requested.
     #[must_use]
     pub fn requested(&self) -> Generation {
         self.requested

@@ -18,7 +18,7 @@ pub struct Applied {
     pub block: Arc<Block>,
     /// The result of the block.
     pub executed: Rc<Executed>,
-    /// This node's attestation, unless it needed none.
+    /// This node's attestation, if the height needed one.
     pub attestation: Option<Attestation>,
     /// The newest generation of the safety record that was on disk when the batch was built.
     pub synced_generation: Generation,

@@ -36,7 +36,7 @@ pub(super) fn at(branch: &Rc<RefCell<Branch>>, height: Height) -> Result<Rc<RefC
 }
 
 impl Branch {
-    /// The branch of a genesis.
+    /// Creates a branch that starts at the genesis.
     pub(super) fn new(first: &GenesisState) -> Self {
         let mut branch = Self { store: MemoryStore::default(), steps: Vec::new() };
         branch

@@ -104,7 +104,7 @@ impl Network {
         self.schedule = Some(schedule);
     }
 
-    /// A node has entered a view.
+    /// Records that a node has entered a view.
     pub fn entered(&mut self, node: u32, view: View, now: u64) {
         if let Some(schedule) = &mut self.schedule {
             schedule.entered(node, view, now);

@@ -55,7 +55,7 @@ impl fmt::Debug for Packet {
 const ANY: u32 = u32::MAX;
 
 impl Packet {
-    /// A packet of these bytes.
+    /// Creates a packet from encoded bytes.
     #[must_use]
     pub fn new(kind: Kind, bytes: Vec<u8>, view: Option<(Epoch, View)>) -> Rc<Self> {
         let fingerprint = fingerprint(0, &bytes);

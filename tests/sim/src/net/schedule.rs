@@ -43,7 +43,7 @@ impl Schedule {
         Self { first, groups, partition_us, ..Self::default() }
     }
 
-    /// A process has entered a view.
+    /// Records that a process has entered a view.
     pub fn entered(&mut self, process: u32, view: View, now: u64) {
         self.began.entry(view.get()).or_insert(now);
         self.at.insert(process, view.get());

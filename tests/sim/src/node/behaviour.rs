@@ -131,7 +131,8 @@ impl<'a> Context<'a> {
         &self.node.disks.state
     }
 
-    /// Signs any statement with this node's key. Returns `None` if the node is not a validator in that epoch.
+    /// Signs any statement with this node's key. The function returns `None` if the node is not a validator
+    /// in that epoch.
     #[must_use]
     pub fn sign<S: Statement>(&self, statement: S) -> Option<Signed<S>> {
         self.node.signed(statement)

@@ -228,7 +228,7 @@ fn readable(epoch_change: &EpochChange) -> Result<(), Refusal> {
     decode_canonical::<EpochChange>(&encode_canonical(epoch_change)).map(|_| ())
 }
 
-/// Timers of one kind replace each other.
+/// Returns the kind of a timer. Timers of one kind replace each other.
 fn kind(timer: Timer) -> u8 {
     match timer {
         Timer::View(..) => 0,

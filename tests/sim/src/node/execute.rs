@@ -60,8 +60,8 @@ impl Node {
             return;
         };
         env.checker.executed(self.number, &executed);
-        // The mempool must learn this first, because the core stops excluding the batches of an executed
-        // block.
+        // The mempool must learn of the execution first, because the core stops excluding the batches of an
+        // executed block.
         self.feed_mempool(env, BatchInput::Executed(Arc::clone(&block)));
         self.process.head = Some(Rc::clone(&executed.state));
         self.process.executed = Some((block.header.epoch, block.header.view));

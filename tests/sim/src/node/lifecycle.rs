@@ -82,7 +82,7 @@ impl Node {
     }
 
     /// Kills the process while it writes its safety record. The next incarnation loses power at its first
-    /// write. Returns false if no write is in progress.
+    /// write. The function returns false if no write is in progress.
     pub fn kill(&mut self, env: &mut Env, down_us: u64) -> bool {
         if self.core.is_none() || !self.disks.safety.is_writing() {
             return false;

@@ -27,7 +27,8 @@ use crate::world::Env;
 /// The mempool of a running process.
 pub(crate) struct Mempool {
     machine: BatchMachine,
-    /// The machine's clock minus the virtual time. As in a real node, it is fixed when the process starts.
+    /// The machine's clock minus the virtual time. As in a real node, the offset is fixed when the process
+    /// starts.
     clock_offset: u64,
     /// The virtual times of the polls that are in the event queue.
     polls: BTreeSet<u64>,
@@ -314,7 +315,7 @@ impl Node {
         check(Checker { rules: &env.setup.rules, registry: &registry, signatures: env.setup.scheme.check() })
     }
 
-    /// Returns the state on disk. Execution may be ahead of it.
+    /// Returns the state on disk. Execution may be ahead of that state.
     fn applied_state<'a>(&'a self, env: &'a Env) -> &'a Rc<State> {
         self.disks.state.newest().map_or_else(|| env.ledger.first(), |applied| &applied.executed.state)
     }

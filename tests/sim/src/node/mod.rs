@@ -51,7 +51,7 @@ pub struct Node {
     pub disks: Disks,
     /// An older copy of the disks.
     pub backup: Option<Disks>,
-    /// The items in stored own batches that the node has not dropped. A restart must not lose them.
+    /// The items in this node's stored batches, except dropped items. A restart must not lose these items.
     pub promised: BTreeSet<ItemId>,
     /// The error of the clock: an offset in µs, and a drift in µs per second.
     pub clock_us: (i64, i64),
@@ -59,9 +59,9 @@ pub struct Node {
     pub slow: (u64, u64),
     /// The height from which the node computes wrong results.
     pub diverges_from: Option<u64>,
-    /// If set, the next sync fails and the node restarts after this time in µs.
+    /// The downtime in µs after an injected failure of the next sync, if that failure is scheduled.
     pub fail_next_sync: Option<u64>,
-    /// If set, the power fails at the next write of the safety record, for this time in µs.
+    /// The duration in µs of a power cut that is scheduled for the next write of the safety record.
     pub cut_at_write: Option<u64>,
     /// The number of core effects that the node has performed in all incarnations.
     pub effects: u64,
@@ -103,7 +103,7 @@ pub struct Process {
 }
 
 impl Node {
-    /// A node that was never started.
+    /// Creates a node without starting it.
     #[must_use]
     pub fn new(number: u32, key: [u8; 32], signer: Rc<dyn Signer>) -> Self {
         Self {

@@ -169,8 +169,8 @@ impl Node {
         }
     }
 
-    /// Sends a packet to the other validators. Those of the previous epoch get it until a height of the new
-    /// epoch is certified.
+    /// Sends a packet to the other validators. The validators of the previous epoch get the packet until a
+    /// height of the new epoch is certified.
     pub(crate) fn broadcast(&mut self, env: &mut Env, packet: &Rc<Packet>) {
         let current = Rc::clone(self.process.committees.current());
         if self.process.certified > current.committee.root.height {

@@ -161,7 +161,7 @@ pub enum Fault {
         /// The slowdown factor.
         times: u64,
     },
-    /// Executing takes longer.
+    /// Block execution takes longer.
     SlowExecutor {
         /// The affected nodes.
         #[serde(default)]

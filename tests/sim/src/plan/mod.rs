@@ -52,7 +52,7 @@ pub struct Plan {
     /// The faults to inject.
     #[serde(default)]
     pub faults: Vec<Fault>,
-    /// Bounds of properties.
+    /// The bounds that the property checker enforces.
     #[serde(default)]
     pub bounds: Bounds,
     /// The minimum activity for a run to count.
@@ -204,7 +204,7 @@ pub struct Settings {
     pub unsettled_percent: Option<u64>,
 }
 
-/// Bounds of properties.
+/// The bounds that the property checker enforces.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Bounds {

@@ -7,33 +7,33 @@ use super::{Checker, Honesty};
 use crate::net::Kind;
 
 impl Checker {
-    /// A node's storage was made to fail.
+    /// Records an injected storage error of a node.
     pub fn storage_failed(&mut self, node: u32) {
         self.failed_storage.insert(node);
     }
 
-    /// A node's clock jumps.
+    /// Records that a node's clock jumped.
     pub fn clock_jumped(&mut self, node: u32) {
         self.jumped.insert(node);
     }
 
-    /// All clocks jumped together, to this reading.
+    /// Records that all clocks jumped together to this reading.
     pub fn all_clocks_jumped(&mut self, clock: TimeUs) {
         self.leapt = Some(clock);
     }
 
-    /// A process started.
+    /// Records that a process started.
     pub fn started(&mut self, node: u32, _incarnation: u32) {
         self.failed_storage.remove(&node);
         self.starts_to_certify(node);
     }
 
-    /// A process stopped.
+    /// Records that a process stopped.
     pub fn stopped(&mut self, node: u32) {
         self.failed_storage.remove(&node);
     }
 
-    /// A core halted.
+    /// Handles the halt of a core.
     pub fn halted(&mut self, node: u32, halt: &Halt, expected: bool) {
         self.note(format!("halt: {}", name(halt)));
         if !expected {
@@ -48,7 +48,7 @@ impl Checker {
         }
     }
 
-    /// A core raised an alarm.
+    /// Handles an alarm that a core raised.
     pub fn alarm(&mut self, node: u32, alarm: &Alarm) {
         let text = match alarm {
             Alarm::SafetyRecordLost => "alarm: safety record lost",

@@ -1,6 +1,7 @@
 //! Properties of the batches that an honest node numbers, requests, checks, stores and deletes.
 //!
-//! The checker keeps its own accounts from the node's effects and its disk. It never reads the state of the machine.
+//! The checker keeps its own records, based on the node's effects and disk. The checker never reads the state
+//! of the machine.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -28,7 +29,7 @@ pub(super) struct Batches {
 struct NodeBatches {
     /// The highest number of a batch that the node has broadcast.
     highest_number: BatchSeq,
-    /// For each batch, the height of the highest block that names it and that the node has seen.
+    /// The height of the highest block that names each batch, among the blocks that the node has seen.
     named_at: BTreeMap<BatchId, Height>,
     /// The stored batches of other authors that no block has ordered.
     unordered: BTreeMap<BatchId, BatchHeader>,
@@ -65,7 +66,7 @@ impl Checker {
         }
     }
 
-    /// Checks that a node has stored an own batch before it broadcasts it.
+    /// Checks that a node has stored its own batch before the broadcast.
     pub fn batch_broadcast(&mut self, node: u32, header: &BatchHeader, disk: &PayloadStore) {
         let highest = &mut self.batches.node(node).highest_number;
         *highest = header.batch_seq.max(*highest);

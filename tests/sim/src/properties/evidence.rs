@@ -60,7 +60,7 @@ impl Checker {
         }
     }
 
-    /// The key of a validator, unless only honest nodes have it.
+    /// Returns the key of a validator if a faulty node has that key.
     fn faulty_key(&self, epoch: Epoch, who: ValidatorIndex, committees: &Committees) -> Option<[u8; 32]> {
         let key = committees.get(epoch).and_then(|committee| committee.key(who));
         key.filter(|key| !self.key_is_honest(key))

@@ -56,7 +56,7 @@ impl Checker {
         before.is_some_and(|(epoch, reg)| *epoch == header.epoch && reg.get() + lag > self.height().get())
     }
 
-    /// Records the items of an own batch that a node has packed or found on its disk.
+    /// Records the items of a node's own batch, which the node has packed or found on its disk.
     pub fn owns_batch(&mut self, node: u32, incarnation: u32, batch: &Batch) {
         for id in batch.items.iter().filter_map(|item| item.identity().ok()) {
             let newest = self.payload.newest_batch.entry((node, incarnation, id)).or_default();

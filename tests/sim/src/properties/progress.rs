@@ -20,7 +20,7 @@ pub(super) struct Progress {
     decided_since: bool,
     decided: Height,
     certified: Height,
-    /// For each node, the cluster's certified height when that node last stored a certificate or started.
+    /// The cluster's certified height at the time when each node last stored a certificate or started.
     certifies: BTreeMap<u32, Height>,
     /// The height and code of each item's final outcome.
     finals: BTreeMap<ItemId, (Height, Code)>,
@@ -46,7 +46,7 @@ impl Progress {
 }
 
 impl Checker {
-    /// A node entered a view.
+    /// Records that a node entered a view.
     pub fn entered_view(&mut self, node: u32, epoch: Epoch, view: View) {
         if !self.is_faulty(node) {
             self.progress.newest = self.progress.newest.max((epoch, view));
@@ -109,7 +109,7 @@ impl Checker {
         }
     }
 
-    /// A node executed a block.
+    /// Records that a node executed a block.
     pub fn executed(&mut self, node: u32, executed: &Executed) {
         let convicts = |item: &DecidedItem| item.outcome == Code::EvidenceApplied.number();
         if !self.is_faulty(node) && executed.items.iter().any(convicts) {
@@ -117,7 +117,7 @@ impl Checker {
         }
     }
 
-    /// A height is certified at a node.
+    /// Records that a height is certified at a node.
     pub fn certified(&mut self, node: u32, height: Height) {
         if !self.is_faulty(node) {
             self.progress.certified = self.progress.certified.max(height);

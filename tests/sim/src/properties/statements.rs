@@ -153,7 +153,7 @@ impl Checker {
         *newest = (*newest).max(position);
     }
 
-    /// A timeout claims no less than the lock that is on disk.
+    /// Checks that a timeout claims a QC at least as high as the lock on disk.
     fn check_lock(&mut self, node: u32, disks: &Disks, timeout: &TimeoutStatement) {
         let record = disks.safety.synced().filter(|record| record.epoch == timeout.epoch);
         if let Some(record) = record.filter(|record| record.lock_view > timeout.hqc_view) {

@@ -150,7 +150,7 @@ impl World {
         );
     }
 
-    /// Processes one event. Returns false if the queue is empty.
+    /// Processes one event. The function returns false if the queue is empty.
     pub fn step(&mut self) -> bool {
         let Some((at, event)) = self.env.queue.take() else {
             return false;
