@@ -125,7 +125,7 @@
 //! # let random_nonce = || Fixed([0; 32]);
 //! # use cybermesh_fixtures::cluster;
 //! # let genesis = cluster::genesis(&cluster::members("node", 4), cybermesh_proto::keys::Scheme::Ed25519, &[]);
-//! # let genesis = cybermesh_proto::genesis::TrustedGenesis::own(genesis, &AcceptAll).unwrap();
+//! # let genesis = cybermesh_proto::genesis::TrustedGenesis::from_local(genesis, &AcceptAll).unwrap();
 //! # let committees = OneEpoch(Arc::new(genesis.committee()));
 //! # let now = genesis.genesis().time_us;
 //! # let batch = BatchRef { id: BatchId(Digest::ZERO), author: index(0), batch_seq: BatchSeq::new(1) };
