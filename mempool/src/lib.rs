@@ -25,8 +25,8 @@
 //! **Limits** are declared beside the data that they bound. `docs/mempool.md` lists them.
 //!
 //! **After a crash** the machine reloads the stored batches, and tracks the items of its own batches
-//! again. Items that were
-//! not yet in a batch are lost, and their submitters get no outcome.
+//! again. Items that were in no batch, or only in an expired batch, are lost. Their submitters get no
+//! outcome and must submit them again.
 //!
 //! | module | contents |
 //! |---|---|

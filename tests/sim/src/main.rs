@@ -148,7 +148,7 @@ fn faults(seeds: u64, only: Option<&str>) -> Result<bool, String> {
     let plans = all()?;
     let only = only.map(planted_fault).transpose()?;
     println!(
-        "{:<20} {:<28} {:>5}  {:<34} found by generic plan",
+        "{:<26} {:<28} {:>5}  {:<34} found by generic plan",
         "planted fault", "found first by plan", "seed", "violated property"
     );
     let (mut missed, mut generic, mut total) = (Vec::new(), 0, 0);
@@ -185,7 +185,7 @@ fn print_costs(write: bool) -> Result<bool, String> {
 
 fn list() -> Result<bool, String> {
     for plan in all()? {
-        println!("{:<18} {}", plan.name, plan.about);
+        println!("{:<28} {}", plan.name, plan.about);
     }
     Ok(true)
 }
@@ -224,7 +224,7 @@ fn run_sweep(plan: Option<&str>, first: u64, seeds: u64, args: &RunArgs) -> Resu
         "{seeds} runs per plan from seed {first}; runs with too few decisions or injections do not count"
     );
     println!(
-        "{:<18} {:>8} {:>6} {:>6} {:>7} {:>10} {:>10}  injections",
+        "{:<28} {:>8} {:>6} {:>6} {:>7} {:>10} {:>10}  injections",
         "plan", "status", "seeds", "pass", "vacuous", "decisions", "views"
     );
     let (mut failed, mut rows, mut sum) = (Vec::new(), Vec::new(), Row::default());
@@ -284,7 +284,7 @@ fn print_rules(rows: &[Row], sum: &Row) {
 fn print_row(row: &Row) {
     let status = if row.is_good() { "pass" } else { "FAIL" };
     println!(
-        "{:<18} {status:>8} {:>6} {:>6} {:>7} {:>10} {:>10}  {}",
+        "{:<28} {status:>8} {:>6} {:>6} {:>7} {:>10} {:>10}  {}",
         row.plan,
         row.seeds,
         row.pass,

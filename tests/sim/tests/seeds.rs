@@ -29,6 +29,8 @@ const REGRESSION_SEEDS: &[(&str, u64)] = &[
     ("reconfigure-silent", 11),
     // A restarted node packed an item again while it executed the reloaded batch that contained the item.
     ("generic", 28),
+    // A node restarts after its batch has expired, and before it has packed the items again.
+    ("batches-expire", 5050),
 ];
 
 fn must_pass(outcome: &Outcome, plan: &str) {

@@ -195,7 +195,10 @@ impl Node {
             Effect::Check(batch) => {
                 env.checker.batch_check_started(node, &batch.get().header, &self.process.awaited)
             }
-            Effect::Delete(batches) => env.checker.batches_deleted(node, batches),
+            Effect::Delete(batches) => {
+                batches.iter().for_each(|id| self.end_promises(id));
+                env.checker.batches_deleted(node, batches);
+            }
             Effect::Request(id, _) => env.checker.batch_requested(node, id, self.process.applied),
             Effect::CheckEvidence(evidence) if matches!(**evidence, Evidence::Batches(_)) => {
                 self.observe_evidence(env, evidence);
@@ -205,6 +208,17 @@ impl Node {
                 env.checker.block_refused(node, proposer, block.header.height, refusal);
             }
             _ => {}
+        }
+    }
+
+    /// Lets clients retry the items of an expired own batch after a restart. Until the node packs these items
+    /// again, they exist only in memory, like newly admitted items.
+    fn end_promises(&mut self, expired: &BatchId) {
+        let Some(batch) = self.disks.payload.batch(expired).and_then(|packet| packet.batch()) else { return };
+        if self.is_author(&batch.header) {
+            for id in batch.items.iter().filter_map(|item| item.identity().ok()) {
+                self.promised.remove(&id);
+            }
         }
     }
 
@@ -258,7 +272,9 @@ impl Node {
                 let header = &batch.get().header;
                 // A restart also reloads the batches that have expired on disk.
                 let is_stored = self.disks.payload.batch(&header.id()).is_some();
-                if !(is_stored && refusal.code == Code::BatchRegistryAge) {
+                if is_stored && refusal.code == Code::BatchRegistryAge {
+                    self.end_promises(&header.id());
+                } else {
                     let author = self.validator_key(header.epoch, header.author);
                     env.checker.batch_refused(self.number, author, header, &refusal);
                 }
