@@ -105,7 +105,7 @@ pub struct Corroboration {
     pub points: u32,
     /// Whether a counting producer needs no corroboration.
     pub alone: bool,
-    /// The distinct tenants of the counting producers, sorted.
+    /// The distinct tenants of the producers that contribute to the score, sorted.
     pub tenants: Vec<Text<64>>,
     /// The decayed weight, event id and key id of each counting producer's strongest finding, heaviest first,
     /// then by event id.

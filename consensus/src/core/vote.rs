@@ -165,7 +165,7 @@ impl Core {
         if let Some(reason) = self.validate_leader(header.view, header.proposer, header.left_out, &parent) {
             return Validation::Refuse(reason);
         }
-        // R9
+        // R9: a block is dated after its parent.
         if header.time_us <= parent.time {
             reached(9);
             return Validation::Refuse(Misbehaviour::Time);

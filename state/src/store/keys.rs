@@ -45,7 +45,7 @@ pub(crate) fn value(hashed: &Digest, since: Height) -> Vec<u8> {
 
 /// Returns the exclusive upper bound of all versions of a value.
 pub(crate) fn value_end(hashed: &Digest) -> Vec<u8> {
-    // The bound is one byte longer than a version key, so the version of height 0 also sorts below it.
+    // Heights are stored inverted, so height 0 is eight bytes of 0xff. The ninth byte sorts after that key.
     key(&[hashed.as_bytes(), &[0xff; 9]])
 }
 

@@ -28,7 +28,7 @@ pub struct Outcome {
     pub views: u64,
     /// The number of epoch changes.
     pub epochs: u64,
-    /// Injections by kind.
+    /// The number of injected faults, by kind.
     pub injected: BTreeMap<&'static str, u64>,
     /// The counts of alarms, refusals and misbehaviour reports.
     pub noted: BTreeMap<String, u64>,

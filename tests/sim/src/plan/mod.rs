@@ -1,7 +1,8 @@
 //! Plans: TOML descriptions of a cluster, its load and its faults.
 //!
 //! A plan and a seed determine a run. The seed selects all values that the plan leaves open, such as nodes
-//! and times. All times are virtual, and a field's suffix gives its unit.
+//! and times. All times are virtual, and a field's suffix gives its unit. A pair of numbers is a range from
+//! which the simulator draws a value.
 
 mod fault;
 mod library;
