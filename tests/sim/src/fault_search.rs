@@ -68,9 +68,9 @@ impl fmt::Display for FaultSearch {
         match &self.first {
             Some(found) => {
                 let Detection { plan, seed, property } = found;
-                write!(formatter, "{name:<20} {plan:<28} {seed:>5}  {property:<34}")?;
+                write!(formatter, "{name:<26} {plan:<28} {seed:>5}  {property:<36}")?;
             }
-            None => write!(formatter, "{name:<20} {:<28} {:>5}  {:<34}", "missed", "", "")?,
+            None => write!(formatter, "{name:<26} {:<28} {:>5}  {:<36}", "missed", "", "")?,
         }
         match &self.generic {
             Some(found) => write!(formatter, " {} {} ({})", found.plan, found.seed, found.property),

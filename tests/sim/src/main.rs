@@ -148,7 +148,7 @@ fn faults(seeds: u64, only: Option<&str>) -> Result<bool, String> {
     let plans = all()?;
     let only = only.map(planted_fault).transpose()?;
     println!(
-        "{:<26} {:<28} {:>5}  {:<34} found by generic plan",
+        "{:<26} {:<28} {:>5}  {:<36} found by generic plan",
         "planted fault", "found first by plan", "seed", "violated property"
     );
     let (mut missed, mut generic, mut total) = (Vec::new(), 0, 0);
