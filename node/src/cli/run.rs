@@ -79,8 +79,10 @@ pub(super) fn node(arguments: &Start) -> Result<Answer, Failure> {
     let with_parent = arguments.with_parent;
     let runtime = runtime()?;
     let ended = runtime.block_on(async {
+        // The handler must exist before the ports open, or an early SIGTERM would kill the process.
+        let shutdown = shutdown_signal(with_parent);
         let running = start(arguments.home.folder()?, &flags, arguments.embedded_broker).await?;
-        Ok::<_, Failure>(running.run_until(shutdown_signal(with_parent)).await)
+        Ok::<_, Failure>(running.run_until(shutdown).await)
     });
     // The thread that reads standard input cannot be interrupted, so the runtime must not wait for it.
     runtime.shutdown_background();
@@ -236,15 +238,17 @@ fn check_alive(cluster: &mut LocalCluster) -> Result<(), SetupError> {
 }
 
 /// Waits for Ctrl-C, SIGTERM or, if `with_parent` is set, the end of standard input.
-pub(super) async fn shutdown_signal(with_parent: bool) {
+///
+/// The call itself installs the SIGTERM handler, so the future also sees a signal from before its first poll.
+pub(super) fn shutdown_signal(with_parent: bool) -> impl Future<Output = ()> {
     let mut sigterm = signal(SignalKind::terminate()).ok();
-    let sigterm = async {
+    let sigterm = async move {
         match &mut sigterm {
             Some(signal) => drop(signal.recv().await),
             None => std::future::pending().await,
         }
     };
-    let parent = async {
+    let parent = async move {
         if !with_parent {
             return std::future::pending().await;
         }
@@ -254,10 +258,12 @@ pub(super) async fn shutdown_signal(with_parent: bool) {
         });
         ended.await.map(drop).unwrap_or_default();
     };
-    tokio::select! {
-        _ = tokio::signal::ctrl_c() => {}
-        () = sigterm => {}
-        () = parent => {}
+    async {
+        tokio::select! {
+            _ = tokio::signal::ctrl_c() => {}
+            () = sigterm => {}
+            () = parent => {}
+        }
     }
 }
 
