@@ -6,7 +6,7 @@ use std::io::Write as _;
 use std::path::Path;
 
 use cybermesh_proto::{BlockId, Height};
-use cybermesh_state::fixtures::{self, TestBlock};
+use cybermesh_state::fixtures::{self, BlockShape, TestBlock};
 use cybermesh_state::{Commit, Cursor, Horizon, MemoryBudget, Payload, SourcePosition, StateError};
 
 use crate::acks::Ack;
@@ -33,7 +33,7 @@ fn print_ack(ack: Ack) -> Result<(), CrashError> {
 /// Writes `heights` heights, unless the process is killed first.
 pub fn run(directory: &Path, seed: u64, heights: u64) -> Result<(), CrashError> {
     Stores::init(directory)?;
-    run_heights(&mut Stores::open(directory)?, seed, heights)
+    run_heights(&mut Stores::open(directory)?, &shape(seed), heights)
 }
 
 /// Writes until the state store fails, then checks that the store is poisoned.
@@ -41,7 +41,9 @@ pub fn run_until_full(directory: &Path, seed: u64) -> Result<(), CrashError> {
     Stores::init(directory)?;
     let mut stores = Stores::open_with(directory, &MemoryBudget::new(8 * 1024 * 1024, 64 * 1024 * 1024))?;
     let poisoned = |result: Result<(), StateError>| matches!(result, Err(StateError::Poisoned { .. }));
-    let failed = run_heights(&mut stores, seed, u64::MAX);
+    // With few and small items, the log of the state store grows faster than the log of the payload store.
+    let shape = BlockShape { items: 8, item_bytes: 200, ..shape(seed) };
+    let failed = run_heights(&mut stores, &shape, u64::MAX);
     let failed = matches!(failed, Err(CrashError::Store(StateError::Poisoned { .. })));
     ensure(failed, || "the run did not end with a poisoned store".to_owned())?;
     let reader = stores.state.reader();
@@ -53,13 +55,14 @@ pub fn run_until_full(directory: &Path, seed: u64) -> Result<(), CrashError> {
     Ok(())
 }
 
-fn run_heights(stores: &mut Stores, seed: u64, heights: u64) -> Result<(), CrashError> {
+fn run_heights(stores: &mut Stores, shape: &BlockShape, heights: u64) -> Result<(), CrashError> {
+    let seed = shape.seed;
     let mut generation = stores.generation().unwrap_or(0);
     // Like the consensus core, the child rewrites the record first, because the record that it read may never
     // have been synced.
     generation = vote(stores, generation, 0)?;
     for _ in 0..heights {
-        let generated = fixtures::next_block(stores.state.reader(), &owner(), &shape(seed))?;
+        let generated = fixtures::next_block(stores.state.reader(), &owner(), shape)?;
         let height = generated.applied.decision.height.get();
         put(stores, seed, height, &generated)?;
         generation = vote(stores, generation, height)?;
