@@ -4,7 +4,7 @@ use cybermesh_proto::consensus::{Decision, ValidatorSet};
 use cybermesh_proto::{Digest, Height, ItemId, TimeUs, ValidatorIndex};
 
 use crate::tree::TreeUpdate;
-pub use crate::view::Writes;
+pub use crate::view::{Replaced, Writes};
 
 /// The journal entry of one decided item. The item's bytes stay in its batch.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -71,12 +71,12 @@ pub struct Applied {
     pub next: Option<ValidatorSet>,
     /// The changed rows of the state.
     pub writes: Writes,
-    /// Nodes and values of the tree.
+    /// The values of these rows before the block. A store keeps them for reads of past heights.
+    pub replaced: Replaced,
+    /// The new version of the tree.
     pub tree: TreeUpdate,
     /// Items in the order of the block.
     pub items: Vec<DecidedItem>,
-    /// Hashes of the leaves added to the event log.
-    pub event_leaves: Vec<Digest>,
     /// The leaves added to the audit log.
     pub audit_leaves: Vec<Vec<u8>>,
     /// The outbound leaves.

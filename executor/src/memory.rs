@@ -1,16 +1,16 @@
 //! An in-memory, versioned store for the simulator and for tests.
 //!
 //! The store passes the same conformance suite (`crate::suite`) as the RocksDB store. Heights must be applied
-//! in order, starting at 0. Clones share their data until one clone is modified.
+//! in order, starting at 0 or after a snapshot. Clones share their data until one clone is modified.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use cybermesh_proto::state_proof::key_hash;
+use cybermesh_proto::state_proof::{StateLeaf, key_hash};
 use cybermesh_proto::{Digest, Height};
 
-use crate::tree::{TreeStore, TreeUpdate};
-use crate::view::{Row, View, ViewError, Writes};
+use crate::tree::{Builder, TreeStore, TreeUpdate};
+use crate::view::{HashedRow, Row, Scan, View, ViewError, Writes, space_of};
 
 /// The rows and tree nodes of all heights that have not been pruned.
 #[derive(Clone, Debug, Default)]
@@ -31,7 +31,8 @@ struct Inner {
     /// The lowest height that can be read.
     horizon: Height,
     rows: BTreeMap<Vec<u8>, Versions>,
-    values: BTreeMap<Digest, Versions>,
+    /// The keys of `rows`, by space and hash.
+    by_hash: BTreeMap<(u8, Digest), Vec<u8>>,
     nodes: BTreeMap<Vec<u8>, Arc<[u8]>>,
     /// The nodes and rows that each height superseded and that await pruning.
     stale: BTreeMap<Height, Stale>,
@@ -65,19 +66,36 @@ impl Versions {
 }
 
 impl MemoryStore {
+    /// Builds a store that begins at `height` with these rows, in any order. The caller compares the root.
+    pub fn from_rows(height: Height, rows: impl IntoIterator<Item = Row>) -> Result<Self, ViewError> {
+        let rows: BTreeMap<_, _> =
+            rows.into_iter().map(|(key, value)| (StateLeaf::of(&key, &value), (key, Some(value)))).collect();
+        let (leaves, writes): (Vec<_>, Writes) = rows.into_iter().unzip();
+        let mut builder = Builder::new(height);
+        let mut nodes = builder.extend(&leaves)?;
+        let (root, spine) = builder.finish()?;
+        nodes.extend(spine);
+        let key_hashes = leaves.iter().map(|leaf| leaf.key).collect();
+        let mut inner = Inner { horizon: height, ..Inner::default() };
+        inner.apply(
+            height,
+            &writes,
+            &TreeUpdate { height, root, nodes, key_hashes, stale_nodes: Vec::new() },
+        );
+        Ok(Self { inner: Arc::new(inner) })
+    }
+
     /// Stores the result of the next height.
     pub fn apply(&mut self, height: Height, writes: &Writes, update: &TreeUpdate) -> Result<(), ViewError> {
         let due = self.inner.newest.map_or(Height::ZERO, Height::next);
         if height != due || update.height != height {
-            return Err(ViewError(format!(
+            return Err(ViewError::Fault(format!(
                 "expected height {due}, got height {height} with the tree of height {}",
                 update.height
             )));
         }
-        let mut hashed: Vec<_> = writes.iter().map(|(key, value)| (key_hash(key), value)).collect();
-        hashed.sort_unstable_by_key(|(key, _)| *key);
-        if !hashed.into_iter().eq(update.values.iter().map(|(key, value)| (*key, value))) {
-            return Err(ViewError(format!("the rows of height {height} do not match its tree")));
+        if writes.len() != update.key_hashes.len() {
+            return Err(ViewError::Fault(format!("the rows of height {height} do not match its tree")));
         }
         Arc::make_mut(&mut self.inner).apply(height, writes, update);
         Ok(())
@@ -89,6 +107,12 @@ impl MemoryStore {
         self.inner.newest
     }
 
+    /// The oldest height that can be read.
+    #[must_use]
+    pub fn oldest(&self) -> Height {
+        self.inner.horizon
+    }
+
     /// Returns a view of the rows after a stored height.
     pub fn at(&self, height: Height) -> Result<HistoricalView<'_>, ViewError> {
         self.inner.check_stored(height)?;
@@ -98,7 +122,7 @@ impl MemoryStore {
     /// Deletes all heights below `below`. The newest height cannot be deleted.
     pub fn prune(&mut self, below: Height) -> Result<(), ViewError> {
         if self.inner.newest.is_none_or(|newest| below > newest) {
-            return Err(ViewError(format!(
+            return Err(ViewError::Fault(format!(
                 "cannot prune below height {below}: that height has not been applied yet"
             )));
         }
@@ -124,27 +148,28 @@ impl MemoryStore {
 impl Inner {
     fn check_stored(&self, height: Height) -> Result<(), ViewError> {
         if height < self.horizon {
-            return Err(ViewError(format!(
+            return Err(ViewError::Fault(format!(
                 "height {height} was pruned; the oldest stored height is {}",
                 self.horizon
             )));
         }
         if self.newest.is_none_or(|newest| height > newest) {
-            return Err(ViewError(format!("height {height} has not been applied yet")));
+            return Err(ViewError::Fault(format!("height {height} has not been applied yet")));
         }
         Ok(())
     }
 
     fn apply(&mut self, height: Height, writes: &Writes, update: &TreeUpdate) {
         let mut stale = Stale { nodes: update.stale_nodes.clone(), rows: Vec::new() };
-        for (key, value) in writes {
+        for ((key, value), hash) in writes.iter().zip(&update.key_hashes) {
             let value: Option<Arc<[u8]>> = value.as_deref().map(Arc::from);
             let versions = self.rows.entry(key.clone()).or_default();
-            if !versions.0.is_empty() {
+            if versions.0.is_empty() {
+                self.by_hash.insert((space_of(key), *hash), key.clone());
+            } else {
                 stale.rows.push(key.clone());
             }
-            versions.0.push((height, value.clone()));
-            self.values.entry(key_hash(key)).or_default().0.push((height, value));
+            versions.0.push((height, value));
         }
         let nodes = update.nodes.iter().map(|(key, node)| (key.clone(), Arc::from(node.as_slice())));
         self.nodes.extend(nodes);
@@ -159,8 +184,10 @@ impl Inner {
                 self.nodes.remove(&node);
             }
             for row in stale.rows {
-                prune_versions(&mut self.values, &key_hash(&row), below);
-                prune_versions(&mut self.rows, &row, below);
+                if self.rows.get_mut(&row).is_some_and(|versions| !versions.prune_versions(below)) {
+                    self.rows.remove(&row);
+                    self.by_hash.remove(&(space_of(&row), key_hash(&row)));
+                }
             }
         }
         self.horizon = below;
@@ -179,11 +206,14 @@ impl Inner {
             self.rows.range::<[u8], _>((std::ops::Bound::Included(from), std::ops::Bound::Excluded(below)));
         rows.find_map(|(key, versions)| versions.at(height).map(|value| (key.clone(), value.to_vec())))
     }
-}
 
-fn prune_versions<K: Ord>(from: &mut BTreeMap<K, Versions>, key: &K, below: Height) {
-    if from.get_mut(key).is_some_and(|versions| !versions.prune_versions(below)) {
-        from.remove(key);
+    fn scan(&self, space: u8, from: Digest, to: Digest, height: Height) -> Scan<'_> {
+        let keys =
+            self.by_hash.range((space, from)..).take_while(move |(position, _)| **position <= (space, to));
+        Box::new(keys.filter_map(move |((_, hash), key)| {
+            let value = self.get(key, height)?;
+            Some(Ok(HashedRow { hash: *hash, key: key.clone(), value }))
+        }))
     }
 }
 
@@ -194,6 +224,10 @@ impl View for HistoricalView<'_> {
 
     fn first(&self, from: &[u8], below: &[u8]) -> Result<Option<Row>, ViewError> {
         Ok(self.inner.first(from, below, self.height))
+    }
+
+    fn scan(&self, space: u8, from: &Digest, to: &Digest) -> Result<Scan<'_>, ViewError> {
+        Ok(self.inner.scan(space, *from, *to, self.height))
     }
 }
 
@@ -206,6 +240,10 @@ impl View for MemoryStore {
     fn first(&self, from: &[u8], below: &[u8]) -> Result<Option<Row>, ViewError> {
         Ok(self.inner.newest.and_then(|newest| self.inner.first(from, below, newest)))
     }
+
+    fn scan(&self, space: u8, from: &Digest, to: &Digest) -> Result<Scan<'_>, ViewError> {
+        Ok(self.inner.scan(space, *from, *to, self.inner.newest.unwrap_or_default()))
+    }
 }
 
 impl TreeStore for MemoryStore {
@@ -213,8 +251,8 @@ impl TreeStore for MemoryStore {
         Ok(self.inner.nodes.get(key).map(|node| node.to_vec()))
     }
 
-    fn value(&self, key: &Digest, at: Height) -> Result<Option<Vec<u8>>, ViewError> {
+    fn value(&self, key: &[u8], at: Height) -> Result<Option<Vec<u8>>, ViewError> {
         self.inner.check_stored(at)?;
-        Ok(self.inner.values.get(key).and_then(|versions| versions.at(at)).map(<[u8]>::to_vec))
+        Ok(self.inner.get(key, at))
     }
 }

@@ -14,7 +14,7 @@ use crate::rows::{
     ValidatorQuarantine, decode, keys,
 };
 use crate::score::ScoreRow;
-use crate::view::{View, ViewError, Writes};
+use crate::view::{Replaced, View, ViewError, Writes};
 
 macro_rules! state {
     ($($field:ident: $row:ty,)+) => {
@@ -40,12 +40,12 @@ macro_rules! state {
                 $(self.$field.roll_back();)+
             }
 
-            /// Returns the changed rows, sorted by key.
-            pub(crate) fn writes(self) -> Writes {
-                let mut out = Writes::new();
+            /// Returns the changed rows, sorted by key, and their values before the block.
+            pub(crate) fn writes(self) -> (Writes, Replaced) {
+                let mut out = Vec::new();
                 $(self.$field.writes(&mut out);)+
                 out.sort();
-                out
+                out.into_iter().map(|(key, value, stored)| ((key, value), stored)).unzip()
             }
         }
 
@@ -112,7 +112,7 @@ impl State<'_> {
     where
         Self: HasTable<R>,
     {
-        let missing = || ViewError(format!("the state has no {}", <R as Wire>::NAME));
+        let missing = || ViewError::Fault(format!("the state has no {}", <R as Wire>::NAME));
         self.get(key)?.ok_or_else(missing)
     }
 
@@ -148,6 +148,9 @@ impl State<'_> {
         Ok(*self.get_required::<Parameters>(&keys::single(Parameters::SPACE))?)
     }
 }
+
+/// The key of a changed row, with its bytes after and before the block.
+type Change = (Key, Option<Vec<u8>>, Option<Vec<u8>>);
 
 /// A cached row with its original bytes.
 struct Slot<R> {
@@ -234,9 +237,9 @@ impl<R: Row> Table<R> {
     }
 
     /// Appends the rows whose bytes have changed, sorted by key.
-    pub(crate) fn writes(self, out: &mut Writes) {
+    fn writes(mut self, out: &mut Vec<Change>) {
         for (key, index) in self.indices {
-            let Some(slot) = self.slots.get(index).filter(|slot| slot.changed) else { continue };
+            let Some(slot) = self.slots.get_mut(index).filter(|slot| slot.changed) else { continue };
             let bytes = slot.now.as_ref().map(encode_canonical);
             let is_readable = |bytes: &Vec<u8>| decode::<R>(&key, bytes).is_ok();
             debug_assert!(
@@ -245,7 +248,7 @@ impl<R: Row> Table<R> {
                 R::NAME
             );
             if bytes != slot.stored {
-                out.push((key, bytes));
+                out.push((key, bytes, slot.stored.take()));
             }
         }
     }

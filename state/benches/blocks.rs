@@ -16,12 +16,12 @@ use cybermesh_executor::genesis::GenesisState;
 use cybermesh_executor::rows::keys;
 use cybermesh_executor::score::{Contributor, ScoreRow};
 use cybermesh_executor::subject::Subject;
-use cybermesh_executor::tree;
-use cybermesh_executor::view::View as _;
+use cybermesh_executor::tree::{self, RangeQuery};
+use cybermesh_executor::view::{LAST_HASH, View as _, next_hash};
 use cybermesh_fixtures::fake::AcceptAll;
 use cybermesh_proto::consensus::BatchRef;
 use cybermesh_proto::wire::encode_canonical;
-use cybermesh_proto::{Digest, ItemId};
+use cybermesh_proto::{Digest, Height, ItemId};
 use cybermesh_state::{Commit, InitialState, InstanceId, MemoryBudget, Owner, StateStore};
 use tempfile::TempDir;
 
@@ -101,6 +101,7 @@ impl Bench {
         let applied = apply(reader, chain, &AcceptAll, &parent, &header, &ready).unwrap();
         let commit = Commit {
             applied: &applied,
+            header: &header,
             batches: &[BatchRef { id, author, batch_seq }],
             attestation: None,
             synced_generation: 0,
@@ -165,6 +166,23 @@ impl Bench {
         );
     }
 
+    /// Reads the whole state of a past height in proven parts, as a snapshot does.
+    fn parts(&self) {
+        let height = Height::new(self.test_chain.parent.height.get() / 2);
+        let rows_max = RangeQuery::ROWS_MAX;
+        let mut next = Some(Digest::ZERO);
+        let mut rows = 0;
+        let mut spent = Elapsed::default();
+        while let Some(from) = next {
+            let query = RangeQuery { height, from, to: LAST_HASH, rows_max, bytes_max: usize::MAX };
+            let ((range, part), elapsed) = measured(|| self.store.reader().range(&query).unwrap());
+            spent += elapsed;
+            rows += part.len();
+            next = next_hash(&range.to);
+        }
+        println!("{rows} rows of a past height in proven parts: {:.1} s of CPU", spent.cpu / 1e6);
+    }
+
     fn bytes(&self) -> u64 {
         self.store.compact().unwrap();
         self.store.reader().table_bytes().unwrap().iter().map(|(_, bytes)| bytes).sum()
@@ -193,6 +211,7 @@ fn main() {
             bench.store(events);
             bench.lines();
             bench.reads();
+            bench.parts();
         }
     }
     let mut hybrid = Bench::new(10_000, true);

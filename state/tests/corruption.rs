@@ -12,7 +12,7 @@ use cybermesh_fixtures::rng::Rng;
 use cybermesh_proto::Height;
 use cybermesh_state::fixtures::{self, BlockShape, TestBlock};
 use cybermesh_state::store::Log;
-use cybermesh_state::{StateError, StateReader, StateStore};
+use cybermesh_state::{StateError, StateReader, StateStore, Store};
 
 const BLOCKS: usize = 12;
 
@@ -27,6 +27,7 @@ fn read_everything(reader: &StateReader, blocks: &[TestBlock]) -> Result<(), Sta
         let applied = &block.applied;
         let height = applied.decision.height;
         assert_eq!(reader.decision(height)?.as_ref(), Some(&applied.decision));
+        assert_eq!(reader.header(height)?.as_ref(), Some(&block.header));
         let outcomes: Vec<_> = reader.items(height)?.iter().map(|item| item.outcome).collect();
         assert_eq!(outcomes, applied.items.iter().map(|item| item.outcome).collect::<Vec<_>>());
         let sent: Vec<_> = reader.outbox(height)?.into_iter().map(|leaf| leaf.row).collect();
@@ -47,7 +48,7 @@ fn read_everything(reader: &StateReader, blocks: &[TestBlock]) -> Result<(), Sta
             reader.get(key)?;
         }
         read_state(reader, height)?;
-        for log in [Log::Events, Log::Audit, Log::History] {
+        for log in [Log::Audit, Log::History] {
             let size = reader.log_size(log);
             for index in 0..size {
                 reader.inclusion(log, index, size)?;
@@ -117,26 +118,8 @@ fn detects_corruption(dir: &TestDir, blocks: &[TestBlock], min_height: u64) -> b
 
 #[test]
 fn corrupt_value_is_detected_in_every_family() {
-    let families = [
-        "marks",
-        "decisions",
-        "rows",
-        "gone",
-        "nodes",
-        "values",
-        "stale",
-        "tiles",
-        "audit",
-        "items",
-        "events",
-        "cases",
-        "subjects",
-        "outbox",
-        "runs",
-        "attestations",
-    ];
     let (dir, blocks) = closed_store();
-    for family in families {
+    for family in Store::State.families() {
         let rows = dir.open().reader().count_rows(family).unwrap();
         assert!(rows > 0, "family {family} is empty");
         for row in [0, rows / 2, rows - 1] {
@@ -284,4 +267,22 @@ fn row_above_newest_height_fails_open() {
     let (dir, _) = closed_store();
     fixtures::forge_above(&dir.path(), Height::new(BLOCKS as u64 + 1)).unwrap();
     assert!(matches!(dir.try_open(), Err(StateError::Damaged { .. })));
+}
+
+#[test]
+fn store_of_another_format_is_refused_unchanged() {
+    let (dir, _) = closed_store();
+    let contents = || files(&dir.path(), |_| true).into_iter().map(|file| (fs::read(&file).unwrap(), file));
+    let refused = |found| {
+        let before: Vec<_> = contents().collect();
+        assert_eq!(
+            dir.try_open().err(),
+            Some(StateError::Format { store: "state store", found, supported: 2 })
+        );
+        assert!(contents().eq(before), "the refusal changed a file");
+    };
+    fs::write(dir.path().join("FORMAT"), "3\n").unwrap();
+    refused(3);
+    fs::remove_file(dir.path().join("FORMAT")).unwrap();
+    refused(1);
 }

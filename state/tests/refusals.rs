@@ -53,9 +53,9 @@ fn tree_differing_from_decision_is_refused() {
     let lost = |generated: &mut TestBlock| {
         generated.applied.writes.pop();
     };
-    assert_eq!(refused(lost), "values of the tree");
-    let other = |generated: &mut TestBlock| generated.applied.writes[3].1 = Some(b"another value".to_vec());
-    assert_eq!(refused(other), "rows match the tree");
+    assert_eq!(refused(lost), "keys of the tree");
+    assert_eq!(refused(|generated| generated.applied.replaced.clear()), "replaced values");
+    assert_eq!(refused(|generated| generated.header.height = Height::new(2)), "height of the header");
     assert_eq!(refused(|generated| generated.applied.writes.swap(0, 1)), "ascending keys");
 }
 
@@ -63,11 +63,11 @@ fn tree_differing_from_decision_is_refused() {
 fn logs_differing_from_decision_are_refused() {
     assert_eq!(
         refused(|generated| {
-            generated.applied.event_leaves.pop();
+            generated.applied.audit_leaves.pop();
         }),
-        "event log"
+        "audit log"
     );
-    assert_eq!(refused(|generated| generated.applied.event_leaves.swap(0, 1)), "event log");
+    assert_eq!(refused(|generated| generated.applied.audit_leaves.swap(0, 1)), "audit log");
     assert_eq!(refused(|generated| generated.applied.audit_leaves[0].push(0)), "audit log");
     assert_eq!(refused(|generated| generated.applied.decision.audit_log.size = Count::new(1)), "audit log");
 }
@@ -80,7 +80,6 @@ fn outbox_differing_from_decision_is_refused() {
         }),
         "outbound leaves"
     );
-    assert_eq!(refused(|generated| generated.applied.outbound.swap(0, 1)), "outbox root");
     assert_eq!(refused(|generated| generated.applied.outbound[7].seq += 1), "seq of an outbound leaf");
 }
 

@@ -8,8 +8,8 @@ use cybermesh_executor::applied::Writes;
 use cybermesh_executor::store_suite;
 use cybermesh_executor::suite::SuiteStore;
 use cybermesh_executor::tree::{TreeStore, TreeUpdate};
-use cybermesh_executor::view::{View, ViewError};
-use cybermesh_proto::Height;
+use cybermesh_executor::view::{Scan, View, ViewError};
+use cybermesh_proto::{Digest, Height};
 use cybermesh_state::fixtures::{self, BlockShape};
 use cybermesh_state::{Horizon, StateStore};
 use tempfile::TempDir;
@@ -22,7 +22,7 @@ struct OnDisk {
 
 impl OnDisk {
     fn store(&self) -> Result<&StateStore, ViewError> {
-        self.store.as_ref().ok_or_else(|| ViewError("nothing was applied yet".to_owned()))
+        self.store.as_ref().ok_or_else(|| ViewError::Fault("nothing was applied yet".to_owned()))
     }
 
     fn begin(&mut self, writes: &Writes, update: &TreeUpdate) -> Result<(), ViewError> {
@@ -40,7 +40,7 @@ impl TreeStore for Empty {
         Ok(None)
     }
 
-    fn value(&self, _key: &cybermesh_proto::Digest, _at: Height) -> Result<Option<Vec<u8>>, ViewError> {
+    fn value(&self, _key: &[u8], _at: Height) -> Result<Option<Vec<u8>>, ViewError> {
         Ok(None)
     }
 }
@@ -52,6 +52,10 @@ impl View for Empty {
 
     fn first(&self, _from: &[u8], _below: &[u8]) -> Result<Option<cybermesh_executor::view::Row>, ViewError> {
         Ok(None)
+    }
+
+    fn scan(&self, _space: u8, _from: &Digest, _to: &Digest) -> Result<Scan<'_>, ViewError> {
+        Ok(Box::new(std::iter::empty()))
     }
 }
 
@@ -65,7 +69,7 @@ impl SuiteStore for OnDisk {
             return if height == Height::ZERO {
                 self.begin(writes, update)
             } else {
-                Err(ViewError("the first height is 0".to_owned()))
+                Err(ViewError::Fault("the first height is 0".to_owned()))
             };
         };
         let shape = BlockShape { items: 2, ..BlockShape::default() };
@@ -91,8 +95,9 @@ impl SuiteStore for OnDisk {
     }
 
     fn prune(&mut self, below: Height) -> Result<(), ViewError> {
-        let store = self.store.as_mut().ok_or_else(|| ViewError("nothing was applied yet".to_owned()))?;
-        store.prune(&Horizon { state: below, journal: Height::ZERO, confirmed: &[] })?;
+        let store =
+            self.store.as_mut().ok_or_else(|| ViewError::Fault("nothing was applied yet".to_owned()))?;
+        store.prune(&Horizon { state: below, journal: Height::ZERO })?;
         Ok(())
     }
 
@@ -101,7 +106,8 @@ impl SuiteStore for OnDisk {
     }
 
     fn version_count(&self) -> Result<usize, ViewError> {
-        Ok(self.store()?.reader().count_rows("values")?)
+        let reader = self.store()?.reader();
+        Ok(reader.count_rows("rows")? + reader.count_rows("replaced")?)
     }
 
     fn reopen(mut self) -> Result<Self, ViewError> {

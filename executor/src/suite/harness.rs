@@ -2,12 +2,13 @@
 
 use std::collections::BTreeMap;
 
+use cybermesh_proto::state_proof::key_hash;
 use cybermesh_proto::{Digest, Height};
 use thiserror::Error;
 
 use super::SuiteStore;
-use crate::tree::{TreeUpdate, genesis, next_version, prove, root};
-use crate::view::{View, ViewError, Writes};
+use crate::tree::{RangeQuery, TreeUpdate, check_nodes, genesis, next_version, prove, prove_range, root};
+use crate::view::{LAST_HASH, Row, View, ViewError, Writes, next_hash, scan_all};
 
 /// A failure of the store under test.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
@@ -121,16 +122,40 @@ impl<S: SuiteStore> Harness<S> {
             let proven = proof.root().map_err(|refusal| SuiteError::Wrong(refusal.to_string()))?;
             ensure(proven == *expected, || format!("the proof of {key:x?} at {height} ends in {proven}"))?;
         }
-        Ok(())
+        self.verify_ranges(height, rows)
+    }
+
+    /// Verifies that consecutive ranges yield each row of a height once.
+    fn verify_ranges(&self, height: Height, rows: &Rows) -> Result<(), SuiteError> {
+        let view = self.store.view_at(height)?;
+        let mut found = Vec::new();
+        let mut next = Some(Digest::ZERO);
+        while let Some(from) = next {
+            let query = RangeQuery { height, from, to: LAST_HASH, rows_max: 15, bytes_max: usize::MAX };
+            let (range, part) = prove_range(self.store.tree(), view.as_ref(), &query)?;
+            check_nodes(self.store.tree(), &range)?;
+            found.extend(part);
+            next = next_hash(&range.to);
+        }
+        ensure(found == in_hash_order(rows), || format!("the ranges of {height} have {found:x?}"))
     }
 }
 
-/// Verifies the rows by point lookups and by an ordered scan.
+fn in_hash_order(rows: &Rows) -> Vec<Row> {
+    let mut rows: Vec<_> = rows.clone().into_iter().collect();
+    rows.sort_by_cached_key(|(key, _)| key_hash(key));
+    rows
+}
+
+/// Verifies the rows by point lookups, in the order of their hashes, and in the order of their keys.
 fn verify_rows(view: &dyn View, rows: &Rows, keys: &[Vec<u8>], name: &str) -> Result<(), SuiteError> {
     for key in keys {
         let found = view.get(key)?;
         ensure(found.as_ref() == rows.get(key), || format!("{name}: {key:x?} has {found:x?}"))?;
     }
+    let scanned = scan_all(view, &Digest::ZERO, &LAST_HASH)?.map(|row| row.map(|row| (row.key, row.value)));
+    let scanned: Vec<_> = scanned.collect::<Result<_, _>>()?;
+    ensure(scanned == in_hash_order(rows), || format!("{name}: the scan has {scanned:x?}"))?;
     let mut from = Vec::new();
     for (key, value) in rows {
         let found = view.first(&from, &[0xff; 8])?;

@@ -68,6 +68,15 @@ impl Node {
         }
     }
 
+    /// The number of leaves in the node's subtree.
+    pub(super) fn leaves(&self) -> u64 {
+        match self {
+            Self::Empty => 0,
+            Self::Leaf(_) => 1,
+            Self::Inner(children) => sums(children).1,
+        }
+    }
+
     /// Encodes the node for storage.
     pub(super) fn encode(&self) -> Vec<u8> {
         match self {
@@ -187,11 +196,11 @@ pub(super) fn fold(children: &[Option<Child>]) -> Digest {
 /// Reads the node under a storage key.
 pub(super) fn read(store: &dyn TreeStore, name: &[u8]) -> Result<Option<Node>, ViewError> {
     let Some(bytes) = store.node(name)? else { return Ok(None) };
-    let damaged = || ViewError(format!("tree node {name:02x?} is damaged"));
+    let damaged = || ViewError::Fault(format!("tree node {name:02x?} is damaged"));
     Node::decode(&bytes).map(Some).ok_or_else(damaged)
 }
 
 /// Reads a node, or returns an error if the node is missing.
 pub(super) fn read_required(store: &dyn TreeStore, name: &[u8]) -> Result<Node, ViewError> {
-    read(store, name)?.ok_or_else(|| ViewError(format!("tree node {name:02x?} is missing")))
+    read(store, name)?.ok_or_else(|| ViewError::Fault(format!("tree node {name:02x?} is missing")))
 }

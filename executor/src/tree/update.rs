@@ -69,7 +69,10 @@ impl<'a> Updater<'a> {
             Node::Empty => return self.build(&merged(None, changes)?),
             Node::Leaf(leaf) => {
                 if !key::nibbles(&leaf.key).take(self.path.len()).eq(self.path.iter().copied()) {
-                    return Err(ViewError(format!("leaf {} is stored under the wrong path", leaf.key)));
+                    return Err(ViewError::Fault(format!(
+                        "leaf {} is stored under the wrong path",
+                        leaf.key
+                    )));
                 }
                 return self.build(&merged(Some(leaf), changes)?);
             }
@@ -122,8 +125,8 @@ impl<'a> Updater<'a> {
         let mut rest = keyed;
         while let Some(first) = rest.first() {
             // A path has at most 64 nibbles. A longer path indicates a corrupt store.
-            let slot =
-                nibble(first, depth).ok_or_else(|| ViewError("a tree path exceeds 64 nibbles".to_owned()))?;
+            let slot = nibble(first, depth)
+                .ok_or_else(|| ViewError::Fault("a tree path exceeds 64 nibbles".to_owned()))?;
             let (own, others) = rest.split_at(rest.partition_point(|one| nibble(one, depth) <= Some(slot)));
             self.path.push(slot);
             work(self, slot, own)?;
@@ -157,7 +160,7 @@ impl<'a> Updater<'a> {
             return Ok(*leaf);
         }
         let found = (0_u8..).zip(inner.children.iter()).find_map(|(slot, child)| Some((slot, (*child)?)));
-        let lost = || ViewError("an inner tree node refers to a missing leaf".to_owned());
+        let lost = || ViewError::Fault("an inner tree node refers to a missing leaf".to_owned());
         let (slot, child) = found.ok_or_else(lost)?;
         self.path.push(slot);
         let node = self.supersede(&child)?;
@@ -205,7 +208,7 @@ fn merged(mut before: Option<StateLeaf>, changes: &[Change]) -> Result<Vec<State
     for (key, value) in changes {
         leaves.extend(before.take_if(|leaf| leaf.key < *key));
         if before.take_if(|leaf| leaf.key == *key).map(|leaf| leaf.value) == *value {
-            return Err(ViewError(format!("the write to the hashed key {key} changes nothing")));
+            return Err(ViewError::Fault(format!("the write to the hashed key {key} changes nothing")));
         }
         leaves.extend(value.map(|value| StateLeaf { key: *key, value }));
     }

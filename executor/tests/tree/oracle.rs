@@ -27,8 +27,8 @@ impl TreeReader for Reader<'_> {
         Ok(found.map(|bytes| borsh::from_slice(&bytes)).transpose()?)
     }
 
-    fn get_value_option(&self, at: u64, key: KeyHash) -> anyhow::Result<Option<Vec<u8>>> {
-        Ok(self.0.value(&Digest::new(key.0), Height::new(at))?)
+    fn get_value_option(&self, _at: u64, _key: KeyHash) -> anyhow::Result<Option<Vec<u8>>> {
+        unreachable!("an update reads no values")
     }
 
     fn get_rightmost_leaf(&self) -> anyhow::Result<Option<(NodeKey, LeafNode)>> {

@@ -6,7 +6,7 @@ use cybermesh_executor::applied::Writes;
 use cybermesh_executor::memory::MemoryStore;
 use cybermesh_executor::tree::{TreeStore, TreeUpdate, genesis, next_version, prove, root};
 use cybermesh_executor::view::ViewError;
-use cybermesh_proto::{Digest, Height};
+use cybermesh_proto::Height;
 
 use super::history::{Changes, History, height, key};
 
@@ -81,10 +81,10 @@ fn update_lists_only_superseded_nodes_as_stale() {
     assert!(update.stale_nodes.contains(&cybermesh_executor::tree::root_key(height(1))));
     assert!(update.stale_nodes.iter().all(|node| update.nodes.iter().all(|(created, _)| created != node)));
     assert!(update.nodes.iter().all(|(created, _)| created[..8] == 2_u64.to_be_bytes()));
-    assert!(update.nodes.is_sorted() && update.stale_nodes.is_sorted() && update.values.is_sorted());
+    assert!(update.nodes.is_sorted() && update.stale_nodes.is_sorted());
     let empty = next(&history, &Writes::new()).unwrap();
     assert_eq!(empty.stale_nodes, [cybermesh_executor::tree::root_key(height(1))]);
-    assert_eq!((empty.nodes.len(), empty.values.len()), (1, 0));
+    assert_eq!((empty.nodes.len(), empty.key_hashes.len()), (1, 0));
 }
 
 /// A store that returns errors, or no data, after a given number of reads.
@@ -101,7 +101,7 @@ impl Failing<'_> {
         match (self.reads.get() > self.fails_at, self.loses_data) {
             (false, _) => answer,
             (true, true) => Ok(None),
-            (true, false) => Err(ViewError("the disk is gone".to_owned())),
+            (true, false) => Err(ViewError::Fault("the disk is gone".to_owned())),
         }
     }
 }
@@ -111,7 +111,7 @@ impl TreeStore for Failing<'_> {
         self.read(self.store.node(key))
     }
 
-    fn value(&self, key: &Digest, at: Height) -> Result<Option<Vec<u8>>, ViewError> {
+    fn value(&self, key: &[u8], at: Height) -> Result<Option<Vec<u8>>, ViewError> {
         self.read(self.store.value(key, at))
     }
 }
@@ -124,7 +124,7 @@ impl TreeStore for Swapped<'_> {
         self.0.node(key)
     }
 
-    fn value(&self, _key: &Digest, _at: Height) -> Result<Option<Vec<u8>>, ViewError> {
+    fn value(&self, _key: &[u8], _at: Height) -> Result<Option<Vec<u8>>, ViewError> {
         Ok(Some(b"another".to_vec()))
     }
 }

@@ -2,32 +2,29 @@
 //! batch.
 //!
 //! Validation reports the first mismatch and leaves the store unchanged. The store never repairs a result.
+//! Validation does not repeat the executor's hashes of rows and outbound leaves. Proofs and the scrub
+//! check them.
 
 use std::collections::BTreeMap;
 
 use cybermesh_executor::applied::{Applied, OutboundRow, Quarantined, Writes};
 use cybermesh_executor::tree::TreeUpdate;
-use cybermesh_proto::consensus::{BatchRef, LogState};
-use cybermesh_proto::merkle::{leaf_hash, root_of};
-use cybermesh_proto::state_proof::key_hash;
+use cybermesh_proto::consensus::{BatchRef, Header, LogState};
+use cybermesh_proto::merkle::leaf_hash;
 use cybermesh_proto::wire::encode_canonical;
-use cybermesh_proto::{BlockId, ChainId, DecisionHash, Height, TimeUs};
+use cybermesh_proto::{BlockId, ChainId, DecisionHash, Digest, Height, TimeUs};
 
 use super::head::{Head, HeadSummary};
-use super::keys::{self, key};
+use super::keys;
 use super::reads::{ConsensusContext, SourcePosition};
 use super::{
-    ATTESTATIONS, AUDIT, DECISIONS, GONE, ITEMS, Log, MARKS, NODES, ROWS, STALE, StateStore, VALUES, items,
-    journal, outbox, tiles,
+    ATTESTATIONS, AUDIT, DECISIONS, HEADERS, ITEMS, Log, MARKS, StateStore, items, journal, load, outbox,
+    tiles, versions,
 };
-use crate::bytes::{put_bytes, put_varint};
 use crate::db::Batch;
 use crate::error::{StateError, ensure_equal, ensure_within};
 use crate::frontier::{Frontier, TileHash};
 use crate::owner::Owner;
-
-/// One row of the stale list has at most 1,024 entries, which bounds a single read during pruning.
-const STALE_PART: usize = 1024;
 
 /// An attestation is limited to 8 KiB, about twice the size of a hybrid attestation.
 const ATTESTATION_BYTES_MAX: usize = 8 * 1024;
@@ -57,6 +54,8 @@ pub struct InitialState<'a> {
 pub struct Commit<'a> {
     /// The execution result of the block.
     pub applied: &'a Applied,
+    /// The block's header.
+    pub header: &'a Header,
     /// The block's batches, in order.
     pub batches: &'a [BatchRef],
     /// This node's attestation of the decision, if it is a validator.
@@ -76,8 +75,7 @@ impl StateStore {
         let mut batch = reader.db.batch();
         let applied = commit.applied;
         let height = applied.decision.height;
-        put_state(&mut batch, height, &applied.writes, &applied.tree);
-        tiles::put(&mut batch, Log::Events, validated.events);
+        versions::put(&mut batch, applied);
         tiles::put(&mut batch, Log::Audit, validated.audit);
         tiles::put(&mut batch, Log::History, validated.history);
         let first_audit = validated.next.audit.size() - applied.audit_leaves.len() as u64;
@@ -93,6 +91,7 @@ impl StateStore {
         })?;
         batch.put(&ITEMS, &keys::at(height), &items);
         batch.put(&DECISIONS, &keys::at(height), &encode_canonical(&applied.decision));
+        batch.put(&HEADERS, &keys::at(height), &encode_canonical(commit.header));
         put_node_metadata(&mut batch, commit)?;
         batch.put(&MARKS, keys::HEAD, &validated.next.newest().to_bytes());
         reader.db.write(batch)?;
@@ -126,69 +125,34 @@ fn put_node_metadata(batch: &mut Batch<'_>, commit: &Commit<'_>) -> Result<(), S
 
 /// Writes the initial rows of a new store.
 pub(super) fn put_initial(batch: &mut Batch<'_>, owner: &Owner, first: &InitialState<'_>) {
-    let genesis = DecisionHash(owner.chain.0);
-    put_state(batch, Height::ZERO, first.writes, first.tree);
-    tiles::put(batch, Log::History, vec![(0, 0, leaf_hash(genesis.0.as_bytes()))]);
+    let rows = first.writes.iter().filter_map(|(key, value)| Some((key.as_slice(), value.as_deref()?)));
+    load::put_rows(batch, Height::ZERO, rows);
+    versions::put_nodes(batch, &first.tree.nodes);
     // Genesis validation has already rejected an oversized quarantine list.
     let context = ConsensusContext::of(None, first.quarantines, first.due).unwrap_or_default();
-    batch.put(&MARKS, keys::CONSENSUS_CONTEXT, &encode_canonical(&context));
+    put_first_head(batch, owner, first.block, first.tree.root, &context);
+}
+
+/// Writes the marks and the history of a store at height 0.
+pub(super) fn put_first_head(
+    batch: &mut Batch<'_>,
+    owner: &Owner,
+    block: BlockId,
+    state_root: Digest,
+    context: &ConsensusContext,
+) {
+    let genesis = DecisionHash(owner.chain.0);
+    tiles::put(batch, Log::History, vec![(0, 0, leaf_hash(genesis.0.as_bytes()))]);
+    batch.put(&MARKS, keys::CONSENSUS_CONTEXT, &encode_canonical(context));
     batch.put(&MARKS, keys::SYNCED_GENERATION, &0_u64.to_be_bytes());
-    for floor in [keys::FLOOR_STATE, keys::FLOOR_JOURNAL] {
-        batch.put(&MARKS, floor, &0_u64.to_be_bytes());
-    }
-    let newest = HeadSummary {
-        height: Height::ZERO,
-        decision: genesis,
-        block: first.block,
-        state_root: first.tree.root,
-    };
+    super::floors::put(batch, [Height::ZERO; 3]);
+    let newest = HeadSummary { height: Height::ZERO, decision: genesis, block, state_root };
     batch.put(&MARKS, keys::HEAD, &newest.to_bytes());
     batch.put(&MARKS, keys::OWNER, &owner.to_bytes());
 }
 
-/// Writes the changed rows, their versions, the new tree nodes and the stale list.
-fn put_state(batch: &mut Batch<'_>, height: Height, writes: &Writes, tree: &TreeUpdate) {
-    for (name, value) in writes {
-        match value {
-            Some(value) => batch.put(&ROWS, &key(&[name]), value),
-            None => batch.delete(&ROWS, &key(&[name])),
-        }
-    }
-    for (name, value) in writes {
-        match value {
-            Some(_) => batch.delete(&GONE, &key(&[name])),
-            None => batch.put(&GONE, &key(&[name]), &[]),
-        }
-    }
-    for (hashed, value) in &tree.values {
-        let version = value.as_ref().map_or(vec![0], |value| [&[1], value.as_slice()].concat());
-        batch.put(&VALUES, &keys::value(hashed, height), &version);
-    }
-    for (name, node) in &tree.nodes {
-        batch.put(&NODES, &key(&[name]), node);
-    }
-    put_stale_list(batch, height, writes, tree);
-}
-
-/// Writes the stale list, which names the tree nodes and the keys whose earlier versions this height
-/// supersedes.
-fn put_stale_list(batch: &mut Batch<'_>, height: Height, writes: &Writes, tree: &TreeUpdate) {
-    let nodes = tree.stale_nodes.iter().map(|node| (0, node.as_slice()));
-    let rows = writes.iter().map(|(name, value)| (if value.is_some() { 1 } else { 2 }, name.as_slice()));
-    let entries: Vec<_> = nodes.chain(rows).collect();
-    for (part, entries) in (0..).zip(entries.chunks(STALE_PART)) {
-        let mut row = Vec::new();
-        for (kind, bytes) in entries {
-            put_varint(&mut row, *kind);
-            put_bytes(&mut row, bytes);
-        }
-        batch.put(&STALE, &keys::stale(height, part), &row);
-    }
-}
-
 /// The output of validation: the new tile hashes of each log, and the next head.
 struct Validated {
-    events: Vec<TileHash>,
     audit: Vec<TileHash>,
     history: Vec<TileHash>,
     next: Head,
@@ -210,6 +174,8 @@ fn validate(chain: ChainId, head: &Head, commit: &Commit<'_>) -> Result<Validate
     ensure_equal("height of the tree", &decision.height, &commit.applied.tree.height)?;
     ensure_equal("root of the tree", &decision.state_root, &commit.applied.tree.root)?;
     check_rows(&commit.applied.writes, &commit.applied.tree)?;
+    ensure_equal("replaced values", &commit.applied.writes.len(), &commit.applied.replaced.len())?;
+    ensure_equal("height of the header", &decision.height, &commit.header.height)?;
     check_items(commit.applied, commit.batches)?;
     if commit.synced_generation < head.synced_generation {
         ensure_equal(
@@ -223,15 +189,10 @@ fn validate(chain: ChainId, head: &Head, commit: &Commit<'_>) -> Result<Validate
     advance_head(head, commit, seqs)
 }
 
-/// Checks that the keys ascend and that the tree update contains exactly these rows.
+/// Checks that the keys ascend and that the tree update has a hash for each key.
 fn check_rows(writes: &Writes, tree: &TreeUpdate) -> Result<(), StateError> {
-    let ascend = writes.iter().zip(writes.iter().skip(1)).all(|((one, _), (other, _))| one < other);
-    ensure_equal("ascending keys", &true, &ascend)?;
-    ensure_equal("values of the tree", &writes.len(), &tree.values.len())?;
-    let mut hashed: Vec<_> = writes.iter().map(|(key, value)| (key_hash(key), value)).collect();
-    hashed.sort_unstable_by_key(|(key, _)| *key);
-    let rows_match = hashed.into_iter().eq(tree.values.iter().map(|(key, value)| (*key, value)));
-    ensure_equal("rows match the tree", &true, &rows_match)
+    ensure_equal("ascending keys", &true, &writes.is_sorted_by(|(one, _), (next, _)| one < next))?;
+    ensure_equal("keys of the tree", &writes.len(), &tree.key_hashes.len())
 }
 
 fn check_items(applied: &Applied, batches: &[BatchRef]) -> Result<(), StateError> {
@@ -249,13 +210,11 @@ fn check_sizes(commit: &Commit<'_>) -> Result<(), StateError> {
     })
 }
 
-/// Checks that the outbound leaves match the decision and that each partition's sequence numbers continue
+/// Checks the number of outbound leaves, and that each partition's sequence numbers continue
 /// without a gap.
 fn check_outbox(head: &Head, applied: &Applied) -> Result<BTreeMap<(u16, u32), u64>, StateError> {
     let outbox = &applied.decision.outbox;
     ensure_equal("outbound leaves", &outbox.count.get(), &(applied.outbound.len() as u64))?;
-    let hashes: Vec<_> = applied.outbound.iter().map(|row| row.leaf_hash).collect();
-    ensure_equal("outbox root", &outbox.root, &root_of(&hashes))?;
     let mut seqs = head.seqs.clone();
     for OutboundRow { topic, partition, seq, .. } in &applied.outbound {
         let newest = seqs.entry((*topic, *partition)).or_insert(0);
@@ -273,12 +232,9 @@ fn advance_head(
     let applied = commit.applied;
     let decision = &applied.decision;
     let mut next = head.clone();
-    let mut events = Vec::new();
     let mut audit = Vec::new();
     let mut history = Vec::new();
-    applied.event_leaves.iter().for_each(|leaf| next.events.append(*leaf, &mut events));
     applied.audit_leaves.iter().for_each(|leaf| next.audit.append(leaf_hash(leaf), &mut audit));
-    check_log("event log", &decision.event_log, &next.events)?;
     check_log("audit log", &decision.audit_log, &next.audit)?;
     next.decision = decision.hash();
     next.history.append(leaf_hash(next.decision.0.as_bytes()), &mut history);
@@ -287,7 +243,7 @@ fn advance_head(
     next.state_root = decision.state_root;
     next.seqs = seqs;
     next.synced_generation = commit.synced_generation;
-    Ok(Validated { events, audit, history, next })
+    Ok(Validated { audit, history, next })
 }
 
 fn check_log(what: &'static str, decided: &LogState, frontier: &Frontier) -> Result<(), StateError> {

@@ -17,6 +17,7 @@ pub(crate) const SYNCED_GENERATION: &[u8] = &[KEY_VERSION, 0, b'm'];
 pub(crate) const CONSENSUS_CONTEXT: &[u8] = &[KEY_VERSION, 0, b'a'];
 pub(crate) const FLOOR_STATE: &[u8] = &[KEY_VERSION, 0, b's'];
 pub(crate) const FLOOR_JOURNAL: &[u8] = &[KEY_VERSION, 0, b'j'];
+pub(crate) const FLOOR_DECISIONS: &[u8] = &[KEY_VERSION, 0, b'd'];
 /// The key prefix of source positions. The source name follows it.
 pub(crate) const POSITIONS: &[u8] = &[KEY_VERSION, 1];
 
@@ -38,21 +39,32 @@ pub(crate) fn number(number: u64) -> Vec<u8> {
     key(&[&number.to_be_bytes()])
 }
 
-/// Returns the key of one version of a value. Newer versions sort first.
-pub(crate) fn value(hashed: &Digest, since: Height) -> Vec<u8> {
-    key(&[hashed.as_bytes(), &(!since.get()).to_be_bytes()])
+/// The length of a key in `rows`: layout version, space and hash.
+pub(crate) const ROW_BYTES: usize = 34;
+
+/// Returns the key in `rows` of the state key with this first byte and hash.
+pub(crate) fn row(space: u8, hash: &Digest) -> Vec<u8> {
+    key(&[&[space], hash.as_bytes()])
 }
 
-/// Returns the exclusive upper bound of all versions of a value.
-pub(crate) fn value_end(hashed: &Digest) -> Vec<u8> {
-    // Heights are stored inverted, so height 0 is eight bytes of 0xff. The ninth byte sorts after that key.
-    key(&[hashed.as_bytes(), &[0xff; 9]])
+/// Returns the key in `replaced` of the value that the block at `height` replaced.
+pub(crate) fn replaced(row: &[u8], height: Height) -> Vec<u8> {
+    [row, &height.get().to_be_bytes()].concat()
 }
 
-/// Decodes the height from a version key.
-pub(crate) fn value_since(key: &[u8]) -> Option<Height> {
-    let since = key.get(33..)?.try_into().ok()?;
-    Some(Height::new(!u64::from_be_bytes(since)))
+/// Returns the exclusive upper bound of a row and its replaced values.
+pub(crate) fn row_end(row: &[u8]) -> Vec<u8> {
+    [row, &[0xff; 9]].concat()
+}
+
+/// Returns the key in `keys` of a state key that has a row.
+pub(crate) fn live(name: &[u8]) -> Vec<u8> {
+    key(&[&[0], name])
+}
+
+/// Returns the key in `keys` of a state key whose row a retained block deleted.
+pub(crate) fn deleted(name: &[u8]) -> Vec<u8> {
+    key(&[&[1], name])
 }
 
 /// Returns the key of one part of a height's stale list.

@@ -1,16 +1,25 @@
 //! Reads of current state rows, historical rows and tree nodes.
 //!
-//! Three column families store the state. `rows` is a flat copy of the current rows, for the executor.
-//! `values` contains every version of a value under its hashed key, for proofs and historical reads. `gone`
-//! lists deleted keys that still have versions, so that a range scan at a past height finds them.
+//! The value of a row at a past height is the value that the first later block replaced. If no later block
+//! changed the row, the current value stands. See [`super::versions`] for the column families.
+//!
+//! Reads need no lock against commits. A read looks at `rows` before `replaced`, so it finds the replaced
+//! value of every change that it has seen. A read checks the floor last, so it notices pruning.
 
-use cybermesh_executor::tree::{self, TreeStore};
-use cybermesh_executor::view::{Row, View, ViewError};
+use cybermesh_executor::tree::{self, RangeQuery, TreeStore};
+use cybermesh_executor::view::{HashedRow, Row, Scan, View, ViewError, space_of};
 use cybermesh_proto::state_proof::{StateProof, key_hash};
+use cybermesh_proto::state_range::StateRange;
 use cybermesh_proto::{Digest, Height};
 
-use super::{GONE, NODES, ROWS, StateReader, VALUES, keys};
+use super::versions::Version;
+use super::{KEYS, NODES, REPLACED, ROWS, StateReader, keys};
+use crate::db::{Db, RowCursor};
 use crate::error::{StateError, ensure_equal};
+use crate::family::Family;
+
+/// A view of the current rows of a database.
+pub(super) struct Current<'a>(pub(super) &'a Db);
 
 /// A view of the state after the block at one height.
 pub struct AtHeight<'a> {
@@ -35,17 +44,28 @@ impl StateReader {
         Ok(proof)
     }
 
+    /// Returns the rows of a range with their proof, which leads to the decision's state root.
+    pub fn range(&self, query: &RangeQuery) -> Result<(StateRange, Vec<Row>), StateError> {
+        let height = query.height;
+        let read = || {
+            let view = self.at(height)?;
+            ensure_equal("root of the tree", &self.state_root(height)?, &tree::root(self, height)?)?;
+            Ok(tree::prove_range(self, &view, query)?)
+        };
+        read().map_err(|cause| self.or_pruned(height, cause))
+    }
+
     /// Replaces `cause` with [`StateError::Pruned`] if `height` was pruned during the read.
     pub(super) fn or_pruned(&self, height: Height, cause: StateError) -> StateError {
         self.check_retained(height).err().unwrap_or(cause)
     }
 
-    /// Compares rows of the flat copy with the tree of the newest height.
+    /// Compares current rows with the tree of the newest height.
     pub fn verify_rows(&self, wanted: &[&[u8]]) -> Result<(), StateError> {
         let height = self.head().height;
         for key in wanted {
             let proven = self.proof(height, key)?.value;
-            let flat = self.row(key)?;
+            let flat = Current(&self.db).row(key)?.map(|(_, value)| value);
             ensure_equal(
                 "a row and its leaf in the tree",
                 &proven.as_ref().map(|value| value.as_slice()),
@@ -55,69 +75,171 @@ impl StateReader {
         Ok(())
     }
 
-    fn row(&self, key: &[u8]) -> Result<Option<Vec<u8>>, StateError> {
-        self.db.get(&ROWS, &keys::key(&[key]))
-    }
-
-    /// Returns the value at height `at`, or `None` if the key was absent or deleted.
-    fn version(&self, hashed: &Digest, at: Height) -> Result<Option<Vec<u8>>, StateError> {
-        let from = keys::value(hashed, at);
-        let below = keys::value_end(hashed);
-        let Some((key, version)) = self.db.first(&VALUES, &from, &below)? else {
-            return Ok(None);
+    /// Returns the value of a row after the block at `height`.
+    fn row_at(&self, key: &[u8], height: Height) -> Result<Option<Vec<u8>>, StateError> {
+        let current = match Current(&self.db).row(key)? {
+            Some((since, value)) if since <= height => return Ok(Some(value)),
+            other => other,
         };
-        match version.split_first() {
-            Some((1, value)) => Ok(Some(value.to_vec())),
-            Some((0, [])) => Ok(None),
-            _ => Err(StateError::damaged(VALUES.name, &key, "neither a value nor a tombstone")),
+        let row = keys::row(space_of(key), &key_hash(key));
+        let replaced =
+            self.db.first(&REPLACED, &keys::replaced(&row, height.next()), &keys::row_end(&row))?;
+        self.check_retained(height)?;
+        match replaced {
+            Some((name, bytes)) => Ok(replaced_row(&name, &bytes)?.map(|row| row.value)),
+            None if current.is_none() => Ok(None),
+            None => Err(StateError::damaged(REPLACED.name, &row, "missing row")),
         }
     }
+}
 
-    /// Returns the first current or deleted key with `from <= key < below`.
-    fn candidate(&self, from: &[u8], below: &[u8]) -> Result<Option<Vec<u8>>, StateError> {
-        let from = keys::key(&[from]);
-        let below = keys::key(&[below]);
-        let row = self.db.first(&ROWS, &from, &below)?.map(|(key, _)| key);
-        let gone = self.db.first(&GONE, &from, &below)?.map(|(key, _)| key);
-        let first = match (row, gone) {
-            (Some(row), Some(gone)) => Some(row.min(gone)),
-            (row, gone) => row.or(gone),
-        };
-        Ok(first.map(|key| key.get(1..).unwrap_or_default().to_vec()))
+impl<'a> Current<'a> {
+    /// Returns the height since which a row stands, and its value.
+    fn row(&self, key: &[u8]) -> Result<Option<(Height, Vec<u8>)>, StateError> {
+        let name = keys::row(space_of(key), &key_hash(key));
+        let Some(mut bytes) = self.0.get(&ROWS, &name)? else { return Ok(None) };
+        let Version { height, value, .. } = Version::decode(&ROWS, &name, &bytes)?;
+        let prefix = bytes.len() - value.len();
+        bytes.drain(..prefix);
+        Ok(Some((height, bytes)))
+    }
+
+    fn rows(&self, space: u8, from: &Digest, to: &Digest) -> Result<Scan<'a>, ViewError> {
+        let mut rows = cursor(self.0, &ROWS, space, from, to)?;
+        Ok(scan_of(move || take_row(&mut rows)))
+    }
+}
+
+/// Opens a cursor over the entries of one space with `from <= hash <= to`.
+fn cursor<'a>(
+    db: &'a Db,
+    family: &Family,
+    space: u8,
+    from: &Digest,
+    to: &Digest,
+) -> Result<RowCursor<'a>, StateError> {
+    db.cursor(family, &keys::row(space, from), &keys::row_end(&keys::row(space, to)))
+}
+
+fn scan_of<'a>(mut next: impl FnMut() -> Result<Option<HashedRow>, StateError> + 'a) -> Scan<'a> {
+    Box::new(std::iter::from_fn(move || next().map_err(ViewError::from).transpose()))
+}
+
+fn hashed_row(family: &Family, name: &[u8], bytes: &[u8]) -> Result<HashedRow, StateError> {
+    let hash = name.get(2..keys::ROW_BYTES).and_then(Digest::from_slice);
+    let hash = hash.ok_or_else(|| StateError::damaged(family.name, name, "invalid key"))?;
+    let Version { key, value, .. } = Version::decode(family, name, bytes)?;
+    Ok(HashedRow { hash, key: key.to_vec(), value: value.to_vec() })
+}
+
+/// Decodes an entry of `replaced`. An empty entry says that the row did not exist.
+fn replaced_row(name: &[u8], bytes: &[u8]) -> Result<Option<HashedRow>, StateError> {
+    if bytes.is_empty() { Ok(None) } else { hashed_row(&REPLACED, name, bytes).map(Some) }
+}
+
+/// Returns the row under a cursor of `rows`, and advances the cursor.
+fn take_row(rows: &mut RowCursor<'_>) -> Result<Option<HashedRow>, StateError> {
+    let Some((name, bytes)) = rows.row()? else { return Ok(None) };
+    let row = hashed_row(&ROWS, name, bytes)?;
+    rows.advance();
+    Ok(Some(row))
+}
+
+/// Merges cursors of `rows` and `replaced`, and returns the next row that existed at `height`.
+fn take_row_at(
+    rows: &mut RowCursor<'_>,
+    replaced: &mut RowCursor<'_>,
+    height: Height,
+) -> Result<Option<HashedRow>, StateError> {
+    while let Some((name, bytes)) = replaced.row()? {
+        let changed = name.get(..keys::ROW_BYTES).unwrap_or(name);
+        if rows.row()?.is_some_and(|(current, _)| current < changed) {
+            break;
+        }
+        let first_later = keys::replaced(changed, height.next());
+        if name < first_later.as_slice() {
+            replaced.advance_to(&first_later);
+            continue;
+        }
+        let row = replaced_row(name, bytes)?;
+        let end = keys::row_end(changed);
+        rows.advance_to(&end);
+        replaced.advance_to(&end);
+        if row.is_some() {
+            return Ok(row);
+        }
+    }
+    take_row(rows)
+}
+
+/// Returns the first row of `view` among the keys with `from <= key < below` in one section of `keys`.
+fn first_in(
+    db: &Db,
+    view: &dyn View,
+    section: fn(&[u8]) -> Vec<u8>,
+    from: &[u8],
+    below: &[u8],
+) -> Result<Option<Row>, ViewError> {
+    let mut entries = db.cursor(&KEYS, &section(from), &section(below))?;
+    while let Some((entry, _)) = entries.row()? {
+        let key = entry.get(2..).unwrap_or_default();
+        if let Some(value) = view.get(key)? {
+            return Ok(Some((key.to_vec(), value)));
+        }
+        entries.advance();
+    }
+    Ok(None)
+}
+
+impl View for Current<'_> {
+    fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, ViewError> {
+        Ok(self.row(key)?.map(|(_, value)| value))
+    }
+
+    fn first(&self, from: &[u8], below: &[u8]) -> Result<Option<Row>, ViewError> {
+        first_in(self.0, self, keys::live, from, below)
+    }
+
+    fn scan(&self, space: u8, from: &Digest, to: &Digest) -> Result<Scan<'_>, ViewError> {
+        self.rows(space, from, to)
     }
 }
 
 /// Reads the state after the newest block.
 impl View for StateReader {
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, ViewError> {
-        Ok(self.row(key)?)
+        Current(&self.db).get(key)
     }
 
     fn first(&self, from: &[u8], below: &[u8]) -> Result<Option<Row>, ViewError> {
-        let found = self.db.first(&ROWS, &keys::key(&[from]), &keys::key(&[below]))?;
-        Ok(found.map(|(key, value)| (key.get(1..).unwrap_or_default().to_vec(), value)))
+        Current(&self.db).first(from, below)
+    }
+
+    fn scan(&self, space: u8, from: &Digest, to: &Digest) -> Result<Scan<'_>, ViewError> {
+        Current(&self.db).rows(space, from, to)
     }
 }
 
 impl View for AtHeight<'_> {
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, ViewError> {
-        let found = self.reader.version(&key_hash(key), self.height)?;
-        self.reader.check_retained(self.height)?;
-        Ok(found)
+        self.reader.value(key, self.height)
     }
 
     fn first(&self, from: &[u8], below: &[u8]) -> Result<Option<Row>, ViewError> {
-        let mut from = from.to_vec();
-        while let Some(key) = self.reader.candidate(&from, below)? {
-            if let Some(value) = self.get(&key)? {
-                return Ok(Some((key, value)));
-            }
-            // Appending a zero byte gives the next possible key.
-            from = key;
-            from.push(0);
-        }
+        // A commit moves keys only from the live section to the deleted one, so this order misses none.
+        let live = first_in(&self.reader.db, self, keys::live, from, below)?;
+        let below = live.as_ref().map_or(below, |(key, _)| key);
+        let deleted = first_in(&self.reader.db, self, keys::deleted, from, below)?;
         self.reader.check_retained(self.height)?;
-        Ok(None)
+        Ok(deleted.or(live))
+    }
+
+    fn scan(&self, space: u8, from: &Digest, to: &Digest) -> Result<Scan<'_>, ViewError> {
+        let mut rows = cursor(&self.reader.db, &ROWS, space, from, to)?;
+        let mut replaced = cursor(&self.reader.db, &REPLACED, space, from, to)?;
+        // An open cursor does not see later deletions.
+        self.reader.check_retained(self.height)?;
+        Ok(scan_of(move || take_row_at(&mut rows, &mut replaced, self.height)))
     }
 }
 
@@ -132,10 +254,8 @@ impl TreeStore for StateReader {
         Ok(found)
     }
 
-    fn value(&self, key: &Digest, at: Height) -> Result<Option<Vec<u8>>, ViewError> {
+    fn value(&self, key: &[u8], at: Height) -> Result<Option<Vec<u8>>, ViewError> {
         self.check_retained(at)?;
-        let found = self.version(key, at)?;
-        self.check_retained(at)?;
-        Ok(found)
+        Ok(self.row_at(key, at)?)
     }
 }
