@@ -1,0 +1,175 @@
+//! The scrub names damage in both stores, and finds none in sound stores that change meanwhile.
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)]
+
+mod common;
+
+use std::path::PathBuf;
+
+use common::{TestDir, memory, owner};
+use cybermesh_executor::tree::RangeQuery;
+use cybermesh_executor::view::LAST_HASH;
+use cybermesh_proto::{BlockId, Digest, Epoch, Height};
+use cybermesh_state::fixtures::{self, BlockShape};
+use cybermesh_state::scrub::{Damage, Scrub};
+use cybermesh_state::{Commit, Horizon, Payload, PayloadStore, StateError, StateReader, StateStore, Store};
+
+const SHAPE: BlockShape =
+    BlockShape { seed: 1, items: 3, batch_items: 2, item_bytes: 50, rows: 6, subjects: 30, delete_one_in: 3 };
+
+fn path_of(dir: &TestDir, store: Store) -> PathBuf {
+    dir.directory().join(store.name())
+}
+
+fn open_payload(dir: &TestDir) -> PayloadStore {
+    PayloadStore::open(&path_of(dir, Store::Payload), &owner(), &memory()).unwrap()
+}
+
+fn commit(state: &mut StateStore, payload: &PayloadStore) {
+    let block = fixtures::next_block(state.reader(), &owner(), &SHAPE).unwrap();
+    let height = block.header.height;
+    let batches = block.batches.iter().map(|batch| Payload::Batch(height, batch.reference.id, &batch.bytes));
+    let others = [Payload::Certificate(height, b"certificate"), Payload::EpochChange(Epoch::ZERO, b"change")];
+    payload.put(&batches.chain(others).collect::<Vec<_>>()).unwrap();
+    state.commit(&Commit { attestation: Some(b"attested"), ..block.commit() }).unwrap();
+}
+
+fn closed_stores(rows: u64, heights: usize) -> TestDir {
+    let dir = TestDir::new(rows);
+    PayloadStore::create(&path_of(&dir, Store::Payload), &owner(), &memory()).unwrap();
+    let mut state = dir.open();
+    let payload = open_payload(&dir);
+    (0..heights).for_each(|_| commit(&mut state, &payload));
+    dir
+}
+
+/// Runs a pass that restarts from its saved position after every step.
+fn pass(state: &StateReader, payload: &PayloadStore) -> Vec<Damage> {
+    let mut scrub = Scrub::default();
+    let mut found = Vec::new();
+    while !scrub.is_done() {
+        found.extend(scrub.step(state, payload).unwrap());
+        scrub = Scrub::from_bytes(&scrub.to_bytes()).unwrap();
+    }
+    found
+}
+
+fn damage_of(dir: &TestDir) -> Vec<Damage> {
+    pass(dir.open().reader(), &open_payload(dir))
+}
+
+#[track_caller]
+fn expect_first(dir: &TestDir, store: Store, text: &str) {
+    let found = damage_of(dir);
+    let is_named =
+        found.first().is_some_and(|one| one.store == store && one.error.to_string().contains(text));
+    assert!(is_named, "expected `{text}`, found {found:?}");
+}
+
+#[test]
+fn one_pass_names_a_changed_byte_in_every_family() {
+    let dir = closed_stores(2500, 70);
+    assert_eq!(damage_of(&dir), []);
+    open_payload(&dir).put(&[Payload::Block(Height::new(90), BlockId(Digest::ZERO), b"block")]).unwrap();
+    expect_first(&dir, Store::Payload, "does not match its ID");
+    let families =
+        [Store::State, Store::Payload].map(|store| store.families().map(move |name| (store, name)));
+    // A store with damaged marks does not open.
+    let families: Vec<_> = families.into_iter().flatten().filter(|(_, name)| *name != "marks").collect();
+    for (store, family) in &families {
+        let nth = match (store, *family) {
+            // These rows are the first of a second step.
+            (_, "rows" | "keys" | "nodes") => 1024,
+            (Store::State, _) => 1,
+            (Store::Payload, _) => 0,
+        };
+        fixtures::corrupt(&path_of(&dir, *store), family, nth).unwrap();
+    }
+    let found = damage_of(&dir);
+    for (store, family) in families {
+        let names = |one: &Damage| one.store == store && one.error.to_string().starts_with(family);
+        assert!(found.iter().any(names), "{family} is not among {found:?}");
+    }
+}
+
+#[test]
+fn changed_row_with_a_valid_checksum_is_found_by_its_hash() {
+    let cases = [
+        (Store::State, "rows", 150, "differ from the tree"),
+        (Store::State, "nodes", 250, "differs from the entry in its parent"),
+        (Store::State, "replaced", 0, "matches the tree"),
+        (Store::State, "decisions", 1, "the next decision differs"),
+        (Store::State, "headers", 1, "the header differs"),
+        (Store::State, "items", 1, "the outcomes differ"),
+        (Store::State, "audit", 1, "the leaf differs from its tile"),
+        (Store::State, "outbox", 1, "a leaf differs from its hash"),
+        (Store::Payload, "batches", 1, "does not match its ID"),
+    ];
+    for (store, family, nth, text) in cases {
+        let dir = closed_stores(200, 4);
+        fixtures::forge(&path_of(&dir, store), family, nth, |value| *value.last_mut().unwrap() ^= 1).unwrap();
+        expect_first(&dir, store, text);
+    }
+}
+
+#[test]
+fn changed_hash_in_an_old_tile_of_the_history_is_found() {
+    let dir = closed_stores(30, 260);
+    // The audit log comes first, with one row for each height and one for each of its four full tiles.
+    fixtures::forge(&dir.path(), "tiles", 264 + 100, |hash| hash[0] ^= 1).unwrap();
+    expect_first(&dir, Store::State, "the tile differs from the next level");
+}
+
+#[test]
+fn lost_row_is_found() {
+    let cases = [
+        (Store::State, "rows", 150, "differ from the tree"),
+        (Store::State, "keys", 150, "missing row"),
+        (Store::State, "nodes", 250, "is missing"),
+        (Store::State, "decisions", 1, "missing row"),
+        (Store::State, "outbox", 1, "the leaves differ"),
+        (Store::Payload, "heights", 1, "missing row"),
+    ];
+    for (store, family, nth, text) in cases {
+        let dir = closed_stores(200, 4);
+        fixtures::delete_row(&path_of(&dir, store), family, nth).unwrap();
+        expect_first(&dir, store, text);
+    }
+}
+
+#[test]
+fn lost_batch_of_a_decided_block_is_damage_of_the_payload_store() {
+    let dir = closed_stores(30, 4);
+    let batch = dir.open().reader().batches(Height::new(2)).unwrap()[0];
+    open_payload(&dir).drop_batches(&[batch.id]).unwrap();
+    expect_first(&dir, Store::Payload, "of height 2");
+}
+
+#[test]
+fn commits_and_pruning_during_reads_look_like_no_damage() {
+    let dir = closed_stores(30, 20);
+    let mut state = dir.open();
+    let payload = open_payload(&dir);
+    let reader = state.reader().clone();
+    std::thread::scope(|scope| {
+        let writer = scope.spawn(|| {
+            for floor in 0..600 {
+                commit(&mut state, &payload);
+                state
+                    .prune(&Horizon { state: Height::new(floor + 10), journal: Height::new(floor) })
+                    .unwrap();
+                reader.reclaim(&payload, 0).unwrap();
+            }
+        });
+        while !writer.is_finished() {
+            assert_eq!(pass(&reader, &payload), []);
+            let height = reader.oldest().next();
+            let query =
+                RangeQuery { height, from: Digest::ZERO, to: LAST_HASH, rows_max: 99, bytes_max: 9999 };
+            let range = reader.range(&query);
+            assert!(matches!(range, Ok(_) | Err(StateError::Pruned { .. })), "{range:?}");
+        }
+    });
+    state.compact().unwrap();
+    payload.compact().unwrap();
+    assert_eq!(pass(&reader, &payload), []);
+}

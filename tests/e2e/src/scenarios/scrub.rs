@@ -1,0 +1,134 @@
+//! Changes one byte in each column family of both stores of one node, under load.
+//!
+//! **Checks**: the node names each family in its log, reports the damage in its metrics, and replaces the store
+//! unaided. A second pass of the scrub finds nothing. The other nodes scrub all the time and find nothing.
+
+use std::fs;
+use std::path::PathBuf;
+
+use cybermesh_state::{Store, fixtures};
+
+use crate::error::ensure;
+use crate::load::Load;
+use crate::operator::{govern, metric};
+use crate::{Plan, TestCluster, TestError};
+
+/// The node whose stores are damaged. The final checks read the chain from the first node.
+const VICTIM: usize = 3;
+/// The fifth validator leaves, so that the stores contain an epoch change.
+const LEAVER: usize = 4;
+const IN_FLIGHT: usize = 50;
+/// After 320 heights, a start no longer reads the first blocks.
+const HEIGHTS: u64 = 320;
+/// The number of events between two rounds, which put rows into the new store.
+const STEP: u64 = 40;
+
+/// A column family of one store.
+type Family = (Store, &'static str);
+
+/// A start may read any row of these families, and it stops at the first damage. Each gets a round of its own.
+const READ_AT_START: [Family; 6] = [
+    (Store::State, "marks"),
+    (Store::State, "tiles"),
+    (Store::State, "runs"),
+    (Store::Payload, "marks"),
+    (Store::Payload, "heights"),
+    (Store::Payload, "epoch_changes"),
+];
+
+/// Runs the scenario at `rate` events per second, and returns one line for each round.
+pub async fn run(plan: &Plan, rate: u64) -> Result<Vec<String>, TestError> {
+    let mut plan = Plan { nodes: 5, ..plan.clone() };
+    plan.settings.push(("storage.scrub_every".into(), "10s".into()));
+    TestCluster::run(&plan, async |cluster| scenario(cluster, rate).await).await
+}
+
+async fn scenario(cluster: &mut TestCluster, rate: u64) -> Result<Vec<String>, TestError> {
+    govern(cluster, &["gov", "propose", "change-validators", "--remove", &cluster.name(LEAVER)]).await?;
+    cluster.kill(LEAVER)?;
+    cluster.until("epoch 1 begins", async |cluster| cluster.all(|status| status.epoch == 1).await).await?;
+    cluster.damaged_node = Some(VICTIM);
+    let mut load = Load::paced(cluster, IN_FLIGHT, rate)?;
+    while cluster.height().await < HEIGHTS {
+        load.await_events(cluster, STEP).await?;
+    }
+    let all = [Store::State, Store::Payload].map(|store| store.families().map(move |name| (store, name)));
+    let unread: Vec<_> = all.into_iter().flatten().filter(|one| !READ_AT_START.contains(one)).collect();
+    // The second round leaves the payload store sound, so the scrub replaces only the state store.
+    let by_scrub = [unread.as_slice(), &[(Store::State, "subjects")]];
+    let mut done = Vec::new();
+    for families in by_scrub.into_iter().chain(READ_AT_START.chunks(1)) {
+        load.await_events(cluster, STEP).await?;
+        round(cluster, families).await?;
+        let names: Vec<_> = families.iter().map(|(store, name)| format!("{}/{name}", store.name())).collect();
+        println!("round {} is mended", done.len() + 1);
+        done.push(names.join(" "));
+    }
+    for index in 0..VICTIM {
+        let found = cluster.log_lines(index, "scrub_damage");
+        ensure(found.is_empty(), || {
+            format!("{} found damage in sound stores: {found:?}", cluster.name(index))
+        })?;
+        cluster
+            .until("the scrub repeats", async |cluster| cluster.count_log_lines(index, "scrub_clean") > 1)
+            .await?;
+    }
+    cluster.check_invariants(&load.finish().await?).await?;
+    Ok(done)
+}
+
+/// Damages the families, and waits for the repair and for a clean pass.
+async fn round(cluster: &mut TestCluster, families: &[Family]) -> Result<(), TestError> {
+    let height = cluster.height().await;
+    cluster
+        .until("all nodes catch up", async |cluster| cluster.all(|one| one.certified >= height).await)
+        .await?;
+    let is_quiet = metric(cluster, VICTIM, "cybermesh_store_damaged").await? == 0;
+    ensure(is_quiet, || "the node reports damage without a cause".to_owned())?;
+    cluster.kill(VICTIM)?;
+    let earlier = cluster.count_log_lines(VICTIM, "");
+    let log = |cluster: &TestCluster| cluster.log_lines(VICTIM, "").split_off(earlier).join("\n");
+    damage(cluster, VICTIM, families)?;
+    cluster.start_node(VICTIM)?;
+    cluster
+        .until("a snapshot replaces the store", async |cluster| log(cluster).contains("snapshot_installed"))
+        .await?;
+    cluster.until("a second pass ends", async |cluster| log(cluster).contains("scrub_clean")).await?;
+    let log = log(cluster);
+    let (first, second) = log.split_once("snapshot_installed").unwrap_or_default();
+    for (store, family) in families {
+        let is_named = first.contains(&format!("{family}: the row"));
+        ensure(is_named, || format!("the damage in {}/{family} was not named", store.name()))?;
+    }
+    let is_clean = second.contains("scrub_clean") && !second.contains("is damaged");
+    ensure(is_clean, || format!("the repair of {families:?} left damage"))?;
+    cluster.ready().await?;
+    let is_reported = metric(cluster, VICTIM, "cybermesh_store_damaged").await? == 1;
+    ensure(is_reported, || "the metrics do not report the repair".to_owned())?;
+    Ok(fs::remove_file(data(cluster, VICTIM).join("repaired"))?)
+}
+
+/// Changes one byte in each of these families of a stopped node, and makes a pass of the scrub due.
+pub(crate) fn damage(cluster: &TestCluster, index: usize, families: &[Family]) -> Result<(), TestError> {
+    let data = data(cluster, index);
+    for (store, family) in families {
+        // No later block reads or overwrites the chosen rows. docs/storage.md explains the keys.
+        let from: &[u8] = match *family {
+            // Space 6 lists the public keys that were ever used.
+            "rows" => &[1, 6],
+            "keys" => &[1, 0, 6],
+            // The node reads the root and the time of its oldest height, but not those of height 3.
+            "nodes" | "decisions" => &[1, 0, 0, 0, 0, 0, 0, 0, 3],
+            // Every commit overwrites the other marks.
+            "marks" if *store == Store::State => &[1, 0, b'o'],
+            _ => &[],
+        };
+        fixtures::corrupt_from(&data.join(store.name()), family, from, 0)
+            .map_err(|error| std::io::Error::other(format!("{family}: {error}")))?;
+    }
+    Ok(fs::write(data.join("state/SCRUB"), [])?)
+}
+
+fn data(cluster: &TestCluster, index: usize) -> PathBuf {
+    cluster.local.nodes.get(index).map(|node| node.home.join("data")).unwrap_or_default()
+}
