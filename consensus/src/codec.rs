@@ -16,7 +16,7 @@ use cybermesh_proto::consensus::{
 use cybermesh_proto::keys::SignatureCheck;
 use cybermesh_proto::peer::Kind;
 use cybermesh_proto::wire::{Checked, Decoded, Received, Verified, Wire, encode_canonical};
-use cybermesh_proto::{BatchId, Code, Epoch, Refusal, View};
+use cybermesh_proto::{BatchId, Code, Epoch, Height, Refusal, View};
 
 use crate::effect::Outbound;
 use crate::input::Message;
@@ -43,6 +43,8 @@ pub enum Inbound {
     Batch(Arc<Verified<Batch>>),
     /// An acknowledgement of this node's timeout.
     TimeoutAck(Epoch, View),
+    /// The sender's floor. The caller adds the sender's network key.
+    Pruned(Height),
     /// A peer's copies of this node's newest statements. The caller adds the sender's index.
     OwnStatements(Box<Verified<OwnStatements>>),
     /// A request for a recovery report. The caller adds the sender's index.
@@ -66,6 +68,7 @@ pub fn encode(outbound: &Outbound) -> (Kind, Vec<u8>) {
         Outbound::TimeoutAck(epoch, view) => {
             (Kind::TimeoutAck, [epoch.get().to_be_bytes(), view.get().to_be_bytes()].concat())
         }
+        Outbound::Pruned(floor) => (Kind::Pruned, floor.get().to_be_bytes().to_vec()),
         Outbound::Heartbeat(one) => (Kind::Heartbeat, encode_canonical(one)),
         Outbound::Evidence(one) => (Kind::Evidence, encode_canonical(&**one)),
         Outbound::CatchUpRequest(one) => (Kind::SyncRequest, encode_canonical(&SyncRequest::CatchUp(*one))),
@@ -120,7 +123,11 @@ pub fn decode_and_verify(
         Kind::RecoveryRequest => {
             decoder.unsigned(|request: &RecoveryRequest| Inbound::RecoveryRequest(request.clone()))
         }
+        Kind::SnapshotRequest | Kind::SnapshotResponse => {
+            Err(Refusal::new(Code::WireMalformed, "a snapshot message is not a consensus message"))
+        }
         Kind::TimeoutAck => acknowledgement(bytes),
+        Kind::Pruned => floor(bytes),
     };
     inbound.unwrap_or_else(Inbound::Refused)
 }
@@ -201,4 +208,10 @@ fn acknowledgement(bytes: &[u8]) -> Result<Inbound, Refusal> {
     });
     let malformed = || Refusal::new(Code::WireMalformed, "a timeout acknowledgement must be 16 bytes long");
     numbers.map(|(epoch, view)| Inbound::TimeoutAck(Epoch::new(epoch), View::new(view))).ok_or_else(malformed)
+}
+
+fn floor(bytes: &[u8]) -> Result<Inbound, Refusal> {
+    let number =
+        bytes.try_into().map_err(|_| Refusal::new(Code::WireMalformed, "a floor must be 8 bytes long"))?;
+    Ok(Inbound::Pruned(Height::new(u64::from_be_bytes(number))))
 }

@@ -66,6 +66,8 @@ pub enum Outbound {
     CatchUpResponse(Box<CatchUpResponse>),
     /// A request for the chain up to a missing block.
     BlocksRequest(Branch),
+    /// This node's floor, for a peer that lags behind it.
+    Pruned(Height),
     /// A request for the peer's copies of this node's newest statements.
     OwnStatementsRequest(OwnStatementsRequest),
     /// The requester's newest statements that this node has received.
@@ -192,6 +194,9 @@ pub enum Effect {
     /// Recovery from data loss is complete. The driver may clear [`crate::Start::lost_store`] now, but not
     /// earlier.
     Recovered,
+    /// Fetch a snapshot above this applied height and start a new core from it, because the peers have pruned
+    /// the next block. An archive node ignores this effect, and the core keeps requesting blocks.
+    NeedSnapshot(Height),
     /// Submit this evidence to the mempool.
     Evidence(Box<Evidence>),
     /// Record a validator's protocol violation.

@@ -10,7 +10,7 @@ use cybermesh_proto::consensus::{
     Timeout, TimeoutStatement, ValidatorSet, Vote,
 };
 pub use cybermesh_proto::network::Peer;
-use cybermesh_proto::wire::Verified;
+use cybermesh_proto::wire::{Fixed, Verified};
 use cybermesh_proto::{BlockId, Epoch, Height, TimeUs, ValidatorIndex, View};
 
 use crate::record::Generation;
@@ -132,6 +132,10 @@ pub enum Input {
     TimeoutAck(ValidatorIndex, Epoch, View),
     /// A validator reconnected, and may have lost the timeout that it acknowledged.
     Reconnected(ValidatorIndex),
+    /// This node's floor: the stores have all blocks and batches above this height.
+    Pruned(Height),
+    /// The peer with this network key reported its floor.
+    PeerPruned(Fixed<32>, Height),
     /// A block is on disk.
     Stored(BlockId),
     /// All batches of a block are verified, on disk, and within the limits of a block.

@@ -82,10 +82,12 @@
 //!   signs. A validator that lost its record sets a **fence** that covers every view in which it may have
 //!   signed, and signs only above the fence.
 //! - **R16 catch-up:** a node answers an outdated message with newer certificates, and requests certificates
-//!   from a peer that is ahead.
+//!   from a peer that is ahead. A node needs a snapshot if f+1 peers have pruned its next block, and no other
+//!   peer serves the chain fast enough.
 //!
 //! `invariants.rs` proves the safety of R2 to R7 and the time bound of R9. `core/signer_recovery.rs` proves
-//! that the fence of R15 is high enough.
+//! that the fence of R15 is high enough. `core/start.rs` shows that a start from a snapshot is safe, and
+//! `core/pruned.rs` that f peers can neither force nor prevent one.
 //!
 //! # Driving the core
 //!
@@ -207,6 +209,7 @@ mod input;
 mod invariants;
 mod pacemaker;
 pub mod record;
+pub mod retention;
 mod rotation;
 mod safety;
 mod tally;

@@ -7,6 +7,7 @@ use crate::consensus::{
     Attestation, Batch, BlocksResponse, CatchUpResponse, Evidence, Heartbeat, OwnStatements,
     OwnStatementsRequest, Proposal, RecoveryReport, RecoveryRequest, SyncRequest, Timeout, Vote,
 };
+use crate::snapshot::{SnapshotRequest, SnapshotResponse};
 use crate::wire::Wire;
 
 /// The transport of a message kind.
@@ -92,4 +93,10 @@ kinds! {
     RecoveryRequest = 14, "recovery-request", Direct, RecoveryRequest::BYTES_MAX;
     /// The signed response to a recovery request.
     RecoveryReport = 15, "recovery-report", Direct, RecoveryReport::BYTES_MAX;
+    /// The height above which the sender keeps all blocks and batches, in 8 bytes.
+    Pruned = 16, "pruned", Direct, 8;
+    /// A request for one piece of a snapshot.
+    SnapshotRequest = 17, "snapshot-request", Direct, SnapshotRequest::BYTES_MAX;
+    /// A requested piece of a snapshot.
+    SnapshotResponse = 18, "snapshot-response", Payload, SnapshotResponse::BYTES_MAX;
 }

@@ -92,6 +92,14 @@ pub enum Fault {
     DecidedBatchesChecked,
     /// The batches of applied blocks expire like unordered batches.
     DecidedBatchesDeleted,
+    /// R16: the report of one peer makes a node give up replay.
+    OnePeerForcesSnapshot,
+    /// R16: any progress of replay, however slow, postpones the snapshot.
+    TrickleDelaysSnapshot,
+    /// A joining node accepts a part of a snapshot without its proof.
+    SnapshotPartUnverified,
+    /// Pruning deletes heights that consensus still needs.
+    PruneIgnoresConsensus,
     /// The executor does not check whether an event's sequence number is already used.
     SeqUsedAgain,
     /// A reducer of the executor panics at an event of type `Planted.Panic.v1`, after it has written.
@@ -169,7 +177,7 @@ impl Fault {
     ];
 
     /// The faults in consensus, the mempool and the executor that the simulator must detect.
-    pub const ALL: [Self; 43] = [
+    pub const ALL: [Self; 47] = [
         Self::DecideOnHeight,
         Self::ParentUntied,
         Self::VoteBeforePersist,
@@ -212,6 +220,10 @@ impl Fault {
         Self::DiskQuotaIgnored,
         Self::DecidedBatchesChecked,
         Self::DecidedBatchesDeleted,
+        Self::OnePeerForcesSnapshot,
+        Self::TrickleDelaysSnapshot,
+        Self::SnapshotPartUnverified,
+        Self::PruneIgnoresConsensus,
         Self::SeqUsedAgain,
     ];
 }

@@ -24,7 +24,7 @@ use crate::effect::{Effect, Outbound, Recipient};
 use crate::input::{Peer, Timer};
 
 /// The maximum number of tracked peers: two for each validator of the largest set.
-const PEERS_MAX: usize = 256;
+pub(super) const PEERS_MAX: usize = 256;
 /// The maximum number of responses per peer, kind and tick.
 const RESPONSES_MAX: u8 = 4;
 /// The maximum number of missing blocks: enough for the newest QC, the newest decision certificate and the
@@ -302,6 +302,7 @@ impl Core {
         if asked.chain != self.committee.chain {
             return;
         }
+        self.report_floor(from, asked.height);
         if asked.epoch < self.epoch() {
             return self.answer_old_epoch(from, asked.epoch);
         }

@@ -12,9 +12,9 @@
 
 use std::collections::BTreeMap;
 
-use cybermesh_proto::consensus::{Anchor, Block, Decision};
+use cybermesh_proto::consensus::{Anchor, Block, Decision, Header};
 use cybermesh_proto::planted::{Fault, planted, reached};
-use cybermesh_proto::{BlockId, DecisionHash, Height};
+use cybermesh_proto::{BlockId, DecisionHash, Height, TimeUs};
 
 use super::Core;
 use crate::effect::{Effect, Halt};
@@ -27,6 +27,8 @@ use crate::record::RecordState;
 pub(super) struct OwnDecisions {
     decisions: BTreeMap<Height, DecisionHash>,
     applied: Height,
+    /// The timestamp of the newest applied block.
+    applied_time: TimeUs,
     /// The newest height that a certificate on disk covers.
     certified: Height,
 }
@@ -43,12 +45,17 @@ pub(super) enum AnchorCheck {
 }
 
 impl OwnDecisions {
-    pub(super) fn new(decisions: &[(Height, DecisionHash)], applied: Height, certified: Height) -> Self {
-        Self { decisions: decisions.iter().copied().collect(), applied, certified }
+    pub(super) fn new(decisions: &[(Height, DecisionHash)], applied: &Header, certified: Height) -> Self {
+        let decisions = decisions.iter().copied().collect();
+        Self { decisions, applied: applied.height, applied_time: applied.time_us, certified }
     }
 
     pub(super) fn applied(&self) -> Height {
         self.applied
+    }
+
+    pub(super) fn applied_time(&self) -> TimeUs {
+        self.applied_time
     }
 
     pub(super) fn certified(&self) -> Height {
@@ -60,9 +67,10 @@ impl OwnDecisions {
     }
 
     /// Records the result of the next height.
-    pub(super) fn apply(&mut self, height: Height, decision: DecisionHash) {
-        self.applied = height;
-        self.decisions.insert(height, decision);
+    pub(super) fn apply(&mut self, decision: &Decision) {
+        self.applied = decision.height;
+        self.applied_time = decision.time_us;
+        self.decisions.insert(decision.height, decision.hash());
     }
 
     /// Records that a certificate on disk covers `height`.
@@ -180,7 +188,7 @@ impl Core {
                 what: "the decision and the next validator set disagree on whether the epoch ends",
             });
         }
-        self.ledger.apply(decision.height, decision.hash());
+        self.ledger.apply(&decision);
         self.ledger.prune(block.header.anchor_height);
         self.quarantines = quarantines;
         self.due = due;

@@ -9,6 +9,7 @@ mod catch_up;
 mod decide;
 mod epoch;
 mod propose;
+mod pruned;
 mod signer_recovery;
 mod start;
 mod timers;
@@ -28,6 +29,7 @@ use self::catch_up::CatchUp;
 use self::decide::OwnDecisions;
 use self::epoch::EpochEnd;
 use self::propose::Proposing;
+use self::pruned::Floors;
 use self::signer_recovery::SignerRecovery;
 use self::vote::Candidate;
 use crate::config::Config;
@@ -76,6 +78,7 @@ pub struct Core {
     resends: Option<Height>,
     recovery: SignerRecovery,
     catch_up: CatchUp,
+    floors: Floors,
     evidence: ReportedEvidence,
     halted: bool,
     out: Vec<Effect>,
@@ -126,6 +129,8 @@ impl Core {
             Input::FutureEpoch(peer) => self.request_catch_up(peer),
             Input::TimeoutAck(by, epoch, view) => self.pacemaker.acknowledge(by, epoch, view),
             Input::Reconnected(validator) => self.pacemaker.reconnected(validator),
+            Input::Pruned(floor) => self.floors.own = floor,
+            Input::PeerPruned(key, floor) => self.on_peer_pruned(key, floor),
             Input::Stored(block) => self.on_stored(block),
             Input::BatchesAvailable(block) => self.on_batches_available(block),
             Input::Signed(signed) => self.on_signed(*signed),

@@ -3,6 +3,23 @@
 //! A started core signs no proposal, vote or timeout before it has queried its peers (R15). A safety record
 //! counts as lost if it is missing, damaged or older than [`Start::synced_generation`]. The replacement
 //! record gets a higher generation, so that an old slot of the file is never chosen again.
+//!
+//! # Starting from a snapshot
+//!
+//! A snapshot of height H gives the core the [`Start`] of a node that has applied and certified H. The snapshot
+//! changes no rule, because the safety of R2 to R7 rests on the safety record alone.
+//!
+//! - A record of H's epoch keeps its lock and its voted views. The core votes only for descendants of H, and H
+//!   is decided.
+//! - An intact record of an earlier epoch proves that the node signed nothing in H's epoch, because R10 writes
+//!   the record first. A fence proves nothing about later epochs, so a fenced record becomes lost again.
+//! - With a record of a later epoch, the core signs no proposal, vote or timeout until it has entered that
+//!   epoch.
+//! - A snapshot contains no record, so a lost record stays lost until q peers have reported (R15).
+//!
+//! The core may attest a height above H a second time. Execution is deterministic, so the statement is the
+//! same. The core neither votes for nor refuses a block whose anchor is older than its oldest decision (R14).
+//! Honest leaders name H or a later anchor once they have H's certificate, which R16 gives them.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,6 +36,7 @@ use super::catch_up::CatchUp;
 use super::decide::OwnDecisions;
 use super::epoch::{EpochEnd, index_of};
 use super::propose::Proposing;
+use super::pruned::Floors;
 use super::signer_recovery::SignerRecovery;
 use super::{Core, view_of};
 use crate::config::Config;
@@ -65,7 +83,8 @@ pub struct Start {
     pub committee: Committee,
     /// The header of the newest applied block.
     pub applied: Header,
-    /// Hashes of applied decisions, ascending, at least from the anchor of the newest applied block on.
+    /// Hashes of applied decisions, ascending, from the anchor of the newest applied block on. After a
+    /// snapshot, the list may begin later.
     pub decisions: Vec<(Height, DecisionHash)>,
     /// Applied decisions that no certificate covers, ascending.
     pub uncertified: Vec<Decision>,
@@ -157,7 +176,7 @@ impl Core {
     fn from_disk(start: Start, committee: Arc<Committee>, safety: Safety) -> Self {
         let record = safety.record();
         let certified = start.certified.as_ref().map_or(committee.root.height, |pair| pair.0.height);
-        let ledger = OwnDecisions::new(&start.decisions, start.applied.height, certified);
+        let ledger = OwnDecisions::new(&start.decisions, &start.applied, certified);
         let root = root(&start, &committee, &ledger);
         let past: Vec<_> =
             start.past.iter().filter(|header| header.epoch == committee.epoch).cloned().collect();
@@ -188,6 +207,7 @@ impl Core {
             resends: None,
             recovery: SignerRecovery::new(start.nonce, start.lost_store || fenced),
             catch_up: CatchUp::default(),
+            floors: Floors::default(),
             evidence: ReportedEvidence::default(),
             halted: false,
             out: Vec::new(),

@@ -117,6 +117,7 @@ impl Core {
     pub(super) fn on_heartbeat_timer(&mut self) {
         self.push(Effect::Schedule(Timer::Heartbeat, self.config.heartbeat));
         self.want_missing();
+        self.assess_replay();
         if self.me.is_none() {
             // Validators do not push messages to observers, so an observer polls.
             return self.poll_next_validator();

@@ -12,6 +12,7 @@ use cybermesh_proto::consensus::{
     Attestation, BatchRef, Block, CatchUpResponse, Committee, Decision, DecisionCertificate, EpochChange,
     Header, ValidatorSet,
 };
+use cybermesh_proto::wire::Fixed;
 use cybermesh_proto::{BlockId, DecisionHash, Epoch, Height, TimeUs};
 
 use super::{
@@ -290,6 +291,9 @@ impl Cluster {
         let peer = Peer(u32::try_from(from).unwrap());
         if let Outbound::TimeoutAck(epoch, view) = message {
             return self.input(to, Input::TimeoutAck(index(from), epoch, view));
+        }
+        if let Outbound::Pruned(floor) = message {
+            return self.input(to, Input::PeerPruned(Fixed([u8::try_from(from).unwrap(); 32]), floor));
         }
         if let Outbound::BlocksRequest(branch) = &message {
             let mut found = Vec::new();

@@ -99,9 +99,13 @@ pub fn result(header: &Header, previous: DecisionHash, set: &ValidatorSet, next:
         history_root: Digest::ZERO,
         tx: none,
         state_root: Digest::ZERO,
-        event_log: none,
         audit_log: none,
-        outbox: Outbox { count: Count::ZERO, root: empty_root(), heads_hash: Digest::ZERO },
+        outbox: Outbox {
+            count: Count::ZERO,
+            root: empty_root(),
+            heads_hash: Digest::ZERO,
+            previous: DecisionHash(Digest::ZERO),
+        },
         validator_set_hash: set.hash(),
         next_validator_set_hash: next.hash(),
         protocol_version: cybermesh_proto::PROTOCOL_VERSION,
@@ -129,7 +133,7 @@ pub fn inbound(
         }
         Outbound::RecoveryRequest(ask) => Message::RecoveryRequest(index(from), ask),
         Outbound::RecoveryReport(one) => Message::RecoveryReport(Box::new(check(&*one, committee, by)?)),
-        Outbound::BlocksRequest(_) | Outbound::TimeoutAck(..) => return None,
+        Outbound::BlocksRequest(_) | Outbound::TimeoutAck(..) | Outbound::Pruned(_) => return None,
     };
     Some(message)
 }

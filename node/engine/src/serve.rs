@@ -1,4 +1,4 @@
-//! Answers the sync requests of peers from the payload store. The `worker` threads run these functions.
+//! Answers the sync requests of peers from the stores. The `worker` and `snapshots` threads run these functions.
 //!
 //! A response has at most 64 blocks, all of one epoch, and stays within the size limit of its kind. If a peer
 //! requests faster than its link carries responses, the network drops the excess.
@@ -8,9 +8,13 @@ use cybermesh_proto::consensus::{Block, BlocksResponse, Branch, CatchUpResponse,
 use cybermesh_proto::limits::RESPONSE_BLOCKS_MAX;
 use cybermesh_proto::network::{Destination, Peer};
 use cybermesh_proto::peer::Kind;
+use cybermesh_proto::snapshot::{SnapshotRequest, SnapshotResponse};
 use cybermesh_proto::wire::{List, decode_canonical, encode_canonical};
 use cybermesh_proto::{BatchId, Epoch};
+use cybermesh_state::StateError;
+use cybermesh_state::snapshot::read_piece;
 
+use crate::handle::Rebuild;
 use crate::shared::Shared;
 
 /// A response has at most 3 MiB of blocks. The rest of the message limit is a margin for one block of maximum
@@ -26,7 +30,8 @@ pub(crate) fn batch(shared: &Shared, to: Peer, id: BatchId) {
     }
 }
 
-/// Sends the lowest blocks of a branch, all of one epoch. The response is empty if the tip is unknown.
+/// Sends the lowest blocks of a branch, all of one epoch. The response is empty if the tip is unknown or
+/// the lowest block is pruned.
 pub(crate) fn blocks(shared: &Shared, to: Peer, branch: &Branch) {
     let path = path(shared, branch).unwrap_or_default();
     let epoch = path.first().map(|block| block.header.epoch);
@@ -45,20 +50,24 @@ pub(crate) fn blocks(shared: &Shared, to: Peer, branch: &Branch) {
 fn path(shared: &Shared, branch: &Branch) -> Option<Vec<Block>> {
     let applied = shared.state.newest().height;
     let mut undecided = Vec::new();
-    let mut next = shared.block(branch.tip)?;
-    while next.header.height > applied && next.header.height > branch.above {
-        let parent = next.header.parent;
-        undecided.push(next);
+    let mut id = branch.tip;
+    let mut top = shared.block(id)?.header.height;
+    // The walk never reads the applied block itself, which a store that began with a snapshot lacks.
+    while top > applied && top > branch.above {
+        let block = shared.block(id)?;
+        (id, top) = (block.header.parent, block.qc.height);
+        undecided.push(block);
         if undecided.len() > UNDECIDED_MAX {
             return None;
         }
-        next = shared.block(parent)?;
     }
     let mut path = Vec::new();
-    let top = next.header.height;
     if top > branch.above {
-        let decided = |height| Some(shared.or_halt(shared.state.decision(height))??.block);
-        if decided(top)? != next.header.id() {
+        let decided = |height| match shared.state.decision(height) {
+            Err(StateError::Pruned { .. }) => None,
+            decision => Some(shared.or_halt(decision)??.block),
+        };
+        if decided(top)? != id {
             return None;
         }
         let mut height = branch.above.next();
@@ -70,6 +79,21 @@ fn path(shared: &Shared, branch: &Branch) -> Option<Vec<Block>> {
     let remaining = RESPONSE_BLOCKS_MAX.saturating_sub(path.len());
     path.extend(undecided.into_iter().rev().take(remaining));
     Some(path)
+}
+
+/// Sends a piece of a snapshot, or the answer that this node lacks it. A failed read never stops the engine,
+/// because the peer chose the rows.
+pub(crate) fn snapshot_piece(shared: &Shared, to: Peer, request: SnapshotRequest) {
+    let piece = read_piece(&shared.state, &shared.payload, &request).inspect_err(|error| {
+        if error.is_fatal() {
+            tracing::error!(event = "snapshot_unreadable", %error);
+        }
+        if let Some(reason) = Rebuild::after(error) {
+            shared.request_rebuild(reason);
+        }
+    });
+    let response = SnapshotResponse { request, piece: piece.ok() };
+    shared.network.send(Destination::Peer(to), Kind::SnapshotResponse, encode_canonical(&response).into());
 }
 
 /// Sends the epoch change that ended `epoch`, if it is stored.

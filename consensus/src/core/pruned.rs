@@ -1,0 +1,95 @@
+//! Decides when a lagging node gives up replay and needs a snapshot (R16).
+//!
+//! A node serves the blocks and batches of all heights above its *floor*. The node reports the floor to each
+//! peer that asks for certificates from below it.
+//!
+//! ```text
+//!   f+1 peers report a floor above the applied height ─▶ trial ─ replay is too slow ─▶ NeedSnapshot
+//! ```
+//!
+//! A snapshot costs the node its history, so the trial gives a peer with a longer window time to serve the
+//! blocks. The trial measures applied blocks, and therefore covers missing batches too.
+//!
+//! # Why f liars can neither force nor prevent a snapshot
+//!
+//! Any f + 1 reports include one of an honest peer, so the next block has left an honest peer's window.
+//! Silence counts for nothing, so a partition never causes a snapshot.
+//!
+//! At least f + 1 honest validators have applied the newest certified height. Each of them either serves the
+//! next block or reports its floor. If all of them report, a liar can extend the trial only by serving the
+//! chain [`SPEED_MIN`] times as fast as it grows. The node then catches up.
+
+use std::collections::BTreeMap;
+
+use cybermesh_proto::planted::{Fault, planted};
+use cybermesh_proto::wire::Fixed;
+use cybermesh_proto::{Height, TimeUs};
+
+use super::Core;
+use super::catch_up::PEERS_MAX;
+use crate::config::micros;
+use crate::effect::{Effect, Outbound, Recipient};
+use crate::input::Peer;
+
+/// A trial lasts 10 heartbeats. In each interval, the node requests the blocks from every peer that is ahead.
+const TRIAL_HEARTBEATS: u64 = 10;
+/// Replay must apply 2 s of block time per second. At real time, the node would lag for ever.
+const SPEED_MIN: u64 = 2;
+
+/// The floors of this node and its peers.
+#[derive(Clone, PartialEq, Eq, Hash, Debug, Default)]
+pub(super) struct Floors {
+    pub(super) own: Height,
+    /// The reported floors, by network key. A peer cannot count twice by opening another link.
+    reported: BTreeMap<Fixed<32>, Height>,
+    trial: Option<Trial>,
+}
+
+/// A measurement of the speed of replay.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+struct Trial {
+    /// The timestamp of the newest applied block when the trial began.
+    from: TimeUs,
+    heartbeats: u64,
+}
+
+impl Core {
+    /// Reports this node's floor to a peer whose height is below it.
+    pub(super) fn report_floor(&mut self, to: Peer, height: Height) {
+        if height < self.floors.own {
+            self.push(Effect::Send(Recipient::Peer(to), Outbound::Pruned(self.floors.own)));
+        }
+    }
+
+    pub(super) fn on_peer_pruned(&mut self, key: Fixed<32>, floor: Height) {
+        if self.floors.reported.len() < PEERS_MAX {
+            self.floors.reported.insert(key, floor);
+        }
+    }
+
+    /// R16: advances the trial by one heartbeat, and asks for a snapshot if replay has failed the trial.
+    pub(super) fn assess_replay(&mut self) {
+        let applied = self.ledger.applied();
+        self.floors.reported.retain(|_, floor| *floor > applied);
+        let liars = if planted(Fault::OnePeerForcesSnapshot) { 0 } else { self.committee.set.f() };
+        // R16
+        if self.floors.reported.len() <= liars {
+            self.floors.trial = None;
+            return;
+        }
+        let time = self.ledger.applied_time();
+        let trial = self.floors.trial.get_or_insert(Trial { from: time, heartbeats: 0 });
+        if trial.heartbeats < TRIAL_HEARTBEATS {
+            trial.heartbeats = trial.heartbeats.saturating_add(1);
+            return;
+        }
+        let replayed = time.get().saturating_sub(trial.from.get());
+        self.floors.trial = None;
+        let elapsed = micros(self.config.heartbeat).saturating_mul(TRIAL_HEARTBEATS);
+        let required =
+            if planted(Fault::TrickleDelaysSnapshot) { 1 } else { elapsed.saturating_mul(SPEED_MIN) };
+        if replayed < required {
+            self.push(Effect::NeedSnapshot(applied));
+        }
+    }
+}
