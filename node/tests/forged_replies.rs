@@ -50,10 +50,23 @@ macro_rules! forward_calls {
         impl Service for ForgingProxy {
             type DecisionsStream = ReceiverStream<Result<pb::DecisionsReply, Status>>;
             type LoadStream = ReceiverStream<Result<pb::LoadReply, Status>>;
+            type SnapshotStream = tokio_stream::Iter<std::vec::IntoIter<Result<pb::SnapshotReply, Status>>>;
 
             $(async fn $call(&self, request: Request<pb::$request>) -> Result<Response<pb::$reply>, Status> {
                 self.tamper(self.node.clone().$call(request.into_inner()).await?)
             })+
+
+            /// Forges only the last piece.
+            async fn snapshot(
+                &self,
+                request: Request<pb::SnapshotRequest>,
+            ) -> Result<Response<Self::SnapshotStream>, Status> {
+                let stream = self.node.clone().snapshot(request.into_inner()).await?.into_inner();
+                let mut replies: Vec<_> = futures::StreamExt::collect(stream).await;
+                let last = Response::new(replies.pop().unwrap()?);
+                replies.push(self.tamper(last).map(Response::into_inner));
+                Ok(Response::new(tokio_stream::iter(replies)))
+            }
 
             async fn decisions(
                 &self,
@@ -289,4 +302,22 @@ async fn rule_explain_reads_one_height_while_the_chain_advances() {
     let printed = String::from_utf8_lossy(&output.stdout).into_owned();
     assert!(printed.starts_with("no rule about ip 203.0.113.7"), "{printed}{output:?}");
     assert!(printed.contains("height 1,"), "{printed}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn snapshot_with_a_forged_row_is_not_saved() {
+    let node = node_with_blocks();
+    let proxied = ProxiedClient::new(&node).await;
+    // The first reply is the genesis, which stays true.
+    let replies = AtomicUsize::new(0);
+    proxied.forge(move |bytes| {
+        *bytes.last_mut().unwrap() ^= u8::from(replies.fetch_add(1, Ordering::Relaxed) > 0)
+    });
+    let folder = tempfile::tempdir().unwrap();
+    let save =
+        ["snapshot", "save", "backup", "--node", &proxied.address, "--genesis", &node.chain_id().to_string()];
+    let output =
+        Command::new(env!("CARGO_BIN_EXE_cybermesh")).args(save).current_dir(&folder).output().unwrap();
+    assert!(String::from_utf8_lossy(&output.stderr).contains("snapshot.false"), "{output:?}");
+    assert_eq!(std::fs::read_dir(&folder).unwrap().count(), 0);
 }

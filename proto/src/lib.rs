@@ -19,6 +19,7 @@
 //! | [`consensus`], [`peer`] | consensus messages, certificates, and the kinds of peer messages |
 //! | [`genesis`] | the root of trust |
 //! | [`merkle`], [`receipt`], [`commits`], [`state_proof`], [`state_range`] | trees and proofs |
+//! | [`snapshot`] | the state of one height in verifiable pieces |
 #![cfg_attr(
     not(test),
     deny(
@@ -53,12 +54,13 @@ pub mod peer;
 pub mod planted;
 pub mod receipt;
 mod refusal;
+pub mod snapshot;
 pub mod state_proof;
 pub mod state_range;
 pub mod wire;
 
 /// The version of all rules and bytes that replicas and verifiers must have in common. The genesis of a chain names it.
-pub const PROTOCOL_VERSION: u32 = 3;
+pub const PROTOCOL_VERSION: u32 = 4;
 
 pub use code::{Class, Code};
 pub use hash::Digest;

@@ -30,13 +30,23 @@ pub enum Failpoint {
     MarkerRemoved = 8,
     /// Pruning has written one of its batches.
     Pruning = 9,
-    /// A range tombstone is synced, but the files of the range still exist.
+    /// A range of rows has expired, but its files still exist.
     RangeDropped = 10,
+    /// An import has written one part of a snapshot.
+    ImportPart = 11,
+    /// An import has built its store, but has not marked it as ready.
+    ImportBuilt = 12,
+    /// An import has marked its store as ready.
+    ImportReady = 13,
+    /// The old state store has left its place, and the imported store has not taken it.
+    ImportMovedAside = 14,
+    /// The imported store is in its place, and the old store is not yet deleted.
+    ImportInstalled = 15,
 }
 
 impl Failpoint {
     /// All failpoints in numeric order.
-    pub const ALL: [Self; 11] = [
+    pub const ALL: [Self; 16] = [
         Self::PayloadBefore,
         Self::PayloadAfter,
         Self::StateBefore,
@@ -48,6 +58,11 @@ impl Failpoint {
         Self::MarkerRemoved,
         Self::Pruning,
         Self::RangeDropped,
+        Self::ImportPart,
+        Self::ImportBuilt,
+        Self::ImportReady,
+        Self::ImportMovedAside,
+        Self::ImportInstalled,
     ];
 }
 

@@ -14,16 +14,18 @@
 //!
 //! **Refusals.** A store never repairs data, recreates missing files or returns data that fails a check.
 //!
-//! **Dependencies.** This crate uses `cybermesh-proto` and the executor's types. No other crate links
+//! **Dependencies.** This crate uses `cybermesh-proto`, `cybermesh-verify` and the executor's types. No other crate links
 //! RocksDB.
 //!
 //! `docs/storage.md` states the assumptions about the disk and lists every column family and key.
 
 mod bytes;
 mod checksum;
+mod databases;
 mod db;
 mod directory;
 pub mod error;
+mod expiry;
 pub mod failpoints;
 mod family;
 #[cfg(feature = "fixtures")]
@@ -32,14 +34,18 @@ mod frontier;
 pub mod owner;
 pub mod payload;
 pub mod record;
+pub mod scrub;
+pub mod snapshot;
 pub mod store;
 
+pub use databases::Store;
+pub use db::WaitForSpace;
 pub use error::{StateError, end_process};
 pub use family::MemoryBudget;
 pub use owner::{InstanceId, Owner};
-pub use payload::{Payload, PayloadStore, Period};
+pub use payload::{Payload, PayloadStore};
 pub use record::{FoundRecord, RecordFile, SafetyRecordStatus, record_status};
 pub use store::{
-    Commit, Cursor, HeadSummary, Horizon, InitialState, ItemPosition, Page, SOURCES_MAX, SourcePosition,
-    StateReader, StateStore, is_final,
+    Commit, HeadSummary, Horizon, InitialLoader, InitialState, ItemPosition, Page, SOURCES_MAX,
+    SourcePosition, StateReader, StateStore, is_final,
 };

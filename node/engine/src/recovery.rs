@@ -96,16 +96,13 @@ impl Recovery<'_> {
             .collect();
         start.due = after.due;
         let Some(decision) = self.state.decision(newest.height)? else { return Ok(()) };
-        start.applied = self.header(newest.block)?.ok_or_else(|| {
-            EngineError::Start(format!(
-                "the payload store is an older copy: it lacks the block of the applied height {}; move the \
-                 state store away, and the node fetches everything again",
-                newest.height
-            ))
-        })?;
+        let Some(header) = self.state.header(newest.height)? else { return Ok(()) };
+        self.check_payload(&decision)?;
+        start.applied = header;
         start.next = after.next.filter(|_| decision.epoch == start.committee.epoch);
         self.certified(start, newest.height)?;
-        let anchor = start.applied.anchor_height;
+        // An anchor can be older than the decisions of a snapshot. The core does not vote for such an anchor.
+        let anchor = start.applied.anchor_height.max(self.state.oldest_decision());
         let decisions = self.decisions(anchor.next(), newest.height)?;
         if let Some(decision) = self.state.decision(anchor)? {
             start.decisions = vec![(anchor, decision.hash())];
@@ -113,6 +110,24 @@ impl Recovery<'_> {
         start.decisions.extend(decisions.iter().map(|decision| (decision.height, decision.hash())));
         start.past = self.past(&start.applied, &start.committee)?;
         Ok(())
+    }
+
+    /// Refuses a payload store that is older than the state store.
+    fn check_payload(&self, newest: &Decision) -> Result<(), EngineError> {
+        let height = newest.height;
+        // A snapshot brings the certificate of its height, but neither the block nor its outcomes.
+        let is_current = if self.state.oldest_journal() > height {
+            self.payload.certificate_to(height)?.is_some_and(|(certified, _)| certified == height)
+        } else {
+            self.payload.contains_block(&newest.block)?
+        };
+        if is_current {
+            return Ok(());
+        }
+        Err(EngineError::Start(format!(
+            "the payload store is an older copy: it lacks the applied height {height}; move the state store \
+             away, and the node fetches everything again"
+        )))
     }
 
     fn certified(&self, start: &mut Start, newest: Height) -> Result<(), EngineError> {
@@ -150,10 +165,10 @@ impl Recovery<'_> {
         let mut headers = Vec::new();
         let mut next = Some(applied.clone());
         while let Some(header) = next.filter(|header| header.height > committee.root.height) {
-            let parent = header.parent;
+            let parent = Height::new(header.height.get().saturating_sub(1));
             let is_older = header.view.get() < first;
             headers.push(header);
-            next = if is_older { None } else { self.header(parent)? };
+            next = if is_older { None } else { self.state.header(parent)? };
         }
         headers.reverse();
         Ok(headers)
@@ -179,10 +194,6 @@ impl Recovery<'_> {
         Ok(found.into_values().collect())
     }
 
-    fn header(&self, id: BlockId) -> Result<Option<Header>, EngineError> {
-        Ok(self.block(id)?.map(|block| block.header))
-    }
-
     fn block(&self, id: BlockId) -> Result<Option<Block>, EngineError> {
         self.payload.block(&id)?.map(|bytes| decode_stored(&bytes)).transpose()
     }
@@ -204,7 +215,7 @@ fn decode_stored<T: Wire>(bytes: &[u8]) -> Result<T, EngineError> {
 #[cfg(test)]
 mod tests {
     use cybermesh_proto::wire::encode_canonical;
-    use cybermesh_state::{Payload, Period};
+    use cybermesh_state::Payload;
 
     use super::*;
     use crate::test_node::TestNode;
@@ -215,8 +226,9 @@ mod tests {
         let (shared, chain) = (&node.shared, node.chain(BLOCKS_ABOVE_MAX as u64 + 1));
         let ids: Vec<_> = chain.iter().map(|block| block.header.id()).collect();
         let bytes: Vec<_> = chain.iter().map(|block| encode_canonical(&**block)).collect();
-        let payloads: Vec<_> = ids.iter().zip(&bytes).map(|(id, bytes)| Payload::Block(*id, bytes)).collect();
-        shared.payload.put(Period(0), &payloads).unwrap();
+        let payloads: Vec<_> =
+            ids.iter().zip(&bytes).map(|(id, bytes)| Payload::Block(Height::ZERO, *id, bytes)).collect();
+        shared.payload.put(&payloads).unwrap();
         let recovery = Recovery {
             genesis: &shared.genesis,
             key: None,

@@ -1,4 +1,4 @@
-//! A node that lost its state store but kept its payload store replays the chain from the genesis.
+//! A node that lost its state store replays the chain from the genesis, or starts from a snapshot.
 
 #![allow(clippy::unwrap_used, reason = "a test")]
 
@@ -86,5 +86,34 @@ async fn after_all_validators_were_replaced_a_node_that_knows_none_of_the_new_on
     let goal = cluster.until(4, |certified| certified.height > begun.next()).await;
     cluster.start_node(8);
     cluster.until(8, |certified| certified.height >= goal.height).await;
+    cluster.stop();
+}
+
+#[tokio::test]
+async fn node_restored_from_a_snapshot_restarts_and_completes_a_quorum() {
+    let mut cluster = Cluster::start();
+    cluster.submit(0, 1).await;
+    cluster.until(3, |certified| certified.height > Height::ZERO).await;
+    cluster.stop_node(3);
+    cluster.copy_payload(3);
+    let left = cluster.node(0).handle().certified.borrow().height;
+    cluster.submit(0, 2).await;
+    cluster.until(0, |certified| certified.height.get() > left.get() + 4).await;
+
+    cluster.restore(3, 0);
+    cluster.put_payload_back(3);
+    let refused = cluster.try_start(3).unwrap_err().to_string();
+    assert!(refused.contains("older copy"), "{refused}");
+
+    cluster.restore(3, 0);
+    cluster.start_node(3);
+    cluster.poll_until(|| !cluster.is_recovering(3)).await;
+    cluster.stop_node(3);
+    cluster.start_node(3);
+    cluster.stop_node(1);
+    let event = cluster.submit(0, 3).await;
+    let state = cluster.node(3).handle().state.clone();
+    cluster.poll_until(|| state.has_final_outcome(&event).unwrap()).await;
+    assert!(state.oldest() > left && !cluster.penalized());
     cluster.stop();
 }

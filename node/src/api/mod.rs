@@ -33,6 +33,7 @@ mod reads;
 mod rows;
 mod serve;
 mod service;
+mod snapshot;
 pub(crate) mod status;
 pub(crate) mod tls;
 

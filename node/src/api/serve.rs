@@ -7,7 +7,7 @@ use axum::middleware::from_fn_with_state;
 use cybermesh_engine::{EngineHandle, NodeState, Status};
 use cybermesh_state::StateError;
 use thiserror::Error;
-use tokio::sync::watch;
+use tokio::sync::{Semaphore, watch};
 use tokio::time::timeout;
 use tonic::service::Routes;
 use tonic::transport::Server;
@@ -20,7 +20,7 @@ use super::metered::{Protocol, meter};
 use super::pb::node_server::{NodeServer, SERVICE_NAME};
 use super::reads::ReadPool;
 use super::service::Service;
-use super::{PeerList, pb};
+use super::{PeerList, pb, snapshot};
 
 /// A request may contain 4 MiB of events plus 64 KiB of framing.
 const REQUEST_BYTES_MAX: usize = 4 * 1024 * 1024 + 64 * 1024;
@@ -74,7 +74,8 @@ pub async fn serve(
     let (shutdown_tx, shutdown) = watch::channel(false);
     let status = engine.status.clone();
     let reads = Arc::new(ReadPool::new(engine, fatal_error));
-    let service = Service { reads, peers, shutdown: shutdown.clone() };
+    let snapshots = Arc::new(Semaphore::new(snapshot::STREAMS_MAX));
+    let service = Service { reads, peers, snapshots, shutdown: shutdown.clone() };
     let service = NodeServer::new(service)
         .max_decoding_message_size(REQUEST_BYTES_MAX)
         .max_encoding_message_size(ANSWER_BYTES_MAX);

@@ -5,13 +5,13 @@ use std::time::UNIX_EPOCH;
 
 use cybermesh_engine::NodeState;
 use cybermesh_net::{LinkError, LinkState, PeerState};
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{Semaphore, mpsc, watch};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::budget::Account;
 use super::reads::{Cost, ReadPool};
-use super::{chain, items, load, pb};
+use super::{chain, items, load, pb, snapshot};
 use crate::chain::CertifiedView;
 
 /// A stream buffers one unread reply and then waits for the client.
@@ -20,6 +20,8 @@ const UNREAD_MAX: usize = 1;
 pub(super) struct Service {
     pub(super) reads: Arc<ReadPool>,
     pub(super) peers: PeerList,
+    /// The permits for snapshot streams.
+    pub(super) snapshots: Arc<Semaphore>,
     /// A flag that becomes true when the server shuts down.
     pub(super) shutdown: watch::Receiver<bool>,
 }
@@ -36,6 +38,7 @@ type ReplyStream<T> = ReceiverStream<Result<T, Status>>;
 impl pb::node_server::Node for Service {
     type DecisionsStream = ReplyStream<pb::DecisionsReply>;
     type LoadStream = ReplyStream<pb::LoadReply>;
+    type SnapshotStream = ReplyStream<pb::SnapshotReply>;
 
     async fn status(&self, _: Request<pb::StatusRequest>) -> RpcResult<pb::StatusReply> {
         let halted = matches!(self.reads.engine.status.borrow().state, NodeState::Halted(_));
@@ -108,6 +111,20 @@ impl pb::node_server::Node for Service {
     async fn rules(&self, request: Request<pb::RulesRequest>) -> RpcResult<pb::RowsReply> {
         let request = request.into_inner();
         self.reads.run(Cost::Rows, move |view| view.rules(&request)).await.map(Response::new)
+    }
+
+    async fn snapshot(&self, request: Request<pb::SnapshotRequest>) -> RpcResult<Self::SnapshotStream> {
+        let (answers, stream) = mpsc::channel(UNREAD_MAX);
+        let reads = Arc::clone(&self.reads);
+        let permit = snapshot::admit(&self.snapshots)?;
+        let mut unread = account(&request)?.charge(0);
+        tokio::spawn(async move {
+            if let Err(status) = snapshot::stream(&reads, permit, &answers, &mut unread).await {
+                // The client may have disconnected.
+                drop(answers.send(Err(status)).await);
+            }
+        });
+        Ok(Response::new(ReceiverStream::new(stream)))
     }
 
     async fn item(&self, request: Request<pb::ItemRequest>) -> RpcResult<pb::ItemReply> {

@@ -97,7 +97,8 @@ impl std::fmt::Display for Failure {
 fn exit_of(code: Code) -> Exit {
     match code {
         Code::ApiNotFound | Code::ApiPruned => Exit::NotFound,
-        Code::NodeHalted | Code::NodeNotReady | Code::NodeStopping => Exit::Unhealthy,
+        Code::NodeHalted | Code::NodeNotReady | Code::NodeStopping | Code::NodeDiskFull => Exit::Unhealthy,
+        Code::SnapshotDamaged | Code::SnapshotFormat | Code::SnapshotOtherChain => Exit::VerificationFailed,
         // The prefix covers authentication (`authn`) and authorization (`authz`).
         _ if code.name().starts_with("auth") => Exit::Access,
         _ => Exit::Error,

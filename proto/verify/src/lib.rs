@@ -15,6 +15,7 @@
 //! |---|---|
 //! | a receipt | [`verify_receipt`] |
 //! | the responses of a node | [`LightClient`], [`check_state`], [`check_range`] |
+//! | a snapshot | [`HeadVerifier`] |
 //! | live `control.*` topics | [`RecordVerifier`] |
 //! | saved `control.*` topics | [`Audit`] |
 //!
@@ -56,6 +57,7 @@ mod pure;
 mod receipt;
 mod records;
 mod saved;
+mod snapshot;
 mod state;
 
 pub use audit::{Audit, Defect, Pass, Report, Scope};
@@ -65,4 +67,5 @@ pub use pure::PureRust;
 pub use receipt::{ProducerCheck, Trust, VerifiedReceipt, verify_receipt};
 pub use records::{CheckedRecord, Partition, RecordStatus, RecordVerifier, STARTS_ANYWHERE, Topics};
 pub use saved::SavedRecord;
+pub use snapshot::{HeadVerifier, VerifiedHead, VerifiedPart};
 pub use state::{check_range, check_state, check_state_proof, check_state_range};

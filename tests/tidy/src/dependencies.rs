@@ -15,8 +15,9 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("cybermesh-executor", &["cybermesh-proto"]),
     // The executor defines the trait for reading state, and the mempool the trait for admission.
     // The stores use the fixtures only under their test feature `fixtures`.
-    ("cybermesh-state", &["cybermesh-fixtures", "cybermesh-proto", "cybermesh-executor"]),
+    ("cybermesh-state", &["cybermesh-fixtures", "cybermesh-proto", "cybermesh-verify", "cybermesh-executor"]),
     ("cybermesh-ingest", &["cybermesh-proto", "cybermesh-verify", "cybermesh-mempool"]),
+    ("cybermesh-join", &["cybermesh-proto", "cybermesh-verify"]),
     // The network authenticates peers and carries bytes. The engine verifies the messages.
     ("cybermesh-net", &["cybermesh-proto", "cybermesh-keys"]),
     // The engine reaches peers through a trait.
@@ -36,6 +37,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
         &[
             "cybermesh-net",
             "cybermesh-engine",
+            "cybermesh-join",
             "cybermesh-proto",
             "cybermesh-verify",
             "cybermesh-keys",
@@ -51,6 +53,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
         "cybermesh-sim",
         &[
             "cybermesh-fixtures",
+            "cybermesh-join",
             "cybermesh-proto",
             "cybermesh-verify",
             "cybermesh-consensus",
@@ -68,6 +71,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
         &[
             "cybermesh-fixtures",
             "cybermesh-proto",
+            "cybermesh-verify",
             "cybermesh-consensus",
             "cybermesh-executor",
             "cybermesh-state",
@@ -84,6 +88,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "cybermesh-keys",
             "cybermesh-ingest",
             "cybermesh-net",
+            "cybermesh-executor",
             "cybermesh",
             "cybermesh-crash",
         ],

@@ -7,8 +7,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, RwLock};
 use std::time::Duration;
 
+use cybermesh_consensus::retention::Retention;
 use cybermesh_consensus::{Config, Outbound, codec};
-use cybermesh_engine::{CertifiedHead, Engine, EngineError, EngineParts, InboundSink, Submitter};
+use cybermesh_engine::{
+    CertifiedHead, DiskReading, Engine, EngineError, EngineParts, InboundSink, Submitter,
+};
+use cybermesh_executor::chain::Chain;
 use cybermesh_executor::genesis::GenesisState;
 use cybermesh_fixtures::cluster::{self, Member};
 use cybermesh_fixtures::keys::NamedSigner;
@@ -23,9 +27,12 @@ use cybermesh_proto::network::{
     Destination, MessageAcceptance, MessageId, Network, NetworkEvent, Peer, RawMessage,
 };
 use cybermesh_proto::peer::Kind;
+use cybermesh_proto::snapshot::{PartRequest, SnapshotPiece, SnapshotRequest};
 use cybermesh_proto::wire::{Fixed, encode_canonical};
 use cybermesh_proto::{DecisionHash, Epoch, Height, TimeUs, ValidatorIndex, View};
+use cybermesh_state::snapshot::{SnapshotImport, install, read_piece};
 use cybermesh_state::{InitialState, InstanceId, MemoryBudget, Owner, PayloadStore, RecordFile, StateStore};
+use cybermesh_verify::HeadVerifier;
 use tempfile::TempDir;
 
 /// The timeout that fails a hanging test.
@@ -95,6 +102,8 @@ impl Network for SwitchPort {
 
 /// The engines of one chain.
 pub struct Cluster {
+    /// The retention of the nodes that start from now on.
+    pub retention: Retention,
     pub genesis: Arc<TrustedGenesis>,
     pub producer: NamedSigner,
     pub nodes: Vec<Option<Engine>>,
@@ -135,6 +144,7 @@ impl Cluster {
             Switch { sinks: RwLock::new((0..all).map(|_| None).collect()), keys, ..Switch::default() };
         let folder = TempDir::new().unwrap();
         let mut cluster = Self {
+            retention: Retention::ARCHIVE,
             genesis,
             producer,
             nodes: (0..all).map(|_| None).collect(),
@@ -180,6 +190,27 @@ impl Cluster {
         self.lost[index].store(true, Ordering::Release);
     }
 
+    /// Replaces both stores of a stopped node with a snapshot of node `source`.
+    pub fn restore(&self, index: usize, source: usize) {
+        let source = self.node(source).handle();
+        let ask = |request| read_piece(&source.state, &source.payload, &request).unwrap();
+        let mut verifier = HeadVerifier::new(&self.genesis);
+        while let Some(request) = verifier.wanted() {
+            verifier.accept(ask(request), &Fast).unwrap();
+        }
+        let head = verifier.finish().unwrap();
+        let all = PartRequest::all(head.decision().height);
+        let SnapshotPiece::Part(part) = ask(SnapshotRequest::Part(all)) else { panic!("no part") };
+        let part = head.check_part(&all, part).unwrap();
+        let [state, payload] = ["state", "payload"].map(|name| self.home(index).join(name));
+        let mut import = SnapshotImport::begin(&state, &self.owner(index), &memory(), head).unwrap();
+        import.add(&part).unwrap();
+        import.finish(&Chain::new(&self.genesis), 0, |_| {}).unwrap();
+        std::fs::remove_dir_all(&payload).unwrap();
+        assert!(install(&state, &payload, &self.owner(index), &memory()).unwrap());
+        self.lost[index].store(true, Ordering::Release);
+    }
+
     /// Returns whether a node is still recovering from a lost store.
     pub fn is_recovering(&self, index: usize) -> bool {
         self.lost[index].load(Ordering::Acquire)
@@ -222,6 +253,8 @@ impl Cluster {
                 ..Config::default()
             },
             record: RecordFile::open(&open("safety"), &owner).unwrap(),
+            retention: self.retention,
+            data: home.clone(),
             lost_store: self.is_recovering(index),
             on_recovered: Box::new(move || {
                 lost.store(false, Ordering::Release);
@@ -231,6 +264,7 @@ impl Cluster {
             state: StateStore::open(&open("state"), &owner, &memory(), &[]).unwrap(),
             network: Arc::new(SwitchPort { switch: Arc::clone(&self.switch), me: index }),
             workers: 1,
+            disk: Box::new(|| Ok(DiskReading { free: u64::MAX, reserve: 0 })),
             metrics: prometheus::Registry::new(),
         })?;
         self.switch.sinks.write().unwrap()[index] = Some(engine.inbound_sink());

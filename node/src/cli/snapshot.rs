@@ -1,0 +1,179 @@
+//! `cybermesh snapshot`: saves, verifies and loads snapshot files. Each command verifies every piece against the
+//! trusted genesis hash.
+
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use clap::Subcommand;
+use cybermesh_proto::snapshot::{PartRequest, SnapshotPiece};
+use cybermesh_proto::wire::{Wire as _, decode_canonical};
+use cybermesh_proto::{ChainId, Refusal};
+use cybermesh_verify::{HeadVerifier, PureRust, VerifiedHead, VerifiedPart};
+use tokio::time::timeout;
+use tonic::Streaming;
+
+use super::failure::Failure;
+use super::node_home::NodeHome;
+use super::nodes::{NodeArgs, as_of, block_on, parse_genesis};
+use super::output::Answer;
+use crate::api::pb;
+use crate::client::ClientError;
+use crate::home::Home;
+use crate::snapshot::{SnapshotFile, SnapshotWriter, check_part};
+
+/// The command gives up when a node sends no piece for 60 s.
+const PIECE_TIMEOUT: Duration = Duration::from_secs(60);
+/// Long work prints a line every 5 s.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
+
+#[derive(Subcommand)]
+pub(super) enum Command {
+    /// Save the newest certified state of a running node.
+    ///
+    /// The file contains no private keys, no safety record and no past events.
+    Save {
+        /// The file to create.
+        file: PathBuf,
+        #[command(flatten)]
+        nodes: NodeArgs,
+    },
+    /// Verify offline that a snapshot file is authentic and complete.
+    Verify {
+        /// The snapshot file.
+        file: PathBuf,
+        /// The genesis hash you trust: 64 hex digits.
+        #[arg(long, env = "CYBERMESH_GENESIS")]
+        genesis: String,
+    },
+    /// Build the state store of a stopped node from a snapshot file.
+    ///
+    /// The node must have no state store. A validator that has lost its safety record asks the other
+    /// validators for its earlier statements before it signs again.
+    Load {
+        /// The snapshot file.
+        file: PathBuf,
+        #[command(flatten)]
+        home: NodeHome,
+    },
+}
+
+pub(super) fn run(command: &Command) -> Result<Answer, Failure> {
+    match command {
+        Command::Save { file, nodes } => block_on(save(file, nodes)),
+        Command::Verify { file, genesis } => verify(file, parse_genesis(genesis)?),
+        Command::Load { file, home } => load(file, &Home::open(home.folder()?, &[])?),
+    }
+}
+
+async fn save(path: &Path, nodes: &NodeArgs) -> Result<Answer, Failure> {
+    let mut client = nodes.find()?.client().await?;
+    let node = client.name().to_owned();
+    let genesis = client.light_client().genesis();
+    let mut verifier = HeadVerifier::new(genesis);
+    let file = SnapshotWriter::create(path, genesis).map_err(|error| Failure::file(path, &error))?;
+    // A reply adds a tag and a length to its piece.
+    let mut raw = client.raw().clone().max_decoding_message_size(SnapshotPiece::BYTES_MAX + 16);
+    let replies = raw.snapshot(pb::SnapshotRequest {}).await;
+    let replies = replies.map_err(|status| ClientError::from_status(&node, &status))?.into_inner();
+    let mut download = Download { node, replies, path, file };
+
+    while verifier.wanted().is_some() {
+        download.next(|piece| verifier.accept(piece, &PureRust)).await?;
+    }
+    let head = verifier.finish().ok_or_else(|| download.broken("the head is incomplete"))?;
+    let mut progress = Progress::new();
+    let mut rest = Some(PartRequest::all(head.decision().height));
+    while let Some(request) = rest {
+        let part = download.next(|piece| check_part(&head, &request, piece)).await?;
+        progress.add("saving", &part);
+        rest = part.rest();
+    }
+    download.file.finish().map_err(|error| Failure::file(path, &error))?;
+    Ok(describe(format!("saved: {}", path.display()), &head, progress.rows).field("from", download.node))
+}
+
+/// The stream of a node, and the file that receives its verified pieces.
+struct Download<'a> {
+    node: String,
+    replies: Streaming<pb::SnapshotReply>,
+    path: &'a Path,
+    file: SnapshotWriter,
+}
+
+impl Download<'_> {
+    async fn next<T>(
+        &mut self,
+        check: impl FnOnce(SnapshotPiece) -> Result<T, Refusal>,
+    ) -> Result<T, Failure> {
+        let bytes = match timeout(PIECE_TIMEOUT, self.replies.message()).await {
+            Ok(Ok(Some(reply))) => reply.piece,
+            Ok(Ok(None)) => return Err(self.broken("the stream ended before the last part")),
+            Ok(Err(status)) => return Err(ClientError::from_status(&self.node, &status).into()),
+            Err(_) => return Err(self.broken("the stream has stalled")),
+        };
+        let invalid = |refusal| ClientError::InvalidReply { node: self.node.clone(), refusal };
+        let checked = decode_canonical(&bytes).and_then(check).map_err(invalid)?;
+        self.file.append(&bytes).map_err(|error| Failure::file(self.path, &error))?;
+        Ok(checked)
+    }
+
+    fn broken(&self, cause: &str) -> Failure {
+        ClientError::Unreachable { node: self.node.clone(), cause: cause.into() }.into()
+    }
+}
+
+fn verify(path: &Path, chain: ChainId) -> Result<Answer, Failure> {
+    std::fs::metadata(path).map_err(|error| Failure::file(path, &error))?;
+    let mut file = SnapshotFile::open(path, chain)?;
+    let mut progress = Progress::new();
+    while let Some(part) = file.next_part()? {
+        progress.add("verifying", &part);
+    }
+    Ok(describe(format!("verified: {}", path.display()), file.head(), progress.rows))
+}
+
+fn load(path: &Path, home: &Home) -> Result<Answer, Failure> {
+    // The first pass ensures that a bad file changes nothing in the home.
+    let answer = verify(path, home.genesis.chain())?;
+    let mut progress = Progress::new();
+    let file = SnapshotFile::open(path, home.genesis.chain())?;
+    home.load_snapshot(file, |step, rows| progress.show(step, rows))?;
+    let next = format!("cybermesh start --home {}", home.folder.display());
+    Ok(answer.with_headline(format!("loaded: {}", path.display())).field("next", next))
+}
+
+fn describe(headline: String, head: &VerifiedHead, rows: u64) -> Answer {
+    let decision = head.decision();
+    Answer::new(headline)
+        .field("genesis", decision.chain.to_string())
+        .field("as of", as_of(decision))
+        .json_field("height", decision.height.get())
+        .field_as("epoch", decision.epoch.to_string(), decision.epoch.get())
+        .field("decision", decision.hash().to_string())
+        .field("state root", decision.state_root.to_string())
+        .field_as("rows", rows.to_string(), rows)
+}
+
+/// Counts rows, and reports them on standard error.
+pub(super) struct Progress {
+    rows: u64,
+    shown: Instant,
+}
+
+impl Progress {
+    pub(super) fn new() -> Self {
+        Self { rows: 0, shown: Instant::now() }
+    }
+
+    fn add(&mut self, step: &str, part: &VerifiedPart) {
+        self.rows += part.rows().len() as u64;
+        self.show(step, self.rows);
+    }
+
+    pub(super) fn show(&mut self, step: &str, rows: u64) {
+        if self.shown.elapsed() >= PROGRESS_INTERVAL {
+            self.shown = Instant::now();
+            eprintln!("{step}: {rows} rows so far");
+        }
+    }
+}

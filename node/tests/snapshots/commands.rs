@@ -1,0 +1,145 @@
+//! `cybermesh snapshot`, against an in-process API server.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::time::Duration;
+
+use cybermesh::SetupError;
+use cybermesh::api::pb::SnapshotRequest;
+use cybermesh::api::pb::node_client::NodeClient;
+use cybermesh::home::Home;
+use cybermesh::snapshot::SnapshotFile;
+use cybermesh_proto::Code;
+use cybermesh_proto::wire::encode_canonical;
+use serde_json::Value;
+use tonic::transport::Channel;
+
+use crate::common::Workspace;
+use crate::source::{findings, node_in_second_epoch};
+use crate::test_node::{Node, serve_grpc};
+
+/// Saves a snapshot as `backup`, and creates the home `new` for the node's chain.
+pub async fn save(workspace: &Workspace, node: &Node) -> Value {
+    let (endpoint, _stop) = serve_grpc(node.engine.clone()).await;
+    let chain = node.chain_id().to_string();
+    fs::write(workspace.folder.path().join("genesis"), encode_canonical(node.genesis.genesis())).unwrap();
+    let peer = "node-1=127.0.0.1:7400";
+    workspace.json(&[
+        "init",
+        "--join",
+        "genesis",
+        "--genesis",
+        &chain,
+        "--dir",
+        "new",
+        "--open-keys",
+        "--peer",
+        peer,
+    ]);
+    let save = ["snapshot", "save", "backup", "--genesis", &chain, "--node", &endpoint.grpc];
+    let saved = workspace.json(&save);
+    assert!(workspace.fails(&save, &[]).1.contains("exists"));
+    saved
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn saved_snapshot_verifies_and_loads_with_the_same_root() {
+    let mut node = node_in_second_epoch();
+    node.decide(findings(&node, 1001..=2000));
+    let certified = node.decide(findings(&node, 2001..=3000));
+    node.apply(findings(&node, 5..=6));
+    let workspace = Workspace::new();
+    let saved = save(&workspace, &node).await;
+    assert!(saved["rows"].as_u64() > Some(4096), "the snapshot has several parts: {saved}");
+    let verified =
+        workspace.json(&["snapshot", "verify", "backup", "--genesis", &node.chain_id().to_string()]);
+    let home = workspace.folder.path().join("new");
+    fs::remove_dir_all(home.join("data")).unwrap();
+    let load = ["snapshot", "load", "backup", "--home", "new"];
+    for answer in [saved, verified, workspace.json(&load)] {
+        assert_eq!(answer["state_root"], certified.state_root.to_string());
+    }
+    assert!(workspace.fails(&load, &[]).1.ends_with("state exists"));
+
+    let stores = Home::open(&home, &[]).unwrap().stores().unwrap();
+    assert_eq!(stores.state.reader().newest().state_root, certified.state_root);
+    assert!(stores.lost.is_set() && !stores.found.first_boot, "R15: the node must ask its peers first");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn bad_files_are_refused_and_change_nothing() {
+    let node = node_in_second_epoch();
+    let workspace = Workspace::new();
+    save(&workspace, &node).await;
+    let path = |name: &str| workspace.folder.path().join(name);
+    let good = fs::read(path("backup")).unwrap();
+    let flipped = |position: usize| {
+        let mut bytes = good.clone();
+        bytes[position] ^= 1;
+        bytes
+    };
+    let bad_files = [
+        (good[..good.len() - 1].to_vec(), "new", "snapshot.damaged"),
+        (flipped(good.len() - 1), "new", "snapshot.damaged"),
+        ([&good[..], &[0]].concat(), "new", "snapshot.damaged"),
+        (flipped(19), "new", "snapshot.format"),
+        (good.clone(), "cluster/node-1", "snapshot.other_chain"),
+    ];
+    for (bytes, home, expected) in bad_files {
+        let entries = || fs::read_dir(path(home).join("data")).unwrap().map(|entry| entry.unwrap().path());
+        let before: BTreeSet<_> = entries().collect();
+        fs::write(path("bad"), bytes).unwrap();
+        let (exit, _, code) = workspace.fails(&["snapshot", "load", "bad", "--home", home], &[]);
+        assert_eq!((exit, code.as_str()), (6, expected));
+        assert_eq!(entries().collect::<BTreeSet<_>>(), before);
+    }
+
+    let read = |bytes: &[u8]| -> Result<(), SetupError> {
+        fs::write(path("bad"), bytes).unwrap();
+        let mut file = SnapshotFile::open(&path("bad"), node.chain_id())?;
+        while file.next_part()?.is_some() {}
+        Ok(())
+    };
+    read(&good).unwrap();
+    for position in (21..good.len()).step_by(good.len() / 200) {
+        for bytes in [&good[..position], &flipped(position)] {
+            assert_eq!(
+                read(bytes).map_err(|error| error.refusal.code),
+                Err(Code::SnapshotDamaged),
+                "{position}"
+            );
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn failed_save_leaves_no_file() {
+    let node = Node::new();
+    let (endpoint, _stop) = serve_grpc(node.engine.clone()).await;
+    let workspace = Workspace::new();
+    let chain = node.chain_id().to_string();
+    let save = ["snapshot", "save", "backup", "--genesis", &chain, "--node", &endpoint.grpc];
+    assert_eq!(workspace.fails(&save, &[]).2, "node.not_ready");
+    assert_eq!(fs::read_dir(workspace.folder.path()).unwrap().count(), 1, "only the cluster is there");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn third_stream_is_refused_until_a_client_leaves() {
+    let mut node = Node::new();
+    // The blocks of these heights exceed the buffers of a connection.
+    for _ in 0..260 {
+        node.decide(Vec::new());
+    }
+    let (endpoint, _stop) = serve_grpc(node.engine.clone()).await;
+    let address = Channel::from_shared(format!("http://{}", endpoint.grpc)).unwrap();
+    let mut stalled = NodeClient::new(address.initial_stream_window_size(0).connect().await.unwrap());
+    let first = stalled.snapshot(SnapshotRequest {}).await.unwrap();
+    let _second = stalled.snapshot(SnapshotRequest {}).await.unwrap();
+    assert_eq!(
+        stalled.snapshot(SnapshotRequest {}).await.unwrap_err().code(),
+        tonic::Code::ResourceExhausted
+    );
+    drop(first);
+    let admitted = async { while stalled.snapshot(SnapshotRequest {}).await.is_err() {} };
+    tokio::time::timeout(Duration::from_secs(50), admitted).await.unwrap();
+}

@@ -1,0 +1,243 @@
+//! Reads snapshots from the stores, and builds a state store from a snapshot.
+//!
+//! **Export** needs no preparation: [`read_piece`] answers each request from the live stores.
+//!
+//! **Import** has two steps. [`SnapshotImport`] builds the new store beside the old one, which may stay open.
+//! [`install`] exchanges the stores while they are closed. After a crash at any point, the next call of
+//! [`install`] leaves either the old store or the complete new store.
+//!
+//! | folder beside `state` | content | [`install`] |
+//! |---|---|---|
+//! | `state.import` | an unfinished store | deletes it |
+//! | `state.proofs` | a payload store with the certificate and the epoch changes | copies its rows, then deletes it |
+//! | `state.ready` | the complete store; the rename to this name commits the import | renames it to `state` |
+//! | `state.old` | the replaced store | deletes it |
+
+use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+use cybermesh_executor::chain::Chain;
+use cybermesh_executor::tree::RangeQuery;
+use cybermesh_proto::consensus::Decision;
+use cybermesh_proto::snapshot::{
+    PART_BYTES, PART_ROWS_MAX, PartRequest, PastBlock, SnapshotHead, SnapshotPart, SnapshotPiece,
+    SnapshotRequest,
+};
+use cybermesh_proto::wire::{List, Wire, decode_canonical, encode_canonical};
+use cybermesh_proto::{Epoch, Height};
+use cybermesh_verify::{VerifiedHead, VerifiedPart};
+
+use crate::directory;
+use crate::error::{StateError, ensure_equal};
+use crate::failpoints::{self, Failpoint};
+use crate::family::MemoryBudget;
+use crate::owner::Owner;
+use crate::payload::{Payload, PayloadStore};
+use crate::store::{Restore, StateReader};
+
+const NAME: &str = "snapshot";
+
+const IMPORT: &str = "import";
+const PROOFS: &str = "proofs";
+const READY: &str = "ready";
+const OLD: &str = "old";
+
+/// Answers one request. An error that is not [fatal](StateError::is_fatal) means that this node lacks the
+/// piece.
+pub fn read_piece(
+    state: &StateReader,
+    payload: &PayloadStore,
+    request: &SnapshotRequest,
+) -> Result<SnapshotPiece, StateError> {
+    Ok(match *request {
+        // The requester refuses the head of another chain.
+        SnapshotRequest::Head(_) => SnapshotPiece::Head(Box::new(read_head(state, payload)?)),
+        SnapshotRequest::EpochChange(epoch) => {
+            let bytes = payload.epoch_change(epoch)?;
+            let bytes = bytes.ok_or_else(|| missing(format!("the end of epoch {epoch}")))?;
+            SnapshotPiece::EpochChange(Box::new(decode_stored("epoch_changes", epoch.get(), &bytes)?))
+        }
+        SnapshotRequest::Blocks(request) => {
+            let blocks = request.heights().map(|height| read_block(state, height));
+            SnapshotPiece::Blocks(List::new(blocks.collect::<Result<_, _>>()?).unwrap_or_default())
+        }
+        SnapshotRequest::Part(PartRequest { height, from, to }) => {
+            let query = RangeQuery { height, from, to, rows_max: PART_ROWS_MAX, bytes_max: PART_BYTES };
+            let (range, rows) = state.range(&query)?;
+            let part = SnapshotPart::new(range, rows);
+            SnapshotPiece::Part(part.ok_or_else(|| missing("rows within the size limits"))?)
+        }
+    })
+}
+
+fn read_head(state: &StateReader, payload: &PayloadStore) -> Result<SnapshotHead, StateError> {
+    let newest = payload.certificate_to(state.newest().height)?;
+    let (height, bytes) = newest.ok_or_else(|| missing("a certified decision"))?;
+    let certificate = decode_stored("certificates", height.get(), &bytes)?;
+    SnapshotHead::new(read_decision(state, height)?, certificate, |log, span| state.tile(log, span))
+}
+
+fn read_block(state: &StateReader, height: Height) -> Result<PastBlock, StateError> {
+    Ok(PastBlock {
+        decision: read_decision(state, height)?,
+        header: state.header(height)?.ok_or_else(|| missing(format!("the header of height {height}")))?,
+        batches: List::new(state.batches(height)?).unwrap_or_default(),
+    })
+}
+
+fn read_decision(state: &StateReader, height: Height) -> Result<Decision, StateError> {
+    state.decision(height)?.ok_or_else(|| missing(format!("the decision of height {height}")))
+}
+
+fn decode_stored<T: Wire>(family: &'static str, key: u64, bytes: &[u8]) -> Result<T, StateError> {
+    decode_canonical(bytes).map_err(|_| StateError::damaged(family, &key.to_be_bytes(), "invalid encoding"))
+}
+
+fn missing(what: impl Into<String>) -> StateError {
+    StateError::Missing { store: NAME, location: what.into() }
+}
+
+/// A state store under construction. Dropping an unfinished import deletes its files.
+pub struct SnapshotImport {
+    // The store is declared before its folder, so it closes before the folder is deleted.
+    store: Restore,
+    folder: TemporaryFolder,
+    head: VerifiedHead,
+    owner: Owner,
+    memory: MemoryBudget,
+}
+
+struct TemporaryFolder(PathBuf);
+
+impl Drop for TemporaryFolder {
+    fn drop(&mut self) {
+        // After a failure, the next import or start deletes the folder and reports the error.
+        drop(remove(&self.0));
+    }
+}
+
+impl SnapshotImport {
+    /// Starts an import for the state store at `state`, and discards every earlier import. Only one import
+    /// may exist at a time.
+    pub fn begin(
+        state: &Path,
+        owner: &Owner,
+        memory: &MemoryBudget,
+        head: VerifiedHead,
+    ) -> Result<Self, StateError> {
+        ensure_equal("chain of the snapshot", &owner.chain, &head.decision().chain)?;
+        let folder = TemporaryFolder(state.with_extension(IMPORT));
+        if is_ready(state) {
+            // A folder cannot be deleted atomically, so the store first loses the name that marks it complete.
+            rename(&state.with_extension(READY), &folder.0)?;
+        }
+        remove_leftovers(state)?;
+        let store = Restore::begin(&folder.0, owner, memory, &head)?;
+        Ok(Self { store, folder, head, owner: *owner, memory: memory.clone() })
+    }
+
+    /// Writes the rows of a part. Parts may come in any order, and more than once.
+    pub fn add(&mut self, part: &VerifiedPart) -> Result<(), StateError> {
+        self.store.add(self.head.decision().height, part)?;
+        failpoints::hit(Failpoint::ImportPart);
+        Ok(())
+    }
+
+    /// Builds the tree, and marks the store as ready for [`install`]. The call fails if a part is missing.
+    ///
+    /// `synced_generation` is that of the replaced store, or 0. `progress` receives the number of rows that the
+    /// tree contains so far.
+    pub fn finish(
+        self,
+        chain: &Chain,
+        synced_generation: u64,
+        progress: impl FnMut(u64),
+    ) -> Result<(), StateError> {
+        let Self { store, folder, head, owner, memory } = self;
+        store.finish(chain, &head, synced_generation, progress)?;
+        let proofs = open_or_create(&folder.0.with_extension(PROOFS), &owner, &memory)?;
+        for change in head.epoch_changes() {
+            proofs.put(&[Payload::EpochChange(change.decision.epoch, &encode_canonical(change))])?;
+        }
+        let certificate = &head.head().certificate;
+        proofs.put(&[Payload::Certificate(certificate.height, &encode_canonical(certificate))])?;
+        drop(proofs);
+        failpoints::hit(Failpoint::ImportBuilt);
+        rename(&folder.0, &folder.0.with_extension(READY))?;
+        failpoints::hit(Failpoint::ImportReady);
+        Ok(())
+    }
+}
+
+/// Returns whether a finished import waits for [`install`].
+#[must_use]
+pub fn is_ready(state: &Path) -> bool {
+    state.with_extension(READY).exists()
+}
+
+/// Replaces the state store with a finished import, and returns whether there was one. A node calls this
+/// function at every start, before it opens its stores.
+///
+/// The payload store keeps its content, because this node's votes promise that content. A missing payload
+/// store is created, so the caller must have recorded its loss.
+pub fn install(
+    state: &Path,
+    payload: &Path,
+    owner: &Owner,
+    memory: &MemoryBudget,
+) -> Result<bool, StateError> {
+    let ready = is_ready(state);
+    if ready {
+        // The proofs go first. They are true beside the old store too, and the new store is useless without them.
+        let proofs = PayloadStore::open(&state.with_extension(PROOFS), owner, memory)?;
+        copy_proofs(&proofs, &open_or_create(payload, owner, memory)?)?;
+        if state.exists() {
+            rename(state, &state.with_extension(OLD))?;
+        }
+        failpoints::hit(Failpoint::ImportMovedAside);
+        rename(&state.with_extension(READY), state)?;
+        failpoints::hit(Failpoint::ImportInstalled);
+    }
+    remove_leftovers(state)?;
+    Ok(ready)
+}
+
+/// Copies the certificate last, because the certificate that ends an epoch must never lack its epoch change.
+fn copy_proofs(from: &PayloadStore, to: &PayloadStore) -> Result<(), StateError> {
+    let mut epoch = Epoch::ZERO;
+    while let Some(bytes) = from.epoch_change(epoch)? {
+        to.put(&[Payload::EpochChange(epoch, &bytes)])?;
+        epoch = epoch.next();
+    }
+    let (height, bytes) = from.certificate_from(Height::ZERO)?.ok_or_else(|| missing("the certificate"))?;
+    to.put(&[Payload::Certificate(height, &bytes)])
+}
+
+fn open_or_create(path: &Path, owner: &Owner, memory: &MemoryBudget) -> Result<PayloadStore, StateError> {
+    if !path.exists() {
+        PayloadStore::create(path, owner, memory)?;
+    }
+    PayloadStore::open(path, owner, memory)
+}
+
+fn remove_leftovers(state: &Path) -> Result<(), StateError> {
+    // A killed process may have left a rename unsynced. A deletion must not reach the disk before that rename.
+    directory::sync_parent(state).map_err(|cause| StateError::disk(NAME, "sync the data folder", cause))?;
+    [IMPORT, PROOFS, OLD].iter().try_for_each(|name| remove(&state.with_extension(name)))
+}
+
+/// Renames a folder durably, after deleting any folder with the new name.
+fn rename(from: &Path, to: &Path) -> Result<(), StateError> {
+    remove(to)?;
+    let renamed = fs::rename(from, to).and_then(|()| directory::sync_parent(to));
+    renamed.map_err(|cause| StateError::disk(NAME, "rename a store", cause))
+}
+
+fn remove(folder: &Path) -> Result<(), StateError> {
+    match fs::remove_dir_all(folder) {
+        Err(cause) if cause.kind() != io::ErrorKind::NotFound => {
+            Err(StateError::disk(NAME, "delete a store", cause))
+        }
+        Ok(()) | Err(_) => Ok(()),
+    }
+}

@@ -1,0 +1,163 @@
+//! Fills a new state store from the verified pieces of a snapshot.
+//!
+//! The result looks like a store that was pruned up to the snapshot's height. Every value that no root covers,
+//! such as the consensus context and the outbound sequence numbers, is derived from the rows.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use cybermesh_executor::block::outlook;
+use cybermesh_executor::chain::{COMMITS, Chain, EPOCHS};
+use cybermesh_executor::outbound;
+use cybermesh_proto::consensus::Header;
+use cybermesh_proto::merkle::leaf_hash;
+use cybermesh_proto::snapshot::{BLOCKS_MAX, PastBlock, SnapshotHead, TileSpan, TiledLog};
+use cybermesh_proto::wire::encode_canonical;
+use cybermesh_proto::{Digest, Height};
+use cybermesh_verify::{PureRust, VerifiedHead, VerifiedPart};
+
+use super::head::HeadSummary;
+use super::reads::{ConsensusContext, QUARANTINES_MAX};
+use super::{
+    DECISIONS, HEADERS, ITEMS, Log, MARKS, SPEC, StateReader, floors, items, keys, load, open, outbox, tiles,
+};
+use crate::db::{Batch, Db};
+use crate::error::{StateError, ensure_equal};
+use crate::family::MemoryBudget;
+use crate::frontier::Frontier;
+use crate::owner::Owner;
+
+/// A state store that still lacks rows or its tree.
+pub(crate) struct Restore {
+    db: Db,
+    owner: Owner,
+    memory: MemoryBudget,
+}
+
+impl Restore {
+    /// Creates the store with the content of the head.
+    pub(crate) fn begin(
+        path: &Path,
+        owner: &Owner,
+        memory: &MemoryBudget,
+        head: &VerifiedHead,
+    ) -> Result<Self, StateError> {
+        Db::create(SPEC, path, memory, |batch| {
+            put_marks(batch, owner, head);
+            put_tiles(batch, head.head());
+        })?;
+        let db = Db::open(SPEC, path, memory)?;
+        for blocks in head.blocks().chunks(BLOCKS_MAX) {
+            let mut batch = db.batch();
+            blocks.iter().for_each(|block| put_block(&mut batch, block));
+            db.write(batch)?;
+        }
+        Ok(Self { db, owner: *owner, memory: memory.clone() })
+    }
+
+    pub(crate) fn add(&self, height: Height, part: &VerifiedPart) -> Result<(), StateError> {
+        let mut batch = self.db.batch();
+        load::put_rows(&mut batch, height, part.rows());
+        self.db.write(batch)
+    }
+
+    /// Builds the tree, runs the startup checks, writes the derived values, and closes the store.
+    pub(crate) fn finish(
+        self,
+        chain: &Chain,
+        head: &VerifiedHead,
+        synced_generation: u64,
+        progress: impl FnMut(u64),
+    ) -> Result<(), StateError> {
+        let decision = head.decision();
+        let root = load::build_tree(&self.db, decision.height, progress)?;
+        ensure_equal("root of the imported rows", &decision.state_root, &root)?;
+        let reader = open::open(Arc::new(self.db), &self.owner, &self.memory)?;
+        let mut batch = reader.db.batch();
+        batch.put(&MARKS, keys::SYNCED_GENERATION, &synced_generation.to_be_bytes());
+        if let Some(newest) = head.blocks().last() {
+            put_derived(&mut batch, &reader, chain, &newest.header)?;
+        }
+        reader.db.write(batch)
+    }
+}
+
+fn put_marks(batch: &mut Batch<'_>, owner: &Owner, head: &VerifiedHead) {
+    let decision = head.decision();
+    let height = decision.height;
+    let newest = HeadSummary {
+        height,
+        decision: decision.hash(),
+        block: decision.block,
+        state_root: decision.state_root,
+    };
+    batch.put(&MARKS, keys::OWNER, &owner.to_bytes());
+    batch.put(&MARKS, keys::HEAD, &newest.to_bytes());
+    let oldest_decision = head.blocks().first().map_or(height, |block| block.decision.height);
+    floors::put(batch, [height, height.next(), oldest_decision]);
+    // The startup checks need these two rows. `Restore::finish` writes their values.
+    batch.put(&MARKS, keys::SYNCED_GENERATION, &0_u64.to_be_bytes());
+    batch.put(&MARKS, keys::CONSENSUS_CONTEXT, &encode_canonical(&ConsensusContext::default()));
+}
+
+/// Writes the open tiles, and appends the snapshot's own decision to the history.
+fn put_tiles(batch: &mut Batch<'_>, head: &SnapshotHead) {
+    for log in [TiledLog::History, TiledLog::Audit] {
+        for (span, hashes) in head.tiles(log) {
+            let hashes = (span.first..).zip(hashes).map(|(index, hash)| (span.level, index, *hash));
+            tiles::put(batch, log.into(), hashes.collect());
+        }
+    }
+    let history = head.frontier(TiledLog::History).unwrap_or_default();
+    let mut added = Vec::new();
+    let leaf = leaf_hash(head.decision.hash().0.as_bytes());
+    Frontier::new(history.size(), history.peaks().to_vec()).append(leaf, &mut added);
+    tiles::put(batch, Log::History, added);
+}
+
+fn put_block(batch: &mut Batch<'_>, block: &PastBlock) {
+    let key = keys::at(block.decision.height);
+    batch.put(&DECISIONS, &key, &encode_canonical(&block.decision));
+    batch.put(&HEADERS, &key, &encode_canonical(&block.header));
+    // The type of `batches` has the same limit as the row.
+    batch.put(&ITEMS, &key, &items::encode(&block.batches, &[]).unwrap_or_default());
+}
+
+/// Writes the consensus context and the newest sequence number of each outbound partition.
+fn put_derived(
+    batch: &mut Batch<'_>,
+    reader: &StateReader,
+    chain: &Chain,
+    header: &Header,
+) -> Result<(), StateError> {
+    let after = outlook(reader, chain, &PureRust, header)?;
+    let context = ConsensusContext::of(after.next.as_ref(), &after.quarantines, after.due);
+    let size = after.quarantines.len();
+    let context =
+        context.ok_or(StateError::TooLarge { what: "quarantines", size, limit: QUARANTINES_MAX })?;
+    batch.put(&MARKS, keys::CONSENSUS_CONTEXT, &encode_canonical(&context));
+    let heads = outbound::heads(chain, reader, header.epoch)?;
+    // Commits records and epoch changes have no outbox leaves.
+    for topic in heads.0.iter().filter(|heads| ![COMMITS, EPOCHS].contains(&heads.topic)) {
+        for (partition, seq) in (0..).zip(topic.seqs.iter()).filter(|(_, seq)| seq.get() > 0) {
+            outbox::put_run(batch, header.height, (topic.topic, partition), (seq.get(), seq.get()));
+        }
+    }
+    Ok(())
+}
+
+impl From<TiledLog> for Log {
+    fn from(log: TiledLog) -> Self {
+        match log {
+            TiledLog::History => Self::History,
+            TiledLog::Audit => Self::Audit,
+        }
+    }
+}
+
+impl StateReader {
+    /// Returns the hashes of one tile for the head of a snapshot.
+    pub(crate) fn tile(&self, log: TiledLog, span: TileSpan) -> Result<Vec<Digest>, StateError> {
+        self.hashes(log.into(), span.level, span.first, span.first + span.count)
+    }
+}
