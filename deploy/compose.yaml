@@ -14,6 +14,8 @@ x-node: &node
   restart: unless-stopped
   stop_grace_period: 20s
   mem_limit: 1g
+  environment:
+    CYBERMESH_STORAGE__MAX_GIB: 20
   secrets: [passphrase]
   depends_on: [kafka]
   logging: &logging
@@ -52,6 +54,10 @@ services:
       KAFKA_TRANSACTION_STATE_LOG_REPLICATION_FACTOR: 1
       KAFKA_TRANSACTION_STATE_LOG_MIN_ISR: 1
       KAFKA_TRANSACTION_MAX_TIMEOUT_MS: 60000
+      # Each partition keeps 256 MiB and one more segment. `control.epochs.v1` overrides the limit.
+      KAFKA_LOG_RETENTION_BYTES: 268435456
+      KAFKA_LOG_SEGMENT_BYTES: 67108864
+      KAFKA_LOG_RETENTION_CHECK_INTERVAL_MS: 30000
       KAFKA_HEAP_OPTS: -Xmx512m
     volumes: ["kafka:/var/lib/kafka/data"]
     logging: *logging

@@ -17,7 +17,7 @@ fi
 step nodes scripts/kafka.sh run "$runner" kafka --kills "$kills" --events "$events" --program "$program" ${SEED:+--seed "$SEED"}
 # Each scenario gets a fresh broker, because scenarios change its state. Some scenarios need authentication, and `kafka` runs
 # again in that mode with one principal for each node.
-for one in ${SCENARIOS-paused-publisher broker-outage censoring-validator event-flood long-outage byzantine-publisher topic-changes gateway-kills kafka wrong-password missing-acls}; do
+for one in ${SCENARIOS-paused-publisher broker-outage censoring-validator event-flood long-outage byzantine-publisher topic-changes drill retention idle gateway-kills kafka wrong-password missing-acls}; do
     secure= more=()
     case $one in kafka | wrong-password | missing-acls) secure=1 ;; esac
     case $one in gateway-kills | stream-failover) more=(--kills "$kills" --events "$events") ;; esac

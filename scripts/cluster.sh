@@ -2,6 +2,7 @@
 # `make cluster` runs the scenarios that need no broker against four real validators (see `cybermesh-cluster --help`).
 # KILLS (8) and EVENTS (5000) size the `kills` scenario. ROUNDS (KILLS / 10 + 2) sizes `cluster-crash` and `leader-kills`.
 # MINUTES (1) is the duration of `steady-load`. SEED defaults to the current time.
+# ROWS (20000) and HEIGHTS (300) size `join`, which checks its limits on time with ROWS=1000000.
 . "$(dirname "$0")/steps.sh"
 begin cluster
 kills=${KILLS:-8} events=${EVENTS:-5000}
@@ -20,5 +21,8 @@ step quorum-loss scenario quorum-loss
 step leader-kills scenario leader-kills --kills "$rounds"
 # Small caches and buffers fill quickly, so any later memory growth has another cause.
 CYBERMESH_STORAGE__CACHE_MIB=8 CYBERMESH_STORAGE__BUFFER_MIB=4 step steady-load scenario steady-load --minutes "${MINUTES:-1}"
-for one in clock-skew wiped-disk lost-payload stale-backup corrupt-state governance stream-fanout connection-flood; do step "$one" scenario "$one"; done
+step join scenario join --rows "${ROWS:-20000}" --heights "${HEIGHTS:-300}"
+for one in clock-skew wiped-disk lost-payload stale-backup corrupt-state scrub full idle governance stream-fanout connection-flood; do step "$one" scenario "$one"; done
+# The folders reach their limit after about five minutes. The full length is MINUTES=30.
+step retention scenario retention --max-gib 1 --seconds "$((${MINUTES:-1} > 10 ? MINUTES * 60 : 600))"
 finish "$(grep -h '^kills:\|events applied' "$log_dir/kills.log" | tr -s ' ' | paste -sd';')"

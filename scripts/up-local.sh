@@ -38,6 +38,8 @@ step chain begin_chain true || finish
 
 trap 'kill $(jobs -p) 2>/dev/null; wait' EXIT
 start kafka broker
+max_gib=$(sed -n 's/^ *CYBERMESH_STORAGE__MAX_GIB: //p' "$deploy/compose.yaml")
+export CYBERMESH_STORAGE__MAX_GIB=$max_gib
 for node in node-1 node-2 node-3 node-4; do start "$node" "$program" start --home "$net/$node"; done
 if prometheus=$(command -v prometheus || echo "$(bash scripts/prometheus.sh)/usr/bin/prometheus") && [ -x "$prometheus" ]; then
     start prometheus "$prometheus" --config.file="$deploy/prometheus/prometheus.yml" --storage.tsdb.path="$net/prometheus" \

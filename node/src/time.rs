@@ -8,6 +8,16 @@ pub(crate) fn now_ms() -> u64 {
     u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
 }
 
+/// Parses a duration such as `90s` or `7d` into milliseconds.
+pub(crate) fn duration_ms(text: &str) -> Result<u64, &'static str> {
+    for (unit, unit_ms) in [('s', 1000), ('m', 60_000), ('h', 3_600_000), ('d', 86_400_000)] {
+        if let Some(Ok(count @ 1..)) = text.strip_suffix(unit).map(str::parse::<u64>) {
+            return Ok(count.saturating_mul(unit_ms));
+        }
+    }
+    Err("write a positive whole number with a unit, such as 90s, 30m, 12h or 7d")
+}
+
 /// Formats a duration in a readable unit, such as `3 min`.
 pub(crate) fn format_duration(ms: u64) -> String {
     match ms {

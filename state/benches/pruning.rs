@@ -1,22 +1,22 @@
-//! Measures the size of both stores before and after 90% of the events are pruned.
+//! Compares commits with and without pruning, and the sizes of the stores that result.
 //!
-//! `EVENTS=1000000 cargo bench -p cybermesh-state --bench pruning` prints the table.
+//! Two nodes commit the same blocks in alternating turns. One node keeps everything. The other node keeps a
+//! tenth of the run, and prunes after each commit as the `apply` thread does. The run fails if its commits take
+//! more than 1.5 times as long.
+//!
+//! `EVENTS=1000000 cargo bench -p cybermesh-state --bench pruning` prints the tables.
 #![allow(clippy::unwrap_used, clippy::print_stdout, missing_docs, reason = "a bench prints its table")]
 
-use std::collections::BTreeSet;
 use std::fs;
-use std::path::Path;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use cybermesh_proto::{ChainId, Digest, Height};
 use cybermesh_state::fixtures::{self, BlockShape};
-use cybermesh_state::{
-    Cursor, Horizon, InstanceId, MemoryBudget, Owner, Payload, PayloadStore, Period, StateStore,
-};
+use cybermesh_state::{Horizon, InstanceId, MemoryBudget, Owner, Payload, PayloadStore, StateStore};
 use tempfile::TempDir;
 
-/// Each block has 5,000 events of 512 bytes.
-const SHAPE: BlockShape = BlockShape {
+/// The blocks of a saturated chain.
+const FULL: BlockShape = BlockShape {
     seed: 7,
     items: 5000,
     batch_items: 1250,
@@ -25,59 +25,103 @@ const SHAPE: BlockShape = BlockShape {
     subjects: 100_000,
     delete_one_in: 0,
 };
-/// The topics that the generated blocks publish to, as (topic, partition count).
-const EVENTS_TOPIC: (u16, u32) = (1, 12);
-const POLICY_TOPIC: (u16, u32) = (2, 1);
+/// The blocks of a chain with a few hundred events per second.
+const SMALL: BlockShape = BlockShape { items: 3, rows: 8, ..FULL };
+const OWNER: Owner = Owner { chain: ChainId(Digest::new([1; 32])), instance: InstanceId([1; 16]) };
+const TURNS: u64 = 10;
+const RATIO_MAX: f64 = 1.5;
 
-fn main() {
-    let events: u32 = std::env::var("EVENTS").ok().and_then(|text| text.parse().ok()).unwrap_or(100_000);
-    let blocks = (events / SHAPE.items).max(10);
-    let directory = TempDir::new_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
-    let owner = Owner { chain: ChainId(Digest::new([1; 32])), instance: InstanceId([1; 16]) };
-    let (at_state, at_payload) = (directory.path().join("state"), directory.path().join("payload"));
-    let (writes, tree) = fixtures::genesis_rows(SHAPE.subjects).unwrap();
-    StateStore::create(&at_state, &owner, &MemoryBudget::default(), &fixtures::initial_state(&writes, &tree))
-        .unwrap();
-    PayloadStore::create(&at_payload, &owner, &MemoryBudget::default()).unwrap();
-    let mut state = StateStore::open(&at_state, &owner, &MemoryBudget::default(), &[]).unwrap();
-    let payload = PayloadStore::open(&at_payload, &owner, &MemoryBudget::default()).unwrap();
-
-    for height in 1..=blocks {
-        let block = fixtures::next_block(state.reader(), &owner, &SHAPE).unwrap();
-        let bodies: Vec<_> =
-            block.batches.iter().map(|batch| Payload::Batch(batch.reference.id, &batch.bytes)).collect();
-        payload.put(Period(height), &bodies).unwrap();
-        state.commit(&block.commit()).unwrap();
-    }
-    let all = SHAPE.items * blocks;
-    println!("| {all} events | state store, MB | payload store, MB |\n|---|---:|---:|");
-    let line =
-        |what: &str| println!("| {what} | {:.1} | {:.1} |", megabytes(&at_state), megabytes(&at_payload));
-    line("stored");
-    state.compact().unwrap();
-    payload.compact().unwrap();
-    line("stored, compacted");
-
-    let floor = blocks - blocks / 10;
-    let confirmed: Vec<Cursor> = [EVENTS_TOPIC, POLICY_TOPIC]
-        .into_iter()
-        .flat_map(|(topic, partitions)| (0..partitions).map(move |partition| (topic, partition)))
-        .map(|(topic, partition)| Cursor { topic, partition, seq: u64::MAX })
-        .collect();
-    let height = Height::new(floor.into());
-    let began = Instant::now();
-    state.prune(&Horizon { state: height, journal: height, confirmed: &confirmed }).unwrap();
-    payload.drop_below(Period(floor), &BTreeSet::new()).unwrap();
-    let took = began.elapsed().as_secs_f64();
-    line("90% pruned");
-    state.compact().unwrap();
-    payload.compact().unwrap();
-    line("90% pruned, compacted");
-    println!("\npruning took {took:.1} s");
+struct Node {
+    state: StateStore,
+    payload: PayloadStore,
+    directory: TempDir,
+    committing: Duration,
+    pruning: Duration,
 }
 
-/// Returns the total size of the files in a directory, in MB.
-fn megabytes(directory: &Path) -> f64 {
-    let sizes = fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().metadata().unwrap().len());
-    sizes.sum::<u64>() as f64 / 1e6
+impl Node {
+    fn new() -> Self {
+        let directory = TempDir::new_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+        let [state, payload] = ["state", "payload"].map(|name| directory.path().join(name));
+        let memory = MemoryBudget::default();
+        let (writes, tree) = fixtures::genesis_rows(FULL.subjects).unwrap();
+        StateStore::create(&state, &OWNER, &memory, &fixtures::initial_state(&writes, &tree)).unwrap();
+        PayloadStore::create(&payload, &OWNER, &memory).unwrap();
+        Self {
+            state: StateStore::open(&state, &OWNER, &memory, &[]).unwrap(),
+            payload: PayloadStore::open(&payload, &OWNER, &memory).unwrap(),
+            directory,
+            committing: Duration::ZERO,
+            pruning: Duration::ZERO,
+        }
+    }
+
+    /// Commits `blocks` blocks, and prunes towards `floor` meanwhile.
+    fn turn(&mut self, shape: &BlockShape, blocks: u64, floor: Height) {
+        let mut is_pruning = floor > Height::ZERO;
+        for _ in 0..blocks {
+            let block = fixtures::next_block(self.state.reader(), &OWNER, shape).unwrap();
+            let height = block.applied.decision.height;
+            let bodies = block.batches.iter().map(|one| Payload::Batch(height, one.reference.id, &one.bytes));
+            self.payload.put(&Vec::from_iter(bodies)).unwrap();
+            let begin = Instant::now();
+            self.state.commit(&block.commit()).unwrap();
+            self.committing += begin.elapsed();
+            if is_pruning {
+                let begin = Instant::now();
+                is_pruning = self.state.prune_step(&Horizon { state: floor, journal: floor }).unwrap();
+                self.pruning += begin.elapsed();
+                while self.state.reader().reclaim(&self.payload, 0).unwrap() {}
+            }
+        }
+        assert!(!is_pruning, "pruning does not keep up with the commits");
+    }
+
+    fn print(&self, name: &str, blocks: u64) {
+        let [commit, pruning] =
+            [self.committing, self.pruning].map(|time| time.as_secs_f64() * 1e3 / blocks as f64);
+        let stored = self.megabytes();
+        self.state.compact().unwrap();
+        self.payload.compact().unwrap();
+        println!("| {name} | {commit:.2} | {pruning:.2} | {stored} | {} |", self.megabytes());
+    }
+
+    fn megabytes(&self) -> String {
+        let size = |name| {
+            let files = fs::read_dir(self.directory.path().join(name)).unwrap();
+            files.filter_map(|file| Some(file.ok()?.metadata().ok()?.len())).sum::<u64>() / 1_000_000
+        };
+        format!("{} + {}", size("state"), size("payload"))
+    }
+}
+
+/// Prints the table for one shape, and returns the ratio of the commit times.
+fn compare(shape: &BlockShape, blocks: u64) -> f64 {
+    let per_turn = blocks.div_ceil(TURNS);
+    let mut archive = Node::new();
+    let mut pruned = Node::new();
+    for turn in 0..TURNS {
+        archive.turn(shape, per_turn, Height::ZERO);
+        pruned.turn(shape, per_turn, Height::new(turn * per_turn));
+        if turn == 0 {
+            // The first turn has nothing to prune.
+            archive.committing = Duration::ZERO;
+            pruned.committing = Duration::ZERO;
+        }
+    }
+    let title = format!("{} blocks of {} events", per_turn * TURNS, shape.items);
+    println!("| {title} | commit, ms | pruning, ms | state + payload, MB | compacted, MB |");
+    println!("|---|---:|---:|---:|---:|");
+    archive.print("all kept", per_turn * (TURNS - 1));
+    pruned.print("a tenth kept", per_turn * (TURNS - 1));
+    let ratio = pruned.committing.div_duration_f64(archive.committing);
+    let total = (pruned.committing + pruned.pruning).div_duration_f64(archive.committing);
+    println!("\na commit takes {ratio:.2} times as long, or {total:.2} times with its share of pruning\n");
+    ratio
+}
+
+fn main() {
+    let events: u64 = std::env::var("EVENTS").ok().and_then(|text| text.parse().ok()).unwrap_or(200_000);
+    let ratios = [compare(&FULL, events / u64::from(FULL.items)), compare(&SMALL, events / 40)];
+    assert!(ratios.iter().all(|ratio| *ratio <= RATIO_MAX), "the limit is {RATIO_MAX}");
 }

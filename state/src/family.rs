@@ -5,13 +5,13 @@
 //! prefixes, such as the versions of a value, gets a prefix bloom filter.
 
 use rocksdb::{
-    BlockBasedIndexType, BlockBasedOptions, Cache, ColumnFamilyDescriptor, DBCompressionType, DBRecoveryMode,
-    LogLevel, LruCacheOptions, Options, SliceTransform,
+    BlockBasedIndexType, BlockBasedOptions, Cache, DBCompressionType, DBRecoveryMode, LogLevel,
+    LruCacheOptions, Options, SliceTransform,
 };
 
-/// The write-ahead logs are limited to 256 MiB, because rarely written families would otherwise pin old logs
-/// forever.
-const WAL_BYTES_MAX: u64 = 256 * 1024 * 1024;
+/// The write-ahead logs are limited to two write buffers, because rarely written families would otherwise pin
+/// old logs.
+const WAL_BUFFERS_MAX: u64 = 2;
 /// With 512 open files per store, both stores and all sockets fit within the usual process limit.
 const OPEN_FILES_MAX: i32 = 512;
 /// RocksDB's info log is limited to 4 files of 4 MiB.
@@ -23,6 +23,8 @@ const MANIFEST_BYTES_MAX: usize = 16 * 1024 * 1024;
 const BLOOM_BITS: f64 = 10.0;
 /// Table blocks are 16 KiB. Larger blocks compress better, but proofs read single rows.
 const BLOCK_BYTES: usize = 16 * 1024;
+/// Scattered rows get blocks of 4 KiB, because each cold read decompresses a whole block.
+const SCATTERED_BLOCK_BYTES: usize = 4 * 1024;
 /// The block cache has only 4 shards, because few threads read and each shard must fit the blocks of one
 /// lookup.
 const CACHE_SHARD_BITS: i32 = 2;
@@ -37,6 +39,8 @@ pub(crate) enum AccessPattern {
     Hashes,
     /// Compressible values that are read by key.
     Bodies,
+    /// Small compressible values under hashed keys, so a read has no use for the neighbouring rows.
+    Scattered,
     /// Rows that are scanned in key order.
     Ordered,
     /// Incompressible rows that are grouped by a key prefix of the given length.
@@ -93,7 +97,7 @@ pub(crate) fn database(memory: &MemoryBudget) -> Options {
     // writes.
     options.set_wal_recovery_mode(DBRecoveryMode::TolerateCorruptedTailRecords);
     options.set_track_and_verify_wals_in_manifest(true);
-    options.set_max_total_wal_size(WAL_BYTES_MAX);
+    options.set_max_total_wal_size(WAL_BUFFERS_MAX * memory.buffer_bytes as u64);
     options.set_recycle_log_file_num(0);
     options.set_unordered_write(false);
     options.set_enable_pipelined_write(false);
@@ -112,8 +116,8 @@ pub(crate) fn database(memory: &MemoryBudget) -> Options {
     options
 }
 
-/// Returns the RocksDB descriptor and options for a family.
-pub(crate) fn descriptor(family: &Family, memory: &MemoryBudget) -> ColumnFamilyDescriptor {
+/// Returns the RocksDB options for a family.
+pub(crate) fn options(family: &Family, memory: &MemoryBudget) -> Options {
     let mut table = BlockBasedOptions::default();
     table.set_block_cache(&memory.cache);
     table.set_cache_index_and_filter_blocks(true);
@@ -133,6 +137,11 @@ pub(crate) fn descriptor(family: &Family, memory: &MemoryBudget) -> ColumnFamily
             table.set_bloom_filter(BLOOM_BITS, false);
             options.set_compression_type(DBCompressionType::Lz4);
         }
+        AccessPattern::Scattered => {
+            table.set_bloom_filter(BLOOM_BITS, false);
+            table.set_block_size(SCATTERED_BLOCK_BYTES);
+            options.set_compression_type(DBCompressionType::Lz4);
+        }
         AccessPattern::Ordered => options.set_compression_type(DBCompressionType::Lz4),
         AccessPattern::Grouped(shared) => {
             table.set_bloom_filter(BLOOM_BITS, false);
@@ -146,7 +155,9 @@ pub(crate) fn descriptor(family: &Family, memory: &MemoryBudget) -> ColumnFamily
     // the write buffer.
     options.set_arena_block_size(ARENA_BLOCK_BYTES);
     options.set_level_compaction_dynamic_level_bytes(true);
-    // Pruning deletes row by row. Compacting files with many tombstones early returns their space sooner.
+    // Expired rows leave the disk file by file, so smaller files follow the floor more closely.
+    options.set_target_file_size_base(memory.buffer_bytes as u64);
+    // Past states are deleted row by row. Compacting files with many tombstones early returns their space.
     options.add_compact_on_deletion_collector_factory(4096, 2048, 0.5);
-    ColumnFamilyDescriptor::new(family.name, options)
+    options
 }

@@ -3,15 +3,16 @@
 //! **Guarantees.** [`PayloadStore::put`] writes its arguments atomically and returns after one sync. A body
 //! (a batch or a block) stays readable by its ID until it is dropped. Epoch changes are never dropped.
 //!
-//! **Periods.** The key of a body starts with its arrival period, so old bodies can be deleted by key range
-//! and by whole files. An index maps each ID to its period. The caller defines the length of a period, and
-//! period numbers must never decrease. A second put of a body has no effect. Dropping a period moves the
-//! bodies that the caller still needs into a newer period.
+//! **Heights.** The key of a block starts with its height, and the key of a batch with its registry height,
+//! so old bodies leave the disk in whole files. An index maps each ID to that height, and a body exists only
+//! while it has an index entry. A second put of a body has no effect, and neither has a put below the heights
+//! that this process has dropped.
 //!
 //! **Limits.** Both writes and reads check a body against the size limit of its wire message.
 
 mod chunks;
 mod drop;
+mod scrub;
 
 use std::path::Path;
 use std::sync::Mutex;
@@ -20,8 +21,9 @@ use cybermesh_proto::consensus::{Batch as BatchMessage, Block, DecisionCertifica
 use cybermesh_proto::wire::Wire;
 use cybermesh_proto::{BatchId, BlockId, Digest, Epoch, Height};
 
-use crate::db::{Batch, Db, DbSpec, Row};
+use crate::db::{Batch, Db, DbSpec, WaitForSpace};
 use crate::error::{StateError, ensure_within};
+use crate::expiry::{Expiry, Floor, HeightAt};
 use crate::failpoints::{Failpoint, SyncKind};
 use crate::family::{AccessPattern, Family, MemoryBudget};
 use crate::owner::Owner;
@@ -35,14 +37,19 @@ const PUT_BYTES_MAX: usize = 64 * 1024 * 1024;
 const MARKS: Family = Family::new("marks", AccessPattern::Ordered);
 const BATCHES: Family = Family::new("batches", AccessPattern::Bodies);
 const BLOCKS: Family = Family::new("blocks", AccessPattern::Bodies);
-const PERIODS: Family = Family::new("periods", AccessPattern::Hashes);
-const ARRIVALS: Family = Family::new("arrivals", AccessPattern::Ordered);
+const HEIGHTS: Family = Family::new("heights", AccessPattern::Hashes);
+const BODIES: Family = Family::new("bodies", AccessPattern::Ordered);
 const CERTIFICATES: Family = Family::new("certificates", AccessPattern::Ordered);
 const EPOCH_CHANGES: Family = Family::new("epoch_changes", AccessPattern::Ordered);
 
 pub(crate) const SPEC: DbSpec = DbSpec {
     name: NAME,
-    families: &[MARKS, BATCHES, BLOCKS, PERIODS, ARRIVALS, CERTIFICATES, EPOCH_CHANGES, DEFAULT],
+    families: &[MARKS, BATCHES, BLOCKS, HEIGHTS, BODIES, CERTIFICATES, EPOCH_CHANGES, DEFAULT],
+    expiring: &[
+        Expiry(BLOCKS, BLOCK_KIND.floor, HeightAt::Start),
+        Expiry(CERTIFICATES, BLOCK_KIND.floor, HeightAt::Start),
+        Expiry(BATCHES, BATCH_KIND.floor, HeightAt::Start),
+    ],
     sync: SyncKind::Payload,
     before: Failpoint::PayloadBefore,
     after: Failpoint::PayloadAfter,
@@ -51,34 +58,32 @@ pub(crate) const SPEC: DbSpec = DbSpec {
 const DEFAULT: Family = Family::new("default", AccessPattern::Ordered);
 const OWNER_KEY: &[u8] = &[KEY_VERSION, b'o'];
 
-/// The period in which a body arrived. Period numbers never decrease.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub struct Period(pub u32);
-
 /// A value to store, in its wire encoding.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Payload<'a> {
-    /// A batch.
-    Batch(BatchId, &'a [u8]),
-    /// A block.
-    Block(BlockId, &'a [u8]),
+    /// A batch, with the registry height in its header.
+    Batch(Height, BatchId, &'a [u8]),
+    /// A block, with its height.
+    Block(Height, BlockId, &'a [u8]),
     /// A decision certificate. A later certificate for the same height replaces it.
     Certificate(Height, &'a [u8]),
     /// The epoch change that ends the given epoch. The store never drops it.
     EpochChange(Epoch, &'a [u8]),
 }
 
-/// A kind of body, with its column family, its tag in index keys and its size limit.
+/// A kind of body, with its column family, its tag in index keys, its size limit and its floor.
 #[derive(Clone, Copy)]
 struct BodyKind {
     family: Family,
     number: u8,
     limit: usize,
+    floor: Floor,
 }
 
-const BATCH_KIND: BodyKind = BodyKind { family: BATCHES, number: 1, limit: BatchMessage::BYTES_MAX };
-const BLOCK_KIND: BodyKind = BodyKind { family: BLOCKS, number: 2, limit: Block::BYTES_MAX };
-const BODY_KINDS: [BodyKind; 2] = [BATCH_KIND, BLOCK_KIND];
+const BATCH_KIND: BodyKind =
+    BodyKind { family: BATCHES, number: 1, limit: BatchMessage::BYTES_MAX, floor: Floor::Journal };
+const BLOCK_KIND: BodyKind =
+    BodyKind { family: BLOCKS, number: 2, limit: Block::BYTES_MAX, floor: Floor::State };
 
 /// An open payload store.
 pub struct PayloadStore {
@@ -88,6 +93,19 @@ pub struct PayloadStore {
 }
 
 impl PayloadStore {
+    /// Returns whether the error of a read names this store. Both stores have a family `marks`, but this store
+    /// reads its marks only when it opens.
+    #[must_use]
+    pub fn is_origin_of(error: &StateError) -> bool {
+        match error {
+            StateError::Damaged { family, .. } => {
+                *family != MARKS.name && SPEC.families.iter().any(|own| own.name == *family)
+            }
+            StateError::Disk { store, .. } => *store == NAME,
+            _ => false,
+        }
+    }
+
     /// Creates an empty store. The call fails if `path` exists.
     pub fn create(path: &Path, owner: &Owner, memory: &MemoryBudget) -> Result<(), StateError> {
         Db::create(SPEC, path, memory, |batch| batch.put(&MARKS, OWNER_KEY, &owner.to_bytes()))
@@ -109,22 +127,27 @@ impl PayloadStore {
         Ok(Self { db, write_lock: Mutex::new(()) })
     }
 
+    /// Makes writes wait on a full disk, instead of failing with [`StateError::Full`].
+    pub fn on_full_disk(&self, wait: WaitForSpace) {
+        self.db.on_full_disk(wait);
+    }
+
     /// Returns the size of all memtables in bytes.
     pub fn memtable_bytes(&self) -> Result<u64, StateError> {
         self.db.memtable_bytes()
     }
 
     /// Writes all payloads atomically and returns after they are synced to disk.
-    pub fn put(&self, period: Period, payloads: &[Payload<'_>]) -> Result<(), StateError> {
+    pub fn put(&self, payloads: &[Payload<'_>]) -> Result<(), StateError> {
         let _guard = self.write_lock.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
         let mut batch = self.db.batch();
         for payload in payloads {
             match *payload {
-                Payload::Batch(id, bytes) => {
-                    self.put_if_absent(&mut batch, BATCH_KIND, period, &id.0, bytes)?
+                Payload::Batch(height, id, bytes) => {
+                    self.put_if_absent(&mut batch, BATCH_KIND, height, &id.0, bytes)?
                 }
-                Payload::Block(id, bytes) => {
-                    self.put_if_absent(&mut batch, BLOCK_KIND, period, &id.0, bytes)?
+                Payload::Block(height, id, bytes) => {
+                    self.put_if_absent(&mut batch, BLOCK_KIND, height, &id.0, bytes)?
                 }
                 Payload::Certificate(height, bytes) => {
                     ensure_within("a decision certificate", bytes.len(), DecisionCertificate::BYTES_MAX)?;
@@ -144,48 +167,48 @@ impl PayloadStore {
         &self,
         batch: &mut Batch<'_>,
         kind: BodyKind,
-        period: Period,
+        height: Height,
         id: &Digest,
         bytes: &[u8],
     ) -> Result<(), StateError> {
         ensure_within(kind.family.name, bytes.len(), kind.limit)?;
-        if self.period(kind, id)?.is_none() {
-            write_body(batch, kind, period, id, bytes);
+        if height >= self.db.expired.get(kind.floor) && self.height(kind, id)?.is_none() {
+            write_body(batch, kind, height, id, bytes);
         }
         Ok(())
     }
 
-    /// Returns the period under which a body is stored.
-    fn period(&self, kind: BodyKind, id: &Digest) -> Result<Option<Period>, StateError> {
+    /// Returns the height under which a body is stored.
+    fn height(&self, kind: BodyKind, id: &Digest) -> Result<Option<Height>, StateError> {
         let key = index_key(kind, id);
-        let Some(found) = self.db.get(&PERIODS, &key)? else {
+        let Some(found) = self.db.get(&HEIGHTS, &key)? else {
             return Ok(None);
         };
-        let period =
-            found.try_into().map_err(|_| StateError::damaged(PERIODS.name, &key, "invalid period"))?;
-        Ok(Some(Period(u32::from_be_bytes(period))))
+        let height =
+            found.try_into().map_err(|_| StateError::damaged(HEIGHTS.name, &key, "invalid height"))?;
+        Ok(Some(Height::new(u64::from_be_bytes(height))))
     }
 
-    /// Reads a body. A concurrent drop between the index read and the body read looks like corruption, so a
+    /// Runs a read. A concurrent drop between the index read and the body read looks like corruption, so a
     /// failed read is retried under the write lock.
-    fn find(&self, kind: BodyKind, id: &Digest) -> Result<Option<Vec<u8>>, StateError> {
-        self.read(kind, id).or_else(|_| {
+    fn retrying<T>(&self, read: impl Fn() -> Result<T, StateError>) -> Result<T, StateError> {
+        read().or_else(|_| {
             let _guard = self.write_lock.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
-            self.read(kind, id)
+            read()
         })
     }
 
     fn read(&self, kind: BodyKind, id: &Digest) -> Result<Option<Vec<u8>>, StateError> {
-        let Some(period) = self.period(kind, id)? else {
+        let Some(height) = self.height(kind, id)? else {
             return Ok(None);
         };
-        let bytes = self.body_at(kind, period, id)?;
+        let bytes = self.body_at(kind, height, id)?;
         ensure_within(kind.family.name, bytes.len(), kind.limit)?;
         Ok(Some(bytes))
     }
 
-    fn body_at(&self, kind: BodyKind, period: Period, id: &Digest) -> Result<Vec<u8>, StateError> {
-        let key = body_key(period, id);
+    fn body_at(&self, kind: BodyKind, height: Height, id: &Digest) -> Result<Vec<u8>, StateError> {
+        let key = body_key(height, id);
         if kind.family == BATCHES {
             chunks::read(&self.db, &key)
         } else {
@@ -195,46 +218,43 @@ impl PayloadStore {
 
     /// Returns the encoded batch, if it is stored.
     pub fn batch(&self, id: &BatchId) -> Result<Option<Vec<u8>>, StateError> {
-        self.find(BATCH_KIND, &id.0)
+        self.retrying(|| self.read(BATCH_KIND, &id.0))
     }
 
     /// Reads one item without loading its whole batch. Returns `None` if the batch is not stored or has no
     /// such item.
     pub fn item(&self, batch: &BatchId, index: u32) -> Result<Option<Item>, StateError> {
-        let Some(period) = self.period(BATCH_KIND, &batch.0)? else { return Ok(None) };
-        chunks::item(&self.db, &body_key(period, &batch.0), index)
+        self.retrying(|| {
+            let Some(height) = self.height(BATCH_KIND, &batch.0)? else { return Ok(None) };
+            chunks::item(&self.db, &body_key(height, &batch.0), index)
+        })
     }
 
-    /// Returns the IDs of the batches that arrived in `period`.
-    pub fn batches_of(&self, period: Period) -> Result<Vec<BatchId>, StateError> {
-        let from = [&[KEY_VERSION], period.0.to_be_bytes().as_slice(), &[BATCH_KIND.number]].concat();
-        let below = [&[KEY_VERSION], period.0.to_be_bytes().as_slice(), &[BATCH_KIND.number + 1]].concat();
-        let named = |row: Result<Row, StateError>| {
-            let (key, _) = row?;
-            let id = key.get(from.len()..).and_then(Digest::from_slice);
-            id.map(BatchId).ok_or_else(|| StateError::damaged(ARRIVALS.name, &key, "invalid batch ID"))
-        };
-        self.db.scan(&ARRIVALS, &from, &below)?.map(named).collect()
+    /// Returns the IDs of the batches whose registry height is in `first..=last`.
+    pub fn batches_between(&self, first: Height, last: Height) -> Result<Vec<BatchId>, StateError> {
+        let [from, below] = [first, last.next()].map(|height| list_key(BATCH_KIND, height, &Digest::ZERO));
+        self.db.scan(&BODIES, &from, &below)?.map(|row| listed_id(&row?.0).map(BatchId)).collect()
     }
 
     /// Returns whether a batch is stored, without reading its body.
     pub fn contains_batch(&self, id: &BatchId) -> Result<bool, StateError> {
-        Ok(self.period(BATCH_KIND, &id.0)?.is_some())
+        Ok(self.height(BATCH_KIND, &id.0)?.is_some())
     }
 
     /// Returns whether a block is stored, without reading its body.
     pub fn contains_block(&self, id: &BlockId) -> Result<bool, StateError> {
-        Ok(self.period(BLOCK_KIND, &id.0)?.is_some())
+        Ok(self.height(BLOCK_KIND, &id.0)?.is_some())
     }
 
     /// Returns the encoded block, if it is stored.
     pub fn block(&self, id: &BlockId) -> Result<Option<Vec<u8>>, StateError> {
-        self.find(BLOCK_KIND, &id.0)
+        self.retrying(|| self.read(BLOCK_KIND, &id.0))
     }
 
     /// Returns the first decision certificate at or above `height`. A later certificate also proves `height`,
     /// through the history root.
     pub fn certificate_from(&self, height: Height) -> Result<Option<(Height, Vec<u8>)>, StateError> {
+        let height = height.max(self.db.expired.get(Floor::State));
         let row = self.db.first(&CERTIFICATES, &number_key(height.get()), &[KEY_VERSION + 1])?;
         parse_numbered_row(&CERTIFICATES, row)
             .map(|found| found.map(|(number, bytes)| (Height::new(number), bytes)))
@@ -242,7 +262,8 @@ impl PayloadStore {
 
     /// Returns the newest decision certificate at or below `height`.
     pub fn certificate_to(&self, height: Height) -> Result<Option<(Height, Vec<u8>)>, StateError> {
-        let row = self.db.last(&CERTIFICATES, &[KEY_VERSION], &number_key(height.next().get()))?;
+        let oldest = number_key(self.db.expired.get(Floor::State).get());
+        let row = self.db.last(&CERTIFICATES, &oldest, &number_key(height.next().get()))?;
         parse_numbered_row(&CERTIFICATES, row)
             .map(|found| found.map(|(number, bytes)| (Height::new(number), bytes)))
     }
@@ -263,20 +284,20 @@ impl PayloadStore {
     }
 }
 
-fn write_body(batch: &mut Batch<'_>, kind: BodyKind, period: Period, id: &Digest, bytes: &[u8]) {
-    let key = body_key(period, id);
+fn write_body(batch: &mut Batch<'_>, kind: BodyKind, height: Height, id: &Digest, bytes: &[u8]) {
+    let key = body_key(height, id);
     if kind.family == BATCHES {
         chunks::put(batch, &key, bytes);
     } else {
         batch.put(&kind.family, &key, bytes);
     }
-    batch.put(&PERIODS, &index_key(kind, id), &period.0.to_be_bytes());
-    batch.put(&ARRIVALS, &arrival_key(period, kind, id), &[]);
+    batch.put(&HEIGHTS, &index_key(kind, id), &height.get().to_be_bytes());
+    batch.put(&BODIES, &list_key(kind, height, id), &[]);
 }
 
-/// Builds the 37-byte key `version ‖ period ‖ id`.
-fn body_key(period: Period, id: &Digest) -> Vec<u8> {
-    [&[KEY_VERSION], period.0.to_be_bytes().as_slice(), id.as_bytes()].concat()
+/// Builds the 41-byte key `version ‖ height ‖ id`.
+fn body_key(height: Height, id: &Digest) -> Vec<u8> {
+    [&[KEY_VERSION], height.get().to_be_bytes().as_slice(), id.as_bytes()].concat()
 }
 
 /// Builds the 34-byte key `version ‖ kind ‖ id`.
@@ -284,9 +305,15 @@ fn index_key(kind: BodyKind, id: &Digest) -> Vec<u8> {
     [&[KEY_VERSION, kind.number], id.as_bytes().as_slice()].concat()
 }
 
-/// Builds the 38-byte key `version ‖ period ‖ kind ‖ id`.
-fn arrival_key(period: Period, kind: BodyKind, id: &Digest) -> Vec<u8> {
-    [&[KEY_VERSION], period.0.to_be_bytes().as_slice(), &[kind.number], id.as_bytes()].concat()
+/// Builds the 42-byte key `version ‖ kind ‖ height ‖ id`.
+fn list_key(kind: BodyKind, height: Height, id: &Digest) -> Vec<u8> {
+    [&[KEY_VERSION, kind.number], height.get().to_be_bytes().as_slice(), id.as_bytes()].concat()
+}
+
+/// Decodes the ID at the end of a [`list_key`].
+fn listed_id(key: &[u8]) -> Result<Digest, StateError> {
+    let id = key.last_chunk().ok_or_else(|| StateError::damaged(BODIES.name, key, "invalid ID"))?;
+    Ok(Digest::new(*id))
 }
 
 /// Builds the 9-byte key `version ‖ number`.

@@ -1,9 +1,7 @@
-//! Tests of the payload store: lookup by ID, dropping by period, and size limits.
+//! Tests of the payload store: lookup by ID, dropping by height, and size limits.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::indexing_slicing, missing_docs)]
 
 mod common;
-
-use std::collections::BTreeSet;
 
 use common::{memory, owner};
 use cybermesh_fixtures::rng::Rng;
@@ -13,7 +11,7 @@ use cybermesh_proto::limits::{EPOCH_CHANGE_BYTES_MAX, QC_BYTES_MAX};
 use cybermesh_proto::wire::{Wire as _, decode_canonical};
 use cybermesh_proto::{BatchId, BlockId, Digest, Epoch, Height};
 use cybermesh_state::fixtures::{self, BlockShape};
-use cybermesh_state::{InstanceId, Owner, Payload, PayloadStore, Period, StateError, StateStore};
+use cybermesh_state::{Horizon, InstanceId, Owner, Payload, PayloadStore, StateError, StateStore};
 use tempfile::TempDir;
 
 fn fresh() -> (TempDir, PayloadStore) {
@@ -36,16 +34,16 @@ fn sum(sizes: Vec<(&'static str, u64)>) -> u64 {
 }
 
 #[test]
-fn dropping_one_batch_keeps_rest_of_period() {
+fn dropping_one_batch_keeps_rest_of_height() {
     let (directory, store) = fresh();
     let ids = [0, 1, 2].map(|number| BatchId(id(number)));
     store
-        .put(Period(3), &ids[..2].iter().map(|id| Payload::Batch(*id, b"batch")).collect::<Vec<_>>())
+        .put(&ids[..2].iter().map(|id| Payload::Batch(Height::ZERO, *id, b"batch")).collect::<Vec<_>>())
         .unwrap();
     store.drop_batches(&[ids[0], ids[2]]).unwrap();
     drop(store);
     let store = open(&directory);
-    assert_eq!(store.batches_of(Period(3)).unwrap(), ids[1..2]);
+    assert_eq!(store.batches_between(Height::ZERO, Height::ZERO).unwrap(), ids[1..2]);
     assert_eq!((store.batch(&ids[0]).unwrap(), store.contains_batch(&ids[0]).unwrap()), (None, false));
     assert_eq!(store.batch(&ids[1]).unwrap().as_deref(), Some(b"batch".as_slice()));
 }
@@ -57,7 +55,7 @@ fn batch_dropped_during_read_is_not_reported_as_damaged() {
     std::thread::scope(|scope| {
         let writer = scope.spawn(|| {
             for _ in 0..100 {
-                store.put(Period(0), &[Payload::Batch(batch, b"batch")]).unwrap();
+                store.put(&[Payload::Batch(Height::ZERO, batch, b"batch")]).unwrap();
                 store.drop_batches(&[batch]).unwrap();
             }
         });
@@ -72,12 +70,12 @@ fn payloads_survive_restart() {
     let (directory, store) = fresh();
     let block = BlockId(id(1));
     let items = [
-        Payload::Batch(BatchId(id(0)), b"batch"),
-        Payload::Block(block, b"block"),
+        Payload::Batch(Height::ZERO, BatchId(id(0)), b"batch"),
+        Payload::Block(Height::ZERO, block, b"block"),
         Payload::Certificate(Height::new(5), b"certificate"),
         Payload::EpochChange(Epoch::ZERO, b"epoch change"),
     ];
-    store.put(Period(3), &items).unwrap();
+    store.put(&items).unwrap();
     drop(store);
     let store = open(&directory);
     assert_eq!(store.batch(&BatchId(id(0))).unwrap().as_deref(), Some(b"batch".as_slice()));
@@ -93,58 +91,76 @@ fn payloads_survive_restart() {
 }
 
 #[test]
-fn second_put_keeps_first_bytes_and_period() {
+fn second_put_keeps_first_bytes_and_height() {
     let (_directory, store) = fresh();
     let batch = BatchId(id(0));
-    store.put(Period(1), &[Payload::Batch(batch, b"first")]).unwrap();
-    store.put(Period(2), &[Payload::Batch(batch, b"again")]).unwrap();
+    store.put(&[Payload::Batch(Height::new(1), batch, b"first")]).unwrap();
+    store.put(&[Payload::Batch(Height::new(2), batch, b"again")]).unwrap();
     assert_eq!(store.batch(&batch).unwrap().as_deref(), Some(b"first".as_slice()));
-    store.drop_below(Period(2), &BTreeSet::new()).unwrap();
+    drop_below(&store, 2, 2);
     assert_eq!(store.batch(&batch).unwrap(), None);
 }
 
-#[test]
-fn dropping_periods_retains_listed_bodies() {
-    let (directory, store) = fresh();
-    for number in 0..100_u64 {
-        let items = [
-            Payload::Batch(BatchId(id(number)), b"a batch"),
-            Payload::Block(BlockId(id(number)), b"a block"),
-        ];
-        store.put(Period(number as u32 / 10), &items).unwrap();
-    }
-    store.put(Period(0), &[Payload::EpochChange(Epoch::ZERO, b"epoch change")]).unwrap();
-    let keep: BTreeSet<_> = [id(3), id(45)].into_iter().collect();
-    store.drop_below(Period(6), &keep).unwrap();
-    drop(store);
-    let store = open(&directory);
-    for number in 0..100 {
-        let stays = number >= 60 || number == 3 || number == 45;
-        assert_eq!(store.batch(&BatchId(id(number))).unwrap().is_some(), stays, "batch {number}");
-        assert_eq!(store.block(&BlockId(id(number))).unwrap().is_some(), stays, "block {number}");
-    }
-    assert!(store.epoch_change(Epoch::ZERO).unwrap().is_some());
-    // A moved body is dropped with its new period.
-    store.drop_below(Period(7), &BTreeSet::new()).unwrap();
-    assert_eq!(store.batch(&BatchId(id(3))).unwrap(), None);
-    assert!(store.batch(&BatchId(id(70))).unwrap().is_some());
+fn drop_below(store: &PayloadStore, blocks: u64, batches: u64) {
+    while store.drop_below(Height::new(blocks), Height::new(batches)).unwrap() {}
 }
 
 #[test]
-fn dropping_periods_frees_disk_space() {
-    let (_directory, store) = fresh();
-    let mut random = Rng::new(7);
-    for number in 0..200_u64 {
-        let body = random.bytes(50_000);
-        store.put(Period(number as u32 / 20), &[Payload::Batch(BatchId(id(number)), &body)]).unwrap();
+fn blocks_and_batches_are_dropped_in_steps_below_their_own_floors() {
+    let (directory, store) = fresh();
+    let bodies = (0..3000).flat_map(|number| {
+        let height = Height::new(number / 100);
+        [Payload::Batch(height, BatchId(id(number)), b"a"), Payload::Block(height, BlockId(id(number)), b"b")]
+    });
+    store.put(&Vec::from_iter(bodies)).unwrap();
+    assert!(store.drop_below(Height::new(25), Height::new(12)).unwrap());
+    store.compact().unwrap();
+    assert!((0..3000).all(|number| store.block(&BlockId(id(number))).is_ok()));
+    drop_below(&store, 25, 12);
+    store.compact().unwrap();
+    drop(store);
+    let store = open(&directory);
+    for number in 0..3000 {
+        assert_eq!(store.batch(&BatchId(id(number))).unwrap().is_some(), number >= 1200, "batch {number}");
+        assert_eq!(store.block(&BlockId(id(number))).unwrap().is_some(), number >= 2500, "block {number}");
     }
+}
+
+#[test]
+fn late_body_below_the_floor_is_ignored_but_a_replay_after_a_restart_stores_it() {
+    let (directory, store) = fresh();
+    let is_stored = |store: PayloadStore| {
+        store.put(&[Payload::Block(Height::new(1), BlockId(id(1)), b"block")]).unwrap();
+        store.compact().unwrap();
+        store.block(&BlockId(id(1))).unwrap().is_some()
+    };
+    drop_below(&store, 5, 5);
+    assert!(!is_stored(store));
+    assert!(is_stored(open(&directory)));
+}
+
+#[test]
+fn files_below_the_floor_are_deleted_without_a_compaction() {
+    let (_directory, store) = fresh();
+    let body = Rng::new(7).bytes(50_000);
+    store.put(&[Payload::Certificate(Height::new(9), &body)]).unwrap();
     store.compact().unwrap();
-    let before = sum(store.table_bytes().unwrap());
-    store.drop_below(Period(9), &BTreeSet::new()).unwrap();
-    store.compact().unwrap();
-    let after = sum(store.table_bytes().unwrap());
-    assert!(before > 9_000_000, "{before}");
-    assert!(after * 100 < before * 13, "{before} bytes became {after}");
+    drop_below(&store, 9, 9);
+    assert_eq!(store.certificate_to(Height::new(9)).unwrap(), Some((Height::new(9), body)));
+    drop_below(&store, 10, 10);
+    assert!(sum(store.table_bytes().unwrap()) < 5000);
+}
+
+#[test]
+fn batch_stays_while_a_retained_block_can_have_ordered_it() {
+    let (_directory, store) = fresh();
+    let dir = common::TestDir::new(10);
+    let mut state = dir.open();
+    common::commit_blocks(&mut state, &BlockShape::default(), 10);
+    store.put(&[4, 5].map(|reg| Payload::Batch(Height::new(reg), BatchId(id(reg)), b"batch"))).unwrap();
+    state.prune(&Horizon { state: Height::new(10), journal: Height::new(8) }).unwrap();
+    assert!(!state.reader().reclaim(&store, 3).unwrap());
+    assert_eq!(store.batches_between(Height::ZERO, Height::new(10)).unwrap(), [BatchId(id(5))]);
 }
 
 #[test]
@@ -152,10 +168,10 @@ fn dropping_certificates_keeps_epoch_changes() {
     let (_directory, store) = fresh();
     for height in 1..=20 {
         let height = Height::new(height);
-        store.put(Period(0), &[Payload::Certificate(height, b"c")]).unwrap();
+        store.put(&[Payload::Certificate(height, b"c")]).unwrap();
     }
-    store.put(Period(0), &[Payload::EpochChange(Epoch::ZERO, b"h")]).unwrap();
-    store.drop_certificates_below(Height::new(15)).unwrap();
+    store.put(&[Payload::EpochChange(Epoch::ZERO, b"h")]).unwrap();
+    drop_below(&store, 15, 0);
     assert_eq!(store.certificate_from(Height::ZERO).unwrap().unwrap().0, Height::new(15));
     assert!(store.epoch_change(Epoch::ZERO).unwrap().is_some());
 }
@@ -163,7 +179,7 @@ fn dropping_certificates_keeps_epoch_changes() {
 #[test]
 fn oversized_body_fails_entire_put() {
     let (_directory, store) = fresh();
-    let fine = Payload::Batch(BatchId(id(0)), b"batch");
+    let fine = Payload::Batch(Height::ZERO, BatchId(id(0)), b"batch");
     let large = vec![0; EPOCH_CHANGE_BYTES_MAX + 1];
     let certificate = vec![0; QC_BYTES_MAX + 1];
     let block = vec![0; Block::BYTES_MAX + 1];
@@ -171,10 +187,10 @@ fn oversized_body_fails_entire_put() {
     for item in [
         Payload::EpochChange(Epoch::ZERO, &large),
         Payload::Certificate(Height::ZERO, &certificate),
-        Payload::Block(BlockId(id(0)), &block),
-        Payload::Batch(BatchId(id(1)), &batch),
+        Payload::Block(Height::ZERO, BlockId(id(0)), &block),
+        Payload::Batch(Height::ZERO, BatchId(id(1)), &batch),
     ] {
-        assert!(matches!(store.put(Period(0), &[fine, item]), Err(StateError::TooLarge { .. })));
+        assert!(matches!(store.put(&[fine, item]), Err(StateError::TooLarge { .. })));
     }
     assert_eq!(store.batch(&BatchId(id(0))).unwrap(), None);
 }
@@ -183,8 +199,9 @@ fn oversized_body_fails_entire_put() {
 fn oversized_put_is_refused() {
     let (_directory, store) = fresh();
     let batch = vec![0; Batch::BYTES_MAX];
-    let items: Vec<_> = (0..16).map(|number| Payload::Batch(BatchId(id(number)), &batch)).collect();
-    assert!(matches!(store.put(Period(0), &items), Err(StateError::TooLarge { .. })));
+    let items: Vec<_> =
+        (0..16).map(|number| Payload::Batch(Height::ZERO, BatchId(id(number)), &batch)).collect();
+    assert!(matches!(store.put(&items), Err(StateError::TooLarge { .. })));
     assert!(!store.contains_batch(&BatchId(id(0))).unwrap());
 }
 
@@ -218,15 +235,12 @@ fn single_item_is_read_from_chunked_batch() {
     };
     let generated = &fixtures::next_block(state.reader(), &owner(), &shape).unwrap().batches[0];
     let (id, batch) = (generated.reference.id, decode_canonical::<Batch>(&generated.bytes).unwrap());
-    store.put(Period(1), &[Payload::Batch(id, &generated.bytes)]).unwrap();
-    for period in [1, 2] {
-        assert_eq!(store.batch(&id).unwrap().as_ref(), Some(&generated.bytes));
-        for (index, item) in (0..).zip(batch.items.iter()) {
-            assert_eq!(store.item(&id, index).unwrap().as_ref(), Some(item), "{index} in period {period}");
-        }
-        assert_eq!(store.item(&id, 500).unwrap(), None);
-        store.drop_below(Period(2), &BTreeSet::from([id.0])).unwrap();
+    store.put(&[Payload::Batch(Height::ZERO, id, &generated.bytes)]).unwrap();
+    assert_eq!(store.batch(&id).unwrap().as_ref(), Some(&generated.bytes));
+    for (index, item) in (0..).zip(batch.items.iter()) {
+        assert_eq!(store.item(&id, index).unwrap().as_ref(), Some(item), "item {index}");
     }
+    assert_eq!(store.item(&id, 500).unwrap(), None);
     // After a chunk is lost, reading the batch fails. Reading an item either fails or returns the original
     // item.
     drop(store);
@@ -244,7 +258,7 @@ fn single_item_is_read_from_chunked_batch() {
         assert!((0..500).any(|index| read(index).is_err()));
     }
     let store = open(&directory);
-    store.drop_below(Period(3), &BTreeSet::new()).unwrap();
+    drop_below(&store, 3, 3);
     assert_eq!((store.batch(&id).unwrap(), store.item(&id, 0).unwrap()), (None, None));
 }
 

@@ -8,14 +8,15 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use common::{TestDir, commit_blocks};
 use cybermesh_executor::view::View as _;
-use cybermesh_proto::{Height, ItemId};
-use cybermesh_state::fixtures::{BlockShape, TestBlock};
+use cybermesh_proto::Height;
+use cybermesh_proto::merkle::{leaf_hash, verify_inclusion};
+use cybermesh_state::fixtures::BlockShape;
 use cybermesh_state::store::Log;
-use cybermesh_state::{Cursor, Horizon, StateError, StateStore};
+use cybermesh_state::{Horizon, StateError, StateStore};
 use proptest::prelude::*;
 
-fn horizon(state: u64, journal: u64) -> Horizon<'static> {
-    Horizon { state: Height::new(state), journal: Height::new(journal), confirmed: &[] }
+fn horizon(state: u64, journal: u64) -> Horizon {
+    Horizon { state: Height::new(state), journal: Height::new(journal) }
 }
 
 /// Returns the values of 60 keys at `height`, after checking them against their proofs.
@@ -74,9 +75,10 @@ proptest! {
         // Pruning up to the newest height leaves only the current tree and one version of each row.
         store.prune(&horizon(42, 0)).unwrap();
         let kept = store.reader().count_rows("rows").unwrap();
-        prop_assert_eq!(store.reader().count_rows("values").unwrap(), kept);
-        prop_assert_eq!(store.reader().count_rows("gone").unwrap(), 0);
-        prop_assert_eq!(store.reader().count_rows("stale").unwrap(), 0);
+        prop_assert_eq!(store.reader().count_rows("keys").unwrap(), kept);
+        prop_assert_eq!(store.reader().count_rows("replaced").unwrap(), 0);
+        store.compact().unwrap();
+        prop_assert_eq!(store.reader().count_rows("stale").unwrap(), 1);
         let nodes = store.reader().count_rows("nodes").unwrap();
         prop_assert!(nodes >= kept && nodes <= 2 * kept + 1, "{} nodes for {} rows", nodes, kept);
     }
@@ -106,76 +108,92 @@ fn lower_horizon_does_not_lower_floor() {
 }
 
 #[test]
-fn pruned_journal_still_proves_retained_leaves() {
+fn pruned_journal_is_invisible_before_and_after_compaction() {
     let dir = TestDir::new(10);
     let mut store = dir.open();
-    let shape = BlockShape { items: 120, rows: 1, ..BlockShape::default() };
-    let blocks = commit_blocks(&mut store, &shape, 12);
-    store.prune(&horizon(0, 9)).unwrap();
+    let blocks = commit_blocks(&mut store, &BlockShape { subjects: 1, ..BlockShape::default() }, 12);
+    let cursor = store.reader().by_subject("ip", "10.0.0.0", None, 1).unwrap().next;
+    store.prune(&horizon(10, 9)).unwrap();
     drop(store);
-    let mut store = dir.open();
+    let store = dir.open();
     let reader = store.reader();
-    for block in &blocks {
-        let height = block.applied.decision.height;
-        let kept = height >= Height::new(9);
-        let id: ItemId = block.applied.items[3].id;
-        assert_eq!(reader.positions_of(&id).unwrap().is_empty(), !kept);
-        assert_eq!(reader.items(height).is_ok(), kept);
-        assert!(reader.decision(height).unwrap().is_some(), "decisions are never pruned");
+    for _ in 0..2 {
+        for (number, block) in (1..).zip(&blocks) {
+            let height = Height::new(number);
+            assert_eq!(reader.positions_of(&block.applied.items[3].id).unwrap().is_empty(), number < 9);
+            assert_eq!(is_pruned(reader.items(height)), number < 9);
+            assert_eq!(is_pruned(reader.outbox(height)), number < 9);
+            assert_eq!(is_pruned(reader.audit_leaves(4 * number - 1, 1)), number < 9);
+            assert_eq!(is_pruned(reader.decision(height)), number < 8);
+            assert_eq!(is_pruned(reader.header(height)), number < 8);
+        }
+        let floor = Height::new(9);
+        assert_eq!(reader.by_subject("ip", "10.0.0.0", None, 1).unwrap().positions[0].height, floor);
+        assert!(is_pruned(reader.by_subject("ip", "10.0.0.0", cursor, 1)));
+        assert_eq!(reader.outbox_from(Height::ZERO).unwrap(), Some(floor));
+        assert_eq!(reader.outbox_above(2, 0, 0, 1).unwrap()[0].height, floor);
+        assert_eq!(reader.time_of(floor).unwrap(), blocks[8].applied.decision.time_us);
+        store.compact().unwrap();
     }
-    assert!(matches!(reader.items(Height::new(8)), Err(StateError::Pruned { .. })));
-    let newest = blocks.last().unwrap().applied.decision.event_log;
-    for index in (8 * 120..newest.size.get()).step_by(31) {
-        let path = reader.inclusion(Log::Events, index, newest.size.get()).unwrap().unwrap();
-        let leaf = blocks[index as usize / 120].applied.event_leaves[index as usize % 120];
-        cybermesh_proto::merkle::verify_inclusion(&leaf, index, newest.size.get(), &path, &newest.root)
-            .unwrap();
-    }
-    assert!(matches!(reader.inclusion(Log::Events, 5, newest.size.get()), Err(StateError::Pruned { .. })));
-    assert!(reader.consistency(Log::Events, 1024, newest.size.get()).unwrap().is_some());
-    assert_eq!(reader.audit_leaves(0, 48).unwrap().len(), 48, "the audit log is never pruned");
-    commit_blocks(&mut store, &shape, 3);
+    let rows = ["events", "subjects", "outbox", "decisions"].map(|name| reader.count_rows(name).unwrap());
+    assert_eq!(rows, [4 * 40, 4, 4, 5]);
 }
 
-fn cursors(blocks: &[TestBlock]) -> Vec<Cursor> {
-    let mut newest: BTreeMap<(u16, u32), u64> = BTreeMap::new();
-    for row in blocks.iter().flat_map(|block| &block.applied.outbound) {
-        newest.insert((row.topic, row.partition), row.seq);
+fn is_pruned<T>(result: Result<T, StateError>) -> bool {
+    match result {
+        Ok(_) => false,
+        Err(StateError::Pruned { .. }) => true,
+        Err(other) => panic!("{other}"),
     }
-    newest.into_iter().map(|((topic, partition), seq)| Cursor { topic, partition, seq }).collect()
 }
 
 #[test]
-fn unconfirmed_outbox_rows_are_never_pruned() {
+fn logs_and_sequence_numbers_continue_after_their_old_rows_are_deleted() {
     let dir = TestDir::new(10);
     let mut store = dir.open();
-    let blocks = commit_blocks(&mut store, &BlockShape::default(), 20);
-    store.prune(&horizon(20, 20)).unwrap();
-    assert!((1..=20).all(|height| !store.reader().outbox(Height::new(height)).unwrap().is_empty()));
+    // Only the first blocks have items, so all runs of topic 1 fall below the floor.
+    let quiet = BlockShape { items: 0, rows: 0, ..BlockShape::default() };
+    commit_blocks(&mut store, &BlockShape::default(), 5);
+    let newest = commit_blocks(&mut store, &quiet, 525).pop().unwrap().applied.decision;
+    let heads = |store: &StateStore| Vec::from_iter((0..12).map(|one| store.reader().outbox_head(1, one)));
+    let before = heads(&store);
+    for floor in [256, 257, 520] {
+        store.prune(&horizon(floor, floor)).unwrap();
+        drop(store);
+        store = dir.open();
+        let reader = store.reader();
+        assert_eq!(heads(&store), before);
+        assert_eq!(reader.outbox_above(2, 0, floor - 1, 1).unwrap()[0].row.seq, floor);
 
-    // All partitions are confirmed up to height 12, except one that stops before its leaf of height 8.
-    let mut confirmed = cursors(&blocks[..12]);
-    let late = blocks[7].applied.outbound.last().unwrap();
-    let lagging = confirmed.iter_mut().find(|one| (one.topic, one.partition) == (late.topic, late.partition));
-    lagging.unwrap().seq = late.seq - 1;
-    store.prune(&Horizon { confirmed: &confirmed, ..horizon(20, 20) }).unwrap();
-    for height in 1..=20 {
-        let kept = !store.reader().outbox(Height::new(height)).unwrap().is_empty();
-        assert_eq!(kept, height >= 8, "height {height}");
+        let oldest = reader.decision(reader.oldest_decision()).unwrap().unwrap();
+        let path = reader.history_path(oldest.height, newest.height).unwrap().unwrap();
+        let leaf = leaf_hash(oldest.hash().0.as_bytes());
+        verify_inclusion(&leaf, floor - 1, 530, &path, &newest.history_root).unwrap();
+
+        let (index, size) = (reader.oldest_audit_leaf().unwrap(), newest.audit_log.size.get());
+        let path = reader.inclusion(Log::Audit, index, size).unwrap().unwrap();
+        let leaf = leaf_hash(&reader.audit_leaves(index, 1).unwrap()[0]);
+        verify_inclusion(&leaf, index, size, &path, &newest.audit_log.root).unwrap();
     }
-    for row in blocks[8..].iter().flat_map(|block| &block.applied.outbound) {
-        let found = store.reader().outbox_above(row.topic, row.partition, row.seq - 1, 1).unwrap();
-        assert_eq!(&found[0].row, row, "a retained leaf is found by its sequence number");
-    }
-    let all = cursors(&blocks);
-    store.prune(&Horizon { confirmed: &all, ..horizon(20, 20) }).unwrap();
-    assert_eq!(store.reader().outbox_from(Height::ZERO).unwrap(), None);
-    drop(store);
-    // Sequence numbers continue after a restart, although all leaves are pruned.
+    let reader = store.reader();
+    assert!(is_pruned(reader.history_path(Height::new(511), newest.height)));
+    assert!(is_pruned(reader.inclusion(Log::Audit, 5, newest.audit_log.size.get())));
+    assert_eq!(["audit", "runs"].map(|name| reader.count_rows(name).unwrap()), [4 * 11, 12 + 12]);
+    commit_blocks(&mut store, &BlockShape::default(), 1);
+}
+
+#[test]
+fn one_step_prunes_only_a_few_whole_heights() {
+    let dir = TestDir::new(600);
     let mut store = dir.open();
-    assert!(all.iter().all(|one| store.reader().outbox_head(one.topic, one.partition) == one.seq));
-    commit_blocks(&mut store, &BlockShape::default(), 2);
-    assert_eq!(store.reader().outbox_above(2, 0, 20, 10).unwrap().len(), 2);
+    commit_blocks(&mut store, &BlockShape { rows: 600, subjects: 600, ..BlockShape::default() }, 3);
+    for floor in 1..=3 {
+        assert_eq!(store.prune_step(&horizon(3, 3)).unwrap(), floor < 3);
+        drop(store);
+        store = dir.open();
+        assert_eq!([store.reader().oldest(), store.reader().oldest_journal()], [Height::new(floor); 2]);
+    }
+    assert_eq!(store.reader().count_rows("replaced").unwrap(), 0);
 }
 
 #[test]
@@ -238,17 +256,16 @@ fn pruning_nine_tenths_shrinks_the_disk_in_proportion() {
     let dir = TestDir::new(500);
     let mut store = dir.open();
     let shape = BlockShape { items: 200, rows: 100, subjects: 500, ..BlockShape::default() };
-    let blocks = commit_blocks(&mut store, &shape, 100);
+    commit_blocks(&mut store, &shape, 100);
     store.compact().unwrap();
     let size = |store: &StateStore, names: &[&str]| -> u64 {
         let all = store.reader().table_bytes().unwrap();
         all.iter().filter(|(name, _)| names.contains(name)).map(|(_, bytes)| *bytes).sum()
     };
     let of_height = ["events", "cases", "subjects", "items", "outbox"];
-    let of_state = ["nodes", "values", "stale"];
+    let of_state = ["nodes", "replaced", "stale"];
     let before = [size(&store, &of_height), size(&store, &of_state)];
-    let confirmed = cursors(&blocks[..90]);
-    store.prune(&Horizon { confirmed: &confirmed, ..horizon(91, 91) }).unwrap();
+    store.prune(&horizon(91, 91)).unwrap();
     store.compact().unwrap();
     let after = [size(&store, &of_height), size(&store, &of_state)];
     assert!(after[0] * 100 < before[0] * 15, "{before:?} bytes shrank only to {after:?}");

@@ -11,7 +11,7 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use cybermesh_consensus::{Execution, Input, Quarantine};
 use cybermesh_executor::applied::Applied;
@@ -22,15 +22,19 @@ use cybermesh_mempool::PayloadPolicy;
 use cybermesh_proto::consensus::{Attestation, Batch, BatchRef, Block};
 use cybermesh_proto::wire::{decode_canonical, encode_canonical};
 use cybermesh_proto::{Code, Epoch, Height};
-use cybermesh_state::{Commit, StateStore, is_final};
+use cybermesh_state::{Commit, Horizon, StateError, StateStore, is_final};
 
 use crate::bus_feed::{AppliedBlock, BusFeed};
 use crate::clock;
 use crate::handle::CertifiedHead;
+use crate::handle::Rebuild;
 use crate::mailbox::Taken;
 use crate::mempool::backlog;
 use crate::messages::{ApplyMsg, MempoolMsg};
 use crate::shared::Shared;
+
+/// The thread prunes one step after each commit, and one more after every 5 ms without a message.
+const PRUNE_PAUSE: Duration = Duration::from_millis(5);
 
 /// The state of the `apply` thread.
 pub(crate) struct Applier {
@@ -42,16 +46,26 @@ pub(crate) struct Applier {
     /// The executed block whose result is not written yet. The flag says whether the block had capacity for
     /// another batch.
     result: Option<(Arc<Block>, Applied, bool)>,
+    /// The horizon that pruning has not reached yet.
+    horizon: Option<Horizon>,
 }
 
 impl Applier {
     pub(crate) fn new(shared: Arc<Shared>, store: StateStore, epoch: Epoch, bus_feed: Arc<BusFeed>) -> Self {
-        Self { shared, store, epoch, bus_feed, decided: VecDeque::new(), result: None }
+        Self { shared, store, epoch, bus_feed, decided: VecDeque::new(), result: None, horizon: None }
     }
 
     /// Runs the thread until the engine stops.
     pub(crate) fn run(mut self) {
-        while let Taken::Item(next) = self.shared.apply.take(None) {
+        loop {
+            let next = match self.shared.apply.take(self.horizon.map(|_| Instant::now() + PRUNE_PAUSE)) {
+                Taken::Item(next) => next,
+                Taken::TimedOut => {
+                    self.prune();
+                    continue;
+                }
+                Taken::Closed => return,
+            };
             match next {
                 ApplyMsg::Decide(block) => {
                     self.shared.mempool.send(BatchInput::Decided(Arc::clone(&block)).into());
@@ -60,13 +74,14 @@ impl Applier {
                 ApplyMsg::Commit(height, attestation) => self.commit(height, attestation.as_deref()),
                 ApplyMsg::PayloadStored => {}
                 ApplyMsg::Certified(height) => self.certified(height),
+                ApplyMsg::Prune(horizon) => self.horizon = Some(horizon),
             }
             self.execute_next();
         }
     }
 
     fn execute_next(&mut self) {
-        if self.result.is_some() {
+        if self.result.is_some() || self.shared.disk.is_full() {
             return;
         }
         while self.decided.front().is_some_and(|block| block.header.epoch < self.epoch) {
@@ -123,7 +138,15 @@ impl Applier {
         let is_open = backlog(&self.shared, newest.height).leader_policy() == PayloadPolicy::Any;
         let had_capacity = is_open && bytes + u64::from(limits.batch_bytes) <= u64::from(limits.block_bytes);
         let applied = apply(reader, &self.shared.chain, &Fast, &parent, &block.header, &batches);
-        Ok((applied.map_err(|error| error.to_string())?, had_capacity))
+        Ok((applied.map_err(|error| self.failed_read(&error.into()))?, had_capacity))
+    }
+
+    /// Requests a snapshot if a read has met a damaged row, and returns the text of the error.
+    fn failed_read(&self, error: &StateError) -> String {
+        if let Some(reason) = Rebuild::after(error) {
+            self.shared.request_rebuild(reason);
+        }
+        error.to_string()
     }
 
     /// Loads a batch from the cache or from disk.
@@ -131,7 +154,7 @@ impl Applier {
         if let Some(batch) = self.shared.batch_cache.take(&one.id) {
             return Ok(Arc::unwrap_or_clone(batch));
         }
-        let bytes = self.shared.payload.batch(&one.id).map_err(|error| error.to_string())?;
+        let bytes = self.shared.payload.batch(&one.id).map_err(|error| self.failed_read(&error))?;
         let bytes = bytes.ok_or("a batch disappeared from the payload store")?;
         decode_canonical(&bytes).map_err(|refusal| refusal.to_string())
     }
@@ -153,6 +176,7 @@ impl Applier {
         let begin = Instant::now();
         let written = self.store.commit(&Commit {
             applied: &applied,
+            header: &block.header,
             batches: &block.batches,
             attestation: attestation.as_deref(),
             synced_generation: self.shared.synced.load(Ordering::Acquire),
@@ -173,6 +197,16 @@ impl Applier {
         self.shared.mempool.send(MempoolMsg::Applied(block, applied.items));
         self.shared.consensus.send(Input::Committed(height));
         self.shared.status.send_modify(|status| status.applied = height);
+        self.prune();
+    }
+
+    /// Prunes one step towards the horizon.
+    fn prune(&mut self) {
+        if let Some(horizon) = self.horizon
+            && self.shared.or_halt(self.store.prune_step(&horizon)) != Some(true)
+        {
+            self.horizon = None;
+        }
     }
 
     /// Publishes the new certified head, which wakes the readers that wait for outcomes.
@@ -208,8 +242,6 @@ fn execution(applied: &Applied) -> Execution {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use super::*;
     use crate::messages::PayloadWrite;
     use crate::payload_writer::{self};

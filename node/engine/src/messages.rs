@@ -12,6 +12,7 @@ use cybermesh_proto::consensus::{
 use cybermesh_proto::network::{Peer, RawMessage};
 use cybermesh_proto::wire::Verified;
 use cybermesh_proto::{BatchId, Epoch, Height};
+use cybermesh_state::Horizon;
 use tokio::sync::oneshot;
 
 use crate::handle::AdmissionReply;
@@ -38,8 +39,8 @@ impl From<BatchInput> for MempoolMsg {
 pub(crate) enum PayloadWrite {
     /// Stores a block, and then notifies the `consensus` and `apply` threads.
     Block(Arc<Block>),
-    /// Stores a batch, and then notifies the `mempool` thread.
-    Batch(BatchId, Arc<[u8]>),
+    /// Stores a batch under its registry height, and then notifies the `mempool` thread.
+    Batch(Height, BatchId, Arc<[u8]>),
     /// Stores a certificate and its epoch change, if any, and then notifies the `consensus` thread.
     Certificate(Box<(Decision, DecisionCertificate)>, Option<Box<EpochChange>>),
     /// Deletes batches that no block has ordered or can still order.
@@ -52,10 +53,12 @@ pub(crate) enum ApplyMsg {
     Decide(Arc<Block>),
     /// The result of this height may be written, with this attestation.
     Commit(Height, Option<Box<Attestation>>),
-    /// A block, or a batch that was missing, is on disk.
+    /// A block, or a batch that was missing, is on disk, or the disk may have space again.
     PayloadStored,
     /// All heights up to this height are certified.
     Certified(Height),
+    /// The heights below the horizon may be pruned.
+    Prune(Horizon),
 }
 
 /// A slow task for the `worker` threads.

@@ -1,4 +1,4 @@
-//! The `payload_writer` thread, the only writer of the payload store.
+//! The `payload_writer` thread, the only thread that adds to the payload store.
 //!
 //! Queued blocks, batches and certificates share one write and one sync. The threads that wait for a write
 //! are notified only after the sync.
@@ -10,7 +10,7 @@ use cybermesh_consensus::Input;
 use cybermesh_mempool::Input as BatchInput;
 use cybermesh_proto::wire::encode_canonical;
 use cybermesh_proto::{BatchId, BlockId, Epoch, Height};
-use cybermesh_state::{Payload, Period};
+use cybermesh_state::Payload;
 
 use crate::mailbox::Taken;
 use crate::messages::{ApplyMsg, PayloadWrite};
@@ -19,23 +19,11 @@ use crate::shared::Shared;
 /// A write stops growing at 16 MiB, the batches of one full block, which bounds the delay of the waiting
 /// threads.
 const WRITE_BYTES: usize = 16 * 1024 * 1024;
-/// A period spans 1,024 heights. Pruning removes whole periods.
-const PERIOD_HEIGHTS: u64 = 1024;
-
-/// Returns the period for payload that arrives while `height` is the newest applied height.
-pub(crate) fn period_of(height: Height) -> Period {
-    Period(u32::try_from(height.get() / PERIOD_HEIGHTS).unwrap_or(u32::MAX))
-}
-
-/// The height with which a period begins.
-pub(crate) fn first_height_of(period: Period) -> Height {
-    Height::new(u64::from(period.0).saturating_mul(PERIOD_HEIGHTS))
-}
 
 /// An encoded row of the payload store.
 enum Row {
-    Block(BlockId, Vec<u8>),
-    Batch(BatchId, Arc<[u8]>),
+    Block(Height, BlockId, Vec<u8>),
+    Batch(Height, BatchId, Arc<[u8]>),
     Certificate(Height, Vec<u8>),
     EpochChange(Epoch, Vec<u8>),
 }
@@ -43,8 +31,8 @@ enum Row {
 impl Row {
     fn payload(&self) -> Payload<'_> {
         match self {
-            Self::Block(id, bytes) => Payload::Block(*id, bytes),
-            Self::Batch(id, bytes) => Payload::Batch(*id, bytes),
+            Self::Block(height, id, bytes) => Payload::Block(*height, *id, bytes),
+            Self::Batch(reg, id, bytes) => Payload::Batch(*reg, *id, bytes),
             Self::Certificate(height, bytes) => Payload::Certificate(*height, bytes),
             Self::EpochChange(epoch, bytes) => Payload::EpochChange(*epoch, bytes),
         }
@@ -52,8 +40,8 @@ impl Row {
 
     fn len(&self) -> usize {
         match self {
-            Self::Block(_, bytes) | Self::Certificate(_, bytes) | Self::EpochChange(_, bytes) => bytes.len(),
-            Self::Batch(_, bytes) => bytes.len(),
+            Self::Block(.., bytes) | Self::Certificate(_, bytes) | Self::EpochChange(_, bytes) => bytes.len(),
+            Self::Batch(.., bytes) => bytes.len(),
         }
     }
 }
@@ -69,9 +57,8 @@ pub(crate) fn run(shared: &Shared) {
             rows.extend(self::rows(next, &mut expired));
         }
         let payloads: Vec<_> = rows.iter().map(Row::payload).collect();
-        let period = period_of(shared.state.newest().height);
         let begin = Instant::now();
-        if shared.or_halt(shared.payload.put(period, &payloads)).is_none() {
+        if shared.or_halt(shared.payload.put(&payloads)).is_none() {
             return;
         }
         shared.metrics.payload_sync.observe(begin.elapsed().as_secs_f64());
@@ -84,8 +71,10 @@ pub(crate) fn run(shared: &Shared) {
 
 fn rows(write: PayloadWrite, expired: &mut Vec<BatchId>) -> Vec<Row> {
     match write {
-        PayloadWrite::Block(block) => vec![Row::Block(block.header.id(), encode_canonical(&*block))],
-        PayloadWrite::Batch(id, bytes) => vec![Row::Batch(id, bytes)],
+        PayloadWrite::Block(block) => {
+            vec![Row::Block(block.header.height, block.header.id(), encode_canonical(&*block))]
+        }
+        PayloadWrite::Batch(reg, id, bytes) => vec![Row::Batch(reg, id, bytes)],
         PayloadWrite::Certificate(certified, epoch_change) => {
             // The epoch change and its certificate share one atomic write, so a restart finds both or
             // neither.
@@ -104,11 +93,11 @@ fn rows(write: PayloadWrite, expired: &mut Vec<BatchId>) -> Vec<Row> {
 
 fn notify(shared: &Shared, row: &Row) {
     match row {
-        Row::Block(id, _) => {
+        Row::Block(_, id, _) => {
             shared.consensus.send(Input::Stored(*id));
             shared.apply.send(ApplyMsg::PayloadStored);
         }
-        Row::Batch(id, _) => shared.mempool.send(BatchInput::Written(*id).into()),
+        Row::Batch(_, id, _) => shared.mempool.send(BatchInput::Written(*id).into()),
         Row::Certificate(height, _) => shared.consensus.send(Input::CertificateStored(*height)),
         Row::EpochChange(..) => {}
     }

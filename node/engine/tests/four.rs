@@ -5,13 +5,13 @@
 mod common;
 
 use common::{CLIENT, Cluster, now};
+use cybermesh_consensus::retention::Retention;
 use cybermesh_engine::{NodeState, Submitter};
 use cybermesh_proto::consensus::ItemKind;
 use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
 use cybermesh_proto::message::pb::control::v1::{ChangeParameters, Parameter};
 use cybermesh_proto::peer::Kind;
 use cybermesh_proto::{Code, Height, TimeUs};
-use cybermesh_state::Period;
 
 fn run(test: impl AsyncFnOnce(&mut Cluster)) {
     let mut cluster = Cluster::start();
@@ -127,7 +127,9 @@ fn event_admitted_in_isolation_is_decided_after_restart() {
         cluster.set_isolated(0, true);
         let id = cluster.submit(0, 1).await;
         let payload = cluster.node(0).handle().payload.clone();
-        cluster.poll_until(|| !payload.batches_of(Period(0)).unwrap().is_empty()).await;
+        cluster
+            .poll_until(|| !payload.batches_between(Height::ZERO, Height::new(1024)).unwrap().is_empty())
+            .await;
         drop(payload);
         cluster.stop_node(0);
         cluster.set_isolated(0, false);
@@ -180,5 +182,32 @@ fn node_without_links_to_a_quorum_is_not_ready() {
         cluster.poll_until(|| alone(state())).await;
         cluster.link(0, 1, true);
         cluster.poll_until(|| state() == NodeState::Ready).await;
+    });
+}
+
+#[test]
+fn node_that_keeps_only_what_consensus_needs_restarts_and_votes() {
+    run(async |cluster| {
+        cluster.retention = Retention { bytes_max: Some(0), heights_min: 0, ..Retention::ARCHIVE };
+        cluster.stop_node(0);
+        cluster.start_node(0);
+        let archive = cluster.node(1).handle().state.clone();
+        let mut seq = 0;
+        let mut decide_event = async |cluster: &Cluster| {
+            seq += 1;
+            let id = cluster.submit(1, seq).await;
+            cluster.until(1, |_| archive.has_final_outcome(&id).unwrap()).await;
+        };
+        while cluster.node(0).handle().state.oldest_decision() < Height::new(5) {
+            decide_event(cluster).await;
+            assert!(archive.newest().height < Height::new(5000), "the node does not prune");
+        }
+        let first = archive.decision(Height::new(1)).unwrap().unwrap().block;
+        cluster.poll_until(|| !cluster.node(0).handle().payload.contains_block(&first).unwrap()).await;
+        cluster.stop_node(0);
+        cluster.stop_node(3);
+        cluster.start_node(0);
+        decide_event(cluster).await;
+        assert_eq!(archive.oldest(), Height::ZERO);
     });
 }

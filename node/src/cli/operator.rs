@@ -35,7 +35,7 @@ pub(super) struct Create {
     #[command(flatten)]
     request: Request,
     /// Lifetime of the rule, such as 90s, 30m, 12h or 7d.
-    #[arg(long, default_value = "1h", value_parser = duration_ms)]
+    #[arg(long, default_value = "1h", value_parser = crate::time::duration_ms)]
     ttl: u64,
     /// Priority from 0 to 1000. The higher priority wins, and deny wins a tie. Automatic rules have priority
     /// 100 by default.
@@ -301,13 +301,4 @@ impl OperatorSession {
             self.producer.seq = self.producer.seq.max(next);
         }
     }
-}
-
-fn duration_ms(text: &str) -> Result<u64, &'static str> {
-    for (unit, unit_ms) in [('s', 1000), ('m', 60_000), ('h', 3_600_000), ('d', 86_400_000)] {
-        if let Some(Ok(count @ 1..)) = text.strip_suffix(unit).map(str::parse::<u64>) {
-            return Ok(count.saturating_mul(unit_ms));
-        }
-    }
-    Err("write a positive whole number with a unit, such as 90s, 30m, 12h or 7d")
 }

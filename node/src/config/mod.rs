@@ -21,7 +21,7 @@ mod settings;
 mod value;
 
 pub use settings::{Admin, Api, Audit, Chain, Config, Core, KEYS, Kafka, Keys, Log, Network, Storage};
-pub use value::{Bounded, Form, Hex32, Host, Key, Levels, LogFormat, Origin, Pairs, Peers, Setting};
+pub use value::{Bounded, Form, Hex32, Host, Key, Levels, LogFormat, Origin, Pairs, Peers, Setting, Window};
 
 pub(crate) use layers::file_text;
 pub(crate) use nearest::nearest;

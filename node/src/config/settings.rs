@@ -5,9 +5,12 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use cybermesh_consensus::retention::{HEIGHTS_MIN, Retention};
 use cybermesh_proto::ChainId;
 
-use super::value::{Bounded, Form, Hex32, Host, Key, Levels, LogFormat, Origin, Pairs, Peers, Values};
+use super::value::{
+    Bounded, Form, Hex32, Host, Key, Levels, LogFormat, Origin, Pairs, Peers, Values, Window,
+};
 use crate::setup::SetupError;
 
 macro_rules! settings {
@@ -127,13 +130,27 @@ settings! {
         /// The number of rotated audit files to keep. Older files are deleted.
         files_kept: Bounded<1, 256> = "8";
     }
-    /// Memory of the stores.
+    /// Memory and disk space of the stores.
     storage: Storage {
         /// The block cache that all stores share, in MiB. The state tree may use an additional 75 % of this
         /// size.
         cache_mib: Bounded<8, 65_536> = "64";
         /// The write buffer of each store, in MiB.
         buffer_mib: Bounded<2, 4_096> = "32";
+        /// The time for which the node keeps blocks, certificates, attestations and past states. A peer that
+        /// is further behind needs a snapshot.
+        keep_blocks: Window = "1h";
+        /// The time for which the node keeps events, outcomes, decisions, audit leaves and outbound records.
+        /// Events stay at least as long as blocks. An archive node sets both windows to `forever`.
+        keep_events: Window = "30d";
+        /// The size of the data folder above which the oldest blocks and events are pruned early, in GiB.
+        /// Compaction can briefly use a fifth more.
+        max_gib: Option<Bounded<1, 1_048_576>> = "";
+        /// The time between two passes of the scrub, which checks every stored row. `forever` turns it off.
+        scrub_every: Window = "30d";
+        /// The free disk space below which the node refuses events, in MiB. Below a quarter of this value, the
+        /// node only answers reads. The default is 5 % of the disk, but at most 10,240.
+        reserve_mib: Option<Bounded<16, 16_777_216>> = "";
     }
     /// The timing of consensus. No value can break safety, but all nodes should use the same values.
     core: Core {
@@ -173,21 +190,37 @@ impl Config {
     }
 }
 
+impl Storage {
+    /// Converts the settings for pruning.
+    #[must_use]
+    pub fn retention(&self) -> Retention {
+        Retention {
+            blocks: self.keep_blocks.0,
+            events: self.keep_events.0,
+            bytes_max: self.max_gib.map(|gib| gib.get() << 30),
+            heights_min: HEIGHTS_MIN,
+        }
+    }
+}
+
 impl Core {
     /// Converts the settings for the consensus core. `anchor_lag` comes from the genesis.
     #[must_use]
     pub fn consensus_config(&self, anchor_lag: u32) -> cybermesh_consensus::Config {
         let ms = |number: u64| Duration::from_millis(number);
+        let defaults = cybermesh_consensus::Config::default();
         cybermesh_consensus::Config {
             base: ms(self.base_ms.get()),
             base_idle: ms(self.base_idle_ms.get()),
             timeout_max: ms(self.timeout_max_ms.get()),
             idle_block: ms(self.idle_block_ms.get()),
             settling_block: ms(self.settling_block_ms.get()),
+            // A leader with pending work must propose well before its view ends.
+            busy_block: defaults.busy_block.min(ms(self.base_ms.get() / 4)),
             resend: ms(self.resend_ms.get()),
             heartbeat: ms(self.heartbeat_ms.get()),
             anchor_lag: u64::from(anchor_lag),
-            ..cybermesh_consensus::Config::default()
+            ..defaults
         }
     }
 }

@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use cybermesh_proto::{ChainId, Code, Digest};
 use serde_json::{Value, json};
@@ -78,6 +79,10 @@ impl<const MIN: u64, const MAX: u64> Bounded<MIN, MAX> {
     }
 }
 
+/// The time for which a node keeps data. `None` means forever.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Window(pub Option<Duration>);
+
 /// 32 bytes, such as a network key.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Hex32(pub [u8; 32]);
@@ -127,6 +132,19 @@ impl<const MIN: u64, const MAX: u64> Setting for Bounded<MIN, MAX> {
 
     fn schema() -> Value {
         json!({ "type": "integer", "minimum": MIN, "maximum": MAX })
+    }
+}
+
+impl Setting for Window {
+    fn form() -> String {
+        "a duration, such as 90s, 30m, 12h or 7d, or forever".into()
+    }
+
+    fn parse(text: &str) -> Option<Self> {
+        if text == "forever" {
+            return Some(Self(None));
+        }
+        crate::time::duration_ms(text).ok().map(|ms| Self(Some(Duration::from_millis(ms))))
     }
 }
 

@@ -1,49 +1,47 @@
-//! Deletes old payload: whole periods, single batches and superseded certificates.
-
-use std::collections::BTreeSet;
+//! Deletes payload: everything below a height, and single batches.
 
 use cybermesh_proto::{BatchId, Digest, Height};
 
 use super::{
-    ARRIVALS, BATCH_KIND, BODY_KINDS, BodyKind, CERTIFICATES, KEY_VERSION, PERIODS, PayloadStore, Period,
-    arrival_key, body_key, chunks, index_key, number_key, write_body,
+    BATCH_KIND, BLOCK_KIND, BODIES, BodyKind, HEIGHTS, PayloadStore, body_key, chunks, index_key, list_key,
+    listed_id, number_key,
 };
-use crate::db::Batch;
 use crate::error::StateError;
 use crate::failpoints::{self, Failpoint};
 
-/// One write batch handles at most about 4 MiB or 4,096 rows, which keeps each sync short.
-const STEP_BYTES: usize = 4 * 1024 * 1024;
-const STEP_ROWS: usize = 4096;
+/// One step drops at most 1,024 bodies, because a put, and thus a vote, may wait for the step.
+const STEP_BODIES: usize = 1024;
 
 impl PayloadStore {
-    /// Drops every body that arrived before `period`. Bodies listed in `keep` move into `period` instead.
+    /// Takes one step towards dropping the blocks and certificates below `blocks`, and the batches whose
+    /// registry height is below `batches`. Returns whether more steps are needed.
     ///
-    /// The first step rewrites the retained bodies and deletes the index entries of the others. The second
-    /// step deletes the key ranges. Each step is durable. A crash between the steps leaves unindexed bodies,
-    /// which the next call drops.
-    pub fn drop_below(&self, period: Period, keep: &BTreeSet<Digest>) -> Result<(), StateError> {
+    /// Bodies expire only after the deletion of their index entries is durable, so a crash leaves no entry
+    /// without a body. Epoch changes contain their own certificates and stay verifiable.
+    pub fn drop_below(&self, blocks: Height, batches: Height) -> Result<bool, StateError> {
+        let more_blocks = self.unindex_below(BLOCK_KIND, blocks)?;
+        let more_batches = self.unindex_below(BATCH_KIND, batches)?;
+        self.db.delete_expired_files(number_key)?;
+        Ok(more_blocks || more_batches)
+    }
+
+    fn unindex_below(&self, kind: BodyKind, floor: Height) -> Result<bool, StateError> {
         let _guard = self.write_lock.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
-        let below = [&[KEY_VERSION], period.0.to_be_bytes().as_slice()].concat();
+        let from = list_key(kind, self.db.expired.get(kind.floor), &Digest::ZERO);
+        let mut rows = self.db.scan(&BODIES, &from, &list_key(kind, floor, &Digest::ZERO))?;
         let mut batch = self.db.batch();
-        let mut rows = 0;
-        for row in self.db.scan(&ARRIVALS, &[KEY_VERSION], &below)? {
+        for row in rows.by_ref().take(STEP_BODIES) {
             let (key, _) = row?;
-            let (arrived, kind, id) = arrival(&key)
-                .ok_or_else(|| StateError::damaged(ARRIVALS.name, &key, "invalid arrival key"))?;
-            self.move_or_unindex(&mut batch, arrived, kind, &id, keep.contains(&id).then_some(period))?;
-            rows += 1;
-            if rows == STEP_ROWS || batch.size_in_bytes() >= STEP_BYTES {
-                rows = 0;
-                self.db.write(std::mem::replace(&mut batch, self.db.batch()))?;
-                failpoints::hit(Failpoint::Pruning);
-            }
+            batch.delete(&HEIGHTS, &index_key(kind, &listed_id(&key)?));
+            batch.delete(&BODIES, &key);
         }
-        self.db.write(batch)?;
-        for kind in BODY_KINDS {
-            self.db.drop_range(&kind.family, &[KEY_VERSION], &below)?;
+        let next = rows.next().map(|row| listed_height(&row?.0)).transpose()?;
+        if batch.len() > 0 {
+            self.db.write(batch)?;
+            failpoints::hit(Failpoint::Pruning);
         }
-        self.db.drop_range(&ARRIVALS, &[KEY_VERSION], &below)
+        self.db.expired.raise(kind.floor, next.unwrap_or(floor));
+        Ok(next.is_some())
     }
 
     /// Drops individual batches that no block can include. A batch that is not stored is skipped.
@@ -51,47 +49,18 @@ impl PayloadStore {
         let _guard = self.write_lock.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
         let mut batch = self.db.batch();
         for BatchId(id) in ids {
-            let Some(period) = self.period(BATCH_KIND, id)? else { continue };
-            chunks::remove(&mut batch, &self.db, &body_key(period, id))?;
-            batch.delete(&PERIODS, &index_key(BATCH_KIND, id));
-            batch.delete(&ARRIVALS, &arrival_key(period, BATCH_KIND, id));
+            let Some(height) = self.height(BATCH_KIND, id)? else { continue };
+            chunks::remove(&mut batch, &self.db, &body_key(height, id))?;
+            batch.delete(&HEIGHTS, &index_key(BATCH_KIND, id));
+            batch.delete(&BODIES, &list_key(BATCH_KIND, height, id));
         }
         self.db.write(batch)
     }
-
-    /// Moves a body to the period `into`, or deletes its index entry if `into` is `None`. A body that has
-    /// already moved is skipped.
-    fn move_or_unindex(
-        &self,
-        batch: &mut Batch<'_>,
-        arrived: Period,
-        kind: BodyKind,
-        id: &Digest,
-        into: Option<Period>,
-    ) -> Result<(), StateError> {
-        if self.period(kind, id)? != Some(arrived) {
-            return Ok(());
-        }
-        match into {
-            Some(period) => {
-                let bytes = self.body_at(kind, arrived, id)?;
-                write_body(batch, kind, period, id, &bytes);
-            }
-            None => batch.delete(&PERIODS, &index_key(kind, id)),
-        }
-        Ok(())
-    }
-
-    /// Drops the decision certificates below `height`. Epoch changes contain their own certificates and stay
-    /// verifiable.
-    pub fn drop_certificates_below(&self, height: Height) -> Result<(), StateError> {
-        self.db.drop_range(&CERTIFICATES, &[KEY_VERSION], &number_key(height.get()))
-    }
 }
 
-fn arrival(key: &[u8]) -> Option<(Period, BodyKind, Digest)> {
-    let (period, rest) = key.get(1..)?.split_first_chunk::<4>()?;
-    let (number, id) = rest.split_first()?;
-    let kind = BODY_KINDS.into_iter().find(|kind| kind.number == *number)?;
-    Some((Period(u32::from_be_bytes(*period)), kind, Digest::from_slice(id)?))
+/// Decodes the height in a [`list_key`].
+fn listed_height(key: &[u8]) -> Result<Height, StateError> {
+    let height = key.get(2..).and_then(<[u8]>::first_chunk);
+    let height = height.ok_or_else(|| StateError::damaged(BODIES.name, key, "invalid height"))?;
+    Ok(Height::new(u64::from_be_bytes(*height)))
 }

@@ -24,9 +24,10 @@ use cybermesh_proto::wire::{List, Wire, decode_canonical, encode_canonical};
 use cybermesh_proto::{BatchId, Count, Height};
 use serde::{Deserialize, Serialize};
 
-use super::{ITEMS, StateReader, check_height, keys};
+use super::{ITEMS, StateReader, keys};
 use crate::bytes::{Reader, put_bytes, put_varint};
 use crate::error::{StateError, ensure_equal};
+use crate::expiry::Floor;
 
 /// The location and outcome of a decided item.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -120,7 +121,7 @@ impl StateReader {
         if height == Height::ZERO {
             return Ok(Vec::new());
         }
-        let (batches, runs) = self.runs(height)?;
+        let (batches, runs) = self.runs(Floor::Journal, height)?;
         let mut items = Vec::new();
         for run in runs {
             let damaged = || StateError::damaged(ITEMS.name, &keys::at(height), "no such batch");
@@ -137,25 +138,19 @@ impl StateReader {
 
     /// Returns one item of a block without listing the others, or `None` if `index` is out of range.
     pub fn item(&self, height: Height, index: u32) -> Result<Option<ItemEntry>, StateError> {
-        let (batches, runs) = self.runs(height)?;
+        let (batches, runs) = self.runs(Floor::Journal, height)?;
         Ok(find(&batches, &runs, index))
     }
 
     /// Returns the batch references of a block in order.
     pub fn batches(&self, height: Height) -> Result<Vec<BatchRef>, StateError> {
-        Ok(self.runs(height)?.0)
+        Ok(self.runs(Floor::Decisions, height)?.0)
     }
 
-    fn runs(&self, height: Height) -> Result<(Vec<BatchRef>, Vec<OutcomeRun>), StateError> {
-        check_height(height, self.oldest_journal(), self.head().height)?;
+    fn runs(&self, floor: Floor, height: Height) -> Result<(Vec<BatchRef>, Vec<OutcomeRun>), StateError> {
         let key = keys::at(height);
-        let row =
-            self.db.get_required(&ITEMS, &key).map_err(|cause| self.or_journal_pruned(height, cause))?;
+        let row = self.retained(floor, height, || self.db.get_required(&ITEMS, &key))?;
         decode(&row).ok_or_else(|| StateError::damaged(ITEMS.name, &key, "invalid item list"))
-    }
-
-    pub(super) fn or_journal_pruned(&self, height: Height, cause: StateError) -> StateError {
-        check_height(height, self.oldest_journal(), self.head().height).err().unwrap_or(cause)
     }
 }
 
@@ -183,7 +178,8 @@ impl StateReader {
         for (index, item) in (0..).zip(self.items(height)?) {
             let from = match batches.entry(item.batch.id) {
                 Entry::Occupied(known) => known.into_mut(),
-                Entry::Vacant(new) => new.insert(load_batch(&key, &item.batch, &load)?),
+                Entry::Vacant(new) => new
+                    .insert(self.retained(Floor::Journal, height, || load_batch(&key, &item.batch, &load))?),
             };
             let found = from.items.get(item.index_in_batch as usize);
             let found =

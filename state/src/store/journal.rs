@@ -10,6 +10,8 @@
 //! The first entry is therefore the authoritative one, however often the item was batched. The case and
 //! subject indexes have one row per value and block, which lists delta-encoded item indices.
 
+use std::ops::RangeInclusive;
+
 use cybermesh_executor::applied::DecidedItem;
 use cybermesh_proto::{Class, Code, Height, ItemId};
 
@@ -133,23 +135,35 @@ impl StateReader {
     /// The first final outcome and its duplicates follow, and then the attempts without a final outcome,
     /// newest first.
     pub fn positions_of(&self, id: &ItemId) -> Result<Vec<ItemPosition>, StateError> {
-        let from = keys::key(&[id.0.as_bytes()]);
-        let below = keys::key(&[id.0.as_bytes(), &[OPEN + 1]]);
-        let mut positions = Vec::new();
-        for row in self.db.scan(&EVENTS, &from, &below)?.take(COPIES_MAX) {
-            let (key, _) = row?;
-            positions.push(
-                position(&key)
-                    .ok_or_else(|| StateError::damaged(EVENTS.name, &key, "invalid item position"))?,
-            );
-        }
-        Ok(positions)
+        self.positions(id, REDRIVEN..=OPEN, COPIES_MAX)
     }
 
     /// Returns whether the item has a final outcome in a block that the journal retains.
     pub fn has_final_outcome(&self, id: &ItemId) -> Result<bool, StateError> {
-        let [from, below] = [FINAL, OPEN].map(|kind| keys::key(&[id.0.as_bytes(), &[kind]]));
-        Ok(self.db.first(&EVENTS, &from, &below)?.is_some())
+        Ok(!self.positions(id, FINAL..=FINAL, 1)?.is_empty())
+    }
+
+    /// Returns up to `limit` retained positions of an item that have one of the tags.
+    fn positions(
+        &self,
+        id: &ItemId,
+        tags: RangeInclusive<u8>,
+        limit: usize,
+    ) -> Result<Vec<ItemPosition>, StateError> {
+        let [from, below] = [*tags.start(), tags.end() + 1].map(|tag| keys::key(&[id.0.as_bytes(), &[tag]]));
+        let mut positions = Vec::new();
+        for row in self.db.scan(&EVENTS, &from, &below)? {
+            let (key, _) = row?;
+            let position = position(&key)
+                .ok_or_else(|| StateError::damaged(EVENTS.name, &key, "invalid item position"))?;
+            if position.height >= self.oldest_journal() {
+                positions.push(position);
+            }
+            if positions.len() == limit {
+                break;
+            }
+        }
+        Ok(positions)
     }
 
     /// Returns a page of the items with this correlation ID, starting at `from`.
@@ -181,11 +195,17 @@ impl StateReader {
         limit: usize,
     ) -> Result<Page, StateError> {
         ensure_within("page size", limit, PAGE_MAX)?;
-        let from = from.unwrap_or(ItemPosition { height: Height::ZERO, index: 0 });
-        let first = keys::key(&[name, &from.height.get().to_be_bytes()]);
-        let below = keys::key(&[name, &[0xff; 8]]);
+        let height = from.map_or_else(|| self.oldest_journal(), |from| from.height);
+        let first = keys::key(&[name, &height.get().to_be_bytes()]);
+        let rows = self.db.scan(family, &first, &keys::key(&[name, &[0xff; 8]]))?;
+        // The scan pins its files, so it sees all rows from the floor that is read after it has begun.
+        let oldest = self.oldest_journal();
+        let from = from.unwrap_or(ItemPosition { height: oldest, index: 0 });
+        if from.height < oldest {
+            return Err(StateError::Pruned { height, oldest });
+        }
         let mut page = Page::default();
-        for row in self.db.scan(family, &first, &below)? {
+        for row in rows {
             let (key, list) = row?;
             let damaged = || StateError::damaged(family.name, &key, "invalid posting list");
             let height = key.get(name.len() + 1..).and_then(|height| height.try_into().ok());

@@ -16,6 +16,7 @@ use super::{OUTBOX, RUNS, StateReader, keys};
 use crate::bytes::{Reader, put_bytes, put_varint};
 use crate::db::Batch;
 use crate::error::{StateError, ensure_equal, ensure_within};
+use crate::expiry::Floor;
 use crate::frontier;
 
 /// An outbox leaf and its position in the chain.
@@ -39,10 +40,20 @@ pub(super) fn put(batch: &mut Batch<'_>, height: Height, leaves: &[OutboundRow])
     for leaf in leaves {
         runs.entry((leaf.topic, leaf.partition)).or_insert((leaf.seq, leaf.seq)).1 = leaf.seq;
     }
-    for ((topic, partition), (first, last)) in runs {
-        let row = [height.get().to_be_bytes(), last.to_be_bytes()].concat();
-        batch.put(&RUNS, &run_key(topic, partition, first), &row);
+    for (partition, seqs) in runs {
+        put_run(batch, height, partition, seqs);
     }
+}
+
+/// Records that a block produced the sequence numbers `first..=last` of a partition.
+pub(super) fn put_run(
+    batch: &mut Batch<'_>,
+    height: Height,
+    (topic, partition): (u16, u32),
+    (first, last): (u64, u64),
+) {
+    let row = [height.get().to_be_bytes(), last.to_be_bytes()].concat();
+    batch.put(&RUNS, &run_key(topic, partition, first), &row);
 }
 
 /// The height of a block and the last sequence number that it produced for a partition.
@@ -108,11 +119,10 @@ pub(super) fn decode(key: &[u8], row: &[u8]) -> Result<Vec<OutboundRow>, StateEr
 }
 
 impl StateReader {
-    /// Returns the outbound leaves of a block in order. The list is empty if the block has no leaves or they
-    /// were pruned.
+    /// Returns the outbound leaves of a block in order. The list is empty if the block has no leaves.
     pub fn outbox(&self, height: Height) -> Result<Vec<OutboxLeaf>, StateError> {
         let key = keys::at(height);
-        let Some(row) = self.db.get(&OUTBOX, &key)? else {
+        let Some(row) = self.retained(Floor::Journal, height, || self.db.get(&OUTBOX, &key))? else {
             return Ok(Vec::new());
         };
         let leaves = (0..).zip(decode(&key, &row)?);
@@ -121,7 +131,7 @@ impl StateReader {
 
     /// Returns the first height at or above `height` that has retained outbound leaves.
     pub fn outbox_from(&self, height: Height) -> Result<Option<Height>, StateError> {
-        let found = self.db.first(&OUTBOX, &keys::at(height), keys::END)?;
+        let found = self.db.first(&OUTBOX, &keys::at(height.max(self.oldest_journal())), keys::END)?;
         let height = |key: &[u8]| Some(Height::new(u64::from_be_bytes(key.get(1..)?.try_into().ok()?)));
         match found {
             None => Ok(None),
@@ -131,7 +141,7 @@ impl StateReader {
         }
     }
 
-    /// Returns up to `limit` leaves of a partition with sequence numbers above `seq`, in order.
+    /// Returns up to `limit` retained leaves of a partition with sequence numbers above `seq`, in order.
     pub fn outbox_above(
         &self,
         topic: u16,
@@ -148,7 +158,12 @@ impl StateReader {
         let mut found = Vec::new();
         for row in self.db.scan(&RUNS, &first, &end)? {
             let (key, row) = row?;
-            let leaves = self.outbox(run(&key, &row)?.height)?;
+            let leaves = match self.outbox(run(&key, &row)?.height) {
+                Err(StateError::Pruned { .. }) if found.is_empty() => continue,
+                // The rows of a commit are visible a moment before its head.
+                Err(StateError::Ahead { .. }) => break,
+                leaves => leaves?,
+            };
             let of_partition = |leaf: &OutboxLeaf| {
                 leaf.row.topic == topic && leaf.row.partition == partition && leaf.row.seq > seq
             };

@@ -1,260 +1,158 @@
 //! Pruning, which deletes only data that no retained height needs.
 //!
-//! - **State.** Pruning deletes the nodes and versions on the stale lists up to the horizon. Age alone is not
-//!   enough, because a node from height 1 can still be part of the current tree. The roots from the horizon
-//!   onward remain.
-//! - **Journal.** Pruning deletes outcomes, indexes, attestations and event log leaves below the horizon.
-//!   Decisions, the history, the audit log and the upper levels of every log remain forever.
-//! - **Outbox.** Pruning deletes blocks, oldest first, until it reaches an unconfirmed leaf.
+//! - **Past states.** Pruning deletes the nodes and values on the stale lists up to the floor. Age alone is
+//!   not enough, because a node from height 1 can still be part of the current tree.
+//! - **Rows with a height in their key** [expire](crate::expiry), so a higher floor is their whole deletion.
+//! - **Numbered rows** (audit leaves, leaf tiles, outbound sequence numbers) are deleted by range, once per
+//!   tile of heights. The upper tiles of the logs remain forever.
 //!
-//! The floor (the oldest retained height) is raised durably before the first deletion, so a partly pruned
-//! height never looks complete after a crash. The next call deletes the remaining rows.
+//! A step writes its floors and deletions atomically, so a crash never leaves a partly pruned height.
 
-use cybermesh_executor::applied::OutboundRow;
 use cybermesh_proto::Height;
-use cybermesh_proto::state_proof::key_hash;
-use std::collections::BTreeMap;
-use std::sync::atomic::Ordering;
+use cybermesh_proto::consensus::Decision;
 
-use super::keys::{self, key};
 use super::tiles::TILE;
-use super::{
-    ATTESTATIONS, CASES, EVENTS, GONE, ITEMS, Log, MARKS, NODES, OUTBOX, RUNS, STALE, SUBJECTS, StateStore,
-    TILES, VALUES, journal, outbox,
-};
-use crate::bytes::Reader;
+use super::{AUDIT, Log, RUNS, STALE, StateReader, StateStore, TILES, floors, keys, outbox};
 use crate::db::Batch;
 use crate::error::StateError;
+use crate::expiry::{Floor, leading_height};
 use crate::failpoints::{self, Failpoint};
 use crate::family::Family;
+use crate::payload::PayloadStore;
 
-/// One write batch has at most 4,096 deletions, which keeps each sync short.
-const STEP_ROWS: usize = 4096;
-
-/// The confirmed position of an outbound partition.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Cursor {
-    /// The index of the topic among the outbound topics.
-    pub topic: u16,
-    /// The partition number.
-    pub partition: u32,
-    /// The newest confirmed sequence number.
-    pub seq: u64,
-}
+/// A step ends with the height that brings it to 1,024 deletions, because the next commit waits for the step.
+const STEP_ROWS: usize = 1024;
 
 /// The bounds below which pruning may delete data.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Horizon<'a> {
+pub struct Horizon {
     /// The oldest height whose rows have to be readable and provable.
     pub state: Height,
-    /// The oldest height whose outcomes and journal must be retained.
+    /// The oldest height whose outcomes, audit leaves and outbound leaves must be retained. The journal stays
+    /// at least as long as the state.
     pub journal: Height,
-    /// The confirmed position of each outbound partition.
-    pub confirmed: &'a [Cursor],
-}
-
-/// The amounts of data that one call pruned.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Pruned {
-    /// The number of deleted tree nodes.
-    pub nodes: u64,
-    /// The number of deleted value versions.
-    pub versions: u64,
-    /// The number of deleted journal rows.
-    pub journal_rows: u64,
-    /// The number of blocks whose outbox was deleted.
-    pub outbox: u64,
-}
-
-/// Collects deletions and writes them in batches of [`STEP_ROWS`].
-struct DeleteBatcher<'a> {
-    store: &'a StateStore,
-    batch: Batch<'a>,
-    rows: usize,
-    /// The keys of deleted tree nodes, to be removed from the cache.
-    nodes: Vec<Vec<u8>>,
-}
-
-impl<'a> DeleteBatcher<'a> {
-    fn new(store: &'a StateStore) -> Self {
-        Self { store, batch: store.reader.db.batch(), rows: 0, nodes: Vec::new() }
-    }
-
-    fn delete(&mut self, family: &Family, key: &[u8]) -> Result<(), StateError> {
-        self.batch.delete(family, key);
-        self.rows += 1;
-        if self.rows >= STEP_ROWS { self.write() } else { Ok(()) }
-    }
-
-    fn write(&mut self) -> Result<(), StateError> {
-        let db = &self.store.reader.db;
-        self.rows = 0;
-        db.write(std::mem::replace(&mut self.batch, db.batch()))?;
-        self.store.reader.nodes.remove(&std::mem::take(&mut self.nodes));
-        failpoints::hit(Failpoint::Pruning);
-        Ok(())
-    }
 }
 
 impl StateStore {
-    /// Deletes the data below `horizon`. The newest height is always retained.
-    pub fn prune(&mut self, horizon: &Horizon<'_>) -> Result<Pruned, StateError> {
-        let newest = self.reader.head().height;
-        for height in [horizon.state, horizon.journal] {
-            if height > newest {
-                return Err(StateError::Ahead { height, newest });
+    /// Prunes up to `horizon` without a pause.
+    pub fn prune(&mut self, horizon: &Horizon) -> Result<(), StateError> {
+        while self.prune_step(horizon)? {}
+        Ok(())
+    }
+
+    /// Raises the floors towards `horizon` with one small write, and returns whether more steps are needed. A
+    /// floor never falls, and the newest height is always retained.
+    pub fn prune_step(&mut self, horizon: &Horizon) -> Result<bool, StateError> {
+        let reader = &self.reader;
+        super::check_height(horizon.state.max(horizon.journal), Height::ZERO, reader.head().height)?;
+        let before = Floor::ALL.map(|floor| reader.floors.get(floor));
+        let mut batch = reader.db.batch();
+        let nodes = reader.prune_states(&mut batch, horizon.state)?;
+        reader.prune_journal(&mut batch, horizon.journal.min(reader.oldest()))?;
+        let after = Floor::ALL.map(|floor| reader.floors.get(floor));
+        if after != before {
+            floors::put(&mut batch, after);
+            reader.db.write(batch)?;
+            failpoints::hit(Failpoint::Pruning);
+            reader.nodes.remove(&nodes);
+            reader.expire();
+        }
+        Ok(reader.oldest() < horizon.state)
+    }
+}
+
+impl StateReader {
+    /// Takes one step towards dropping the payload and the files of pruned heights, and returns whether more
+    /// steps are needed. A block can order a batch up to `batch_lifetime` heights above its registry height.
+    ///
+    /// The call follows the floors that are on disk, so any thread may make it at any time.
+    pub fn reclaim(&self, payload: &PayloadStore, batch_lifetime: u64) -> Result<bool, StateError> {
+        self.db.delete_expired_files(keys::number)?;
+        let batches = self.db.expired.get(Floor::Journal).get().saturating_sub(batch_lifetime);
+        payload.drop_below(self.db.expired.get(Floor::State), Height::new(batches))
+    }
+
+    /// Deletes the nodes and values that became stale at the next heights. Returns the keys of the nodes.
+    fn prune_states(&self, batch: &mut Batch<'_>, horizon: Height) -> Result<Vec<Vec<u8>>, StateError> {
+        let mut nodes = Vec::new();
+        for row in self.db.scan(&STALE, &keys::at(self.oldest().next()), &keys::at(horizon.next()))? {
+            let (key, list) = row?;
+            let height = leading_height(&key)
+                .ok_or_else(|| StateError::damaged(STALE.name, &key, "invalid height"))?;
+            if height > self.oldest() && batch.len() >= STEP_ROWS {
+                return Ok(nodes);
             }
+            self.floors.raise(Floor::State, height);
+            nodes.extend(self.delete_stale(batch, &key, &list)?);
         }
-        let mut pruned = Pruned::default();
-        self.raise_floors(horizon)?;
-        self.prune_state(&mut pruned)?;
-        self.prune_journal(&mut pruned)?;
-        self.prune_outbox(horizon.confirmed, &mut pruned)?;
-        Ok(pruned)
+        self.floors.raise(Floor::State, horizon);
+        Ok(nodes)
     }
 
-    /// Raises the floors, first in memory for readers and then on disk. A floor never decreases.
-    fn raise_floors(&self, horizon: &Horizon<'_>) -> Result<(), StateError> {
-        let floors = &self.reader.floors;
-        floors.state.fetch_max(horizon.state.get(), Ordering::SeqCst);
-        floors.journal.fetch_max(horizon.journal.get(), Ordering::SeqCst);
-        let mut batch = self.reader.db.batch();
-        batch.put(&MARKS, keys::FLOOR_STATE, &self.reader.oldest().get().to_be_bytes());
-        batch.put(&MARKS, keys::FLOOR_JOURNAL, &self.reader.oldest_journal().get().to_be_bytes());
-        self.reader.db.write(batch)
-    }
-
-    /// Deletes the nodes and versions that became stale at or below the floor. No retained height refers to
-    /// them.
-    fn prune_state(&self, pruned: &mut Pruned) -> Result<(), StateError> {
-        let below = keys::at(self.reader.oldest().next());
-        let mut deletes = DeleteBatcher::new(self);
-        for row in self.reader.db.scan(&STALE, keys::START, &below)? {
-            let (name, list) = row?;
-            let damaged = || StateError::damaged(STALE.name, &name, "invalid stale list");
-            let height = name.get(1..9).and_then(|height| height.try_into().ok()).ok_or_else(damaged)?;
-            let height = Height::new(u64::from_be_bytes(height));
-            let mut reader = Reader::new(&list);
-            while !reader.is_empty() {
-                let (kind, bytes) = reader.varint().zip(reader.bytes()).ok_or_else(damaged)?;
-                match kind {
-                    0 => {
-                        deletes.nodes.push(bytes.to_vec());
-                        deletes.delete(&NODES, &key(&[bytes]))?;
-                        pruned.nodes += 1;
-                    }
-                    1 => pruned.versions += self.prune_versions(&mut deletes, bytes, height, false)?,
-                    2 => pruned.versions += self.prune_versions(&mut deletes, bytes, height, true)?,
-                    _ => return Err(damaged()),
-                }
-            }
-            deletes.delete(&STALE, &name)?;
-        }
-        deletes.write()
-    }
-
-    /// Deletes the versions of a key that are older than `height`, and the version at `height` if it is a
-    /// tombstone.
-    fn prune_versions(
-        &self,
-        deletes: &mut DeleteBatcher<'_>,
-        name: &[u8],
-        height: Height,
-        is_tombstone: bool,
-    ) -> Result<u64, StateError> {
-        let hashed = key_hash(name);
-        let mut versions = 0;
-        // The versions of a key sort newest first.
-        let from = keys::value(&hashed, height);
-        for row in self.reader.db.scan(&VALUES, &from, &keys::value_end(&hashed))? {
-            let (version, _) = row?;
-            if version != from || is_tombstone {
-                deletes.delete(&VALUES, &version)?;
-                versions += 1;
-            }
-        }
-        if is_tombstone && self.is_deleted_since(&hashed, height)? {
-            deletes.delete(&GONE, &key(&[name]))?;
-        }
-        Ok(versions)
-    }
-
-    /// Returns whether a key that was deleted at `height` has no later version.
-    fn is_deleted_since(&self, hashed: &cybermesh_proto::Digest, height: Height) -> Result<bool, StateError> {
-        let newest = self.reader.db.first(&VALUES, &key(&[hashed.as_bytes()]), &keys::value_end(hashed))?;
-        Ok(newest.is_none_or(|(version, _)| keys::value_since(&version).is_some_and(|since| since <= height)))
-    }
-
-    fn prune_journal(&self, pruned: &mut Pruned) -> Result<(), StateError> {
-        let floor = self.reader.oldest_journal();
-        let db = &self.reader.db;
-        db.drop_range(&ITEMS, keys::START, &keys::at(floor))?;
-        db.drop_range(&ATTESTATIONS, keys::START, &keys::at(floor))?;
-        if let Some(decision) =
-            floor.get().checked_sub(1).map(Height::new).map(|last| self.reader.decision(last))
+    fn prune_journal(&self, batch: &mut Batch<'_>, floor: Height) -> Result<(), StateError> {
+        let last = Height::new(floor.get().saturating_sub(1));
+        if last.get() / TILE > self.oldest_decision().get() / TILE
+            && let Some(decision) = self.decision(last)?
         {
-            // Pruning deletes only whole tiles, because proofs still read the tile that contains the floor.
-            let leaves = decision?.map_or(0, |decision| decision.event_log.size.get());
-            let from = keys::tile(Log::Events as u8, 0, 0);
-            let below = keys::tile(Log::Events as u8, 0, leaves - leaves % TILE);
-            db.drop_range(&TILES, &from, &below)?;
-        }
-        let mut deletes = DeleteBatcher::new(self);
-        let of_identity: fn(&[u8]) -> Option<Height> =
-            |key| journal::position(key).map(|position| position.height);
-        let of_posting: fn(&[u8]) -> Option<Height> = |key| {
-            let height = key.get(key.len().checked_sub(8)?..)?.try_into().ok()?;
-            Some(Height::new(u64::from_be_bytes(height)))
-        };
-        for (family, height_of) in [(&EVENTS, of_identity), (&CASES, of_posting), (&SUBJECTS, of_posting)] {
-            for row in db.scan(family, keys::START, keys::END)? {
-                let (name, _) = row?;
-                let height = height_of(&name)
-                    .ok_or_else(|| StateError::damaged(family.name, &name, "invalid height"))?;
-                if height < floor {
-                    deletes.delete(family, &name)?;
-                    pruned.journal_rows += 1;
-                }
+            self.prune_logs(batch, &decision)?;
+            for ((topic, partition), newest) in &self.head().seqs {
+                self.prune_runs(batch, (*topic, *partition), *newest, floor)?;
             }
         }
-        deletes.write()
+        self.floors.raise(Floor::Journal, floor);
+        self.floors.raise(Floor::Decisions, last);
+        Ok(())
     }
 
-    fn prune_outbox(&self, confirmed: &[Cursor], pruned: &mut Pruned) -> Result<(), StateError> {
-        let confirmed: BTreeMap<_, _> =
-            confirmed.iter().map(|cursor| ((cursor.topic, cursor.partition), cursor.seq)).collect();
-        let is_confirmed =
-            |row: &OutboundRow| confirmed.get(&(row.topic, row.partition)).is_some_and(|seq| row.seq <= *seq);
-        let db = &self.reader.db;
-        let mut floor = self.reader.head().height.next();
-        for row in db.scan(&OUTBOX, keys::START, keys::END)? {
-            let (name, leaves) = row?;
-            if !outbox::decode(&name, &leaves)?.iter().all(is_confirmed) {
-                let height = name.get(1..).and_then(|height| height.try_into().ok());
-                let height =
-                    height.ok_or_else(|| StateError::damaged(OUTBOX.name, &name, "invalid height"))?;
-                floor = Height::new(u64::from_be_bytes(height));
-                break;
-            }
-            pruned.outbox += 1;
-        }
-        let mut deletes = DeleteBatcher::new(self);
-        for (topic, partition) in self.reader.head().seqs.keys() {
-            let start = keys::partition(*topic, *partition);
-            let end = keys::prefix_end(&start);
-            // The newest row of a partition remains, because startup reads the last sequence number from it.
-            let Some((last, _)) = db.last(&RUNS, &start, &end)? else {
-                continue;
-            };
-            for row in db.scan(&RUNS, &start, &last)? {
-                let (name, run) = row?;
-                if outbox::run(&name, &run)?.height >= floor {
-                    break;
+    /// Deletes the audit leaves up to `last`, and the leaf tiles that no later proof reads.
+    fn prune_logs(&self, batch: &mut Batch<'_>, last: &Decision) -> Result<(), StateError> {
+        let tile_of = |log: Log, leaf: u64| keys::tile(log as u8, 0, leaf - leaf % TILE);
+        let mut delete_tiles =
+            |log, below| self.delete_rows(batch, &TILES, &tile_of(log, 0), &tile_of(log, below));
+        delete_tiles(Log::History, last.height.get())?;
+        // The startup checks read the newest leaf hash.
+        let leaves = last.audit_log.size.get();
+        delete_tiles(Log::Audit, leaves.saturating_sub(1))?;
+        self.delete_rows(batch, &AUDIT, keys::START, &keys::number(leaves))
+    }
+
+    /// Deletes the runs of a partition below `floor`, except for the last of them. Startup reads the newest
+    /// sequence number from that run if no other run follows.
+    fn prune_runs(
+        &self,
+        batch: &mut Batch<'_>,
+        (topic, partition): (u16, u32),
+        newest: u64,
+        floor: Height,
+    ) -> Result<(), StateError> {
+        let key_of = |seq| outbox::run_key(topic, partition, seq);
+        let mut last_pruned = key_of(0);
+        let mut seqs = 0..newest + 1;
+        while !seqs.is_empty() {
+            let middle = seqs.start.midpoint(seqs.end);
+            match self.db.first(&RUNS, &key_of(middle), &key_of(seqs.end))? {
+                Some((key, row)) if outbox::run(&key, &row)?.height < floor => {
+                    seqs.start = outbox::run(&key, &row)?.last.max(middle) + 1;
+                    last_pruned = key;
                 }
-                deletes.delete(&RUNS, &name)?;
+                _ => seqs.end = middle,
             }
         }
-        deletes.write()?;
-        db.drop_range(&OUTBOX, keys::START, &keys::at(floor))
+        self.delete_rows(batch, &RUNS, &key_of(0), &last_pruned)
+    }
+
+    /// Deletes the rows with `from <= key < below`. The tombstone begins at the first such row, because
+    /// overlapping range tombstones slow down every read.
+    fn delete_rows(
+        &self,
+        batch: &mut Batch<'_>,
+        family: &Family,
+        from: &[u8],
+        below: &[u8],
+    ) -> Result<(), StateError> {
+        if let Some((first, _)) = self.db.first(family, from, below)? {
+            batch.delete_range(family, &first, below);
+        }
+        Ok(())
     }
 }

@@ -15,11 +15,9 @@ use crate::frontier::{Frontier, TILE_BITS, TileHash, split_point};
 /// The number of hashes in a tile (256).
 pub(super) const TILE: u64 = 1 << TILE_BITS;
 
-/// The three Merkle logs of the chain.
+/// The two Merkle logs of the chain.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Log {
-    /// The log of all decided events.
-    Events = 0,
     /// The log of all audit leaves.
     Audit = 1,
     /// The log of all decision hashes. The genesis hash is leaf 0.
@@ -48,7 +46,6 @@ impl StateReader {
     pub fn log_size(&self, log: Log) -> u64 {
         let head = self.head();
         match log {
-            Log::Events => head.events.size(),
             Log::Audit => head.audit.size(),
             Log::History => head.history.size(),
         }
@@ -181,17 +178,20 @@ impl StateReader {
             found.extend(bytes.chunks_exact(32).filter_map(Digest::from_slice));
         }
         let wanted = found.get((low - start) as usize..(high - start) as usize);
-        wanted.map(<[Digest]>::to_vec).ok_or_else(|| self.missing_hashes_error(log, level, low))
+        match wanted {
+            Some(hashes) => Ok(hashes.to_vec()),
+            None if self.precedes_journal(log, level, start)? => Err(self.before_journal()),
+            None => Err(StateError::damaged(TILES.name, &keys::tile(log as u8, level, low), "missing row")),
+        }
     }
 
-    /// Returns the error for missing hashes. Event leaves are pruned with the journal, while any other gap
-    /// means corruption.
-    fn missing_hashes_error(&self, log: Log, level: u8, index: u64) -> StateError {
-        let height = self.oldest_journal();
-        let oldest = self.oldest_journal();
-        if log == Log::Events && level == 0 && height.get() > 0 {
-            return StateError::Pruned { height, oldest };
-        }
-        StateError::damaged(TILES.name, &keys::tile(log as u8, level, index), "missing row")
+    /// Returns whether all leaves of the tile at `start` are older than the journal. Pruning deletes such
+    /// tiles at level 0, and a store from a snapshot lacks them at every level.
+    pub(super) fn precedes_journal(&self, log: Log, level: u8, start: u64) -> Result<bool, StateError> {
+        let oldest = match log {
+            Log::Audit => self.oldest_audit_leaf()?,
+            Log::History => self.oldest_journal().get(),
+        };
+        Ok((start + TILE).saturating_mul(TILE.saturating_pow(level.into())) <= oldest)
     }
 }

@@ -1,0 +1,92 @@
+//! Rows that expire when a floor passes their height.
+//!
+//! Pruning writes no tombstones for these rows. A compaction filter drops them, and a table file that contains
+//! only expired rows is deleted without being read. Tombstones would make each new file overlap all older
+//! files, so compaction would rewrite the whole window again and again.
+//!
+//! Expired rows stay on disk for a while, with gaps. Every reader must therefore check the floor.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use cybermesh_proto::Height;
+use rocksdb::{CompactionDecision, Options};
+
+use crate::family::Family;
+
+/// A kind of data that has its own oldest retained height.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Floor {
+    /// Past states, attestations, blocks and certificates.
+    State,
+    /// Outcomes, their indexes, batches, and audit and outbound leaves.
+    Journal,
+    /// Decisions, headers and batch references.
+    Decisions,
+}
+
+impl Floor {
+    pub(crate) const ALL: [Self; 3] = [Self::State, Self::Journal, Self::Decisions];
+}
+
+/// A height for each [`Floor`]. Clones share the heights.
+#[derive(Clone, Default)]
+pub(crate) struct Floors(Arc<[AtomicU64; 3]>);
+
+impl Floors {
+    pub(crate) fn get(&self, floor: Floor) -> Height {
+        Height::new(self.cell(floor).load(Ordering::SeqCst))
+    }
+
+    /// Raises a floor. A lower height has no effect.
+    pub(crate) fn raise(&self, floor: Floor, height: Height) {
+        self.cell(floor).fetch_max(height.get(), Ordering::SeqCst);
+    }
+
+    fn cell(&self, floor: Floor) -> &AtomicU64 {
+        let [state, journal, decisions] = &*self.0;
+        match floor {
+            Floor::State => state,
+            Floor::Journal => journal,
+            Floor::Decisions => decisions,
+        }
+    }
+}
+
+/// The position of the height in the keys of a family.
+#[derive(Clone, Copy)]
+pub(crate) enum HeightAt {
+    /// The height follows the layout version, so whole files expire.
+    Start,
+    /// The function finds the height.
+    Other(fn(&[u8]) -> Option<Height>),
+}
+
+/// A family whose rows expire below a floor.
+#[derive(Clone, Copy)]
+pub(crate) struct Expiry(pub(crate) Family, pub(crate) Floor, pub(crate) HeightAt);
+
+impl Expiry {
+    /// Makes compaction drop the rows below the floor in `expired`.
+    pub(crate) fn set_filter(self, options: &mut Options, expired: Floors) {
+        let Self(_, floor, position) = self;
+        let height_of = match position {
+            HeightAt::Start => leading_height,
+            HeightAt::Other(find) => find,
+        };
+        options.set_compaction_filter("expiry", move |_: u32, key: &[u8], _: &[u8]| match height_of(key) {
+            Some(height) if height < expired.get(floor) => CompactionDecision::Remove,
+            _ => CompactionDecision::Keep,
+        });
+    }
+}
+
+/// Decodes the height that follows the layout version of a key.
+pub(crate) fn leading_height(key: &[u8]) -> Option<Height> {
+    Some(Height::new(u64::from_be_bytes(*key.get(1..)?.first_chunk()?)))
+}
+
+/// Decodes the height at the end of a key.
+pub(crate) fn trailing_height(key: &[u8]) -> Option<Height> {
+    Some(Height::new(u64::from_be_bytes(*key.last_chunk()?)))
+}

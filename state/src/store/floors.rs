@@ -1,0 +1,103 @@
+//! The oldest retained heights, as readers see them.
+//!
+//! Pruning raises a floor before any row below it can vanish. A read that finds its height retained after it
+//! has finished has therefore seen complete data.
+//!
+//! Decisions reach further back than the journal. The decision before the journal says where the retained
+//! audit leaves begin, and a store from a snapshot has recent decisions but no journal.
+
+use cybermesh_proto::{Height, TimeUs};
+
+use super::{MARKS, StateReader, keys};
+use crate::db::{Batch, Db};
+use crate::error::StateError;
+use crate::expiry::{Floor, Floors};
+
+const KEYS: [&[u8]; 3] = [keys::FLOOR_STATE, keys::FLOOR_JOURNAL, keys::FLOOR_DECISIONS];
+
+/// Writes the floors of the state, the journal and the decisions.
+pub(crate) fn put(batch: &mut Batch<'_>, heights: [Height; 3]) {
+    for (key, height) in KEYS.into_iter().zip(heights) {
+        batch.put(&MARKS, key, &height.get().to_be_bytes());
+    }
+}
+
+/// Reads the stored floors.
+pub(super) fn read(db: &Db) -> Result<Floors, StateError> {
+    let floors = Floors::default();
+    for (key, floor) in KEYS.into_iter().zip(Floor::ALL) {
+        let row = db.get_required(&MARKS, key)?;
+        let height = row.try_into().map_err(|_| StateError::damaged(MARKS.name, key, "invalid height"))?;
+        floors.raise(floor, Height::new(u64::from_be_bytes(height)));
+    }
+    Ok(floors)
+}
+
+impl StateReader {
+    /// The oldest height whose rows can be read and proven.
+    #[must_use]
+    pub fn oldest(&self) -> Height {
+        self.floors.get(Floor::State)
+    }
+
+    /// The oldest height whose outcomes, audit leaves and outbound leaves are kept.
+    #[must_use]
+    pub fn oldest_journal(&self) -> Height {
+        self.floors.get(Floor::Journal)
+    }
+
+    /// The oldest height whose decision, header and batch references are kept.
+    #[must_use]
+    pub fn oldest_decision(&self) -> Height {
+        self.floors.get(Floor::Decisions)
+    }
+
+    /// Returns the time of the retained block that is nearest to `height`, or zero before the first block.
+    pub fn time_of(&self, height: Height) -> Result<TimeUs, StateError> {
+        let mut height = height.max(Height::new(1)).min(self.head().height);
+        loop {
+            match self.decision(height) {
+                Err(StateError::Pruned { oldest, .. }) => height = oldest,
+                result => return Ok(result?.map_or(TimeUs::ZERO, |decision| decision.time_us)),
+            }
+        }
+    }
+
+    /// Runs a read at `height`, unless the height is pruned before or during the read.
+    pub(super) fn retained<T>(
+        &self,
+        floor: Floor,
+        height: Height,
+        read: impl FnOnce() -> Result<T, StateError>,
+    ) -> Result<T, StateError> {
+        let check = || super::check_height(height, self.floors.get(floor), self.head().height);
+        check()?;
+        let result = read();
+        check()?;
+        result
+    }
+
+    /// Returns the error for a log entry that precedes the journal. The height of such an entry is unknown.
+    pub(super) fn before_journal(&self) -> StateError {
+        let oldest = self.oldest_journal();
+        StateError::Pruned { height: Height::new(oldest.get().saturating_sub(1)), oldest }
+    }
+
+    /// Returns the index of the oldest retained audit leaf.
+    pub fn oldest_audit_leaf(&self) -> Result<u64, StateError> {
+        loop {
+            let journal = self.oldest_journal();
+            match self.decision(Height::new(journal.get().saturating_sub(1))) {
+                Err(StateError::Pruned { .. }) if self.oldest_journal() > journal => {}
+                result => return Ok(result?.map_or(0, |decision| decision.audit_log.size.get())),
+            }
+        }
+    }
+
+    /// Lets the rows below the floors expire. The floors must be on disk.
+    pub(super) fn expire(&self) {
+        for floor in Floor::ALL {
+            self.db.expired.raise(floor, self.floors.get(floor));
+        }
+    }
+}

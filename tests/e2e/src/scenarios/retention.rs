@@ -1,0 +1,156 @@
+//! Keeps nodes with short windows, or with a size limit, under a steady load.
+//!
+//! **Checks**: the data folders stop growing, or stay near their limit. A pruned event gives 410 and a kept
+//! event 200. All nodes restart from their pruned stores and agree. With Kafka, the saved topics verify after
+//! all validators were replaced twice.
+
+use std::time::{Duration, Instant};
+
+use cybermesh_proto::consensus::ItemKind;
+use tokio::process::Command;
+use tokio::time::interval;
+
+use crate::error::ensure;
+use crate::load::Load;
+use crate::operator::{get, metric};
+use crate::{Plan, TestCluster, TestError, saved};
+
+/// The largest allowed ratio of the late size to the early size, and of any size to the limit.
+const RATIO_MAX: f64 = 1.2;
+/// The sampling interval.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The events in flight for each session, enough to keep the rate during a view change.
+const IN_FLIGHT: usize = 500;
+const MIB: f64 = 1024.0 * 1024.0;
+
+/// The parameters of a run.
+#[derive(clap::Args, Clone, Copy, Debug)]
+pub struct Options {
+    /// The duration of the load in seconds. The default is 600, or 1800 with a size limit.
+    #[arg(long)]
+    seconds: Option<u64>,
+    /// The rate in events per second.
+    #[arg(long, default_value_t = 200)]
+    rate: u64,
+    /// Uses this size limit and the default windows, instead of windows of 20 s and 60 s.
+    #[arg(long)]
+    max_gib: Option<u32>,
+}
+
+impl Options {
+    /// Returns the command line that repeats the run.
+    #[must_use]
+    pub fn arguments(self) -> String {
+        let limit = self.max_gib.map(|gib| format!(" --max-gib {gib}")).unwrap_or_default();
+        format!("retention --seconds {} --rate {}{limit}", self.duration().as_secs(), self.rate)
+    }
+
+    fn duration(self) -> Duration {
+        Duration::from_secs(self.seconds.unwrap_or(if self.max_gib.is_some() { 1800 } else { 600 }))
+    }
+}
+
+/// The results of a run, each with its name.
+pub type Report = Vec<(&'static str, String)>;
+
+/// Runs the load and the checks.
+pub async fn run(plan: &Plan, options: Options) -> Result<Report, TestError> {
+    let mut plan = plan.clone();
+    let mut set = |name: &str, value: &str| plan.settings.push((name.to_owned(), value.to_owned()));
+    // The captured messages of a long run would fill the disk.
+    set("log.capture", "");
+    if let Some(gib) = options.max_gib {
+        set("storage.max_gib", &gib.to_string());
+    } else {
+        set("storage.keep_blocks", "20s");
+        set("storage.keep_events", "60s");
+    }
+    TestCluster::run(&plan, async |cluster| scenario(cluster, options).await).await
+}
+
+async fn scenario(cluster: &mut TestCluster, options: Options) -> Result<Report, TestError> {
+    let mut load = Load::paced(cluster, IN_FLIGHT, options.rate)?;
+    load.await_events(cluster, 1).await?;
+    let first = newest_event(cluster).await?;
+    expect_status(cluster, &first, 200).await?;
+    let mut report = Report::new();
+    for peaks in watch(cluster, options.duration()).await? {
+        report.push(("data folder", check_sizes(&peaks, options.max_gib)?));
+    }
+    expect_status(cluster, &first, 410).await?;
+    let newest = newest_event(cluster).await?;
+    expect_status(cluster, &newest, 200).await?;
+    let oldest = metric(cluster, 0, r#"cybermesh_storage_oldest_height{window="events"}"#).await?;
+    report.push(("heights pruned", format!("{oldest} of {}", cluster.height().await)));
+
+    cluster.kill_all()?;
+    cluster.start_all()?;
+    cluster.ready().await?;
+    load.await_events(cluster, options.rate).await?;
+    load.finish().await?;
+    cluster.check_agreement().await?;
+    expect_status(cluster, &first, 410).await?;
+    report.push(("events with an outcome", load.done().to_string()));
+    if cluster.brokers.is_some() {
+        report.push(("saved topics", saved::verify_after_replacements(cluster).await?));
+    }
+    Ok(report)
+}
+
+/// Returns for each node the largest size of its data folder in each tenth of `time`, in MiB.
+async fn watch(cluster: &mut TestCluster, time: Duration) -> Result<Vec<[f64; 10]>, TestError> {
+    let started = Instant::now();
+    let mut ticks = interval(POLL_INTERVAL);
+    let mut peaks = vec![[0.0_f64; 10]; cluster.n()];
+    for tenth in 0..10_u8 {
+        while started.elapsed() < time * u32::from(tenth + 1) / 10 {
+            ticks.tick().await;
+            cluster.check_alive()?;
+            for (node, peaks) in cluster.local.nodes.iter().zip(&mut peaks) {
+                // `du` fails if a file vanishes during its walk, but still prints the sum.
+                let output = Command::new("du").arg("-sB1").arg(node.home.join("data")).output().await?;
+                let output = String::from_utf8_lossy(&output.stdout);
+                let bytes = output.split_whitespace().next().unwrap_or_default().parse::<f64>();
+                if let Some(peak) = peaks.get_mut(usize::from(tenth)) {
+                    *peak = peak.max(bytes.map_err(std::io::Error::other)? / MIB);
+                }
+            }
+        }
+    }
+    Ok(peaks)
+}
+
+/// Compares the peak with the limit or, without a limit, the tenths 8 to 10 with the tenths 3 to 5.
+fn check_sizes(peaks: &[f64; 10], max_gib: Option<u32>) -> Result<String, TestError> {
+    let largest = |peaks: &[f64]| peaks.iter().copied().fold(0.0, f64::max);
+    let ratio = match max_gib {
+        Some(gib) => largest(peaks) / (1024.0 * f64::from(gib)),
+        None => largest(&peaks[7..]) / largest(&peaks[2..5]),
+    };
+    let line = format!("ratio {ratio:.2}, peaks {peaks:.0?} MiB");
+    ensure(ratio <= RATIO_MAX, || format!("a data folder is too large: {line}"))?;
+    Ok(line)
+}
+
+/// Returns the HTTP path of the newest event, once all nodes have certified it.
+async fn newest_event(cluster: &mut TestCluster) -> Result<String, TestError> {
+    let newest = cluster.check_agreement().await?.height.get();
+    let mut client = cluster.client().await?;
+    for height in (1..=newest).rev() {
+        let items = client.block(height, 0, 100).await?.items;
+        if let Some(leaf) = items.iter().find(|leaf| leaf.item.kind() == ItemKind::Event) {
+            return Ok(format!("/v1/events/{}", leaf.item.identity().map_err(std::io::Error::other)?));
+        }
+    }
+    Err(TestError::Violation("no block contains an event".into()))
+}
+
+async fn expect_status(cluster: &TestCluster, path: &str, status: u16) -> Result<(), TestError> {
+    for node in &cluster.local.nodes {
+        let line = get(node.plan.http, path).await?.next_line().await?.unwrap_or_default();
+        ensure(line.starts_with(&format!("HTTP/1.1 {status}")), || {
+            format!("{} answers {path} with `{line}` instead of {status}", node.plan.name)
+        })?;
+    }
+    Ok(())
+}
