@@ -4,22 +4,22 @@
 //! [`apply`] only reads the store. The caller persists the result, so a crash during execution changes
 //! nothing.
 
-use cybermesh_proto::audit::{AuditEntry, AuditLeaf, EventLeaf};
+use cybermesh_proto::audit::{AuditEntry, AuditLeaf};
 use cybermesh_proto::consensus::{Decision, Header, LogState, Outbox, ValidatorSet};
 use cybermesh_proto::keys::SignatureCheck;
 use cybermesh_proto::merkle::{Frontier, leaf_hash, leaf_hash_of, root_of};
 use cybermesh_proto::wire::encode_canonical;
 use cybermesh_proto::{Class, Code, Count, DecisionHash, Digest, Height, ItemId, TimeUs};
 
-use crate::applied::{Applied, DecidedItem, OutboundRow, Quarantined, SearchKeys, Writes};
+use crate::applied::{Applied, DecidedItem, OutboundRow, Quarantined, Replaced, SearchKeys, Writes};
 use crate::chain::{Chain, Topic};
-use crate::context::{BlockContext, EventLogEntry, PendingRecord};
+use crate::context::{BlockContext, PendingRecord};
 use crate::decoded::{Content, DecodedEvent};
 pub use crate::decoded::{DecodedBatch, DecodedItem};
 use crate::rows::{LogRow, Logs, RecentRoots, Space, keys};
 use crate::tree::{TreeStore, next_version};
 use crate::view::{View, ViewError};
-use crate::{event, finding, governance, members, outbound, publisher, redrive, rule};
+use crate::{event, finding, governance, members, outbound, publisher, redrive, rule, sweep};
 
 /// The result of the previous block, on which the next block builds.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -53,7 +53,7 @@ pub fn apply<S: View + TreeStore>(
     batches: &[DecodedBatch],
 ) -> Result<Applied, ViewError> {
     if header.height != parent.height.next() {
-        return Err(ViewError(format!(
+        return Err(ViewError::Fault(format!(
             "block {} does not follow the applied height {}",
             header.height, parent.height
         )));
@@ -71,7 +71,6 @@ pub fn apply<S: View + TreeStore>(
         history_root: executed.history_root,
         tx: executed.tx,
         state_root: tree.root,
-        event_log: executed.event_log,
         audit_log: executed.audit_log,
         outbox: executed.outbox,
         validator_set_hash: executed.set_hash,
@@ -82,9 +81,9 @@ pub fn apply<S: View + TreeStore>(
         decision,
         next: executed.next,
         writes: executed.writes,
+        replaced: executed.replaced,
         tree,
         items: executed.items,
-        event_leaves: executed.event_leaves,
         audit_leaves: executed.audit_leaves,
         outbound: executed.outbound,
         quarantines: executed.quarantines,
@@ -116,18 +115,58 @@ pub fn simulate(
     Ok(Simulated { codes, writes: executed.writes })
 }
 
+/// The part of a block's result that consensus needs for the next blocks. [`Applied`] has the same fields.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Outlook {
+    /// The validators of the next epoch, if the block ends its epoch.
+    pub next: Option<ValidatorSet>,
+    /// The quarantines that can still affect leader selection.
+    pub quarantines: Vec<Quarantined>,
+    /// The earliest time at which a rule expires or the publisher's term ends.
+    pub due: Option<TimeUs>,
+}
+
+/// Derives the outlook from the rows *after* the block with this header. A node that starts from a snapshot
+/// therefore need not take these values from a peer.
+pub fn outlook(
+    view: &dyn View,
+    chain: &Chain,
+    signatures: &dyn SignatureCheck,
+    header: &Header,
+) -> Result<Outlook, ViewError> {
+    let mut ctx = BlockContext::new(chain, signatures, view, header)?;
+    let set = current_set(&mut ctx)?;
+    look_ahead(&mut ctx, &set, &publisher::seqs_of(chain, view, header.epoch)?)
+}
+
+fn look_ahead(
+    ctx: &mut BlockContext<'_>,
+    set: &ValidatorSet,
+    heads: &publisher::Seqs,
+) -> Result<Outlook, ViewError> {
+    let next = members::next_set(ctx, set)?;
+    let quarantines = members::prune_and_list_quarantines(ctx, next.as_ref().unwrap_or(set))?;
+    let due = earliest(rule::next_due(ctx)?, publisher::next_due(ctx, heads)?);
+    Ok(Outlook { next, quarantines, due })
+}
+
+fn current_set(ctx: &mut BlockContext<'_>) -> Result<ValidatorSet, ViewError> {
+    let epoch = ctx.epoch;
+    let set = members::set_of(ctx, epoch)?.map(|row| row.set);
+    set.ok_or_else(|| ViewError::Fault(format!("the state has no validators of epoch {epoch}")))
+}
+
 /// The result of a block before the Merkle tree is updated.
 struct Executed {
     items: Vec<DecidedItem>,
     writes: Writes,
+    replaced: Replaced,
     next: Option<ValidatorSet>,
     set_hash: Digest,
     history_root: Digest,
     tx: LogState,
-    event_log: LogState,
     audit_log: LogState,
     outbox: Outbox,
-    event_leaves: Vec<Digest>,
     audit_leaves: Vec<Vec<u8>>,
     outbound: Vec<OutboundRow>,
     quarantines: Vec<Quarantined>,
@@ -149,6 +188,7 @@ fn execute(
     governance::prune(&mut ctx)?;
     let (items, tx) = execute_items(&mut ctx, batches)?;
     publish_scores(&mut ctx)?;
+    sweep::run(&mut ctx)?;
     finish(ctx, parent, batches, items, tx)
 }
 
@@ -206,23 +246,11 @@ fn record_fault(ctx: &mut BlockContext<'_>, item: &DecodedItem) -> Result<Code, 
     Ok(Code::ExecutorFault)
 }
 
-/// Queues the event log entry and the outbound records for an item's outcome.
+/// Queues the outbound records for an event's outcome.
 fn record_outcome(ctx: &mut BlockContext<'_>, item: &DecodedItem, code: Code) {
-    let index = Count::new(ctx.index.into());
-    match &item.content {
-        Content::Event(_) => {
-            let topics = event::topics(code);
-            if !topics.is_empty() {
-                ctx.event_log.push(EventLogEntry { id: item.id, code, index });
-            }
-            ctx.records
-                .extend(topics.iter().map(|topic| PendingRecord::Item { topic: *topic, index: ctx.index }));
-        }
-        Content::Redrive(redrive) if code == Code::RedriveApplied => {
-            let origin = redrive.origin().map_or(item.id, |origin| origin.id());
-            ctx.event_log.push(EventLogEntry { id: origin, code, index });
-        }
-        _ => {}
+    if let Content::Event(_) = &item.content {
+        let index = ctx.index;
+        ctx.records.extend(event::topics(code).iter().map(|&topic| PendingRecord::Item { topic, index }));
     }
 }
 
@@ -266,11 +294,9 @@ fn finish(
 ) -> Result<Executed, ViewError> {
     let mut logs: Logs = ctx.state.get_required::<Logs>(&keys::single(Space::Logs))?.clone();
     let mut history = frontier(&logs.history)?;
-    let mut events = frontier(&logs.events)?;
     let mut audit = frontier(&logs.audit)?;
     history.append(parent.decision.0.as_bytes());
     let before = log_state(&audit);
-    let event_leaves = log_events(&ctx, &mut events, &mut logs.events.last);
     let audit_leaves = log_audit(&mut ctx, &mut audit, &mut logs.audit.last);
     let recent = RecentRoots {
         height: ctx.height,
@@ -282,7 +308,6 @@ fn finish(
     };
     ctx.state.put(keys::recent(ctx.height), recent)?;
     logs.history = LogRow::of(&history, parent.decision.0);
-    logs.events = LogRow::of(&events, logs.events.last);
     logs.audit = LogRow::of(&audit, logs.audit.last);
     ctx.state.put(keys::single(Space::Logs), logs)?;
 
@@ -290,31 +315,29 @@ fn finish(
     let now_ms = ctx.now_ms;
     let epoch = ctx.epoch;
     let item_leaf = |topic, index| item_leaf(batches, &items, topic, index, now_ms);
-    let numbered = outbound::number_leaves(ctx.chain, &mut ctx.state, epoch, records, item_leaf)?;
+    let numbered =
+        outbound::number_leaves(ctx.chain, &mut ctx.state, epoch, parent.decision, records, item_leaf)?;
     let heads = publisher::to_seqs(&numbered.heads);
     let heads_before = publisher::seqs_of(ctx.chain, ctx.state.view, epoch)?;
     publisher::update_cursors(&mut ctx, &heads_before, &heads)?;
 
-    let set = members::set_of(&mut ctx, epoch)?.map(|row| row.set);
-    let set = set.ok_or_else(|| ViewError(format!("the state has no validators of epoch {epoch}")))?;
-    let next = members::next_set(&mut ctx, &set)?;
-    let quarantines = members::prune_and_list_quarantines(&mut ctx, next.as_ref().unwrap_or(&set))?;
-    let due = earliest(rule::next_due(&mut ctx)?, publisher::next_due(&mut ctx, &heads)?);
+    let set = current_set(&mut ctx)?;
+    let Outlook { next, quarantines, due } = look_ahead(&mut ctx, &set, &heads)?;
+    let (writes, replaced) = ctx.state.writes();
     Ok(Executed {
         items,
         next,
         set_hash: set.hash(),
         history_root: history.root(),
         tx,
-        event_log: log_state(&events),
         audit_log: log_state(&audit),
         outbox: numbered.outbox,
-        event_leaves,
         audit_leaves,
         outbound: numbered.rows,
         quarantines,
         due,
-        writes: ctx.state.writes(),
+        writes,
+        replaced,
     })
 }
 
@@ -339,20 +362,6 @@ fn item_leaf(
     }
 }
 
-fn log_events(ctx: &BlockContext<'_>, log: &mut Frontier, last: &mut Digest) -> Vec<Digest> {
-    let mut hashes = Vec::with_capacity(ctx.event_log.len());
-    for one in &ctx.event_log {
-        let id = one.id;
-        let outcome = one.code.number();
-        let height = ctx.height;
-        let index = one.index;
-        *last = leaf_hash_of(&EventLeaf { previous: *last, id, outcome, height, index });
-        log.append_hash(*last);
-        hashes.push(*last);
-    }
-    hashes
-}
-
 /// Appends the block's audit entries to the hash-chained audit log and queues their records.
 fn log_audit(ctx: &mut BlockContext<'_>, log: &mut Frontier, last: &mut Digest) -> Vec<Vec<u8>> {
     let mut leaves = Vec::with_capacity(ctx.audit.len());
@@ -370,7 +379,7 @@ fn log_audit(ctx: &mut BlockContext<'_>, log: &mut Frontier, last: &mut Digest) 
 }
 
 fn frontier(row: &LogRow) -> Result<Frontier, ViewError> {
-    row.frontier().ok_or_else(|| ViewError("the frontier of a log is damaged".into()))
+    row.frontier().ok_or_else(|| ViewError::Fault("the frontier of a log is damaged".into()))
 }
 
 fn log_state(log: &Frontier) -> LogState {

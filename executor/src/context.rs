@@ -11,7 +11,7 @@ use cybermesh_proto::event::{Demand, SignedEvent};
 use cybermesh_proto::genesis::Reach;
 use cybermesh_proto::keys::SignatureCheck;
 use cybermesh_proto::wire::Text;
-use cybermesh_proto::{Code, Count, Epoch, Height, ItemId, Kid, TimeUs};
+use cybermesh_proto::{Code, Epoch, Height, ItemId, Kid, TimeUs};
 
 use crate::chain::{Chain, Topic};
 use crate::parameters::Parameters;
@@ -52,13 +52,6 @@ pub(crate) struct EventContext<'e> {
     pub(crate) subject: &'e Subject,
 }
 
-/// An entry that the block will append to the event log.
-pub(crate) struct EventLogEntry {
-    pub(crate) id: ItemId,
-    pub(crate) code: Code,
-    pub(crate) index: Count,
-}
-
 /// The state and the pending output of the block being executed.
 pub(crate) struct BlockContext<'a> {
     pub(crate) chain: &'a Chain,
@@ -76,7 +69,8 @@ pub(crate) struct BlockContext<'a> {
     pub(crate) index: u32,
     pub(crate) records: Vec<PendingRecord>,
     pub(crate) audit: Vec<AuditEntry>,
-    pub(crate) event_log: Vec<EventLogEntry>,
+    /// The number of findings that were added to a score.
+    pub(crate) findings: usize,
     /// Subjects whose score may have moved.
     pub(crate) touched: BTreeSet<Subject>,
     /// Topics and partitions whose confirmed cursor may have moved.
@@ -118,7 +112,7 @@ impl<'a> BlockContext<'a> {
             index: 0,
             records: Vec::new(),
             audit: Vec::new(),
-            event_log: Vec::new(),
+            findings: 0,
             touched: BTreeSet::new(),
             reported: BTreeSet::new(),
         })
@@ -132,7 +126,7 @@ impl<'a> BlockContext<'a> {
         self.state.begin();
         let records = self.records.len();
         let audit = self.audit.len();
-        let event_log = self.event_log.len();
+        let findings = self.findings;
         EXECUTING_ITEM.set(true);
         let done = catch_unwind(AssertUnwindSafe(|| work(self)));
         EXECUTING_ITEM.set(false);
@@ -142,7 +136,7 @@ impl<'a> BlockContext<'a> {
         self.state.roll_back();
         self.records.truncate(records);
         self.audit.truncate(audit);
-        self.event_log.truncate(event_log);
+        self.findings = findings;
         self.parameters = self.state.parameters()?;
         Ok(None)
     }
@@ -153,7 +147,7 @@ impl<'a> BlockContext<'a> {
         // The view does not contain the changes of this block yet.
         let key = keys::administrators(self.height);
         let fresh = self.state.get::<Administrators>(&key)?.cloned();
-        fresh.or(found).ok_or_else(|| ViewError("the state has no administrators".into()))
+        fresh.or(found).ok_or_else(|| ViewError::Fault("the state has no administrators".into()))
     }
 }
 

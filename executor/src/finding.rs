@@ -39,6 +39,7 @@ pub(crate) fn apply(ctx: &mut BlockContext<'_>, input: &EventContext<'_>, produc
     };
     let at = event.created_at_ms.min(ctx.now_ms);
     record.add(contributor, input.id, weight, at, ctx.now_ms, ctx.parameters.half_life_ms);
+    ctx.findings = ctx.findings.saturating_add(1);
     update_automatic_rule(ctx, input.subject, &record)?;
     ctx.state.put(key, record)?;
     Ok(Code::EventApplied)
@@ -154,7 +155,7 @@ pub(crate) fn apply_verdict(
     let Some(position) = record.find(event) else {
         return Ok(if record.folded { Code::VerdictTooOld } else { Code::VerdictUnknown });
     };
-    let missing = || ViewError("a contribution refers to a missing contributor".into());
+    let missing = || ViewError::Fault("a contribution refers to a missing contributor".into());
     let contributor = record.contributor_of(position).cloned().ok_or_else(missing)?;
     if contributor.kid == analyst.kid {
         return Ok(Code::VerdictOwn);

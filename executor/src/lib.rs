@@ -56,7 +56,7 @@
 //! |---|---|
 //! | [`block`], `decoded`, `context`, [`applied`] | the entry point, with its input, working state and result |
 //! | `event`, [`window`], `marks` | the checks of an event, and replay protection |
-//! | `finding`, [`score`], [`subject`] | findings, verdicts and scores |
+//! | `finding`, [`score`], [`subject`], `sweep` | findings, verdicts and scores, and the deletion of old subjects |
 //! | `rule`, [`protected`] | rules, and the subjects that no rule may deny |
 //! | `governance`, [`registry`], `members` | changes of keys, administrators and validators |
 //! | [`redrive`] | retries of rejected events |
@@ -102,8 +102,10 @@ mod state;
 pub mod subject;
 #[cfg(any(test, feature = "suite"))]
 pub mod suite;
+mod sweep;
 pub mod tree;
 pub mod view;
 pub mod window;
 
 pub use context::{administrators_at, is_executing_item};
+pub use marks::is_used_by;

@@ -29,7 +29,7 @@ pub(crate) const BP_SCALE: u64 = 10_000;
 /// The fixed-point scale of the product over all producers.
 const BP_SCALE_SQUARED: u64 = BP_SCALE * BP_SCALE;
 /// The number of half-lives after which a weight of 10,000 reaches 0.
-const HALVINGS_MAX: u64 = 14;
+pub(crate) const HALVINGS_MAX: u64 = 14;
 /// The width of a score band, in basis points. A consumer's extrapolation is off by less than one band.
 const BAND: u16 = 500;
 /// The maximum length of a published projection. Every score reaches 0 after 14 half-lives.
@@ -82,6 +82,8 @@ pub struct Contribution {
 /// The state row of a subject.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize_tuple, Deserialize_tuple)]
 pub struct ScoreRow {
+    /// The block time at which the last finding was added. No contribution or residue has a later time.
+    pub last_finding_ms: u64,
     /// The contributing producers, sorted by key id. The list rarely changes, so clones of the row share it.
     #[serde(deserialize_with = "shared")]
     pub contributors: Arc<Vec<Contributor>>,
@@ -159,6 +161,7 @@ impl ScoreRow {
             self.fold(now_ms, half_life_ms);
         }
         let contributor = self.insert_contributor(contributor);
+        self.last_finding_ms = now_ms;
         let at_ms = at_ms.min(now_ms);
         self.contributions.push(Contribution {
             contributor,
@@ -376,7 +379,7 @@ impl PublishedScore {
 
 impl Wire for ScoreRow {
     const NAME: &'static str = "score row";
-    /// The size limit: 64 contributors of at most 104 bytes, 64 contributions of at most 51 bytes, and 96
+    /// The size limit: 64 contributors of at most 104 bytes, 64 contributions of at most 51 bytes, and 105
     /// other bytes.
     const BYTES_MAX: usize = 12 * 1024;
 

@@ -1,6 +1,6 @@
-//! The leaves of the tamper-evident audit log and event log.
+//! The leaves of the tamper-evident audit log.
 //!
-//! Each log is an RFC 6962 tree. Each leaf also contains the hash of the previous leaf, so a missing leaf is
+//! The log is an RFC 6962 tree. Each leaf also contains the hash of the previous leaf, so a missing leaf is
 //! detectable without the tree.
 
 use serde_tuple::{Deserialize_tuple, Serialize_tuple};
@@ -167,33 +167,4 @@ impl Wire for AuditLeaf {
         let known = self.version == Self::VERSION;
         ensure(known, Code::WireVersion, || format!("unsupported audit leaf version {}", self.version).into())
     }
-}
-
-/// A leaf of the event log: one for each event with a final outcome.
-#[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize_tuple, Deserialize_tuple)]
-pub struct EventLeaf {
-    /// The hash of the previous leaf, or zeros for the first leaf.
-    pub previous: Digest,
-    /// The event.
-    pub id: ItemId,
-    /// The number of the outcome code.
-    pub outcome: u16,
-    /// The height of the deciding block.
-    pub height: Height,
-    /// The event's index in that block.
-    pub index: Count,
-}
-
-impl EventLeaf {
-    /// The hash in the log.
-    #[must_use]
-    pub fn hash(&self) -> Digest {
-        leaf_hash(&encode_canonical(self))
-    }
-}
-
-impl Wire for EventLeaf {
-    const NAME: &'static str = "event leaf";
-    /// The limit covers two hashes and three numbers.
-    const BYTES_MAX: usize = 128;
 }

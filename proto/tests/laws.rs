@@ -21,7 +21,7 @@ prop_compose! {
     fn decision()(
         (chain, block, previous, history_root) in (digest(), digest(), digest(), digest()),
         (epoch, height, time_us, count) in any::<(u64, u64, u64, u64)>(),
-        (tx, event_log, audit_log) in (log_state(), log_state(), log_state()),
+        (tx, audit_log) in (log_state(), log_state()),
         (state_root, heads_hash, set, next) in (digest(), digest(), digest(), digest()),
         protocol_version in any::<u32>(),
     ) -> Decision {
@@ -36,9 +36,8 @@ prop_compose! {
             history_root,
             tx,
             state_root,
-            event_log,
             audit_log,
-            outbox: Outbox { count: Count::new(count), root: tx.root, heads_hash },
+            outbox: Outbox { count: Count::new(count), root: tx.root, heads_hash, previous: DecisionHash(set) },
             validator_set_hash: set,
             next_validator_set_hash: next,
             protocol_version,

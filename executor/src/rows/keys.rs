@@ -110,6 +110,12 @@ pub fn rule(subject: &Subject, requested: Option<(&str, u8)>) -> Key {
     }
 }
 
+/// Returns the range of all rules about the subject whose score has the key `subject`.
+pub(crate) fn rules_about(subject: &[u8]) -> Bounds {
+    let name = subject.get(2..).unwrap_or_default();
+    (key_of(Space::Rules, &[name, &[0]]), key_of(Space::Rules, &[name, &[1]]))
+}
+
 /// Returns the key of an expiry. Expiries sort by time, then by the hash of the expiring row's key.
 #[must_use]
 pub fn due(at_ms: u64, about: &[u8]) -> Key {

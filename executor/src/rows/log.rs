@@ -3,7 +3,7 @@
 use cybermesh_proto::limits::PARTITIONS_MAX;
 use cybermesh_proto::merkle::Frontier;
 use cybermesh_proto::wire::List;
-use cybermesh_proto::{Digest, Height};
+use cybermesh_proto::{DecisionHash, Digest, Height};
 use serde_tuple::{Deserialize_tuple, Serialize_tuple};
 
 use super::row;
@@ -45,13 +45,17 @@ impl LogRow {
 pub struct Logs {
     /// The log of all earlier decisions.
     pub history: LogRow,
-    /// The log of decided events.
-    pub events: LogRow,
     /// The audit log.
     pub audit: LogRow,
     /// The number of heights with outbound records, which is also the newest sequence number of
     /// `control.commits.v1`.
     pub commits: u64,
+    /// The key hash at which the sweep for old subjects goes on, or `None` for the lowest hash. Every block
+    /// writes this row, so the cursor costs no further path of the tree.
+    pub sweep_from: Option<Digest>,
+    /// The hash of the newest decision with outbound records. `None` stands for the decision of this state's
+    /// own height, because a state cannot contain that hash.
+    pub last_commit: Option<DecisionHash>,
 }
 
 /// The newest sequence numbers of a topic's partitions.
@@ -86,7 +90,7 @@ impl RecentRoots {
     pub const KEPT: u64 = 4096;
 }
 
-/// The size limit of three frontiers with at most 64 hashes each.
+/// The size limit of two frontiers with at most 64 hashes each.
 const LOGS_BYTES: usize = 8 * 1024;
 
 row!(Logs, Logs, "logs row", LOGS_BYTES);

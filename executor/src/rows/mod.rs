@@ -62,7 +62,7 @@ pub enum Space {
     Redriven = 16,
     /// The newest sequence numbers of the outbound partitions, by topic.
     Heads = 17,
-    /// Frontiers of history, event log and audit log.
+    /// Frontiers of history and audit log.
     Logs = 18,
     /// Roots of the newest heights.
     Recent = 19,
@@ -110,7 +110,7 @@ pub fn read<R: Row>(view: &dyn View, key: &[u8]) -> Result<Option<R>, ViewError>
 /// Decodes the value of a row. A failure means that the store is corrupt.
 pub fn decode<R: Row>(key: &[u8], bytes: &[u8]) -> Result<R, ViewError> {
     decode_canonical(bytes).map_err(|refusal| {
-        ViewError(format!("row {} is not a valid {}: {}", hex_prefix(key), R::NAME, refusal.note))
+        ViewError::Fault(format!("row {} is not a valid {}: {}", hex_prefix(key), R::NAME, refusal.note))
     })
 }
 

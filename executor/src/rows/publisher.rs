@@ -18,7 +18,7 @@ pub struct Publisher {
     pub epoch: Epoch,
     /// The publisher's validator index in that epoch.
     pub holder: ValidatorIndex,
-    /// The start time of the term, in ms.
+    /// The time at which the term began or was last renewed, in ms.
     pub began_ms: u64,
     /// The stall timeout, in ms. The timeout doubles after each term without progress.
     pub stall_ms: u64,

@@ -27,6 +27,9 @@ pub struct Outbox {
     pub root: Digest,
     /// Hash over the newest seq of every (topic, partition).
     pub heads_hash: Digest,
+    /// The hash of the newest earlier decision with outbound records, or else the genesis hash. The commits
+    /// records thus form a hash chain, in which the newest certificate proves all older records.
+    pub previous: DecisionHash,
 }
 
 /// The result of one decided block.
@@ -52,8 +55,6 @@ pub struct Decision {
     pub tx: LogState,
     /// Root of the state after this block.
     pub state_root: Digest,
-    /// The log of all decided events.
-    pub event_log: LogState,
     /// The log of all audit leaves.
     pub audit_log: LogState,
     /// The outbound records of this block.

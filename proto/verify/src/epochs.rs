@@ -21,8 +21,6 @@ pub struct EpochEnd {
     pub height: Height,
     /// The hash of the decision, which also commits to the next validators.
     pub decision: DecisionHash,
-    /// The size of the event log at that height.
-    pub event_log_size: Count,
     /// The size of the audit log at that height.
     pub audit_log_size: Count,
 }
@@ -31,12 +29,7 @@ impl EpochEnd {
     /// Summarizes the last decision of an epoch.
     #[must_use]
     pub fn of(decision: &Decision) -> Self {
-        Self {
-            height: decision.height,
-            decision: decision.hash(),
-            event_log_size: decision.event_log.size,
-            audit_log_size: decision.audit_log.size,
-        }
+        Self { height: decision.height, decision: decision.hash(), audit_log_size: decision.audit_log.size }
     }
 }
 

@@ -131,7 +131,9 @@ fn after(fixture: &TestChain, now_ms: u64, applied: &Applied) -> Value {
         let value = value.as_deref();
         match key[0] {
             space if space == Space::Subjects as u8 => {
-                subjects.push(subject(key, &decode(key, value.unwrap()).unwrap(), now_ms, &parameters));
+                // A deleted subject appears as a row without contributions.
+                let row = value.map(|value| decode(key, value).unwrap()).unwrap_or_default();
+                subjects.push(subject(key, &row, now_ms, &parameters));
             }
             space if space == Space::Rules as u8 => {
                 rules.push(rule(key, value.map(|value| decode(key, value).unwrap())))

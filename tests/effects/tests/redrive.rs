@@ -78,7 +78,6 @@ fn a_rejected_event_is_redriven_with_effect_once() {
         (1, before),
         "a redrive consumes no sequence number"
     );
-    assert_eq!(applied.event_leaves.len(), 1, "the event log has an entry for the redrive");
     let second = archive.redrive(&operator(), &origin, 1, proof);
     assert_eq!(codes(&archive.block(LATER + 1, vec![redrive, second])), [Code::RedriveRepeated; 2]);
     assert_eq!(code(&mut archive, LATER + 2, origin), Code::EventSeqUsed);
@@ -354,5 +353,5 @@ fn a_rejected_redrive_leaves_no_effect_but_its_count() {
     let others = with.writes.iter().filter(|(key, _)| !own.contains(&key[0])).cloned().collect::<Vec<_>>();
     let plain = without.writes.iter().filter(|(key, _)| !own.contains(&key[0])).cloned().collect::<Vec<_>>();
     assert_eq!(others, plain);
-    assert_eq!((with.event_leaves.len(), with.audit_leaves.len(), with.outbound.len()), (0, 0, 1));
+    assert_eq!((with.audit_leaves.len(), with.outbound.len()), (0, 1));
 }

@@ -181,7 +181,7 @@ class LogState(Record):
 class Outbox(Record):
     """The count and root of a block's outbound records, and the hash of all partition heads after the block."""
 
-    FIELDS = {"count": NUMBER, "root": HASH, "heads_hash": HASH}
+    FIELDS = {"count": NUMBER, "root": HASH, "heads_hash": HASH, "previous": HASH}
 
 
 class Decision(Record):
@@ -199,7 +199,6 @@ class Decision(Record):
         "history_root": HASH,
         "tx": LogState,
         "state_root": HASH,
-        "event_log": LogState,
         "audit_log": LogState,
         "outbox": Outbox,
         "validator_set_hash": HASH,

@@ -16,7 +16,7 @@ from .schema import HASH, NUMBER, U16, ListOf, Record, ascending, decode_canonic
 class EpochEnd(Record):
     """The end of an epoch: its last decision, which names the next validators, and the log sizes at that point."""
 
-    FIELDS = {"height": NUMBER, "decision": HASH, "event_log_size": NUMBER, "audit_log_size": NUMBER}
+    FIELDS = {"height": NUMBER, "decision": HASH, "audit_log_size": NUMBER}
 
     @classmethod
     def of(cls, decision: Decision):
@@ -24,7 +24,6 @@ class EpochEnd(Record):
         return cls(
             height=decision.height,
             decision=decision.hash(),
-            event_log_size=decision.event_log.size,
             audit_log_size=decision.audit_log.size,
         )
 

@@ -1,4 +1,4 @@
-"""The leaves of the event log and the audit log. Each leaf contains the RFC 6962 hash of the previous leaf."""
+"""The leaves of the audit log. Each leaf contains the RFC 6962 hash of the previous leaf."""
 
 from . import hashes, trees
 from .limits import KIB, NAME_BYTES_MAX, VALUE_BYTES_MAX
@@ -20,13 +20,6 @@ ENTRY = Tagged(
         9: Row(NAME, U32, NUMBER),  # source gap
     }
 )
-
-
-class EventLeaf(Record):
-    """An event with its outcome and its position in the chain."""
-
-    NAME, BYTES_MAX = "event leaf", 128
-    FIELDS = {"previous": HASH, "id": HASH, "outcome": U16, "height": NUMBER, "index": NUMBER}
 
 
 class AuditLeaf(Record):

@@ -4,7 +4,7 @@ from .consensus import Decision, DecisionCertificate, EpochChange, Qc, Tc, Valid
 from .epochs import EpochMemory
 from .genesis import Genesis
 from .keys import KeyBundle
-from .logs import AuditLeaf, EventLeaf
+from .logs import AuditLeaf
 from .payload import Batch, Block, Header, Item, Proposal, TxLeaf
 from .peers import (
     BlocksResponse,
@@ -57,7 +57,6 @@ WIRE_TYPES = {
         CommitsRecord,
         StateProof,
         StateRange,
-        EventLeaf,
         AuditLeaf,
     )
 }

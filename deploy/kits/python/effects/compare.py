@@ -35,6 +35,7 @@ class Comparison:
         self.state.begin_block(now)
         for index, item in enumerate(trace.take_list(plain, "items", dict)):
             self.item(f"block {height}, item {index}", item, now)
+        self.state.end_block(now)
         self._after(f"block {height}, after", trace.take(plain, "after", dict), now)
         self.blocks += 1
 

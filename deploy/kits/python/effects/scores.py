@@ -49,12 +49,14 @@ class Subject:
     residue: int = 0
     residue_at_ms: int = 0
     folded: bool = False
+    last_finding_ms: int = 0
 
     def add(self, contribution: Contribution, now: int, half_life: int) -> None:
         """Appends a contribution. A full list folds one contribution first."""
         if len(self.contributions) == CONTRIBUTIONS_MAX:
             self._fold(now, half_life)
         self.contributions.append(contribution)
+        self.last_finding_ms = now
 
     def _fold(self, now: int, half_life: int) -> None:
         by = self.by_producer()

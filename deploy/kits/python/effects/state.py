@@ -1,12 +1,13 @@
 """The reference state and the order of checks (sections 1, 2 and 4)."""
 
 from dataclasses import dataclass
+from hashlib import sha256
 
 from .parameters import UNIT_OF_WEIGHT, BP_SCALE
 from .protection import Protection
 from .requests import request
 from .rules import Rules
-from .scores import Contribution, Subject
+from .scores import HALVINGS, Contribution, Subject
 from .subjects import SCORED, normalize
 from .verdicts import VERDICTS, apply_verdict
 from .window import Windows
@@ -15,6 +16,7 @@ RULES = ("Rule.Deny.v1", "Rule.Allow.v1", "Rule.Quarantine.v1", "Rule.Lift.v1")
 # First words that the pattern `*` does not cover.
 RESERVED = ("Verdict", "Rule")
 ED25519 = 1
+SUBJECTS_PER_FINDING = 2
 APPLIED, LATE = "event.applied", "event.applied_late"
 
 
@@ -76,11 +78,26 @@ class State:
         self.conduct = {}
         # The audit leaves of the current block: (kind, kid, stream, first, last, bitmap).
         self.audit = []
+        # The key hash of the last subject that the sweep looked at.
+        self.cursor = b""
+        # The subjects before the current block, and the number of contributions that the block has added.
+        self.earlier, self.findings = [], 0
 
     def begin_block(self, now: int) -> None:
         """Starts a block and lifts the expired rules."""
         self.audit = []
+        self.earlier, self.findings = list(self.subjects), 0
         self.rules.expire(now)
+
+    def end_block(self, now: int) -> None:
+        """Ends a block and deletes the old subjects among those behind the cursor."""
+        lap = sorted(self.earlier, key=lambda name: (key_hash(name) <= self.cursor, key_hash(name)))
+        ruled = {key[:2] for key in self.rules.active}
+        for name in lap[: SUBJECTS_PER_FINDING * self.findings]:
+            self.cursor = key_hash(name)
+            age = now - self.subjects[name].last_finding_ms
+            if age >= HALVINGS * self.parameters["half_life_ms"] and name not in ruled:
+                del self.subjects[name]
 
     def apply(self, event: Event, now: int) -> str:
         """Applies an event and returns its outcome."""
@@ -125,6 +142,7 @@ class State:
         added = Contribution(event.id, key.kid, key.tenant, key.denies_alone, weight, at_ms)
         subject = self.subjects.setdefault(name, Subject())
         subject.add(added, now, self.parameters["half_life_ms"])
+        self.findings += 1
         self.update_automatic_rule(name, now)
 
     def update_automatic_rule(self, name, now: int) -> None:
@@ -135,6 +153,11 @@ class State:
     def conduct_of(self, kid: bytes) -> int:
         """A producer's conduct."""
         return self.conduct.get(kid, BP_SCALE)
+
+
+def key_hash(name) -> bytes:
+    """Returns the hash of a subject's key in the state."""
+    return sha256(b"\x0a\x01" + "\0".join(name).encode()).digest()
 
 
 def author_outcome(key, event: Event):

@@ -186,3 +186,14 @@ def denying_alone_is_as_it_was_at_the_last_contribution():
     fixture.submit("solo")
     assert_equal([one.denies_alone for one in fixture.counting()], [False])
     assert_equal(fixture.automatic(IP), None)
+
+
+def a_finding_deletes_two_subjects_that_are_14_half_lives_old():
+    fixture = Fixture()
+    for name in "abcde":
+        fixture.submit("a1", ("user", name))
+    for later, left in ((14 * DAY - 1, 5), (14 * DAY, 3)):
+        fixture.at(later).submit("a1")
+        fixture.state.end_block(fixture.now)
+        del fixture.state.subjects[IP]
+        assert_equal(len(fixture.state.subjects), left)
