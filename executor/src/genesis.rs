@@ -1,23 +1,30 @@
 //! Builds the state of height 0 from a genesis.
+//!
+//! A chain that continues an older chain also begins at height 0. Its rows are the [`first_rows`] of its
+//! genesis, overlaid with the rows that [`carry_over`] takes from the state of the continued decision. The
+//! genesis hash therefore determines this state, too. See `docs/state.md`.
 
-use cybermesh_proto::Height;
-use cybermesh_proto::genesis::{RegisteredKey, TrustedGenesis};
+use cybermesh_proto::genesis::{Genesis, RegisteredKey, TrustedGenesis};
+use cybermesh_proto::wire::{List, encode_canonical};
+use cybermesh_proto::{Digest, Height};
 use thiserror::Error;
 
 use crate::block::Parent;
 use crate::chain::Chain;
 use crate::parameters::Parameters;
 use crate::registry::{self, Candidate};
-use crate::rows::{Administrators, EpochRow, Logs, Space, keys};
+use crate::rows::{Administrators, EpochRow, KeyPart, KeyRow, Logs, Space, Terms, decode, keys};
 use crate::state::State;
 use crate::tree::{self, TreeUpdate};
-use crate::view::{Row, View, ViewError, Writes};
+use crate::view::{Row, Scan, View, ViewError, Writes};
 
 /// An error in building the genesis state.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 pub enum GenesisError {
-    /// The genesis continues another chain, which is not supported yet.
-    #[error("a genesis that continues an older chain is not supported yet")]
+    /// The genesis continues another chain, so the genesis alone does not give the state.
+    #[error(
+        "this chain continues an older chain; `cybermesh recover` builds its first state from the snapshot"
+    )]
     Continues,
     /// The rows or the tree could not be built.
     #[error(transparent)]
@@ -46,6 +53,10 @@ impl View for EmptyView {
     fn first(&self, _from: &[u8], _below: &[u8]) -> Result<Option<Row>, ViewError> {
         Ok(None)
     }
+
+    fn scan(&self, _space: u8, _from: &Digest, _to: &Digest) -> Result<Scan<'_>, ViewError> {
+        Ok(Box::new(std::iter::empty()))
+    }
 }
 
 impl GenesisState {
@@ -55,28 +66,73 @@ impl GenesisState {
         if genesis.continues.is_some() {
             return Err(GenesisError::Continues);
         }
-        let mut state = State::new(&EmptyView);
-        let first = Height::ZERO;
-        state.put(keys::single(Space::Parameters), Parameters::default())?;
-        state.put(keys::single(Space::Logs), Logs::default())?;
-        let threshold = genesis.administrators.threshold;
-        let list = genesis.administrators.keys.clone();
-        let parts: Vec<_> = list.iter().flat_map(registry::parts_of).collect();
-        registry::reserve_parts(&mut state, first, &parts)?;
-        state.put(keys::administrators(first), Administrators { threshold, keys: list })?;
-        let parts: Vec<_> = genesis.validators.iter().flat_map(registry::parts_of_validator).collect();
-        registry::reserve_parts(&mut state, first, &parts)?;
-        let row = EpochRow { root: first, set: genesis.validators.clone() };
-        state.put(keys::epoch(cybermesh_proto::Epoch::ZERO), row)?;
-        for key in genesis.registry.iter() {
-            registry::put(&mut state, first, candidate(key))?;
-        }
-        let writes = state.writes();
+        let writes = first_rows(genesis)?;
         let tree = tree::genesis(&writes)?;
         let decision = Chain::new(trusted).root_decision();
-        let parent = Parent { height: first, decision, state_root: tree.root };
+        let parent = Parent { height: Height::ZERO, decision, state_root: tree.root };
         Ok(Self { writes, tree, parent })
     }
+}
+
+/// Returns the rows that a genesis defines by itself.
+pub fn first_rows(genesis: &Genesis) -> Result<Writes, ViewError> {
+    let mut state = State::new(&EmptyView);
+    let first = Height::ZERO;
+    state.put(keys::single(Space::Parameters), Parameters::default())?;
+    state.put(keys::single(Space::Logs), Logs::default())?;
+    let threshold = genesis.administrators.threshold;
+    let list = genesis.administrators.keys.clone();
+    let parts: Vec<_> = list.iter().flat_map(registry::parts_of).collect();
+    registry::reserve_parts(&mut state, first, &parts)?;
+    state.put(keys::administrators(first), Administrators { threshold, keys: list })?;
+    let parts: Vec<_> = genesis.validators.iter().flat_map(registry::parts_of_validator).collect();
+    registry::reserve_parts(&mut state, first, &parts)?;
+    let row = EpochRow { root: first, set: genesis.validators.clone() };
+    state.put(keys::epoch(cybermesh_proto::Epoch::ZERO), row)?;
+    for key in genesis.registry.iter() {
+        registry::put(&mut state, first, candidate(key))?;
+    }
+    Ok(state.writes().0)
+}
+
+/// The spaces that a continued chain takes over unchanged. Their rows contain no height, epoch or outbound
+/// number.
+const UNCHANGED: [Space; 10] = [
+    Space::Parameters,
+    Space::Bundles,
+    Space::Conduct,
+    Space::Streams,
+    Space::Chunks,
+    Space::Marks,
+    Space::Redriven,
+    Space::Subjects,
+    Space::Rules,
+    Space::Due,
+];
+
+/// Converts a row of an old chain at `height` to the row with which the continued chain begins. Returns `None`
+/// for a row that ends with the old chain.
+pub fn carry_over(height: Height, (key, value): Row) -> Result<Option<Row>, ViewError> {
+    let is_in = |space: Space| key.first() == Some(&(space as u8));
+    let value = if UNCHANGED.into_iter().any(is_in) {
+        value
+    } else if is_in(Space::Keys) {
+        encode_canonical(&rebase(decode(&key, &value)?, height))
+    } else if is_in(Space::KeyParts) {
+        encode_canonical(&KeyPart { since: Height::ZERO })
+    } else {
+        return Ok(None);
+    };
+    Ok(Some((key, value)))
+}
+
+/// Counts a key's heights from `height`. An ended key stays ended, and a renewed key keeps the rest of its
+/// overlap.
+fn rebase(row: KeyRow, height: Height) -> KeyRow {
+    let terms = row.terms.last().map(|terms| Terms { from: Height::ZERO, ..terms.clone() });
+    let terms = List::new(terms.into_iter().collect()).unwrap_or_default();
+    let end = row.end.map(|end| Height::new(end.get().saturating_sub(height.get())));
+    KeyRow { terms, end, ..row }
 }
 
 fn candidate(key: &RegisteredKey) -> Candidate {

@@ -8,8 +8,8 @@ use cybermesh_proto::wire::List;
 use cybermesh_proto::{ItemId, Kid};
 
 use crate::context::BlockContext;
-use crate::rows::{GROUP_SEQS, Marks, Stream, keys};
-use crate::view::ViewError;
+use crate::rows::{GROUP_SEQS, Marks, Stream, keys, read};
+use crate::view::{View, ViewError};
 
 /// The number of groups whose marks are stored. These groups cover 65,536 sequence numbers.
 const GROUPS_KEPT: u64 = 2048;
@@ -32,6 +32,28 @@ fn split(seq: u64) -> (u64, usize) {
 /// Returns the first four bytes of an event id.
 fn mark(event: ItemId) -> u32 {
     event.0.as_bytes().first_chunk().map_or(0, |bytes| u32::from_be_bytes(*bytes))
+}
+
+/// Returns whether a stored mark names `event` as the event that consumed `seq`.
+pub fn is_used_by(
+    view: &dyn View,
+    kid: &Kid,
+    stream: u32,
+    seq: u64,
+    event: ItemId,
+) -> Result<bool, ViewError> {
+    let Some(row) = read::<Stream>(view, &keys::stream(kid, stream))? else { return Ok(false) };
+    if seq > row.top {
+        return Ok(false);
+    }
+    let (group, offset) = split(seq);
+    let marks = if group == split(row.top).0 {
+        row.newest
+    } else {
+        read(view, &keys::marks(kid, stream, group))?.unwrap_or_default()
+    };
+    // An unused number has the mark 0.
+    Ok(mark(event) != 0 && marks.users.get(offset) == Some(&mark(event)))
 }
 
 impl StreamMarks<'_> {

@@ -32,7 +32,7 @@ pub fn active_key_at(view: &dyn View, kid: &Kid, height: Height) -> Result<Optio
     };
     let Some(terms) = row.at(height).cloned() else { return Ok(None) };
     let bundle = crate::rows::read::<Bundle>(view, &keys::by_kid(Space::Bundles, kid))?;
-    let missing = || ViewError(format!("the key {kid} has no bundle"));
+    let missing = || ViewError::Fault(format!("the key {kid} has no bundle"));
     Ok(Some(ActiveKey { role: row.role, tenant: row.tenant, terms, bundle: bundle.ok_or_else(missing)?.0 }))
 }
 
@@ -121,7 +121,8 @@ pub(crate) fn parts_of(bundle: &KeyBundle) -> Vec<Vec<u8>> {
 }
 
 /// Returns the row keys that reserve a validator's public keys.
-pub(crate) fn parts_of_validator(validator: &Validator) -> Vec<Vec<u8>> {
+#[must_use]
+pub fn parts_of_validator(validator: &Validator) -> Vec<Vec<u8>> {
     vec![
         keys::key_part(Algorithm::Ed25519, &validator.ed25519.0),
         keys::key_part(Algorithm::Ed25519, &validator.libp2p.0),

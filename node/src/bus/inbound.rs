@@ -10,6 +10,7 @@ use std::time::Instant;
 
 use cybermesh_engine::{Admitted, Dropped, NodeState, PendingAdmission, Submitter};
 use cybermesh_executor::chain::{SOURCES, SOURCES_FROM};
+use cybermesh_executor::is_used_by;
 use cybermesh_executor::parameters::Parameters;
 use cybermesh_executor::rows::{Space, keys, read};
 use cybermesh_executor::window::is_used;
@@ -21,7 +22,7 @@ use cybermesh_proto::consensus::ItemKind;
 use cybermesh_proto::keys::Algorithm;
 use cybermesh_proto::wire::{decode_canonical, encode_canonical};
 use cybermesh_proto::{Code, Height, ItemId, Refusal};
-use cybermesh_state::is_final;
+use cybermesh_state::{StateError, is_final};
 use cybermesh_verify::Partition;
 use tokio::sync::broadcast;
 use tokio::sync::broadcast::error::TryRecvError;
@@ -29,7 +30,7 @@ use tokio::sync::oneshot;
 
 use super::membership::Membership;
 use super::{Bus, SourceGaps, inbound_topics, position_key, store_error};
-use crate::chain::{CertifiedView, ReadError};
+use crate::chain::CertifiedView;
 
 /// Runs the inbound loop until the node stops.
 pub(super) fn run(bus: Bus) -> Result<(), StoreReadError> {
@@ -153,19 +154,24 @@ impl EngineSource {
         Ok(outcome.is_some_and(|(_, outcome)| is_final(outcome)))
     }
 
-    /// Returns whether the event's outcome has been pruned: its sequence number is used, and it was created
-    /// before the oldest journal entry.
-    fn is_pruned(&self, meta: &EventMeta) -> Result<bool, ReadError> {
+    /// Returns whether the event may have an outcome that this node does not keep: a pruned outcome, or one
+    /// from before a snapshot or from a continued chain. Such an event is not newer than the oldest outcome,
+    /// and the oldest state has already used its sequence number.
+    fn is_pruned(&self, meta: &EventMeta) -> Result<bool, StateError> {
         let state = &self.view.engine.state;
-        let oldest = self.view.engine.state.oldest_journal();
-        let Some(first) = state.decision(oldest)?.filter(|_| oldest > Height::new(1)) else {
-            return Ok(false);
+        let genesis = self.view.engine.genesis.genesis();
+        let kept_since = match state.oldest_journal() {
+            oldest if oldest > Height::new(1) => state.time_of(oldest)?,
+            _ if genesis.continues.is_some() => genesis.time_us,
+            _ => return Ok(false),
         };
-        let state_view = state.at(self.view.certified.height)?;
-        let parameters =
-            read::<Parameters>(&state_view, &keys::single(Space::Parameters))?.unwrap_or_default();
-        Ok(meta.created_at_ms <= (first.time_us.get() / 1000).saturating_add(parameters.ahead_ms)
-            && is_used(&state_view, &meta.producer, meta.stream, meta.seq)?)
+        let parameters = read::<Parameters>(state, &keys::single(Space::Parameters))?.unwrap_or_default();
+        let oldest = state.at(state.oldest())?;
+        if meta.created_at_ms <= (kept_since.get() / 1000).saturating_add(parameters.ahead_ms) {
+            return Ok(is_used(&oldest, &meta.producer, meta.stream, meta.seq)?);
+        }
+        // An event that ended as `event.dated_ahead` looks new, so only its mark identifies it.
+        Ok(is_used_by(&oldest, &meta.producer, meta.stream, meta.seq, meta.id)?)
     }
 }
 
@@ -181,7 +187,14 @@ impl SourceHandler for EngineSource {
     }
 
     fn is_decided(&mut self, meta: &EventMeta) -> Result<bool, StoreReadError> {
-        Ok(self.has_final_outcome(&meta.id)? || self.is_pruned(meta).map_err(store_error)?)
+        if self.has_final_outcome(&meta.id)? {
+            return Ok(true);
+        }
+        match self.is_pruned(meta) {
+            // The read concerns the oldest state, so it often meets a step of pruning.
+            Err(StateError::Pruned { .. }) => self.is_pruned(meta).map_err(store_error),
+            result => result.map_err(store_error),
+        }
     }
 
     fn rank(&self, partition: u32) -> usize {

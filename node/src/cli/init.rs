@@ -334,7 +334,7 @@ fn brokers(brokers: &[String]) -> Result<Vec<(String, String)>, Failure> {
     Ok(vec![("kafka.brokers".to_owned(), brokers.join(","))])
 }
 
-fn pairs(texts: &[String], flag: &str, form: &str) -> Result<Vec<(String, String)>, Failure> {
+pub(super) fn pairs(texts: &[String], flag: &str, form: &str) -> Result<Vec<(String, String)>, Failure> {
     let pair = |text: &String| {
         let pair = text.split_once('=').map(|(name, value)| (name.to_owned(), value.to_owned()));
         pair.ok_or_else(|| Failure::usage(format!("invalid {flag} {text}"), format!("write {flag} {form}")))

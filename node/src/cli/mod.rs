@@ -27,10 +27,12 @@ mod outcome;
 mod output;
 mod passphrase;
 mod records;
+mod recover;
 mod rows;
 mod rule_rows;
 mod rules;
 mod run;
+mod snapshot;
 mod state;
 mod verify;
 
@@ -70,6 +72,11 @@ enum Command {
     Start(run::Start),
     /// Create the homes of a new cluster, or the home of a joining node.
     Init(Box<init::Init>),
+    /// Continue a chain from a snapshot after the loss of a quorum.
+    ///
+    /// The first call writes the genesis of a new chain. A call with --install then moves each home to that
+    /// chain. docs/recovery.md lists all steps.
+    Recover(recover::Recover),
     /// Check whether a local node is ready.
     Health(health::Health),
     /// Diagnose a local node, and suggest a remedy for each problem.
@@ -99,12 +106,18 @@ enum Command {
     /// Query the state, with proofs.
     #[command(subcommand)]
     State(state::Command),
+    /// Save, verify and load backups of the state.
+    #[command(subcommand)]
+    Snapshot(snapshot::Command),
     /// Create, lift, list and explain rules.
     #[command(subcommand)]
     Rule(rules::Command),
     /// List, inspect, retry and purge dead letters.
     #[command(subcommand)]
     Dlq(Box<dlq::Command>),
+    /// Archive the records of `control.*`.
+    #[command(subcommand)]
+    Records(records::Command),
     /// Turn unsigned Kafka records into signed events, each exactly once.
     Gateway(Box<gateway::Gateway>),
     /// Measure the throughput and latency of the cluster.
@@ -128,6 +141,7 @@ pub(crate) fn run(arguments: Arguments) -> ExitCode {
         Command::Dev(arguments) => run::cluster(&arguments),
         Command::Start(arguments) => run::node(&arguments),
         Command::Init(init) => init::run(&init),
+        Command::Recover(arguments) => recover::run(&arguments),
         Command::Health(arguments) => health::run(&arguments),
         Command::Doctor(arguments) => doctor::run(&arguments),
         Command::Audit(command) => audit::run(&command),
@@ -140,8 +154,10 @@ pub(crate) fn run(arguments: Arguments) -> ExitCode {
         Command::Block(arguments) => cluster::block(&arguments),
         Command::Receipt(arguments) => outcome::receipt(&arguments),
         Command::State(command) => state::run(&command),
+        Command::Snapshot(command) => snapshot::run(&command),
         Command::Rule(command) => rules::run(&command),
         Command::Dlq(command) => dlq::run(&command),
+        Command::Records(command) => records::run(&command),
         Command::Gateway(arguments) => gateway::run(&arguments),
         Command::Bench(arguments) => bench::run(&arguments),
         Command::Man(arguments) => man::run(&arguments, Arguments::command()),

@@ -133,8 +133,6 @@ fn genesis(
     producers: &[(PathBuf, KeySet)],
     operator: Option<RegisteredKey>,
 ) -> Result<Genesis, SetupError> {
-    let mut nonce = [0; 32];
-    getrandom::fill(&mut nonce).map_err(|error| invalid_genesis(&format!("getrandom failed: {error}")))?;
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_micros();
     let mut registry = producers
         .iter()
@@ -154,7 +152,7 @@ fn genesis(
     Ok(Genesis {
         version: Genesis::VERSION,
         network: text(&plan.network, "the network's name")?,
-        nonce: Fixed(nonce),
+        nonce: Fixed(new_nonce()?),
         time_us: TimeUs::new(u64::try_from(now).unwrap_or(u64::MAX)),
         scheme: plan.scheme,
         bus: if plan.partitions.is_some() { Bus::Kafka } else { Bus::None },
@@ -226,6 +224,12 @@ fn list<T, const MAX: usize>(items: Vec<T>, what: &str) -> Result<List<T, MAX>, 
     List::new(items).ok_or_else(|| invalid_genesis(&format!("more than {MAX} {what}")))
 }
 
-fn invalid_genesis(note: &str) -> SetupError {
+pub(super) fn new_nonce() -> Result<[u8; 32], SetupError> {
+    let mut nonce = [0; 32];
+    getrandom::fill(&mut nonce).map_err(|error| invalid_genesis(&format!("getrandom failed: {error}")))?;
+    Ok(nonce)
+}
+
+pub(super) fn invalid_genesis(note: &str) -> SetupError {
     SetupError::new(Code::GenesisField, "the genesis would be invalid", note)
 }

@@ -1,4 +1,4 @@
-//! The file names of a home, and helpers that write files durably and never overwrite them.
+//! The file names of a home, and helpers that write files durably.
 
 use std::fs;
 use std::io::{Read as _, Write as _};
@@ -26,6 +26,7 @@ pub(super) struct Data {
     pub(super) payload: PathBuf,
     pub(super) state: PathBuf,
     pub(super) lost: PathBuf,
+    pub(super) repaired: PathBuf,
     pub(super) lock: PathBuf,
 }
 
@@ -39,6 +40,7 @@ impl Data {
             payload: path("payload"),
             state: path("state"),
             lost: path("lost"),
+            repaired: path("repaired"),
             lock: path("lock"),
             folder,
         }
@@ -65,6 +67,20 @@ pub(super) fn write_new(path: &Path, bytes: &[u8], readers: Readers) -> Result<(
         .and_then(|mut file| file.write_all(bytes).and_then(|()| file.sync_all()))
         .and_then(|()| sync_folder_of(path));
     written.map_err(|error| SetupError::file(path, &error))
+}
+
+/// Replaces an existing file atomically, and keeps its permissions.
+pub(super) fn replace(path: &Path, bytes: &[u8]) -> Result<(), SetupError> {
+    let temporary = path.with_extension("new");
+    let write = || {
+        let mut file = fs::File::create(&temporary)?;
+        file.set_permissions(fs::metadata(path)?.permissions())?;
+        file.write_all(bytes)?;
+        file.sync_all()?;
+        fs::rename(&temporary, path)?;
+        sync_folder_of(path)
+    };
+    write().map_err(|error| SetupError::file(path, &error))
 }
 
 /// Refuses a private file that is accessible to its group or to other users.

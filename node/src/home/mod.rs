@@ -26,17 +26,21 @@
 //! | the safety record | the node runs signer recovery: it asks its peers before it signs |
 //! | all of `data/` | the stores are recreated as lost, and the node runs signer recovery |
 //!
-//! A store that is damaged, or belongs to another chain or installation, is refused. The node never moves,
-//! repairs or deletes a store. After an operator has moved the store away, the next start treats it as lost.
+//! A store of another chain, installation or format is refused. After an operator has moved the store away, the
+//! next start treats it as lost. A damaged store stays in place until a complete snapshot replaces it.
 
 mod authority;
 mod cluster;
 mod connections;
+mod disk;
 mod layout;
+mod load;
 mod make;
 mod open;
 mod open_keys;
 mod plan;
+mod recover;
+mod replace;
 mod stores;
 
 pub use authority::Authority;
@@ -48,4 +52,7 @@ pub use make::{JoinPlan, make_joining, new_keys};
 pub use open::Home;
 pub use open_keys::open_keys;
 pub use plan::{Administrators, Cluster, ClusterPlan, CreatedNode, KeyProtection, NodePlan, ProducerPlan};
-pub use stores::{HomeLock, LostStoreMarker, Stores};
+pub(crate) use recover::{continued_genesis, install_continued};
+pub use replace::LockedData;
+pub(crate) use replace::Unusable;
+pub use stores::{LostStoreMarker, Stores};

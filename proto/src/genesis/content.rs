@@ -97,7 +97,8 @@ pub struct Genesis {
     pub protected: List<Protected, PROTECTED_MAX>,
     /// The protocol version under which blocks are executed.
     pub protocol_version: u32,
-    /// The certified decision of an old chain that this chain continues after a disaster recovery.
+    /// The certified decision of an old chain that this chain continues after a disaster recovery. The new chain
+    /// begins at height 0, with rows from the state of this decision.
     pub continues: Option<Decision>,
 }
 
@@ -115,33 +116,29 @@ impl Genesis {
     /// cannot extend it.
     #[must_use]
     pub fn first_header(&self) -> Header {
-        let old = self.continues.as_ref();
         Header {
             version: Header::VERSION,
             chain: self.chain(),
             epoch: Epoch::ZERO,
-            height: old.map_or(Height::ZERO, |decision| decision.height),
+            height: Height::ZERO,
             view: View::ZERO,
-            parent: old.map_or(BlockId(Digest::ZERO), |decision| decision.block),
+            parent: BlockId(Digest::ZERO),
             qc_hash: Digest::ZERO,
             proposer: ValidatorIndex::default(),
             time_us: self.time_us,
             payload_root: empty_root(),
             batch_count: Count::ZERO,
-            anchor_height: old.map_or(Height::ZERO, |decision| decision.height),
-            anchor_hash: old.map_or(DecisionHash(Digest::ZERO), Decision::hash),
+            anchor_height: Height::ZERO,
+            anchor_hash: DecisionHash(Digest::ZERO),
             left_out: IndexSet::default(),
         }
     }
-}
 
-impl Genesis {
     /// Returns the anchor of the first blocks. No decision exists yet, so the genesis hash replaces the
     /// decision hash.
     #[must_use]
     pub fn first_anchor(&self) -> Anchor {
-        let first = self.continues.as_ref().map_or(Height::ZERO, |decision| decision.height);
-        Anchor { height: first, decision: DecisionHash(self.chain().0) }
+        Anchor { height: Height::ZERO, decision: DecisionHash(self.chain().0) }
     }
 }
 

@@ -20,8 +20,6 @@ use crate::{Code, Refusal};
 const EVENT_BYTES_MIN: u32 = 1024;
 /// The latest genesis time (the year 2255), which still lets block times increase.
 const TIME_US_MAX: u64 = (1 << 53) - 1;
-/// The highest starting height. A chain needs 8,900 years to reach it at a thousand blocks a second.
-const HEIGHT_MAX: u64 = 1 << 48;
 /// Even in a healthy cluster, certification lags by three or four heights.
 const ANCHOR_LAG_MIN: u32 = 8;
 /// A larger lag would no longer limit the uncertified payload in practice.
@@ -131,9 +129,7 @@ impl Genesis {
         let later = decision.time_us < self.time_us;
         ensure(later, Code::GenesisField, || {
             "the genesis is not newer than the decision that it continues".into()
-        })?;
-        let possible = decision.height.get() <= HEIGHT_MAX;
-        ensure(possible, Code::GenesisField, || "the height of the continued decision exceeds 2^48".into())
+        })
     }
 }
 

@@ -11,7 +11,7 @@ use cybermesh_proto::audit::{AuditEntry, AuditLeaf, SourceGap};
 use cybermesh_proto::message::pb::control::v1::AuditRecord;
 use cybermesh_proto::message::record_from_bytes;
 use cybermesh_proto::wire::decode_canonical;
-use cybermesh_proto::{Code, ItemId};
+use cybermesh_proto::{Code, Height, ItemId};
 use cybermesh_verify::{RecordStatus, Topics};
 use prost::Message as _;
 
@@ -29,6 +29,8 @@ pub(crate) struct ControlObserver {
     dlq_reader: Reader,
     /// The outcome of each event.
     pub(crate) events: BTreeMap<ItemId, Code>,
+    /// The height that decided each event.
+    heights: BTreeMap<ItemId, Height>,
     /// The number of accepted records, over all topics.
     pub(crate) read: u64,
     /// Dead letters of the sources.
@@ -51,6 +53,7 @@ impl ControlObserver {
             consumer: consumer.map_err(std::io::Error::other)?,
             dlq_reader,
             events: BTreeMap::new(),
+            heights: BTreeMap::new(),
             read: 0,
             dead_letters: Vec::new(),
             gaps: Vec::new(),
@@ -86,7 +89,7 @@ impl ControlObserver {
             })?;
             self.read += 1;
             match topic.as_str() {
-                "control.events.v1" => self.event(&read.value)?,
+                "control.events.v1" => self.event(&read.value, read.height)?,
                 "control.audit.v1" => self.gaps.extend(source_gap(&read.value)),
                 _ => {}
             }
@@ -123,9 +126,17 @@ impl ControlObserver {
         self.events.len() >= events && self.consumer.records().behind().is_empty()
     }
 
-    fn event(&mut self, record: &[u8]) -> Result<(), TestError> {
+    /// Returns the outcomes of the events that were decided at or below `height`.
+    pub(crate) fn events_up_to(&self, height: Height) -> BTreeMap<ItemId, Code> {
+        let mut events = self.events.clone();
+        events.retain(|id, _| self.heights.get(id).is_some_and(|decided| *decided <= height));
+        events
+    }
+
+    fn event(&mut self, record: &[u8], height: Height) -> Result<(), TestError> {
         let (id, code) =
             outcome(record).ok_or_else(|| TestError::Violation("a proven record is not readable".into()))?;
+        self.heights.insert(id, height);
         let before = self.events.insert(id, code);
         ensure(before.is_none(), || format!("event {id} has two outcomes: {before:?} and {code:?}"))
     }

@@ -55,7 +55,6 @@ REACH_TOGETHER, REACH_ALONE = 1, 2
 EVENT_BYTES_MIN = 1024
 # These limits leave headroom for growth: the year 2255, and 8,900 years at a thousand blocks a second.
 TIME_US_MAX = 2**53 - 1
-HEIGHT_MAX = 2**48
 # The lags are measured in heights.
 ANCHOR_LAG_MIN, ANCHOR_LAG_MAX, REGISTRY_LAG_MAX = 8, 1024, 16 * 1024
 # The space reserved for the proofs, decision and signatures of a redrive.
@@ -198,21 +197,20 @@ class Genesis(Record):
 
     def first_header(self) -> Header:
         """Returns the root block's header. The header contains the chain id, so no other chain can extend it."""
-        old = self.continues
         return Header(
             version=Header.VERSION,
             chain=self.chain(),
             epoch=0,
-            height=old.height if old else 0,
+            height=0,
             view=0,
-            parent=old.block if old else hashes.ZERO,
+            parent=hashes.ZERO,
             qc_hash=hashes.ZERO,
             proposer=0,
             time_us=self.time_us,
             payload_root=trees.EMPTY_ROOT,
             batch_count=0,
-            anchor_height=old.height if old else 0,
-            anchor_hash=old.hash() if old else hashes.ZERO,
+            anchor_height=0,
+            anchor_hash=hashes.ZERO,
             left_out=(),
         )
 
@@ -243,8 +241,6 @@ class Genesis(Record):
             self.continues.check_shape()
             later = self.continues.time_us < self.time_us
             ensure(later, "genesis.field", "the genesis is not newer than the decision that it continues")
-            possible = self.continues.height <= HEIGHT_MAX
-            ensure(possible, "genesis.field", "the continued height is too large")
 
     def _check_keys_distinct(self) -> None:
         # A duplicate key would let one role sign for another.

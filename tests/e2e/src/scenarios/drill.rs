@@ -1,0 +1,137 @@
+//! Saves a snapshot under load, later deletes the data of all nodes under load, and follows `docs/recovery.md`.
+//! The old records stay on `control.*`, which is the harder case.
+//!
+//! **Checks**: each event in `ai.*` has its outcome either in the old chain up to the snapshot or in the new
+//! chain, and each applied event stands once in the state. No valid event becomes a dead letter. An emptied node
+//! joins the new chain.
+
+use std::collections::BTreeMap;
+use std::time::Instant;
+
+use cybermesh_executor::rows::{Space, decode, keys};
+use cybermesh_executor::score::ScoreRow;
+use cybermesh_keys::Fast;
+use cybermesh_proto::genesis::TrustedGenesis;
+use cybermesh_proto::wire::decode_canonical;
+use cybermesh_proto::{Code, Height, ItemId};
+
+use crate::cluster::CAPTURE_FILE;
+use crate::control::ControlObserver;
+use crate::error::ensure;
+use crate::load::Sent;
+use crate::operator::{lag, path, run_cli};
+use crate::producers::{KafkaProducers, is_applied};
+use crate::statements::Statements;
+use crate::{Plan, TestCluster, TestError, broker};
+
+/// Sends `events` events, and returns the lines of the report.
+pub async fn run(plan: &Plan, events: u64) -> Result<Vec<(&'static str, String)>, TestError> {
+    TestCluster::run(plan, async |cluster| scenario(cluster, events / 5).await).await
+}
+
+async fn scenario(cluster: &mut TestCluster, share: u64) -> Result<Vec<(&'static str, String)>, TestError> {
+    let snapshot = path(cluster, "backup.snapshot");
+    let (mut producers, mut old) = KafkaProducers::start(cluster).await?;
+    producers.write_and_wait(cluster, &mut old, share).await?;
+    producers.write(share)?;
+    run_cli(cluster, &["snapshot", "save", &snapshot]).await?;
+    producers.write_and_wait(cluster, &mut old, share).await?;
+    producers.write(share)?;
+    old.await_next_event(cluster).await?;
+    cluster.kill_all()?;
+    for node in &cluster.local.nodes {
+        std::fs::remove_dir_all(node.home.join("data"))?;
+        std::fs::write(node.home.join(CAPTURE_FILE), [])?;
+    }
+    producers.write(share)?;
+
+    let started = Instant::now();
+    let height = recover(cluster, &snapshot).await?;
+    let seconds = started.elapsed().as_secs();
+    let mut new =
+        ControlObserver::new(cluster.brokers.as_ref().ok_or_else(broker::missing)?, &cluster.local)?;
+    new.dropped = Some(0);
+    // The observer fails if the new chain gives one of these events a second outcome.
+    new.events = old.events_up_to(height);
+    let kept = new.events.len();
+    ensure(kept > 0 && kept < old.events.len(), || {
+        format!("the snapshot must have some events, but has {kept}")
+    })?;
+    producers.check_outcomes(cluster, &mut new).await?;
+    // A false dead letter can appear until every node has passed the last record.
+    cluster.until("all nodes have read ai.*", async |cluster| matches!(lag(cluster).await, Ok(0))).await?;
+    producers.check_outcomes(cluster, &mut new).await?;
+    let applied = check_effects(cluster, &new.events).await?;
+
+    empty_last_node(cluster).await?;
+    cluster.expects_forgeries = true;
+    cluster.check_invariants(&Sent::new()).await?;
+    Ok(vec![
+        ("events in ai.*", producers.events.len().to_string()),
+        ("in the snapshot", format!("{kept}, at height {height}")),
+        ("decided, then lost", (old.events.len() - kept).to_string()),
+        ("decided by the new chain", (new.events.len() - kept).to_string()),
+        ("once in the state, rejected", format!("{applied}, {}", new.events.len() - applied)),
+        ("old records refused", new.dropped.unwrap_or_default().to_string()),
+        ("ready again after", format!("{seconds} s")),
+    ])
+}
+
+/// Starts all nodes on a chain that continues the snapshot, and returns the snapshot's height.
+async fn recover(cluster: &mut TestCluster, snapshot: &str) -> Result<Height, TestError> {
+    let file = path(cluster, "genesis.new.cbor");
+    let old = cluster.local.chain.to_string();
+    let printed = run_cli(cluster, &["recover", snapshot, "--genesis", &old, "--out", &file]).await?;
+    let genesis =
+        decode_canonical(&std::fs::read(&file)?).and_then(|one| TrustedGenesis::from_local(one, &Fast));
+    let genesis = genesis.map_err(|refusal| TestError::Violation(refusal.to_string()))?;
+    let new = genesis.chain().to_string();
+    ensure(new != old && printed.contains(&new), || format!("`recover` printed no new hash: {printed}"))?;
+    for node in &cluster.local.nodes {
+        let home = node.home.display().to_string();
+        run_cli(cluster, &["recover", snapshot, "--install", &file, "--genesis", &new, "--home", &home])
+            .await?;
+    }
+    let height = genesis.genesis().continues.as_ref().map_or(Height::ZERO, |decision| decision.height);
+    cluster.statements = Statements::new(genesis.chain());
+    cluster.local.chain = genesis.chain();
+    cluster.local.genesis = genesis;
+    cluster.start_all()?;
+    cluster.ready().await?;
+    Ok(height)
+}
+
+/// Compares the contributions in the proven state with the applied events, and returns their number.
+async fn check_effects(cluster: &TestCluster, outcomes: &BTreeMap<ItemId, Code>) -> Result<usize, TestError> {
+    let mut client = cluster.client().await?;
+    let (first, below) = keys::below(Space::Subjects, None);
+    let mut next = Some(first);
+    let mut rows = Vec::new();
+    while let Some(from) = next {
+        let (_, page, rest) = client.rows((from, below.clone()), 0).await?;
+        rows.extend(page);
+        next = rest;
+    }
+    let mut found = Vec::new();
+    for row in &rows {
+        let value = row.value.as_ref().map_or(&[][..], |value| value.as_slice());
+        let score: ScoreRow = decode(row.key.as_slice(), value).map_err(std::io::Error::other)?;
+        found.extend(score.contributions.iter().map(|one| one.event));
+    }
+    found.sort();
+    let applied: Vec<_> = outcomes.iter().filter(|(_, code)| is_applied(**code)).map(|(id, _)| *id).collect();
+    ensure(found == applied, || {
+        format!("the {} contributions in the state are not the {} applied events", found.len(), applied.len())
+    })?;
+    Ok(found.len())
+}
+
+/// The new genesis alone gives no state, so an emptied node must take a snapshot from its peers.
+async fn empty_last_node(cluster: &mut TestCluster) -> Result<(), TestError> {
+    let index = cluster.n() - 1;
+    cluster.kill(index)?;
+    cluster.damaged_node = Some(index);
+    std::fs::remove_dir_all(cluster.local.folder.join(cluster.name(index)).join("data"))?;
+    cluster.start_node(index)?;
+    cluster.ready().await
+}

@@ -1,0 +1,223 @@
+//! A chain that runs for years: old subjects leave the state, a snapshot's rows give the outlook, and a new
+//! chain continues the rows of an old one.
+#![allow(clippy::unwrap_used, missing_docs)]
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use cybermesh_effects::chain::BEGIN_MS;
+use cybermesh_effects::items::{event, governance, signed, with_rule_request};
+use cybermesh_effects::system_items::{amend, parameters, register, renew, revoke, two_votes, validators};
+use cybermesh_effects::{Account, Setup, TestChain, codes};
+use cybermesh_executor::applied::Applied;
+use cybermesh_executor::block::{Outlook, Parent, outlook};
+use cybermesh_executor::chain::Chain;
+use cybermesh_executor::genesis::{carry_over, first_rows};
+use cybermesh_executor::memory::MemoryStore;
+use cybermesh_executor::parameters::Parameters;
+use cybermesh_executor::rows::{KeyRow, Space, keys};
+use cybermesh_executor::score::ScoreRow;
+use cybermesh_executor::subject::Subject;
+use cybermesh_executor::view::{LAST_HASH, View as _, scan_all};
+use cybermesh_executor::{is_used_by, tree};
+use cybermesh_fixtures::fake::{AcceptAll, bundle};
+use cybermesh_proto::consensus::{Decision, Item};
+use cybermesh_proto::genesis::{Bus, Genesis, TrustedGenesis};
+use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
+use cybermesh_proto::message::pb::event::v1::RuleRequest;
+use cybermesh_proto::wire::List;
+use cybermesh_proto::{Code, Digest, Epoch, Height, TimeUs};
+
+const NOW: u64 = BEGIN_MS + 1000;
+const DAY: u64 = 86_400_000;
+/// The time at which a finding of `NOW` is 14 half-lives old.
+const OLD: u64 = NOW + 14 * DAY;
+
+fn detector(name: &str) -> Account {
+    Account::producer(name, "acme")
+}
+
+fn chain() -> TestChain {
+    let accounts =
+        vec![detector("det"), detector("stolen"), detector("renewed"), Account::operator("op", "acme")];
+    TestChain::new(&Setup { accounts, bus: Bus::Kafka, n: 5, ..Setup::default() })
+}
+
+fn finding_by(name: &str, seq: u64, user: &str) -> Item {
+    signed(&detector(name), &event(&detector(name), 0, seq, NOW, "user", user))
+}
+
+fn finding(seq: u64, user: &str) -> Item {
+    finding_by("det", seq, user)
+}
+
+/// Denies a user for 15 days.
+fn deny(user: &str) -> Item {
+    let operator = Account::operator("op", "acme");
+    let request = RuleRequest { ttl_ms: 15 * DAY, reason: "test".into(), ..RuleRequest::default() };
+    signed(&operator, &with_rule_request(event(&operator, 0, 1, NOW, "user", user), "Rule.Deny.v1", &request))
+}
+
+fn govern(chain: &TestChain, action: Action) -> Item {
+    governance(chain.chain.id, 1000, 1, action, &["admin-1", "admin-2"])
+}
+
+fn findings_about(chain: &TestChain, user: &str) -> Option<usize> {
+    let row = chain.row::<ScoreRow>(&keys::subject(&Subject::parse("user", user).unwrap()));
+    row.map(|row| row.contributions.len())
+}
+
+fn count(chain: &TestChain, space: Space) -> usize {
+    chain.store.scan(space as u8, &Digest::ZERO, &LAST_HASH).unwrap().count()
+}
+
+#[test]
+fn subject_leaves_after_exactly_14_half_lives() {
+    let mut chain = chain();
+    chain.block(NOW, vec![finding(1, "old")]);
+    chain.block(OLD - 1, vec![finding(2, "new")]);
+    chain.block(OLD, vec![]);
+    let row: ScoreRow = chain.row(&keys::subject(&Subject::parse("user", "old").unwrap())).unwrap();
+    assert_eq!(row.score(OLD, DAY), 0);
+    chain.block(OLD, vec![finding(3, "new")]);
+    assert_eq!(["old", "new"].map(|user| findings_about(&chain, user)), [None, Some(2)]);
+}
+
+#[test]
+fn old_subject_with_a_finding_in_the_same_block_stays() {
+    let mut chain = chain();
+    chain.block(NOW, vec![finding(1, "back")]);
+    chain.block(OLD, vec![finding(2, "back")]);
+    assert_eq!(findings_about(&chain, "back"), Some(2));
+}
+
+#[test]
+fn old_subject_stays_until_its_own_rule_ends() {
+    let mut chain = chain();
+    chain.block(NOW, vec![finding(1, "ann"), finding(2, "anna"), deny("anna")]);
+    chain.block(OLD, vec![finding(3, "new")]);
+    assert_eq!(["ann", "anna"].map(|user| findings_about(&chain, user)), [None, Some(1)]);
+    chain.block(OLD + DAY, vec![finding(4, "new")]);
+    assert_eq!(findings_about(&chain, "anna"), None);
+}
+
+#[test]
+fn cursor_passes_two_subjects_for_each_finding_and_wraps_around() {
+    let mut chain = chain();
+    chain.block(NOW, (1..=27).map(|seq| finding(seq, &seq.to_string())).collect());
+    // These findings leave the cursor before the last of the old subjects.
+    chain.block(NOW + DAY, (28..=40).map(|seq| finding(seq, &seq.to_string())).collect());
+    for seq in 41..=60 {
+        let before = count(&chain, Space::Subjects);
+        chain.block(OLD, vec![finding(seq, "40")]);
+        assert!(before - count(&chain, Space::Subjects) <= 2);
+    }
+    assert_eq!(count(&chain, Space::Subjects), 13, "20 findings make one lap of 40 subjects");
+}
+
+#[test]
+fn rows_after_a_block_give_its_outlook() {
+    let mut chain = chain();
+    let name = chain.trusted.genesis().validators.iter().next().unwrap().name.clone();
+    let removal = govern(&chain, validators(&[name.as_str()], &[]));
+    let mut seen = Vec::new();
+    for items in [vec![deny("eve")], vec![two_votes(&chain, 2, 0, 1)], vec![removal], vec![]] {
+        let header = chain.header(NOW);
+        let Applied { next, quarantines, due, .. } = chain.batches(NOW, vec![items]);
+        seen.push((next.is_some(), quarantines.len(), due.is_some()));
+        assert_eq!(
+            outlook(&chain.store, &chain.chain, &AcceptAll, &header),
+            Ok(Outlook { next, quarantines, due })
+        );
+    }
+    assert_eq!(seen, [(false, 0, true), (false, 1, true), (true, 1, true), (false, 1, true)]);
+}
+
+/// Applies `items` at height 10, and returns a chain that continues this height.
+fn continued_after(mut old: TestChain, items: Vec<Item>) -> TestChain {
+    for _ in 1..10 {
+        old.block(NOW, vec![]);
+    }
+    let last: Decision = old.batches(NOW, vec![items]).decision;
+    let genesis = Genesis {
+        time_us: TimeUs::new(last.time_us.get() + 1),
+        registry: List::default(),
+        continues: Some(last.clone()),
+        ..old.trusted.genesis().clone()
+    };
+    let mut rows: BTreeMap<_, _> = first_rows(&genesis).unwrap().into_iter().collect();
+    for row in scan_all(&old.store, &Digest::ZERO, &LAST_HASH).unwrap().map(Result::unwrap) {
+        rows.extend(
+            carry_over(last.height, (row.key, row.value)).unwrap().map(|(key, value)| (key, Some(value))),
+        );
+    }
+    let writes: Vec<_> = rows.into_iter().collect();
+    let tree = tree::genesis(&writes).unwrap();
+    let mut store = MemoryStore::default();
+    store.apply(Height::ZERO, &writes, &tree).unwrap();
+    let trusted = TrustedGenesis::from_local(genesis, &AcceptAll).unwrap();
+    let chain = Chain::new(&trusted);
+    let parent = Parent { height: Height::ZERO, decision: chain.root_decision(), state_root: tree.root };
+    TestChain { trusted, chain, store, parent, epoch: Epoch::ZERO }
+}
+
+#[test]
+fn continued_chain_applies_only_the_events_that_the_old_chain_lacked() {
+    let mut chain = continued_after(chain(), [1, 3, 40].map(|seq| finding(seq, "eve")).into());
+    let is_known = |(seq, user)| {
+        is_used_by(&chain.store, &detector("det").kid(), 0, seq, finding(seq, user).identity().unwrap())
+            .unwrap()
+    };
+    assert_eq!([(3, "eve"), (40, "eve")].map(is_known), [true; 2]);
+    assert_eq!([(2, "eve"), (3, "bob"), (41, "eve")].map(is_known), [false; 3]);
+    let again = chain.block(NOW + 1, [1, 2, 3, 40].map(|seq| finding(seq, "eve")).into());
+    assert_eq!(again, [Code::EventSeqUsed, Code::EventApplied, Code::EventSeqUsed, Code::EventSeqUsed]);
+    assert_eq!(findings_about(&chain, "eve"), Some(4));
+}
+
+#[test]
+fn continued_chain_keeps_registrations_revocations_and_the_rest_of_an_overlap() {
+    let old = chain();
+    let changes = [
+        register(&detector("late")),
+        revoke(detector("stolen").kid()),
+        renew(detector("renewed").kid(), &bundle("successor"), 2),
+        Action::AmendKey(amend(&detector("det"), 77)),
+    ];
+    let items = changes.map(|action| govern(&old, action)).into();
+    let mut chain = continued_after(old, items);
+    let mut send = |seq| {
+        chain.block(NOW + seq, ["late", "stolen", "renewed"].map(|name| finding_by(name, seq, "eve")).into())
+    };
+    assert_eq!(send(1), [Code::EventApplied, Code::AuthnDenyRevoked, Code::EventApplied]);
+    assert_eq!(send(2), [Code::EventApplied, Code::AuthnDenyRevoked, Code::AuthnDenyRevoked]);
+    assert_eq!(
+        chain.block(NOW + 3, vec![govern(&chain, register(&detector("stolen")))]),
+        [Code::GovernanceKeyExists]
+    );
+    let amended: KeyRow = chain.row(&keys::by_kid(Space::Keys, &detector("det").kid())).unwrap();
+    assert_eq!(amended.at(Height::ZERO).unwrap().standing_bp, 77);
+}
+
+#[test]
+fn continued_chain_keeps_rules_and_parameters_and_numbers_its_records_anew() {
+    let old = chain();
+    let items = vec![
+        deny("eve"),
+        finding(1, "eve"),
+        two_votes(&old, 2, 0, 1),
+        govern(&old, parameters(&[("deny_score", 7000)])),
+    ];
+    let mut chain = continued_after(old, items);
+    assert_eq!(chain.row::<Parameters>(&keys::single(Space::Parameters)).unwrap().deny_score, 7000);
+    assert_eq!(
+        [Space::Rules, Space::Quarantines, Space::Recent].map(|space| count(&chain, space)),
+        [1, 0, 0]
+    );
+
+    let first = chain.batches(OLD + DAY, vec![vec![finding(2, "eve")]]);
+    assert_eq!(codes(&first), [Code::EventAppliedLate]);
+    assert_eq!(count(&chain, Space::Rules), 0, "the rule ends at its old time");
+    assert_eq!(first.decision.audit_log.size.get(), first.audit_leaves.len() as u64);
+    let mut partitions = BTreeSet::new();
+    assert!(first.outbound.iter().all(|row| partitions.insert((row.topic, row.partition)) == (row.seq == 1)));
+}
