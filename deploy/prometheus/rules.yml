@@ -36,6 +36,29 @@ groups:
         for: 2m
         labels: {severity: warning}
         annotations: {summary: "{{ $labels.node }} waits {{ $value }} s for its disk before it may vote", runbook: docs/runbooks.md#slowdisk}
+      - alert: DiskFillsSoon
+        # Six hours smooth out compactions, and the growth of the first hour before pruning begins.
+        expr: predict_linear(cybermesh_disk_free_bytes[6h], 3 * 86400) < cybermesh_disk_reserve_bytes
+        for: 1h
+        labels: {severity: warning}
+        annotations: {summary: "{{ $labels.node }} will use up its disk within three days", runbook: docs/runbooks.md#diskfillssoon}
+      - alert: DiskLow
+        expr: cybermesh_disk_state >= 1
+        labels: {severity: critical}
+        annotations: {summary: "{{ $labels.node }} refuses events, because its disk is nearly full", runbook: docs/runbooks.md#disklow}
+      - alert: DiskFull
+        expr: cybermesh_disk_state == 2
+        labels: {severity: critical}
+        annotations: {summary: "{{ $labels.node }} neither votes nor writes, because its disk is full", runbook: docs/runbooks.md#diskfull}
+      - alert: StoreDamaged
+        expr: cybermesh_store_damaged == 1
+        labels: {severity: critical}
+        annotations: {summary: "{{ $labels.node }} found damage in a store; check its disk", runbook: docs/runbooks.md#storedamaged}
+      - alert: JoinStuck
+        expr: cybermesh_join_active == 1
+        for: 10m
+        labels: {severity: critical}
+        annotations: {summary: "{{ $labels.node }} has needed a snapshot for ten minutes", runbook: docs/runbooks.md#joinstuck}
       - alert: TopicsUnusable
         expr: cybermesh_bus_topic_problems > 0
         for: 30s

@@ -4,8 +4,8 @@
 //! |---|---|
 //! | `/metrics` | all metrics of the process, in the text format of Prometheus |
 //! | `/livez` | 200 while the process runs, even after a halt, so that the node can report the reason |
-//! | `/startupz` | 200 once the stores are open and the engine runs; no response before that |
-//! | `/readyz` | 200 if the node is ready, else 503; the JSON body has the reason, the heights and the unreachable peers |
+//! | `/startupz` | 200 once the engine or a join runs; no response before that |
+//! | `/readyz` | 200 if the node is ready, else 503; the JSON body has the reason, the heights, the unreachable peers and the progress of a join |
 //!
 //! **Limits**: the port serves [`CONNECTIONS_MAX`] connections, each for one minute. At the limit an old
 //! connection is closed. A probe takes milliseconds, so idle connections cannot lock it out.
@@ -51,6 +51,17 @@ const CONNECTION_LIFETIME: Duration = Duration::from_secs(60);
 /// A failed `accept` is retried after 100 ms.
 const PAUSE: Duration = Duration::from_millis(100);
 
+/// The sources of the answer to `/readyz`.
+#[derive(Clone)]
+pub struct Readiness {
+    /// The status of the engine.
+    pub status: watch::Receiver<Status>,
+    /// The peers and their links.
+    pub peers: PeerList,
+    /// The progress of a join, while the node fetches a snapshot.
+    pub join: watch::Receiver<Option<String>>,
+}
+
 /// Binds the admin address.
 pub async fn bind(listen: SocketAddr) -> Result<TcpListener, SetupError> {
     let taken = |error: io::Error| {
@@ -64,12 +75,11 @@ pub async fn bind(listen: SocketAddr) -> Result<TcpListener, SetupError> {
 pub async fn serve(
     listener: TcpListener,
     registry: Registry,
-    status: watch::Receiver<Status>,
-    peers: PeerList,
+    readiness: Readiness,
     refusals: Refusals,
     stop: impl Future<Output = ()> + Send + 'static,
 ) {
-    let mut router = routes(registry, status, peers);
+    let mut router = routes(registry, readiness);
     if listener.local_addr().is_ok_and(|address| address.ip().is_loopback()) {
         router = router.layer(from_fn_with_state(("admin.listen", refusals), check_host_header));
     }
@@ -94,10 +104,10 @@ pub async fn serve(
     }
 }
 
-fn routes(registry: Registry, status: watch::Receiver<Status>, peers: PeerList) -> Router {
+fn routes(registry: Registry, readiness: Readiness) -> Router {
     Router::new()
         .route("/metrics", get(metrics).with_state(registry))
-        .route("/readyz", get(ready).with_state((status, peers)))
+        .route("/readyz", get(ready).with_state(readiness))
         .route("/livez", get(|| async { "alive\n" }))
         .route("/startupz", get(|| async { "started\n" }))
 }
@@ -111,7 +121,7 @@ async fn metrics(State(registry): State<Registry>) -> Response {
     }
 }
 
-async fn ready(State((status, peers)): State<(watch::Receiver<Status>, PeerList)>) -> Response {
+async fn ready(State(Readiness { status, peers, join }): State<Readiness>) -> Response {
     let status = status.borrow().clone();
     let missing = peers().into_iter().map(pb::Peer::from).filter(|peer| peer.link.is_none());
     let missing: BTreeMap<_, _> = missing.map(|peer| (peer.name, peer.last_error)).collect();
@@ -130,6 +140,7 @@ async fn ready(State((status, peers)): State<(watch::Receiver<Status>, PeerList)
         "waiting": status.waiting,
         "links": status.linked.len(),
         "missing": missing,
+        "join": *join.borrow(),
     });
     (code, [(header::CONTENT_TYPE, "application/json")], format!("{answer}\n")).into_response()
 }

@@ -42,6 +42,10 @@ fn missing() -> PeerList {
     Arc::new(move || vec![peer()])
 }
 
+fn readiness(status: watch::Receiver<Status>) -> admin::Readiness {
+    admin::Readiness { status, peers: missing(), join: watch::channel(Some("fetching height 7".into())).1 }
+}
+
 async fn get(at: SocketAddr, path: &str) -> (u16, String) {
     get_from(at, "localhost", path).await
 }
@@ -67,7 +71,7 @@ async fn metrics_health_and_readiness_are_answered_until_the_node_stops() {
     let at = listener.local_addr().unwrap();
     let (stop, stopped) = oneshot::channel::<()>();
     let served =
-        tokio::spawn(admin::serve(listener, registry, status_now, missing(), Refusals::default(), async {
+        tokio::spawn(admin::serve(listener, registry, readiness(status_now), Refusals::default(), async {
             stopped.await.ok();
         }));
     let (code, text) = get(at, "/metrics").await;
@@ -77,6 +81,7 @@ async fn metrics_health_and_readiness_are_answered_until_the_node_stops() {
     assert_eq!(code, 503);
     assert!(text.contains(r#""reason":"no links""#) && text.contains(r#""links":3"#), "{text}");
     assert!(text.contains(r#""missing":{"node-3":"refused: peer.classical"}"#), "{text}");
+    assert!(text.contains(r#""join":"fetching height 7""#), "{text}");
     node_state.send(status(NodeState::Ready)).unwrap();
     assert_eq!(get(at, "/readyz").await.0, 200);
     node_state.send(status(NodeState::Halted("another result".into()))).unwrap();
@@ -106,8 +111,7 @@ async fn idle_connections_do_not_block_new_clients() {
     let served = tokio::spawn(admin::serve(
         listener,
         Registry::new(),
-        status,
-        missing(),
+        readiness(status),
         Refusals::default(),
         std::future::pending(),
     ));

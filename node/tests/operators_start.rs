@@ -21,12 +21,20 @@ fn start_with_port_taken(workspace: &Workspace, listener: &str) -> (Option<i32>,
     taken.bind("127.0.0.1:0".parse().unwrap()).unwrap();
     let at = taken.local_addr().unwrap().to_string();
     let _taken = taken.listen(1).unwrap();
-    let settings =
-        LISTENERS.map(|name| format!("{name}={}", if name == listener { &at } else { "127.0.0.1:0" }));
+    let (exit, printed) = start(workspace, &[&format!("{listener}={at}")]);
+    (exit, printed, at)
+}
+
+/// Starts node 1 on free ports and with a closed standard input, and returns the exit code and standard error.
+fn start(workspace: &Workspace, settings: &[&str]) -> (Option<i32>, String) {
+    let unset = LISTENERS.iter().filter(|name| !settings.iter().any(|setting| setting.starts_with(**name)));
+    let ports: Vec<_> = unset.map(|name| format!("{name}=127.0.0.1:0")).collect();
     let mut arguments = vec!["start", "--with-parent", "--home", "cluster/node-1"];
-    settings.iter().for_each(|setting| arguments.extend(["--set", setting]));
+    for setting in ports.iter().map(String::as_str).chain(settings.iter().copied()) {
+        arguments.extend(["--set", setting]);
+    }
     let output = workspace.run(&arguments, &[]);
-    (output.status.code(), String::from_utf8(output.stderr).unwrap(), at)
+    (output.status.code(), String::from_utf8(output.stderr).unwrap())
 }
 
 #[test]
@@ -59,7 +67,11 @@ fn corrupt_store_is_reported_with_a_remedy() {
         String::from_utf8_lossy(&doctor_output.stdout).contains("data/payload is damaged"),
         "{doctor_output:?}"
     );
-    let (exit, printed, _) = start_with_port_taken(&workspace, "network.listen");
+    let (exit, printed) = start(&workspace, &[]);
+    assert_eq!(exit, Some(0), "the node waits for a snapshot until its parent ends: {printed}");
+    assert!(printed.contains("store_unusable") && printed.contains("data/payload is damaged"), "{printed}");
+    // An archive node takes no snapshot. The damaged store is still in place.
+    let (exit, printed) = start(&workspace, &["storage.keep_blocks=forever", "storage.keep_events=forever"]);
     assert_eq!(exit, Some(1), "{printed}");
     assert!(printed.contains("data/payload is damaged") && printed.contains("move it away"), "{printed}");
 }

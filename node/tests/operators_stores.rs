@@ -10,6 +10,7 @@ use common::{Workspace, copy};
 use cybermesh::home::{Home, Stores};
 use cybermesh_consensus::record::Writer;
 use cybermesh_consensus::{Generation, SafetyRecord};
+use cybermesh_engine::Rebuild;
 use cybermesh_proto::consensus::{Signed, VoteStatement};
 use cybermesh_proto::keys::ValidatorSignature;
 use cybermesh_proto::{BlockId, Digest, Epoch, Height, ValidatorIndex, View};
@@ -169,4 +170,29 @@ fn second_process_on_a_home_is_refused() {
     assert!(node.refused().ends_with("data is in use: another process runs on this home"));
     drop(stores);
     node.home.stores().unwrap();
+}
+
+#[test]
+fn store_of_another_format_is_refused_before_any_change() {
+    let node = Node::new();
+    node.write_record(&mut node.home.stores().unwrap(), None);
+    fs::remove_file(node.data("payload/FORMAT")).unwrap();
+    fs::remove_dir_all(node.data("state")).unwrap();
+    let refused = node.refused();
+    assert!(refused.contains("has format 1") && refused.contains("data/payload away"), "{refused}");
+    assert!(!node.data("state").exists() && !node.data("lost").exists());
+}
+
+#[test]
+fn reason_for_a_snapshot_survives_restarts_and_leaves_with_its_store() {
+    let node = Node::new();
+    let pending = || node.home.stores().unwrap().data.pending();
+    assert_eq!(pending(), None, "a new chain has no snapshot");
+    node.write_record(&mut node.home.stores().unwrap(), None);
+    node.home.lock_data().unwrap().remember(Rebuild::DamagedState).unwrap();
+    assert_eq!(pending(), Some(Rebuild::DamagedState));
+    fs::remove_dir_all(node.data("state")).unwrap();
+    assert_eq!([pending(), pending()], [Some(Rebuild::Empty); 2]);
+    node.home.lock_data().unwrap().remember(Rebuild::DamagedPayload).unwrap();
+    assert_eq!(pending(), Some(Rebuild::DamagedPayload), "the store stays until a snapshot is complete");
 }

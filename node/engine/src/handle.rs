@@ -15,7 +15,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use cybermesh_proto::consensus::ItemKind;
 use cybermesh_proto::genesis::TrustedGenesis;
 use cybermesh_proto::{Code, DecisionHash, Digest, Epoch, Height, ItemId, Refusal, TimeUs, View};
-use cybermesh_state::{PayloadStore, StateReader};
+use cybermesh_state::{PayloadStore, StateError, StateReader};
 use prometheus::IntCounter;
 use tokio::sync::{broadcast, oneshot, watch};
 
@@ -63,6 +63,39 @@ pub struct Status {
     pub linked: Vec<[u8; 32]>,
 }
 
+/// A reason to replace the state store by a snapshot. The remedy for a later variant includes the remedies
+/// for all earlier variants.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub enum Rebuild {
+    /// The node started with an empty state store.
+    Empty,
+    /// The peers have pruned the next block.
+    Behind,
+    /// The state store is damaged.
+    DamagedState,
+    /// The payload store is damaged, so the node needs two new stores.
+    DamagedPayload,
+}
+
+impl Rebuild {
+    /// Returns the reason that a failed read gives. Only a failed checksum counts, because a new store lacks
+    /// the past events.
+    #[must_use]
+    pub fn after(error: &StateError) -> Option<Self> {
+        let store = if PayloadStore::is_origin_of(error) { Self::DamagedPayload } else { Self::DamagedState };
+        error.is_corruption().then_some(store)
+    }
+
+    /// Publishes this reason, unless the same or a graver reason is pending.
+    pub(crate) fn raise(self, pending: &watch::Sender<Option<Self>>) {
+        pending.send_if_modified(|pending| {
+            let is_graver = Some(self) > *pending;
+            *pending = Some(self).max(*pending);
+            is_graver
+        });
+    }
+}
+
 /// The confirmation that an item passed all admission checks, and that this node will try to get it decided.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Admitted {
@@ -107,6 +140,8 @@ pub struct EngineHandle {
     pub status: watch::Receiver<Status>,
     /// The exchange between the Kafka consumer and the `apply` thread.
     pub bus_feed: Arc<BusFeed>,
+    /// The gravest pending reason to fetch a snapshot. The engine only asks, and goes on with its stores.
+    pub rebuild: watch::Sender<Option<Rebuild>>,
     pub(crate) dropped: broadcast::Sender<Dropped>,
     pub(crate) submissions: Submissions,
 }
@@ -124,7 +159,13 @@ impl EngineHandle {
     ) -> Self {
         let bus_feed = Arc::default();
         let dropped = broadcast::channel(DROPPED_MAX).0;
-        Self { genesis, state, payload, certified, status, bus_feed, dropped, submissions }
+        let rebuild = watch::Sender::new(None);
+        Self { genesis, state, payload, certified, status, bus_feed, rebuild, dropped, submissions }
+    }
+
+    /// Asks the node to fetch a snapshot.
+    pub fn request_rebuild(&self, reason: Rebuild) {
+        reason.raise(&self.rebuild);
     }
 
     /// Submits an item and waits until it is admitted or refused. If the future is dropped, the item may

@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use cybermesh_consensus::Input;
 use cybermesh_executor::chain::Chain;
 use cybermesh_keys::Signer;
+use cybermesh_mempool::{DiskSpace, Input as BatchInput};
 use cybermesh_proto::genesis::TrustedGenesis;
 use cybermesh_proto::network::{Network, Peer, RawMessage};
 use cybermesh_proto::wire::Fixed;
@@ -15,7 +16,8 @@ use tokio::sync::watch;
 
 use crate::caches::{BatchCache, KeyCache, SignatureCache};
 use crate::committees::Committees;
-use crate::handle::{CertifiedHead, NodeState, Status, Submissions};
+use crate::disk::Disk;
+use crate::handle::{CertifiedHead, NodeState, Rebuild, Status, Submissions};
 use crate::mailbox::Mailbox;
 use crate::messages::{ApplyMsg, MempoolMsg, PayloadWrite, WorkerTask};
 use crate::metrics::Metrics;
@@ -31,6 +33,7 @@ pub(crate) struct Shared {
     pub(crate) committees: Committees,
     pub(crate) state: StateReader,
     pub(crate) payload: Arc<PayloadStore>,
+    pub(crate) disk: Arc<Disk>,
     pub(crate) batch_cache: BatchCache,
     pub(crate) keys: KeyCache,
     /// The verifier for signatures of validators.
@@ -41,12 +44,16 @@ pub(crate) struct Shared {
     pub(crate) consensus: Mailbox<Input>,
     pub(crate) verifier: Mailbox<RawMessage>,
     pub(crate) workers: Mailbox<WorkerTask>,
+    pub(crate) snapshots: Mailbox<RawMessage>,
     pub(crate) mempool: Mailbox<MempoolMsg>,
     pub(crate) payload_writer: Mailbox<PayloadWrite>,
     pub(crate) apply: Mailbox<ApplyMsg>,
+    /// The `retention` thread receives no messages, and pauses here until the mailbox is closed.
+    pub(crate) retention: Mailbox<std::convert::Infallible>,
 
     pub(crate) certified: watch::Sender<CertifiedHead>,
     pub(crate) status: watch::Sender<Status>,
+    pub(crate) rebuild: watch::Sender<Option<Rebuild>>,
     /// The newest generation of the safety record whose sync has returned.
     pub(crate) synced: AtomicU64,
     /// The newest certified height.
@@ -85,6 +92,7 @@ impl Shared {
             keys: KeyCache::new(&parts.state),
             state: parts.state,
             payload: parts.payload,
+            disk: Arc::default(),
             batch_cache: BatchCache::default(),
             signatures: SignatureCache::default(),
             metrics: parts.metrics,
@@ -92,11 +100,14 @@ impl Shared {
             consensus: Mailbox::new(dropped("consensus")),
             verifier: Mailbox::new(dropped("verifier")),
             workers: Mailbox::new(dropped("workers")),
+            snapshots: Mailbox::new(dropped("snapshots")),
             mempool: Mailbox::new(dropped("mempool")),
             payload_writer: Mailbox::new(dropped("payload_writer")),
             apply: Mailbox::new(dropped("apply")),
+            retention: Mailbox::new(dropped("retention")),
             certified: parts.certified,
             status: parts.status,
+            rebuild: watch::Sender::new(None),
             certified_height: AtomicU64::new(height),
         }
     }
@@ -106,14 +117,28 @@ impl Shared {
         Height::new(self.certified_height.load(Ordering::Acquire))
     }
 
-    /// Offers the consensus thread an input that a peer caused with a message of `bytes` bytes.
+    /// Offers the consensus thread an input that a peer caused with a message of `bytes` bytes. A node with a full
+    /// disk drops the input, and catches up later.
     pub(crate) fn offer_input(&self, from: Peer, bytes: usize, input: Input) {
-        self.consensus.offer(self.committees.key_of(from), bytes, input);
+        if !self.disk.is_full() {
+            self.consensus.offer(self.committees.key_of(from), bytes, input);
+        }
+    }
+
+    /// Notifies the threads that do not poll the condition of the disk.
+    pub(crate) fn on_disk_changed(&self, space: DiskSpace) {
+        self.mempool.send(BatchInput::Disk(space).into());
+        self.apply.send(ApplyMsg::PayloadStored);
     }
 
     /// Offers the workers a task that a peer caused.
     pub(crate) fn offer_task(&self, from: Peer, task: WorkerTask) {
         self.workers.offer(self.committees.key_of(from), task.bytes(), task);
+    }
+
+    /// Asks the node to fetch a snapshot. The engine goes on meanwhile.
+    pub(crate) fn request_rebuild(&self, reason: Rebuild) {
+        reason.raise(&self.rebuild);
     }
 
     /// Halts the engine and publishes the reason. The node sends no further messages. Use [`Self::or_halt`]
@@ -131,24 +156,30 @@ impl Shared {
         self.consensus.close();
         self.verifier.close();
         self.workers.close();
+        self.snapshots.close();
         self.mempool.close();
         self.payload_writer.close();
         self.apply.close();
+        self.retention.close();
+        self.disk.close();
     }
 
     /// Returns the value of a store operation, or halts the engine and returns `None`.
     ///
-    /// A fatal store error ends the process immediately. The contents of the disk are then unknown, and
-    /// closing the store would write more.
+    /// The node replaces a store whose checksum fails. Any other fatal store error ends the process immediately.
+    /// The contents of the disk are then unknown, and closing the store would write more.
     pub(crate) fn or_halt<T>(&self, result: Result<T, StateError>) -> Option<T> {
-        match result {
-            Ok(value) => Some(value),
-            Err(error) if error.is_fatal() => end_process(&error),
-            Err(error) => {
-                self.halt(error);
-                None
-            }
+        let error = match result {
+            Ok(value) => return Some(value),
+            Err(error) => error,
+        };
+        match Rebuild::after(&error) {
+            Some(reason) => self.request_rebuild(reason),
+            None if error.is_fatal() => end_process(&error),
+            None => {}
         }
+        self.halt(error);
+        None
     }
 
     /// Loads and decodes a stored block.

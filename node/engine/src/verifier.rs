@@ -5,6 +5,7 @@
 //! - The `verifier` thread ([`run`]) handles small messages such as proposals, votes and timeouts.
 //! - The `worker` threads ([`run_worker`]) handle batches and blocks, check the items of batches, and serve
 //!   sync requests.
+//! - The `snapshots` thread ([`run_snapshots`]) serves peers that join, so no batch waits behind a scan.
 //!
 //! A peer that delivers an invalid message is penalized.
 
@@ -19,7 +20,7 @@ use cybermesh_mempool::{CheckError, Checker, Rules};
 use cybermesh_proto::consensus::Batch;
 use cybermesh_proto::network::{MessageAcceptance, NetworkEvent, RawMessage};
 use cybermesh_proto::peer::{Kind, Transport};
-use cybermesh_proto::wire::Verified;
+use cybermesh_proto::wire::{Verified, decode_canonical};
 use cybermesh_proto::{BatchId, Code, Epoch, Refusal, ValidatorIndex};
 
 use crate::gossip_limiter::GossipLimiter;
@@ -57,6 +58,11 @@ impl InboundSink {
             return shared.offer_task(raw.from, WorkerTask::Verify(raw));
         }
         let from = shared.committees.key_of(raw.from);
+        if raw.kind == Kind::SnapshotRequest {
+            // A request costs as much as its largest answer, so a peer can queue six requests.
+            shared.snapshots.offer(from, Kind::SnapshotResponse.bytes_max(), raw);
+            return;
+        }
         let gossip_id = raw.gossip_id;
         if !shared.verifier.offer(from, raw.bytes.len(), raw)
             && let Some(id) = gossip_id
@@ -102,6 +108,12 @@ fn verify_small(
         Inbound::TimeoutAck(epoch, view) => {
             if let Some(index) = shared.committees.index_of(from, epoch) {
                 shared.offer_input(from, 0, Input::TimeoutAck(index, epoch, view));
+            }
+            return MessageAcceptance::Ignore;
+        }
+        Inbound::Pruned(floor) => {
+            if let Some(key) = shared.committees.key_of(from) {
+                shared.offer_input(from, 0, Input::PeerPruned(key, floor));
             }
             return MessageAcceptance::Ignore;
         }
@@ -169,6 +181,16 @@ pub(crate) fn run_worker(shared: &Shared) {
             WorkerTask::SendBatch(to, id) => serve::batch(shared, to, id),
             WorkerTask::SendBlocks(to, branch) => serve::blocks(shared, to, &branch),
             WorkerTask::EpochChange(to, epoch) => serve::epoch_change(shared, to, epoch),
+        }
+    }
+}
+
+/// Runs the `snapshots` thread until the engine stops.
+pub(crate) fn run_snapshots(shared: &Shared) {
+    while let Taken::Item(raw) = shared.snapshots.take(None) {
+        match decode_canonical(&raw.bytes) {
+            Ok(request) => serve::snapshot_piece(shared, raw.from, request),
+            Err(refusal) => drop(reject(shared, &raw, &refusal)),
         }
     }
 }

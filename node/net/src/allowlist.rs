@@ -1,7 +1,7 @@
 //! The peers that may connect: members and observers, unless they are banned.
 //!
-//! Other configured peers are accepted only as a fallback, while this node reaches too few members. All
-//! validators that the node knows may have been replaced.
+//! Other configured peers are accepted only as a fallback, while this node reaches too few members or
+//! fetches a snapshot. All validators that the node knows may have been replaced.
 //!
 //! The handshake checks each connection against the allowlist, and the swarm task updates it. Only listed
 //! peers have state here, so unknown peers use no memory.

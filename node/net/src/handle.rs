@@ -23,6 +23,7 @@ pub(crate) enum Command {
     Publish(Kind, Arc<[u8]>),
     ReportValidation(MessageId, MessageAcceptance),
     Penalize(Peer),
+    AcceptConfigured(bool),
     Stop(oneshot::Sender<()>),
 }
 
@@ -72,7 +73,7 @@ impl Directory {
 
 /// A cloneable handle to a running network. The network stops when its last handle is dropped.
 ///
-/// Only [`Self::wait_until`] and [`Self::stop`] wait.
+/// Only the `async` methods wait.
 #[derive(Clone)]
 pub struct NetworkHandle {
     pub(crate) commands: mpsc::Sender<Command>,
@@ -131,6 +132,13 @@ impl NetworkHandle {
     /// Waits until the peers meet a condition. The function returns `false` if the network stops first.
     pub async fn wait_until(&self, mut condition: impl FnMut(&[PeerState]) -> bool) -> bool {
         self.peer_table.clone().wait_for(|peer_table| condition(&peer_table.peers)).await.is_ok()
+    }
+
+    /// Sets whether the network links to all configured peers, however many members it reaches. A node that
+    /// fetches a snapshot needs these links, because its members may have retired.
+    pub async fn accept_configured(&self, accept: bool) {
+        // An error means that the swarm task has already stopped.
+        self.commands.send(Command::AcceptConfigured(accept)).await.unwrap_or_default();
     }
 
     /// Stops the network, and returns after all links and listeners are closed. Queued messages are dropped.

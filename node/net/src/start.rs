@@ -106,6 +106,7 @@ pub fn start(
         commands: commands_rx,
         members: members_rx,
         isolated_since: None,
+        accepts_configured: false,
         peer_table,
         metrics: metrics.clone(),
     };

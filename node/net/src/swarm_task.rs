@@ -64,6 +64,8 @@ pub(crate) struct SwarmTask {
     pub members: watch::Receiver<Vec<Member>>,
     /// The time since which the node has had links to at most f members.
     pub isolated_since: Option<Instant>,
+    /// Whether a handle has enabled the fallback to all configured peers.
+    pub accepts_configured: bool,
     pub peer_table: watch::Sender<PeerTable>,
     pub metrics: Metrics,
 }
@@ -125,6 +127,10 @@ impl SwarmTask {
                 self.report_validation(gossip_id, acceptance)
             }
             Wakeup::Command(Some(Command::Penalize(number))) => self.penalize_link(number),
+            Wakeup::Command(Some(Command::AcceptConfigured(accept))) => {
+                self.accepts_configured = accept;
+                self.update_fallback(Instant::now());
+            }
             Wakeup::Members => self.on_members(),
             Wakeup::TaskResult(Err(error)) => return Err(StopReason::TaskPanicked(error)),
             Wakeup::TaskResult(Ok(TaskResult::Stream(result))) => self.on_stream_end(result),
@@ -173,10 +179,10 @@ impl SwarmTask {
         let isolated_since =
             if linked > faulty { None } else { Some(*self.isolated_since.get_or_insert(now)) };
         self.isolated_since = isolated_since;
-        if let Some(changed) =
-            self.allowlist.set_fallback(isolated_since.is_some_and(|since| now >= since + FALLBACK_AFTER))
-        {
-            tracing::info!(event = "peer_fallback", enabled = isolated_since.is_some());
+        let is_isolated = isolated_since.is_some_and(|since| now >= since + FALLBACK_AFTER);
+        let enabled = is_isolated || self.accepts_configured;
+        if let Some(changed) = self.allowlist.set_fallback(enabled) {
+            tracing::info!(event = "peer_fallback", enabled);
             self.on_allowlist_changed(changed);
         }
     }

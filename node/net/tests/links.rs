@@ -183,3 +183,15 @@ async fn isolated_node_falls_back_to_configured_peers() {
     late.network.set_members([4, 5, 6, 7].map(validator).into());
     late.until(|peers| peers.iter().any(|peer| peer.role == PeerRole::Member && peer.link.is_some())).await;
 }
+
+#[tokio::test]
+async fn joining_node_links_to_configured_peers_although_retired_members_answer() {
+    let retired = Plan { members: vec![0, 9], ..Plan::new(0) }.start().await;
+    let present = Plan { members: vec![4, 5, 6, 7], observers: vec![9], ..Plan::new(4) }.start().await;
+    let late = Plan { members: vec![0, 9], ..Plan::new(9) }.knows([&retired, &present]).start().await;
+    late.linked(1).await;
+    late.network.accept_configured(true).await;
+    late.linked(2).await;
+    late.network.accept_configured(false).await;
+    late.until(|peers| peers.len() == 1).await;
+}

@@ -1,7 +1,9 @@
 //! `cybermesh start` and `cybermesh dev`: runs a node or a local cluster until a shutdown signal arrives.
 
 use std::io::Read as _;
+use std::os::unix::process::CommandExt as _;
 use std::path::PathBuf;
+use std::process::Command;
 use std::time::{Duration, Instant};
 
 use clap::Args;
@@ -89,6 +91,21 @@ pub(super) fn node(arguments: &Start) -> Result<Answer, Failure> {
     match ended? {
         ExitReason::Requested => Ok(Answer::new("stopped")),
         ExitReason::Halted(why) => Err(SetupError::new(Code::NodeHalted, "the node has halted", why).into()),
+        ExitReason::JoinFailed(error) => Err(error.into()),
+        ExitReason::Rebuilt => {
+            let note = format!("{}; start the node again, and it installs the snapshot", restart());
+            Err(SetupError::new(Code::NodeHalted, "the node cannot restart itself", note).into())
+        }
+    }
+}
+
+/// Runs the same command again in this process, and returns only after a failure.
+///
+/// A stalled client or Kafka call can keep the old stores open. A new process image closes them for certain.
+fn restart() -> std::io::Error {
+    match std::env::current_exe() {
+        Ok(program) => Command::new(program).args(std::env::args_os().skip(1)).exec(),
+        Err(error) => error,
     }
 }
 

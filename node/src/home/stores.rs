@@ -5,18 +5,21 @@ use std::fs::{self, File, OpenOptions};
 use std::io;
 use std::io::ErrorKind::NotFound;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use cybermesh_consensus::record::Writer;
+use cybermesh_engine::Rebuild;
 use cybermesh_executor::genesis::GenesisState;
 use cybermesh_executor::rows::{Space, keys};
 use cybermesh_proto::Code;
 use cybermesh_state::{
     FoundRecord, InitialState, InstanceId, MemoryBudget, Owner, PayloadStore, RecordFile, StateError,
-    StateStore,
+    StateStore, Store, snapshot,
 };
 
 use super::Home;
 use super::layout::{self, AUDIT, Data, Readers};
+use super::replace::{LockedData, Unusable};
 use crate::audit::{Log, Rotation};
 use crate::setup::SetupError;
 
@@ -36,31 +39,38 @@ pub struct Stores {
     pub state: StateStore,
     /// Whether a store was lost.
     pub lost: LostStoreMarker,
-    /// The lock, which must live as long as the process uses the stores.
-    pub lock: HomeLock,
+    /// The locked folder, which must live as long as the process uses the stores.
+    pub data: Arc<LockedData>,
 }
-
-/// The exclusive lock on a home. The operating system releases the lock when the process ends, even after a
-/// crash.
-#[derive(Debug)]
-pub struct HomeLock(#[expect(dead_code, reason = "the open file is the lock")] File);
 
 impl Home {
     /// Locks the home and opens its stores.
     pub fn stores(&self) -> Result<Stores, SetupError> {
-        let data = Data::of(&self.folder);
-        layout::make_folder(&data.folder)?;
-        let lock = lock(&data)?;
+        self.open_stores(&self.lock_data()?).map_err(|unusable| unusable.error)
+    }
+
+    /// Locks the home without opening a store.
+    pub fn lock_data(&self) -> Result<Arc<LockedData>, SetupError> {
+        let paths = Data::of(&self.folder);
+        layout::make_folder(&paths.folder)?;
+        let lock = lock(&paths)?;
+        let owner = Owner { chain: self.genesis.chain(), instance: instance(&paths)? };
+        Ok(Arc::new(LockedData { paths, owner, memory: self.memory(), _lock: lock }))
+    }
+
+    /// Installs a finished snapshot, creates missing stores, and opens all stores.
+    pub(crate) fn open_stores(&self, locked: &Arc<LockedData>) -> Result<Stores, Unusable> {
+        let LockedData { paths: data, owner, memory, .. } = &**locked;
         let lost = LostStoreMarker::at(&data.lost);
-        check_pair(&data)?;
-        let owner = Owner { chain: self.genesis.chain(), instance: instance(&data)? };
-        let refused = |path: &Path, error| refused(path, &error, &owner);
+        check_formats(data, owner)?;
+        check_pair(data)?;
+        let refused = |path: &Path, error| refused(path, &error, owner);
         if !data.safety.join("safety.owner").exists() {
-            RecordFile::create_after_loss(&data.safety, &owner)
+            RecordFile::create_after_loss(&data.safety, owner)
                 .map_err(|error| refused(&data.safety, error))?;
         }
         let (record, found) =
-            RecordFile::open(&data.safety, &owner).map_err(|error| refused(&data.safety, error))?;
+            RecordFile::open(&data.safety, owner).map_err(|error| refused(&data.safety, error))?;
         // At the first boot no signed statement depends on a store, so a missing store does not count as
         // lost.
         let never_signed = found.first_boot && found.bytes.is_empty();
@@ -68,25 +78,31 @@ impl Home {
         if missing && !never_signed {
             lost.mark()?;
         }
-        let memory = self.memory();
+        install_snapshot(locked, &lost)?;
         if !data.payload.exists() {
-            PayloadStore::create(&data.payload, &owner, &memory)
+            PayloadStore::create(&data.payload, owner, memory)
                 .map_err(|error| refused(&data.payload, error))?;
         }
         if !data.state.exists() {
-            self.create_genesis_state(&data.state, &owner, &memory)?;
+            self.create_genesis_state(&data.state, owner, memory)?;
+            // The first validators of a new chain have no snapshot to ask for.
+            if !never_signed || self.member().is_none() {
+                locked.remember(Rebuild::Empty)?;
+            }
         }
-        let payload = PayloadStore::open(&data.payload, &owner, &memory)
-            .map_err(|error| refused(&data.payload, error))?;
+        let unusable = |path: &Path, remedy, error| Unusable {
+            remedy: is_damage(&error).then_some(remedy),
+            error: refused(path, error),
+        };
+        let bad_payload = |error| unusable(&data.payload, Rebuild::DamagedPayload, error);
+        let payload = PayloadStore::open(&data.payload, owner, memory).map_err(bad_payload)?;
         let singletons = singletons();
-        let state = StateStore::open(&data.state, &owner, &memory, &singletons.each_ref().map(Vec::as_slice))
-            .map_err(|error| refused(&data.state, error))?;
-        if !contains_last_voted_block(&found, &payload, &state)
-            .map_err(|error| refused(&data.payload, error))?
-        {
+        let state = StateStore::open(&data.state, owner, memory, &singletons.each_ref().map(Vec::as_slice))
+            .map_err(|error| unusable(&data.state, Rebuild::DamagedState, error))?;
+        if !contains_last_voted_block(&found, &payload, &state).map_err(bad_payload)? {
             lost.mark()?;
         }
-        Ok(Stores { record, found, payload, state, lost, lock })
+        Ok(Stores { record, found, payload, state, lost, data: Arc::clone(locked) })
     }
 
     /// Checks the stores as a start would, without changing them. The home is locked during the check.
@@ -134,24 +150,67 @@ impl Home {
         path: &Path,
         owner: &Owner,
         memory: &MemoryBudget,
-    ) -> Result<(), SetupError> {
-        let first = GenesisState::new(&self.genesis).map_err(|error| {
-            SetupError::new(Code::ConfigHome, "cannot build the genesis state", error.to_string())
+    ) -> Result<(), Unusable> {
+        let first = GenesisState::new(&self.genesis).map_err(|error| Unusable {
+            error: SetupError::new(Code::ConfigHome, "cannot build the genesis state", error.to_string()),
+            // The genesis of a continued chain does not contain its first rows.
+            remedy: self.genesis.genesis().continues.is_some().then_some(Rebuild::Empty),
         })?;
         let block = self.genesis.genesis().first_header().id();
         let first =
             InitialState { writes: &first.writes, tree: &first.tree, block, quarantines: &[], due: None };
-        StateStore::create(path, owner, memory, &first).map_err(|error| refused(path, &error, owner))
+        StateStore::create(path, owner, memory, &first).map_err(|error| refused(path, &error, owner).into())
     }
+}
+
+/// Replaces the state store with a finished snapshot, if there is one. A damaged payload store goes too.
+fn install_snapshot(locked: &LockedData, lost: &LostStoreMarker) -> Result<(), SetupError> {
+    let LockedData { paths: data, owner, memory, .. } = locked;
+    if snapshot::is_ready(&data.state) {
+        match data.payload.exists().then(|| PayloadStore::check(&data.payload, owner, memory)) {
+            Some(Err(error)) if is_damage(&error) => locked.remember(Rebuild::DamagedPayload)?,
+            Some(Err(error)) => return Err(refused(&data.payload, &error, owner)),
+            Some(Ok(())) | None => {}
+        }
+        if locked.pending() >= Some(Rebuild::DamagedState) {
+            lost.mark()?;
+        }
+        locked.note_repair()?;
+        locked.delete_damaged_payload()?;
+    }
+    let installed = snapshot::install(&data.state, &data.payload, owner, memory).map_err(|error| {
+        let what = format!("a snapshot cannot replace {}", data.state.display());
+        SetupError::new(Code::ConfigHome, what, format!("{error}; the next start tries again"))
+    })?;
+    if installed {
+        tracing::info!(event = "snapshot_installed");
+    }
+    Ok(())
+}
+
+/// Returns whether a store of this installation failed to open because of its content.
+fn is_damage(error: &StateError) -> bool {
+    match error {
+        StateError::Mismatch { what, .. } => !what.starts_with("the owner of"),
+        StateError::Damaged { .. } | StateError::Tree(_) => true,
+        _ => error.is_corruption(),
+    }
+}
+
+/// Refuses a store of another format before any file changes. A finished snapshot replaces a state store of any
+/// format.
+fn check_formats(data: &Data, owner: &Owner) -> Result<(), SetupError> {
+    let check = |store: Store, path| store.check_format(path).map_err(|error| refused(path, &error, owner));
+    check(Store::Payload, &data.payload)?;
+    if snapshot::is_ready(&data.state) { Ok(()) } else { check(Store::State, &data.state) }
 }
 
 /// Refuses a state store without a payload store.
 fn check_pair(data: &Data) -> Result<(), SetupError> {
-    if data.payload.exists() || !data.state.exists() {
+    if data.payload.exists() || !data.state.exists() || snapshot::is_ready(&data.state) {
         return Ok(());
     }
-    // Recovery reads the newest applied block from the payload store, so it would always fail with an empty
-    // one.
+    // The state store depends on the certificates and epoch changes of the payload store.
     let what = format!("{} is missing while {} is there", data.payload.display(), data.state.display());
     let note = format!("move {} away too; the node fetches everything again", data.state.display());
     Err(SetupError::new(Code::ConfigHome, what, note))
@@ -166,11 +225,11 @@ pub(super) fn init_data(home: &Path, chain: cybermesh_proto::ChainId) -> Result<
     write_instance(&data, owner.instance)
 }
 
-fn lock(data: &Data) -> Result<HomeLock, SetupError> {
+pub(super) fn lock(data: &Data) -> Result<File, SetupError> {
     let open = fs::OpenOptions::new().write(true).create(true).truncate(false).open(&data.lock);
     let file = open.map_err(|error| SetupError::file(&data.lock, &error))?;
     match file.try_lock() {
-        Ok(()) => Ok(HomeLock(file)),
+        Ok(()) => Ok(file),
         Err(fs::TryLockError::WouldBlock) => {
             let what = format!("{} is in use", data.folder.display());
             Err(SetupError::new(Code::ConfigHome, what, "another process runs on this home"))
@@ -217,14 +276,14 @@ fn singletons() -> [Vec<u8>; 2] {
     [Space::Parameters, Space::Logs].map(keys::single)
 }
 
-fn new_instance() -> Result<InstanceId, SetupError> {
+pub(super) fn new_instance() -> Result<InstanceId, SetupError> {
     let mut bytes = [0; 16];
     getrandom::fill(&mut bytes)
         .map_err(|error| SetupError::new(Code::ConfigHome, "getrandom failed", error.to_string()))?;
     Ok(InstanceId(bytes))
 }
 
-fn write_instance(data: &Data, instance: InstanceId) -> Result<(), SetupError> {
+pub(super) fn write_instance(data: &Data, instance: InstanceId) -> Result<(), SetupError> {
     let text = format!("{:032x}\n", u128::from_be_bytes(instance.0));
     layout::write_new(&data.instance, text.as_bytes(), Readers::All)
 }
@@ -254,12 +313,15 @@ fn refused(path: &Path, error: &StateError, owner: &Owner) -> SetupError {
             let whose = if ours { "of another installation" } else { "of another chain" };
             (format!("{path} is {whose}"), remedy.to_owned())
         }
-        StateError::Mismatch { .. } | StateError::Damaged { .. } | StateError::Tree(_) => {
-            (format!("{path} is damaged"), format!("{error}; {remedy}"))
+        _ if is_damage(error) => (format!("{path} is damaged"), format!("{error}; {remedy}")),
+        StateError::Full { .. } => {
+            let note = format!("{error}, and start the node again");
+            return SetupError::new(Code::NodeDiskFull, format!("{path} cannot be opened"), note);
         }
-        // RocksDB reports damaged data with this prefix.
-        StateError::Disk { cause, .. } if cause.starts_with("Corruption") => {
-            (format!("{path} is damaged"), format!("{error}; {remedy}"))
+        StateError::Format { .. } => {
+            let remedy = "run the version that wrote it, or move data/state and data/payload away, and the node \
+                          fetches a snapshot from the others";
+            (format!("{path} is of another version"), format!("{error}; {remedy}"))
         }
         StateError::Missing { .. } => (format!("{path} contains no store"), remedy.to_owned()),
         _ => (format!("{path} cannot be opened"), error.to_string()),

@@ -1,12 +1,15 @@
 //! Assembles a running node. The parts start in this order and stop in roughly the reverse order:
 //!
 //! ```text
-//!   home ─▶ listeners ─▶ stores ─▶ network ─▶ engine ─▶ API, bus, admin port
+//!   home ─▶ listeners ─▶ stores ─▶ network ─▶ engine ─▶ API, bus ─▶ join, admin port
 //! ```
 
 mod capture;
+mod inbox;
+mod join;
 mod memory;
 mod node;
+mod scrub;
 
 pub(crate) use node::OPEN_FILES_MIN;
 pub use node::{ExitReason, RunningNode, start};

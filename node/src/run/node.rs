@@ -5,25 +5,37 @@
 //!
 //! If the engine halts, the node leaves consensus, and the admin port reports the reason until the process is
 //! stopped. A failed store ends the process immediately.
+//!
+//! A node without a usable store runs only its network, its admin port and a [join](super::join). A node that has
+//! fetched a snapshot stops with [`ExitReason::Rebuilt`], and its next start installs the snapshot.
 
 use std::path::Path;
 use std::sync::Arc;
 
-use cybermesh_engine::{Engine, EngineParts, InboundSink, NodeState};
+use cybermesh_engine::{
+    Engine, EngineError, EngineHandle, EngineParts, InboundSink, NodeState, Rebuild, Status,
+};
 use cybermesh_net::{EventReceiver, NetworkHandle};
-use cybermesh_proto::Code;
 use cybermesh_proto::network::NetworkEvent;
+use cybermesh_proto::{Code, Epoch, Height, View};
+use cybermesh_state::StateError;
+use futures::{FutureExt as _, TryFutureExt as _};
+use prometheus::Registry;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 use super::capture::Capture;
+use super::inbox::Inbox;
+use super::join::{Joiner, Metrics};
 use super::memory::StoresMemory;
-use crate::api::{self, ApiSettings, PeerList};
+use super::scrub::{Scrubber, report_damage};
+use crate::SetupError;
+use crate::admin::{self, Readiness};
+use crate::api::{self, ApiSettings, Listener, PeerList, ServeError};
 use crate::audit::{self, Refusals};
 use crate::bus::Bus;
-use crate::home::{Home, HomeLock, Stores};
-use crate::{SetupError, admin};
+use crate::home::{Home, LockedData, Stores, Unusable};
 
 /// A node should be allowed 4,096 open files: 512 for each of the two stores, and the rest for connections.
 pub(crate) const OPEN_FILES_MIN: u64 = 4096;
@@ -35,15 +47,23 @@ pub enum ExitReason {
     Requested,
     /// The engine halted or a task failed, for the given reason.
     Halted(String),
+    /// A new store is complete, and the caller must start the node again in a new process image.
+    Rebuilt,
+    /// The node cannot join the chain.
+    JoinFailed(SetupError),
 }
 
 /// A running node.
 pub struct RunningNode {
-    engine: Engine,
+    /// The engine, unless the node has no usable store.
+    engine: Option<Engine>,
     network: NetworkHandle,
     tasks: JoinSet<Result<(), String>>,
+    /// The task that fetches snapshots. An archive node has none.
+    join: JoinSet<Result<(), SetupError>>,
+    rebuild: watch::Sender<Option<Rebuild>>,
     stop: watch::Sender<bool>,
-    _lock: HomeLock,
+    data: Arc<LockedData>,
 }
 
 /// Starts the node of a home on the current runtime. `embedded` selects the settings for the broker inside
@@ -55,120 +75,239 @@ pub async fn start(
 ) -> Result<RunningNode, SetupError> {
     let home = Home::open(folder, flags)?;
     crate::logs::start(&home.config.log)?;
-    let api_settings = ApiSettings { listen: home.config.api.listen, tls: home.tls()? };
-    let refused = |what: &str| {
-        let what = what.to_owned();
-        move |refusal| SetupError { what, refusal }
-    };
-    let api_listener = api::bind(&api_settings).await.map_err(refused("the gRPC API cannot start"))?;
-    let http_settings = ApiSettings { listen: home.config.http.listen, ..api_settings.clone() };
-    let http_listener =
-        api::http::bind(&http_settings).await.map_err(refused("the HTTP API cannot start"))?;
-    let admin_listener = admin::bind(home.config.admin.listen).await?;
     let refusals = Refusals::default();
-    let api_listener = api_listener.with_refusals(&refusals);
-    let http_listener = http_listener.with_refusals(&refusals);
+    let listeners = bind_apis(&home, &refusals).await?;
+    let admin_listener = admin::bind(home.config.admin.listen).await?;
     raise_open_file_limit();
     let capture = capture(&home)?;
-    let registry = prometheus::Registry::new();
+    let registry = Registry::new();
     // Process metrics (memory, CPU, open files) are optional.
     drop(registry.register(Box::new(prometheus::process_collector::ProcessCollector::for_self())));
-    let Stores { record, found, payload, state, lost, lock } = home.stores()?;
+    let data = home.lock_data()?;
+    let stores = or_rebuild(&home, home.open_stores(&data))?;
     let log = home.audit()?;
     let (network, events) = cybermesh_net::start(home.network_settings()?, &registry, home.members())
         .map_err(|error| SetupError::new(Code::ConfigField, "the network cannot start", error.to_string()))?;
-    let engine = Engine::start(EngineParts {
+    let engine = stores.and_then(|stores| start_engine(&home, stores, &network, &registry));
+    let engine = or_rebuild(&home, engine)?;
+    let (status, rebuild) = match &engine {
+        Ok(engine) => (engine.handle().status.clone(), engine.handle().rebuild.clone()),
+        Err(Unusable { error, remedy }) => {
+            tracing::error!(event = "store_unusable", %error, remedy = "none: the node fetches a snapshot");
+            (status_without_engine(error), watch::Sender::new(*remedy))
+        }
+    };
+    rebuild.send_modify(|pending| *pending = data.pending().max(*pending));
+    report_damage(rebuild.subscribe(), data.repair_note().into(), &registry)
+        .map_err(|error| unregistered(&error))?;
+    let stop = watch::Sender::new(false);
+    let engine = engine.ok();
+    let mut node =
+        RunningNode { engine, network, tasks: JoinSet::new(), join: JoinSet::new(), rebuild, stop, data };
+    let inbox = Arc::new(Inbox::default());
+    let sink = node.engine.as_ref().map(Engine::inbound_sink);
+    node.tasks.spawn(forward_events(events, Arc::clone(&inbox), sink, capture).map(Ok));
+    node.start_services(&home, embedded, listeners, &registry)?;
+    let join = node.start_join(&home, inbox, &registry)?;
+    node.tasks.spawn(audit::run_writer(log, refusals.clone(), registry.clone(), node.stop.subscribe()));
+    let readiness = Readiness { status, peers: node.peers(), join };
+    node.tasks.spawn(admin::serve(admin_listener, registry, readiness, refusals, node.stopped()).map(Ok));
+    tracing::info!(event = "started", chain = %home.genesis.chain());
+    Ok(node)
+}
+
+/// Binds the addresses of gRPC and HTTP.
+async fn bind_apis(home: &Home, refusals: &Refusals) -> Result<[Listener; 2], SetupError> {
+    let refused = |what: &'static str| move |refusal| SetupError { what: what.into(), refusal };
+    let settings = ApiSettings { listen: home.config.api.listen, tls: home.tls()? };
+    let grpc = api::bind(&settings).await.map_err(refused("the gRPC API cannot start"))?;
+    let settings = ApiSettings { listen: home.config.http.listen, ..settings };
+    let http = api::http::bind(&settings).await.map_err(refused("the HTTP API cannot start"))?;
+    Ok([grpc, http].map(|listener| listener.with_refusals(refusals)))
+}
+
+/// Fails the start unless a snapshot can mend the failure. An archive node takes no snapshot.
+fn or_rebuild<T>(home: &Home, result: Result<T, Unusable>) -> Result<Result<T, Unusable>, SetupError> {
+    match result {
+        Err(Unusable { error, remedy })
+            if remedy.is_none() || home.config.storage.retention().is_archive() =>
+        {
+            Err(error)
+        }
+        other => Ok(other),
+    }
+}
+
+fn start_engine(
+    home: &Home,
+    stores: Stores,
+    network: &NetworkHandle,
+    registry: &Registry,
+) -> Result<Engine, Unusable> {
+    let Stores { record, found, payload, state, lost, data } = stores;
+    Engine::start(EngineParts {
         genesis: Arc::clone(&home.genesis),
         signer: home.keys.clone(),
         core: home.core_settings(),
+        retention: home.config.storage.retention(),
+        data: home.folder.join("data"),
         record: (record, found),
         lost_store: lost.is_set(),
         on_recovered: Box::new(move || lost.clear().map_err(|error| error.to_string())),
         payload,
         state,
         network: Arc::new(network.clone()),
+        disk: home.disk_probe(),
         workers: usize::try_from(home.config.core.workers.get()).unwrap_or(1),
         metrics: registry.clone(),
     })
-    .map_err(|error| SetupError::new(Code::ConfigHome, "the node cannot start", error.to_string()))?;
+    .map_err(|error| Unusable {
+        remedy: match &error {
+            EngineError::State(error) => Rebuild::after(error).max(data.pending()),
+            _ => None,
+        },
+        error: SetupError::new(Code::ConfigHome, "the node cannot start", error.to_string()),
+    })
+}
 
-    let stores = StoresMemory::new(engine.handle()).and_then(|stores| registry.register(Box::new(stores)));
-    stores.map_err(|error| {
-        SetupError::new(Code::ConfigHome, "cannot register the store metrics", error.to_string())
-    })?;
-
-    let (stop, stopped) = watch::channel(false);
-    let stop_signal = |mut stopped: watch::Receiver<bool>| async move {
-        // An error means that the node was dropped, which also stops the task.
-        stopped.wait_for(|stop| *stop).await.map(drop).unwrap_or_default();
+fn status_without_engine(error: &SetupError) -> watch::Receiver<Status> {
+    let status = Status {
+        state: NodeState::Waiting(format!("{}, so the node waits for a snapshot", error.what)),
+        epoch: Epoch::ZERO,
+        view: View::ZERO,
+        applied: Height::ZERO,
+        certified: Height::ZERO,
+        waiting: 0,
+        linked: Vec::new(),
     };
-    let mut tasks = JoinSet::new();
-    let sink = engine.inbound_sink();
-    tasks.spawn(async move {
-        forward_events(events, sink, capture).await;
-        Ok(())
-    });
-    let handle = engine.handle().clone();
-    let peer_source = network.clone();
-    let peers: PeerList = Arc::new(move || peer_source.peers());
-    let peer_list = Arc::clone(&peers);
-    let end = stop_signal(stopped.clone());
-    tasks.spawn(async move {
-        api::serve(handle, peer_list, api_listener, end).await.map_err(|error| error.to_string())
-    });
-    let handle = engine.handle().clone();
-    let end = stop_signal(stopped.clone());
-    tasks.spawn(async move {
-        api::http::serve(handle, http_listener, end).await.map_err(|error| error.to_string())
-    });
-    if let Some(bus) = Bus::new(&home, embedded, engine.handle(), &registry, stopped.clone())? {
-        tasks.spawn(bus.clone().run_inbound());
-        tasks.spawn(bus.run_outbound());
+    watch::channel(status).1
+}
+
+fn unregistered(error: &prometheus::Error) -> SetupError {
+    SetupError::new(Code::ConfigHome, "cannot register the metrics", error.to_string())
+}
+
+/// Requests a snapshot if the API has read a damaged row, and returns the text of the error.
+fn failed_read(engine: &EngineHandle, error: &StateError) -> String {
+    if let Some(reason) = Rebuild::after(error) {
+        engine.request_rebuild(reason);
     }
-    tasks.spawn(audit::run_writer(log, refusals.clone(), registry.clone(), stopped.clone()));
-    let status = engine.handle().status.clone();
-    let end = stop_signal(stopped);
-    tasks.spawn(async move {
-        admin::serve(admin_listener, registry, status, peers, refusals, end).await;
-        Ok(())
-    });
-    tracing::info!(event = "started", chain = %home.genesis.chain());
-    Ok(RunningNode { engine, network, tasks, stop, _lock: lock })
+    error.to_string()
 }
 
 impl RunningNode {
-    /// Runs until `shutdown` completes or a task fails. After a halt of the engine, the node still waits for
-    /// `shutdown`.
-    pub async fn run_until(mut self, shutdown: impl Future<Output = ()>) -> ExitReason {
-        let mut status = self.engine.handle().status.clone();
-        let halted = async move {
-            let halts = |status: &cybermesh_engine::Status| matches!(status.state, NodeState::Halted(_));
-            match status.wait_for(halts).await {
-                Ok(status) => match &status.state {
-                    NodeState::Halted(reason) => reason.clone(),
-                    _ => String::new(),
-                },
-                Err(_) => "the engine has stopped".to_owned(),
-            }
+    /// Starts the tasks that need the engine. Without an engine the listeners close, so clients try another
+    /// node.
+    fn start_services(
+        &mut self,
+        home: &Home,
+        embedded: bool,
+        [grpc, http]: [Listener; 2],
+        registry: &Registry,
+    ) -> Result<(), SetupError> {
+        let Some(engine) = self.engine.as_ref().map(Engine::handle) else { return Ok(()) };
+        let memory = StoresMemory::new(engine).and_then(|memory| registry.register(Box::new(memory)));
+        memory.map_err(|error| unregistered(&error))?;
+        let handle = engine.clone();
+        let served = api::serve(engine.clone(), self.peers(), grpc, self.stopped());
+        self.tasks.spawn(served.map_err(move |error| match error {
+            ServeError::Store(error) => failed_read(&handle, &error),
+            other => other.to_string(),
+        }));
+        let handle = engine.clone();
+        let served = api::http::serve(engine.clone(), http, self.stopped());
+        self.tasks.spawn(served.map_err(move |error| failed_read(&handle, &error)));
+        if let Some(scrubber) = Scrubber::new(home, engine, registry).map_err(|error| unregistered(&error))? {
+            self.tasks.spawn(scrubber.run(self.stop.subscribe()));
+        }
+        if let Some(bus) = Bus::new(home, embedded, engine, registry, self.stop.subscribe())? {
+            self.tasks.spawn(bus.clone().run_inbound());
+            self.tasks.spawn(bus.run_outbound());
+        }
+        Ok(())
+    }
+
+    /// Starts the task that fetches snapshots, and returns its progress.
+    fn start_join(
+        &mut self,
+        home: &Home,
+        inbox: Arc<Inbox>,
+        registry: &Registry,
+    ) -> Result<watch::Receiver<Option<String>>, SetupError> {
+        let (progress, shown) = watch::channel(None);
+        let joiner = Joiner {
+            genesis: Arc::clone(&home.genesis),
+            data: Arc::clone(&self.data),
+            engine: self.engine.as_ref().map(|engine| engine.handle().clone()),
+            network: self.network.clone(),
+            peers: home.config.network.peers.0.len(),
+            inbox,
+            pending: self.rebuild.clone(),
+            progress,
+            metrics: Metrics::new(registry).map_err(|error| unregistered(&error))?,
+            stopped: self.stop.subscribe(),
         };
-        tokio::pin!(shutdown);
-        let exit_reason = tokio::select! {
-            () = &mut shutdown => ExitReason::Requested,
-            reason = halted => {
-                // The node neither votes nor serves, but the admin port keeps reporting the reason.
-                self.network.clone().stop().await;
-                tracing::error!(event = "halted", reason, remedy = "see /readyz, then stop the process");
-                shutdown.await;
-                ExitReason::Halted(reason)
+        if home.config.storage.retention().is_archive() {
+            // The replayed history must survive a later change of the settings.
+            self.data.forget_empty()?;
+        } else {
+            self.join.spawn(joiner.run());
+        }
+        Ok(shown)
+    }
+
+    fn peers(&self) -> PeerList {
+        let network = self.network.clone();
+        Arc::new(move || network.peers())
+    }
+
+    fn stopped(&self) -> impl Future<Output = ()> + use<> {
+        let mut stopped = self.stop.subscribe();
+        // An error means that the node was dropped, which also stops the task.
+        async move { stopped.wait_for(|stop| *stop).await.map(drop).unwrap_or_default() }
+    }
+
+    /// Runs until `shutdown` completes, a task fails or a join ends. After a halt of the engine, the node still
+    /// waits for `shutdown`.
+    pub async fn run_until(mut self, shutdown: impl Future<Output = ()>) -> ExitReason {
+        let halted = halted(self.engine.as_ref().map(|engine| engine.handle().status.clone())).fuse();
+        tokio::pin!(shutdown, halted);
+        let exit_reason = loop {
+            tokio::select! {
+                () = &mut shutdown => break ExitReason::Requested,
+                reason = &mut halted => if !self.is_repairing() {
+                    // The node neither votes nor serves, but the admin port keeps reporting the reason.
+                    self.network.clone().stop().await;
+                    tracing::error!(event = "halted", reason, remedy = "see /readyz, then stop the process");
+                    shutdown.as_mut().await;
+                    break ExitReason::Halted(reason);
+                },
+                Some(task) = self.tasks.join_next() => {
+                    let reason = task.map_err(|error| error.to_string()).flatten().err();
+                    let reason = reason.unwrap_or_else(|| "a task of the node ended unexpectedly".into());
+                    if !self.is_repairing() {
+                        break ExitReason::Halted(reason);
+                    }
+                    tracing::error!(event = "task_failed", reason, remedy = "none: the node fetches a snapshot");
+                }
+                Some(join) = self.join.join_next() => break match join {
+                    Ok(Ok(())) => ExitReason::Rebuilt,
+                    Ok(Err(error)) => ExitReason::JoinFailed(error),
+                    Err(error) => ExitReason::Halted(error.to_string()),
+                },
             }
-            Some(task) = self.tasks.join_next() => match task {
-                Ok(Ok(())) => ExitReason::Halted("a task of the node ended unexpectedly".into()),
-                Ok(Err(reason)) => ExitReason::Halted(reason),
-                Err(error) => ExitReason::Halted(error.to_string()),
-            },
         };
         self.end().await;
+        // A signal that arrived during the stop must not be lost in the restart.
+        if exit_reason == ExitReason::Rebuilt && shutdown.now_or_never().is_some() {
+            return ExitReason::Requested;
+        }
         exit_reason
+    }
+
+    /// Returns whether a join replaces a damaged store. The readers of that store may fail meanwhile.
+    fn is_repairing(&self) -> bool {
+        !self.join.is_empty() && *self.rebuild.borrow() >= Some(Rebuild::DamagedState)
     }
 
     /// Stops the listeners, then the network, and then the engine.
@@ -176,9 +315,23 @@ impl RunningNode {
         self.stop.send_replace(true);
         self.network.stop().await;
         while self.tasks.join_next().await.is_some() {}
-        let engine = self.engine;
+        while self.join.join_next().await.is_some() {}
+        let Some(engine) = self.engine else { return };
         if tokio::task::spawn_blocking(move || engine.stop()).await.is_err() {
             tracing::error!(event = "engine_panicked");
+        }
+    }
+}
+
+/// Waits until the engine halts, and returns the reason.
+async fn halted(status: Option<watch::Receiver<Status>>) -> String {
+    let Some(mut status) = status else { return std::future::pending().await };
+    loop {
+        if let NodeState::Halted(reason) = &status.borrow_and_update().state {
+            return reason.clone();
+        }
+        if status.changed().await.is_err() {
+            return "the engine has stopped".to_owned();
         }
     }
 }
@@ -203,12 +356,19 @@ fn capture(home: &Home) -> Result<Option<Capture>, SetupError> {
     path.map(|path| Capture::open(&path).map_err(|error| SetupError::file(&path, &error))).transpose()
 }
 
-/// Forwards the events of the network to the engine until the network stops.
-async fn forward_events(mut events: EventReceiver, sink: InboundSink, mut capture: Option<Capture>) {
+/// Forwards the events of the network to the join and the engine until the network stops.
+async fn forward_events(
+    mut events: EventReceiver,
+    inbox: Arc<Inbox>,
+    sink: Option<InboundSink>,
+    mut capture: Option<Capture>,
+) {
     while let Some(event) = events.next().await {
         if let (Some(capture), NetworkEvent::Message(message)) = (&mut capture, &event) {
             capture.append(message.kind, &message.bytes);
         }
-        sink.on_event(event);
+        if let (Some(event), Some(sink)) = (inbox.divert(event), &sink) {
+            sink.on_event(event);
+        }
     }
 }

@@ -30,6 +30,8 @@ const NETWORK: &str = "cybermesh";
 /// The log filter under which nodes log their publisher steps and certified heights.
 const LOG_LEVEL: (&str, &str) =
     ("log.level", "info,cybermesh::bus=debug,cybermesh_ingest::kafka=debug,cybermesh_engine::apply=debug");
+/// The disk reserve of the nodes in MiB, which is small enough for a test machine.
+pub(crate) const RESERVE_MIB: u64 = 256;
 /// The tenant of all test producers.
 pub(crate) const TENANT: &str = "acme";
 /// The file in a node's home that contains its Kafka password.
@@ -62,6 +64,8 @@ pub struct Plan {
     pub power: bool,
     /// The Kafka connection, if the chain uses Kafka as its bus.
     pub brokers: Option<Connection>,
+    /// Settings of all nodes, which override those of the test cluster.
+    pub settings: Vec<(String, String)>,
 }
 
 /// A running cluster.
@@ -81,6 +85,9 @@ pub struct TestCluster {
     pub(crate) brokers: Option<Connection>,
     /// Whether an attacker writes to `control.*`, so that invalid records do not fail the scenario.
     pub(crate) expects_forgeries: bool,
+    /// The first port and the settings of the first nodes, from which further nodes get theirs.
+    pub(crate) port: u16,
+    pub(crate) settings: Vec<(String, String)>,
     random: Rng,
     folder: TempDir,
 }
@@ -116,7 +123,9 @@ impl TestCluster {
             settings: [("log.capture", CAPTURE_FILE), ("core.idle_block_ms", "1000"), LOG_LEVEL]
                 .into_iter()
                 .map(|(name, value)| (name.to_owned(), value.to_owned()))
+                .chain([("storage.reserve_mib".to_owned(), RESERVE_MIB.to_string())])
                 .chain(plan.brokers.iter().flat_map(settings))
+                .chain(plan.settings.clone())
                 .collect(),
             ..ClusterPlan::local(plan.nodes, port)
         };
@@ -147,6 +156,8 @@ impl TestCluster {
             power,
             brokers,
             expects_forgeries,
+            port,
+            settings: plan_of_cluster.settings,
             random,
             folder,
         };
@@ -231,10 +242,12 @@ impl TestCluster {
         Some(status)
     }
 
-    /// Connects to the first node that answers.
+    /// Connects to the first node that answers. The damaged node comes last, because a snapshot has no past events.
     pub async fn client(&self) -> Result<Client, TestError> {
         let mut failed = None;
-        for node in &self.local.endpoints().nodes {
+        let mut nodes = self.local.endpoints().nodes;
+        nodes.sort_by_key(|node| self.damaged_node.is_some_and(|index| self.name(index) == node.name));
+        for node in &nodes {
             match Client::connect(&Channels::default(), node, self.local.chain).await {
                 Ok(client) => return Ok(client),
                 Err(error) => failed = Some(error),

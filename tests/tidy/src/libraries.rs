@@ -39,6 +39,7 @@ const PURE: &[&str] = &[
     "cybermesh-consensus",
     "cybermesh-mempool",
     "cybermesh-executor",
+    "cybermesh-join",
 ];
 
 impl Restriction {

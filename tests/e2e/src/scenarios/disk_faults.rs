@@ -1,8 +1,8 @@
 //! Damages the disk of one node: the data is deleted, partly deleted, rolled back or corrupted.
 //!
 //! **Checks**: a node with a lost or outdated safety record logs the loss, does not equivocate, and
-//! participates again after catching up. A node with a missing payload store or a corrupt state store exits
-//! with a message that gives the cause. Moving the state store away suffices for recovery.
+//! participates again after catching up. A node replaces a corrupt state store by a snapshot. A node with a
+//! missing payload store exits with a message that gives the cause, and recovers once its state store is moved away.
 
 use std::fs;
 use std::path::Path;
@@ -60,15 +60,13 @@ async fn scenario(cluster: &mut TestCluster, fault: DiskFault) -> Result<String,
         cluster.kill(index)?;
     }
     let log = match fault {
-        DiskFault::Tampered | DiskFault::Payload => {
-            let word = if fault == DiskFault::Tampered {
-                tamper(&data.join("state"))?;
-                "damaged"
-            } else {
-                fs::remove_dir_all(data.join("payload"))?;
-                "missing"
-            };
-            let log = expect_exit(cluster, index, word).await?;
+        DiskFault::Tampered => {
+            tamper(&data.join("state"))?;
+            String::new()
+        }
+        DiskFault::Payload => {
+            fs::remove_dir_all(data.join("payload"))?;
+            let log = expect_exit(cluster, index, "missing").await?;
             fs::rename(data.join("state"), &copy)?;
             log
         }
@@ -83,13 +81,13 @@ async fn scenario(cluster: &mut TestCluster, fault: DiskFault) -> Result<String,
     cluster.start_node(index)?;
     cluster.ready().await?;
     await_participation(cluster, index).await?;
-    let lost = if matches!(fault, DiskFault::Wiped | DiskFault::OldCopy) {
-        "SafetyRecordLost"
-    } else {
-        "store_lost"
+    let lost = match fault {
+        DiskFault::Wiped | DiskFault::OldCopy => "SafetyRecordLost",
+        DiskFault::Payload => "store_lost",
+        DiskFault::Tampered => "snapshot_installed",
     };
     ensure(cluster.count_log_lines(index, lost) > 0, || {
-        format!("{} did not log its data loss", cluster.name(index))
+        format!("{} did not log `{lost}`", cluster.name(index))
     })?;
     cluster.check_invariants(&load.finish().await?).await?;
     Ok(log)
@@ -153,13 +151,16 @@ fn tamper(store: &Path) -> Result<(), TestError> {
     ensure(tables > 0, || format!("{} has no tables", store.display()))
 }
 
-fn copy_folder(from: &Path, to: &Path) -> Result<(), TestError> {
+/// Copies the data of a stopped node. Table files never change, so the copy links to them.
+pub(super) fn copy_folder(from: &Path, to: &Path) -> Result<(), TestError> {
     fs::create_dir_all(to)?;
     for entry in fs::read_dir(from)? {
         let entry = entry?;
         let target = to.join(entry.file_name());
         if entry.file_type()?.is_dir() {
             copy_folder(&entry.path(), &target)?;
+        } else if target.extension().is_some_and(|extension| extension == "sst") {
+            fs::hard_link(entry.path(), target)?;
         } else {
             fs::copy(entry.path(), target)?;
         }

@@ -1,0 +1,306 @@
+//! The state machine of a join. Its only clock is the number of ticks.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use cybermesh_proto::consensus::{Decision, EpochChange};
+use cybermesh_proto::genesis::TrustedGenesis;
+use cybermesh_proto::keys::SignatureCheck;
+use cybermesh_proto::network::Peer;
+use cybermesh_proto::snapshot::{SnapshotPiece, SnapshotRequest, SnapshotResponse};
+use cybermesh_proto::wire::{Fixed, decode_canonical};
+use cybermesh_proto::{Code, Height, Refusal};
+use cybermesh_verify::{HeadVerifier, VerifiedHead, VerifiedPart};
+
+use crate::download::Download;
+use crate::source::Source;
+
+/// The interval of [`Input::Tick`].
+pub const TICK: Duration = Duration::from_millis(250);
+/// A join uses at most 256 peers, twice the largest validator set.
+pub const PEERS_MAX: usize = 256;
+/// After the first head, the other peers have 16 ticks (4 s) to answer, longer than the backoff of a dial.
+const GRACE: u64 = 16;
+/// A height counts as pruned if no part follows a refusal within 20 ticks (5 s). Each further attempt waits 5
+/// s longer, so a false refusal cannot end every attempt on a slow link.
+const STALL: u64 = 20;
+
+/// The settings of one join.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Config {
+    /// The height that a snapshot must exceed to be useful.
+    pub above: Height,
+    /// The number of peers that can answer. The join waits for no further head once so many have answered.
+    pub peers: usize,
+}
+
+/// An event for [`Join::step`].
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Input {
+    /// The peer with this network key has this link. The driver may repeat the input.
+    Connected(Peer, Fixed<32>),
+    /// A link was closed.
+    Disconnected(Peer),
+    /// A peer delivered the unverified bytes of a [`SnapshotResponse`].
+    Response(Peer, Vec<u8>),
+    /// One [`TICK`] has passed.
+    Tick,
+}
+
+/// An action for the driver. No effect follows `Finish`, `Unneeded` or `Fail`.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Effect {
+    /// Sends a request.
+    Send(Peer, SnapshotRequest),
+    /// Penalizes a peer for a false piece.
+    Penalize(Peer, Refusal),
+    /// Begins a new store for this head, and discards the rows of an earlier attempt.
+    Begin(Box<VerifiedHead>),
+    /// Adds rows to the new store. Parts come in any order.
+    Rows(Box<VerifiedPart>),
+    /// Completes the new store, which now has all rows.
+    Finish,
+    /// Ends the join, because no head is above [`Config::above`].
+    Unneeded,
+    /// Ends the join, because the peers prove different pasts.
+    Fail(Refusal),
+}
+
+#[derive(Clone, Debug)]
+enum Phase {
+    /// The join collects heads. The first complete head sets the deadline.
+    Heads {
+        deadline: Option<u64>,
+    },
+    Parts(Box<Download>),
+    Ended,
+}
+
+/// A join in progress.
+#[derive(Clone, Debug)]
+pub struct Join {
+    config: Config,
+    /// The last decision of each epoch that the node itself saw end.
+    own_ends: Vec<Decision>,
+    /// A verifier that knows only the genesis.
+    blank: HeadVerifier,
+    /// The discarded head with the most epoch changes. A peer therefore cannot take back a proven epoch.
+    discarded: HeadVerifier,
+    /// The peers by network key, so that a new link does not lift a bar.
+    sources: BTreeMap<Fixed<32>, Source>,
+    phase: Phase,
+    attempts: u64,
+    now: u64,
+}
+
+impl Join {
+    /// Starts a join. `known` lists the epoch changes in the node's own store, from epoch 0.
+    #[must_use]
+    pub fn new(genesis: &TrustedGenesis, known: Vec<EpochChange>, config: Config) -> Self {
+        Self {
+            config,
+            own_ends: known.into_iter().map(|epoch_change| epoch_change.decision).collect(),
+            blank: HeadVerifier::new(genesis),
+            discarded: HeadVerifier::new(genesis),
+            sources: BTreeMap::new(),
+            phase: Phase::Heads { deadline: None },
+            attempts: 0,
+            now: 0,
+        }
+    }
+
+    /// Handles one input, and returns the effects in the order in which the driver performs them.
+    pub fn step(&mut self, input: Input, signatures: &dyn SignatureCheck) -> Vec<Effect> {
+        if matches!(self.phase, Phase::Ended) {
+            return Vec::new();
+        }
+        let mut result = None;
+        match input {
+            Input::Connected(link, key) => self.on_connected(link, key),
+            Input::Disconnected(link) => {
+                let closed = self.sources.values_mut().filter(|source| source.link == Some(link));
+                closed.for_each(|source| source.set_link(None));
+            }
+            Input::Response(link, bytes) => result = self.on_response(link, &bytes, signatures),
+            Input::Tick => self.now += 1,
+        }
+        let transition = self.advance();
+        // Requests come first, so the peers work while the driver writes.
+        self.requests().into_iter().chain(result).chain(transition).collect()
+    }
+
+    /// Returns the chosen height and the fetched share of its rows in percent, while parts are fetched.
+    #[must_use]
+    pub fn progress(&self) -> Option<(Height, u32)> {
+        let Phase::Parts(download) = &self.phase else { return None };
+        Some((download.head.decision().height, download.percent()))
+    }
+
+    fn on_connected(&mut self, link: Peer, key: Fixed<32>) {
+        if self.sources.len() < PEERS_MAX || self.sources.contains_key(&key) {
+            self.sources.entry(key).or_insert_with(|| Source::new(self.blank.clone())).set_link(Some(link));
+        }
+    }
+
+    fn on_response(&mut self, link: Peer, bytes: &[u8], signatures: &dyn SignatureCheck) -> Option<Effect> {
+        let key = *self.sources.iter().find(|(_, one)| one.link == Some(link) && one.open.is_some())?.0;
+        let mut source = self.sources.remove(&key)?;
+        let effect = self.accept(&mut source, bytes, signatures).unwrap_or_else(|refusal| {
+            source.barred = true;
+            source.cancel();
+            self.discard_head(&mut source);
+            Some(Effect::Penalize(link, refusal))
+        });
+        self.sources.insert(key, source);
+        effect
+    }
+
+    /// Verifies a response. An error means that the source is faulty.
+    fn accept(
+        &mut self,
+        source: &mut Source,
+        bytes: &[u8],
+        signatures: &dyn SignatureCheck,
+    ) -> Result<Option<Effect>, Refusal> {
+        let SnapshotResponse { request, piece } = decode_canonical(bytes)?;
+        if !source.answered(&request, self.now) {
+            return Ok(None);
+        }
+        match (request, piece, &mut self.phase) {
+            (SnapshotRequest::Part(request), Some(SnapshotPiece::Part(part)), Phase::Parts(download)) => {
+                return Ok(download.accept(&request, part)?.map(|part| Effect::Rows(Box::new(part))));
+            }
+            (_, Some(piece), _) => return self.accept_head_piece(source, piece, signatures),
+            (SnapshotRequest::Part(_), None, Phase::Parts(download)) => {
+                download.refused_since.get_or_insert(self.now);
+            }
+            (_, None, _) => self.discard_head(source),
+        }
+        source.rest(self.now);
+        Ok(None)
+    }
+
+    fn accept_head_piece(
+        &mut self,
+        source: &mut Source,
+        piece: SnapshotPiece,
+        signatures: &dyn SignatureCheck,
+    ) -> Result<Option<Effect>, Refusal> {
+        source.head.accept(piece, signatures)?;
+        let newest_end = source.head.epoch_changes().last().map(|epoch_change| &epoch_change.decision);
+        if newest_end.into_iter().chain(source.head.certified()).any(|one| self.contradicts_own_past(one)) {
+            source.head = self.blank.clone();
+            let note = "the head contradicts an epoch change in this node's store";
+            return Err(Refusal::new(Code::ReceiptEpochChangeFork, note));
+        }
+        let compared = self.heads().try_for_each(|other| source.head.check_same_past(other));
+        if compared.is_err() {
+            self.phase = Phase::Ended;
+        }
+        Ok(compared.err().map(Effect::Fail))
+    }
+
+    fn contradicts_own_past(&self, decision: &Decision) -> bool {
+        let end = self.own_ends.iter().find(|end| end.epoch == decision.epoch);
+        end.is_some_and(|end| (decision.ends_epoch() || decision.height >= end.height) && decision != end)
+    }
+
+    fn heads(&self) -> impl Iterator<Item = &HeadVerifier> {
+        self.sources.values().map(|source| &source.head).chain([&self.discarded])
+    }
+
+    /// Returns the number of epochs that are known to have ended.
+    fn ended_epochs(&self) -> usize {
+        self.heads().map(|head| head.epoch_changes().len()).fold(self.own_ends.len(), usize::max)
+    }
+
+    fn discard_head(&mut self, source: &mut Source) {
+        let head = std::mem::replace(&mut source.head, self.blank.clone());
+        if head.epoch_changes().len() > self.discarded.epoch_changes().len() {
+            self.discarded = head;
+        }
+    }
+
+    /// Leaves the current phase if it is over.
+    fn advance(&mut self) -> Option<Effect> {
+        match &self.phase {
+            Phase::Heads { deadline } => self.choose(*deadline),
+            Phase::Parts(download) if download.is_complete() => {
+                self.phase = Phase::Ended;
+                Some(Effect::Finish)
+            }
+            Phase::Parts(download) => {
+                let is_retired = download.head.epoch_changes().len() < self.ended_epochs();
+                let is_pruned =
+                    download.refused_since.is_some_and(|since| self.now >= since + STALL * self.attempts);
+                if is_retired || is_pruned {
+                    self.begin_again();
+                }
+                None
+            }
+            Phase::Ended => None,
+        }
+    }
+
+    /// Chooses a head once all peers have answered or the deadline has passed.
+    fn choose(&mut self, deadline: Option<u64>) -> Option<Effect> {
+        let heads = self.sources.values().map(|source| &source.head);
+        let complete: Vec<_> = heads.filter(|head| head.wanted().is_none()).collect();
+        if complete.is_empty() {
+            return None;
+        }
+        // Each epoch change costs a round trip, so a long past gives the other peers more time.
+        let ended = self.ended_epochs();
+        let deadline = deadline.unwrap_or(self.now + GRACE + ended as u64);
+        self.phase = Phase::Heads { deadline: Some(deadline) };
+        let is_due = self.now >= deadline;
+        if !is_due && complete.len() < self.config.peers.max(self.sources.len()) {
+            return None;
+        }
+        let current = complete.into_iter().filter(|head| head.epoch_changes().len() == ended);
+        let highest = current.max_by_key(|head| head.certified().map(|decision| decision.height));
+        match highest.cloned().and_then(HeadVerifier::finish) {
+            Some(head) if head.decision().height <= self.config.above => {
+                self.phase = Phase::Ended;
+                Some(Effect::Unneeded)
+            }
+            Some(head) => {
+                self.attempts += 1;
+                self.phase = Phase::Parts(Box::new(Download::new(head.clone())));
+                Some(Effect::Begin(Box::new(head)))
+            }
+            None => {
+                if is_due {
+                    self.begin_again();
+                }
+                None
+            }
+        }
+    }
+
+    /// Asks for new heads. A peer that is still sending its head goes on.
+    fn begin_again(&mut self) {
+        let mut sources = std::mem::take(&mut self.sources);
+        for source in sources.values_mut().filter(|source| source.head.wanted().is_none()) {
+            source.cancel();
+            self.discard_head(source);
+        }
+        self.sources = sources;
+        self.phase = Phase::Heads { deadline: None };
+    }
+
+    fn requests(&mut self) -> Vec<Effect> {
+        let mut download = match &mut self.phase {
+            Phase::Heads { .. } => None,
+            Phase::Parts(download) => Some(download),
+            Phase::Ended => return Vec::new(),
+        };
+        let now = self.now;
+        // The peer that has waited longest chooses first, so refusing peers cannot keep a range to themselves.
+        let mut sources: Vec<_> = self.sources.values_mut().collect();
+        sources.sort_by_key(|source| source.send_at);
+        let mut part = || download.as_mut()?.assign(now).map(SnapshotRequest::Part);
+        let requests = sources.into_iter().filter_map(|source| source.poll(now, &mut part));
+        requests.map(|(link, request)| Effect::Send(link, request)).collect()
+    }
+}

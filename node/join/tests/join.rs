@@ -1,0 +1,284 @@
+//! Tests a join against honest, slow, outdated and lying peers.
+#![allow(clippy::unwrap_used, clippy::panic, missing_docs)]
+
+use std::collections::{BTreeSet, VecDeque};
+use std::convert::Infallible;
+use std::rc::Rc;
+
+use cybermesh_executor::memory::MemoryStore;
+use cybermesh_executor::tree::{RangeQuery, prove_range};
+use cybermesh_fixtures::chain::Chain;
+use cybermesh_fixtures::cluster::{genesis, members};
+use cybermesh_join::{Config, Effect, Input, Join};
+use cybermesh_proto::consensus::EpochChange;
+use cybermesh_proto::keys::Scheme;
+use cybermesh_proto::merkle::leaf_hash;
+use cybermesh_proto::network::Peer;
+use cybermesh_proto::snapshot::{
+    PART_BYTES, PART_ROWS_MAX, PartRequest, PastBlock, SnapshotHead, SnapshotPart, SnapshotPiece,
+    SnapshotRequest, SnapshotResponse,
+};
+use cybermesh_proto::wire::{Fixed, List, encode_canonical};
+use cybermesh_proto::{Code, Height};
+use cybermesh_verify::PureRust;
+
+/// A run ends after 400 ticks, many times the longest wait of a join.
+const TICKS_MAX: u64 = 400;
+
+/// A chain with the state of its newest height.
+struct Past {
+    chain: Chain,
+    store: MemoryStore,
+}
+
+/// Returns a past of 100 rows, with a block for each character. A letter appoints the validators of that name.
+fn past(blocks: &str) -> Rc<Past> {
+    past_with_rows(blocks, 100)
+}
+
+fn past_with_rows(blocks: &str, rows: u32) -> Rc<Past> {
+    let founders = members("node", 4);
+    let mut chain = Chain::new(genesis(&founders, Scheme::Ed25519, &[]), founders);
+    let rows = (0..rows).map(|number| (format!("\x01{number}").into_bytes(), vec![7]));
+    let height = Height::new(blocks.len() as u64);
+    let store = MemoryStore::from_rows(height, rows).unwrap();
+    chain.state_root = Some(part(&store, PartRequest::all(height)).range.root().unwrap().0);
+    for block in blocks.chars() {
+        if block == '.' {
+            chain.decide(Vec::new());
+        } else {
+            chain.change_epoch(members(&block.to_string(), 4));
+        }
+    }
+    Rc::new(Past { chain, store })
+}
+
+fn part(store: &MemoryStore, PartRequest { height, from, to }: PartRequest) -> SnapshotPart {
+    let query = RangeQuery { height, from, to, rows_max: PART_ROWS_MAX / 4, bytes_max: PART_BYTES };
+    let (range, rows) = prove_range(store, store, &query).unwrap();
+    SnapshotPart::new(range, rows).unwrap()
+}
+
+impl Past {
+    fn piece(&self, request: SnapshotRequest) -> Option<SnapshotPiece> {
+        let chain = &self.chain;
+        Some(match request {
+            SnapshotRequest::Head(id) => {
+                let newest = chain.blocks.last()?.clone();
+                let hashes =
+                    [id.0].into_iter().chain(chain.blocks.iter().map(|block| block.decision.hash().0));
+                let leaves: Vec<_> = hashes.map(|hash| leaf_hash(hash.as_bytes())).collect();
+                let Ok(head) = SnapshotHead::new(newest.decision, newest.certificate, |_, span| {
+                    Ok::<_, Infallible>(span.of_leaves(&leaves))
+                });
+                SnapshotPiece::Head(Box::new(head))
+            }
+            SnapshotRequest::EpochChange(epoch) => {
+                let end = chain.epoch_changes.iter().find(|end| end.decision.epoch == epoch)?;
+                SnapshotPiece::EpochChange(Box::new(end.clone()))
+            }
+            SnapshotRequest::Blocks(request) => {
+                let blocks = request.heights().map(|height| {
+                    let block = chain.block(height.get()).clone();
+                    PastBlock { decision: block.decision, header: block.header, batches: List::default() }
+                });
+                SnapshotPiece::Blocks(List::new(blocks.collect())?)
+            }
+            SnapshotRequest::Part(request) if request.height != chain.height() => return None,
+            SnapshotRequest::Part(request) => SnapshotPiece::Part(part(&self.store, request)),
+        })
+    }
+}
+
+enum Answer {
+    Silence,
+    Piece(Option<SnapshotPiece>),
+}
+
+/// The answer of a peer to a request at a tick.
+type Behaviour = Box<dyn Fn(SnapshotRequest, u64) -> Answer>;
+
+fn honest(past: &Rc<Past>) -> Behaviour {
+    silent_until(0, past)
+}
+
+fn silent_until(tick: u64, past: &Rc<Past>) -> Behaviour {
+    let past = Rc::clone(past);
+    Box::new(
+        move |request, now| if now < tick { Answer::Silence } else { Answer::Piece(past.piece(request)) },
+    )
+}
+
+/// Returns a peer that sends a true head, and treats each part with `treat`.
+fn with_parts(past: &Rc<Past>, treat: fn(SnapshotPart) -> Answer) -> Behaviour {
+    let past = Rc::clone(past);
+    Box::new(move |request, _| match past.piece(request) {
+        Some(SnapshotPiece::Part(part)) => treat(part),
+        other => Answer::Piece(other),
+    })
+}
+
+#[derive(Default)]
+struct Driver {
+    above: Height,
+    known: Vec<EpochChange>,
+    /// Whether every peer gets a new link at every tick.
+    reconnects: bool,
+    begun: Vec<u64>,
+    keys: BTreeSet<Vec<u8>>,
+    served: BTreeSet<u32>,
+    penalized: Vec<(u32, Code)>,
+    end: Option<Effect>,
+    ticks: u64,
+}
+
+impl Driver {
+    /// Runs a join over a network that delivers every answer twice. The last digit of a link names its peer.
+    fn with(mut self, peers: &[Behaviour]) -> Self {
+        let config = Config { above: self.above, peers: peers.len() };
+        let mut join = Join::new(&past(".").chain.genesis, self.known.clone(), config);
+        while self.end.is_none() && self.ticks < TICKS_MAX {
+            let base = if self.reconnects { 10 * u32::try_from(self.ticks).unwrap() } else { 0 };
+            let link = |peer: u8| Input::Connected(Peer(base + u32::from(peer)), Fixed([peer; 32]));
+            let mut inputs: VecDeque<_> = (0..).take(peers.len()).map(link).chain([Input::Tick]).collect();
+            while let Some(input) = inputs.pop_front() {
+                for effect in join.step(input, &PureRust) {
+                    inputs.extend(self.perform(effect, peers));
+                }
+            }
+            self.ticks += 1;
+        }
+        self
+    }
+
+    fn perform(&mut self, effect: Effect, peers: &[Behaviour]) -> Vec<Input> {
+        assert_eq!(self.end, None, "an effect follows the end");
+        match effect {
+            Effect::Send(link, request) => {
+                if let Answer::Piece(piece) = peers[link.0 as usize % 10](request, self.ticks) {
+                    self.served.extend(matches!(piece, Some(SnapshotPiece::Part(_))).then_some(link.0 % 10));
+                    return vec![
+                        Input::Response(link, encode_canonical(&SnapshotResponse { request, piece }));
+                        2
+                    ];
+                }
+            }
+            Effect::Penalize(link, refusal) => self.penalized.push((link.0 % 10, refusal.code)),
+            Effect::Begin(head) => {
+                self.begun.push(head.decision().height.get());
+                self.keys.clear();
+            }
+            Effect::Rows(part) => part.rows().for_each(|(key, _)| assert!(self.keys.insert(key.to_vec()))),
+            end @ (Effect::Finish | Effect::Unneeded | Effect::Fail(_)) => self.end = Some(end),
+        }
+        Vec::new()
+    }
+
+    #[track_caller]
+    fn expect_finished(self, attempts: &[u64]) -> Self {
+        assert_eq!(
+            (&self.end, self.begun.as_slice(), self.keys.len()),
+            (&Some(Effect::Finish), attempts, 100)
+        );
+        self
+    }
+}
+
+fn join(peers: &[Behaviour]) -> Driver {
+    Driver::default().with(peers)
+}
+
+#[test]
+fn honest_peers_share_the_parts_without_a_pause() {
+    let past = past_with_rows(".a.b.", 20_000);
+    let run = join(&[honest(&past), honest(&past), honest(&past)]);
+    assert_eq!((run.end, run.keys.len(), run.served.len(), run.ticks), (Some(Effect::Finish), 20_000, 3, 1));
+    assert_eq!(run.penalized, [], "a repeated answer is no offence");
+}
+
+#[test]
+fn head_that_ends_its_epoch_is_fetched() {
+    join(&[honest(&past(".a"))]).expect_finished(&[2]);
+}
+
+#[test]
+fn false_part_bars_its_sender_on_every_link() {
+    let past = past("..");
+    let liar = with_parts(&past, |part| {
+        Answer::Piece(Some(SnapshotPiece::Part(SnapshotPart { rows: List::default(), ..part })))
+    });
+    let run = Driver { reconnects: true, ..Driver::default() }.with(&[liar, honest(&past)]);
+    assert_eq!(run.expect_finished(&[2]).penalized, [(0, Code::SnapshotFalse)]);
+}
+
+#[test]
+fn silent_and_refusing_peers_neither_stop_nor_restart_a_join() {
+    let past = past("..");
+    let mut peers = vec![silent_until(TICKS_MAX, &past), with_parts(&past, |_| Answer::Silence)];
+    peers.extend((0..6).map(|_| with_parts(&past, |_| Answer::Piece(None))));
+    peers.push(honest(&past));
+    assert_eq!(join(&peers).expect_finished(&[2]).penalized, []);
+}
+
+#[test]
+fn fast_peer_with_an_old_head_loses_to_a_peer_whose_first_answer_was_lost() {
+    join(&[honest(&past(".")), silent_until(1, &past("..."))]).expect_finished(&[3]);
+}
+
+#[test]
+fn pruned_height_begins_again_with_a_newer_one() {
+    let old = with_parts(&past(".."), |_| Answer::Silence);
+    let new = honest(&past("...."));
+    let pruning = move |request, now| if now == 0 { old(request, now) } else { new(request, now) };
+    join(&[Box::new(pruning)]).expect_finished(&[2, 4]);
+}
+
+#[test]
+fn head_of_retired_validators_is_never_chosen_even_if_the_witness_takes_its_proof_back() {
+    let current = past("...a.");
+    let witness = move |request, now| match request {
+        SnapshotRequest::Head(_) | SnapshotRequest::EpochChange(_) if now == 0 => {
+            Answer::Piece(current.piece(request))
+        }
+        _ => Answer::Piece(None),
+    };
+    let run = join(&[honest(&past("..")), Box::new(witness)]);
+    assert_eq!((run.begun, run.end), (Vec::new(), None));
+}
+
+#[test]
+fn late_proof_of_a_newer_epoch_ends_the_attempt_at_once() {
+    let retired = with_parts(&past(".."), |_| Answer::Silence);
+    let run = join(&[retired, silent_until(20, &past("...a."))]).expect_finished(&[2, 5]);
+    assert!(run.ticks < 40, "the join waited {} ticks for a stall", run.ticks);
+}
+
+#[test]
+fn two_pasts_end_the_join_with_a_fork() {
+    for forged in [".b.", "a..", "......"] {
+        let run = join(&[honest(&past(forged)), silent_until(1, &past(".a."))]);
+        assert!(
+            matches!(run.end, Some(Effect::Fail(fork)) if fork.code == Code::ReceiptEpochChangeFork),
+            "{forged}"
+        );
+        assert!(run.begun.is_empty(), "{forged}");
+    }
+}
+
+#[test]
+fn node_that_knows_its_past_bars_a_forger_and_goes_on() {
+    let true_past = past(".a.");
+    for forged in [".b....", "a.....", "......"] {
+        let run = Driver { known: true_past.chain.epoch_changes.clone(), ..Driver::default() };
+        let run = run.with(&[honest(&past(forged)), honest(&true_past)]).expect_finished(&[3]);
+        assert_eq!(run.penalized, [(0, Code::ReceiptEpochChangeFork)], "{forged}");
+    }
+}
+
+#[test]
+fn snapshot_that_is_not_ahead_is_unneeded() {
+    let above =
+        |height| Driver { above: Height::new(height), ..Driver::default() }.with(&[honest(&past(".."))]);
+    assert_eq!(above(2).end, Some(Effect::Unneeded));
+    above(1).expect_finished(&[2]);
+}

@@ -1,0 +1,185 @@
+//! Writes a long past into the stores of a stopped node, with the real executor and the cluster's keys.
+//!
+//! The past skips consensus, which would take hours. Its stores look like those of a node that has pruned its
+//! blocks. The past ends with an epoch change, because a new epoch needs no QC to go on.
+
+use std::io::Error;
+use std::path::{Path, PathBuf};
+use std::time::UNIX_EPOCH;
+
+use cybermesh::home::{Home, Stores};
+use cybermesh::produce::Producer;
+use cybermesh_executor::applied::Applied;
+use cybermesh_executor::block::{DecodedBatch, Parent, apply};
+use cybermesh_executor::chain::Chain;
+use cybermesh_keys::{Fast, Signer as _, sign_statement};
+use cybermesh_proto::consensus::{
+    AttestationStatement, Batch, BatchHeader, BatchRef, DecisionCertificate, EpochChange, Header, Item,
+    ItemKind, Proposal, QuorumSignatures, Signed, Statement, Validator,
+};
+use cybermesh_proto::domain::Domain;
+use cybermesh_proto::message::pb::control::v1 as pb;
+use cybermesh_proto::message::pb::event::v1::Event;
+use cybermesh_proto::message::signature_list;
+use cybermesh_proto::pae::pae;
+use cybermesh_proto::wire::{List, encode_canonical};
+use cybermesh_proto::{BatchSeq, Count, Epoch, Height, TimeUs, ValidatorIndex, View};
+use cybermesh_state::{Commit, Horizon, Payload};
+use prost::Message as _;
+
+use crate::TestError;
+use crate::cluster::producer;
+use crate::load::finding;
+
+/// One block has 10,000 findings, which nearly fill a batch.
+const FINDINGS_PER_BLOCK: u32 = 10_000;
+/// The findings use stream 1, because the load of a scenario uses stream 0.
+const STREAM: u32 = 1;
+
+/// The open stores of a node in epoch 0.
+pub(crate) struct Past<'a> {
+    home: Home,
+    stores: Stores,
+    chain: Chain,
+    /// The homes of the first validators.
+    founders: &'a [Home],
+}
+
+impl<'a> Past<'a> {
+    pub(crate) fn open(home: &Path, founders: &'a [Home]) -> Result<Self, TestError> {
+        let home = Home::open(home, &[])?;
+        let stores = home.stores()?;
+        stores.data.forget_empty()?;
+        Ok(Self { stores, chain: Chain::new(&home.genesis), home, founders })
+    }
+
+    /// Applies one finding about each of `count` addresses.
+    pub(crate) fn add_subjects(&mut self, producer: &mut Producer, count: u32) -> Result<(), TestError> {
+        for first in (0..count).step_by(FINDINGS_PER_BLOCK as usize) {
+            let mut items = Vec::new();
+            for number in first..count.min(first + FINDINGS_PER_BLOCK) {
+                let entity_value = std::net::Ipv4Addr::from(0x1000_0000 + number).to_string();
+                let event = producer.sign(Event { stream: STREAM, entity_value, ..finding(0) });
+                items.extend(ItemKind::Event.item(event.map_err(Error::other)?));
+            }
+            self.apply(items)?;
+        }
+        Ok(())
+    }
+
+    /// Applies empty blocks up to `height`, and prunes the states below it.
+    pub(crate) fn extend_to(&mut self, height: u64) -> Result<(), TestError> {
+        while self.stores.state.reader().newest().height.get() < height {
+            self.apply(Vec::new())?;
+        }
+        let horizon = Horizon { state: Height::new(height), journal: Height::ZERO };
+        self.stores.state.prune(&horizon).map_err(Error::other)?;
+        let newest = self.stores.state.reader().decision(horizon.state).map_err(Error::other)?;
+        let certificate = self.certify(&AttestationStatement::of(&required(newest)?))?;
+        self.put(&[Payload::Certificate(certificate.height, &encode_canonical(&certificate))])
+    }
+
+    /// Ends the epoch with a transaction that replaces all validators.
+    pub(crate) fn appoint(mut self, next: &[Validator], administrators: &[PathBuf]) -> Result<(), TestError> {
+        let remove = self.home.members().into_iter().map(|member| member.name).collect();
+        let change = pb::ChangeValidators { remove, add: next.iter().map(encode_canonical).collect() };
+        let transaction = pb::GovernanceTransaction {
+            chain: self.chain.id.0.as_bytes().to_vec(),
+            valid_until_height: self.stores.state.reader().newest().height.next().get(),
+            nonce: vec![7; 16],
+            reason: "end-to-end test".into(),
+            action: Some(pb::governance_transaction::Action::ChangeValidators(change)),
+        }
+        .encode_to_vec();
+        let mut signatures = Vec::new();
+        for file in administrators {
+            let keys = producer(file)?.keys;
+            let signed = keys.sign(&pae(Domain::GOVERNANCE, &transaction)).map_err(Error::other)?;
+            signatures.extend(signature_list(keys.bundle().kid(), signed));
+        }
+        signatures.sort_by(|a, b| (&a.kid, a.alg).cmp(&(&b.kid, b.alg)));
+        let item =
+            ItemKind::Governance.item(pb::SignedGovernance { transaction, signatures }.encode_to_vec());
+        let Applied { decision, next, .. } = self.apply(vec![required(item)?])?;
+        let certificate = self.certify(&AttestationStatement::of(&decision))?;
+        let change = EpochChange { decision, certificate, next: required(next)? };
+        self.put(&[
+            Payload::EpochChange(Epoch::ZERO, &encode_canonical(&change)),
+            Payload::Certificate(change.decision.height, &encode_canonical(&change.certificate)),
+        ])
+    }
+
+    fn apply(&mut self, items: Vec<Item>) -> Result<Applied, TestError> {
+        let newest = self.stores.state.reader().newest();
+        let batch = (!items.is_empty()).then(|| self.store_batch(newest.height, items)).transpose()?;
+        let (batches, decoded): (Vec<_>, Vec<_>) = batch.into_iter().unzip();
+        let now = UNIX_EPOCH.elapsed().unwrap_or_default().as_micros();
+        let header = Header {
+            height: newest.height.next(),
+            view: View::new(newest.height.next().get()),
+            parent: newest.block,
+            time_us: TimeUs::new(u64::try_from(now).map_err(Error::other)?),
+            payload_root: Proposal::payload_root(&batches),
+            batch_count: Count::new(batches.len() as u64),
+            anchor_height: newest.height,
+            anchor_hash: newest.decision,
+            ..self.home.genesis.genesis().first_header()
+        };
+        let parent =
+            Parent { height: newest.height, decision: newest.decision, state_root: newest.state_root };
+        let applied = apply(self.stores.state.reader(), &self.chain, &Fast, &parent, &header, &decoded);
+        let applied = applied.map_err(Error::other)?;
+        let commit = Commit {
+            applied: &applied,
+            header: &header,
+            batches: &batches,
+            attestation: None,
+            synced_generation: 0,
+            positions: &[],
+        };
+        self.stores.state.commit(&commit).map_err(Error::other)?;
+        Ok(applied)
+    }
+
+    fn store_batch(&self, reg: Height, items: Vec<Item>) -> Result<(BatchRef, DecodedBatch), TestError> {
+        let header = BatchHeader {
+            chain: self.chain.id,
+            author: ValidatorIndex::default(),
+            epoch: Epoch::ZERO,
+            batch_seq: BatchSeq::new(reg.next().get()),
+            reg,
+            count: Count::new(items.len() as u64),
+            bytes: Batch::item_bytes(&items),
+            root: Batch::root(&items),
+        };
+        let reference = BatchRef { id: header.id(), author: header.author, batch_seq: header.batch_seq };
+        let Signed { statement: header, signature, .. } = self.sign(header, 0)?;
+        let batch = Batch { header, signature, items: required(List::new(items))? };
+        self.put(&[Payload::Batch(reg, reference.id, &encode_canonical(&batch))])?;
+        Ok((reference, DecodedBatch::new(batch).map_err(Error::other)?))
+    }
+
+    fn certify(&self, statement: &AttestationStatement) -> Result<DecisionCertificate, TestError> {
+        let signed = |index| self.sign(statement.clone(), index).map(|one| (one.author, one.signature));
+        let signatures = (0..self.home.genesis.committee().quorum()).map(signed).collect::<Result<_, _>>()?;
+        Ok(DecisionCertificate {
+            epoch: statement.epoch,
+            height: statement.height,
+            decision: statement.decision,
+            attestations: required(QuorumSignatures::new(signatures))?,
+        })
+    }
+
+    fn sign<S: Statement>(&self, statement: S, index: usize) -> Result<Signed<S>, TestError> {
+        let (author, founder) = required(ValidatorIndex::new(index).zip(self.founders.get(index)))?;
+        Ok(sign_statement(statement, author, self.chain.scheme, &*founder.keys).map_err(Error::other)?)
+    }
+
+    fn put(&self, payloads: &[Payload<'_>]) -> Result<(), TestError> {
+        Ok(self.stores.payload.put(payloads).map_err(Error::other)?)
+    }
+}
+
+fn required<T>(value: Option<T>) -> Result<T, Error> {
+    value.ok_or_else(|| Error::other(format!("the past lacks a valid {}", std::any::type_name::<T>())))
+}

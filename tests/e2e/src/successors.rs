@@ -1,0 +1,66 @@
+//! New nodes that take the place of all validators.
+
+use cybermesh::home::{Home, JoinPlan, KeyProtection, NodePlan, make_joining};
+use cybermesh_proto::consensus::Validator;
+
+use crate::operator::govern;
+use crate::{TestCluster, TestError};
+
+impl TestCluster {
+    /// Creates the home of a further node without starting it. The node knows only the genesis and the addresses
+    /// of the cluster's nodes.
+    pub(crate) fn add_node(&mut self, name: &str) -> Result<Validator, TestError> {
+        let used = self.local.nodes.iter().map(|node| node.plan.p2p.port()).max();
+        let port = cybermesh::local::free_ports(used.map_or(self.port, |used| used.saturating_add(10)), 1);
+        let port = port.ok_or_else(|| std::io::Error::other("no free ports on this machine"))?;
+        let mut peers = Vec::new();
+        for node in &self.local.nodes {
+            let peer = Home::open(&node.home, &[])?.keys.validator(&node.plan.name);
+            peers.push((peer.map_err(std::io::Error::other)?.libp2p.to_string(), node.plan.address.clone()));
+        }
+        let plan = JoinPlan {
+            genesis: std::fs::read(self.local.folder.join("genesis.cbor"))?,
+            chain: self.local.chain,
+            node: NodePlan { name: name.to_owned(), ..NodePlan::local(0, port) },
+            peers,
+            settings: self.settings.clone(),
+        };
+        let home = self.local.folder.join(name);
+        let (validator, _) = make_joining(&home, &plan, &KeyProtection::Unencrypted)?;
+        self.local.join(plan.node, home);
+        self.kills.push(0);
+        Ok(validator)
+    }
+
+    /// Kills the first `count` nodes and removes them from the cluster. The other nodes get lower indexes.
+    pub(crate) fn retire(&mut self, count: usize) -> Result<(), TestError> {
+        (0..count).try_for_each(|index| self.kill(index))?;
+        self.local.nodes.drain(..count);
+        self.kills.drain(..count);
+        Ok(self.local.endpoints().write(&self.local.folder)?)
+    }
+
+    /// Replaces all validators in one transaction by nodes named `<prefix>-1` and so on, and waits until the new
+    /// validators have certified a block. The old nodes run until [`Self::retire`] removes them.
+    pub(crate) async fn replace_validators(&mut self, prefix: &str) -> Result<(), TestError> {
+        let old = self.n();
+        let mut change = ["gov", "propose", "change-validators"].map(String::from).to_vec();
+        for index in 0..old {
+            let name = format!("{prefix}-{}", index + 1);
+            self.add_node(&name)?;
+            let key = self.local.folder.join(&name).join("keys/validator.key.pub");
+            change.extend(["--add".into(), format!("{name}={}", key.display())]);
+            change.extend(["--remove".into(), self.name(index)]);
+        }
+        govern(self, &change.iter().map(String::as_str).collect::<Vec<_>>()).await?;
+        let end = self.height().await;
+        self.start_all()?;
+        for index in old..self.n() {
+            self.until("the new validators certify a block", async |cluster| {
+                cluster.status(index).await.is_some_and(|status| status.certified > end)
+            })
+            .await?;
+        }
+        Ok(())
+    }
+}
