@@ -176,6 +176,9 @@ fn ensure_slot<T: Clone + Default>(list: &mut Vec<T>, partition: u32) -> usize {
 }
 
 /// Starts the next term if the current term has expired, a partition has stalled or the epoch has changed.
+///
+/// An expired term is renewed instead while no record waits. A new term is itself a record, so an idle chain
+/// would never come to rest. The renewal also spares the next event a change of publisher.
 pub(crate) fn rotate_term(ctx: &mut BlockContext<'_>) -> Result<(), ViewError> {
     if ctx.chain.bus == Bus::None {
         return Ok(());
@@ -184,8 +187,12 @@ pub(crate) fn rotate_term(ctx: &mut BlockContext<'_>) -> Result<(), ViewError> {
     let Some(term) = term else { return begin_term(ctx, 1, ctx.parameters.stall_ms) };
     let over = ctx.now_ms >= term.began_ms.saturating_add(ctx.parameters.term_ms);
     let heads = seqs_of(ctx.chain, ctx.state.view, ctx.epoch)?;
-    let stalled = stall_deadline(ctx, &term, &heads)?.is_some_and(|at| ctx.now_ms >= at);
-    if !over && !stalled && term.epoch == ctx.epoch {
+    let deadline = stall_deadline(ctx, &term, &heads)?;
+    let ends = deadline.is_some_and(|at| over || ctx.now_ms >= at);
+    if !ends && term.epoch == ctx.epoch {
+        if over {
+            ctx.state.put(keys::single(Space::Publisher), Publisher { began_ms: ctx.now_ms, ..term })?;
+        }
         return Ok(());
     }
     let longer =
@@ -196,7 +203,7 @@ pub(crate) fn rotate_term(ctx: &mut BlockContext<'_>) -> Result<(), ViewError> {
 
 fn begin_term(ctx: &mut BlockContext<'_>, term: u64, stall_ms: u64) -> Result<(), ViewError> {
     let epoch = ctx.epoch;
-    let missing = || ViewError(format!("the state has no validators of epoch {epoch}"));
+    let missing = || ViewError::Fault(format!("the state has no validators of epoch {epoch}"));
     let set = set_of(ctx, epoch)?.ok_or_else(missing)?.set;
     let mut eligible = Vec::with_capacity(set.n());
     for (index, validator) in set.iter().enumerate() {
@@ -267,7 +274,7 @@ pub(crate) fn update_cursors(
     Ok(())
 }
 
-/// Returns the time in ms at which the term expires or stalls.
+/// Returns the time in ms at which the term expires or stalls, or `None` if no record waits.
 pub(crate) fn next_due(ctx: &mut BlockContext<'_>, heads: &Seqs) -> Result<Option<u64>, ViewError> {
     if ctx.chain.bus == Bus::None {
         return Ok(None);
@@ -276,7 +283,7 @@ pub(crate) fn next_due(ctx: &mut BlockContext<'_>, heads: &Seqs) -> Result<Optio
         return Ok(None);
     };
     let end = term.began_ms.saturating_add(ctx.parameters.term_ms);
-    Ok(Some(stall_deadline(ctx, &term, heads)?.map_or(end, |at| at.min(end))))
+    Ok(stall_deadline(ctx, &term, heads)?.map(|at| at.min(end)))
 }
 
 /// Returns the number of unconfirmed records. The backlog is 0 on a chain without a bus.

@@ -35,6 +35,7 @@
 //! | `pool` | the items and available batches in memory, made of `own` and `index` |
 //! | `queue`, `quota` | fairness, and the limits of memory and disk |
 //! | `block` | the rules for the payload of a block |
+//! | `disk` | the limits on free disk space |
 #![cfg_attr(
     not(test),
     deny(
@@ -51,6 +52,7 @@
 mod block;
 mod check;
 mod checked;
+mod disk;
 mod index;
 mod machine;
 mod own;
@@ -62,6 +64,7 @@ mod rules;
 pub use block::{Availability, Backlog, BlockParams, PayloadPolicy};
 pub use check::{CheckError, Checker};
 pub use checked::{BatchDraft, CheckedBatch, CheckedItem, Lane, Rechecked, StreamPosition, UnsignedBatch};
+pub use disk::DiskSpace;
 pub use machine::{BatchData, BatchMachine, BlockSummary, Effect, Input, Source, Start};
 pub use own::{Admission, DroppedItem};
 pub use pool::{ItemOutcome, Pool, PoolLoad};

@@ -18,6 +18,7 @@ use cybermesh_proto::{
 
 use crate::block::{Availability, BlockParams, PayloadPolicy, choose, may_order, validate};
 use crate::checked::{BatchDraft, CheckedBatch, CheckedItem, Lane};
+use crate::disk::DiskSpace;
 use crate::index::{BatchIndex, RecentIds, Status};
 use crate::own::{Admission, DroppedItem, OwnItems, later};
 use crate::quota::{PoolSettings, micros};
@@ -74,6 +75,7 @@ pub struct Pool {
     n: usize,
     applied: Height,
     certified: Height,
+    pub(crate) disk: DiskSpace,
     own: OwnItems,
     index: BatchIndex,
     finals: RecentIds<ItemId>,
@@ -95,6 +97,7 @@ impl Pool {
             n: 1,
             applied: Height::ZERO,
             certified: Height::ZERO,
+            disk: DiskSpace::Ample,
             own: OwnItems::default(),
             index: BatchIndex::default(),
             finals: RecentIds::new(DECIDED_MAX),
@@ -104,15 +107,16 @@ impl Pool {
         }
     }
 
-    /// Accepts an item if its quota allows it.
+    /// Accepts an item if its quota and the disk allow it.
     pub fn admit(&mut self, now: TimeUs, item: CheckedItem) -> Admission {
         self.own.expire(now, micros(self.settings.ttl));
         if self.finals.contains(&item.id()) {
             return Admission::Known;
         }
-        let admission = match self.me {
-            Some(_) => self.own.admit(now, item, &self.settings),
-            None => Admission::Refused(not_a_validator()),
+        let admission = match (self.me, self.disk.refusal(item.lane() == Lane::System)) {
+            (Some(_), None) => self.own.admit(now, item, &self.settings),
+            (Some(_), Some(refusal)) => Admission::Refused(refusal),
+            (None, _) => Admission::Refused(not_a_validator()),
         };
         if let Admission::Refused(refusal) = &admission {
             let count = self.refused.entry(refusal.code).or_default();
@@ -132,6 +136,12 @@ impl Pool {
     /// [`Pool::add_own_batch`], [`Pool::refused`] or [`Pool::requeue`].
     pub fn pack(&mut self, now: TimeUs) -> Option<BatchDraft> {
         self.own.expire(now, micros(self.settings.ttl));
+        if let Some(refusal) = self.disk.refusal(false) {
+            // The submitters can turn to another node. Waiting events would also keep up the fast pace of blocks.
+            while let Some(event) = self.own.queue.oldest() {
+                self.own.drop_item(event, refusal.clone());
+            }
+        }
         let author = self.me?;
         let system =
             [true, false].into_iter().find(|system| self.due(*system).is_some_and(|due| due <= now))?;
@@ -147,7 +157,7 @@ impl Pool {
         // ordered.
         let is_stalled = fresh_until(limits, self.certified).get().saturating_sub(self.applied.get())
             < u64::from(limits.registry_lag / 2);
-        if self.me.is_none() || is_stalled {
+        if self.me.is_none() || is_stalled || self.disk == DiskSpace::Full {
             return None;
         }
         let in_flight = self.own.in_flight(system);
@@ -353,6 +363,12 @@ impl Pool {
     /// Records items that got their final outcome before a restart.
     pub(crate) fn add_final_items(&mut self, items: &[ItemId]) {
         items.iter().for_each(|id| self.finals.insert(*id));
+    }
+
+    /// Returns whether the disk has space for a vote on these available batches.
+    pub(crate) fn has_space_for(&self, batches: &[BatchRef]) -> bool {
+        let is_system = |batch: &BatchRef| self.index.get(&batch.id).is_some_and(|entry| entry.system);
+        self.disk == DiskSpace::Ample || batches.iter().all(is_system)
     }
 
     pub(crate) fn is_ordered(&self, id: &BatchId) -> bool {

@@ -32,6 +32,9 @@ fn flags_win_over_environment_over_file_over_defaults() {
 fn a_view_timeout_below_the_idle_pause_is_refused() {
     let file = tempfile::NamedTempFile::new().unwrap();
     let load = |flags: &[_]| Config::load(file.path(), &pairs(flags));
+    assert!(load(&[("core.idle_block_ms", "60000")]).is_err());
+    let short = load(&[("core.base_ms", "50")]).unwrap().core.consensus_config(32);
+    assert!(short.busy_block < short.base);
     for timeout in ["core.base_idle_ms", "core.timeout_max_ms"] {
         assert!(load(&[(timeout, "3000")]).unwrap_err().to_string().contains(timeout));
         assert!(load(&[(timeout, "3000"), ("core.idle_block_ms", "1000")]).is_ok());

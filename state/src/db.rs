@@ -6,9 +6,15 @@
 //! [`StateError::Poisoned`]. The kernel may have dropped the pages that it failed to write, so a retry could
 //! report success although data is lost.
 //!
+//! **A full disk** is the exception, because RocksDB recovers from it without trusting the failed file: once the
+//! disk has space, RocksDB flushes its memtables and begins a new log. Reads go on meanwhile.
+//!
 //! **Creation is separate from opening.** [`Db::create`] builds the database in a staging directory and
 //! renames it when it is complete. A missing database therefore means data loss, and [`Db::open`] never
 //! recreates it.
+
+mod cursor;
+mod format;
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -16,23 +22,41 @@ use std::sync::OnceLock;
 
 use rocksdb::properties::CUR_SIZE_ALL_MEM_TABLES;
 use rocksdb::{
-    BottommostLevelCompaction, Cache, ColumnFamily, CompactOptions, DB, Direction, IteratorMode, ReadOptions,
-    WaitForCompactOptions, WriteBatch, WriteOptions,
+    BottommostLevelCompaction, Cache, ColumnFamily, ColumnFamilyDescriptor, CompactOptions, DB, Direction,
+    IteratorMode, ReadOptions, WaitForCompactOptions, WriteBatch, WriteOptions,
 };
 
-use crate::error::StateError;
+use crate::error::{StateError, is_out_of_space};
+use crate::expiry::{Expiry, Floors, HeightAt};
 use crate::failpoints::{self, Failpoint, SyncKind};
 use crate::family::{self, AccessPattern, Family, MemoryBudget};
 use crate::{checksum, directory};
+
+pub(crate) use cursor::RowCursor;
 
 /// The static description of a database: its name, column families and failpoints.
 #[derive(Clone, Copy)]
 pub(crate) struct DbSpec {
     pub(crate) name: &'static str,
     pub(crate) families: &'static [Family],
+    pub(crate) expiring: &'static [Expiry],
     pub(crate) sync: SyncKind,
     pub(crate) before: Failpoint,
     pub(crate) after: Failpoint,
+}
+
+/// A function that a store calls after the disk had no space for a write. The function blocks for a while, and
+/// returns whether the store should try again.
+pub type WaitForSpace = Box<dyn Fn() -> bool + Send + Sync>;
+
+impl DbSpec {
+    fn descriptor(&self, family: &Family, memory: &MemoryBudget, expired: &Floors) -> ColumnFamilyDescriptor {
+        let mut options = family::options(family, memory);
+        if let Some(expiry) = self.expiring.iter().find(|Expiry(one, ..)| one == family) {
+            expiry.set_filter(&mut options, expired.clone());
+        }
+        ColumnFamilyDescriptor::new(family.name, options)
+    }
 }
 
 /// An open database.
@@ -41,6 +65,9 @@ pub(crate) struct Db {
     inner: DB,
     cache: Cache,
     poison: OnceLock<String>,
+    /// The floors below which rows may vanish at any time. No crash may bring back a reference to such a row.
+    pub(crate) expired: Floors,
+    wait_for_space: OnceLock<WaitForSpace>,
 }
 
 /// A key and its verified value, without the checksum.
@@ -58,17 +85,13 @@ pub(crate) struct Batch<'a> {
     missing: Option<&'static str>,
 }
 
-fn check_exists(spec: DbSpec, path: &Path) -> Result<(), StateError> {
+/// Checks that a database of this program's format exists.
+pub(crate) fn check_exists(spec: DbSpec, path: &Path) -> Result<(), StateError> {
     let missing = || StateError::Missing { store: spec.name, location: path.display().to_string() };
-    if path.join("CURRENT").exists() { Ok(()) } else { Err(missing()) }
+    if path.join("CURRENT").exists() { format::check(spec, path) } else { Err(missing()) }
 }
 
 fn open_error(spec: DbSpec, cause: &rocksdb::Error) -> StateError {
-    let mut cause = cause.to_string();
-    // RocksDB reports missing and surplus column families only in the text of its error.
-    if cause.contains("Column famil") {
-        cause.push_str(" (the store is damaged, or has the layout of another version: see CHANGELOG.md)");
-    }
     StateError::disk(spec.name, "open the database", cause)
 }
 
@@ -112,10 +135,18 @@ impl Db {
         memory: &MemoryBudget,
     ) -> Result<Self, StateError> {
         check_exists(spec, path)?;
-        let families = spec.families.iter().map(|one| family::descriptor(one, memory));
+        let expired = Floors::default();
+        let families = spec.families.iter().map(|one| spec.descriptor(one, memory, &expired));
         let inner = DB::open_cf_descriptors_read_only(&family::database(memory), path, families, false)
             .map_err(|cause| open_error(spec, &cause))?;
-        Ok(Self { spec, inner, cache: memory.cache.clone(), poison: OnceLock::new() })
+        Ok(Self {
+            spec,
+            inner,
+            cache: memory.cache.clone(),
+            poison: OnceLock::new(),
+            expired,
+            wait_for_space: OnceLock::new(),
+        })
     }
 
     fn open_writable(
@@ -125,12 +156,23 @@ impl Db {
         create: bool,
     ) -> Result<Self, StateError> {
         let mut options = family::database(memory);
+        if create {
+            format::write(path).map_err(|cause| StateError::disk(spec.name, "create the database", cause))?;
+        }
         options.create_if_missing(create);
         options.create_missing_column_families(create);
-        let families = spec.families.iter().map(|one| family::descriptor(one, memory));
+        let expired = Floors::default();
+        let families = spec.families.iter().map(|one| spec.descriptor(one, memory, &expired));
         let inner =
             DB::open_cf_descriptors(&options, path, families).map_err(|cause| open_error(spec, &cause))?;
-        Ok(Self { spec, inner, cache: memory.cache.clone(), poison: OnceLock::new() })
+        Ok(Self {
+            spec,
+            inner,
+            cache: memory.cache.clone(),
+            poison: OnceLock::new(),
+            expired,
+            wait_for_space: OnceLock::new(),
+        })
     }
 
     /// Returns [`StateError::Poisoned`] if an earlier write failed.
@@ -139,6 +181,24 @@ impl Db {
             None => Ok(()),
             Some(cause) => Err(StateError::Poisoned { store: self.spec.name, cause: cause.clone() }),
         }
+    }
+
+    /// Makes writes wait on a full disk. Only the first call has an effect.
+    pub(crate) fn on_full_disk(&self, wait: WaitForSpace) {
+        self.wait_for_space.get_or_init(|| wait);
+    }
+
+    /// Runs a call that writes, and repeats it while the disk is full. Any other failure poisons the database.
+    fn persist(&self, write: impl Fn() -> Result<(), rocksdb::Error>) -> Result<(), StateError> {
+        while let Err(cause) = write() {
+            if !is_out_of_space(cause.as_ref()) {
+                return Err(self.poisoned(cause));
+            }
+            if !self.wait_for_space.get().is_some_and(|wait| wait()) {
+                return Err(StateError::Full { store: self.spec.name });
+            }
+        }
+        Ok(())
     }
 
     fn poisoned(&self, cause: impl ToString) -> StateError {
@@ -168,7 +228,8 @@ impl Db {
         failpoints::hit(self.spec.before);
         let mut options = WriteOptions::default();
         options.set_sync(failpoints::sync_enabled(self.spec.sync));
-        self.inner.write_opt(batch.inner, &options).map_err(|cause| self.poisoned(cause))?;
+        // The bindings consume a batch, so each attempt needs a copy.
+        self.persist(|| self.inner.write_opt(WriteBatch::from_data(batch.inner.data()), &options))?;
         failpoints::hit(self.spec.after);
         Ok(())
     }
@@ -247,20 +308,20 @@ impl Db {
         }))
     }
 
-    /// Deletes the rows with `from <= key < below`, and the table files that contain only such rows.
-    pub(crate) fn drop_range(&self, family: &Family, from: &[u8], below: &[u8]) -> Result<(), StateError> {
-        if from >= below {
-            return Ok(());
+    /// Deletes the table files that contain only expired rows. `key_of` returns the first key of a height.
+    pub(crate) fn delete_expired_files(&self, key_of: fn(u64) -> Vec<u8>) -> Result<(), StateError> {
+        self.check_not_poisoned()?;
+        for expiry in self.spec.expiring {
+            // RocksDB includes the end of the range.
+            if let Expiry(family, floor, HeightAt::Start) = expiry
+                && let Some(last) = self.expired.get(*floor).get().checked_sub(1)
+            {
+                failpoints::hit(Failpoint::RangeDropped);
+                let handle = self.handle(family.name)?;
+                self.persist(|| self.inner.delete_file_in_range_cf(handle, key_of(0), key_of(last)))?;
+            }
         }
-        let mut batch = self.batch();
-        batch.delete_range(family, from, below);
-        // The range tombstone must be durable first. Otherwise deleting a file could resurrect older rows
-        // from lower levels.
-        self.write(batch)?;
-        failpoints::hit(Failpoint::RangeDropped);
-        let handle = self.handle(family.name)?;
-        let dropped = self.inner.delete_file_in_range_cf(handle, from, below);
-        dropped.map_err(|cause| self.poisoned(cause))
+        Ok(())
     }
 
     /// Compacts all families to reclaim the space of deleted rows. The call is slow, so it suits only idle
@@ -271,7 +332,7 @@ impl Db {
         options.set_bottommost_level_compaction(BottommostLevelCompaction::ForceOptimized);
         for family in self.spec.families {
             let handle = self.handle(family.name)?;
-            self.inner.flush_cf(handle).map_err(|cause| self.poisoned(cause))?;
+            self.persist(|| self.inner.flush_cf(handle))?;
             self.inner.compact_range_cf_opt(handle, None::<&[u8]>, None::<&[u8]>, &options);
         }
         let waited = self.inner.wait_for_compact(&WaitForCompactOptions::default());
@@ -347,6 +408,11 @@ impl<'a> Batch<'a> {
         }
     }
 
+    /// Returns the number of changes.
+    pub(crate) fn len(&self) -> usize {
+        self.inner.len()
+    }
+
     pub(crate) fn size_in_bytes(&self) -> usize {
         self.inner.size_in_bytes()
     }
@@ -354,7 +420,7 @@ impl<'a> Batch<'a> {
 
 fn verify_row<'a>(family: &Family, key: &[u8], stored: &'a [u8]) -> Result<&'a [u8], StateError> {
     checksum::verify(family.name, key, stored)
-        .ok_or_else(|| StateError::damaged(family.name, key, "checksum mismatch"))
+        .ok_or_else(|| StateError::damaged(family.name, key, crate::error::CHECKSUM_MISMATCH))
 }
 
 fn same_prefix(from: &[u8], below: &[u8], shared: usize) -> bool {

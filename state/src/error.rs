@@ -6,6 +6,9 @@ use cybermesh_executor::view::ViewError;
 use cybermesh_proto::Height;
 use thiserror::Error;
 
+/// The cause of [`StateError::Damaged`] for a row that differs from its checksum.
+pub(crate) const CHECKSUM_MISMATCH: &str = "checksum mismatch";
+
 /// The error of a store operation.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 pub enum StateError {
@@ -17,6 +20,12 @@ pub enum StateError {
         store: &'static str,
         /// The error of the first failed write.
         cause: String,
+    },
+    /// The disk had no space for a write. The store is intact, as after a kill during that write.
+    #[error("the disk of the {store} is full; free some space on it")]
+    Full {
+        /// The name of the store.
+        store: &'static str,
     },
     /// The file system or RocksDB returned an error.
     #[error("{store}: cannot {operation}: {cause}")]
@@ -47,6 +56,16 @@ pub enum StateError {
         expected: String,
         /// The actual value.
         found: String,
+    },
+    /// Another version of the program wrote the store. The store is unchanged.
+    #[error("the {store} has format {found}, but this program reads only format {supported}")]
+    Format {
+        /// The name of the store.
+        store: &'static str,
+        /// The format of the store.
+        found: u32,
+        /// The format of this program.
+        supported: u32,
     },
     /// A store, or data that it should contain, does not exist.
     #[error("{store}: cannot find {location}")]
@@ -95,10 +114,25 @@ impl StateError {
         match self {
             Self::Poisoned { .. } | Self::Disk { .. } | Self::Damaged { .. } | Self::Tree(_) => true,
             Self::Mismatch { .. }
+            | Self::Format { .. }
+            | Self::Full { .. }
             | Self::Missing { .. }
             | Self::Pruned { .. }
             | Self::Ahead { .. }
             | Self::TooLarge { .. } => false,
+        }
+    }
+
+    /// Returns whether a checksum failed. Unlike a missing row, this error cannot come from a wrong request.
+    #[must_use]
+    pub fn is_corruption(&self) -> bool {
+        match self {
+            Self::Damaged { cause, .. } => *cause == CHECKSUM_MISMATCH,
+            // RocksDB reports damaged data with this prefix.
+            Self::Disk { cause, .. } => cause.starts_with("Corruption"),
+            // The executor passes on the error of a read as text.
+            Self::Tree(text) => text.ends_with(CHECKSUM_MISMATCH) || text.contains("cannot read: Corruption"),
+            _ => false,
         }
     }
 
@@ -108,19 +142,31 @@ impl StateError {
     }
 
     pub(crate) fn disk(store: &'static str, operation: &'static str, cause: impl Display) -> Self {
-        Self::Disk { store, operation, cause: cause.to_string() }
+        let cause = cause.to_string();
+        if is_out_of_space(&cause) { Self::Full { store } } else { Self::Disk { store, operation, cause } }
     }
+}
+
+/// Recognizes `ENOSPC`. The bindings of RocksDB expose this cause only in the text of an error.
+pub(crate) fn is_out_of_space(cause: &str) -> bool {
+    cause.contains("No space left on device")
 }
 
 impl From<StateError> for ViewError {
     fn from(error: StateError) -> Self {
-        Self(error.to_string())
+        match error {
+            StateError::Pruned { height, oldest } => Self::Pruned { height, oldest },
+            other => Self::Fault(other.to_string()),
+        }
     }
 }
 
 impl From<ViewError> for StateError {
     fn from(error: ViewError) -> Self {
-        Self::Tree(error.0)
+        match error {
+            ViewError::Pruned { height, oldest } => Self::Pruned { height, oldest },
+            ViewError::Fault(cause) => Self::Tree(cause),
+        }
     }
 }
 

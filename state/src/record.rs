@@ -12,7 +12,7 @@
 //! marker. The node may send a signed statement only after that write returns.
 //!
 //! **Refusals.** A directory of another owner fails to open. After a failed write or sync, every later write
-//! fails.
+//! fails, unless the disk merely had no space for the bytes.
 //!
 //! **Recovery.** [`RecordFile::open`] only reports the bytes and the marker. [`record_status`] classifies the
 //! record by comparing its generation with the synced generation in the state store.
@@ -163,7 +163,7 @@ impl RecordFile {
     }
 
     /// Writes `bytes` at `offset` and returns after they are on disk. After an I/O error, every later call
-    /// fails.
+    /// fails. Only after [`StateError::Full`] may the caller write the same slot again.
     pub fn write(&mut self, offset: usize, bytes: &[u8]) -> Result<(), StateError> {
         if let Some(cause) = &self.poison {
             return Err(StateError::Poisoned { store: NAME, cause: cause.clone() });
@@ -173,21 +173,33 @@ impl RecordFile {
             offset.saturating_add(bytes.len()),
             RECORD_BYTES_MAX,
         )?;
-        self.write_and_sync(offset, bytes).map_err(|cause| {
+        let synced = match self.write_slot(offset, bytes) {
+            // No sync has failed, so the kernel has dropped no page, and the other slot is untouched.
+            Err(cause) if cause.kind() == io::ErrorKind::StorageFull => {
+                return Err(StateError::Full { store: NAME });
+            }
+            written => written.and_then(|()| self.sync()),
+        };
+        synced.map_err(|cause| {
             let cause = self.poison.get_or_insert_with(|| cause.to_string()).clone();
             StateError::Poisoned { store: NAME, cause }
         })
     }
 
-    fn write_and_sync(&mut self, offset: usize, bytes: &[u8]) -> io::Result<()> {
+    fn write_slot(&mut self, offset: usize, bytes: &[u8]) -> io::Result<()> {
         failpoints::hit(Failpoint::RecordBefore);
         let file = match &mut self.file {
             Some(file) => file,
             none => none.insert(open_record(&self.directory)?),
         };
-        file.write_all_at(bytes, offset as u64)?;
+        file.write_all_at(bytes, offset as u64)
+    }
+
+    fn sync(&mut self) -> io::Result<()> {
         failpoints::hit(Failpoint::RecordWritten);
-        if failpoints::sync_enabled(SyncKind::Record) {
+        if let Some(file) = &self.file
+            && failpoints::sync_enabled(SyncKind::Record)
+        {
             file.sync_data()?;
         }
         failpoints::hit(Failpoint::RecordSynced);

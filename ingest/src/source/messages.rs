@@ -92,7 +92,11 @@ pub(super) enum Retry {
 
 pub(super) const fn retry_policy(code: Code) -> Retry {
     match code {
-        Code::MempoolFull | Code::NodeNotReady | Code::NodeStopping | Code::NodeHalted => Retry::NodeBusy,
+        Code::MempoolFull
+        | Code::NodeDiskFull
+        | Code::NodeNotReady
+        | Code::NodeStopping
+        | Code::NodeHalted => Retry::NodeBusy,
         Code::MempoolShare => Retry::OverQuota,
         // The key's registration may not be certified on this node yet, or the stream's window may advance.
         Code::AuthnDenyUnknownKey | Code::EventBeyondSpan => Retry::AfterStateChange,

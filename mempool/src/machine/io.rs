@@ -14,6 +14,7 @@ use cybermesh_proto::{
 
 use crate::block::Backlog;
 use crate::checked::{BatchDraft, CheckedBatch, CheckedItem};
+use crate::disk::DiskSpace;
 use crate::own::{Admission, DroppedItem};
 use crate::pool::ItemOutcome;
 use crate::quota::PoolSettings;
@@ -74,6 +75,8 @@ pub enum Input {
     /// The driver has no further input for now, or [`crate::BatchMachine::next_poll`] has passed. The machine packs
     /// batches only after this input, so that items that arrive together share a batch.
     Poll,
+    /// The free space of the disk has crossed a limit. The machine starts with [`DiskSpace::Ample`].
+    Disk(DiskSpace),
     /// Submitted items have passed their check. The answer is [`Effect::Admitted`].
     Submit(Vec<CheckedItem>),
     /// A peer has pushed a batch or answered a request.

@@ -17,14 +17,15 @@ mod pipeline;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use cybermesh_proto::consensus::{Committee, Evidence};
+use cybermesh_proto::consensus::{Block, Committee, Evidence};
 use cybermesh_proto::genesis::Limits;
 use cybermesh_proto::planted::{Fault, planted};
 use cybermesh_proto::wire::Fixed;
-use cybermesh_proto::{BatchId, BatchSeq, Epoch, Height, ItemId, Refusal, TimeUs, ValidatorIndex};
+use cybermesh_proto::{BatchId, BatchSeq, BlockId, Epoch, Height, ItemId, Refusal, TimeUs, ValidatorIndex};
 
 use crate::block::{Backlog, BlockParams, PayloadPolicy};
 use crate::checked::{CheckedBatch, CheckedItem};
+use crate::disk::DiskSpace;
 use crate::own::later;
 use crate::pool::{ItemOutcome, Pool, PoolLoad};
 use crate::quota::UnorderedBatches;
@@ -85,6 +86,8 @@ const EPOCHS_KEPT: usize = 64;
 pub struct BatchMachine {
     /// The stage of every batch that is on its way to the disk.
     pending: BTreeMap<BatchId, Pending>,
+    /// The live blocks whose votes wait only for disk space. Consensus bounds their number.
+    withheld: BTreeMap<BlockId, Arc<Block>>,
     /// The submitted items, and the batches that have reached the disk.
     pool: Pool,
     /// The disk usage of other validators' unordered batches.
@@ -129,6 +132,7 @@ impl BatchMachine {
         let limits = start.settings.limits;
         let mut machine = Self {
             pending: BTreeMap::new(),
+            withheld: BTreeMap::new(),
             pool: Pool::new(start.settings),
             unordered: UnorderedBatches::new(limits),
             own_unordered: UnorderedBatches::new(limits),
@@ -183,15 +187,17 @@ impl BatchMachine {
         match input {
             Input::Clock(now) => self.now = now,
             Input::Poll => self.poll(),
+            Input::Disk(space) => self.on_disk(space),
             Input::Submit(items) => self.on_submit(items),
+            Input::Received { .. } if self.pool.disk == DiskSpace::Full => {}
             Input::Received { batch, stored } => self.on_received(batch, stored),
             Input::Fetch(block, peer) => self.validate_block(block, peer),
             Input::Forget(blocks) => self.forget(&blocks),
             Input::Build { epoch, view, height, anchor, exclude } => {
                 // A leader never proposes a payload that voters would refuse, even if the backlog has shrunk since.
                 let policy = match self.backlog.leader_policy() {
-                    PayloadPolicy::Any => self.voter_policy(anchor),
-                    PayloadPolicy::SystemOnly => PayloadPolicy::SystemOnly,
+                    PayloadPolicy::Any if self.pool.disk == DiskSpace::Ample => self.voter_policy(anchor),
+                    _ => PayloadPolicy::SystemOnly,
                 };
                 let batches = self.pool.choose(&BlockParams { epoch, height, anchor, policy }, &exclude);
                 self.effects.push(Effect::Built(epoch, view, batches));
@@ -241,6 +247,13 @@ impl BatchMachine {
         self.backlog
     }
 
+    fn on_disk(&mut self, space: DiskSpace) {
+        self.pool.disk = space;
+        for block in std::mem::take(&mut self.withheld).into_values() {
+            self.validate_block(block, None);
+        }
+    }
+
     fn on_submit(&mut self, items: Vec<CheckedItem>) {
         let answers = items.into_iter().map(|item| (item.id(), self.pool.admit(self.now, item))).collect();
         self.effects.push(Effect::Admitted(answers));
@@ -262,7 +275,9 @@ impl BatchMachine {
         if self.now >= self.next_tick {
             self.next_tick = later(self.now, TICK_US);
             self.accused.clear();
-            self.retry_requests();
+            if self.pool.disk != DiskSpace::Full {
+                self.retry_requests();
+            }
             self.effects.extend(self.pool.due_resends(self.now).into_iter().map(Effect::Resend));
         }
         self.effects.extend(self.pool.take_dropped().into_iter().map(Effect::Dropped));

@@ -112,6 +112,9 @@ impl BatchMachine {
             policy: self.voter_policy(anchor),
         };
         match self.pool.validate(id, &params, &block.batches) {
+            Availability::Available if !self.pool.has_space_for(&block.batches) => {
+                self.withheld.insert(id, block);
+            }
             Availability::Available => self.effects.push(Effect::BatchesAvailable(id)),
             Availability::Missing(batches) => {
                 for batch in batches {
@@ -243,6 +246,7 @@ impl BatchMachine {
     }
 
     fn retain_blocks(&mut self, is_live: impl Fn(&BlockId, &Block) -> bool) {
+        self.withheld.retain(|id, block| is_live(id, block));
         if planted(Fault::AbandonedBatchesRequested) {
             return;
         }

@@ -23,14 +23,14 @@ use cybermesh_mempool::Input as BatchInput;
 use cybermesh_proto::consensus::{Committee, Signed, Statement, Validator};
 use cybermesh_proto::network::Destination;
 use cybermesh_proto::{Height, TimeUs, ValidatorIndex};
-use cybermesh_state::RecordFile;
+use cybermesh_state::{RecordFile, StateError};
 
-use crate::clock;
 use crate::committees::validator_index;
-use crate::handle::NodeState;
+use crate::handle::{NodeState, Rebuild};
 use crate::mailbox::Taken;
 use crate::messages::{ApplyMsg, PayloadWrite, WorkerTask};
 use crate::shared::Shared;
+use crate::{clock, disk};
 
 /// The thread handles at most 32 queued inputs between two syncs of the safety record, which bounds the delay
 /// of the first input.
@@ -101,7 +101,12 @@ impl ConsensusTask {
                 self.step(input);
                 continue;
             }
-            if let Some(timer) = self.timers.take_expired() {
+            // On a full disk, the timers and the safety record wait, so no new statement leaves the node.
+            let paused = self.shared.disk.is_full();
+            if !paused && let Some(timer) = self.timers.take_expired() {
+                if timer == Timer::Heartbeat {
+                    self.step(Input::Pruned(self.shared.state.oldest()));
+                }
                 self.step(Input::Timer(timer));
                 continue;
             }
@@ -113,12 +118,13 @@ impl ConsensusTask {
                 continue;
             }
             since_sync = 0;
-            if let Some(record) = self.record.take() {
-                self.persist(&record);
+            if !paused && let Some(record) = self.record.take() {
+                self.persist(record);
                 continue;
             }
             self.update_status();
-            match self.shared.consensus.take(self.timers.next()) {
+            let until = if paused { Some(Instant::now() + disk::INTERVAL) } else { self.timers.next() };
+            match self.shared.consensus.take(until) {
                 Taken::Item(input) => self.step(input),
                 Taken::TimedOut => {}
                 Taken::Closed => return,
@@ -180,6 +186,10 @@ impl ConsensusTask {
                     shared.halt(reason);
                 }
             }
+            Effect::NeedSnapshot(applied) => {
+                tracing::warn!(event = "snapshot_needed", %applied);
+                shared.request_rebuild(Rebuild::Behind);
+            }
             Effect::Evidence(evidence) => shared.mempool.send(BatchInput::Evidence(evidence).into()),
             Effect::Misbehaved(validator, what) => {
                 shared.metrics.misbehaved.inc();
@@ -239,10 +249,15 @@ impl ConsensusTask {
     }
 
     /// Writes and syncs the safety record, and then notifies the core.
-    fn persist(&mut self, record: &SafetyRecord) {
-        let slot = self.writer.write(record);
+    fn persist(&mut self, record: Box<SafetyRecord>) {
+        let slot = self.writer.write(&record);
         let begin = Instant::now();
-        if self.shared.or_halt(self.file.write(slot.offset, &slot.bytes)).is_none() {
+        let written = self.file.write(slot.offset, &slot.bytes);
+        if let Err(StateError::Full { .. }) = written {
+            self.record = Some(record);
+            return self.shared.disk.on_write_refused();
+        }
+        if self.shared.or_halt(written).is_none() {
             return;
         }
         self.shared.metrics.record_sync.observe(begin.elapsed().as_secs_f64());
@@ -293,6 +308,9 @@ impl ConsensusTask {
 
     /// Returns the reason why the node cannot take part in consensus, if there is one.
     fn not_ready_reason(&mut self, linked: &[[u8; 32]]) -> Option<String> {
+        if let Some(restriction) = self.shared.disk.space().restriction() {
+            return Some(restriction.into());
+        }
         let set = &self.core.committee().set;
         // Any f + 1 validators include an honest validator with a correct clock. The local clock is therefore
         // wrong, and the node cannot vote.
@@ -311,7 +329,7 @@ impl ConsensusTask {
         if let Some(height) = self.core.missing_blocks_above() {
             return Some(format!(
                 "no peer sends the blocks above height {height}; the peers may have pruned them, so connect the node \
-                 to a peer that keeps all blocks"
+                 to a peer that keeps all blocks, or to more validators for a snapshot"
             ));
         }
         if validator_index(self.core.committee(), &self.shared.key).is_none() {

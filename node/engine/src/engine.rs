@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::thread::JoinHandle;
 
+use cybermesh_consensus::retention::Retention;
 use cybermesh_consensus::{Config, Core, Effect};
 use cybermesh_keys::Signer;
 use cybermesh_proto::consensus::Committee;
@@ -17,11 +18,13 @@ use tokio::sync::watch;
 use crate::apply::Applier;
 use crate::committees::Committees;
 use crate::consensus::ConsensusTask;
+use crate::disk::{DiskMonitor, DiskProbe};
 use crate::error::EngineError;
 use crate::handle::{CertifiedHead, EngineHandle, NodeState, Status};
 use crate::mempool::MempoolTask;
 use crate::metrics::Metrics;
 use crate::recovery::{Recovered, Recovery};
+use crate::retention::Pruner;
 use crate::shared::{Shared, SharedParts};
 use crate::verifier::InboundSink;
 use crate::{admission, payload_writer, verifier};
@@ -44,6 +47,12 @@ pub struct EngineParts {
     pub payload: PayloadStore,
     /// The state store.
     pub state: StateStore,
+    /// The amount of history to keep.
+    pub retention: Retention,
+    /// The folder that contains the stores.
+    pub data: std::path::PathBuf,
+    /// The function that measures the disk of the stores.
+    pub disk: DiskProbe,
     /// The network through which the engine reaches its peers.
     pub network: Arc<dyn Network>,
     /// The number of worker threads. Use 1 if several nodes share a machine.
@@ -115,12 +124,35 @@ impl Engine {
             shared.status.subscribe(),
             shared.submissions.clone(),
         );
+        let handle = EngineHandle { rebuild: shared.rebuild.clone(), ..handle };
         let mempool =
             MempoolTask::new(Arc::clone(&shared), handle.dropped.clone(), Arc::clone(&handle.bus_feed));
+        parts.state.on_full_disk(shared.disk.wait_for_space());
+        shared.payload.on_full_disk(shared.disk.wait_for_space());
         let applier = Applier::new(Arc::clone(&shared), parts.state, epoch, Arc::clone(&handle.bus_feed));
+        let pruner = Pruner::new(Arc::clone(&shared), parts.retention, parts.data, &parts.metrics)
+            .map_err(|error| EngineError::Start(format!("metrics: {error}")))?;
         let mut engine = Self { shared, handle, threads: Vec::new() };
-        engine.launch(consensus, effects, mempool, applier, parts.workers)?;
+        engine.watch_disk(parts.disk, &parts.metrics)?;
+        engine.launch(consensus, effects, mempool, applier, pruner, parts.workers)?;
         Ok(engine)
+    }
+
+    /// Measures the disk before any other thread writes, and starts the `disk` thread.
+    fn watch_disk(&mut self, probe: DiskProbe, registry: &prometheus::Registry) -> Result<(), EngineError> {
+        let mut monitor = DiskMonitor::new(probe, registry)
+            .map_err(|error| EngineError::Start(format!("metrics: {error}")))?;
+        let failed = |error| format!("the free space of the disk cannot be measured: {error}");
+        let shared = Arc::clone(&self.shared);
+        let measured = monitor.measure(&shared.disk, |space| shared.on_disk_changed(space));
+        measured.map_err(|error| EngineError::Start(failed(error)))?;
+        let thread = std::thread::Builder::new().name("disk".into()).spawn(move || {
+            if let Err(error) = monitor.run(&shared.disk, |space| shared.on_disk_changed(space)) {
+                shared.halt(failed(error));
+            }
+        })?;
+        self.threads.push(("disk", thread));
+        Ok(())
     }
 
     fn launch(
@@ -129,6 +161,7 @@ impl Engine {
         effects: Vec<Effect>,
         mempool: MempoolTask,
         applier: Applier,
+        pruner: Pruner,
         workers: usize,
     ) -> Result<(), EngineError> {
         let shared = &self.shared;
@@ -141,11 +174,14 @@ impl Engine {
         let payload_writer = Arc::clone(shared);
         thread("payload_writer", Box::new(move || payload_writer::run(&payload_writer)))?;
         thread("apply", Box::new(move || applier.run()))?;
+        thread("retention", Box::new(move || pruner.run()))?;
         thread("mempool", Box::new(move || mempool.run()))?;
         for _ in 0..workers.max(1) {
             let worker = Arc::clone(shared);
             thread("worker", Box::new(move || verifier::run_worker(&worker)))?;
         }
+        let snapshots = Arc::clone(shared);
+        thread("snapshots", Box::new(move || verifier::run_snapshots(&snapshots)))?;
         let verifier = Arc::clone(shared);
         thread("verifier", Box::new(move || verifier::run(&verifier)))?;
         let admission = Arc::clone(shared);

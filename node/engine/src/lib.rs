@@ -8,7 +8,8 @@
 //! **Guarantees**: effects are performed in order. A signed statement leaves the node only after its safety
 //! record, batch or result is on disk. Votes never queue behind batches, and every queue is bounded.
 //!
-//! **Failures**: a failed write ends the process. A broken invariant, or a result that differs from the
+//! **Failures**: a full disk pauses the engine.
+//! Any other failed write ends the process. A broken invariant, or a result that differs from the
 //! certified result, halts the engine, and [`Status`] gives the reason.
 //!
 //! ```text
@@ -27,10 +28,13 @@
 //! | `consensus` | drives the core, signs, writes the safety record | 24 MiB per peer | drops; the peer resends |
 //! | `verifier` | verifies small messages | 24 MiB per peer | drops; the peer resends |
 //! | `worker` (one or more) | verifies batches and blocks, serves sync requests | 24 MiB per peer | drops; the peer resends |
+//! | `snapshots` | serves pieces of snapshots | 6 requests per peer | drops; the peer resends |
 //! | `mempool` | drives the batch state machine | 24 MiB per peer | drops; the batch is requested later |
 //! | `payload_writer` | writes the payload store | the senders' work in flight | – |
 //! | `apply` | executes blocks, writes the state store | the limit on unapplied blocks | – |
+//! | `retention` | sets the horizon of pruning, drops old payload and files | – | – |
 //! | `admission` | validates submitted items | 24 MiB per submitter | refuses with `mempool.full` |
+//! | `disk` | measures the free space | – | – |
 //!
 //! Peers and submitters are served fairly by bytes, so a flood delays only its sender.
 
@@ -41,6 +45,7 @@ mod caches;
 mod clock;
 mod committees;
 mod consensus;
+mod disk;
 mod engine;
 mod error;
 mod gossip_limiter;
@@ -52,6 +57,7 @@ mod metrics;
 mod payload_writer;
 mod recovery;
 mod registry;
+mod retention;
 mod serve;
 mod shared;
 mod spent;
@@ -60,10 +66,12 @@ mod test_node;
 mod verifier;
 
 pub use bus_feed::{AppliedBlock, BusFeed};
+pub use cybermesh_mempool::DiskSpace;
+pub use disk::{DiskProbe, DiskReading};
 pub use engine::{Engine, EngineParts};
 pub use error::EngineError;
 pub use handle::{
-    Admitted, CertifiedHead, Dropped, EngineHandle, NodeState, PendingAdmission, SUBMISSION_BYTES, Status,
-    Submission, Submissions, Submitter, answer,
+    Admitted, CertifiedHead, Dropped, EngineHandle, NodeState, PendingAdmission, Rebuild, SUBMISSION_BYTES,
+    Status, Submission, Submissions, Submitter, answer,
 };
 pub use verifier::InboundSink;

@@ -67,7 +67,9 @@ pub(crate) fn to_refusal(status: &Status) -> Option<Refusal> {
 /// Maps a code to the gRPC code that tells a generic client whether and where to retry.
 fn kind(code: Code) -> tonic::Code {
     match code {
-        Code::NodeStopping | Code::NodeNotReady | Code::NodeHalted => tonic::Code::Unavailable,
+        Code::NodeStopping | Code::NodeNotReady | Code::NodeHalted | Code::NodeDiskFull => {
+            tonic::Code::Unavailable
+        }
         Code::MempoolFull | Code::MempoolShare | Code::ApiFull => tonic::Code::ResourceExhausted,
         Code::ApiNotFound => tonic::Code::NotFound,
         Code::ApiPruned => tonic::Code::OutOfRange,

@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 
 use cybermesh_proto::merkle::leaf_hash;
 use cybermesh_proto::{Digest, Refusal};
+use rustix::fs::{FallocateFlags, fallocate};
 use serde::{Deserialize, Serialize};
 
 use crate::time::utc_from_ms;
@@ -19,6 +20,8 @@ use crate::time::utc_from_ms;
 pub(super) const LINE_MAX: usize = 1024;
 /// A note is truncated to 256 characters, because clients control part of its text.
 const NOTE_MAX: usize = 256;
+/// The log keeps 4 MiB allocated beyond its end, for two hours of the worst flood on a full disk.
+const SPARE_BYTES: u64 = 4 * 1024 * 1024;
 /// The `previous` hash of the first line.
 pub(crate) const INITIAL_HASH: Digest = Digest::ZERO;
 
@@ -77,15 +80,22 @@ impl Log {
         {
             previous = recover(&open(newest)?)?;
         }
+        allocate_space(&file)?;
         Ok(Self { file, previous: previous.unwrap_or(INITIAL_HASH), path: path.to_owned(), rotation })
     }
 
-    /// Appends one line per count and returns after the lines are on disk.
-    pub(crate) fn add(&mut self, all: &[RefusalCount]) -> io::Result<()> {
-        if self.file.metadata()?.len() >= self.rotation.file_bytes {
+    /// Appends one line per count and returns true after the lines are on disk. If the disk has no space, the
+    /// function appends nothing and returns false.
+    pub(crate) fn add(&mut self, all: &[RefusalCount]) -> io::Result<bool> {
+        let mut length = self.file.metadata()?.len();
+        if length >= self.rotation.file_bytes {
+            // Truncation releases the space beyond the end, so that the next file can take it.
+            self.file.set_len(length)?;
             self.rotation.rotate(&self.path)?;
             *self = Self::open(&self.path, self.rotation)?;
+            length = 0;
         }
+        let before = self.previous;
         let mut text = Vec::new();
         for count in all {
             let line = serde_json::to_vec(&self.leaf(count))?;
@@ -93,8 +103,17 @@ impl Log {
             text.extend_from_slice(&line);
             text.push(b'\n');
         }
-        self.file.write_all(&text)?;
-        self.file.sync_data()
+        match self.file.write_all(&text) {
+            Err(error) if error.kind() == io::ErrorKind::StorageFull => {
+                self.previous = before;
+                self.file.set_len(length)?;
+                return Ok(false);
+            }
+            written => written?,
+        }
+        self.file.sync_data()?;
+        allocate_space(&self.file)?;
+        Ok(true)
     }
 
     fn leaf(&self, count: &RefusalCount) -> Leaf {
@@ -111,6 +130,14 @@ impl Log {
             times: count.times,
         }
     }
+}
+
+/// Allocates [`SPARE_BYTES`] beyond the end of a file, if the disk has the space and supports the call.
+fn allocate_space(file: &File) -> io::Result<()> {
+    if let Err(error) = fallocate(file, FallocateFlags::KEEP_SIZE, file.metadata()?.len(), SPARE_BYTES) {
+        tracing::debug!(event = "audit_space_not_allocated", %error);
+    }
+    Ok(())
 }
 
 /// Removes a torn line from the end of a file, and returns the hash of the last complete line.

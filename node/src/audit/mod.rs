@@ -4,8 +4,8 @@
 //! auditor with a copy of the last line or of the root can detect any earlier modification, deletion or
 //! insertion.
 //!
-//! **Guarantees.** A log line counts every client that a listener refuses. A node that cannot write the log
-//! stops.
+//! **Guarantees.** A log line counts every client that a listener refuses. The log has space of its own on a
+//! full disk. After that space is used up, the counts wait in memory. Any other failed write stops the node.
 //!
 //! **Limits.** Refusals with the same listener, address and code share one count, and at most [`ENTRIES_MAX`]
 //! counts name an address. During sustained refusals, the node writes one line per count each minute.

@@ -34,11 +34,16 @@ impl Refusals {
     /// Counts one refusal.
     pub(crate) fn add(&self, listener: &'static str, from: IpAddr, refusal: Refusal) {
         let last_ms = u64::try_from(UNIX_EPOCH.elapsed().unwrap_or_default().as_millis()).unwrap_or(u64::MAX);
+        self.merge(RefusalCount { listener, from: Some(from.to_canonical()), refusal, times: 1, last_ms });
+    }
+
+    fn merge(&self, count: RefusalCount) {
+        let RefusalCount { listener, from, refusal, times, last_ms } = count;
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let kind = (listener, Some(from.to_canonical()), refusal.code);
+        let kind = (listener, from, refusal.code);
         let known = all.contains_key(&kind) || all.len() < ENTRIES_MAX;
         let kind = if known { kind } else { (listener, None, refusal.code) };
-        let times = all.get(&kind).map_or(0, |count| count.times).saturating_add(1);
+        let times = all.get(&kind).map_or(0, |count| count.times).saturating_add(times);
         all.insert(kind, RefusalCount { listener, from: kind.1, refusal, times, last_ms });
     }
 
@@ -73,9 +78,6 @@ pub async fn run_writer(
             continue;
         }
         let count = refusals.take();
-        for one in &count {
-            counter.with_label_values(&[one.listener, one.refusal.code.name()]).inc_by(one.times);
-        }
         if !count.is_empty() {
             // The interval returns to its minimum only after a minute without a write.
             (pause, last) = (
@@ -86,9 +88,20 @@ pub async fn run_writer(
                 },
                 Some(Instant::now()),
             );
-            let written = spawn_blocking(move || log.add(&count).map(|()| log)).await;
+            let written =
+                spawn_blocking(move || log.add(&count).map(|had_space| (log, count, had_space))).await;
             let written = written.map_err(|error| error.to_string())?;
-            log = written.map_err(|error| format!("cannot write the audit log of refusals: {error}"))?;
+            let (returned, count, had_space) =
+                written.map_err(|error| format!("cannot write the audit log of refusals: {error}"))?;
+            log = returned;
+            if had_space {
+                for one in &count {
+                    counter.with_label_values(&[one.listener, one.refusal.code.name()]).inc_by(one.times);
+                }
+            } else {
+                tracing::warn!(event = "audit_log_full", remedy = "free disk space before the node stops");
+                count.into_iter().for_each(|one| refusals.merge(one));
+            }
         }
         if finished {
             return Ok(());

@@ -10,8 +10,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use clap::Args;
+use cybermesh_engine::{DiskReading, DiskSpace};
 use cybermesh_ingest::kafka::is_embedded;
-use rustix::fs::statvfs;
 use rustix::process::{Resource, getrlimit};
 
 use super::failure::{Exit, Failure};
@@ -24,12 +24,9 @@ use crate::time::{now_ms, utc_from_ms};
 
 /// Timeout for a TCP connection to a peer.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-const GIB: u64 = 1024 * 1024 * 1024;
-/// Free space below this limit is an error: RocksDB needs space for compaction, and a full disk halts the
-/// node.
-const FREE_BYTES_MIN: u64 = GIB;
-/// Free space below this limit causes a warning: 100 GiB last three days at 100 events per second.
-const FREE_BYTES_WARN: u64 = 100 * GIB;
+const MIB: u64 = 1024 * 1024;
+/// Free space that lasts less than three days at 100 events per second causes a warning.
+const HOURS_WARN: u64 = 72;
 /// Disk growth per hour at 100 events per second. An event needs 3.5 KB with hybrid signatures, plus 0.5 KB
 /// of state.
 const HOURLY_GROWTH: u64 = 4000 * 100 * 3600;
@@ -86,7 +83,7 @@ fn run_checks(home: &Home) -> Vec<CheckResult> {
             results.extend(peers.iter().map(|(name, address)| check_peer(name, address)));
         }
     }
-    results.push(check_disk(&home.folder));
+    results.push(check_disk(home));
     results.extend(check_open_files());
     results.extend(check_bus(home));
     results.extend(certificate(home));
@@ -136,25 +133,22 @@ fn check_startup(home: &Home) -> Vec<CheckResult> {
     results
 }
 
-fn check_disk(folder: &Path) -> CheckResult {
-    let (free, all) = match statvfs(folder) {
-        Ok(disk) => {
-            (disk.f_bavail.saturating_mul(disk.f_frsize), disk.f_blocks.saturating_mul(disk.f_frsize))
-        }
-        Err(error) => return failed("disk", error, "check the disk and its permissions"),
-    };
-    rate_free_space(free, all)
+fn check_disk(home: &Home) -> CheckResult {
+    match home.disk_probe()() {
+        Ok(reading) => rate_free_space(reading),
+        Err(error) => failed("disk", error, "check the disk and its permissions"),
+    }
 }
 
-fn rate_free_space(free: u64, all: u64) -> CheckResult {
-    let hours = free / HOURLY_GROWTH;
-    let detail = format!("{} of {} GiB are free: {hours} h at 100 events/s", free / GIB, all / GIB);
-    let remedy = "free disk space, or move the home to a larger disk";
-    match free {
-        ..FREE_BYTES_MIN => failed("disk", detail, remedy),
-        FREE_BYTES_MIN..FREE_BYTES_WARN => warning("disk", detail, remedy),
-        _ => passed("disk", detail),
+fn rate_free_space(DiskReading { free, reserve }: DiskReading) -> CheckResult {
+    let space = format!("{} MiB are free, and the reserve is {} MiB", free / MIB, reserve / MIB);
+    let remedy = "free disk space, lower storage.max_gib, or move the home to a larger disk";
+    if let Some(restriction) = DiskSpace::Ample.after(free, reserve).restriction() {
+        return failed("disk", format!("{space}: {restriction}"), remedy);
     }
+    let hours = free.saturating_sub(reserve) / HOURLY_GROWTH;
+    let detail = format!("{space}: {hours} h of events at 100 events/s");
+    if hours < HOURS_WARN { warning("disk", detail, remedy) } else { passed("disk", detail) }
 }
 
 /// Checks the hard limit of open files. The node raises the soft limit itself.
@@ -276,9 +270,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn disk_space_for_less_than_three_days_is_a_warning() {
-        assert!(rate_free_space(10 * GIB, 500 * GIB).detail.contains(": 7 h"));
-        assert!(rate_free_space(71 * HOURLY_GROWTH, 500 * GIB).severity == Severity::Warning);
-        assert!(rate_free_space(100 * GIB, 500 * GIB).severity == Severity::Ok);
+    fn disk_below_the_reserve_fails_and_space_for_less_than_three_days_warns() {
+        let reserve = 10_240 * MIB;
+        let rate = |free| rate_free_space(DiskReading { free, reserve });
+        assert!(rate(reserve - 1).severity == Severity::Error);
+        assert!(rate(2 * reserve).detail.contains(": 7 h"));
+        assert!(rate(reserve + 71 * HOURLY_GROWTH).severity == Severity::Warning);
+        assert!(rate(reserve + 72 * HOURLY_GROWTH).severity == Severity::Ok);
     }
 }

@@ -22,6 +22,8 @@ use crate::produce::SignatureMode;
 const LOG_FILE: &str = "node.log";
 /// Partitions per topic. Two partitions are enough to exercise partitioning.
 const PARTITIONS: u32 = 2;
+/// The nodes keep only 256 MiB free, because the disk of a laptop is often nearly full.
+const RESERVE_MIB: u64 = 256;
 /// Each node reserves 10 ports and uses four.
 const PORTS_PER_NODE: u16 = 10;
 /// Distance between candidate port ranges, so that clusters do not overlap.
@@ -97,6 +99,7 @@ impl LocalCluster {
             )
         })?;
         let mut plan = with_detectors(ClusterPlan::local(nodes, port), signatures.demand());
+        plan.settings.push(("storage.reserve_mib".to_owned(), RESERVE_MIB.to_string()));
         if let Some(broker) = broker {
             plan.partitions = Some(PARTITIONS);
             plan.settings.push(("kafka.brokers".to_owned(), broker.address()));

@@ -17,49 +17,60 @@
 
 mod cache;
 mod commit;
+pub(crate) mod floors;
 mod head;
+mod initial;
 mod items;
 mod journal;
 pub(crate) mod keys;
+mod load;
 mod open;
 mod outbox;
 mod prune;
 mod reads;
+mod restore;
 mod rows;
+mod scrub;
 mod tiles;
+mod versions;
 
 use std::path::Path;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, PoisonError, RwLock};
 
 use cybermesh_proto::{ChainId, Height};
 
-use crate::db::{Db, DbSpec};
+use crate::db::{Db, DbSpec, WaitForSpace};
 use crate::error::StateError;
+use crate::expiry::{Expiry, Floor, Floors, HeightAt, trailing_height};
 use crate::failpoints::{Failpoint, SyncKind};
 use crate::family::{AccessPattern, Family, MemoryBudget};
 use crate::owner::Owner;
 
 pub use commit::{Commit, InitialState, SOURCES_MAX};
 pub use head::HeadSummary;
+pub use initial::InitialLoader;
 pub use items::{ItemEntry, TxProof};
 pub use journal::{ItemPosition, Page, is_final};
 pub use outbox::OutboxLeaf;
-pub use prune::{Cursor, Horizon, Pruned};
+pub use prune::Horizon;
 pub use reads::{ConsensusContext, SourcePosition};
 pub use rows::AtHeight;
 pub use tiles::Log;
 
 pub(crate) use head::Head;
+pub(crate) use restore::Restore;
+#[cfg(feature = "fixtures")]
+pub(crate) use versions::Version;
 
 const NAME: &str = "state store";
 
 pub(crate) const MARKS: Family = Family::new("marks", AccessPattern::Ordered);
 pub(crate) const DECISIONS: Family = Family::new("decisions", AccessPattern::Ordered);
-pub(crate) const ROWS: Family = Family::new("rows", AccessPattern::Bodies);
-pub(crate) const GONE: Family = Family::new("gone", AccessPattern::Ordered);
+pub(crate) const HEADERS: Family = Family::new("headers", AccessPattern::Ordered);
+pub(crate) const ROWS: Family = Family::new("rows", AccessPattern::Scattered);
+pub(crate) const KEYS: Family = Family::new("keys", AccessPattern::Ordered);
 pub(crate) const NODES: Family = Family::new("nodes", AccessPattern::Hashes);
-pub(crate) const VALUES: Family = Family::new("values", AccessPattern::Grouped(33));
+pub(crate) const REPLACED: Family = Family::new("replaced", AccessPattern::Grouped(keys::ROW_BYTES));
 pub(crate) const STALE: Family = Family::new("stale", AccessPattern::Ordered);
 pub(crate) const TILES: Family = Family::new("tiles", AccessPattern::Hashes);
 pub(crate) const AUDIT: Family = Family::new("audit", AccessPattern::Ordered);
@@ -78,10 +89,11 @@ pub(crate) const SPEC: DbSpec = DbSpec {
     families: &[
         MARKS,
         DECISIONS,
+        HEADERS,
         ROWS,
-        GONE,
+        KEYS,
         NODES,
-        VALUES,
+        REPLACED,
         STALE,
         TILES,
         AUDIT,
@@ -93,6 +105,17 @@ pub(crate) const SPEC: DbSpec = DbSpec {
         RUNS,
         ATTESTATIONS,
         DEFAULT,
+    ],
+    expiring: &[
+        Expiry(STALE, Floor::State, HeightAt::Start),
+        Expiry(ATTESTATIONS, Floor::State, HeightAt::Start),
+        Expiry(OUTBOX, Floor::Journal, HeightAt::Start),
+        Expiry(EVENTS, Floor::Journal, HeightAt::Other(|key| Some(journal::position(key)?.height))),
+        Expiry(CASES, Floor::Journal, HeightAt::Other(trailing_height)),
+        Expiry(SUBJECTS, Floor::Journal, HeightAt::Other(trailing_height)),
+        Expiry(DECISIONS, Floor::Decisions, HeightAt::Start),
+        Expiry(HEADERS, Floor::Decisions, HeightAt::Start),
+        Expiry(ITEMS, Floor::Decisions, HeightAt::Start),
     ],
     sync: SyncKind::State,
     before: Failpoint::StateBefore,
@@ -110,20 +133,16 @@ pub struct StateReader {
     db: Arc<Db>,
     chain: ChainId,
     head: Arc<RwLock<Arc<Head>>>,
-    floors: Arc<Floors>,
+    floors: Floors,
     nodes: Arc<cache::NodeCache>,
 }
 
-/// The oldest retained heights. Pruning raises them before it deletes rows, so readers never mistake a pruned
-/// row for a lost row.
-struct Floors {
-    /// The oldest height whose rows can be read and proven.
-    state: AtomicU64,
-    /// The oldest height whose outcomes and journal are kept.
-    journal: AtomicU64,
-}
-
 impl StateStore {
+    /// Makes writes wait on a full disk, instead of failing with [`StateError::Full`].
+    pub fn on_full_disk(&self, wait: WaitForSpace) {
+        self.reader.db.on_full_disk(wait);
+    }
+
     /// Creates a store that contains the genesis state at height 0.
     pub fn create(
         path: &Path,
@@ -145,6 +164,7 @@ impl StateStore {
     ) -> Result<Self, StateError> {
         let reader = open::open(Arc::new(Db::open(SPEC, path, memory)?), owner, memory)?;
         reader.verify_rows(singletons)?;
+        reader.expire();
         Ok(Self { reader })
     }
 
@@ -178,18 +198,6 @@ impl StateReader {
 
     fn set_head(&self, head: Head) {
         *self.head.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(head);
-    }
-
-    /// The oldest height whose rows can be read and proven.
-    #[must_use]
-    pub fn oldest(&self) -> Height {
-        Height::new(self.floors.state.load(Ordering::SeqCst))
-    }
-
-    /// The oldest height whose outcomes and journal are kept.
-    #[must_use]
-    pub fn oldest_journal(&self) -> Height {
-        Height::new(self.floors.journal.load(Ordering::SeqCst))
     }
 
     /// Returns an error if `height` is pruned or not yet applied.

@@ -21,14 +21,17 @@ mod faulty_machine;
 pub mod invariants;
 pub mod load;
 mod operator;
+mod past;
 pub mod power;
 mod producers;
 mod prometheus;
 mod saved;
 pub mod scenarios;
+mod small_disk;
 pub mod statements;
 pub mod steps;
 mod stolen_key;
+mod successors;
 
 pub use cluster::{Plan, TestCluster};
 pub use error::TestError;

@@ -14,9 +14,10 @@ use clap::{Args, CommandFactory as _, Parser, Subcommand};
 use cybermesh_e2e::scenarios::disk_faults::{self, DiskFault};
 use cybermesh_e2e::scenarios::node_outage::{self, Down};
 use cybermesh_e2e::scenarios::{
-    alerts, broker_outage, byzantine_publisher, censoring_validator, clock_skew, connection_flood,
-    event_flood, gateway_kills, governance, kafka, kills, latency, leader_kills, long_outage, missing_acls,
-    paused_publisher, steady_load, stream_failover, stream_fanout, topic_changes, wrong_password,
+    alerts, broker_outage, byzantine_publisher, censoring_validator, clock_skew, connection_flood, drill,
+    event_flood, full, gateway_kills, governance, idle, join, kafka, kills, latency, leader_kills,
+    long_outage, missing_acls, paused_publisher, retention, scrub, steady_load, stream_failover,
+    stream_fanout, topic_changes, wrong_password,
 };
 use cybermesh_e2e::{Plan, TestError, broker};
 
@@ -89,6 +90,29 @@ enum Scenario {
     StaleBackup,
     /// Corrupts the state store of one node.
     CorruptState,
+    /// Changes one byte in each column family of one node, which must name and mend the damage.
+    Scrub {
+        /// Events per second.
+        #[arg(long, default_value_t = 50)]
+        rate: u64,
+    },
+    /// Fills the disk of all nodes with a file. The scenario needs user namespaces (`unshare -Urm`).
+    Full {
+        /// The number of times that the disk fills at once under load.
+        #[arg(long, default_value_t = 3)]
+        rounds: u64,
+    },
+    /// Compares the writes and the latency of an idle cluster with those at a block every second.
+    Idle {
+        /// The time for which writes are measured at each pace. The default covers two publisher terms.
+        #[arg(long, default_value_t = 120)]
+        seconds: u64,
+        /// The number of single events at each pace.
+        #[arg(long, default_value_t = 20)]
+        events: u64,
+    },
+    /// Checks that pruning bounds the data folders under a steady load.
+    Retention(retention::Options),
     /// Sets the clock of one node ten minutes ahead.
     ClockSkew,
     /// Measures the CPU and memory use of nodes, idle and under a steady load.
@@ -108,6 +132,13 @@ enum Scenario {
         kills: u64,
         /// The number of events.
         #[arg(long, default_value_t = 3000)]
+        events: u64,
+    },
+    /// Deletes the data of all nodes under load, and continues the chain from a snapshot. The scenario needs
+    /// `scripts/kafka.sh run`.
+    Drill {
+        /// The number of events.
+        #[arg(long, default_value_t = 10_000)]
         events: u64,
     },
     /// Pauses the publisher, and resumes it during another node's term.
@@ -185,6 +216,15 @@ enum Scenario {
     MissingAcls,
     /// Registers, renews and revokes a key, and changes the validator set.
     Governance,
+    /// Measures how long an empty node takes to join by snapshot, and restores nodes in every other way.
+    Join {
+        /// The number of subjects in the state.
+        #[arg(long, default_value_t = 1_000_000)]
+        rows: u32,
+        /// The number of heights before the first join. The second join comes after ten times as many.
+        #[arg(long, default_value_t = 3000, value_parser = clap::value_parser!(u64).range(300..))]
+        heights: u64,
+    },
 }
 
 fn main() -> ExitCode {
@@ -217,7 +257,16 @@ fn plan(options: &Options, scenario: Scenario, seed: u64) -> Result<Plan, TestEr
     let program = options.program.clone().map_or_else(std::env::current_exe, Ok)?;
     let power = matches!(scenario, Scenario::ClusterCrash { power: true, .. });
     let brokers = broker::connection()?;
-    Ok(Plan { seed, program, nodes: 4, producers: options.producers, port: options.port, power, brokers })
+    Ok(Plan {
+        seed,
+        program,
+        nodes: 4,
+        producers: options.producers,
+        port: options.port,
+        power,
+        brokers,
+        settings: Vec::new(),
+    })
 }
 
 fn arguments(scenario: Scenario) -> String {
@@ -232,6 +281,9 @@ fn arguments(scenario: Scenario) -> String {
         Scenario::LostPayload => "lost-payload".into(),
         Scenario::StaleBackup => "stale-backup".into(),
         Scenario::CorruptState => "corrupt-state".into(),
+        Scenario::Full { rounds } => format!("full --rounds {rounds}"),
+        Scenario::Idle { seconds, events } => format!("idle --seconds {seconds} --events {events}"),
+        Scenario::Retention(options) => options.arguments(),
         Scenario::ClockSkew => "clock-skew".into(),
         Scenario::SteadyLoad { minutes, rate } => format!("steady-load --minutes {minutes} --rate {rate}"),
         Scenario::Kafka { kills, events } => format!("kafka --kills {kills} --events {events}"),
@@ -239,6 +291,7 @@ fn arguments(scenario: Scenario) -> String {
         Scenario::ByzantinePublisher => "byzantine-publisher".into(),
         Scenario::CensoringValidator => "censoring-validator".into(),
         Scenario::EventFlood { events } => format!("event-flood --events {events}"),
+        Scenario::Drill { events } => format!("drill --events {events}"),
         Scenario::TopicChanges => "topic-changes".into(),
         Scenario::Latency { rate, seconds } => format!("latency --rate {rate} --seconds {seconds}"),
         Scenario::StreamFailover { kills, events } => {
@@ -256,6 +309,8 @@ fn arguments(scenario: Scenario) -> String {
         Scenario::LongOutage => "long-outage".into(),
         Scenario::WrongPassword => "wrong-password".into(),
         Scenario::MissingAcls => "missing-acls".into(),
+        Scenario::Scrub { rate } => format!("scrub --rate {rate}"),
+        Scenario::Join { rows, heights } => format!("join --rows {rows} --heights {heights}"),
         Scenario::Governance => "governance".into(),
     }
 }
@@ -274,6 +329,9 @@ async fn run_scenario(plan: &Plan, scenario: Scenario) -> Result<tables::Table, 
         Scenario::LostPayload => tables::disk(disk_faults::run(plan, DiskFault::Payload).await?),
         Scenario::StaleBackup => tables::disk(disk_faults::run(plan, DiskFault::OldCopy).await?),
         Scenario::CorruptState => tables::disk(disk_faults::run(plan, DiskFault::Tampered).await?),
+        Scenario::Full { rounds } => full::run(plan, rounds).await?,
+        Scenario::Idle { seconds, events } => idle::run(plan, seconds, events).await?,
+        Scenario::Retention(options) => retention::run(plan, options).await?,
         Scenario::ClockSkew => vec![("the node reported", clock_skew::run(plan).await?)],
         Scenario::SteadyLoad { minutes, rate } => {
             tables::steady_load(&steady_load::run(plan, minutes, rate).await?)
@@ -285,6 +343,7 @@ async fn run_scenario(plan: &Plan, scenario: Scenario) -> Result<tables::Table, 
         Scenario::ByzantinePublisher => tables::byzantine_publisher(&byzantine_publisher::run(plan).await?),
         Scenario::CensoringValidator => tables::censoring_validator(&censoring_validator::run(plan).await?),
         Scenario::EventFlood { events } => tables::event_flood(&event_flood::run(plan, events).await?),
+        Scenario::Drill { events } => drill::run(plan, events).await?,
         Scenario::TopicChanges => tables::topic_changes(&topic_changes::run(plan).await?),
         Scenario::Latency { rate, seconds } => tables::latency(&latency::run(plan, rate, seconds).await?),
         Scenario::StreamFailover { kills, events } => {
@@ -309,6 +368,10 @@ async fn run_scenario(plan: &Plan, scenario: Scenario) -> Result<tables::Table, 
         Scenario::MissingAcls => {
             missing_acls::run(plan).await?.into_iter().map(|line| ("a node reported", line)).collect()
         }
+        Scenario::Scrub { rate } => {
+            scrub::run(plan, rate).await?.into_iter().map(|line| ("mended", line)).collect()
+        }
+        Scenario::Join { rows, heights } => join::run(plan, rows, heights).await?,
         Scenario::Governance => governance::run(plan).await?.into_iter().map(|line| ("done", line)).collect(),
     })
 }

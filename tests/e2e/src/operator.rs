@@ -3,6 +3,7 @@
 use std::ffi::OsStr;
 use std::net::SocketAddr;
 use std::process::Output;
+use std::time::{Duration, Instant};
 
 use cybermesh_proto::Code;
 use rustix::process::{Pid, Resource, Rlimit, Signal, getrlimit, kill_process, setrlimit};
@@ -33,6 +34,32 @@ pub(crate) async fn metric(cluster: &TestCluster, index: usize, name: &str) -> R
         }
     }
     Err(missing())
+}
+
+/// Waits until no height has been certified for `rest`.
+pub(crate) async fn await_rest(cluster: &mut TestCluster, rest: Duration) -> Result<(), TestError> {
+    let mut newest = 0;
+    let mut since = Instant::now();
+    let rests = async |cluster: &TestCluster| {
+        let height = cluster.height().await;
+        if height != newest {
+            newest = height;
+            since = Instant::now();
+        }
+        since.elapsed() >= rest
+    };
+    cluster.until("the chain rests", rests).await
+}
+
+/// Replaces a text in the `config.toml` of every node.
+pub(crate) fn edit_settings(cluster: &TestCluster, old: &str, new: &str) -> Result<(), TestError> {
+    for node in &cluster.local.nodes {
+        let file = node.home.join("config.toml");
+        let settings = std::fs::read_to_string(&file)?;
+        ensure(settings.contains(old), || format!("{} does not contain {old}", file.display()))?;
+        std::fs::write(file, settings.replace(old, new))?;
+    }
+    Ok(())
 }
 
 /// Returns the highest source lag that any node reports.

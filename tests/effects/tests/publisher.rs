@@ -208,8 +208,26 @@ fn source_gap_is_logged_after_f_plus_one_reports() {
 }
 
 #[test]
-fn expired_term_passes_to_the_next_validator() {
-    let mut fixture = kafka(&[], 4);
+fn idle_chain_keeps_its_publisher_also_for_the_next_event() {
+    let det = Account::producer("det-1", "acme");
+    let mut fixture = kafka(&[&det], 4);
+    empty_block(&mut fixture, NOW);
+    let ends = all_heads(&fixture);
+    fixture.block(NOW + 1, [0, 1].map(|author| report(&fixture, author, 1, &ends)).to_vec());
+    for minute in 1..=3 {
+        let applied = empty_block(&mut fixture, NOW + minute * 60_000);
+        assert_eq!((term(&fixture).term, applied.due, applied.audit_leaves.len()), (1, None, 0));
+    }
+    let now = NOW + 600_000;
+    fixture.block(now, vec![signed(&det, &event(&det, 0, 1, now, "mailbox", "x@y"))]);
+    let applied = empty_block(&mut fixture, now + 1);
+    assert_eq!((term(&fixture).term, applied.due.unwrap().get()), (1, (now + 10_000) * 1000));
+}
+
+#[test]
+fn expired_term_passes_to_the_next_validator_while_records_wait() {
+    let det = Account::producer("det-1", "acme");
+    let mut fixture = kafka(&[&det], 4);
     let mut holders = Vec::new();
     let mut now = NOW;
     for number in 1..=6 {
@@ -226,6 +244,7 @@ fn expired_term_passes_to_the_next_validator() {
         fixture.block(now + 1, reports.to_vec());
         assert_eq!(backlog(&fixture.chain, &fixture.store, fixture.epoch).unwrap(), 0);
         let end = now + 60_000;
+        fixture.block(end - 2, vec![signed(&det, &event(&det, 0, number, now, "mailbox", "x@y"))]);
         assert_eq!(
             empty_block(&mut fixture, end - 1).due.unwrap().get(),
             end * 1000,

@@ -22,7 +22,9 @@ impl Problem {
 
     fn status(&self) -> StatusCode {
         match self.0.code {
-            Code::NodeStopping | Code::NodeNotReady | Code::NodeHalted => StatusCode::SERVICE_UNAVAILABLE,
+            Code::NodeStopping | Code::NodeNotReady | Code::NodeHalted | Code::NodeDiskFull => {
+                StatusCode::SERVICE_UNAVAILABLE
+            }
             Code::MempoolFull | Code::MempoolShare | Code::ApiFull => StatusCode::TOO_MANY_REQUESTS,
             Code::ApiNotFound => StatusCode::NOT_FOUND,
             Code::ApiPruned => StatusCode::GONE,
@@ -31,12 +33,11 @@ impl Problem {
             _ => StatusCode::BAD_REQUEST,
         }
     }
-}
 
-impl IntoResponse for Problem {
-    fn into_response(self) -> Response {
+    /// Returns the problem document.
+    pub(super) fn document(&self) -> serde_json::Value {
         let (status, Refusal { code, note }) = (self.status(), &self.0);
-        let body = json!({
+        json!({
             "type": format!("urn:cybermesh:code:{}", code.name()),
             "title": code.meaning(),
             "status": status.as_u16(),
@@ -44,7 +45,14 @@ impl IntoResponse for Problem {
             "code": code.name(),
             "number": code.number(),
             "remedy": code.remedy(),
-        });
+        })
+    }
+}
+
+impl IntoResponse for Problem {
+    fn into_response(self) -> Response {
+        let status = self.status();
+        let body = self.document();
         let kind = (header::CONTENT_TYPE, "application/problem+json");
         let again = status == StatusCode::SERVICE_UNAVAILABLE || status == StatusCode::TOO_MANY_REQUESTS;
         let wait = again.then_some([(header::RETRY_AFTER, "1")]);

@@ -1,4 +1,5 @@
 //! Triggers each alert of `deploy/prometheus/rules.yml` through its real cause.
+//! `DiskFillsSoon` and `JoinStuck` take too long, so `rules.test.yml` covers them.
 //!
 //! **Checks**: Prometheus fires each alert after its cause, and not before.
 
@@ -6,12 +7,15 @@ use std::fs;
 use std::time::{Duration, Instant};
 
 use cybermesh_ingest::kafka::TopicPartition;
+use cybermesh_state::Store;
 
+use crate::cluster::RESERVE_MIB;
 use crate::faulty_machine::{self, FaultyMachines};
 use crate::load::Load;
 use crate::producers::{self, KafkaProducers};
 use crate::prometheus::Prometheus;
-use crate::scenarios::topic_changes;
+use crate::scenarios::{scrub, topic_changes};
+use crate::small_disk::SmallDisk;
 use crate::{Plan, TestCluster, TestError, broker, stolen_key};
 
 /// The background load, in events per second.
@@ -29,6 +33,8 @@ const PARTITIONS: usize = 9;
 /// The node that gets all faults. `OTHER` is killed in addition to break the quorum.
 const FAULTY: usize = 3;
 const OTHER: usize = 2;
+/// The size of the disk that a file fills, in MiB. The disk must hold the data of the whole run.
+const DISK_MIB: u64 = 3072;
 /// A port without a listener.
 const CLOSED_PORT: u16 = 9;
 
@@ -74,6 +80,13 @@ async fn scenario(cluster: &mut TestCluster) -> Result<Fired, TestError> {
         faulty_machine::clear(cluster, FAULTY)?;
     }
 
+    let disk = SmallDisk::mount(DISK_MIB)?;
+    disk.adopt(cluster, FAULTY)?;
+    cluster.start_node(FAULTY)?;
+    cluster.ready().await?;
+    alerts.fill(cluster, &disk).await?;
+    cluster.kill(FAULTY)?;
+
     alerts.expect(&["TopicsUnusable"]).await?;
     topic_changes::add_partitions(&topic_changes::admin(&connection)?, TOPIC, PARTITIONS).await?;
     cluster.start_node(FAULTY)?;
@@ -84,7 +97,11 @@ async fn scenario(cluster: &mut TestCluster) -> Result<Fired, TestError> {
     let stolen_key = stolen_key::impersonate(cluster, FAULTY)?;
     alerts.await_firing(cluster).await?;
     stolen_key.abort();
+
+    alerts.expect(&["StoreDamaged"]).await?;
+    scrub::damage(cluster, FAULTY, &[(Store::Payload, "batches")])?;
     cluster.start_node(FAULTY)?;
+    alerts.await_firing(cluster).await?;
 
     alerts.expect(&["NodeDown"]).await?;
     cluster.kill(FAULTY)?;
@@ -119,6 +136,17 @@ impl AlertWatcher {
         } else {
             Err(TestError::Violation(format!("{fires:?} fired without a cause")))
         }
+    }
+
+    /// Fills the disk beyond each of its limits, and frees it again.
+    async fn fill(&mut self, cluster: &mut TestCluster, disk: &SmallDisk) -> Result<(), TestError> {
+        for (alert, free_mib) in [("DiskLow", RESERVE_MIB * 3 / 4), ("DiskFull", 0)] {
+            self.expect(&[alert]).await?;
+            disk.fill(free_mib)?;
+            self.await_firing(cluster).await?;
+            disk.clear()?;
+        }
+        Ok(())
     }
 
     /// Waits until all expected alerts have fired.

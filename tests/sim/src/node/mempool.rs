@@ -11,12 +11,13 @@ use cybermesh_consensus::Input as ConsensusInput;
 use cybermesh_consensus::codec::Inbound;
 use cybermesh_executor::applied::DecidedItem;
 use cybermesh_mempool::{
-    Admission, Backlog, BatchDraft, BatchMachine, BlockSummary, CheckError, CheckedItem, Checker, Effect,
-    Input, ItemOutcome, PoolSettings, Rechecked, Source, Start,
+    Admission, Backlog, BatchDraft, BatchMachine, BlockSummary, CheckError, CheckedItem, Checker, DiskSpace,
+    Effect, Input, ItemOutcome, PoolSettings, Rechecked, Source, Start,
 };
 use cybermesh_proto::consensus::{Batch, BatchHeader, Evidence, Item, ItemKind, SyncRequest};
+use cybermesh_proto::snapshot::PastBlock;
 use cybermesh_proto::wire::{Fixed, Verified, encode_canonical};
-use cybermesh_proto::{BatchId, BatchSeq, Code, Epoch, ItemId, TimeUs, ValidatorIndex};
+use cybermesh_proto::{BatchId, BatchSeq, Code, Epoch, Height, ItemId, TimeUs, ValidatorIndex};
 
 use super::{Node, Work, describe};
 use crate::disk::{Applied, PayloadWrite};
@@ -47,15 +48,20 @@ impl Node {
         if env.plan.load.pool_bytes > 0 {
             settings.bytes_max = env.plan.load.pool_bytes;
         }
-        let applied: Vec<_> = self.disks.state.all_applied().map(|applied| summary(applied)).collect();
+        let applied: Vec<_> = self.disks.state.past().values().map(summary).collect();
+        // The node cannot tell whether a pruned block has ordered an older batch.
+        let pruned = applied.first().map_or(0, |oldest| oldest.height.get() - 1);
+        let outdated = self.disks.payload.batches_below(Height::new(pruned));
+        outdated.iter().for_each(|id| self.end_promises(id));
         let ordered: BTreeSet<_> =
             applied.iter().flat_map(|block| &block.batches).map(|batch| batch.id).collect();
-        let unordered = self.disks.payload.batches().filter(|(id, _)| !ordered.contains(id));
+        let unordered =
+            self.disks.payload.batches().filter(|(id, _)| !ordered.contains(id) && !outdated.contains(id));
         let unordered: Vec<_> = unordered.filter_map(|(_, packet)| packet.batch()).collect();
         let mut final_items = Vec::new();
         for batch in unordered.iter().filter(|batch| self.is_author(&batch.header)) {
             let items = batch.items.iter().filter_map(|item| item.identity().ok());
-            final_items.extend(items.filter(|id| env.checker.is_final_at(*id, self.process.applied)));
+            final_items.extend(items.filter(|id| self.has_final_outcome(env, *id)));
             if batch.header.reg <= self.process.applied {
                 env.checker.owns_batch(self.number, self.incarnation, batch);
             }
@@ -76,7 +82,15 @@ impl Node {
         self.process.mempool =
             Some(Mempool { machine, clock_offset, polls: BTreeSet::new(), accepted: BTreeSet::new() });
         self.perform_batch_effects(env, effects);
-        self.schedule_poll(env, env.now);
+        self.feed_mempool(env, Input::Disk(self.disk_space));
+    }
+
+    /// Changes the free space of the disks.
+    pub(crate) fn set_disk_space(&mut self, env: &mut Env, space: DiskSpace) {
+        self.disk_space = space;
+        if self.process.mempool.is_some() {
+            self.feed_mempool(env, Input::Disk(space));
+        }
     }
 
     /// Gives the machine an input, and polls it after all other inputs of this instant.
@@ -235,10 +249,14 @@ impl Node {
     /// Checks an item and gives it to the machine, like the engine's `admission` thread.
     pub(crate) fn admit(&mut self, env: &mut Env, item: Item) {
         let Some(item) = self.check_item(env, item) else { return };
-        // A real node finds the final outcome in its state store.
-        if !env.checker.is_final_at(item.id(), self.process.applied) {
+        if !self.has_final_outcome(env, item.id()) {
             self.feed_mempool(env, Input::Submit(vec![item]));
         }
+    }
+
+    /// Returns whether a real node would find the final outcome of an item in its events window.
+    fn has_final_outcome(&self, env: &Env, id: ItemId) -> bool {
+        env.checker.is_final_between(id, self.disks.state.floors().events, self.process.applied)
     }
 
     pub(super) fn mempool_applied(&mut self, env: &mut Env, applied: &Applied) {
@@ -246,7 +264,7 @@ impl Node {
             Some(ItemOutcome { id: item.id, code: Code::from_number(item.outcome)?, batch: item.batch })
         };
         let outcomes = applied.executed.items.iter().filter_map(outcome).collect();
-        self.feed_mempool(env, Input::Applied(summary(applied), outcomes));
+        self.feed_mempool(env, Input::Applied(BlockSummary::new(&applied.block, Backlog::Empty), outcomes));
         env.checker.check_expired_batches(self.number, self.process.applied, &self.disks.payload);
     }
 
@@ -315,7 +333,12 @@ impl Node {
             Ok(Rechecked { unsigned, refused }) => {
                 let batch = unsigned.and_then(|batch| batch.sign(|header| self.signed(header)));
                 if let Some(batch) = &batch {
-                    env.checker.packed(self.number, self.incarnation, batch);
+                    env.checker.packed(
+                        self.number,
+                        self.incarnation,
+                        batch,
+                        self.disks.state.floors().events,
+                    );
                 }
                 Input::Signed { batch: batch.map(Arc::new), refused }
             }
@@ -332,8 +355,8 @@ impl Node {
     }
 
     /// Returns the state on disk. Execution may be ahead of that state.
-    fn applied_state<'a>(&'a self, env: &'a Env) -> &'a Rc<State> {
-        self.disks.state.newest().map_or_else(|| env.ledger.first(), |applied| &applied.executed.state)
+    pub(super) fn applied_state<'a>(&'a self, env: &'a Env) -> &'a Rc<State> {
+        self.disks.state.head().map_or_else(|| env.ledger.first(), |executed| &executed.state)
     }
 
     fn after_check_delay(&self, env: &mut Env, work: Work) {
@@ -355,6 +378,11 @@ impl Node {
 }
 
 /// Summarizes an applied block. A simulated chain has no bus, so it has no backlog.
-fn summary(applied: &Applied) -> BlockSummary {
-    BlockSummary::new(&applied.block, Backlog::Empty)
+fn summary(PastBlock { header, batches, .. }: &PastBlock) -> BlockSummary {
+    BlockSummary {
+        epoch: header.epoch,
+        height: header.height,
+        batches: batches.to_vec(),
+        backlog: Backlog::Empty,
+    }
 }

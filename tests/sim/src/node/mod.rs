@@ -10,6 +10,8 @@ mod execute;
 mod lifecycle;
 mod mempool;
 mod network;
+mod prune;
+mod snapshot;
 mod work;
 
 use std::cell::Cell;
@@ -18,6 +20,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use cybermesh_consensus::{Core, Input};
+use cybermesh_mempool::DiskSpace;
 use cybermesh_proto::consensus::{BatchRef, Block};
 use cybermesh_proto::{Epoch, Height, ItemId, TimeUs, View};
 
@@ -29,6 +32,7 @@ use crate::setup::START_US;
 use crate::world::{Committees, Env, Interned};
 
 use mempool::Mempool;
+use snapshot::Joining;
 pub use work::Work;
 
 /// A node of a run.
@@ -49,6 +53,8 @@ pub struct Node {
     pub process: Process,
     /// The persistent state.
     pub disks: Disks,
+    /// The free space of the disks.
+    pub disk_space: DiskSpace,
     /// An older copy of the disks.
     pub backup: Option<Disks>,
     /// The items in this node's stored batches, except dropped items. A restart must not lose these items.
@@ -88,6 +94,8 @@ pub struct Process {
     pub(crate) clock: Option<TimeUs>,
     /// The mempool, while the process runs.
     pub(crate) mempool: Option<Mempool>,
+    /// The join, while the node fetches a snapshot.
+    pub(crate) joining: Option<Joining>,
     /// The batches for which the executor waits.
     pub(crate) awaited: Vec<BatchRef>,
     pub(crate) queue: VecDeque<Arc<Block>>,
@@ -115,6 +123,7 @@ impl Node {
             core: None,
             process: Process::default(),
             disks: Disks::default(),
+            disk_space: DiskSpace::Ample,
             backup: None,
             promised: BTreeSet::new(),
             clock_us: (0, 0),

@@ -31,6 +31,8 @@ pub enum Work {
     Reload(BatchId),
     /// The node polls the batch state machine.
     Poll,
+    /// The clock of the join advances.
+    JoinTick,
 }
 
 impl Work {
@@ -49,10 +51,11 @@ impl Work {
             Self::Check(_) => 9,
             Self::Reload(_) => 10,
             Self::Poll => 11,
+            Self::JoinTick => 12,
         }
     }
 
-    pub(super) fn is_sync(&self) -> bool {
+    pub(crate) fn is_sync(&self) -> bool {
         matches!(self, Self::SafetySynced | Self::PayloadSynced | Self::StateSynced)
     }
 }

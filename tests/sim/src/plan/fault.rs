@@ -106,6 +106,15 @@ pub enum Fault {
         /// The duration of the fault.
         for_ms: [u64; 2],
     },
+    /// The network separates the affected nodes from all other nodes.
+    Isolate {
+        /// The affected nodes.
+        who: Target,
+        /// The start time.
+        at_ms: [u64; 2],
+        /// The duration of the fault.
+        for_ms: [u64; 2],
+    },
     /// The network splits into new random groups repeatedly until healing.
     Flapping {
         /// The duration of each partition.
@@ -118,7 +127,7 @@ pub enum Fault {
         /// The first view without a partition.
         to: u64,
     },
-    /// A node loses storage while it is down.
+    /// A node loses storage while it is down. A node that has lost a store fetches a snapshot.
     Lose {
         /// The affected nodes.
         #[serde(default)]
@@ -152,6 +161,17 @@ pub enum Fault {
         who: Target,
         /// The start time.
         at_ms: [u64; 2],
+    },
+    /// The disks of some validators fall below their reserve.
+    DiskSpace {
+        /// The number of affected validators.
+        count: [u64; 2],
+        /// The free space, in percent of the reserve.
+        free_percent: u64,
+        /// The start time.
+        at_ms: [u64; 2],
+        /// The duration of the fault, which must end before healing.
+        for_ms: [u64; 2],
     },
     /// Syncs take longer.
     SlowDisk {

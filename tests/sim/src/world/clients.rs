@@ -103,6 +103,16 @@ impl World {
         self.submit(submission, 0);
     }
 
+    /// Submits one item of each kind, and returns their IDs.
+    pub(super) fn submit_event_and_system_item(&mut self) -> [ItemId; 2] {
+        let event = self.event(None);
+        let action = change_parameter("quarantine_heights", self.env.plan.executor.quarantine_heights);
+        [self.clients.submission(event, None), self.transaction(action, None)].map(|submission| {
+            self.submit(Rc::clone(&submission), 0);
+            submission.id
+        })
+    }
+
     /// Builds the next finding, or a rule request if `ttl_ms` is given.
     pub fn event(&mut self, ttl_ms: Option<u64>) -> Item {
         let (accounts, now_ms) = (&self.env.setup.accounts, (START_US + self.env.now) / 1_000);

@@ -7,6 +7,7 @@ use std::rc::Rc;
 
 use cybermesh_consensus::{Config, Timer};
 use cybermesh_fixtures::rng::Rng;
+use cybermesh_mempool::DiskSpace;
 use cybermesh_proto::ItemId;
 use cybermesh_proto::consensus::Item;
 
@@ -79,6 +80,10 @@ pub enum Injection {
     Twin(u32, u32),
     /// A process is killed while it writes its record, and then loses power for the given duration.
     KillThenCut(u32, u64),
+    /// The disks of these nodes are short of space for the given duration.
+    FillDisks(Vec<u32>, DiskSpace, u64),
+    /// All disks have space again. By then, each of these items must be final, or must not be.
+    FreeDisks(Vec<(ItemId, bool)>),
     /// A node's clock jumps by this offset.
     Jump(u32, i64),
     /// All clocks jump by this offset.

@@ -2,6 +2,8 @@
 
 use std::rc::Rc;
 
+use cybermesh_mempool::DiskSpace;
+
 use super::World;
 use super::env::{Event, Injection};
 use crate::byzantine::behaviour;
@@ -77,11 +79,20 @@ impl World {
             }
             Fault::Partition { apart, at_ms, for_ms } => {
                 let part = self.draw_part(apart);
-                let (name, us) = (self.env.rng.next_u64(), self.us(for_ms));
-                self.at(at_ms, Injection::Partition(name, part, us));
+                self.plan_partition(part, at_ms, for_ms);
+            }
+            Fault::Isolate { who, at_ms, for_ms } => {
+                let part = self.draw(&who, drawn);
+                self.plan_partition(part, at_ms, for_ms);
             }
             Fault::Flapping { every_ms } => self.at([100, 500], Injection::Flap(every_ms)),
             Fault::PartitionViews { from, to } => self.env.net.partition_views(from, to),
+            Fault::DiskSpace { count, free_percent, at_ms, for_ms } => {
+                let count = self.env.rng.range(count);
+                let nodes = self.draw_part(count as usize);
+                let us = self.us(for_ms);
+                self.at(at_ms, Injection::FillDisks(nodes, DiskSpace::Ample.after(free_percent, 100), us));
+            }
             Fault::SlowDisk { who, times } => {
                 self.draw(&who, drawn).into_iter().for_each(|node| self.nodes[node as usize].slow.0 = times);
                 self.env.inject("slow-disk");
@@ -169,6 +180,12 @@ impl World {
         }
     }
 
+    fn plan_partition(&mut self, part: Vec<u32>, at_ms: [u64; 2], for_ms: [u64; 2]) {
+        let name = self.env.rng.next_u64();
+        let us = self.us(for_ms);
+        self.at(at_ms, Injection::Partition(name, part, us));
+    }
+
     fn plan_one_way(&mut self, at_ms: [u64; 2], for_ms: [u64; 2]) {
         let n = self.env.n as u64;
         let from = self.env.rng.below(n);
@@ -251,6 +268,8 @@ impl World {
                 }
             }
             Injection::Twin(node, twin) => self.start_twin(node, twin),
+            Injection::FillDisks(nodes, space, us) => self.fill_disks(&nodes, space, us),
+            Injection::FreeDisks(expected) => self.free_disks(&expected),
             Injection::Jump(node, by) => {
                 self.env.inject("jump");
                 self.env.checker.clock_jumped(node);

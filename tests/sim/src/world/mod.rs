@@ -5,6 +5,7 @@
 
 mod clients;
 mod committees;
+mod disk_space;
 mod env;
 mod faults;
 mod queue;
@@ -162,6 +163,7 @@ impl World {
     }
 
     fn handle(&mut self, event: Event) {
+        let Some(event) = self.unless_disk_is_full(event) else { return };
         let Self { nodes, env, .. } = self;
         match event {
             Event::Start(node) => {
@@ -229,7 +231,8 @@ impl World {
         let honest = self.nodes.iter().filter(|node| checker.honesty(node.number) != Honesty::Faulty);
         honest.into_iter().all(|node| {
             let member = self.env.running.contains_key(&node.key) && self.is_member(node);
-            !member || (node.is_up() && node.process.certified >= goal && node.process.applied >= goal)
+            let is_restored = node.is_up() && !node.disks.damaged;
+            !member || (is_restored && node.process.certified >= goal && node.process.applied >= goal)
         })
     }
 

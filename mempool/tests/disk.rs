@@ -1,0 +1,92 @@
+//! Tests the batch state machine on a disk that is short of space.
+#![allow(clippy::unwrap_used, clippy::panic, missing_docs)]
+
+mod common;
+
+use common::driver::Driver;
+use common::{sensor, small_event};
+use cybermesh_effects::items::governance;
+use cybermesh_effects::system_items::parameters;
+use cybermesh_mempool::DiskSpace::{Ample, Full, Low};
+use cybermesh_mempool::{Admission, CheckedItem, Effect, Input};
+use cybermesh_proto::{Code, Epoch, View};
+
+fn system_item(node: &Driver) -> CheckedItem {
+    let action = parameters(&[("half_life_ms", 1)]);
+    node.registry
+        .check(governance(node.registry.rules.chain, 2000, 1, action, &["admin-1", "admin-2"]))
+        .unwrap()
+}
+
+fn votes(effects: &[Effect]) -> usize {
+    effects.iter().filter(|effect| matches!(effect, Effect::BatchesAvailable(_))).count()
+}
+
+#[test]
+fn state_worsens_at_each_limit_and_improves_an_eighth_above_it() {
+    let falling = [(800, Ample), (799, Low), (200, Low), (199, Full)];
+    let rising = [(224, Full), (225, Low), (899, Low), (900, Ample)];
+    let mut space = Ample;
+    for (free, expected) in falling.into_iter().chain(rising) {
+        space = space.after(free, 800);
+        assert_eq!(space, expected, "{free} bytes are free");
+    }
+}
+
+#[test]
+fn low_disk_refuses_events_and_full_disk_refuses_all_items() {
+    for (space, expected) in [(Ample, [false, false]), (Low, [true, false]), (Full, [true, true])] {
+        let mut node = Driver::new();
+        node.run(Input::Disk(space));
+        let event = node.registry.check(small_event(&sensor("sensor-1", "acme"), 1, 4)).unwrap();
+        let refused = [event, system_item(&node)].map(|item| {
+            let Some(Effect::Admitted(answers)) = node.run(Input::Submit(vec![item])).pop() else { panic!() };
+            matches!(&answers[0].1, Admission::Refused(refusal) if refusal.code == Code::NodeDiskFull)
+        });
+        assert_eq!(refused, expected, "{space:?}");
+    }
+}
+
+#[test]
+fn low_disk_returns_waiting_events_to_their_submitters() {
+    let mut node = Driver::new();
+    let id = node.submit(1);
+    node.run(Input::Disk(Low));
+    let effects = node.wait(100);
+    assert!(matches!(&effects[..], [Effect::Dropped(item)] if item.id == id), "{effects:?}");
+}
+
+#[test]
+fn low_disk_proposes_and_votes_only_for_system_items_until_it_has_space() {
+    let mut node = Driver::new();
+    node.run(Input::Disk(Low));
+    let events = node.batch(1, 1, 1000);
+    let system = node.registry.batch(2, 1, 1000, vec![system_item(&node)]);
+    node.push(&events);
+    node.push(&system);
+    let anchor = node.registry.applied;
+    let build =
+        Input::Build { epoch: Epoch::ZERO, view: View::ZERO, height: anchor.next(), anchor, exclude: vec![] };
+    assert!(
+        matches!(&node.run(build)[..], [Effect::Built(_, _, batches)] if *batches == [system.reference()])
+    );
+
+    assert_eq!(votes(&node.run(Input::Fetch(node.block(1001, &[&system]), None))), 1);
+    assert_eq!(votes(&node.run(Input::Fetch(node.block(1002, &[&system, &events]), None))), 0);
+    let abandoned = node.block(1003, &[&events]);
+    node.run(Input::Fetch(abandoned.clone(), None));
+    node.run(Input::Forget(vec![abandoned.header.id()]));
+    assert_eq!(votes(&node.run(Input::Disk(Ample))), 1);
+}
+
+#[test]
+fn full_disk_stores_no_batch_until_it_has_space() {
+    let mut node = Driver::new();
+    node.run(Input::Submit(vec![system_item(&node)]));
+    node.run(Input::Disk(Full));
+    let pushed = node.batch(1, 1, 1000);
+    node.push(&pushed);
+    assert!(node.pack().is_none() && node.disk.is_empty());
+    node.run(Input::Disk(Low));
+    assert!(node.pack().is_some());
+}

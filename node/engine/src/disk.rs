@@ -1,0 +1,157 @@
+//! The `disk` thread, which measures the free space and tells the other threads when it crosses a limit.
+//!
+//! [`DiskSpace`] defines the limits. On a full disk the engine behaves like a paused process that still serves
+//! reads: it drops the consensus messages of peers, runs no timers, and executes no blocks. Writes that were
+//! already queued finish, and pruning goes on.
+//!
+//! Another process can fill the disk between two measurements. A write that finds no space then waits in its
+//! thread, and the disk counts as full until the write succeeds.
+
+use std::io;
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use cybermesh_mempool::DiskSpace;
+use cybermesh_state::WaitForSpace;
+use prometheus::{IntGauge, Registry};
+
+/// The free space is measured, and a refused write is repeated, every 250 ms. A busy node writes a few MiB in
+/// that time.
+pub(crate) const INTERVAL: Duration = Duration::from_millis(250);
+/// The disk counts as full for 1 s after a refused write, which covers the time until the next attempt.
+const REFUSAL_LASTS: Duration = Duration::from_secs(1);
+
+/// A measurement of the disk that holds the stores, in bytes.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct DiskReading {
+    /// The space that this process may still use.
+    pub free: u64,
+    /// The free space below which the node refuses events.
+    pub reserve: u64,
+}
+
+/// A function that measures the disk.
+pub type DiskProbe = Box<dyn Fn() -> io::Result<DiskReading> + Send>;
+
+/// The condition of the disk, which all threads share.
+#[derive(Default)]
+pub(crate) struct Disk {
+    inner: Mutex<Inner>,
+    closing: Condvar,
+}
+
+#[derive(Default)]
+struct Inner {
+    space: DiskSpace,
+    refused_at: Option<Instant>,
+    closed: bool,
+}
+
+impl Disk {
+    fn lock(&self) -> MutexGuard<'_, Inner> {
+        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn space(&self) -> DiskSpace {
+        self.lock().space
+    }
+
+    pub(crate) fn is_full(&self) -> bool {
+        self.space() == DiskSpace::Full
+    }
+
+    /// Records that the disk had no space for a write.
+    pub(crate) fn on_write_refused(&self) {
+        let mut inner = self.lock();
+        inner.space = DiskSpace::Full;
+        inner.refused_at = Some(Instant::now());
+    }
+
+    /// Returns the function with which a store repeats a refused write until the engine stops.
+    pub(crate) fn wait_for_space(self: &Arc<Self>) -> WaitForSpace {
+        let disk = Arc::clone(self);
+        Box::new(move || {
+            disk.on_write_refused();
+            disk.pause()
+        })
+    }
+
+    /// Ends all pauses.
+    pub(crate) fn close(&self) {
+        self.lock().closed = true;
+        self.closing.notify_all();
+    }
+
+    /// Waits for one [`INTERVAL`], and returns whether the engine still runs.
+    fn pause(&self) -> bool {
+        let waited = self.closing.wait_timeout_while(self.lock(), INTERVAL, |inner| !inner.closed);
+        !waited.unwrap_or_else(PoisonError::into_inner).0.closed
+    }
+
+    fn on_reading(&self, reading: DiskReading) -> DiskSpace {
+        let mut inner = self.lock();
+        if inner.refused_at.is_none() {
+            inner.space = inner.space.after(reading.free, reading.reserve);
+        }
+        // A refusal expires only after a reading has reported it, even if the thread runs late.
+        inner.refused_at.take_if(|at| at.elapsed() >= REFUSAL_LASTS);
+        inner.space
+    }
+}
+
+/// The state of the `disk` thread.
+pub(crate) struct DiskMonitor {
+    probe: DiskProbe,
+    /// The last state of which the other threads were told.
+    reported: DiskSpace,
+    free: IntGauge,
+    reserve: IntGauge,
+    state: IntGauge,
+}
+
+impl DiskMonitor {
+    pub(crate) fn new(probe: DiskProbe, registry: &Registry) -> Result<Self, prometheus::Error> {
+        let gauge = |name: &str, help: &str| {
+            let gauge = IntGauge::new(format!("cybermesh_disk_{name}"), help)?;
+            registry.register(Box::new(gauge.clone())).map(|()| gauge)
+        };
+        Ok(Self {
+            probe,
+            reported: DiskSpace::Ample,
+            free: gauge("free_bytes", "Free space on the disk of the data folder")?,
+            reserve: gauge("reserve_bytes", "Free space below which the node refuses events")?,
+            state: gauge(
+                "state",
+                "0: ample space; 1: the node refuses events; 2: the node only answers reads",
+            )?,
+        })
+    }
+
+    /// Runs the thread until the engine stops or the disk cannot be measured.
+    pub(crate) fn run(mut self, disk: &Disk, on_change: impl Fn(DiskSpace)) -> io::Result<()> {
+        while disk.pause() {
+            self.measure(disk, &on_change)?;
+        }
+        Ok(())
+    }
+
+    pub(crate) fn measure(&mut self, disk: &Disk, on_change: impl Fn(DiskSpace)) -> io::Result<()> {
+        let reading @ DiskReading { free, reserve } = (self.probe)()?;
+        let space = disk.on_reading(reading);
+        if space != self.reported {
+            self.reported = space;
+            on_change(space);
+            match space.restriction() {
+                Some(reason) => {
+                    let remedy = "free space on the disk; the node resumes by itself";
+                    tracing::warn!(event = "disk_short", reason, free, reserve, remedy);
+                }
+                None => tracing::info!(event = "disk_ample", free, reserve),
+            }
+        }
+        self.free.set(i64::try_from(free).unwrap_or(i64::MAX));
+        self.reserve.set(i64::try_from(reserve).unwrap_or(i64::MAX));
+        self.state.set(space as i64);
+        Ok(())
+    }
+}

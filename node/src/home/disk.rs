@@ -1,0 +1,31 @@
+//! Measures the disk of a home's data folder.
+
+use cybermesh_engine::{DiskProbe, DiskReading};
+use rustix::fs::statvfs;
+
+use super::Home;
+use super::layout::Data;
+
+const MIB: u64 = 1024 * 1024;
+/// The default reserve is at most 10 GiB, which is enough for the compactions of both stores.
+const DEFAULT_RESERVE_MAX: u64 = 10_240 * MIB;
+
+impl Home {
+    /// Returns a function that measures the free space and the reserve. The default reserve follows a disk
+    /// that is enlarged while the node runs.
+    #[must_use]
+    pub fn disk_probe(&self) -> DiskProbe {
+        let home = self.folder.clone();
+        let data = Data::of(&home).folder;
+        let configured = self.config.storage.reserve_mib.map(|mib| mib.get() * MIB);
+        Box::new(move || {
+            // The data folder may be on a disk of its own, or may not exist yet.
+            let disk = statvfs(&data).or_else(|_| statvfs(&home))?;
+            let size = disk.f_blocks.saturating_mul(disk.f_frsize);
+            Ok(DiskReading {
+                free: disk.f_bavail.saturating_mul(disk.f_frsize),
+                reserve: configured.unwrap_or(DEFAULT_RESERVE_MAX.min(size / 20)),
+            })
+        })
+    }
+}
