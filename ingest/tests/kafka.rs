@@ -110,7 +110,7 @@ fn alternating_publishers_write_each_record_once_in_order() {
         let from = topics.partitions().map(|one| (one, Some(0)));
         let light_client = LightClient::new(Chain::new().test_chain.trusted);
         let follower = Follower::new(RecordVerifier::new(topics.clone(), light_client, from, 10_000));
-        Relay::new(connection(), "cybermesh-publisher", name, follower, &BTreeMap::new()).unwrap()
+        Relay::new(connection(), "cybermesh-publisher", name, follower, &BTreeMap::new(), None).unwrap()
     };
     let mut relays = [relay("cybermesh-1"), relay("cybermesh-2")];
     let started = Instant::now();

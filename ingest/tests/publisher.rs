@@ -19,22 +19,24 @@ struct LongChain {
 
 impl OutboxReader for LongChain {
     fn next_height(&self, from: Height) -> Result<Option<Height>, StoreReadError> {
-        let next = from.get().max(1);
+        let next = from.get().max(self.first);
         Ok((next <= self.newest).then_some(Height::new(next)))
     }
 
     fn records(&self, height: Height) -> Result<Vec<OutboundRecord>, StoreReadError> {
         let seq = height.get();
         if seq < self.first {
-            return Err(StoreReadError(format!("height {height} is pruned")));
+            return Err(StoreReadError::Pruned);
         }
         self.read.borrow_mut().push(seq);
         Ok(vec![OutboundRecord { partition: PARTITION, seq, key: Vec::new(), value: vec![7; 100] }])
     }
 
     fn height_of(&self, _: Partition, seq: u64) -> Result<Option<Height>, StoreReadError> {
-        let found = (self.first..=self.newest).contains(&seq);
-        Ok(found.then_some(Height::new(seq)))
+        if seq < self.first {
+            return Err(StoreReadError::Pruned);
+        }
+        Ok((seq <= self.newest).then_some(Height::new(seq)))
     }
 }
 
@@ -82,4 +84,26 @@ fn backlog_is_published_in_doubling_transactions() {
     }
     assert_eq!(parts, [16, 32, 64, 128, 256, 504]);
     assert_eq!(chain.read.borrow().len(), 1000);
+}
+
+#[test]
+fn publisher_that_lacks_an_unpublished_record_writes_nothing_and_scans_again() {
+    let chain = LongChain { first: 900, newest: 901, read: RefCell::default() };
+    let (mut publisher, effect) = start_publisher(&chain, 898);
+    assert_eq!(effect, None);
+
+    let term = Input::Term(Term { number: 1, ours: true, certified_ms: 1000 });
+    assert_eq!(publisher.step(1000, term, &chain).unwrap(), Some(Effect::Fence));
+    assert_eq!(publisher.step(1000, Input::FenceAcquired, &chain).unwrap(), Some(Effect::Scan));
+    let effect = publisher.step(1000, Input::Scanned(BTreeMap::from([(PARTITION, 899)])), &chain).unwrap();
+    assert!(matches!(effect, Some(Effect::Publish { records, .. }) if records.len() == 2));
+}
+
+#[test]
+fn publisher_continues_after_a_pruned_record() {
+    let mut chain = LongChain { first: 900, newest: 899, read: RefCell::default() };
+    let (mut publisher, _) = start_publisher(&chain, 899);
+    chain.newest = 900;
+    let term = Input::Term(Term { number: 1, ours: true, certified_ms: 0 });
+    assert!(matches!(publisher.step(0, term, &chain).unwrap(), Some(Effect::Publish { .. })));
 }

@@ -1,5 +1,6 @@
 //! The value of a record on `control.commits.v1`. Each height with outbound records has one commits record.
-//! The commits record is self-authenticating, and proves all other records of its height.
+//! The commits record is self-authenticating, and proves all other records of its height. Its decision also
+//! names the decision of the previous commits record, and so proves that record.
 
 use serde_tuple::{Deserialize_tuple, Serialize_tuple};
 

@@ -149,7 +149,7 @@ def only_proven_records_are_applied(settings: dict, folder: Path) -> None:
         kept = [(partition_id, value) for partition_id, _offset, value in read_saved(file)]
     events = [value for partition_id, value in kept if partition_id == EVENTS]
     altered = events[3][:-1] + bytes([events[3][-1] ^ 1])
-    unproven = events[3].replace(b"event 4", b"event 9")
+    unproven = events[3].replace((4).to_bytes(32, "big"), (9).to_bytes(32, "big"))
     forgeries = [events[0], events[1], events[1], altered, unproven, b"made up", events[2], events[4], events[3]]
     _publish(settings, [(EVENTS, value) for value in forgeries])
     # Forged commits records of an unknown epoch overflow the buffer, as do the valid records behind them.

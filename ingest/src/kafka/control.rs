@@ -39,12 +39,14 @@ pub(super) struct ControlReader {
 }
 
 impl ControlReader {
-    /// Starts each partition at the offset from `next`, or at the start of its log if `next` returns `None`.
+    /// Starts each partition at the offset from `next`, or else at the time `since_ms`, or else at the start
+    /// of its log. The epochs topic ignores the time, because each epoch change needs the previous one.
     pub(super) fn new(
         connection: &Connection,
         group: &str,
         topics: &Topics,
         next: impl Fn(Partition) -> Option<u64>,
+        since_ms: Option<u64>,
     ) -> Result<Self, KafkaError> {
         let reader = Reader::new(connection, group, true)?;
         let ends = Reader::new(connection, group, false)?;
@@ -53,7 +55,11 @@ impl ControlReader {
             let tp = topic_partition(topics, partition);
             let (low, high) = ends.watermarks(&tp)?;
             // An offset outside the log has expired or belongs to a replaced log.
-            let next = next(partition).filter(|next| (low..=high).contains(next)).unwrap_or(low);
+            let next = match (next(partition).filter(|next| (low..=high).contains(next)), since_ms) {
+                (Some(next), _) => next,
+                (None, Some(ms)) if partition != topics.epochs() => ends.offset_for_time(&tp, ms)?.min(high),
+                (None, _) => low,
+            };
             reader.assign(&tp, next)?;
             start_offsets.insert(tp, next);
         }
@@ -189,7 +195,7 @@ impl VerifyingConsumer {
         genesis: TrustedGenesis,
         topics: Topics,
     ) -> Result<Self, KafkaError> {
-        let reader = ControlReader::new(connection, group, &topics, |_| None)?;
+        let reader = ControlReader::new(connection, group, &topics, |_| None, None)?;
         let from: Vec<_> = topics.partitions().map(|part| (part, Some(0))).collect();
         Ok(Self { reader, records: RecordVerifier::new(topics, LightClient::new(genesis), from, usize::MAX) })
     }

@@ -31,7 +31,7 @@ pub use inbound::{InboundConsumer, InboundStats, Notification, SourceHandler};
 pub use outbound::{Relay, Writer};
 pub use producer::Sender;
 pub use reader::{Polled, Reader};
-pub use scan::{purge, read_at, scan};
+pub use scan::{PartitionScan, purge, read_at, scan};
 pub use text::is_decoding_broker_text;
 pub use topics::{TopicSpec, ensure_topics};
 
@@ -95,7 +95,7 @@ pub enum PollError {
     /// The broker is unreachable or refused a request. The caller can retry.
     #[error(transparent)]
     Kafka(#[from] KafkaError),
-    /// The node's own store cannot be read. The node must stop.
+    /// The node's own store cannot be read.
     #[error(transparent)]
     Store(#[from] StoreReadError),
 }

@@ -33,16 +33,18 @@ pub struct Relay {
 }
 
 impl Relay {
-    /// Creates a relay that resumes each partition after its checkpoint, or else at the start of its log.
+    /// Creates a relay that resumes each partition after its checkpoint. A partition without a checkpoint
+    /// starts at the time `since_ms`, or else at the start of its log.
     pub fn new(
         connection: Connection,
         transactional_id: &str,
         group: &str,
         mut follower: Follower,
         checkpoints: &BTreeMap<Partition, Checkpoint>,
+        since_ms: Option<u64>,
     ) -> Result<Self, KafkaError> {
         let next = |part| checkpoints.get(&part).map(|mark| mark.offset.get().saturating_add(1));
-        let reader = ControlReader::new(&connection, group, follower.records().topics(), next)?;
+        let reader = ControlReader::new(&connection, group, follower.records().topics(), next, since_ms)?;
         let publisher = Publisher::default();
         let transactional_id = transactional_id.to_owned();
         Ok(Self { connection, transactional_id, reader, follower, publisher, writer: None })

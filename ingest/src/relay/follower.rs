@@ -2,16 +2,16 @@
 //!
 //! Each node verifies `control.*` like any other consumer and reports its progress to the chain. A sequence
 //! number that f+1 nodes have reported becomes the *confirmed cursor*, and a lagging follower skips ahead to
-//! that cursor. A node without a checkpoint reads a partition from its start and takes the cursor as the last
-//! accepted sequence number.
+//! that cursor. A node without a checkpoint takes the cursor as the last accepted sequence number.
 
 use std::collections::BTreeMap;
 
-use cybermesh_proto::Count;
 use cybermesh_proto::consensus::RunEnd;
 use cybermesh_proto::keys::SignatureCheck;
 use cybermesh_proto::limits::{PARTITIONS_MAX, REPORT_ENDS_MAX};
+use cybermesh_proto::message::record_from_bytes;
 use cybermesh_proto::wire::{List, Wire};
+use cybermesh_proto::{Code, Count};
 use cybermesh_verify::{CheckedRecord, Partition, RecordStatus, RecordVerifier};
 use serde_tuple::{Deserialize_tuple, Serialize_tuple};
 
@@ -61,7 +61,7 @@ impl Follower {
             let seq = self.records.last(read.partition).unwrap_or(0);
             let checkpoint = Checkpoint { offset: Count::new(read.offset), seq: Count::new(seq) };
             self.checkpoints.insert(read.partition, checkpoint);
-            if matches!(read.status, RecordStatus::Gap { .. } | RecordStatus::Refused(_)) {
+            if is_suspicious(&read, seq) {
                 suspicious.push(read);
             }
         }
@@ -114,5 +114,18 @@ impl Follower {
     /// Makes the next reports cover all partitions again. Call this method when a report was lost.
     pub fn reset_reported(&mut self) {
         self.reported.clear();
+    }
+}
+
+/// Returns whether an honest publisher would not have written a record. `last` is the last accepted number.
+fn is_suspicious(read: &CheckedRecord, last: u64) -> bool {
+    match &read.status {
+        RecordStatus::Next | RecordStatus::Repeated => false,
+        // An old record can outlive its commits record.
+        RecordStatus::Refused(refusal) if refusal.code == Code::RecordUnproven => {
+            let leaf = record_from_bytes(&read.value).ok().and_then(|record| record.leaf);
+            leaf.is_none_or(|leaf| leaf.seq > last)
+        }
+        RecordStatus::Refused(_) | RecordStatus::Gap { .. } => true,
     }
 }

@@ -139,6 +139,20 @@ impl Publisher {
         input: Input,
         outbox: &dyn OutboxReader,
     ) -> Result<Option<Effect>, StoreReadError> {
+        match self.handle(now_ms, input, outbox) {
+            // Later records would follow a gap. Either the next scan finds the missing records confirmed, or
+            // the term stalls and passes to a node that has them.
+            Err(StoreReadError::Pruned) => self.handle(now_ms, Input::Failed(PublishError::Other), outbox),
+            result => result,
+        }
+    }
+
+    fn handle(
+        &mut self,
+        now_ms: u64,
+        input: Input,
+        outbox: &dyn OutboxReader,
+    ) -> Result<Option<Effect>, StoreReadError> {
         match input {
             Input::Term(term) => return self.on_term(now_ms, term, outbox),
             Input::FenceAcquired if self.stage == Stage::Fencing && planted(Fault::ScanBeforeFence) => {
@@ -227,10 +241,12 @@ impl Publisher {
         for (partition, end) in &self.last_seqs {
             if let Some(height) = outbox.height_of(*partition, end.saturating_add(1))? {
                 missing = Some(missing.map_or(height, |first: Height| first.min(height)));
-            } else if *end > 0
-                && let Some(height) = outbox.height_of(*partition, *end)?
-            {
-                after = after.max(height.next());
+            } else if *end > 0 {
+                match outbox.height_of(*partition, *end) {
+                    Ok(Some(height)) => after = after.max(height.next()),
+                    Ok(None) | Err(StoreReadError::Pruned) => {}
+                    Err(error) => return Err(error),
+                }
             }
         }
         Ok(missing.unwrap_or(after))
@@ -272,8 +288,14 @@ impl Publisher {
 
 /// The node's stores could not be read.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("the outbox cannot be read: {0}")]
-pub struct StoreReadError(pub String);
+pub enum StoreReadError {
+    /// A store has failed or is damaged.
+    #[error("the stores cannot be read: {0}")]
+    Fault(String),
+    /// The node has pruned the data, or began with a newer snapshot.
+    #[error("this node does not keep the data")]
+    Pruned,
+}
 
 /// A record to be written.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -288,7 +310,8 @@ pub struct OutboundRecord {
     pub value: Vec<u8>,
 }
 
-/// Read access to the outbound records of certified heights. All unconfirmed records must be available.
+/// Read access to the outbound records of certified heights. A node never prunes an unconfirmed record,
+/// but lacks the records from before its snapshot.
 pub trait OutboxReader {
     /// Returns the first certified height at or above `from` that has outbound records.
     fn next_height(&self, from: Height) -> Result<Option<Height>, StoreReadError>;
@@ -297,6 +320,7 @@ pub trait OutboxReader {
     /// commits record, then the other records by sequence number.
     fn records(&self, height: Height) -> Result<Vec<OutboundRecord>, StoreReadError>;
 
-    /// Returns the certified height that contains this record, or `None` if no such height exists yet.
+    /// Returns the certified height that contains this record, or `None` if no such height exists yet. A
+    /// record that the node does not keep gives [`StoreReadError::Pruned`].
     fn height_of(&self, partition: Partition, seq: u64) -> Result<Option<Height>, StoreReadError>;
 }

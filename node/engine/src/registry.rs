@@ -32,8 +32,9 @@ impl Registry for StateRegistry<'_> {
         if let Some(known) = self.shared.keys.get(kid, reg) {
             return Ok(known);
         }
-        let known = active_key_at(&self.shared.state, kid, reg).map_err(|error| Unreadable(error.0))?;
-        let end = end_of(&self.shared.state, kid).map_err(|error| Unreadable(error.0))?;
+        let known =
+            active_key_at(&self.shared.state, kid, reg).map_err(|error| Unreadable(error.to_string()))?;
+        let end = end_of(&self.shared.state, kid).map_err(|error| Unreadable(error.to_string()))?;
         let known = known.map(|known| {
             Arc::new(KnownKey {
                 since: known.terms.from,
@@ -49,12 +50,13 @@ impl Registry for StateRegistry<'_> {
     }
 
     fn has_ended(&self, kid: &Kid, reg: Height) -> Result<bool, Unreadable> {
-        let end = end_of(&self.shared.state, kid).map_err(|error| Unreadable(error.0))?;
+        let end = end_of(&self.shared.state, kid).map_err(|error| Unreadable(error.to_string()))?;
         Ok(end.is_some_and(|end| end <= reg))
     }
 
     fn administrators(&self, reg: Height) -> Result<Option<Arc<AdministratorSet>>, Unreadable> {
-        let found = administrators_at(&self.shared.state, reg).map_err(|error| Unreadable(error.0))?;
+        let found =
+            administrators_at(&self.shared.state, reg).map_err(|error| Unreadable(error.to_string()))?;
         Ok(found.map(|found| Arc::new(AdministratorSet { threshold: found.threshold, keys: found.keys })))
     }
 

@@ -115,14 +115,13 @@ fn event_outcome(state: &StateReader, item: &CheckedItem) -> Result<Option<Code>
 /// to restart the timer.
 fn next_try_ms(state: &StateReader, id: &ItemId, stream: &Stream) -> Result<u64, StateError> {
     let Some(last) = state.positions_of(id)?.first().copied() else { return Ok(0) };
-    // A block appears in the journal shortly before its height becomes the newest.
-    let tried_ms = time_ms(state, last.height.min(state.newest().height))?;
+    let tried_ms = time_ms(state, last.height)?;
     let parameters = read::<Parameters>(state, &keys::single(Space::Parameters))?.unwrap_or_default();
     Ok(stream.beyond_since_ms.unwrap_or(tried_ms).saturating_add(parameters.gap_ms))
 }
 
 fn time_ms(state: &StateReader, height: Height) -> Result<u64, StateError> {
-    Ok(state.decision(height)?.map_or(0, |decision| decision.time_us.get() / 1000))
+    Ok(state.time_of(height)?.get() / 1000)
 }
 
 /// Returns the outcome of a redrive that was already ordered and would again use no attempt.

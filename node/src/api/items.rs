@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use cybermesh_engine::{Dropped, Submitter};
 use cybermesh_proto::consensus::ItemKind;
-use cybermesh_proto::{Code, Digest, ItemId, Refusal};
+use cybermesh_proto::{Code, Digest, Height, ItemId, Refusal};
 use cybermesh_state::is_final;
 use tokio::sync::broadcast::{self, error::RecvError};
 use tokio::time::{Instant, timeout_at};
@@ -60,6 +60,13 @@ pub(super) async fn find(reads: &ReadPool, request: &pb::ItemRequest) -> Result<
                 changed = timeout_at(until, certified.changed()) => if matches!(changed, Ok(Ok(()))) { continue },
                 why = wait_dropped(&mut dropped, id) => return Err(status::from_refusal(&why)),
             }
+        }
+        // A pruned id leaves no trace, so the node cannot tell it from an unknown id. A client that waits
+        // expects a new outcome, which pruning does not concern.
+        let oldest = reads.engine.state.oldest_journal();
+        if found.is_none() && wait.is_zero() && oldest > Height::new(1) {
+            let what = "the item was pruned or has no outcome yet (set wait_ms for a new item)";
+            return Err(status::from_refusal(&reads.pruned(what, oldest)));
         }
         let mut reply = pb::ItemReply { certified: newest.get(), decided: None };
         if let Some((position, outcome)) = found {

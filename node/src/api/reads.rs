@@ -3,13 +3,14 @@
 use std::sync::Arc;
 
 use cybermesh_engine::{EngineHandle, NodeState};
-use cybermesh_proto::{Code, Refusal};
+use cybermesh_proto::{Code, Height, Refusal};
 use cybermesh_state::StateError;
 use tokio::sync::{Semaphore, watch};
 use tonic::Status;
 
 use super::status;
 use crate::chain::{CertifiedView, ReadError};
+use crate::time::utc_from_ms;
 
 /// At most 16 row reads run at once. Point reads are short, and more concurrency would not make the disk
 /// faster.
@@ -79,21 +80,35 @@ impl ReadPool {
         self.view().local_status()
     }
 
+    /// Returns `api.pruned` with the oldest kept height and its time.
+    pub(super) fn pruned(&self, what: &str, oldest: Height) -> Refusal {
+        let time = match self.engine.state.time_of(oldest) {
+            Ok(time) => utc_from_ms(time.get() / 1000),
+            Err(_) => "time unreadable".to_owned(),
+        };
+        let note =
+            format!("{what}; the oldest kept height is {oldest} ({time}), and another node may keep more");
+        Refusal::new(Code::ApiPruned, note)
+    }
+
     /// Maps a read error to a gRPC status. A damaged store also stops the node, while other errors affect
     /// only the request.
     fn error_status(&self, error: ReadError) -> Status {
         let refusal = match error {
             ReadError::Refused(refusal) => refusal,
             ReadError::State(error) => match &error {
-                StateError::Pruned { .. } | StateError::Missing { .. } => {
-                    Refusal::new(Code::ApiPruned, error.to_string())
+                StateError::Pruned { oldest, .. } => self.pruned("the requested data was pruned", *oldest),
+                StateError::Missing { .. } => {
+                    self.pruned(&error.to_string(), self.engine.state.oldest_journal())
                 }
                 StateError::Ahead { .. } => Refusal::new(Code::ApiNotFound, error.to_string()),
                 StateError::TooLarge { .. } => Refusal::new(Code::ApiArgument, error.to_string()),
+                StateError::Full { .. } => Refusal::new(Code::NodeDiskFull, error.to_string()),
                 StateError::Poisoned { .. }
                 | StateError::Disk { .. }
                 | StateError::Damaged { .. }
                 | StateError::Mismatch { .. }
+                | StateError::Format { .. }
                 | StateError::Tree(_) => {
                     let refusal = Refusal::new(Code::NodeHalted, "a store is damaged");
                     self.fatal_error.send_if_modified(|fatal_error| {

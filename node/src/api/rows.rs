@@ -2,7 +2,7 @@
 //! subject.
 
 use cybermesh_executor::subject::Subject;
-use cybermesh_executor::view::{View as _, ViewError};
+use cybermesh_executor::view::View as _;
 use cybermesh_proto::limits::STATE_KEY_BYTES_MAX;
 use cybermesh_proto::wire::encode_canonical;
 use cybermesh_proto::{Code, Height, Refusal};
@@ -89,10 +89,8 @@ impl CertifiedView {
     ) -> Result<Vec<u8>, ReadError> {
         let state = &self.engine.state;
         let rows = state.at(height)?;
-        // If the height is pruned during the scan, the error must report pruning rather than corruption.
-        let fault = |cause: ViewError| state.at(height).err().unwrap_or_else(|| cause.into());
         let mut from = from.to_vec();
-        while let Some((key, _)) = rows.first(&from, below).map_err(fault)? {
+        while let Some((key, _)) = rows.first(&from, below)? {
             if !page.has_capacity(limit) {
                 return Ok(key);
             }

@@ -2,22 +2,49 @@
 
 use cybermesh_engine::EngineHandle;
 use cybermesh_ingest::relay::StoreReadError;
-use cybermesh_proto::ValidatorIndex;
 use cybermesh_proto::consensus::{Committee, EpochChange};
 use cybermesh_proto::wire::decode_canonical;
+use cybermesh_proto::{Epoch, ValidatorIndex};
 
 use super::store_error;
+
+/// Each removed validator has a turn of 10 s, like a term without progress.
+const TURN_MS: u64 = 10_000;
+
+/// The end of the last epoch in which a removed node was a validator.
+///
+/// Successors that began with a snapshot lack the last records of that epoch. The removed validators therefore
+/// publish in turns, until the epoch change is on the bus.
+#[derive(Clone, Copy)]
+pub(super) struct Retirement {
+    epoch: Epoch,
+    ended_ms: u64,
+    index: u64,
+    validators: u64,
+}
+
+impl Retirement {
+    /// Returns whether this node must publish now. `published` is the newest epoch on the bus.
+    pub(super) fn has_turn(self, published: Epoch, now_ms: u64) -> bool {
+        // The first turn belongs to the successors.
+        let Some(turn) = (now_ms.saturating_sub(self.ended_ms) / TURN_MS).checked_sub(1) else {
+            return false;
+        };
+        published <= self.epoch && turn.checked_rem(self.validators) == Some(self.index)
+    }
+}
 
 /// The committee of the current epoch, and this node's public key.
 pub(super) struct Membership {
     pub(super) committee: Committee,
+    pub(super) retirement: Option<Retirement>,
     key: Vec<u8>,
 }
 
 impl Membership {
     /// Starts with the genesis committee. `key` is this node's Ed25519 public key.
     pub(super) fn new(engine: &EngineHandle, key: &[u8]) -> Self {
-        Self { committee: engine.genesis.committee(), key: key.to_vec() }
+        Self { committee: engine.genesis.committee(), retirement: None, key: key.to_vec() }
     }
 
     /// Applies the stored epoch changes, and returns whether the epoch has advanced.
@@ -25,7 +52,18 @@ impl Membership {
         let before = self.committee.epoch;
         while let Some(bytes) = engine.payload.epoch_change(self.committee.epoch).map_err(store_error)? {
             let epoch_change: EpochChange = decode_canonical(&bytes).map_err(store_error)?;
+            if let Some(index) = self.own_index() {
+                self.retirement = Some(Retirement {
+                    epoch: self.committee.epoch,
+                    ended_ms: epoch_change.decision.time_us.get() / 1000,
+                    index: index.as_usize() as u64,
+                    validators: self.committee.set.n() as u64,
+                });
+            }
             self.committee = self.committee.after(&epoch_change.decision, epoch_change.next);
+            if self.own_index().is_some() {
+                self.retirement = None;
+            }
         }
         Ok(self.committee.epoch != before)
     }
@@ -34,5 +72,20 @@ impl Membership {
     pub(super) fn own_index(&self) -> Option<ValidatorIndex> {
         let own = self.committee.set.iter().position(|member| member.ed25519.0.as_slice() == self.key);
         own.and_then(ValidatorIndex::new)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn removed_validator_has_turns_until_its_epoch_change_is_published() {
+        let retirement = Retirement { epoch: Epoch::new(3), ended_ms: 500, index: 3, validators: 4 };
+        let turns = |published| {
+            let has_turn = |turn: &u64| retirement.has_turn(Epoch::new(published), 500 + turn * TURN_MS);
+            (0..10).filter(has_turn).collect::<Vec<_>>()
+        };
+        assert_eq!((turns(3), turns(4)), (vec![4, 8], vec![]));
     }
 }

@@ -31,6 +31,7 @@ use cybermesh_ingest::relay::StoreReadError;
 use cybermesh_keys::{KeySet, Signer as _};
 use cybermesh_proto::Code;
 use cybermesh_proto::genesis::TrustedGenesis;
+use cybermesh_state::StateError;
 use cybermesh_verify::{Partition, Topics};
 use prometheus::Registry;
 use tokio::runtime::Handle;
@@ -113,7 +114,16 @@ impl Bus {
         let mut stopped = self.stopped.clone();
         let mut thread = tokio::task::spawn_blocking(move || {
             self.check_broker()?;
-            work(self).map_err(|error| error.to_string())
+            loop {
+                match work(self.clone()) {
+                    // Pruning has overtaken a read. The thread resumes at its stored positions.
+                    Err(StoreReadError::Pruned) => {
+                        tracing::info!(event = "bus_read_pruned");
+                        self.wait();
+                    }
+                    ended => return ended.map_err(|error| error.to_string()),
+                }
+            }
         });
         let stop_requested = async {
             // A closed channel also means that the node has stopped.
@@ -209,10 +219,11 @@ fn now_us() -> u64 {
 
 /// Converts a failed read of the node's stores.
 fn store_error(error: impl Into<ReadError>) -> StoreReadError {
-    StoreReadError(match error.into() {
-        ReadError::State(error) => error.to_string(),
-        ReadError::Refused(refusal) => refusal.to_string(),
-    })
+    match error.into() {
+        ReadError::State(StateError::Pruned { .. }) => StoreReadError::Pruned,
+        ReadError::State(error) => StoreReadError::Fault(error.to_string()),
+        ReadError::Refused(refusal) => StoreReadError::Fault(refusal.to_string()),
+    }
 }
 
 /// This topic must never expire: a consumer that misses an epoch change cannot verify any later record.

@@ -12,24 +12,27 @@ use cybermesh_executor::rows::{Confirmed, Logs, Publisher, Space, keys, read};
 use cybermesh_ingest::kafka::{PollError, Relay, TopicPartition};
 use cybermesh_ingest::relay::{Checkpoint, Follower, OutboundRecord, OutboxReader, StoreReadError, Term};
 use cybermesh_keys::{Fast, Signer as _};
-use cybermesh_proto::Height;
 use cybermesh_proto::commits::CommitsRecord;
-use cybermesh_proto::consensus::EpochChange;
+use cybermesh_proto::consensus::{EpochChange, OutboxHeads};
 use cybermesh_proto::keys::Algorithm;
-use cybermesh_proto::wire::{decode_canonical, encode_canonical};
+use cybermesh_proto::wire::{List, decode_canonical, encode_canonical};
+use cybermesh_proto::{Epoch, Height};
 use cybermesh_state::StateError;
-use cybermesh_verify::{LightClient, Partition, RecordVerifier, Topics};
+use cybermesh_verify::{CheckedRecord, LightClient, Partition, RecordVerifier, Topics};
 
 use super::membership::Membership;
 use super::metrics::set;
 use super::reports::Reporter;
 use super::{Bus, now_us, outbound_topics, position_key, store_error};
-use crate::chain::{CertifiedView, ReadError};
+use crate::chain::{CertifiedView, ReadError, missing_data};
 
 /// The transactional ID that all nodes share, so that each new publisher fences the previous one.
 const TRANSACTIONAL_ID: &str = "cybermesh-publisher";
 /// The number of recent heights whose roots the follower keeps: about a day when idle, minutes under load.
 const PROVABLE_HEIGHTS: u64 = 10_000;
+/// A follower without checkpoints begins 10 minutes before the node's oldest state, which covers skewed clocks
+/// and late reports. The whole topics would keep a new node from publishing for hours.
+const LOOK_BACK_MS: u64 = 600_000;
 
 /// Runs the outbound loop until the node stops.
 pub(super) fn run(bus: Bus) -> Result<(), StoreReadError> {
@@ -42,6 +45,7 @@ pub(super) fn run(bus: Bus) -> Result<(), StoreReadError> {
     let Some(mut relay) = connect(&bus, &checkpoints)? else { return Ok(()) };
     let mut reports = Reporter::new();
     let mut seen = None;
+    let mut heads = OutboxHeads(List::default());
     let mut term = Term::default();
     while !bus.is_stopped() {
         let view = CertifiedView::now(&bus.engine);
@@ -57,24 +61,22 @@ pub(super) fn run(bus: Bus) -> Result<(), StoreReadError> {
             term = newest;
             set(&bus.metrics.term, term.number);
             set(&bus.metrics.is_publisher, term.ours.into());
-            set(
-                &bus.metrics.unpublished,
-                count_unpublished(&view, &chain, &relay.follower().last_seqs()).map_err(store_error)?,
-            );
+            heads = read_heads(&view, &chain).map_err(store_error)?;
             let confirmed = confirmed(&bus, &view).map_err(store_error)?;
             confirmed.into_iter().for_each(|(one, seq)| relay.follower().on_confirmed(one, seq));
         }
+        set(&bus.metrics.unpublished, count_unpublished(&heads, &relay.follower().last_seqs()));
         for (source, until) in bus.source_gaps.lock().unwrap_or_else(PoisonError::into_inner).drain(..) {
             relay.follower().lost(source, until);
         }
         reports.step(relay.follower(), &view, &membership, term.number, &bus.keys)?;
         let outbox = StoredOutbox { view, chain: &chain, topics: &bus.topics };
-        match relay.poll(now_us() / 1000, term, &outbox, &Fast) {
-            Ok(suspicious) => suspicious.iter().for_each(|read| {
-let topic = bus.topics.name(read.partition.topic);
-let partition = read.partition.number;
-                tracing::warn!(event = "suspicious_record", topic, partition, offset = read.offset, problem = ?read.status);
-            }),
+        let now_ms = now_us() / 1000;
+        let published = Epoch::new(relay.follower().records().last(bus.topics.epochs()).unwrap_or(0));
+        let has_turn = membership.retirement.is_some_and(|retirement| retirement.has_turn(published, now_ms));
+        let term = if has_turn { Term { ours: true, certified_ms: now_ms, ..term } } else { term };
+        match relay.poll(now_ms, term, &outbox, &Fast) {
+            Ok(suspicious) => suspicious.iter().for_each(|read| log_suspicious(&bus, read)),
             Err(PollError::Kafka(error)) => bus.back_off(&error),
             Err(PollError::Store(error)) => return Err(error),
         }
@@ -85,6 +87,12 @@ let partition = read.partition.number;
         }
     }
     Ok(())
+}
+
+fn log_suspicious(bus: &Bus, read: &CheckedRecord) {
+    let topic = bus.topics.name(read.partition.topic);
+    let partition = read.partition.number;
+    tracing::warn!(event = "suspicious_record", topic, partition, offset = read.offset, problem = ?read.status);
 }
 
 fn topic_partition(bus: &Bus, partition: Partition) -> TopicPartition {
@@ -111,9 +119,23 @@ fn connect(
     bus: &Bus,
     checkpoints: &BTreeMap<Partition, Checkpoint>,
 ) -> Result<Option<Relay>, StoreReadError> {
+    let state = &bus.engine.state;
+    // The embedded broker cannot search by time.
+    let since_ms = if state.oldest() == Height::ZERO || bus.connection.embedded {
+        None
+    } else {
+        Some((state.time_of(state.oldest()).map_err(store_error)?.get() / 1000).saturating_sub(LOOK_BACK_MS))
+    };
     while !bus.is_stopped() {
         let follower = follower(bus, checkpoints).map_err(store_error)?;
-        match Relay::new(bus.connection.clone(), TRANSACTIONAL_ID, &bus.group, follower, checkpoints) {
+        match Relay::new(
+            bus.connection.clone(),
+            TRANSACTIONAL_ID,
+            &bus.group,
+            follower,
+            checkpoints,
+            since_ms,
+        ) {
             Ok(relay) => return Ok(Some(relay)),
             Err(error) => bus.back_off(&error),
         }
@@ -127,7 +149,7 @@ fn follower(bus: &Bus, checkpoints: &BTreeMap<Partition, Checkpoint>) -> Result<
     let mut light_client = LightClient::new((*bus.engine.genesis).clone());
     let entered = checkpoints.get(&bus.topics.epochs()).map_or(0, |checkpoint| checkpoint.seq.get());
     for epoch in 0..entered {
-        let Some(bytes) = view.epoch_change(cybermesh_proto::Epoch::new(epoch))? else { break };
+        let Some(bytes) = view.epoch_change(Epoch::new(epoch))? else { break };
         light_client.enter(&decode_canonical::<EpochChange>(&bytes)?, &Fast)?;
     }
     let confirmed = confirmed(bus, &view)?;
@@ -146,11 +168,17 @@ fn follower(bus: &Bus, checkpoints: &BTreeMap<Partition, Checkpoint>) -> Result<
         chain: &Chain::new(&bus.engine.genesis),
         topics: &bus.topics,
     };
-    let unread = certified.height_of_commit(read.saturating_add(1))?;
-    let newest = unread.map_or(view.certified.height.get(), |height| height.get().saturating_sub(1));
-    for height in newest.saturating_sub(PROVABLE_HEIGHTS).saturating_add(1)..=newest {
-        if let Some(decision) = view.engine.state.decision(Height::new(height))? {
-            records.add_decision(decision.height, decision.hash(), decision.outbox);
+    let newest = match certified.height_of_commit(read.saturating_add(1)) {
+        Ok(Some(unread)) => unread.get().saturating_sub(1),
+        Ok(None) => view.certified.height.get(),
+        Err(ReadError::State(StateError::Pruned { .. })) => 0,
+        Err(error) => return Err(error),
+    };
+    for height in (newest.saturating_sub(PROVABLE_HEIGHTS).saturating_add(1)..=newest).rev() {
+        match view.engine.state.decision(Height::new(height)) {
+            Ok(Some(decision)) => records.add_decision(decision.height, decision.hash(), decision.outbox),
+            Ok(None) | Err(StateError::Pruned { .. }) => break,
+            Err(error) => return Err(error.into()),
         }
     }
     Ok(Follower::new(records))
@@ -171,18 +199,13 @@ fn confirmed(bus: &Bus, view: &CertifiedView) -> Result<BTreeMap<Partition, u64>
 }
 
 /// Counts the certified records that the follower has not seen on `control.*` yet.
-fn count_unpublished(
-    view: &CertifiedView,
-    chain: &Chain,
-    seen: &BTreeMap<Partition, u64>,
-) -> Result<u64, ReadError> {
-    let state_view = view.engine.state.at(view.certified.height)?;
-    let heads = heads(chain, &state_view, view.engine.status.borrow().epoch)?;
-    let seq = |one: &Partition| {
-        let topic = heads.0.iter().find(|topic| topic.topic == one.topic)?;
-        topic.seqs.get(one.number as usize).map(|seq| seq.get())
-    };
-    Ok(seen.iter().map(|(one, end)| seq(one).unwrap_or(0).saturating_sub(*end)).sum())
+fn count_unpublished(heads: &OutboxHeads, seen: &BTreeMap<Partition, u64>) -> u64 {
+    seen.iter().map(|(one, end)| one.head(heads).saturating_sub(*end)).sum()
+}
+
+fn read_heads(view: &CertifiedView, chain: &Chain) -> Result<OutboxHeads, ReadError> {
+    let epoch = view.engine.status.borrow().epoch;
+    Ok(heads(chain, &view.engine.state.at(view.certified.height)?, epoch)?)
 }
 
 fn read_term(view: &CertifiedView, membership: &Membership) -> Result<Term, ReadError> {
@@ -218,9 +241,7 @@ impl OutboxReader for StoredOutbox<'_> {
         } else if partition == self.topics.epochs() {
             self.end_of_epoch(seq)
         } else {
-            let above = seq.saturating_sub(1);
-            let found = self.view.engine.state.outbox_above(partition.topic, partition.number, above, 1);
-            found.map(|leaves| leaves.first().map(|leaf| leaf.height)).map_err(ReadError::from)
+            self.height_of_leaf(partition, seq)
         };
         Ok(found.map_err(store_error)?.filter(|height| *height <= self.view.certified.height))
     }
@@ -228,18 +249,19 @@ impl OutboxReader for StoredOutbox<'_> {
 
 impl StoredOutbox<'_> {
     fn read_records(&self, height: Height) -> Result<Vec<OutboundRecord>, ReadError> {
+        let state = self.view.engine.state.at(height)?;
         let (decision, decision_proof) = self.view.decision_proven_within_epoch(height)?;
         let mut records = Vec::new();
         if decision.ends_epoch() {
-            let missing = || missing(format!("the epoch change out of epoch {}", decision.epoch));
+            let missing = || missing_data(format!("the epoch change out of epoch {}", decision.epoch));
             let value = self.view.epoch_change(decision.epoch)?.ok_or_else(missing)?;
             let partition = self.topics.epochs();
             let seq = decision.epoch.next().get();
             records.push(OutboundRecord { partition, seq, key: Vec::new(), value });
         }
-        let heads = heads(self.chain, &self.view.engine.state.at(height)?, decision.epoch)?;
+        let heads = heads(self.chain, &state, decision.epoch)?;
         let partition = self.topics.commits();
-        let seq = self.commits(height)?;
+        let seq = partition.head(&heads);
         let leaves = self.view.outbound(height, decision.time_us.get() / 1000)?;
         let value = encode_canonical(&CommitsRecord { decision, decision_proof, heads });
         records.push(OutboundRecord { partition, seq, key: Vec::new(), value });
@@ -257,12 +279,28 @@ impl StoredOutbox<'_> {
         Ok(logs.map_or(0, |logs| logs.commits))
     }
 
+    /// Finds the height of a record that is a leaf of an outbox.
+    fn height_of_leaf(&self, partition: Partition, seq: u64) -> Result<Option<Height>, ReadError> {
+        let state = &self.view.engine.state;
+        if seq > state.outbox_head(partition.topic, partition.number) {
+            return Ok(None);
+        }
+        match state.outbox_above(partition.topic, partition.number, seq.saturating_sub(1), 1)?.first() {
+            Some(leaf) if leaf.row.seq == seq => Ok(Some(leaf.height)),
+            _ => Err(pruned_below(state.oldest_journal())),
+        }
+    }
+
     /// Finds the height of the commits record `seq` by binary search.
     fn height_of_commit(&self, seq: u64) -> Result<Option<Height>, ReadError> {
         let mut low = self.view.engine.state.oldest().get();
         let mut high = self.view.certified.height.get();
         if self.commits(Height::new(high))? < seq {
             return Ok(None);
+        }
+        // Pruning keeps the state before the first unconfirmed record.
+        if self.commits(Height::new(low))? >= seq {
+            return Err(pruned_below(Height::new(low).next()));
         }
         while low < high {
             let middle = low.midpoint(high);
@@ -278,13 +316,14 @@ impl StoredOutbox<'_> {
     /// Returns the last height of the epoch before `epoch`.
     fn end_of_epoch(&self, epoch: u64) -> Result<Option<Height>, ReadError> {
         let Some(before) = epoch.checked_sub(1) else { return Ok(None) };
-        let Some(bytes) = self.view.epoch_change(cybermesh_proto::Epoch::new(before))? else {
+        let Some(bytes) = self.view.epoch_change(Epoch::new(before))? else {
             return Ok(None);
         };
         Ok(Some(decode_canonical::<EpochChange>(&bytes)?.decision.height))
     }
 }
 
-fn missing(location: String) -> ReadError {
-    ReadError::State(StateError::Missing { store: "this node", location })
+/// Returns the error for a record at some height below `oldest`.
+fn pruned_below(oldest: Height) -> ReadError {
+    StateError::Pruned { height: Height::new(oldest.get().saturating_sub(1)), oldest }.into()
 }

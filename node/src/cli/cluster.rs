@@ -202,8 +202,7 @@ pub(super) fn validators(nodes: &NodeArgs) -> Result<Answer, Failure> {
 /// Runs `cybermesh block`.
 pub(super) fn block(arguments: &Block) -> Result<Answer, Failure> {
     let cluster = arguments.nodes.find()?;
-    block_on(async {
-        let mut client = cluster.client().await?;
+    block_on(cluster.query(async |mut client| {
         let found = client.block(arguments.height, arguments.from, arguments.items.min(100)).await?;
         let decision = &found.decision;
         let count = decision.tx.size;
@@ -232,7 +231,7 @@ pub(super) fn block(arguments: &Block) -> Result<Answer, Failure> {
         let columns = ["position", "kind", "outcome", "about", "packed by", "id"];
         let items = found.items.iter().map(|leaf| item(leaf, name(leaf.author))).collect();
         Ok(answer.table("items", &columns, items))
-    })
+    }))
 }
 
 fn item(leaf: &TxLeaf, packed_by: String) -> Vec<String> {

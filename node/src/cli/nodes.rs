@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 use cybermesh_ingest::kafka::Connection;
 use cybermesh_proto::consensus::Decision;
-use cybermesh_proto::{ChainId, Digest};
+use cybermesh_proto::{ChainId, Code, Digest};
 
 use super::failure::Failure;
 use super::files;
@@ -101,16 +101,28 @@ impl Cluster {
     /// Connects to the first reachable node. An invalid reply is reported as an error, and is not hidden by
     /// trying the next node.
     pub(crate) async fn client(&self) -> Result<Client, Failure> {
+        self.query(async |client| Ok(client)).await
+    }
+
+    /// Runs `query` on the first reachable node that has not pruned the data.
+    pub(super) async fn query<T>(
+        &self,
+        query: impl AsyncFn(Client) -> Result<T, Failure>,
+    ) -> Result<T, Failure> {
         let mut unreachable = None;
+        let mut pruned = None;
         for node in &self.nodes {
             match Client::connect(&self.channels, node, self.chain).await {
                 Err(error @ ClientError::Unreachable { .. }) => unreachable = Some(error),
-                other => return Ok(other?),
+                client => match query(client?).await {
+                    Err(failure) if failure.refusal_code() == Some(Code::ApiPruned) => pruned = Some(failure),
+                    result => return result,
+                },
             }
         }
         let no_nodes =
             || ClientError::Unreachable { node: "the cluster".into(), cause: "no node is configured".into() };
-        Err(unreachable.unwrap_or_else(no_nodes).into())
+        Err(pruned.unwrap_or_else(|| unreachable.unwrap_or_else(no_nodes).into()))
     }
 }
 

@@ -118,7 +118,7 @@ pub(super) async fn deliver(
 pub(super) fn receipt(arguments: &Receipt) -> Result<Answer, Failure> {
     let cluster = arguments.nodes.find()?;
     let id = identity(&arguments.item)?;
-    let proven = block_on(async { find(&mut cluster.client().await?, id).await })?;
+    let proven = block_on(cluster.query(async |mut client| find(&mut client, id).await))?;
     files::create(&arguments.out, &proven.receipt)?;
     if arguments.out == Path::new("-") {
         return Ok(Answer::empty());
@@ -135,20 +135,20 @@ pub(super) fn receipt(arguments: &Receipt) -> Result<Answer, Failure> {
 pub(super) fn why(arguments: &Why) -> Result<Answer, Failure> {
     let cluster = arguments.nodes.find()?;
     let id = identity(&arguments.event)?;
-    let decided = block_on(async {
-        let mut client = cluster.client().await?;
-        match client.item(id, 0).await? {
-            Some(proven) => decided(&mut client, proven, id).await.map(Some),
-            None if arguments.brokers.are_known(&cluster) => Ok(None),
-            None => Err(no_outcome(&client, id)),
+    let decided = block_on(cluster.query(async |mut client| {
+        let proven = find(&mut client, id).await?;
+        decided(&mut client, proven, id).await
+    }));
+    let failure = match decided {
+        Err(failure) if failure.exit == Exit::NotFound && arguments.brokers.are_known(&cluster) => failure,
+        result => return result,
+    };
+    let Some(dead_letter) = dlq::find_by_event(&arguments.brokers.find(&cluster)?, id)? else {
+        if failure.refusal_code() == Some(Code::ApiPruned) {
+            return Err(failure);
         }
-    })?;
-    if let Some(answer) = decided {
-        return Ok(answer);
-    }
-    let dead_letter = dlq::find_by_event(&arguments.brokers.find(&cluster)?, id)?;
-    let dead_letter = dead_letter
-        .ok_or_else(|| Failure::not_found(format!("no block and no dead letter contains event {id}")))?;
+        return Err(Failure::not_found(format!("no block and no dead letter contains event {id}")));
+    };
     let answer = Answer::new(format!("event {id} was refused before it reached a block"))
         .json_field("event_id", id.to_string());
     Ok(dlq::describe(answer.field("dead letter", dead_letter.name()), &dead_letter).with_exit(Exit::Error))
@@ -208,7 +208,7 @@ async fn weight(
 }
 
 pub(super) async fn find(client: &mut Client, id: ItemId) -> Result<ProvenItem, Failure> {
-    client.item(id, 0).await?.ok_or_else(|| no_outcome(client, id))
+    client.past_item(id).await?.ok_or_else(|| no_outcome(client, id))
 }
 
 fn no_outcome(client: &Client, id: ItemId) -> Failure {

@@ -49,8 +49,7 @@ pub(super) fn run(command: &Command) -> Result<Answer, Failure> {
     let wanted = RowName::parse(&get.kind, &get.value).ok_or_else(unknown)?;
     let cluster = get.nodes.find()?;
     let name = format!("{} {}", get.kind, get.value);
-    let (proven_row, answer) = block_on(async {
-        let mut client = cluster.client().await?;
+    let (proven_row, answer) = block_on(cluster.query(async |mut client| {
         let proven_row = client.row(wanted.key(), get.at_height).await?;
         let mut answer = Answer::new(name.trim_end());
         if let RowName::Subject(subject) = &wanted
@@ -60,7 +59,7 @@ pub(super) fn run(command: &Command) -> Result<Answer, Failure> {
             answer = answer.field("score", format_bp(score.basis_points()));
         }
         Ok((proven_row, answer))
-    })?;
+    }))?;
     let proven = as_of(&proven_row.decision);
     if get.raw {
         let proof = &proven_row.proof;

@@ -28,8 +28,9 @@ pub(super) enum Command {
     Receipt(Receipt),
     /// Verify that saved `control.*` records are authentic, complete, in order and not repeated.
     ///
-    /// Save each topic with `kcat -C -e -q -b BROKER -t TOPIC -f '%t %p %o %S\n%s\n'`, the commits topic
-    /// last. The command lists each problem with its code, and then exits with code 6.
+    /// Pass the folder of `cybermesh records save`. Alternatively, save each topic with
+    /// `kcat -C -e -q -b BROKER -t TOPIC -f '%t %p %o %S\n%s\n'`, the commits topic last. The command lists
+    /// each problem with its code, and then exits with code 6.
     Records(Records),
 }
 

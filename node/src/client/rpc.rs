@@ -231,12 +231,20 @@ impl Client {
     }
 
     /// Returns the outcome and receipt of an item. For a redriven event, the outcome belongs to the redrive.
-    /// The function returns `None` if the node has no certified outcome within `wait_ms`.
+    /// The function returns `None` if the node has no certified outcome within `wait_ms`, or has pruned it.
     pub async fn item(&mut self, id: ItemId, wait_ms: u32) -> Result<Option<ProvenItem>, ClientError> {
-        self.receipt(pb::ItemRequest { wait_ms, ..receipt_request(id) }, id).await
+        match self.receipt(pb::ItemRequest { wait_ms, ..receipt_request(id) }, id).await {
+            Err(ClientError::Refused { refusal, .. }) if refusal.code == Code::ApiPruned => Ok(None),
+            result => result,
+        }
     }
 
-    /// Works like [`Self::item`], but requests a receipt under a newer decision if such a decision exists.
+    /// Works like [`Self::item`] without waiting, but fails with `api.pruned` if the outcome may be pruned.
+    pub async fn past_item(&mut self, id: ItemId) -> Result<Option<ProvenItem>, ClientError> {
+        self.receipt(receipt_request(id), id).await
+    }
+
+    /// Works like [`Self::past_item`], but requests a receipt under a newer decision if one exists.
     pub async fn item_by_newest(&mut self, id: ItemId) -> Result<Option<ProvenItem>, ClientError> {
         self.receipt(pb::ItemRequest { by_newest: true, ..receipt_request(id) }, id).await
     }

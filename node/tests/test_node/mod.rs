@@ -26,7 +26,7 @@ use cybermesh_proto::pae::pae;
 use cybermesh_proto::wire::{List, Text, encode_canonical};
 use cybermesh_proto::{BatchSeq, ChainId, Count, DecisionHash, Epoch, Height, TimeUs, ValidatorIndex, View};
 use cybermesh_state::{
-    Commit, InitialState, InstanceId, MemoryBudget, Owner, Payload, PayloadStore, Period, StateStore,
+    Commit, Horizon, InitialState, InstanceId, MemoryBudget, Owner, Payload, PayloadStore, StateStore,
 };
 use prometheus::IntCounter;
 use prost::Message as _;
@@ -197,15 +197,23 @@ impl Node {
         let id = block.header.id();
         let bytes: Vec<_> =
             batches.iter().map(|batch| (batch.header.id(), encode_canonical(batch))).collect();
-        let mut payloads: Vec<_> = bytes.iter().map(|(id, bytes)| Payload::Batch(*id, bytes)).collect();
+        let mut payloads: Vec<_> =
+            bytes.iter().map(|(id, bytes)| Payload::Batch(block.header.height, *id, bytes)).collect();
         let encoded = encode_canonical(&block);
-        payloads.push(Payload::Block(id, &encoded));
-        self.payload.put(Period(0), &payloads).unwrap();
+        payloads.push(Payload::Block(block.header.height, id, &encoded));
+        self.payload.put(&payloads).unwrap();
         let ready: Vec<_> = batches.into_iter().map(|batch| DecodedBatch::new(batch).unwrap()).collect();
         let applied =
             apply(self.store.reader(), &self.chain, &Fast, &self.parent, &block.header, &ready).unwrap();
         let (batches, attestation) = (references.as_slice(), None);
-        let commit = Commit { applied: &applied, batches, attestation, synced_generation: 0, positions: &[] };
+        let commit = Commit {
+            applied: &applied,
+            header: &block.header,
+            batches,
+            attestation,
+            synced_generation: 0,
+            positions: &[],
+        };
         self.store.commit(&commit).unwrap();
         self.parent = Parent::of(&applied.decision);
         self.qc = self.certified_block(&block.header);
@@ -216,11 +224,16 @@ impl Node {
         applied.decision
     }
 
+    /// Prunes the states and the events below these heights.
+    pub fn prune(&mut self, state: u64, journal: u64) {
+        self.store.prune(&Horizon { state: Height::new(state), journal: Height::new(journal) }).unwrap();
+    }
+
     /// Stores the certificate of a decision and publishes the new certified height.
     pub fn certify(&mut self, decision: &Decision) {
         let certificate = self.certificate(decision);
         let bytes = encode_canonical(&certificate);
-        self.payload.put(Period(0), &[Payload::Certificate(decision.height, &bytes)]).unwrap();
+        self.payload.put(&[Payload::Certificate(decision.height, &bytes)]).unwrap();
         let (height, time_us) = (decision.height, decision.time_us);
         self.anchor = CertifiedHead { height, decision: decision.hash(), time_us };
         self.certified.send_replace(self.anchor);
@@ -231,7 +244,7 @@ impl Node {
         let certificate = self.certificate(decision);
         let epoch_change = EpochChange { decision: decision.clone(), certificate, next: next.clone() };
         let bytes = encode_canonical(&epoch_change);
-        self.payload.put(Period(0), &[Payload::EpochChange(decision.epoch, &bytes)]).unwrap();
+        self.payload.put(&[Payload::EpochChange(decision.epoch, &bytes)]).unwrap();
         self.committee = self.committee.after(decision, next);
         self.members = members("node", self.committee.set.n());
         self.qc = Qc::of_root(&self.committee);

@@ -5,12 +5,16 @@
 //! | removed | `record.missing` |
 //! | moved behind later records | `record.order` |
 //! | written twice | `record.repeated` |
+//! | rewritten and signed with retired keys | `record.link` |
 //! | modified or forged | the code of the violated rule: `proof.root`, `record.malformed`, `record.unproven`, … |
 //!
 //! The audit reads the records in three passes, so every proof is known before the record that needs it.
-//! Memory use is about 150 bytes for each height, regardless of file size. The newest commits record
-//! determines how many records must exist. An offline audit cannot detect that the newest heights were
+//! Memory use is about 150 bytes for each height since the last [`Audit::end_segment`]. The newest commits
+//! record determines how many records must exist. An offline audit cannot detect that the newest heights were
 //! removed completely.
+//!
+//! Each commits record names its predecessor by hash. A report without defects therefore depends only on the
+//! keys of the newest certificate.
 //!
 //! In a [`Scope::partial`] audit, the first records of a partition can be older than every saved commits
 //! record. The audit counts them in [`Report::unchecked`]. Such records can be forged, so a caller must not
@@ -18,10 +22,13 @@
 
 use std::collections::BTreeMap;
 
+use cybermesh_proto::commits::CommitsRecord;
 use cybermesh_proto::genesis::TrustedGenesis;
 use cybermesh_proto::keys::SignatureCheck;
 use cybermesh_proto::message::record_from_bytes;
-use cybermesh_proto::{Code, Epoch, Height, Refusal};
+use cybermesh_proto::receipt::DecisionProof;
+use cybermesh_proto::wire::decode_canonical;
+use cybermesh_proto::{Code, DecisionHash, Epoch, Height, Refusal};
 
 use crate::{
     CheckedRecord, LightClient, Partition, RecordStatus, RecordVerifier, STARTS_ANYWHERE, SavedRecord, Topics,
@@ -82,7 +89,7 @@ pub struct Report {
     pub records: u64,
     /// The highest height of a proven record.
     pub height: Height,
-    /// The oldest ended epoch on whose keys a proof depends.
+    /// The epoch of the newest certificate, if that epoch has ended.
     pub retired: Option<Epoch>,
 }
 
@@ -108,6 +115,8 @@ pub struct Audit {
     unchecked: BTreeMap<(String, u32), u64>,
     /// The number and the height of the first proven commits record.
     first_commit: Option<(u64, Height)>,
+    /// The decision of the newest proven commits record, and the epoch of its certificate.
+    last_commit: Option<(DecisionHash, Epoch)>,
     proven: u64,
     height: Height,
 }
@@ -128,14 +137,20 @@ impl Audit {
             defects: Vec::new(),
             unchecked: BTreeMap::new(),
             first_commit: None,
+            last_commit: None,
             proven: 0,
             height: Height::ZERO,
         }
     }
 
     /// Checks a record if it belongs to this pass. The caller must push the records of each partition in
-    /// offset order.
-    pub fn push(&mut self, pass: Pass, saved: SavedRecord, signatures: &dyn SignatureCheck) {
+    /// offset order. Returns the record if it is proven and in order.
+    pub fn push(
+        &mut self,
+        pass: Pass,
+        saved: SavedRecord,
+        signatures: &dyn SignatureCheck,
+    ) -> Option<CheckedRecord> {
         let topics = self.records.topics();
         let index = topics.index_of(&saved.topic);
         let partition = index.map(|topic| Partition { topic, number: saved.partition });
@@ -145,29 +160,43 @@ impl Audit {
             _ => Pass::Others,
         };
         if own != pass || self.defects.len() >= DEFECTS_MAX {
-            return;
+            return None;
         }
         let Some(partition) = partition.filter(|one| self.partitions.contains_key(one)) else {
             let refusal = Refusal::new(Code::RecordPartition, "the chain has no such topic or partition");
             let SavedRecord { topic, partition, offset, .. } = saved;
             self.defects.push(Defect { topic, partition, offset: Some(offset), number: None, refusal });
+            return None;
+        };
+        let read = self.records.check(partition, saved.offset, saved.value, signatures)?;
+        if pass == Pass::Others && self.proof_expired(&read) {
+            let count = self.unchecked.entry((saved.topic, saved.partition)).or_default();
+            *count = count.saturating_add(1);
+            return None;
+        }
+        self.note(read)
+    }
+
+    /// Frees the memory of the passes so far. The caller may repeat the passes with the next *segment*: a
+    /// file with all records of the following heights.
+    pub fn end_segment(&mut self) {
+        self.records.forget_heights();
+    }
+
+    /// Checks that a proven commits record names the previous commits record.
+    fn check_link(&mut self, read: &CheckedRecord) {
+        let Ok(CommitsRecord { decision, decision_proof, .. }) = decode_canonical(&read.value) else {
             return;
         };
-        self.records.push(partition, saved.offset, saved.value);
-        let mut read = self.records.poll(signatures);
-        if read.is_empty() {
-            // Earlier passes have read all proofs, so the record need not wait.
-            self.records.mark_pending();
-            self.records.expire_marked();
-            read = self.records.poll(signatures);
-        }
-        for read in read {
-            if pass == Pass::Others && self.proof_expired(&read) {
-                let count = self.unchecked.entry((saved.topic.clone(), saved.partition)).or_default();
-                *count = count.saturating_add(1);
-            } else {
-                self.note(read);
-            }
+        let signers = match decision_proof {
+            DecisionProof::Certificate(_) => decision.epoch,
+            DecisionProof::History(proof) => proof.decision.epoch,
+        };
+        let Some((previous, _)) = self.last_commit.replace((decision.hash(), signers)) else { return };
+        // A gap is already a defect.
+        if read.status == RecordStatus::Next && decision.outbox.previous != previous {
+            let refusal = Refusal::new(Code::RecordLink, "the previous commits record has another decision");
+            self.add_defect(read.partition, Some(read.offset), Some(read.seq), refusal);
         }
     }
 
@@ -182,10 +211,10 @@ impl Audit {
             && record_from_bytes(&read.value).is_ok_and(|record| record.height < height.get())
     }
 
-    fn note(&mut self, read: CheckedRecord) {
+    fn note(&mut self, read: CheckedRecord) -> Option<CheckedRecord> {
         let CheckedRecord { partition, offset, seq, .. } = read;
         let epochs = partition == self.records.topics().epochs();
-        let Some(state) = self.partitions.get_mut(&partition) else { return };
+        let state = self.partitions.get_mut(&partition)?;
         state.begun = true;
         let (number, refusal) = match read.status {
             RecordStatus::Refused(refusal) => {
@@ -212,13 +241,15 @@ impl Audit {
                 self.partitions.entry(partition).or_default().refused.clear();
                 if partition == self.records.topics().commits() {
                     self.first_commit.get_or_insert((seq, read.height));
+                    self.check_link(&read);
                 }
                 self.proven = self.proven.saturating_add(1);
                 self.height = self.height.max(read.height);
-                return;
+                return Some(read);
             }
         };
         self.add_defect(partition, Some(offset), number, refusal);
+        None
     }
 
     /// Records a gap between two proven sequence numbers. If the refused records fill the gap exactly, the
@@ -282,7 +313,10 @@ impl Audit {
             unchecked: self.unchecked,
             records,
             height,
-            retired: self.records.retired(),
+            retired: self
+                .last_commit
+                .map(|(_, epoch)| epoch)
+                .filter(|epoch| self.records.client().has_ended(*epoch)),
         }
     }
 }

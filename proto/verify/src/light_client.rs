@@ -16,15 +16,13 @@ use crate::epochs::{Assurance, KnownEpochs, certified_top};
 pub struct LightClient {
     genesis: TrustedGenesis,
     known: KnownEpochs,
-    /// The oldest epoch whose keys a proof has used.
-    oldest_used: Option<Epoch>,
 }
 
 impl LightClient {
     /// Starts at epoch 0 of a chain.
     #[must_use]
     pub fn new(genesis: TrustedGenesis) -> Self {
-        Self { known: KnownEpochs::begin(&genesis), genesis, oldest_used: None }
+        Self { known: KnownEpochs::begin(&genesis), genesis }
     }
 
     /// Returns the genesis.
@@ -50,11 +48,10 @@ impl LightClient {
         self.known.committee(epoch)
     }
 
-    /// Returns the oldest ended epoch on whose keys a proof depends. An attacker with those retired keys
-    /// could have forged the proof.
+    /// Returns whether an epoch is known to have ended, so that its keys are retired.
     #[must_use]
-    pub fn retired(&self) -> Option<Epoch> {
-        self.oldest_used.filter(|epoch| self.known.has_ended(*epoch))
+    pub fn has_ended(&self, epoch: Epoch) -> bool {
+        self.known.has_ended(epoch)
     }
 
     /// Verifies the epoch change that ends the newest epoch, and enters the next epoch.
@@ -74,8 +71,6 @@ impl LightClient {
         signatures: &dyn SignatureCheck,
     ) -> Result<Assurance, Refusal> {
         let top = certified_top(decision, decision_proof, self.genesis.chain())?;
-        let assurance = self.known.prove(decision, top, signatures)?;
-        self.oldest_used = Some(self.oldest_used.map_or(top.0.epoch, |lowest| lowest.min(top.0.epoch)));
-        Ok(assurance)
+        self.known.prove(decision, top, signatures)
     }
 }

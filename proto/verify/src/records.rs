@@ -29,7 +29,7 @@ use cybermesh_proto::keys::SignatureCheck;
 use cybermesh_proto::message::{check_in_outbox, record_from_bytes};
 use cybermesh_proto::planted::{Fault, planted};
 use cybermesh_proto::wire::decode_canonical;
-use cybermesh_proto::{Code, DecisionHash, Epoch, Height, Refusal};
+use cybermesh_proto::{Code, DecisionHash, Height, Refusal};
 
 use crate::LightClient;
 
@@ -48,6 +48,16 @@ pub struct Partition {
     pub topic: u16,
     /// The partition.
     pub number: u32,
+}
+
+impl Partition {
+    /// Returns the partition's newest sequence number, or 0 for an empty partition.
+    #[must_use]
+    pub fn head(self, heads: &OutboxHeads) -> u64 {
+        let topic = heads.0.iter().find(|one| one.topic == self.topic);
+        let index = usize::try_from(self.number).ok();
+        topic.zip(index).and_then(|(topic, index)| topic.seqs.get(index)).map_or(0, |seq| seq.get())
+    }
 }
 
 /// The result of verifying a record.
@@ -251,6 +261,23 @@ impl RecordVerifier {
         read
     }
 
+    /// Verifies a record at once, for a caller that has already read all proofs and never calls
+    /// [`Self::push`]. Returns `None` for an untracked partition.
+    pub fn check(
+        &mut self,
+        partition: Partition,
+        offset: u64,
+        value: Vec<u8>,
+        signatures: &dyn SignatureCheck,
+    ) -> Option<CheckedRecord> {
+        self.streams.get_mut(&partition)?.waiting.push_back(Waiting {
+            offset,
+            value,
+            expiry: Expiry::Expired,
+        });
+        self.poll_partition(partition, signatures)
+    }
+
     fn poll_partition(
         &mut self,
         partition: Partition,
@@ -299,7 +326,7 @@ impl RecordVerifier {
             Err(refusal) => return Some(Err(refusal)),
         };
         let (decision, height, hash) = (&record.decision, record.decision.height, record.decision.hash());
-        let seq = head(&record.heads, self.topics.commits);
+        let seq = self.topics.commits.head(&record.heads);
         let known = self.heights.get(&decision.height).is_some_and(|(known, _)| *known == hash);
         if !known {
             // A live consumer accepts no new decision for an old height, because stolen retired keys could
@@ -322,7 +349,7 @@ impl RecordVerifier {
             }
             self.heights.insert(decision.height, (hash, decision.outbox));
         }
-        if seq > head(&self.heads, self.topics.commits) {
+        if seq > self.topics.commits.head(&self.heads) {
             self.heads = record.heads;
         }
         Some(Ok((seq, height)))
@@ -379,10 +406,14 @@ impl RecordVerifier {
         self.streams.get_mut(&self.topics.commits).into_iter().for_each(Stream::settle);
     }
 
-    /// Returns the oldest ended epoch on whose keys a proof depends.
-    #[must_use]
-    pub fn retired(&self) -> Option<Epoch> {
-        self.client.retired()
+    /// Returns the epochs that the verifier knows.
+    pub(crate) const fn client(&self) -> &LightClient {
+        &self.client
+    }
+
+    /// Drops all outbox roots. The caller has read every record of the known heights.
+    pub fn forget_heights(&mut self) {
+        self.heights.clear();
     }
 
     /// Returns the last accepted sequence number of a partition.
@@ -405,7 +436,7 @@ impl RecordVerifier {
     /// Returns the partitions that lag behind the newest commits record, each with its head.
     #[must_use]
     pub fn behind(&self) -> Vec<(Partition, u64)> {
-        let heads = self.streams.keys().map(|partition| (*partition, head(&self.heads, *partition)));
+        let heads = self.streams.keys().map(|partition| (*partition, partition.head(&self.heads)));
         heads.filter(|(partition, head)| self.last(*partition).unwrap_or(0) < *head).collect()
     }
 
@@ -448,11 +479,4 @@ impl Stream {
             }
         }
     }
-}
-
-/// Returns the newest sequence number of a partition, or 0 for an empty partition.
-fn head(heads: &OutboxHeads, partition: Partition) -> u64 {
-    let topic = heads.0.iter().find(|one| one.topic == partition.topic);
-    let index = usize::try_from(partition.number).ok();
-    topic.zip(index).and_then(|(topic, index)| topic.seqs.get(index)).map_or(0, |seq| seq.get())
 }

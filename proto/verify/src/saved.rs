@@ -26,6 +26,13 @@ pub struct SavedRecord {
 }
 
 impl SavedRecord {
+    /// Encodes the record in the format that [`Self::next`] parses.
+    #[must_use]
+    pub fn to_bytes(&self) -> Vec<u8> {
+        let head = format!("{} {} {} {}\n", self.topic, self.partition, self.offset, self.value.len());
+        [head.as_bytes(), &self.value, b"\n"].concat()
+    }
+
     /// Parses one record and advances `bytes`. Returns `None` if the record is incomplete.
     pub fn next(bytes: &mut &[u8]) -> Result<Option<Self>, Refusal> {
         let damaged = |note: &'static str| Refusal::new(Code::WireMalformed, note);

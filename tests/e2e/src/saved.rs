@@ -1,7 +1,7 @@
 //! Verifies saved topics offline, with only the genesis hash and without nodes or a broker.
 //!
 //! **Checks**: the Rust and Python verifiers accept the intact file, and both report a record that was
-//! removed, altered, moved or repeated.
+//! removed, altered, moved or repeated. An archive verifies after all validators were replaced twice.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -11,16 +11,22 @@ use std::process::Output;
 
 use cybermesh_ingest::kafka::{TopicPartition, scan};
 use cybermesh_ingest::source::Record;
+use cybermesh_proto::event::SignedEvent;
+use cybermesh_proto::message::pb::event::v1::Event;
 use cybermesh_verify::Topics;
 use tokio::process::Command;
 
 use crate::error::ensure;
+use crate::load::finding;
+use crate::operator::{lag, metric, path, run_cli};
 use crate::{TestCluster, TestError, broker};
 
 /// The exit code of a failed verification.
 const VERIFICATION_FAILED: i32 = 6;
 /// The topic in which one record is tampered with.
 const TAMPERED_TOPIC: &str = "control.events.v1";
+/// The topic of the events that accompany the replacements.
+const SOURCE: &str = "ai.anomalies.v1";
 
 /// A record with its partition.
 type Saved = (TopicPartition, Record);
@@ -79,6 +85,57 @@ pub(crate) async fn check(cluster: &TestCluster) -> Result<usize, TestError> {
         }
     }
     Ok(saved.len())
+}
+
+/// Replaces all validators twice, and extends an archive under each set. Each set decides one event from Kafka,
+/// whose outcome its successors do not have.
+pub(crate) async fn verify_after_replacements(cluster: &mut TestCluster) -> Result<String, TestError> {
+    let connection = cluster.brokers.clone().ok_or_else(broker::missing)?;
+    let archive = path(cluster, "archive");
+    let mut producer = cluster.producers()?.swap_remove(0);
+    let mut first = None;
+    for successors in [Some("second"), Some("third"), None] {
+        // The load has used stream 0.
+        let event = producer.sign(Event { stream: 1, ..finding(1) }).map_err(std::io::Error::other)?;
+        let id = SignedEvent::decode(&event).map_err(std::io::Error::other)?.id();
+        first.get_or_insert(id.to_string());
+        broker::write(&connection, vec![(TopicPartition { topic: SOURCE.into(), partition: 0 }, event)])?;
+        await_bus(cluster, producer.seq - 1).await?;
+        run_cli(cluster, &["records", "save", &archive, "--broker", &connection.bootstrap]).await?;
+        if let Some(prefix) = successors {
+            let old = cluster.n();
+            cluster.replace_validators(prefix).await?;
+            await_bus(cluster, 0).await?;
+            cluster.retire(old)?;
+        }
+    }
+    let mut dead_letters = 0;
+    scan(&connection, &[format!("{SOURCE}.dlq")], |_, _| dead_letters += 1).map_err(std::io::Error::other)?;
+    ensure(dead_letters == 0, || format!("decided events have {dead_letters} dead letters"))?;
+
+    for (verifier, output) in run_verifiers(cluster, Path::new(&archive)).await? {
+        ensure(text(&output).starts_with("verified"), || format!("{verifier}: {}", text(&output)))?;
+    }
+    let (chain, first) = (cluster.local.chain.to_string(), first.unwrap_or_default());
+    let answer =
+        run_cli(cluster, &["verify", "records", &archive, "--genesis", &chain, "--event", &first]).await?;
+    ensure(answer.contains("event.applied"), || format!("the first event has another outcome: {answer}"))?;
+    Ok(answer.lines().next().unwrap_or_default().to_owned())
+}
+
+/// Waits until every node has finished at least `events` source records, and has seen all its records published.
+async fn await_bus(cluster: &mut TestCluster, events: u64) -> Result<(), TestError> {
+    for index in 0..cluster.n() {
+        let is_done = async |cluster: &TestCluster| {
+            let read = async |name| metric(cluster, index, &format!("cybermesh_bus_{name}")).await.ok();
+            read("term").await > Some(0)
+                && read("source_read").await >= Some(events)
+                && lag(cluster).await.is_ok_and(|lag| lag == 0)
+                && read("unpublished_records").await == Some(0)
+        };
+        cluster.until("all events are read and all records are published", is_done).await?;
+    }
+    Ok(())
 }
 
 /// Writes the records in the file format that `docs/bus.md` describes.

@@ -8,6 +8,7 @@ import argparse
 import os
 import sys
 from contextlib import ExitStack
+from pathlib import Path
 
 from .epochs import EpochMemory, read_memory
 from .event import SignedEvent, sign_event
@@ -17,7 +18,7 @@ from .key_file import open_key_file, read_passphrase, read_public_file
 from .limits import EVENT_BYTES_MAX, GENESIS_BYTES_MAX, RECEIPT_BYTES_MAX, SIGNED_EVENT_OVERHEAD_MAX
 from .receipt import VerifiedReceipt, verify_receipt
 from .refusal import Refusal
-from .saved import check_saved
+from .saved import check_segments
 
 OK, ERROR, NOT_VERIFIED = 0, 1, 6
 
@@ -64,7 +65,7 @@ def _parser() -> argparse.ArgumentParser:
     one.set_defaults(run=_verify_event)
     one = commands.add_parser("verify-records", help="check saved records of control.* topics")
     one.add_argument("genesis_file", metavar="GENESIS")
-    one.add_argument("files", nargs="+", metavar="FILE")
+    one.add_argument("files", nargs="+", type=Path, metavar="FILE", help="a file, or a folder of `records save`")
     one.add_argument(
         "--genesis", required=True, type=_hash, metavar="HASH", help="the genesis hash you trust"
     )
@@ -76,15 +77,21 @@ def _parser() -> argparse.ArgumentParser:
     return parser
 
 
+def _segments(paths):
+    """Yields each file of the folders alone, and then all other files together."""
+    groups = [[file] for path in paths if path.is_dir() for file in sorted(path.glob("*.records"))]
+    for group in [*groups, [path for path in paths if not path.is_dir()]]:
+        with ExitStack() as files:
+            yield [files.enter_context(open(path, "rb")) for path in group]
+
+
 def _verify_records(options) -> int:
     genesis = _read(options.genesis_file, GENESIS_BYTES_MAX)
-    with ExitStack() as files:
-        opened = [files.enter_context(open(path, "rb")) for path in options.files]
-        try:
-            report = check_saved(genesis, options.genesis, opened, options.topic, options.part)
-        except Refusal as refusal:
-            print(f"not verified: {refusal}")
-            return NOT_VERIFIED
+    try:
+        report = check_segments(genesis, options.genesis, _segments(options.files), options.topic, options.part)
+    except Refusal as refusal:
+        print(f"not verified: {refusal}")
+        return NOT_VERIFIED
     for one in report.findings:
         where = "missing" if one.offset is None else f"offset {one.offset}"
         record = "" if one.number is None else f", record {one.number}"

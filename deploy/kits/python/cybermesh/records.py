@@ -113,7 +113,8 @@ class RecordVerifier:
             partition_id: _Stream(0 if partition_id == EPOCHS else begin, deque())
             for partition_id in partition_ids
         }
-        self.outboxes, self.heads, self.rests_on = {}, {}, None
+        # Each known height has its decision hash, its outbox, and the epoch of its certificate.
+        self.outboxes, self.heads = {}, {}
         # The height of the newest commits record that was applied.
         self.newest = 0
 
@@ -185,8 +186,7 @@ class RecordVerifier:
                 if refusal.code == "receipt.epoch_unknown":
                     return None
                 raise
-            self.rests_on = min(top.epoch, top.epoch if self.rests_on is None else self.rests_on)
-            self.outboxes[decision.height] = decision.hash(), decision.outbox
+            self.outboxes[decision.height] = decision.hash(), decision.outbox, top.epoch
         if number > self.heads.get(COMMITS, 0):
             self.heads = heads
         return number, decision.height, None
@@ -238,11 +238,6 @@ class RecordVerifier:
         """Returns the heads of the partitions that lag behind the newest commits record."""
         heads = {partition_id: self.heads.get(partition_id, 0) for partition_id in self.streams}
         return {partition_id: head for partition_id, head in heads.items() if (self.last(partition_id) or 0) < head}
-
-    def retired(self) -> int | None:
-        """Returns the oldest ended epoch on which a proof depends. Stolen retired keys could have forged that proof."""
-        ended = self.rests_on is not None and self.known.has_ended(self.rests_on)
-        return self.rests_on if ended else None
 
 
 def _numbered(stream: _Stream, partition_id, offset: int, number: int, height: int, leaf) -> RecordResult:

@@ -6,6 +6,8 @@ newline. The check makes three passes (epochs, commits, all others), so every pr
 A finding has the code `record.missing`, `record.order` or `record.repeated`, or the code of the check that an
 altered record fails. Only a node can reveal a truncation that also removed the matching commits records.
 
+Each commits record names its predecessor by hash (`record.link`), so the newest certificate proves all records.
+
 In a partial export, a partition's first records can be older than every saved commits record. Such records count as
 unchecked and may be forged, so the report is never "verified".
 """
@@ -13,6 +15,7 @@ unchecked and may be forged, so the report is never "verified".
 import re
 from collections import Counter
 from dataclasses import dataclass
+from itertools import product
 
 from .limits import MIB
 from .records import ANYWHERE, COMMITS, EPOCHS, GAP, NEXT, REFUSED, RecordResult, RecordVerifier
@@ -37,7 +40,7 @@ class Finding:
 
 @dataclass
 class Report:
-    """The findings, the count and top height of the proven records, and any retired epoch that a proof uses."""
+    """The findings, the count and top height of the proven records, and the newest signers' epoch if it ended."""
 
     findings: list
     records: int
@@ -81,15 +84,20 @@ def check_saved(genesis: bytes, chain: bytes, files, topics=(), part: bool = Fal
     `topics` lists the topics that must be complete, all by default. `part` lets each partition begin and end
     anywhere.
     """
+    return check_segments(genesis, chain, [files], topics, part)
+
+
+def check_segments(genesis: bytes, chain: bytes, segments, topics=(), part: bool = False) -> Report:
+    """Works like `check_saved` in bounded memory. Each segment is a list of files with all records of its heights."""
     audit = _Audit(RecordVerifier(genesis, chain, begin=ANYWHERE if part else 0, any_order=True), part)
-    for own in (EPOCHS, COMMITS, None):
-        for file in files:
+    for files in segments:
+        for own, file in product((EPOCHS, COMMITS, None), files):
             file.seek(0)
             for partition_id, offset, value in read_saved(file):
-                if (partition_id if partition_id in (EPOCHS, COMMITS) else None) == own and len(
-                    audit.findings
-                ) < FINDINGS_MAX:
+                belongs = (partition_id if partition_id in (EPOCHS, COMMITS) else None) == own
+                if belongs and len(audit.findings) < FINDINGS_MAX:
                     audit.push(partition_id, offset, value)
+        audit.records.outboxes.clear()
     return audit.end(
         lambda partition_id: not part and (not topics or partition_id in (EPOCHS, COMMITS) or partition_id[0] in topics)
     )
@@ -105,6 +113,8 @@ class _Audit:
         self.part, self.unchecked, self.first_commit = part, Counter(), None
         # The partitions with a proven or refused record. Only earlier records can count as unchecked.
         self.begun = {EPOCHS, COMMITS}
+        # The decision hash of the newest proven commits record, and the epoch of its certificate.
+        self.last_commit, self.signers = None, None
 
     def push(self, partition_id: tuple, offset: int, value: bytes) -> None:
         if partition_id not in self.records.streams:
@@ -146,13 +156,21 @@ class _Audit:
                 self.jump(partition_id, read.after, number)
                 self.records.skip_to(partition_id, number)
             self.refused[partition_id].clear()
-            if partition_id == COMMITS and self.first_commit is None:
-                self.first_commit = read
+            if partition_id == COMMITS:
+                self.first_commit = self.first_commit or read
+                self.check_link(read)
             self.proven, self.height = self.proven + 1, max(self.height, read.height)
         elif self.was_missing(partition_id, number):
             self.find(read, Refusal("record.order", "the record comes after later records"))
         else:
             self.find(read, Refusal("record.repeated", "the record is a duplicate"))
+
+    def check_link(self, read: RecordResult) -> None:
+        """Checks that a proven commits record names the previous one. A gap is already a finding."""
+        previous = self.last_commit
+        self.last_commit, outbox, self.signers = self.records.outboxes[read.height]
+        if read.status == NEXT and previous not in (None, outbox.previous):
+            self.find(read, Refusal("record.link", "the previous commits record has another decision"))
 
     def find(self, read: RecordResult, refusal: Refusal) -> Finding:
         self.findings.append(Finding(read.partition_id, read.offset, read.number, refusal))
@@ -188,4 +206,5 @@ class _Audit:
         topics = [EPOCHS[0], COMMITS[0]]
         self.findings.sort(key=lambda one: topics.index(one.partition_id[0]) if one.partition_id[0] in topics else 2)
         unchecked = dict(sorted(self.unchecked.items()))
-        return Report(self.findings[:FINDINGS_MAX], self.proven, self.height, self.records.retired(), unchecked)
+        retired = self.signers if self.signers is not None and self.records.known.has_ended(self.signers) else None
+        return Report(self.findings[:FINDINGS_MAX], self.proven, self.height, retired, unchecked)

@@ -59,7 +59,8 @@ pub(super) async fn submit(
         body.to_vec()
     };
     let received = app.reads.engine.submit(account.client, ItemKind::Event, event).await?;
-    let location = format!("/v1/events/{}", received.id);
+    // Without a wait, a pruned node would answer 410 until the event has its outcome.
+    let location = format!("/v1/events/{}?wait_ms=1000", received.id);
     let body = Json(json!({ "id": received.id.to_string(), "known": received.known, "outcome": location }));
     Ok((StatusCode::ACCEPTED, [(header::LOCATION, location)], body).into_response())
 }
@@ -158,7 +159,9 @@ async fn page(app: &AppState, params: SearchQuery) -> Result<Json, Problem> {
         let items = items.collect::<Result<Vec<Value>, ReadError>>()?;
         let next = page.next.filter(|position| position.height <= view.certified.height);
         let next = next.map(|position| format!("{}-{}", position.height, position.index));
-        Ok(Some(json!({ "as_of": { "height": view.certified.height.get() }, "events": items, "next": next })))
+        let as_of = json!({ "height": view.certified.height.get() });
+        let oldest = state.oldest_journal().get();
+        Ok(Some(json!({ "as_of": as_of, "oldest_items": oldest, "events": items, "next": next })))
     };
     let found = app.reads.run(Cost::Rows, read).await?;
     found.map(Json).ok_or_else(|| Problem::argument("specify either correlation_id, or both kind and value"))

@@ -206,8 +206,7 @@ fn start_position(
         None => ItemPosition { height: after.height.next(), index: 0 },
     };
     if next.height < oldest {
-        let note = format!("last_event_id_outside_replay_window: the oldest retained height is {oldest}");
-        return Err(Refusal::new(Code::ApiPruned, note).into());
+        return Err(app.reads.pruned("last_event_id_outside_replay_window", oldest).into());
     }
     Ok(next)
 }
@@ -241,7 +240,7 @@ impl Subscription {
         let text = match self.sent {
             // The first message goes out immediately, so the client knows that the stream is open.
             None => self.with_id("retry: 1000"),
-            Some(sent) if sent.elapsed() > LAG_TIMEOUT => self.end("lagged"),
+            Some(sent) if sent.elapsed() > LAG_TIMEOUT => self.end("lagged", "{}"),
             Some(_) => self.wait().await?,
         };
         self.sent = Some(Instant::now());
@@ -260,7 +259,7 @@ impl Subscription {
                     Ok(_) => self.cursor.pinned = None,
                     Err(problem) => {
                         tracing::info!(event = "stream_ended", ?problem);
-                        return Some(text + &self.end("ended"));
+                        return Some(text + &self.end("ended", &problem.document().to_string()));
                     }
                 }
                 self.next = ItemPosition { height: self.next.height.next(), index: 0 };
@@ -282,13 +281,13 @@ impl Subscription {
     /// Returns a keepalive whose ID advances the client's resume position. If the node has halted, the stream
     /// ends instead.
     fn keepalive(&mut self) -> String {
-        if has_halted(&self.app) { self.end("ended") } else { self.with_id(": alive") }
+        if has_halted(&self.app) { self.end("ended", "{}") } else { self.with_id(": alive") }
     }
 
     /// Finishes the stream and returns its last message.
-    fn end(&mut self, event: &str) -> String {
+    fn end(&mut self, event: &str, data: &str) -> String {
         self.finished = true;
-        self.with_id(&format!("event: {event}\ndata: {{}}"))
+        self.with_id(&format!("event: {event}\ndata: {data}"))
     }
 
     /// Formats a message whose ID is the position just before `next`. A client that resumes from this ID sees

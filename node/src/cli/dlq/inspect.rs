@@ -37,11 +37,16 @@ pub(super) fn inspect(arguments: &Inspect) -> Result<Answer, Failure> {
         Some(event) => {
             let id = event.id();
             let fields = event.event();
-            let now = block_on(async { Ok(cluster.client().await?.item(id, 0).await?) })?;
-            let now = now.map_or_else(
-                || "the event is in no block".to_owned(),
-                |proven| format!("{} at height {}, proven", proven.verified.outcome, proven.verified.height),
-            );
+            let now = match block_on(cluster.query(async |mut client| Ok(client.past_item(id).await?))) {
+                Ok(Some(proven)) => {
+                    format!("{} at height {}, proven", proven.verified.outcome, proven.verified.height)
+                }
+                Ok(None) => "the event is in no block".to_owned(),
+                Err(failure) if failure.refusal_code() == Some(Code::ApiPruned) => {
+                    "the event is in no block that the nodes keep".to_owned()
+                }
+                Err(failure) => return Err(failure),
+            };
             answer
                 .field("event", id.to_string())
                 .json_field("event_id", id.to_string())

@@ -236,7 +236,8 @@ fn redrive_all(
     let outcomes = block_on(async {
         redrive::find_gaps(&mut cluster.client().await?, &mut events).await?;
         let redrive_one = async |candidate: Candidate| {
-            let item = redrive::build(&mut cluster.client().await?, keys, &candidate).await?;
+            let item =
+                cluster.query(async |mut client| redrive::build(&mut client, keys, &candidate).await).await?;
             let Some(item) = item else {
                 return Ok(("not needed", "the event was already applied, or retried 5 times".to_owned()));
             };

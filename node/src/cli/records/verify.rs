@@ -3,31 +3,34 @@
 use std::fs::File;
 use std::io::Read as _;
 use std::path::{Path, PathBuf};
+use std::process::ExitCode;
 
 use clap::Args;
+use cybermesh_ingest::kafka::outcome;
 use cybermesh_keys::Fast;
-use cybermesh_proto::genesis::TrustedGenesis;
-use cybermesh_proto::limits::RECEIPT_BYTES_MAX;
-use cybermesh_proto::receipt::Receipt;
-use cybermesh_proto::wire::decode_canonical;
-use cybermesh_proto::{ChainId, Code, Refusal};
-use cybermesh_verify::{Audit, Defect, Pass, Report, SavedRecord, Scope, Topics};
+use cybermesh_proto::{ChainId, Code, Height, ItemId, Refusal};
+use cybermesh_verify::{Audit, Defect, Pass, Report, SavedRecord, Scope};
 
-use super::failure::{Exit, Failure};
-use super::files;
-use super::output::{Answer, plural};
+use super::{GENESIS_FILE, open_genesis, segments, show_progress};
+use crate::cli::failure::{Exit, Failure};
+use crate::cli::outcome::identity;
+use crate::cli::output::{Answer, plural};
 
 /// Size of one read from a file.
 const READ_BYTES: u64 = 1024 * 1024;
 
 #[derive(Args)]
-pub(super) struct Records {
-    /// Files of saved records, plus a file with the genesis: `genesis.cbor` of any node, or any receipt.
+pub(in crate::cli) struct Records {
+    /// The folder of `cybermesh records save`, or files of saved records plus a file with the genesis:
+    /// `genesis.cbor` of any node, or any receipt.
     #[arg(required = true)]
     files: Vec<PathBuf>,
     /// The genesis hash you trust: 64 hex digits.
     #[arg(long, env = "CYBERMESH_GENESIS")]
-    pub(super) genesis: String,
+    pub(in crate::cli) genesis: String,
+    /// Also print the outcome of this event, given by its id or as the file of the signed event.
+    #[arg(long, value_name = "ID")]
+    event: Option<String>,
     /// Require only this topic to be complete (repeatable).
     #[arg(long = "topic", value_name = "TOPIC")]
     topics: Vec<String>,
@@ -38,34 +41,33 @@ pub(super) struct Records {
     /// and could be forged.
     #[arg(long, requires = "part")]
     accept_unchecked: bool,
-    /// Accept certificates of past epochs.
+    /// Accept a newest certificate that belongs to a past epoch.
     #[arg(long)]
     accept_retired_keys: bool,
 }
 
-pub(super) fn check(arguments: &Records, chain: ChainId) -> Result<Answer, Failure> {
+pub(in crate::cli) fn check(arguments: &Records, chain: ChainId) -> Result<Answer, Failure> {
+    let event = arguments.event.as_deref().map(identity).transpose()?;
     let mut proofs = Vec::new();
-    let mut saved = Vec::new();
+    let mut groups = Vec::new();
+    let mut loose = Vec::new();
     for path in &arguments.files {
-        if is_text(path)? { saved.push(path) } else { proofs.push(path) }
+        if path.is_dir() {
+            proofs.push(path.join(GENESIS_FILE));
+            groups.extend(segments(path)?.into_iter().map(|segment| vec![segment]));
+        } else if is_text(path)? {
+            loose.push(path.clone());
+        } else {
+            proofs.push(path.clone());
+        }
     }
+    // Files outside an archive may divide the records in any way, so they count as one segment.
+    groups.push(loose);
     let Some(genesis) = proofs.first() else {
         let remedy = "add `genesis.cbor` from the home of a node, or any receipt of this chain";
         return Err(Failure::usage("the genesis is not among the files", remedy));
     };
-    let refused = |path: &Path| {
-        let what = format!("refused: {}", path.display());
-        move |refusal: Refusal| Failure::refused(what, refusal)
-    };
-    let bytes = files::read(genesis, RECEIPT_BYTES_MAX)?;
-    let inner = decode_canonical::<Receipt>(&bytes).map(|receipt| receipt.genesis.as_slice().to_vec());
-    let trusted = TrustedGenesis::open(&inner.unwrap_or(bytes), chain, &Fast).map_err(refused(genesis))?;
-    let topics = Topics::new(&trusted).ok_or_else(|| {
-        Failure::usage(
-            "this chain has no bus",
-            "a chain without a bus publishes no records; use `cybermesh verify receipt`",
-        )
-    })?;
+    let (trusted, topics) = open_genesis(genesis, chain)?;
     let index = |name: &String| {
         let unknown =
             || Failure::usage(format!("the chain has no topic {name}"), "use one of the `control.*` topics");
@@ -73,12 +75,58 @@ pub(super) fn check(arguments: &Records, chain: ChainId) -> Result<Answer, Failu
     };
     let named = arguments.topics.iter().map(index).collect::<Result<_, _>>()?;
     let mut audit = Audit::new(trusted, topics, Scope { topics: named, partial: arguments.part });
+    let mut found = None;
+    for files in groups {
+        // A redrive follows the rejection in the same partition, so the last outcome counts.
+        found = audit_segment(&mut audit, &files, event)?.or(found);
+    }
+    let report = audit.finish();
+    let answer = answer(&report, arguments);
+    Ok(match event {
+        Some(id) if report.defects.is_empty() => with_outcome(answer, id, found),
+        _ => answer,
+    })
+}
+
+/// Runs all passes over the files of one segment, and returns the last proven outcome of `event` in them.
+fn audit_segment(
+    audit: &mut Audit,
+    files: &[PathBuf],
+    event: Option<ItemId>,
+) -> Result<Option<(Code, Height)>, Failure> {
+    files.iter().for_each(|path| show_progress("verifying", path));
+    let mut found = None;
     for pass in Pass::ALL {
-        for path in &saved {
-            for_each_record(path, |record| audit.push(pass, record, &Fast))?.map_err(refused(path))?;
+        for path in files {
+            let read = for_each_record(path, |record| {
+                let is_searched = event.is_some() && record.topic == "control.events.v1";
+                if let Some(proven) = audit.push(pass, record, &Fast)
+                    && is_searched
+                    && let Some((id, code)) = outcome(&proven.value)
+                    && event == Some(id)
+                {
+                    found = Some((code, proven.height));
+                }
+            })?;
+            read.map_err(|refusal| Failure::refused(format!("refused: {}", path.display()), refusal))?;
         }
     }
-    Ok(answer(&audit.finish(), arguments))
+    audit.end_segment();
+    Ok(found)
+}
+
+fn with_outcome(answer: Answer, id: ItemId, found: Option<(Code, Height)>) -> Answer {
+    let answer = answer.field("event", id.to_string());
+    let Some((code, height)) = found else {
+        let answer = answer.field_as("outcome", "none in these records", serde_json::Value::Null);
+        // A failed verification keeps its own exit code.
+        return if answer.exit() == ExitCode::SUCCESS { answer.with_exit(Exit::NotFound) } else { answer };
+    };
+    answer.field("outcome", code.name()).field("meaning", code.meaning()).field_as(
+        "event height",
+        height.to_string(),
+        height.get(),
+    )
 }
 
 /// Returns whether a file contains saved records. Such a file starts with a topic name, while a genesis or

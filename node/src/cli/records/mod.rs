@@ -1,0 +1,71 @@
+//! `cybermesh records save` and `cybermesh verify records`: the archive of the `control.*` topics.
+//!
+//! An archive is a folder with the genesis and with *segments*. A segment is a file with all records of a run
+//! of heights, named after the number of its first commits record. Both commands keep one segment's outbox
+//! roots in memory, however old the archive is.
+
+mod save;
+mod verify;
+
+use std::io::IsTerminal as _;
+use std::path::{Path, PathBuf};
+
+use clap::Subcommand;
+use cybermesh_keys::Fast;
+use cybermesh_proto::ChainId;
+use cybermesh_proto::genesis::TrustedGenesis;
+use cybermesh_proto::limits::RECEIPT_BYTES_MAX;
+use cybermesh_proto::receipt::Receipt;
+use cybermesh_proto::wire::decode_canonical;
+use cybermesh_verify::Topics;
+
+pub(super) use verify::{Records, check};
+
+use super::failure::Failure;
+use super::files;
+use super::output::Answer;
+
+const GENESIS_FILE: &str = "genesis.cbor";
+const SEGMENT_EXTENSION: &str = "records";
+
+#[derive(Subcommand)]
+pub(super) enum Command {
+    /// Append the new records to an archive, which `cybermesh verify records` reads.
+    ///
+    /// Run the command well within the retention of the brokers, for example every hour. The command saves
+    /// only proven records, and may be interrupted at any time.
+    Save(save::Save),
+}
+
+pub(super) fn run(command: &Command) -> Result<Answer, Failure> {
+    match command {
+        Command::Save(arguments) => save::save(arguments),
+    }
+}
+
+/// Reads the genesis from its own file or from a receipt.
+fn open_genesis(file: &Path, chain: ChainId) -> Result<(TrustedGenesis, Topics), Failure> {
+    let bytes = files::read(file, RECEIPT_BYTES_MAX)?;
+    let inner = decode_canonical::<Receipt>(&bytes).map(|receipt| receipt.genesis.as_slice().to_vec());
+    let genesis = TrustedGenesis::open(&inner.unwrap_or(bytes), chain, &Fast)
+        .map_err(|refusal| Failure::refused(format!("refused: {}", file.display()), refusal))?;
+    let remedy = "a chain without a bus publishes no records; use `cybermesh verify receipt`";
+    let topics = Topics::new(&genesis).ok_or_else(|| Failure::usage("this chain has no bus", remedy))?;
+    Ok((genesis, topics))
+}
+
+/// Lists the segments of an archive, oldest first.
+fn segments(folder: &Path) -> Result<Vec<PathBuf>, Failure> {
+    let listed =
+        std::fs::read_dir(folder).and_then(|entries| entries.map(|entry| Ok(entry?.path())).collect());
+    let mut paths: Vec<PathBuf> = listed.map_err(|error| Failure::file(folder, &error))?;
+    paths.retain(|path| path.extension().is_some_and(|extension| extension == SEGMENT_EXTENSION));
+    paths.sort();
+    Ok(paths)
+}
+
+fn show_progress(verb: &str, file: &Path) {
+    if std::io::stderr().is_terminal() {
+        eprintln!("{verb} {}", file.display());
+    }
+}

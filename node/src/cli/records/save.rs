@@ -1,0 +1,264 @@
+//! `cybermesh records save`: copies the new records of `control.*` into an archive.
+//!
+//! **Guarantees**: the command follows the rule for consumers, so forged and repeated records never enter the
+//! archive. A segment ends at the heads of its last commits record, so the archive is complete up to a height
+//! even while the topics grow.
+//!
+//! **Crashes**: a segment gets its name after its sync, and the cursors are written last. After a crash
+//! between the two, the next run writes the same segment again.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io::{BufWriter, Write as _};
+use std::path::{Path, PathBuf};
+
+use clap::Args;
+use cybermesh_ingest::kafka::{PartitionScan, TopicPartition};
+use cybermesh_keys::Fast;
+use cybermesh_proto::commits::CommitsRecord;
+use cybermesh_proto::wire::{decode_canonical, encode_canonical};
+use cybermesh_proto::{Code, Refusal};
+use cybermesh_verify::{
+    CheckedRecord, LightClient, Partition, RecordStatus, RecordVerifier, SavedRecord, Topics,
+};
+use serde::{Deserialize, Serialize};
+
+use super::{GENESIS_FILE, SEGMENT_EXTENSION, open_genesis, segments, show_progress};
+use crate::cli::failure::Failure;
+use crate::cli::files;
+use crate::cli::nodes::{BrokerArgs, NodeArgs, block_on};
+use crate::cli::output::{Answer, plural};
+
+const CURSORS_FILE: &str = ".cursors.json";
+const UNFINISHED_FILE: &str = ".unfinished";
+/// The limit covers eight topics of 4,096 partitions.
+const CURSORS_BYTES_MAX: usize = 4 * 1024 * 1024;
+/// A gap counts as final after 100,000 later numbers. By default, a chain has no more unconfirmed records that
+/// a publisher could write too early.
+const EARLY_RECORDS_MAX: u64 = 100_000;
+
+#[derive(Args)]
+pub(in crate::cli) struct Save {
+    /// The folder of the archive. The first run creates it, and fetches the genesis from a node.
+    dir: PathBuf,
+    /// Continue behind records that the brokers no longer have. The archive then lacks these records for good.
+    #[arg(long)]
+    accept_gaps: bool,
+    /// Maximum number of heights in one file. Saving and verifying need about 200 bytes of memory for each.
+    #[arg(long, default_value_t = 100_000, value_parser = clap::value_parser!(u64).range(1..))]
+    heights_per_file: u64,
+    #[command(flatten)]
+    brokers: BrokerArgs,
+    #[command(flatten)]
+    nodes: NodeArgs,
+}
+
+/// The end of the archive in one partition.
+#[derive(Clone, Copy, Default, Serialize, Deserialize)]
+struct Cursor {
+    /// The number of the last saved record.
+    seq: u64,
+    /// The offset of that record.
+    offset: u64,
+}
+
+/// The cursors by `topic/partition`.
+type Cursors = BTreeMap<String, Cursor>;
+
+pub(super) fn save(arguments: &Save) -> Result<Answer, Failure> {
+    let cluster = arguments.nodes.find()?;
+    let scan = PartitionScan::new(&arguments.brokers.find(&cluster)?)?;
+    let folder = &arguments.dir;
+    let _lock = lock(folder)?;
+    let genesis_file = folder.join(GENESIS_FILE);
+    if !genesis_file.exists() {
+        let client = block_on(cluster.client())?;
+        files::replace(&genesis_file, &encode_canonical(client.light_client().genesis().genesis()))?;
+    }
+    let (genesis, topics) = open_genesis(&genesis_file, cluster.chain)?;
+    let cursors = read_cursors(folder)?;
+    let last = |one| (one, Some(cursors.get(&name(&topics, one)).map_or(0, |cursor| cursor.seq)));
+    let verifier = RecordVerifier::new(
+        topics.clone(),
+        LightClient::new(genesis),
+        topics.partitions().map(last),
+        usize::MAX,
+    );
+    let mut saver = Saver { arguments, scan, verifier, cursors, saved: 0, missing: 0, refused: 0 };
+    while saver.save_segment()? {}
+    let next = format!("cybermesh verify records {} --genesis {}", folder.display(), cluster.chain);
+    Ok(Answer::new(format!("saved {} in {}", plural(saver.saved, "new record"), folder.display()))
+        .json_field("records", saver.saved)
+        .field_as("missing", saver.missing.to_string(), saver.missing)
+        .field_as("unproven", saver.refused.to_string(), saver.refused)
+        .field("next", next))
+}
+
+/// Creates the folder, and excludes other runs until the returned handle is dropped.
+fn lock(folder: &Path) -> Result<File, Failure> {
+    let failed = |error| Failure::file(folder, &error);
+    let handle = fs::create_dir_all(folder).and_then(|()| File::open(folder)).map_err(failed)?;
+    let remedy = "wait until the other `records save` in this folder has ended";
+    handle.try_lock().map_err(|error| failed(error.into()).with_remedy(remedy))?;
+    Ok(handle)
+}
+
+fn read_cursors(folder: &Path) -> Result<Cursors, Failure> {
+    let file = folder.join(CURSORS_FILE);
+    if !file.exists() && segments(folder)?.is_empty() {
+        files::replace(&file, b"{}")?;
+    }
+    let cursors = files::read(&file, CURSORS_BYTES_MAX).and_then(|bytes| {
+        serde_json::from_slice(&bytes).map_err(|error| Failure::file(&file, &error.into()))
+    });
+    cursors.map_err(|failure| {
+        failure.with_remedy("restore the folder with its hidden files, or use a new folder")
+    })
+}
+
+fn name(topics: &Topics, partition: Partition) -> String {
+    format!("{}/{}", topics.name(partition.topic), partition.number)
+}
+
+/// The segment that is being written.
+struct Segment {
+    path: PathBuf,
+    file: BufWriter<File>,
+    records: u64,
+}
+
+/// The state of one run.
+struct Saver<'a> {
+    arguments: &'a Save,
+    scan: PartitionScan,
+    verifier: RecordVerifier,
+    cursors: Cursors,
+    /// The number of records in the finished segments of this run.
+    saved: u64,
+    /// The number of records in accepted gaps.
+    missing: u64,
+    /// The number of skipped records without a valid proof.
+    refused: u64,
+}
+
+impl Saver<'_> {
+    /// Writes the next segment. Returns whether the segment is full, so that another one may follow.
+    fn save_segment(&mut self) -> Result<bool, Failure> {
+        let folder = &self.arguments.dir;
+        let path = folder.join(UNFINISHED_FILE);
+        let failed = |error| Failure::file(&path, &error);
+        let file = BufWriter::new(File::create(&path).map_err(failed)?);
+        let mut segment = Segment { path: path.clone(), file, records: 0 };
+        let topics = self.verifier.topics().clone();
+        let before = self.cursor(topics.commits()).seq;
+        let full = before.saturating_add(self.arguments.heights_per_file);
+
+        self.copy(topics.epochs(), u64::MAX, &mut segment)?;
+        let Some(newest) = self.copy(topics.commits(), full, &mut segment)? else {
+            fs::remove_file(&path).map_err(failed)?;
+            return Ok(false);
+        };
+        let CommitsRecord { heads, .. } = decode_canonical(&newest.value)
+            .map_err(|refusal| Failure::refused("cannot decode a proven record", refusal))?;
+        for partition in topics.partitions() {
+            let head = partition.head(&heads);
+            self.copy(partition, head, &mut segment)?;
+            self.require(partition, head)?;
+        }
+        self.verifier.forget_heights();
+
+        let finished = folder.join(format!("{:020}.{SEGMENT_EXTENSION}", before.saturating_add(1)));
+        segment.file.flush().and_then(|()| segment.file.get_ref().sync_all()).map_err(failed)?;
+        fs::rename(&path, &finished).and_then(|()| File::open(folder)?.sync_all()).map_err(failed)?;
+        files::replace(&folder.join(CURSORS_FILE), serde_json::json!(self.cursors).to_string().as_bytes())?;
+        self.saved = self.saved.saturating_add(segment.records);
+        show_progress("saved", &finished);
+        Ok(newest.seq >= full)
+    }
+
+    /// Copies a partition up to the number `until` or to its end, and returns the last copied record.
+    fn copy(
+        &mut self,
+        partition: Partition,
+        until: u64,
+        segment: &mut Segment,
+    ) -> Result<Option<CheckedRecord>, Failure> {
+        let cursor = *self.cursor(partition);
+        if cursor.seq >= until {
+            return Ok(None);
+        }
+        let topic = self.verifier.topics().name(partition.topic).to_owned();
+        // Each run verifies all epoch changes, because each depends on the previous one.
+        let is_epochs = partition == self.verifier.topics().epochs();
+        let from = if is_epochs { 0 } else { cursor.offset };
+        self.scan.seek(TopicPartition { topic: topic.clone(), partition: partition.number }, from)?;
+        let mut last = None;
+        let mut behind_gap = None;
+        while self.cursor(partition).seq < until
+            && let Some(record) = self.scan.next_record()?
+        {
+            let value = record.value.unwrap_or_default();
+            let Some(read) = self.verifier.check(partition, record.offset, value, &Fast) else { continue };
+            match read.status {
+                RecordStatus::Next if read.seq > cursor.seq => {}
+                // An epoch change behind a gap is not proven.
+                RecordStatus::Gap { .. } if !is_epochs => {
+                    if !self.arguments.accept_gaps {
+                        if read.seq.abs_diff(*behind_gap.get_or_insert(read.seq)) > EARLY_RECORDS_MAX {
+                            break;
+                        }
+                        continue;
+                    }
+                    self.require(partition, read.seq.saturating_sub(1))?;
+                    self.verifier.skip_to(partition, read.seq);
+                }
+                RecordStatus::Refused(_) => {
+                    self.refused = self.refused.saturating_add(1);
+                    continue;
+                }
+                _ => continue,
+            }
+            let saved = SavedRecord {
+                topic: topic.clone(),
+                partition: partition.number,
+                offset: read.offset,
+                value: read.value.clone(),
+            };
+            segment
+                .file
+                .write_all(&saved.to_bytes())
+                .map_err(|error| Failure::file(&segment.path, &error))?;
+            segment.records = segment.records.saturating_add(1);
+            *self.cursor(partition) = Cursor { seq: read.seq, offset: read.offset };
+            last = Some(read);
+            // A Byzantine publisher may write a record too early, which is no gap.
+            behind_gap = None;
+        }
+        if let Some(seq) = behind_gap {
+            self.require(partition, seq.saturating_sub(1))?;
+        }
+        Ok(last)
+    }
+
+    /// Fails unless a partition is saved up to the number `seq`, or the user accepts the gap.
+    fn require(&mut self, partition: Partition, seq: u64) -> Result<(), Failure> {
+        let saved = self.cursor(partition).seq;
+        if saved >= seq {
+            return Ok(());
+        }
+        if !self.arguments.accept_gaps {
+            let what = format!("the brokers lack records of {}", name(self.verifier.topics(), partition));
+            let note = format!("numbers {} to {seq} are missing", saved.saturating_add(1));
+            let remedy = "run the command again; if the brokers have deleted the records, add --accept-gaps";
+            return Err(Failure::refused(what, Refusal::new(Code::RecordMissing, note)).with_remedy(remedy));
+        }
+        self.missing = self.missing.saturating_add(seq.saturating_sub(saved));
+        self.cursor(partition).seq = seq;
+        self.verifier.skip_to(partition, seq);
+        Ok(())
+    }
+
+    fn cursor(&mut self, partition: Partition) -> &mut Cursor {
+        self.cursors.entry(name(self.verifier.topics(), partition)).or_default()
+    }
+}

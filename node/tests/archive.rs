@@ -1,0 +1,254 @@
+//! Tests the access to old data: the answers of a pruned node, and the archive of saved records.
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::indexing_slicing, missing_docs)]
+
+mod common;
+mod test_node;
+
+use std::fs;
+use std::io::{Read as _, Write as _};
+use std::net::{SocketAddr, TcpStream};
+use std::path::{Path, PathBuf};
+
+use cybermesh::api::{ApiSettings, http};
+use cybermesh::client::Endpoints;
+use cybermesh_executor::view::View as _;
+use cybermesh_fixtures::bus::{Bus, TopicRecord};
+use cybermesh_ingest::kafka::{Connection, EmbeddedBroker, TopicSpec, Writer};
+use cybermesh_ingest::relay::OutboundRecord;
+use cybermesh_proto::Height;
+use cybermesh_proto::wire::encode_canonical;
+use cybermesh_state::StateError;
+use cybermesh_verify::Partition;
+use serde_json::Value;
+use tempfile::TempDir;
+use test_node::{Node, endpoint_at, serve_grpc};
+
+/// Runs a command, and returns its exit code with its answer or error.
+fn cli(folder: &Path, arguments: &[&str]) -> (i32, Value) {
+    let home = [("CYBERMESH_HOME", folder.to_str().unwrap())];
+    let output = common::run(folder, &[&["--output", "json"], arguments].concat(), &home);
+    let text =
+        String::from_utf8(if output.stdout.is_empty() { output.stderr } else { output.stdout }).unwrap();
+    (output.status.code().unwrap(), serde_json::from_str(&text).expect(&text))
+}
+
+fn get(address: SocketAddr, path: &str) -> (u16, String) {
+    let mut socket = TcpStream::connect(address).unwrap();
+    socket.write_all(format!("GET {path} HTTP/1.0\r\nHost: localhost\r\n\r\n").as_bytes()).unwrap();
+    let mut answer = String::new();
+    socket.read_to_string(&mut answer).unwrap();
+    (answer[9..12].parse().unwrap(), answer)
+}
+
+/// Returns a node that has decided event n at height n, up to height 8.
+fn node_with_events() -> Node {
+    let mut node = Node::new();
+    for seq in 1..=8 {
+        node.decide(vec![node.event(seq)]);
+    }
+    node
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn pruned_data_gives_410_with_the_oldest_height_and_its_time() {
+    let mut node = node_with_events();
+    node.prune(6, 4);
+    let listener =
+        http::bind(&ApiSettings { listen: "127.0.0.1:0".parse().unwrap(), tls: None }).await.unwrap();
+    let address = listener.address();
+    tokio::spawn(http::serve(node.engine.clone(), listener, std::future::pending()));
+    let event = |seq| format!("/v1/events/{}", node.event(seq).identity().unwrap());
+    let search = "/v1/events?kind=ip&value=203.0.113.7";
+    for (path, oldest) in [
+        (event(3).as_str(), 4),
+        ("/v1/blocks/3", 4),
+        ("/v1/decisions/1", node.engine.state.oldest_decision().get()),
+        ("/v1/events/stream?after=2-0", 4),
+        (&format!("{search}&from=2-0"), 4),
+        ("/v1/state/parameters?height=5", 6),
+        ("/v1/rules?height=5", 6),
+    ] {
+        let (status, answer) = get(address, path);
+        assert_eq!(status, 410, "{path}: {answer}");
+        // The genesis has a full minute as its time, and each height takes a second.
+        let named =
+            answer.contains(&format!("kept height is {oldest} (")) && answer.contains(&format!(":0{oldest}"));
+        assert!(named && answer.contains("api.pruned"), "{path}: {answer}");
+    }
+    for path in [&format!("{}?receipt=true", event(4)), "/v1/blocks/4", "/v1/rules?height=6", search] {
+        assert_eq!(get(address, path).0, 200, "{path}");
+    }
+    assert_eq!(get(address, &format!("{}?wait_ms=1", event(9))).0, 404, "a new event is not gone");
+}
+
+#[test]
+fn read_that_meets_pruning_midway_is_not_fatal() {
+    let mut node = node_with_events();
+    let state = node.engine.state.clone();
+    let view = state.at(Height::new(5)).unwrap();
+    node.prune(6, 4);
+    for error in [view.get(&[1]).unwrap_err(), view.first(&[0], &[255]).unwrap_err()] {
+        assert_eq!(
+            StateError::from(error),
+            StateError::Pruned { height: Height::new(5), oldest: Height::new(6) }
+        );
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn commands_ask_the_next_node_for_pruned_data() {
+    let (mut first, mut second) = (node_with_events(), node_with_events());
+    first.prune(6, 4);
+    let (one, _stop_one) = serve_grpc(first.engine.clone()).await;
+    let (other, _stop_other) = serve_grpc(second.engine.clone()).await;
+    let folder = TempDir::new().unwrap();
+    let endpoints =
+        Endpoints { genesis: first.chain_id(), nodes: vec![one, other], brokers: Vec::new(), tls: None };
+    endpoints.write(folder.path()).unwrap();
+    let id = first.event(1).identity().unwrap().to_string();
+    let commands: [&[&str]; 4] = [
+        &["event", "why", &id],
+        &["receipt", &id, "--out", "event.cmr"],
+        &["block", "1"],
+        &["state", "get", "parameters", "--at-height", "1"],
+    ];
+    for command in commands {
+        let (exit, answer) = cli(folder.path(), command);
+        assert_eq!(exit, 0, "{command:?}: {answer}");
+    }
+    second.prune(2, 2);
+    for command in commands {
+        let (exit, error) = cli(folder.path(), command);
+        assert_eq!((exit, error["code"].as_str()), (5, Some("api.pruned")), "{command:?}");
+    }
+}
+
+#[test]
+fn each_decision_names_the_previous_decision_with_records() {
+    let mut node = Node::new();
+    let mut previous = node.chain_id().0;
+    for (seq, sends) in (1..).zip([false, true, true, false, false, true, false]) {
+        let decision = node.decide(if sends { vec![node.event(seq)] } else { Vec::new() });
+        assert_eq!((decision.outbox.previous.0, decision.outbox.count.get() > 0), (previous, sends));
+        if sends {
+            previous = decision.hash().0;
+        }
+    }
+}
+
+/// An archive with a broker. Each height of a [`Bus`] has four records, and the commits record is the first.
+struct Archive {
+    home: TempDir,
+    chain: String,
+    writer: Writer,
+    _broker: EmbeddedBroker,
+}
+
+impl Archive {
+    fn new(bus: &Bus) -> Self {
+        let (home, broker) = (TempDir::new().unwrap(), EmbeddedBroker::start().unwrap());
+        let genesis = &bus.chain.genesis;
+        for topic in genesis.genesis().topics.iter() {
+            let name = topic.topic.as_str().to_owned();
+            let spec = TopicSpec {
+                name,
+                partitions: topic.partitions,
+                exact_partitions: true,
+                retain_forever: true,
+            };
+            broker.create(&[spec]).unwrap();
+        }
+        let (nodes, brokers) = (vec![endpoint_at("127.0.0.1:1")], vec![broker.address()]);
+        Endpoints { genesis: genesis.chain(), nodes, brokers, tls: None }.write(home.path()).unwrap();
+        fs::create_dir(home.path().join("archive")).unwrap();
+        fs::write(home.path().join("archive/genesis.cbor"), encode_canonical(genesis.genesis())).unwrap();
+        let connection =
+            Connection { bootstrap: broker.address(), properties: Default::default(), embedded: true };
+        let writer = Writer::non_transactional(&connection).unwrap();
+        Self { home, chain: genesis.chain().to_string(), writer, _broker: broker }
+    }
+
+    fn publish(&self, records: &[TopicRecord]) {
+        let outbound = |one: &TopicRecord| {
+            let partition = Partition { topic: 0, number: one.partition };
+            (
+                one.topic.to_owned(),
+                OutboundRecord { partition, seq: 0, key: Vec::new(), value: one.value.clone() },
+            )
+        };
+        self.writer.publish(&records.iter().map(outbound).collect::<Vec<_>>()).unwrap();
+    }
+
+    fn file(&self, name: &str) -> PathBuf {
+        self.home.path().join("archive").join(name)
+    }
+
+    fn save(&self, more: &[&str]) -> Value {
+        cli(self.home.path(), &[&["records", "save", "archive", "--heights-per-file", "2"], more].concat()).1
+    }
+
+    fn verify(&self, more: &[&str]) -> (i32, Value) {
+        cli(self.home.path(), &[&["verify", "records", "archive", "--genesis", &self.chain], more].concat())
+    }
+}
+
+#[test]
+fn archive_grows_and_verifies_after_two_replacements_of_all_validators() {
+    let bus = Bus::new(3, 2);
+    let archive = Archive::new(&bus);
+    archive.publish(&bus.published[..12]);
+    assert_eq!(archive.save(&[])["records"], 12);
+    assert_eq!(archive.save(&[])["records"], 0);
+    archive.publish(&bus.published[12..]);
+    assert_eq!(archive.save(&[])["records"], 10);
+
+    let (exit, answer) = archive.verify(&["--event", &format!("{:064x}", 3)]);
+    assert_eq!((exit, answer["result"].as_str()), (0, Some("verified: 22 records up to height 7")));
+    assert_eq!(
+        (answer["outcome"].as_str(), answer["event_height"].as_u64()),
+        (Some("event.applied"), Some(2))
+    );
+    assert_eq!(archive.verify(&["--event", &format!("{:064x}", 99)]).0, 5);
+
+    fs::remove_file(archive.file(&format!("{:020}.records", 3))).unwrap();
+    let (exit, answer) = archive.verify(&[]);
+    assert_eq!((exit, answer["findings"][0]["code"].as_str()), (6, Some("record.missing")));
+}
+
+#[test]
+fn forged_early_and_repeated_records_stay_out_of_the_archive() {
+    let bus = Bus::new(2, 0);
+    let archive = Archive::new(&bus);
+    let (first, second) = bus.published.split_at(4);
+    let forged = [TopicRecord { value: vec![1, 2, 3], ..first[1].clone() }];
+    archive.publish(&[&forged[..], second, first, first, second].concat());
+    assert_eq!(archive.save(&[])["records"], 8);
+    assert_eq!(archive.verify(&[]).0, 0);
+}
+
+#[test]
+fn interrupted_save_neither_loses_nor_repeats_records() {
+    let bus = Bus::new(3, 0);
+    let archive = Archive::new(&bus);
+    archive.publish(&bus.published[..3]);
+    assert_eq!(archive.save(&[])["code"], "record.missing", "the height is not complete");
+    let cursors = fs::read(archive.file(".cursors.json")).unwrap();
+    archive.publish(&bus.published[3..4]);
+    assert_eq!(archive.save(&[])["records"], 4);
+    // A crash between the segment and the cursors leaves the old cursors.
+    fs::write(archive.file(".cursors.json"), cursors).unwrap();
+    archive.publish(&bus.published[4..]);
+    assert_eq!(archive.save(&[])["records"], 12);
+    assert_eq!(archive.verify(&[]).1["result"], "verified: 12 records up to height 3");
+}
+
+#[test]
+fn expired_records_stop_the_save_until_the_gap_is_accepted() {
+    let bus = Bus::new(3, 0);
+    let archive = Archive::new(&bus);
+    archive.publish(&bus.published[4..]);
+    assert_eq!(archive.save(&[])["code"], "record.missing");
+    let saved = archive.save(&["--accept-gaps"]);
+    assert_eq!((saved["records"].as_u64(), saved["missing"].as_u64()), (Some(8), Some(4)));
+    assert_eq!((archive.verify(&[]).0, archive.verify(&["--part"]).0), (6, 0));
+}
