@@ -102,6 +102,10 @@ const PLANTED: &[(Fault, &str, u64, &str)] = &[
     (Fault::DiskQuotaIgnored, "byz-disk-filler", 2, "disk-usage-is-bounded"),
     (Fault::DecidedBatchesChecked, "batches-expire", 2, "decided-batches-skip-the-check"),
     (Fault::DecidedBatchesDeleted, "byz-disk-filler", 2, "ordered-batches-stay-on-disk"),
+    (Fault::OnePeerForcesSnapshot, "byz-snapshot-liar", 3, "no-snapshot-without-cause"),
+    (Fault::TrickleDelaysSnapshot, "byz-snapshot-liar", 1, "run-completes"),
+    (Fault::SnapshotPartUnverified, "byz-snapshot-liar", 3, "snapshots-equal-the-state"),
+    (Fault::PruneIgnoresConsensus, "pruned-restarts", 2, "no-honest-node-is-accused"),
     (Fault::SeqUsedAgain, "twins-drawn", 5, "effects-happen-once"),
 ];
 

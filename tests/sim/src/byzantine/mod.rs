@@ -21,6 +21,7 @@ mod observed;
 mod recovery_abuser;
 mod selective;
 mod silent;
+mod snapshot_liar;
 mod spammer;
 mod split_brain;
 mod stale_qc;
@@ -63,6 +64,7 @@ pub const BEHAVIOURS: &[(&str, Constructor)] = &[
     ("disk-filler", || Box::<disk_filler::DiskFiller>::default()),
     ("stuffer", || Box::<stuffer::Stuffer>::default()),
     ("number-jumper", || Box::<number_jumper::NumberJumper>::default()),
+    ("snapshot-liar", || Box::<snapshot_liar::SnapshotLiar>::default()),
     ("split-brain", || Box::<split_brain::SplitBrain>::default()),
 ];
 

@@ -27,6 +27,8 @@ pub struct Disks {
     pub state: StateStore,
     /// Whether a store was lost while the record was kept.
     pub lost_store: bool,
+    /// Whether a store was lost, and no snapshot has replaced the state store since.
+    pub damaged: bool,
 }
 
 impl Disks {
@@ -55,6 +57,7 @@ impl Disks {
         if everything || storage == Storage::State {
             self.state = StateStore::default();
         }
+        self.damaged |= storage != Storage::Record;
         // The flag stays set until the core reports that it has recovered.
         self.lost_store =
             !everything && (self.lost_store || matches!(storage, Storage::Payload | Storage::State));

@@ -1,4 +1,4 @@
-//! The simulated payload store, which contains blocks and batches. A run never prunes ordered payload.
+//! The simulated payload store, which contains blocks and batches.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use cybermesh_fixtures::rng::Rng;
 use cybermesh_proto::consensus::Block;
-use cybermesh_proto::{BatchId, BlockId};
+use cybermesh_proto::{BatchId, BlockId, Height};
 
 use crate::net::Packet;
 
@@ -17,8 +17,10 @@ pub enum PayloadWrite {
     Block(BlockId, Arc<Block>),
     /// An encoded batch.
     Batch(BatchId, Rc<Packet>),
-    /// The deletion of expired batches.
+    /// The deletion of expired or pruned batches.
     DeleteBatches(Vec<BatchId>),
+    /// The deletion of the blocks below a height.
+    DeleteBlocksBelow(Height),
 }
 
 /// The synced blocks and batches, and the log of unsynced writes.
@@ -46,6 +48,9 @@ impl PayloadStore {
         match write {
             PayloadWrite::Block(id, block) => drop(self.blocks.insert(id, block)),
             PayloadWrite::Batch(id, batch) => drop(self.batches.insert(id, batch)),
+            PayloadWrite::DeleteBlocksBelow(floor) => {
+                self.blocks.retain(|_, block| block.header.height >= floor)
+            }
             PayloadWrite::DeleteBatches(ids) => ids.iter().for_each(|id| drop(self.batches.remove(id))),
         }
     }
@@ -79,6 +84,13 @@ impl PayloadStore {
     /// All blocks on disk.
     pub fn blocks(&self) -> impl Iterator<Item = &Arc<Block>> {
         self.blocks.values()
+    }
+
+    /// The batches on disk whose registry height is below `floor`.
+    #[must_use]
+    pub fn batches_below(&self, floor: Height) -> Vec<BatchId> {
+        let is_below = |packet: &Packet| packet.batch().is_some_and(|batch| batch.header.reg < floor);
+        self.batches().filter(|(_, packet)| is_below(packet)).map(|(id, _)| *id).collect()
     }
 
     /// All batches on disk.

@@ -1,13 +1,16 @@
-//! The state store: one synced write batch for each applied height, and the certificates.
+//! The state store: one synced write batch for each applied height, the certificates, and the floors.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
 use std::sync::Arc;
 
 use cybermesh_consensus::Generation;
+use cybermesh_consensus::retention::Floors;
 use cybermesh_fixtures::rng::Rng;
-use cybermesh_proto::Height;
 use cybermesh_proto::consensus::{Attestation, Block, Decision, DecisionCertificate, EpochChange};
+use cybermesh_proto::snapshot::PastBlock;
+use cybermesh_proto::{Epoch, Height};
+use cybermesh_verify::VerifiedHead;
 
 use crate::ledger::Executed;
 
@@ -42,17 +45,45 @@ pub enum StateWrite {
     Applied(Rc<Applied>),
     /// A certificate.
     StoredCertificate(Rc<StoredCertificate>),
+    /// New floors, with the deletion of the heights below them.
+    Floors(Floors),
 }
 
 /// The synced results and certificates, and the log of unsynced writes.
 #[derive(Clone, Debug, Default)]
 pub struct StateStore {
+    head: Option<Rc<Executed>>,
+    synced_generation: Generation,
+    floors: Floors,
+    past: BTreeMap<Height, PastBlock>,
+    epoch_changes: BTreeMap<Epoch, EpochChange>,
     applied: BTreeMap<Height, Rc<Applied>>,
     certified: BTreeMap<Height, Rc<StoredCertificate>>,
     pending: VecDeque<StateWrite>,
 }
 
 impl StateStore {
+    /// Creates a store that contains only the head of a snapshot and the result that its rows restore.
+    #[must_use]
+    pub fn from_snapshot(head: &VerifiedHead, executed: Rc<Executed>, synced_generation: Generation) -> Self {
+        let decision = head.decision().clone();
+        let height = decision.height;
+        let epoch_changes: BTreeMap<_, _> =
+            head.epoch_changes().iter().map(|change| (change.decision.epoch, change.clone())).collect();
+        let epoch_change = epoch_changes.get(&decision.epoch).cloned();
+        let certificate =
+            StoredCertificate { decision, certificate: head.head().certificate.clone(), epoch_change };
+        Self {
+            head: Some(executed),
+            synced_generation,
+            floors: Floors { blocks: height, events: height },
+            past: head.blocks().iter().map(|block| (block.header.height, block.clone())).collect(),
+            epoch_changes,
+            certified: BTreeMap::from([(height, Rc::new(certificate))]),
+            ..Self::default()
+        }
+    }
+
     /// Appends a write to the log.
     pub fn write(&mut self, write: StateWrite) {
         self.pending.push_back(write);
@@ -68,10 +99,27 @@ impl StateStore {
     fn apply(&mut self, write: StateWrite) {
         match write {
             StateWrite::Applied(applied) => {
-                drop(self.applied.insert(applied.block.header.height, applied));
+                let header = applied.block.header.clone();
+                let height = header.height;
+                let decision = applied.executed.execution.decision.clone();
+                self.past
+                    .insert(height, PastBlock { decision, header, batches: applied.block.batches.clone() });
+                self.head = Some(Rc::clone(&applied.executed));
+                self.synced_generation = applied.synced_generation;
+                self.applied.insert(height, applied);
             }
             StateWrite::StoredCertificate(certified) => {
-                drop(self.certified.insert(certified.decision.height, certified));
+                if let Some(epoch_change) = &certified.epoch_change {
+                    self.epoch_changes.insert(certified.decision.epoch, epoch_change.clone());
+                }
+                self.certified.insert(certified.decision.height, certified);
+            }
+            StateWrite::Floors(Floors { blocks, events }) => {
+                self.floors =
+                    Floors { blocks: blocks.max(self.floors.blocks), events: events.max(self.floors.events) };
+                self.applied = self.applied.split_off(&blocks);
+                self.certified = self.certified.split_off(&blocks);
+                self.past = self.past.split_off(&events);
             }
         }
     }
@@ -84,7 +132,25 @@ impl StateStore {
         count as u64
     }
 
-    /// The newest applied height.
+    /// The newest result, which comes from execution or from a snapshot.
+    #[must_use]
+    pub const fn head(&self) -> Option<&Rc<Executed>> {
+        self.head.as_ref()
+    }
+
+    /// The oldest kept height of each window.
+    #[must_use]
+    pub const fn floors(&self) -> Floors {
+        self.floors
+    }
+
+    /// The decisions, headers and batch references of the events window, or of the snapshot's head.
+    #[must_use]
+    pub const fn past(&self) -> &BTreeMap<Height, PastBlock> {
+        &self.past
+    }
+
+    /// The newest height that this node applied itself.
     #[must_use]
     pub fn newest(&self) -> Option<&Rc<Applied>> {
         self.applied.last_key_value().map(|(_, applied)| applied)
@@ -96,7 +162,7 @@ impl StateStore {
         self.applied.get(&height)
     }
 
-    /// All applied heights.
+    /// The heights of the blocks window that this node applied itself.
     pub fn all_applied(&self) -> impl Iterator<Item = &Rc<Applied>> {
         self.applied.values()
     }
@@ -115,12 +181,18 @@ impl StateStore {
 
     /// The epoch changes, oldest first.
     pub fn epoch_changes(&self) -> impl Iterator<Item = &EpochChange> {
-        self.certified.values().filter_map(|certified| certified.epoch_change.as_ref())
+        self.epoch_changes.values()
+    }
+
+    /// The epoch change that ended an epoch.
+    #[must_use]
+    pub fn epoch_change(&self, epoch: Epoch) -> Option<&EpochChange> {
+        self.epoch_changes.get(&epoch)
     }
 
     /// The newest generation of the safety record that this store knows to have been on disk.
     #[must_use]
     pub fn synced_generation(&self) -> Generation {
-        self.newest().map_or(Generation::default(), |applied| applied.synced_generation)
+        self.synced_generation
     }
 }

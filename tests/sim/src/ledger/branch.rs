@@ -9,7 +9,9 @@ use cybermesh_executor::genesis::GenesisState;
 use cybermesh_executor::memory::MemoryStore;
 use cybermesh_executor::tree::TreeUpdate;
 use cybermesh_executor::view::ViewError;
-use cybermesh_proto::{DecisionHash, Height};
+use cybermesh_proto::merkle::leaf_hash;
+use cybermesh_proto::snapshot::TiledLog;
+use cybermesh_proto::{DecisionHash, Digest, Height};
 
 /// A store with its history. A different result at an old height starts a new branch.
 pub(super) struct Branch {
@@ -22,6 +24,7 @@ struct Step {
     decision: DecisionHash,
     writes: Writes,
     tree: TreeUpdate,
+    audit_leaves: Vec<Vec<u8>>,
 }
 
 /// Returns a branch whose tip is this height, forking the given branch if necessary.
@@ -40,7 +43,7 @@ impl Branch {
     pub(super) fn new(first: &GenesisState) -> Self {
         let mut branch = Self { store: MemoryStore::default(), steps: Vec::new() };
         branch
-            .grow(first.parent.decision, first.writes.clone(), first.tree.clone())
+            .grow(first.parent.decision, first.writes.clone(), first.tree.clone(), Vec::new())
             .expect("height 0 comes first");
         branch
     }
@@ -55,13 +58,25 @@ impl Branch {
         decision: DecisionHash,
         writes: Writes,
         tree: TreeUpdate,
+        audit_leaves: Vec<Vec<u8>>,
     ) -> Result<(), ViewError> {
-        self.take(&Rc::new(Step { decision, writes, tree }))
+        self.take(&Rc::new(Step { decision, writes, tree, audit_leaves }))
     }
 
     /// The decision of a height.
     pub(super) fn decision(&self, height: Height) -> Option<DecisionHash> {
         self.steps.get(usize::try_from(height.get()).ok()?).map(|step| step.decision)
+    }
+
+    /// Returns all leaf hashes of a log.
+    pub(super) fn leaves(&self, log: TiledLog) -> Vec<Digest> {
+        let steps = self.steps.iter();
+        match log {
+            TiledLog::History => steps.map(|step| leaf_hash(step.decision.0.as_bytes())).collect(),
+            TiledLog::Audit => {
+                steps.flat_map(|step| &step.audit_leaves).map(|leaf| leaf_hash(leaf)).collect()
+            }
+        }
     }
 
     fn take(&mut self, step: &Rc<Step>) -> Result<(), ViewError> {

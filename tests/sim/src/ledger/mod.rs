@@ -5,13 +5,14 @@
 
 mod branch;
 mod registry;
+mod snapshot;
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use cybermesh_consensus::{Execution, Quarantine};
-use cybermesh_executor::applied::{Applied, DecidedItem};
+use cybermesh_executor::applied::{Applied, DecidedItem, Quarantined};
 use cybermesh_executor::block::{DecodedBatch, Parent, apply};
 use cybermesh_executor::chain::Chain;
 use cybermesh_executor::genesis::GenesisState;
@@ -119,7 +120,8 @@ impl Ledger {
         signatures: &dyn SignatureCheck,
     ) -> Result<Rc<Executed>, ViewError> {
         let payload = batches.iter().map(|batch| batch.header.clone()).collect();
-        let refused = |refusal| ViewError(format!("a decided batch contains an invalid item: {refusal}"));
+        let refused =
+            |refusal| ViewError::Fault(format!("a decided batch contains an invalid item: {refusal}"));
         let ready =
             batches.into_iter().map(DecodedBatch::new).collect::<Result<Vec<_>, _>>().map_err(refused)?;
         let branch = branch::at(&before.branch, before.height())?;
@@ -128,7 +130,7 @@ impl Ledger {
         let execution = execution(&applied);
         let epoch = if applied.next.is_some() { before.epoch.next() } else { before.epoch };
         let parent = Parent::of(&applied.decision);
-        branch.borrow_mut().grow(parent.decision, applied.writes, applied.tree)?;
+        branch.borrow_mut().grow(parent.decision, applied.writes, applied.tree, applied.audit_leaves)?;
         let executed = Rc::new(Executed {
             execution,
             state: Rc::new(State { branch, parent, epoch }),
@@ -156,13 +158,14 @@ impl Executed {
 }
 
 fn execution(applied: &Applied) -> Execution {
-    let quarantines = applied.quarantines.iter();
     Execution {
         decision: applied.decision.clone(),
         next: applied.next.clone(),
-        quarantines: quarantines
-            .map(|one| Quarantine { validator: one.validator, begin: one.begin, end: one.end })
-            .collect(),
+        quarantines: quarantines(&applied.quarantines),
         due: applied.due,
     }
+}
+
+fn quarantines(all: &[Quarantined]) -> Vec<Quarantine> {
+    all.iter().map(|one| Quarantine { validator: one.validator, begin: one.begin, end: one.end }).collect()
 }

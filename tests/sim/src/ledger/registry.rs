@@ -47,7 +47,7 @@ impl<'a> StateRegistry<'a> {
 }
 
 fn unreadable(error: ViewError) -> Unreadable {
-    Unreadable(error.0)
+    Unreadable(error.to_string())
 }
 
 impl Registry for StateRegistry<'_> {

@@ -21,6 +21,8 @@ pub(super) fn input(input: &Input) -> String {
         | Input::Timer(_)
         | Input::FutureEpoch(_)
         | Input::TimeoutAck(..)
+        | Input::Pruned(_)
+        | Input::PeerPruned(..)
         | Input::Reconnected(_)
         | Input::Persisted(_)
         | Input::PayloadAvailable(_)
@@ -153,6 +155,7 @@ pub(super) fn effect(effect: &Effect) -> String {
         Effect::Schedule(..)
         | Effect::Certified(_)
         | Effect::Recovered
+        | Effect::NeedSnapshot(_)
         | Effect::ServeEpochChange(..)
         | Effect::Misbehaved(..)
         | Effect::Alarm(_)
@@ -174,6 +177,7 @@ fn describe_outbound(outbound: &Outbound) -> String {
                 statement.view, statement.hqc_view, one.high_qc.view
             )
         }
+        Outbound::Pruned(floor) => format!("pruned up to h{floor}"),
         Outbound::TimeoutAck(epoch, view) => format!("acknowledged e{epoch} v{view}"),
         Outbound::Attestation(one) => format!("attestation h{}", one.statement.height),
         Outbound::Heartbeat(one) => format!("heartbeat v{}", one.statement.view),

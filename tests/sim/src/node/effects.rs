@@ -82,11 +82,16 @@ impl Node {
                 self.process.certified = self.process.certified.max(height);
                 self.feed_mempool(env, BatchInput::Certified(height));
                 env.checker.certified(self.number, height);
+                self.prune(env, height);
                 if let Some(meter) = &mut env.meter {
                     meter.certified(self.number, height, env.now);
                 }
             }
             Effect::EnteredEpoch(committee) => self.entered(env, &committee),
+            Effect::NeedSnapshot(applied) => {
+                env.checker.needs_snapshot(self.number, applied);
+                self.begin_join(env);
+            }
             Effect::Recovered => self.disks.lost_store = false,
             Effect::ServeEpochChange(peer, epoch) => self.serve_epoch_change(env, peer, epoch),
             Effect::Evidence(evidence) => {
@@ -266,6 +271,7 @@ impl Node {
             Work::Check(batch) => self.check_batch(env, batch),
             Work::Reload(id) => self.reload_batch(env, id),
             Work::Poll => self.poll_mempool(env),
+            Work::JoinTick => self.tick_join(env),
         }
     }
 
@@ -283,12 +289,13 @@ impl Node {
         match self.disks.payload.sync() {
             Some(PayloadWrite::Block(id, _)) => self.feed(env, Input::Stored(id)),
             Some(PayloadWrite::Batch(id, _)) => self.feed_mempool(env, BatchInput::Written(id)),
-            Some(PayloadWrite::DeleteBatches(_)) | None => {}
+            Some(PayloadWrite::DeleteBatches(_) | PayloadWrite::DeleteBlocksBelow(_)) | None => {}
         }
     }
 
     fn state_synced(&mut self, env: &mut Env) {
         match self.disks.state.sync() {
+            Some(StateWrite::Floors(_)) => self.reclaim(env),
             Some(StateWrite::Applied(applied)) => self.applied(env, &applied),
             Some(StateWrite::StoredCertificate(certified)) => {
                 self.feed(env, Input::CertificateStored(certified.decision.height));

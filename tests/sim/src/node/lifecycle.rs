@@ -4,16 +4,16 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use cybermesh_consensus::{Core, Start};
-use cybermesh_proto::DecisionHash;
 use cybermesh_proto::consensus::{Block, Header};
 use cybermesh_proto::wire::Fixed;
 
 use super::behaviour::Context;
 use super::{Node, Process};
+use crate::ledger::Executed;
 use crate::world::{Env, Event};
 
-/// A killed process restarts after 5 ms.
-const KILLED_US: u64 = 5_000;
+/// A process restarts 5 ms after a kill or a finished join.
+pub(super) const RESTART_US: u64 = 5_000;
 
 impl Node {
     /// Starts the process from its disks.
@@ -32,9 +32,7 @@ impl Node {
             );
         }
         let start = self.recover(env);
-        let newest = self.disks.state.newest();
-        let state = newest.map_or_else(|| env.ledger.first(), |applied| &applied.executed.state);
-        let state = Rc::clone(state);
+        let state = Rc::clone(self.applied_state(env));
         self.process.applied = state.height();
         self.process.certified =
             self.disks.state.newest_certified().map_or_else(Default::default, |one| one.decision.height);
@@ -52,6 +50,10 @@ impl Node {
         let (core, effects) = Core::start(start);
         self.core = Some(core);
         self.perform_all(env, effects);
+        self.reclaim(env);
+        if self.disks.damaged && self.is_up() {
+            self.begin_join(env);
+        }
         let others: Vec<u32> =
             env.running.values().flatten().copied().filter(|one| *one != self.number).collect();
         for other in others {
@@ -93,7 +95,7 @@ impl Node {
         self.process = Process::default();
         env.checker.stopped(self.number);
         self.cut_at_write = Some(down_us);
-        env.after(KILLED_US, Event::Start(self.number));
+        env.after(RESTART_US, Event::Start(self.number));
         true
     }
 }
@@ -129,31 +131,20 @@ impl Node {
 
     fn read_epochs(&mut self, env: &mut Env, start: &mut Start) {
         self.process.committees.learn(env.interner.intern(&start.committee));
-        for applied in self.disks.state.all_applied() {
-            let execution = &applied.executed.execution;
-            let Some(next) = &execution.next else {
-                continue;
-            };
-            let certified = self.disks.state.certified(execution.decision.height);
-            if certified.is_none_or(|one| one.epoch_change.is_none()) {
-                start.next = Some(next.clone());
-                break;
-            }
-            start.committee = start.committee.after(&execution.decision, next.clone());
+        for change in self.disks.state.epoch_changes() {
+            start.committee = start.committee.after(&change.decision, change.next.clone());
             self.process.committees.learn(env.interner.intern(&start.committee));
         }
     }
 
     fn read_state(&self, start: &mut Start) {
         let state = &self.disks.state;
-        for applied in state.all_applied() {
-            let decision = &applied.executed.execution.decision;
-            start.decisions.push((decision.height, DecisionHash(decision.hash().0)));
-        }
-        if let Some(newest) = state.newest() {
-            start.applied = newest.block.header.clone();
-            start.quarantines = newest.executed.execution.quarantines.clone();
-            start.due = newest.executed.execution.due;
+        start.decisions.extend(state.past().iter().map(|(height, block)| (*height, block.decision.hash())));
+        if let Some(Executed { execution, .. }) = state.head().map(Rc::as_ref) {
+            start.applied = state.past()[&execution.decision.height].header.clone();
+            start.next = execution.next.clone().filter(|_| execution.decision.epoch == start.committee.epoch);
+            start.quarantines = execution.quarantines.clone();
+            start.due = execution.due;
         }
         if let Some(certified) = state.newest_certified() {
             start.certified = Some(Box::new((certified.decision.clone(), certified.certificate.clone())));
@@ -168,7 +159,7 @@ impl Node {
     /// Returns this epoch's headers from the last 11 windows, and the newest header before them.
     fn past(&self, start: &Start) -> Vec<Header> {
         let epoch = start.committee.epoch;
-        let all = self.disks.state.all_applied().map(|applied| &applied.block.header);
+        let all = self.disks.state.past().values().map(|block| &block.header);
         let of_epoch: Vec<&Header> = all.filter(|header| header.epoch == epoch).collect();
         let length = 2 * start.committee.set.n() as u64;
         let newest = of_epoch.last().map_or(0, |header| header.view.get() / length);

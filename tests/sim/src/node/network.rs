@@ -6,10 +6,11 @@ use std::rc::Rc;
 
 use cybermesh_consensus::codec::{Inbound, encode};
 use cybermesh_consensus::{Input, Message, Outbound, Peer, Recipient, Timer};
+use cybermesh_join::Input as JoinInput;
 use cybermesh_mempool::Input as BatchInput;
 use cybermesh_proto::consensus::{Block, BlocksResponse, Branch, CatchUpResponse};
 use cybermesh_proto::limits::RESPONSE_BLOCKS_MAX;
-use cybermesh_proto::wire::{List, encode_canonical};
+use cybermesh_proto::wire::{Fixed, List, encode_canonical};
 use cybermesh_proto::{BatchId, Digest, Epoch, ValidatorIndex, View};
 
 use super::Node;
@@ -32,6 +33,17 @@ impl Node {
                 return;
             }
         }
+        match packet.kind {
+            Kind::SnapshotRequest => self.serve_snapshot(env, from, packet),
+            Kind::SnapshotResponse => {
+                self.feed_join(env, JoinInput::Response(Peer(from), packet.bytes.to_vec()))
+            }
+            Kind::BlocksResponse if self.process.joining.as_ref().is_some_and(|join| join.skips_replay) => {}
+            _ => self.verify(env, from, packet),
+        }
+    }
+
+    fn verify(&mut self, env: &mut Env, from: u32, packet: &Packet) {
         let setup = Rc::clone(&env.setup);
         let context = VerifyContext { committees: &self.process.committees, check: setup.scheme.check() };
         match packet.decode_and_verify(&context) {
@@ -62,6 +74,7 @@ impl Node {
                     self.feed(env, Input::TimeoutAck(index, epoch, view));
                 }
             }
+            Inbound::Pruned(floor) => self.feed(env, Input::PeerPruned(Fixed(env.key_of(from)), floor)),
             Inbound::FutureEpoch => self.feed(env, Input::FutureEpoch(Peer(from))),
             Inbound::UnknownEpoch(reason) | Inbound::Refused(reason) => {
                 env.trace.line(env.now, Some(self.number), || {
@@ -109,7 +122,7 @@ impl Node {
     }
 
     /// Sends up to 64 blocks of one epoch from the requested branch, lowest first. The answer is empty if the
-    /// tip is unknown.
+    /// tip is unknown or the lowest block is pruned.
     pub(crate) fn serve_blocks(&mut self, env: &mut Env, to: u32, branch: &Branch) {
         let mut chain: Vec<Block> = Vec::new();
         let mut next = self.disks.payload.block(&branch.tip);
@@ -118,6 +131,9 @@ impl Node {
             next = self.disks.payload.block(&block.header.parent);
         }
         chain.reverse();
+        if chain.first().is_some_and(|lowest| lowest.header.height > branch.above.next()) {
+            chain.clear();
+        }
         chain.truncate(RESPONSE_BLOCKS_MAX);
         let epoch = chain.first().map(|block| block.header.epoch);
         chain.retain(|block| Some(block.header.epoch) == epoch);
@@ -128,7 +144,7 @@ impl Node {
     }
 
     pub(crate) fn serve_epoch_change(&mut self, env: &mut Env, to: Peer, epoch: Epoch) {
-        let epoch_change = self.disks.state.epoch_changes().find(|one| one.decision.epoch == epoch).cloned();
+        let epoch_change = self.disks.state.epoch_change(epoch).cloned();
         if epoch_change.is_some() {
             let newer = CatchUpResponse { epoch_change, ..CatchUpResponse::default() };
             self.release(

@@ -50,6 +50,8 @@ pub struct Plan {
     /// Settings of the cores that differ from the defaults.
     #[serde(default)]
     pub core: Settings,
+    /// The windows of all honest nodes. Without windows, no node prunes.
+    pub windows: Option<Windows>,
     /// The faults to inject.
     #[serde(default)]
     pub faults: Vec<Fault>,
@@ -125,6 +127,16 @@ impl Default for Disk {
     fn default() -> Self {
         Self { safety_us: [200, 1_500], payload_us: [200, 1_500], state_us: [300, 3_000], sign_us: [50, 200] }
     }
+}
+
+/// The history that a node keeps, unless consensus needs more.
+#[derive(Clone, Copy, Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Windows {
+    /// The window of blocks, certificates and past states.
+    pub blocks_ms: u64,
+    /// The window of decisions, ordered batches and outcomes.
+    pub events_ms: u64,
 }
 
 /// The executor.

@@ -1,7 +1,7 @@
-//! Checks that no honest node is accused, refused, fenced or halted without cause.
+//! Checks that no honest node is accused, refused, fenced, halted or sent for a snapshot without cause.
 
 use cybermesh_consensus::{Alarm, Halt, Misbehaviour};
-use cybermesh_proto::TimeUs;
+use cybermesh_proto::{Height, TimeUs};
 
 use super::{Checker, Honesty};
 use crate::net::Kind;
@@ -59,6 +59,21 @@ impl Checker {
         self.note(text.to_owned());
         if *alarm == Alarm::SafetyRecordLost && self.honesty(node) == Honesty::Honest {
             self.violation(node, "no-fence-without-cause", "the node treats its intact record as lost");
+        }
+    }
+
+    /// Records the floor of a node's blocks.
+    pub fn pruned(&mut self, node: u32, floor: Height) {
+        if !self.is_faulty(node) {
+            self.floor = self.floor.max(floor);
+        }
+    }
+
+    /// Checks that a node gives up replay only if it lags behind the floor of an honest node.
+    pub fn needs_snapshot(&mut self, node: u32, applied: Height) {
+        if applied >= self.floor {
+            let what = format!("all honest nodes keep the blocks above height {applied}");
+            self.violation(node, "no-snapshot-without-cause", &what);
         }
     }
 

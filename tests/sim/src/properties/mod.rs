@@ -18,7 +18,7 @@ mod uniqueness;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
-use cybermesh_proto::TimeUs;
+use cybermesh_proto::{Height, TimeUs};
 
 use crate::keys::SignScheme;
 use crate::plan::Bounds;
@@ -83,6 +83,8 @@ pub struct Checker {
     jumped: BTreeSet<u32>,
     /// The clock reading just after all clocks jumped together.
     leapt: Option<TimeUs>,
+    /// The highest floor of any honest node.
+    floor: Height,
     chain: Chain,
     slots: Slots,
     equivocations: Equivocations,
@@ -108,6 +110,7 @@ impl Checker {
             failed_storage: BTreeSet::new(),
             jumped: BTreeSet::new(),
             leapt: None,
+            floor: Height::ZERO,
             chain: Chain::default(),
             slots: Slots::default(),
             equivocations: Equivocations::default(),

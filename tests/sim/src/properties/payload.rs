@@ -28,8 +28,8 @@ impl Payload {
 }
 
 impl Checker {
-    /// Checks a batch that a node has just packed.
-    pub fn packed(&mut self, node: u32, incarnation: u32, batch: &CheckedBatch) {
+    /// Checks a batch that a node has just packed. The node knows the outcomes above `floor`.
+    pub fn packed(&mut self, node: u32, incarnation: u32, batch: &CheckedBatch, floor: Height) {
         if self.is_faulty(node) {
             return;
         }
@@ -41,7 +41,9 @@ impl Checker {
             self.violation(node, "system-items-have-their-own-batches", &detail);
         }
         for id in items.iter().map(CheckedItem::id) {
-            if self.is_in_live_batch(node, incarnation, id, header) || self.is_final_at(id, header.reg) {
+            if self.is_in_live_batch(node, incarnation, id, header)
+                || self.is_final_between(id, floor, header.reg)
+            {
                 self.violation(node, "items-are-packed-once", &format!("item {id} is packed again"));
             }
         }

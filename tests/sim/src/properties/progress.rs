@@ -149,9 +149,9 @@ impl Checker {
         known.is_some_and(|(height, _)| *height <= self.progress.certified)
     }
 
-    /// Whether an item had a final outcome at this height or below.
-    pub(crate) fn is_final_at(&self, item: ItemId, height: Height) -> bool {
-        self.progress.finals.get(&item).is_some_and(|(ended, _)| *ended <= height)
+    /// Whether an item got its final outcome above `floor` and not above `height`.
+    pub(crate) fn is_final_between(&self, item: ItemId, floor: Height, height: Height) -> bool {
+        self.progress.finals.get(&item).is_some_and(|(ended, _)| floor < *ended && *ended <= height)
     }
 
     /// Returns the newest decided height and the newest view of any honest node.

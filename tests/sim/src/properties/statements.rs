@@ -96,6 +96,7 @@ impl Checker {
                 }
             }
             Outbound::TimeoutAck(..)
+            | Outbound::Pruned(_)
             | Outbound::Heartbeat(_)
             | Outbound::Evidence(_)
             | Outbound::CatchUpRequest(_)

@@ -1,0 +1,148 @@
+//! The simulator's driver of the production [`Join`], and the answers to a joining peer.
+//!
+//! As in a real node, a join runs beside the core and changes no open store. The finished store takes effect
+//! at the next start. A crash before that point loses all fetched rows.
+
+use cybermesh_consensus::Peer;
+use cybermesh_executor::view::Row;
+use cybermesh_join::{Config, Effect, Input, Join, TICK};
+use cybermesh_proto::Height;
+use cybermesh_proto::snapshot::{SnapshotPiece, SnapshotRequest, SnapshotResponse};
+use cybermesh_proto::wire::{Fixed, List, encode_canonical};
+use cybermesh_verify::VerifiedHead;
+
+use super::lifecycle::RESTART_US;
+use super::{Node, Work};
+use crate::disk::StateStore;
+use crate::net::{Kind, Packet};
+use crate::world::{Env, Event, micros};
+
+/// A join in progress.
+pub(crate) struct Joining {
+    machine: Join,
+    /// The chosen head and the rows that have arrived.
+    import: Option<(VerifiedHead, Vec<Row>)>,
+    /// Whether the node ignores fetched blocks meanwhile. A real node does so if its store does not open.
+    pub(super) skips_replay: bool,
+}
+
+impl Node {
+    /// Starts a join, unless a join is running.
+    pub(super) fn begin_join(&mut self, env: &mut Env) {
+        if self.process.joining.is_some() {
+            return;
+        }
+        let others = env.running.iter().filter(|(key, _)| **key != self.key);
+        let links: Vec<_> =
+            others.map(|(key, nodes)| Input::Connected(Peer(nodes[0]), Fixed(*key))).collect();
+        let config = Config { above: self.useful_above(), peers: links.len() };
+        let machine =
+            Join::new(&env.setup.genesis, self.disks.state.epoch_changes().cloned().collect(), config);
+        let skips_replay = self.disks.damaged && env.rng.chance(0.5);
+        self.process.joining = Some(Joining { machine, import: None, skips_replay });
+        links.into_iter().for_each(|link| self.feed_join(env, link));
+        self.tick_join(env);
+    }
+
+    /// Returns the height that a snapshot must exceed. After damage, the node may go back to a lower height.
+    fn useful_above(&self) -> Height {
+        if self.disks.damaged { Height::ZERO } else { self.process.applied }
+    }
+
+    pub(super) fn tick_join(&mut self, env: &mut Env) {
+        if self.process.joining.is_some() {
+            self.later(env, micros(TICK), Work::JoinTick);
+            self.feed_join(env, Input::Tick);
+        }
+    }
+
+    pub(super) fn feed_join(&mut self, env: &mut Env, input: Input) {
+        let Some(mut joining) = self.process.joining.take() else { return };
+        for effect in joining.machine.step(input, env.setup.scheme.check()) {
+            match effect {
+                Effect::Send(peer, request) => {
+                    self.transmit(
+                        env,
+                        peer.0,
+                        &Packet::new(Kind::SnapshotRequest, encode_canonical(&request), None),
+                    );
+                }
+                Effect::Penalize(peer, refusal) => {
+                    env.checker.refused(self.number, peer.0, Kind::SnapshotResponse, &refusal.to_string());
+                }
+                Effect::Begin(head) => {
+                    env.trace
+                        .line(env.now, Some(self.number), || format!("fetches h{}", head.decision().height));
+                    if joining.import.replace((*head, Vec::new())).is_some() {
+                        env.inject("snapshot-abandoned");
+                    }
+                }
+                Effect::Rows(part) => {
+                    let (_, rows) = joining.import.as_mut().expect("rows follow their head");
+                    rows.extend(part.rows().map(|(key, value)| (key.to_vec(), value.to_vec())));
+                }
+                Effect::Finish => {
+                    let (head, rows) = joining.import.expect("a finished join has a head");
+                    return self.finish_join(env, &head, rows);
+                }
+                Effect::Unneeded => return,
+                Effect::Fail(refusal) => {
+                    return env.checker.violation(self.number, "heads-prove-one-past", &refusal.to_string());
+                }
+            }
+        }
+        self.process.joining = Some(joining);
+    }
+
+    /// Restarts the node on the new store, unless replay has reached that height meanwhile.
+    fn finish_join(&mut self, env: &mut Env, head: &VerifiedHead, rows: Vec<Row>) {
+        if head.decision().height <= self.useful_above() {
+            return;
+        }
+        let newest = head.blocks().last().expect("a head contains its own block");
+        match env.ledger.restore(newest, rows, env.setup.scheme.check()) {
+            Ok(executed) => {
+                env.inject("snapshot");
+                let store = StateStore::from_snapshot(head, executed, self.disks.state.synced_generation());
+                self.crash(env);
+                self.disks.state = store;
+                self.disks.damaged = false;
+                env.after(RESTART_US, Event::Start(self.number));
+            }
+            Err(error) => env.checker.violation(self.number, "snapshots-equal-the-state", &error.to_string()),
+        }
+    }
+
+    pub(super) fn serve_snapshot(&mut self, env: &mut Env, to: u32, packet: &Packet) {
+        let Some(request) = packet.decode() else { return };
+        let response = SnapshotResponse { request, piece: self.read_piece(request) };
+        self.transmit(env, to, &Packet::new(Kind::SnapshotResponse, encode_canonical(&response), None));
+    }
+
+    /// Returns a piece if this node's own windows contain it.
+    pub(crate) fn read_piece(&self, request: SnapshotRequest) -> Option<SnapshotPiece> {
+        let store = &self.disks.state;
+        let state = &store.head()?.state;
+        Some(match request {
+            SnapshotRequest::Head(_) => {
+                let newest = store.newest_certified()?;
+                SnapshotPiece::Head(Box::new(
+                    state.snapshot_head(newest.decision.clone(), newest.certificate.clone()),
+                ))
+            }
+            SnapshotRequest::EpochChange(epoch) => {
+                SnapshotPiece::EpochChange(Box::new(store.epoch_change(epoch)?.clone()))
+            }
+            SnapshotRequest::Blocks(request) => {
+                let blocks = request.heights().map(|height| store.past().get(&height).cloned());
+                SnapshotPiece::Blocks(List::new(blocks.collect::<Option<_>>()?)?)
+            }
+            SnapshotRequest::Part(request)
+                if (store.floors().blocks..=state.height()).contains(&request.height) =>
+            {
+                SnapshotPiece::Part(state.snapshot_part(request))
+            }
+            SnapshotRequest::Part(_) => return None,
+        })
+    }
+}
