@@ -244,7 +244,7 @@ fn truncated_wal_yields_only_complete_blocks() {
 }
 
 #[test]
-fn flat_row_differing_from_tree_fails_open() {
+fn row_differing_from_tree_fails_open() {
     let (dir, blocks) = closed_store();
     let key =
         blocks.last().unwrap().applied.writes.iter().find(|(_, value)| value.is_some()).unwrap().0.clone();
@@ -252,7 +252,7 @@ fn flat_row_differing_from_tree_fails_open() {
     drop(open().unwrap());
     // The forged row has a valid checksum, so only the comparison with the tree detects it.
     fixtures::forge_row(&dir.path(), &key, b"forged").unwrap();
-    assert!(matches!(open(), Err(StateError::Mismatch { .. })));
+    assert!(matches!(open(), Err(StateError::Tree(text)) if text.contains("matches the tree")));
 }
 
 #[test]

@@ -55,8 +55,8 @@ fn forged_head_fails_open() {
 #[test]
 fn forged_newest_decision_fails_open() {
     let newest = BLOCKS - 1;
-    let events = decision(|one| one.event_log.size = Count::new(3));
-    assert_eq!(open_error("decisions", newest, events), "the newest decision");
+    let audit = decision(|one| one.audit_log.size = Count::new(3));
+    assert_eq!(open_error("decisions", newest, audit), "the newest decision");
     let height = decision(|one| one.height = cybermesh_proto::Height::new(4));
     assert_eq!(open_error("decisions", newest, height), "height of a decision");
     let chain = decision(|one| one.chain.0 = Digest::ZERO);
@@ -66,19 +66,16 @@ fn forged_newest_decision_fails_open() {
 
 #[test]
 fn forged_log_leaves_fail_open() {
-    // The logs sort as events, audit, history. Each log has one row per block, and the history also has a
+    // The logs sort as audit, history. Each log has one row per block, and the history also has a
     // genesis row.
     let rows = |log: usize, block: usize| log * BLOCKS + block;
-    assert_eq!(open_error("tiles", rows(0, 2), |row| row[3] ^= 1), "event log");
-    assert_eq!(open_error("tiles", rows(1, 4), |row| row[40] ^= 1), "audit log");
-    assert_eq!(open_error("tiles", rows(2, 2), |row| row[3] ^= 1), "root of the history");
+    assert_eq!(open_error("tiles", rows(0, 4), |row| row[40] ^= 1), "audit log");
+    assert_eq!(open_error("tiles", rows(1, 2), |row| row[3] ^= 1), "root of the history");
     // The newest decision's history root does not cover the newest leaf, so that leaf has its own check.
-    assert_eq!(open_error("tiles", rows(2, BLOCKS), |row| row[3] ^= 1), "newest leaf of the history");
+    assert_eq!(open_error("tiles", rows(1, BLOCKS), |row| row[3] ^= 1), "newest leaf of the history");
     // The last row gets a surplus leaf.
-    for log in [0, 1] {
-        assert_eq!(open_error("tiles", rows(log, 4), |row| row.extend([7; 32])), "leaves of a log");
-    }
-    assert_eq!(open_error("tiles", rows(2, BLOCKS), |row| row.extend([7; 32])), "leaves of a log");
+    assert_eq!(open_error("tiles", rows(0, 4), |row| row.extend([7; 32])), "leaves of a log");
+    assert_eq!(open_error("tiles", rows(1, BLOCKS), |row| row.extend([7; 32])), "leaves of a log");
     // A truncated row leaves a gap before the next row.
     assert!(open_error("tiles", rows(0, 2), |row| row.truncate(32)).contains("does not follow"));
 }

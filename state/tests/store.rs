@@ -77,33 +77,31 @@ fn rows_of_every_height_are_read_and_proven() {
 fn every_log_proves_every_leaf_at_every_size() {
     let dir = TestDir::new(10);
     let mut store = dir.open();
-    let shape = BlockShape { items: 90, rows: 1, ..BlockShape::default() };
-    let blocks = commit_blocks(&mut store, &shape, 8);
+    let shape = BlockShape { items: 1, rows: 0, ..BlockShape::default() };
+    let blocks = commit_blocks(&mut store, &shape, 180);
     let reader = store.reader();
-    let leaves: Vec<_> = blocks.iter().flat_map(|block| block.applied.event_leaves.clone()).collect();
-    assert_eq!(reader.log_size(Log::Events), 720, "the log must span more than two tiles");
+    let leaves: Vec<_> = blocks.iter().flat_map(|block| block.applied.audit_leaves.clone()).collect();
+    assert_eq!(reader.log_size(Log::Audit), 720, "the log must span more than two tiles");
     let mut oracle = cybermesh_proto::merkle::Frontier::default();
     let mut roots = vec![oracle.root()];
-    let datas: Vec<_> =
-        blocks.iter().flat_map(|block| block.applied.items.iter().map(|item| item.id)).collect();
-    for id in datas {
-        oracle.append(id.0.as_bytes());
+    for leaf in &leaves {
+        oracle.append(leaf);
         roots.push(oracle.root());
     }
     for (size, root) in roots.iter().enumerate().step_by(13) {
-        assert_eq!(reader.log_root(Log::Events, size as u64).unwrap(), *root, "size {size}");
+        assert_eq!(reader.log_root(Log::Audit, size as u64).unwrap(), *root, "size {size}");
         for index in (0..size).step_by(37).chain(size.checked_sub(1)) {
-            let path = reader.inclusion(Log::Events, index as u64, size as u64).unwrap().unwrap();
-            verify_inclusion(&leaves[index], index as u64, size as u64, &path, root).unwrap();
+            let path = reader.inclusion(Log::Audit, index as u64, size as u64).unwrap().unwrap();
+            verify_inclusion(&leaf_hash(&leaves[index]), index as u64, size as u64, &path, root).unwrap();
         }
         for old in (0..=size).step_by(29) {
-            let path = reader.consistency(Log::Events, old as u64, size as u64).unwrap().unwrap();
+            let path = reader.consistency(Log::Audit, old as u64, size as u64).unwrap().unwrap();
             verify_consistency((old as u64, &roots[old]), (size as u64, root), &path).unwrap();
         }
     }
-    assert_eq!(reader.inclusion(Log::Events, 5, 5).unwrap(), None);
-    assert_eq!(reader.consistency(Log::Events, 6, 5).unwrap(), None);
-    assert!(reader.inclusion(Log::Events, 5, 721).is_err());
+    assert_eq!(reader.inclusion(Log::Audit, 5, 5).unwrap(), None);
+    assert_eq!(reader.consistency(Log::Audit, 6, 5).unwrap(), None);
+    assert!(reader.inclusion(Log::Audit, 5, 721).is_err());
 }
 
 #[test]

@@ -28,7 +28,6 @@ pub(crate) struct Head {
     pub(crate) decision: DecisionHash,
     pub(crate) block: BlockId,
     pub(crate) state_root: Digest,
-    pub(crate) events: Frontier,
     pub(crate) audit: Frontier,
     /// The frontier over the decisions from height 0 through `height`.
     pub(crate) history: Frontier,

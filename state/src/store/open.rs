@@ -1,7 +1,6 @@
 //! The consistency checks at startup. The first mismatch fails the start with an error that names the value.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, RwLock};
 
 use cybermesh_executor::tree;
@@ -10,7 +9,7 @@ use cybermesh_proto::{Count, Digest, Height};
 
 use super::cache::NodeCache;
 use super::head::{Head, HeadSummary};
-use super::{DECISIONS, Floors, ITEMS, Log, MARKS, RUNS, STALE, StateReader, TILES, keys, outbox};
+use super::{DECISIONS, ITEMS, Log, MARKS, RUNS, STALE, StateReader, TILES, keys, outbox};
 use crate::db::Db;
 use crate::error::{StateError, ensure_equal};
 use crate::family::{Family, MemoryBudget};
@@ -23,16 +22,12 @@ pub(super) fn open(db: Arc<Db>, owner: &Owner, memory: &MemoryBudget) -> Result<
     let row = db.get_required(&MARKS, keys::HEAD)?;
     let newest = HeadSummary::from_bytes(&row)
         .ok_or_else(|| StateError::damaged(MARKS.name, keys::HEAD, "invalid head"))?;
-    let floors = Floors {
-        state: AtomicU64::new(read_u64_mark(&db, keys::FLOOR_STATE)?),
-        journal: AtomicU64::new(read_u64_mark(&db, keys::FLOOR_JOURNAL)?),
-    };
+    let floors = super::floors::read(&db)?;
     let head = Head {
         height: newest.height,
         decision: newest.decision,
         block: newest.block,
         state_root: newest.state_root,
-        events: Frontier::default(),
         audit: Frontier::default(),
         history: Frontier::new(newest.height.next().get(), Vec::new()),
         seqs: BTreeMap::new(),
@@ -42,7 +37,7 @@ pub(super) fn open(db: Arc<Db>, owner: &Owner, memory: &MemoryBudget) -> Result<
         db,
         chain: owner.chain,
         head: Arc::new(RwLock::new(Arc::new(head.clone()))),
-        floors: Arc::new(floors),
+        floors,
         nodes: Arc::new(NodeCache::new(memory.tree_bytes)),
     };
     reader.consensus_context()?;
@@ -86,7 +81,9 @@ impl StateReader {
     /// Checks that no family keyed by height has a row above `newest`.
     fn check_nothing_above(&self, newest: Height) -> Result<(), StateError> {
         let from = keys::at(newest.next());
-        for family in [&DECISIONS, &ITEMS, &STALE, &super::NODES, &super::OUTBOX, &super::ATTESTATIONS] {
+        for family in
+            [&DECISIONS, &super::HEADERS, &ITEMS, &STALE, &super::NODES, &super::OUTBOX, &super::ATTESTATIONS]
+        {
             let above = self.db.first(family, &from, keys::END)?.map(|(key, _)| key);
             if let Some(key) = above {
                 return Err(StateError::damaged(family.name, &key, "the row is above the newest height"));
@@ -98,8 +95,7 @@ impl StateReader {
     /// Rebuilds the log frontiers from their tiles and checks them against the newest decision.
     fn with_logs(&self, mut head: Head, decision: Option<&Decision>) -> Result<Head, StateError> {
         let empty = LogState { size: Count::ZERO, root: cybermesh_proto::merkle::empty_root() };
-        let (events, audit) = decision.map_or((empty, empty), |one| (one.event_log, one.audit_log));
-        head.events = self.log_at(Log::Events, "event log", events)?;
+        let audit = decision.map_or(empty, |one| one.audit_log);
         head.audit = self.log_at(Log::Audit, "audit log", audit)?;
         if let Some(decision) = decision {
             let below = self.frontier(Log::History, decision.height.get())?;
@@ -126,7 +122,8 @@ impl StateReader {
         let from = keys::tile(log as u8, 0, 0);
         let below = keys::tile(log as u8, 1, 0);
         let Some((key, hashes)) = self.db.last(&TILES, &from, &below)? else {
-            return ensure_equal("leaves of a log", &size, &0);
+            // A store from a snapshot has only the open tile, which may be empty.
+            return ensure_equal("leaves of a log", &(size % super::tiles::TILE), &0);
         };
         let first = key.get(3..).and_then(|first| first.try_into().ok()).map(u64::from_be_bytes);
         let end = first.map(|first| first + (hashes.len() / size_of::<Digest>()) as u64);
