@@ -8,6 +8,7 @@ use cybermesh_keys::Fast;
 use cybermesh_proto::Height;
 use cybermesh_proto::consensus::Decision;
 use cybermesh_proto::wire::decode_canonical;
+use cybermesh_state::scrub::Scrub;
 use cybermesh_state::snapshot::{SnapshotImport, install, is_ready};
 use cybermesh_state::{Commit, InstanceId, MemoryBudget, Owner, PayloadStore, StateError, StateStore};
 use cybermesh_verify::{VerifiedHead, VerifiedPart};
@@ -92,10 +93,20 @@ impl Target {
         assert_eq!(copy.state.consensus_context().unwrap(), context);
         assert_eq!(copy.state.synced_generation(), GENERATION);
         assert!(matches!(copy.state.items(height), Err(StateError::Pruned { .. })));
+        assert_sound(&store, &payload);
         self.replay(&mut store, node, &next);
         drop((store, payload));
         let path = self.start().0.reader().history_path(height, next.height).unwrap();
         assert_eq!(path, node.engine.state.history_path(height, next.height).unwrap());
+    }
+}
+
+/// A scrub that mistook the gaps of a restored store for damage would fetch snapshots without end.
+fn assert_sound(store: &StateStore, payload: &PayloadStore) {
+    let mut scrub = Scrub::default();
+    while !scrub.is_done() {
+        let damage = scrub.step(store.reader(), payload).unwrap();
+        assert!(damage.is_none(), "{damage:?}");
     }
 }
 
