@@ -107,8 +107,8 @@ pub enum Topic {
 }
 
 /// The index of `control.commits.v1`. Commit records carry their own certificate and are not outbox leaves.
-pub(crate) const COMMITS: u16 = 1;
+pub const COMMITS: u16 = 1;
 
 /// The index of `control.epochs.v1`. Epoch records carry their own certificate, and their sequence number is
 /// the epoch.
-pub(crate) const EPOCHS: u16 = 3;
+pub const EPOCHS: u16 = 3;

@@ -11,6 +11,7 @@
 //! | `api`, `bus`, `chain` | gRPC and HTTP, the Kafka threads, and the proven reads that both use |
 //! | `admin`, `logs`, `audit` | metrics and health, logging, and the log of refused clients |
 //! | `cli`, `client` | the commands, and their verifying gRPC client |
+//! | `snapshot` | snapshot files |
 //! | `local`, `bench`, `produce` | local clusters, the load generator, and an in-process producer |
 
 pub mod admin;
@@ -28,6 +29,7 @@ pub mod logs;
 pub mod produce;
 pub mod run;
 mod setup;
+pub mod snapshot;
 mod time;
 
 use std::io::Write as _;

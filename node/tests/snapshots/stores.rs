@@ -93,7 +93,7 @@ impl Target {
         assert_eq!(copy.state.consensus_context().unwrap(), context);
         assert_eq!(copy.state.synced_generation(), GENERATION);
         assert!(matches!(copy.state.items(height), Err(StateError::Pruned { .. })));
-        assert_sound(&store, &payload);
+        assert_undamaged(&store, &payload);
         self.replay(&mut store, node, &next);
         drop((store, payload));
         let path = self.start().0.reader().history_path(height, next.height).unwrap();
@@ -102,7 +102,7 @@ impl Target {
 }
 
 /// A scrub that mistook the gaps of a restored store for damage would fetch snapshots without end.
-fn assert_sound(store: &StateStore, payload: &PayloadStore) {
+fn assert_undamaged(store: &StateStore, payload: &PayloadStore) {
     let mut scrub = Scrub::default();
     while !scrub.is_done() {
         let damage = scrub.step(store.reader(), payload).unwrap();

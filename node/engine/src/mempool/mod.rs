@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use cybermesh_consensus::Input as ConsensusInput;
+use cybermesh_consensus::retention::HEIGHTS_MIN;
 use cybermesh_executor::applied::DecidedItem;
 use cybermesh_executor::parameters::Parameters;
 use cybermesh_executor::publisher;
@@ -25,7 +26,7 @@ use cybermesh_proto::network::Destination;
 use cybermesh_proto::peer::Kind;
 use cybermesh_proto::wire::{decode_canonical, encode_canonical};
 use cybermesh_proto::{BatchId, BatchSeq, Code, Height, ItemId};
-use cybermesh_state::{Period, StateError};
+use cybermesh_state::StateError;
 use tokio::sync::broadcast;
 
 use crate::admission::refuse;
@@ -35,7 +36,6 @@ use crate::committees::validator_index;
 use crate::handle::{AdmissionReply, Admitted, Dropped};
 use crate::mailbox::Taken;
 use crate::messages::{ApplyMsg, MempoolMsg, PayloadWrite, WorkerTask};
-use crate::payload_writer::{first_height_of, period_of};
 use crate::registry::StateRegistry;
 use crate::shared::Shared;
 
@@ -163,7 +163,7 @@ impl MempoolTask {
             Effect::Check(batch) => shared.workers.send(WorkerTask::CheckBatch(batch)),
             Effect::Reload(id) => shared.workers.send(WorkerTask::Reload(id)),
             Effect::Write(id, batch) => {
-                shared.payload_writer.send(PayloadWrite::Batch(id, batch.bytes().into()))
+                shared.payload_writer.send(PayloadWrite::Batch(batch.header().reg, id, batch.bytes().into()))
             }
             Effect::Delete(batches) => shared.payload_writer.send(PayloadWrite::DeleteBatches(batches)),
             Effect::Cache(id, batch) => shared.batch_cache.put(id, Arc::new(batch.into_batch())),
@@ -333,10 +333,9 @@ fn read_backlog(shared: &Shared, height: Height) -> Result<Backlog, StateError> 
 fn recover(shared: &Shared) -> Start {
     let height = shared.state.newest().height;
     let applied = recent_blocks(shared, height);
-    let mut stored = BTreeSet::new();
-    for period in recent_periods(height) {
-        stored.extend(shared.or_halt(shared.payload.batches_of(period)).unwrap_or_default());
-    }
+    // Only the recent blocks can have ordered a batch with such a recent registry height.
+    let stored = shared.or_halt(shared.payload.batches_between(oldest_recent(shared, height), height));
+    let mut stored = BTreeSet::from_iter(stored.unwrap_or_default());
     for batch in applied.iter().flat_map(|block| &block.batches) {
         stored.remove(&batch.id);
     }
@@ -366,22 +365,21 @@ fn recover(shared: &Shared) -> Start {
     }
 }
 
-/// Returns the storage periods that can contain undecided batches.
-fn recent_periods(applied: Height) -> [Period; 2] {
-    let newest = period_of(applied);
-    [Period(newest.0.saturating_sub(1)), newest]
+/// Returns the oldest height at which a restart looks for unordered batches.
+fn oldest_recent(shared: &Shared, applied: Height) -> Height {
+    let heights = HEIGHTS_MIN.max(2 * u64::from(shared.chain.limits.registry_lag));
+    Height::new(applied.get().saturating_sub(heights)).max(shared.state.oldest_decision())
 }
 
-/// Returns the blocks of the recent periods, and at least those of two registry lags.
+/// Returns the blocks from [`oldest_recent`] on.
 fn recent_blocks(shared: &Shared, applied: Height) -> Vec<BlockSummary> {
     let oldest_anchor =
         Height::new(applied.get().saturating_sub(2 * u64::from(shared.chain.limits.registry_lag)));
-    let first = oldest_anchor.min(first_height_of(recent_periods(applied)[0]));
+    let first = oldest_recent(shared, applied);
     let summary = |height| {
         let decision = shared.or_halt(shared.state.decision(height)).flatten();
         let epoch = decision.as_ref().map(|decision| decision.epoch).unwrap_or_default();
-        let block = decision.and_then(|decision| shared.block(decision.block));
-        let batches = block.map(|block| block.batches.into_vec()).unwrap_or_default();
+        let batches = decision.and_then(|_| shared.or_halt(shared.state.batches(height))).unwrap_or_default();
         let backlog = if height < oldest_anchor { Backlog::Empty } else { backlog(shared, height) };
         BlockSummary { epoch, height, batches, backlog }
     };
