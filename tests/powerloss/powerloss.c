@@ -15,6 +15,7 @@
 #include <pthread.h>
 #include <stdarg.h>
 #include <stdint.h>
+#include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
 #include <sys/stat.h>
@@ -189,6 +190,20 @@ int rename(const char *from, const char *to) {
     }
 PATHS(unlink, UNLINK)
 PATHS(rmdir, RMDIR)
+
+/* Rust deletes a folder with its content through this call, with names relative to an open directory. */
+int unlinkat(int directory, const char *name, int flags) {
+    REAL(int, "unlinkat", int, const char *, int);
+    char link[32], parent[PATH_MAX] = "", path[2 * PATH_MAX];
+    snprintf(link, sizeof link, "/proc/self/fd/%d", directory);
+    int relative = name[0] != '/' && readlink(link, parent, sizeof parent - 1) > 0;
+    snprintf(path, sizeof path, "%s%s%s", parent, relative ? "/" : "", name);
+    pthread_mutex_lock(&lock);
+    int result = real(directory, name, flags);
+    if (result == 0 && within(path)) note_path(flags & AT_REMOVEDIR ? RMDIR : UNLINK, -1, path, 0);
+    pthread_mutex_unlock(&lock);
+    return result;
+}
 
 int mkdir(const char *path, mode_t mode) {
     REAL(int, "mkdir", const char *, mode_t);

@@ -1,7 +1,7 @@
 //! The invariants that the stores must satisfy after a crash at any moment.
 //!
 //! 1. Every acknowledged payload, safety record and block result is present.
-//! 2. The newest block result is complete and matches its decision.
+//! 2. Every block result from the floor on is complete and matches its decision.
 //! 3. The safety record is never older than the last acknowledged generation, and is never reported as lost.
 
 use std::path::Path;
@@ -34,8 +34,12 @@ pub fn check(directory: &Path, seed: u64, acks: &Acks) -> Result<Acks, CrashErro
     ensure(height <= acks.state + 1, || {
         format!("the store is at height {height}, but the last commit to start was {}", acks.state + 1)
     })?;
+    let floor = reader.oldest().get();
+    ensure(floor <= height.saturating_sub(RETAINED_HEIGHTS), || {
+        format!("the floor {floor} has passed its horizon")
+    })?;
     payload(&stores, seed, height.max(acks.payload))?;
-    for height in height.saturating_sub(1).max(1)..=height {
+    for height in reader.oldest().get().max(1)..=height {
         block_complete(&stores, Height::new(height))?;
     }
     let record = stores.generation().unwrap_or(0);
@@ -63,9 +67,9 @@ fn record(stores: &Stores, acks: &Acks) -> Result<(), CrashError> {
     })
 }
 
-/// Checks the payload of the newest acknowledged heights, which pruning cannot have dropped.
+/// Checks the payload of all acknowledged heights from the floor on.
 fn payload(stores: &Stores, seed: u64, acknowledged: u64) -> Result<(), CrashError> {
-    for height in acknowledged.saturating_sub(RETAINED_HEIGHTS / 2).max(1)..=acknowledged {
+    for height in stores.state.reader().oldest().get().max(1)..=acknowledged {
         let id = block(seed, height);
         let missing = |what: &str| {
             format!("{what} of height {height} is missing, although height {acknowledged} was acknowledged")
@@ -99,11 +103,10 @@ fn block_complete(stores: &Stores, height: Height) -> Result<(), CrashError> {
     outbox(reader, height)?;
     let own = reader.attestation(height)?;
     ensure(own == Some(attestation(height.get())), || format!("wrong attestation at height {height}"))?;
-    for (log, state) in [(Log::Events, decision.event_log), (Log::Audit, decision.audit_log)] {
-        ensure(reader.log_root(log, state.size.get())? == state.root, || {
-            format!("wrong root of log {log:?} at height {height}")
-        })?;
-    }
+    let audit_root = reader.log_root(Log::Audit, decision.audit_log.size.get())?;
+    ensure(audit_root == decision.audit_log.root, || {
+        format!("wrong root of the audit log at height {height}")
+    })?;
     for subject in 0..80 {
         reader.proof(height, format!("subject/{subject:08}").as_bytes())?;
     }

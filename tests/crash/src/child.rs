@@ -1,16 +1,15 @@
 //! The child process under test. The child writes one height after another as a node does, and prints each
 //! acknowledgement.
 
-use std::collections::BTreeSet;
 use std::io::Write as _;
 use std::path::Path;
 
-use cybermesh_proto::{BlockId, Height};
+use cybermesh_proto::Height;
 use cybermesh_state::fixtures::{self, BlockShape, TestBlock};
-use cybermesh_state::{Commit, Cursor, Horizon, MemoryBudget, Payload, SourcePosition, StateError};
+use cybermesh_state::{Commit, Horizon, MemoryBudget, Payload, SourcePosition, StateError};
 
 use crate::acks::Ack;
-use crate::stores::{Stores, block, owner, period, record, shape};
+use crate::stores::{Stores, block, owner, record, shape};
 use crate::{CrashError, ensure};
 
 /// The pruning interval in heights.
@@ -47,7 +46,7 @@ pub fn run_until_full(directory: &Path, seed: u64) -> Result<(), CrashError> {
     let failed = matches!(failed, Err(CrashError::Store(StateError::Poisoned { .. })));
     ensure(failed, || "the run did not end with a poisoned store".to_owned())?;
     let reader = stores.state.reader();
-    let refuses = poisoned(reader.decision(Height::new(1)).map(drop))
+    let refuses = poisoned(reader.decision(reader.newest().height).map(drop))
         && poisoned(reader.source_positions().map(drop))
         && poisoned(stores.state.compact());
     ensure(refuses, || "the store still works after a failed write".to_owned())?;
@@ -68,7 +67,7 @@ fn run_heights(stores: &mut Stores, shape: &BlockShape, heights: u64) -> Result<
         generation = vote(stores, generation, height)?;
         commit(stores, generation, height, &generated)?;
         if height.is_multiple_of(PRUNED_EVERY) && height > RETAINED_HEIGHTS {
-            prune(stores, seed, height - RETAINED_HEIGHTS)?;
+            prune(stores, height - RETAINED_HEIGHTS)?;
         }
     }
     Ok(())
@@ -77,10 +76,16 @@ fn run_heights(stores: &mut Stores, shape: &BlockShape, heights: u64) -> Result<
 fn put(stores: &Stores, seed: u64, height: u64, generated: &TestBlock) -> Result<(), CrashError> {
     let id = block(seed, height);
     let names: Vec<u8> = generated.references.iter().flat_map(|one| *one.id.0.as_bytes()).collect();
-    let mut payloads: Vec<_> =
-        generated.batches.iter().map(|batch| Payload::Batch(batch.reference.id, &batch.bytes)).collect();
-    payloads.extend([Payload::Block(id, &names), Payload::Certificate(Height::new(height), id.0.as_bytes())]);
-    stores.payload.put(period(height), &payloads)?;
+    let mut payloads: Vec<_> = generated
+        .batches
+        .iter()
+        .map(|batch| Payload::Batch(Height::new(height), batch.reference.id, &batch.bytes))
+        .collect();
+    payloads.extend([
+        Payload::Block(Height::new(height), id, &names),
+        Payload::Certificate(Height::new(height), id.0.as_bytes()),
+    ]);
+    stores.payload.put(&payloads)?;
     print_ack(Ack::Payload(height))
 }
 
@@ -119,29 +124,10 @@ pub fn attestation(height: u64) -> Vec<u8> {
     format!("attestation of {height}").into_bytes()
 }
 
-/// Prunes both stores below the height `below`, and keeps the unconfirmed part of the outbox.
-fn prune(stores: &mut Stores, seed: u64, below: u64) -> Result<(), CrashError> {
-    let reader = stores.state.reader();
-    let last = reader.outbox(Height::new(below))?;
-    ensure(!last.is_empty(), || format!("the outbox of height {below} is missing"))?;
-    let mut confirmed: Vec<Cursor> = Vec::new();
-    for leaf in last {
-        let topic = leaf.row.topic;
-        let partition = leaf.row.partition;
-        let seq = leaf.row.seq;
-        confirmed.retain(|one| (one.topic, one.partition) != (topic, partition));
-        confirmed.push(Cursor { topic, partition, seq });
-    }
+/// Prunes both stores below the height `below`.
+fn prune(stores: &mut Stores, below: u64) -> Result<(), CrashError> {
     let height = Height::new(below);
-    stores.state.prune(&Horizon { state: height, journal: height, confirmed: &confirmed })?;
-    let mut keep = BTreeSet::new();
-    for height in below..=stores.state.reader().newest().height.get() + 1 {
-        let BlockId(id) = block(seed, height);
-        keep.insert(id);
-        if let Some(names) = stores.payload.block(&BlockId(id))? {
-            keep.extend(names.chunks_exact(32).filter_map(cybermesh_proto::Digest::from_slice));
-        }
-    }
-    stores.payload.drop_below(period(below + RETAINED_HEIGHTS / 2), &keep)?;
-    Ok(stores.payload.drop_certificates_below(height)?)
+    stores.state.prune(&Horizon { state: height, journal: height })?;
+    while stores.state.reader().reclaim(&stores.payload, 0)? {}
+    Ok(())
 }

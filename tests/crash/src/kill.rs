@@ -12,6 +12,7 @@ use crate::acks::{Ack, Acks};
 use crate::check::check;
 use crate::child::POISONED_LINE;
 use crate::process::{ChildRun, Kill};
+use crate::steps::IMPORT_POINTS;
 use crate::{CrashError, ensure};
 
 /// The number of rounds that reuse one data directory.
@@ -47,14 +48,20 @@ impl Installation {
     }
 }
 
+/// Returns the failpoints that the child reaches. [`crate::steps`] covers the other failpoints.
+#[must_use]
+pub fn failpoints() -> Vec<Failpoint> {
+    Failpoint::ALL.into_iter().filter(|point| !IMPORT_POINTS.contains(point)).collect()
+}
+
 /// Runs `kills` rounds. Every third round aborts at a failpoint, cycling through all failpoints.
 pub fn run(kills: u64, seed: u64) -> Result<Summary, CrashError> {
     let mut random = Rng::new(seed);
     let mut summary = Summary::default();
+    let points = failpoints();
     let mut installation = Installation::new(seed)?;
     for round in 0..kills {
-        let point =
-            round.is_multiple_of(3).then(|| Failpoint::ALL[(round / 3) as usize % Failpoint::ALL.len()]);
+        let point = round.is_multiple_of(3).then(|| points[(round / 3) as usize % points.len()]);
         let first_boot = matches!(point, Some(Failpoint::DirectorySynced | Failpoint::MarkerRemoved));
         if first_boot || installation.rounds == ROUNDS_PER_DIRECTORY {
             installation = Installation::new(seed ^ round)?;
@@ -72,8 +79,8 @@ pub fn run(kills: u64, seed: u64) -> Result<Summary, CrashError> {
         summary.rounds += 1;
     }
     let missed: Vec<_> =
-        Failpoint::ALL.iter().filter(|point| !summary.failpoints.contains_key(&(**point as u8))).collect();
-    let enough = kills < 3 * Failpoint::ALL.len() as u64 || missed.is_empty();
+        points.iter().filter(|point| !summary.failpoints.contains_key(&(**point as u8))).collect();
+    let enough = kills < 3 * points.len() as u64 || missed.is_empty();
     ensure(enough, || format!("these failpoints never aborted a child: {missed:?}"))?;
     Ok(summary)
 }

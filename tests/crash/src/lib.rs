@@ -3,9 +3,10 @@
 //!
 //! - [`child`] is the process under test. The child prints one line after each durable write returns.
 //! - [`check`] reopens the stores and compares them with the acknowledgements.
-//! - [`kill`] kills the child at random moments and at every failpoint.
+//! - [`kill`] kills the child at random moments and at each of its failpoints.
 //! - [`disk`] and [`power_cut`] simulate a power loss from a trace of all writes and syncs, which a preloaded
 //!   library (`tests/powerloss`) records. [`power_cut`] also shows that the tests detect every skipped sync.
+//! - [`steps`] interrupts pruning and joining at each of their steps.
 
 pub mod acks;
 pub mod check;
@@ -14,6 +15,8 @@ pub mod disk;
 pub mod kill;
 pub mod power_cut;
 pub mod process;
+mod replica;
+pub mod steps;
 pub mod stores;
 pub mod trace;
 

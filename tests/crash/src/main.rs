@@ -4,14 +4,15 @@
 //! - `cuts <n> <seed>` simulates n power cuts.
 //! - `finds <seed>` skips each kind of sync and checks that a power cut exposes the omission.
 //! - `refuses <seed>` makes a write fail and checks that the store is poisoned.
-//! - `child` and `full` run the process under test.
+//! - `steps <seed>` crashes pruning and joining at each step.
+//! - `child`, `full` and `perform` run the process under test.
 
 use std::path::Path;
 use std::process::ExitCode;
 use std::time::Instant;
 
+use cybermesh_crash::steps::{self, Operation};
 use cybermesh_crash::{CrashError, child, kill, power_cut};
-use cybermesh_state::failpoints::Failpoint;
 
 fn main() -> ExitCode {
     let arguments: Vec<_> = std::env::args().skip(1).collect();
@@ -29,6 +30,18 @@ fn number(text: &str) -> Result<u64, CrashError> {
     text.parse().map_err(|_| CrashError::Violation(format!("{text} is not a number")))
 }
 
+fn crash_each_step(seed: u64) -> Result<(), CrashError> {
+    let began = Instant::now();
+    let mut crashes = 0;
+    for operation in Operation::ALL {
+        let (kills, cuts) = steps::run(operation, seed)?;
+        println!("  {operation:?}: {kills} kills, {cuts} power cuts");
+        crashes += kills + cuts;
+    }
+    println!("steps: pruning and joining survived {crashes} crashes, {} s", began.elapsed().as_secs());
+    Ok(())
+}
+
 fn run(arguments: &[&str]) -> Result<(), CrashError> {
     let began = Instant::now();
     match arguments {
@@ -36,6 +49,10 @@ fn run(arguments: &[&str]) -> Result<(), CrashError> {
             child::run(Path::new(directory), number(seed)?, number(heights)?)
         }
         ["full", directory, seed] => child::run_until_full(Path::new(directory), number(seed)?),
+        ["perform", operation, directory, source] => {
+            Operation::ALL[number(operation)? as usize].perform(Path::new(directory), Path::new(source))
+        }
+        ["steps", seed] => crash_each_step(number(seed)?),
         ["refuses", seed] => {
             let acks = kill::failed_write(number(seed)?)?;
             println!("the failed write poisoned the store, and all acknowledged writes survived: {acks:?}");
@@ -44,7 +61,7 @@ fn run(arguments: &[&str]) -> Result<(), CrashError> {
         ["kills", kills, seed] => {
             println!("seed {seed}");
             let summary = kill::run(number(kills)?, number(seed)?)?;
-            for point in Failpoint::ALL {
+            for point in kill::failpoints() {
                 println!(
                     "  {:<16} {:>5}",
                     format!("{point:?}"),
@@ -79,7 +96,7 @@ fn run(arguments: &[&str]) -> Result<(), CrashError> {
             Ok(())
         }
         _ => Err(CrashError::Violation(
-            "kills <n> <seed> | cuts <n> <seed> | finds <seed> | refuses <seed>".to_owned(),
+            "kills <n> <seed> | cuts <n> <seed> | steps <seed> | finds <seed> | refuses <seed>".to_owned(),
         )),
     }
 }

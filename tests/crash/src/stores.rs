@@ -9,14 +9,10 @@ use cybermesh_proto::hash::sha256;
 use cybermesh_proto::keys::{Scheme, ValidatorSignature};
 use cybermesh_proto::{BlockId, ChainId, Digest, Epoch, Height, ValidatorIndex, View};
 use cybermesh_state::fixtures::{self, BlockShape};
-use cybermesh_state::{
-    InstanceId, MemoryBudget, Owner, PayloadStore, Period, RecordFile, StateError, StateStore,
-};
+use cybermesh_state::{InstanceId, MemoryBudget, Owner, PayloadStore, RecordFile, StateError, StateStore};
 
 use crate::CrashError;
 
-/// The number of heights per payload period.
-const PERIOD_HEIGHTS: u64 = 8;
 /// The number of rows in the genesis state.
 const FIRST_ROWS: u64 = 50;
 
@@ -37,12 +33,6 @@ pub fn memory() -> MemoryBudget {
 #[must_use]
 pub fn shape(seed: u64) -> BlockShape {
     BlockShape { seed, items: 24, batch_items: 8, item_bytes: 2600, rows: 12, subjects: 80, delete_one_in: 5 }
-}
-
-/// Returns the payload period of a height.
-#[must_use]
-pub fn period(height: u64) -> Period {
-    Period(u32::try_from(height / PERIOD_HEIGHTS).unwrap_or(u32::MAX))
 }
 
 /// Returns the block ID for a height.

@@ -16,7 +16,7 @@ use super::toolkit::packet_of;
 use super::{Behaviour, Context, Outgoing};
 use crate::net::{Kind, Packet};
 
-/// The node serves one height, and repeats its false floor, every 2 s.
+/// The node serves the blocks for one decision, and repeats its false floor, every 2 s.
 const PAUSE_US: u64 = 2_000_000;
 
 #[derive(Default)]
@@ -31,8 +31,10 @@ impl SnapshotLiar {
         if !std::mem::take(&mut self.may_serve) {
             return None;
         }
-        // The fourth block vouches for the third, whose QC decides the first.
-        let blocks = packet.decode::<BlocksResponse>()?.0.iter().take(4).cloned().collect();
+        let mut blocks = packet.decode::<BlocksResponse>()?.0.into_vec();
+        // Two consecutive views decide a block. A third block carries the QC, and a fourth vouches for the third.
+        let decided = blocks.windows(2).position(|pair| pair[0].header.view.next() == pair[1].header.view)?;
+        blocks.truncate(decided + 4);
         context.inject("trickle");
         Some(packet_of(Kind::BlocksResponse, &BlocksResponse(List::new(blocks)?)))
     }

@@ -1,0 +1,243 @@
+//! Interrupts pruning and joining at each of their steps.
+//!
+//! The child dies at every hit of every failpoint of an operation. Each death is checked as a kill and as a
+//! power cut. The power also fails after every rename and every change of a folder in one complete run.
+//!
+//! After each crash, the node must start on the old stores or on the complete new stores. The node must then
+//! finish the operation, and execute the next block with the same result as a node that never crashed.
+
+use std::os::unix::process::ExitStatusExt as _;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use cybermesh_fixtures::rng::Rng;
+use cybermesh_proto::Height;
+use cybermesh_proto::consensus::Decision;
+use cybermesh_state::Horizon;
+use cybermesh_state::failpoints::Failpoint;
+use tempfile::TempDir;
+
+use crate::disk::{Disk, Survival};
+use crate::replica::Replica;
+use crate::trace::{self, Step};
+use crate::{CrashError, ensure, power_cut};
+
+/// The height of the chain, which leaves the head of a snapshot above the last horizon.
+const HEIGHT: Height = Height::new(360);
+/// The horizons of pruning. The second horizon passes a tile of 256 heights, which deletes ranges of the logs.
+const HORIZONS: [Horizon; 2] = [
+    Horizon { state: Height::new(200), journal: Height::new(100) },
+    Horizon { state: Height::new(340), journal: Height::new(260) },
+];
+/// The signal with which a failpoint ends the child.
+const SIGABRT: i32 = 6;
+
+/// The failpoints that only an import reaches.
+pub(crate) const IMPORT_POINTS: [Failpoint; 5] = [
+    Failpoint::ImportPart,
+    Failpoint::ImportBuilt,
+    Failpoint::ImportReady,
+    Failpoint::ImportMovedAside,
+    Failpoint::ImportInstalled,
+];
+
+/// An operation of several writes.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Operation {
+    /// A node prunes both stores.
+    Prune,
+    /// A node without stores joins by snapshot.
+    Join,
+    /// A lagging node replaces its state store by a snapshot.
+    Replace,
+}
+
+impl Operation {
+    /// All operations in numeric order.
+    pub const ALL: [Self; 3] = [Self::Prune, Self::Join, Self::Replace];
+
+    /// Performs the operation on the stores in `directory`. A snapshot comes from the stores in `source`.
+    pub fn perform(self, directory: &Path, source: &Path) -> Result<(), CrashError> {
+        if self == Self::Prune {
+            let mut replica = Replica::start(directory)?;
+            return HORIZONS.iter().try_for_each(|horizon| replica.prune(horizon));
+        }
+        Replica::start(source)?.export_to(directory)?;
+        Replica::start(directory).map(drop)
+    }
+
+    /// Returns the height of the stores before the operation.
+    const fn first_height(self) -> Height {
+        match self {
+            Self::Prune => HEIGHT,
+            Self::Join => Height::ZERO,
+            Self::Replace => Height::new(20),
+        }
+    }
+
+    /// Returns the floor of the state after the operation.
+    const fn last_floor(self) -> Height {
+        match self {
+            Self::Prune => HORIZONS[1].state,
+            Self::Join | Self::Replace => HEIGHT,
+        }
+    }
+
+    fn failpoints(self) -> Vec<Failpoint> {
+        let own: &[_] = match self {
+            Self::Prune => &[Failpoint::Pruning, Failpoint::RangeDropped],
+            Self::Join | Self::Replace => &IMPORT_POINTS,
+        };
+        [own, &[Failpoint::StateBefore, Failpoint::PayloadBefore]].concat()
+    }
+}
+
+/// Crashes an operation at each step, and returns the numbers of kills and of power cuts.
+pub fn run(operation: Operation, seed: u64) -> Result<(u64, u64), CrashError> {
+    let mut bench = Bench::new(operation, seed)?;
+    let mut kills = 0;
+    for point in operation.failpoints() {
+        for hit in 1.. {
+            let run = bench.run_child(&format!("{}:{hit}", point as u8))?;
+            if !run.aborted {
+                ensure(hit > 1, || format!("{operation:?} never reaches {point:?}"))?;
+                break;
+            }
+            let moment = format!("hit {hit} of {point:?}");
+            bench.recover(run.directory.path(), &format!("kill at {moment}"))?;
+            bench.cut(&run, run.steps.len(), Survival::AnyPart, &moment)?;
+            kills += 1;
+        }
+    }
+    let run = bench.run_child("")?;
+    for (count, step) in (1..).zip(&run.steps) {
+        if matches!(step, Step::Rename { .. } | Step::CreateDirectory(_) | Step::RemoveDirectory(_)) {
+            bench.cut(&run, count, Survival::Prefix, &format!("{step:?}"))?;
+        }
+    }
+    let durable = bench.cut(&run, run.steps.len(), Survival::Nothing, "the end")?;
+    ensure(durable, || format!("a power cut undid the finished {operation:?}"))?;
+    Ok((kills, bench.cuts))
+}
+
+/// The data that all crashes of one operation share.
+struct Bench {
+    operation: Operation,
+    tools: TempDir,
+    library: PathBuf,
+    source: TempDir,
+    /// The files before the operation.
+    before: Disk,
+    /// The decision that follows [`HEIGHT`].
+    next: Decision,
+    random: Rng,
+    cuts: u64,
+}
+
+/// One traced child.
+struct TracedChild {
+    directory: TempDir,
+    /// The content of `directory` before the child started.
+    disk: Disk,
+    steps: Vec<Step>,
+    aborted: bool,
+}
+
+impl Bench {
+    fn new(operation: Operation, seed: u64) -> Result<Self, CrashError> {
+        let tools = TempDir::new()?;
+        let library = power_cut::library(tools.path())?;
+        let before = Disk::load(stores_at(operation.first_height())?.path())?;
+        let next = Replica::start(stores_at(HEIGHT)?.path())?.extend()?;
+        Ok(Self {
+            operation,
+            tools,
+            library,
+            source: stores_at(HEIGHT)?,
+            before,
+            next,
+            random: Rng::new(seed),
+            cuts: 0,
+        })
+    }
+
+    fn run_child(&mut self, failpoint: &str) -> Result<TracedChild, CrashError> {
+        let directory = TempDir::new()?;
+        self.before.cut(Survival::Nothing, &mut self.random, directory.path())?;
+        let disk = Disk::load(directory.path())?;
+        let trace = self.tools.path().join("trace");
+        std::fs::write(&trace, [])?;
+        let output = Command::new(std::env::current_exe()?)
+            .args(["perform", &(self.operation as u8).to_string()])
+            .args([directory.path(), self.source.path()])
+            .env("LD_PRELOAD", &self.library)
+            .env("POWERLOSS_FOLDER", directory.path())
+            .env("POWERLOSS_TRACE", &trace)
+            .env("CYBERMESH_FAILPOINT", failpoint)
+            .output()?;
+        let aborted = output.status.signal() == Some(SIGABRT) && output.stderr.is_empty();
+        ensure(aborted || output.status.success(), || {
+            format!("the child failed, {}: {}", output.status, String::from_utf8_lossy(&output.stderr))
+        })?;
+        Ok(TracedChild { directory, disk, steps: trace::read(&std::fs::read(trace)?), aborted })
+    }
+
+    /// Cuts the power after the first `count` steps of a run, and recovers.
+    fn cut(
+        &mut self,
+        run: &TracedChild,
+        count: usize,
+        survival: Survival,
+        moment: &str,
+    ) -> Result<bool, CrashError> {
+        let mut disk = run.disk.clone();
+        disk.replay(run.steps[..count].to_vec());
+        let left = TempDir::new()?;
+        disk.cut(survival, &mut self.random, left.path())?;
+        self.cuts += 1;
+        self.recover(left.path(), &format!("power cut at {moment}"))
+    }
+
+    /// Checks the stores after a crash, and returns whether the operation had taken effect.
+    fn recover(&self, directory: &Path, crash: &str) -> Result<bool, CrashError> {
+        self.resume(directory)
+            .map_err(|error| CrashError::Violation(format!("{:?}, {crash}: {error}", self.operation)))
+    }
+
+    fn resume(&self, directory: &Path) -> Result<bool, CrashError> {
+        let operation = self.operation;
+        let mut replica = Replica::start(directory)?;
+        let height = replica.state.reader().newest().height;
+        ensure([operation.first_height(), HEIGHT].contains(&height), || {
+            format!("the store is at height {height}")
+        })?;
+        replica.check()?;
+        let took_effect = replica.state.reader().oldest() == operation.last_floor();
+        if !took_effect || operation == Operation::Prune {
+            drop(replica);
+            operation.perform(directory, self.source.path())?;
+            replica = Replica::start(directory)?;
+        }
+        ensure(replica.extend()? == self.next, || "the next block has another result".to_owned())?;
+        replica.check()?;
+        let folders: Vec<_> = std::fs::read_dir(directory)?.collect();
+        ensure(folders.len() == 2, || format!("more than the two stores remain: {folders:?}"))?;
+        Ok(took_effect)
+    }
+}
+
+/// Returns a directory with closed stores at this height. The directory is empty at height 0.
+fn stores_at(height: Height) -> Result<TempDir, CrashError> {
+    let directory = TempDir::new()?;
+    if height > Height::ZERO {
+        let mut replica = Replica::start(directory.path())?;
+        while replica.extend()?.height < height {
+            // The first heights get table files of their own, which pruning deletes whole.
+            if replica.state.reader().newest().height.get().is_multiple_of(90) {
+                drop(replica);
+                replica = Replica::start(directory.path())?;
+            }
+        }
+    }
+    Ok(directory)
+}
