@@ -236,10 +236,20 @@ impl Db {
 
     /// Returns the value of `key`, after verifying its checksum.
     pub(crate) fn get(&self, family: &Family, key: &[u8]) -> Result<Option<Vec<u8>>, StateError> {
+        self.get_with(family, key, |value| Ok(value.to_vec()))
+    }
+
+    /// Verifies the value of `key`, and lends it to `decode` without a copy.
+    pub(crate) fn get_with<T>(
+        &self,
+        family: &Family,
+        key: &[u8],
+        decode: impl FnOnce(&[u8]) -> Result<T, StateError>,
+    ) -> Result<Option<T>, StateError> {
         self.check_not_poisoned()?;
         let handle = self.handle(family.name)?;
         let found = self.inner.get_pinned_cf(handle, key).map_err(|cause| self.read_error(cause))?;
-        found.map(|stored| verify_row(family, key, &stored).map(<[u8]>::to_vec)).transpose()
+        found.map(|stored| decode(verify_row(family, key, &stored)?)).transpose()
     }
 
     /// Returns the value of `key`, and treats a missing row as corruption.

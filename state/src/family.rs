@@ -23,8 +23,10 @@ const MANIFEST_BYTES_MAX: usize = 16 * 1024 * 1024;
 const BLOOM_BITS: f64 = 10.0;
 /// Table blocks are 16 KiB. Larger blocks compress better, but proofs read single rows.
 const BLOCK_BYTES: usize = 16 * 1024;
-/// Scattered rows get blocks of 4 KiB, because each cold read decompresses a whole block.
+/// Hashes and scattered rows get blocks of 4 KiB, because each cold read loads a whole block.
 const SCATTERED_BLOCK_BYTES: usize = 4 * 1024;
+/// A filter of 0.5 % of the write buffer spares the search of the memtable for unchanged and absent rows.
+const MEMTABLE_BLOOM_SHARE: f64 = 0.005;
 /// The block cache has only 4 shards, because few threads read and each shard must fit the blocks of one
 /// lookup.
 const CACHE_SHARD_BITS: i32 = 2;
@@ -132,7 +134,10 @@ pub(crate) fn options(family: &Family, memory: &MemoryBudget) -> Options {
     let mut options = Options::default();
     options.set_compression_type(DBCompressionType::None);
     match family.shape {
-        AccessPattern::Hashes => table.set_bloom_filter(BLOOM_BITS, false),
+        AccessPattern::Hashes => {
+            table.set_bloom_filter(BLOOM_BITS, false);
+            table.set_block_size(SCATTERED_BLOCK_BYTES);
+        }
         AccessPattern::Bodies => {
             table.set_bloom_filter(BLOOM_BITS, false);
             options.set_compression_type(DBCompressionType::Lz4);
@@ -140,6 +145,8 @@ pub(crate) fn options(family: &Family, memory: &MemoryBudget) -> Options {
         AccessPattern::Scattered => {
             table.set_bloom_filter(BLOOM_BITS, false);
             table.set_block_size(SCATTERED_BLOCK_BYTES);
+            options.set_memtable_whole_key_filtering(true);
+            options.set_memtable_prefix_bloom_ratio(MEMTABLE_BLOOM_SHARE);
             options.set_compression_type(DBCompressionType::Lz4);
         }
         AccessPattern::Ordered => options.set_compression_type(DBCompressionType::Lz4),

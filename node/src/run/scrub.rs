@@ -18,8 +18,10 @@ use crate::home::Home;
 use crate::time::now_ms;
 
 const FILE: &str = "data/state/SCRUB";
-/// The scrub rests 19 times as long as it works, so it takes 5 % of one thread.
+/// The scrub rests 19 times as long as it works, so it takes about 5 % of one thread.
 const REST_FACTOR: u32 = 19;
+/// A rest lasts at most 250 ms, because a step on a busy machine mostly waits for the processor.
+const REST_MAX: Duration = Duration::from_millis(250);
 /// A pause lasts at most a minute, so the schedule follows a corrected clock.
 const PAUSE_MAX: Duration = Duration::from_secs(60);
 /// A restart repeats at most 10 s of a pass.
@@ -189,7 +191,7 @@ impl Scrubber {
                 seconds = now_ms().saturating_sub(self.pass.started_ms) / 1000
             );
         }
-        begin.elapsed() * REST_FACTOR
+        REST_MAX.min(begin.elapsed() * REST_FACTOR)
     }
 }
 

@@ -97,11 +97,10 @@ impl<'a> Current<'a> {
     /// Returns the height since which a row stands, and its value.
     fn row(&self, key: &[u8]) -> Result<Option<(Height, Vec<u8>)>, StateError> {
         let name = keys::row(space_of(key), &key_hash(key));
-        let Some(mut bytes) = self.0.get(&ROWS, &name)? else { return Ok(None) };
-        let Version { height, value, .. } = Version::decode(&ROWS, &name, &bytes)?;
-        let prefix = bytes.len() - value.len();
-        bytes.drain(..prefix);
-        Ok(Some((height, bytes)))
+        self.0.get_with(&ROWS, &name, |bytes| {
+            let Version { height, value, .. } = Version::decode(&ROWS, &name, bytes)?;
+            Ok((height, value.to_vec()))
+        })
     }
 
     fn rows(&self, space: u8, from: &Digest, to: &Digest) -> Result<Scan<'a>, ViewError> {

@@ -18,7 +18,7 @@ const VICTIM: usize = 3;
 /// The fifth validator leaves, so that the stores contain an epoch change.
 const LEAVER: usize = 4;
 const IN_FLIGHT: usize = 50;
-/// After 320 heights, a start no longer reads the first blocks.
+/// After 320 heights, a start no longer reads the first headers.
 const HEIGHTS: u64 = 320;
 /// The number of events between two rounds, which put rows into the new store.
 const STEP: u64 = 40;
@@ -27,11 +27,15 @@ const STEP: u64 = 40;
 type Family = (Store, &'static str);
 
 /// A start may read any row of these families, and it stops at the first damage. Each gets a round of its own.
-const READ_AT_START: [Family; 6] = [
+const READ_AT_START: [Family; 10] = [
     (Store::State, "marks"),
+    (Store::State, "decisions"),
+    (Store::State, "items"),
     (Store::State, "tiles"),
     (Store::State, "runs"),
     (Store::Payload, "marks"),
+    (Store::Payload, "batches"),
+    (Store::Payload, "bodies"),
     (Store::Payload, "heights"),
     (Store::Payload, "epoch_changes"),
 ];
@@ -117,8 +121,8 @@ pub(crate) fn damage(cluster: &TestCluster, index: usize, families: &[Family]) -
             // Space 6 lists the public keys that were ever used.
             "rows" => &[1, 6],
             "keys" => &[1, 0, 6],
-            // The node reads the root and the time of its oldest height, but not those of height 3.
-            "nodes" | "decisions" => &[1, 0, 0, 0, 0, 0, 0, 0, 3],
+            // The node reads the root of its oldest height, but not the root of height 3.
+            "nodes" => &[1, 0, 0, 0, 0, 0, 0, 0, 3],
             // Every commit overwrites the other marks.
             "marks" if *store == Store::State => &[1, 0, b'o'],
             _ => &[],
