@@ -14,8 +14,8 @@ use cybermesh_executor::block::{DecodedBatch, Parent, apply};
 use cybermesh_executor::chain::Chain;
 use cybermesh_keys::{Fast, Signer as _, sign_statement};
 use cybermesh_proto::consensus::{
-    AttestationStatement, Batch, BatchHeader, BatchRef, DecisionCertificate, EpochChange, Header, Item,
-    ItemKind, Proposal, QuorumSignatures, Signed, Statement, Validator,
+    AttestationStatement, Batch, BatchHeader, BatchRef, Block, DecisionCertificate, EpochChange, Header,
+    Item, ItemKind, Proposal, Qc, QuorumSignatures, Signed, Statement, Validator,
 };
 use cybermesh_proto::domain::Domain;
 use cybermesh_proto::message::pb::control::v1 as pb;
@@ -23,7 +23,7 @@ use cybermesh_proto::message::pb::event::v1::Event;
 use cybermesh_proto::message::signature_list;
 use cybermesh_proto::pae::pae;
 use cybermesh_proto::wire::{List, encode_canonical};
-use cybermesh_proto::{BatchSeq, Count, Epoch, Height, TimeUs, ValidatorIndex, View};
+use cybermesh_proto::{BatchSeq, BlockId, Count, Epoch, Height, TimeUs, ValidatorIndex, View};
 use cybermesh_state::{Commit, Horizon, Payload};
 use prost::Message as _;
 
@@ -74,9 +74,7 @@ impl<'a> Past<'a> {
         }
         let horizon = Horizon { state: Height::new(height), journal: Height::ZERO };
         self.stores.state.prune(&horizon).map_err(Error::other)?;
-        let newest = self.stores.state.reader().decision(horizon.state).map_err(Error::other)?;
-        let certificate = self.certify(&AttestationStatement::of(&required(newest)?))?;
-        self.put(&[Payload::Certificate(certificate.height, &encode_canonical(&certificate))])
+        self.certify_newest().map(drop)
     }
 
     /// Ends the epoch with a transaction that replaces all validators.
@@ -101,12 +99,8 @@ impl<'a> Past<'a> {
         let item =
             ItemKind::Governance.item(pb::SignedGovernance { transaction, signatures }.encode_to_vec());
         let Applied { decision, next, .. } = self.apply(vec![required(item)?])?;
-        let certificate = self.certify(&AttestationStatement::of(&decision))?;
-        let change = EpochChange { decision, certificate, next: required(next)? };
-        self.put(&[
-            Payload::EpochChange(Epoch::ZERO, &encode_canonical(&change)),
-            Payload::Certificate(change.decision.height, &encode_canonical(&change.certificate)),
-        ])
+        let change = EpochChange { decision, certificate: self.certify_newest()?, next: required(next)? };
+        self.put(&[Payload::EpochChange(Epoch::ZERO, &encode_canonical(&change))])
     }
 
     fn apply(&mut self, items: Vec<Item>) -> Result<Applied, TestError> {
@@ -118,6 +112,7 @@ impl<'a> Past<'a> {
             height: newest.height.next(),
             view: View::new(newest.height.next().get()),
             parent: newest.block,
+            qc_hash: unsigned_qc(newest.height, newest.block).hash(self.chain.id),
             time_us: TimeUs::new(u64::try_from(now).map_err(Error::other)?),
             payload_root: Proposal::payload_root(&batches),
             batch_count: Count::new(batches.len() as u64),
@@ -159,15 +154,29 @@ impl<'a> Past<'a> {
         Ok((reference, DecodedBatch::new(batch).map_err(Error::other)?))
     }
 
-    fn certify(&self, statement: &AttestationStatement) -> Result<DecisionCertificate, TestError> {
+    /// Stores the newest block and its certificate, which a node needs to start.
+    fn certify_newest(&self) -> Result<DecisionCertificate, TestError> {
+        let state = self.stores.state.reader();
+        let height = state.newest().height;
+        let decision = required(state.decision(height).map_err(Error::other)?)?;
+        let header = required(state.header(height).map_err(Error::other)?)?;
+        let batches = required(List::new(state.batches(height).map_err(Error::other)?))?;
+        let mut qc = unsigned_qc(header.anchor_height, header.parent);
+        qc.votes = self.quorum(&qc.statement(self.chain.id))?;
+        let attestations = self.quorum(&AttestationStatement::of(&decision))?;
+        let certificate =
+            DecisionCertificate { epoch: Epoch::ZERO, height, decision: decision.hash(), attestations };
+        self.put(&[
+            Payload::Block(height, decision.block, &encode_canonical(&Block { header, qc, batches })),
+            Payload::Certificate(height, &encode_canonical(&certificate)),
+        ])?;
+        Ok(certificate)
+    }
+
+    fn quorum<S: Statement + Clone>(&self, statement: &S) -> Result<QuorumSignatures, TestError> {
         let signed = |index| self.sign(statement.clone(), index).map(|one| (one.author, one.signature));
         let signatures = (0..self.home.genesis.committee().quorum()).map(signed).collect::<Result<_, _>>()?;
-        Ok(DecisionCertificate {
-            epoch: statement.epoch,
-            height: statement.height,
-            decision: statement.decision,
-            attestations: required(QuorumSignatures::new(signatures))?,
-        })
+        Ok(required(QuorumSignatures::new(signatures))?)
     }
 
     fn sign<S: Statement>(&self, statement: S, index: usize) -> Result<Signed<S>, TestError> {
@@ -177,6 +186,17 @@ impl<'a> Past<'a> {
 
     fn put(&self, payloads: &[Payload<'_>]) -> Result<(), TestError> {
         Ok(self.stores.payload.put(payloads).map_err(Error::other)?)
+    }
+}
+
+/// Every view of the past decides one block, so a block's view equals its height.
+fn unsigned_qc(height: Height, block: BlockId) -> Qc {
+    Qc {
+        epoch: Epoch::ZERO,
+        view: View::new(height.get()),
+        height,
+        block,
+        votes: QuorumSignatures::default(),
     }
 }
 

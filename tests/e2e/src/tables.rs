@@ -198,7 +198,7 @@ pub(super) fn steady_load(report: &steady_load::Report) -> Table {
 
 pub(super) fn disk(log_line: String) -> Table {
     let log_line = if log_line.is_empty() {
-        "a lost safety record; the node caught up and participated again".into()
+        "the loss; the node recovered by itself and participated again".into()
     } else {
         log_line
     };
