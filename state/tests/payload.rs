@@ -270,16 +270,16 @@ fn store_with_old_layout_is_refused_with_explanation() {
     let options = rocksdb::Options::default();
     let families = rocksdb::DB::list_cf(&options, &path).unwrap();
     let mut db = rocksdb::DB::open_cf(&options, &path, families).unwrap();
-    for name in ["qcs", "heights"] {
+    for name in ["periods", "arrivals"] {
         db.create_cf(name, &options).unwrap();
     }
     db.drop_cf("epoch_changes").unwrap();
     drop(db);
+    std::fs::remove_file(path.join("FORMAT")).unwrap();
 
     let checked = PayloadStore::check(&path, &owner(), &memory());
     let opened = PayloadStore::open(&path, &owner(), &memory()).map(drop);
     for result in [checked, opened] {
-        let message = result.unwrap_err().to_string();
-        assert!(message.contains("layout of another version"), "{message}");
+        assert!(matches!(result, Err(StateError::Format { .. })), "{result:?}");
     }
 }
