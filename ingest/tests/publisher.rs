@@ -87,13 +87,14 @@ fn backlog_is_published_in_doubling_transactions() {
 }
 
 #[test]
-fn publisher_that_lacks_an_unpublished_record_writes_nothing_and_scans_again() {
+fn publisher_that_lacks_an_unpublished_record_rests_until_its_next_term() {
     let chain = LongChain { first: 900, newest: 901, read: RefCell::default() };
     let (mut publisher, effect) = start_publisher(&chain, 898);
-    assert_eq!(effect, None);
+    assert_eq!(effect, Some(Effect::Release));
 
-    let term = Input::Term(Term { number: 1, ours: true, certified_ms: 1000 });
-    assert_eq!(publisher.step(1000, term, &chain).unwrap(), Some(Effect::Fence));
+    let term = |number| Input::Term(Term { number, ours: true, certified_ms: 1000 });
+    assert_eq!(publisher.step(1000, term(1), &chain).unwrap(), None);
+    assert_eq!(publisher.step(1000, term(5), &chain).unwrap(), Some(Effect::Fence));
     assert_eq!(publisher.step(1000, Input::FenceAcquired, &chain).unwrap(), Some(Effect::Scan));
     let effect = publisher.step(1000, Input::Scanned(BTreeMap::from([(PARTITION, 899)])), &chain).unwrap();
     assert!(matches!(effect, Some(Effect::Publish { records, .. }) if records.len() == 2));

@@ -225,7 +225,9 @@ async fn halt_ends_stream_with_resume_id() {
     let mut reader = Reader::open(address, "/v1/events/stream").await;
     node.status.send_modify(|status| status.state = NodeState::Halted("another result".into()));
     node.decide(vec![node.event(1)]);
-    assert_eq!(reader.next("event: ").await, "id: 0-4294967295\nevent: ended\ndata: {}\n\n");
+    let ended = reader.next("event: ").await;
+    let problem = ended.strip_prefix("id: 0-4294967295\nevent: ended\ndata: ").unwrap();
+    assert_eq!(serde_json::from_str::<Value>(problem).unwrap()["code"], "node.halted");
     node.status.send_modify(|status| status.state = NodeState::Ready);
     assert_eq!(stream(address, "/v1/events/stream", "0-4294967295", 1).await[0].1["event"]["seq"], 1);
 }

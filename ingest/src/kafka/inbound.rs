@@ -315,6 +315,10 @@ impl InboundConsumer {
         }
         source.verify_next = resume.expected_hash.is_some();
         source.lost_offset = false;
+        if source.final_below >= source.next {
+            // Expired records are not pending.
+            source.final_below = source.final_below.max(resume.offset);
+        }
         source.next = resume.offset;
         Ok(())
     }
@@ -343,7 +347,8 @@ impl InboundConsumer {
             verify_next,
             lost_offset: false,
             next,
-            final_below: next,
+            // The record that is read again is final. If it counted as pending, the chain would never idle.
+            final_below: next.saturating_add(verify_next.into()),
             end: high,
         };
         self.sources.insert(tp.clone(), source);

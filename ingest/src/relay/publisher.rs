@@ -85,7 +85,7 @@ pub enum Effect {
         /// Whether to use a transaction. The flag is false after repeated fencing.
         transaction: bool,
     },
-    /// Drop the Kafka producer, because the term has ended.
+    /// Drop the Kafka producer, because this node writes no more in this term.
     Release,
 }
 
@@ -94,6 +94,9 @@ enum Stage {
     Idle,
     /// The publisher retries at this time, in ms.
     BackingOff(u64),
+    /// This node lacks an unpublished record, so it lets its term stall. Later records would follow a gap,
+    /// and a retry would fence a removed validator that has the record.
+    Abstaining,
     Fencing,
     Scanning,
     /// The publisher waits for a certified height with unpublished records.
@@ -140,9 +143,10 @@ impl Publisher {
         outbox: &dyn OutboxReader,
     ) -> Result<Option<Effect>, StoreReadError> {
         match self.handle(now_ms, input, outbox) {
-            // Later records would follow a gap. Either the next scan finds the missing records confirmed, or
-            // the term stalls and passes to a node that has them.
-            Err(StoreReadError::Pruned) => self.handle(now_ms, Input::Failed(PublishError::Other), outbox),
+            Err(StoreReadError::Pruned) => {
+                self.stage = Stage::Abstaining;
+                Ok(Some(Effect::Release))
+            }
             result => result,
         }
     }
@@ -210,6 +214,7 @@ impl Publisher {
         }
         let due = match self.stage {
             Stage::Idle => true,
+            Stage::Abstaining => newer,
             // A deadline beyond the longest backoff means that the clock was set back.
             Stage::BackingOff(until) => {
                 until <= now_ms || until > now_ms.saturating_add(BACKOFF_MS << BACKOFF_DOUBLINGS_MAX)

@@ -8,8 +8,10 @@ use cybermesh_proto::{Epoch, ValidatorIndex};
 
 use super::store_error;
 
-/// Each removed validator has a turn of 10 s, like a term without progress.
-const TURN_MS: u64 = 10_000;
+/// The successors have the first 10 s, like a term without progress.
+const DELAY_MS: u64 = 10_000;
+/// Each removed validator then has a turn of 60 s, so that the next one does not fence a slow scan.
+const TURN_MS: u64 = 60_000;
 
 /// The end of the last epoch in which a removed node was a validator.
 ///
@@ -26,11 +28,10 @@ pub(super) struct Retirement {
 impl Retirement {
     /// Returns whether this node must publish now. `published` is the newest epoch on the bus.
     pub(super) fn has_turn(self, published: Epoch, now_ms: u64) -> bool {
-        // The first turn belongs to the successors.
-        let Some(turn) = (now_ms.saturating_sub(self.ended_ms) / TURN_MS).checked_sub(1) else {
+        let Some(waited_ms) = now_ms.checked_sub(self.ended_ms.saturating_add(DELAY_MS)) else {
             return false;
         };
-        published <= self.epoch && turn.checked_rem(self.validators) == Some(self.index)
+        published <= self.epoch && (waited_ms / TURN_MS).checked_rem(self.validators) == Some(self.index)
     }
 }
 

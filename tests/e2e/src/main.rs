@@ -113,6 +113,8 @@ enum Scenario {
     },
     /// Checks that pruning bounds the data folders under a steady load.
     Retention(retention::Options),
+    /// Runs only the last step of `retention`: verifies saved topics after two replacements of all validators.
+    Archive,
     /// Sets the clock of one node ten minutes ahead.
     ClockSkew,
     /// Measures the CPU and memory use of nodes, idle and under a steady load.
@@ -284,6 +286,7 @@ fn arguments(scenario: Scenario) -> String {
         Scenario::Full { rounds } => format!("full --rounds {rounds}"),
         Scenario::Idle { seconds, events } => format!("idle --seconds {seconds} --events {events}"),
         Scenario::Retention(options) => options.arguments(),
+        Scenario::Archive => "archive".into(),
         Scenario::ClockSkew => "clock-skew".into(),
         Scenario::SteadyLoad { minutes, rate } => format!("steady-load --minutes {minutes} --rate {rate}"),
         Scenario::Kafka { kills, events } => format!("kafka --kills {kills} --events {events}"),
@@ -332,6 +335,7 @@ async fn run_scenario(plan: &Plan, scenario: Scenario) -> Result<tables::Table, 
         Scenario::Full { rounds } => full::run(plan, rounds).await?,
         Scenario::Idle { seconds, events } => idle::run(plan, seconds, events).await?,
         Scenario::Retention(options) => retention::run(plan, options).await?,
+        Scenario::Archive => vec![("saved topics", retention::archive(plan).await?)],
         Scenario::ClockSkew => vec![("the node reported", clock_skew::run(plan).await?)],
         Scenario::SteadyLoad { minutes, rate } => {
             tables::steady_load(&steady_load::run(plan, minutes, rate).await?)

@@ -94,6 +94,9 @@ pub(crate) async fn verify_after_replacements(cluster: &mut TestCluster) -> Resu
     let archive = path(cluster, "archive");
     let mut producer = cluster.producers()?.swap_remove(0);
     let mut first = None;
+    cluster
+        .until("the topics exist", async |cluster| cluster.count_log_lines(0, "inbound_started") > 0)
+        .await?;
     for successors in [Some("second"), Some("third"), None] {
         // The load has used stream 0.
         let event = producer.sign(Event { stream: 1, ..finding(1) }).map_err(std::io::Error::other)?;

@@ -68,6 +68,11 @@ pub async fn run(plan: &Plan, options: Options) -> Result<Report, TestError> {
     TestCluster::run(&plan, async |cluster| scenario(cluster, options).await).await
 }
 
+/// Runs only the check of the saved topics, on a new chain.
+pub async fn archive(plan: &Plan) -> Result<String, TestError> {
+    TestCluster::run(plan, saved::verify_after_replacements).await
+}
+
 async fn scenario(cluster: &mut TestCluster, options: Options) -> Result<Report, TestError> {
     let mut load = Load::paced(cluster, IN_FLIGHT, options.rate)?;
     load.await_events(cluster, 1).await?;
