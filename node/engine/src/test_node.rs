@@ -18,9 +18,7 @@ use cybermesh_proto::network::{Destination, MessageAcceptance, MessageId, Networ
 use cybermesh_proto::peer::Kind;
 use cybermesh_proto::wire::{List, Received, Verified, encode_canonical};
 use cybermesh_proto::{BatchSeq, Count, Epoch, Height, TimeUs, ValidatorIndex, View};
-use cybermesh_state::{
-    InitialState, InstanceId, MemoryBudget, Owner, Payload, PayloadStore, Period, StateStore,
-};
+use cybermesh_state::{InitialState, InstanceId, MemoryBudget, Owner, Payload, PayloadStore, StateStore};
 use tempfile::TempDir;
 use tokio::sync::watch;
 
@@ -151,14 +149,14 @@ impl TestNode {
         let mut block = Arc::unwrap_or_clone(self.chain(1).remove(0));
         let named = batches.iter().map(|batch| {
             let header = &batch.get().header;
-            shared.payload.put(Period(0), &[Payload::Batch(header.id(), batch.bytes())]).unwrap();
+            shared.payload.put(&[Payload::Batch(header.reg, header.id(), batch.bytes())]).unwrap();
             BatchRef { id: header.id(), author: header.author, batch_seq: header.batch_seq }
         });
         block.batches = List::new(named.collect()).unwrap();
         block.header.payload_root = Proposal::payload_root(&block.batches);
         block.header.batch_count = Count::new(batches.len() as u64);
         let (block, bytes) = (Arc::new(block.clone()), encode_canonical(&block));
-        shared.payload.put(Period(0), &[Payload::Block(block.header.id(), &bytes)]).unwrap();
+        shared.payload.put(&[Payload::Block(block.header.height, block.header.id(), &bytes)]).unwrap();
         let store = self.state.take().unwrap();
         let applier = Applier::new(Arc::clone(shared), store, Epoch::ZERO, Arc::clone(bus_feed));
         shared.apply.send(ApplyMsg::Decide(block));

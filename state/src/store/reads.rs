@@ -1,7 +1,7 @@
-//! Reads of decisions, audit leaves, attestations, source positions and the consensus context.
+//! Reads of decisions, headers, audit leaves, attestations, source positions and the consensus context.
 
 use cybermesh_executor::applied::Quarantined;
-use cybermesh_proto::consensus::{Decision, ValidatorSet};
+use cybermesh_proto::consensus::{Decision, Header, ValidatorSet};
 use cybermesh_proto::limits::VALIDATORS_MAX;
 use cybermesh_proto::wire::{List, Wire, decode_canonical};
 use cybermesh_proto::{Digest, Height, TimeUs, ValidatorIndex};
@@ -9,8 +9,9 @@ use serde_tuple::{Deserialize_tuple, Serialize_tuple};
 
 use super::head::HeadSummary;
 use super::journal::PAGE_MAX;
-use super::{ATTESTATIONS, AUDIT, DECISIONS, Log, MARKS, StateReader, check_height, keys};
+use super::{ATTESTATIONS, AUDIT, DECISIONS, HEADERS, Log, MARKS, StateReader, keys};
 use crate::error::{StateError, ensure_equal, ensure_within};
+use crate::expiry::Floor;
 
 /// The read position of an inbound source. Only the bus interprets the two fields.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -68,16 +69,27 @@ impl StateReader {
 
     /// Returns the decision at `height`, or `None` for height 0.
     pub fn decision(&self, height: Height) -> Result<Option<Decision>, StateError> {
-        check_height(height, Height::ZERO, self.head().height)?;
         if height == Height::ZERO {
             return Ok(None);
         }
         let key = keys::at(height);
-        let row = self.db.get_required(&DECISIONS, &key)?;
+        let row = self.retained(Floor::Decisions, height, || self.db.get_required(&DECISIONS, &key))?;
         let decision: Decision = decode_canonical(&row)
             .map_err(|_| StateError::damaged(DECISIONS.name, &key, "invalid decision"))?;
         ensure_equal("height of a decision", &height, &decision.height)?;
         Ok(Some(decision))
+    }
+
+    /// Returns the header of the block at `height`, or `None` for height 0. A header is kept as long as its
+    /// decision.
+    pub fn header(&self, height: Height) -> Result<Option<Header>, StateError> {
+        let Some(decision) = self.decision(height)? else { return Ok(None) };
+        let key = keys::at(height);
+        let row = self.retained(Floor::Decisions, height, || self.db.get_required(&HEADERS, &key))?;
+        match decode_canonical::<Header>(&row) {
+            Ok(header) if header.id() == decision.block => Ok(Some(header)),
+            _ => Err(StateError::damaged(HEADERS.name, &key, "the header differs from the decision")),
+        }
     }
 
     /// Returns the state root after the block at `height`.
@@ -97,11 +109,15 @@ impl StateReader {
     pub fn audit_leaves(&self, from: u64, limit: usize) -> Result<Vec<Vec<u8>>, StateError> {
         ensure_within("audit leaves", limit, PAGE_MAX)?;
         let below = from.saturating_add(limit as u64).min(self.log_size(Log::Audit));
-        (from..below).map(|index| self.db.get_required(&AUDIT, &keys::number(index))).collect()
+        let leaves = (from..below).map(|index| self.db.get_required(&AUDIT, &keys::number(index))).collect();
+        if from < self.oldest_audit_leaf()? { Err(self.before_journal()) } else { leaves }
     }
 
     /// Returns this node's attestation for `height`.
     pub fn attestation(&self, height: Height) -> Result<Option<Vec<u8>>, StateError> {
+        if height < self.oldest() {
+            return Ok(None);
+        }
         self.db.get(&ATTESTATIONS, &keys::at(height))
     }
 

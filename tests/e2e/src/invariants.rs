@@ -157,7 +157,7 @@ impl TestCluster {
 
     /// Waits until all nodes reach a common height, and checks that their decisions are equal. A decision
     /// commits to the history, so the nodes then agree on all lower heights, too.
-    async fn check_agreement(&mut self) -> Result<Decision, TestError> {
+    pub(crate) async fn check_agreement(&mut self) -> Result<Decision, TestError> {
         let goal = self.height().await;
         self.until("all nodes reach the same height", async |cluster| {
             cluster.all(|status| status.certified >= goal).await

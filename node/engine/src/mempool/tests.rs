@@ -56,7 +56,7 @@ fn recovery_finds_unordered_batches_and_their_final_items() {
     let ordered = node.batch(1, 7, &node.producer);
     let unordered = node.batch_of(0, 7, ordered.get().items.to_vec());
     let header = &unordered.get().header;
-    node.shared.payload.put(Period(0), &[Payload::Batch(header.id(), unordered.bytes())]).unwrap();
+    node.shared.payload.put(&[Payload::Batch(header.reg, header.id(), unordered.bytes())]).unwrap();
     node.apply_first_with(&Arc::default(), &[Arc::clone(&ordered)]);
     let start = recover(&node.shared);
     assert_eq!(start.applied[1].batches[0].id, ordered.get().header.id());
@@ -97,7 +97,7 @@ fn batch_for_executor_is_written_and_cached_until_its_block_is_applied() {
     task.step(Input::ExecutorNeeds(batches.clone()));
     task.handle(MempoolMsg::Received(batch));
     assert!(
-        matches!(node.shared.payload_writer.try_take(), Some(PayloadWrite::Batch(written, _)) if written == id)
+        matches!(node.shared.payload_writer.try_take(), Some(PayloadWrite::Batch(_, written, _)) if written == id)
     );
     task.step(Input::Written(id));
     assert!(matches!(node.shared.apply.try_take(), Some(ApplyMsg::PayloadStored)));
