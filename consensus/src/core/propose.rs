@@ -23,6 +23,9 @@ use crate::{invariants, rotation};
 
 /// The resend interval doubles at most 6 times, to 16 s, which is close to the longest view timeout.
 const BACKOFF_STEPS_MAX: u32 = 6;
+/// A leader adds payload on top of at most 2 undecided blocks. The steady state has one, and a failed view adds
+/// another.
+const UNDECIDED_MAX: u64 = 2;
 
 /// The progress of this node's proposal in the current view.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
@@ -63,7 +66,11 @@ impl Core {
             return;
         }
         let Some(parent) = self.tree.info(parent) else { return };
-        let wants_payload = self.has_payload && self.payload_is_allowed(&parent);
+        // If only some leaders get QCs, voters may be refusing the payload of the others, as on nearly full
+        // disks. An empty block then decides the blocks that wait.
+        let undecided = parent.height.get().saturating_sub(self.tree.root().height.get());
+        let wants_payload =
+            self.has_payload && self.payload_is_allowed(&parent) && undecided <= UNDECIDED_MAX;
         if wants_payload && !self.proposing.nothing_to_order {
             return self.request_payload(&parent);
         }

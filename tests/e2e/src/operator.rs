@@ -36,12 +36,18 @@ pub(crate) async fn metric(cluster: &TestCluster, index: usize, name: &str) -> R
     Err(missing())
 }
 
+/// Returns the certified height of the first node, or 0 without an answer. The call verifies no proof, so
+/// polling hardly disturbs a measurement.
+pub(crate) async fn certified(cluster: &TestCluster) -> u64 {
+    metric(cluster, 0, "cybermesh_engine_certified_height").await.unwrap_or_default()
+}
+
 /// Waits until no height has been certified for `rest`.
 pub(crate) async fn await_rest(cluster: &mut TestCluster, rest: Duration) -> Result<(), TestError> {
     let mut newest = 0;
     let mut since = Instant::now();
     let rests = async |cluster: &TestCluster| {
-        let height = cluster.height().await;
+        let height = certified(cluster).await;
         if height != newest {
             newest = height;
             since = Instant::now();

@@ -15,7 +15,7 @@ use crate::cluster::TIMEOUT;
 use crate::control::ControlObserver;
 use crate::error::ensure;
 use crate::load::finding;
-use crate::operator::{await_rest, edit_settings};
+use crate::operator::{await_rest, certified, edit_settings};
 use crate::producers::KafkaProducers;
 use crate::{Plan, TestCluster, TestError};
 
@@ -135,9 +135,8 @@ async fn gb_a_day(
 }
 
 async fn await_block(cluster: &mut TestCluster) -> Result<(), TestError> {
-    let height = cluster.height().await;
-    let has_next = async |cluster: &TestCluster| cluster.all(|status| status.certified > height).await;
-    cluster.until("all nodes have the next block", has_next).await
+    let height = certified(cluster).await;
+    cluster.until("the next block is certified", async |cluster| certified(cluster).await > height).await
 }
 
 /// Returns the growth of all files since the last call. Deleted files do not reduce the result.
