@@ -110,6 +110,9 @@ pub(crate) async fn verify_after_replacements(cluster: &mut TestCluster) -> Resu
             cluster.replace_validators(prefix).await?;
             await_bus(cluster, 0).await?;
             cluster.retire(old)?;
+            let by_snapshot =
+                cluster.running().any(|index| cluster.count_log_lines(index, "snapshot_installed") > 0);
+            ensure(by_snapshot, || format!("no node of the {prefix} set joined by snapshot"))?;
         }
     }
     let mut dead_letters = 0;

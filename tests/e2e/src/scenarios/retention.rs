@@ -68,9 +68,17 @@ pub async fn run(plan: &Plan, options: Options) -> Result<Report, TestError> {
     TestCluster::run(&plan, async |cluster| scenario(cluster, options).await).await
 }
 
-/// Runs only the check of the saved topics, on a new chain.
+/// Runs only the check of the saved topics, on a chain that is just long enough for joins by snapshot.
 pub async fn archive(plan: &Plan) -> Result<String, TestError> {
-    TestCluster::run(plan, saved::verify_after_replacements).await
+    TestCluster::run(plan, async |cluster| {
+        let mut load = Load::paced(cluster, IN_FLIGHT, 40)?;
+        while cluster.height().await <= 2 * u64::from(cluster.local.genesis.genesis().limits.registry_lag) {
+            load.await_events(cluster, 10).await?;
+        }
+        load.finish().await?;
+        saved::verify_after_replacements(cluster).await
+    })
+    .await
 }
 
 async fn scenario(cluster: &mut TestCluster, options: Options) -> Result<Report, TestError> {
