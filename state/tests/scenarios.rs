@@ -81,6 +81,7 @@ fn commit(
     let batches = [reference(&block.batch)];
     let commit = Commit {
         applied: &applied,
+        header: &block.header,
         batches: &batches,
         attestation: None,
         synced_generation: 0,

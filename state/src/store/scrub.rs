@@ -33,8 +33,8 @@ impl TreeStore for StoredTree<'_> {
     }
 }
 
-fn ensure(is_sound: bool, family: &Family, key: &[u8], cause: &'static str) -> Result<(), StateError> {
-    if is_sound { Ok(()) } else { Err(StateError::damaged(family.name, key, cause)) }
+fn ensure(is_valid: bool, family: &Family, key: &[u8], cause: &'static str) -> Result<(), StateError> {
+    if is_valid { Ok(()) } else { Err(StateError::damaged(family.name, key, cause)) }
 }
 
 impl StateReader {

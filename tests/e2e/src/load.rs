@@ -12,7 +12,7 @@ use cybermesh::api::pb;
 use cybermesh::client::{Backoff, Channels, Client, ClientError, Endpoint};
 use cybermesh::produce::Producer;
 use cybermesh_keys::Signer as _;
-use cybermesh_proto::message::pb::event::v1::Event;
+use cybermesh_proto::message::pb::event::v1::{Event, Trace};
 use cybermesh_proto::{ChainId, Class, Code, Digest};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
@@ -302,6 +302,8 @@ pub(crate) fn finding(number: u64) -> Event {
         confidence_bp: 1000,
         content_type: "application/json".into(),
         payload: br#"{"failed_logins": 3}"#.to_vec(),
+        // Some findings belong to a case, so that every index of the stores has rows.
+        trace: (number % 16 == 1).then(|| Trace { correlation_id: "load".into(), ..Trace::default() }),
         ..Event::default()
     }
 }

@@ -11,7 +11,7 @@ use cybermesh_executor::block::{DecodedBatch, apply};
 use cybermesh_executor::memory::MemoryStore;
 use cybermesh_executor::rows::Space;
 use cybermesh_executor::tree::TreeStore;
-use cybermesh_executor::view::{Row, View, ViewError};
+use cybermesh_executor::view::{Row, Scan, View, ViewError};
 use cybermesh_executor::window::SPAN;
 use cybermesh_fixtures::fake::AcceptAll;
 use cybermesh_proto::consensus::Item;
@@ -40,6 +40,10 @@ impl View for Counted<'_> {
         self.searches.set(self.searches.get() + 1);
         self.store.first(from, below)
     }
+
+    fn scan(&self, space: u8, from: &Digest, to: &Digest) -> Result<Scan<'_>, ViewError> {
+        self.store.scan(space, from, to)
+    }
 }
 
 impl TreeStore for Counted<'_> {
@@ -47,7 +51,7 @@ impl TreeStore for Counted<'_> {
         self.store.node(key)
     }
 
-    fn value(&self, key: &Digest, at: Height) -> Result<Option<Vec<u8>>, ViewError> {
+    fn value(&self, key: &[u8], at: Height) -> Result<Option<Vec<u8>>, ViewError> {
         self.store.value(key, at)
     }
 }
