@@ -53,7 +53,7 @@ fn with_newest_set<T>(
     let newest = if over { epoch.next() } else { epoch };
     let row = ctx.state.get::<EpochRow>(&keys::epoch(newest))?;
     row.map(|row| read(&row.set))
-        .ok_or_else(|| ViewError(format!("the state has no validators of epoch {epoch}")))
+        .ok_or_else(|| ViewError::Fault(format!("the state has no validators of epoch {epoch}")))
 }
 
 /// Returns the validator at `index` in this epoch, unless this block has removed it.
@@ -80,7 +80,7 @@ pub(crate) fn check_epoch(ctx: &mut BlockContext<'_>) -> Result<(), ViewError> {
     let begun = ctx.state.get::<EpochRow>(&keys::epoch(ctx.epoch))?.is_some();
     let over = ctx.state.get::<EpochRow>(&keys::epoch(ctx.epoch.next()))?.is_some();
     if !begun || over {
-        return Err(ViewError(format!(
+        return Err(ViewError::Fault(format!(
             "the block's epoch {} is not the current epoch of the state",
             ctx.epoch
         )));

@@ -11,7 +11,7 @@ use cybermesh_proto::merkle::{leaf_hash, root_of};
 use cybermesh_proto::message::SignedRedrive;
 use cybermesh_proto::message::pb::control::v1 as pb;
 use cybermesh_proto::wire::List;
-use cybermesh_proto::{Code, Count, Epoch, ItemId};
+use cybermesh_proto::{Code, Count, DecisionHash, Epoch, ItemId};
 
 use crate::applied::{OutboundBody, OutboundRow};
 use crate::chain::{COMMITS, Chain, EPOCHS, TOPICS, Topic};
@@ -171,13 +171,14 @@ pub(crate) fn number_leaves(
     chain: &Chain,
     state: &mut State<'_>,
     epoch: Epoch,
+    parent: DecisionHash,
     records: Vec<PendingRecord>,
     item_leaf: impl Fn(Topic, u32) -> Option<(Vec<u8>, Vec<u8>)>,
 ) -> Result<NumberedLeaves, ViewError> {
     let mut heads = read_heads(chain, state)?;
     let mut rows = Vec::with_capacity(records.len());
     for one in records {
-        let lost = || ViewError("an outbound record refers to an unknown item or partition".into());
+        let lost = || ViewError::Fault("an outbound record refers to an unknown item or partition".into());
         let (topic, key, value, body) = match one {
             PendingRecord::Inline { topic, key, value } => (topic, key, value, None),
             PendingRecord::Item { topic, index } => {
@@ -193,11 +194,12 @@ pub(crate) fn number_leaves(
         let body = body.unwrap_or(OutboundBody::Inline(leaf));
         rows.push(OutboundRow { topic, partition, seq, leaf_hash, body });
     }
-    let commits = write_heads(state, &heads, !rows.is_empty())?;
+    write_heads(state, &heads)?;
+    let (commits, previous) = advance_commits(state, parent, !rows.is_empty())?;
     let hashes: Vec<_> = rows.iter().map(|row| row.leaf_hash).collect();
     let count = Count::new(u64::try_from(rows.len()).unwrap_or(u64::MAX));
     let heads = all_heads(&heads, commits, epoch);
-    let outbox = Outbox { count, root: root_of(&hashes), heads_hash: heads.hash() };
+    let outbox = Outbox { count, root: root_of(&hashes), heads_hash: heads.hash(), previous };
     Ok(NumberedLeaves { rows, outbox, heads })
 }
 
@@ -230,18 +232,29 @@ fn next_seq(heads: &mut TopicSeqs, topic: u16, partition: u32) -> Option<u64> {
     Some(*seq)
 }
 
-/// Writes the heads and returns the head of `control.commits.v1`, which advances if the block has any record.
-fn write_heads(state: &mut State<'_>, heads: &TopicSeqs, sends: bool) -> Result<u64, ViewError> {
+fn write_heads(state: &mut State<'_>, heads: &TopicSeqs) -> Result<(), ViewError> {
     for (topic, seqs) in heads {
         let seqs = List::new(seqs.clone()).unwrap_or_default();
         state.put(keys::by_topic(Space::Heads, *topic), Heads { seqs })?;
     }
+    Ok(())
+}
+
+/// Advances `control.commits.v1` if the block has any record. Returns the head of that topic, and the hash of
+/// the newest earlier decision with records.
+fn advance_commits(
+    state: &mut State<'_>,
+    parent: DecisionHash,
+    sends: bool,
+) -> Result<(u64, DecisionHash), ViewError> {
     let key = keys::single(Space::Logs);
     let mut logs: Logs = state.get_or_default(&key)?;
     logs.commits = logs.commits.saturating_add(sends.into());
     let commits = logs.commits;
+    let previous = logs.last_commit.unwrap_or(parent);
+    logs.last_commit = if sends { None } else { Some(previous) };
     state.put(key, logs)?;
-    Ok(commits)
+    Ok((commits, previous))
 }
 
 fn all_heads(heads: &TopicSeqs, commits: u64, epoch: Epoch) -> OutboxHeads {
