@@ -89,6 +89,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "cybermesh-ingest",
             "cybermesh-net",
             "cybermesh-executor",
+            "cybermesh-state",
             "cybermesh",
             "cybermesh-crash",
         ],

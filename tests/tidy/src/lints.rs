@@ -6,7 +6,7 @@ use std::fs;
 use toml::{Table, Value};
 
 /// Crates whose result every replica must reproduce. These crates get the whole list of forbidden names.
-const DETERMINISTIC: &[&str] = &["proto", "consensus", "mempool", "executor"];
+const DETERMINISTIC: &[&str] = &["proto", "consensus", "mempool", "executor", "node/join"];
 /// The folders that get the list without its deterministic part. Clippy uses the nearest file upwards, so
 /// `proto/keys`, which does I/O, needs a copy of its own below `proto`.
 const COMMON: &[&str] = &["", "proto/keys"];
