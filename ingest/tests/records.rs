@@ -236,3 +236,17 @@ fn saved_commits_prove_records_in_any_order() {
     assert!(read.iter().all(|one| one.partition == commits || one.status == RecordStatus::Next));
     assert!(!records.has_pending(), "some records are not proven");
 }
+
+#[test]
+fn early_copy_of_a_commits_record_does_not_excuse_a_false_proof() {
+    let mut saved = Saved::new();
+    let commits = saved.chain.topics.commits();
+    let records = saved.of(commits);
+    let mut forged: CommitsRecord = decode_canonical(&records[1]).unwrap();
+    forged.decision_proof = decode_canonical::<CommitsRecord>(&records[0]).unwrap().decision_proof;
+    records.insert(0, records[1].clone());
+    records.insert(2, encode_canonical(&forged));
+    let (findings, behind) = saved.check();
+    assert!(matches!(findings[..], [(_, 0, Ok(Some(0))), (_, 2, Err(_))]), "{findings:?}");
+    assert_eq!(behind, []);
+}

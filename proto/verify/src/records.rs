@@ -328,7 +328,8 @@ impl RecordVerifier {
         let (decision, height, hash) = (&record.decision, record.decision.height, record.decision.hash());
         let seq = self.topics.commits.head(&record.heads);
         let known = self.heights.get(&decision.height).is_some_and(|(known, _)| *known == hash);
-        if !known {
+        // An early copy makes a decision known, but archives keep the copy that is next in sequence.
+        if !known || self.last(self.topics.commits).is_none_or(|last| seq > last) {
             // A live consumer accepts no new decision for an old height, because stolen retired keys could
             // have signed it.
             let commits = self.streams.get(&self.topics.commits);

@@ -173,7 +173,7 @@ class RecordVerifier:
         decision, heads = record.decision, self._by_partition(record.heads)
         known = self.outboxes.get(decision.height)
         number = heads.get(COMMITS, 0)
-        if known is None or known[0] != decision.hash():
+        if known is None or known[0] != decision.hash() or number > (self.last(COMMITS) or 0):
             if decision.height <= self.newest and not self.any_order:
                 # A new decision for a past height is never used, because stolen retired keys could have signed it.
                 late = f"height {decision.height}, behind {self.newest}"

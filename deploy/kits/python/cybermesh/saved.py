@@ -158,15 +158,15 @@ class _Audit:
             self.refused[partition_id].clear()
             if partition_id == COMMITS:
                 self.first_commit = self.first_commit or read
-                self.check_link(read)
+                self.note_link(read)
             self.proven, self.height = self.proven + 1, max(self.height, read.height)
         elif self.was_missing(partition_id, number):
             self.find(read, Refusal("record.order", "the record comes after later records"))
         else:
             self.find(read, Refusal("record.repeated", "the record is a duplicate"))
 
-    def check_link(self, read: RecordResult) -> None:
-        """Checks that a proven commits record names the previous one. A gap is already a finding."""
+    def note_link(self, read: RecordResult) -> None:
+        """Records a finding unless a proven commits record names the previous one. A gap is already a finding."""
         previous = self.last_commit
         self.last_commit, outbox, self.signers = self.records.outboxes[read.height]
         if read.status == NEXT and previous not in (None, outbox.previous):
