@@ -74,7 +74,8 @@
 //! - **R13 idling:** a long view timer always runs, and a short timer runs while work is pending. A leader
 //!   proposes at once if there is payload to order or decide, and otherwise proposes an empty block after a
 //!   pause. The pause is long only when all submitted items are decided, certified and published. Until then,
-//!   the short timer also applies to a leader whose heartbeats have stopped.
+//!   the short timer also applies to a leader whose heartbeats have stopped. A leader adds no payload on top
+//!   of more than two undecided blocks, so refused payload cannot prevent decisions.
 //! - **R14 bounded ordering:** a header names its **anchor**, the newest certified decision that the leader
 //!   has applied. The anchor must match the voter's decision. Leaders order no payload above anchor + K, and
 //!   voters accept none above anchor + 2K. K is [`Config::anchor_lag`].

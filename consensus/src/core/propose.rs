@@ -25,6 +25,9 @@ use crate::{invariants, rotation};
 const BACKOFF_STEPS_MAX: u32 = 6;
 /// A leader adds payload on top of at most 2 undecided blocks. The steady state has one, and a failed view adds
 /// another.
+///
+/// The limit cannot starve payload. Two successful views in a row leave one undecided block (R7), so each
+/// failed view empties at most one proposal. Honest leaders have more than half of the turns (R12).
 const UNDECIDED_MAX: u64 = 2;
 
 /// The progress of this node's proposal in the current view.

@@ -13,7 +13,8 @@
 //! # Why f liars can neither force nor prevent a snapshot
 //!
 //! Any f + 1 reports include one of an honest peer, so the next block has left an honest peer's window.
-//! Silence counts for nothing, so a partition never causes a snapshot.
+//! Silence counts for nothing, so a partition never causes a snapshot. Observers and removed validators
+//! count among the f liars, because a lagging node cannot know the current validators.
 //!
 //! At least f + 1 honest validators have applied the newest certified height. Each of them either serves the
 //! next block or reports its floor. If all of them report, a liar can extend the trial only by serving the

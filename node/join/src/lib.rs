@@ -6,7 +6,8 @@
 //! 3. The join fetches the parts of that height from all peers, one request per peer at a time.
 //!
 //! **Guarantees**: the driver gets only certified rows, each once per attempt. One honest peer that keeps the
-//! height is enough to finish. Messages may be lost, repeated or reordered.
+//! height and delivers its head within the grace period is enough to finish. Messages may be lost, repeated or
+//! reordered.
 //!
 //! | behaviour of a peer | reaction |
 //! |---|---|
