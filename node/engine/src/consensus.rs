@@ -8,7 +8,7 @@
 //! order. The core gets `Input::Persisted` only after the safety record is synced, and one sync covers all
 //! records since the previous sync. The thread never waits for payload or for a peer.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -22,7 +22,7 @@ use cybermesh_keys::sign_statement;
 use cybermesh_mempool::Input as BatchInput;
 use cybermesh_proto::consensus::{Committee, Signed, Statement, Validator};
 use cybermesh_proto::network::Destination;
-use cybermesh_proto::{Height, TimeUs, ValidatorIndex};
+use cybermesh_proto::{Height, TimeUs};
 use cybermesh_state::{RecordFile, StateError};
 
 use crate::committees::validator_index;
@@ -30,6 +30,7 @@ use crate::handle::{NodeState, Rebuild};
 use crate::mailbox::Taken;
 use crate::messages::{ApplyMsg, PayloadWrite, WorkerTask};
 use crate::shared::Shared;
+use crate::skew::Skews;
 use crate::{clock, disk};
 
 /// The thread handles at most 32 queued inputs between two syncs of the safety record, which bounds the delay
@@ -37,10 +38,10 @@ use crate::{clock, disk};
 const BURST: usize = 32;
 /// The status is updated at most every 50 ms.
 const STATUS_EVERY: Duration = Duration::from_millis(50);
-/// An observed clock skew counts for 4 heartbeat intervals.
-const SKEW_HEARTBEATS: u32 = 4;
 /// A ready node may be behind for 1 s before it stops being ready, because blocks often arrive out of order.
 const BEHIND_GRACE: Duration = Duration::from_secs(1);
+/// An applied block counts as recent for 30 s, which is three default pauses of an idle chain.
+const RECENT_US: u64 = 30_000_000;
 
 /// The state of the `consensus` thread.
 pub(crate) struct ConsensusTask {
@@ -55,11 +56,9 @@ pub(crate) struct ConsensusTask {
     local_inputs: VecDeque<Input>,
     timers: Timers,
     clock: TimeUs,
-    /// The validators whose clocks were far from the local clock, with the time of the last observation.
-    skewed: BTreeMap<ValidatorIndex, Instant>,
+    skewed: Skews,
     /// The time since which the node has been behind the chain.
     behind_since: Option<Instant>,
-    heartbeat: Duration,
     /// The number of sync requests so far, which rotates their destination.
     requests: usize,
     status_updated: Option<Instant>,
@@ -84,9 +83,8 @@ impl ConsensusTask {
             local_inputs: VecDeque::new(),
             timers: Timers::default(),
             clock: clock::now(),
-            skewed: BTreeMap::new(),
+            skewed: Skews::new(heartbeat),
             behind_since: None,
-            heartbeat,
             requests: 0,
             status_updated: None,
         }
@@ -186,6 +184,7 @@ impl ConsensusTask {
                     shared.halt(reason);
                 }
             }
+            Effect::NeedSnapshot(_) if self.follows_chain() => {}
             Effect::NeedSnapshot(applied) => {
                 tracing::warn!(event = "snapshot_needed", %applied);
                 shared.request_rebuild(Rebuild::Behind);
@@ -196,8 +195,10 @@ impl ConsensusTask {
                 tracing::warn!(event = "misbehaved", validator = %validator, what = ?what);
             }
             Effect::Alarm(alarm) => {
-                if let Alarm::Clock(author) = alarm {
-                    self.skewed.insert(author, Instant::now());
+                if let Alarm::Clock(author) = alarm
+                    && !self.skewed.observe(author, Instant::now())
+                {
+                    return;
                 }
                 shared.metrics.alarms.inc();
                 tracing::error!(event = "alarm", what = ?alarm);
@@ -290,7 +291,7 @@ impl ConsensusTask {
         let epoch = self.core.committee().epoch;
         let view = self.core.view();
         let linked = self.shared.committees.links();
-        self.skewed.retain(|_, seen| seen.elapsed() < self.heartbeat * SKEW_HEARTBEATS);
+        self.skewed.expire(Instant::now());
         let not_ready_reason = self.not_ready_reason(&linked);
         self.shared.status.send_if_modified(|status| {
             let state = match &status.state {
@@ -339,6 +340,15 @@ impl ConsensusTask {
             return Some("the node is asking its peers for the statements that it signed earlier".into());
         }
         self.is_behind().then(|| "the node is catching up and cannot validate new blocks yet".into())
+    }
+
+    /// Returns whether the node is ready and has applied a recent block. Such a node needs no snapshot.
+    /// Observers and removed validators also report floors, so more than f reports can be false.
+    fn follows_chain(&self) -> bool {
+        let is_ready = matches!(self.shared.status.borrow().state, NodeState::Ready);
+        let state = &self.shared.state;
+        let is_recent = |time: TimeUs| self.clock.get().saturating_sub(time.get()) < RECENT_US;
+        is_ready && state.time_of(state.newest().height).is_ok_and(is_recent)
     }
 
     /// Returns whether the node is behind the chain. A starting node gets no grace period, because a rolling

@@ -60,6 +60,7 @@ mod registry;
 mod retention;
 mod serve;
 mod shared;
+mod skew;
 mod spent;
 #[cfg(test)]
 mod test_node;
