@@ -190,10 +190,12 @@ impl SourceHandler for EngineSource {
         if self.has_final_outcome(&meta.id)? {
             return Ok(true);
         }
-        match self.is_pruned(meta) {
-            // The read concerns the oldest state, so it often meets a step of pruning.
-            Err(StateError::Pruned { .. }) => self.is_pruned(meta).map_err(store_error),
-            result => result.map_err(store_error),
+        loop {
+            match self.is_pruned(meta) {
+                // The read concerns the oldest state, so it fails whenever a step of pruning raises the floor.
+                Err(StateError::Pruned { .. }) => {}
+                result => return result.map_err(store_error),
+            }
         }
     }
 

@@ -298,17 +298,18 @@ impl StoredOutbox<'_> {
         if self.commits(Height::new(high))? < seq {
             return Ok(None);
         }
-        // Pruning keeps the state before the first unconfirmed record.
-        if self.commits(Height::new(low))? >= seq {
-            return Err(pruned_below(Height::new(low).next()));
-        }
         while low < high {
             let middle = low.midpoint(high);
-            if self.commits(Height::new(middle))? < seq {
-                low = middle.saturating_add(1);
-            } else {
-                high = middle;
+            match self.commits(Height::new(middle)) {
+                Ok(commits) if commits >= seq => high = middle,
+                // The floor may rise during the search.
+                Ok(_) | Err(ReadError::State(StateError::Pruned { .. })) => low = middle.saturating_add(1),
+                Err(error) => return Err(error),
             }
+        }
+        // Pruning keeps the state before the first unconfirmed record.
+        if self.commits(Height::new(low.saturating_sub(1)))? >= seq {
+            return Err(pruned_below(Height::new(low).next()));
         }
         Ok(Some(Height::new(low)))
     }
