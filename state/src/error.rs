@@ -136,6 +136,16 @@ impl StateError {
         }
     }
 
+    /// Returns whether the process lacked a resource or a permission, so the stored data may be sound. RocksDB
+    /// reports the cause only as text.
+    #[must_use]
+    pub fn is_environmental(&self) -> bool {
+        let text = self.to_string();
+        let causes = ["Too many open files", "Cannot allocate memory", "Permission denied"];
+        matches!(self, Self::Poisoned { .. } | Self::Full { .. })
+            || causes.iter().any(|cause| text.contains(cause))
+    }
+
     pub(crate) fn damaged(family: &'static str, key: &[u8], cause: &'static str) -> Self {
         let key = key.iter().fold(String::new(), |text, byte| format!("{text}{byte:02x}"));
         Self::Damaged { family, key, cause }

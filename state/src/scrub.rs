@@ -92,7 +92,7 @@ impl Scrub {
             // The next step begins at the new floor.
             Ok(true) | Err(StateError::Pruned { .. }) => return Ok(None),
             Ok(false) => None,
-            Err(error) if is_transient(&error) => return Err(error),
+            Err(error) if error.is_environmental() => return Err(error),
             // Only the batches of a decided block are reported as missing.
             Err(error @ StateError::Missing { .. }) => Some(Damage { store: Store::Payload, stage, error }),
             Err(error) => Some(Damage { store, stage, error }),
@@ -171,11 +171,4 @@ impl Scrub {
         let scrub = Self { stage, from: reader.bytes()?.to_vec(), below: reader.bytes()?.to_vec() };
         reader.is_empty().then_some(scrub)
     }
-}
-
-/// Returns whether the process lacked a resource. RocksDB reports the cause only as text.
-fn is_transient(error: &StateError) -> bool {
-    let text = error.to_string();
-    matches!(error, StateError::Poisoned { .. })
-        || ["Too many open files", "Cannot allocate memory"].iter().any(|cause| text.contains(cause))
 }

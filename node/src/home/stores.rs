@@ -191,6 +191,7 @@ fn install_snapshot(locked: &LockedData, lost: &LostStoreMarker) -> Result<(), S
 /// Returns whether a store of this installation failed to open because of its content.
 fn is_damage(error: &StateError) -> bool {
     match error {
+        _ if error.is_environmental() => false,
         StateError::Mismatch { what, .. } => !what.starts_with("the owner of"),
         StateError::Damaged { .. } | StateError::Tree(_) => true,
         _ => error.is_corruption(),
@@ -371,5 +372,18 @@ impl LostStoreMarker {
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
             Ok(()) | Err(_) => layout::sync_folder_of(&self.path),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn file_that_the_process_cannot_open_is_no_damage() {
+        let failed_read = |cause: &str| StateError::Tree(format!("state store: cannot read: {cause}"));
+        assert!(is_damage(&failed_read("Corruption: block checksum mismatch")));
+        assert!(!is_damage(&failed_read("IO error: 000012.sst: Too many open files")));
+        assert!(!is_damage(&failed_read("IO error: 000012.sst: Permission denied")));
     }
 }
