@@ -12,6 +12,7 @@ use cybermesh_state::Store;
 use crate::cluster::RESERVE_MIB;
 use crate::faulty_machine::{self, FaultyMachines};
 use crate::load::Load;
+use crate::operator::metric;
 use crate::producers::{self, KafkaProducers};
 use crate::prometheus::Prometheus;
 use crate::scenarios::{scrub, topic_changes};
@@ -33,8 +34,8 @@ const PARTITIONS: usize = 9;
 /// The node that gets all faults. `OTHER` is killed in addition to break the quorum.
 const FAULTY: usize = 3;
 const OTHER: usize = 2;
-/// The size of the disk that a file fills, in MiB. The disk must hold the data of the whole run.
-const DISK_MIB: u64 = 3072;
+/// The size of the disk that a file fills, in MiB.
+const DISK_MIB: u64 = 1024;
 /// A port without a listener.
 const CLOSED_PORT: u16 = 9;
 
@@ -80,15 +81,14 @@ async fn scenario(cluster: &mut TestCluster) -> Result<Fired, TestError> {
         faulty_machine::clear(cluster, FAULTY)?;
     }
 
-    let disk = SmallDisk::mount(DISK_MIB)?;
-    disk.adopt(cluster, FAULTY)?;
-    cluster.start_node(FAULTY)?;
-    cluster.ready().await?;
-    alerts.fill(cluster, &disk).await?;
-    cluster.kill(FAULTY)?;
-
     alerts.expect(&["TopicsUnusable"]).await?;
     topic_changes::add_partitions(&topic_changes::admin(&connection)?, TOPIC, PARTITIONS).await?;
+    cluster.start_node(FAULTY)?;
+    alerts.await_firing(cluster).await?;
+
+    alerts.expect(&["StoreDamaged"]).await?;
+    cluster.kill(FAULTY)?;
+    scrub::damage(cluster, FAULTY, &[(Store::Payload, "batches")])?;
     cluster.start_node(FAULTY)?;
     alerts.await_firing(cluster).await?;
 
@@ -97,11 +97,7 @@ async fn scenario(cluster: &mut TestCluster) -> Result<Fired, TestError> {
     let stolen_key = stolen_key::impersonate(cluster, FAULTY)?;
     alerts.await_firing(cluster).await?;
     stolen_key.abort();
-
-    alerts.expect(&["StoreDamaged"]).await?;
-    scrub::damage(cluster, FAULTY, &[(Store::Payload, "batches")])?;
     cluster.start_node(FAULTY)?;
-    alerts.await_firing(cluster).await?;
 
     alerts.expect(&["NodeDown"]).await?;
     cluster.kill(FAULTY)?;
@@ -109,7 +105,27 @@ async fn scenario(cluster: &mut TestCluster) -> Result<Fired, TestError> {
     alerts.expect(&["NothingDecided"]).await?;
     cluster.kill(OTHER)?;
     alerts.await_firing(cluster).await?;
+
+    let disk = start_alone_on_small_disk(cluster).await?;
+    alerts.fill(cluster, &disk).await?;
+    cluster.kill(FAULTY)?;
     Ok(alerts.fired)
+}
+
+/// Starts the faulty node without data and without peers, so that only the scenario fills its disk.
+async fn start_alone_on_small_disk(cluster: &mut TestCluster) -> Result<SmallDisk, TestError> {
+    cluster.kill_all()?;
+    let node = cluster.local.nodes.get(FAULTY).ok_or_else(|| std::io::Error::other("no such node"))?;
+    let data = node.home.join("data");
+    fs::remove_dir_all(&data)?;
+    fs::create_dir(&data)?;
+    let disk = SmallDisk::mount(DISK_MIB)?;
+    disk.adopt(cluster, FAULTY)?;
+    cluster.start_node(FAULTY)?;
+    let measures =
+        async |cluster: &TestCluster| metric(cluster, FAULTY, "cybermesh_disk_state").await.is_ok();
+    cluster.until("the node measures its disk", measures).await?;
+    Ok(disk)
 }
 
 /// Tracks the expected and the fired alerts.

@@ -19,6 +19,8 @@ use crate::{Plan, TestCluster, TestError, saved};
 const RATIO_MAX: f64 = 1.2;
 /// The sampling interval.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The step by which a run with a size limit is extended.
+const EXTENSION: Duration = Duration::from_secs(60);
 /// The events in flight for each session, enough to keep the rate during a view change.
 const IN_FLIGHT: usize = 500;
 const MIB: f64 = 1024.0 * 1024.0;
@@ -86,15 +88,27 @@ async fn scenario(cluster: &mut TestCluster, options: Options) -> Result<Report,
     load.await_events(cluster, 1).await?;
     let first = newest_event(cluster).await?;
     expect_status(cluster, &first, 200).await?;
+    let first_height = cluster.height().await;
+    let mut sizes = watch(cluster, options.duration()).await?;
+    // A slow cluster reaches its size limit later, so the load goes on until then.
+    while options.max_gib.is_some() && oldest_height(cluster).await? <= first_height {
+        sizes.iter().try_for_each(|peaks| check_sizes(peaks, options.max_gib).map(drop))?;
+        load.await_events(cluster, 1).await?;
+        sizes = watch(cluster, EXTENSION).await?;
+    }
+    let oldest = oldest_height(cluster).await?;
+    let height = cluster.height().await;
+    ensure(oldest > first_height, || {
+        format!("a node keeps the heights {oldest} to {height}; the run needs at least 15 heights per second")
+    })?;
     let mut report = Report::new();
-    for peaks in watch(cluster, options.duration()).await? {
+    for peaks in sizes {
         report.push(("data folder", check_sizes(&peaks, options.max_gib)?));
     }
     expect_status(cluster, &first, 410).await?;
     let newest = newest_event(cluster).await?;
     expect_status(cluster, &newest, 200).await?;
-    let oldest = metric(cluster, 0, r#"cybermesh_storage_oldest_height{window="events"}"#).await?;
-    report.push(("heights pruned", format!("{oldest} of {}", cluster.height().await)));
+    report.push(("heights pruned", format!("{oldest} of {height}")));
 
     cluster.kill_all()?;
     cluster.start_all()?;
@@ -108,6 +122,16 @@ async fn scenario(cluster: &mut TestCluster, options: Options) -> Result<Report,
         report.push(("saved topics", saved::verify_after_replacements(cluster).await?));
     }
     Ok(report)
+}
+
+/// Returns the oldest height whose events some node keeps.
+async fn oldest_height(cluster: &TestCluster) -> Result<u64, TestError> {
+    let name = r#"cybermesh_storage_oldest_height{window="events"}"#;
+    let mut oldest = u64::MAX;
+    for index in 0..cluster.n() {
+        oldest = oldest.min(metric(cluster, index, name).await?);
+    }
+    Ok(oldest)
 }
 
 /// Returns for each node the largest size of its data folder in each tenth of `time`, in MiB.
