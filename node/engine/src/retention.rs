@@ -30,6 +30,9 @@ const ROUND_PAUSE: Duration = Duration::from_millis(500);
 const PAUSE_PER_MEASUREMENT: u32 = 50;
 /// The thread pauses for 5 ms between steps in the payload store, so that the payload writer gets its turn.
 const STEP_PAUSE: Duration = Duration::from_millis(5);
+/// The thread sends no horizon while 4,096 messages wait for `apply`, which takes none during a write to a full
+/// disk.
+const QUEUED_MAX: usize = 4096;
 
 /// The state of the `retention` thread.
 pub(crate) struct Pruner {
@@ -95,7 +98,7 @@ impl Pruner {
         self.update_metrics(bytes)?;
         if let Some(kept) = self.history(bytes)? {
             let floors = self.retention.floors(&kept, |height| state.time_of(height))?;
-            if floors != kept.floors {
+            if floors != kept.floors && apply.depth() < QUEUED_MAX {
                 apply.send(ApplyMsg::Prune(Horizon { state: floors.blocks, journal: floors.events }));
             }
         }

@@ -23,7 +23,7 @@ use crate::chain::{CertifiedView, ReadError};
 
 /// A node streams at most 2 snapshots at once. Each stream keeps a core busy, and its head in memory.
 pub(super) const STREAMS_MAX: usize = 2;
-/// A client that takes no piece for 60 s loses its stream, so that it cannot block other backups.
+/// A client that takes no piece for 60 s loses its stream, so that a hung backup frees its permit.
 const STALL_MAX: Duration = Duration::from_secs(60);
 
 /// The position of a stream.
