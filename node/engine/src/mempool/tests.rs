@@ -67,7 +67,7 @@ fn recovery_finds_unordered_batches_and_their_final_items() {
 #[test]
 fn recovery_reads_every_block_that_may_have_ordered_a_stored_batch() {
     let node = TestNode::new();
-    for (applied, first) in [(1, 0), (2047, 0), (2048, 1024), (2100, 1024)] {
+    for (applied, first) in [(1, 0), (2048, 0), (2049, 1), (2100, 52)] {
         let blocks = recent_blocks(&node.shared, Height::new(applied));
         assert_eq!(blocks[0].height, Height::new(first), "{applied}");
         assert_eq!(blocks.last().unwrap().height, Height::new(applied));
