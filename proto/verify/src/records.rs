@@ -333,7 +333,9 @@ impl RecordVerifier {
             // A live consumer accepts no new decision for an old height, because stolen retired keys could
             // have signed it.
             let commits = self.streams.get(&self.topics.commits);
-            if let Some(commits) = commits.filter(|commits| !self.any_order && height <= commits.height) {
+            if let Some(commits) =
+                commits.filter(|commits| !known && !self.any_order && height <= commits.height)
+            {
                 let repeated = commits.last.is_some_and(|last| seq <= last);
                 let late = || {
                     Refusal::new(

@@ -173,8 +173,10 @@ class RecordVerifier:
         decision, heads = record.decision, self._by_partition(record.heads)
         known = self.outboxes.get(decision.height)
         number = heads.get(COMMITS, 0)
-        if known is None or known[0] != decision.hash() or number > (self.last(COMMITS) or 0):
-            if decision.height <= self.newest and not self.any_order:
+        is_new = known is None or known[0] != decision.hash()
+        # An early copy makes a decision known, but archives keep the copy that is next in sequence.
+        if is_new or number > (self.last(COMMITS) or 0):
+            if is_new and decision.height <= self.newest and not self.any_order:
                 # A new decision for a past height is never used, because stolen retired keys could have signed it.
                 late = f"height {decision.height}, behind {self.newest}"
                 last = self.last(COMMITS)
