@@ -11,8 +11,8 @@ use cybermesh_state::StateError;
 use cybermesh_state::fixtures::{self, BlockShape};
 
 const BLOCKS: usize = 5;
-/// The index of the head row in `marks`. Only the consensus context sorts before it.
-const HEAD: usize = 1;
+/// The index of the head row in `marks`. The consensus context and the floor of decisions sort before it.
+const HEAD: usize = 2;
 
 fn filled_store() -> TestDir {
     let dir = TestDir::new(20);
