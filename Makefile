@@ -62,7 +62,7 @@ model: ## model-check the consensus core to a bounded depth (DEEP=1: further)
 crash: ## test the stores with kills and power cuts (KILLS=60, CUTS=20)
 	@bash scripts/crash.sh
 
-cluster: ## test four real validators with kills under load, lost disks and governance (KILLS=60 EVENTS=100000 ROUNDS=20 MINUTES=10)
+cluster: ## test four real validators with kills under load, lost disks and governance (KILLS=60 EVENTS=100000 ROUNDS=20 SCENARIOS=join)
 	@bash scripts/cluster.sh
 
 kafka: ## test four validators and Apache Kafka with kills under load (KILLS=100 EVENTS=100000; Java 17, Maven)

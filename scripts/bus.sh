@@ -1,28 +1,23 @@
 #!/usr/bin/env bash
-# `make kafka` tests four real validators, and the ingest crate alone, against Apache Kafka.
-# The first scenario has KILLS (4) kills during EVENTS (3000) events, restarts the broker, and checks every record.
-# SCENARIOS lists the further scenarios. The default omits `stream-failover`, which needs Chromium, and `alerts`, which takes ten
-# minutes and needs Debian's Prometheus. SEED defaults to the current time.
+# `make kafka` tests four real validators, and the ingest crate alone, against Apache Kafka. SCENARIOS selects among the runs below.
+# `kafka` has KILLS (4) kills during EVENTS (3000) events, restarts the broker, and checks every record. `kafka-secure` repeats that
+# with one principal for each node. The default omits `stream-failover`, which needs Chromium, and `alerts`, which takes ten
+# minutes and needs Debian's Prometheus. scenario.sh explains BINARIES and SEED.
 . "$(dirname "$0")/steps.sh"
 begin kafka broker
-kills=${KILLS:-4} events=${EVENTS:-3000}
+. scripts/scenario.sh
+all='kafka ingest paused-publisher broker-outage censoring-validator event-flood long-outage byzantine-publisher topic-changes drill
+    gateway-kills kafka-secure wrong-password missing-acls idle retention'
 
-# BINARIES names a directory of prebuilt binaries. Otherwise `cybermesh` is built alone, so that it gets no features from test crates.
-if [ -n "${BINARIES:-}" ]; then
-    runner=$BINARIES/cybermesh-cluster program=$runner
-else
-    runner=$CARGO_TARGET_DIR/debug/cybermesh-cluster program=$CARGO_TARGET_DIR/debug/cybermesh
-    step build cargo build -q -p cybermesh-e2e $LOCKED && step program cargo build -q -p cybermesh $LOCKED || finish
-fi
-step nodes scripts/kafka.sh run "$runner" kafka --kills "$kills" --events "$events" --program "$program" ${SEED:+--seed "$SEED"}
-# Each scenario gets a fresh broker, because scenarios change its state. Some scenarios need authentication, and `kafka` runs
-# again in that mode with one principal for each node.
-for one in ${SCENARIOS-paused-publisher broker-outage censoring-validator event-flood long-outage byzantine-publisher topic-changes drill retention idle gateway-kills kafka wrong-password missing-acls}; do
-    secure= more=()
-    case $one in kafka | wrong-password | missing-acls) secure=1 ;; esac
-    case $one in gateway-kills | stream-failover) more=(--kills "$kills" --events "$events") ;; esac
-    step "$one" env KAFKA_SECURE=$secure scripts/kafka.sh run "$runner" "$one" "${more[@]}" --program "$program" ${SEED:+--seed "$SEED"}
+for one in ${SCENARIOS:-$all}; do
+    case $one in
+        # --workspace reuses the build of `make test`. Selecting one package would recompile it with other features.
+        ingest) command=(cargo test --workspace --test kafka --test gateway $LOCKED) ;;
+        *) command_for "${one%-secure}" ;;
+    esac
+    case $one in kafka* | gateway-kills | stream-failover) command+=(--kills "${KILLS:-4}" --events "${EVENTS:-3000}") ;; esac
+    case $one in kafka-secure | wrong-password | missing-acls) secure=1 ;; *) secure= ;; esac
+    # Each run gets a fresh broker, because scenarios change its state.
+    step "$one" env KAFKA_SECURE=$secure scripts/kafka.sh run "${command[@]}"
 done
-# --workspace reuses the build of `make test`. Selecting one package would recompile it with other features.
-step ingest scripts/kafka.sh run cargo test --workspace --test kafka --test gateway $LOCKED
-finish "$(grep -h 'events sent\|applied, rejected' "$log_dir/nodes.log" | tr -s ' ' | paste -sd';')"
+finish "$(grep -hs 'events sent\|applied, rejected' "$log_dir/kafka.log" | tr -s ' ' | paste -sd';')"
