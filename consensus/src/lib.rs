@@ -83,7 +83,7 @@
 //!   signs. A validator that lost its record sets a **fence** that covers every view in which it may have
 //!   signed, and signs only above the fence.
 //! - **R16 catch-up:** a node answers an outdated message with newer certificates, and requests certificates
-//!   from a peer that is ahead. A node needs a snapshot if f+1 peers have pruned its next block, and no other
+//!   from a peer that is ahead. A node needs a snapshot if f+1 validators have pruned its next block, and no other
 //!   peer serves the chain fast enough.
 //!
 //! `invariants.rs` proves the safety of R2 to R7 and the time bound of R9. `core/signer_recovery.rs` proves

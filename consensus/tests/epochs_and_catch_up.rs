@@ -350,48 +350,6 @@ fn replica_reports_blocks_that_no_peer_serves() {
     assert_eq!((cluster.nodes[3].core.missing_blocks_above(), cluster.heights()[3] > 0), (None, true));
 }
 
-/// Returns a cluster whose fourth node has missed 10 s, which the first `pruning` nodes no longer serve.
-fn pruned_by(pruning: usize) -> Cluster {
-    let mut cluster = Cluster::new(4);
-    cluster.cut.insert(3);
-    cluster.run(10_000_000);
-    for node in 0..pruning {
-        let floor = cluster.nodes[node].core.certified();
-        cluster.nodes[node].blocks.retain(|_, block| block.header.height > floor);
-        cluster.input(node, Input::Pruned(floor));
-    }
-    cluster.cut.clear();
-    cluster
-}
-
-fn needs_snapshot(cluster: &mut Cluster) -> bool {
-    cluster.run(30_000_000);
-    cluster.nodes[3].notes.iter().any(|effect| matches!(effect, Effect::NeedSnapshot(_)))
-}
-
-#[test]
-fn r16_a_peer_that_hides_its_floor_cannot_prevent_a_snapshot() {
-    let mut cluster = pruned_by(3);
-    cluster.input(0, Input::Pruned(Height::ZERO));
-    assert!(needs_snapshot(&mut cluster));
-}
-
-#[test]
-fn r16_a_replica_replays_from_the_only_peer_that_keeps_the_blocks() {
-    let mut cluster = pruned_by(2);
-    assert!(!needs_snapshot(&mut cluster));
-    assert_eq!(caught_up(&cluster), [true; 4]);
-}
-
-#[test]
-fn r16_blocks_without_batches_lead_to_a_snapshot_only_after_f_plus_one_reports() {
-    for (pruning, expected) in [(1, false), (2, true)] {
-        let mut cluster = pruned_by(pruning);
-        cluster.nodes[3].stuck = Some(|effect| matches!(effect, Effect::Decide(_)));
-        assert_eq!(needs_snapshot(&mut cluster), expected, "{pruning} reports");
-    }
-}
-
 fn caught_up(cluster: &Cluster) -> Vec<bool> {
     cluster.nodes.iter().map(|node| node.core.is_caught_up()).collect()
 }

@@ -4,7 +4,7 @@
 //! peer that asks for certificates from below it.
 //!
 //! ```text
-//!   f+1 peers report a floor above the applied height ─▶ trial ─ replay is too slow ─▶ NeedSnapshot
+//!   f+1 validators report a floor above the applied height ─▶ trial ─ replay is too slow ─▶ NeedSnapshot
 //! ```
 //!
 //! A snapshot costs the node its history, so the trial gives a peer with a longer window time to serve the
@@ -12,9 +12,11 @@
 //!
 //! # Why f liars can neither force nor prevent a snapshot
 //!
-//! Any f + 1 reports include one of an honest peer, so the next block has left an honest peer's window.
-//! Silence counts for nothing, so a partition never causes a snapshot. Observers and removed validators
-//! count among the f liars, because a lagging node cannot know the current validators.
+//! Any f + 1 reports include one of an honest validator, so the next block has left an honest window.
+//! Silence counts for nothing, so a partition never causes a snapshot.
+//!
+//! A node that has missed the end of its epoch cannot know the current validators. All peers therefore count
+//! while the node holds the certificate of that end, which proves that the node lags.
 //!
 //! At least f + 1 honest validators have applied the newest certified height. Each of them either serves the
 //! next block or reports its floor. If all of them report, a liar can extend the trial only by serving the
@@ -32,7 +34,7 @@ use crate::config::micros;
 use crate::effect::{Effect, Outbound, Recipient};
 use crate::input::Peer;
 
-/// A trial lasts 10 heartbeats. In each interval, the node requests the blocks from every peer that is ahead.
+/// A trial lasts 10 heartbeats. Within the first three, the node asks every peer that is ahead for the blocks.
 const TRIAL_HEARTBEATS: u64 = 10;
 /// Replay must apply 2 s of block time per second. At real time, the node would lag for ever.
 const SPEED_MIN: u64 = 2;
@@ -42,8 +44,16 @@ const SPEED_MIN: u64 = 2;
 pub(super) struct Floors {
     pub(super) own: Height,
     /// The reported floors, by network key. A peer cannot count twice by opening another link.
-    reported: BTreeMap<Fixed<32>, Height>,
+    reported: BTreeMap<Fixed<32>, Report>,
     trial: Option<Trial>,
+}
+
+/// The newest report of one peer.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+struct Report {
+    floor: Height,
+    /// The number of heartbeats since the report arrived.
+    age: u64,
 }
 
 /// A measurement of the speed of replay.
@@ -63,15 +73,28 @@ impl Core {
     }
 
     pub(super) fn on_peer_pruned(&mut self, key: Fixed<32>, floor: Height) {
-        if self.floors.reported.len() < PEERS_MAX {
-            self.floors.reported.insert(key, floor);
+        let reported = &mut self.floors.reported;
+        if reported.len() < PEERS_MAX || reported.contains_key(&key) {
+            reported.insert(key, Report { floor, age: 0 });
         }
+    }
+
+    /// Ages the reports by one heartbeat, and drops those that do not count.
+    fn expire_reports(&mut self) {
+        let applied = self.ledger.applied();
+        // An observer polls one validator per heartbeat, so a report must outlast two such rounds and a trial.
+        let age_max = (self.n() as u64).saturating_mul(2).saturating_add(TRIAL_HEARTBEATS);
+        let epoch_is_over = self.attestations.target().is_some_and(|(decision, _)| decision.ends_epoch());
+        self.floors.reported.retain(|key, report| {
+            report.age = report.age.saturating_add(1);
+            let is_validator = self.committee.set.iter().any(|validator| validator.libp2p == *key);
+            (is_validator || epoch_is_over) && report.floor > applied && report.age <= age_max
+        });
     }
 
     /// R16: advances the trial by one heartbeat, and asks for a snapshot if replay has failed the trial.
     pub(super) fn assess_replay(&mut self) {
-        let applied = self.ledger.applied();
-        self.floors.reported.retain(|_, floor| *floor > applied);
+        self.expire_reports();
         let liars = if planted(Fault::OnePeerForcesSnapshot) { 0 } else { self.committee.set.f() };
         // R16
         if self.floors.reported.len() <= liars {
@@ -90,7 +113,7 @@ impl Core {
         let required =
             if planted(Fault::TrickleDelaysSnapshot) { 1 } else { elapsed.saturating_mul(SPEED_MIN) };
         if replayed < required {
-            self.push(Effect::NeedSnapshot(applied));
+            self.push(Effect::NeedSnapshot(self.ledger.applied()));
         }
     }
 }

@@ -12,7 +12,6 @@ use cybermesh_proto::consensus::{
     Attestation, BatchRef, Block, CatchUpResponse, Committee, Decision, DecisionCertificate, EpochChange,
     Header, ValidatorSet,
 };
-use cybermesh_proto::wire::Fixed;
 use cybermesh_proto::{BlockId, DecisionHash, Epoch, Height, TimeUs};
 
 use super::{
@@ -293,7 +292,8 @@ impl Cluster {
             return self.input(to, Input::TimeoutAck(index(from), epoch, view));
         }
         if let Outbound::Pruned(floor) = message {
-            return self.input(to, Input::PeerPruned(Fixed([u8::try_from(from).unwrap(); 32]), floor));
+            let key = self.nodes[from].committees[0].set.get(index(from)).unwrap().libp2p;
+            return self.input(to, Input::PeerPruned(key, floor));
         }
         if let Outbound::BlocksRequest(branch) = &message {
             let mut found = Vec::new();

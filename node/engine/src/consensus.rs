@@ -40,8 +40,6 @@ const BURST: usize = 32;
 const STATUS_EVERY: Duration = Duration::from_millis(50);
 /// A ready node may be behind for 1 s before it stops being ready, because blocks often arrive out of order.
 const BEHIND_GRACE: Duration = Duration::from_secs(1);
-/// An applied block counts as recent for 30 s, which is three default pauses of an idle chain.
-const RECENT_US: u64 = 30_000_000;
 
 /// The state of the `consensus` thread.
 pub(crate) struct ConsensusTask {
@@ -184,7 +182,6 @@ impl ConsensusTask {
                     shared.halt(reason);
                 }
             }
-            Effect::NeedSnapshot(_) if self.follows_chain() => {}
             Effect::NeedSnapshot(applied) => {
                 tracing::warn!(event = "snapshot_needed", %applied);
                 shared.request_rebuild(Rebuild::Behind);
@@ -340,15 +337,6 @@ impl ConsensusTask {
             return Some("the node is asking its peers for the statements that it signed earlier".into());
         }
         self.is_behind().then(|| "the node is catching up and cannot validate new blocks yet".into())
-    }
-
-    /// Returns whether the node is ready and has applied a recent block. Such a node needs no snapshot.
-    /// Observers and removed validators also report floors, so more than f reports can be false.
-    fn follows_chain(&self) -> bool {
-        let is_ready = matches!(self.shared.status.borrow().state, NodeState::Ready);
-        let state = &self.shared.state;
-        let is_recent = |time: TimeUs| self.clock.get().saturating_sub(time.get()) < RECENT_US;
-        is_ready && state.time_of(state.newest().height).is_ok_and(is_recent)
     }
 
     /// Returns whether the node is behind the chain. A starting node gets no grace period, because a rolling

@@ -10,7 +10,7 @@ use cybermesh_join::Input as JoinInput;
 use cybermesh_mempool::Input as BatchInput;
 use cybermesh_proto::consensus::{Block, BlocksResponse, Branch, CatchUpResponse};
 use cybermesh_proto::limits::RESPONSE_BLOCKS_MAX;
-use cybermesh_proto::wire::{Fixed, List, encode_canonical};
+use cybermesh_proto::wire::{List, encode_canonical};
 use cybermesh_proto::{BatchId, Digest, Epoch, ValidatorIndex, View};
 
 use super::Node;
@@ -74,7 +74,7 @@ impl Node {
                     self.feed(env, Input::TimeoutAck(index, epoch, view));
                 }
             }
-            Inbound::Pruned(floor) => self.feed(env, Input::PeerPruned(Fixed(env.key_of(from)), floor)),
+            Inbound::Pruned(floor) => self.feed(env, Input::PeerPruned(env.network_key_of(from), floor)),
             Inbound::FutureEpoch => self.feed(env, Input::FutureEpoch(Peer(from))),
             Inbound::UnknownEpoch(reason) | Inbound::Refused(reason) => {
                 env.trace.line(env.now, Some(self.number), || {

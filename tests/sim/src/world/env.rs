@@ -10,6 +10,7 @@ use cybermesh_fixtures::rng::Rng;
 use cybermesh_mempool::DiskSpace;
 use cybermesh_proto::ItemId;
 use cybermesh_proto::consensus::Item;
+use cybermesh_proto::wire::Fixed;
 
 use super::committees::Interner;
 use super::queue::Queue;
@@ -146,6 +147,13 @@ impl Env {
     #[must_use]
     pub fn key_of(&self, node: u32) -> [u8; 32] {
         self.keys[node as usize]
+    }
+
+    /// Returns the network key in a node's validator entry.
+    #[must_use]
+    pub fn network_key_of(&self, node: u32) -> Fixed<32> {
+        let member = self.setup.members.iter().find(|member| member.entry.ed25519.0 == self.key_of(node));
+        member.expect("every node has the keys of a member").entry.libp2p
     }
 
     /// Counts an injection.
