@@ -6,14 +6,14 @@
 //! 3. The join fetches the parts of that height from all peers, one request per peer at a time.
 //!
 //! **Guarantees**: the driver gets only certified rows, each once per attempt. One honest peer that keeps the
-//! height and delivers its head within the grace period is enough to finish. Messages may be lost, repeated or
-//! reordered.
+//! height is enough to finish. Messages may be lost, repeated or reordered.
 //!
 //! | behaviour of a peer | reaction |
 //! |---|---|
 //! | sends a false piece, or contradicts the node's own epoch changes | the peer is penalized and never asked again |
 //! | is slow or silent | other peers take over its range |
 //! | offers a head that retired validators signed | the head is ignored once a peer proves the later epoch |
+//! | offers an old head early | the join waits 20 s for f + 1 heads; a still later head wins if its sender lacks the old height |
 //! | has pruned the height | other peers go on; if no part arrives any more, the join begins again |
 //! | proves another past than a second peer | the join ends with `receipt.epoch_change_fork` |
 //!

@@ -19,10 +19,13 @@ use crate::source::Source;
 pub const TICK: Duration = Duration::from_millis(250);
 /// A join uses at most 256 peers, twice the largest validator set.
 pub const PEERS_MAX: usize = 256;
-/// After the first head, the other peers have 16 ticks (4 s) to answer, longer than the backoff of a dial.
+/// After f + 1 heads, the other peers have 16 ticks (4 s) to answer, longer than the backoff of a dial.
 const GRACE: u64 = 16;
-/// A height counts as pruned if no part follows a refusal within 20 ticks (5 s). Each further attempt waits 5
-/// s longer, so a false refusal cannot end every attempt on a slow link.
+/// Up to f heads may all be the old heads of liars, so the other peers then have 80 ticks (20 s), which cover
+/// three lost requests.
+const PATIENCE: u64 = 80;
+/// A height counts as pruned if no part follows a refusal within 20 ticks (5 s). The wait then grows by
+/// 5 s, so a false refusal cannot end every attempt on a slow link.
 const STALL: u64 = 20;
 
 /// The settings of one join.
@@ -68,7 +71,7 @@ pub enum Effect {
 
 #[derive(Clone, Debug)]
 enum Phase {
-    /// The join collects heads. The first complete head sets the deadline.
+    /// The join collects heads. The first complete head sets the deadline, and further heads can advance it.
     Heads {
         deadline: Option<u64>,
     },
@@ -89,7 +92,8 @@ pub struct Join {
     /// The peers by network key, so that a new link does not lift a bar.
     sources: BTreeMap<Fixed<32>, Source>,
     phase: Phase,
-    attempts: u64,
+    /// The number of attempts that ended because the peers no longer served their height.
+    pruned: u64,
     now: u64,
 }
 
@@ -104,7 +108,7 @@ impl Join {
             discarded: HeadVerifier::new(genesis),
             sources: BTreeMap::new(),
             phase: Phase::Heads { deadline: None },
-            attempts: 0,
+            pruned: 0,
             now: 0,
         }
     }
@@ -134,6 +138,12 @@ impl Join {
     pub fn progress(&self) -> Option<(Height, u32)> {
         let Phase::Parts(download) = &self.phase else { return None };
         Some((download.head.decision().height, download.percent()))
+    }
+
+    /// Returns how often the peers pruned the chosen height before all its rows had arrived.
+    #[must_use]
+    pub const fn pruned_attempts(&self) -> u64 {
+        self.pruned
     }
 
     fn on_connected(&mut self, link: Peer, key: Fixed<32>) {
@@ -173,6 +183,12 @@ impl Join {
             (_, Some(piece), _) => return self.accept_head_piece(source, piece, signatures),
             (SnapshotRequest::Part(_), None, Phase::Parts(download)) => {
                 download.refused_since.get_or_insert(self.now);
+                // A higher head came too late for the choice, and its sender has pruned the chosen height. The
+                // peers keep their heads, so each peer can cause only one new choice.
+                if source.head.certified().is_some_and(|late| late.height > download.head.decision().height) {
+                    self.sources.values_mut().filter(|other| other.has_head()).for_each(Source::cancel);
+                    self.phase = Phase::Heads { deadline: Some(self.now) };
+                }
             }
             (_, None, _) => self.discard_head(source),
         }
@@ -201,7 +217,7 @@ impl Join {
     }
 
     fn contradicts_own_past(&self, decision: &Decision) -> bool {
-        let end = self.own_ends.iter().find(|end| end.epoch == decision.epoch);
+        let end = usize::try_from(decision.epoch.get()).ok().and_then(|epoch| self.own_ends.get(epoch));
         end.is_some_and(|end| (decision.ends_epoch() || decision.height >= end.height) && decision != end)
     }
 
@@ -231,8 +247,9 @@ impl Join {
             }
             Phase::Parts(download) => {
                 let is_retired = download.head.epoch_changes().len() < self.ended_epochs();
-                let is_pruned =
-                    download.refused_since.is_some_and(|since| self.now >= since + STALL * self.attempts);
+                let stall = STALL * (self.pruned + 1);
+                let is_pruned = download.refused_since.is_some_and(|since| self.now >= since + stall);
+                self.pruned += u64::from(is_pruned);
                 if is_retired || is_pruned {
                     self.begin_again();
                 }
@@ -246,12 +263,11 @@ impl Join {
     fn choose(&mut self, deadline: Option<u64>) -> Option<Effect> {
         let heads = self.sources.values().map(|source| &source.head);
         let complete: Vec<_> = heads.filter(|head| head.wanted().is_none()).collect();
-        if complete.is_empty() {
-            return None;
-        }
+        let liars = complete.iter().map(|head| head.committee().set.f()).max()?;
+        let wait = if complete.len() > liars { GRACE } else { PATIENCE };
         // Each epoch change costs a round trip, so a long past gives the other peers more time.
         let ended = self.ended_epochs();
-        let deadline = deadline.unwrap_or(self.now + GRACE + ended as u64);
+        let deadline = deadline.unwrap_or(u64::MAX).min(self.now + wait + ended as u64);
         self.phase = Phase::Heads { deadline: Some(deadline) };
         let is_due = self.now >= deadline;
         if !is_due && complete.len() < self.config.peers.max(self.sources.len()) {
@@ -265,7 +281,6 @@ impl Join {
                 Some(Effect::Unneeded)
             }
             Some(head) => {
-                self.attempts += 1;
                 self.phase = Phase::Parts(Box::new(Download::new(head.clone())));
                 Some(Effect::Begin(Box::new(head)))
             }
@@ -281,7 +296,7 @@ impl Join {
     /// Asks for new heads. A peer that is still sending its head goes on.
     fn begin_again(&mut self) {
         let mut sources = std::mem::take(&mut self.sources);
-        for source in sources.values_mut().filter(|source| source.head.wanted().is_none()) {
+        for source in sources.values_mut().filter(|source| source.has_head()) {
             source.cancel();
             self.discard_head(source);
         }

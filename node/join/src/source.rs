@@ -30,6 +30,11 @@ impl Source {
         Self { link: None, head, barred: false, open: None, send_at: 0, timeout: TIMEOUT_MIN }
     }
 
+    /// Returns whether the peer's head is complete, so that the peer is asked for parts.
+    pub(crate) fn has_head(&self) -> bool {
+        self.head.wanted().is_none()
+    }
+
     /// Records a new or closed link. The open request is lost with the old link.
     pub(crate) fn set_link(&mut self, link: Option<Peer>) {
         if self.link != link {

@@ -1,6 +1,7 @@
 //! Tests a join against honest, slow, outdated and lying peers.
 #![allow(clippy::unwrap_used, clippy::panic, missing_docs)]
 
+use std::cell::Cell;
 use std::collections::{BTreeSet, VecDeque};
 use std::convert::Infallible;
 use std::rc::Rc;
@@ -130,6 +131,7 @@ struct Driver {
     penalized: Vec<(u32, Code)>,
     end: Option<Effect>,
     ticks: u64,
+    pruned_attempts: u64,
 }
 
 impl Driver {
@@ -148,6 +150,7 @@ impl Driver {
             }
             self.ticks += 1;
         }
+        self.pruned_attempts = join.pruned_attempts();
         self
     }
 
@@ -221,8 +224,28 @@ fn silent_and_refusing_peers_neither_stop_nor_restart_a_join() {
 }
 
 #[test]
-fn fast_peer_with_an_old_head_loses_to_a_peer_whose_first_answer_was_lost() {
-    join(&[honest(&past(".")), silent_until(1, &past("..."))]).expect_finished(&[3]);
+fn fast_peer_with_an_old_head_loses_to_a_peer_whose_first_three_answers_were_lost() {
+    join(&[honest(&past(".")), silent_until(40, &past("..."))]).expect_finished(&[3]);
+}
+
+#[test]
+fn f_plus_one_heads_shorten_the_wait_for_a_dead_peer() {
+    let past = past("..");
+    let run = join(&[honest(&past), honest(&past), silent_until(TICKS_MAX, &past)]).expect_finished(&[2]);
+    assert!(run.ticks < 20, "the join waited {} ticks", run.ticks);
+}
+
+#[test]
+fn head_that_always_comes_too_late_replaces_an_old_head() {
+    let liar = || with_parts(&past("."), |_| Answer::Silence);
+    let current = honest(&past("..."));
+    let asked = Cell::new(0_u32);
+    let slow = move |request, now| {
+        asked.set(asked.get() + u32::from(matches!(request, SnapshotRequest::Head(_))));
+        if asked.get().is_multiple_of(3) { current(request, now) } else { Answer::Silence }
+    };
+    let run = join(&[liar(), liar(), Box::new(slow)]).expect_finished(&[1, 3]);
+    assert_eq!((run.penalized, run.pruned_attempts), (Vec::new(), 0));
 }
 
 #[test]
@@ -230,7 +253,7 @@ fn pruned_height_begins_again_with_a_newer_one() {
     let old = with_parts(&past(".."), |_| Answer::Silence);
     let new = honest(&past("...."));
     let pruning = move |request, now| if now == 0 { old(request, now) } else { new(request, now) };
-    join(&[Box::new(pruning)]).expect_finished(&[2, 4]);
+    assert_eq!(join(&[Box::new(pruning)]).expect_finished(&[2, 4]).pruned_attempts, 1);
 }
 
 #[test]
@@ -248,8 +271,8 @@ fn head_of_retired_validators_is_never_chosen_even_if_the_witness_takes_its_proo
 
 #[test]
 fn late_proof_of_a_newer_epoch_ends_the_attempt_at_once() {
-    let retired = with_parts(&past(".."), |_| Answer::Silence);
-    let run = join(&[retired, silent_until(20, &past("...a."))]).expect_finished(&[2, 5]);
+    let retired = || with_parts(&past(".."), |_| Answer::Silence);
+    let run = join(&[retired(), retired(), silent_until(20, &past("...a."))]).expect_finished(&[2, 5]);
     assert!(run.ticks < 40, "the join waited {} ticks for a stall", run.ticks);
 }
 
@@ -262,6 +285,19 @@ fn two_pasts_end_the_join_with_a_fork() {
             "{forged}"
         );
         assert!(run.begun.is_empty(), "{forged}");
+    }
+}
+
+#[test]
+fn fork_in_an_early_epoch_is_found_before_the_later_epoch_changes_arrive() {
+    for forged in ["ax.cd.", "a.xcd.", "a..xcd."] {
+        let forged = honest(&past(forged));
+        let hesitant = move |request, now| match request {
+            SnapshotRequest::EpochChange(epoch) if epoch.get() > 1 => Answer::Silence,
+            _ => forged(request, now),
+        };
+        let run = join(&[honest(&past("a.bcd.")), Box::new(hesitant)]);
+        assert!(matches!(run.end, Some(Effect::Fail(_))), "{:?}", run.end);
     }
 }
 

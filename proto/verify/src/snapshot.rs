@@ -174,9 +174,11 @@ impl HeadVerifier {
     }
 
     /// Refuses two sources that have proven decisions which cannot belong to one history.
+    ///
+    /// The caller compares the sources after every accepted piece. A call therefore covers only the heads and the
+    /// newest epoch change that both sources have, and its cost does not grow with the number of epochs.
     pub fn check_same_past(&self, other: &Self) -> Result<(), Refusal> {
-        let conflict = self.proven().find(|decision| other.contradicts(decision));
-        match conflict.or_else(|| other.proven().find(|decision| self.contradicts(decision))) {
+        match self.contradicted_by(other).or_else(|| other.contradicted_by(self)) {
             None => Ok(()),
             Some(Decision { epoch, height, .. }) => Err(Refusal::new(
                 Code::ReceiptEpochChangeFork,
@@ -185,8 +187,10 @@ impl HeadVerifier {
         }
     }
 
-    fn proven(&self) -> impl Iterator<Item = &Decision> {
-        self.epoch_changes.iter().map(|epoch_change| &epoch_change.decision).chain(self.certified())
+    fn contradicted_by(&self, other: &Self) -> Option<&Decision> {
+        let shared = self.epoch_changes.get(..other.epoch_changes.len()).unwrap_or(&self.epoch_changes);
+        let end = shared.last().map(|epoch_change| &epoch_change.decision);
+        end.into_iter().chain(self.certified()).find(|decision| other.contradicts(decision))
     }
 
     fn contradicts(&self, decision: &Decision) -> bool {

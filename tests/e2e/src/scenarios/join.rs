@@ -2,7 +2,8 @@
 //!
 //! **Checks**:
 //! - A validator that knows only the genesis and addresses joins, and the quorum can rely on it.
-//! - With a million rows the join takes at most 60 s, and at most 1.2 times as long after ten times the heights.
+//! - The join takes at most 60 s for up to a million rows, and proportionally longer for more rows.
+//! - From a million rows on, the join takes at most 1.2 times as long after ten times the heights.
 //! - `snapshot save` under load and `snapshot load` on an empty node give the certified state root.
 //! - A node whose next block is pruned everywhere joins too.
 //! - Four empty nodes can replace all validators at once.
@@ -21,7 +22,8 @@ use crate::operator::{path, run_cli};
 use crate::past::Past;
 use crate::{Plan, TestCluster, TestError};
 
-/// The limits on time apply to runs of 1,000,000 rows. In shorter runs, the pauses of consensus dominate.
+/// The limits are stated for 1,000,000 rows. In shorter runs, the pauses of consensus dominate the ratio of two
+/// times, so the second join only has to stay within 1.2 times the limit of the first.
 const ROWS_TIMED: u32 = 1_000_000;
 const TIME_MAX: Duration = Duration::from_secs(60);
 const GROWTH_MAX: f64 = 1.2;
@@ -53,8 +55,13 @@ async fn scenario(cluster: &mut TestCluster, rows: u32, heights: u64) -> Result<
     cluster.replace_validators("last").await?;
     cluster.retire(JOINER + 1)?;
     cluster.check_agreement().await?;
-    ensure(rows != ROWS_TIMED || (short <= TIME_MAX && growth <= GROWTH_MAX), || {
-        format!("the join took {short:.1?}, and {long:.1?} after ten times the heights")
+    let short_max = TIME_MAX * rows.max(ROWS_TIMED) / ROWS_TIMED;
+    let long_max = if rows >= ROWS_TIMED { short } else { short_max }.mul_f64(GROWTH_MAX);
+    ensure(short <= short_max && long <= long_max, || {
+        format!(
+            "the join took {short:.1?} (limit {short_max:.1?}), and {long:.1?} (limit {long_max:.1?}) after ten \
+             times the heights"
+        )
     })?;
     Ok(vec![
         ("join until ready", format!("{short:.1?} for {rows} rows and {heights} heights")),
