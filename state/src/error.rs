@@ -128,8 +128,8 @@ impl StateError {
     pub fn is_corruption(&self) -> bool {
         match self {
             Self::Damaged { cause, .. } => *cause == CHECKSUM_MISMATCH,
-            // RocksDB reports damaged data with this prefix.
-            Self::Disk { cause, .. } => cause.starts_with("Corruption"),
+            // RocksDB reports damaged data with this prefix. After a compaction has met such data, writes fail too.
+            Self::Disk { cause, .. } | Self::Poisoned { cause, .. } => cause.starts_with("Corruption"),
             // The executor passes on the error of a read as text.
             Self::Tree(text) => text.ends_with(CHECKSUM_MISMATCH) || text.contains("cannot read: Corruption"),
             _ => false,

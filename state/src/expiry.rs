@@ -68,16 +68,24 @@ pub(crate) struct Expiry(pub(crate) Family, pub(crate) Floor, pub(crate) HeightA
 
 impl Expiry {
     /// Makes compaction drop the rows below the floor in `expired`.
-    pub(crate) fn set_filter(self, options: &mut Options, expired: Floors) {
+    pub(crate) fn configure(self, options: &mut Options, expired: Floors) {
+        if matches!(self.2, HeightAt::Start) {
+            // RocksDB never deletes a whole file of level 0, so each file leaves that level at once.
+            options.set_level_zero_file_num_compaction_trigger(1);
+        }
+        options.set_compaction_filter("expiry", move |_: u32, key: &[u8], _: &[u8]| {
+            if self.covers(key, &expired) { CompactionDecision::Remove } else { CompactionDecision::Keep }
+        });
+    }
+
+    /// Returns whether a row of the family is below the floor in `expired`.
+    pub(crate) fn covers(self, key: &[u8], expired: &Floors) -> bool {
         let Self(_, floor, position) = self;
         let height_of = match position {
             HeightAt::Start => leading_height,
             HeightAt::Other(find) => find,
         };
-        options.set_compaction_filter("expiry", move |_: u32, key: &[u8], _: &[u8]| match height_of(key) {
-            Some(height) if height < expired.get(floor) => CompactionDecision::Remove,
-            _ => CompactionDecision::Keep,
-        });
+        height_of(key).is_some_and(|height| height < expired.get(floor))
     }
 }
 

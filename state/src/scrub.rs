@@ -4,6 +4,9 @@
 //! further stage compares each retained height with its decision. The last stage compares the rows with the
 //! tree. A stage ends at its first damage, because the remedy replaces the whole store anyway.
 //!
+//! That remedy costs the node its past events. A failed check therefore counts as damage only if the next step
+//! repeats the failure, and the scrub skips expired rows.
+//!
 //! The scrub only reads, and runs beside commits and pruning. It keeps no iterator between two steps, so it
 //! pins no files. A stage fixes its end when it begins, so a pass ends however fast the stores grow.
 
@@ -54,6 +57,8 @@ pub struct Scrub {
     from: Vec<u8>,
     /// The key at which the stage ends, or no bytes before its first step.
     below: Vec<u8>,
+    /// Whether the rows at this position have failed one check.
+    is_suspect: bool,
 }
 
 impl Scrub {
@@ -69,7 +74,7 @@ impl Scrub {
         stages().skip(self.stage).count()
     }
 
-    /// Checks the next rows. An error says nothing about the stored data, and the caller may try again.
+    /// Checks the next rows. An error proves no damage, and the next call reads the same rows again.
     pub fn step(
         &mut self,
         state: &StateReader,
@@ -88,13 +93,22 @@ impl Scrub {
             Some(Stage::History) => (Store::State, "history", self.history(state, payload)),
             Some(Stage::Tree) => (Store::State, "tree", self.tree(state)),
         };
+        let is_second_read = std::mem::take(&mut self.is_suspect);
         let damage = match more {
             // The next step begins at the new floor.
             Ok(true) | Err(StateError::Pruned { .. }) => return Ok(None),
             Ok(false) => None,
             Err(error) if error.is_environmental() => return Err(error),
+            Err(error) if !is_second_read => {
+                self.is_suspect = true;
+                return Err(error);
+            }
             // Only the batches of a decided block are reported as missing.
-            Err(error @ StateError::Missing { .. }) => Some(Damage { store: Store::Payload, stage, error }),
+            Err(error)
+                if matches!(error, StateError::Missing { .. }) || PayloadStore::is_origin_of(&error) =>
+            {
+                Some(Damage { store: Store::Payload, stage, error })
+            }
             Err(error) => Some(Damage { store, stage, error }),
         };
         *self = Self { stage: self.stage + 1, ..Self::default() };
@@ -109,17 +123,21 @@ impl Scrub {
         check: impl Fn(&[u8], &[u8]) -> Result<usize, StateError>,
     ) -> Result<bool, StateError> {
         if self.below.is_empty() {
-            let Some((last, _)) = db.last(family, &[], &[u8::MAX])? else { return Ok(false) };
+            let Some(last) = db.last_key(family)? else { return Ok(false) };
             self.below = [last.as_slice(), &[0]].concat();
         }
         let mut rows = db.uncached_cursor(family, &self.from, &self.below)?;
         let mut bytes = 0;
-        while let Some((key, value)) = rows.row()? {
+        while let Some(key) = rows.key()? {
             if bytes >= STEP_BYTES {
                 self.from = key.to_vec();
                 return Ok(true);
             }
-            bytes += ROW_BYTES_MIN.max(value.len() + check(key, value)?);
+            let row = if db.is_expired(family, key) { None } else { rows.row()? };
+            bytes += match row {
+                Some((key, value)) => ROW_BYTES_MIN.max(value.len() + check(key, value)?),
+                None => ROW_BYTES_MIN,
+            };
             rows.advance();
         }
         Ok(false)
@@ -168,7 +186,12 @@ impl Scrub {
     pub fn from_bytes(bytes: &[u8]) -> Option<Self> {
         let mut reader = Reader::new(bytes);
         let stage = usize::try_from(reader.varint()?).ok()?;
-        let scrub = Self { stage, from: reader.bytes()?.to_vec(), below: reader.bytes()?.to_vec() };
+        let scrub = Self {
+            stage,
+            from: reader.bytes()?.to_vec(),
+            below: reader.bytes()?.to_vec(),
+            is_suspect: false,
+        };
         reader.is_empty().then_some(scrub)
     }
 }

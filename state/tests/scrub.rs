@@ -42,12 +42,16 @@ fn closed_stores(rows: u64, heights: usize) -> TestDir {
     dir
 }
 
-/// Runs a pass that restarts from its saved position after every step.
+/// Runs a pass that restarts from its saved position after every step. The second read must confirm each
+/// failure, so it hides no false finding.
 fn pass(state: &StateReader, payload: &PayloadStore) -> Vec<Damage> {
     let mut scrub = Scrub::default();
     let mut found = Vec::new();
     while !scrub.is_done() {
-        found.extend(scrub.step(state, payload).unwrap());
+        match scrub.step(state, payload) {
+            Ok(damage) => assert_eq!(damage, None, "one read is no proof"),
+            Err(error) => found.push(scrub.step(state, payload).unwrap().ok_or(error).unwrap()),
+        }
         scrub = Scrub::from_bytes(&scrub.to_bytes()).unwrap();
     }
     found
@@ -142,6 +146,54 @@ fn lost_batch_of_a_decided_block_is_damage_of_the_payload_store() {
     let batch = dir.open().reader().batches(Height::new(2)).unwrap()[0];
     open_payload(&dir).drop_batches(&[batch.id]).unwrap();
     expect_first(&dir, Store::Payload, "of height 2");
+}
+
+#[test]
+fn failure_that_the_second_read_does_not_repeat_is_no_damage() {
+    let dir = closed_stores(30, 4);
+    let mut scrub = Scrub::default();
+    let mut next_finding = || {
+        let state = dir.open();
+        let payload = open_payload(&dir);
+        let step = || (!scrub.is_done()).then(|| scrub.step(state.reader(), &payload));
+        std::iter::from_fn(step).find_map(Result::transpose)
+    };
+    let faults = ["headers", "attestations"].map(|family| fixtures::corrupt(&dir.path(), family, 1).unwrap());
+    for fault in faults {
+        assert!(next_finding().unwrap().unwrap_err().is_corruption());
+        fault.undo(&dir.path()).unwrap();
+    }
+    assert_eq!(next_finding(), None);
+}
+
+#[test]
+fn changed_row_below_the_floor_is_no_damage() {
+    let dir = closed_stores(30, 6);
+    for family in ["attestations", "outbox"] {
+        fixtures::corrupt(&dir.path(), family, 1).unwrap();
+    }
+    let mut state = dir.open();
+    let payload = open_payload(&dir);
+    for (floor, is_clean) in [(2, false), (3, true)] {
+        state.prune(&Horizon { state: Height::new(floor), journal: Height::new(floor) }).unwrap();
+        assert_eq!(pass(state.reader(), &payload).is_empty(), is_clean, "floor {floor}");
+    }
+}
+
+#[test]
+fn write_after_a_compaction_of_a_damaged_file_reports_corruption() {
+    let dir = closed_stores(30, 20);
+    open_payload(&dir).compact().unwrap();
+    let files = std::fs::read_dir(path_of(&dir, Store::Payload)).unwrap().map(|entry| entry.unwrap().path());
+    let tables = files.filter(|file| file.extension().is_some_and(|extension| extension == "sst"));
+    let table = tables.max_by_key(|file| file.metadata().unwrap().len()).unwrap();
+    let mut bytes = std::fs::read(&table).unwrap();
+    bytes[10] ^= 1;
+    std::fs::write(table, bytes).unwrap();
+    let payload = open_payload(&dir);
+    payload.compact().unwrap_err();
+    let error = payload.put(&[Payload::Certificate(Height::new(21), b"certificate")]).unwrap_err();
+    assert!(error.is_corruption() && PayloadStore::is_origin_of(&error), "{error:?}");
 }
 
 #[test]

@@ -3,12 +3,16 @@
 //! The file `SCRUB` in the state store's folder has the start time and the position of the newest pass, so a
 //! restart neither repeats nor postpones a pass. Without a valid file, a pass begins at once. A new store is
 //! therefore scrubbed first thing, and the file needs no sync.
+//!
+//! Later passes begin at a time within the interval that the node's key selects. A fault that all nodes share
+//! would otherwise replace all their stores at once, and no node would keep its events.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use std::{fs, io};
 
 use cybermesh_engine::{EngineHandle, Rebuild};
+use cybermesh_keys::Signer as _;
 use cybermesh_state::Store;
 use cybermesh_state::scrub::Scrub;
 use prometheus::{IntGauge, PullingGauge, Registry};
@@ -72,10 +76,13 @@ impl Pass {
         fs::rename(next, file)
     }
 
-    /// Returns the time until the next pass. A start in the future comes from a wrong clock and delays nothing.
-    fn next_in(&self, every: Duration, now_ms: u64) -> Duration {
+    /// Returns the time until the next pass, which begins when the clock plus `phase_ms` is a multiple of `every`.
+    /// A start in the future comes from a wrong clock and delays nothing.
+    fn next_in(&self, every: Duration, phase_ms: u64, now_ms: u64) -> Duration {
         let age = now_ms.checked_sub(self.started_ms).map_or(Duration::MAX, Duration::from_millis);
-        every.saturating_sub(age)
+        let every_ms = u64::try_from(every.as_millis()).unwrap_or(u64::MAX).max(1);
+        let late = Duration::from_millis(self.started_ms.wrapping_add(phase_ms) % every_ms);
+        every.saturating_sub(late).saturating_sub(age)
     }
 }
 
@@ -84,6 +91,7 @@ pub(super) struct Scrubber {
     engine: EngineHandle,
     file: PathBuf,
     every: Duration,
+    phase_ms: u64,
     pass: Pass,
     saved: Instant,
     /// The time of the first damage, and the rebuild that mends all damage found.
@@ -104,12 +112,14 @@ impl Scrubber {
             let gauge = IntGauge::new(format!("cybermesh_scrub_{name}"), help)?;
             registry.register(Box::new(gauge.clone())).map(|()| gauge)
         };
+        let key = home.keys.bundle().kid().0;
         let file = home.folder.join(FILE);
         Ok(Some(Self {
             engine: engine.clone(),
             pass: Pass::load(&file).unwrap_or_else(Pass::begin),
             file,
             every,
+            phase_ms: key.as_bytes().first_chunk().copied().map_or(0, u64::from_be_bytes),
             saved: Instant::now(),
             damage: None,
             stages_left: gauge("stages_left", "Stages that the current pass has not finished")?,
@@ -141,7 +151,7 @@ impl Scrubber {
             return PAUSE_MAX;
         }
         if is_done {
-            let pause = self.pass.next_in(self.every, now_ms());
+            let pause = self.pass.next_in(self.every, self.phase_ms, now_ms());
             if !pause.is_zero() {
                 return pause;
             }
@@ -171,7 +181,9 @@ impl Scrubber {
             }
             Err(error) => {
                 tracing::warn!(event = "scrub_retry", %error);
-                return PAUSE_MAX;
+                // An I/O error gets time to pass. A wrong checksum does not heal, and known damage must not wait.
+                let is_checksum = error.is_corruption() && !error.is_environmental();
+                return if is_checksum || self.damage.is_some() { REST_MAX } else { PAUSE_MAX };
             }
         }
         // The saved position stays before the damage, so a restarted node finds the damage again.
@@ -217,7 +229,18 @@ mod tests {
     fn next_pass_is_due_after_the_interval_or_after_a_start_in_the_future() {
         let pass = Pass { started_ms: 1000, position: Scrub::default() };
         for (now_ms, wait_ms) in [(1000, 500), (1400, 100), (1500, 0), (9000, 0), (999, 0)] {
-            assert_eq!(pass.next_in(Duration::from_millis(500), now_ms), Duration::from_millis(wait_ms));
+            assert_eq!(pass.next_in(Duration::from_millis(500), 0, now_ms), Duration::from_millis(wait_ms));
         }
+    }
+
+    #[test]
+    fn nodes_that_began_together_scrub_at_different_times_and_keep_the_interval() {
+        let next = |started_ms, phase_ms| {
+            let pass = Pass { started_ms, position: Scrub::default() };
+            u128::from(started_ms)
+                + pass.next_in(Duration::from_millis(500), phase_ms, started_ms).as_millis()
+        };
+        assert_eq!([next(1000, 100), next(1000, 7300)], [1400, 1200]);
+        assert_eq!([next(1400, 100), next(1207, 7300)], [1900, 1700]);
     }
 }

@@ -42,6 +42,18 @@ impl Db {
         self.cursor_with(options, family, from, below)
     }
 
+    /// Returns the last key of a family, without verifying its row.
+    pub(crate) fn last_key(&self, family: &Family) -> Result<Option<Vec<u8>>, StateError> {
+        let mut rows = self.uncached_cursor(family, &[u8::MAX], &[u8::MAX])?;
+        rows.inner.seek_to_last();
+        Ok(rows.key()?.map(<[u8]>::to_vec))
+    }
+
+    /// Returns whether compaction may drop this row at any time.
+    pub(crate) fn is_expired(&self, family: &Family, key: &[u8]) -> bool {
+        self.spec.expiring.iter().any(|expiry| expiry.0 == *family && expiry.covers(key, &self.expired))
+    }
+
     fn cursor_with(
         &self,
         mut options: ReadOptions,
@@ -65,6 +77,11 @@ impl RowCursor<'_> {
             Some((key, stored)) => Ok(Some((key, verify_row(&self.family, key, stored)?))),
             None => self.inner.status().map(|()| None).map_err(|cause| self.db.read_error(cause)),
         }
+    }
+
+    /// Returns the current key without verifying its row, or `None` at the end.
+    pub(crate) fn key(&self) -> Result<Option<&[u8]>, StateError> {
+        self.inner.status().map(|()| self.inner.key()).map_err(|cause| self.db.read_error(cause))
     }
 
     /// Moves to the next row.
