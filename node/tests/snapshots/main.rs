@@ -6,6 +6,7 @@ mod commands;
 mod common;
 mod forgeries;
 mod recover;
+mod repair;
 mod source;
 mod stores;
 #[path = "../test_node/mod.rs"]

@@ -33,8 +33,11 @@ fn number(text: &str) -> Result<u64, CrashError> {
 fn crash_each_step(seed: u64) -> Result<(), CrashError> {
     let began = Instant::now();
     let mut crashes = 0;
-    for operation in Operation::ALL {
-        let (kills, cuts) = steps::run(operation, seed)?;
+    // The operations run side by side, because each of them often waits for the disk.
+    let runs = Operation::ALL.map(|operation| std::thread::spawn(move || steps::run(operation, seed)));
+    for (operation, result) in Operation::ALL.into_iter().zip(runs.map(std::thread::JoinHandle::join)) {
+        let (kills, cuts) =
+            result.map_err(|_| CrashError::Violation(format!("{operation:?} panicked")))??;
         println!("  {operation:?}: {kills} kills, {cuts} power cuts");
         crashes += kills + cuts;
     }

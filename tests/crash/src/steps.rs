@@ -29,6 +29,8 @@ const HORIZONS: [Horizon; 2] = [
     Horizon { state: Height::new(200), journal: Height::new(100) },
     Horizon { state: Height::new(340), journal: Height::new(260) },
 ];
+/// The number of heights in one table file.
+const HEIGHTS_PER_FILE: u8 = 90;
 /// The signal with which a failpoint ends the child.
 const SIGABRT: i32 = 6;
 
@@ -101,6 +103,7 @@ pub fn run(operation: Operation, seed: u64) -> Result<(u64, u64), CrashError> {
             let run = bench.run_child(&format!("{}:{hit}", point as u8))?;
             if !run.aborted {
                 ensure(hit > 1, || format!("{operation:?} never reaches {point:?}"))?;
+                println!("  {operation:?}: {} hits of {point:?}", hit - 1);
                 break;
             }
             let moment = format!("hit {hit} of {point:?}");
@@ -147,18 +150,15 @@ impl Bench {
     fn new(operation: Operation, seed: u64) -> Result<Self, CrashError> {
         let tools = TempDir::new()?;
         let library = power_cut::library(tools.path())?;
-        let before = Disk::load(stores_at(operation.first_height())?.path())?;
-        let next = Replica::start(stores_at(HEIGHT)?.path())?.extend()?;
-        Ok(Self {
-            operation,
-            tools,
-            library,
-            source: stores_at(HEIGHT)?,
-            before,
-            next,
-            random: Rng::new(seed),
-            cuts: 0,
-        })
+        let mut random = Rng::new(seed);
+        let source = TempDir::new()?;
+        extend_to(source.path(), operation.first_height())?;
+        let before = Disk::load(source.path())?;
+        extend_to(source.path(), HEIGHT)?;
+        let copy = TempDir::new()?;
+        Disk::load(source.path())?.cut(Survival::Nothing, &mut random, copy.path())?;
+        let next = Replica::start(copy.path())?.extend()?;
+        Ok(Self { operation, tools, library, source, before, next, random, cuts: 0 })
     }
 
     fn run_child(&mut self, failpoint: &str) -> Result<TracedChild, CrashError> {
@@ -226,18 +226,15 @@ impl Bench {
     }
 }
 
-/// Returns a directory with closed stores at this height. The directory is empty at height 0.
-fn stores_at(height: Height) -> Result<TempDir, CrashError> {
-    let directory = TempDir::new()?;
-    if height > Height::ZERO {
-        let mut replica = Replica::start(directory.path())?;
-        while replica.extend()?.height < height {
-            // The first heights get table files of their own, which pruning deletes whole.
-            if replica.state.reader().newest().height.get().is_multiple_of(90) {
-                drop(replica);
-                replica = Replica::start(directory.path())?;
-            }
+/// Extends the stores in `directory` to a height. The directory stays empty at height 0.
+fn extend_to(directory: &Path, height: Height) -> Result<(), CrashError> {
+    // Each start gives the heights before it table files of their own, which pruning deletes whole.
+    for first in (0..height.get()).step_by(HEIGHTS_PER_FILE.into()) {
+        let last = height.min(Height::new(first + u64::from(HEIGHTS_PER_FILE)));
+        let mut replica = Replica::start(directory)?;
+        while replica.state.reader().newest().height < last {
+            replica.extend()?;
         }
     }
-    Ok(directory)
+    Ok(())
 }

@@ -1,0 +1,94 @@
+//! The start that replaces both stores of a home survives a power cut at each step.
+
+use std::fs;
+use std::path::Path;
+
+use cybermesh::home::Home;
+use cybermesh_crash::disk::{Disk, Survival};
+use cybermesh_crash::power_cut;
+use cybermesh_crash::trace::{self, Step};
+use cybermesh_executor::chain::Chain;
+use cybermesh_fixtures::rng::Rng;
+
+use crate::commands::save;
+use crate::common::Workspace;
+use crate::source::{Source, node_in_second_epoch};
+use crate::test_node::Node;
+
+/// Gives the home a damaged payload store, and a finished snapshot of `node`.
+fn prepare_repair(home: &Home, node: &Node) {
+    let stores = home.stores().unwrap();
+    assert!(!stores.lost.is_set());
+    let source = Source::of(node);
+    let mut import = stores.data.import(source.head()).unwrap();
+    source.parts(&source.head()).iter().for_each(|part| import.add(part).unwrap());
+    import.finish(&Chain::new(&node.genesis), 0, |_| {}).unwrap();
+    drop(stores);
+    fs::write(home.folder.join("data/payload/CURRENT"), "nonsense").unwrap();
+}
+
+/// Returns the file operations of a start that fails after it has opened the stores.
+fn trace_start(workspace: &Workspace, home: &Home) -> Vec<Step> {
+    let library = power_cut::library(workspace.folder.path()).unwrap();
+    let trace = workspace.folder.path().join("trace");
+    let data = home.folder.join("data");
+    let variables = [("LD_PRELOAD", &library), ("POWERLOSS_FOLDER", &data), ("POWERLOSS_TRACE", &trace)];
+    let taken = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let arguments = [
+        "start",
+        "--with-parent",
+        &format!("--home={}", home.folder.display()),
+        "--set=api.listen=127.0.0.1:0",
+        "--set=http.listen=127.0.0.1:0",
+        "--set=admin.listen=127.0.0.1:0",
+        &format!("--set=network.listen={}", taken.local_addr().unwrap()),
+    ];
+    let output = workspace.run(&arguments, &variables.map(|(name, path)| (name, path.to_str().unwrap())));
+    assert!(String::from_utf8_lossy(&output.stderr).contains("snapshot_installed"), "{output:?}");
+    trace::read(&fs::read(trace).unwrap())
+}
+
+/// Returns whether a step concerns the data folder or one of its entries. `make crash` covers the inside of the stores.
+fn is_in(data: &Path, step: &Step) -> bool {
+    match step {
+        Step::Open { path, create: false, .. } => path == data,
+        Step::Open { path, .. }
+        | Step::Rename { to: path, .. }
+        | Step::Unlink(path)
+        | Step::CreateDirectory(path)
+        | Step::RemoveDirectory(path) => path.parent() == Some(data) || path.ends_with("DAMAGED"),
+        Step::Write { .. } | Step::Truncate { .. } | Step::Sync { .. } => false,
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn interrupted_repair_ends_at_the_next_start_and_remembers_the_loss() {
+    let node = node_in_second_epoch();
+    let workspace = Workspace::new();
+    save(&workspace, &node).await;
+    let home = Home::open(&workspace.folder.path().join("new"), &[]).unwrap();
+    let data = home.folder.join("data");
+    prepare_repair(&home, &node);
+    let before = Disk::load(&data).unwrap();
+    let steps = trace_start(&workspace, &home);
+    assert!(steps.contains(&Step::RemoveDirectory(data.join("payload.old"))));
+
+    let mut random = Rng::new(1);
+    for (index, step) in steps.iter().enumerate().filter(|(_, step)| is_in(&data, step)) {
+        let mut disk = before.clone();
+        disk.replay(steps[..=index].to_vec());
+        for survival in [Survival::Nothing, Survival::AnyPart] {
+            println!("power cut at {step:?}, {survival:?}");
+            fs::remove_dir_all(&data).unwrap();
+            disk.cut(survival, &mut random, &data).unwrap();
+            let stores = home.stores().unwrap();
+            let copy =
+                Source { genesis: &node.genesis, state: stores.state.reader(), payload: &stores.payload };
+            assert!(copy.head() == Source::of(&node).head());
+            assert!(stores.lost.is_set() && data.join("repaired").exists());
+            assert_eq!(stores.data.pending(), None);
+            let entries = fs::read_dir(&data).unwrap().map(|entry| entry.unwrap().path());
+            assert_eq!(entries.filter(|path| path.is_dir()).count(), 3, "only the stores remain");
+        }
+    }
+}
