@@ -57,3 +57,62 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, node: node-1}
             exp_annotations: {summary: "node-1 has needed a snapshot for ten minutes", runbook: docs/runbooks.md#joinstuck}
+  - name: only records that stay missing after a join raise an alert
+    interval: 1m
+    input_series:
+      - {series: 'cybermesh_storage_missing_records{node="node-1"}', values: 3x10}
+      - {series: 'cybermesh_storage_missing_records{node="node-2"}', values: 0x4 3x2 0x2}
+    alert_rule_test:
+      - eval_time: 6m
+        alertname: RecordsMissing
+        exp_alerts:
+          - exp_labels: {severity: critical, node: node-1}
+            exp_annotations: {summary: "node-1 lacks records that Kafka has not confirmed", runbook: docs/runbooks.md#recordsmissing}
+  - name: slow rolling maintenance warns after the first node and is critical after the second
+    interval: 1m
+    input_series:
+      - {series: 'cybermesh_storage_kept_seconds{node="node-1", window="events"}', values: 86400x9 _x70 0+60x100}
+      - {series: 'cybermesh_storage_kept_seconds{node="node-2", window="events"}', values: 86400x89 _x70 0+60x20}
+      - {series: 'cybermesh_storage_kept_seconds{node="node-3", window="events"}', values: 86400x180}
+      - {series: 'cybermesh_storage_kept_seconds{node="node-4", window="events"}', values: 9000000x180}
+    alert_rule_test:
+      - {eval_time: 70m, alertname: EventsDropped, exp_alerts: []}
+      - eval_time: 82m
+        alertname: EventsDropped
+        exp_alerts:
+          - exp_labels: {severity: warning, node: node-1}
+            exp_annotations: {summary: "node-1 has lost its older events; pause the maintenance of other nodes", runbook: docs/runbooks.md#eventsdropped}
+      - {eval_time: 150m, alertname: EventHistoryAtRisk, exp_alerts: []}
+      - eval_time: 165m
+        alertname: EventHistoryAtRisk
+        exp_alerts: &history
+          - exp_labels: {severity: critical}
+            exp_annotations: {summary: "more than a third of the nodes lack the older events; stop all maintenance", runbook: docs/runbooks.md#eventhistoryatrisk}
+  - name: new nodes in the place of two old nodes put the history at risk
+    interval: 1m
+    input_series:
+      - {series: 'cybermesh_storage_kept_seconds{node="node-1", window="events"}', values: 86400x9}
+      - {series: 'cybermesh_storage_kept_seconds{node="node-2", window="events"}', values: 86400x19}
+      - {series: 'cybermesh_storage_kept_seconds{node="node-3", window="events"}', values: 86400x30}
+      - {series: 'cybermesh_storage_kept_seconds{node="node-4", window="events"}', values: 86400x30}
+      - {series: 'cybermesh_storage_kept_seconds{node="node-5", window="events"}', values: _x10 0+60x20}
+      - {series: 'cybermesh_storage_kept_seconds{node="node-6", window="events"}', values: _x20 0+60x10}
+    alert_rule_test:
+      - {eval_time: 19m, alertname: EventHistoryAtRisk, exp_alerts: []}
+      - {eval_time: 30m, alertname: EventHistoryAtRisk, exp_alerts: *history}
+  - name: only stores that stay above a limit raise an alert
+    interval: 1m
+    input_series:
+      - {series: 'cybermesh_storage_bytes{node="node-1"}', values: 1100x20}
+      - {series: 'cybermesh_storage_max_bytes{node="node-1"}', values: 1000x20}
+      - {series: 'cybermesh_storage_bytes{node="node-2"}', values: 1100x20}
+      - {series: 'cybermesh_storage_max_bytes{node="node-2"}', values: 0x20}
+      - {series: 'cybermesh_storage_bytes{node="node-3"}', values: 1100x9 900x10}
+      - {series: 'cybermesh_storage_max_bytes{node="node-3"}', values: 1000x20}
+    alert_rule_test:
+      - {eval_time: 9m, alertname: StoresAboveLimit, exp_alerts: []}
+      - eval_time: 16m
+        alertname: StoresAboveLimit
+        exp_alerts:
+          - exp_labels: {severity: warning, node: node-1}
+            exp_annotations: {summary: "node-1 cannot prune its stores down to storage.max_gib", runbook: docs/runbooks.md#storesabovelimit}

@@ -42,6 +42,11 @@ groups:
         for: 1h
         labels: {severity: warning}
         annotations: {summary: "{{ $labels.node }} will use up its disk within three days", runbook: docs/runbooks.md#diskfillssoon}
+      - alert: StoresAboveLimit
+        expr: cybermesh_storage_bytes > (cybermesh_storage_max_bytes > 0)
+        for: 15m
+        labels: {severity: warning}
+        annotations: {summary: "{{ $labels.node }} cannot prune its stores down to storage.max_gib", runbook: docs/runbooks.md#storesabovelimit}
       - alert: DiskLow
         expr: cybermesh_disk_state >= 1
         labels: {severity: critical}
@@ -70,7 +75,28 @@ groups:
         for: 2m
         labels: {severity: warning}
         annotations: {summary: "{{ $value }} decided records are not on Kafka yet", runbook: docs/runbooks.md#publishingbacklog}
+      - alert: RecordsMissing
+        expr: cybermesh_storage_missing_records > 0
+        for: 5m
+        labels: {severity: critical}
+        annotations: {summary: "{{ $labels.node }} lacks records that Kafka has not confirmed", runbook: docs/runbooks.md#recordsmissing}
       - alert: DeadLetters
         expr: sum(increase(cybermesh_bus_dead_letters[5m])) > 100
         labels: {severity: warning}
         annotations: {summary: "{{ $value }} records became dead letters in five minutes", runbook: docs/runbooks.md#deadletters}
+  # A snapshot deletes a node's past events. After 15 days, the node has half of the default window again.
+  - name: cybermesh-history
+    interval: 1m
+    rules:
+      - record: cybermesh:events_kept_seconds:max15d
+        expr: max by (node) (max_over_time(cybermesh_storage_kept_seconds{window="events"}[15d]))
+      - alert: EventsDropped
+        expr: max by (node) (cybermesh_storage_kept_seconds{window="events"}) < cybermesh:events_kept_seconds:max15d / 2
+        labels: {severity: warning}
+        annotations: {summary: "{{ $labels.node }} has lost its older events; pause the maintenance of other nodes", runbook: docs/runbooks.md#eventsdropped}
+      - alert: EventHistoryAtRisk
+        # The quantiles ignore a single archive node, and also cover new nodes that replace old ones.
+        expr: quantile(1 / 3, cybermesh_storage_kept_seconds{window="events"}) < quantile(0.5, cybermesh:events_kept_seconds:max15d) / 2
+        for: 2m
+        labels: {severity: critical}
+        annotations: {summary: "more than a third of the nodes lack the older events; stop all maintenance", runbook: docs/runbooks.md#eventhistoryatrisk}

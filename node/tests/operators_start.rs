@@ -70,8 +70,10 @@ fn corrupt_store_is_reported_with_a_remedy() {
     let (exit, printed) = start(&workspace, &[]);
     assert_eq!(exit, Some(0), "the node waits for a snapshot until its parent ends: {printed}");
     assert!(printed.contains("store_unusable") && printed.contains("data/payload is damaged"), "{printed}");
-    // An archive node takes no snapshot. The damaged store is still in place.
-    let (exit, printed) = start(&workspace, &["storage.keep_blocks=forever", "storage.keep_events=forever"]);
-    assert_eq!(exit, Some(1), "{printed}");
-    assert!(printed.contains("data/payload is damaged") && printed.contains("move it away"), "{printed}");
+    // No snapshot may delete events that the node keeps forever. The damaged store is still in place.
+    for window in ["storage.keep_blocks=forever", "storage.keep_events=forever"] {
+        let (exit, printed) = start(&workspace, &[window]);
+        assert_eq!(exit, Some(1), "{printed}");
+        assert!(printed.contains("data/payload is damaged") && printed.contains("move it away"), "{printed}");
+    }
 }

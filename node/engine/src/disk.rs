@@ -99,6 +99,24 @@ impl Disk {
     }
 }
 
+fn gauge(registry: &Registry, name: &str, help: &str) -> prometheus::Result<IntGauge> {
+    let gauge = IntGauge::new(format!("cybermesh_disk_{name}"), help)?;
+    registry.register(Box::new(gauge.clone())).map(|()| gauge)
+}
+
+fn state_gauge(registry: &Registry) -> prometheus::Result<IntGauge> {
+    gauge(
+        registry,
+        "state",
+        "0: ample space; 1: the node refuses events; 2: the node neither votes nor writes",
+    )
+}
+
+/// Reports a full disk in the metrics of a node that has no space to start its engine.
+pub fn report_full_disk(registry: &Registry) -> prometheus::Result<()> {
+    state_gauge(registry).map(|state| state.set(DiskSpace::Full as i64))
+}
+
 /// The state of the `disk` thread.
 pub(crate) struct DiskMonitor {
     probe: DiskProbe,
@@ -111,19 +129,12 @@ pub(crate) struct DiskMonitor {
 
 impl DiskMonitor {
     pub(crate) fn new(probe: DiskProbe, registry: &Registry) -> Result<Self, prometheus::Error> {
-        let gauge = |name: &str, help: &str| {
-            let gauge = IntGauge::new(format!("cybermesh_disk_{name}"), help)?;
-            registry.register(Box::new(gauge.clone())).map(|()| gauge)
-        };
         Ok(Self {
             probe,
             reported: DiskSpace::Ample,
-            free: gauge("free_bytes", "Free space on the disk of the data folder")?,
-            reserve: gauge("reserve_bytes", "Free space below which the node refuses events")?,
-            state: gauge(
-                "state",
-                "0: ample space; 1: the node refuses events; 2: the node only answers reads",
-            )?,
+            free: gauge(registry, "free_bytes", "Free space on the disk of the data folder")?,
+            reserve: gauge(registry, "reserve_bytes", "Free space below which the node refuses events")?,
+            state: state_gauge(registry)?,
         })
     }
 

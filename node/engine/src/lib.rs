@@ -55,6 +55,7 @@ mod mempool;
 mod messages;
 mod metrics;
 mod payload_writer;
+mod published;
 mod recovery;
 mod registry;
 mod retention;
@@ -68,7 +69,7 @@ mod verifier;
 
 pub use bus_feed::{AppliedBlock, BusFeed};
 pub use cybermesh_mempool::DiskSpace;
-pub use disk::{DiskProbe, DiskReading};
+pub use disk::{DiskProbe, DiskReading, report_full_disk};
 pub use engine::{Engine, EngineParts};
 pub use error::EngineError;
 pub use handle::{

@@ -92,8 +92,8 @@ pub(super) fn node(arguments: &Start) -> Result<Answer, Failure> {
         ExitReason::Requested => Ok(Answer::new("stopped")),
         ExitReason::Halted(why) => Err(SetupError::new(Code::NodeHalted, "the node has halted", why).into()),
         ExitReason::JoinFailed(error) => Err(error.into()),
-        ExitReason::Rebuilt => {
-            let note = format!("{}; start the node again, and it installs the snapshot", restart());
+        ExitReason::Restart => {
+            let note = format!("{}; start the node again", restart());
             Err(SetupError::new(Code::NodeHalted, "the node cannot restart itself", note).into())
         }
     }

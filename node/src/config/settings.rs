@@ -106,6 +106,8 @@ settings! {
         key_password_file: Option<PathBuf> = "";
         /// Other secret librdkafka properties. Each property maps to a file whose first line is the value.
         secret_files: Pairs = "";
+        /// Gives up the unpublished records up to this height. Set it only as the runbook of `RecordsMissing` says.
+        skip_to_height: Bounded<0, { 1 << 53 }> = "0";
     }
     /// The port for metrics and health probes. The port has no access control, so only the operator's
     /// machines should reach it.
@@ -142,8 +144,9 @@ settings! {
         keep_blocks: Window = "1h";
         /// The time for which the node keeps events, outcomes, decisions, audit leaves and outbound records.
         /// Events stay at least as long as blocks. An archive node sets both windows to `forever`.
+        /// With `forever`, the node takes no snapshot that would delete its events.
         keep_events: Window = "30d";
-        /// The size of the data folder above which the oldest blocks and events are pruned early, in GiB.
+        /// The size limit of the stores, in GiB. Above 7/8 of it, the oldest blocks and events are pruned early.
         /// Compaction can briefly use a fifth more.
         max_gib: Option<Bounded<1, 1_048_576>> = "";
         /// The time between two passes of the scrub, which checks every stored row. `forever` turns it off.
@@ -200,6 +203,12 @@ impl Storage {
             bytes_max: self.max_gib.map(|gib| gib.get() << 30),
             heights_min: HEIGHTS_MIN,
         }
+    }
+
+    /// Returns whether a snapshot may delete the past events of the node.
+    #[must_use]
+    pub const fn events_expire(&self) -> bool {
+        self.keep_blocks.0.is_some() && self.keep_events.0.is_some()
     }
 }
 

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use cybermesh_engine::Rebuild;
+use cybermesh_proto::Code;
 use cybermesh_state::snapshot::SnapshotImport;
 use cybermesh_state::{MemoryBudget, Owner, StateError};
 use cybermesh_verify::VerifiedHead;
@@ -101,6 +102,12 @@ pub(crate) struct Unusable {
     pub(crate) error: SetupError,
     /// The replacement that helps, or `None` if an operator must act.
     pub(crate) remedy: Option<Rebuild>,
+}
+
+impl Unusable {
+    pub(crate) fn lacks_space(&self) -> bool {
+        self.error.refusal.code == Code::NodeDiskFull
+    }
 }
 
 impl From<SetupError> for Unusable {

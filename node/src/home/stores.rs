@@ -78,7 +78,7 @@ impl Home {
         if missing && !never_signed {
             lost.mark()?;
         }
-        install_snapshot(locked, &lost)?;
+        let installed = install_snapshot(locked, &lost)?;
         if !data.payload.exists() {
             PayloadStore::create(&data.payload, owner, memory)
                 .map_err(|error| refused(&data.payload, error))?;
@@ -99,6 +99,9 @@ impl Home {
         let singletons = singletons();
         let state = StateStore::open(&data.state, owner, memory, &singletons.each_ref().map(Vec::as_slice))
             .map_err(|error| unusable(&data.state, Rebuild::DamagedState, error))?;
+        if installed {
+            tracing::info!(event = "snapshot_installed", no_events_below = %state.reader().oldest_journal());
+        }
         if !contains_last_voted_block(&found, &payload, &state).map_err(bad_payload)? {
             lost.mark()?;
         }
@@ -163,8 +166,9 @@ impl Home {
     }
 }
 
-/// Replaces the state store with a finished snapshot, if there is one. A damaged payload store goes too.
-fn install_snapshot(locked: &LockedData, lost: &LostStoreMarker) -> Result<(), SetupError> {
+/// Replaces the state store with a finished snapshot, and returns whether there was one. A damaged payload
+/// store goes too.
+fn install_snapshot(locked: &LockedData, lost: &LostStoreMarker) -> Result<bool, SetupError> {
     let LockedData { paths: data, owner, memory, .. } = locked;
     if snapshot::is_ready(&data.state) {
         match data.payload.exists().then(|| PayloadStore::check(&data.payload, owner, memory)) {
@@ -178,14 +182,12 @@ fn install_snapshot(locked: &LockedData, lost: &LostStoreMarker) -> Result<(), S
         locked.note_repair()?;
         locked.delete_damaged_payload()?;
     }
-    let installed = snapshot::install(&data.state, &data.payload, owner, memory).map_err(|error| {
+    snapshot::install(&data.state, &data.payload, owner, memory).map_err(|error| {
+        let code =
+            if matches!(error, StateError::Full { .. }) { Code::NodeDiskFull } else { Code::ConfigHome };
         let what = format!("a snapshot cannot replace {}", data.state.display());
-        SetupError::new(Code::ConfigHome, what, format!("{error}; the next start tries again"))
-    })?;
-    if installed {
-        tracing::info!(event = "snapshot_installed");
-    }
-    Ok(())
+        SetupError::new(code, what, format!("{error}; the next start tries again"))
+    })
 }
 
 /// Returns whether a store of this installation failed to open because of its content.
@@ -213,7 +215,7 @@ fn check_pair(data: &Data) -> Result<(), SetupError> {
     }
     // The state store depends on the certificates and epoch changes of the payload store.
     let what = format!("{} is missing while {} is there", data.payload.display(), data.state.display());
-    let note = format!("move {} away too; the node fetches everything again", data.state.display());
+    let note = format!("move {} away too; the node fetches the state again", data.state.display());
     Err(SetupError::new(Code::ConfigHome, what, note))
 }
 
@@ -306,7 +308,8 @@ fn contains_last_voted_block(
 
 /// Converts a store error to a message with a remedy.
 fn refused(path: &Path, error: &StateError, owner: &Owner) -> SetupError {
-    let remedy = "move it away, and the node fetches everything from the others";
+    let remedy =
+        "move it away, and the node fetches the state from the others; a snapshot has no past events";
     let path = path.display();
     let (what, note) = match error {
         StateError::Mismatch { what, found, .. } if what.starts_with("the owner of") => {
@@ -316,8 +319,11 @@ fn refused(path: &Path, error: &StateError, owner: &Owner) -> SetupError {
         }
         _ if is_damage(error) => (format!("{path} is damaged"), format!("{error}; {remedy}")),
         StateError::Full { .. } => {
-            let note = format!("{error}, and start the node again");
-            return SetupError::new(Code::NodeDiskFull, format!("{path} cannot be opened"), note);
+            return SetupError::new(
+                Code::NodeDiskFull,
+                format!("{path} cannot be opened"),
+                error.to_string(),
+            );
         }
         StateError::Format { .. } => {
             let remedy = "run the version that wrote it, or move data/state and data/payload away, and the node \

@@ -44,6 +44,8 @@ pub(super) struct Joiner {
     pub(super) network: NetworkHandle,
     /// The number of configured peers.
     pub(super) peers: usize,
+    /// Whether a snapshot may delete the past events.
+    pub(super) events_expire: bool,
     pub(super) inbox: Arc<Inbox>,
     pub(super) pending: watch::Sender<Option<Rebuild>>,
     /// The progress, as a sentence for the admin port.
@@ -105,8 +107,27 @@ impl Joiner {
         tokio::select! {
             biased;
             _ = stopped.wait_for(|stop| *stop) => None,
-            reason = pending.wait_for(Option::is_some) => *reason.ok()?,
+            reason = pending.wait_for(|now| now.is_some_and(|reason| self.accepts(reason))) => *reason.ok()?,
         }
+    }
+
+    /// Returns whether the settings allow a snapshot for this reason, and logs a refusal.
+    fn accepts(&self, reason: Rebuild) -> bool {
+        if self.events_expire || reason == Rebuild::Empty || self.own_events().is_none() {
+            return true;
+        }
+        let remedy =
+            "a snapshot would delete events that this node keeps forever; see Maintenance in the runbooks";
+        tracing::error!(event = "snapshot_refused", ?reason, remedy);
+        false
+    }
+
+    /// Returns the first and the last height whose events the open store has.
+    fn own_events(&self) -> Option<(Height, Height)> {
+        let state = &self.engine.as_ref()?.state;
+        let first = state.oldest_journal().max(Height::new(1));
+        let last = state.newest().height;
+        (first <= last).then_some((first, last))
     }
 
     async fn set_active(&self, active: bool) {
@@ -193,9 +214,16 @@ impl<'a> Attempt<'a> {
         let progress = self.join.progress();
         let skips_replay = progress.is_some() && self.reason == Rebuild::Empty;
         joiner.inbox.claim(if skips_replay { Claim::PiecesAndBlocks } else { Claim::Pieces });
-        self.show(match progress {
+        let step = match progress {
             Some((height, percent)) => format!("fetching height {height}: {percent} %, {} rows", self.rows),
             None => format!("waiting for the heads of {} linked peers", self.links.len()),
+        };
+        self.show(match self.join.pruned_attempts() {
+            0 => step,
+            lost => format!(
+                "{step}; the peers pruned {lost} of the earlier heights during the transfer, so raise \
+                 storage.keep_blocks and storage.max_gib on one peer"
+            ),
         });
         let closed = before.into_keys().filter(|link| !self.links.contains_key(link));
         let open = self.links.iter().map(|(link, key)| Input::Connected(*link, *key));
@@ -251,6 +279,10 @@ impl<'a> Attempt<'a> {
             self.show(format!("building the tree of height {height}: {done} of {rows} rows"));
         })?;
         tracing::info!(event = "join_finished", height = height.get(), rows);
+        if let Some((first, last)) = joiner.own_events() {
+            let remedy = "other nodes must keep these heights; see EventsDropped in the runbooks";
+            tracing::warn!(event = "events_dropped", %first, %last, remedy);
+        }
         Ok(Outcome::Built)
     }
 

@@ -7,13 +7,15 @@
 //! stopped. A failed store ends the process immediately.
 //!
 //! A node without a usable store runs only its network, its admin port and a [join](super::join). A node that has
-//! fetched a snapshot stops with [`ExitReason::Rebuilt`], and its next start installs the snapshot.
+//! fetched a snapshot stops with [`ExitReason::Restart`], and its next start installs the snapshot. A node whose
+//! disk has no space to open the stores waits in the same way, and restarts once the disk has space.
 
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
 use cybermesh_engine::{
-    Engine, EngineError, EngineHandle, EngineParts, InboundSink, NodeState, Rebuild, Status,
+    Engine, EngineError, EngineHandle, EngineParts, InboundSink, NodeState, Rebuild, Status, report_full_disk,
 };
 use cybermesh_net::{EventReceiver, NetworkHandle};
 use cybermesh_proto::network::NetworkEvent;
@@ -39,6 +41,8 @@ use crate::home::{Home, LockedData, Stores, Unusable};
 
 /// A node should be allowed 4,096 open files: 512 for each of the two stores, and the rest for connections.
 pub(crate) const OPEN_FILES_MIN: u64 = 4096;
+/// A node that cannot open its stores on a full disk tries again at most every 5 s.
+const REOPEN_AFTER: Duration = Duration::from_secs(5);
 
 /// The reason why a node stopped.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -47,8 +51,8 @@ pub enum ExitReason {
     Requested,
     /// The engine halted or a task failed, for the given reason.
     Halted(String),
-    /// A new store is complete, and the caller must start the node again in a new process image.
-    Rebuilt,
+    /// The stores are ready to be opened, and the caller must start the node again in a new process image.
+    Restart,
     /// The node cannot join the chain.
     JoinFailed(SetupError),
 }
@@ -59,8 +63,10 @@ pub struct RunningNode {
     engine: Option<Engine>,
     network: NetworkHandle,
     tasks: JoinSet<Result<(), String>>,
-    /// The task that fetches snapshots. An archive node has none.
+    /// The task after which the node restarts. The task fetches a snapshot, or waits for disk space.
     join: JoinSet<Result<(), SetupError>>,
+    /// Whether a snapshot may delete the past events.
+    events_expire: bool,
     rebuild: watch::Sender<Option<Rebuild>>,
     stop: watch::Sender<bool>,
     data: Arc<LockedData>,
@@ -84,31 +90,42 @@ pub async fn start(
     // Process metrics (memory, CPU, open files) are optional.
     drop(registry.register(Box::new(prometheus::process_collector::ProcessCollector::for_self())));
     let data = home.lock_data()?;
-    let stores = or_rebuild(&home, home.open_stores(&data))?;
+    let stores = or_wait(&home, home.open_stores(&data))?;
     let log = home.audit()?;
     let (network, events) = cybermesh_net::start(home.network_settings()?, &registry, home.members())
         .map_err(|error| SetupError::new(Code::ConfigField, "the network cannot start", error.to_string()))?;
     let engine = stores.and_then(|stores| start_engine(&home, stores, &network, &registry));
-    let engine = or_rebuild(&home, engine)?;
+    let engine = or_wait(&home, engine)?;
     let (status, rebuild) = match &engine {
         Ok(engine) => (engine.handle().status.clone(), engine.handle().rebuild.clone()),
-        Err(Unusable { error, remedy }) => {
-            tracing::error!(event = "store_unusable", %error, remedy = "none: the node fetches a snapshot");
-            (status_without_engine(error), watch::Sender::new(*remedy))
-        }
+        Err(unusable) => (status_without_engine(unusable), watch::Sender::new(unusable.remedy)),
     };
     rebuild.send_modify(|pending| *pending = data.pending().max(*pending));
     report_damage(rebuild.subscribe(), data.repair_note().into(), &registry)
         .map_err(|error| unregistered(&error))?;
     let stop = watch::Sender::new(false);
+    let lacks_space = engine.as_ref().is_err_and(Unusable::lacks_space);
     let engine = engine.ok();
-    let mut node =
-        RunningNode { engine, network, tasks: JoinSet::new(), join: JoinSet::new(), rebuild, stop, data };
+    let mut node = RunningNode {
+        engine,
+        network,
+        tasks: JoinSet::new(),
+        join: JoinSet::new(),
+        events_expire: home.config.storage.events_expire(),
+        rebuild,
+        stop,
+        data,
+    };
     let inbox = Arc::new(Inbox::default());
     let sink = node.engine.as_ref().map(Engine::inbound_sink);
     node.tasks.spawn(forward_events(events, Arc::clone(&inbox), sink, capture).map(Ok));
     node.start_services(&home, embedded, listeners, &registry)?;
-    let join = node.start_join(&home, inbox, &registry)?;
+    let (progress, join) = watch::channel(None);
+    if lacks_space {
+        node.wait_for_space(&home, &registry)?;
+    } else {
+        node.start_join(&home, inbox, progress, &registry)?;
+    }
     node.tasks.spawn(audit::run_writer(log, refusals.clone(), registry.clone(), node.stop.subscribe()));
     let readiness = Readiness { status, peers: node.peers(), join };
     node.tasks.spawn(admin::serve(admin_listener, registry, readiness, refusals, node.stopped()).map(Ok));
@@ -126,16 +143,16 @@ async fn bind_apis(home: &Home, refusals: &Refusals) -> Result<[Listener; 2], Se
     Ok([grpc, http].map(|listener| listener.with_refusals(refusals)))
 }
 
-/// Fails the start unless a snapshot can mend the failure. An archive node takes no snapshot.
-fn or_rebuild<T>(home: &Home, result: Result<T, Unusable>) -> Result<Result<T, Unusable>, SetupError> {
-    match result {
-        Err(Unusable { error, remedy })
-            if remedy.is_none() || home.config.storage.retention().is_archive() =>
-        {
-            Err(error)
-        }
-        other => Ok(other),
-    }
+/// Fails the start unless the node can wait for disk space or for a snapshot. An archive node takes no snapshot,
+/// and no snapshot deletes events that the node keeps forever.
+fn or_wait<T>(home: &Home, result: Result<T, Unusable>) -> Result<Result<T, Unusable>, SetupError> {
+    let Err(unusable) = result else { return Ok(result) };
+    let can_wait = match unusable.remedy {
+        None => unusable.lacks_space(),
+        Some(Rebuild::Empty) => !home.config.storage.retention().is_archive(),
+        Some(_) => home.config.storage.events_expire(),
+    };
+    if can_wait { Ok(Err(unusable)) } else { Err(unusable.error) }
 }
 
 fn start_engine(
@@ -150,7 +167,6 @@ fn start_engine(
         signer: home.keys.clone(),
         core: home.core_settings(),
         retention: home.config.storage.retention(),
-        data: home.folder.join("data"),
         record: (record, found),
         lost_store: lost.is_set(),
         on_recovered: Box::new(move || lost.clear().map_err(|error| error.to_string())),
@@ -170,9 +186,17 @@ fn start_engine(
     })
 }
 
-fn status_without_engine(error: &SetupError) -> watch::Receiver<Status> {
+/// Logs why the node has no engine, and returns a status that gives the reason.
+fn status_without_engine(unusable: &Unusable) -> watch::Receiver<Status> {
+    let error = &unusable.error;
+    let remedy = if unusable.lacks_space() {
+        "the node waits for disk space"
+    } else {
+        "the node waits for a snapshot, which has no past events"
+    };
+    tracing::error!(event = "store_unusable", %error, remedy);
     let status = Status {
-        state: NodeState::Waiting(format!("{}, so the node waits for a snapshot", error.what)),
+        state: NodeState::Waiting(format!("{}, so {remedy}", error.what)),
         epoch: Epoch::ZERO,
         view: View::ZERO,
         applied: Height::ZERO,
@@ -227,20 +251,38 @@ impl RunningNode {
         Ok(())
     }
 
-    /// Starts the task that fetches snapshots, and returns its progress.
+    /// Starts the task that ends when the disk has space for the write buffers, which opening the stores flushes.
+    fn wait_for_space(&mut self, home: &Home, registry: &Registry) -> Result<(), SetupError> {
+        report_full_disk(registry).map_err(|error| unregistered(&error))?;
+        let probe = home.disk_probe();
+        let needed = 2 * (home.config.storage.buffer_mib.get() << 20);
+        let mut stopped = Box::pin(self.stopped());
+        self.join.spawn(async move {
+            while tokio::time::timeout(REOPEN_AFTER, &mut stopped).await.is_err() {
+                if probe().is_ok_and(|disk| disk.free >= needed) {
+                    break;
+                }
+            }
+            Ok(())
+        });
+        Ok(())
+    }
+
+    /// Starts the task that fetches snapshots.
     fn start_join(
         &mut self,
         home: &Home,
         inbox: Arc<Inbox>,
+        progress: watch::Sender<Option<String>>,
         registry: &Registry,
-    ) -> Result<watch::Receiver<Option<String>>, SetupError> {
-        let (progress, shown) = watch::channel(None);
+    ) -> Result<(), SetupError> {
         let joiner = Joiner {
             genesis: Arc::clone(&home.genesis),
             data: Arc::clone(&self.data),
             engine: self.engine.as_ref().map(|engine| engine.handle().clone()),
             network: self.network.clone(),
             peers: home.config.network.peers.0.len(),
+            events_expire: self.events_expire,
             inbox,
             pending: self.rebuild.clone(),
             progress,
@@ -253,7 +295,7 @@ impl RunningNode {
         } else {
             self.join.spawn(joiner.run());
         }
-        Ok(shown)
+        Ok(())
     }
 
     fn peers(&self) -> PeerList {
@@ -291,7 +333,7 @@ impl RunningNode {
                     tracing::error!(event = "task_failed", reason, remedy = "none: the node fetches a snapshot");
                 }
                 Some(join) = self.join.join_next() => break match join {
-                    Ok(Ok(())) => ExitReason::Rebuilt,
+                    Ok(Ok(())) => ExitReason::Restart,
                     Ok(Err(error)) => ExitReason::JoinFailed(error),
                     Err(error) => ExitReason::Halted(error.to_string()),
                 },
@@ -299,7 +341,7 @@ impl RunningNode {
         };
         self.end().await;
         // A signal that arrived during the stop must not be lost in the restart.
-        if exit_reason == ExitReason::Rebuilt && shutdown.now_or_never().is_some() {
+        if exit_reason == ExitReason::Restart && shutdown.now_or_never().is_some() {
             return ExitReason::Requested;
         }
         exit_reason
@@ -307,7 +349,7 @@ impl RunningNode {
 
     /// Returns whether a join replaces a damaged store. The readers of that store may fail meanwhile.
     fn is_repairing(&self) -> bool {
-        !self.join.is_empty() && *self.rebuild.borrow() >= Some(Rebuild::DamagedState)
+        self.events_expire && *self.rebuild.borrow() >= Some(Rebuild::DamagedState)
     }
 
     /// Stops the listeners, then the network, and then the engine.

@@ -1,5 +1,5 @@
 //! Triggers each alert of `deploy/prometheus/rules.yml` through its real cause.
-//! `DiskFillsSoon` and `JoinStuck` take too long, so `rules.test.yml` covers them.
+//! Some alerts, such as `DiskFillsSoon`, take too long, so `rules.test.yml` covers them.
 //!
 //! **Checks**: Prometheus fires each alert after its cause, and not before.
 
@@ -88,7 +88,7 @@ async fn scenario(cluster: &mut TestCluster) -> Result<Fired, TestError> {
 
     alerts.expect(&["StoreDamaged"]).await?;
     cluster.kill(FAULTY)?;
-    scrub::damage(cluster, FAULTY, &[(Store::Payload, "batches")])?;
+    scrub::damage(cluster, FAULTY, &[(Store::State, "subjects")])?;
     cluster.start_node(FAULTY)?;
     alerts.await_firing(cluster).await?;
 

@@ -85,7 +85,16 @@ async fn fill_gradually(cluster: &mut TestCluster, disk: &SmallDisk, load: &Load
     check_full(cluster).await?;
     cluster.kill(0)?;
     cluster.start_node(0)?;
-    check_full(cluster).await
+    check_full(cluster).await?;
+
+    // The node cannot open its stores now. It must report the disk, and start by itself later.
+    cluster.kill(0)?;
+    disk.fill(0)?;
+    cluster.start_node(0)?;
+    let reports = async |cluster: &TestCluster| {
+        metric(cluster, 0, "cybermesh_disk_state").await.is_ok_and(|state| state == FULL)
+    };
+    cluster.until("the node waits for space", reports).await
 }
 
 /// Frees the disk, and returns the time until the next outcome.

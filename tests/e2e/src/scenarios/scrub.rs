@@ -1,7 +1,8 @@
 //! Changes one byte in each column family of both stores of one node, under load.
 //!
 //! **Checks**: the node names each family in its log, reports the damage in its metrics, and replaces the store
-//! unaided. A second pass of the scrub finds nothing. The other nodes scrub all the time and find nothing.
+//! unaided. A second pass of the scrub finds nothing. The other nodes scrub all the time and find nothing. A node
+//! that keeps its events forever refuses the repair.
 
 use std::fs;
 use std::path::PathBuf;
@@ -10,7 +11,7 @@ use cybermesh_state::{Store, fixtures};
 
 use crate::error::ensure;
 use crate::load::Load;
-use crate::operator::{govern, metric};
+use crate::operator::{edit_settings, govern, metric};
 use crate::{Plan, TestCluster, TestError};
 
 /// The node whose stores are damaged. The final checks read the chain from the first node.
@@ -44,6 +45,7 @@ const READ_AT_START: [Family; 10] = [
 pub async fn run(plan: &Plan, rate: u64) -> Result<Vec<String>, TestError> {
     let mut plan = Plan { nodes: 5, ..plan.clone() };
     plan.settings.push(("storage.scrub_every".into(), "10s".into()));
+    plan.settings.push(("storage.keep_events".into(), "31d".into()));
     TestCluster::run(&plan, async |cluster| scenario(cluster, rate).await).await
 }
 
@@ -69,7 +71,7 @@ async fn scenario(cluster: &mut TestCluster, rate: u64) -> Result<Vec<String>, T
         done.push(names.join(" "));
     }
     for index in 0..VICTIM {
-        let found = cluster.log_lines(index, "scrub_damage");
+        let found = cluster.log_lines(index, "scrub_retry");
         ensure(found.is_empty(), || {
             format!("{} found damage in sound stores: {found:?}", cluster.name(index))
         })?;
@@ -77,6 +79,8 @@ async fn scenario(cluster: &mut TestCluster, rate: u64) -> Result<Vec<String>, T
             .until("the scrub repeats", async |cluster| cluster.count_log_lines(index, "scrub_clean") > 1)
             .await?;
     }
+    ensure(cluster.count_log_lines(VICTIM, "events_dropped") > 0, || "no repair logged its loss".to_owned())?;
+    refuse_repair(cluster).await?;
     cluster.check_invariants(&load.finish().await?).await?;
     Ok(done)
 }
@@ -110,6 +114,18 @@ async fn round(cluster: &mut TestCluster, families: &[Family]) -> Result<(), Tes
     let is_reported = metric(cluster, VICTIM, "cybermesh_store_damaged").await? == 1;
     ensure(is_reported, || "the metrics do not report the repair".to_owned())?;
     Ok(fs::remove_file(data(cluster, VICTIM).join("repaired"))?)
+}
+
+/// Damages the first node, which now keeps its events forever. The final checks then read all events from it.
+async fn refuse_repair(cluster: &mut TestCluster) -> Result<(), TestError> {
+    cluster.kill(0)?;
+    edit_settings(cluster, "keep_events = \"31d\"", "keep_events = \"forever\"")?;
+    damage(cluster, 0, &[(Store::State, "subjects")])?;
+    cluster.start_node(0)?;
+    let refuses = async |cluster: &TestCluster| cluster.count_log_lines(0, "snapshot_refused") > 0;
+    cluster.until("the node refuses the snapshot", refuses).await?;
+    let is_reported = metric(cluster, 0, "cybermesh_store_damaged").await? == 1;
+    ensure(is_reported, || "the metrics do not report the unmended damage".to_owned())
 }
 
 /// Changes one byte in each of these families of a stopped node, and makes a pass of the scrub due.
