@@ -101,6 +101,18 @@ fn retries_rotate_from_the_author_with_backoff() {
 }
 
 #[test]
+fn batch_far_ahead_of_the_executor_is_requested_once_until_the_executor_nears() {
+    let mut node = Driver::new();
+    let batch = node.batch(1, 1, 1000);
+    let block = node.block(1065, &[&batch]);
+    assert_eq!(requests(&node.run(Input::Fetch(Arc::clone(&block), Some(Peer(2))))).len(), 1);
+    node.run(Input::Decided(block));
+    assert_eq!(requests(&node.wait(5000)), []);
+    node.apply(1001, &[]);
+    assert_eq!(requests(&node.wait(100)).len(), 1);
+}
+
+#[test]
 fn requests_stop_when_block_is_forgotten_overtaken_or_void() {
     for ending in ["forgotten", "overtaken", "void"] {
         let mut node = Driver::new();

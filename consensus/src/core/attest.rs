@@ -196,7 +196,7 @@ impl Core {
             return self.diverge(height, own, certified);
         }
         let covered = self.attestations.known().is_some_and(|known| known >= height);
-        let skipped = planted(Fault::AttestOnlyLive) && self.catch_up.is_behind();
+        let skipped = planted(Fault::AttestOnlyLive) && self.fetch.is_behind();
         self.attestations.results.insert(height, (decision, statement.clone()));
         if covered || skipped || self.me.is_none() {
             self.attestations.uncommitted.insert(height, PendingCommit::Ready(None));

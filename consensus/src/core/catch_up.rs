@@ -1,23 +1,21 @@
 //! Catch-up for lagging nodes (R16).
 //!
 //! The core answers a statement of an old epoch, view or height with newer certificates. A statement from the
-//! future triggers a catch-up request to its sender. The core requests missing certified blocks until they
-//! arrive. A *tick* is one expiry of [`Timer::Retry`].
+//! future triggers a catch-up request to its sender. The module `fetch` then requests the blocks that the
+//! certificates name. A *tick* is one expiry of [`Timer::Retry`].
 //!
 //! # Limits
 //!
-//! - The core tracks [`PEERS_MAX`] peers, with one open request each, and [`WANTED_MAX`] missing blocks.
+//! - The core tracks [`PEERS_MAX`] peers, with one open request each.
 //! - In each tick, a peer's old statements get one response per local position, and its requests get at most
 //!   [`RESPONSES_MAX`] responses.
-//! - The core stops accepting blocks when 4K blocks plus one full response wait for execution.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use cybermesh_proto::consensus::{Block, Branch, CatchUpResponse, Position};
+use cybermesh_proto::consensus::{CatchUpResponse, Position};
 use cybermesh_proto::planted::{Fault, planted, reached};
-use cybermesh_proto::wire::Verified;
-use cybermesh_proto::{BlockId, Epoch, Height, ValidatorIndex, View};
+use cybermesh_proto::{Epoch, Height, ValidatorIndex, View};
 
 use super::Core;
 use crate::effect::{Effect, Outbound, Recipient};
@@ -27,14 +25,8 @@ use crate::input::{Peer, Timer};
 pub(super) const PEERS_MAX: usize = 256;
 /// The maximum number of responses per peer, kind and tick.
 const RESPONSES_MAX: u8 = 4;
-/// The maximum number of missing blocks: enough for the newest QC, the newest decision certificate and the
-/// parents of proposals.
-const WANTED_MAX: usize = 8;
 /// The longest interval between retries, in ticks.
 const TICKS_MAX: u32 = 16;
-/// The ticks without progress (half a minute) after which a missing block counts as unavailable from all
-/// peers.
-const STALL_TICKS: u32 = 64;
 
 /// The kind of a response. Each kind has its own rate limit.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -48,16 +40,6 @@ pub(super) enum ResponseKind {
 /// The epoch, view and certified height of a node.
 type Progress = (Epoch, View, Height);
 
-/// A certified block that this node does not have.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
-struct MissingBlock {
-    height: Height,
-    /// The ticks since the block was first requested.
-    ticks: u32,
-    /// The number of round-robin requests, which selects the next validator.
-    asked: u32,
-}
-
 /// The open requests and the rate limits of catch-up.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Default)]
 pub(super) struct CatchUp {
@@ -67,54 +49,30 @@ pub(super) struct CatchUp {
     exhausted: BTreeSet<Peer>,
     /// The number of responses in this tick and the last position answered, by peer and kind.
     answered: BTreeMap<(Peer, ResponseKind), (u8, Progress)>,
-    wanted: BTreeMap<BlockId, MissingBlock>,
-    /// The peers that were asked for a block in this tick because they referred to it.
-    hinted: BTreeSet<(BlockId, Peer)>,
     ticking: bool,
     /// The round-robin counter with which an observer polls validators.
     turn: u32,
     /// Ticks since the last progress.
     rounds: u32,
-    /// The decided height at the last tick, and the ticks spent at that height with blocks missing.
-    stall: (Height, u32),
 }
 
 /// Returns whether a retry is due: after 1, 2, 4 and 8 ticks, then every 16 ticks.
-fn is_retry_tick(ticks: u32) -> bool {
+pub(super) fn is_retry_tick(ticks: u32) -> bool {
     ticks.is_power_of_two() || ticks.checked_rem(TICKS_MAX) == Some(0)
 }
 
 impl CatchUp {
-    pub(super) fn found(&mut self, block: BlockId) {
-        self.wanted.remove(&block);
-    }
-
-    pub(super) fn is_behind(&self) -> bool {
-        !self.wanted.is_empty()
-    }
-
-    /// Returns the decided height if catch-up has made no progress for [`STALL_TICKS`] ticks.
-    pub(super) fn stalled_at(&self) -> Option<Height> {
-        let (height, ticks) = self.stall;
-        (ticks >= STALL_TICKS).then_some(height)
-    }
-
-    /// Updates the stall counter. `requesting` is false while slow execution suspends block requests.
-    fn track_stall(&mut self, root: Height, requesting: bool) {
-        let stalled = root == self.stall.0 && requesting && self.is_behind();
-        self.stall = (root, if stalled { self.stall.1.saturating_add(1).min(STALL_TICKS) } else { 0 });
+    pub(super) fn reset_backoff(&mut self) {
+        self.rounds = 0;
     }
 
     pub(super) fn enter_epoch(&mut self) {
         self.open.clear();
         self.exhausted.clear();
-        self.hinted.clear();
-        self.wanted.clear();
     }
 
     pub(super) fn len(&self) -> usize {
-        let peers = self.open.len().saturating_add(self.exhausted.len()).saturating_add(self.answered.len());
-        peers.saturating_add(self.wanted.len())
+        self.open.len().saturating_add(self.exhausted.len()).saturating_add(self.answered.len())
     }
 }
 
@@ -146,61 +104,8 @@ impl Core {
         Position { chain, epoch, view: self.view(), height: self.ledger.certified() }
     }
 
-    /// Requests a certified block, unless this node already has it.
-    pub(super) fn want(&mut self, tip: BlockId, height: Height, from: Option<Peer>) {
-        let known = self.tree.info(tip).is_some() || height <= self.tree.root().height;
-        if known {
-            return;
-        }
-        if self.take_candidate(tip) {
-            return;
-        }
-        if self.catch_up.wanted.contains_key(&tip) {
-            return self.request_from_hint(tip, from);
-        }
-        if self.catch_up.wanted.len() >= WANTED_MAX {
-            // The lowest block is evicted, because the other blocks have later certificates.
-            let lowest = self.catch_up.wanted.iter().min_by_key(|(_, want)| want.height).map(|(id, _)| *id);
-            self.catch_up.wanted.retain(|id, _| Some(*id) != lowest);
-        }
-        self.catch_up.wanted.insert(tip, MissingBlock { height, ticks: 0, asked: 0 });
-        self.request_blocks(tip, from, self.tree.root().height);
-        self.schedule_retry();
-    }
-
-    /// Requests a missing block from a peer that referred to it. That peer is likely to have the block.
-    fn request_from_hint(&mut self, tip: BlockId, from: Option<Peer>) {
-        let Some(peer) = from else { return };
-        if self.catch_up.hinted.len() < PEERS_MAX && self.catch_up.hinted.insert((tip, peer)) {
-            self.request_blocks(tip, from, self.tree.root().height);
-        }
-    }
-
-    pub(super) fn is_wanted(&self, id: BlockId) -> bool {
-        self.catch_up.wanted.contains_key(&id) || self.safety.record().high_qc.block == id
-    }
-
-    /// Requests the blocks up to `tip`, unless execution lags so far that the response would be dropped.
-    fn request_blocks(&mut self, tip: BlockId, peer: Option<Peer>, above: Height) {
-        if !self.has_execution_capacity(0) {
-            return;
-        }
-        let branch = Branch { chain: self.committee.chain, above, tip };
-        let to = match peer {
-            Some(peer) => Recipient::Peer(peer),
-            None => {
-                let Some(want) = self.catch_up.wanted.get_mut(&tip) else { return };
-                let turn = want.asked;
-                want.asked = turn.wrapping_add(1);
-                let Some(member) = self.nth_other_validator(turn) else { return };
-                Recipient::Validator(member)
-            }
-        };
-        self.push(Effect::Send(to, Outbound::BlocksRequest(branch)));
-    }
-
     /// Selects the other validators in turn, starting after this node's index.
-    fn nth_other_validator(&self, tried: u32) -> Option<ValidatorIndex> {
+    pub(super) fn nth_other_validator(&self, tried: u32) -> Option<ValidatorIndex> {
         let n = self.n();
         let tried = usize::try_from(tried).ok()?;
         let Some(own) = self.me.map(ValidatorIndex::as_usize) else {
@@ -217,19 +122,6 @@ impl Core {
         }
     }
 
-    /// Requests the blocks of the newest QC and the newest decision certificate, if they are missing.
-    pub(super) fn want_missing(&mut self) {
-        let high_qc = self.safety.record().high_qc.clone();
-        if high_qc.epoch == self.epoch() {
-            self.want(high_qc.block, high_qc.height, None);
-        }
-        if let Some((block, height)) =
-            self.attestations.target().map(|(decision, _)| (decision.block, decision.height))
-        {
-            self.want(block, height, None);
-        }
-    }
-
     /// Resets the rate limits and retries open requests with the next validator.
     pub(super) fn on_retry_timer(&mut self) {
         let state = &mut self.catch_up;
@@ -237,64 +129,19 @@ impl Core {
         state.open.clear();
         state.exhausted.clear();
         state.answered.clear();
-        state.hinted.clear();
         self.reset_report_limit();
-        let root = self.tree.root().height;
-        self.catch_up.wanted.retain(|_, want| want.height > root);
-        let requesting = self.has_execution_capacity(0);
-        self.catch_up.track_stall(root, requesting);
-        let open = self.recovery_is_pending() || !self.catch_up.wanted.is_empty();
+        self.retry_fetch();
+        let open = self.recovery_is_pending() || self.fetch.is_behind();
         if !open {
-            self.catch_up.rounds = 0;
+            self.catch_up.reset_backoff();
             return;
         }
         self.catch_up.rounds = self.catch_up.rounds.saturating_add(1);
-        // While execution lags, the core neither requests blocks nor advances their backoff.
-        let wanted: Vec<_> =
-            if requesting { self.catch_up.wanted.keys().copied().collect() } else { Vec::new() };
-        for tip in wanted {
-            let Some(want) = self.catch_up.wanted.get_mut(&tip) else { continue };
-            want.ticks = want.ticks.saturating_add(1);
-            if is_retry_tick(want.ticks) {
-                self.request_blocks(tip, None, root);
-            }
-        }
         if is_retry_tick(self.catch_up.rounds) {
             self.repeat_recovery_requests();
         }
         self.want_missing();
         self.schedule_retry();
-    }
-
-    /// Handles a chain of blocks, lowest first. A block is accepted only if it is certified, either by the
-    /// certificate that caused the request or by the QC in its child.
-    pub(super) fn on_blocks_response(&mut self, from: Peer, blocks: Vec<Verified<Block>>) {
-        let blocks: Vec<_> = blocks.into_iter().map(|block| Arc::new(block.into_inner())).collect();
-        let certified: BTreeSet<_> = blocks.iter().map(|block| block.qc.block).collect();
-        let mut reached = None;
-        for block in blocks {
-            let id = block.header.id();
-            let height = block.header.height;
-            let vouched = certified.contains(&id) || self.is_wanted(id) || planted(Fault::SyncUnverified);
-            if vouched && self.insert_certified(id, block, Some(from)) {
-                reached = Some(height);
-            }
-        }
-        let Some(above) = reached else { return };
-        self.catch_up.rounds = 0;
-        // The missing chain may be longer than one response.
-        let further = self.catch_up.wanted.iter().filter(|(_, want)| want.height > above);
-        // The lowest block comes first, because a block needs its parent.
-        let next = further.min_by_key(|(_, want)| want.height).map(|(tip, _)| *tip);
-        if let Some(tip) = next {
-            self.request_blocks(tip, Some(from), above);
-        }
-    }
-
-    /// Returns whether fewer than 4K + `extra` decided blocks wait for execution.
-    pub(super) fn has_execution_capacity(&self, extra: usize) -> bool {
-        let most = usize::try_from(self.config.anchor_lag.saturating_mul(4)).unwrap_or(usize::MAX);
-        self.decided.len() < most.saturating_add(extra)
     }
 
     /// R16: responds with the certificates that are newer than the peer's position.
@@ -406,7 +253,7 @@ impl Core {
                 self.schedule_retry();
             }
         } else {
-            self.catch_up.rounds = 0;
+            self.catch_up.reset_backoff();
         }
     }
 }

@@ -16,6 +16,7 @@ use cybermesh_proto::wire::Fixed;
 use cybermesh_proto::{Epoch, Height, ValidatorIndex, View};
 
 use super::attest::SharedCertificate;
+use super::fetch::Fetch;
 use super::propose::Proposing;
 use super::{Core, view_of};
 use crate::effect::Effect;
@@ -93,6 +94,7 @@ impl Core {
         self.candidates.clear();
         self.proposing = Proposing::default();
         self.catch_up.enter_epoch();
+        self.fetch = Fetch::default();
         self.push(Effect::EnteredEpoch(Box::new((*committee).clone())));
         let view = view_of(self.safety.record(), &committee);
         self.pacemaker = Pacemaker::new(committee.epoch, view, View::ZERO);

@@ -8,6 +8,7 @@ mod attest;
 mod catch_up;
 mod decide;
 mod epoch;
+mod fetch;
 mod propose;
 mod pruned;
 mod signer_recovery;
@@ -28,6 +29,7 @@ use self::attest::Attestations;
 use self::catch_up::CatchUp;
 use self::decide::OwnDecisions;
 use self::epoch::EpochEnd;
+use self::fetch::Fetch;
 use self::propose::Proposing;
 use self::pruned::Floors;
 use self::signer_recovery::SignerRecovery;
@@ -78,6 +80,7 @@ pub struct Core {
     resends: Option<Height>,
     recovery: SignerRecovery,
     catch_up: CatchUp,
+    fetch: Fetch,
     floors: Floors,
     evidence: ReportedEvidence,
     halted: bool,
@@ -179,6 +182,7 @@ impl Core {
 
     /// Takes every action whose conditions are now met.
     fn make_progress(&mut self) {
+        self.advance_fetch();
         self.advance_recovery();
         self.try_timeout();
         self.try_vote();
@@ -243,7 +247,7 @@ impl Core {
     /// Returns the height at which catch-up is stalled because no peer serves the next blocks.
     #[must_use]
     pub fn missing_blocks_above(&self) -> Option<Height> {
-        self.catch_up.stalled_at()
+        self.fetch.stalled_at()
     }
 
     /// Returns the sizes of the core's collections.
@@ -256,7 +260,7 @@ impl Core {
             decisions: self.ledger.len(),
             attestations: self.attestations.len(),
             candidates: self.candidates.len(),
-            requests: self.catch_up.len(),
+            requests: self.catch_up.len().saturating_add(self.fetch.len()),
             waiting: self.safety.waiting(),
         }
     }

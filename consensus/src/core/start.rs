@@ -35,6 +35,7 @@ use super::attest::Attestations;
 use super::catch_up::CatchUp;
 use super::decide::OwnDecisions;
 use super::epoch::{EpochEnd, index_of};
+use super::fetch::Fetch;
 use super::propose::Proposing;
 use super::pruned::Floors;
 use super::signer_recovery::SignerRecovery;
@@ -206,6 +207,7 @@ impl Core {
             unsettled: false,
             resends: None,
             recovery: SignerRecovery::new(start.nonce, start.lost_store || fenced),
+            fetch: Fetch::default(),
             catch_up: CatchUp::default(),
             floors: Floors::default(),
             evidence: ReportedEvidence::default(),

@@ -292,7 +292,7 @@ impl Core {
         if !self.tree.insert(id, block.clone()) {
             return false;
         }
-        self.catch_up.found(id);
+        self.fetch.found(id);
         self.push(Effect::Store(block.clone()));
         if !block.batches.is_empty() {
             self.push(Effect::Fetch(block.clone(), from));
@@ -310,7 +310,10 @@ impl Core {
     /// lags too far.
     pub(super) fn insert_certified(&mut self, id: BlockId, block: Arc<Block>, from: Option<Peer>) -> bool {
         let header = &block.header;
-        let Some(parent) = self.tree.info(header.parent) else { return false };
+        let Some(parent) = self.tree.info(header.parent) else {
+            self.fetch.keep_orphan(id, block, from);
+            return false;
+        };
         let fits = extends(header, &block.qc) && header.height == parent.height.next();
         // The extra capacity lets the response to an earlier request fit.
         let taken = fits && header.epoch == self.epoch() && self.has_execution_capacity(RESPONSE_BLOCKS_MAX);

@@ -53,6 +53,8 @@ const DEFERRED_PER_AUTHOR_MAX: usize = 16;
 /// At most 256 batches are fetched ahead of the executor. The executor itself asks for the batches of its
 /// next block.
 const PREFETCH_MAX: usize = 256;
+/// Requests are repeated only for the next 64 heights. The answers for later heights queue behind the earlier ones.
+const RETRY_HEIGHTS: u64 = 64;
 /// At most 32 MiB of unchecked batches, or two full blocks, wait for the disk.
 const UNCHECKED_BYTES_MAX: usize = 32 * 1024 * 1024;
 
@@ -85,6 +87,8 @@ pub(super) struct Need {
     blocks: BTreeMap<BlockId, (Arc<Block>, Option<Peer>)>,
     /// Whether a decided block names the batch.
     pub(super) by_executor: bool,
+    /// The height of the decided block that waits for the batch, if the machine knows it.
+    decided_at: Option<Height>,
     batch: BatchRef,
     first_peer: Option<Peer>,
     attempts: usize,
@@ -146,6 +150,7 @@ impl BatchMachine {
         pending.need.get_or_insert_with(|| Need {
             blocks: BTreeMap::new(),
             by_executor: false,
+            decided_at: None,
             batch,
             first_peer,
             attempts: 0,
@@ -174,9 +179,11 @@ impl BatchMachine {
     }
 
     pub(super) fn retry_requests(&mut self) {
-        let is_overdue = |pending: &Pending| {
-            pending.is_missing() && pending.need.as_ref().is_some_and(|need| need.retry_at <= self.now)
-        };
+        let horizon = self.pool.applied_height().get().saturating_add(RETRY_HEIGHTS);
+        let is_due =
+            |need: &Need| need.retry_at <= self.now && need.decided_at.is_none_or(|at| at.get() <= horizon);
+        let is_overdue =
+            |pending: &Pending| pending.is_missing() && pending.need.as_ref().is_some_and(is_due);
         let overdue: Vec<_> =
             self.pending.iter().filter(|(_, pending)| is_overdue(pending)).map(|(id, _)| *id).collect();
         for id in overdue {
@@ -206,6 +213,7 @@ impl BatchMachine {
         for batch in block.batches.iter() {
             self.unordered.release_quota(&batch.id);
             if let Some(need) = self.need_mut(&batch.id) {
+                need.decided_at.get_or_insert(block.header.height);
                 waiting = need.blocks.remove(&id).or(waiting);
             }
         }
