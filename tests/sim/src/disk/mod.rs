@@ -27,8 +27,10 @@ pub struct Disks {
     pub state: StateStore,
     /// Whether a store was lost while the record was kept.
     pub lost_store: bool,
-    /// Whether a store was lost, and no snapshot has replaced the state store since.
+    /// Whether a store was lost or given up, and no snapshot has replaced the state store since.
     pub damaged: bool,
+    /// Whether a store came from a backup, and no snapshot has replaced the state store since.
+    pub outdated: bool,
 }
 
 impl Disks {
@@ -71,5 +73,6 @@ impl Disks {
             Storage::State => self.state = backup.state.clone(),
             Storage::Everything => *self = backup.clone(),
         }
+        self.outdated |= storage != Storage::Record;
     }
 }

@@ -27,6 +27,14 @@ pub(crate) struct Joining {
 }
 
 impl Node {
+    /// Gives up a store that came from a backup, as an operator would.
+    pub(crate) fn give_up_backup(&mut self, env: &mut Env) {
+        self.disks.damaged |= self.disks.outdated;
+        if self.disks.damaged && self.is_up() {
+            self.begin_join(env);
+        }
+    }
+
     /// Starts a join, unless a join is running.
     pub(super) fn begin_join(&mut self, env: &mut Env) {
         if self.process.joining.is_some() {
@@ -107,6 +115,7 @@ impl Node {
                 self.crash(env);
                 self.disks.state = store;
                 self.disks.damaged = false;
+                self.disks.outdated = false;
                 env.after(RESTART_US, Event::Start(self.number));
             }
             Err(error) => env.checker.violation(self.number, "snapshots-equal-the-state", &error.to_string()),

@@ -77,6 +77,8 @@ pub enum Injection {
     Copy(u32),
     /// A node crashes and restores the copy.
     Restore(u32, Storage, u64),
+    /// A node replaces its restored store with a snapshot.
+    GiveUpBackup(u32),
     /// The second node starts as a twin of the first node.
     Twin(u32, u32),
     /// A process is killed while it writes its record, and then loses power for the given duration.

@@ -11,6 +11,9 @@ use crate::node::Node;
 use crate::plan::{Fault, Storage, Target};
 use crate::properties::Honesty;
 
+/// A node keeps a restored store for up to 3 s, so the snapshot comes before, during or after its replay.
+const ON_BACKUP_MS: [u64; 2] = [0, 3_000];
+
 /// The nodes that already have a fault.
 #[derive(Default)]
 struct DrawnNodes(Vec<u32>);
@@ -259,14 +262,8 @@ impl World {
                 let node = &mut self.nodes[node as usize];
                 node.backup = Some(node.disks.clone());
             }
-            Injection::Restore(node, what, down) => {
-                self.crash_for(node, down);
-                let node = &mut self.nodes[node as usize];
-                if let Some(copy) = node.backup.take() {
-                    self.env.inject("restore");
-                    node.disks.restore(&copy, what);
-                }
-            }
+            Injection::Restore(node, what, down) => self.restore(node, what, down),
+            Injection::GiveUpBackup(node) => self.nodes[node as usize].give_up_backup(&mut self.env),
             Injection::Twin(node, twin) => self.start_twin(node, twin),
             Injection::FillDisks(nodes, space, us) => self.fill_disks(&nodes, space, us),
             Injection::FreeDisks(expected) => self.free_disks(&expected),
@@ -344,6 +341,18 @@ impl World {
         if matches!(what, Storage::Payload | Storage::Everything) {
             node.promised.clear();
             self.env.checker.payload_lost(node.number);
+        }
+    }
+
+    fn restore(&mut self, node: u32, what: Storage, down: u64) {
+        self.crash_for(node, down);
+        let restored = &mut self.nodes[node as usize];
+        let Some(copy) = restored.backup.take() else { return };
+        self.env.inject("restore");
+        restored.disks.restore(&copy, what);
+        // If the peers prune, the core must ask for the snapshot by itself.
+        if self.env.plan.windows.is_none() {
+            self.at(ON_BACKUP_MS, Injection::GiveUpBackup(node));
         }
     }
 

@@ -216,8 +216,8 @@ impl World {
         self.goal.is_some() || applied_before != self.env.checker.height()
     }
 
-    /// Returns whether the load has ended, all items are final, and every honest validator has certified the
-    /// goal height.
+    /// Returns whether the load has ended, all items are final, snapshots have replaced the validators' lost
+    /// and old stores, and every honest validator has certified the goal height.
     fn is_quiescent(&mut self) -> bool {
         let Some(goal) = self.goal else {
             let over = self.env.now >= self.env.plan.load_until_ms() * 1_000
@@ -227,12 +227,14 @@ impl World {
             }
             return false;
         };
+        if self.nodes.iter().any(|node| (node.disks.damaged || node.disks.outdated) && self.is_member(node)) {
+            return false;
+        }
         let checker = &self.env.checker;
         let honest = self.nodes.iter().filter(|node| checker.honesty(node.number) != Honesty::Faulty);
         honest.into_iter().all(|node| {
             let member = self.env.running.contains_key(&node.key) && self.is_member(node);
-            let is_restored = node.is_up() && !node.disks.damaged;
-            !member || (is_restored && node.process.certified >= goal && node.process.applied >= goal)
+            !member || (node.is_up() && node.process.certified >= goal && node.process.applied >= goal)
         })
     }
 
