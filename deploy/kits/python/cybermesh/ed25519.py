@@ -13,6 +13,9 @@ on -x^2 + y^2 = 1 + d x^2 y^2 over 2^255 - 19.
 
 import hashlib
 
+from cryptography.exceptions import InvalidSignature
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
+
 P = 2**255 - 19
 ORDER = 2**252 + 27742317777372353535851937790883648493
 D = -121665 * pow(121666, -1, P) % P
@@ -35,10 +38,15 @@ def is_valid_strict(key: bytes, message: bytes, signature: bytes) -> bool:
     read = _read(key, message, signature)
     if read is None:
         return False
-    a, r, s, k = read
+    a, r, _, _ = read
     if _is_neutral(_times_cofactor(a)) or _is_neutral(_times_cofactor(r)):
         return False
-    return _encode(_combine(s, k, _negative(a))) == signature[:32]
+    # The library checks the same equation much faster, and an archive has a quorum of signatures for each height.
+    try:
+        Ed25519PublicKey.from_public_bytes(key).verify(signature, message)
+    except InvalidSignature:
+        return False
+    return True
 
 
 def key_is_valid(key: bytes) -> bool:
