@@ -16,7 +16,9 @@ use cybermesh_fixtures::bus::{Bus, TopicRecord};
 use cybermesh_ingest::kafka::{Connection, EmbeddedBroker, TopicSpec, Writer};
 use cybermesh_ingest::relay::OutboundRecord;
 use cybermesh_proto::Height;
-use cybermesh_proto::wire::encode_canonical;
+use cybermesh_proto::commits::CommitsRecord;
+use cybermesh_proto::consensus::Item;
+use cybermesh_proto::wire::{decode_canonical, encode_canonical};
 use cybermesh_state::StateError;
 use cybermesh_verify::Partition;
 use serde_json::Value;
@@ -33,11 +35,24 @@ fn cli(folder: &Path, arguments: &[&str]) -> (i32, Value) {
 }
 
 fn get(address: SocketAddr, path: &str) -> (u16, String) {
+    request(address, &format!("GET {path}"), &[])
+}
+
+fn request(address: SocketAddr, line: &str, body: &[u8]) -> (u16, String) {
     let mut socket = TcpStream::connect(address).unwrap();
-    socket.write_all(format!("GET {path} HTTP/1.0\r\nHost: localhost\r\n\r\n").as_bytes()).unwrap();
+    let head = format!("{line} HTTP/1.0\r\nHost: localhost\r\nContent-Length: {}\r\n\r\n", body.len());
+    socket.write_all(&[head.as_bytes(), body].concat()).unwrap();
     let mut answer = String::new();
     socket.read_to_string(&mut answer).unwrap();
     (answer[9..12].parse().unwrap(), answer)
+}
+
+async fn serve_http(node: &Node) -> SocketAddr {
+    let listener =
+        http::bind(&ApiSettings { listen: "127.0.0.1:0".parse().unwrap(), tls: None }).await.unwrap();
+    let address = listener.address();
+    tokio::spawn(http::serve(node.engine.clone(), listener, std::future::pending()));
+    address
 }
 
 /// Returns a node that has decided event n at height n, up to height 8.
@@ -53,10 +68,7 @@ fn node_with_events() -> Node {
 async fn pruned_data_gives_410_with_the_oldest_height_and_its_time() {
     let mut node = node_with_events();
     node.prune(6, 4);
-    let listener =
-        http::bind(&ApiSettings { listen: "127.0.0.1:0".parse().unwrap(), tls: None }).await.unwrap();
-    let address = listener.address();
-    tokio::spawn(http::serve(node.engine.clone(), listener, std::future::pending()));
+    let address = serve_http(&node).await;
     let event = |seq| format!("/v1/events/{}", node.event(seq).identity().unwrap());
     let search = "/v1/events?kind=ip&value=203.0.113.7";
     for (path, oldest) in [
@@ -79,6 +91,29 @@ async fn pruned_data_gives_410_with_the_oldest_height_and_its_time() {
         assert_eq!(get(address, path).0, 200, "{path}");
     }
     assert_eq!(get(address, &format!("{}?wait_ms=1", event(9))).0, 404, "a new event is not gone");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn submitted_event_is_not_gone_before_its_outcome_is_pruned() {
+    let mut node = node_with_events();
+    node.prune(6, 4);
+    let address = serve_http(&node).await;
+    let event = node.event(9);
+    let path = format!("/v1/events/{}", event.identity().unwrap());
+    let (status, answer) = get(address, &path);
+    assert!(status == 410 && answer.contains("not decided yet") && answer.contains("no-store"), "{answer}");
+
+    let Item::Event(bytes) = event.clone() else { unreachable!() };
+    let posted = std::thread::spawn(move || request(address, "POST /v1/events", bytes.as_slice()));
+    node.admit_only().await;
+    assert_eq!(posted.join().unwrap().0, 202);
+    let (status, answer) = get(address, &path);
+    assert!(status == 404 && answer.contains("kept heights 4 to 8"), "{answer}");
+
+    node.decide(vec![event]);
+    node.decide(Vec::new());
+    node.prune(10, 10);
+    assert_eq!(get(address, &path).0, 410);
 }
 
 #[test]
@@ -218,12 +253,38 @@ fn archive_grows_and_verifies_after_two_replacements_of_all_validators() {
 #[test]
 fn forged_early_and_repeated_records_stay_out_of_the_archive() {
     let bus = Bus::new(2, 0);
-    let archive = Archive::new(&bus);
     let (first, second) = bus.published.split_at(4);
     let forged = [TopicRecord { value: vec![1, 2, 3], ..first[1].clone() }];
-    archive.publish(&[&forged[..], second, first, first, second].concat());
+    for flags in [&[][..], &["--accept-gaps"]] {
+        let archive = Archive::new(&bus);
+        archive.publish(&[&forged[..], second, first, first, second].concat());
+        assert_eq!(archive.save(flags)["records"], 8);
+        assert_eq!(archive.verify(&[]).0, 0);
+    }
+}
+
+#[test]
+fn false_proof_after_an_early_copy_stays_out_of_the_archive() {
+    let bus = Bus::new(2, 0);
+    let archive = Archive::new(&bus);
+    let (first, second) = bus.published.split_at(4);
+    let [other, own] =
+        [first, second].map(|height| decode_canonical::<CommitsRecord>(&height[0].value).unwrap());
+    let value = encode_canonical(&CommitsRecord { decision_proof: other.decision_proof, ..own });
+    archive.publish(&[&second[..1], first, &[TopicRecord { value, ..second[0].clone() }], second].concat());
     assert_eq!(archive.save(&[])["records"], 8);
     assert_eq!(archive.verify(&[]).0, 0);
+}
+
+#[test]
+fn accepted_gap_ends_at_the_lowest_record_that_the_brokers_have() {
+    let bus = Bus::new(6, 0);
+    let archive = Archive::new(&bus);
+    // The gap is longer than a segment, and an early copy of the last height precedes its end.
+    archive.publish(&[&bus.published[20..], &bus.published[12..]].concat());
+    let saved = archive.save(&["--accept-gaps"]);
+    assert_eq!((saved["records"].as_u64(), saved["missing"].as_u64()), (Some(12), Some(12)));
+    assert_eq!(archive.verify(&["--part"]).0, 0);
 }
 
 #[test]

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use cybermesh_engine::{Dropped, Submitter};
+use cybermesh_engine::{Admitted, Dropped, Submitter};
 use cybermesh_proto::consensus::ItemKind;
 use cybermesh_proto::{Code, Digest, Height, ItemId, Refusal};
 use cybermesh_state::is_final;
@@ -35,8 +35,23 @@ pub(super) async fn submit(
         }
     };
     let received =
-        reads.engine.submit(client, kind, bytes).await.map_err(|refusal| status::from_refusal(&refusal))?;
+        admit(reads, client, kind, bytes).await.map_err(|refusal| status::from_refusal(&refusal))?;
     Ok(pb::SubmitReply { id: received.id.0.as_bytes().to_vec(), known: received.known })
+}
+
+/// Submits an item to the engine, and remembers a new item for [`find`].
+pub(super) async fn admit(
+    reads: &ReadPool,
+    client: Submitter,
+    kind: ItemKind,
+    bytes: Vec<u8>,
+) -> Result<Admitted, Refusal> {
+    let certified = reads.engine.certified.borrow().height;
+    let admitted = reads.engine.submit(client, kind, bytes).await?;
+    if !admitted.known {
+        reads.admitted.insert(admitted.id, certified);
+    }
+    Ok(admitted)
 }
 
 /// Looks up an item, and retries after each certified decision until the outcome is final or the wait
@@ -64,8 +79,12 @@ pub(super) async fn find(reads: &ReadPool, request: &pb::ItemRequest) -> Result<
         // A pruned id leaves no trace, so the node cannot tell it from an unknown id. A client that waits
         // expects a new outcome, which pruning does not concern.
         let oldest = reads.engine.state.oldest_journal();
-        if found.is_none() && wait.is_zero() && oldest > Height::new(1) {
-            let what = "the item was pruned or has no outcome yet (set wait_ms for a new item)";
+        if found.is_none()
+            && wait.is_zero()
+            && oldest > Height::new(1)
+            && !reads.admitted.is_newer_than(id, oldest)
+        {
+            let what = "the item is pruned, unknown or not decided yet (ask again for a new item)";
             return Err(status::from_refusal(&reads.pruned(what, oldest)));
         }
         let mut reply = pb::ItemReply { certified: newest.get(), decided: None };

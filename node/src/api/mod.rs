@@ -20,6 +20,7 @@
 //! ```
 
 mod acceptor;
+mod admitted;
 mod budget;
 mod chain;
 mod connection;

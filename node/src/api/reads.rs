@@ -8,6 +8,7 @@ use cybermesh_state::StateError;
 use tokio::sync::{Semaphore, watch};
 use tonic::Status;
 
+use super::admitted::RecentlyAdmitted;
 use super::status;
 use crate::chain::{CertifiedView, ReadError};
 use crate::time::utc_from_ms;
@@ -33,6 +34,7 @@ pub(super) struct ReadPool {
     pub(super) engine: EngineHandle,
     /// The canonical bytes of the genesis.
     pub(super) genesis: Arc<[u8]>,
+    pub(super) admitted: RecentlyAdmitted,
     rows: Arc<Semaphore>,
     trees: Arc<Semaphore>,
     /// Publishes the first fatal store error, which stops the server.
@@ -44,7 +46,7 @@ impl ReadPool {
         let genesis = cybermesh_proto::wire::encode_canonical(engine.genesis.genesis()).into();
         let rows = Arc::new(Semaphore::new(READS_MAX));
         let trees = Arc::new(Semaphore::new(TREES_MAX));
-        Self { engine, genesis, rows, trees, fatal_error }
+        Self { engine, genesis, admitted: RecentlyAdmitted::default(), rows, trees, fatal_error }
     }
 
     /// Runs `read` on a blocking thread. Dropping the future discards the result but does not cancel a

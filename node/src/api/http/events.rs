@@ -58,8 +58,8 @@ pub(super) async fn submit(
     } else {
         body.to_vec()
     };
-    let received = app.reads.engine.submit(account.client, ItemKind::Event, event).await?;
-    // Without a wait, a pruned node would answer 410 until the event has its outcome.
+    let received = items::admit(&app.reads, account.client, ItemKind::Event, event).await?;
+    // Without a wait, another pruned node would answer 410 until the event has its outcome.
     let location = format!("/v1/events/{}?wait_ms=1000", received.id);
     let body = Json(json!({ "id": received.id.to_string(), "known": received.known, "outcome": location }));
     Ok((StatusCode::ACCEPTED, [(header::LOCATION, location)], body).into_response())
@@ -83,7 +83,8 @@ pub(super) async fn find(
     };
     let reply = items::find(&app.reads, &request).await?;
     let Some(decided) = reply.decided else {
-        let note = format!("no certified outcome up to height {}", reply.certified);
+        let oldest = app.reads.engine.state.oldest_journal();
+        let note = format!("no certified outcome in the kept heights {oldest} to {}", reply.certified);
         return Err(cybermesh_proto::Refusal::new(cybermesh_proto::Code::ApiNotFound, note).into());
     };
     if raw {

@@ -56,7 +56,8 @@ impl IntoResponse for Problem {
         let kind = (header::CONTENT_TYPE, "application/problem+json");
         let again = status == StatusCode::SERVICE_UNAVAILABLE || status == StatusCode::TOO_MANY_REQUESTS;
         let wait = again.then_some([(header::RETRY_AFTER, "1")]);
-        (status, [kind], wait, format!("{body}\n")).into_response()
+        // A proxy may cache 404 and 410 by default, but an event can still get its outcome.
+        (status, [kind, (header::CACHE_CONTROL, "no-store")], wait, format!("{body}\n")).into_response()
     }
 }
 

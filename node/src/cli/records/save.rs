@@ -53,16 +53,16 @@ pub(in crate::cli) struct Save {
     nodes: NodeArgs,
 }
 
-/// The end of the archive in one partition.
-#[derive(Clone, Copy, Default, Serialize, Deserialize)]
+/// The position of a record in its partition.
+#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 struct Cursor {
-    /// The number of the last saved record.
+    /// The number of the record.
     seq: u64,
-    /// The offset of that record.
+    /// The offset of the record.
     offset: u64,
 }
 
-/// The cursors by `topic/partition`.
+/// The last saved records, by `topic/partition`.
 type Cursors = BTreeMap<String, Cursor>;
 
 pub(super) fn save(arguments: &Save) -> Result<Answer, Failure> {
@@ -127,6 +127,19 @@ struct Segment {
     records: u64,
 }
 
+impl Segment {
+    fn append(&mut self, topic: &str, read: &CheckedRecord) -> Result<(), Failure> {
+        let saved = SavedRecord {
+            topic: topic.to_owned(),
+            partition: read.partition.number,
+            offset: read.offset,
+            value: read.value.clone(),
+        };
+        self.records = self.records.saturating_add(1);
+        self.file.write_all(&saved.to_bytes()).map_err(|error| Failure::file(&self.path, &error))
+    }
+}
+
 /// The state of one run.
 struct Saver<'a> {
     arguments: &'a Save,
@@ -180,64 +193,68 @@ impl Saver<'_> {
     fn copy(
         &mut self,
         partition: Partition,
-        until: u64,
+        mut until: u64,
         segment: &mut Segment,
     ) -> Result<Option<CheckedRecord>, Failure> {
-        let cursor = *self.cursor(partition);
-        if cursor.seq >= until {
-            return Ok(None);
-        }
-        let topic = self.verifier.topics().name(partition.topic).to_owned();
         // Each run verifies all epoch changes, because each depends on the previous one.
         let is_epochs = partition == self.verifier.topics().epochs();
-        let from = if is_epochs { 0 } else { cursor.offset };
-        self.scan.seek(TopicPartition { topic: topic.clone(), partition: partition.number }, from)?;
+        let mut offset = if is_epochs { 0 } else { self.cursor(partition).offset };
         let mut last = None;
-        let mut behind_gap = None;
+        while self.cursor(partition).seq < until {
+            let Some(behind_gap) = self.copy_to_gap(partition, offset, until, segment, &mut last)? else {
+                break;
+            };
+            self.require(partition, behind_gap.seq.saturating_sub(1))?;
+            // The segment ends with a commits record, however long the gap is.
+            until = until.max(behind_gap.seq);
+            offset = behind_gap.offset;
+        }
+        Ok(last)
+    }
+
+    /// Copies the records that are next in sequence, and returns the lowest record behind a gap. A Byzantine
+    /// publisher may write a record too early, so a gap counts only if the later records do not fill it.
+    fn copy_to_gap(
+        &mut self,
+        partition: Partition,
+        offset: u64,
+        until: u64,
+        segment: &mut Segment,
+        last: &mut Option<CheckedRecord>,
+    ) -> Result<Option<Cursor>, Failure> {
+        let topics = self.verifier.topics().clone();
+        let topic = topics.name(partition.topic);
+        self.scan.seek(TopicPartition { topic: topic.to_owned(), partition: partition.number }, offset)?;
+        let mut behind_gap: Option<Cursor> = None;
         while self.cursor(partition).seq < until
             && let Some(record) = self.scan.next_record()?
         {
             let value = record.value.unwrap_or_default();
             let Some(read) = self.verifier.check(partition, record.offset, value, &Fast) else { continue };
+            let position = Cursor { seq: read.seq, offset: read.offset };
             match read.status {
-                RecordStatus::Next if read.seq > cursor.seq => {}
+                RecordStatus::Next if read.seq > self.cursor(partition).seq => {
+                    segment.append(topic, &read)?;
+                    *self.cursor(partition) = position;
+                    *last = Some(read);
+                    behind_gap = None;
+                }
                 // An epoch change behind a gap is not proven.
-                RecordStatus::Gap { .. } if !is_epochs => {
-                    if !self.arguments.accept_gaps {
-                        if read.seq.abs_diff(*behind_gap.get_or_insert(read.seq)) > EARLY_RECORDS_MAX {
-                            break;
-                        }
-                        continue;
+                RecordStatus::Gap { .. } if partition != topics.epochs() => {
+                    let lowest = behind_gap.get_or_insert(position);
+                    *lowest = position.min(*lowest);
+                    if read.seq.abs_diff(lowest.seq) > EARLY_RECORDS_MAX {
+                        break;
                     }
-                    self.require(partition, read.seq.saturating_sub(1))?;
-                    self.verifier.skip_to(partition, read.seq);
                 }
-                RecordStatus::Refused(_) => {
-                    self.refused = self.refused.saturating_add(1);
-                    continue;
+                RecordStatus::Refused(_) if behind_gap.is_none() => {
+                    self.refused = self.refused.saturating_add(1)
                 }
-                _ => continue,
+                _ => {}
             }
-            let saved = SavedRecord {
-                topic: topic.clone(),
-                partition: partition.number,
-                offset: read.offset,
-                value: read.value.clone(),
-            };
-            segment
-                .file
-                .write_all(&saved.to_bytes())
-                .map_err(|error| Failure::file(&segment.path, &error))?;
-            segment.records = segment.records.saturating_add(1);
-            *self.cursor(partition) = Cursor { seq: read.seq, offset: read.offset };
-            last = Some(read);
-            // A Byzantine publisher may write a record too early, which is no gap.
-            behind_gap = None;
         }
-        if let Some(seq) = behind_gap {
-            self.require(partition, seq.saturating_sub(1))?;
-        }
-        Ok(last)
+        // Any other record above `until` belongs to the segment of its own commits record.
+        Ok(behind_gap.filter(|lowest| partition == topics.commits() || lowest.seq <= until))
     }
 
     /// Fails unless a partition is saved up to the number `seq`, or the user accepts the gap.
