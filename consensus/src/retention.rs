@@ -25,9 +25,14 @@ use crate::rotation::{WINDOWS_KEPT, window_views};
 /// A node keeps at least 2,048 heights. A restarted mempool looks that far back for unordered batches, and a
 /// peer can replay that many blocks even if this node is short of space.
 pub const HEIGHTS_MIN: u64 = 2048;
-/// One call shortens the windows by at most 1/16 for lack of space. Heights differ in size, so the caller
-/// must measure again before more history is lost.
-const SHORTENED_MAX: u64 = 16;
+/// The size limit aims at 7/8 of its bytes. The last eighth takes the growth while compaction lags.
+const HEADROOM_SHARES: u64 = 8;
+/// One cut takes at most 1/4 of each window. Heights differ in size, so a cut can free more than its share.
+const CUT_SHARES_MIN: u64 = 4;
+/// The stores have 60 rounds (30 s) to free the space of a cut.
+const PATIENCE_ROUNDS: u32 = 60;
+/// The pause between two calls of [`SizeLimit::step`]. A busy node writes only a few megabytes in 500 ms.
+pub const ROUND_PAUSE: Duration = Duration::from_millis(500);
 
 /// The amount of history that the operator wants to keep.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -36,7 +41,7 @@ pub struct Retention {
     pub blocks: Option<Duration>,
     /// The window of decisions, ordered batches, outcomes and log leaves. `None` means forever.
     pub events: Option<Duration>,
-    /// The size of the node's data above which both windows shrink.
+    /// The bytes of the [`SizeLimit`].
     pub bytes_max: Option<u64>,
     /// The shortest window in heights. A node uses [`HEIGHTS_MIN`].
     pub heights_min: u64,
@@ -62,8 +67,8 @@ pub struct History {
     pub published: Height,
     /// The time of the newest certified block.
     pub now: TimeUs,
-    /// The size of the node's data.
-    pub bytes: u64,
+    /// The share that has to go for lack of space.
+    pub cut: Cut,
     /// The number of validators.
     pub validators: usize,
     /// The registry lag of the chain, in heights.
@@ -87,18 +92,19 @@ impl Retention {
         mut time_of: impl FnMut(Height) -> Result<TimeUs, E>,
     ) -> Result<Floors, E> {
         let mut raise = |floor: Height, window: Option<Duration>, limit: Height| {
-            let floor = self.shortened(floor, limit, kept.bytes);
+            let floor = kept.cut.raise(floor, limit);
             let Some(window) = window else { return Ok(floor) };
             let begin = TimeUs::new(kept.now.get().saturating_sub(micros(window)));
             partition_point(floor, limit, |height| Ok(time_of(height)? < begin))
         };
-        let limit = self.oldest_needed(kept).min(kept.published);
+        let limit = self.oldest_needed(kept);
         let blocks = raise(kept.floors.blocks, self.blocks, limit)?;
         let events = raise(kept.floors.events, self.events, limit)?.min(blocks).max(kept.floors.events);
         Ok(Floors { blocks, events })
     }
 
-    /// Returns the oldest height that consensus may still read.
+    /// Returns the oldest height that consensus may still read, here or on a peer that joins at the published
+    /// height.
     fn oldest_needed(&self, kept: &History) -> Height {
         if planted(Fault::PruneIgnoresConsensus) {
             return kept.settled;
@@ -106,15 +112,58 @@ impl Retention {
         let batches = u64::from(kept.registry_lag).saturating_mul(2);
         // Leader election reads the complete windows, the open window, and one header before them.
         let leaders = window_views(kept.validators).saturating_mul(WINDOWS_KEPT + 1).saturating_add(1);
-        Height::new(kept.settled.get().saturating_sub(self.heights_min.max(batches).max(leaders)))
+        Height::new(
+            kept.settled.min(kept.published).get().saturating_sub(self.heights_min.max(batches).max(leaders)),
+        )
+    }
+}
+
+/// A share of both windows: one in so many heights.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Cut(Option<u64>);
+
+impl Cut {
+    /// The cut that takes nothing.
+    pub const NONE: Self = Self(None);
+
+    /// Moves a floor by this share of its distance to `limit`.
+    fn raise(self, floor: Height, limit: Height) -> Height {
+        let heights = limit.get().saturating_sub(floor.get());
+        Height::new(floor.get().saturating_add(self.0.map_or(0, |shares| heights.div_ceil(shares))))
+    }
+}
+
+/// Turns measurements of the stores into cuts.
+///
+/// Pruned rows leave the disk late, so a cut for every measured excess would erase the history. After a cut,
+/// the limit therefore cuts only for further growth. An excess that has lasted for 30 s is cut again.
+#[derive(Debug)]
+pub struct SizeLimit {
+    target: u64,
+    /// The size that earlier cuts have answered.
+    answered: u64,
+    /// The rounds for which the stores have been above the target since the last cut for the whole excess.
+    waited: u32,
+}
+
+impl SizeLimit {
+    /// Creates a limit. Without `bytes_max`, the limit never cuts.
+    #[must_use]
+    pub fn new(bytes_max: Option<u64>) -> Self {
+        let target = bytes_max.map_or(u64::MAX, |bytes| bytes.saturating_sub(bytes / HEADROOM_SHARES));
+        Self { target, answered: target, waited: 0 }
     }
 
-    /// Moves a floor towards `limit` by the share of `bytes` that exceeds the size limit.
-    fn shortened(&self, floor: Height, limit: Height, bytes: u64) -> Height {
-        let excess = bytes.saturating_sub(self.bytes_max.unwrap_or(u64::MAX));
-        let Some(shares) = bytes.checked_div(excess) else { return floor };
-        let heights = limit.get().saturating_sub(floor.get()).div_ceil(shares.max(SHORTENED_MAX));
-        Height::new(floor.get().saturating_add(heights))
+    /// Returns the cut for stores of this size. The floors must have followed the previous cut.
+    pub fn step(&mut self, bytes: u64) -> Cut {
+        self.waited = self.waited.saturating_add(1);
+        if bytes <= self.target || self.waited >= PATIENCE_ROUNDS {
+            self.answered = self.target;
+            self.waited = 0;
+        }
+        let excess = bytes.saturating_sub(self.answered);
+        self.answered = bytes.max(self.target);
+        Cut(bytes.checked_div(excess).map(|shares| shares.max(CUT_SHARES_MIN)))
     }
 }
 
@@ -146,7 +195,7 @@ mod tests {
         settled: Height::new(10_000),
         published: Height::new(10_000),
         now: TimeUs::new(10_000_000_000),
-        bytes: 1000,
+        cut: Cut::NONE,
         validators: 4,
         registry_lag: 128,
     };
@@ -175,27 +224,13 @@ mod tests {
         assert_eq!(floors(windows(1, 1), KEPT), [7952; 2]);
         assert_eq!(floors(windows(1, 1), History { registry_lag: 2000, ..KEPT }), [6000; 2]);
         assert_eq!(floors(windows(1, 1), History { validators: 100, ..KEPT }), [7599; 2]);
-        assert_eq!(floors(windows(1, 1), History { published: Height::new(7), ..KEPT }), [7; 2]);
+        assert_eq!(floors(windows(1, 1), History { published: Height::new(2055), ..KEPT }), [7; 2]);
     }
 
     #[test]
     fn floors_of_a_fresh_snapshot_stay() {
         let snapshot = Floors { blocks: Height::new(10_000), events: Height::new(9700) };
-        let tight = Retention { bytes_max: Some(1), ..windows(1, 1) };
-        assert_eq!(floors(tight, History { floors: snapshot, ..KEPT }), [10_000, 9700]);
-    }
-
-    #[test]
-    fn size_limit_shortens_the_windows_by_the_excess_down_to_what_consensus_needs() {
-        let limited = |bytes| Retention { bytes_max: Some(bytes), ..Retention::ARCHIVE };
-        assert_eq!(floors(limited(1000), KEPT), [0; 2]);
-        assert_eq!(floors(limited(990), KEPT), [80; 2]);
-        assert_eq!(floors(limited(1), KEPT), [497; 2]);
-        let mut kept = KEPT;
-        for _ in 0..200 {
-            let [blocks, events] = floors(limited(1), kept).map(Height::new);
-            kept.floors = Floors { blocks, events };
-        }
-        assert_eq!(floors(limited(1), kept), [7952; 2]);
+        let kept = History { floors: snapshot, cut: SizeLimit::new(Some(1)).step(1000), ..KEPT };
+        assert_eq!(floors(windows(1, 1), kept), [10_000, 9700]);
     }
 }

@@ -40,8 +40,27 @@ impl OutboxReader for LongChain {
     }
 }
 
+/// A chain whose every height offers the same late record, like an epoch change whose own height is lost.
+struct LateRecord(LongChain);
+
+impl OutboxReader for LateRecord {
+    fn next_height(&self, from: Height) -> Result<Option<Height>, StoreReadError> {
+        self.0.next_height(from)
+    }
+
+    fn records(&self, height: Height) -> Result<Vec<OutboundRecord>, StoreReadError> {
+        let partition = Partition { topic: 0, number: 0 };
+        let late = OutboundRecord { partition, seq: 1, key: Vec::new(), value: Vec::new() };
+        Ok([vec![late], self.0.records(height)?].concat())
+    }
+
+    fn height_of(&self, partition: Partition, seq: u64) -> Result<Option<Height>, StoreReadError> {
+        self.0.height_of(partition, seq)
+    }
+}
+
 /// Starts a publisher whose scan finds `end` as the last sequence number.
-fn start_publisher(chain: &LongChain, end: u64) -> (Publisher, Option<Effect>) {
+fn start_publisher(chain: &dyn OutboxReader, end: u64) -> (Publisher, Option<Effect>) {
     let mut publisher = Publisher::default();
     let term = Input::Term(Term { number: 1, ours: true, certified_ms: 0 });
     assert_eq!(publisher.step(0, term, chain).unwrap(), Some(Effect::Fence));
@@ -107,4 +126,13 @@ fn publisher_continues_after_a_pruned_record() {
     chain.newest = 900;
     let term = Input::Term(Term { number: 1, ours: true, certified_ms: 0 });
     assert!(matches!(publisher.step(0, term, &chain).unwrap(), Some(Effect::Publish { .. })));
+}
+
+#[test]
+fn record_that_several_heights_offer_is_published_once() {
+    let chain = LateRecord(LongChain { first: 900, newest: 901, read: RefCell::default() });
+    let (_, Some(Effect::Publish { records, .. })) = start_publisher(&chain, 899) else {
+        unreachable!("two heights are new")
+    };
+    assert_eq!(records.iter().map(|one| one.seq).collect::<Vec<_>>(), [1, 900, 901]);
 }

@@ -51,7 +51,7 @@ pub fn read_piece(
 ) -> Result<SnapshotPiece, StateError> {
     Ok(match *request {
         // The requester refuses the head of another chain.
-        SnapshotRequest::Head(_) => SnapshotPiece::Head(Box::new(read_head(state, payload)?)),
+        SnapshotRequest::Head(_) => read_head(state, payload, state.newest().height)?,
         SnapshotRequest::EpochChange(epoch) => {
             let bytes = payload.epoch_change(epoch)?;
             let bytes = bytes.ok_or_else(|| missing(format!("the end of epoch {epoch}")))?;
@@ -70,11 +70,18 @@ pub fn read_piece(
     })
 }
 
-fn read_head(state: &StateReader, payload: &PayloadStore) -> Result<SnapshotHead, StateError> {
-    let newest = payload.certificate_to(state.newest().height)?;
+/// Returns the head of the newest certified height up to `at_most`.
+pub fn read_head(
+    state: &StateReader,
+    payload: &PayloadStore,
+    at_most: Height,
+) -> Result<SnapshotPiece, StateError> {
+    let newest = payload.certificate_to(at_most.min(state.newest().height))?;
     let (height, bytes) = newest.ok_or_else(|| missing("a certified decision"))?;
     let certificate = decode_stored("certificates", height.get(), &bytes)?;
-    SnapshotHead::new(read_decision(state, height)?, certificate, |log, span| state.tile(log, span))
+    let head =
+        SnapshotHead::new(read_decision(state, height)?, certificate, |log, span| state.tile(log, span))?;
+    Ok(SnapshotPiece::Head(Box::new(head)))
 }
 
 fn read_block(state: &StateReader, height: Height) -> Result<PastBlock, StateError> {

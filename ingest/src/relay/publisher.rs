@@ -273,6 +273,8 @@ impl Publisher {
             if bytes > TRANSACTION_BYTES && reached.is_some() {
                 break;
             }
+            // A failed write is followed by a scan, which resets these numbers.
+            self.last_seqs.extend(missing.iter().map(|record| (record.partition, record.seq)));
             records.extend(missing);
             reached = Some(height);
         }
@@ -294,9 +296,17 @@ impl Publisher {
 /// The node's stores could not be read.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum StoreReadError {
-    /// A store has failed or is damaged.
+    /// A store has failed.
     #[error("the stores cannot be read: {0}")]
     Fault(String),
+    /// A checksum has failed, so the node needs a new store.
+    #[error("a store is damaged: {cause}")]
+    Damaged {
+        /// Whether the damage is in the payload store, and not in the state store.
+        in_payload: bool,
+        /// The store's own error.
+        cause: String,
+    },
     /// The node has pruned the data, or began with a newer snapshot.
     #[error("this node does not keep the data")]
     Pruned,
@@ -321,8 +331,8 @@ pub trait OutboxReader {
     /// Returns the first certified height at or above `from` that has outbound records.
     fn next_height(&self, from: Height) -> Result<Option<Height>, StoreReadError>;
 
-    /// Returns the records of a height in publishing order: the epoch change if the height ends an epoch, the
-    /// commits record, then the other records by sequence number.
+    /// Returns the records of a height in publishing order: the epoch changes up to that height, the
+    /// commits record, then the other records by sequence number. Published epoch changes may be left out.
     fn records(&self, height: Height) -> Result<Vec<OutboundRecord>, StoreReadError>;
 
     /// Returns the certified height that contains this record, or `None` if no such height exists yet. A

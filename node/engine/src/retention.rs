@@ -4,44 +4,41 @@
 //!   measure ─▶ Retention::floors ─▶ `apply` prunes between commits ─▶ drop payload, delete files
 //! ```
 //!
-//! Measuring the data folder and deleting files can take long, so no commit and no vote waits for them. The
-//! thread keeps no state of its own, and a restart continues from the floors in the state store.
+//! Deleting and merging files can take long, so no commit and no vote waits for them. A restart continues from
+//! the floors in the state store.
+//!
+//! The thread measures the two databases and not their folder, so a foreign file costs no history.
 
-use std::os::unix::fs::MetadataExt as _;
-use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use cybermesh_consensus::retention::{Floors, History, Retention, partition_point};
-use cybermesh_executor::outbound;
-use cybermesh_executor::rows::{Confirmed, Space, keys, read};
-use cybermesh_proto::Height;
-use cybermesh_proto::genesis::Bus;
+use cybermesh_consensus::retention::{Cut, Floors, History, ROUND_PAUSE, Retention, SizeLimit};
+use cybermesh_mempool::DiskSpace;
 use cybermesh_state::{Horizon, StateError};
 use prometheus::{Gauge, GaugeVec, Opts, Registry};
 
 use crate::mailbox::Taken;
 use crate::messages::ApplyMsg;
+use crate::published::{missing_records, published};
 use crate::shared::Shared;
 
-/// The thread pauses for 500 ms between rounds. Even a busy node writes only a few table files in that time.
-const ROUND_PAUSE: Duration = Duration::from_millis(500);
-/// The pause is at least 50 times as long as the measurement, because a large store has very many files.
-const PAUSE_PER_MEASUREMENT: u32 = 50;
 /// The thread pauses for 5 ms between steps in the payload store, so that the payload writer gets its turn.
 const STEP_PAUSE: Duration = Duration::from_millis(5);
-/// The thread sends no horizon while 4,096 messages wait for `apply`, which takes none during a write to a full
-/// disk.
-const QUEUED_MAX: usize = 4096;
+/// The thread looks for small files only every 20 s, because RocksDB holds its lock while it lists all files.
+const MERGE_PAUSE: Duration = Duration::from_secs(20);
 
 /// The state of the `retention` thread.
 pub(crate) struct Pruner {
     shared: Arc<Shared>,
     retention: Retention,
-    folder: PathBuf,
+    size_limit: SizeLimit,
+    /// The floors of the last horizon.
+    goal: Floors,
+    last_merge: Instant,
     bytes: Gauge,
     oldest: GaugeVec,
     kept: GaugeVec,
+    missing: Gauge,
 }
 
 impl Pruner {
@@ -49,7 +46,6 @@ impl Pruner {
     pub(crate) fn new(
         shared: Arc<Shared>,
         retention: Retention,
-        folder: PathBuf,
         registry: &Registry,
     ) -> Result<Self, prometheus::Error> {
         let gauge = |name: &str, help: &str| {
@@ -60,20 +56,23 @@ impl Pruner {
             let gauge = GaugeVec::new(Opts::new(name, help), &["window"])?;
             registry.register(Box::new(gauge.clone())).map(|()| gauge)
         };
-        gauge("cybermesh_storage_max_bytes", "Size limit of the data folder, or 0 without a limit")?
+        gauge("cybermesh_storage_max_bytes", "Size limit of the stores, or 0 without a limit")?
             .set(retention.bytes_max.unwrap_or(0) as f64);
         Ok(Self {
             shared,
             retention,
-            folder,
-            bytes: gauge("cybermesh_storage_bytes", "Disk space of the data folder")?,
+            size_limit: SizeLimit::new(retention.bytes_max),
+            goal: Floors::default(),
+            last_merge: Instant::now(),
+            bytes: gauge("cybermesh_storage_bytes", "Size of the state store and the payload store")?,
             oldest: by_window("cybermesh_storage_oldest_height", "Oldest kept height, by window")?,
             kept: by_window("cybermesh_storage_kept_seconds", "Age of the oldest kept height, by window")?,
+            missing: gauge("cybermesh_storage_missing_records", "Unconfirmed records that this node lacks")?,
         })
     }
 
     /// Runs the thread until the engine stops.
-    pub(crate) fn run(self) {
+    pub(crate) fn run(mut self) {
         loop {
             let pause = match self.round() {
                 // The `apply` thread was still pruning towards the previous horizon.
@@ -87,26 +86,34 @@ impl Pruner {
     }
 
     /// Frees the space of pruned heights, and then sets the next horizon. Returns the pause that follows.
-    fn round(&self) -> Result<Duration, StateError> {
-        let Shared { state, payload, chain, apply, .. } = &*self.shared;
+    fn round(&mut self) -> Result<Duration, StateError> {
+        let Shared { state, payload, chain, apply, disk, .. } = &*self.shared;
         if state.reclaim(payload, 2 * u64::from(chain.limits.registry_lag))? {
             return Ok(STEP_PAUSE);
         }
-        let begin = Instant::now();
-        let bytes = disk_usage(&self.folder);
-        let pause = ROUND_PAUSE.max(begin.elapsed() * PAUSE_PER_MEASUREMENT);
+        if self.last_merge.elapsed() >= MERGE_PAUSE && disk.space() == DiskSpace::Ample {
+            state.merge_small_files()?;
+            payload.merge_small_files()?;
+            self.last_merge = Instant::now();
+        }
+        let bytes = state.stored_bytes()? + payload.stored_bytes()?;
         self.update_metrics(bytes)?;
-        if let Some(kept) = self.history(bytes)? {
-            let floors = self.retention.floors(&kept, |height| state.time_of(height))?;
-            if floors != kept.floors && apply.depth() < QUEUED_MAX {
-                apply.send(ApplyMsg::Prune(Horizon { state: floors.blocks, journal: floors.events }));
+        // The size cannot react to a cut before the `apply` thread has reached its horizon.
+        if let Some(mut kept) = self.history()?
+            && kept.floors.blocks >= self.goal.blocks
+            && kept.floors.events >= self.goal.events
+        {
+            kept.cut = self.size_limit.step(bytes);
+            self.goal = self.retention.floors(&kept, |height| state.time_of(height))?;
+            if self.goal != kept.floors {
+                apply.send(ApplyMsg::Prune(Horizon { state: self.goal.blocks, journal: self.goal.events }));
             }
         }
-        Ok(pause)
+        Ok(ROUND_PAUSE)
     }
 
     /// Returns the history that the stores have, or `None` before the first certificate.
-    fn history(&self, bytes: u64) -> Result<Option<History>, StateError> {
+    fn history(&self) -> Result<Option<History>, StateError> {
         let Shared { state, chain, committees, .. } = &*self.shared;
         let certified = self.shared.certified.borrow().height;
         let (Some(header), Some(committee)) = (state.header(certified)?, committees.current()) else {
@@ -119,7 +126,7 @@ impl Pruner {
             settled: header.anchor_height,
             published: published(&self.shared, certified)?,
             now: state.time_of(certified)?,
-            bytes,
+            cut: Cut::NONE,
             validators: committee.set.n(),
             registry_lag: chain.limits.registry_lag,
         }))
@@ -128,6 +135,7 @@ impl Pruner {
     fn update_metrics(&self, bytes: u64) -> Result<(), StateError> {
         let state = &self.shared.state;
         self.bytes.set(bytes as f64);
+        self.missing.set(missing_records(&self.shared)? as f64);
         let now = state.time_of(state.newest().height)?;
         for (window, floor) in [("blocks", state.oldest()), ("events", state.oldest_journal())] {
             let age = Duration::from_micros(now.get().saturating_sub(state.time_of(floor)?.get()));
@@ -135,52 +143,5 @@ impl Pruner {
             self.kept.with_label_values(&[window]).set(age.as_secs_f64());
         }
         Ok(())
-    }
-}
-
-/// Returns the newest height up to which all outbound records were confirmed at the height `certified`.
-fn published(shared: &Shared, certified: Height) -> Result<Height, StateError> {
-    let Shared { state, chain, .. } = shared;
-    if chain.bus == Bus::None {
-        return Ok(certified);
-    }
-    let newest = state.at(certified)?;
-    let is_confirmed = |height| {
-        let epoch = state.decision(height)?.map(|decision| decision.epoch).unwrap_or_default();
-        for heads in outbound::heads(chain, &state.at(height)?, epoch)?.0.iter() {
-            let confirmed: Confirmed =
-                read(&newest, &keys::by_topic(Space::Confirmed, heads.topic))?.unwrap_or_default();
-            let ends = confirmed.ends.iter().map(|end| end.seq).chain(std::iter::repeat(0));
-            if heads.seqs.iter().zip(ends).any(|(head, end)| head.get() > end) {
-                return Ok(false);
-            }
-        }
-        Ok::<_, StateError>(true)
-    };
-    partition_point(state.oldest(), certified, |height| is_confirmed(height.next()))
-}
-
-/// Returns the disk space of the files below a folder. Files vanish during the walk, so an error counts as 0.
-fn disk_usage(folder: &Path) -> u64 {
-    let entries = std::fs::read_dir(folder).into_iter().flatten().flatten();
-    let usage = |path: PathBuf| match std::fs::metadata(&path) {
-        Ok(found) if found.is_dir() => disk_usage(&path),
-        Ok(found) => found.blocks() * 512,
-        Err(_) => 0,
-    };
-    entries.map(|entry| usage(entry.path())).sum()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::test_node::TestNode;
-
-    #[test]
-    fn height_with_an_unconfirmed_record_is_not_published() {
-        let mut node = TestNode::new();
-        let batch = node.batch(1, 1, &node.producer);
-        node.apply_first_with(&Arc::default(), &[batch]);
-        assert_eq!(published(&node.shared, Height::new(1)), Ok(Height::ZERO));
     }
 }

@@ -12,9 +12,10 @@ use cybermesh_proto::snapshot::{SnapshotRequest, SnapshotResponse};
 use cybermesh_proto::wire::{List, decode_canonical, encode_canonical};
 use cybermesh_proto::{BatchId, Epoch};
 use cybermesh_state::StateError;
-use cybermesh_state::snapshot::read_piece;
+use cybermesh_state::snapshot::{read_head, read_piece};
 
 use crate::handle::Rebuild;
+use crate::published::offered_height;
 use crate::shared::Shared;
 
 /// A response has at most 3 MiB of blocks. The rest of the message limit is a margin for one block of maximum
@@ -84,7 +85,14 @@ fn path(shared: &Shared, branch: &Branch) -> Option<Vec<Block>> {
 /// Sends a piece of a snapshot, or the answer that this node lacks it. A failed read never stops the engine,
 /// because the peer chose the rows.
 pub(crate) fn snapshot_piece(shared: &Shared, to: Peer, request: SnapshotRequest) {
-    let piece = read_piece(&shared.state, &shared.payload, &request).inspect_err(|error| {
+    let Shared { state, payload, .. } = shared;
+    let piece = match request {
+        SnapshotRequest::Head(_) => {
+            offered_height(shared).and_then(|height| read_head(state, payload, height))
+        }
+        _ => read_piece(state, payload, &request),
+    };
+    let piece = piece.inspect_err(|error| {
         if error.is_fatal() {
             tracing::error!(event = "snapshot_unreadable", %error);
         }

@@ -30,7 +30,7 @@ use tokio::sync::oneshot;
 
 use super::membership::Membership;
 use super::{Bus, SourceGaps, inbound_topics, position_key, store_error};
-use crate::chain::CertifiedView;
+use crate::chain::{CertifiedView, ReadError};
 
 /// Runs the inbound loop until the node stops.
 pub(super) fn run(bus: Bus) -> Result<(), StoreReadError> {
@@ -150,14 +150,14 @@ impl EngineSource {
     }
 
     fn has_final_outcome(&self, id: &ItemId) -> Result<bool, StoreReadError> {
-        let outcome = self.view.certified_outcome(id).map_err(store_error)?;
+        let outcome = despite_pruning(|| self.view.certified_outcome(id))?;
         Ok(outcome.is_some_and(|(_, outcome)| is_final(outcome)))
     }
 
     /// Returns whether the event may have an outcome that this node does not keep: a pruned outcome, or one
     /// from before a snapshot or from a continued chain. Such an event is not newer than the oldest outcome,
     /// and the oldest state has already used its sequence number.
-    fn is_pruned(&self, meta: &EventMeta) -> Result<bool, StateError> {
+    fn is_pruned(&self, meta: &EventMeta) -> Result<bool, ReadError> {
         let state = &self.view.engine.state;
         let genesis = self.view.engine.genesis.genesis();
         let kept_since = match state.oldest_journal() {
@@ -187,16 +187,7 @@ impl SourceHandler for EngineSource {
     }
 
     fn is_decided(&mut self, meta: &EventMeta) -> Result<bool, StoreReadError> {
-        if self.has_final_outcome(&meta.id)? {
-            return Ok(true);
-        }
-        loop {
-            match self.is_pruned(meta) {
-                // The read concerns the oldest state, so it fails whenever a step of pruning raises the floor.
-                Err(StateError::Pruned { .. }) => {}
-                result => return result.map_err(store_error),
-            }
-        }
+        Ok(self.has_final_outcome(&meta.id)? || despite_pruning(|| self.is_pruned(meta))?)
     }
 
     fn rank(&self, partition: u32) -> usize {
@@ -220,5 +211,30 @@ impl SourceHandler for EngineSource {
             let gone = (Partition { topic, number: tp.partition }, to);
             self.source_gaps.lock().unwrap_or_else(PoisonError::into_inner).push(gone);
         }
+    }
+}
+
+/// Repeats a read of the oldest data until no step of pruning overtakes it. The error would restart the consumer.
+fn despite_pruning<T>(mut read: impl FnMut() -> Result<T, ReadError>) -> Result<T, StoreReadError> {
+    loop {
+        match read() {
+            Err(ReadError::State(StateError::Pruned { .. })) => {}
+            result => return result.map_err(store_error),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::chain::missing_data;
+
+    #[test]
+    fn read_is_repeated_after_each_step_of_pruning_but_not_after_a_fault() {
+        let overtaken = || Err(StateError::Pruned { height: Height::ZERO, oldest: Height::new(1) }.into());
+        let mut reads =
+            [overtaken(), overtaken(), overtaken(), Ok(7), Err(missing_data("a row"))].into_iter();
+        assert_eq!(despite_pruning(|| reads.next().unwrap()), Ok(7));
+        assert!(matches!(despite_pruning(|| reads.next().unwrap()), Err(StoreReadError::Fault(_))));
     }
 }

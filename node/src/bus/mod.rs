@@ -8,7 +8,7 @@
 //!
 //! **Guarantees**: consensus never waits for a broker. The threads do not use topics whose settings can lose
 //! records. The threads log the problem and wait until an operator fixes it. Kafka errors are retried, and a
-//! failed store read stops the node.
+//! failed store read stops the node. A failed checksum requests a snapshot instead.
 
 // This module computes with numbers from a broker, and an overflow would end the process.
 #![deny(clippy::arithmetic_side_effects, clippy::indexing_slicing)]
@@ -17,20 +17,21 @@ mod inbound;
 mod membership;
 mod metrics;
 mod outbound;
+mod outbox;
 mod reports;
 
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use cybermesh_engine::EngineHandle;
+use cybermesh_engine::{EngineHandle, Rebuild};
 use cybermesh_executor::chain::SOURCES;
 use cybermesh_ingest::kafka::{
     Connection, KafkaError, TopicPartition, TopicSpec, ensure_topics, is_embedded, missing_acls,
 };
 use cybermesh_ingest::relay::StoreReadError;
 use cybermesh_keys::{KeySet, Signer as _};
-use cybermesh_proto::Code;
 use cybermesh_proto::genesis::TrustedGenesis;
+use cybermesh_proto::{Code, Height};
 use cybermesh_state::StateError;
 use cybermesh_verify::{Partition, Topics};
 use prometheus::Registry;
@@ -58,6 +59,8 @@ pub(crate) struct Bus {
     keys: Arc<KeySet>,
     /// The consumer group under which monitoring tools see this node's positions.
     group: String,
+    /// The height up to which the operator has given up the unpublished records.
+    skip_to_height: Height,
     runtime: Handle,
     metrics: Metrics,
     source_gaps: SourceGaps,
@@ -93,6 +96,7 @@ impl Bus {
             topics,
             keys: Arc::clone(&home.keys),
             group: format!("cybermesh-{name}"),
+            skip_to_height: Height::new(home.config.kafka.skip_to_height.get()),
             runtime: Handle::current(),
             metrics,
             source_gaps: SourceGaps::default(),
@@ -120,6 +124,11 @@ impl Bus {
                     Err(StoreReadError::Pruned) => {
                         tracing::info!(event = "bus_read_pruned");
                         self.wait();
+                    }
+                    Err(error @ StoreReadError::Damaged { in_payload, .. }) => {
+                        let reason = if in_payload { Rebuild::DamagedPayload } else { Rebuild::DamagedState };
+                        self.engine.request_rebuild(reason);
+                        return Err(error.to_string());
                     }
                     ended => return ended.map_err(|error| error.to_string()),
                 }
@@ -221,7 +230,13 @@ fn now_us() -> u64 {
 fn store_error(error: impl Into<ReadError>) -> StoreReadError {
     match error.into() {
         ReadError::State(StateError::Pruned { .. }) => StoreReadError::Pruned,
-        ReadError::State(error) => StoreReadError::Fault(error.to_string()),
+        ReadError::State(error) => match Rebuild::after(&error) {
+            Some(reason) => StoreReadError::Damaged {
+                in_payload: reason == Rebuild::DamagedPayload,
+                cause: error.to_string(),
+            },
+            None => StoreReadError::Fault(error.to_string()),
+        },
         ReadError::Refused(refusal) => StoreReadError::Fault(refusal.to_string()),
     }
 }

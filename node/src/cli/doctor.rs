@@ -76,6 +76,9 @@ fn run_checks(home: &Home) -> Vec<CheckResult> {
     match health::readiness(home.config.admin.listen) {
         Ok(body) => {
             results.push(check_node(&body));
+            results.extend(check_records(
+                &health::get(home.config.admin.listen, "/metrics").unwrap_or_default(),
+            ));
             results.extend(peers.keys().map(|name| check_link(name, &body["missing"][name])));
         }
         Err(_) => {
@@ -104,6 +107,19 @@ fn check_node(body: &serde_json::Value) -> CheckResult {
             "see the checks below, and check the other nodes",
         ),
     }
+}
+
+/// Warns if the running node depends on other nodes for unconfirmed records.
+fn check_records(metrics: &str) -> Option<CheckResult> {
+    let missing = metrics.lines().find_map(|line| line.strip_prefix("cybermesh_storage_missing_records "))?;
+    if missing == "0" {
+        return None;
+    }
+    Some(warning(
+        "records",
+        format!("the node lacks {missing} of the records that Kafka has not confirmed"),
+        "keep all other nodes, also removed ones, and their data; see docs/runbooks.md#recordsmissing",
+    ))
 }
 
 /// Checks that a stopped node could bind its addresses and open its stores.

@@ -16,8 +16,8 @@ use cybermesh_e2e::scenarios::node_outage::{self, Down};
 use cybermesh_e2e::scenarios::{
     alerts, broker_outage, byzantine_publisher, censoring_validator, clock_skew, connection_flood, drill,
     event_flood, full, gateway_kills, governance, idle, join, kafka, kills, latency, leader_kills,
-    long_outage, missing_acls, paused_publisher, retention, scrub, steady_load, stream_failover,
-    stream_fanout, topic_changes, wrong_password,
+    long_outage, missing_acls, missing_records, paused_publisher, retention, scrub, steady_load,
+    stream_failover, stream_fanout, topic_changes, wrong_password,
 };
 use cybermesh_e2e::{Plan, TestError, broker};
 
@@ -212,6 +212,8 @@ enum Scenario {
     },
     /// Stops the broker for three times the maximum event age while producers keep writing.
     LongOutage,
+    /// Empties all nodes in turn, and then replaces them, while the broker is down.
+    MissingRecords,
     /// Gives one node a wrong Kafka password. The scenario needs `KAFKA_SECURE=1 scripts/kafka.sh run`.
     WrongPassword,
     /// Removes each required Kafka ACL in turn. The scenario needs `KAFKA_SECURE=1 scripts/kafka.sh run`.
@@ -310,6 +312,7 @@ fn arguments(scenario: Scenario) -> String {
         }
         Scenario::BrokerOutage { seconds } => format!("broker-outage --seconds {seconds}"),
         Scenario::LongOutage => "long-outage".into(),
+        Scenario::MissingRecords => "missing-records".into(),
         Scenario::WrongPassword => "wrong-password".into(),
         Scenario::MissingAcls => "missing-acls".into(),
         Scenario::Scrub { rate } => format!("scrub --rate {rate}"),
@@ -368,6 +371,7 @@ async fn run_scenario(plan: &Plan, scenario: Scenario) -> Result<tables::Table, 
             tables::broker_outage(&broker_outage::run(plan, seconds).await?)
         }
         Scenario::LongOutage => tables::long_outage(&long_outage::run(plan).await?),
+        Scenario::MissingRecords => missing_records::run(plan).await?,
         Scenario::WrongPassword => vec![("the node reported", wrong_password::run(plan).await?)],
         Scenario::MissingAcls => {
             missing_acls::run(plan).await?.into_iter().map(|line| ("a node reported", line)).collect()

@@ -27,6 +27,8 @@ const VERIFICATION_FAILED: i32 = 6;
 const TAMPERED_TOPIC: &str = "control.events.v1";
 /// The topic of the events that accompany the replacements.
 const SOURCE: &str = "ai.anomalies.v1";
+/// The metric of the unconfirmed records that a node lacks.
+pub(crate) const MISSING_RECORDS: &str = "cybermesh_storage_missing_records";
 
 /// A record with its partition.
 type Saved = (TopicPartition, Record);
@@ -88,12 +90,16 @@ pub(crate) async fn check(cluster: &TestCluster) -> Result<usize, TestError> {
 }
 
 /// Replaces all validators twice, and extends an archive under each set. Each set decides one event from Kafka,
-/// whose outcome its successors do not have.
-pub(crate) async fn verify_after_replacements(cluster: &mut TestCluster) -> Result<String, TestError> {
+/// whose outcome its successors do not have. The archive must have the outcome of the event with the ID `pruned`, or
+/// else of the first of these events.
+pub(crate) async fn verify_after_replacements(
+    cluster: &mut TestCluster,
+    pruned: Option<&str>,
+) -> Result<String, TestError> {
     let connection = cluster.brokers.clone().ok_or_else(broker::missing)?;
     let archive = path(cluster, "archive");
     let mut producer = cluster.producers()?.swap_remove(0);
-    let mut first = None;
+    let mut first = pruned.map(str::to_owned);
     cluster
         .until("the topics exist", async |cluster| cluster.count_log_lines(0, "inbound_started") > 0)
         .await?;
@@ -129,8 +135,9 @@ pub(crate) async fn verify_after_replacements(cluster: &mut TestCluster) -> Resu
     Ok(answer.lines().next().unwrap_or_default().to_owned())
 }
 
-/// Waits until every node has finished at least `events` source records, and has seen all its records published.
-async fn await_bus(cluster: &mut TestCluster, events: u64) -> Result<(), TestError> {
+/// Waits until every node has finished at least `events` source records, has seen all its records published,
+/// and depends on no other node for a record.
+pub(crate) async fn await_bus(cluster: &mut TestCluster, events: u64) -> Result<(), TestError> {
     for index in 0..cluster.n() {
         let is_done = async |cluster: &TestCluster| {
             let read = async |name| metric(cluster, index, &format!("cybermesh_bus_{name}")).await.ok();
@@ -138,6 +145,7 @@ async fn await_bus(cluster: &mut TestCluster, events: u64) -> Result<(), TestErr
                 && read("source_read").await >= Some(events)
                 && lag(cluster).await.is_ok_and(|lag| lag == 0)
                 && read("unpublished_records").await == Some(0)
+                && metric(cluster, index, MISSING_RECORDS).await.is_ok_and(|missing| missing == 0)
         };
         cluster.until("all events are read and all records are published", is_done).await?;
     }
@@ -164,8 +172,9 @@ async fn run_verifiers(cluster: &TestCluster, file: &Path) -> Result<[(&'static 
     let run = |mut command: Command, arguments: &[&str]| {
         command.args(arguments).arg(&genesis).arg(file).args(["--genesis", &chain]).output()
     };
-    let program = run(Command::new(&cluster.program), &["verify", "records"]).await?;
-    let kit = run(Command::new(python), &["-m", "cybermesh", "verify-records"]).await?;
+    let program = run(Command::new(&cluster.program), &["verify", "records"]);
+    let kit = run(Command::new(python), &["-m", "cybermesh", "verify-records"]);
+    let (program, kit) = tokio::try_join!(program, kit)?;
     Ok([("cybermesh", program), ("Python", kit)])
 }
 

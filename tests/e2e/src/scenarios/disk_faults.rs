@@ -95,7 +95,7 @@ async fn scenario(cluster: &mut TestCluster, fault: DiskFault) -> Result<String,
 
 /// Waits until the node proposes or votes again. The node is ready, so its votes from before the kill are in
 /// blocks that are already certified.
-async fn await_participation(cluster: &mut TestCluster, index: usize) -> Result<(), TestError> {
+pub(super) async fn await_participation(cluster: &mut TestCluster, index: usize) -> Result<(), TestError> {
     let above = cluster.height().await;
     let mut next = above;
     cluster

@@ -20,6 +20,7 @@ pub mod latency;
 pub mod leader_kills;
 pub mod long_outage;
 pub mod missing_acls;
+pub mod missing_records;
 pub mod node_outage;
 pub mod paused_publisher;
 pub mod retention;

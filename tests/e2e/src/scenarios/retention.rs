@@ -1,22 +1,28 @@
 //! Keeps nodes with short windows, or with a size limit, under a steady load.
 //!
-//! **Checks**: the data folders stop growing, or stay near their limit. A pruned event gives 410 and a kept
-//! event 200. All nodes restart from their pruned stores and agree. With Kafka, the saved topics verify after
-//! all validators were replaced twice.
+//! **Checks**: the cluster keeps the rate. The data folders stop growing, or stay near their limit. A pruned
+//! event gives 410 with the oldest kept height, and a kept event 200. All nodes restart from their pruned stores
+//! and agree. With Kafka, the saved topics verify after all validators were replaced twice, and still prove the
+//! pruned event.
 
 use std::time::{Duration, Instant};
 
 use cybermesh_proto::consensus::ItemKind;
+use tokio::io::AsyncReadExt as _;
 use tokio::process::Command;
 use tokio::time::interval;
 
 use crate::error::ensure;
 use crate::load::Load;
-use crate::operator::{get, metric};
+use crate::operator::{certified, get, metric};
 use crate::{Plan, TestCluster, TestError, saved};
 
 /// The largest allowed ratio of the late size to the early size, and of any size to the limit.
 const RATIO_MAX: f64 = 1.2;
+/// The share of its size limit that a folder must use in the end. A smaller folder has lost too much history.
+const FILLED_MIN: f64 = 0.6;
+/// The share of the rate that the cluster must reach. The newest events have no outcome yet.
+const RATE_SHARE_MIN: f64 = 0.95;
 /// The sampling interval.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The step by which a run with a size limit is extended.
@@ -78,7 +84,7 @@ pub async fn archive(plan: &Plan) -> Result<String, TestError> {
             load.await_events(cluster, 10).await?;
         }
         load.finish().await?;
-        saved::verify_after_replacements(cluster).await
+        saved::verify_after_replacements(cluster, None).await
     })
     .await
 }
@@ -89,7 +95,13 @@ async fn scenario(cluster: &mut TestCluster, options: Options) -> Result<Report,
     let first = newest_event(cluster).await?;
     expect_status(cluster, &first, 200).await?;
     let first_height = cluster.height().await;
+    let started = Instant::now();
+    let done_before = load.done();
     let mut sizes = watch(cluster, options.duration()).await?;
+    let rate = (load.done() - done_before) as f64 / started.elapsed().as_secs_f64();
+    ensure(rate >= RATE_SHARE_MIN * options.rate as f64, || {
+        format!("the cluster decided {rate:.1} events per second instead of {}", options.rate)
+    })?;
     // A slow cluster reaches its size limit later, so the load goes on until then.
     while options.max_gib.is_some() && oldest_height(cluster).await? <= first_height {
         sizes.iter().try_for_each(|peaks| check_sizes(peaks, options.max_gib).map(drop))?;
@@ -101,11 +113,15 @@ async fn scenario(cluster: &mut TestCluster, options: Options) -> Result<Report,
     ensure(oldest > first_height, || {
         format!("a node keeps the heights {oldest} to {height}; the run needs at least 15 heights per second")
     })?;
-    let mut report = Report::new();
+    let mut report = vec![("events per second", format!("{rate:.1}"))];
     for peaks in sizes {
         report.push(("data folder", check_sizes(&peaks, options.max_gib)?));
+        let [.., last] = peaks;
+        ensure(last >= FILLED_MIN * 1024.0 * f64::from(options.max_gib.unwrap_or(0)), || {
+            format!("the size limit left only {last:.0} MiB in a data folder")
+        })?;
     }
-    expect_status(cluster, &first, 410).await?;
+    expect_pruned(cluster, &first, first_height).await?;
     let newest = newest_event(cluster).await?;
     expect_status(cluster, &newest, 200).await?;
     report.push(("heights pruned", format!("{oldest} of {height}")));
@@ -116,10 +132,10 @@ async fn scenario(cluster: &mut TestCluster, options: Options) -> Result<Report,
     load.await_events(cluster, options.rate).await?;
     load.finish().await?;
     cluster.check_agreement().await?;
-    expect_status(cluster, &first, 410).await?;
+    expect_pruned(cluster, &first, first_height).await?;
     report.push(("events with an outcome", load.done().to_string()));
     if cluster.brokers.is_some() {
-        report.push(("saved topics", saved::verify_after_replacements(cluster).await?));
+        report.push(("saved topics", saved::verify_after_replacements(cluster, Some(&first)).await?));
     }
     Ok(report)
 }
@@ -153,6 +169,9 @@ async fn watch(cluster: &mut TestCluster, time: Duration) -> Result<Vec<[f64; 10
                 }
             }
         }
+        let sizes: Vec<_> = peaks.iter().filter_map(|peaks| peaks.get(usize::from(tenth))).collect();
+        let height = certified(cluster).await;
+        println!("{} s, height {height}: peaks of {sizes:.0?} MiB", started.elapsed().as_secs());
     }
     Ok(peaks)
 }
@@ -169,25 +188,49 @@ fn check_sizes(peaks: &[f64; 10], max_gib: Option<u32>) -> Result<String, TestEr
     Ok(line)
 }
 
-/// Returns the HTTP path of the newest event, once all nodes have certified it.
+/// Returns the ID of the newest event, once all nodes have certified it.
 async fn newest_event(cluster: &mut TestCluster) -> Result<String, TestError> {
     let newest = cluster.check_agreement().await?.height.get();
     let mut client = cluster.client().await?;
     for height in (1..=newest).rev() {
         let items = client.block(height, 0, 100).await?.items;
         if let Some(leaf) = items.iter().find(|leaf| leaf.item.kind() == ItemKind::Event) {
-            return Ok(format!("/v1/events/{}", leaf.item.identity().map_err(std::io::Error::other)?));
+            return Ok(leaf.item.identity().map_err(std::io::Error::other)?.to_string());
         }
     }
     Err(TestError::Violation("no block contains an event".into()))
 }
 
-async fn expect_status(cluster: &TestCluster, path: &str, status: u16) -> Result<(), TestError> {
+/// Checks the status with which each node answers a request for an event, and returns the bodies.
+async fn expect_status(cluster: &TestCluster, id: &str, status: u16) -> Result<Vec<String>, TestError> {
+    let path = format!("/v1/events/{id}");
+    let mut bodies = Vec::new();
     for node in &cluster.local.nodes {
-        let line = get(node.plan.http, path).await?.next_line().await?.unwrap_or_default();
-        ensure(line.starts_with(&format!("HTTP/1.1 {status}")), || {
-            format!("{} answers {path} with `{line}` instead of {status}", node.plan.name)
+        let mut answer = String::new();
+        get(node.plan.http, &path).await?.into_inner().read_to_string(&mut answer).await?;
+        ensure(answer.starts_with(&format!("HTTP/1.1 {status}")), || {
+            format!("{} answers {path} with `{answer:.1000}` instead of {status}", node.plan.name)
+        })?;
+        bodies.push(answer.split_once("\r\n\r\n").unwrap_or_default().1.to_owned());
+    }
+    Ok(bodies)
+}
+
+/// Checks that each node reports the event of `height` as pruned, and names a later height with its time.
+async fn expect_pruned(cluster: &TestCluster, id: &str, height: u64) -> Result<(), TestError> {
+    for body in expect_status(cluster, id, 410).await? {
+        ensure(oldest_kept(&body).is_some_and(|oldest| oldest > height), || {
+            format!("the answer for a pruned event of height {height} names no later height and time: {body}")
         })?;
     }
     Ok(())
+}
+
+/// Returns the oldest kept height of an `api.pruned` document, if a UTC time follows the height.
+fn oldest_kept(body: &str) -> Option<u64> {
+    let problem: serde_json::Value = serde_json::from_str(body).ok()?;
+    let (_, rest) = problem.get("detail")?.as_str()?.split_once("the oldest kept height is ")?;
+    let (height, time) = rest.split_once(" (")?;
+    let has_time = time.starts_with("20") && time.contains("Z)");
+    if problem.get("code")? == "api.pruned" && has_time { height.parse().ok() } else { None }
 }

@@ -1,0 +1,152 @@
+//! Builds the publisher's records from the node's stores.
+//!
+//! A node can build the records of the certified heights above its oldest state, and all epoch changes.
+
+use cybermesh_consensus::retention::partition_point;
+use cybermesh_executor::chain::Chain;
+use cybermesh_executor::outbound::heads;
+use cybermesh_executor::rows::{Logs, Space, keys, read};
+use cybermesh_ingest::relay::{OutboundRecord, OutboxReader, StoreReadError};
+use cybermesh_proto::commits::CommitsRecord;
+use cybermesh_proto::consensus::EpochChange;
+use cybermesh_proto::wire::{decode_canonical, encode_canonical};
+use cybermesh_proto::{Epoch, Height};
+use cybermesh_state::StateError;
+use cybermesh_verify::{Partition, Topics};
+
+use super::store_error;
+use crate::chain::{CertifiedView, ReadError, missing_data};
+
+/// The outbox as of the newest certified height.
+pub(super) struct StoredOutbox<'a> {
+    pub(super) view: CertifiedView,
+    pub(super) chain: &'a Chain,
+    pub(super) topics: &'a Topics,
+    /// The newest epoch that this node has seen on the bus.
+    pub(super) published: Epoch,
+}
+
+impl OutboxReader for StoredOutbox<'_> {
+    fn next_height(&self, from: Height) -> Result<Option<Height>, StoreReadError> {
+        let state = &self.view.engine.state;
+        let found = state.outbox_from(from.max(state.oldest().next())).map_err(store_error)?;
+        Ok(found.filter(|height| *height <= self.view.certified.height))
+    }
+
+    fn records(&self, height: Height) -> Result<Vec<OutboundRecord>, StoreReadError> {
+        self.read_records(height).map_err(store_error)
+    }
+
+    fn height_of(&self, partition: Partition, seq: u64) -> Result<Option<Height>, StoreReadError> {
+        let found = if partition == self.topics.commits() {
+            height_of_commit(&self.view, seq)
+        } else if partition == self.topics.epochs() {
+            self.end_of_epoch(seq)
+        } else {
+            self.height_of_leaf(partition, seq)
+        };
+        Ok(found.map_err(store_error)?.filter(|height| *height <= self.view.certified.height))
+    }
+}
+
+impl StoredOutbox<'_> {
+    fn read_records(&self, height: Height) -> Result<Vec<OutboundRecord>, ReadError> {
+        let state = self.view.engine.state.at(height)?;
+        let (decision, decision_proof) = self.view.decision_proven_within_epoch(height)?;
+        let mut records = Vec::new();
+        // Consumers need every epoch change, even if the other records of its height are lost.
+        let entered = if decision.ends_epoch() { decision.epoch.next() } else { decision.epoch };
+        for epoch in (self.published.get()..entered.get()).map(Epoch::new) {
+            let missing = || missing_data(format!("the epoch change out of epoch {epoch}"));
+            let value = self.view.epoch_change(epoch)?.ok_or_else(missing)?;
+            let partition = self.topics.epochs();
+            records.push(OutboundRecord { partition, seq: epoch.next().get(), key: Vec::new(), value });
+        }
+        let heads = heads(self.chain, &state, decision.epoch)?;
+        let partition = self.topics.commits();
+        let seq = partition.head(&heads);
+        let leaves = self.view.outbound(height, decision.time_us.get() / 1000)?;
+        let value = encode_canonical(&CommitsRecord { decision, decision_proof, heads });
+        records.push(OutboundRecord { partition, seq, key: Vec::new(), value });
+        records.extend(leaves.into_iter().map(|one| {
+            let partition = Partition { topic: one.topic, number: one.leaf.partition };
+            OutboundRecord { partition, seq: one.leaf.seq, key: one.leaf.key, value: one.record }
+        }));
+        Ok(records)
+    }
+
+    /// Finds the height of a record that is a leaf of an outbox.
+    fn height_of_leaf(&self, partition: Partition, seq: u64) -> Result<Option<Height>, ReadError> {
+        let state = &self.view.engine.state;
+        if seq > state.outbox_head(partition.topic, partition.number) {
+            return Ok(None);
+        }
+        match state.outbox_above(partition.topic, partition.number, seq.saturating_sub(1), 1)?.first() {
+            Some(leaf) if leaf.row.seq == seq && leaf.height > state.oldest() => Ok(Some(leaf.height)),
+            _ => Err(pruned(state.oldest()).into()),
+        }
+    }
+
+    /// Returns the last height of the epoch before `epoch`.
+    fn end_of_epoch(&self, epoch: u64) -> Result<Option<Height>, ReadError> {
+        let Some(before) = epoch.checked_sub(1) else { return Ok(None) };
+        let Some(bytes) = self.view.epoch_change(Epoch::new(before))? else {
+            return Ok(None);
+        };
+        Ok(Some(decode_canonical::<EpochChange>(&bytes)?.decision.height))
+    }
+}
+
+/// Finds the certified height of the commits record `seq`.
+pub(super) fn height_of_commit(view: &CertifiedView, seq: u64) -> Result<Option<Height>, ReadError> {
+    let state = &view.engine.state;
+    let commits = |height| {
+        let logs = read::<Logs>(&state.at(height)?, &keys::single(Space::Logs))?;
+        Ok(logs.map_or(0, |logs| logs.commits))
+    };
+    Ok(search_commit(seq, state.oldest(), view.certified.height, commits)?)
+}
+
+/// Searches the heights above `oldest`. `commits` counts the commits records up to a height.
+fn search_commit(
+    seq: u64,
+    oldest: Height,
+    newest: Height,
+    commits: impl Fn(Height) -> Result<u64, StateError>,
+) -> Result<Option<Height>, StateError> {
+    if commits(newest)? < seq {
+        return Ok(None);
+    }
+    let found = partition_point(oldest, newest, |height| match commits(height) {
+        // The floor may rise during the search.
+        Err(StateError::Pruned { .. }) => Ok(true),
+        result => result.map(|commits| commits < seq),
+    })?;
+    // Pruning keeps the state before the first unconfirmed record.
+    if commits(Height::new(found.get().saturating_sub(1)))? >= seq {
+        return Err(pruned(found));
+    }
+    Ok(Some(found))
+}
+
+/// Returns the error for a record at or below `height`.
+fn pruned(height: Height) -> StateError {
+    StateError::Pruned { height, oldest: height.next() }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn floor_that_rises_during_the_search_hides_only_pruned_records() {
+        // Every second height has a record. The floor has risen from 10 to 79.
+        let commits =
+            |height: Height| if height.get() < 79 { Err(pruned(height)) } else { Ok(height.get() / 2) };
+        let search = |seq| search_commit(seq, Height::new(10), Height::new(100), commits);
+        assert!(matches!(search(39), Err(StateError::Pruned { .. })));
+        assert_eq!(search(40), Ok(Some(Height::new(80))));
+        assert_eq!(search(50), Ok(Some(Height::new(100))));
+        assert_eq!(search(51), Ok(None));
+    }
+}

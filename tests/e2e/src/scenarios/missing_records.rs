@@ -1,0 +1,93 @@
+//! Takes the unconfirmed records away from all nodes while the broker is down.
+//!
+//! **Checks**: no record is lost if all nodes are emptied in turn. If all validators are replaced and deleted,
+//! the successors report the loss, and the runbook of `RecordsMissing` makes them publish again.
+
+use std::fs;
+
+use super::disk_faults::await_participation;
+use crate::error::ensure;
+use crate::load::Load;
+use crate::operator::{edit_settings, metric, path, run_cli};
+use crate::saved::{MISSING_RECORDS, await_bus};
+use crate::{Plan, TestCluster, TestError, broker};
+
+/// The maximum number of events in flight for each session.
+const IN_FLIGHT: usize = 50;
+/// The rate in events per second, and the number of events in one step.
+const EVENTS: u64 = 40;
+
+/// Runs both parts, and returns their results by name.
+pub async fn run(plan: &Plan) -> Result<Vec<(&'static str, String)>, TestError> {
+    TestCluster::run(plan, async |cluster| {
+        Ok(vec![("emptied", empty_all(cluster).await?), ("replaced", replace_all(cluster).await?)])
+    })
+    .await
+}
+
+async fn empty_all(cluster: &mut TestCluster) -> Result<String, TestError> {
+    let mut load = Load::paced(cluster, IN_FLIGHT, EVENTS)?;
+    // A node takes a snapshot only above two registry lags, and the confirmed height trails the newest one.
+    while cluster.height().await <= 4 * u64::from(cluster.local.genesis.genesis().limits.registry_lag) {
+        load.await_events(cluster, EVENTS).await?;
+    }
+    broker::set_state("down")?;
+    load.await_events(cluster, EVENTS).await?;
+    load.finish().await?;
+    let homes: Vec<_> = cluster.local.nodes.iter().map(|node| node.home.clone()).collect();
+    for (index, home) in homes.iter().enumerate() {
+        cluster.kill(index)?;
+        fs::remove_dir_all(home.join("data"))?;
+        cluster.start_node(index)?;
+        cluster.ready().await?;
+        await_participation(cluster, index).await?;
+        let has_all =
+            async |cluster: &TestCluster| matches!(metric(cluster, index, MISSING_RECORDS).await, Ok(0));
+        cluster.until("the emptied node has all unconfirmed records", has_all).await?;
+    }
+    let joined =
+        cluster.running().filter(|index| cluster.count_log_lines(*index, "snapshot_installed") > 0).count();
+    ensure(joined > 0, || "no node joined by snapshot".to_owned())?;
+    broker::set_state("up")?;
+    await_bus(cluster, 0).await?;
+    Ok(format!("{joined} nodes joined by snapshot; {}", save(cluster, &[]).await?))
+}
+
+async fn replace_all(cluster: &mut TestCluster) -> Result<String, TestError> {
+    broker::set_state("down")?;
+    let old = cluster.n();
+    cluster.replace_validators("second").await?;
+    cluster.retire(old)?;
+    let is_reported =
+        async |cluster: &TestCluster| largest(cluster, MISSING_RECORDS).await.is_ok_and(|count| count > 0);
+    cluster.until("a successor reports missing records", is_reported).await?;
+
+    let height = largest(cluster, r#"cybermesh_storage_oldest_height{window="blocks"}"#).await?;
+    cluster.kill_all()?;
+    edit_settings(cluster, "[kafka]\n", &format!("[kafka]\nskip_to_height = {height}\n"))?;
+    broker::set_state("up")?;
+    cluster.start_all()?;
+    await_bus(cluster, 0).await?;
+    // Only a proven commits record of the successors reveals the gap, so the epoch change was published too.
+    let refused = save(cluster, &[]).await;
+    let names_gap = refused.as_ref().is_err_and(|error| error.to_string().contains("are missing"));
+    ensure(names_gap, || format!("the archive hides the gap: {refused:?}"))?;
+    Ok(format!("skipped to height {height}; {}", save(cluster, &["--accept-gaps"]).await?))
+}
+
+/// Returns the largest value of a metric among all nodes.
+async fn largest(cluster: &TestCluster, name: &str) -> Result<u64, TestError> {
+    let mut largest = 0;
+    for index in 0..cluster.n() {
+        largest = largest.max(metric(cluster, index, name).await?);
+    }
+    Ok(largest)
+}
+
+/// Extends the archive, which fails at a gap. Returns the first line of the answer.
+async fn save(cluster: &TestCluster, flags: &[&str]) -> Result<String, TestError> {
+    let broker = &cluster.brokers.as_ref().ok_or_else(broker::missing)?.bootstrap;
+    let command = ["records", "save", &path(cluster, "archive"), "--broker", broker];
+    let answer = run_cli(cluster, &[&command, flags].concat()).await?;
+    Ok(answer.lines().next().unwrap_or_default().to_owned())
+}
