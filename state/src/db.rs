@@ -14,20 +14,20 @@
 //! recreates it.
 
 mod cursor;
+mod files;
 mod format;
 
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
-use rocksdb::properties::CUR_SIZE_ALL_MEM_TABLES;
 use rocksdb::{
-    BottommostLevelCompaction, Cache, ColumnFamily, ColumnFamilyDescriptor, CompactOptions, DB, Direction,
-    IteratorMode, ReadOptions, WaitForCompactOptions, WriteBatch, WriteOptions,
+    Cache, ColumnFamily, ColumnFamilyDescriptor, DB, Direction, IteratorMode, ReadOptions, WriteBatch,
+    WriteOptions,
 };
 
 use crate::error::{StateError, is_out_of_space};
-use crate::expiry::{Expiry, Floors, HeightAt};
+use crate::expiry::{Expiry, Floors};
 use crate::failpoints::{self, Failpoint, SyncKind};
 use crate::family::{self, AccessPattern, Family, MemoryBudget};
 use crate::{checksum, directory};
@@ -53,7 +53,7 @@ impl DbSpec {
     fn descriptor(&self, family: &Family, memory: &MemoryBudget, expired: &Floors) -> ColumnFamilyDescriptor {
         let mut options = family::options(family, memory);
         if let Some(expiry) = self.expiring.iter().find(|Expiry(one, ..)| one == family) {
-            expiry.set_filter(&mut options, expired.clone());
+            expiry.configure(&mut options, expired.clone());
         }
         ColumnFamilyDescriptor::new(family.name, options)
     }
@@ -64,6 +64,8 @@ pub(crate) struct Db {
     spec: DbSpec,
     inner: DB,
     cache: Cache,
+    /// The target size of a table file.
+    file_bytes: usize,
     poison: OnceLock<String>,
     /// The floors below which rows may vanish at any time. No crash may bring back a reference to such a row.
     pub(crate) expired: Floors,
@@ -137,12 +139,14 @@ impl Db {
         check_exists(spec, path)?;
         let expired = Floors::default();
         let families = spec.families.iter().map(|one| spec.descriptor(one, memory, &expired));
-        let inner = DB::open_cf_descriptors_read_only(&family::database(memory), path, families, false)
+        let options = family::database(memory).map_err(|cause| open_error(spec, &cause))?;
+        let inner = DB::open_cf_descriptors_read_only(&options, path, families, false)
             .map_err(|cause| open_error(spec, &cause))?;
         Ok(Self {
             spec,
             inner,
             cache: memory.cache.clone(),
+            file_bytes: memory.file_bytes(),
             poison: OnceLock::new(),
             expired,
             wait_for_space: OnceLock::new(),
@@ -155,7 +159,7 @@ impl Db {
         memory: &MemoryBudget,
         create: bool,
     ) -> Result<Self, StateError> {
-        let mut options = family::database(memory);
+        let mut options = family::database(memory).map_err(|cause| open_error(spec, &cause))?;
         if create {
             format::write(path).map_err(|cause| StateError::disk(spec.name, "create the database", cause))?;
         }
@@ -169,6 +173,7 @@ impl Db {
             spec,
             inner,
             cache: memory.cache.clone(),
+            file_bytes: memory.file_bytes(),
             poison: OnceLock::new(),
             expired,
             wait_for_space: OnceLock::new(),
@@ -318,63 +323,9 @@ impl Db {
         }))
     }
 
-    /// Deletes the table files that contain only expired rows. `key_of` returns the first key of a height.
-    pub(crate) fn delete_expired_files(&self, key_of: fn(u64) -> Vec<u8>) -> Result<(), StateError> {
-        self.check_not_poisoned()?;
-        for expiry in self.spec.expiring {
-            // RocksDB includes the end of the range.
-            if let Expiry(family, floor, HeightAt::Start) = expiry
-                && let Some(last) = self.expired.get(*floor).get().checked_sub(1)
-            {
-                failpoints::hit(Failpoint::RangeDropped);
-                let handle = self.handle(family.name)?;
-                self.persist(|| self.inner.delete_file_in_range_cf(handle, key_of(0), key_of(last)))?;
-            }
-        }
-        Ok(())
-    }
-
-    /// Compacts all families to reclaim the space of deleted rows. The call is slow, so it suits only idle
-    /// periods and tests.
-    pub(crate) fn compact(&self) -> Result<(), StateError> {
-        self.check_not_poisoned()?;
-        let mut options = CompactOptions::default();
-        options.set_bottommost_level_compaction(BottommostLevelCompaction::ForceOptimized);
-        for family in self.spec.families {
-            let handle = self.handle(family.name)?;
-            self.persist(|| self.inner.flush_cf(handle))?;
-            self.inner.compact_range_cf_opt(handle, None::<&[u8]>, None::<&[u8]>, &options);
-        }
-        let waited = self.inner.wait_for_compact(&WaitForCompactOptions::default());
-        waited.map_err(|cause| self.poisoned(cause))
-    }
-
-    /// Returns the size of all memtables in bytes.
-    pub(crate) fn memtable_bytes(&self) -> Result<u64, StateError> {
-        self.check_not_poisoned()?;
-        let of = |family: &Family| {
-            let found = self.inner.property_int_value_cf(self.handle(family.name)?, CUR_SIZE_ALL_MEM_TABLES);
-            Ok(found.map_err(|cause| self.read_error(cause))?.unwrap_or_default())
-        };
-        self.spec.families.iter().map(of).sum()
-    }
-
     /// Returns the bytes used by the block cache, which all stores share.
     pub(crate) fn cached_bytes(&self) -> u64 {
         self.cache.get_usage() as u64
-    }
-
-    /// Returns the size of each family's table files in bytes.
-    pub(crate) fn table_bytes(&self) -> Result<Vec<(&'static str, u64)>, StateError> {
-        self.check_not_poisoned()?;
-        self.spec
-            .families
-            .iter()
-            .map(|family| {
-                let metadata = self.inner.get_column_family_metadata_cf(self.handle(family.name)?);
-                Ok((family.name, metadata.size))
-            })
-            .collect()
     }
 }
 

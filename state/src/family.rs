@@ -9,9 +9,8 @@ use rocksdb::{
     LruCacheOptions, Options, SliceTransform,
 };
 
-/// The write-ahead logs are limited to two write buffers, because rarely written families would otherwise pin
-/// old logs.
-const WAL_BUFFERS_MAX: u64 = 2;
+/// A compaction reads about 4 files at most, because its input and its output occupy the disk together.
+const COMPACTION_FILES_MAX: u64 = 4;
 /// With 512 open files per store, both stores and all sockets fit within the usual process limit.
 const OPEN_FILES_MAX: i32 = 512;
 /// RocksDB's info log is limited to 4 files of 4 MiB.
@@ -68,18 +67,30 @@ pub struct MemoryBudget {
     pub(crate) cache: Cache,
     pub(crate) buffer_bytes: usize,
     pub(crate) tree_bytes: usize,
+    pub(crate) row_bytes: usize,
 }
 
 impl MemoryBudget {
     /// Creates a budget in which all stores share one block cache of `cache_bytes` for data, indexes and
-    /// filters. The cache of state tree nodes gets another three quarters of that size. Each store gets
+    /// filters. The caches of tree nodes and rows get another three quarters of that size. Each store gets
     /// `buffer_bytes` for its memtables.
     #[must_use]
     pub fn new(cache_bytes: usize, buffer_bytes: usize) -> Self {
         let mut options = LruCacheOptions::default();
         options.set_capacity(cache_bytes);
         options.set_num_shard_bits(CACHE_SHARD_BITS);
-        Self { cache: Cache::new_lru_cache_opts(&options), buffer_bytes, tree_bytes: cache_bytes / 4 * 3 }
+        Self {
+            cache: Cache::new_lru_cache_opts(&options),
+            buffer_bytes,
+            tree_bytes: cache_bytes / 8 * 5,
+            row_bytes: cache_bytes / 8,
+        }
+    }
+
+    /// Returns the target size of a table file. Expired rows leave the disk file by file, so smaller files
+    /// follow the floor more closely.
+    pub(crate) const fn file_bytes(&self) -> usize {
+        self.buffer_bytes / 2
     }
 }
 
@@ -92,18 +103,22 @@ impl Default for MemoryBudget {
 }
 
 /// Returns the database-wide options.
-pub(crate) fn database(memory: &MemoryBudget) -> Options {
-    let mut options = Options::default();
+pub(crate) fn database(memory: &MemoryBudget) -> Result<Options, rocksdb::Error> {
+    // With preallocation, every new log and every unfinished table file would occupy its full size at once.
+    let mut options = Options::default().get_options_from_string("allow_fallocate=false")?;
     options.set_paranoid_checks(true);
     // The default mode silently discards all records after a corrupt one, so a node could lose acknowledged
     // writes.
     options.set_wal_recovery_mode(DBRecoveryMode::TolerateCorruptedTailRecords);
     options.set_track_and_verify_wals_in_manifest(true);
-    options.set_max_total_wal_size(WAL_BUFFERS_MAX * memory.buffer_bytes as u64);
+    // Rarely written families would otherwise pin old write-ahead logs.
+    options.set_max_total_wal_size(memory.buffer_bytes as u64);
     options.set_recycle_log_file_num(0);
     options.set_unordered_write(false);
     options.set_enable_pipelined_write(false);
     options.set_max_open_files(OPEN_FILES_MAX);
+    // By default, each opening starts 15 threads for each family, although it loads only a few files.
+    options.set_max_file_opening_threads(1);
     options.set_max_manifest_file_size(MANIFEST_BYTES_MAX);
     options.set_keep_log_file_num(INFO_LOGS_MAX);
     options.set_max_log_file_size(INFO_LOG_BYTES_MAX);
@@ -115,7 +130,7 @@ pub(crate) fn database(memory: &MemoryBudget) -> Options {
     options.set_bytes_per_sync(1024 * 1024);
     options.set_avoid_unnecessary_blocking_io(true);
     options.set_db_write_buffer_size(memory.buffer_bytes);
-    options
+    Ok(options)
 }
 
 /// Returns the RocksDB options for a family.
@@ -162,8 +177,10 @@ pub(crate) fn options(family: &Family, memory: &MemoryBudget) -> Options {
     // the write buffer.
     options.set_arena_block_size(ARENA_BLOCK_BYTES);
     options.set_level_compaction_dynamic_level_bytes(true);
-    // Expired rows leave the disk file by file, so smaller files follow the floor more closely.
-    options.set_target_file_size_base(memory.buffer_bytes as u64);
+    options.set_target_file_size_base(memory.file_bytes() as u64);
+    options.set_max_compaction_bytes(COMPACTION_FILES_MAX * memory.file_bytes() as u64);
+    // A compaction of level 0 rewrites the whole next level, whatever its size, so that level must be small.
+    options.set_max_bytes_for_level_base(memory.buffer_bytes as u64);
     // Past states are deleted row by row. Compacting files with many tombstones early returns their space.
     options.add_compact_on_deletion_collector_factory(4096, 2048, 0.5);
     options

@@ -93,7 +93,7 @@ pub struct PayloadStore {
 }
 
 impl PayloadStore {
-    /// Returns whether the error of a read names this store. Both stores have a family `marks`, but this store
+    /// Returns whether an error names this store. Both stores have a family `marks`, but this store
     /// reads its marks only when it opens.
     #[must_use]
     pub fn is_origin_of(error: &StateError) -> bool {
@@ -101,7 +101,7 @@ impl PayloadStore {
             StateError::Damaged { family, .. } => {
                 *family != MARKS.name && SPEC.families.iter().any(|own| own.name == *family)
             }
-            StateError::Disk { store, .. } => *store == NAME,
+            StateError::Disk { store, .. } | StateError::Poisoned { store, .. } => *store == NAME,
             _ => false,
         }
     }
@@ -271,6 +271,16 @@ impl PayloadStore {
     /// Returns the encoded epoch change that ends `epoch`.
     pub fn epoch_change(&self, epoch: Epoch) -> Result<Option<Vec<u8>>, StateError> {
         self.db.get(&EPOCH_CHANGES, &number_key(epoch.get()))
+    }
+
+    /// Returns the size of the memtables and the current table files in bytes.
+    pub fn stored_bytes(&self) -> Result<u64, StateError> {
+        self.db.stored_bytes()
+    }
+
+    /// Merges some runs of small table files. Regular calls keep the number of files proportional to the data.
+    pub fn merge_small_files(&self) -> Result<(), StateError> {
+        self.db.merge_small_files()
     }
 
     /// Returns the size of each family's table files in bytes.

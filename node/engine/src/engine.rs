@@ -49,8 +49,6 @@ pub struct EngineParts {
     pub state: StateStore,
     /// The amount of history to keep.
     pub retention: Retention,
-    /// The folder that contains the stores.
-    pub data: std::path::PathBuf,
     /// The function that measures the disk of the stores.
     pub disk: DiskProbe,
     /// The network through which the engine reaches its peers.
@@ -130,7 +128,7 @@ impl Engine {
         parts.state.on_full_disk(shared.disk.wait_for_space());
         shared.payload.on_full_disk(shared.disk.wait_for_space());
         let applier = Applier::new(Arc::clone(&shared), parts.state, epoch, Arc::clone(&handle.bus_feed));
-        let pruner = Pruner::new(Arc::clone(&shared), parts.retention, parts.data, &parts.metrics)
+        let pruner = Pruner::new(Arc::clone(&shared), parts.retention, &parts.metrics)
             .map_err(|error| EngineError::Start(format!("metrics: {error}")))?;
         let mut engine = Self { shared, handle, threads: Vec::new() };
         engine.watch_disk(parts.disk, &parts.metrics)?;

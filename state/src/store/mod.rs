@@ -122,7 +122,7 @@ pub(crate) const SPEC: DbSpec = DbSpec {
     after: Failpoint::StateAfter,
 };
 
-/// The single write handle of the state store.
+/// The single write handle of the state store. Blocks execute on this handle, because it caches their rows.
 pub struct StateStore {
     reader: StateReader,
 }
@@ -135,6 +135,7 @@ pub struct StateReader {
     head: Arc<RwLock<Arc<Head>>>,
     floors: Floors,
     nodes: Arc<cache::NodeCache>,
+    rows: Arc<cache::RowCache>,
 }
 
 impl StateStore {
@@ -205,10 +206,20 @@ impl StateReader {
         check_height(height, self.oldest(), self.head().height)
     }
 
-    /// Returns the bytes used by the memtables, the shared block cache and the tree node cache, in this
-    /// order.
+    /// Returns the bytes used by the memtables, the shared block cache and the caches of tree nodes and rows,
+    /// in this order.
     pub fn memory_usage(&self) -> Result<[u64; 3], StateError> {
-        Ok([self.db.memtable_bytes()?, self.db.cached_bytes(), self.nodes.bytes()])
+        Ok([self.db.memtable_bytes()?, self.db.cached_bytes(), self.nodes.bytes() + self.rows.bytes()])
+    }
+
+    /// Returns the size of the memtables and the current table files in bytes.
+    pub fn stored_bytes(&self) -> Result<u64, StateError> {
+        self.db.stored_bytes()
+    }
+
+    /// Merges some runs of small table files. Regular calls keep the number of files proportional to the data.
+    pub fn merge_small_files(&self) -> Result<(), StateError> {
+        self.db.merge_small_files()
     }
 
     /// Returns the size of each family's table files in bytes.

@@ -254,7 +254,6 @@ impl Cluster {
             },
             record: RecordFile::open(&open("safety"), &owner).unwrap(),
             retention: self.retention,
-            data: home.clone(),
             lost_store: self.is_recovering(index),
             on_recovered: Box::new(move || {
                 lost.store(false, Ordering::Release);

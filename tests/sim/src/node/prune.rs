@@ -6,7 +6,7 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use cybermesh_consensus::Input;
-use cybermesh_consensus::retention::{History, Retention};
+use cybermesh_consensus::retention::{Cut, History, Retention};
 use cybermesh_proto::{Height, TimeUs};
 
 use super::Node;
@@ -34,7 +34,7 @@ impl Node {
             settled: header.anchor_height,
             published: certified,
             now: header.time_us,
-            bytes: 0,
+            cut: Cut::NONE,
             validators: self.process.committees.current().committee.set.n(),
             registry_lag: env.setup.rules.limits.registry_lag,
         };
