@@ -7,7 +7,7 @@
 begin kafka broker
 . scripts/scenario.sh
 all='kafka ingest paused-publisher broker-outage censoring-validator event-flood long-outage byzantine-publisher topic-changes drill
-    gateway-kills kafka-secure wrong-password missing-acls idle retention'
+    missing-records gateway-kills kafka-secure wrong-password missing-acls idle retention'
 
 for one in ${SCENARIOS:-$all}; do
     case $one in
