@@ -92,13 +92,13 @@ impl Bench {
         let ready = [DecodedBatch::new(batch).unwrap()];
         let (chain, parent, header) =
             (&self.test_chain.chain, self.test_chain.parent, self.test_chain.header(self.now_ms));
-        let reader = self.store.reader();
+        let store = &self.store;
         let (done, spent) =
-            measured(|| simulate(reader, chain, &AcceptAll, &parent, &header, &ready).unwrap());
+            measured(|| simulate(store, chain, &AcceptAll, &parent, &header, &ready).unwrap());
         cost.execute += spent;
-        let grow = || tree::next_version(reader, header.height, &parent.state_root, &done.writes).unwrap();
+        let grow = || tree::next_version(store, header.height, &parent.state_root, &done.writes).unwrap();
         cost.tree += measured(grow).1;
-        let applied = apply(reader, chain, &AcceptAll, &parent, &header, &ready).unwrap();
+        let applied = apply(store, chain, &AcceptAll, &parent, &header, &ready).unwrap();
         let commit = Commit {
             applied: &applied,
             header: &header,

@@ -76,8 +76,7 @@ fn commit(
     block: &RecordedBlock,
 ) -> Decision {
     let ready = [DecodedBatch::new(block.batch.clone()).unwrap()];
-    let applied =
-        apply(store.reader(), &test_chain.chain, &AcceptAll, parent, &block.header, &ready).unwrap();
+    let applied = apply(&*store, &test_chain.chain, &AcceptAll, parent, &block.header, &ready).unwrap();
     let batches = [reference(&block.batch)];
     let commit = Commit {
         applied: &applied,
@@ -133,8 +132,7 @@ fn rows_are_proven_at_every_height() {
     let mut keys: Vec<Vec<u8>> = vec![b"never".to_vec()];
     for block in &blocks {
         let ready = [DecodedBatch::new(block.batch.clone()).unwrap()];
-        let applied =
-            apply(store.reader(), &test_chain.chain, &AcceptAll, &parent, &block.header, &ready).unwrap();
+        let applied = apply(&store, &test_chain.chain, &AcceptAll, &parent, &block.header, &ready).unwrap();
         keys.extend(applied.writes.iter().map(|(key, _)| key.clone()).step_by(5));
         parent = Parent::of(&commit(&mut store, &first, &parent, block));
     }

@@ -6,18 +6,23 @@
 use cybermesh_proto::{Digest, Height};
 
 /// Encodes the key of the node at a path.
-pub(super) fn encode(version: u64, nibbles: impl Iterator<Item = u8>) -> Vec<u8> {
-    let mut path = Vec::with_capacity(32);
-    let mut count = 0_u8;
-    for nibble in nibbles {
-        match path.last_mut() {
-            Some(last) if count % 2 == 1 => *last |= nibble,
-            _ => path.push(nibble << 4),
-        }
-        // A path has at most the 64 nibbles of a digest.
-        count = count.saturating_add(1);
+pub(super) fn encode(version: u64, mut nibbles: impl Iterator<Item = u8> + Clone) -> Vec<u8> {
+    // The capacity fits a path of 14 nibbles. Longer paths are rare.
+    let mut name = Vec::with_capacity(16);
+    name.extend_from_slice(&version.to_be_bytes());
+    // A path has at most the 64 nibbles of a digest.
+    name.push(u8::try_from(nibbles.clone().count()).unwrap_or(u8::MAX));
+    while let Some(high) = nibbles.next() {
+        name.push((high << 4) | nibbles.next().unwrap_or(0));
     }
-    [version.to_be_bytes().as_slice(), &[count], &path].concat()
+    name
+}
+
+/// Returns the first 16 bytes of a key as a number, which sorts much faster than the key.
+pub(super) fn prefix(name: &[u8]) -> u128 {
+    let mut prefix = [0; 16];
+    prefix.iter_mut().zip(name).for_each(|(to, from)| *to = *from);
+    u128::from_be_bytes(prefix)
 }
 
 /// Returns the key of a height's root node.
@@ -26,7 +31,7 @@ pub(super) fn root(height: Height) -> Vec<u8> {
 }
 
 /// The nibbles of a hashed key, from the root on.
-pub(super) fn nibbles(key: &Digest) -> impl Iterator<Item = u8> + '_ {
+pub(super) fn nibbles(key: &Digest) -> impl Iterator<Item = u8> + Clone + '_ {
     key.as_bytes().iter().flat_map(|byte| [byte >> 4, byte & 0x0f])
 }
 

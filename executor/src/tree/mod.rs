@@ -75,7 +75,7 @@ pub fn next_version(
     }
     let mut update = put(store, height, root, writes)?;
     update.stale_nodes.push(key::root(below));
-    update.stale_nodes.sort_unstable();
+    update.stale_nodes.sort_by_cached_key(|name| key::prefix(name));
     Ok(update)
 }
 
@@ -132,7 +132,8 @@ fn put(
     let mut update = Updater::new(store, height.get());
     let root = update.update(before, &changes)?;
     let Updater { mut nodes, stale: stale_nodes, .. } = update;
-    nodes.sort_unstable();
+    // A store writes sorted keys faster.
+    nodes.sort_by_cached_key(|(name, _)| key::prefix(name));
     Ok(TreeUpdate { height, root, nodes, key_hashes, stale_nodes })
 }
 

@@ -19,8 +19,9 @@ const EMPTY: u8 = 0;
 const INNER: u8 = 1;
 const LEAF: u8 = 2;
 
-/// The maximum size of a node: 16 children of at most 50 bytes, and 17 other bytes.
-const BYTES_MAX: usize = 16 * 50 + 17;
+/// An inner node takes 33 bytes, and at most 49 more for each child.
+const INNER_BYTES: usize = 33;
+const CHILD_BYTES_MAX: usize = 49;
 
 /// A child of an inner node.
 #[derive(Clone, Copy, Debug)]
@@ -101,7 +102,8 @@ impl Node {
 }
 
 fn encode_inner(children: &Children) -> Vec<u8> {
-    let mut bytes = Vec::with_capacity(BYTES_MAX);
+    let children_bytes = children.iter().flatten().count().saturating_mul(CHILD_BYTES_MAX);
+    let mut bytes = Vec::with_capacity(INNER_BYTES.saturating_add(children_bytes));
     bytes.push(INNER);
     for child in children {
         let Some(child) = child else {

@@ -123,8 +123,7 @@ impl Applier {
     }
 
     fn execute(&self, block: &Block) -> Result<(Applied, bool), String> {
-        let reader = self.store.reader();
-        let newest = reader.newest();
+        let newest = self.store.reader().newest();
         let parent =
             Parent { height: newest.height, decision: newest.decision, state_root: newest.state_root };
         let mut batches = Vec::new();
@@ -137,7 +136,7 @@ impl Applier {
         let limits = &self.shared.chain.limits;
         let is_open = backlog(&self.shared, newest.height).leader_policy() == PayloadPolicy::Any;
         let had_capacity = is_open && bytes + u64::from(limits.batch_bytes) <= u64::from(limits.block_bytes);
-        let applied = apply(reader, &self.shared.chain, &Fast, &parent, &block.header, &batches);
+        let applied = apply(&self.store, &self.shared.chain, &Fast, &parent, &block.header, &batches);
         Ok((applied.map_err(|error| self.failed_read(&error.into()))?, had_capacity))
     }
 

@@ -15,9 +15,10 @@ pub struct Fixed<const N: usize>(pub [u8; N]);
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Blob<const MAX: usize>(Arc<[u8]>);
 
-/// Printable ASCII text of at most `MAX` bytes. ASCII ensures that a name has only one spelling.
+/// Printable ASCII text of at most `MAX` bytes. ASCII ensures that a name has only one spelling. Clones share
+/// the buffer, because the executor clones the rows that it changes.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
-pub struct Text<const MAX: usize>(String);
+pub struct Text<const MAX: usize>(Arc<str>);
 
 impl<const MAX: usize> Blob<MAX> {
     /// Wraps the bytes, or returns `None` if they exceed `MAX`.
@@ -38,7 +39,7 @@ impl<const MAX: usize> Text<MAX> {
     #[must_use]
     pub fn new(text: &str) -> Option<Self> {
         let printable = text.bytes().all(|byte| (0x20..0x7f).contains(&byte));
-        (text.len() <= MAX && printable).then(|| Self(text.to_owned()))
+        (text.len() <= MAX && printable).then(|| Self(text.into()))
     }
 
     /// The text.

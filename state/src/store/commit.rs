@@ -95,8 +95,7 @@ impl StateStore {
         put_node_metadata(&mut batch, commit)?;
         batch.put(&MARKS, keys::HEAD, &validated.next.newest().to_bytes());
         reader.db.write(batch)?;
-        // Only reads of older heights need stale nodes, so the cache drops them.
-        reader.nodes.remove(&applied.tree.stale_nodes);
+        reader.rows.update(applied);
         reader.nodes.insert(applied.tree.nodes.iter().map(|(name, node)| (name.as_slice(), node.as_slice())));
         reader.set_head(validated.next);
         Ok(())

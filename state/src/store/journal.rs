@@ -54,13 +54,13 @@ pub(super) fn put(batch: &mut Batch<'_>, height: Height, items: &[DecidedItem]) 
     let positioned = || (0_u32..).zip(items).map(|(index, item)| (item, ItemPosition { height, index }));
     let redriven = positioned().filter_map(|(item, position)| {
         let event = item.search_keys.as_ref()?.redriven?;
-        Some(key_of(&event, REDRIVEN, position))
+        Some((event, REDRIVEN, position))
     });
     let mut positions: Vec<_> =
-        positioned().map(|(item, position)| identity(item, position)).chain(redriven).collect();
+        positioned().map(|(item, position)| (item.id, tag(item), position)).chain(redriven).collect();
     positions.sort_unstable();
-    for key in positions {
-        batch.put(&EVENTS, &key, &[]);
+    for (id, tag, position) in positions {
+        batch.put(&EVENTS, &key_of(&id, tag, position), &[]);
     }
     let found = || (0_u32..).zip(items).filter_map(|(index, item)| Some((index, item.search_keys.as_ref()?)));
     let cases = found().filter(|(_, found)| !found.correlation.is_empty());
@@ -79,8 +79,8 @@ pub fn is_final(outcome: u16) -> bool {
     Code::from_number(outcome).is_some_and(|code| code.class() == Class::Final)
 }
 
-fn identity(item: &DecidedItem, position: ItemPosition) -> Vec<u8> {
-    key_of(&item.id, if is_final(item.outcome) { FINAL } else { OPEN }, position)
+fn tag(item: &DecidedItem) -> u8 {
+    if is_final(item.outcome) { FINAL } else { OPEN }
 }
 
 fn key_of(id: &ItemId, kind: u8, ItemPosition { height, index }: ItemPosition) -> Vec<u8> {

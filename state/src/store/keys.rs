@@ -43,8 +43,11 @@ pub(crate) fn number(number: u64) -> Vec<u8> {
 pub(crate) const ROW_BYTES: usize = 34;
 
 /// Returns the key in `rows` of the state key with this first byte and hash.
-pub(crate) fn row(space: u8, hash: &Digest) -> Vec<u8> {
-    key(&[&[space], hash.as_bytes()])
+pub(crate) fn row(space: u8, hash: &Digest) -> [u8; ROW_BYTES] {
+    let mut row = [KEY_VERSION; ROW_BYTES];
+    row[1] = space;
+    row[2..].copy_from_slice(hash.as_bytes());
+    row
 }
 
 /// Returns the key in `replaced` of the value that the block at `height` replaced.

@@ -7,7 +7,7 @@ use cybermesh_executor::tree;
 use cybermesh_proto::consensus::{Decision, LogState};
 use cybermesh_proto::{Count, Digest, Height};
 
-use super::cache::NodeCache;
+use super::cache::{NodeCache, RowCache};
 use super::head::{Head, HeadSummary};
 use super::{DECISIONS, ITEMS, Log, MARKS, RUNS, STALE, StateReader, TILES, keys, outbox};
 use crate::db::Db;
@@ -39,6 +39,7 @@ pub(super) fn open(db: Arc<Db>, owner: &Owner, memory: &MemoryBudget) -> Result<
         head: Arc::new(RwLock::new(Arc::new(head.clone()))),
         floors,
         nodes: Arc::new(NodeCache::new(memory.tree_bytes)),
+        rows: Arc::new(RowCache::new(memory.row_bytes)),
     };
     reader.consensus_context()?;
     let decision = reader.check_decision(&newest)?;

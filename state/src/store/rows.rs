@@ -13,7 +13,7 @@ use cybermesh_proto::state_range::StateRange;
 use cybermesh_proto::{Digest, Height};
 
 use super::versions::Version;
-use super::{KEYS, NODES, REPLACED, ROWS, StateReader, keys};
+use super::{KEYS, NODES, REPLACED, ROWS, StateReader, StateStore, keys};
 use crate::db::{Db, RowCursor};
 use crate::error::{StateError, ensure_equal};
 use crate::family::Family;
@@ -96,9 +96,12 @@ impl StateReader {
 impl<'a> Current<'a> {
     /// Returns the height since which a row stands, and its value.
     fn row(&self, key: &[u8]) -> Result<Option<(Height, Vec<u8>)>, StateError> {
-        let name = keys::row(space_of(key), &key_hash(key));
-        self.0.get_with(&ROWS, &name, |bytes| {
-            let Version { height, value, .. } = Version::decode(&ROWS, &name, bytes)?;
+        self.row_named(&keys::row(space_of(key), &key_hash(key)))
+    }
+
+    fn row_named(&self, name: &[u8]) -> Result<Option<(Height, Vec<u8>)>, StateError> {
+        self.0.get_with(&ROWS, name, |bytes| {
+            let Version { height, value, .. } = Version::decode(&ROWS, name, bytes)?;
             Ok((height, value.to_vec()))
         })
     }
@@ -219,6 +222,35 @@ impl View for StateReader {
     }
 }
 
+/// Reads the state after the newest block, through the cache of rows.
+impl View for StateStore {
+    fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, ViewError> {
+        let StateReader { db, rows, .. } = &self.reader;
+        db.check_not_poisoned()?;
+        let hash = key_hash(key);
+        let read = || Ok(Current(db).row_named(&keys::row(space_of(key), &hash))?.map(|(_, value)| value));
+        Ok(rows.get_or_read(hash, read)?)
+    }
+
+    fn first(&self, from: &[u8], below: &[u8]) -> Result<Option<Row>, ViewError> {
+        first_in(&self.reader.db, self, keys::live, from, below)
+    }
+
+    fn scan(&self, space: u8, from: &Digest, to: &Digest) -> Result<Scan<'_>, ViewError> {
+        self.reader.scan(space, from, to)
+    }
+}
+
+impl TreeStore for StateStore {
+    fn node(&self, key: &[u8]) -> Result<Option<Vec<u8>>, ViewError> {
+        self.reader.node(key)
+    }
+
+    fn value(&self, key: &[u8], at: Height) -> Result<Option<Vec<u8>>, ViewError> {
+        self.reader.value(key, at)
+    }
+}
+
 impl View for AtHeight<'_> {
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, ViewError> {
         self.reader.value(key, self.height)
@@ -246,7 +278,7 @@ impl TreeStore for StateReader {
     fn node(&self, key: &[u8]) -> Result<Option<Vec<u8>>, ViewError> {
         self.db.check_not_poisoned()?;
         if let Some(node) = self.nodes.get(key) {
-            return Ok(Some(node.to_vec()));
+            return Ok(Some(node));
         }
         let found = self.db.get(&NODES, &keys::key(&[key]))?;
         self.nodes.insert(found.iter().map(|node| (key, node.as_slice())));
