@@ -7,7 +7,7 @@ use axum::middleware::from_fn_with_state;
 use cybermesh_engine::{EngineHandle, NodeState, Status};
 use cybermesh_state::StateError;
 use thiserror::Error;
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::watch;
 use tokio::time::timeout;
 use tonic::service::Routes;
 use tonic::transport::Server;
@@ -74,7 +74,7 @@ pub async fn serve(
     let (shutdown_tx, shutdown) = watch::channel(false);
     let status = engine.status.clone();
     let reads = Arc::new(ReadPool::new(engine, fatal_error));
-    let snapshots = Arc::new(Semaphore::new(snapshot::STREAMS_MAX));
+    let snapshots = snapshot::Streams::default();
     let service = Service { reads, peers, snapshots, shutdown: shutdown.clone() };
     let service = NodeServer::new(service)
         .max_decoding_message_size(REQUEST_BYTES_MAX)

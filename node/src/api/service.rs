@@ -5,7 +5,7 @@ use std::time::UNIX_EPOCH;
 
 use cybermesh_engine::NodeState;
 use cybermesh_net::{LinkError, LinkState, PeerState};
-use tokio::sync::{Semaphore, mpsc, watch};
+use tokio::sync::{mpsc, watch};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
@@ -20,8 +20,7 @@ const UNREAD_MAX: usize = 1;
 pub(super) struct Service {
     pub(super) reads: Arc<ReadPool>,
     pub(super) peers: PeerList,
-    /// The permits for snapshot streams.
-    pub(super) snapshots: Arc<Semaphore>,
+    pub(super) snapshots: snapshot::Streams,
     /// A flag that becomes true when the server shuts down.
     pub(super) shutdown: watch::Receiver<bool>,
 }
@@ -116,8 +115,9 @@ impl pb::node_server::Node for Service {
     async fn snapshot(&self, request: Request<pb::SnapshotRequest>) -> RpcResult<Self::SnapshotStream> {
         let (answers, stream) = mpsc::channel(UNREAD_MAX);
         let reads = Arc::clone(&self.reads);
-        let permit = snapshot::admit(&self.snapshots)?;
-        let mut unread = account(&request)?.charge(0);
+        let account = account(&request)?;
+        let permit = self.snapshots.admit(account.client)?;
+        let mut unread = account.charge(0);
         tokio::spawn(async move {
             if let Err(status) = snapshot::stream(&reads, permit, &answers, &mut unread).await {
                 // The client may have disconnected.

@@ -3,16 +3,17 @@
 //! The node reads a piece only after the connection has taken the previous piece. A stream pins nothing in the
 //! stores, so it ends with `api.pruned` if its height leaves the window of blocks.
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
+use cybermesh_engine::Submitter;
 use cybermesh_keys::Fast;
 use cybermesh_proto::snapshot::{PartRequest, SnapshotPiece, SnapshotRequest};
 use cybermesh_proto::wire::encode_canonical;
 use cybermesh_proto::{Code, Refusal};
 use cybermesh_state::snapshot::read_piece;
 use cybermesh_verify::HeadVerifier;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tonic::Status;
 
@@ -22,7 +23,7 @@ use super::{pb, status};
 use crate::chain::{CertifiedView, ReadError};
 
 /// A node streams at most 2 snapshots at once. Each stream keeps a core busy, and its head in memory.
-pub(super) const STREAMS_MAX: usize = 2;
+const STREAMS_MAX: usize = 2;
 /// A client that takes no piece for 60 s loses its stream, so that a hung backup frees its permit.
 const STALL_MAX: Duration = Duration::from_secs(60);
 
@@ -34,9 +35,28 @@ enum Position {
     Parts(PartRequest),
 }
 
-/// Takes one of the [`STREAMS_MAX`] permits.
-pub(super) fn admit(streams: &Arc<Semaphore>) -> Result<OwnedSemaphorePermit, Status> {
-    Arc::clone(streams).try_acquire_owned().map_err(|_| full("the node already streams two snapshots"))
+/// The clients that have a stream.
+#[derive(Default)]
+pub(super) struct Streams(Mutex<Vec<Weak<Submitter>>>);
+
+/// A client's right to one stream, which ends when the value is dropped.
+type Permit = Arc<Submitter>;
+
+impl Streams {
+    /// Takes one of the [`STREAMS_MAX`] permits. A client gets only one, so it cannot block the backups of others.
+    pub(super) fn admit(&self, client: Submitter) -> Result<Permit, Status> {
+        let mut open = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        open.retain(|permit| permit.strong_count() > 0);
+        if open.iter().filter_map(Weak::upgrade).any(|holder| *holder == client) {
+            return Err(full("the node already streams a snapshot to this client"));
+        }
+        if open.len() >= STREAMS_MAX {
+            return Err(full("the node already streams two snapshots"));
+        }
+        let permit = Arc::new(client);
+        open.push(Arc::downgrade(&permit));
+        Ok(permit)
+    }
 }
 
 fn full(note: &'static str) -> Status {
@@ -46,7 +66,7 @@ fn full(note: &'static str) -> Status {
 /// Sends all pieces, or ends with the status that the client must receive.
 pub(super) async fn stream(
     reads: &ReadPool,
-    _permit: OwnedSemaphorePermit,
+    _permit: Permit,
     answers: &mpsc::Sender<Result<pb::SnapshotReply, Status>>,
     unread: &mut Charge,
 ) -> Result<(), Status> {

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::fs;
+use std::path::Path;
 use std::time::Duration;
 
 use cybermesh::SetupError;
@@ -9,6 +10,7 @@ use cybermesh::api::pb::SnapshotRequest;
 use cybermesh::api::pb::node_client::NodeClient;
 use cybermesh::home::Home;
 use cybermesh::snapshot::SnapshotFile;
+use cybermesh_fixtures::vectors::hex;
 use cybermesh_proto::Code;
 use cybermesh_proto::wire::encode_canonical;
 use serde_json::Value;
@@ -64,6 +66,25 @@ async fn saved_snapshot_verifies_and_loads_with_the_same_root() {
     let stores = Home::open(&home, &[]).unwrap().stores().unwrap();
     assert_eq!(stores.state.reader().newest().state_root, certified.state_root);
     assert!(stores.lost.is_set() && !stores.found.first_boot, "R15: the node must ask its peers first");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn saved_file_equals_the_frozen_vector_and_loads() {
+    let workspace = Workspace::new();
+    save(&workspace, &node_in_second_epoch()).await;
+    let saved = fs::read(workspace.folder.path().join("backup")).unwrap();
+    let saved: String = saved.chunks(256).map(|line| hex(line) + "\n").collect();
+    let frozen = Path::new(env!("CARGO_MANIFEST_DIR")).join("../proto/vectors/snapshot.hex");
+    if saved != fs::read_to_string(frozen).unwrap() {
+        let changed = Path::new(env!("CARGO_TARGET_TMPDIR")).join("snapshot.hex");
+        fs::write(&changed, saved).unwrap();
+        panic!(
+            "the file has changed, so old backups may not load; after an intended change, copy {} to proto/vectors",
+            changed.display()
+        );
+    }
+    fs::remove_dir_all(workspace.folder.path().join("new/data")).unwrap();
+    assert_eq!(workspace.json(&["snapshot", "load", "backup", "--home", "new"])["height"], 3);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -124,7 +145,7 @@ async fn failed_save_leaves_no_file() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn third_stream_is_refused_until_a_client_leaves() {
+async fn client_gets_one_stream_and_a_third_client_is_refused_until_another_leaves() {
     let mut node = Node::new();
     // The blocks of these heights exceed the buffers of a connection.
     for _ in 0..260 {
@@ -132,14 +153,14 @@ async fn third_stream_is_refused_until_a_client_leaves() {
     }
     let (endpoint, _stop) = serve_grpc(node.engine.clone()).await;
     let address = Channel::from_shared(format!("http://{}", endpoint.grpc)).unwrap();
-    let mut stalled = NodeClient::new(address.initial_stream_window_size(0).connect().await.unwrap());
-    let first = stalled.snapshot(SnapshotRequest {}).await.unwrap();
-    let _second = stalled.snapshot(SnapshotRequest {}).await.unwrap();
-    assert_eq!(
-        stalled.snapshot(SnapshotRequest {}).await.unwrap_err().code(),
-        tonic::Code::ResourceExhausted
-    );
+    let address = address.initial_stream_window_size(0);
+    let [mut greedy, mut other, mut third] = [(); 3].map(|()| NodeClient::new(address.connect_lazy()));
+    let full = tonic::Code::ResourceExhausted;
+    let first = greedy.snapshot(SnapshotRequest {}).await.unwrap();
+    assert_eq!(greedy.snapshot(SnapshotRequest {}).await.unwrap_err().code(), full);
+    let _second = other.snapshot(SnapshotRequest {}).await.unwrap();
+    assert_eq!(third.snapshot(SnapshotRequest {}).await.unwrap_err().code(), full);
     drop(first);
-    let admitted = async { while stalled.snapshot(SnapshotRequest {}).await.is_err() {} };
+    let admitted = async { while third.snapshot(SnapshotRequest {}).await.is_err() {} };
     tokio::time::timeout(Duration::from_secs(50), admitted).await.unwrap();
 }
