@@ -297,13 +297,15 @@ impl Core {
     }
 
     /// Asks the sender of a response for the blocks that are still missing above it.
-    fn request_rest(&mut self, from: Peer, above: Height) {
+    fn request_rest(&mut self, from: Peer, reached: Height) {
+        // The last block is requested again. The tree has not seen its QC, and drops it when a view begins.
+        let above = Height::new(reached.get().saturating_sub(1)).max(self.tree.root().height);
         if self.download_tip().is_none() {
-            let rest = self.fetch.wanted.iter().filter(|(_, want)| want.height > above);
+            let rest = self.fetch.wanted.iter().filter(|(_, want)| want.height > reached);
             if let Some((tip, _)) = rest.max_by_key(|(_, want)| want.height) {
                 self.request_near(*tip, Some(from), above);
             }
-        } else if self.fetch.download.take_if(|open| above >= open.until).is_some() {
+        } else if self.fetch.download.take_if(|open| reached >= open.until).is_some() {
             self.fetch.source = Some(from);
             self.request_download(Some(from), above);
         }
