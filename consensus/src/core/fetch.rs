@@ -177,15 +177,18 @@ impl Core {
         self.insert_orphans();
         if self.download_tip().is_none() {
             self.fetch.download = None;
-            self.fetch.source = None;
+            // While execution lags, the download may have to resume.
+            if self.decided.is_empty() {
+                self.fetch.source = None;
+            }
         } else if self.fetch.download.is_none() {
             self.request_download(self.fetch.source, self.tree.root().height);
         }
     }
 
     fn insert_orphans(&mut self) {
-        while let Some((block, from)) =
-            self.fetch.wanted.values_mut().find_map(|want| {
+        while self.has_execution_capacity(RESPONSE_BLOCKS_MAX)
+            && let Some((block, from)) = self.fetch.wanted.values_mut().find_map(|want| {
                 want.orphan.take_if(|(block, _)| self.tree.info(block.header.parent).is_some())
             })
         {
