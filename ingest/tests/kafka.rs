@@ -127,7 +127,7 @@ fn alternating_publishers_write_each_record_once_in_order() {
         for (index, relay) in relays.iter_mut().enumerate() {
             // In every third term, the previous publisher has not yet learned that its term is over.
             let ours = number / 2 % 2 == index as u64 || number % 6 == 5;
-            let term = Term { number: number / 2 + 1, ours, certified_ms: chain.now_ms };
+            let term = Term { number: number / 2 + 1, ours, stall_ms: 10_000, certified_ms: chain.now_ms };
             let anomaly = relay.poll(chain.now_ms + number, term, &seen, &AcceptAll).unwrap();
             assert!(anomaly.is_empty(), "{anomaly:?}");
         }

@@ -62,7 +62,7 @@ impl OutboxReader for LateRecord {
 /// Starts a publisher whose scan finds `end` as the last sequence number.
 fn start_publisher(chain: &dyn OutboxReader, end: u64) -> (Publisher, Option<Effect>) {
     let mut publisher = Publisher::default();
-    let term = Input::Term(Term { number: 1, ours: true, certified_ms: 0 });
+    let term = Input::Term(Term { number: 1, ours: true, stall_ms: 10_000, certified_ms: 0 });
     assert_eq!(publisher.step(0, term, chain).unwrap(), Some(Effect::Fence));
     assert_eq!(publisher.step(0, Input::FenceAcquired, chain).unwrap(), Some(Effect::Scan));
     let ends = BTreeMap::from([(PARTITION, end)]);
@@ -77,7 +77,7 @@ fn publisher_with_complete_topics_reads_no_old_heights() {
     assert_eq!((effect, chain.read.borrow().len()), (None, 0));
 
     chain.newest = 1002;
-    let term = Input::Term(Term { number: 1, ours: true, certified_ms: 0 });
+    let term = Input::Term(Term { number: 1, ours: true, stall_ms: 10_000, certified_ms: 0 });
     let Some(Effect::Publish { records, .. }) = publisher.step(0, term, &chain).unwrap() else {
         unreachable!("two records are new")
     };
@@ -111,7 +111,7 @@ fn publisher_that_lacks_an_unpublished_record_rests_until_its_next_term() {
     let (mut publisher, effect) = start_publisher(&chain, 898);
     assert_eq!(effect, Some(Effect::Release));
 
-    let term = |number| Input::Term(Term { number, ours: true, certified_ms: 1000 });
+    let term = |number| Input::Term(Term { number, ours: true, stall_ms: 10_000, certified_ms: 1000 });
     assert_eq!(publisher.step(1000, term(1), &chain).unwrap(), None);
     assert_eq!(publisher.step(1000, term(5), &chain).unwrap(), Some(Effect::Fence));
     assert_eq!(publisher.step(1000, Input::FenceAcquired, &chain).unwrap(), Some(Effect::Scan));
@@ -124,7 +124,7 @@ fn publisher_continues_after_a_pruned_record() {
     let mut chain = LongChain { first: 900, newest: 899, read: RefCell::default() };
     let (mut publisher, _) = start_publisher(&chain, 899);
     chain.newest = 900;
-    let term = Input::Term(Term { number: 1, ours: true, certified_ms: 0 });
+    let term = Input::Term(Term { number: 1, ours: true, stall_ms: 10_000, certified_ms: 0 });
     assert!(matches!(publisher.step(0, term, &chain).unwrap(), Some(Effect::Publish { .. })));
 }
 
@@ -135,4 +135,13 @@ fn record_that_several_heights_offer_is_published_once() {
         unreachable!("two heights are new")
     };
     assert_eq!(records.iter().map(|one| one.seq).collect::<Vec<_>>(), [1, 900, 901]);
+}
+
+#[test]
+fn late_certificates_delay_the_publisher_only_until_terms_have_stalled() {
+    let chain = LongChain { first: 1, newest: 1, read: RefCell::default() };
+    let mut publisher = Publisher::default();
+    let term = |number, stall_ms| Input::Term(Term { number, ours: true, certified_ms: 0, stall_ms });
+    assert_eq!(publisher.step(8000, term(1, 10_000), &chain).unwrap(), None);
+    assert_eq!(publisher.step(8000, term(2, 20_000), &chain).unwrap(), Some(Effect::Fence));
 }

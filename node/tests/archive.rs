@@ -288,6 +288,16 @@ fn accepted_gap_ends_at_the_lowest_record_that_the_brokers_have() {
 }
 
 #[test]
+fn replay_of_a_deleted_record_does_not_widen_an_accepted_gap() {
+    let bus = Bus::new(6, 0);
+    let archive = Archive::new(&bus);
+    archive.publish(&[&bus.published[12..20], &bus.published[4..8], &bus.published[20..]].concat());
+    let saved = archive.save(&["--accept-gaps"]);
+    assert_eq!((saved["records"].as_u64(), saved["missing"].as_u64()), (Some(16), Some(8)));
+    assert_eq!(archive.verify(&[]).1["records"], 16);
+}
+
+#[test]
 fn interrupted_save_neither_loses_nor_repeats_records() {
     let bus = Bus::new(3, 0);
     let archive = Archive::new(&bus);

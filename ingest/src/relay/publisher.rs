@@ -27,7 +27,8 @@ const TRANSACTION_BYTES: usize = 4 * 1024 * 1024;
 /// The maximum number of heights in the first transaction; the limit doubles with each transaction. Loading a
 /// large backlog at once could take so long that every publisher loses its term before it writes.
 const INITIAL_HEIGHTS: usize = 16;
-/// The greatest age of the newest certified block at which a node still trusts that it holds the term.
+/// The greatest age of the newest certified block at which a node still trusts that it holds the term. The
+/// limit grows with [`Term::stall_ms`], because an overloaded chain certifies every block later than this.
 const FRESH_MS: u64 = 5000;
 /// The number of fencings without a successful write that one term tolerates. An honest former publisher
 /// fences at most once when it resumes from a pause.
@@ -45,6 +46,8 @@ pub struct Term {
     pub ours: bool,
     /// The time of the newest certified block, in ms.
     pub certified_ms: u64,
+    /// The time without progress that ends the term, in ms. The time doubles after each term without progress.
+    pub stall_ms: u64,
 }
 
 /// The reason why a write failed or has an unknown result.
@@ -222,7 +225,7 @@ impl Publisher {
             _ => false,
         };
         // A node with stale state would fence the publisher of a newer term.
-        let fresh = now_ms.saturating_sub(term.certified_ms) <= FRESH_MS;
+        let fresh = now_ms.saturating_sub(term.certified_ms) <= FRESH_MS.max(term.stall_ms / 2);
         if due && fresh {
             if self.fenced > FENCED_MAX || planted(Fault::ScanBeforeFence) {
                 return Ok(Some(self.start_scan()));

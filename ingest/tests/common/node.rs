@@ -163,7 +163,7 @@ impl Node {
     pub fn on_term(&mut self, chain: &Chain) {
         let Some((term, _, certified_ms)) = chain.states.get(&self.seen) else { return };
         let ours = u16::from(term.holder) == self.index;
-        let term = Term { number: term.term, ours, certified_ms: *certified_ms };
+        let term = Term { number: term.term, ours, stall_ms: 10_000, certified_ms: *certified_ms };
         self.step(chain, chain.now_ms, Input::Term(term));
     }
 

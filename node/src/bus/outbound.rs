@@ -123,15 +123,14 @@ fn skip_lost(bus: &Bus, chain: &Chain, follower: &mut Follower) -> Result<(), Re
     if height == Height::ZERO {
         return Ok(());
     }
-    let view = CertifiedView::now(&bus.engine);
-    if !(view.engine.state.oldest()..=view.certified.height).contains(&height) {
-        let problem =
-            "this node has no certified state at kafka.skip_to_height; correct or remove the setting";
+    // The node gives up only records that it lacks, so a wrong or forgotten setting loses none.
+    if height != bus.engine.state.oldest() {
+        let problem = "kafka.skip_to_height is not this node's oldest height; correct or remove the setting";
         tracing::warn!(event = "skip_ignored", height = height.get(), problem);
         return Ok(());
     }
     // Epoch 0 leaves the epoch changes unskipped.
-    let heads = heads(chain, &view.engine.state.at(height)?, Epoch::ZERO)?;
+    let heads = heads(chain, &bus.engine.state.at(height)?, Epoch::ZERO)?;
     let records = count_unpublished(&heads, &follower.last_seqs());
     tracing::warn!(event = "records_skipped", height = height.get(), records);
     bus.topics.partitions().for_each(|one| follower.on_confirmed(one, one.head(&heads)));
@@ -242,5 +241,5 @@ fn read_term(view: &CertifiedView, membership: &Membership) -> Result<Term, Read
         return Ok(Term { certified_ms, ..Term::default() });
     };
     let ours = row.epoch == membership.committee.epoch && membership.own_index() == Some(row.holder);
-    Ok(Term { number: row.term, ours, certified_ms })
+    Ok(Term { number: row.term, ours, certified_ms, stall_ms: row.stall_ms })
 }

@@ -35,7 +35,7 @@ const UNFINISHED_FILE: &str = ".unfinished";
 const CURSORS_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// A gap counts as final after 100,000 later numbers. By default, a chain has no more unconfirmed records that
 /// a publisher could write too early.
-const EARLY_RECORDS_MAX: u64 = 100_000;
+const EARLY_RECORDS_MAX: usize = 100_000;
 
 #[derive(Args)]
 pub(in crate::cli) struct Save {
@@ -53,16 +53,16 @@ pub(in crate::cli) struct Save {
     nodes: NodeArgs,
 }
 
-/// The position of a record in its partition.
-#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+/// The end of the archive in one partition.
+#[derive(Clone, Copy, Default, Serialize, Deserialize)]
 struct Cursor {
-    /// The number of the record.
+    /// The number of the last saved record.
     seq: u64,
-    /// The offset of the record.
+    /// The offset at which the next scan begins.
     offset: u64,
 }
 
-/// The last saved records, by `topic/partition`.
+/// The cursors by `topic/partition`.
 type Cursors = BTreeMap<String, Cursor>;
 
 pub(super) fn save(arguments: &Save) -> Result<Answer, Failure> {
@@ -196,65 +196,61 @@ impl Saver<'_> {
         mut until: u64,
         segment: &mut Segment,
     ) -> Result<Option<CheckedRecord>, Failure> {
-        // Each run verifies all epoch changes, because each depends on the previous one.
-        let is_epochs = partition == self.verifier.topics().epochs();
-        let mut offset = if is_epochs { 0 } else { self.cursor(partition).offset };
+        let is_commits = partition == self.verifier.topics().commits();
         let mut last = None;
         while self.cursor(partition).seq < until {
-            let Some(behind_gap) = self.copy_to_gap(partition, offset, until, segment, &mut last)? else {
+            let early = self.copy_in_sequence(partition, until, segment, &mut last)?;
+            // A replayed record can follow records with higher numbers, so the next scan returns to those.
+            let cursor = self.cursor(partition);
+            cursor.offset = early.values().copied().fold(cursor.offset, u64::min);
+            let Some(&lowest) = early.keys().next() else { break };
+            // Only a commits record may extend the segment, which must end with one however long the gap is.
+            if cursor.seq >= until || (lowest > until && !is_commits) {
                 break;
-            };
-            self.require(partition, behind_gap.seq.saturating_sub(1))?;
-            // The segment ends with a commits record, however long the gap is.
-            until = until.max(behind_gap.seq);
-            offset = behind_gap.offset;
+            }
+            self.require(partition, lowest.saturating_sub(1))?;
+            until = until.max(lowest);
         }
         Ok(last)
     }
 
-    /// Copies the records that are next in sequence, and returns the lowest record behind a gap. A Byzantine
-    /// publisher may write a record too early, so a gap counts only if the later records do not fill it.
-    fn copy_to_gap(
+    /// Copies the records that are next in sequence. Returns the offsets of the other proven and unsaved records,
+    /// by number. A Byzantine publisher may write a record too early, so the scan goes on behind a gap.
+    fn copy_in_sequence(
         &mut self,
         partition: Partition,
-        offset: u64,
         until: u64,
         segment: &mut Segment,
         last: &mut Option<CheckedRecord>,
-    ) -> Result<Option<Cursor>, Failure> {
-        let topics = self.verifier.topics().clone();
-        let topic = topics.name(partition.topic);
-        self.scan.seek(TopicPartition { topic: topic.to_owned(), partition: partition.number }, offset)?;
-        let mut behind_gap: Option<Cursor> = None;
+    ) -> Result<BTreeMap<u64, u64>, Failure> {
+        let topic = self.verifier.topics().name(partition.topic).to_owned();
+        // Each run verifies all epoch changes, because each depends on the previous one.
+        let is_epochs = partition == self.verifier.topics().epochs();
+        let from = if is_epochs { 0 } else { self.cursor(partition).offset };
+        self.scan.seek(TopicPartition { topic: topic.clone(), partition: partition.number }, from)?;
+        let mut early = BTreeMap::new();
         while self.cursor(partition).seq < until
+            && early.len() <= EARLY_RECORDS_MAX
             && let Some(record) = self.scan.next_record()?
         {
             let value = record.value.unwrap_or_default();
             let Some(read) = self.verifier.check(partition, record.offset, value, &Fast) else { continue };
-            let position = Cursor { seq: read.seq, offset: read.offset };
             match read.status {
                 RecordStatus::Next if read.seq > self.cursor(partition).seq => {
-                    segment.append(topic, &read)?;
-                    *self.cursor(partition) = position;
+                    segment.append(&topic, &read)?;
+                    early.remove(&read.seq);
+                    *self.cursor(partition) = Cursor { seq: read.seq, offset: read.offset };
                     *last = Some(read);
-                    behind_gap = None;
                 }
                 // An epoch change behind a gap is not proven.
-                RecordStatus::Gap { .. } if partition != topics.epochs() => {
-                    let lowest = behind_gap.get_or_insert(position);
-                    *lowest = position.min(*lowest);
-                    if read.seq.abs_diff(lowest.seq) > EARLY_RECORDS_MAX {
-                        break;
-                    }
+                RecordStatus::Gap { .. } if !is_epochs => {
+                    early.entry(read.seq).or_insert(read.offset);
                 }
-                RecordStatus::Refused(_) if behind_gap.is_none() => {
-                    self.refused = self.refused.saturating_add(1)
-                }
+                RecordStatus::Refused(_) if early.is_empty() => self.refused = self.refused.saturating_add(1),
                 _ => {}
             }
         }
-        // Any other record above `until` belongs to the segment of its own commits record.
-        Ok(behind_gap.filter(|lowest| partition == topics.commits() || lowest.seq <= until))
+        Ok(early)
     }
 
     /// Fails unless a partition is saved up to the number `seq`, or the user accepts the gap.

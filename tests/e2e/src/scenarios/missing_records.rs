@@ -62,6 +62,7 @@ async fn replace_all(cluster: &mut TestCluster) -> Result<String, TestError> {
         async |cluster: &TestCluster| largest(cluster, MISSING_RECORDS).await.is_ok_and(|count| count > 0);
     cluster.until("a successor reports missing records", is_reported).await?;
 
+    // The snapshot of each successor has the height of the epoch change.
     let height = largest(cluster, r#"cybermesh_storage_oldest_height{window="blocks"}"#).await?;
     cluster.kill_all()?;
     edit_settings(cluster, "[kafka]\n", &format!("[kafka]\nskip_to_height = {height}\n"))?;
