@@ -263,14 +263,16 @@ impl Join {
     fn choose(&mut self, deadline: Option<u64>) -> Option<Effect> {
         let heads = self.sources.values().map(|source| &source.head);
         let complete: Vec<_> = heads.filter(|head| head.wanted().is_none()).collect();
-        let liars = complete.iter().map(|head| head.committee().set.f()).max()?;
+        let peers = self.config.peers.max(self.sources.len());
+        // Liars can offer the heads of an earlier and smaller set, so f is at least a third of the peers.
+        let liars = complete.iter().map(|head| head.committee().set.f()).max()?.max(peers / 3);
         let wait = if complete.len() > liars { GRACE } else { PATIENCE };
         // Each epoch change costs a round trip, so a long past gives the other peers more time.
         let ended = self.ended_epochs();
         let deadline = deadline.unwrap_or(u64::MAX).min(self.now + wait + ended as u64);
         self.phase = Phase::Heads { deadline: Some(deadline) };
         let is_due = self.now >= deadline;
-        if !is_due && complete.len() < self.config.peers.max(self.sources.len()) {
+        if !is_due && complete.len() < peers {
             return None;
         }
         let current = complete.into_iter().filter(|head| head.epoch_changes().len() == ended);

@@ -229,6 +229,14 @@ fn fast_peer_with_an_old_head_loses_to_a_peer_whose_first_three_answers_were_los
 }
 
 #[test]
+fn liars_cannot_shorten_the_wait_with_the_heads_of_a_smaller_set() {
+    let (old, current) = (past("."), past("..a."));
+    let mut peers = vec![honest(&old), honest(&old)];
+    peers.extend((0..4).map(|_| silent_until(40, &current)));
+    join(&peers).expect_finished(&[4]);
+}
+
+#[test]
 fn f_plus_one_heads_shorten_the_wait_for_a_dead_peer() {
     let past = past("..");
     let run = join(&[honest(&past), honest(&past), silent_until(TICKS_MAX, &past)]).expect_finished(&[2]);
