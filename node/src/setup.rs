@@ -33,7 +33,8 @@ impl SetupError {
             }
             _ => format!("{} cannot be used", path.display()),
         };
-        Self::new(Code::ConfigHome, what, error.to_string())
+        let is_full = error.kind() == std::io::ErrorKind::StorageFull;
+        Self::new(if is_full { Code::NodeDiskFull } else { Code::ConfigHome }, what, error.to_string())
     }
 
     /// Creates the error for an unusable key file.

@@ -18,6 +18,8 @@ const PREFIX: &str = "CYBERMESH_";
 const ALIASES: &[(&str, &str)] = &[("QUORUM_SIZE", "chain.quorum"), ("LOG_LEVEL", "log.level")];
 /// The file may have 1 MiB, ten times more than hundreds of peers need.
 const FILE_BYTES_MAX: u64 = 1024 * 1024;
+/// The size limit must hold 16 write buffers, so that the five buffers of running compactions fit into its margin.
+const BUFFERS_PER_LIMIT_MIN: u64 = 16;
 
 impl Config {
     /// Loads the configuration from a file, the environment of the process, and `flags`.
@@ -34,7 +36,18 @@ impl Config {
         });
         let config = Self::layered(&text, variables, flags)?;
         config.check_idle_pause()?;
+        config.check_size_limit()?;
         Ok(config)
+    }
+
+    /// The size limit counts the write buffers, which no pruning shrinks. Large buffers would erase the history.
+    fn check_size_limit(&self) -> Result<(), SetupError> {
+        let needed_mib = BUFFERS_PER_LIMIT_MIN * self.storage.buffer_mib.get();
+        if self.storage.max_gib.is_none_or(|gib| gib.get() * 1024 >= needed_mib) {
+            return Ok(());
+        }
+        let note = format!("raise it to {BUFFERS_PER_LIMIT_MIN} write buffers, or lower storage.buffer_mib");
+        Err(SetupError::new(Code::ConfigField, "storage.max_gib leaves too little space for history", note))
     }
 
     /// An idle leader has to propose before its view times out, or an idle cluster decides no block.
@@ -197,4 +210,18 @@ pub(crate) fn file_text(settings: &[(String, String)]) -> Result<String, SetupEr
 
 fn without_section(name: &str) -> &str {
     name.split_once('.').map_or(name, |(_, key)| key)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn size_limit_below_sixteen_write_buffers_is_refused() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        for (buffer_mib, refused) in [(64, None), (65, Some(Code::ConfigField))] {
+            std::fs::write(&file, format!("[storage]\nmax_gib = 1\nbuffer_mib = {buffer_mib}\n")).unwrap();
+            assert_eq!(Config::load(file.path(), &[]).err().map(|error| error.refusal.code), refused);
+        }
+    }
 }

@@ -115,3 +115,16 @@ impl From<SetupError> for Unusable {
         Self { error, remedy: None }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn marker_that_finds_no_space_makes_the_start_wait() {
+        for (kind, waits) in [(io::ErrorKind::StorageFull, true), (io::ErrorKind::PermissionDenied, false)] {
+            let unusable = Unusable::from(SetupError::file(Path::new("marker"), &kind.into()));
+            assert_eq!(unusable.lacks_space(), waits);
+        }
+    }
+}
