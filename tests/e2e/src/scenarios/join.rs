@@ -144,7 +144,7 @@ async fn save_and_load(cluster: &mut TestCluster) -> Result<String, TestError> {
 
 /// Runs `cybermesh snapshot`, and returns the height and the state root that it prints.
 async fn snapshot(cluster: &TestCluster, arguments: &[&str]) -> Result<(u64, String), TestError> {
-    let output = run_cli(cluster, &[&["--output", "json", "snapshot"], arguments].concat()).await?;
+    let output = run_cli(cluster, &[&["snapshot", "--output", "json"], arguments].concat()).await?;
     // Lines of progress follow the JSON object.
     let answer = serde_json::Deserializer::from_str(&output).into_iter::<Value>().next().and_then(Result::ok);
     let fields = |answer: Value| {
