@@ -1,13 +1,14 @@
 //! Compares commits with and without pruning, and the sizes of the stores that result.
 //!
 //! Two nodes commit the same blocks in alternating turns. One node keeps everything. The other node keeps a
-//! tenth of the run, and prunes after each commit as the `apply` thread does. The run fails if its commits take
-//! more than 1.5 times as long.
+//! tenth of the run, and prunes after each commit as the `apply` thread does, while a second thread frees the
+//! space. The run fails if its commits take more than 1.5 times as long.
 //!
 //! `EVENTS=1000000 cargo bench -p cybermesh-state --bench pruning` prints the tables.
 #![allow(clippy::unwrap_used, clippy::print_stdout, missing_docs, reason = "a bench prints its table")]
 
 use std::fs;
+use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
 use cybermesh_proto::{ChainId, Digest, Height};
@@ -33,7 +34,7 @@ const RATIO_MAX: f64 = 1.5;
 
 struct Node {
     state: StateStore,
-    payload: PayloadStore,
+    payload: Arc<PayloadStore>,
     directory: TempDir,
     committing: Duration,
     pruning: Duration,
@@ -49,7 +50,7 @@ impl Node {
         PayloadStore::create(&payload, &OWNER, &memory).unwrap();
         Self {
             state: StateStore::open(&state, &OWNER, &memory, &[]).unwrap(),
-            payload: PayloadStore::open(&payload, &OWNER, &memory).unwrap(),
+            payload: Arc::new(PayloadStore::open(&payload, &OWNER, &memory).unwrap()),
             directory,
             committing: Duration::ZERO,
             pruning: Duration::ZERO,
@@ -58,6 +59,14 @@ impl Node {
 
     /// Commits `blocks` blocks, and prunes towards `floor` meanwhile.
     fn turn(&mut self, shape: &BlockShape, blocks: u64, floor: Height) {
+        let (pruned, steps) = mpsc::sync_channel(usize::try_from(blocks).unwrap());
+        let reader = self.state.reader().clone();
+        let payload = Arc::clone(&self.payload);
+        let reclaimer = std::thread::spawn(move || {
+            for () in steps {
+                while reader.reclaim(&payload, 0).unwrap() {}
+            }
+        });
         let mut is_pruning = floor > Height::ZERO;
         for _ in 0..blocks {
             let block = fixtures::next_block(self.state.reader(), &OWNER, shape).unwrap();
@@ -71,9 +80,11 @@ impl Node {
                 let begin = Instant::now();
                 is_pruning = self.state.prune_step(&Horizon { state: floor, journal: floor }).unwrap();
                 self.pruning += begin.elapsed();
-                while self.state.reader().reclaim(&self.payload, 0).unwrap() {}
+                pruned.send(()).unwrap();
             }
         }
+        drop(pruned);
+        reclaimer.join().unwrap();
         assert!(!is_pruning, "pruning does not keep up with the commits");
     }
 

@@ -126,7 +126,7 @@ impl Recovery<'_> {
         }
         Err(EngineError::Start(format!(
             "the payload store is an older copy: it lacks the applied height {height}; move the state store \
-             away, and the node fetches everything again"
+             away, and the node fetches the state again"
         )))
     }
 
