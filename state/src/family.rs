@@ -30,6 +30,9 @@ const MEMTABLE_BLOOM_SHARE: f64 = 0.005;
 /// lookup.
 const CACHE_SHARD_BITS: i32 = 2;
 
+/// A family has up to 4 memtables. A full log and a full buffer often seal two in a row, and RocksDB stops all
+/// writes when every memtable of a family is sealed.
+const MEMTABLES_MAX: i32 = 4;
 /// A memtable allocates 64 KiB at a time.
 const ARENA_BLOCK_BYTES: usize = 64 * 1024;
 
@@ -173,6 +176,7 @@ pub(crate) fn options(family: &Family, memory: &MemoryBudget) -> Options {
     }
     options.set_block_based_table_factory(&table);
     options.set_write_buffer_size(memory.buffer_bytes);
+    options.set_max_write_buffer_number(MEMTABLES_MAX);
     // Each family allocates an arena block for its first row. Sixteen blocks of the default size would fill
     // the write buffer.
     options.set_arena_block_size(ARENA_BLOCK_BYTES);
