@@ -5,11 +5,13 @@
 //! and agree. With Kafka, the saved topics verify after all validators were replaced twice, and still prove the
 //! pruned event.
 
+use std::fs;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use cybermesh_proto::consensus::ItemKind;
 use tokio::io::AsyncReadExt as _;
-use tokio::process::Command;
 use tokio::time::interval;
 
 use crate::error::ensure;
@@ -23,8 +25,8 @@ const RATIO_MAX: f64 = 1.2;
 const FILLED_MIN: f64 = 0.6;
 /// The share of the rate that the cluster must reach. The newest events have no outcome yet.
 const RATE_SHARE_MIN: f64 = 0.95;
-/// The sampling interval.
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The sampling interval is shorter than a compaction, so that the samples contain its peak.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The step by which a run with a size limit is extended.
 const EXTENSION: Duration = Duration::from_secs(60);
 /// The events in flight for each session, enough to keep the rate during a view change.
@@ -104,7 +106,7 @@ async fn scenario(cluster: &mut TestCluster, options: Options) -> Result<Report,
     })?;
     // A slow cluster reaches its size limit later, so the load goes on until then.
     while options.max_gib.is_some() && oldest_height(cluster).await? <= first_height {
-        sizes.iter().try_for_each(|peaks| check_sizes(peaks, options.max_gib).map(drop))?;
+        sizes.iter().try_for_each(|node| check_sizes(node, options.max_gib).map(drop))?;
         load.await_events(cluster, 1).await?;
         sizes = watch(cluster, EXTENSION).await?;
     }
@@ -114,9 +116,9 @@ async fn scenario(cluster: &mut TestCluster, options: Options) -> Result<Report,
         format!("a node keeps the heights {oldest} to {height}; the run needs at least 15 heights per second")
     })?;
     let mut report = vec![("events per second", format!("{rate:.1}"))];
-    for peaks in sizes {
-        report.push(("data folder", check_sizes(&peaks, options.max_gib)?));
-        let [.., last] = peaks;
+    for node in sizes {
+        report.push(("data folder", check_sizes(&node, options.max_gib)?));
+        let last = peak(&node[9..]);
         ensure(last >= FILLED_MIN * 1024.0 * f64::from(options.max_gib.unwrap_or(0)), || {
             format!("the size limit left only {last:.0} MiB in a data folder")
         })?;
@@ -150,41 +152,67 @@ async fn oldest_height(cluster: &TestCluster) -> Result<u64, TestError> {
     Ok(oldest)
 }
 
-/// Returns for each node the largest size of its data folder in each tenth of `time`, in MiB.
-async fn watch(cluster: &mut TestCluster, time: Duration) -> Result<Vec<[f64; 10]>, TestError> {
+/// The measured sizes of one data folder in each tenth of a run, in MiB.
+type Sizes = [Vec<f64>; 10];
+
+fn peak(tenths: &[Vec<f64>]) -> f64 {
+    tenths.concat().into_iter().fold(0.0, f64::max)
+}
+
+fn mean(tenths: &[Vec<f64>]) -> f64 {
+    let samples = tenths.concat();
+    samples.iter().sum::<f64>() / samples.len() as f64
+}
+
+/// Measures the data folder of each node during `time`.
+async fn watch(cluster: &mut TestCluster, time: Duration) -> Result<Vec<Sizes>, TestError> {
     let started = Instant::now();
     let mut ticks = interval(POLL_INTERVAL);
-    let mut peaks = vec![[0.0_f64; 10]; cluster.n()];
+    let mut nodes = vec![Sizes::default(); cluster.n()];
     for tenth in 0..10_u8 {
+        let index = usize::from(tenth);
         while started.elapsed() < time * u32::from(tenth + 1) / 10 {
             ticks.tick().await;
             cluster.check_alive()?;
-            for (node, peaks) in cluster.local.nodes.iter().zip(&mut peaks) {
-                // `du` fails if a file vanishes during its walk, but still prints the sum.
-                let output = Command::new("du").arg("-sB1").arg(node.home.join("data")).output().await?;
-                let output = String::from_utf8_lossy(&output.stdout);
-                let bytes = output.split_whitespace().next().unwrap_or_default().parse::<f64>();
-                if let Some(peak) = peaks.get_mut(usize::from(tenth)) {
-                    *peak = peak.max(bytes.map_err(std::io::Error::other)? / MIB);
+            for (node, sizes) in cluster.local.nodes.iter().zip(&mut nodes) {
+                if let Some(samples) = sizes.get_mut(index) {
+                    samples.push(disk_usage(&node.home.join("data")) as f64 / MIB);
                 }
             }
         }
-        let sizes: Vec<_> = peaks.iter().filter_map(|peaks| peaks.get(usize::from(tenth))).collect();
+        let latest = nodes.iter().filter_map(|sizes| sizes.get(index..=index));
+        let (means, peaks): (Vec<_>, Vec<_>) = latest.map(|tenth| (mean(tenth), peak(tenth))).unzip();
         let height = certified(cluster).await;
-        println!("{} s, height {height}: peaks of {sizes:.0?} MiB", started.elapsed().as_secs());
+        println!(
+            "{} s, height {height}: means {means:.0?}, peaks {peaks:.0?} MiB",
+            started.elapsed().as_secs()
+        );
     }
-    Ok(peaks)
+    Ok(nodes)
 }
 
-/// Compares the peak with the limit or, without a limit, the tenths 8 to 10 with the tenths 3 to 5.
-fn check_sizes(peaks: &[f64; 10], max_gib: Option<u32>) -> Result<String, TestError> {
-    let largest = |peaks: &[f64]| peaks.iter().copied().fold(0.0, f64::max);
-    let ratio = match max_gib {
-        Some(gib) => largest(peaks) / (1024.0 * f64::from(gib)),
-        None => largest(&peaks[7..]) / largest(&peaks[2..5]),
+/// Returns the disk space of a file or folder in bytes. Files vanish during the walk, and then count as 0.
+fn disk_usage(path: &Path) -> u64 {
+    match fs::read_dir(path) {
+        Ok(entries) => entries.flatten().map(|entry| disk_usage(&entry.path())).sum(),
+        Err(_) => fs::metadata(path).map_or(0, |file| file.blocks() * 512),
+    }
+}
+
+/// Compares the peak with the limit or, without a limit, the mean of the tenths 8 to 10 with that of the tenths
+/// 3 to 5. Peaks say little about growth, because they depend on which compactions happen to coincide.
+fn check_sizes(sizes: &Sizes, max_gib: Option<u32>) -> Result<String, TestError> {
+    let early = &sizes[2..5];
+    let late = &sizes[7..];
+    let (ratio, details) = match max_gib {
+        Some(gib) => (peak(sizes) / (1024.0 * f64::from(gib)), format!("peak {:.0}", peak(sizes))),
+        None => (
+            mean(late) / mean(early),
+            format!("means {:.0?}, peaks {:.0?}", [early, late].map(mean), [early, late].map(peak)),
+        ),
     };
-    let line = format!("ratio {ratio:.2}, peaks {peaks:.0?} MiB");
-    ensure(ratio <= RATIO_MAX, || format!("a data folder is too large: {line}"))?;
+    let line = format!("ratio {ratio:.2}, {details} MiB");
+    ensure(ratio > 0.0 && ratio <= RATIO_MAX, || format!("a data folder is too large: {line}"))?;
     Ok(line)
 }
 
