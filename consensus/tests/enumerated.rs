@@ -35,6 +35,8 @@ struct Reference {
     high_qc: u64,
     /// The certified blocks that have not arrived.
     wanted: BTreeSet<usize>,
+    /// The certified blocks that have arrived, and wait for their parents.
+    orphans: BTreeSet<usize>,
     high_tc: u64,
     voted: u64,
     timed_out: u64,
@@ -57,6 +59,7 @@ impl Reference {
         if view > self.high_qc {
             self.high_qc = view;
             self.wanted.extend(block.filter(|block| !self.known.contains(block)));
+            self.orphans.extend(self.candidate.filter(|candidate| Some(*candidate) == block));
         }
         self.enter();
     }
@@ -73,8 +76,8 @@ impl Reference {
         }
         if block.view == self.view {
             self.candidate.get_or_insert(block.name);
-        } else if self.wanted.contains(&block.name) && self.parent_is_known(block) {
-            self.know(block.name);
+        } else if self.wanted.contains(&block.name) {
+            self.orphans.insert(block.name);
         }
         self.settle(blocks);
     }
@@ -82,6 +85,7 @@ impl Reference {
     fn know(&mut self, block: usize) {
         self.known.insert(block);
         self.wanted.remove(&block);
+        self.orphans.remove(&block);
     }
 
     fn parent_is_known(&self, block: &ModelBlock) -> bool {
@@ -89,6 +93,9 @@ impl Reference {
     }
 
     fn settle(&mut self, blocks: &[ModelBlock]) {
+        while let Some(orphan) = self.orphans.iter().find(|name| self.parent_is_known(&blocks[**name])) {
+            self.know(*orphan);
+        }
         let Some(block) = self.candidate.map(|name| blocks[name]) else { return };
         if !self.parent_is_known(&block) {
             self.wanted.extend(block.parent);

@@ -17,6 +17,8 @@ import sys
 from contextlib import contextmanager
 from importlib.machinery import PathFinder, SourceFileLoader
 
+from cryptography.exceptions import InvalidSignature
+
 MODULES = """cbor certificates consensus ed25519 epochs event event_rules genesis keys logs messages payload peers
 protobuf receipt records saved schema signatures state state_range statements transactions trees""".split()
 # These functions encode, sign, compute or pause a live consumer, and validate no input.
@@ -67,7 +69,7 @@ class Switches:
     def refusal(self, name: str):
         try:
             yield
-        except sys.modules["cybermesh.refusal"].Refusal:
+        except (sys.modules["cybermesh.refusal"].Refusal, InvalidSignature):
             if not self.is_off(name):
                 raise
 
