@@ -2,7 +2,7 @@
 //!
 //! Two nodes commit the same blocks in alternating turns. One node keeps everything. The other node keeps a
 //! tenth of the run, and prunes after each commit as the `apply` thread does, while a second thread frees the
-//! space. The run fails if its commits take more than 1.5 times as long.
+//! space. The run fails if a commit during pruning takes more than 1.5 times as long.
 //!
 //! `EVENTS=1000000 cargo bench -p cybermesh-state --bench pruning` prints the tables.
 #![allow(clippy::unwrap_used, clippy::print_stdout, missing_docs, reason = "a bench prints its table")]
@@ -36,6 +36,8 @@ struct Node {
     state: StateStore,
     payload: Arc<PayloadStore>,
     directory: TempDir,
+    /// The number of measured commits.
+    commits: u32,
     committing: Duration,
     pruning: Duration,
 }
@@ -52,6 +54,7 @@ impl Node {
             state: StateStore::open(&state, &OWNER, &memory, &[]).unwrap(),
             payload: Arc::new(PayloadStore::open(&payload, &OWNER, &memory).unwrap()),
             directory,
+            commits: 0,
             committing: Duration::ZERO,
             pruning: Duration::ZERO,
         }
@@ -75,7 +78,11 @@ impl Node {
             self.payload.put(&Vec::from_iter(bodies)).unwrap();
             let begin = Instant::now();
             self.state.commit(&block.commit()).unwrap();
-            self.committing += begin.elapsed();
+            // A commit after the last step of pruning would dilute the result.
+            if is_pruning || floor == Height::ZERO {
+                self.committing += begin.elapsed();
+                self.commits += 1;
+            }
             if is_pruning {
                 let begin = Instant::now();
                 is_pruning = self.state.prune_step(&Horizon { state: floor, journal: floor }).unwrap();
@@ -88,13 +95,21 @@ impl Node {
         assert!(!is_pruning, "pruning does not keep up with the commits");
     }
 
-    fn print(&self, name: &str, blocks: u64) {
-        let [commit, pruning] =
-            [self.committing, self.pruning].map(|time| time.as_secs_f64() * 1e3 / blocks as f64);
+    /// Returns the mean times of a commit and of a pruning step, in ms.
+    fn means(&self) -> [f64; 2] {
+        [self.committing, self.pruning].map(|time| time.as_secs_f64() * 1e3 / f64::from(self.commits))
+    }
+
+    fn print(&self, name: &str) {
+        let [commit, pruning] = self.means();
         let stored = self.megabytes();
         self.state.compact().unwrap();
         self.payload.compact().unwrap();
-        println!("| {name} | {commit:.2} | {pruning:.2} | {stored} | {} |", self.megabytes());
+        println!(
+            "| {name} | {} | {commit:.2} | {pruning:.2} | {stored} | {} |",
+            self.commits,
+            self.megabytes()
+        );
     }
 
     fn megabytes(&self) -> String {
@@ -116,18 +131,26 @@ fn compare(shape: &BlockShape, blocks: u64) -> f64 {
         pruned.turn(shape, per_turn, Height::new(turn * per_turn));
         if turn == 0 {
             // The first turn has nothing to prune.
-            archive.committing = Duration::ZERO;
-            pruned.committing = Duration::ZERO;
+            for node in [&mut archive, &mut pruned] {
+                node.commits = 0;
+                node.committing = Duration::ZERO;
+            }
         }
     }
     let title = format!("{} blocks of {} events", per_turn * TURNS, shape.items);
-    println!("| {title} | commit, ms | pruning, ms | state + payload, MB | compacted, MB |");
-    println!("|---|---:|---:|---:|---:|");
-    archive.print("all kept", per_turn * (TURNS - 1));
-    pruned.print("a tenth kept", per_turn * (TURNS - 1));
-    let ratio = pruned.committing.div_duration_f64(archive.committing);
-    let total = (pruned.committing + pruned.pruning).div_duration_f64(archive.committing);
-    println!("\na commit takes {ratio:.2} times as long, or {total:.2} times with its share of pruning\n");
+    println!(
+        "| {title} | measured commits | commit, ms | pruning, ms | state + payload, MB | compacted, MB |"
+    );
+    println!("|---|---:|---:|---:|---:|---:|");
+    archive.print("all kept");
+    pruned.print("a tenth kept");
+    let [plain, _] = archive.means();
+    let [commit, step] = pruned.means();
+    let ratio = commit / plain;
+    let total = (commit + step) / plain;
+    println!(
+        "\na commit takes {ratio:.2} times as long, or {total:.2} times with the pruning step that follows it\n"
+    );
     ratio
 }
 

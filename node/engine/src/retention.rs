@@ -145,3 +145,22 @@ impl Pruner {
         Ok(())
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use cybermesh_proto::Height;
+
+    use super::*;
+    use crate::test_node::TestNode;
+
+    #[test]
+    fn unconfirmed_record_holds_the_floors_below_the_certified_height() {
+        let mut node = TestNode::new();
+        let batch = node.batch(1, 1, &node.producer);
+        node.apply_first_with(&Arc::default(), &[batch]);
+        node.shared.certified.send_modify(|head| head.height = Height::new(1));
+        let retention = Retention { blocks: None, events: None, bytes_max: None, heights_min: 0 };
+        let pruner = Pruner::new(Arc::clone(&node.shared), retention, &Registry::new()).unwrap();
+        assert_eq!(pruner.history().unwrap().unwrap().published, Height::ZERO);
+    }
+}

@@ -24,8 +24,23 @@ impl Home {
             let size = disk.f_blocks.saturating_mul(disk.f_frsize);
             Ok(DiskReading {
                 free: disk.f_bavail.saturating_mul(disk.f_frsize),
-                reserve: configured.unwrap_or(DEFAULT_RESERVE_MAX.min(size / 20)),
+                reserve: configured.unwrap_or_else(|| default_reserve(size)),
             })
         })
+    }
+}
+
+fn default_reserve(disk_bytes: u64) -> u64 {
+    DEFAULT_RESERVE_MAX.min(disk_bytes / 20)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn default_reserve_is_a_twentieth_of_the_disk_and_at_most_10_gib() {
+        assert_eq!(default_reserve(20_000 * MIB), 1_000 * MIB);
+        assert_eq!(default_reserve(2_000_000 * MIB), 10_240 * MIB);
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! The file `SCRUB` in the state store's folder has the start time and the position of the newest pass, so a
 //! restart neither repeats nor postpones a pass. Without a valid file, a pass begins at once. A new store is
-//! therefore scrubbed first thing, and the file needs no sync.
+//! therefore scrubbed at once, and the file needs no sync.
 //!
 //! Later passes begin at a time within the interval that the node's key selects. A fault that all nodes share
 //! would otherwise replace all their stores at once, and no node would keep its events.

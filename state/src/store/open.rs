@@ -1,4 +1,4 @@
-//! The consistency checks at startup. The first mismatch fails the start with an error that names the value.
+//! The consistency checks at startup. The first mismatch refuses the store, and the error names the value.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, RwLock};

@@ -1,24 +1,29 @@
-//! The two databases of a node on a chain of empty blocks.
+//! The two databases of a node on a chain in which every fourth block has a finding.
 //!
 //! The production executor computes the decisions, so a snapshot of this chain passes the production verifier.
-//! All replicas generate the same chain. Only the signatures are fake.
+//! All replicas generate the same chain. Only the validators' signatures are fake.
 
 use std::fmt::Display;
 use std::path::Path;
 use std::sync::OnceLock;
 
 use cybermesh_consensus::{Generation, SafetyRecord};
-use cybermesh_executor::block::{Parent, apply};
+use cybermesh_executor::block::{DecodedBatch, Parent, apply};
 use cybermesh_executor::chain::Chain;
 use cybermesh_executor::genesis::GenesisState;
-use cybermesh_fixtures::cluster;
 use cybermesh_fixtures::fake::{self, AcceptAll};
-use cybermesh_proto::consensus::{Block, Decision, DecisionCertificate, Header, Qc, QuorumSignatures};
+use cybermesh_fixtures::keys::NamedSigner;
+use cybermesh_fixtures::{cluster, events};
+use cybermesh_keys::Signer as _;
+use cybermesh_proto::consensus::{
+    Batch, BatchHeader, BatchRef, Block, Decision, DecisionCertificate, Header, ItemKind, Proposal, Qc,
+    QuorumSignatures,
+};
 use cybermesh_proto::genesis::TrustedGenesis;
-use cybermesh_proto::keys::Scheme;
+use cybermesh_proto::keys::{Algorithm, Scheme};
 use cybermesh_proto::snapshot::{PartRequest, SnapshotPiece, SnapshotRequest};
 use cybermesh_proto::wire::{List, encode_canonical};
-use cybermesh_proto::{Digest, Height, TimeUs, ValidatorIndex, View};
+use cybermesh_proto::{BatchSeq, Count, Digest, Epoch, Height, TimeUs, ValidatorIndex, View};
 use cybermesh_state::scrub::Scrub;
 use cybermesh_state::snapshot::{SnapshotImport, install, read_piece};
 use cybermesh_state::{Commit, Horizon, InitialState, Owner, Payload, PayloadStore, StateStore};
@@ -34,10 +39,18 @@ fn failed(reason: impl Display) -> CrashError {
     CrashError::Violation(reason.to_string())
 }
 
+fn producer() -> NamedSigner {
+    NamedSigner::new("detector", &[Algorithm::Ed25519])
+}
+
 fn genesis() -> Result<&'static TrustedGenesis, CrashError> {
     static GENESIS: OnceLock<Result<TrustedGenesis, cybermesh_proto::Refusal>> = OnceLock::new();
     let trusted = GENESIS.get_or_init(|| {
-        let mut genesis = cluster::genesis(&cluster::members("node", 4), Scheme::Ed25519, &[]);
+        let mut genesis = cluster::genesis(
+            &cluster::members("node", 4),
+            Scheme::Ed25519,
+            &[(producer().bundle(), "detector")],
+        );
         // With short lags, the head of a snapshot has 97 blocks.
         genesis.limits.anchor_lag = 8;
         genesis.limits.registry_lag = 32;
@@ -53,6 +66,27 @@ fn owner() -> Result<Owner, CrashError> {
 fn quorum() -> Result<QuorumSignatures, CrashError> {
     let signed = (0..3).filter_map(ValidatorIndex::new).map(|signer| (signer, fake::signature()));
     QuorumSignatures::new(signed.collect()).ok_or_else(|| failed("cannot build a quorum"))
+}
+
+/// Returns the batch of the block after `parent`, if that block has one.
+fn batch_after(parent: Height) -> Result<Option<Batch>, CrashError> {
+    if !parent.get().is_multiple_of(4) {
+        return Ok(None);
+    }
+    let number = parent.get() / 4 + 1;
+    let event = events::signed(&events::anomaly(&producer(), number), &producer());
+    let items = Vec::from_iter(ItemKind::Event.item(event));
+    let header = BatchHeader {
+        chain: genesis()?.chain(),
+        author: ValidatorIndex::default(),
+        epoch: Epoch::ZERO,
+        batch_seq: BatchSeq::new(number),
+        reg: parent,
+        count: Count::new(1),
+        bytes: Batch::item_bytes(&items),
+        root: Batch::root(&items),
+    };
+    Ok(List::new(items).map(|items| Batch { header, signature: fake::signature(), items }))
 }
 
 /// The open payload store and state store of one directory.
@@ -85,18 +119,28 @@ impl Replica {
 
     /// Stores, applies and certifies the next block.
     pub(crate) fn extend(&mut self) -> Result<Decision, CrashError> {
-        let block = self.next_block()?;
+        let mut references = Vec::new();
+        let mut batches = Vec::new();
+        if let Some(batch) = batch_after(self.state.reader().newest().height)? {
+            let BatchHeader { author, batch_seq, reg, .. } = batch.header;
+            let id = batch.header.id();
+            self.payload.put(&[Payload::Batch(reg, id, &encode_canonical(&batch))])?;
+            references.push(BatchRef { id, author, batch_seq });
+            batches.push(DecodedBatch::new(batch).map_err(failed)?);
+        }
+        let block = self.next_block(references)?;
         let header = &block.header;
         self.payload.put(&[Payload::Block(header.height, header.id(), &encode_canonical(&block))])?;
         let newest = self.state.reader().newest();
         let parent =
             Parent { height: newest.height, decision: newest.decision, state_root: newest.state_root };
-        let applied = apply(self.state.reader(), &Chain::new(genesis()?), &AcceptAll, &parent, header, &[])
-            .map_err(failed)?;
+        let applied =
+            apply(self.state.reader(), &Chain::new(genesis()?), &AcceptAll, &parent, header, &batches)
+                .map_err(failed)?;
         self.state.commit(&Commit {
             applied: &applied,
             header,
-            batches: &[],
+            batches: &block.batches,
             attestation: None,
             synced_generation: GENERATION,
             positions: &[],
@@ -108,7 +152,7 @@ impl Replica {
         Ok(applied.decision)
     }
 
-    fn next_block(&self) -> Result<Block, CrashError> {
+    fn next_block(&self, batches: Vec<BatchRef>) -> Result<Block, CrashError> {
         let parent = self.state.reader().newest();
         let first = genesis()?.genesis().first_header();
         let view = View::new(parent.height.get());
@@ -122,12 +166,14 @@ impl Replica {
             view: view.next(),
             parent: parent.block,
             qc_hash: qc.hash(first.chain),
-            time_us: TimeUs::new(first.time_us.get() + view.next().get()),
+            time_us: TimeUs::new(first.time_us.get() + 250_000 * view.next().get()),
+            payload_root: Proposal::payload_root(&batches),
+            batch_count: Count::new(batches.len() as u64),
             anchor_height: parent.height,
             anchor_hash: parent.decision,
             ..first
         };
-        Ok(Block { header, qc, batches: List::default() })
+        Ok(Block { header, qc, batches: List::new(batches).ok_or_else(|| failed("too many batches"))? })
     }
 
     /// Prunes both stores.
@@ -165,7 +211,7 @@ impl Replica {
         Ok((head, parts))
     }
 
-    /// Checks that the stores pass a scrub, serve a snapshot, and contain all heights above their floor.
+    /// Checks that the stores pass a scrub, serve a snapshot, and contain all blocks and events above their floors.
     pub(crate) fn check(&self) -> Result<(), CrashError> {
         let reader = self.state.reader();
         let mut scrub = Scrub::default();
@@ -187,6 +233,18 @@ impl Replica {
             ensure(certified && self.payload.block(&decision.block)?.is_some(), || {
                 format!("the block or the certificate of the kept height {height} is missing")
             })?;
+        }
+        for height in (reader.oldest_journal().get().max(1)..=newest.get()).map(Height::new) {
+            let leaves = reader.tx_leaves(height, |batch| self.payload.batch(&batch.id))?;
+            ensure(leaves.len() == usize::from(height.get() % 4 == 1), || {
+                format!("the kept height {height} lacks its event")
+            })?;
+            for leaf in leaves {
+                let id = leaf.item.identity().map_err(failed)?;
+                ensure(reader.has_final_outcome(&id)?, || {
+                    format!("the event of the kept height {height} has no outcome")
+                })?;
+            }
         }
         Ok(())
     }

@@ -84,6 +84,8 @@ enum Scenario {
     },
     /// Deletes all data of one node.
     WipedDisk,
+    /// Deletes all data of one archive node, which must replay the chain instead of taking a snapshot.
+    WipedArchive,
     /// Deletes the payload store of one node.
     LostPayload,
     /// Restores an outdated copy of one node's data.
@@ -282,6 +284,7 @@ fn arguments(scenario: Scenario) -> String {
             format!("cluster-crash --rounds {rounds}{}", if power { " --power" } else { "" })
         }
         Scenario::WipedDisk => "wiped-disk".into(),
+        Scenario::WipedArchive => "wiped-archive".into(),
         Scenario::LostPayload => "lost-payload".into(),
         Scenario::StaleBackup => "stale-backup".into(),
         Scenario::CorruptState => "corrupt-state".into(),
@@ -332,6 +335,7 @@ async fn run_scenario(plan: &Plan, scenario: Scenario) -> Result<tables::Table, 
             tables::node_outage(&node_outage::run(plan, Down::All, rounds).await?)
         }
         Scenario::WipedDisk => tables::disk(disk_faults::run(plan, DiskFault::Wiped).await?),
+        Scenario::WipedArchive => tables::disk(disk_faults::run(plan, DiskFault::WipedArchive).await?),
         Scenario::LostPayload => tables::disk(disk_faults::run(plan, DiskFault::Payload).await?),
         Scenario::StaleBackup => tables::disk(disk_faults::run(plan, DiskFault::OldCopy).await?),
         Scenario::CorruptState => tables::disk(disk_faults::run(plan, DiskFault::Tampered).await?),

@@ -25,6 +25,15 @@ pub(crate) async fn get(address: SocketAddr, path: &str) -> Result<Lines<BufRead
 
 /// Reads one integer metric of a node.
 pub(crate) async fn metric(cluster: &TestCluster, index: usize, name: &str) -> Result<u64, TestError> {
+    metric_as(cluster, index, name).await
+}
+
+/// Reads one metric of a node.
+pub(crate) async fn metric_as<T: std::str::FromStr>(
+    cluster: &TestCluster,
+    index: usize,
+    name: &str,
+) -> Result<T, TestError> {
     let missing = || TestError::Violation(format!("{} has no metric {name}", cluster.name(index)));
     let node = cluster.local.nodes.get(index).ok_or_else(missing)?;
     let mut lines = get(node.plan.admin, "/metrics").await?;

@@ -10,13 +10,14 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use cybermesh_consensus::retention::HEIGHTS_MIN;
 use cybermesh_proto::consensus::ItemKind;
 use tokio::io::AsyncReadExt as _;
 use tokio::time::interval;
 
 use crate::error::ensure;
 use crate::load::Load;
-use crate::operator::{certified, get, metric};
+use crate::operator::{certified, get, metric, metric_as};
 use crate::{Plan, TestCluster, TestError, saved};
 
 /// The largest allowed ratio of the late size to the early size, and of any size to the limit.
@@ -31,6 +32,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const EXTENSION: Duration = Duration::from_secs(60);
 /// The events in flight for each session, enough to keep the rate during a view change.
 const IN_FLIGHT: usize = 500;
+/// The windows of a run without a size limit, in seconds.
+const WINDOWS: [(&str, f64); 2] = [("blocks", 20.0), ("events", 60.0)];
 const MIB: f64 = 1024.0 * 1024.0;
 
 /// The parameters of a run.
@@ -72,8 +75,9 @@ pub async fn run(plan: &Plan, options: Options) -> Result<Report, TestError> {
     if let Some(gib) = options.max_gib {
         set("storage.max_gib", &gib.to_string());
     } else {
-        set("storage.keep_blocks", "20s");
-        set("storage.keep_events", "60s");
+        for (window, seconds) in WINDOWS {
+            set(&format!("storage.keep_{window}"), &format!("{seconds}s"));
+        }
     }
     TestCluster::run(&plan, async |cluster| scenario(cluster, options).await).await
 }
@@ -123,6 +127,9 @@ async fn scenario(cluster: &mut TestCluster, options: Options) -> Result<Report,
             format!("the size limit left only {last:.0} MiB in a data folder")
         })?;
     }
+    if options.max_gib.is_none() {
+        report.push(("windows", check_windows(cluster).await?));
+    }
     expect_pruned(cluster, &first, first_height).await?;
     let newest = newest_event(cluster).await?;
     expect_status(cluster, &newest, 200).await?;
@@ -150,6 +157,22 @@ async fn oldest_height(cluster: &TestCluster) -> Result<u64, TestError> {
         oldest = oldest.min(metric(cluster, index, name).await?);
     }
     Ok(oldest)
+}
+
+/// Checks that each window is as long as its setting, or as the heights that consensus keeps if those take longer.
+async fn check_windows(cluster: &TestCluster) -> Result<String, TestError> {
+    let height = certified(cluster).await;
+    let mut lines = Vec::new();
+    for (window, setting) in WINDOWS {
+        let gauge = |name: &str| format!(r#"cybermesh_storage_{name}{{window="{window}"}}"#);
+        let seconds: f64 = metric_as(cluster, 0, &gauge("kept_seconds")).await?;
+        let heights = height.saturating_sub(metric(cluster, 0, &gauge("oldest_height")).await?);
+        let line = format!("{window} {seconds:.0} s ({heights} heights)");
+        let is_short = seconds <= RATIO_MAX * setting || heights as f64 <= RATIO_MAX * HEIGHTS_MIN as f64;
+        ensure(seconds >= setting - 1.0 && is_short, || format!("a window of {setting} s keeps {line}"))?;
+        lines.push(line);
+    }
+    Ok(lines.join(", "))
 }
 
 /// The measured sizes of one data folder in each tenth of a run, in MiB.
