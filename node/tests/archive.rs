@@ -218,6 +218,14 @@ impl Archive {
         self.home.path().join("archive").join(name)
     }
 
+    /// Copies the folder to a new archive, whose broker has only these records.
+    fn with_new_broker(&self, bus: &Bus, records: &[TopicRecord]) -> Self {
+        let next = Self::new(bus);
+        common::copy(&self.file(""), &next.file(""));
+        next.publish(records);
+        next
+    }
+
     fn save(&self, more: &[&str]) -> Value {
         cli(self.home.path(), &[&["records", "save", "archive", "--heights-per-file", "2"], more].concat()).1
     }
@@ -248,6 +256,24 @@ fn archive_grows_and_verifies_after_two_replacements_of_all_validators() {
     fs::remove_file(archive.file(&format!("{:020}.records", 3))).unwrap();
     let (exit, answer) = archive.verify(&[]);
     assert_eq!((exit, answer["findings"][0]["code"].as_str()), (6, Some("record.missing")));
+}
+
+#[test]
+fn save_takes_an_epoch_change_that_the_brokers_lost_from_the_archive() {
+    let bus = Bus::new(1, 2);
+    let archive = Archive::new(&bus);
+    archive.publish(&bus.published[..9]);
+    assert_eq!(archive.save(&[])["records"], 9);
+    let mut kept = bus.published.clone();
+    assert_eq!(kept.remove(4).topic, "control.epochs.v1");
+
+    let complete = archive.with_new_broker(&bus, &kept);
+    assert_eq!(complete.save(&[])["records"], 5);
+    assert_eq!(complete.verify(&[]).1["result"], "verified: 14 records up to height 5");
+
+    let emptied = archive.with_new_broker(&bus, &kept);
+    fs::remove_file(emptied.file(&format!("{:020}.records", 1))).unwrap();
+    assert_eq!(emptied.save(&[])["code"], "record.missing");
 }
 
 #[test]

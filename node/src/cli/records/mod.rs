@@ -7,17 +7,18 @@
 mod save;
 mod verify;
 
-use std::io::IsTerminal as _;
+use std::fs::File;
+use std::io::{IsTerminal as _, Read as _};
 use std::path::{Path, PathBuf};
 
 use clap::Subcommand;
 use cybermesh_keys::Fast;
-use cybermesh_proto::ChainId;
 use cybermesh_proto::genesis::TrustedGenesis;
 use cybermesh_proto::limits::RECEIPT_BYTES_MAX;
 use cybermesh_proto::receipt::Receipt;
 use cybermesh_proto::wire::decode_canonical;
-use cybermesh_verify::Topics;
+use cybermesh_proto::{ChainId, Code, Refusal};
+use cybermesh_verify::{SavedRecord, Topics};
 
 pub(super) use verify::{Records, check};
 
@@ -27,6 +28,8 @@ use super::output::Answer;
 
 const GENESIS_FILE: &str = "genesis.cbor";
 const SEGMENT_EXTENSION: &str = "records";
+/// Size of one read from a file.
+const READ_BYTES: u64 = 1024 * 1024;
 
 #[derive(Subcommand)]
 pub(super) enum Command {
@@ -62,6 +65,25 @@ fn segments(folder: &Path) -> Result<Vec<PathBuf>, Failure> {
     paths.retain(|path| path.extension().is_some_and(|extension| extension == SEGMENT_EXTENSION));
     paths.sort();
     Ok(paths)
+}
+
+/// Streams a file of any size, and calls `take` for each record.
+fn for_each_record(path: &Path, mut take: impl FnMut(SavedRecord)) -> Result<(), Failure> {
+    let failed = |error| Failure::file(path, &error);
+    let refused = |refusal| Failure::refused(format!("refused: {}", path.display()), refusal);
+    let mut file = File::open(path).map_err(failed)?;
+    let mut bytes = Vec::new();
+    while file.by_ref().take(READ_BYTES).read_to_end(&mut bytes).map_err(failed)? > 0 {
+        let mut rest = bytes.as_slice();
+        while let Some(record) = SavedRecord::next(&mut rest).map_err(refused)? {
+            take(record);
+        }
+        bytes = rest.to_vec();
+    }
+    if !bytes.is_empty() {
+        return Err(refused(Refusal::new(Code::WireMalformed, "the file ends in the middle of a record")));
+    }
+    Ok(())
 }
 
 fn show_progress(verb: &str, file: &Path) {

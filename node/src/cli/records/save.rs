@@ -23,7 +23,7 @@ use cybermesh_verify::{
 };
 use serde::{Deserialize, Serialize};
 
-use super::{GENESIS_FILE, SEGMENT_EXTENSION, open_genesis, segments, show_progress};
+use super::{GENESIS_FILE, SEGMENT_EXTENSION, for_each_record, open_genesis, segments, show_progress};
 use crate::cli::failure::Failure;
 use crate::cli::files;
 use crate::cli::nodes::{BrokerArgs, NodeArgs, block_on};
@@ -166,7 +166,7 @@ impl Saver<'_> {
         let before = self.cursor(topics.commits()).seq;
         let full = before.saturating_add(self.arguments.heights_per_file);
 
-        self.copy(topics.epochs(), u64::MAX, &mut segment)?;
+        self.copy_epoch_changes(&mut segment)?;
         let Some(newest) = self.copy(topics.commits(), full, &mut segment)? else {
             fs::remove_file(&path).map_err(failed)?;
             return Ok(false);
@@ -187,6 +187,38 @@ impl Saver<'_> {
         self.saved = self.saved.saturating_add(segment.records);
         show_progress("saved", &finished);
         Ok(newest.seq >= full)
+    }
+
+    /// Copies the new epoch changes. The verifier needs all earlier ones, so the segments supply those that the
+    /// brokers have lost.
+    fn copy_epoch_changes(&mut self, segment: &mut Segment) -> Result<(), Failure> {
+        let epochs = self.verifier.topics().epochs();
+        let topic = self.verifier.topics().name(epochs.topic).to_owned();
+        self.copy(epochs, u64::MAX, segment)?;
+        let saved = self.cursor(epochs).seq;
+        let mut files = segments(&self.arguments.dir)?.into_iter();
+        while let Some(known) = self.verifier.last(epochs)
+            && known < saved
+        {
+            let Some(file) = files.next() else {
+                let what = format!("the brokers and the archive lack records of {topic}");
+                let note = format!("number {} is missing", known.saturating_add(1));
+                let remedy = "put the older segments back into the folder";
+                return Err(
+                    Failure::refused(what, Refusal::new(Code::RecordMissing, note)).with_remedy(remedy)
+                );
+            };
+            for_each_record(&file, |record| {
+                if record.topic == topic {
+                    self.verifier.check(epochs, record.offset, record.value, &Fast);
+                }
+            })?;
+            // The brokers may have the epoch changes that follow.
+            if self.verifier.last(epochs) != Some(known) {
+                self.copy(epochs, u64::MAX, segment)?;
+            }
+        }
+        Ok(())
     }
 
     /// Copies a partition up to the number `until` or to its end, and returns the last copied record.

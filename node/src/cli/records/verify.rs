@@ -8,16 +8,13 @@ use std::process::ExitCode;
 use clap::Args;
 use cybermesh_ingest::kafka::outcome;
 use cybermesh_keys::Fast;
-use cybermesh_proto::{ChainId, Code, Height, ItemId, Refusal};
-use cybermesh_verify::{Audit, Defect, Pass, Report, SavedRecord, Scope};
+use cybermesh_proto::{ChainId, Code, Height, ItemId};
+use cybermesh_verify::{Audit, Defect, Pass, Report, Scope};
 
-use super::{GENESIS_FILE, open_genesis, segments, show_progress};
+use super::{GENESIS_FILE, for_each_record, open_genesis, segments, show_progress};
 use crate::cli::failure::{Exit, Failure};
 use crate::cli::outcome::identity;
 use crate::cli::output::{Answer, plural};
-
-/// Size of one read from a file.
-const READ_BYTES: u64 = 1024 * 1024;
 
 #[derive(Args)]
 pub(in crate::cli) struct Records {
@@ -98,7 +95,7 @@ fn audit_segment(
     let mut found = None;
     for pass in Pass::ALL {
         for path in files {
-            let read = for_each_record(path, |record| {
+            for_each_record(path, |record| {
                 let is_searched = event.is_some() && record.topic == "control.events.v1";
                 if let Some(proven) = audit.push(pass, record, &Fast)
                     && is_searched
@@ -108,7 +105,6 @@ fn audit_segment(
                     found = Some((code, proven.height));
                 }
             })?;
-            read.map_err(|refusal| Failure::refused(format!("refused: {}", path.display()), refusal))?;
         }
     }
     audit.end_segment();
@@ -136,30 +132,6 @@ fn is_text(path: &Path) -> Result<bool, Failure> {
     let read = File::open(path).and_then(|mut file| file.read(&mut first));
     read.map_err(|error| Failure::file(path, &error))?;
     Ok(first[0].is_ascii())
-}
-
-/// Streams a file of any size, and calls `take` for each record.
-fn for_each_record(path: &Path, mut take: impl FnMut(SavedRecord)) -> Result<Result<(), Refusal>, Failure> {
-    let failed = |error| Failure::file(path, &error);
-    let mut file = File::open(path).map_err(failed)?;
-    let mut bytes = Vec::new();
-    while file.by_ref().take(READ_BYTES).read_to_end(&mut bytes).map_err(failed)? > 0 {
-        let mut rest = bytes.as_slice();
-        loop {
-            match SavedRecord::next(&mut rest) {
-                Ok(Some(record)) => take(record),
-                Ok(None) => break,
-                Err(refusal) => return Ok(Err(refusal)),
-            }
-        }
-        bytes = rest.to_vec();
-    }
-    let complete = bytes.is_empty();
-    Ok(if complete {
-        Ok(())
-    } else {
-        Err(Refusal::new(Code::WireMalformed, "the file ends in the middle of a record"))
-    })
 }
 
 fn answer(report: &Report, arguments: &Records) -> Answer {
