@@ -334,9 +334,25 @@ fn interrupted_save_neither_loses_nor_repeats_records() {
     assert_eq!(archive.save(&[])["records"], 4);
     // A crash between the segment and the cursors leaves the old cursors.
     fs::write(archive.file(".cursors.json"), cursors).unwrap();
+    let expired = archive.with_new_broker(&bus, &bus.published[4..]);
     archive.publish(&bus.published[4..]);
-    assert_eq!(archive.save(&[])["records"], 12);
-    assert_eq!(archive.verify(&[]).1["result"], "verified: 12 records up to height 3");
+    for (archive, flags) in [(expired, &["--accept-gaps"][..]), (archive, &[])] {
+        let saved = archive.save(flags);
+        assert_eq!(archive.verify(&[]).1["result"], "verified: 12 records up to height 3");
+        assert_eq!((saved["records"].as_u64(), saved["missing"].as_u64()), (Some(8), Some(0)));
+    }
+}
+
+#[test]
+fn recovered_cursors_cover_an_epoch_change_beyond_the_heads() {
+    let bus = Bus::new(1, 1);
+    let archive = Archive::new(&bus);
+    archive.publish(&bus.published[..5]);
+    assert_eq!(archive.save(&[])["records"], 5);
+    fs::write(archive.file(".cursors.json"), "{}").unwrap();
+    archive.publish(&bus.published[5..]);
+    assert_eq!(archive.save(&[])["records"], 4);
+    assert_eq!(archive.verify(&[]).0, 0);
 }
 
 #[test]

@@ -5,7 +5,7 @@
 //! even while the topics grow.
 //!
 //! **Crashes**: a segment gets its name after its sync, and the cursors are written last. After a crash
-//! between the two, the next run writes the same segment again.
+//! between the two, the next run recovers the cursors from the segment. A finished segment is never replaced.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -76,7 +76,8 @@ pub(super) fn save(arguments: &Save) -> Result<Answer, Failure> {
         files::replace(&genesis_file, &encode_canonical(client.light_client().genesis().genesis()))?;
     }
     let (genesis, topics) = open_genesis(&genesis_file, cluster.chain)?;
-    let cursors = read_cursors(folder)?;
+    let mut cursors = read_cursors(folder)?;
+    recover_cursors(folder, &topics, &mut cursors)?;
     let last = |one| (one, Some(cursors.get(&name(&topics, one)).map_or(0, |cursor| cursor.seq)));
     let verifier = RecordVerifier::new(
         topics.clone(),
@@ -114,6 +115,46 @@ fn read_cursors(folder: &Path) -> Result<Cursors, Failure> {
     cursors.map_err(|failure| {
         failure.with_remedy("restore the folder with its hidden files, or use a new folder")
     })
+}
+
+/// Moves the cursors behind the finished segments that they do not cover. The offsets stay, because a scan may
+/// begin too early.
+fn recover_cursors(folder: &Path, topics: &Topics, cursors: &mut Cursors) -> Result<(), Failure> {
+    let (commits, epochs) = (topics.commits(), topics.epochs());
+    loop {
+        let before = cursors.entry(name(topics, commits)).or_default().seq;
+        let file = segment_after(folder, before);
+        if !file.try_exists().map_err(|error| Failure::file(&file, &error))? {
+            return Ok(());
+        }
+        let mut newest = Vec::new();
+        for_each_record(&file, |record| {
+            if record.topic == topics.name(commits.topic) {
+                newest = record.value;
+            } else if record.topic == topics.name(epochs.topic) {
+                // A segment can contain epoch changes beyond its heads, and has no gaps between them.
+                let cursor = cursors.entry(name(topics, epochs)).or_default();
+                cursor.seq = cursor.seq.saturating_add(1);
+            }
+        })?;
+        let damaged = |refusal| Failure::refused(format!("refused: {}", file.display()), refusal);
+        let CommitsRecord { heads, .. } = decode_canonical(&newest).map_err(damaged)?;
+        if commits.head(&heads) <= before {
+            return Err(damaged(Refusal::new(
+                Code::RecordOrder,
+                "the segment ends before the number in its name",
+            )));
+        }
+        for partition in topics.partitions() {
+            let cursor = cursors.entry(name(topics, partition)).or_default();
+            cursor.seq = cursor.seq.max(partition.head(&heads));
+        }
+    }
+}
+
+/// Returns the path of the segment that follows the commits record with the number `seq`.
+fn segment_after(folder: &Path, seq: u64) -> PathBuf {
+    folder.join(format!("{:020}.{SEGMENT_EXTENSION}", seq.saturating_add(1)))
 }
 
 fn name(topics: &Topics, partition: Partition) -> String {
@@ -180,7 +221,7 @@ impl Saver<'_> {
         }
         self.verifier.forget_heights();
 
-        let finished = folder.join(format!("{:020}.{SEGMENT_EXTENSION}", before.saturating_add(1)));
+        let finished = segment_after(folder, before);
         segment.file.flush().and_then(|()| segment.file.get_ref().sync_all()).map_err(failed)?;
         fs::rename(&path, &finished).and_then(|()| File::open(folder)?.sync_all()).map_err(failed)?;
         files::replace(&folder.join(CURSORS_FILE), serde_json::json!(self.cursors).to_string().as_bytes())?;
