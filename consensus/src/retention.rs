@@ -12,7 +12,8 @@
 //! unconfirmed record needs. The events floor never passes the blocks floor, because a peer cannot replay a
 //! block without its batches.
 //!
-//! Ages are differences of block times, so a leap of the local clock prunes nothing.
+//! Ages are differences of block times, so a leap of the local clock prunes nothing. A leap of all clocks reaches
+//! the block times, so [`WindowClock`] limits the time at which the windows end.
 
 use std::time::Duration;
 
@@ -33,6 +34,9 @@ const CUT_SHARES_MIN: u64 = 4;
 const PATIENCE_ROUNDS: u32 = 60;
 /// The pause between two calls of [`SizeLimit::step`]. A busy node writes only a few megabytes in 500 ms.
 pub const ROUND_PAUSE: Duration = Duration::from_millis(500);
+/// The windows advance by at most 2 s per second. A wrong time then costs as much history as the error lasts,
+/// and the windows still catch up after a true leap.
+const SPEED_MAX: u64 = 2;
 
 /// The amount of history that the operator wants to keep.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -65,7 +69,7 @@ pub struct History {
     pub settled: Height,
     /// The newest height up to which all outbound records are confirmed.
     pub published: Height,
-    /// The time of the newest certified block.
+    /// The end of the windows: the time of the newest certified block, limited by a [`WindowClock`].
     pub now: TimeUs,
     /// The share that has to go for lack of space.
     pub cut: Cut,
@@ -115,6 +119,30 @@ impl Retention {
         Height::new(
             kept.settled.min(kept.published).get().saturating_sub(self.heights_min.max(batches).max(leaders)),
         )
+    }
+}
+
+/// Limits the time at which the windows end, so that a leap of all clocks does not erase the history.
+///
+/// The limit follows the local clock and not the blocks, so a replay of old blocks prunes at full speed. The
+/// first reading is trusted. The [`SizeLimit`] does not depend on this clock.
+#[derive(Debug, Default)]
+pub struct WindowClock {
+    /// The latest time that the elapsed time makes plausible.
+    plausible: Option<TimeUs>,
+}
+
+impl WindowClock {
+    /// Returns the end of the windows. `certified` is the time of the newest certified block, and `elapsed` is the
+    /// monotonic time since the previous call.
+    pub fn step(&mut self, certified: TimeUs, local: TimeUs, elapsed: Duration) -> TimeUs {
+        let advance = micros(elapsed).saturating_mul(SPEED_MAX);
+        let reachable = self.plausible.map_or(u64::MAX, |time| time.get().saturating_add(advance));
+        // The block time keeps the limit up while the local clock is behind.
+        let plausible = TimeUs::new(reachable).min(certified.max(local));
+        self.plausible = Some(plausible);
+        // Block times stay ahead after a correction, so only the local clock can end the faster pruning.
+        plausible.min(certified).min(local)
     }
 }
 
@@ -225,6 +253,28 @@ mod tests {
         assert_eq!(floors(windows(1, 1), History { registry_lag: 2000, ..KEPT }), [6000; 2]);
         assert_eq!(floors(windows(1, 1), History { validators: 100, ..KEPT }), [7599; 2]);
         assert_eq!(floors(windows(1, 1), History { published: Height::new(2055), ..KEPT }), [7; 2]);
+    }
+
+    /// Steps the clock after one second. All times are in seconds.
+    fn tick(clock: &mut WindowClock, certified: u64, local: u64) -> u64 {
+        let [certified, local] =
+            [certified, local].map(|seconds| TimeUs::new(seconds.saturating_mul(1_000_000)));
+        clock.step(certified, local, Duration::from_secs(1)).get() / 1_000_000
+    }
+
+    #[test]
+    fn leap_of_all_clocks_moves_the_windows_at_double_speed_until_the_correction() {
+        let mut clock = WindowClock::default();
+        assert_eq!(tick(&mut clock, 100, 100), 100);
+        assert_eq!([9001, 9002, 9003].map(|ahead| tick(&mut clock, ahead, ahead)), [102, 104, 106]);
+        assert_eq!([104, 105, 106].map(|local| tick(&mut clock, 9003, local)), [104, 105, 106]);
+    }
+
+    #[test]
+    fn windows_follow_a_replay_and_a_local_clock_that_was_behind() {
+        let mut clock = WindowClock::default();
+        assert_eq!([10, 5000, 9000].map(|replayed| tick(&mut clock, replayed, 9000)), [10, 5000, 9000]);
+        assert_eq!([0, 9001].map(|local| tick(&mut clock, 9001, local)), [0, 9001]);
     }
 
     #[test]

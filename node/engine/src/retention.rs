@@ -12,11 +12,12 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use cybermesh_consensus::retention::{Cut, Floors, History, ROUND_PAUSE, Retention, SizeLimit};
+use cybermesh_consensus::retention::{Cut, Floors, History, ROUND_PAUSE, Retention, SizeLimit, WindowClock};
 use cybermesh_mempool::DiskSpace;
 use cybermesh_state::{Horizon, StateError};
 use prometheus::{Gauge, GaugeVec, Opts, Registry};
 
+use crate::clock;
 use crate::mailbox::Taken;
 use crate::messages::ApplyMsg;
 use crate::published::{missing_records, published};
@@ -32,6 +33,9 @@ pub(crate) struct Pruner {
     shared: Arc<Shared>,
     retention: Retention,
     size_limit: SizeLimit,
+    window_clock: WindowClock,
+    /// The time of the last step of the `window_clock`.
+    last_step: Instant,
     /// The floors of the last horizon.
     goal: Floors,
     last_merge: Instant,
@@ -62,6 +66,8 @@ impl Pruner {
             shared,
             retention,
             size_limit: SizeLimit::new(retention.bytes_max),
+            window_clock: WindowClock::default(),
+            last_step: Instant::now(),
             goal: Floors::default(),
             last_merge: Instant::now(),
             bytes: gauge("cybermesh_storage_bytes", "Size of the state store and the payload store")?,
@@ -103,6 +109,8 @@ impl Pruner {
             && kept.floors.blocks >= self.goal.blocks
             && kept.floors.events >= self.goal.events
         {
+            kept.now = self.window_clock.step(kept.now, clock::now(), self.last_step.elapsed());
+            self.last_step = Instant::now();
             kept.cut = self.size_limit.step(bytes);
             self.goal = self.retention.floors(&kept, |height| state.time_of(height))?;
             if self.goal != kept.floors {
