@@ -1,9 +1,11 @@
-//! Tests the messages of a node that fails to start.
+//! Tests the messages of a node that fails to start or to join.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)]
 
 mod common;
 
 use std::fs;
+use std::io::{BufRead as _, BufReader};
+use std::process::{Command, Stdio};
 
 use common::Workspace;
 use tokio::net::TcpSocket;
@@ -76,4 +78,23 @@ fn corrupt_store_is_reported_with_a_remedy() {
         assert_eq!(exit, Some(1), "{printed}");
         assert!(printed.contains("data/payload is damaged") && printed.contains("move it away"), "{printed}");
     }
+}
+
+#[test]
+fn join_beside_an_engine_gives_up_below_the_disk_reserve() {
+    let workspace = Workspace::new();
+    // A node that has lost its stores runs an engine from the genesis, and asks for a snapshot.
+    fs::remove_dir_all(workspace.home(1).join("data")).unwrap();
+    let mut command = Command::new(env!("CARGO_BIN_EXE_cybermesh"));
+    command.args(["start", "--with-parent", "--set", "storage.reserve_mib=16777216", "--home"]);
+    command.arg(workspace.home(1)).stdin(Stdio::piped()).stderr(Stdio::piped());
+    for listener in LISTENERS {
+        command.args(["--set", &format!("{listener}=127.0.0.1:0")]);
+    }
+    let mut node = command.spawn().unwrap();
+    let mut log = BufReader::new(node.stderr.take().unwrap()).lines().map(Result::unwrap);
+    let line = log.find(|line| line.contains("join_failed") || line.contains("join_progress"));
+    node.kill().unwrap();
+    node.wait().unwrap();
+    assert!(line.as_ref().is_some_and(|line| line.contains("the disk of the snapshot is full")), "{line:?}");
 }

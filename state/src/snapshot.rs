@@ -153,12 +153,12 @@ impl SnapshotImport {
     /// Builds the tree, and marks the store as ready for [`install`]. The call fails if a part is missing.
     ///
     /// `synced_generation` is that of the replaced store, or 0. `progress` receives the number of rows that the
-    /// tree contains so far.
+    /// tree contains so far, and its error ends the import.
     pub fn finish(
         self,
         chain: &Chain,
         synced_generation: u64,
-        progress: impl FnMut(u64),
+        progress: impl FnMut(u64) -> Result<(), StateError>,
     ) -> Result<(), StateError> {
         let Self { store, folder, head, owner, memory } = self;
         store.finish(chain, &head, synced_generation, progress)?;

@@ -31,7 +31,7 @@ pub struct DiskReading {
 }
 
 /// A function that measures the disk.
-pub type DiskProbe = Box<dyn Fn() -> io::Result<DiskReading> + Send>;
+pub type DiskProbe = Box<dyn Fn() -> io::Result<DiskReading> + Send + Sync>;
 
 /// The condition of the disk, which all threads share.
 #[derive(Default)]

@@ -37,7 +37,11 @@ impl Home {
             progress("loading", rows);
         }
         let chain = Chain::new(&self.genesis);
-        import.finish(&chain, 0, |rows| progress("building the tree", rows)).map_err(failed)?;
+        let on_rows = |rows| {
+            progress("building the tree", rows);
+            Ok(())
+        };
+        import.finish(&chain, 0, on_rows).map_err(failed)?;
         // Opening the stores records their loss and installs the import, exactly as after a join.
         self.open_stores(&locked).map(drop).map_err(|unusable| unusable.error)
     }

@@ -2,13 +2,13 @@
 //!
 //! A join runs beside the engine and changes no open store. The node therefore goes on replaying or voting
 //! for as long as no peer offers a snapshot. The next start installs the finished store, and deletes an
-//! unfinished one.
+//! unfinished one. Beside an engine, a join gives up when the free space falls below the reserve.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use cybermesh_engine::{EngineHandle, Rebuild};
+use cybermesh_engine::{DiskProbe, EngineHandle, Rebuild};
 use cybermesh_executor::chain::Chain;
 use cybermesh_join::{Config, Effect, Input, Join, TICK};
 use cybermesh_keys::Fast;
@@ -41,6 +41,7 @@ pub(super) struct Joiner {
     pub(super) data: Arc<LockedData>,
     /// The engine, unless the node has no usable store.
     pub(super) engine: Option<EngineHandle>,
+    pub(super) disk: DiskProbe,
     pub(super) network: NetworkHandle,
     /// The number of configured peers.
     pub(super) peers: usize,
@@ -144,6 +145,14 @@ impl Joiner {
         }
     }
 
+    /// Fails if the free space is below the reserve, which a running engine needs to keep voting.
+    fn check_reserve(&self) -> Result<(), StateError> {
+        if self.engine.is_some() && (self.disk)().is_ok_and(|disk| disk.free < disk.reserve) {
+            return Err(StateError::Full { store: "snapshot" });
+        }
+        Ok(())
+    }
+
     /// Returns the readable epoch changes of the payload store, which may be damaged.
     fn own_epoch_changes(&self) -> Vec<EpochChange> {
         let Some(engine) = &self.engine else { return Vec::new() };
@@ -192,6 +201,7 @@ impl<'a> Attempt<'a> {
             if Instant::now() >= tick {
                 tick = Instant::now() + TICK;
                 inputs.extend(self.on_tick());
+                self.joiner.check_reserve()?;
             }
             for input in inputs {
                 for effect in self.join.step(input, &Fast) {
@@ -277,6 +287,7 @@ impl<'a> Attempt<'a> {
         let rows = self.rows;
         import.finish(&Chain::new(&joiner.genesis), generation, |done| {
             self.show(format!("building the tree of height {height}: {done} of {rows} rows"));
+            joiner.check_reserve()
         })?;
         tracing::info!(event = "join_finished", height = height.get(), rows);
         if let Some((first, last)) = joiner.own_events() {

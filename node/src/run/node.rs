@@ -280,6 +280,7 @@ impl RunningNode {
             genesis: Arc::clone(&home.genesis),
             data: Arc::clone(&self.data),
             engine: self.engine.as_ref().map(|engine| engine.handle().clone()),
+            disk: home.disk_probe(),
             network: self.network.clone(),
             peers: home.config.network.peers.0.len(),
             events_expire: self.events_expire,

@@ -22,7 +22,7 @@ fn prepare_repair(home: &Home, node: &Node) {
     let source = Source::of(node);
     let mut import = stores.data.import(source.head()).unwrap();
     source.parts(&source.head()).iter().for_each(|part| import.add(part).unwrap());
-    import.finish(&Chain::new(&node.genesis), 0, |_| {}).unwrap();
+    import.finish(&Chain::new(&node.genesis), 0, |_| Ok(())).unwrap();
     drop(stores);
     fs::write(home.folder.join("data/payload/CURRENT"), "nonsense").unwrap();
 }

@@ -44,7 +44,7 @@ impl Target {
     fn import(&self, head: &VerifiedHead, parts: &[VerifiedPart]) -> Result<(), StateError> {
         let mut import = SnapshotImport::begin(&self.path("state"), &self.owner, &self.memory, head.clone())?;
         parts.iter().rev().try_for_each(|part| import.add(part))?;
-        import.finish(&self.chain, GENERATION, |_| {})
+        import.finish(&self.chain, GENERATION, |_| Ok(()))
     }
 
     /// Opens the stores as a starting node does.

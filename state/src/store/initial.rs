@@ -40,9 +40,12 @@ impl InitialLoader {
         self,
         owner: &Owner,
         block: BlockId,
-        progress: impl FnMut(u64),
+        mut progress: impl FnMut(u64),
     ) -> Result<Digest, StateError> {
-        let root = load::build_tree(&self.0, Height::ZERO, progress)?;
+        let root = load::build_tree(&self.0, Height::ZERO, |rows| {
+            progress(rows);
+            Ok(())
+        })?;
         let mut batch = self.0.batch();
         commit::put_first_head(&mut batch, owner, block, root, &ConsensusContext::default());
         self.0.write(batch)?;

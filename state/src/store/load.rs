@@ -35,11 +35,11 @@ pub(super) fn put_rows<'a>(
 }
 
 /// Writes the tree of all rows as the version `height`, and returns its root. `progress` receives the number
-/// of rows done.
+/// of rows done, and its error ends the build.
 pub(super) fn build_tree(
     db: &Db,
     height: Height,
-    mut progress: impl FnMut(u64),
+    mut progress: impl FnMut(u64) -> Result<(), StateError>,
 ) -> Result<Digest, StateError> {
     let write = |nodes: Vec<_>| {
         let mut batch = db.batch();
@@ -60,6 +60,6 @@ pub(super) fn build_tree(
         }
         write(builder.extend(&step)?)?;
         done += step.len() as u64;
-        progress(done);
+        progress(done)?;
     }
 }

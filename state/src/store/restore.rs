@@ -67,7 +67,7 @@ impl Restore {
         chain: &Chain,
         head: &VerifiedHead,
         synced_generation: u64,
-        progress: impl FnMut(u64),
+        progress: impl FnMut(u64) -> Result<(), StateError>,
     ) -> Result<(), StateError> {
         let decision = head.decision();
         let root = load::build_tree(&self.db, decision.height, progress)?;

@@ -188,7 +188,7 @@ impl Replica {
         let (head, parts) = self.snapshot()?;
         let mut import = SnapshotImport::begin(&directory.join("state"), &owner()?, &memory(), head)?;
         parts.iter().try_for_each(|part| import.add(part))?;
-        Ok(import.finish(&Chain::new(genesis()?), GENERATION, |_| {})?)
+        Ok(import.finish(&Chain::new(genesis()?), GENERATION, |_| Ok(()))?)
     }
 
     /// Reads and verifies a snapshot of the newest height, in two parts.

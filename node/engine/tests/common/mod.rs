@@ -205,7 +205,7 @@ impl Cluster {
         let [state, payload] = ["state", "payload"].map(|name| self.home(index).join(name));
         let mut import = SnapshotImport::begin(&state, &self.owner(index), &memory(), head).unwrap();
         import.add(&part).unwrap();
-        import.finish(&Chain::new(&self.genesis), 0, |_| {}).unwrap();
+        import.finish(&Chain::new(&self.genesis), 0, |_| Ok(())).unwrap();
         std::fs::remove_dir_all(&payload).unwrap();
         assert!(install(&state, &payload, &self.owner(index), &memory()).unwrap());
         self.lost[index].store(true, Ordering::Release);
