@@ -162,7 +162,7 @@ mod tests {
     use crate::test_node::TestNode;
 
     #[test]
-    fn unconfirmed_record_holds_the_floors_below_the_certified_height() {
+    fn unconfirmed_record_keeps_the_floors_below_the_certified_height() {
         let mut node = TestNode::new();
         let batch = node.batch(1, 1, &node.producer);
         node.apply_first_with(&Arc::default(), &[batch]);
