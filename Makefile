@@ -11,7 +11,7 @@ LOCKED := $(if $(CI),--locked)
 MAKEFLAGS += --no-print-directory
 .DEFAULT_GOAL := help
 .NOTPARALLEL:
-.PHONY: help setup warm test check demo bless sim faults model crash costs bench mutate mutants fuzz sizes differential effects \
+.PHONY: help setup warm test check demo bless sim faults model crash costs speed bench mutate mutants fuzz sizes differential effects \
     cluster kafka up up-local down logs image
 
 help: ## list the targets
@@ -73,6 +73,9 @@ costs: ## writes docs/consensus-costs.md: messages, bytes, signatures and delays
 
 effects: ## compare the Rust and Python implementations of the effects (SEEDS=8 EVENTS=3000)
 	@bash scripts/effects.sh
+
+speed: ## measure latency, blocks, CPU time and the highest rate of four replicas (BASE=program: compare)
+	@bash scripts/speed.sh
 
 bench: ## run all benchmarks (EVENTS=100000 stored before the stores are measured again)
 	@bash scripts/bench.sh
