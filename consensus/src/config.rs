@@ -29,8 +29,11 @@ pub struct Config {
     /// The delay before an empty block while submitted items are not yet decided, certified and published.
     /// The default is 1 s.
     pub settling_block: Duration,
-    /// The delay before an empty block while pending work cannot enter a block. The default is 100 ms.
+    /// The delay before an empty block while pending work cannot enter a block, and the longest pace. The
+    /// default is 100 ms.
     pub busy_block: Duration,
+    /// The shortest time from the timestamp of a block to a child with payload. The default is 20 ms.
+    pub pace_min: Duration,
     /// The interval for resending timeouts and attestations. The default is 250 ms.
     pub resend: Duration,
     /// The interval between heartbeats. The default is 1 s.
@@ -60,6 +63,7 @@ impl Default for Config {
             idle_block: Duration::from_secs(10),
             settling_block: Duration::from_secs(1),
             busy_block: Duration::from_millis(100),
+            pace_min: Duration::from_millis(20),
             resend: Duration::from_millis(250),
             heartbeat: Duration::from_secs(1),
             retry: Duration::from_millis(500),

@@ -90,7 +90,7 @@ pub struct Build {
     /// The anchor height of the proposal. Batches that were verified against a newer registry must not be
     /// selected.
     pub anchor: Height,
-    /// The batches that ancestors of the proposal already order.
+    /// The batches of the ancestors whose results are not on disk yet.
     pub exclude: Vec<BatchId>,
 }
 
@@ -120,6 +120,15 @@ pub enum Halt {
         own: DecisionHash,
         /// The certified result.
         certified: DecisionHash,
+    },
+    /// A new execution of a block differs from the result that this node has attested.
+    ResultChanged {
+        /// The height of the block.
+        height: Height,
+        /// The new result.
+        own: DecisionHash,
+        /// The attested result.
+        attested: DecisionHash,
     },
     /// The core's own state violates a rule.
     Invariant {
@@ -173,17 +182,20 @@ pub enum Effect {
     Forget(Vec<BlockId>),
     /// Select batches for a proposal, then reply with [`crate::Input::Built`].
     Build(Build),
-    /// Execute the decided block after its predecessor, then reply with [`crate::Input::Executed`]. After a
-    /// result that ends the epoch, skip all further blocks of that epoch.
+    /// The block is decided, so its batches may be fetched without a check.
     Decide(Arc<Block>),
+    /// Execute the block on top of all committed results, and drop any other result. Keep the new result in
+    /// memory, and reply with [`crate::Input::Executed`]. Only a decided block may still lack its batches.
+    Execute(Arc<Block>),
     /// Return the items of these blocks to the mempool. The blocks follow the epoch's last block and are
     /// never executed.
     Void(Vec<Arc<Block>>),
-    /// Write the result of this height and the attestation in one synced batch, then reply with
+    /// Write and sync the result of this block, which is decided and was executed last. Reply with
     /// [`crate::Input::Committed`].
-    Commit(Height, Option<Box<Attestation>>),
+    Commit(BlockId),
     /// Write and sync a decision certificate and its epoch change, if any, then reply with
-    /// [`crate::Input::CertificateStored`]. Epoch changes must never be pruned.
+    /// [`crate::Input::CertificateStored`]. The write may overtake the result of its height. Epoch
+    /// changes must never be pruned.
     StoreCertificate(Box<(Decision, DecisionCertificate)>, Option<Box<EpochChange>>),
     /// All heights up to this height are certified and on disk, and may be published.
     Certified(Height),

@@ -4,6 +4,8 @@
 //! the keys of their epoch. The core trusts the signatures, sync notifications and execution results of its
 //! own driver.
 
+use core::time::Duration;
+
 use cybermesh_proto::consensus::{
     Attestation, BatchRef, Block, CatchUpResponse, Decision, Evidence, Heartbeat, OwnStatements,
     OwnStatementsRequest, Position, Proposal, ProposalStatement, RecoveryReport, RecoveryRequest, Signed,
@@ -57,8 +59,12 @@ pub enum Timer {
     View(Epoch, View),
     /// The short view timeout that runs while work is pending.
     BusyView(Epoch, View),
-    /// The end of the leader's pause before an empty block.
+    /// The end of the leader's short pause before an empty block, while something waits for a block.
     Propose(Epoch, View),
+    /// The end of the leader's long pause before an empty block.
+    IdleBlock(Epoch, View),
+    /// The end of the leader's wait before a block with payload.
+    Pace(Epoch, View),
     /// The interval for resending this node's proposal.
     ResendProposal(Epoch, View),
     /// The next due time of the state, such as the expiry of a rule.
@@ -71,6 +77,29 @@ pub enum Timer {
     Heartbeat,
     /// The interval for retrying requests and resetting rate limits.
     Retry,
+}
+
+impl Timer {
+    /// The number of kinds of timers.
+    pub const KINDS: usize = 11;
+
+    /// Returns the number of the timer's kind, which is below [`Timer::KINDS`].
+    #[must_use]
+    pub const fn kind(self) -> usize {
+        match self {
+            Self::View(..) => 0,
+            Self::BusyView(..) => 1,
+            Self::Propose(..) => 2,
+            Self::IdleBlock(..) => 3,
+            Self::Pace(..) => 4,
+            Self::ResendProposal(..) => 5,
+            Self::Due => 6,
+            Self::EarlyProposal => 7,
+            Self::Resend => 8,
+            Self::Heartbeat => 9,
+            Self::Retry => 10,
+        }
+    }
 }
 
 /// A signed statement, as the signer returns it.
@@ -90,7 +119,7 @@ pub enum SignedStatement {
     RecoveryReport(Signed<cybermesh_proto::consensus::RecoveryReportStatement>),
 }
 
-/// The result of one decided block.
+/// The result of one block.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub struct Execution {
     /// The decision.
@@ -151,9 +180,9 @@ pub enum Input {
     Unsettled(bool),
     /// The batches chosen for the proposal of this view.
     Built(Epoch, View, Vec<BatchRef>),
-    /// A decided block was executed; its result is not on disk yet.
-    Executed(Box<Execution>),
-    /// The result of this height is on disk, with the attestation.
+    /// The block of [`crate::Effect::Execute`] has this result, and its execution took this long.
+    Executed(Box<Execution>, Duration),
+    /// The result of this height is on disk, and the mempool knows it.
     Committed(Height),
     /// The decision certificate of this height is on disk.
     CertificateStored(Height),

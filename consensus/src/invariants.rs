@@ -1,13 +1,31 @@
 //! The safety rules as pure predicates, with their proofs.
 //!
-//! # Why the rules are safe (R2 to R7)
+//! # Why the rules are safe (R2 to R7, R17)
 //!
-//! Let block B1 of view v + 1 be certified and carry a QC of view v. Any two quorums share an honest
+//! R7 has two ways to decide a block. For each way, every certified block of a later view extends the decided
+//! block. So of two decided blocks, the block of the higher view extends the other, whichever way decided them.
+//!
+//! **Two QCs.** Let block B1 of view v + 1 be certified and carry a QC of view v. Any two quorums share an honest
 //! validator, so every TC of a view ≥ v + 1 contains an honest voter of B1. That validator voted before it
 //! timed out (`last_voted_view`). The vote raised its lock to v (R3), so its timeout claims a view ≥ v (R4).
 //! By R2, every certified block of a later view therefore carries a QC of a view ≥ v. Each view has at most
 //! one QC, so by induction every such block extends the block certified in view v. The proof does not depend
 //! on leaders or clocks.
+//!
+//! **Attestations.** Let q validators attest block B of view v. If an honest one of them had decided B before,
+//! the attestations decide nothing new. Otherwise B has a QC, and is the only certified block of view v. Assume
+//! that B' of view v' is the first later certified block that does not extend B. All blocks certified from v to
+//! v' − 1 extend B, so B' rests on a QC of a view u < v. By R2, B' therefore came with a TC of view v' − 1 ≥ v
+//! whose claims are at most u. Two quorums share an honest validator, which attested B and timed out v' − 1. By
+//! R17, that validator attested first, and its attestation left only after the lock at v was on disk. Its timeout
+//! thus claims a view ≥ v (R4), which contradicts u < v.
+//!
+//! **Anchors.** A QC also decides the ancestor at its block's anchor. An honest voter had already decided that
+//! ancestor (R14), so this rule decides nothing new.
+//!
+//! Two weaker variants of R17 fork. A validator that attested after its timeout could help to decide B, and to
+//! certify a sibling of B with the TC. An attestation that named a later view than its block's would escape the
+//! timeouts in the same way.
 //!
 //! # Why block time stays bounded and never stops the chain (R9)
 //!
@@ -35,7 +53,7 @@
 //! parent + 1 µs). If the leader's clock is ahead of the parent, the 2 s bound applies. Otherwise the
 //! exception applies.
 
-use cybermesh_proto::consensus::{Header, Qc, Signed, Slotted, Tc};
+use cybermesh_proto::consensus::{AttestationStatement, Header, Qc, Signed, Slotted, Tc};
 use cybermesh_proto::planted::{Fault, planted};
 use cybermesh_proto::{Height, TimeUs, View};
 
@@ -90,6 +108,17 @@ pub(crate) fn may_time_out(record: &SafetyRecord, view: View) -> bool {
     once && view >= record.last_voted_view
         && is_justified(record, view)
         && (record.high_qc.view >= record.lock_view || planted(Fault::TimeoutSkipsLock))
+}
+
+/// R17: returns whether the record permits the attestation of a decided or an undecided block.
+pub(crate) fn may_attest(record: &SafetyRecord, statement: &AttestationStatement, decided: bool) -> bool {
+    // R17: the record must have a QC for the new lock, or the node could never time out again.
+    if statement.epoch != record.epoch || statement.view > record.high_qc.view {
+        return false;
+    }
+    // R17
+    let before_timeout = statement.view > record.highest_timeout_view || planted(Fault::AttestAfterTimeout);
+    before_timeout || (decided && !planted(Fault::DecidedNotAttestedAfterTimeout))
 }
 
 /// R7: a certified child decides its certified parent if their views are consecutive.

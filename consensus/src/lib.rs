@@ -1,5 +1,5 @@
 //! The consensus core: chained two-phase HotStuff (Jolteon, DiemBFT v4), with votes broadcast to all
-//! validators.
+//! validators. Attestations of a block's result are the second vote, like the order votes of Aptos.
 //!
 //! The core is a pure state machine without a clock, randomness, threads or I/O. A *driver* passes each
 //! [`Input`] to [`Core::step`] and performs the returned [`Effect`]s. The node, the simulator and the model
@@ -17,18 +17,18 @@
 //!
 //! Of n validators, f = ⌊(n−1)/3⌋ may be Byzantine, and q = ⌈(n+f+1)/2⌉ form a quorum. A **view** is one
 //! leader's turn, and ends with a QC (q votes) or a TC (q timeouts). A block is **certified** by a QC,
-//! **decided** by R7 and **applied** by the executor. The block's result is a **decision**, which q
-//! attestations certify.
+//! **decided** by R7, and **applied** once it is decided and executed. The block's result is a **decision**,
+//! which q attestations certify. An **early result** is the result of a block that is not decided yet.
 //!
 //! A **statement** is the signed part of a proposal, vote, timeout or attestation. The **slot** of a
-//! statement is its view, or the height for an attestation. A timeout **claims** the newest QC that its
-//! author knows. An **epoch** is the period of one validator set. Views start at 1 in each epoch, and the
-//! epoch's root block counts as certified in view 0.
+//! statement is its view. A timeout **claims** the newest QC that its author knows. An **epoch** is the period
+//! of one validator set. Views start at 1 in each epoch, and the epoch's root block counts as certified in
+//! view 0.
 //!
 //! ```text
-//!            propose        vote             propose        vote
-//!   leader v ───────▶ all ───────▶ QC(v) ───────────▶ all ───────▶ QC(v+1), which decides the block of v
-//!   delay:      1            2                  3            4
+//!            propose        vote                       attest
+//!   leader v ───────▶ all ───────▶ QC(v) ─▶ execute ───────────▶ the block is decided, its result certified
+//!   delay:      1            2                           3
 //! ```
 //!
 //! # Rules
@@ -57,8 +57,10 @@
 //!   timeouts of q authors, each with its own claim, and a QC at least as new as the highest claim.
 //! - **R6 enter a view:** a node enters v+1 on QC(v) or TC(v), and never goes back. A QC(v) that arrives
 //!   after TC(v) still becomes the newest QC.
-//! - **R7 decide:** if B0 and its child B1 are certified in consecutive views, B0 and its undecided ancestors
-//!   are decided, lowest first.
+//! - **R7 decide:** q equal attestations decide their block. If B0 and its child B1 are certified in
+//!   consecutive views, B0 is decided too, because timeouts may keep its attestations below q. A QC also
+//!   decides the ancestor at its block's anchor (R14), because an honest voter had decided that ancestor. Each
+//!   decision includes all undecided ancestors, lowest first. Only the result of a decided block is written.
 //! - **R8 persist, then release:** a node sends and counts its own statement only after a record that covers
 //!   it is on disk.
 //! - **R9 time:** a header's timestamp must be after its parent's. A header more than 2 s ahead of the local
@@ -71,22 +73,29 @@
 //!   over equal content are not.
 //! - **R12 leaders:** the leader is a function of the chain being extended. The rotation leaves out
 //!   validators that are in [`Quarantine`] or missed their turns.
-//! - **R13 idling:** a long view timer always runs, and a short timer runs while work is pending. A leader
-//!   proposes at once if there is payload to order or decide, and otherwise proposes an empty block after a
-//!   pause. The pause is long only when all submitted items are decided, certified and published. Until then,
-//!   the short timer also applies to a leader whose heartbeats have stopped. A leader adds no payload on top
-//!   of more than two undecided blocks, so refused payload cannot prevent decisions.
-//! - **R14 bounded ordering:** a header names its **anchor**, the newest certified decision that the leader
-//!   has applied. The anchor must match the voter's decision. Leaders order no payload above anchor + K, and
-//!   voters accept none above anchor + 2K. K is [`Config::anchor_lag`].
+//! - **R13 idling:** a long view timer always runs, and a short timer runs only while work is pending. A leader
+//!   with payload proposes one *pace* after the parent's timestamp: four times its newest execution time, within
+//!   20 to 100 ms. A leader without payload proposes an empty block after a pause. The leader skips the pause if
+//!   a due time has passed, or if it knows a TC of an undecided payload's view or a later one. The pause is long
+//!   only when all submitted items are decided, certified and published. Until then, the short timer also
+//!   applies to a leader whose heartbeats have stopped. A leader adds no payload on top of more than two
+//!   undecided blocks, so refused payload cannot prevent decisions.
+//! - **R14 bounded ordering:** a header names its **anchor**, the newest certified decision on the leader's
+//!   disk. The anchor must match a decision that the voter has applied and whose certificate it knows. Leaders
+//!   order no payload above anchor + K, and voters accept none above anchor + 2K. K is [`Config::anchor_lag`].
 //! - **R15 signer recovery:** a starting validator asks its peers for its own newest statements before it
 //!   signs. A validator that lost its record sets a **fence** that covers every view in which it may have
-//!   signed, and signs only above the fence.
+//!   signed. Up to the fence, the validator signs only attestations of decided blocks.
 //! - **R16 catch-up:** a node answers an outdated message with newer certificates, and requests certificates
 //!   from a peer that is ahead. A node needs a snapshot if f+1 validators have pruned its next block, and no other
 //!   peer serves the chain fast enough.
+//! - **R17 attest:** a validator attests every block that it has decided, unless a certificate covers the block.
+//!   When no decided block waits, a validator executes the next block on the way to its newest QC. The
+//!   validator attests that early result only while it may vote, and only if it has timed out neither the
+//!   block's view nor a later one. An attestation names its block's view, and raises the lock to that view. An
+//!   early result has no other effect. A validator attests nothing of an epoch older than its record.
 //!
-//! `invariants.rs` proves the safety of R2 to R7 and the time bound of R9. `core/signer_recovery.rs` proves
+//! `invariants.rs` proves the safety of R2 to R7 and R17, and the time bound of R9. `core/signer_recovery.rs` proves
 //! that the fence of R15 is high enough. `core/start.rs` shows that a start from a snapshot is safe, and
 //! `core/pruned.rs` that f peers can neither force nor prevent one.
 //!
@@ -106,6 +115,7 @@
 //!
 //! ```
 //! use std::collections::VecDeque;
+//! use std::time::Duration;
 //!
 //! use cybermesh_consensus::codec::{self, Inbound};
 //! use cybermesh_consensus::{Core, Effect, Input, Message, Peer, Recipient, Start};
@@ -122,6 +132,7 @@
 //! # let sign = |statement, node| Box::new(match statement {
 //! #     ToSign::Proposal(proposal) => SignedStatement::Proposal(fake::sign(proposal, node)),
 //! #     ToSign::Vote(vote) => SignedStatement::Vote(fake::sign(vote, node)),
+//! #     ToSign::Attestation(result) => SignedStatement::Attestation(fake::sign(result, node)),
 //! #     other => panic!("unexpected {other:?}"),
 //! # });
 //! # let index = |node| ValidatorIndex::new(node).unwrap();
@@ -130,7 +141,12 @@
 //! # let genesis = cluster::genesis(&cluster::members("node", 4), cybermesh_proto::keys::Scheme::Ed25519, &[]);
 //! # let genesis = cybermesh_proto::genesis::TrustedGenesis::from_local(genesis, &AcceptAll).unwrap();
 //! # let committees = OneEpoch(Arc::new(genesis.committee()));
-//! # let now = genesis.genesis().time_us;
+//! # let now = cybermesh_proto::TimeUs::new(genesis.genesis().time_us.get() + 1_000_000);
+//! # let execute = |block: &cybermesh_proto::consensus::Block| {
+//! #     let set = genesis.committee().set;
+//! #     let decision = fake::decision(&block.header, block.header.anchor_hash, &set, &set);
+//! #     Box::new(cybermesh_consensus::Execution { decision, next: None, quarantines: vec![], due: None })
+//! # };
 //! # let batch = BatchRef { id: BatchId(Digest::ZERO), author: index(0), batch_seq: BatchSeq::new(1) };
 //!
 //! // Start the cores, and tell each core that its mempool has a batch.
@@ -179,7 +195,8 @@
 //!         }
 //!         // No time passes in this example, so no timer fires.
 //!         Effect::Schedule(..) => {}
-//!         // A real driver executes the block and replies with `Input::Executed`.
+//!         Effect::Execute(block) => step(node, Input::Executed(execute(&block), Duration::ZERO)),
+//!         // `Effect::Commit` follows, and a real driver then writes the result.
 //!         Effect::Decide(block) => break block,
 //!         other => panic!("a run without faults does not need {other:?}"),
 //!     }

@@ -1,7 +1,7 @@
 //! The current view and its timers (R5, R6, R13).
 //!
 //! The view never decreases, and a view timer always runs. Timeouts grow only with the number of views since
-//! the last decision, not counting the two views that the steady state needs.
+//! the last decision, not counting the two views that a decision by QCs needs.
 
 use core::time::Duration;
 use std::collections::{BTreeMap, BTreeSet};
@@ -117,28 +117,34 @@ impl Pacemaker {
 
     /// R13: schedules the short timer, which starts from `base`. Local demand adds the leader's idle pause.
     /// Otherwise a request sent to a single node could cost honest leaders their views.
-    pub(crate) fn demand(&mut self, config: &Config, demand: BlockDemand) -> Option<Effect> {
+    ///
+    /// The timer starts again whenever the demand changes, and counts for nothing without demand. A view
+    /// outlasts the decision of the payload before it, and must not time out for that payload.
+    pub(crate) fn demand(&mut self, config: &Config, demand: Option<BlockDemand>) -> Option<Effect> {
         // R13
-        if self.demand >= Some(demand) {
+        if demand == self.demand || (demand < self.demand && planted(Fault::TimersDoNotLookAgain)) {
             return None;
         }
-        reached(13);
-        self.demand = Some(demand);
-        let grace = match demand {
+        self.demand = demand;
+        let grace = match demand? {
             BlockDemand::Local => config.settling_block.saturating_add(config.idle_block),
             BlockDemand::Shared => Duration::ZERO,
         };
+        reached(13);
         let length = self.length(config, config.base.saturating_add(grace));
         Some(Effect::Schedule(Timer::BusyView(self.epoch, self.view), length))
     }
 
-    pub(crate) fn demand_is_shared(&self) -> bool {
-        self.demand == Some(BlockDemand::Shared)
+    pub(crate) fn has_demand(&self) -> bool {
+        self.demand.is_some()
     }
 
     /// Returns the timeout of the current view, which also bounds the age of a header (R9).
     pub(crate) fn current_timeout(&self, config: &Config) -> Duration {
-        self.length(config, if self.demand_is_shared() { config.base } else { config.base_idle })
+        self.length(
+            config,
+            if self.demand == Some(BlockDemand::Shared) { config.base } else { config.base_idle },
+        )
     }
 
     fn length(&self, config: &Config, base: Duration) -> Duration {

@@ -1,6 +1,6 @@
 //! The safety record, which contains the durable voting state, and its file format.
 //!
-//! The record on disk covers every proposal, vote and timeout that this node has sent. Only the `safety`
+//! The record on disk covers every proposal, vote, timeout and attestation that this node has sent. Only the `safety`
 //! module changes the record. An epoch change takes one write, and every write increments the generation.
 //!
 //! # File format
@@ -28,7 +28,7 @@
 
 use std::sync::Arc;
 
-use cybermesh_proto::consensus::{Committee, Proposal, Qc, Signed, Tc, TimeoutStatement, Vote};
+use cybermesh_proto::consensus::{Attestation, Committee, Proposal, Qc, Signed, Tc, TimeoutStatement, Vote};
 use cybermesh_proto::hash::sha256;
 use cybermesh_proto::wire::{Wire, decode_canonical, encode_canonical};
 use cybermesh_proto::{ChainId, Epoch, Refusal, View};
@@ -76,7 +76,7 @@ pub struct SafetyRecord {
     pub epoch: Epoch,
     /// The node signs no further vote at or below this view. Votes and timeouts both raise the value.
     pub last_voted_view: View,
-    /// The highest QC view of any block voted for: no timeout claims less.
+    /// The highest view of an attested block, or of the QC in a block voted for. No timeout claims less.
     pub lock_view: View,
     /// The newest known QC.
     pub high_qc: Arc<Qc>,
@@ -92,6 +92,8 @@ pub struct SafetyRecord {
     pub last_vote: Option<Vote>,
     /// The newest timeout.
     pub last_timeout: Option<Signed<TimeoutStatement>>,
+    /// The attestation of the highest view.
+    pub last_attestation: Option<Attestation>,
     /// Whether the record is intact, lost or fenced.
     pub state: RecordState,
     /// The fence: m + 1 after a recovery whose highest reported view was m, and otherwise 0. The record
@@ -101,7 +103,7 @@ pub struct SafetyRecord {
 
 impl SafetyRecord {
     /// The format this code writes and reads.
-    pub const VERSION: u16 = 1;
+    pub const VERSION: u16 = 2;
 
     /// The record of a node that has signed nothing in this epoch.
     #[must_use]
@@ -120,6 +122,7 @@ impl SafetyRecord {
             last_proposal: None,
             last_vote: None,
             last_timeout: None,
+            last_attestation: None,
             state: RecordState::Intact,
             fence: View::ZERO,
         }
@@ -128,8 +131,8 @@ impl SafetyRecord {
 
 impl Wire for SafetyRecord {
     const NAME: &'static str = "safety record";
-    /// The limit of 768 KiB fits a proposal (256 KiB), a QC (80 KiB), a TC (160 KiB), a vote and a timeout (8
-    /// KiB), with a margin.
+    /// The limit of 768 KiB fits a proposal (256 KiB), a QC (80 KiB), a TC (160 KiB), and three small
+    /// statements (12 KiB), with a margin.
     const BYTES_MAX: usize = 768 * 1024;
 
     fn check_shape(&self) -> Result<(), Refusal> {

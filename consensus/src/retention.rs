@@ -41,7 +41,7 @@ const SPEED_MAX: u64 = 2;
 /// The amount of history that the operator wants to keep.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Retention {
-    /// The window of blocks, certificates, attestations and past states. `None` means forever.
+    /// The window of blocks, certificates and past states. `None` means forever.
     pub blocks: Option<Duration>,
     /// The window of decisions, ordered batches, outcomes and log leaves. `None` means forever.
     pub events: Option<Duration>,

@@ -1,4 +1,5 @@
-//! Owns the voting state. No other module requests the signature of a proposal, vote or timeout.
+//! Owns the voting state. No other module requests the signature of a proposal, vote, timeout or
+//! attestation.
 //!
 //! A statement is sent and counted only after a record that covers it is on disk (R8).
 //!
@@ -11,12 +12,13 @@
 
 use std::sync::Arc;
 
-use cybermesh_proto::View;
 use cybermesh_proto::consensus::{
-    Committee, Proposal, ProposalStatement, Qc, Signed, Tc, TimeoutStatement, Vote, VoteStatement,
+    Attestation, AttestationStatement, Committee, Proposal, ProposalStatement, Qc, Signed, Tc,
+    TimeoutStatement, Vote, VoteStatement,
 };
 use cybermesh_proto::keys::ValidatorSignature;
 use cybermesh_proto::planted::{Fault, planted, reached};
+use cybermesh_proto::{Epoch, Height, View};
 
 use crate::effect::{Effect, ToSign};
 use crate::input::SignedStatement;
@@ -29,6 +31,7 @@ pub(crate) enum Released {
     Proposal(Arc<Proposal>),
     Vote(Vote),
     Timeout(Signed<TimeoutStatement>),
+    Attestation(Attestation),
     /// A write of the record without a statement.
     Record,
 }
@@ -38,12 +41,13 @@ pub(crate) enum Released {
 pub(crate) struct Safety {
     record: SafetyRecord,
     persisted: Generation,
-    /// The statements that wait for a write, at most one of each kind. A newer statement replaces an unsent
-    /// statement of its kind.
+    /// The statements that wait for a write. A newer statement replaces an unsent statement of its kind,
+    /// except for attestations, which their collection window bounds.
     waiting: Vec<(Generation, Released)>,
     proposal: Option<Box<Proposal>>,
     vote: Option<VoteStatement>,
     timeout: Option<TimeoutStatement>,
+    attestations: Vec<AttestationStatement>,
 }
 
 impl Safety {
@@ -51,7 +55,15 @@ impl Safety {
     /// persist it before sending any statement.
     pub(crate) fn new(record: SafetyRecord) -> Self {
         let persisted = Generation::default();
-        Self { record, persisted, waiting: Vec::new(), proposal: None, vote: None, timeout: None }
+        Self {
+            record,
+            persisted,
+            waiting: Vec::new(),
+            proposal: None,
+            vote: None,
+            timeout: None,
+            attestations: Vec::new(),
+        }
     }
 
     pub(crate) fn record(&self) -> &SafetyRecord {
@@ -130,6 +142,40 @@ impl Safety {
         Some(sign(ToSign::Timeout(statement)))
     }
 
+    /// R17: locks on the attested block, and requests the signature. The caller has checked
+    /// [`invariants::may_attest`] in the same step.
+    pub(crate) fn attest(&mut self, statement: AttestationStatement) -> Effect {
+        reached(17);
+        // R17
+        self.record.lock_view = self.record.lock_view.max(statement.view);
+        self.attestations.push(statement.clone());
+        sign(ToSign::Attestation(statement))
+    }
+
+    /// Returns whether this attestation waits for the signer or the disk.
+    pub(crate) fn is_attesting(&self, statement: &AttestationStatement) -> bool {
+        let is_same = |released: &Released| matches!(released, Released::Attestation(one) if one.statement == *statement);
+        self.attestations.contains(statement) || self.waiting.iter().any(|(_, released)| is_same(released))
+    }
+
+    /// Drops the unsent attestations below a certified height, which would pile up behind a slow disk.
+    pub(crate) fn drop_attestations_below(&mut self, height: Height) {
+        self.attestations.retain(|statement| statement.height >= height);
+        self.waiting.retain(
+            |(_, released)| !matches!(released, Released::Attestation(one) if one.statement.height < height),
+        );
+    }
+
+    /// Releases the last attestation again after the requested write, if it is of this epoch and uncertified.
+    pub(crate) fn repeat_attestation(&mut self, epoch: Epoch, certified: Height) {
+        if let Some(last) = &self.record.last_attestation
+            && last.statement.epoch == epoch
+            && last.statement.height > certified
+        {
+            self.waiting.push((self.record.generation, Released::Attestation(last.clone())));
+        }
+    }
+
     /// Adds a signed statement to the record and requests the write. Ignores a signature that is no longer
     /// expected.
     pub(crate) fn signed(&mut self, signed: SignedStatement) -> Option<Vec<Effect>> {
@@ -149,11 +195,15 @@ impl Safety {
                 self.record.last_proposal = Some(proposal.clone());
                 Released::Proposal(proposal)
             }
-            SignedStatement::Attestation(_)
-            | SignedStatement::Heartbeat(_)
-            | SignedStatement::RecoveryReport(_) => {
-                return None;
+            SignedStatement::Attestation(attestation) => {
+                let asked = self.attestations.iter().position(|asked| *asked == attestation.statement)?;
+                let view = self.attestations.remove(asked).view;
+                if self.record.last_attestation.as_ref().is_none_or(|last| last.statement.view < view) {
+                    self.record.last_attestation = Some(attestation.clone());
+                }
+                Released::Attestation(attestation)
             }
+            SignedStatement::Heartbeat(_) | SignedStatement::RecoveryReport(_) => return None,
         };
         Some(vec![self.persist(released)])
     }
@@ -171,8 +221,10 @@ impl Safety {
     /// Requests a write of the record, and queues `released` until the write is synced.
     pub(crate) fn persist(&mut self, released: Released) -> Effect {
         self.record.generation = self.record.generation.next();
-        let kind = core::mem::discriminant(&released);
-        self.waiting.retain(|(_, older)| core::mem::discriminant(older) != kind);
+        if !matches!(released, Released::Attestation(_)) {
+            let kind = core::mem::discriminant(&released);
+            self.waiting.retain(|(_, older)| core::mem::discriminant(older) != kind);
+        }
         self.waiting.push((self.record.generation, released));
         let mut written = self.record.clone();
         if planted(Fault::ForgetLastVoted) {
@@ -200,13 +252,22 @@ impl Safety {
         released.into_iter().map(|(_, released)| released).collect()
     }
 
-    /// Implements a planted fault that releases statements before the write. Returns an empty list in
+    /// Implements the planted faults that release statements before the write. Returns an empty list in
     /// production.
     pub(crate) fn released_early(&mut self) -> Vec<Released> {
-        if !planted(Fault::VoteBeforePersist) {
-            return Vec::new();
-        }
-        core::mem::take(&mut self.waiting).into_iter().map(|(_, released)| released).collect()
+        let is_early = |(_, released): &mut (Generation, Released)| match released {
+            Released::Attestation(_) => planted(Fault::AttestBeforePersist),
+            _ => planted(Fault::VoteBeforePersist),
+        };
+        self.waiting.extract_if(.., is_early).map(|(_, released)| released).collect()
+    }
+
+    fn drop_unsent(&mut self) {
+        self.proposal = None;
+        self.vote = None;
+        self.timeout = None;
+        self.attestations.clear();
+        self.waiting.clear();
     }
 
     /// R10: moves the record to a new epoch in one write, and drops the unsent statements of the old epoch. A
@@ -218,8 +279,7 @@ impl Safety {
         };
         let generation = self.record.generation;
         self.record = SafetyRecord { state, ..SafetyRecord::fresh(committee, generation) };
-        (self.proposal, self.vote, self.timeout) = (None, None, None);
-        self.waiting.clear();
+        self.drop_unsent();
         self.persist(Released::Record)
     }
 
@@ -227,8 +287,7 @@ impl Safety {
     /// fenced.
     pub(crate) fn mark_lost(&mut self) -> Effect {
         self.record.state = RecordState::Lost;
-        (self.proposal, self.vote, self.timeout) = (None, None, None);
-        self.waiting.clear();
+        self.drop_unsent();
         self.persist(Released::Record)
     }
 
@@ -256,6 +315,11 @@ impl Safety {
     pub(crate) fn timeout_on_disk(&self) -> Option<&Signed<TimeoutStatement>> {
         let pending = self.waiting.iter().any(|(_, released)| matches!(released, Released::Timeout(_)));
         if pending { None } else { self.record.last_timeout.as_ref() }
+    }
+
+    /// Returns whether only attestations wait for a write. A node attests decided blocks even while it recovers.
+    pub(crate) fn is_synced(&self) -> bool {
+        self.waiting.iter().all(|(_, released)| matches!(released, Released::Attestation(_)))
     }
 
     pub(crate) fn waiting(&self) -> usize {

@@ -11,8 +11,8 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use cybermesh_proto::consensus::{
-    Claim, Committee, Evidence, Pair, ProposalStatement, Qc, QuorumSignatures, Signed, Slotted, Tc,
-    TimeoutStatement, Vote, VoteStatement,
+    Attestation, Claim, Committee, Evidence, Pair, ProposalStatement, Qc, QuorumSignatures, Signed, Slotted,
+    Tc, TimeoutStatement, Vote, VoteStatement,
 };
 use cybermesh_proto::planted::{Fault, planted};
 use cybermesh_proto::wire::List;
@@ -45,18 +45,23 @@ pub(crate) struct Tally {
 
 impl Tally {
     pub(crate) fn proposal(&mut self, signed: Signed<ProposalStatement>) -> Counted {
-        keep_newest(&mut self.newest.entry(signed.author).or_default().0, &signed);
+        keep_newest(&mut self.newest.entry(signed.author).or_default().proposal, &signed);
         count(&mut self.proposals, signed.statement.view, signed, Evidence::Proposals)
     }
 
     pub(crate) fn vote(&mut self, vote: Vote) -> Counted {
-        keep_newest(&mut self.newest.entry(vote.author).or_default().1, &vote);
+        keep_newest(&mut self.newest.entry(vote.author).or_default().vote, &vote);
         count(&mut self.votes, vote.statement.view, vote, Evidence::Votes)
     }
 
     pub(crate) fn timeout(&mut self, timeout: Signed<TimeoutStatement>) -> Counted {
-        keep_newest(&mut self.newest.entry(timeout.author).or_default().2, &timeout);
+        keep_newest(&mut self.newest.entry(timeout.author).or_default().timeout, &timeout);
         count(&mut self.timeouts, timeout.statement.view, timeout, Evidence::Timeouts)
+    }
+
+    /// Notes an attestation for signer recovery, and returns whether it is the newest of its author.
+    pub(crate) fn attestation(&mut self, attestation: &Attestation) -> bool {
+        keep_newest(&mut self.newest.entry(attestation.author).or_default().attestation, attestation)
     }
 
     /// Builds a QC if q validators voted for `statement`.
@@ -104,7 +109,7 @@ impl Tally {
         Some(Tc { epoch: high_qc.epoch, view, claims, high_qc: high_qc.clone() })
     }
 
-    /// Returns the newest proposal, vote and timeout of an author.
+    /// Returns the newest statements of an author.
     pub(crate) fn newest_of(&self, author: ValidatorIndex) -> Newest {
         self.newest.get(&author).cloned().unwrap_or_default()
     }
@@ -123,8 +128,14 @@ impl Tally {
     }
 }
 
-type Newest =
-    (Option<Signed<ProposalStatement>>, Option<Signed<VoteStatement>>, Option<Signed<TimeoutStatement>>);
+/// The newest statement of each kind by one author.
+#[derive(Clone, PartialEq, Eq, Hash, Debug, Default)]
+pub(crate) struct Newest {
+    pub(crate) proposal: Option<Signed<ProposalStatement>>,
+    pub(crate) vote: Option<Vote>,
+    pub(crate) timeout: Option<Signed<TimeoutStatement>>,
+    pub(crate) attestation: Option<Attestation>,
+}
 
 fn count<S: Slotted + Clone>(
     slots: &mut Slots<S>,
@@ -149,10 +160,12 @@ fn of_view<S>(slots: &Slots<S>, view: View) -> impl Iterator<Item = &Signed<S>> 
     slots.range((view, first)..(view.next(), first)).map(|(_, signed)| signed)
 }
 
-fn keep_newest<S: Slotted + Clone>(newest: &mut Option<Signed<S>>, signed: &Signed<S>) {
-    if newest.as_ref().is_none_or(|newest| newest.statement.slot() < signed.statement.slot()) {
+fn keep_newest<S: Slotted + Clone>(newest: &mut Option<Signed<S>>, signed: &Signed<S>) -> bool {
+    let is_newer = newest.as_ref().is_none_or(|newest| newest.statement.slot() < signed.statement.slot());
+    if is_newer {
         *newest = Some(signed.clone());
     }
+    is_newer
 }
 
 /// The number of remembered local detections: about two per kind for each validator of the largest set.

@@ -116,6 +116,14 @@ impl Tree {
         self.nodes.get(&id).map(|node| BlockInfo::named(id, &node.block.header))
     }
 
+    /// Returns the undecided block of this view that has a QC.
+    pub(crate) fn certified_in(&self, view: View) -> Option<BlockId> {
+        self.nodes
+            .iter()
+            .find(|(_, node)| node.certified && node.block.header.view == view)
+            .map(|(id, _)| *id)
+    }
+
     /// Inserts a block. Returns false if the block is already present or its parent is missing.
     pub(crate) fn insert(&mut self, id: BlockId, block: Arc<Block>) -> bool {
         if self.nodes.contains_key(&id) || self.info(block.header.parent).is_none() {

@@ -7,7 +7,7 @@ mod common;
 use common::forge::{Forge, Replica};
 use common::{CHAIN, Cluster, START_US, batch, first_start, result, set_of, sign, verified};
 use cybermesh_consensus::{
-    Effect, Input, Message, Misbehaviour, Outbound, Recipient, StoredRecord, Timer, ToSign,
+    Effect, Generation, Input, Message, Misbehaviour, Outbound, Recipient, SafetyRecord, StoredRecord, Timer,
 };
 use cybermesh_proto::consensus::{AttestationStatement, Header, ValidatorSet};
 use cybermesh_proto::limits::RESPONSE_BLOCKS_MAX;
@@ -94,10 +94,11 @@ fn r10_blocks_after_the_last_one_are_void_whenever_they_are_decided() {
 #[test]
 fn r10_attestation_of_the_old_epoch_occupies_no_slot_in_the_new_one() {
     let (_, mut replica, chain) = one_decided();
-    // The departing validator attests a height after the end of the epoch.
+    // The departing validator attests the view and height that the next epoch's first block will have.
     let false_result = AttestationStatement {
         chain: CHAIN,
         epoch: Epoch::ZERO,
+        view: View::new(1),
         height: Height::new(2),
         decision: DecisionHash(Digest::new([9; 32])),
     };
@@ -182,12 +183,13 @@ fn r11_other_signature_bytes_over_equal_content_are_no_evidence() {
 }
 
 #[test]
-fn r11_two_results_attested_for_one_height_are_evidence() {
+fn r11_two_results_attested_for_one_view_are_evidence() {
     let mut replica = Replica::ready(4, 0);
     for result in [1, 2] {
         let statement = AttestationStatement {
             chain: common::CHAIN,
             epoch: Epoch::ZERO,
+            view: View::new(1),
             height: Height::new(1),
             decision: DecisionHash(Digest::new([result; 32])),
         };
@@ -236,15 +238,17 @@ fn laggard_catches_up_from_resent_certificate() {
 fn synced_block_is_attested_too() {
     let mut cluster = Cluster::new(4);
     cluster.cut.insert(3);
-    // No node forms a certificate, so the lagging node cannot fetch one.
+    // Only the lagging node can form a certificate, and only with its own attestation.
     cluster.lost =
-        Some(|from, to, message| matches!(message, Outbound::Attestation(_)) && from != 3 && to != 3);
+        Some(|from, to, message| matches!(message, Outbound::Attestation(_)) && (from == 2 || to != 3));
     cluster.deliver();
     cluster.run(20_000_000);
     assert!(cluster.nodes[0].certified.is_none());
     cluster.cut.clear();
     cluster.run(10_000_000);
-    assert!(!cluster.nodes[3].attestations.is_empty());
+    let is_synced =
+        |sent: &Outbound| matches!(sent, Outbound::Attestation(own) if own.statement.height.get() == 1);
+    assert!(cluster.nodes[3].sent.iter().any(|(_, sent)| is_synced(sent)));
     assert!(cluster.nodes[3].certified.is_some());
 }
 
@@ -252,17 +256,12 @@ fn synced_block_is_attested_too() {
 fn own_attestation_counts_after_restart() {
     let (_, mut replica, chain) = one_decided();
     let decision = replica.execute(&chain[0], DecisionHash(CHAIN.0), None);
-    let own = replica.sent.iter().find_map(|sent| match sent {
-        Outbound::Attestation(own) => Some(own.clone()),
-        _ => None,
-    });
     let mut start = first_start(4, 0);
     start.record = StoredRecord::Record(replica.record.clone().unwrap());
     start.applied = chain[0].clone();
     start.past.push(chain[0].clone());
     start.decisions.push((decision.height, decision.hash()));
     start.uncertified.push(decision.clone());
-    start.attestations.extend(own);
     let mut again = Replica::of(start, 0);
     again.receive_attestation(1, &decision);
     assert_eq!(again.core.certified(), Height::ZERO);
@@ -276,23 +275,21 @@ fn own_attestation_counts_after_restart() {
 fn restart_attests_unattested_results_within_the_peers_window() {
     let (mut start, set) = (first_start(4, 0), first_start(4, 0).committee.set);
     let mut previous = DecisionHash(CHAIN.0);
-    for block in Forge::new(4).chain(195) {
+    let forge = Forge::new(4);
+    for block in forge.chain(195) {
         let decision = result(&block.header, previous, &set, &set);
         previous = decision.hash();
         start.decisions.push((decision.height, previous));
         start.uncertified.push(decision);
         start.applied = block.header;
     }
+    let mut record = SafetyRecord::fresh(&forge.committee, Generation(1));
+    record.high_qc = forge.qc(&start.applied).into();
+    start.record = StoredRecord::Record(Box::new(record));
     // The certificate that covered these results never reached the disk.
-    let (_, effects) = cybermesh_consensus::Core::start(start);
-    let signed = effects.iter().filter_map(|effect| match effect {
-        Effect::Sign(what) => match &**what {
-            ToSign::Attestation(signed) => Some(signed.height.get()),
-            _ => None,
-        },
-        _ => None,
-    });
-    assert_eq!(signed.collect::<Vec<_>>(), [128, 195]);
+    let attestations = Replica::of(start, 0).attestations();
+    let heights: Vec<_> = attestations.iter().map(|own| own.statement.height.get()).collect();
+    assert_eq!(heights, (1..=128).collect::<Vec<_>>());
 }
 
 #[test]
@@ -358,7 +355,7 @@ fn caught_up(cluster: &Cluster) -> Vec<bool> {
 fn replica_with_stalled_execution_is_not_caught_up() {
     let mut cluster = Cluster::new(4);
     cluster.run(3_000_000);
-    cluster.nodes[3].stuck = Some(|effect| matches!(effect, Effect::Decide(_)));
+    cluster.nodes[3].stuck = Some(|effect| matches!(effect, Effect::Execute(_)));
     cluster.run(10_000_000);
     assert_eq!(caught_up(&cluster), [true, true, true, false]);
     cluster.unstick(3);

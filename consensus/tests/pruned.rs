@@ -46,7 +46,7 @@ fn r16_a_replica_replays_from_the_only_peer_that_keeps_the_blocks() {
 fn r16_blocks_without_batches_lead_to_a_snapshot_only_after_f_plus_one_reports() {
     for (pruning, expected) in [(1, false), (2, true)] {
         let mut cluster = pruned_by(pruning);
-        cluster.nodes[3].stuck = Some(|effect| matches!(effect, Effect::Decide(_)));
+        cluster.nodes[3].stuck = Some(|effect| matches!(effect, Effect::Execute(_)));
         assert_eq!(needs_snapshot(&mut cluster), expected, "{pruning} reports");
     }
 }

@@ -227,7 +227,7 @@ fn r1_fenced_leader_does_not_propose_at_or_below_its_fence() {
     for (mut replica, proposals) in [(fenced, 0), (Replica::ready(4, 0), 1)] {
         let entry = forge.tc(3, &[forge.root_qc()]);
         replica.receive_timeout(&forge.timeout_message(1, 4, &forge.root_qc(), Some(entry)));
-        replica.input(Input::Timer(Timer::Propose(Epoch::ZERO, View::new(4))));
+        replica.input(Input::Timer(Timer::IdleBlock(Epoch::ZERO, View::new(4))));
         assert_eq!((replica.core.view(), replica.proposals().len()), (View::new(4), proposals));
     }
 }
@@ -268,7 +268,7 @@ fn r15_replica_stays_fenced_when_a_block_of_view_m_or_m_plus_1_is_applied() {
     replica.receive_chain(&forge, &chain);
     (1..4).for_each(|author| replica.receive_vote(&forge.vote(author, &chain[2].header)));
     // The replica leads view 4. The QC of its block decides the block of view 3, which is m + 2.
-    replica.input(Input::Timer(Timer::Propose(Epoch::ZERO, View::new(4))));
+    replica.input(Input::Timer(Timer::IdleBlock(Epoch::ZERO, View::new(4))));
     let own = replica.proposals().pop().unwrap().header;
     (1..4).for_each(|author| replica.receive_vote(&forge.vote(author, &own)));
     assert_eq!(replica.decided(), [1, 2, 3]);

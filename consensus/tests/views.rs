@@ -203,7 +203,7 @@ fn r13_a_view_timer_runs_from_the_start_and_a_shorter_one_once_work_waits() {
 }
 
 #[test]
-fn r13_a_leaders_pause_is_long_once_all_is_certified_and_is_extended_only_once() {
+fn r13_a_leaders_pause_is_long_once_all_is_certified_and_the_long_timer_starts_only_once() {
     let forge = Forge::new(4);
     let mut start = first_start(4, 3);
     start.config = Config::default();
@@ -217,10 +217,16 @@ fn r13_a_leaders_pause_is_long_once_all_is_certified_and_is_extended_only_once()
         replica.input(Input::Unsettled(unsettled));
     }
     let pauses = replica.other.iter().filter_map(|effect| match effect {
-        Effect::Schedule(Timer::Propose(_, view), pause) if view.get() == 3 => Some(pause.as_millis()),
+        Effect::Schedule(Timer::Propose(_, view) | Timer::IdleBlock(_, view), pause) if view.get() == 3 => {
+            Some(pause.as_millis())
+        }
         _ => None,
     });
-    assert_eq!(pauses.collect::<Vec<_>>(), [1000, 10_000, 1000]);
+    assert_eq!(pauses.collect::<Vec<_>>(), [10_000, 1000, 1000, 1000]);
+    replica.input(Input::Timer(Timer::Propose(Epoch::ZERO, View::new(3))));
+    assert_eq!(replica.proposals(), [], "the short pause must not count once all is settled");
+    replica.input(Input::Timer(Timer::IdleBlock(Epoch::ZERO, View::new(3))));
+    assert_eq!(replica.proposals().len(), 1);
 }
 
 #[test]
@@ -308,7 +314,7 @@ fn lossy_links_form_a_tc_by_resending() {
 #[test]
 fn leader_without_votes_times_out_too() {
     let mut replica = Replica::ready(4, 1);
-    replica.input(Input::Timer(Timer::Propose(Epoch::ZERO, View::new(1))));
+    replica.input(Input::Timer(Timer::IdleBlock(Epoch::ZERO, View::new(1))));
     assert_eq!((replica.proposals().len(), replica.votes().len()), (1, 1));
     replica.expire();
     assert_eq!(replica.timeouts().len(), 1);

@@ -27,7 +27,7 @@ fn at_view_3() -> (Forge, Replica, Header, Header, Qc) {
 fn r1_a_leader_proposes_once_in_a_view() {
     let forge = Forge::new(4);
     let mut replica = Replica::ready(4, 1);
-    let pause = Timer::Propose(replica.core.committee().epoch, View::new(1));
+    let pause = Timer::IdleBlock(replica.core.committee().epoch, View::new(1));
     replica.input(Input::Timer(pause));
     replica.input(Input::Timer(pause));
     replica.input(Input::PayloadAvailable(true));
@@ -40,7 +40,7 @@ fn r1_proposal_is_resent_to_non_voters_with_backoff() {
     let forge = Forge::new(4);
     let mut replica = Replica::ready(4, 1);
     let (epoch, view) = (replica.core.committee().epoch, View::new(1));
-    replica.input(Input::Timer(Timer::Propose(epoch, view)));
+    replica.input(Input::Timer(Timer::IdleBlock(epoch, view)));
     replica.receive_vote(&forge.vote(0, &replica.proposals()[0].header));
     let repeat = Timer::ResendProposal(epoch, view);
     replica.input(Input::Timer(repeat));
@@ -61,7 +61,7 @@ fn r8_a_proposal_that_is_written_late_starts_no_resending_in_a_later_view() {
     let forge = Forge::new(4);
     let mut replica = Replica::ready(4, 1);
     replica.stuck = Some(|effect| matches!(effect, Effect::Persist(_)));
-    replica.input(Input::Timer(Timer::Propose(replica.core.committee().epoch, View::new(1))));
+    replica.input(Input::Timer(Timer::IdleBlock(replica.core.committee().epoch, View::new(1))));
     let slow_write = std::mem::take(&mut replica.other);
     for author in [0, 2, 3] {
         replica.receive_timeout(&forge.timeout_message(author, 1, &forge.root_qc(), None));
@@ -79,7 +79,7 @@ fn r8_a_proposal_that_is_written_late_starts_no_resending_in_a_later_view() {
 fn r1_only_the_leader_proposes() {
     for me in [0, 2, 3] {
         let mut replica = Replica::ready(4, me);
-        replica.input(Input::Timer(Timer::Propose(replica.core.committee().epoch, View::new(1))));
+        replica.input(Input::Timer(Timer::IdleBlock(replica.core.committee().epoch, View::new(1))));
         replica.input(Input::PayloadAvailable(true));
         assert_eq!(replica.proposals(), [], "validator {me} does not lead view 1");
     }
@@ -337,9 +337,9 @@ fn r14_anchor_must_match_the_local_certified_decision() {
 }
 
 #[test]
-fn r14_an_applied_decision_is_no_anchor_before_its_certificate_is_on_disk() {
+fn r14_an_applied_decision_is_an_anchor_once_its_certificate_is_known_on_disk_or_not() {
     let (forge, mut replica, first, second, qc) = at_view_3();
-    replica.stuck = Some(|effect| matches!(effect, Effect::StoreCertificate(..)));
+    replica.stuck = Some(|effect| matches!(effect, Effect::StoreCertificate(..) | Effect::Commit(_)));
     (1..4).for_each(|author| replica.receive_vote(&forge.vote(author, &second)));
     let applied = replica.execute(&first, DecisionHash(CHAIN.0), None);
     let mut header = forge.header(3, &qc);
@@ -347,13 +347,7 @@ fn r14_an_applied_decision_is_no_anchor_before_its_certificate_is_on_disk() {
     replica.receive_proposal(&forge.propose(header, &qc, None));
     assert_eq!((replica.votes().len(), replica.misbehaviours()), (2, vec![]));
     [1, 2].into_iter().for_each(|author| replica.receive_attestation(author, &applied));
-    let stores = replica.other.iter().filter(|effect| matches!(effect, Effect::StoreCertificate(..)));
-    assert_eq!(
-        (stores.count(), replica.votes().len()),
-        (1, 2),
-        "the vote must wait for the certificate's write"
-    );
-    replica.input(Input::CertificateStored(applied.height));
+    assert_eq!(replica.core.certified(), Height::ZERO, "neither write has ended");
     assert_eq!((replica.votes().len(), replica.misbehaviours()), (3, vec![]));
 }
 

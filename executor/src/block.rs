@@ -1,4 +1,4 @@
-//! Applies one decided block: executes its items in order, extends the logs, numbers the outbound records and
+//! Applies one block: executes its items in order, extends the logs, numbers the outbound records and
 //! builds the decision.
 //!
 //! [`apply`] only reads the store. The caller persists the result, so a crash during execution changes
@@ -64,6 +64,7 @@ pub fn apply<S: View + TreeStore>(
         version: Decision::VERSION,
         chain: chain.id,
         epoch: header.epoch,
+        view: header.view,
         height: header.height,
         block: header.id(),
         time_us: header.time_us,
@@ -100,7 +101,7 @@ pub struct Simulated {
     pub writes: Writes,
 }
 
-/// Executes an undecided block as a dry run. The dry run uses the same code as [`apply`], but builds neither
+/// Executes a block as a dry run. The dry run uses the same code as [`apply`], but builds neither
 /// the tree nor the decision.
 pub fn simulate(
     view: &dyn View,

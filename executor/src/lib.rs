@@ -1,4 +1,4 @@
-//! The executor computes the result of a decided block: state changes, outcomes, outbound records and the
+//! The executor computes the result of a block: state changes, outcomes, outbound records and the
 //! decision.
 //!
 //! - The same state and block give the same bytes on every machine.

@@ -80,9 +80,6 @@ pub struct Pool {
     index: BatchIndex,
     finals: RecentIds<ItemId>,
     ordered: RecentIds<BatchId>,
-    /// The batches of executed blocks that are not applied yet. These batches stay open until their items
-    /// have outcomes.
-    executed: BTreeSet<BatchId>,
     refused: BTreeMap<Code, u64>,
 }
 
@@ -102,7 +99,6 @@ impl Pool {
             index: BatchIndex::default(),
             finals: RecentIds::new(DECIDED_MAX),
             ordered: RecentIds::new(DECIDED_MAX),
-            executed: BTreeSet::new(),
             refused: BTreeMap::new(),
         }
     }
@@ -277,8 +273,7 @@ impl Pool {
     #[must_use]
     pub fn choose(&self, params: &BlockParams, exclude: &[BatchId]) -> Vec<BatchRef> {
         let exclude: BTreeSet<_> = exclude.iter().collect();
-        let is_excluded = |id: &BatchId| exclude.contains(id) || self.executed.contains(id);
-        choose(&self.index, &self.settings.limits, self.n, params, is_excluded)
+        choose(&self.index, &self.settings.limits, self.n, params, |id| exclude.contains(id))
     }
 
     /// Validates the batches of a block. Unless the block is refused, its batches stay pinned until it is
@@ -302,11 +297,6 @@ impl Pool {
         self.index.release(blocks);
     }
 
-    /// Excludes the batches of an executed block from proposals, because consensus no longer excludes them.
-    pub(crate) fn executed(&mut self, batches: &[BatchRef]) {
-        self.executed.extend(batches.iter().map(|batch| batch.id));
-    }
-
     /// Processes an applied block. Items with a final outcome leave the pool. A non-final outcome drops an
     /// item only if the failed copy was in this node's own batch.
     pub fn applied(&mut self, height: Height, batches: &[BatchRef], outcomes: &[ItemOutcome]) {
@@ -324,7 +314,6 @@ impl Pool {
             }
         }
         for batch in batches {
-            self.executed.remove(&batch.id);
             if planted(Fault::OrderedForgotten) {
                 continue;
             }

@@ -155,15 +155,6 @@ fn batches_of_decided_block_skip_the_check_and_expire_only_if_it_is_void() {
 }
 
 #[test]
-fn executed_batch_is_not_proposed_again() {
-    let mut node = Driver::new();
-    let batch = flood(&mut node, 1, 1000, 1).remove(0);
-    assert_eq!(propose(&mut node), [batch.reference()]);
-    node.run(Input::Executed(node.block(1001, &[&batch])));
-    assert_eq!(propose(&mut node), []);
-}
-
-#[test]
 fn leaders_stop_events_at_the_backlog_limit_and_voters_at_twice_the_limit() {
     for (records, proposed, refused) in [(10, 1, false), (11, 0, false), (20, 0, false), (21, 0, true)] {
         let mut node = Driver::new();
@@ -180,6 +171,21 @@ fn leaders_stop_events_at_the_backlog_limit_and_voters_at_twice_the_limit() {
             contains!(node.run(Input::Fetch(Arc::new(block), None)), Effect::BlockRefused(..)),
             refused
         );
+    }
+}
+
+#[test]
+fn vote_near_the_backlog_limit_waits_for_the_result_of_the_anchor() {
+    for (records, refused) in [(20, false), (21, true)] {
+        let mut node = Driver::new();
+        let batch = flood(&mut node, 1, 1000, 1).remove(0);
+        node.apply_summary(BlockSummary::new(&node.block(1001, &[]), Backlog::new(20, 10)));
+        let effects = node.run(Input::Fetch(node.block(1003, &[&batch]), None));
+        assert!(!contains!(effects, Effect::BatchesAvailable(_)));
+        let anchor = BlockSummary::new(&node.block(1002, &[]), Backlog::new(records, 10));
+        let effects = node.run(Input::Applied(anchor, Vec::new()));
+        assert_eq!(contains!(effects, Effect::BlockRefused(..)), refused);
+        assert_eq!(contains!(effects, Effect::BatchesAvailable(_)), !refused);
     }
 }
 
@@ -358,7 +364,7 @@ fn resubmitted_item_is_not_packed_while_its_reloaded_batch_is_executed() {
     let own = node.pack().unwrap();
     let reloads = node.restart();
     node.submit(1);
-    node.run(Input::Executed(node.block(1001, &[&own])));
+    node.run(Input::Decided(node.block(1001, &[&own])));
     node.perform(reloads);
     assert!(node.pack().is_none());
 }

@@ -176,6 +176,22 @@ async fn uncertified_outcome_is_not_returned() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn stored_epoch_change_above_the_certified_height_is_not_returned() {
+    let mut node = Node::new();
+    node.decide(Vec::new());
+    let last = node.apply(vec![node.fifth_validator()]);
+    let (endpoint, _stop) = serve_grpc(node.engine.clone()).await;
+    let mut client = client(&endpoint, node.chain_id()).await;
+    let mut count = async || {
+        let reply = client.raw().epoch_changes(pb::EpochChangesRequest { from_epoch: 0 }).await.unwrap();
+        reply.into_inner().epoch_changes.len()
+    };
+    assert_eq!(count().await, 0);
+    node.certify(&last);
+    assert_eq!(count().await, 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn load_reports_outcome_of_each_event() {
     let node = Node::new();
     let events: Vec<_> = (1..=300).map(|seq| node.event(seq).bytes().to_vec()).collect();

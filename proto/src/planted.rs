@@ -4,7 +4,7 @@
 //! compiled out. With the feature, a test enables one fault for each thread at run time. The consensus rules
 //! also count how often they apply ([`reached`]), so that a test can prove its coverage.
 
-/// A deliberate bug. R1 to R16 are the rules in the documentation of `cybermesh-consensus`.
+/// A deliberate bug. R1 to R17 are the rules in the documentation of `cybermesh-consensus`.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum Fault {
     /// R7 requires consecutive heights instead of consecutive views.
@@ -71,6 +71,22 @@ pub enum Fault {
     NoIdleTimer,
     /// R11: the comparison of statements includes their signatures.
     CompareSignatures,
+    /// R17: a validator attests an undecided block after it has timed out the block's view.
+    AttestAfterTimeout,
+    /// R8: an attestation is sent before the safety record is on disk.
+    AttestBeforePersist,
+    /// R17: quarantines, due times and the end of the epoch follow an early result.
+    EarlyResultTakesEffect,
+    /// R7: an early result is written, whichever block of its height was decided.
+    AnyEarlyResultCommitted,
+    /// R17: an early result is compared with the certificate of its height, which may be for another block.
+    ResultsComparedByHeight,
+    /// R17: a validator does not attest a decided block after it has timed out the block's view.
+    DecidedNotAttestedAfterTimeout,
+    /// R15: the answer to a starting validator omits its attestation.
+    AttestationNotShown,
+    /// R13: the short view timer and the leader's pause end with an effect although nothing waits any more.
+    TimersDoNotLookAgain,
     /// A voter does not count the bytes of a block's batches.
     PayloadUnbounded,
     /// Batches of system items are filled up with events, and so get stuck when only system items may be
@@ -118,8 +134,8 @@ pub enum Fault {
     RepetitionsApplied,
 }
 
-/// The number of rule counters. Indexes 1 to 16 belong to R1 to R16.
-pub const RULES: usize = 17;
+/// The number of rule counters. Indexes 1 to 17 belong to R1 to R17.
+pub const RULES: usize = 18;
 
 #[cfg(feature = "planted-faults")]
 std::thread_local! {
@@ -177,7 +193,7 @@ impl Fault {
     ];
 
     /// The faults in consensus, the mempool and the executor that the simulator must detect.
-    pub const ALL: [Self; 47] = [
+    pub const ALL: [Self; 55] = [
         Self::DecideOnHeight,
         Self::ParentUntied,
         Self::VoteBeforePersist,
@@ -210,6 +226,14 @@ impl Fault {
         Self::OrderingUnbounded,
         Self::NoIdleTimer,
         Self::CompareSignatures,
+        Self::AttestAfterTimeout,
+        Self::AttestBeforePersist,
+        Self::EarlyResultTakesEffect,
+        Self::AnyEarlyResultCommitted,
+        Self::ResultsComparedByHeight,
+        Self::DecidedNotAttestedAfterTimeout,
+        Self::AttestationNotShown,
+        Self::TimersDoNotLookAgain,
         Self::PayloadUnbounded,
         Self::SystemItemsBehindEvents,
         Self::ItemsReturnTwice,

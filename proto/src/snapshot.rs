@@ -286,7 +286,7 @@ pub struct PastBlock {
 
 impl PastBlock {
     fn check_shape(&self) -> Result<(), Refusal> {
-        let named = self.header.id() == self.decision.block;
+        let named = self.header.id() == self.decision.block && self.header.view == self.decision.view;
         ensure(named, Code::SnapshotFalse, || "a header does not match its decision".into())?;
         let ordered = Proposal::payload_root(&self.batches) == self.header.payload_root;
         ensure(ordered, Code::SnapshotFalse, || "the batches of a block do not match its header".into())

@@ -29,6 +29,7 @@ prop_compose! {
             version: Decision::VERSION,
             chain: ChainId(chain),
             epoch: Epoch::new(epoch),
+            view: cybermesh_proto::View::new(height),
             height: Height::new(height),
             block: BlockId(block),
             time_us: TimeUs::new(time_us),

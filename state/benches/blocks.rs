@@ -103,7 +103,6 @@ impl Bench {
             applied: &applied,
             header: &header,
             batches: &[BatchRef { id, author, batch_seq }],
-            attestation: None,
             synced_generation: 0,
             positions: &[],
         };

@@ -17,7 +17,7 @@ use crate::family::Family;
 /// A kind of data that has its own oldest retained height.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Floor {
-    /// Past states, attestations, blocks and certificates.
+    /// Past states, blocks and certificates.
     State,
     /// Outcomes, their indexes, batches, and audit and outbound leaves.
     Journal,

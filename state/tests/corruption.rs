@@ -33,7 +33,6 @@ fn read_everything(reader: &StateReader, blocks: &[TestBlock]) -> Result<(), Sta
         let sent: Vec<_> = reader.outbox(height)?.into_iter().map(|leaf| leaf.row).collect();
         assert_eq!(sent, applied.outbound);
         reader.outbox_above(1, 3, 0, 100)?;
-        assert_eq!(reader.attestation(height)?.as_deref(), Some(b"attested".as_slice()));
         for item in &applied.items {
             assert_eq!(reader.positions_of(&item.id)?.len(), 1);
             if let Some(found_by) = &item.search_keys {
@@ -80,11 +79,7 @@ fn closed_store() -> (TestDir, Vec<TestBlock>) {
     for _ in 0..BLOCKS {
         let generated = fixtures::next_block(store.reader(), &owner(), &shape).unwrap();
         let positions = [cybermesh_state::SourcePosition { source: b"s".to_vec(), position: b"p".to_vec() }];
-        let commit = cybermesh_state::Commit {
-            attestation: Some(b"attested"),
-            positions: &positions,
-            ..generated.commit()
-        };
+        let commit = cybermesh_state::Commit { positions: &positions, ..generated.commit() };
         store.commit(&commit).unwrap();
         blocks.push(generated);
     }
@@ -277,12 +272,12 @@ fn store_of_another_format_is_refused_unchanged() {
         let before: Vec<_> = contents().collect();
         assert_eq!(
             dir.try_open().err(),
-            Some(StateError::Format { store: "state store", found, supported: 2 })
+            Some(StateError::Format { store: "state store", found, supported: 3 })
         );
         assert!(contents().eq(before), "the refusal changed a file");
     };
-    fs::write(dir.path().join("FORMAT"), "3\n").unwrap();
-    refused(3);
+    fs::write(dir.path().join("FORMAT"), "2\n").unwrap();
+    refused(2);
     fs::remove_file(dir.path().join("FORMAT")).unwrap();
     refused(1);
 }

@@ -4,7 +4,7 @@
 mod common;
 
 use common::{TestDir, commit_blocks, owner};
-use cybermesh_proto::{BlockId, ChainId, Count, DecisionHash, Digest, Height};
+use cybermesh_proto::{BlockId, ChainId, Count, DecisionHash, Digest, Height, View};
 use cybermesh_state::fixtures::{self, BlockShape, TestBlock};
 use cybermesh_state::{Commit, InstanceId, MemoryBudget, Owner, SourcePosition, StateError, StateStore};
 
@@ -56,6 +56,7 @@ fn tree_differing_from_decision_is_refused() {
     assert_eq!(refused(lost), "keys of the tree");
     assert_eq!(refused(|generated| generated.applied.replaced.clear()), "replaced values");
     assert_eq!(refused(|generated| generated.header.height = Height::new(2)), "height of the header");
+    assert_eq!(refused(|generated| generated.header.view = View::new(99)), "view of the header");
     assert_eq!(refused(|generated| generated.applied.writes.swap(0, 1)), "ascending keys");
 }
 
@@ -114,13 +115,10 @@ fn lower_synced_generation_is_refused() {
 }
 
 #[test]
-fn oversized_attestation_or_positions_are_refused() {
+fn oversized_positions_are_refused() {
     let dir = TestDir::new(10);
     let mut store = dir.open();
     let generated = next(&store);
-    let large = vec![0; 8 * 1024 + 1];
-    let commit = Commit { attestation: Some(&large), ..generated.commit() };
-    assert!(matches!(store.commit(&commit), Err(StateError::TooLarge { .. })));
     let long = SourcePosition { source: Vec::new(), position: vec![0; 513] };
     let named_long = SourcePosition { source: vec![0; 513], position: Vec::new() };
     let many = vec![SourcePosition { source: Vec::new(), position: Vec::new() }; 4097];

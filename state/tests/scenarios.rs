@@ -82,7 +82,6 @@ fn commit(
         applied: &applied,
         header: &block.header,
         batches: &batches,
-        attestation: None,
         synced_generation: 0,
         positions: &[],
     };

@@ -11,7 +11,7 @@ use cybermesh_executor::view::LAST_HASH;
 use cybermesh_proto::{BlockId, Digest, Epoch, Height};
 use cybermesh_state::fixtures::{self, BlockShape};
 use cybermesh_state::scrub::{Damage, Scrub};
-use cybermesh_state::{Commit, Horizon, Payload, PayloadStore, StateError, StateReader, StateStore, Store};
+use cybermesh_state::{Horizon, Payload, PayloadStore, StateError, StateReader, StateStore, Store};
 
 const SHAPE: BlockShape =
     BlockShape { seed: 1, items: 3, batch_items: 2, item_bytes: 50, rows: 6, subjects: 30, delete_one_in: 3 };
@@ -30,7 +30,7 @@ fn commit(state: &mut StateStore, payload: &PayloadStore) {
     let batches = block.batches.iter().map(|batch| Payload::Batch(height, batch.reference.id, &batch.bytes));
     let others = [Payload::Certificate(height, b"certificate"), Payload::EpochChange(Epoch::ZERO, b"change")];
     payload.put(&batches.chain(others).collect::<Vec<_>>()).unwrap();
-    state.commit(&Commit { attestation: Some(b"attested"), ..block.commit() }).unwrap();
+    state.commit(&block.commit()).unwrap();
 }
 
 fn closed_stores(rows: u64, heights: usize) -> TestDir {
@@ -158,7 +158,7 @@ fn failure_that_the_second_read_does_not_repeat_is_no_damage() {
         let step = || (!scrub.is_done()).then(|| scrub.step(state.reader(), &payload));
         std::iter::from_fn(step).find_map(Result::transpose)
     };
-    let faults = ["headers", "attestations"].map(|family| fixtures::corrupt(&dir.path(), family, 1).unwrap());
+    let faults = ["headers", "subjects"].map(|family| fixtures::corrupt(&dir.path(), family, 1).unwrap());
     for fault in faults {
         assert!(next_finding().unwrap().unwrap_err().is_corruption());
         fault.undo(&dir.path()).unwrap();
@@ -169,8 +169,9 @@ fn failure_that_the_second_read_does_not_repeat_is_no_damage() {
 #[test]
 fn changed_row_below_the_floor_is_no_damage() {
     let dir = closed_stores(30, 6);
-    for family in ["attestations", "outbox"] {
-        fixtures::corrupt(&dir.path(), family, 1).unwrap();
+    // The store keeps one header below the floor, so the header of height 1 expires at floor 3.
+    for (family, row) in [("headers", 0), ("outbox", 1)] {
+        fixtures::corrupt(&dir.path(), family, row).unwrap();
     }
     let mut state = dir.open();
     let payload = open_payload(&dir);

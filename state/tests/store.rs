@@ -335,19 +335,12 @@ fn node_metadata_survives_restart() {
     let mut store = dir.open();
     let generated = fixtures::next_block(store.reader(), &owner(), &BlockShape::default()).unwrap();
     let positions = [SourcePosition { source: b"ai.anomalies.v1/3".to_vec(), position: b"17".to_vec() }];
-    let commit = Commit {
-        attestation: Some(b"attested"),
-        synced_generation: 12,
-        positions: &positions,
-        ..generated.commit()
-    };
+    let commit = Commit { synced_generation: 12, positions: &positions, ..generated.commit() };
     store.commit(&commit).unwrap();
     drop(store);
     let store = dir.open();
     let reader = store.reader();
     assert_eq!(reader.synced_generation(), 12);
-    assert_eq!(reader.attestation(Height::new(1)).unwrap().as_deref(), Some(b"attested".as_slice()));
-    assert_eq!(reader.attestation(Height::new(2)).unwrap(), None);
     assert_eq!(reader.source_position(b"ai.anomalies.v1/3").unwrap().as_deref(), Some(b"17".as_slice()));
     assert_eq!(reader.source_positions().unwrap(), positions);
     assert_eq!(reader.newest().decision, generated.applied.decision.hash());

@@ -1,299 +1,212 @@
-//! Attests execution results, and combines q equal attestations into a decision certificate.
+//! Attests results (R17), and counts attestations, which are the second vote (R7).
 //!
 //! ```text
-//!   execute ─▶ sign ─▶ write result and attestation ─▶ send, count ─▶ certificate ─▶ write certificate
+//!   result ─▶ sign ─▶ persist the record ─▶ send, count ─ q equal attestations ─▶ decided, certified
 //! ```
 //!
-//! A validator attests every height that it applies, also during catch-up, unless it knows a certificate at
-//! or above that height. An attestation is sent only after its result is on disk. Anchors, epoch changes and
-//! readers use a certificate only after the certificate is on disk.
+//! A validator attests the result of every decided block, also during catch-up, unless it knows a certificate
+//! at or above that height. A validator also attests an early result, unless it has timed out the block's view
+//! or a later one. Another block of that height may be decided instead, so the core counts and compares
+//! attestations by view.
 //!
-//! The core collects attestations for [`HEIGHTS_AHEAD`] heights above the newest certificate. Higher
-//! attestations are dropped, and their authors resend them later.
+//! # Limits
+//!
+//! The core signs and collects attestations for [`HEIGHTS_AHEAD`] heights above the newest certificate, and
+//! keeps [`VIEWS_PER_HEIGHT`] views for each author and height, and the view of the local result. Each
+//! author resends its lowest and its newest uncertified attestation.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use cybermesh_proto::consensus::{
     Attestation, AttestationStatement, Decision, DecisionCertificate, Evidence, Pair, QuorumSignatures,
 };
 use cybermesh_proto::planted::{Fault, planted};
-use cybermesh_proto::{DecisionHash, Height, ValidatorIndex};
+use cybermesh_proto::{Height, ValidatorIndex, View};
 
 use super::Core;
-use crate::effect::{Alarm, Effect, Halt, Outbound, Recipient, ToSign};
+use crate::effect::{Alarm, Effect, Halt, Outbound, Recipient};
 use crate::input::Peer;
-use crate::invariants::equivocates;
+use crate::invariants::{equivocates, may_attest};
 
 /// The collection window in heights. Twice 2K covers every validator within the ordering bound of R14.
 const HEIGHTS_AHEAD: u64 = 128;
+/// The 4 newest views of an author and height are kept. An honest author has one, or two after a view change.
+const VIEWS_PER_HEIGHT: usize = 4;
 
-/// A decision with its certificate.
-pub(super) type SharedCertificate = Arc<(Decision, DecisionCertificate)>;
-
-/// A result that waits for [`Effect::Commit`]. Results are committed in height order.
-#[derive(Clone, PartialEq, Eq, Hash, Debug)]
-enum PendingCommit {
-    /// The attestation is being signed.
-    Signing,
-    /// The result may be written, with its attestation if there is one.
-    Ready(Option<Attestation>),
-}
-
-/// The uncertified local results, and the attestations and certificates received for them.
+/// The uncertified local results, and the attestations of the heights above the newest certificate.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Default)]
 pub(super) struct Attestations {
-    /// The results that no known certificate covers, each with this node's statement.
+    /// The results that no certificate covers, each with its statement. The highest one may be early.
     results: BTreeMap<Height, (Decision, AttestationStatement)>,
-    /// The results for which no commit has been requested yet.
-    uncommitted: BTreeMap<Height, PendingCommit>,
-    /// The newest height whose result is on disk.
-    committed: Height,
-    /// This node's attestations above the newest certificate.
-    own: BTreeMap<Height, Attestation>,
-    collected: BTreeMap<(Height, ValidatorIndex), Attestation>,
-    /// The height of each author's last attestation that arrived after the certificate.
-    late: BTreeMap<ValidatorIndex, Height>,
-    /// The newest certificate on disk.
-    newest: Option<SharedCertificate>,
-    /// The newest known certificate above `newest`.
-    target: Option<SharedCertificate>,
-    /// The first certificate received above `newest`, kept until this node reaches its height. `target` keeps
-    /// moving, so a lagging node that waited only for `target` would never store a certificate.
-    next: Option<SharedCertificate>,
-    /// The certificate that is being written.
-    storing: Option<SharedCertificate>,
+    /// The attestations that this node has sent.
+    own: BTreeMap<View, Attestation>,
+    collected: BTreeMap<(View, ValidatorIndex), Attestation>,
+    /// The newest view with q equal attestations.
+    attested: View,
     /// The newest height at which more than f validators attested a different result.
     contradicted: Height,
 }
 
 impl Attestations {
+    pub(super) fn new(results: Vec<Decision>) -> Self {
+        let mut attestations = Self::default();
+        results.into_iter().for_each(|decision| attestations.insert_result(decision));
+        attestations
+    }
+
     /// Whether an attestation of this node has no certificate yet.
     pub(super) fn awaits_certificate(&self) -> bool {
         !self.own.is_empty()
     }
 
-    pub(super) fn new(
-        committed: Height,
-        results: Vec<Decision>,
-        own: Vec<Attestation>,
-        newest: Option<SharedCertificate>,
-    ) -> Self {
-        let entry = |decision: Decision| {
-            let statement = AttestationStatement::of(&decision);
-            (decision.height, (decision, statement))
-        };
-        let results = results.into_iter().map(entry).collect();
-        let own = own.into_iter().map(|attestation| (attestation.statement.height, attestation)).collect();
-        Self { results, committed, own, newest, ..Self::default() }
-    }
-
-    pub(super) fn target(&self) -> Option<&(Decision, DecisionCertificate)> {
-        self.target.as_deref()
-    }
-
-    pub(super) fn newest(&self) -> Option<&(Decision, DecisionCertificate)> {
-        self.newest.as_deref()
-    }
-
     pub(super) fn len(&self) -> usize {
-        let queues = self.results.len().saturating_add(self.own.len());
-        self.collected.len().saturating_add(queues).saturating_add(self.uncommitted.len())
+        self.collected.len().saturating_add(self.results.len()).saturating_add(self.own.len())
     }
 
-    /// Returns this node's statement for a height.
-    pub(super) fn own_statement(&self, height: Height) -> Option<&AttestationStatement> {
-        self.results.get(&height).map(|(_, statement)| statement)
+    pub(super) fn result(&self, height: Height) -> Option<&Decision> {
+        self.results.get(&height).map(|(decision, _)| decision)
     }
 
-    pub(super) fn own(&self) -> impl Iterator<Item = &Attestation> {
-        self.own.values()
+    fn insert_result(&mut self, decision: Decision) {
+        let statement = AttestationStatement::of(&decision);
+        self.results.insert(decision.height, (decision, statement));
     }
 
-    /// The height up to which certificates are known, on disk or not.
-    pub(super) fn known(&self) -> Option<Height> {
-        let known = self.target.as_ref().or(self.newest.as_ref())?;
-        Some(known.0.height)
+    pub(super) fn drop_result(&mut self, height: Height) {
+        self.results.remove(&height);
     }
 
-    /// Returns the certified decision at `height` if it differs from `own`.
-    fn conflicting_decision(&self, height: Height, own: DecisionHash) -> Option<DecisionHash> {
-        let known = self.next.iter().chain(&self.target).map(|one| &one.1);
-        let other = known.filter(|one| one.height == height && one.decision != own);
-        other.map(|one| one.decision).next()
-    }
-
-    /// Returns the newest known certificate whose result is on disk.
-    fn storable_certificate(&self) -> Option<SharedCertificate> {
-        let known = self.target.iter().chain(&self.next);
-        known.filter(|one| one.0.height <= self.committed).max_by_key(|one| one.0.height).cloned()
-    }
-
-    /// Builds a certificate if q validators attested `statement`.
-    fn certificate(&self, statement: &AttestationStatement, quorum: usize) -> Option<DecisionCertificate> {
-        let height = statement.height;
-        let same = || self.of_height(height).filter(|signed| signed.statement == *statement);
-        // Most calls find no quorum, so counting first avoids cloning signatures.
-        if same().count() < quorum {
-            return None;
-        }
-        let signed = same().take(quorum).map(|one| (one.author, one.signature.clone())).collect();
-        let attestations = QuorumSignatures::new(signed)?;
-        Some(DecisionCertificate {
-            epoch: statement.epoch,
-            height,
-            decision: statement.decision,
-            attestations,
-        })
-    }
-
-    fn of_height(&self, height: Height) -> impl Iterator<Item = &Attestation> {
-        let first = ValidatorIndex::default();
-        self.collected.range((height, first)..(height.next(), first)).map(|(_, signed)| signed)
-    }
-
-    /// Drops the attestations of the old epoch, which is certified to its end. Validator indexes change
-    /// meaning with the epoch.
-    pub(super) fn enter_epoch(&mut self) {
-        self.collected.clear();
-        self.late.clear();
-    }
-
-    /// Returns whether the author repeats a late attestation. One late attestation is normal, but a
-    /// repetition shows that the author lacks the certificate.
-    fn is_repeated(&mut self, attestation: &Attestation) -> bool {
-        let height = attestation.statement.height;
-        self.late.insert(attestation.author, height).is_some_and(|before| before >= height)
-    }
-
-    /// Counts the attestations that differ from `own` at its height.
-    fn count_conflicting(&self, own: &AttestationStatement) -> usize {
-        self.of_height(own.height).filter(|signed| signed.statement != *own).count()
-    }
-
-    /// Drops all entries that the stored certificate of `height` covers.
-    fn stored(&mut self, height: Height) {
-        let is_stored = |one: &mut SharedCertificate| one.0.height <= height;
-        if let Some(stored) = self.storing.take_if(is_stored) {
-            self.newest = Some(stored);
-        }
-        self.target.take_if(is_stored);
-        self.next.take_if(is_stored);
-        self.next = self.next.take().or_else(|| self.target.clone());
+    /// Drops all entries that a certificate of `height` covers.
+    pub(super) fn drop_up_to(&mut self, height: Height) {
         self.results.retain(|at, _| *at > height);
-        self.own.retain(|at, _| *at > height);
-        self.collected.retain(|(at, _), _| *at > height);
+        self.own.retain(|_, own| own.statement.height > height);
+        self.collected.retain(|_, signed| signed.statement.height > height);
+    }
+
+    /// Returns the local result of the block that `statement` is about. The view identifies the block.
+    fn result_for(&self, statement: &AttestationStatement) -> Option<&(Decision, AttestationStatement)> {
+        self.results.get(&statement.height).filter(|(_, own)| own.view == statement.view)
+    }
+
+    fn of_view(&self, view: View) -> impl Iterator<Item = &Attestation> {
+        let first = ValidatorIndex::default();
+        self.collected.range((view, first)..(view.next(), first)).map(|(_, signed)| signed)
+    }
+
+    fn equal_to<'a>(&'a self, statement: &'a AttestationStatement) -> impl Iterator<Item = &'a Attestation> {
+        self.of_view(statement.view).filter(move |signed| signed.statement == *statement)
+    }
+
+    /// Returns the statement of this view that `quorum` validators have attested.
+    pub(super) fn quorum(&self, view: View, quorum: usize) -> Option<&AttestationStatement> {
+        // The last `quorum` − 1 authors alone are no quorum, so only the earlier authors are candidates.
+        let candidates = self.of_view(view).count().checked_sub(quorum)?.saturating_add(1);
+        let mut statements = self.of_view(view).take(candidates).map(|signed| &signed.statement);
+        statements.find(|statement| self.equal_to(statement).count() >= quorum)
+    }
+
+    fn certificate(&self, statement: &AttestationStatement, quorum: usize) -> Option<DecisionCertificate> {
+        let signed = self.equal_to(statement).take(quorum).map(|one| (one.author, one.signature.clone()));
+        let attestations = QuorumSignatures::new(signed.collect())?;
+        let AttestationStatement { epoch, view, height, decision, .. } = *statement;
+        Some(DecisionCertificate { epoch, view, height, decision, attestations })
+    }
+
+    /// Inserts an attestation, and drops the author's oldest view of that height beyond the limit. The view of
+    /// the local result stays, because the last block of an epoch can get no other certificate.
+    fn insert(&mut self, attestation: Attestation) {
+        let author = attestation.author;
+        let height = attestation.statement.height;
+        self.collected.insert((attestation.statement.view, author), attestation);
+        let same = |signed: &Attestation| {
+            signed.author == author
+                && signed.statement.height == height
+                && self.result_for(&signed.statement).is_none()
+        };
+        let excess = self.collected.iter().rev().filter(|(_, signed)| same(signed)).nth(VIEWS_PER_HEIGHT);
+        if let Some((&slot, _)) = excess {
+            self.collected.remove(&slot);
+        }
     }
 }
 
 impl Core {
-    /// Attests a result, unless a certificate already covers it.
-    pub(super) fn attest_result(&mut self, decision: Decision) {
+    /// Keeps a new result for `try_attest`, and compares it with the attestations that arrived before it.
+    pub(super) fn add_result(&mut self, decision: Decision) {
         let height = decision.height;
-        let statement = AttestationStatement::of(&decision);
-        let own = statement.decision;
-        if let Some(certified) = self.attestations.conflicting_decision(height, own) {
-            return self.diverge(height, own, certified);
-        }
-        let covered = self.attestations.known().is_some_and(|known| known >= height);
-        let skipped = planted(Fault::AttestOnlyLive) && self.fetch.is_behind();
-        self.attestations.results.insert(height, (decision, statement.clone()));
-        if covered || skipped || self.me.is_none() {
-            self.attestations.uncommitted.insert(height, PendingCommit::Ready(None));
-            self.commit();
-        } else {
-            self.attestations.uncommitted.insert(height, PendingCommit::Signing);
-            self.push(Effect::Sign(Box::new(ToSign::Attestation(statement))));
-        }
-        self.recount(height);
-        if covered {
-            // A covered result is never needed again, and catch-up produces many such results.
-            self.attestations.results.remove(&height);
-        }
-        let lag = height.get().saturating_sub(self.ledger.certified().get());
-        if !covered && lag.checked_rem(self.config.anchor_lag.max(1)) == Some(0) {
-            self.push(Effect::Alarm(Alarm::Uncertified(height)));
-        }
+        self.attestations.insert_result(decision);
+        self.compare_result(height);
     }
 
-    /// Commits a signed attestation with its result. An attestation that was signed after a restart is sent
-    /// at once, because its result is already on disk.
-    pub(super) fn attestation_signed(&mut self, attestation: Attestation) {
-        let height = attestation.statement.height;
-        if height <= self.attestations.committed {
-            if height > self.ledger.certified() {
-                self.send_attestation(attestation);
-            }
+    fn window_end(&self) -> Height {
+        Height::new(self.ledger.certified().get().saturating_add(HEIGHTS_AHEAD))
+    }
+
+    /// R17: requests the attestation of each uncertified result that the record permits.
+    pub(super) fn try_attest(&mut self) {
+        if self.me.is_none() || (planted(Fault::AttestOnlyLive) && self.fetch.is_behind()) {
             return;
         }
-        if let Some(slot) = self.attestations.uncommitted.get_mut(&height) {
-            *slot = PendingCommit::Ready(Some(attestation));
-        }
-        self.commit();
-    }
-
-    /// Requests the commit of all ready results, lowest height first.
-    fn commit(&mut self) {
-        while let Some(entry) = self.attestations.uncommitted.first_entry() {
-            if *entry.get() == PendingCommit::Signing {
-                return;
+        let uncovered = self.attestations.results.range(self.certificates.known().next()..);
+        let statements = uncovered.map(|(_, (_, statement))| statement);
+        let within_window = statements.take_while(|statement| statement.height <= self.window_end());
+        let due: Vec<_> = within_window.filter(|statement| self.is_due(statement)).cloned().collect();
+        for statement in due {
+            // R17: another build or a damaged state must not make an honest validator equivocate.
+            if let Some(last) = &self.safety.record().last_attestation
+                && last.statement.view == statement.view
+                && last.statement != statement
+            {
+                let attested = last.statement.decision;
+                return self.halt(Halt::ResultChanged {
+                    height: statement.height,
+                    own: statement.decision,
+                    attested,
+                });
             }
-            let (height, PendingCommit::Ready(attestation)) = entry.remove_entry() else { return };
-            if let Some(attestation) = &attestation {
-                self.attestations.own.insert(height, attestation.clone());
-            }
-            self.push(Effect::Commit(height, attestation.map(Box::new)));
+            let sign = self.safety.attest(statement);
+            self.push(sign);
         }
     }
 
-    /// Sends the attestation of a result that is now on disk.
-    pub(super) fn on_committed(&mut self, height: Height) {
-        self.attestations.committed = self.attestations.committed.max(height);
-        if let Some(own) = self.attestations.own.get(&height).cloned() {
-            self.send_attestation(own);
+    fn is_due(&self, statement: &AttestationStatement) -> bool {
+        let own = self.attestations.own.get(&statement.view);
+        if own.is_some_and(|own| own.statement == *statement) || self.safety.is_attesting(statement) {
+            return false;
         }
-        self.store_certificate();
+        // R17
+        let decided = statement.height <= self.ledger.applied();
+        (decided || self.may_sign()) && may_attest(self.safety.record(), statement, decided)
     }
 
-    pub(super) fn send_attestation(&mut self, attestation: Attestation) {
-        self.attestations.own.insert(attestation.statement.height, attestation.clone());
+    /// Broadcasts and counts this node's persisted attestation.
+    pub(super) fn release_attestation(&mut self, attestation: Attestation) {
         self.push(Effect::Send(Recipient::All, Outbound::Attestation(attestation.clone())));
-        self.resend_later();
-        self.collect(attestation);
-    }
-
-    /// Signs missing attestations after a restart.
-    ///
-    /// A stored result has no attestation if a certificate covered it, and that certificate may have been
-    /// lost in the crash. The node attests its newest result, and the newest result within the collection
-    /// window of slower peers.
-    pub(super) fn attest_again(&mut self) {
-        let certified = self.ledger.certified();
-        let applied = self.ledger.applied();
-        let window_end = Height::new(certified.get().saturating_add(HEIGHTS_AHEAD));
-        for height in BTreeSet::from([applied.min(window_end), applied]) {
-            let missing =
-                height > certified && !self.attestations.own.contains_key(&height) && self.me.is_some();
-            if missing && let Some(statement) = self.attestations.own_statement(height).cloned() {
-                self.push(Effect::Sign(Box::new(ToSign::Attestation(statement))));
-            }
+        if attestation.statement.height > self.ledger.certified() {
+            self.attestations.own.insert(attestation.statement.view, attestation.clone());
+            self.resend_later();
+            self.collect(attestation);
         }
     }
 
-    /// Resends the lowest and the newest uncertified attestation, and returns whether there was any.
+    /// Resends the lowest and the newest attestation that can still be certified, and returns whether there
+    /// was any.
     ///
-    /// Every peer has reached the lowest height or has a certificate above it. The newest height within the
-    /// collection window reflects the progress of the cluster.
+    /// Every peer has reached the lowest height or has a certificate above it. The newest attestation
+    /// reflects the progress of the cluster.
     pub(super) fn resend_attestations(&mut self) -> bool {
-        let window_end = Height::new(self.ledger.certified().get().saturating_add(HEIGHTS_AHEAD));
-        let on_disk = self.attestations.own.range(..=self.attestations.committed.min(window_end));
-        let all: Vec<_> = on_disk.map(|(_, attestation)| attestation.clone()).collect();
-        let lowest = all.first().cloned();
-        let newest = if all.len() > 1 { all.last().cloned() } else { None };
-        for attestation in lowest.into_iter().chain(newest) {
-            self.push(Effect::Send(Recipient::All, Outbound::Attestation(attestation)));
+        let is_live = |own: &&Attestation| {
+            own.statement.height > self.ledger.applied()
+                || self.attestations.result_for(&own.statement).is_some()
+        };
+        let mut live = self.attestations.own.values().filter(is_live).cloned();
+        let ends = [live.next(), live.next_back()];
+        let any = ends.iter().any(Option::is_some);
+        for attestation in ends.into_iter().flatten() {
+            self.release_attestation(attestation);
         }
-        !all.is_empty()
+        any
     }
 
     /// Handles a peer's attestation.
@@ -302,121 +215,78 @@ impl Core {
         if self.handle_other_epoch(statement.epoch, from) {
             return;
         }
+        self.check_own_attestation(&attestation);
+        let is_new = self.tally.attestation(&attestation);
         if statement.height <= self.ledger.certified() {
-            if self.attestations.is_repeated(&attestation) {
+            // R16: one late attestation is normal, but a repetition shows that the author lacks the certificate.
+            if !is_new {
                 self.answer_old_height(from, statement.height);
             }
             return;
         }
-        // The sender has decided blocks that this node has not.
-        if statement.height.get() > self.tree.root().height.get().saturating_add(2) {
+        // R16: the sender has a QC that this node lacks, or has decided blocks that this node has not.
+        if statement.view > self.safety.record().high_qc.view
+            || statement.height.get() > self.tree.root().height.get().saturating_add(2)
+        {
             self.request_catch_up(from);
         }
         self.collect(attestation);
     }
 
-    pub(super) fn collect(&mut self, attestation: Attestation) {
+    fn collect(&mut self, attestation: Attestation) {
         let statement = attestation.statement.clone();
-        let floor = self.ledger.certified().get();
-        if statement.height.get() <= floor || statement.height.get() > floor.saturating_add(HEIGHTS_AHEAD) {
-            return;
-        }
-        let slot = (statement.height, attestation.author);
-        match self.attestations.collected.get(&slot) {
-            None => drop(self.attestations.collected.insert(slot, attestation)),
+        match self.attestations.collected.get(&(statement.view, attestation.author)) {
+            None if statement.height <= self.window_end() => self.attestations.insert(attestation),
             // R11
             Some(first) if equivocates(first, &attestation) => {
                 let pair = Pair::new(first.clone(), attestation);
                 return self.report_equivocation(Evidence::Attestations(pair));
             }
-            Some(_) => return,
+            _ => return,
         }
-        // Without a local result, `recount` checks this height after execution.
-        let Some(own) = self.attestations.own_statement(statement.height) else { return };
-        if *own != statement {
-            self.compare_result(statement.height);
-        } else if self.attestations.known().is_some_and(|known| known >= statement.height) {
-            return;
-        }
-        if let Some(certificate) = self.attestations.certificate(&statement, self.committee.quorum()) {
-            self.on_attestation_quorum(certificate);
-        }
+        self.compare_result(statement.height);
+        self.count_attestations(&statement);
     }
 
     /// Raises an alarm if more than f validators contradict the local result. At least one of these
     /// validators is honest, so the operator is warned before a quorum forms.
     fn compare_result(&mut self, height: Height) {
-        let Some(own) = self.attestations.own_statement(height) else { return };
-        let contradicted = self.attestations.count_conflicting(own) > self.committee.set.f();
-        if contradicted && self.attestations.contradicted < height {
+        let Some((_, own)) = self.attestations.results.get(&height) else { return };
+        let conflicting = self.attestations.of_view(own.view).filter(|signed| signed.statement != *own);
+        if conflicting.count() > self.committee.set.f() && self.attestations.contradicted < height {
             self.attestations.contradicted = height;
             self.push(Effect::Alarm(Alarm::Contradicted(height)));
         }
     }
 
-    /// Adopts the certificate of q equal attestations, or halts if the local result differs. A node without a
-    /// local result adopts the certificate later.
-    fn on_attestation_quorum(&mut self, certificate: DecisionCertificate) {
-        let Some((decision, statement)) = self.attestations.results.get(&certificate.height) else { return };
-        if statement.decision != certificate.decision {
-            return self.diverge(certificate.height, statement.decision, certificate.decision);
-        }
-        let certified = Arc::new((decision.clone(), certificate));
-        self.adopt_certificate(certified);
-    }
-
-    /// Adopts a verified decision certificate, received or built locally.
-    pub(super) fn adopt_certificate(&mut self, certified: SharedCertificate) {
-        let DecisionCertificate { height, decision, .. } = certified.1;
-        if self.attestations.known().is_some_and(|known| known >= height) {
+    /// Acts on q attestations of `statement`. If the block is applied, the core builds the certificate, or
+    /// halts because its result differs. Otherwise `decide_attested` decides the block first.
+    pub(super) fn count_attestations(&mut self, statement: &AttestationStatement) {
+        let quorum = self.committee.quorum();
+        if self.attestations.equal_to(statement).count() < quorum {
             return;
         }
-        if let Some(own) = self.ledger.decision(height).filter(|own| *own != decision) {
-            return self.diverge(height, own, decision);
+        self.attestations.attested = self.attestations.attested.max(statement.view);
+        let height = statement.height;
+        let applied = self.attestations.result_for(statement).filter(|_| height <= self.ledger.applied());
+        let Some((decision, own)) = applied else { return };
+        if own != statement {
+            return self.halt(Halt::Diverged { height, own: own.decision, certified: statement.decision });
         }
-        self.attestations.next.take_if(|_| planted(Fault::NewestAwaited));
-        self.attestations.next.get_or_insert_with(|| Arc::clone(&certified));
-        self.attestations.target = Some(certified);
-        self.decide_target();
-        self.store_certificate();
-    }
-
-    /// Writes a certificate once the result that it certifies is on disk.
-    fn store_certificate(&mut self) {
-        if self.attestations.storing.is_some() {
-            return;
-        }
-        let Some(certified) = self.attestations.storable_certificate() else {
-            return;
-        };
-        let epoch_change = self.epoch_change_of(&certified).map(Box::new);
-        self.push(Effect::StoreCertificate(Box::new((*certified).clone()), epoch_change));
-        self.attestations.storing = Some(certified);
-    }
-
-    pub(super) fn on_certificate_stored(&mut self, height: Height) {
-        self.ledger.certify(height);
-        self.attestations.stored(height);
-        self.push(Effect::Certified(height));
-        self.enter_next_epoch();
-        // Another certificate may have become storable during the write.
-        self.store_certificate();
-    }
-
-    /// Checks whether the attestations that arrived before a local result already form a quorum.
-    fn recount(&mut self, height: Height) {
-        self.compare_result(height);
-        let Some(own) = self.attestations.own_statement(height).cloned() else { return };
-        let others: Vec<_> =
-            self.attestations.of_height(height).map(|signed| signed.statement.clone()).collect();
-        for statement in core::iter::once(own).chain(others) {
-            if let Some(certificate) = self.attestations.certificate(&statement, self.committee.quorum()) {
-                return self.on_attestation_quorum(certificate);
-            }
+        if let Some(certificate) = self.attestations.certificate(statement, quorum) {
+            self.adopt_certificate(Arc::new((decision.clone(), certificate)));
         }
     }
 
-    fn diverge(&mut self, height: Height, own: DecisionHash, certified: DecisionHash) {
-        self.halt(Halt::Diverged { height, own, certified });
+    /// R7: decides the block that q validators have attested. An honest validator attests only a block with a
+    /// QC, and a view has at most one such block.
+    pub(super) fn decide_attested(&mut self) {
+        // R7
+        let view = self.attestations.attested;
+        if view > self.tree.root().view
+            && let Some(block) = self.tree.certified_in(view)
+        {
+            self.decide(block);
+        }
     }
 }

@@ -171,7 +171,7 @@ impl Core {
         let qc = (ours && record.high_qc.view >= view && record.high_qc.view > View::ZERO)
             .then(|| (*record.high_qc).clone());
         let tc = record.high_tc.as_deref().filter(|tc| ours && tc.view >= view).cloned();
-        let newest = self.attestations.newest().filter(|(decision, _)| decision.epoch == self.epoch());
+        let newest = self.certificates.newest().filter(|(decision, _)| decision.epoch == self.epoch());
         let decision = newest.filter(|(decision, _)| decision.height > height).cloned();
         CatchUpResponse { qc, tc, decision, epoch_change: None }
     }
@@ -229,7 +229,7 @@ impl Core {
     pub(super) fn on_catch_up_response(&mut self, from: Peer, response: CatchUpResponse) {
         let asked = self.catch_up.open.remove(&from);
         let before = self.position();
-        let known = self.attestations.known();
+        let known = self.certificates.known();
         let CatchUpResponse { qc, tc, decision, epoch_change } = response;
         let nothing = qc.is_none() && tc.is_none() && decision.is_none() && epoch_change.is_none();
         if let Some(qc) = qc {
@@ -247,7 +247,7 @@ impl Core {
             self.want(decision.block, decision.height, Some(from));
             self.adopt_certificate(Arc::new((decision, certificate)));
         }
-        if nothing || (self.position() == before && self.attestations.known() == known) {
+        if nothing || (self.position() == before && self.certificates.known() == known) {
             if asked {
                 self.catch_up.exhausted.insert(from);
                 self.schedule_retry();

@@ -1,8 +1,8 @@
-//! Decides blocks from their QCs (R7), and tracks their execution results as anchors (R14).
+//! Decides blocks (R7), and tracks their execution results as anchors (R14).
 //!
 //! ```text
-//!   with a QC ─R7─▶ decided, lowest first ─▶ executed in order ─▶ result
-//!                        └ after the epoch's last block: void, never executed
+//!   with a QC ─ q equal attestations, or a QC of the next view's child ─▶ decided, lowest first
+//!                                          after the epoch's last block: void, never executed
 //!
 //!   heights: certified ≤ applied ≤ decided ≤ ordered, and payload ≤ certified + 2K
 //! ```
@@ -12,15 +12,13 @@
 
 use std::collections::BTreeMap;
 
-use cybermesh_proto::consensus::{Anchor, Block, Decision, Header};
+use cybermesh_proto::consensus::{Anchor, Decision, Header};
 use cybermesh_proto::planted::{Fault, planted, reached};
 use cybermesh_proto::{BlockId, DecisionHash, Height, TimeUs};
 
 use super::Core;
-use crate::effect::{Effect, Halt};
-use crate::input::Execution;
+use crate::effect::Effect;
 use crate::invariants;
-use crate::record::RecordState;
 
 /// This node's own decisions.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
@@ -29,7 +27,7 @@ pub(super) struct OwnDecisions {
     applied: Height,
     /// The timestamp of the newest applied block.
     applied_time: TimeUs,
-    /// The newest height that a certificate on disk covers.
+    /// The newest applied height whose certificate is known.
     certified: Height,
 }
 
@@ -73,7 +71,7 @@ impl OwnDecisions {
         self.decisions.insert(decision.height, decision.hash());
     }
 
-    /// Records that a certificate on disk covers `height`.
+    /// Records that the applied `height` has a certificate.
     pub(super) fn certify(&mut self, height: Height) {
         self.certified = self.certified.max(height);
     }
@@ -83,17 +81,15 @@ impl OwnDecisions {
         self.decisions.retain(|height, _| *height >= oldest);
     }
 
-    /// The newest certified decision that was applied.
-    pub(super) fn newest(&self) -> Option<Anchor> {
-        let newest = self.certified.min(self.applied);
-        let (height, decision) = self.decisions.range(..=newest).next_back()?;
-        Some(Anchor { height: *height, decision: *decision })
+    /// Returns the decision of a height as an anchor.
+    pub(super) fn anchor(&self, height: Height) -> Option<Anchor> {
+        Some(Anchor { height, decision: self.decision(height)? })
     }
 
     /// R14: whether an anchor is this node's own certified decision.
     pub(super) fn check(&self, anchor: Anchor) -> AnchorCheck {
         // R14
-        if anchor.height > self.certified.min(self.applied) {
+        if anchor.height > self.certified {
             return AnchorCheck::Behind;
         }
         match self.decisions.get(&anchor.height) {
@@ -109,7 +105,7 @@ impl OwnDecisions {
 }
 
 impl Core {
-    /// Marks a block as certified by a QC, and applies the decision rule R7.
+    /// Marks a block as certified by a QC, and decides the ancestors that the QC proves (R7).
     pub(super) fn certify(&mut self, id: BlockId) {
         let Some(node) = self.tree.get_mut(id) else { return };
         if core::mem::replace(&mut node.certified, true) {
@@ -118,6 +114,7 @@ impl Core {
         let header = &node.block.header;
         let parent = header.parent;
         let child = (header.height, header.view);
+        let anchor = header.anchor_height;
         if planted(Fault::QcIsDecision) {
             return self.decide(id);
         }
@@ -131,6 +128,12 @@ impl Core {
         }
         if decides && parent.id != self.tree.root().id {
             self.decide(parent.id);
+        }
+        // R7: an honest voter had decided the anchor. All nodes may have lost its certificate in a power cut,
+        // and no leader can build on this block before it has applied the anchor.
+        let branch = self.tree.branch(id).unwrap_or_default();
+        if let Some(anchor) = branch.iter().find(|node| node.block.header.height == anchor) {
+            self.decide(anchor.block.header.id());
         }
     }
 
@@ -158,7 +161,7 @@ impl Core {
     /// Decides the block of the newest decision certificate, or requests that block if it is missing.
     pub(super) fn decide_target(&mut self) {
         let Some((block, height)) =
-            self.attestations.target().map(|(decision, _)| (decision.block, decision.height))
+            self.certificates.target().map(|(decision, _)| (decision.block, decision.height))
         else {
             return;
         };
@@ -168,51 +171,4 @@ impl Core {
             self.want(block, height, None);
         }
     }
-
-    /// Handles the execution result of the next decided block.
-    pub(super) fn on_executed(&mut self, execution: Execution) {
-        let Execution { decision, next, quarantines, due } = execution;
-        let expected = self.ledger.applied().next();
-        let block = match self.decided.remove(&expected) {
-            Some(block) if decision.height == expected && is_result(&decision, &block) => block,
-            _ => {
-                return self
-                    .halt(Halt::Invariant { rule: 7, what: "the result is not for the next decided block" });
-            }
-        };
-        // An epoch change is valid only if its decision announces the next epoch. The node could not decode
-        // an invalid epoch change after storing it.
-        if decision.ends_epoch() != next.is_some() {
-            return self.halt(Halt::Invariant {
-                rule: 10,
-                what: "the decision and the next validator set disagree on whether the epoch ends",
-            });
-        }
-        self.ledger.apply(&decision);
-        self.ledger.prune(block.header.anchor_height);
-        self.quarantines = quarantines;
-        self.due = due;
-        self.schedule_due();
-        self.end_fence(&block);
-        if let Some(next) = next {
-            self.end_epoch(&decision, next);
-        }
-        self.attest_result(decision);
-    }
-
-    /// R15: lifts the fence once a block above it is applied. Such a block proves that the epoch did not end
-    /// below the fence, so this node cannot have signed in a later epoch before it lost its record.
-    fn end_fence(&mut self, block: &Block) {
-        // R15
-        let record = self.safety.record();
-        let above = block.header.view > record.fence || planted(Fault::MarkDroppedEarly);
-        if record.state == RecordState::Fenced && block.header.epoch == record.epoch && above {
-            let write = self.safety.unfence();
-            self.push(write);
-        }
-    }
-}
-
-fn is_result(decision: &Decision, block: &Block) -> bool {
-    decision.block == block.header.id() && decision.epoch == block.header.epoch
 }

@@ -15,7 +15,8 @@ use cybermesh_proto::planted::{Fault, planted, reached};
 use cybermesh_proto::wire::Fixed;
 use cybermesh_proto::{Epoch, Height, ValidatorIndex, View};
 
-use super::attest::SharedCertificate;
+use super::attest::Attestations;
+use super::certificates::SharedCertificate;
 use super::fetch::Fetch;
 use super::propose::Proposing;
 use super::{Core, view_of};
@@ -43,7 +44,7 @@ impl Core {
     pub(super) fn end_epoch(&mut self, decision: &Decision, next: ValidatorSet) {
         // R10
         self.epoch_end = Some(EpochEnd { height: decision.height, next });
-        let void: Vec<_> = core::mem::take(&mut self.decided).into_values().collect();
+        let void: Vec<_> = self.decided.split_off(&decision.height.next()).into_values().collect();
         if !void.is_empty() {
             self.push(Effect::Void(void));
         }
@@ -60,12 +61,12 @@ impl Core {
         Some(EpochChange { decision, certificate, next: epoch_end.next.clone() })
     }
 
-    /// R10: enters the next epoch if the certificate of the last decision is on disk.
+    /// R10: enters the next epoch if the last result and its certificate are on disk.
     pub(super) fn enter_next_epoch(&mut self) {
         // R10
         let Some(epoch_end) = &self.epoch_end else { return };
-        let Some(decision) = self.attestations.newest().map(|(decision, _)| decision.clone()) else { return };
-        if decision.height == epoch_end.height && self.ledger.certified() >= epoch_end.height {
+        let Some(decision) = self.certificates.newest().map(|(decision, _)| decision.clone()) else { return };
+        if decision.height == epoch_end.height && self.certificates.announced() >= epoch_end.height {
             self.enter_after(&decision);
         }
     }
@@ -89,7 +90,8 @@ impl Core {
         if !planted(Fault::EpochlessStatements) {
             self.tally = Tally::default();
         }
-        self.attestations.enter_epoch();
+        // Views and validator indexes change their meaning with the epoch.
+        self.attestations = Attestations::default();
         self.evidence.enter_epoch(committee.epoch);
         self.candidates.clear();
         self.proposing = Proposing::default();

@@ -153,7 +153,7 @@ impl Core {
         if high_qc.epoch == self.epoch() {
             self.want(high_qc.block, high_qc.height, None);
         }
-        if let Some((decision, _)) = self.attestations.target() {
+        if let Some((decision, _)) = self.certificates.target() {
             self.want(decision.block, decision.height, None);
         }
     }
@@ -199,7 +199,7 @@ impl Core {
     /// Returns the block that the download names. A block with a decision certificate comes first, because
     /// the peers may have abandoned a block that has only a QC.
     fn download_tip(&self) -> Option<(BlockId, Height)> {
-        let decided = self.attestations.target().map(|(decision, _)| decision.block);
+        let decided = self.certificates.target().map(|(decision, _)| decision.block);
         let newest = self.safety.record().high_qc.block;
         let wanted = self.fetch.wanted.iter().map(|(id, want)| (*id, want.height));
         let far = wanted.filter(|(_, height)| !self.is_near(*height));

@@ -1,13 +1,15 @@
 //! The state machine, and the dispatch of each input to its handler.
 //!
 //! Each submodule handles one part of the protocol. After every input, `make_progress` checks whether the
-//! core can now time out, vote or propose. A handler therefore does not need to know which actions it has
+//! core can now execute, attest, time out, vote or propose. A handler therefore does not need to know which actions it has
 //! enabled.
 
 mod attest;
 mod catch_up;
+mod certificates;
 mod decide;
 mod epoch;
+mod execute;
 mod fetch;
 mod propose;
 mod pruned;
@@ -17,6 +19,7 @@ mod timers;
 mod view_change;
 mod vote;
 
+use core::time::Duration;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -27,8 +30,10 @@ use cybermesh_proto::{Epoch, Height, TimeUs, ValidatorIndex, View};
 
 use self::attest::Attestations;
 use self::catch_up::CatchUp;
+use self::certificates::Certificates;
 use self::decide::OwnDecisions;
 use self::epoch::EpochEnd;
+use self::execute::Executor;
 use self::fetch::Fetch;
 use self::propose::Proposing;
 use self::pruned::Floors;
@@ -63,10 +68,14 @@ pub struct Core {
     /// The proposals of the current view, one per author, until this node votes for them or refuses them.
     candidates: BTreeMap<ValidatorIndex, Candidate>,
     proposing: Proposing,
-    /// The decided blocks that wait for execution.
+    /// The decided blocks whose results are not on disk yet.
     decided: BTreeMap<Height, Arc<Block>>,
+    executor: Executor,
+    /// The time that the newest execution took, which sets the pace of this node's proposals.
+    execution_time: Duration,
     ledger: OwnDecisions,
     attestations: Attestations,
+    certificates: Certificates,
     /// The end of the epoch, once this node has executed it.
     epoch_end: Option<EpochEnd>,
     quarantines: Vec<Quarantine>,
@@ -94,7 +103,7 @@ pub struct CollectionSizes {
     pub statements: usize,
     /// Undecided blocks.
     pub blocks: usize,
-    /// Decided blocks that were not executed.
+    /// Decided blocks whose results are not on disk.
     pub decided: usize,
     /// Hashes of decisions.
     pub decisions: usize,
@@ -141,7 +150,7 @@ impl Core {
             Input::PayloadAvailable(work) => self.on_payload_available(work),
             Input::Unsettled(unsettled) => self.unsettled = unsettled,
             Input::Built(epoch, view, batches) => self.on_built(epoch, view, batches),
-            Input::Executed(execution) => self.on_executed(*execution),
+            Input::Executed(execution, duration) => self.on_executed(execution, duration),
             Input::Committed(height) => self.on_committed(height),
             Input::CertificateStored(height) => self.on_certificate_stored(height),
             Input::Failed(failure) => self.halt(Halt::Failed(failure)),
@@ -168,8 +177,11 @@ impl Core {
 
     fn on_timer(&mut self, timer: Timer) {
         match timer {
+            Timer::BusyView(..) if !self.pacemaker.has_demand() => {}
             Timer::View(epoch, view) | Timer::BusyView(epoch, view) => self.on_view_timer(epoch, view),
-            Timer::Propose(epoch, view) => self.on_propose_timer(epoch, view),
+            Timer::Propose(..) if !self.proposing.is_pausing() => {}
+            Timer::Propose(epoch, view) | Timer::IdleBlock(epoch, view) => self.on_propose_timer(epoch, view),
+            Timer::Pace(epoch, view) => self.on_pace_timer(epoch, view),
             Timer::ResendProposal(epoch, view) => self.on_resend_proposal_timer(epoch, view),
             Timer::Due => self.schedule_due(),
             // `make_progress` validates the deferred proposal again.
@@ -183,6 +195,12 @@ impl Core {
     /// Takes every action whose conditions are now met.
     fn make_progress(&mut self) {
         self.advance_fetch();
+        self.decide_attested();
+        self.advance_execution();
+        self.try_attest();
+        if self.halted {
+            return;
+        }
         self.advance_recovery();
         self.try_timeout();
         self.try_vote();
@@ -194,12 +212,14 @@ impl Core {
     }
 
     fn push(&mut self, effect: Effect) {
-        self.out.push(effect);
+        if !self.halted {
+            self.out.push(effect);
+        }
     }
 
     fn halt(&mut self, halt: Halt) {
-        self.halted = true;
         self.push(Effect::Halt(halt));
+        self.halted = true;
     }
 
     fn epoch(&self) -> Epoch {
@@ -222,10 +242,10 @@ impl Core {
         self.pacemaker.view()
     }
 
-    /// The newest height that a certificate on disk covers.
+    /// The newest height whose result and certificate are on disk.
     #[must_use]
     pub fn certified(&self) -> Height {
-        self.ledger.certified()
+        self.certificates.announced()
     }
 
     /// Returns whether this node may sign proposals, votes and timeouts (R15).
@@ -286,10 +306,12 @@ impl Core {
 
     fn on_signed(&mut self, signed: SignedStatement) {
         match signed {
-            SignedStatement::Attestation(attestation) => self.attestation_signed(attestation),
             SignedStatement::Heartbeat(heartbeat) => self.heartbeat_signed(heartbeat),
             SignedStatement::RecoveryReport(report) => self.report_signed(report),
-            SignedStatement::Proposal(_) | SignedStatement::Vote(_) | SignedStatement::Timeout(_) => {
+            SignedStatement::Proposal(_)
+            | SignedStatement::Vote(_)
+            | SignedStatement::Timeout(_)
+            | SignedStatement::Attestation(_) => {
                 let effects = self.safety.signed(signed);
                 self.out.extend(effects.into_iter().flatten());
             }
@@ -311,6 +333,7 @@ impl Core {
             Released::Proposal(proposal) => self.release_proposal(proposal),
             Released::Vote(vote) => self.release_vote(vote),
             Released::Timeout(timeout) => self.release_timeout(timeout),
+            Released::Attestation(attestation) => self.release_attestation(attestation),
             Released::Record => {}
         }
     }

@@ -1,7 +1,7 @@
 //! The leader's side: determines the leader (R12), chooses the moment (R13) and proposes (R1).
 //!
 //! ```text
-//!   leader of this view ─▶ payload available ─▶ build ─▶ sign ─▶ persist ─▶ send
+//!   leader of this view ─▶ payload available ─▶ pace ─▶ build ─▶ sign ─▶ persist ─▶ send
 //!                             └ no payload: pause, then propose an empty block
 //! ```
 
@@ -23,8 +23,11 @@ use crate::{invariants, rotation};
 
 /// The resend interval doubles at most 6 times, to 16 s, which is close to the longest view timeout.
 const BACKOFF_STEPS_MAX: u32 = 6;
-/// A leader adds payload on top of at most 2 undecided blocks. The steady state has one, and a failed view adds
-/// another.
+/// A leader waits 4 times as long as its newest execution took, so that execution takes about a quarter of the
+/// time. Each block has a fixed cost, and larger blocks spread it over more events.
+const PACE_FACTOR: u32 = 4;
+/// A leader adds payload on top of at most 2 undecided blocks. The steady state has at most one, and a failed
+/// view adds another.
 ///
 /// The limit cannot starve payload. Two successful views in a row leave one undecided block (R7), so each
 /// failed view empties at most one proposal. Honest leaders have more than half of the turns (R12).
@@ -40,15 +43,31 @@ pub(super) struct Proposing {
     building: bool,
     /// The last build found no batch that is not already in the chain.
     nothing_to_order: bool,
-    /// The length of the current pause before an empty block.
+    pace: Pace,
+    /// The timer of the idle block is running.
+    idle_timer: bool,
+    /// The length of the running pause before an empty block, while something waits for a block.
     pause: Option<Duration>,
-    /// Work has been pending at some time in this view.
-    had_work: bool,
     /// The pause is over.
     pause_over: bool,
     done: bool,
     /// The number of resends of the proposal.
     repeats: u32,
+}
+
+/// The wait of a leader that has payload.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
+enum Pace {
+    #[default]
+    NotStarted,
+    Waiting,
+    Over,
+}
+
+impl Proposing {
+    pub(super) fn is_pausing(&self) -> bool {
+        self.pause.is_some()
+    }
 }
 
 impl Core {
@@ -75,7 +94,7 @@ impl Core {
         let wants_payload =
             self.has_payload && self.payload_is_allowed(&parent) && undecided <= UNDECIDED_MAX;
         if wants_payload && !self.proposing.nothing_to_order {
-            return self.request_payload(&parent);
+            return self.pace_payload(&parent);
         }
         if self.proposing.pause_over || self.must_propose(&parent) {
             return self.propose(&parent, Vec::new());
@@ -83,26 +102,56 @@ impl Core {
         self.pause();
     }
 
-    /// R13: starts or adjusts the pause before an empty block.
+    /// R13: requests the payload once enough time has passed since the parent's timestamp.
+    fn pace_payload(&mut self, parent: &BlockInfo) {
+        if self.proposing.pace == Pace::NotStarted {
+            // R13
+            let pace = self.execution_time.saturating_mul(PACE_FACTOR);
+            let pace = pace.max(self.config.pace_min).min(self.config.busy_block);
+            // A parent that is dated ahead of this clock delays the block by one pace at most.
+            let elapsed = Duration::from_micros(self.clock.get().saturating_sub(parent.time.get()));
+            let rest = pace.saturating_sub(elapsed);
+            if rest.is_zero() {
+                self.proposing.pace = Pace::Over;
+            } else {
+                self.proposing.pace = Pace::Waiting;
+                self.push(Effect::Schedule(Timer::Pace(self.epoch(), self.view()), rest));
+            }
+        }
+        if self.proposing.pace == Pace::Over {
+            self.request_payload(parent);
+        }
+    }
+
+    pub(super) fn on_pace_timer(&mut self, epoch: Epoch, view: View) {
+        if (epoch, view) == (self.epoch(), self.view()) {
+            self.proposing.pace = Pace::Over;
+        }
+    }
+
+    /// R13: starts, changes or stops the pause before an empty block.
+    ///
+    /// The idle timer runs once per view, so repeated submissions cannot delay the proposal until the view
+    /// times out.
     fn pause(&mut self) {
-        let busy = self.pacemaker.demand_is_shared() || self.demand().is_some();
-        self.proposing.had_work |= busy || self.unsettled;
-        let pause = if busy {
-            self.config.busy_block
-        } else if self.is_settled() {
-            self.config.idle_block
-        } else {
-            self.config.settling_block
+        if !core::mem::replace(&mut self.proposing.idle_timer, true) {
+            self.push(Effect::Schedule(Timer::IdleBlock(self.epoch(), self.view()), self.config.idle_block));
+        }
+        // R13
+        let pause = match self.demand() {
+            Some(_) => Some(self.config.busy_block),
+            None if self.is_settled() => None,
+            None => Some(self.config.settling_block),
         };
-        // The last block's certificate arrives after the view begins, and then extends the pause. The pause
-        // is extended only once, or repeated submissions could delay the proposal until the view times out.
-        let running = self.proposing.pause;
-        let replaces = |running| pause < running || (pause > running && !self.proposing.had_work);
-        if !running.is_none_or(replaces) {
+        if pause == self.proposing.pause
+            || (planted(Fault::TimersDoNotLookAgain) && self.proposing.pause == Some(self.config.busy_block))
+        {
             return;
         }
-        self.proposing.pause = Some(pause);
-        self.push(Effect::Schedule(Timer::Propose(self.epoch(), self.view()), pause));
+        self.proposing.pause = pause;
+        if let Some(pause) = pause {
+            self.push(Effect::Schedule(Timer::Propose(self.epoch(), self.view()), pause));
+        }
     }
 
     /// R13: returns whether all decided blocks are certified and the driver needs no further block. An epoch
@@ -123,6 +172,11 @@ impl Core {
     /// Records whether the mempool has payload, and allows another build.
     pub(super) fn on_payload_available(&mut self, has_payload: bool) {
         self.has_payload = has_payload;
+        self.proposing.nothing_to_order = false;
+    }
+
+    /// Allows another build, because a block can order only the batches that were checked at its anchor or before.
+    pub(super) fn on_anchor_raised(&mut self) {
         self.proposing.nothing_to_order = false;
     }
 
@@ -169,12 +223,15 @@ impl Core {
         self.pause();
     }
 
-    /// R13: returns whether an empty block is needed at once, to decide earlier payload or to pass a due
-    /// time.
+    /// R13: returns whether an empty block is needed at once, to pass a due time or to decide payload
+    /// that a timeout keeps from being attested.
     fn must_propose(&self, parent: &BlockInfo) -> bool {
         // R13
         let Some(branch) = self.tree.branch(parent.id) else { return false };
-        if self.epoch_end.is_none() && branch.iter().any(|node| node.has_payload()) {
+        let timed_out = self.safety.record().high_tc.as_ref().map_or(View::ZERO, |tc| tc.view);
+        if self.epoch_end.is_none()
+            && branch.iter().any(|node| node.has_payload() && node.block.header.view <= timed_out)
+        {
             return true;
         }
         let Some(due) = self.due.filter(|due| *due <= self.clock && self.epoch_end.is_none()) else {
@@ -226,11 +283,14 @@ impl Core {
         self.out.extend(effects);
     }
 
-    /// R14: returns the newest certified decision that this node has applied, or the parent's anchor if that
-    /// is newer.
+    /// R14: returns the newest certified decision on this node's disk, or the parent's anchor if that is
+    /// newer. The mempool knows the backlog only of heights that are on disk.
     fn anchor_on(&self, parent: &BlockInfo) -> cybermesh_proto::consensus::Anchor {
         // R14
-        self.ledger.newest().filter(|own| own.height >= parent.anchor.height).unwrap_or(parent.anchor)
+        self.ledger
+            .anchor(self.certificates.announced())
+            .filter(|own| own.height >= parent.anchor.height)
+            .unwrap_or(parent.anchor)
     }
 
     /// Broadcasts this node's persisted proposal and makes it a local candidate.
@@ -334,7 +394,7 @@ impl Core {
     fn left_out_locally(&self) -> IndexSet {
         let mut voted = BTreeMap::new();
         for member in (0..self.n()).filter_map(ValidatorIndex::new) {
-            voted.insert(member, self.tally.newest_of(member).1.is_some());
+            voted.insert(member, self.tally.newest_of(member).vote.is_some());
         }
         let silent = voted.iter().filter(|(member, voted)| !**voted && Some(**member) != self.me);
         silent.map(|(member, _)| *member).take(self.committee.set.f()).collect()

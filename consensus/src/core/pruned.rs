@@ -84,7 +84,7 @@ impl Core {
         let applied = self.ledger.applied();
         // An observer polls one validator per heartbeat, so a report must outlast two such rounds and a trial.
         let age_max = (self.n() as u64).saturating_mul(2).saturating_add(TRIAL_HEARTBEATS);
-        let epoch_is_over = self.attestations.target().is_some_and(|(decision, _)| decision.ends_epoch());
+        let epoch_is_over = self.certificates.target().is_some_and(|(decision, _)| decision.ends_epoch());
         self.floors.reported.retain(|key, report| {
             report.age = report.age.saturating_add(1);
             let is_validator = self.committee.set.iter().any(|validator| validator.libp2p == *key);

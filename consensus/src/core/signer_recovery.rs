@@ -16,15 +16,16 @@
 //!
 //! A validator signs in view w ≥ 2 of an epoch only after q validators have entered w − 1. That quorum and
 //! the q reporters share an honest validator, which reports w − 1 or more. So w ≤ m + 1, and the node never
-//! again signs at or below m + 1. View 1 is covered too, because every node in an epoch reports at least view
-//! 1.
+//! again signs at or below m + 1, except to attest a decided block. View 1 is covered too, because every node
+//! in an epoch reports at least view 1.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use cybermesh_proto::consensus::{
-    EntryCertificate, OwnStatements, OwnStatementsRequest, ProposalStatement, Qc, RecoveryReport,
-    RecoveryReportStatement, RecoveryRequest, Signed, Tc, TimeoutStatement, Vote,
+    Attestation, DecisionCertificate, EntryCertificate, OwnStatements, OwnStatementsRequest,
+    ProposalStatement, Qc, RecoveryReport, RecoveryReportStatement, RecoveryRequest, Signed, Tc,
+    TimeoutStatement, Vote,
 };
 use cybermesh_proto::hash::sha256;
 use cybermesh_proto::planted::{Fault, planted, reached};
@@ -37,6 +38,7 @@ use crate::effect::{Alarm, Effect, Outbound, Recipient, ToSign};
 use crate::input::Peer;
 use crate::invariants::covers;
 use crate::record::{Generation, RecordState};
+use crate::tally::Newest;
 
 /// The maximum number of recovery reports that wait for the signer. Further requesters must retry.
 const REPORTS_MAX: usize = 16;
@@ -87,7 +89,7 @@ impl SignerRecovery {
 }
 
 impl Core {
-    /// Whether this node may sign a proposal, a vote or a timeout.
+    /// Whether this node may sign a proposal, a vote, a timeout or the attestation of an undecided block.
     pub(super) fn may_sign(&self) -> bool {
         let same_epoch = self.safety.record().epoch == self.epoch();
         self.me.is_some() && same_epoch && self.recovery.phase == Phase::Ready
@@ -114,7 +116,7 @@ impl Core {
                 self.recovery.phase = Phase::FetchingChain;
             }
             Phase::CollectingReports(reports) if reports.len() >= quorum => self.fence(),
-            Phase::FetchingChain if self.safety.waiting() == 0 && self.chain_is_available() => {
+            Phase::FetchingChain if self.safety.is_synced() && self.chain_is_available() => {
                 self.become_ready()
             }
             Phase::QueryingStatements(_)
@@ -240,11 +242,18 @@ impl Core {
         {
             return;
         }
-        let (proposal, vote, timeout) = self.tally.newest_of(request.requester);
+        let Newest { proposal, vote, timeout, attestation } = self.tally.newest_of(request.requester);
+        let certified = self.certificates.attestation_of(request.requester, request.chain);
+        let attestations =
+            attestation.into_iter().chain(certified.filter(|one| one.statement.epoch == request.epoch));
+        // R15: an attestation binds like a vote.
+        let attestation = attestations
+            .max_by_key(|one| one.statement.view)
+            .filter(|_| !planted(Fault::AttestationNotShown));
         let record = self.safety.record();
         let high_qc = (*record.high_qc).clone();
         let high_tc = record.high_tc.as_deref().cloned();
-        let own = OwnStatements { proposal, vote, timeout, high_qc, high_tc };
+        let own = OwnStatements { proposal, vote, timeout, attestation, high_qc, high_tc };
         if record.epoch == self.epoch() {
             self.push(Effect::Send(Recipient::Peer(from), Outbound::OwnStatements(Box::new(own))));
         }
@@ -258,6 +267,7 @@ impl Core {
         own.proposal.iter().for_each(|shown| self.check_own_proposal(shown));
         own.vote.iter().for_each(|shown| self.check_own_vote(shown));
         own.timeout.iter().for_each(|shown| self.check_own_timeout(shown));
+        own.attestation.iter().for_each(|shown| self.check_own_attestation(shown));
         self.adopt_qc(&own.high_qc, Some(from));
         if let Some(tc) = own.high_tc {
             self.adopt_tc(&tc, Some(from));
@@ -384,6 +394,26 @@ impl Core {
         let record = self.safety.record();
         let newest = record.last_timeout.as_ref().map(|timeout| &timeout.statement);
         if Some(signed.author) == self.me && !covers(record, &signed.statement, newest) {
+            self.on_unknown_own_signature();
+        }
+    }
+
+    pub(super) fn check_own_attestation(&mut self, signed: &Attestation) {
+        let record = self.safety.record();
+        let newest = record.last_attestation.as_ref().map(|attestation| &attestation.statement);
+        if Some(signed.author) == self.me && !covers(record, &signed.statement, newest) {
+            self.on_unknown_own_signature();
+        }
+    }
+
+    /// R15: checks this node's signature inside a decision certificate against the record.
+    pub(super) fn check_own_attestation_in(&mut self, certificate: &DecisionCertificate) {
+        if !self.me.is_some_and(|me| certificate.attestations.signers.contains(me)) {
+            return;
+        }
+        let record = self.safety.record();
+        let newest = record.last_attestation.as_ref().map(|attestation| &attestation.statement);
+        if !covers(record, &certificate.statement(self.committee.chain), newest) {
             self.on_unknown_own_signature();
         }
     }

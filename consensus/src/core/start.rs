@@ -1,31 +1,31 @@
 //! Builds a core from the state that the driver read from disk.
 //!
-//! A started core signs no proposal, vote or timeout before it has queried its peers (R15). A safety record
+//! A started core signs no proposal, vote, timeout or early attestation before it has queried its peers (R15). A safety record
 //! counts as lost if it is missing, damaged or older than [`Start::synced_generation`]. The replacement
 //! record gets a higher generation, so that an old slot of the file is never chosen again.
 //!
 //! # Starting from a snapshot
 //!
 //! A snapshot of height H gives the core the [`Start`] of a node that has applied and certified H. The snapshot
-//! changes no rule, because the safety of R2 to R7 rests on the safety record alone.
+//! changes no rule, because the safety of R2 to R7 and R17 rests on the safety record alone.
 //!
 //! - A record of H's epoch keeps its lock and its voted views. The core votes only for descendants of H, and H
 //!   is decided.
 //! - An intact record of an earlier epoch proves that the node signed nothing in H's epoch, because R10 writes
 //!   the record first. A fence proves nothing about later epochs, so a fenced record becomes lost again.
-//! - With a record of a later epoch, the core signs no proposal, vote or timeout until it has entered that
-//!   epoch.
+//! - With a record of a later epoch, the core signs no statement until it has entered that epoch.
 //! - A snapshot contains no record, so a lost record stays lost until q peers have reported (R15).
 //!
 //! The core may attest a height above H a second time. Execution is deterministic, so the statement is the
 //! same. The core neither votes for nor refuses a block whose anchor is older than its oldest decision (R14).
 //! Honest leaders name H or a later anchor once they have H's certificate, which R16 gives them.
 
+use core::time::Duration;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use cybermesh_proto::consensus::{
-    Anchor, Attestation, Block, Committee, Decision, DecisionCertificate, Header, ValidatorSet,
+    Anchor, Block, Committee, Decision, DecisionCertificate, Header, ValidatorSet,
 };
 use cybermesh_proto::genesis::TrustedGenesis;
 use cybermesh_proto::wire::Fixed;
@@ -33,8 +33,10 @@ use cybermesh_proto::{DecisionHash, Height, TimeUs, View};
 
 use super::attest::Attestations;
 use super::catch_up::CatchUp;
+use super::certificates::Certificates;
 use super::decide::OwnDecisions;
 use super::epoch::{EpochEnd, index_of};
+use super::execute::Executor;
 use super::fetch::Fetch;
 use super::propose::Proposing;
 use super::pruned::Floors;
@@ -91,10 +93,8 @@ pub struct Start {
     pub uncertified: Vec<Decision>,
     /// The next validators, if the newest applied decision ends the epoch and this node has not left it.
     pub next: Option<ValidatorSet>,
-    /// The newest certificate with its decision, or `None` at the genesis.
+    /// The newest certificate of an applied height with its decision, or `None` at the genesis.
     pub certified: Option<Box<(Decision, DecisionCertificate)>>,
-    /// This node's attestations above the newest certificate.
-    pub attestations: Vec<Attestation>,
     /// The applied headers of this epoch's last 11 leader windows and the newest header before them,
     /// ascending.
     pub past: Vec<Header>,
@@ -142,7 +142,6 @@ impl Start {
             uncertified: Vec::new(),
             next: None,
             certified: None,
-            attestations: Vec::new(),
             past: Vec::new(),
             quarantines: Vec::new(),
             due: None,
@@ -165,6 +164,9 @@ impl Core {
             safety.persist(Released::Record)
         };
         let mut core = Self::from_disk(start, committee, safety);
+        // R17: the last attestation goes out again after that write, and counts locally. Otherwise nodes that
+        // restart together could stay one short of a quorum.
+        core.safety.repeat_attestation(core.epoch(), core.ledger.certified());
         core.push(write);
         if core.safety.record().state == RecordState::Lost {
             core.push(Effect::Alarm(Alarm::SafetyRecordLost));
@@ -199,7 +201,10 @@ impl Core {
             proposing: Proposing::default(),
             decided: BTreeMap::new(),
             ledger,
-            attestations: Attestations::new(height, start.uncertified, start.attestations, newest),
+            executor: Executor::Idle,
+            execution_time: Duration::ZERO,
+            attestations: Attestations::new(start.uncertified),
+            certificates: Certificates::new(newest, certified, height),
             epoch_end: start.next.map(|next| EpochEnd { height, next }),
             quarantines: start.quarantines,
             due: start.due,
@@ -231,12 +236,6 @@ impl Core {
         self.push(Effect::Schedule(Timer::Heartbeat, self.config.heartbeat));
         self.resend_later();
         self.schedule_due();
-        self.attest_again();
-        // Stored attestations count locally too. Otherwise nodes that restart together could stay one short
-        // of a quorum.
-        for own in self.attestations.own().cloned().collect::<Vec<_>>() {
-            self.collect(own);
-        }
         self.begin_recovery_check();
         let high_qc = self.safety.record().high_qc.clone();
         self.want(high_qc.block, high_qc.height, None);

@@ -18,15 +18,12 @@ use crate::pacemaker::BlockDemand;
 use crate::rotation;
 
 impl Core {
-    /// R13: starts the short view timer once work is pending.
+    /// R13: runs the short view timer while work is pending.
     pub(super) fn arm_busy_timer(&mut self) {
-        if self.pacemaker.demand_is_shared() {
-            return;
-        }
-        let Some(demand) = self.demand() else { return };
         if planted(Fault::NoIdleTimer) && !self.has_payload {
             return;
         }
+        let demand = self.demand();
         let timer = self.pacemaker.demand(&self.config, demand);
         self.out.extend(timer);
     }
@@ -48,8 +45,7 @@ impl Core {
     ///
     /// Safety does not depend on timers. Liveness holds, because the short timer grows with each view without
     /// a decision, up to the same cap as the idle timer. Heartbeats go directly to each validator, so only
-    /// the leader or the network can make a leader silent. The timer keeps running when heartbeats resume, so
-    /// an outage of three seconds can cost a leader one view.
+    /// the leader or the network can make a leader silent. An outage of three seconds can cost a leader one view.
     fn waits_for_silent_leader(&self) -> bool {
         if !self.unsettled {
             return false;
@@ -124,7 +120,7 @@ impl Core {
         }
         let members = (0..self.n()).filter_map(ValidatorIndex::new);
         self.pacemaker.heartbeat_due(members.filter(|member| Some(*member) != self.me));
-        let newest = self.ledger.newest();
+        let newest = self.ledger.anchor(self.ledger.certified());
         let statement = HeartbeatStatement {
             chain: self.committee.chain,
             epoch: self.epoch(),

@@ -3,14 +3,15 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
+use std::time::Duration;
 
 use cybermesh_consensus::{
     Config, Core, Effect, Execution, Input, Message, Outbound, Peer, Recipient, SafetyRecord, Start,
     StoredRecord, Timer,
 };
 use cybermesh_proto::consensus::{
-    Attestation, BatchRef, Block, CatchUpResponse, Committee, Decision, DecisionCertificate, EpochChange,
-    Header, ValidatorSet,
+    BatchRef, Block, CatchUpResponse, Committee, Decision, DecisionCertificate, EpochChange, Header,
+    ValidatorSet,
 };
 use cybermesh_proto::{BlockId, DecisionHash, Epoch, Height, TimeUs};
 
@@ -29,7 +30,8 @@ pub struct Node {
     pub payload: Vec<BatchRef>,
     pub record: Option<Box<SafetyRecord>>,
     pub results: Vec<Decision>,
-    pub attestations: Vec<Attestation>,
+    /// The result that is not committed yet.
+    pub executed: Option<(Arc<Block>, Decision)>,
     pub certified: Option<(Decision, DecisionCertificate)>,
     pub epoch_changes: BTreeMap<Epoch, EpochChange>,
     /// The epoch that this node's results have ended.
@@ -55,7 +57,7 @@ impl Node {
             payload: Vec::new(),
             record: None,
             results: Vec::new(),
-            attestations: Vec::new(),
+            executed: None,
             certified: None,
             epoch_changes: BTreeMap::new(),
             closed: None,
@@ -64,6 +66,19 @@ impl Node {
             stuck: None,
             deferred: Vec::new(),
         }
+    }
+
+    fn commit(&mut self, id: BlockId) -> Input {
+        let (block, decision) = self.executed.take().unwrap();
+        assert_eq!(decision.block, id, "only the newest result can be committed");
+        if decision.ends_epoch() {
+            self.closed = Some(decision.epoch);
+        }
+        self.payload.retain(|batch| !block.batches.contains(batch));
+        self.last = decision.hash();
+        self.results.push(decision);
+        self.delivered.push(block.header.clone());
+        Input::Committed(block.header.height)
     }
 }
 
@@ -117,6 +132,11 @@ impl Cluster {
     }
 
     pub fn input(&mut self, node: usize, input: Input) {
+        let effects = self.step(node, input);
+        self.perform(node, effects);
+    }
+
+    fn step(&mut self, node: usize, input: Input) -> Vec<Effect> {
         if let Some(recording) = self.recording.as_mut().filter(|_| node == 0) {
             recording.push(Recorded::Own(Input::Clock(TimeUs::new(self.now))));
             if !matches!(input, Input::Message { .. }) {
@@ -125,12 +145,18 @@ impl Cluster {
         }
         let mut effects = self.nodes[node].core.step(Input::Clock(TimeUs::new(self.now)));
         effects.extend(self.nodes[node].core.step(input));
-        self.perform(node, effects);
+        effects
     }
 
+    /// Performs effects in the order in which the core returned them, as a driver must.
     fn perform(&mut self, node: usize, effects: Vec<Effect>) {
-        for effect in effects {
-            self.one(node, effect);
+        let mut queue = VecDeque::from(effects);
+        while let Some(effect) = queue.pop_front() {
+            if self.nodes[node].stuck.is_some_and(|stuck| stuck(&effect)) {
+                self.nodes[node].deferred.push(effect);
+            } else if let Some(reply) = self.one(node, effect) {
+                queue.extend(self.step(node, reply));
+            }
         }
     }
 
@@ -165,12 +191,6 @@ impl Cluster {
             decisions: core::iter::once(genesis).chain(hashes).collect(),
             uncertified: node.results.iter().filter(|decision| above(decision.height)).cloned().collect(),
             certified: node.certified.clone().map(Box::new),
-            attestations: node
-                .attestations
-                .iter()
-                .filter(|one| above(one.statement.height))
-                .cloned()
-                .collect(),
             past: past.cloned().collect(),
             applied,
             committee,
@@ -182,6 +202,7 @@ impl Cluster {
         let node = &mut self.nodes[at];
         node.core = core;
         node.timers.clear();
+        node.executed = None;
         node.stuck = None;
         node.deferred.clear();
         for other in (0..self.nodes.len()).filter(|other| *other != at) {
@@ -190,19 +211,17 @@ impl Cluster {
         self.perform(at, effects);
     }
 
-    fn one(&mut self, at: usize, effect: Effect) {
-        if self.nodes[at].stuck.is_some_and(|stuck| stuck(&effect)) {
-            return self.nodes[at].deferred.push(effect);
-        }
+    /// Performs an effect, and returns the reply to it.
+    fn one(&mut self, at: usize, effect: Effect) -> Option<Input> {
         match effect {
             Effect::Sign(what) => {
                 let signed = signed_with(*what, at, self.keys);
-                self.input(at, Input::Signed(Box::new(signed)));
+                return Some(Input::Signed(Box::new(signed)));
             }
             Effect::Persist(record) => {
                 let generation = record.generation;
                 self.nodes[at].record = Some(record);
-                self.input(at, Input::Persisted(generation));
+                return Some(Input::Persisted(generation));
             }
             Effect::Send(to, message) => {
                 self.nodes[at].sent.push((to, message.clone()));
@@ -222,26 +241,24 @@ impl Cluster {
             Effect::Store(block) => {
                 let id = block.header.id();
                 self.nodes[at].blocks.insert(id, block);
-                self.input(at, Input::Stored(id));
+                return Some(Input::Stored(id));
             }
-            Effect::Fetch(block, _) => self.input(at, Input::BatchesAvailable(block.header.id())),
+            Effect::Fetch(block, _) => return Some(Input::BatchesAvailable(block.header.id())),
             Effect::Build(build) => {
                 let free = |batch: &&BatchRef| !build.exclude.contains(&batch.id);
                 let chosen = self.nodes[at].payload.iter().filter(free).copied().collect();
-                self.input(at, Input::Built(build.epoch, build.view, chosen));
+                return Some(Input::Built(build.epoch, build.view, chosen));
             }
-            Effect::Decide(block) => self.execute(at, &block),
-            Effect::Commit(height, attestation) => {
-                self.nodes[at].attestations.extend(attestation.map(|one| *one));
-                self.input(at, Input::Committed(height));
-            }
+            Effect::Decide(_) => {}
+            Effect::Execute(block) => return Some(self.execute(at, block)),
+            Effect::Commit(id) => return Some(self.nodes[at].commit(id)),
             Effect::StoreCertificate(pair, epoch_change) => {
                 let height = pair.0.height;
                 let epoch_change =
                     epoch_change.map(|epoch_change| (epoch_change.decision.epoch, *epoch_change));
                 self.nodes[at].epoch_changes.extend(epoch_change);
                 self.nodes[at].certified = Some(*pair);
-                self.input(at, Input::CertificateStored(height));
+                return Some(Input::CertificateStored(height));
             }
             Effect::ServeEpochChange(Peer(peer), epoch) => {
                 let epoch_change = self.nodes[at].epoch_changes.get(&epoch).cloned();
@@ -252,25 +269,19 @@ impl Cluster {
             Effect::EnteredEpoch(committee) => self.nodes[at].committees.push(*committee),
             other => self.nodes[at].notes.push(other),
         }
+        None
     }
 
-    fn execute(&mut self, at: usize, block: &Block) {
-        if self.nodes[at].closed == Some(block.header.epoch) {
-            return;
-        }
-        let set = self.nodes[at].core.committee().set.clone();
+    fn execute(&mut self, at: usize, block: Arc<Block>) -> Input {
+        let node = &mut self.nodes[at];
+        assert_ne!(node.closed, Some(block.header.epoch), "no block is executed after the end of its epoch");
+        let set = &node.core.committee().set;
         let next = self.reconfigure.clone().filter(|(height, _)| *height == block.header.height);
         let next = next.map(|(_, set)| set);
-        if next.is_some() {
-            self.nodes[at].closed = Some(block.header.epoch);
-        }
-        let decision = result(&block.header, self.nodes[at].last, &set, next.as_ref().unwrap_or(&set));
-        self.nodes[at].payload.retain(|batch| !block.batches.contains(batch));
-        self.nodes[at].last = decision.hash();
-        self.nodes[at].results.push(decision.clone());
-        self.nodes[at].delivered.push(block.header.clone());
+        let decision = result(&block.header, node.last, set, next.as_ref().unwrap_or(set));
+        node.executed = Some((block, decision.clone()));
         let execution = Execution { decision, next, quarantines: Vec::new(), due: None };
-        self.input(at, Input::Executed(Box::new(execution)));
+        Input::Executed(Box::new(execution), Duration::ZERO)
     }
 
     /// Delivers messages until the queue is empty.

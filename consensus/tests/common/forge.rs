@@ -1,15 +1,19 @@
 //! Hand-built peer messages, and a single replica that receives them.
 
+use std::collections::VecDeque;
+use std::time::Duration;
+
 use cybermesh_consensus::{Core, Effect, Execution, Input, Message, Outbound, Peer, Start};
 use cybermesh_proto::consensus::{
-    AttestationStatement, Block, Claim, Committee, Decision, Header, IndexSet, OwnStatements, Proposal, Qc,
-    QuorumSignatures, Signed, Tc, Timeout, TimeoutStatement, ValidatorSet, Vote, VoteStatement,
+    Attestation, AttestationStatement, BatchRef, Block, CatchUpResponse, Claim, Committee, Decision,
+    DecisionCertificate, Header, IndexSet, OwnStatements, Proposal, Qc, QuorumSignatures, Signed, Tc,
+    Timeout, TimeoutStatement, ValidatorSet, Vote, VoteStatement,
 };
 use cybermesh_proto::keys::ValidatorSignature;
 use cybermesh_proto::wire::List;
 use cybermesh_proto::{Count, DecisionHash, Height, TimeUs, View};
 
-use super::{CHAIN, START_US, committee, first_start, index, result, sign, signature, verified};
+use super::{CHAIN, GENESIS, START_US, committee, first_start, index, result, sign, signature, verified};
 
 /// Builds messages in the name of any validator of a committee.
 pub struct Forge {
@@ -55,6 +59,28 @@ impl Forge {
 
     pub fn proposal(&self, view: u64, qc: &Qc, tc: Option<Tc>) -> Proposal {
         self.propose(self.header(view, qc), qc, tc)
+    }
+
+    /// Builds a proposal that orders one batch.
+    pub fn ordering(&self, view: u64, qc: &Qc, tc: Option<Tc>, batch: BatchRef) -> Proposal {
+        let mut header = self.header(view, qc);
+        header.payload_root = Proposal::payload_root(&[batch]);
+        header.batch_count = Count::new(1);
+        Proposal { batches: List::new(vec![batch]).unwrap(), ..self.propose(header, qc, tc) }
+    }
+
+    /// Returns the result of a block of height 1 that changes nothing.
+    pub fn first_execution(&self, header: &Header) -> Execution {
+        let set = &self.committee.set;
+        let decision = result(header, GENESIS, set, set);
+        Execution { decision, next: None, quarantines: Vec::new(), due: None }
+    }
+
+    pub fn certificate(&self, decision: &Decision, signers: &[usize]) -> DecisionCertificate {
+        let signed = signers.iter().map(|author| (index(*author), signature())).collect();
+        let attestations = QuorumSignatures::new(signed).unwrap();
+        let Decision { epoch, view, height, .. } = *decision;
+        DecisionCertificate { epoch, view, height, decision: decision.hash(), attestations }
     }
 
     /// Builds a chain with one block in each view from 1 to `views`.
@@ -136,7 +162,8 @@ impl Forge {
 }
 
 #[derive(Clone)]
-/// A single core whose disk and signer reply at once. Sent messages are collected in `sent`.
+/// A single core whose disk and signer reply at once. Sent messages are collected in `sent`. An execution ends
+/// only when the test calls `execute`.
 pub struct Replica {
     pub core: Core,
     pub me: usize,
@@ -146,6 +173,10 @@ pub struct Replica {
     /// Selects the effects that are collected in `other` instead of being performed.
     pub stuck: Option<fn(&Effect) -> bool>,
     pub now: u64,
+    /// The block whose execution the core has ordered.
+    pub executing: Option<Header>,
+    /// The height of the newest result.
+    executed: Height,
 }
 
 impl Replica {
@@ -164,8 +195,17 @@ impl Replica {
     pub fn asking(start: Start, me: usize) -> Self {
         let now = start.clock.get();
         let (core, effects) = Core::start(start);
-        let mut replica =
-            Self { core, me, sent: Vec::new(), other: Vec::new(), record: None, stuck: None, now };
+        let mut replica = Self {
+            core,
+            me,
+            sent: Vec::new(),
+            other: Vec::new(),
+            record: None,
+            stuck: None,
+            now,
+            executing: None,
+            executed: Height::ZERO,
+        };
         replica.perform(effects);
         replica
     }
@@ -180,11 +220,17 @@ impl Replica {
 
     /// Delivers empty `OwnStatements` from one peer.
     pub fn answered(&mut self, by: usize) {
+        self.answered_with(by, None);
+    }
+
+    /// Delivers `OwnStatements` that contain at most an attestation.
+    pub fn answered_with(&mut self, by: usize, attestation: Option<Attestation>) {
         let committee = self.core.committee().clone();
         let own = OwnStatements {
             proposal: None,
             vote: None,
             timeout: None,
+            attestation,
             high_qc: Qc::of_root(&committee),
             high_tc: None,
         };
@@ -223,13 +269,36 @@ impl Replica {
         self.receive(author, Message::Attestation(verified(&attestation, self.core.committee())));
     }
 
+    pub fn receive_qc(&mut self, qc: &Qc) {
+        self.receive_response(&CatchUpResponse { qc: Some(qc.clone()), ..CatchUpResponse::default() });
+    }
+
+    pub fn receive_tc(&mut self, tc: Tc) {
+        self.receive_response(&CatchUpResponse { tc: Some(tc), ..CatchUpResponse::default() });
+    }
+
+    pub fn receive_certificate(&mut self, decision: &Decision, certificate: DecisionCertificate) {
+        let decision = Some((decision.clone(), certificate));
+        self.receive_response(&CatchUpResponse { decision, ..CatchUpResponse::default() });
+    }
+
+    fn receive_response(&mut self, response: &CatchUpResponse) {
+        self.receive(1, Message::CatchUpResponse(Box::new(verified(response, self.core.committee()))));
+    }
+
+    /// Delivers a proposal and its QC.
+    pub fn receive_certified(&mut self, forge: &Forge, proposal: &Proposal) {
+        self.receive_proposal(proposal);
+        self.receive_qc(&forge.qc(&proposal.header));
+    }
+
     pub fn receive_blocks(&mut self, from: usize, blocks: &[Block]) {
         let committee = self.core.committee().clone();
         let blocks = blocks.iter().map(|block| verified(block, &committee)).collect();
         self.receive(from, Message::BlocksResponse(blocks));
     }
 
-    /// Executes the next decided block. The result may name the validators of the next epoch.
+    /// Ends the execution that the core has ordered. The result may name the validators of the next epoch.
     pub fn execute(
         &mut self,
         header: &Header,
@@ -239,40 +308,56 @@ impl Replica {
         let set = self.core.committee().set.clone();
         let decision = result(header, previous, &set, next.as_ref().unwrap_or(&set));
         let execution = Execution { decision: decision.clone(), next, quarantines: Vec::new(), due: None };
-        self.input(Input::Executed(Box::new(execution)));
+        self.finish(execution, Duration::ZERO);
         decision
     }
 
+    /// Ends the execution that the core has ordered, with any result and duration.
+    pub fn finish(&mut self, execution: Execution, took: Duration) {
+        let ordered = self.executing.take().expect("the core has ordered an execution");
+        assert_eq!(ordered.id(), execution.decision.block, "the core has ordered another block");
+        self.executed = ordered.height;
+        self.input(Input::Executed(Box::new(execution), took));
+    }
+
     pub fn input(&mut self, input: Input) {
-        let mut effects = self.core.step(Input::Clock(TimeUs::new(self.now)));
-        effects.extend(self.core.step(input));
+        let effects = self.step(input);
         self.perform(effects);
     }
 
+    fn step(&mut self, input: Input) -> Vec<Effect> {
+        let mut effects = self.core.step(Input::Clock(TimeUs::new(self.now)));
+        effects.extend(self.core.step(input));
+        effects
+    }
+
+    /// Performs effects in the order in which the core returned them, as a driver must.
     pub fn perform(&mut self, effects: Vec<Effect>) {
-        for effect in effects {
+        let mut queue = VecDeque::from(effects);
+        while let Some(effect) = queue.pop_front() {
             if self.stuck.is_some_and(|stuck| stuck(&effect)) {
                 self.other.push(effect);
-                continue;
-            }
-            match effect {
-                Effect::Sign(what) => {
-                    self.input(Input::Signed(Box::new(super::signed(*what, self.me))));
-                }
-                Effect::Persist(record) => {
-                    let generation = record.generation;
-                    self.record = Some(record);
-                    self.input(Input::Persisted(generation));
-                }
-                Effect::Send(_, message) => self.sent.push(message),
-                Effect::Store(block) => self.input(Input::Stored(block.header.id())),
-                Effect::Fetch(block, _) => self.input(Input::BatchesAvailable(block.header.id())),
-                Effect::Commit(height, _) => self.input(Input::Committed(height)),
-                Effect::StoreCertificate(pair, _) => self.input(Input::CertificateStored(pair.0.height)),
-                Effect::Build(build) => self.input(Input::Built(build.epoch, build.view, Vec::new())),
-                other => self.other.push(other),
+            } else if let Some(reply) = self.one(effect) {
+                queue.extend(self.step(reply));
             }
         }
+    }
+
+    /// Performs an effect, and returns the reply to it.
+    fn one(&mut self, effect: Effect) -> Option<Input> {
+        match effect {
+            Effect::Sign(what) => return Some(Input::Signed(Box::new(super::signed(*what, self.me)))),
+            Effect::Persist(record) => return Some(Input::Persisted(self.record.insert(record).generation)),
+            Effect::Store(block) => return Some(Input::Stored(block.header.id())),
+            Effect::Fetch(block, _) => return Some(Input::BatchesAvailable(block.header.id())),
+            Effect::Commit(_) => return Some(Input::Committed(self.executed)),
+            Effect::StoreCertificate(pair, _) => return Some(Input::CertificateStored(pair.0.height)),
+            Effect::Build(build) => return Some(Input::Built(build.epoch, build.view, Vec::new())),
+            Effect::Execute(block) => self.executing = Some(block.header.clone()),
+            Effect::Send(_, message) => self.sent.push(message),
+            other => self.other.push(other),
+        }
+        None
     }
 
     pub fn expire(&mut self) {
@@ -302,6 +387,14 @@ impl Replica {
             _ => None,
         });
         proposals.collect()
+    }
+
+    pub fn attestations(&self) -> Vec<Attestation> {
+        let attestations = self.sent.iter().filter_map(|sent| match sent {
+            Outbound::Attestation(attestation) => Some(attestation.clone()),
+            _ => None,
+        });
+        attestations.collect()
     }
 
     /// The heights decided, in order.

@@ -10,9 +10,7 @@ pub mod keys;
 use core::time::Duration;
 
 use cybermesh_consensus::{Config, Input, Message, Outbound, Start};
-use cybermesh_proto::consensus::{
-    Anchor, BatchRef, Committee, Decision, Header, IndexSet, LogState, Outbox, ValidatorSet,
-};
+use cybermesh_proto::consensus::{Anchor, BatchRef, Committee, Header, IndexSet};
 use cybermesh_proto::hash::sha256;
 use cybermesh_proto::keys::SignatureCheck;
 use cybermesh_proto::merkle::empty_root;
@@ -23,6 +21,7 @@ use cybermesh_proto::{
 };
 
 pub use cluster::{Cluster, Node};
+pub use cybermesh_fixtures::fake::decision as result;
 pub use keys::*;
 
 /// A recorded input: a peer's message before verification, or a reply of the driver.
@@ -33,6 +32,8 @@ pub enum Recorded {
 }
 
 pub const CHAIN: ChainId = ChainId(Digest::new([7; 32]));
+/// The decision hash of height 0.
+pub const GENESIS: DecisionHash = DecisionHash(CHAIN.0);
 pub const START_US: u64 = 1_000_000_000;
 
 pub fn index(number: usize) -> ValidatorIndex {
@@ -71,10 +72,10 @@ pub fn first_start_with(n: usize, number: usize, keys: &dyn Keys) -> Start {
     Start { config: fast_config(), ..start }
 }
 
-/// Idle blocks every second keep the tests short.
+/// Idle blocks every second keep the tests short. Without a pace, a leader proposes payload at once.
 pub fn fast_config() -> Config {
     let (base_idle, idle_block) = (Duration::from_secs(3), Duration::from_secs(1));
-    Config { base_idle, idle_block, ..Config::default() }
+    Config { base_idle, idle_block, pace_min: Duration::ZERO, ..Config::default() }
 }
 
 pub fn verified<T: Checked>(value: &T, committee: &Committee) -> Verified<T> {
@@ -84,32 +85,6 @@ pub fn verified<T: Checked>(value: &T, committee: &Committee) -> Verified<T> {
 pub fn batch(author: usize, seq: u64) -> BatchRef {
     let id = BatchId(sha256(&[b"batch", &author.to_le_bytes(), &seq.to_le_bytes()]));
     BatchRef { id, author: index(author), batch_seq: BatchSeq::new(seq) }
-}
-
-pub fn result(header: &Header, previous: DecisionHash, set: &ValidatorSet, next: &ValidatorSet) -> Decision {
-    let none = LogState { size: Count::ZERO, root: empty_root() };
-    Decision {
-        version: Decision::VERSION,
-        chain: CHAIN,
-        epoch: header.epoch,
-        height: header.height,
-        block: header.id(),
-        time_us: header.time_us,
-        previous,
-        history_root: Digest::ZERO,
-        tx: none,
-        state_root: Digest::ZERO,
-        audit_log: none,
-        outbox: Outbox {
-            count: Count::ZERO,
-            root: empty_root(),
-            heads_hash: Digest::ZERO,
-            previous: DecisionHash(Digest::ZERO),
-        },
-        validator_set_hash: set.hash(),
-        next_validator_set_hash: next.hash(),
-        protocol_version: cybermesh_proto::PROTOCOL_VERSION,
-    }
 }
 
 pub fn inbound(

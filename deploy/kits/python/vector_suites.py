@@ -252,7 +252,7 @@ def example(case) -> dict:
     check_state(proof, top.decision)
 
     def signed(decision):
-        statement = cbor.encode([chain, decision.epoch, decision.height, decision.hash()])
+        statement = cbor.encode([chain, decision.epoch, decision.view, decision.height, decision.hash()])
         return hashes.sha256(hashes.pae(hashes.ATTESTATION, statement))
 
     steps = {

@@ -24,6 +24,7 @@ fn decision(height: Height, state_root: Digest) -> Decision {
         version: Decision::VERSION,
         chain: ChainId(Digest::ZERO),
         epoch: Epoch::ZERO,
+        view: cybermesh_proto::View::new(height.get()),
         height,
         block: BlockId(Digest::ZERO),
         time_us: TimeUs::ZERO,

@@ -172,10 +172,10 @@ impl Chain {
 
 /// Builds a certificate with dummy signatures from three of four validators.
 pub fn certificate(decision: &Decision) -> DecisionCertificate {
-    let AttestationStatement { epoch, height, decision, .. } = AttestationStatement::of(decision);
+    let AttestationStatement { epoch, view, height, decision, .. } = AttestationStatement::of(decision);
     let by = |index| (ValidatorIndex::new(index).unwrap(), ValidatorSignature::new(vec![0; 64]).unwrap());
     let attestations = QuorumSignatures::new((0..3).map(by).collect()).unwrap();
-    DecisionCertificate { epoch, height, decision, attestations }
+    DecisionCertificate { epoch, view, height, decision, attestations }
 }
 
 pub struct ChainView<'a> {

@@ -101,7 +101,7 @@ pub enum Input {
         height: Height,
         /// The certified height that the proposal names as its anchor.
         anchor: Height,
-        /// The batches of the ancestors that are not executed yet.
+        /// The batches of the ancestors that are not applied yet.
         exclude: Vec<BatchId>,
     },
     /// A block is decided.
@@ -117,10 +117,8 @@ pub enum Input {
 
     /// The executor lacks these batches of its next block. The answer is [`Effect::WakeExecutor`].
     ExecutorNeeds(Vec<BatchRef>),
-    /// A block is executed, but its result is not on disk yet. The machine must learn of the execution before
-    /// consensus does.
-    Executed(Arc<Block>),
-    /// A block is applied, and its items have these outcomes.
+    /// A block is applied, and its items have these outcomes. The machine must learn of this before consensus
+    /// does, because consensus then stops excluding the batches of the block.
     Applied(BlockSummary, Vec<ItemOutcome>),
 
     /// Answers [`Effect::Lookup`].

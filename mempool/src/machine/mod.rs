@@ -86,7 +86,7 @@ const EPOCHS_KEPT: usize = 64;
 pub struct BatchMachine {
     /// The stage of every batch that is on its way to the disk.
     pending: BTreeMap<BatchId, Pending>,
-    /// The live blocks whose votes wait only for disk space. Consensus bounds their number.
+    /// The live blocks whose votes wait only for disk space, or for the backlog at their anchor. Consensus bounds their number.
     withheld: BTreeMap<BlockId, Arc<Block>>,
     /// The submitted items, and the batches that have reached the disk.
     pool: Pool,
@@ -212,7 +212,6 @@ impl BatchMachine {
                     self.need(batch, None).by_executor = true;
                 }
             }
-            Input::Executed(block) => self.pool.executed(&block.batches),
             Input::Applied(block, outcomes) => self.on_applied(&block, &outcomes),
             Input::LookedUp { id, stored } => self.on_looked_up(id, stored),
             Input::Signed { batch, refused } => self.on_signed(batch, refused),
@@ -249,6 +248,10 @@ impl BatchMachine {
 
     fn on_disk(&mut self, space: DiskSpace) {
         self.pool.disk = space;
+        self.validate_withheld();
+    }
+
+    fn validate_withheld(&mut self) {
         for block in std::mem::take(&mut self.withheld).into_values() {
             self.validate_block(block, None);
         }
@@ -347,10 +350,11 @@ impl BatchMachine {
 
         self.forget_up_to(block.height);
         self.resume_deferred(block.height);
+        self.validate_withheld();
     }
 
-    /// Returns the payload that voters accept in a block with this anchor. A node that has not applied the
-    /// anchor accepts any payload, and leaves the decision to the voters that have applied it.
+    /// Returns the payload that voters accept in a block with this anchor. An anchor that is not applied yet
+    /// permits any payload.
     fn voter_policy(&self, anchor: Height) -> PayloadPolicy {
         if self.excessive_backlog.contains(&anchor) { PayloadPolicy::SystemOnly } else { PayloadPolicy::Any }
     }

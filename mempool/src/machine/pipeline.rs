@@ -31,7 +31,7 @@ use cybermesh_proto::{BatchId, BlockId, Height, TimeUs, ValidatorIndex};
 
 use super::BatchMachine;
 use super::io::{BatchData, Effect, Source};
-use crate::block::{Availability, BlockParams};
+use crate::block::{Availability, BlockParams, PayloadPolicy};
 use crate::checked::CheckedBatch;
 use crate::own::later;
 
@@ -115,8 +115,12 @@ impl BatchMachine {
             anchor,
             policy: self.voter_policy(anchor),
         };
+        // Consensus accepts an anchor before its result is on disk. Near the limit, the vote waits for the backlog
+        // at the anchor, or a leader could evade the limit by always naming the newest anchor.
+        let awaits_anchor =
+            anchor > self.pool.applied_height() && self.backlog.leader_policy() == PayloadPolicy::SystemOnly;
         match self.pool.validate(id, &params, &block.batches) {
-            Availability::Available if !self.pool.has_space_for(&block.batches) => {
+            Availability::Available if awaits_anchor || !self.pool.has_space_for(&block.batches) => {
                 self.withheld.insert(id, block);
             }
             Availability::Available => self.effects.push(Effect::BatchesAvailable(id)),

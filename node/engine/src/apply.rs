@@ -1,14 +1,13 @@
-//! The `apply` thread, which executes decided blocks and is the only writer of the state store.
+//! The `apply` thread, which executes the blocks that the core names and is the only writer of the state store.
 //!
 //! ```text
-//!   decided ─▶ block and batches on disk? ─▶ execute ─▶ core attests ─▶ one synced write ─▶ the next block
+//!   block and batches on disk? ─▶ execute ─▶ result in memory ─ block decided ─▶ one synced write
+//!                                                   └ the core names another block: dropped
 //! ```
 //!
-//! Blocks are applied in order, each exactly once. A result is written only after its block and batches are
-//! on disk, because recovery reads them. After a result that ends an epoch, the remaining blocks of that
-//! epoch are skipped.
+//! Execution changes nothing, so an early result can be dropped. A result is written only after its block and
+//! batches are on disk, because recovery reads them.
 
-use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -19,9 +18,9 @@ use cybermesh_executor::block::{DecodedBatch, Parent, apply};
 use cybermesh_keys::Fast;
 use cybermesh_mempool::Input as BatchInput;
 use cybermesh_mempool::PayloadPolicy;
-use cybermesh_proto::consensus::{Attestation, Batch, BatchRef, Block};
-use cybermesh_proto::wire::{decode_canonical, encode_canonical};
-use cybermesh_proto::{Code, Epoch, Height};
+use cybermesh_proto::consensus::{Batch, BatchRef, Block};
+use cybermesh_proto::wire::decode_canonical;
+use cybermesh_proto::{BlockId, Code, Height};
 use cybermesh_state::{Commit, Horizon, StateError, StateStore, is_final};
 
 use crate::bus_feed::{AppliedBlock, BusFeed};
@@ -40,9 +39,9 @@ const PRUNE_PAUSE: Duration = Duration::from_millis(5);
 pub(crate) struct Applier {
     shared: Arc<Shared>,
     store: StateStore,
-    epoch: Epoch,
     bus_feed: Arc<BusFeed>,
-    decided: VecDeque<Arc<Block>>,
+    /// The block that waits for its batches, or for disk space.
+    next: Option<Arc<Block>>,
     /// The executed block whose result is not written yet. The flag says whether the block had capacity for
     /// another batch.
     result: Option<(Arc<Block>, Applied, bool)>,
@@ -51,8 +50,8 @@ pub(crate) struct Applier {
 }
 
 impl Applier {
-    pub(crate) fn new(shared: Arc<Shared>, store: StateStore, epoch: Epoch, bus_feed: Arc<BusFeed>) -> Self {
-        Self { shared, store, epoch, bus_feed, decided: VecDeque::new(), result: None, horizon: None }
+    pub(crate) fn new(shared: Arc<Shared>, store: StateStore, bus_feed: Arc<BusFeed>) -> Self {
+        Self { shared, store, bus_feed, next: None, result: None, horizon: None }
     }
 
     /// Runs the thread until the engine stops.
@@ -67,11 +66,11 @@ impl Applier {
                 Taken::Closed => return,
             };
             match next {
-                ApplyMsg::Decide(block) => {
-                    self.shared.mempool.send(BatchInput::Decided(Arc::clone(&block)).into());
-                    self.decided.push_back(block);
+                ApplyMsg::Execute(block) => {
+                    self.result = None;
+                    self.next = Some(block);
                 }
-                ApplyMsg::Commit(height, attestation) => self.commit(height, attestation.as_deref()),
+                ApplyMsg::Commit(block) => self.commit(block),
                 ApplyMsg::PayloadStored => {}
                 ApplyMsg::Certified(height) => self.certified(height),
                 ApplyMsg::Prune(horizon) => self.horizon = Some(horizon),
@@ -81,13 +80,10 @@ impl Applier {
     }
 
     fn execute_next(&mut self) {
-        if self.result.is_some() || self.shared.disk.is_full() {
+        if self.shared.disk.is_full() {
             return;
         }
-        while self.decided.front().is_some_and(|block| block.header.epoch < self.epoch) {
-            self.decided.pop_front();
-        }
-        let Some(block) = self.decided.front().cloned() else { return };
+        let Some(block) = self.next.clone() else { return };
         // During catch-up, a block can be decided before it is on disk.
         let Some(true) = self.shared.or_halt(self.shared.payload.contains_block(&block.header.id())) else {
             return;
@@ -96,14 +92,13 @@ impl Applier {
         if !missing.is_empty() {
             return self.shared.mempool.send(BatchInput::ExecutorNeeds(missing).into());
         }
-        self.decided.pop_front();
+        self.next = None;
         let begin = Instant::now();
         match self.execute(&block) {
             Ok((applied, had_capacity)) => {
-                self.shared.metrics.execute.observe(begin.elapsed().as_secs_f64());
-                // The mempool must exclude these batches from proposals before the core stops tracking them.
-                self.shared.mempool.send(BatchInput::Executed(Arc::clone(&block)).into());
-                self.shared.consensus.send(Input::Executed(Box::new(execution(&applied))));
+                let duration = begin.elapsed();
+                self.shared.metrics.execute.observe(duration.as_secs_f64());
+                self.shared.consensus.send(Input::Executed(Box::new(execution(&applied)), duration));
                 self.result = Some((block, applied, had_capacity));
             }
             Err(reason) => {
@@ -158,15 +153,13 @@ impl Applier {
         decode_canonical(&bytes).map_err(|refusal| refusal.to_string())
     }
 
-    fn commit(&mut self, height: Height, attestation: Option<&Attestation>) {
+    fn commit(&mut self, id: BlockId) {
         let Some((block, applied, had_capacity)) =
-            self.result.take().filter(|one| one.1.decision.height == height)
+            self.result.take().filter(|one| one.1.decision.block == id)
         else {
-            return self
-                .shared
-                .halt(format!("height {height} cannot be committed, because it was not executed"));
+            return self.shared.halt(format!("block {id} cannot be committed, because it was not executed"));
         };
-        let attestation = attestation.map(encode_canonical);
+        let height = applied.decision.height;
         // Governance may have changed the registry. The key cache must be invalidated before this height
         // becomes readable.
         if applied.items.iter().any(|item| item.outcome == Code::GovernanceApplied.number()) {
@@ -177,7 +170,6 @@ impl Applier {
             applied: &applied,
             header: &block.header,
             batches: &block.batches,
-            attestation: attestation.as_deref(),
             synced_generation: self.shared.synced.load(Ordering::Acquire),
             positions: &self.bus_feed.take_positions(),
         });
@@ -188,11 +180,8 @@ impl Applier {
         metrics.state_sync.observe(begin.elapsed().as_secs_f64());
         metrics.applied.set(i64::try_from(height.get()).unwrap_or(i64::MAX));
         metrics.items.inc_by(applied.items.len() as u64);
-        if applied.next.is_some() {
-            self.epoch = applied.decision.epoch.next();
-        }
         self.bus_feed.push(|| applied_block(&applied, had_capacity));
-        // The mempool must know the backlog of this height before consensus can use it as an anchor.
+        // The mempool must know this height before consensus stops excluding its batches, or uses it as an anchor.
         self.shared.mempool.send(MempoolMsg::Applied(block, applied.items));
         self.shared.consensus.send(Input::Committed(height));
         self.shared.status.send_modify(|status| status.applied = height);
@@ -251,8 +240,8 @@ mod tests {
         let mut node = TestNode::new();
         let (shared, store) = (Arc::clone(&node.shared), node.state.take().unwrap());
         let block = node.chain(1).remove(0);
-        let mut applier = Applier::new(Arc::clone(&shared), store, Epoch::ZERO, Arc::default());
-        applier.decided.push_back(Arc::clone(&block));
+        let mut applier = Applier::new(Arc::clone(&shared), store, Arc::default());
+        applier.next = Some(Arc::clone(&block));
         applier.execute_next();
         assert!(applier.result.is_none());
         shared.payload_writer.send(PayloadWrite::Block(block));

@@ -166,9 +166,10 @@ impl ConsensusTask {
             Effect::Build(Build { epoch, view, height, anchor, exclude }) => {
                 shared.mempool.send(BatchInput::Build { epoch, view, height, anchor, exclude }.into());
             }
-            Effect::Decide(block) => shared.apply.send(ApplyMsg::Decide(block)),
+            Effect::Decide(block) => shared.mempool.send(BatchInput::Decided(block).into()),
+            Effect::Execute(block) => shared.apply.send(ApplyMsg::Execute(block)),
             Effect::Void(blocks) => shared.mempool.send(BatchInput::Void(blocks).into()),
-            Effect::Commit(height, attestation) => shared.apply.send(ApplyMsg::Commit(height, attestation)),
+            Effect::Commit(block) => shared.apply.send(ApplyMsg::Commit(block)),
             Effect::StoreCertificate(certified, epoch_change) => {
                 shared.payload_writer.send(PayloadWrite::Certificate(certified, epoch_change));
             }
@@ -359,32 +360,23 @@ fn halt_reason(halt: &Halt) -> String {
             "at height {height} this node's result is {own}, but the certified result is {certified}; the local \
              state cannot be trusted, so recreate the home and let the node catch up"
         ),
+        Halt::ResultChanged { height, own, attested } => format!(
+            "at height {height} this node's result is {own}, but it has attested {attested} for the same block; the \
+             program or the local state has changed, so start the previous program, or move `data/state` and \
+             `data/payload` away and let the node join"
+        ),
         Halt::Invariant { rule, what } => format!("rule R{rule} is broken in this node's own state: {what}"),
     }
 }
 
 /// The timers of the core, one slot for each kind.
 #[derive(Default)]
-struct Timers([Option<(Instant, Timer)>; 9]);
-
-const fn kind(timer: Timer) -> usize {
-    match timer {
-        Timer::View(..) => 0,
-        Timer::BusyView(..) => 1,
-        Timer::Propose(..) => 2,
-        Timer::Due => 3,
-        Timer::EarlyProposal => 4,
-        Timer::Resend => 5,
-        Timer::Heartbeat => 6,
-        Timer::Retry => 7,
-        Timer::ResendProposal(..) => 8,
-    }
-}
+struct Timers([Option<(Instant, Timer)>; Timer::KINDS]);
 
 impl Timers {
     /// Starts a timer, replacing a running timer of the same kind.
     fn start(&mut self, timer: Timer, after: Duration) {
-        if let Some(slot) = self.0.get_mut(kind(timer)) {
+        if let Some(slot) = self.0.get_mut(timer.kind()) {
             *slot = Instant::now().checked_add(after).map(|at| (at, timer));
         }
     }

@@ -86,8 +86,6 @@ impl Engine {
         };
         let Recovered { start, writer, committees } = recovery.read()?;
         let committee = start.committee.clone();
-        // No block of an epoch is executed after the decision that ends the epoch.
-        let epoch = if start.next.is_some() { committee.epoch.next() } else { committee.epoch };
         let certified =
             certified(parts.genesis.chain(), &reader, start.certified.as_ref().map(|pair| pair.0.height))?;
         let (certified, _) = watch::channel(certified);
@@ -127,7 +125,7 @@ impl Engine {
             MempoolTask::new(Arc::clone(&shared), handle.dropped.clone(), Arc::clone(&handle.bus_feed));
         parts.state.on_full_disk(shared.disk.wait_for_space());
         shared.payload.on_full_disk(shared.disk.wait_for_space());
-        let applier = Applier::new(Arc::clone(&shared), parts.state, epoch, Arc::clone(&handle.bus_feed));
+        let applier = Applier::new(Arc::clone(&shared), parts.state, Arc::clone(&handle.bus_feed));
         let pruner = Pruner::new(Arc::clone(&shared), parts.retention, &parts.metrics)
             .map_err(|error| EngineError::Start(format!("metrics: {error}")))?;
         let mut engine = Self { shared, handle, threads: Vec::new() };

@@ -6,7 +6,7 @@
 //! use an [`EngineHandle`].
 //!
 //! **Guarantees**: effects are performed in order. A signed statement leaves the node only after its safety
-//! record, batch or result is on disk. Votes never queue behind batches, and every queue is bounded.
+//! record or batch is on disk. Votes never queue behind batches, and every queue is bounded.
 //!
 //! **Failures**: a full disk pauses the engine.
 //! Any other failed write ends the process. A broken invariant, or a result that differs from the
@@ -31,7 +31,7 @@
 //! | `snapshots` | serves pieces of snapshots | 6 requests per peer | drops; the peer resends |
 //! | `mempool` | drives the batch state machine | 24 MiB per peer | drops; the batch is requested later |
 //! | `payload_writer` | writes the payload store | the senders' work in flight | – |
-//! | `apply` | executes blocks, writes the state store | the limit on unapplied blocks | – |
+//! | `apply` | executes blocks, writes the state store | one execution at a time, ordered by the core | – |
 //! | `retention` | sets the horizon of pruning, drops old payload and files | – | – |
 //! | `admission` | validates submitted items | 24 MiB per submitter | refuses with `mempool.full` |
 //! | `disk` | measures the free space | – | – |

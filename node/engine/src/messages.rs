@@ -6,12 +6,10 @@ use std::sync::Arc;
 
 use cybermesh_executor::applied::DecidedItem;
 use cybermesh_mempool::{CheckedItem, Input as BatchInput};
-use cybermesh_proto::consensus::{
-    Attestation, Batch, Block, Branch, Decision, DecisionCertificate, EpochChange,
-};
+use cybermesh_proto::consensus::{Batch, Block, Branch, Decision, DecisionCertificate, EpochChange};
 use cybermesh_proto::network::{Peer, RawMessage};
 use cybermesh_proto::wire::Verified;
-use cybermesh_proto::{BatchId, Epoch, Height};
+use cybermesh_proto::{BatchId, BlockId, Epoch, Height};
 use cybermesh_state::Horizon;
 use tokio::sync::oneshot;
 
@@ -49,10 +47,10 @@ pub(crate) enum PayloadWrite {
 
 /// A message to the `apply` thread.
 pub(crate) enum ApplyMsg {
-    /// The next block of the chain is decided.
-    Decide(Arc<Block>),
-    /// The result of this height may be written, with this attestation.
-    Commit(Height, Option<Box<Attestation>>),
+    /// Executes this block on top of the written results, and drops any unwritten result.
+    Execute(Arc<Block>),
+    /// Writes the result of this block, which is decided.
+    Commit(BlockId),
     /// A block, or a batch that was missing, is on disk, or the disk may have space again.
     PayloadStored,
     /// All heights up to this height are certified.

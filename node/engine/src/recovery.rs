@@ -8,9 +8,7 @@ use std::sync::Arc;
 
 use cybermesh_consensus::record::Writer;
 use cybermesh_consensus::{Config, Generation, Quarantine, SafetyRecord, Start, StoredRecord};
-use cybermesh_proto::consensus::{
-    Attestation, Block, Committee, Decision, DecisionCertificate, EpochChange, Header,
-};
+use cybermesh_proto::consensus::{Block, Committee, Decision, DecisionCertificate, EpochChange, Header};
 use cybermesh_proto::genesis::TrustedGenesis;
 use cybermesh_proto::wire::{Fixed, Wire, decode_canonical};
 use cybermesh_proto::{BlockId, Epoch, Height};
@@ -139,11 +137,6 @@ impl Recovery<'_> {
             certified = height;
         }
         start.uncertified = self.decisions(certified.next(), newest)?;
-        for decision in &start.uncertified {
-            if let Some(bytes) = self.state.attestation(decision.height)? {
-                start.attestations.push(decode_stored::<Attestation>(&bytes)?);
-            }
-        }
         Ok(())
     }
 

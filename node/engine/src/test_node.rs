@@ -158,9 +158,9 @@ impl TestNode {
         let (block, bytes) = (Arc::new(block.clone()), encode_canonical(&block));
         shared.payload.put(&[Payload::Block(block.header.height, block.header.id(), &bytes)]).unwrap();
         let store = self.state.take().unwrap();
-        let applier = Applier::new(Arc::clone(shared), store, Epoch::ZERO, Arc::clone(bus_feed));
-        shared.apply.send(ApplyMsg::Decide(block));
-        shared.apply.send(ApplyMsg::Commit(Height::new(1), None));
+        let applier = Applier::new(Arc::clone(shared), store, Arc::clone(bus_feed));
+        shared.apply.send(ApplyMsg::Execute(Arc::clone(&block)));
+        shared.apply.send(ApplyMsg::Commit(block.header.id()));
         std::thread::scope(|scope| {
             scope.spawn(|| applier.run());
             while !matches!(shared.mempool.take(None), Taken::Item(MempoolMsg::Applied(..)) | Taken::Closed) {

@@ -48,11 +48,15 @@ impl Membership {
         Self { committee: engine.genesis.committee(), retirement: None, key: key.to_vec() }
     }
 
-    /// Applies the stored epoch changes, and returns whether the epoch has advanced.
+    /// Applies the epoch changes up to the certified height, and returns whether the epoch has advanced.
     pub(super) fn refresh(&mut self, engine: &EngineHandle) -> Result<bool, StoreReadError> {
         let before = self.committee.epoch;
         while let Some(bytes) = engine.payload.epoch_change(self.committee.epoch).map_err(store_error)? {
             let epoch_change: EpochChange = decode_canonical(&bytes).map_err(store_error)?;
+            // The payload store can have an epoch change before the state store has its height.
+            if epoch_change.decision.height > engine.certified.borrow().height {
+                break;
+            }
             if let Some(index) = self.own_index() {
                 self.retirement = Some(Retirement {
                     epoch: self.committee.epoch,

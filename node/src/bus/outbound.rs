@@ -181,7 +181,8 @@ fn follower(bus: &Bus, checkpoints: &BTreeMap<Partition, Checkpoint>) -> Result<
     let mut light_client = LightClient::new((*bus.engine.genesis).clone());
     let entered = checkpoints.get(&bus.topics.epochs()).map_or(0, |checkpoint| checkpoint.seq.get());
     for epoch in 0..entered {
-        let Some(bytes) = view.epoch_change(Epoch::new(epoch))? else { break };
+        // The checkpoint can be ahead of the certified height.
+        let Some(bytes) = bus.engine.payload.epoch_change(Epoch::new(epoch))? else { break };
         light_client.enter(&decode_canonical::<EpochChange>(&bytes)?, &Fast)?;
     }
     let confirmed = confirmed(bus, &view)?;

@@ -80,8 +80,14 @@ impl CertifiedView {
         found.map(|(_, bytes)| decode_stored(&bytes)).transpose()
     }
 
-    /// Returns the encoded epoch change that ends `epoch`.
+    /// Returns the encoded epoch change that ends `epoch`, if this view contains that end. The payload store
+    /// can have an epoch change before the state store has its height.
     pub(crate) fn epoch_change(&self, epoch: Epoch) -> Result<Option<Vec<u8>>, ReadError> {
+        let Some(newest) = self.engine.state.decision(self.certified.height)? else { return Ok(None) };
+        let current = if newest.ends_epoch() { newest.epoch.next() } else { newest.epoch };
+        if epoch >= current {
+            return Ok(None);
+        }
         Ok(self.engine.payload.epoch_change(epoch)?)
     }
 

@@ -389,14 +389,15 @@ fn leaf(item: &pb::ProvenItem, decision: &Decision) -> Result<TxLeaf, Refusal> {
 
 fn block(bytes: &[u8], decision: &Decision) -> Result<Block, Refusal> {
     let block: Block = decode_canonical(bytes)?;
-    if block.header.id() == decision.block {
+    if block.header.id() == decision.block && block.header.view == decision.view {
         return Ok(block);
     }
     let found: Digest = block.header.id().0;
-    Err(Refusal::new(
-        Code::ProposalParent,
-        format!("the reply contains block {found}, but block {} was decided", decision.block),
-    ))
+    let note = format!(
+        "the reply contains block {found} of view {}, but block {} of view {} was decided",
+        block.header.view, decision.block, decision.view
+    );
+    Err(Refusal::new(Code::ProposalParent, note))
 }
 
 /// Decodes a decision and its proof without verifying them.

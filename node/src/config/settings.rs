@@ -139,7 +139,7 @@ settings! {
         cache_mib: Bounded<8, 65_536> = "64";
         /// The write buffer of each store, in MiB.
         buffer_mib: Bounded<2, 4_096> = "32";
-        /// The time for which the node keeps blocks, certificates, attestations and past states. A peer that
+        /// The time for which the node keeps blocks, certificates and past states. A peer that
         /// is further behind needs a snapshot.
         keep_blocks: Window = "1h";
         /// The time for which the node keeps events, outcomes, decisions, audit leaves and outbound records.

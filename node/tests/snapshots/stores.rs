@@ -69,7 +69,6 @@ impl Target {
             applied: &applied,
             header: &header,
             batches: &batches,
-            attestation: None,
             synced_generation: GENERATION,
             positions: &[],
         };

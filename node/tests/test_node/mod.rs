@@ -205,12 +205,11 @@ impl Node {
         let ready: Vec<_> = batches.into_iter().map(|batch| DecodedBatch::new(batch).unwrap()).collect();
         let applied =
             apply(self.store.reader(), &self.chain, &Fast, &self.parent, &block.header, &ready).unwrap();
-        let (batches, attestation) = (references.as_slice(), None);
+        let batches = references.as_slice();
         let commit = Commit {
             applied: &applied,
             header: &block.header,
             batches,
-            attestation,
             synced_generation: 0,
             positions: &[],
         };
@@ -260,6 +259,7 @@ impl Node {
         let attestations = self.quorum(&statement, n);
         DecisionCertificate {
             epoch: decision.epoch,
+            view: decision.view,
             height: decision.height,
             decision: decision.hash(),
             attestations,

@@ -8,15 +8,17 @@ use crate::keys::SignatureCheck;
 use crate::limits::QC_BYTES_MAX;
 use crate::refusal::ensure;
 use crate::wire::{Checked, Wire};
-use crate::{ChainId, Code, DecisionHash, Epoch, Height, Refusal};
+use crate::{ChainId, Code, DecisionHash, Epoch, Height, Refusal, View};
 
-/// The statement that a validator signs after it has applied a block.
+/// The statement that a validator signs after it has executed a block.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize_tuple, Deserialize_tuple)]
 pub struct AttestationStatement {
     /// The chain.
     pub chain: ChainId,
     /// The epoch of the decision.
     pub epoch: Epoch,
+    /// The view of the block. A validator may attest two blocks of one height, but only one of a view.
+    pub view: View,
     /// The height of the decision.
     pub height: Height,
     /// The hash of the decision.
@@ -26,12 +28,14 @@ pub struct AttestationStatement {
 /// A signed attestation.
 pub type Attestation = Signed<AttestationStatement>;
 
-/// Proof that a quorum computed the same decision. Through the history root, the certificate also covers all
-/// earlier decisions.
+/// Proof that a block is decided, and that a quorum computed the same result. Through the history root, the
+/// certificate also covers all earlier decisions.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize_tuple, Deserialize_tuple)]
 pub struct DecisionCertificate {
     /// The epoch of the decision.
     pub epoch: Epoch,
+    /// The view of the block.
+    pub view: View,
     /// The height of the decision.
     pub height: Height,
     /// The hash of the decision.
@@ -44,8 +48,8 @@ impl AttestationStatement {
     /// The statement about one decision.
     #[must_use]
     pub fn of(decision: &Decision) -> Self {
-        let (chain, epoch, height) = (decision.chain, decision.epoch, decision.height);
-        Self { chain, epoch, height, decision: decision.hash() }
+        let Decision { chain, epoch, view, height, .. } = *decision;
+        Self { chain, epoch, view, height, decision: decision.hash() }
     }
 }
 
@@ -53,7 +57,13 @@ impl DecisionCertificate {
     /// Returns the statement that each signer signed.
     #[must_use]
     pub fn statement(&self, chain: ChainId) -> AttestationStatement {
-        AttestationStatement { chain, epoch: self.epoch, height: self.height, decision: self.decision }
+        AttestationStatement {
+            chain,
+            epoch: self.epoch,
+            view: self.view,
+            height: self.height,
+            decision: self.decision,
+        }
     }
 
     /// Checks that this certificate certifies this decision.
@@ -87,13 +97,13 @@ impl Statement for AttestationStatement {
 
 impl Slotted for AttestationStatement {
     fn slot(&self) -> u64 {
-        self.height.get()
+        self.view.get()
     }
 }
 
 impl Wire for AttestationStatement {
     const NAME: &'static str = "attestation statement";
-    /// The limit covers four fields, two of them hashes.
+    /// The limit covers five fields, two of them hashes.
     const BYTES_MAX: usize = 256;
 }
 

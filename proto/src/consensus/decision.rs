@@ -1,4 +1,4 @@
-//! A decision summarizes the result of executing one decided block. Validators attest its hash.
+//! A decision summarizes the result of executing one block. Validators attest its hash.
 
 use serde_tuple::{Deserialize_tuple, Serialize_tuple};
 
@@ -7,7 +7,7 @@ use crate::hash::tagged;
 use crate::limits::{DECISION_BYTES_MAX, PARTITIONS_MAX, TOPICS_MAX};
 use crate::refusal::ensure;
 use crate::wire::{List, Wire, encode_canonical};
-use crate::{BlockId, ChainId, Code, Count, DecisionHash, Digest, Epoch, Height, Refusal, TimeUs};
+use crate::{BlockId, ChainId, Code, Count, DecisionHash, Digest, Epoch, Height, Refusal, TimeUs, View};
 
 /// Size and root of a log or of a list.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize_tuple, Deserialize_tuple)]
@@ -32,7 +32,7 @@ pub struct Outbox {
     pub previous: DecisionHash,
 }
 
-/// The result of one decided block.
+/// The result of one block.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize_tuple, Deserialize_tuple)]
 pub struct Decision {
     /// The format version, which is 1.
@@ -41,6 +41,8 @@ pub struct Decision {
     pub chain: ChainId,
     /// The epoch whose validators attest the decision.
     pub epoch: Epoch,
+    /// The view of the block.
+    pub view: View,
     /// The height, which is also the index of the decision's leaf in the history.
     pub height: Height,
     /// The executed block.

@@ -30,7 +30,7 @@ pub enum Evidence {
     Votes(Pair<VoteStatement>),
     /// Two timeouts of one view.
     Timeouts(Pair<TimeoutStatement>),
-    /// Two results attested for one height.
+    /// Two results attested for one view.
     Attestations(Pair<AttestationStatement>),
     /// Two batches with the same batch number.
     Batches(Pair<BatchHeader>),

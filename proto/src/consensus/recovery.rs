@@ -5,7 +5,7 @@
 
 use serde_tuple::{Deserialize_tuple, Serialize_tuple};
 
-use super::{Committee, ProposalStatement, Qc, Signed, Statement, Tc};
+use super::{Attestation, Committee, ProposalStatement, Qc, Signed, Statement, Tc};
 use super::{TimeoutStatement, VoteStatement};
 use crate::domain::Domain;
 use crate::keys::SignatureCheck;
@@ -36,6 +36,8 @@ pub struct OwnStatements {
     pub vote: Option<Signed<VoteStatement>>,
     /// The newest timeout.
     pub timeout: Option<Signed<TimeoutStatement>>,
+    /// The attestation of the newest view.
+    pub attestation: Option<Attestation>,
     /// The newest QC of the peer.
     pub high_qc: Qc,
     /// The peer's newest TC, if its view is above the view of `high_qc`.
@@ -136,13 +138,14 @@ impl Wire for OwnStatementsRequest {
 
 impl Wire for OwnStatements {
     const NAME: &'static str = "own statements";
-    /// The limit covers three signed statements and two certificates.
+    /// The limit covers four signed statements and two certificates.
     const BYTES_MAX: usize = GOSSIP_BYTES_MAX;
 
     fn check_shape(&self) -> Result<(), Refusal> {
         self.proposal.as_ref().map_or(Ok(()), Wire::check_shape)?;
         self.vote.as_ref().map_or(Ok(()), Wire::check_shape)?;
         self.timeout.as_ref().map_or(Ok(()), Wire::check_shape)?;
+        self.attestation.as_ref().map_or(Ok(()), Wire::check_shape)?;
         self.high_qc.check_shape()?;
         self.high_tc.as_ref().map_or(Ok(()), Wire::check_shape)
     }
@@ -153,6 +156,7 @@ impl Checked for OwnStatements {
         self.proposal.as_ref().map_or(Ok(()), |statement| statement.check(committee, signatures))?;
         self.vote.as_ref().map_or(Ok(()), |statement| statement.check(committee, signatures))?;
         self.timeout.as_ref().map_or(Ok(()), |statement| statement.check(committee, signatures))?;
+        self.attestation.as_ref().map_or(Ok(()), |statement| statement.check(committee, signatures))?;
         self.high_qc.check(committee, signatures)?;
         self.high_tc.as_ref().map_or(Ok(()), |tc| tc.check(committee, signatures))
     }

@@ -11,7 +11,7 @@ use super::DbSpec;
 use crate::error::StateError;
 
 /// The layout that this program reads and writes. Any change of families, keys or values raises the number.
-const FORMAT: u32 = 2;
+const FORMAT: u32 = 3;
 /// The first layout had no such file.
 const FORMAT_WITHOUT_FILE: u32 = 1;
 const FILE: &str = "FORMAT";

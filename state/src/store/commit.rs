@@ -18,16 +18,13 @@ use super::head::{Head, HeadSummary};
 use super::keys;
 use super::reads::{ConsensusContext, SourcePosition};
 use super::{
-    ATTESTATIONS, AUDIT, DECISIONS, HEADERS, ITEMS, Log, MARKS, StateStore, items, journal, load, outbox,
-    tiles, versions,
+    AUDIT, DECISIONS, HEADERS, ITEMS, Log, MARKS, StateStore, items, journal, load, outbox, tiles, versions,
 };
 use crate::db::Batch;
 use crate::error::{StateError, ensure_equal, ensure_within};
 use crate::frontier::{Frontier, TileHash};
 use crate::owner::Owner;
 
-/// An attestation is limited to 8 KiB, about twice the size of a hybrid attestation.
-const ATTESTATION_BYTES_MAX: usize = 8 * 1024;
 /// One commit updates at most 4,096 source positions. A chain with more sources spreads the updates over
 /// several blocks.
 pub const SOURCES_MAX: usize = 4096;
@@ -58,8 +55,6 @@ pub struct Commit<'a> {
     pub header: &'a Header,
     /// The block's batches, in order.
     pub batches: &'a [BatchRef],
-    /// This node's attestation of the decision, if it is a validator.
-    pub attestation: Option<&'a [u8]>,
     /// The newest generation of the safety record whose sync has returned.
     pub synced_generation: u64,
     /// The source positions that changed.
@@ -102,7 +97,7 @@ impl StateStore {
     }
 }
 
-/// Writes the consensus context and the node-local data: synced generation, attestation and source positions.
+/// Writes the consensus context and the node-local data: synced generation and source positions.
 fn put_node_metadata(batch: &mut Batch<'_>, commit: &Commit<'_>) -> Result<(), StateError> {
     let applied = commit.applied;
     let context = ConsensusContext::of(applied.next.as_ref(), &applied.quarantines, applied.due);
@@ -113,9 +108,6 @@ fn put_node_metadata(batch: &mut Batch<'_>, commit: &Commit<'_>) -> Result<(), S
     })?;
     batch.put(&MARKS, keys::CONSENSUS_CONTEXT, &encode_canonical(&context));
     batch.put(&MARKS, keys::SYNCED_GENERATION, &commit.synced_generation.to_be_bytes());
-    if let Some(attestation) = commit.attestation {
-        batch.put(&ATTESTATIONS, &keys::at(applied.decision.height), attestation);
-    }
     for one in commit.positions {
         batch.put(&MARKS, &[keys::POSITIONS, &one.source].concat(), &one.position);
     }
@@ -175,6 +167,7 @@ fn validate(chain: ChainId, head: &Head, commit: &Commit<'_>) -> Result<Validate
     check_rows(&commit.applied.writes, &commit.applied.tree)?;
     ensure_equal("replaced values", &commit.applied.writes.len(), &commit.applied.replaced.len())?;
     ensure_equal("height of the header", &decision.height, &commit.header.height)?;
+    ensure_equal("view of the header", &decision.view, &commit.header.view)?;
     check_items(commit.applied, commit.batches)?;
     if commit.synced_generation < head.synced_generation {
         ensure_equal(
@@ -201,7 +194,6 @@ fn check_items(applied: &Applied, batches: &[BatchRef]) -> Result<(), StateError
 }
 
 fn check_sizes(commit: &Commit<'_>) -> Result<(), StateError> {
-    ensure_within("an attestation", commit.attestation.map_or(0, <[u8]>::len), ATTESTATION_BYTES_MAX)?;
     ensure_within("sources", commit.positions.len(), SOURCES_MAX)?;
     commit.positions.iter().try_for_each(|one| {
         ensure_within("name of a source", one.source.len(), POSITION_BYTES_MAX)?;

@@ -1,7 +1,7 @@
 //! The state store, which persists the result of each decided block in one atomic, synced batch.
 //!
 //! **Guarantees.** When [`StateStore::commit`] returns, the block's whole result is on disk: decision, rows,
-//! tree, logs, journal, outcomes, outbox, attestation, source positions and synced generation. A crash during
+//! tree, logs, journal, outcomes, outbox, source positions and synced generation. A crash during
 //! a commit leaves either the whole result or no part of it. A read returns the written value or reports
 //! corruption.
 //!
@@ -80,35 +80,17 @@ pub(crate) const CASES: Family = Family::new("cases", AccessPattern::Ordered);
 pub(crate) const SUBJECTS: Family = Family::new("subjects", AccessPattern::Ordered);
 pub(crate) const OUTBOX: Family = Family::new("outbox", AccessPattern::Ordered);
 pub(crate) const RUNS: Family = Family::new("runs", AccessPattern::Ordered);
-pub(crate) const ATTESTATIONS: Family = Family::new("attestations", AccessPattern::Ordered);
 /// RocksDB requires this family. The store leaves it empty.
 const DEFAULT: Family = Family::new("default", AccessPattern::Ordered);
 
 pub(crate) const SPEC: DbSpec = DbSpec {
     name: NAME,
     families: &[
-        MARKS,
-        DECISIONS,
-        HEADERS,
-        ROWS,
-        KEYS,
-        NODES,
-        REPLACED,
-        STALE,
-        TILES,
-        AUDIT,
-        ITEMS,
-        EVENTS,
-        CASES,
-        SUBJECTS,
-        OUTBOX,
-        RUNS,
-        ATTESTATIONS,
-        DEFAULT,
+        MARKS, DECISIONS, HEADERS, ROWS, KEYS, NODES, REPLACED, STALE, TILES, AUDIT, ITEMS, EVENTS, CASES,
+        SUBJECTS, OUTBOX, RUNS, DEFAULT,
     ],
     expiring: &[
         Expiry(STALE, Floor::State, HeightAt::Start),
-        Expiry(ATTESTATIONS, Floor::State, HeightAt::Start),
         Expiry(OUTBOX, Floor::Journal, HeightAt::Start),
         Expiry(EVENTS, Floor::Journal, HeightAt::Other(|key| Some(journal::position(key)?.height))),
         Expiry(CASES, Floor::Journal, HeightAt::Other(trailing_height)),

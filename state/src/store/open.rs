@@ -82,9 +82,7 @@ impl StateReader {
     /// Checks that no family keyed by height has a row above `newest`.
     fn check_nothing_above(&self, newest: Height) -> Result<(), StateError> {
         let from = keys::at(newest.next());
-        for family in
-            [&DECISIONS, &super::HEADERS, &ITEMS, &STALE, &super::NODES, &super::OUTBOX, &super::ATTESTATIONS]
-        {
+        for family in [&DECISIONS, &super::HEADERS, &ITEMS, &STALE, &super::NODES, &super::OUTBOX] {
             let above = self.db.first(family, &from, keys::END)?.map(|(key, _)| key);
             if let Some(key) = above {
                 return Err(StateError::damaged(family.name, &key, "the row is above the newest height"));

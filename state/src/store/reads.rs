@@ -1,4 +1,4 @@
-//! Reads of decisions, headers, audit leaves, attestations, source positions and the consensus context.
+//! Reads of decisions, headers, audit leaves, source positions and the consensus context.
 
 use cybermesh_executor::applied::Quarantined;
 use cybermesh_proto::consensus::{Decision, Header, ValidatorSet};
@@ -9,7 +9,7 @@ use serde_tuple::{Deserialize_tuple, Serialize_tuple};
 
 use super::head::HeadSummary;
 use super::journal::PAGE_MAX;
-use super::{ATTESTATIONS, AUDIT, DECISIONS, HEADERS, Log, MARKS, StateReader, keys};
+use super::{AUDIT, DECISIONS, HEADERS, Log, MARKS, StateReader, keys};
 use crate::error::{StateError, ensure_equal, ensure_within};
 use crate::expiry::Floor;
 
@@ -87,7 +87,7 @@ impl StateReader {
         let key = keys::at(height);
         let row = self.retained(Floor::Decisions, height, || self.db.get_required(&HEADERS, &key))?;
         match decode_canonical::<Header>(&row) {
-            Ok(header) if header.id() == decision.block => Ok(Some(header)),
+            Ok(header) if header.id() == decision.block && header.view == decision.view => Ok(Some(header)),
             _ => Err(StateError::damaged(HEADERS.name, &key, "the header differs from the decision")),
         }
     }
@@ -111,14 +111,6 @@ impl StateReader {
         let below = from.saturating_add(limit as u64).min(self.log_size(Log::Audit));
         let leaves = (from..below).map(|index| self.db.get_required(&AUDIT, &keys::number(index))).collect();
         if from < self.oldest_audit_leaf()? { Err(self.before_journal()) } else { leaves }
-    }
-
-    /// Returns this node's attestation for `height`.
-    pub fn attestation(&self, height: Height) -> Result<Option<Vec<u8>>, StateError> {
-        if height < self.oldest() {
-            return Ok(None);
-        }
-        self.db.get(&ATTESTATIONS, &keys::at(height))
     }
 
     /// Returns the last committed position of a source.

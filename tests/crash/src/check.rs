@@ -14,7 +14,7 @@ use cybermesh_state::store::Log;
 use cybermesh_state::{SafetyRecordStatus, StateError, StateReader, record_status};
 
 use crate::acks::Acks;
-use crate::child::{RETAINED_HEIGHTS, attestation};
+use crate::child::RETAINED_HEIGHTS;
 use crate::stores::{Stores, block};
 use crate::{CrashError, ensure};
 
@@ -101,8 +101,6 @@ fn block_complete(stores: &Stores, height: Height) -> Result<(), CrashError> {
     let valid = verify_inclusion(&proof.leaf.hash(), 0, size, &proof.path, &decision.tx.root);
     ensure(valid.is_ok(), || format!("invalid proof for the first item at height {height}"))?;
     outbox(reader, height)?;
-    let own = reader.attestation(height)?;
-    ensure(own == Some(attestation(height.get())), || format!("wrong attestation at height {height}"))?;
     let audit_root = reader.log_root(Log::Audit, decision.audit_log.size.get())?;
     ensure(audit_root == decision.audit_log.root, || {
         format!("wrong root of the audit log at height {height}")

@@ -107,21 +107,9 @@ fn commit(
     generated: &TestBlock,
 ) -> Result<(), CrashError> {
     let positions = [SourcePosition { source: b"source".to_vec(), position: height.to_be_bytes().to_vec() }];
-    let attestation = attestation(height);
-    let commit = Commit {
-        attestation: Some(&attestation),
-        synced_generation: generation,
-        positions: &positions,
-        ..generated.commit()
-    };
+    let commit = Commit { synced_generation: generation, positions: &positions, ..generated.commit() };
     stores.state.commit(&commit)?;
     print_ack(Ack::State(height))
-}
-
-/// Returns the placeholder attestation for a height.
-#[must_use]
-pub fn attestation(height: u64) -> Vec<u8> {
-    format!("attestation of {height}").into_bytes()
 }
 
 /// Prunes both stores below the height `below`.

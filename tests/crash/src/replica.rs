@@ -141,13 +141,17 @@ impl Replica {
             applied: &applied,
             header,
             batches: &block.batches,
-            attestation: None,
             synced_generation: GENERATION,
             positions: &[],
         })?;
-        let Decision { epoch, height, .. } = applied.decision;
-        let certificate =
-            DecisionCertificate { epoch, height, decision: applied.decision.hash(), attestations: quorum()? };
+        let Decision { epoch, view, height, .. } = applied.decision;
+        let certificate = DecisionCertificate {
+            epoch,
+            view,
+            height,
+            decision: applied.decision.hash(),
+            attestations: quorum()?,
+        };
         self.payload.put(&[Payload::Certificate(height, &encode_canonical(&certificate))])?;
         Ok(applied.decision)
     }

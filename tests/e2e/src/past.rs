@@ -128,7 +128,6 @@ impl<'a> Past<'a> {
             applied: &applied,
             header: &header,
             batches: &batches,
-            attestation: None,
             synced_generation: 0,
             positions: &[],
         };
@@ -164,8 +163,13 @@ impl<'a> Past<'a> {
         let mut qc = unsigned_qc(header.anchor_height, header.parent);
         qc.votes = self.quorum(&qc.statement(self.chain.id))?;
         let attestations = self.quorum(&AttestationStatement::of(&decision))?;
-        let certificate =
-            DecisionCertificate { epoch: Epoch::ZERO, height, decision: decision.hash(), attestations };
+        let certificate = DecisionCertificate {
+            epoch: Epoch::ZERO,
+            view: decision.view,
+            height,
+            decision: decision.hash(),
+            attestations,
+        };
         self.put(&[
             Payload::Block(height, decision.block, &encode_canonical(&Block { header, qc, batches })),
             Payload::Certificate(height, &encode_canonical(&certificate)),

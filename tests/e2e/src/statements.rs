@@ -9,7 +9,8 @@ use std::collections::btree_map::Entry;
 use std::path::Path;
 
 use cybermesh_proto::consensus::{
-    Attestation, CatchUpResponse, Proposal, Qc, Slotted, Tc, Timeout, Vote, VoteStatement,
+    Attestation, CatchUpResponse, DecisionCertificate, Proposal, Qc, Slotted, Tc, Timeout, Vote,
+    VoteStatement,
 };
 use cybermesh_proto::hash::sha256;
 use cybermesh_proto::peer::Kind;
@@ -19,7 +20,7 @@ use cybermesh_proto::{ChainId, Digest, ValidatorIndex};
 use crate::TestError;
 use crate::error::ensure;
 
-/// A statement's kind, epoch, view or height, and author.
+/// A statement's kind, epoch, view and author.
 type Slot = (&'static str, u64, u64, ValidatorIndex);
 
 /// The hash of the first captured statement in each slot.
@@ -87,6 +88,10 @@ impl Statements {
             Kind::CatchUpResponse => {
                 let message: CatchUpResponse = read(bytes)?;
                 self.certificates(message.qc.as_ref(), message.tc.as_ref());
+                let newest = message.decision.iter().map(|(_, certificate)| certificate);
+                for certificate in newest.chain(message.epoch_change.iter().map(|end| &end.certificate)) {
+                    self.attestations(certificate);
+                }
             }
             _ => {}
         }
@@ -100,6 +105,13 @@ impl Statements {
         }
         for (tc, claim) in tc.iter().flat_map(|tc| tc.claims.iter().map(move |claim| (tc, claim))) {
             self.insert("timeout", &tc.statement(self.chain, claim), claim.author);
+        }
+    }
+
+    fn attestations(&mut self, certificate: &DecisionCertificate) {
+        let statement = certificate.statement(self.chain);
+        for signer in certificate.attestations.signers.iter() {
+            self.insert("attestation", &statement, signer);
         }
     }
 
@@ -143,10 +155,10 @@ fn read<T: Wire>(bytes: &[u8]) -> Result<T, TestError> {
 
 #[cfg(test)]
 mod tests {
-    use cybermesh_proto::consensus::Signed;
+    use cybermesh_proto::consensus::{AttestationStatement, QuorumSignatures, Signed};
     use cybermesh_proto::keys::ValidatorSignature;
     use cybermesh_proto::wire::encode_canonical;
-    use cybermesh_proto::{BlockId, Epoch, Height, View};
+    use cybermesh_proto::{BlockId, DecisionHash, Epoch, Height, View};
 
     use super::*;
 
@@ -185,6 +197,27 @@ mod tests {
     #[test]
     fn conflicting_votes_are_detected_across_restarts() {
         assert_eq!(take(&[vote(1), vote(2)]).unwrap().equivocations.len(), 1);
+    }
+
+    #[test]
+    fn attestation_conflicts_only_with_a_certificate_of_its_view() {
+        let (chain, author) = (ChainId(Digest::ZERO), ValidatorIndex::new(2).unwrap());
+        let certificate = DecisionCertificate {
+            epoch: Epoch::ZERO,
+            view: View::new(7),
+            height: Height::new(3),
+            decision: DecisionHash(Digest::ZERO),
+            attestations: QuorumSignatures { signers: [author].into_iter().collect(), ..Default::default() },
+        };
+        let equivocations = |view| {
+            let (view, decision) = (View::new(view), DecisionHash(Digest::new([1; 32])));
+            let other = AttestationStatement { view, decision, ..certificate.statement(chain) };
+            let mut statements = Statements::new(chain);
+            statements.attestations(&certificate);
+            statements.insert("attestation", &other, author);
+            statements.equivocations.len()
+        };
+        assert_eq!((equivocations(7), equivocations(8)), (1, 0));
     }
 
     #[test]

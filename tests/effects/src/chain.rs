@@ -187,7 +187,7 @@ pub fn genesis(setup: &Setup) -> Genesis {
         registry: List::new(registry).unwrap(),
         protected: List::new(protected).unwrap(),
         // The last version that changed the rules of execution. The golden decisions depend on this number.
-        protocol_version: 4,
+        protocol_version: 5,
         continues: None,
     }
 }

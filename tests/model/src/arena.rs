@@ -1,6 +1,7 @@
 //! Interns local states and memoizes the transitions between them.
 
 use std::collections::HashMap;
+use std::hash::BuildHasher;
 use std::sync::Arc;
 
 use cybermesh_proto::consensus::Committee;
@@ -25,7 +26,8 @@ pub struct Arena {
     committee: Arc<Committee>,
     fault: Option<Fault>,
     locals: Vec<Arc<Local>>,
-    numbers: HashMap<Arc<Local>, LocalNo>,
+    /// The local states by their hash. A core is large, so it is hashed only once.
+    numbers: HashMap<u64, Vec<LocalNo>>,
     steps: HashMap<(LocalNo, Event), LocalNo>,
 }
 
@@ -59,13 +61,14 @@ impl Arena {
     }
 
     fn number(&mut self, local: Local) -> LocalNo {
-        if let Some(known) = self.numbers.get(&local) {
+        let hash = self.numbers.hasher().hash_one(&local);
+        let mut same_hash = self.numbers.get(&hash).into_iter().flatten();
+        if let Some(known) = same_hash.find(|known| **self.get(**known) == local) {
             return *known;
         }
         let number = LocalNo(u32::try_from(self.locals.len()).unwrap());
-        let local = Arc::new(local);
-        self.locals.push(local.clone());
-        self.numbers.insert(local, number);
+        self.locals.push(Arc::new(local));
+        self.numbers.entry(hash).or_default().push(number);
         number
     }
 

@@ -3,19 +3,20 @@
 //! A transition depends only on the local state and the input, so each transition is computed once for all
 //! schedules.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
+use std::time::Duration;
 
 use cybermesh_consensus::{
     Core, Effect, Execution, Input, Message, Outbound, Peer, SignedStatement, Timer, ToSign,
 };
-use cybermesh_fixtures::fake::sign;
+use cybermesh_fixtures::fake::{decision, sign};
 use cybermesh_proto::consensus::{Block, Committee, Proposal, Tc};
 use cybermesh_proto::planted::{Fault, plant};
 use cybermesh_proto::{BlockId, DecisionHash, Epoch, View};
 
 use crate::blocks::{BlockNo, Blocks, TcSummary};
-use crate::messages::{MessageBuilder, first_decision, result, start};
+use crate::messages::{MessageBuilder, first_decision, start};
 
 /// The sender of all messages. The model drops responses, so the sender's identity is irrelevant.
 const PEER: Peer = Peer(0);
@@ -35,6 +36,10 @@ pub enum Event {
     Vote(u8, BlockNo),
     /// The validator receives the timeout of this author.
     Timeout(u8, Timeout),
+    /// The validator receives the attestation of this author.
+    Attestation(u8, BlockNo),
+    /// The validator receives q equal attestations.
+    Attestations(BlockNo),
     /// The view timer fires.
     ViewTimer,
     /// The leader's pause ends.
@@ -61,6 +66,8 @@ pub enum Sent {
     Voted(BlockNo),
     /// A timeout.
     TimedOut(Timeout),
+    /// An early attestation: the validator had not decided the block. Other attestations decide nothing new.
+    Attested(BlockNo),
 }
 
 /// An honest validator.
@@ -72,13 +79,18 @@ pub struct Local {
     pub core: Core,
     /// The sent statements, in order.
     pub sent: Vec<Sent>,
-    /// The block of the newest QC in the persisted record.
+    /// The block of the newest QC that the validator has persisted, or received in a certificate since.
     pub newest: BlockNo,
     /// The decided blocks, in order.
     pub decided: Vec<BlockNo>,
     /// The core halted or raised an alarm.
     pub stopped: bool,
+    /// The newest committed result.
     last: DecisionHash,
+    /// The newest result, which may be early.
+    executed: DecisionHash,
+    /// The block of each result.
+    results: BTreeMap<DecisionHash, BlockNo>,
 }
 
 /// The shared data that a transition needs.
@@ -98,7 +110,17 @@ impl Local {
         plant(context.fault);
         let (core, effects) = Core::start(start(context.committee, me));
         let (sent, newest, decided) = (Vec::new(), BlockNo::ROOT, Vec::new());
-        let mut local = Self { me, core, sent, newest, decided, stopped: false, last: first_decision() };
+        let mut local = Self {
+            me,
+            core,
+            sent,
+            newest,
+            decided,
+            stopped: false,
+            last: first_decision(),
+            executed: first_decision(),
+            results: BTreeMap::new(),
+        };
         local.perform(effects, context);
         for other in (0..context.committee.set.n()).filter(|other| *other != me) {
             let nothing = local.builder(context).empty_own_statements(other);
@@ -116,6 +138,36 @@ impl Local {
         u8::try_from(self.core.view().get()).unwrap_or(u8::MAX)
     }
 
+    /// Returns the highest view that the validator has timed out, or 0.
+    #[must_use]
+    pub fn timed_out(&self) -> u8 {
+        let views = self.sent.iter().filter_map(|sent| match sent {
+            Sent::TimedOut(timeout) => Some(timeout.view),
+            _ => None,
+        });
+        views.max().unwrap_or_default()
+    }
+
+    /// Returns whether the validator has sent an early attestation of the block.
+    #[must_use]
+    pub fn has_attested(&self, block: BlockNo) -> bool {
+        self.sent.contains(&Sent::Attested(block))
+    }
+
+    /// Returns whether an early attestation followed a timeout of its block's view or of a later view.
+    #[must_use]
+    pub fn attested_after_timeout(&self, blocks: &Blocks) -> bool {
+        let mut timed_out = 0;
+        self.sent.iter().any(|sent| match sent {
+            Sent::Attested(block) => blocks.view(*block) <= timed_out,
+            Sent::TimedOut(timeout) => {
+                timed_out = timed_out.max(timeout.view);
+                false
+            }
+            Sent::Proposed(..) | Sent::Voted(_) => false,
+        })
+    }
+
     /// The local state after an event.
     #[must_use]
     pub fn after(&self, event: Event, context: &mut StepContext<'_>) -> Self {
@@ -123,18 +175,27 @@ impl Local {
         let mut local = self.clone();
         let make = local.builder(context);
         let view = local.core.view();
-        let input = match event {
-            Event::Certificate(block) => message(make.certificate(block)),
-            Event::Tc(tc) => message(make.timeout_certificate(tc)),
-            Event::Proposal(block, tc) => message(make.proposal(block, tc)),
-            Event::Vote(author, block) => message(make.vote(author.into(), block)),
+        let inputs = match event {
+            Event::Certificate(block) => vec![message(make.certificate(block))],
+            Event::Tc(tc) => vec![message(make.timeout_certificate(tc))],
+            Event::Proposal(block, tc) => vec![message(make.proposal(block, tc))],
+            Event::Vote(author, block) => vec![message(make.vote(author.into(), block))],
             Event::Timeout(author, sent) => {
-                message(make.timeout(author.into(), sent.view, sent.claim, sent.entry))
+                vec![message(make.timeout(author.into(), sent.view, sent.claim, sent.entry))]
             }
-            Event::ViewTimer => Input::Timer(Timer::View(Epoch::ZERO, view)),
-            Event::ProposeTimer => Input::Timer(Timer::Propose(Epoch::ZERO, view)),
+            Event::Attestation(author, block) => vec![message(make.attestation(author.into(), block))],
+            Event::Attestations(block) => make.attestations(block).into_iter().map(message).collect(),
+            Event::ViewTimer => vec![Input::Timer(Timer::View(Epoch::ZERO, view))],
+            Event::ProposeTimer => vec![Input::Timer(Timer::IdleBlock(Epoch::ZERO, view))],
         };
-        local.step(input, context);
+        if let Event::Certificate(block) | Event::Tc(TcSummary { claim: block, .. }) = event
+            && context.blocks.view(block) > context.blocks.view(local.newest)
+        {
+            local.newest = block;
+        }
+        for input in inputs {
+            local.step(input, context);
+        }
         plant(None);
         local
     }
@@ -181,9 +242,15 @@ impl Local {
                 Some(Input::Persisted(record.generation))
             }
             Effect::Store(block) => Some(Input::Stored(block.header.id())),
-            Effect::Commit(height, _) => Some(Input::Committed(height)),
-            Effect::StoreCertificate(pair, _) => Some(Input::CertificateStored(pair.0.height)),
-            Effect::Decide(block) => Some(self.decide(&block, context)),
+            Effect::Execute(block) => Some(self.execute(&block, context)),
+            Effect::Commit(block) => {
+                self.last = self.executed;
+                Some(Input::Committed(context.blocks.get(context.blocks.number(block)).header.height))
+            }
+            Effect::Decide(block) => {
+                self.decided.push(context.blocks.number(block.header.id()));
+                None
+            }
             Effect::Send(_, Outbound::BlocksRequest(branch)) => {
                 let tip = context.blocks.number(branch.tip);
                 Some(message(self.builder(context).branch(tip, branch.above)))
@@ -200,12 +267,13 @@ impl Local {
         }
     }
 
-    fn decide(&mut self, block: &Block, context: &mut StepContext<'_>) -> Input {
-        self.decided.push(context.blocks.number(block.header.id()));
-        let decision = result(&block.header, self.last, &context.committee.set);
-        self.last = decision.hash();
-        let (next, quarantines, due) = (None, Vec::new(), None);
-        Input::Executed(Box::new(Execution { decision, next, quarantines, due }))
+    fn execute(&mut self, block: &Block, context: &StepContext<'_>) -> Input {
+        let set = &context.committee.set;
+        let decision = decision(&block.header, self.last, set, set);
+        self.executed = decision.hash();
+        self.results.insert(self.executed, context.blocks.number(decision.block));
+        let execution = Execution { decision, next: None, quarantines: Vec::new(), due: None };
+        Input::Executed(Box::new(execution), Duration::ZERO)
     }
 
     fn record_sent(&mut self, sent: &Outbound, context: &mut StepContext<'_>) {
@@ -221,7 +289,14 @@ impl Local {
                 let entry = change.entry.as_ref().map(|tc| name(tc, context.blocks));
                 Sent::TimedOut(Timeout { view: number(statement.view), claim, entry })
             }
-            // Votes do not depend on requests, responses, attestations or evidence.
+            Outbound::Attestation(attestation) => {
+                let block = self.results[&attestation.statement.decision];
+                if self.decided.contains(&block) {
+                    return;
+                }
+                Sent::Attested(block)
+            }
+            // Decisions do not depend on requests, responses or evidence.
             _ => return,
         };
         self.sent.push(sent);

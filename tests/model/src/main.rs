@@ -13,7 +13,7 @@ use cybermesh_model::worlds;
 #[derive(Parser)]
 #[command(name = "cybermesh-model", version)]
 struct Arguments {
-    /// Explore more views and validators, which takes about five minutes.
+    /// Explore more views and validators, which takes about eight minutes.
     #[arg(long)]
     deep: bool,
     /// Check only the models whose name contains this text.

@@ -7,11 +7,10 @@
 use std::sync::Arc;
 
 use cybermesh_consensus::{Message, Start};
-use cybermesh_fixtures::fake::{AcceptAll, sign, signature, validators};
+use cybermesh_fixtures::fake::{AcceptAll, decision, sign, signature, validators};
 use cybermesh_proto::consensus::{
-    Anchor, Block, CatchUpResponse, Claim, Committee, Decision, EpochRoot, Header, IndexSet, LogState,
-    Outbox, OwnStatements, Proposal, Qc, QuorumSignatures, Tc, Timeout, TimeoutStatement, ValidatorSet,
-    VoteStatement,
+    Anchor, AttestationStatement, Block, CatchUpResponse, Claim, Committee, Decision, EpochRoot, Header,
+    IndexSet, OwnStatements, Proposal, Qc, QuorumSignatures, Tc, Timeout, TimeoutStatement, VoteStatement,
 };
 use cybermesh_proto::keys::Scheme;
 use cybermesh_proto::merkle::empty_root;
@@ -77,34 +76,6 @@ pub fn start(committee: &Committee, member: usize) -> Start {
     let key = committee.set.get(ValidatorIndex::new(member).unwrap()).unwrap().ed25519;
     let nonce = Fixed([0; 32]);
     Start::at_root(committee.clone(), first_header(), anchor, Some(key), nonce, CLOCK)
-}
-
-/// Returns the execution result of an empty block.
-#[must_use]
-pub fn result(header: &Header, previous: DecisionHash, set: &ValidatorSet) -> Decision {
-    let none = LogState { size: Count::ZERO, root: empty_root() };
-    Decision {
-        version: Decision::VERSION,
-        chain: CHAIN,
-        epoch: header.epoch,
-        height: header.height,
-        block: header.id(),
-        time_us: header.time_us,
-        previous,
-        history_root: Digest::ZERO,
-        tx: none,
-        state_root: Digest::ZERO,
-        audit_log: none,
-        outbox: Outbox {
-            count: Count::ZERO,
-            root: empty_root(),
-            heads_hash: Digest::ZERO,
-            previous: DecisionHash(Digest::ZERO),
-        },
-        validator_set_hash: set.hash(),
-        next_validator_set_hash: set.hash(),
-        protocol_version: 1,
-    }
 }
 
 /// Makes messages for one validator.
@@ -190,6 +161,27 @@ impl MessageBuilder<'_> {
         Message::Vote(self.verified(&sign(sent, author)))
     }
 
+    fn result(&self, block: BlockNo) -> Decision {
+        let entry = self.blocks.get(block);
+        let previous =
+            if entry.parent == BlockNo::ROOT { first_decision() } else { self.result(entry.parent).hash() };
+        decision(&entry.header, previous, &self.committee.set, &self.committee.set)
+    }
+
+    /// Builds an attestation of a block's true result.
+    #[must_use]
+    pub fn attestation(&self, author: usize, block: BlockNo) -> Message {
+        Message::Attestation(self.verified(&sign(AttestationStatement::of(&self.result(block)), author)))
+    }
+
+    /// Builds q equal attestations.
+    #[must_use]
+    pub fn attestations(&self, block: BlockNo) -> Vec<Message> {
+        let statement = AttestationStatement::of(&self.result(block));
+        let signed = self.others().map(|author| sign(statement.clone(), author.as_usize()));
+        signed.map(|attestation| Message::Attestation(self.verified(&attestation))).collect()
+    }
+
     /// Builds a timeout with its certificates.
     #[must_use]
     pub fn timeout(&self, author: usize, view: u8, claim: BlockNo, entry: Option<TcSummary>) -> Message {
@@ -225,7 +217,14 @@ impl MessageBuilder<'_> {
     #[must_use]
     pub fn empty_own_statements(&self, by: usize) -> Message {
         let high_qc = Qc::of_root(self.committee);
-        let own = OwnStatements { proposal: None, vote: None, timeout: None, high_qc, high_tc: None };
+        let own = OwnStatements {
+            proposal: None,
+            vote: None,
+            timeout: None,
+            attestation: None,
+            high_qc,
+            high_tc: None,
+        };
         Message::OwnStatements(index(by), Box::new(self.verified(&own)))
     }
 

@@ -82,7 +82,7 @@ impl World {
 
     fn state(&self, arena: &Arena, locals: Vec<LocalNo>, turn: Turn) -> State {
         let all = resolved(arena, &locals);
-        let pool = Pool::of(&self.setting, arena.quorum, &all);
+        let pool = Pool::of(&self.setting, arena.quorum, &all, &arena.blocks);
         let findings = properties::evaluate(&all, &pool, &arena.blocks);
         let key = match self.setting.states {
             States::Full => Key::Full(locals.clone(), turn),
@@ -106,7 +106,7 @@ impl Model for World {
 
     fn actions(&self, state: &State, actions: &mut Vec<Step>) {
         let mut arena = self.arena();
-        let pool = Pool::of(&self.setting, arena.quorum, &resolved(&arena, &state.locals));
+        let pool = Pool::of(&self.setting, arena.quorum, &resolved(&arena, &state.locals), &arena.blocks);
         let (locals, turn) = (state.locals.as_slice(), state.turn);
         Finder { setting: &self.setting, arena: &mut arena, pool: &pool, locals, turn }.all(actions);
     }
@@ -122,6 +122,9 @@ impl Model for World {
             Property::always(Finding::Fork.name(), |_, state: &State| !state.has(Finding::Fork)),
             Property::always(Finding::TwoVotes.name(), |_, state: &State| !state.has(Finding::TwoVotes)),
             Property::always(Finding::LockLost.name(), |_, state: &State| !state.has(Finding::LockLost)),
+            Property::always(Finding::AttestedAfterTimeout.name(), |_, state: &State| {
+                !state.has(Finding::AttestedAfterTimeout)
+            }),
             Property::always(Finding::Overruled.name(), |_, state: &State| !state.has(Finding::Overruled)),
             Property::always(Finding::Stopped.name(), |_, state: &State| !state.has(Finding::Stopped)),
             Property::sometimes(Finding::Decided.name(), |_, state: &State| state.has(Finding::Decided)),
@@ -130,6 +133,15 @@ impl Model for World {
             }),
             Property::sometimes(Finding::DecidedAfterTimeout.name(), |_, state: &State| {
                 state.has(Finding::DecidedAfterTimeout)
+            }),
+            Property::sometimes(Finding::DecidedByQcs.name(), |_, state: &State| {
+                state.has(Finding::DecidedByQcs)
+            }),
+            Property::sometimes(Finding::DecidedByAttestations.name(), |_, state: &State| {
+                state.has(Finding::DecidedByAttestations)
+            }),
+            Property::sometimes(Finding::AttestedOnAttested.name(), |_, state: &State| {
+                state.has(Finding::AttestedOnAttested)
             }),
         ]
     }

@@ -20,6 +20,14 @@ pub struct Pool {
     pub timeouts: BTreeSet<(usize, Timeout)>,
     /// Blocks that can be certified by now, with the root, in the order of their numbers.
     pub certified: Vec<BlockNo>,
+    /// The honest validators that attested each block before they had decided it.
+    pub attesters: BTreeMap<BlockNo, BTreeSet<usize>>,
+    /// The blocks that two QCs of consecutive views can decide, with their ancestors.
+    pub by_qcs: BTreeSet<BlockNo>,
+    /// The other blocks that q early attestations can decide. The attesters have decided the ancestors.
+    pub by_attestations: BTreeSet<BlockNo>,
+    /// The certified blocks that are not decidable yet, and may still get q early attestations.
+    pub open: Vec<BlockNo>,
     needed: usize,
     claims: Option<Claims>,
 }
@@ -27,7 +35,7 @@ pub struct Pool {
 impl Pool {
     /// Collects the messages of `locals`. `quorum` is the quorum size of the code under test.
     #[must_use]
-    pub fn of(setting: &Setting, quorum: usize, locals: &[Arc<Local>]) -> Self {
+    pub fn of(setting: &Setting, quorum: usize, locals: &[Arc<Local>], blocks: &Blocks) -> Self {
         let needed = quorum.saturating_sub(setting.byzantine.len());
         let mut pool = Self { needed, claims: Some(setting.claims), ..Self::default() };
         for local in locals {
@@ -36,12 +44,56 @@ impl Pool {
                     Sent::Proposed(block, tc) => drop(pool.proposed.insert((block, tc))),
                     Sent::Voted(block) => drop(pool.votes.entry(block).or_default().insert(local.me)),
                     Sent::TimedOut(timeout) => drop(pool.timeouts.insert((local.me, timeout))),
+                    Sent::Attested(block) => drop(pool.attesters.entry(block).or_default().insert(local.me)),
                 }
             }
         }
         let enough = pool.votes.iter().filter(|(_, voters)| voters.len() >= needed).map(|(block, _)| *block);
         pool.certified = core::iter::once(BlockNo::ROOT).chain(enough).collect();
+        pool.find_decidable(blocks);
+        pool.open =
+            pool.certified.iter().copied().filter(|block| pool.is_open(*block, locals, blocks)).collect();
         pool
+    }
+
+    fn find_decidable(&mut self, blocks: &Blocks) {
+        let lower: Vec<_> = self.with_next_certified(blocks).collect();
+        for block in lower {
+            self.by_qcs.insert(block);
+            self.by_qcs.extend(blocks.below(block));
+        }
+        for (block, attesters) in &self.attesters {
+            if attesters.len() >= self.needed && !self.by_qcs.contains(block) {
+                self.by_attestations.insert(*block);
+            }
+        }
+    }
+
+    /// A timeout keeps a validator from attesting only as long as no core has broken R17.
+    fn is_open(&self, block: BlockNo, locals: &[Arc<Local>], blocks: &Blocks) -> bool {
+        if block == BlockNo::ROOT || self.by_qcs.contains(&block) || self.by_attestations.contains(&block) {
+            return false;
+        }
+        let counts =
+            |local: &&Arc<Local>| local.has_attested(block) || local.timed_out() < blocks.view(block);
+        locals.iter().filter(counts).count() >= self.needed
+            || locals.iter().any(|local| local.attested_after_timeout(blocks))
+    }
+
+    /// Returns the certified blocks that have a certified child of the next view.
+    pub fn with_next_certified(&self, blocks: &Blocks) -> impl Iterator<Item = BlockNo> {
+        self.certified.iter().filter_map(|upper| {
+            let entry = blocks.get(*upper);
+            let below = entry.parent;
+            let follows = blocks.view(below).saturating_add(1) == entry.view;
+            (follows && below != BlockNo::ROOT && self.certified.contains(&below)).then_some(below)
+        })
+    }
+
+    /// Returns the blocks for which q equal attestations may arrive. A block that QCs decide counts too,
+    /// because each validator attests the block after the decision.
+    pub fn decidable(&self) -> impl Iterator<Item = BlockNo> {
+        self.by_qcs.iter().chain(&self.by_attestations).copied()
     }
 
     /// Returns the claims in the honest timeouts of a view, lowest first.

@@ -15,7 +15,9 @@ pub enum Finding {
     TwoVotes,
     /// An honest validator's timeout claimed a view below its lock.
     LockLost,
-    /// A certifiable block does not extend an earlier decidable block.
+    /// An honest validator attested an undecided block after a timeout of its view or a later view.
+    AttestedAfterTimeout,
+    /// A certifiable block does not extend an earlier block that QCs or attestations can decide.
     Overruled,
     /// An honest core halted or raised an alarm.
     Stopped,
@@ -25,13 +27,33 @@ pub enum Finding {
     DecidedByAll,
     /// An honest validator decided a block that was proposed after a TC.
     DecidedAfterTimeout,
+    /// An honest validator decided a block that QCs can decide, and that has no early attestation.
+    DecidedByQcs,
+    /// An honest validator decided a block that only attestations can decide.
+    DecidedByAttestations,
+    /// Only attestations can decide a block and its child. The child's attesters thus decided in mid-run.
+    AttestedOnAttested,
 }
 
 impl Finding {
     /// The safety violations.
-    pub const NEVER: [Self; 5] = [Self::Fork, Self::TwoVotes, Self::LockLost, Self::Overruled, Self::Stopped];
+    pub const NEVER: [Self; 6] = [
+        Self::Fork,
+        Self::TwoVotes,
+        Self::LockLost,
+        Self::AttestedAfterTimeout,
+        Self::Overruled,
+        Self::Stopped,
+    ];
     /// The conditions that must be reachable, or the check would be vacuous.
-    pub const SOMEWHERE: [Self; 3] = [Self::Decided, Self::DecidedByAll, Self::DecidedAfterTimeout];
+    pub const SOMEWHERE: [Self; 6] = [
+        Self::Decided,
+        Self::DecidedByAll,
+        Self::DecidedAfterTimeout,
+        Self::DecidedByQcs,
+        Self::DecidedByAttestations,
+        Self::AttestedOnAttested,
+    ];
 
     pub(crate) const fn bit(self) -> u16 {
         1 << self as u16
@@ -44,11 +66,15 @@ impl Finding {
             Self::Fork => "agreement",
             Self::TwoVotes => "one vote per view",
             Self::LockLost => "the lock holds",
+            Self::AttestedAfterTimeout => "no early attestation after a timeout",
             Self::Overruled => "later certificates extend decidable blocks",
             Self::Stopped => "no core stops",
             Self::Decided => "a block is decided",
             Self::DecidedByAll => "a block is decided by all",
             Self::DecidedAfterTimeout => "a block proposed after a TC is decided",
+            Self::DecidedByQcs => "QCs alone decide a block",
+            Self::DecidedByAttestations => "attestations alone decide a block",
+            Self::AttestedOnAttested => "attestations alone decide a block and its child",
         }
     }
 }
@@ -63,15 +89,23 @@ pub fn evaluate(locals: &[Arc<Local>], pool: &Pool, blocks: &Blocks) -> u16 {
             blocks.view(entry.parent).saturating_add(1) < entry.view
         })
     };
+    let decided = || locals.iter().flat_map(|local| &local.decided);
+    let by_attestations = |block: &BlockNo| pool.by_attestations.contains(block);
+    let by_qcs = |block: &BlockNo| pool.by_qcs.contains(block) && !pool.attesters.contains_key(block);
+    let on_attested = |block: &BlockNo| by_attestations(&blocks.get(*block).parent);
     let found = [
         (Finding::Fork, forked(locals)),
         (Finding::TwoVotes, locals.iter().any(|local| votes_twice(local, blocks))),
         (Finding::LockLost, locals.iter().any(|local| loses_lock(local, blocks))),
+        (Finding::AttestedAfterTimeout, locals.iter().any(|local| local.attested_after_timeout(blocks))),
         (Finding::Overruled, overruled(pool, blocks)),
         (Finding::Stopped, locals.iter().any(|local| local.stopped)),
         (Finding::Decided, locals.iter().any(|local| !local.decided.is_empty())),
         (Finding::DecidedByAll, all),
         (Finding::DecidedAfterTimeout, locals.iter().any(after_timeout)),
+        (Finding::DecidedByQcs, decided().any(by_qcs)),
+        (Finding::DecidedByAttestations, decided().any(by_attestations)),
+        (Finding::AttestedOnAttested, pool.by_attestations.iter().any(on_attested)),
     ];
     found.iter().filter(|(_, is)| *is).fold(0, |bits, (finding, _)| bits | finding.bit())
 }
@@ -96,7 +130,7 @@ fn votes_twice(local: &Local, blocks: &Blocks) -> bool {
             timed_out = timed_out.max(timeout.view);
             false
         }
-        Sent::Proposed(..) => false,
+        Sent::Proposed(..) | Sent::Attested(_) => false,
     })
 }
 
@@ -107,24 +141,22 @@ fn loses_lock(local: &Local, blocks: &Blocks) -> bool {
             lock = lock.max(blocks.view(blocks.get(*block).parent));
             false
         }
+        Sent::Attested(block) => {
+            lock = lock.max(blocks.view(*block));
+            false
+        }
         Sent::TimedOut(timeout) => blocks.view(timeout.claim) < lock,
         Sent::Proposed(..) => false,
     })
 }
 
-/// Returns whether B0 and its child of the next view are certifiable, and so is a later block that does not
-/// extend B0.
+/// Returns whether a block is decidable in its own right, by the QC of its child or by early attestations, and a
+/// certifiable block of a later view does not extend it.
 fn overruled(pool: &Pool, blocks: &Blocks) -> bool {
-    let consecutive = |upper: &BlockNo| {
-        let entry = blocks.get(*upper);
-        let below = entry.parent;
-        let follows = blocks.view(below).saturating_add(1) == entry.view;
-        (follows && below != BlockNo::ROOT && pool.certified.contains(&below)).then_some(below)
-    };
-    let decidable = pool.certified.iter().filter_map(consecutive);
+    let mut decidable = pool.with_next_certified(blocks).chain(pool.by_attestations.iter().copied());
     let over = |lower: BlockNo| {
         let later = pool.certified.iter().filter(move |block| blocks.view(**block) > blocks.view(lower));
         later.into_iter().any(|block| !blocks.extends(*block, lower))
     };
-    decidable.into_iter().any(over)
+    decidable.any(over)
 }

@@ -13,7 +13,7 @@ pub enum Search {
     ByView,
     /// Individual messages arrive in any order.
     Any,
-    /// Messages arrive in any order, but votes and timeouts arrive only inside certificates.
+    /// Messages arrive in any order, but votes, timeouts and attestations arrive only as whole quorums.
     AnyCertified,
 }
 
@@ -57,7 +57,7 @@ pub struct Setting {
     pub n: usize,
     /// The indexes of the Byzantine validators.
     pub byzantine: Vec<usize>,
-    /// The last view in which validators sign statements.
+    /// The last view in which validators propose, vote and time out.
     pub views: u8,
     /// The planted fault, if any.
     pub fault: Option<Fault>,

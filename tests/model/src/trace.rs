@@ -31,6 +31,10 @@ fn received(event: &Event, blocks: &Blocks) -> String {
         Event::Proposal(block, tc) => format!("gets the proposal {}", proposal(*block, *tc, blocks)),
         Event::Vote(author, block) => format!("gets {author}'s vote for {}", blocks.name(*block)),
         Event::Timeout(author, sent) => format!("gets {author}'s {}", timeout(*sent, blocks)),
+        Event::Attestation(author, block) => {
+            format!("gets {author}'s attestation of {}", blocks.name(*block))
+        }
+        Event::Attestations(block) => format!("gets q attestations of {}", blocks.name(*block)),
         Event::ViewTimer => "times out".to_owned(),
         Event::ProposeTimer => "leads".to_owned(),
     }
@@ -41,6 +45,7 @@ fn outputs(before: &Local, after: &Local, arena: &Arena) -> String {
     let sent = after.sent.iter().skip(before.sent.len()).map(|sent| match sent {
         Sent::Proposed(block, tc) => format!("proposes {}", proposal(*block, *tc, blocks)),
         Sent::Voted(block) => format!("votes for {}", blocks.name(*block)),
+        Sent::Attested(block) => format!("attests {}", blocks.name(*block)),
         Sent::TimedOut(sent) => format!("signs a {}", timeout(*sent, blocks)),
     });
     let decided = after.decided.iter().skip(before.decided.len()).map(|block| {

@@ -29,6 +29,7 @@ pub fn planted_faults() -> Vec<Setting> {
         three.clone().planted(Fault::TimeoutSkipsLock, Expected::Broken),
         three.clone().planted(Fault::IgnoreTcQc, Expected::Broken),
         three.planted(Fault::QcIsDecision, Expected::Fork),
+        Setting::new(4, &[1], 2).planted(Fault::AttestAfterTimeout, Expected::Fork),
         Setting::new(4, &[1], 4).planted(Fault::DecideOnHeight, Expected::Fork),
         Setting::new(4, &[2], 4).planted(Fault::AncestorsOutOfOrder, Expected::Broken),
     ]
@@ -46,7 +47,7 @@ pub fn short() -> Vec<Setting> {
     worlds
 }
 
-/// Returns the models of the deep check, which takes about five minutes.
+/// Returns the models of the deep check, which takes about eight minutes.
 #[must_use]
 pub fn deep() -> Vec<Setting> {
     let mut worlds = short();

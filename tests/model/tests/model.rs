@@ -6,13 +6,14 @@ use std::collections::HashSet;
 use std::hash::Hash;
 use std::sync::{Arc, Mutex};
 
+use cybermesh_model::blocks::BlockNo;
 use cybermesh_model::keys::short;
 use cybermesh_model::local::{Local, Sent};
 use cybermesh_model::model::{State, World};
 use cybermesh_model::pool::Pool;
 use cybermesh_model::run::explore;
 use cybermesh_model::setting::{Search, Setting, States};
-use cybermesh_model::steps::Step;
+use cybermesh_model::steps::{Step, turn_of};
 use cybermesh_model::worlds;
 use stateright::{Checker, Model, Property};
 
@@ -97,15 +98,25 @@ fn locals(world: &World, state: &State) -> Vec<Arc<Local>> {
     state.locals.iter().map(|local| arena.get(*local).clone()).collect()
 }
 
+/// Returns the key that a state has if no further validator acts in its view. Interchangeable validators act in
+/// the order of their indexes, so two merged states may pass through different keys within a view.
 fn short_key(world: &World, state: &State) -> Vec<u16> {
     let locals = locals(world, state);
     let arena = world.arena();
-    let pool = Pool::of(&world.setting, arena.quorum, &locals);
-    short(&world.setting, &locals, state.turn, &pool, &arena.blocks, 0)
+    let pool = Pool::of(&world.setting, arena.quorum, &locals, &arena.blocks);
+    let after_all = turn_of(&world.setting, state.turn.view(), world.setting.n);
+    short(&world.setting, &locals, after_all, &pool, &arena.blocks, 0)
 }
 
-fn sent(world: &World, state: &State) -> Vec<Vec<Sent>> {
-    locals(world, state).iter().map(|local| local.sent.clone()).collect()
+/// Returns each validator's proposals, votes and timeouts, and the blocks that are decidable in either way.
+fn sent(world: &World, state: &State) -> (Vec<Vec<Sent>>, Vec<BlockNo>) {
+    let locals = locals(world, state);
+    let arena = world.arena();
+    let pool = Pool::of(&world.setting, arena.quorum, &locals, &arena.blocks);
+    let history = |local: &Arc<Local>| {
+        local.sent.iter().copied().filter(|sent| !matches!(sent, Sent::Attested(_))).collect()
+    };
+    (locals.iter().map(history).collect(), pool.decidable().collect())
 }
 
 #[test]
@@ -129,6 +140,10 @@ fn order_by_view_reaches_all_sent_statements() {
         let world = World::new(by_view);
         let (in_any_order, in_order) = (recorded(world.with_setting(any), sent), recorded(world, sent));
         assert!(in_order.len() > 20 && in_order == in_any_order, "{} histories", in_order.len());
+        assert!(
+            in_order.iter().any(|(_, decidable)| !decidable.is_empty()),
+            "attestations must decide a block"
+        );
     }
     // In two views, the depth-limited unordered search finds no additional history.
     let by_view = Setting { states: States::Full, symmetric: false, ..Setting::new(4, &[1], 2) };

@@ -1,7 +1,8 @@
 //! Searches for a plan and seed that detect a planted fault.
 //!
 //! Detection by a purpose-built plan says little about unknown bugs. The search therefore runs twice: with
-//! all plans, and with only the generic plans that draw their faults from the seed.
+//! all plans, starting with the plan that targets the fault, and with only the generic plans that draw their
+//! faults from the seed.
 
 use std::fmt;
 
@@ -12,7 +13,66 @@ use crate::run::Options;
 use crate::sweep::sweep;
 
 /// The plans that target no specific planted fault.
-const GENERIC_PLANS: [&str; 3] = ["generic", "twins-drawn", "crash-everywhere"];
+const GENERIC_PLANS: [&str; 4] = ["generic", "generic-epochs", "twins-drawn", "crash-everywhere"];
+
+/// Each planted fault with the plan that targets it, and the property that this plan must see violated.
+pub const TARGETS: [(Fault, &str, &str); Fault::ALL.len()] = [
+    (Fault::DecideOnHeight, "byz-split-three", "agreement"),
+    (Fault::ParentUntied, "byz-foreign-parent", "votes-follow-certificates"),
+    (Fault::VoteBeforePersist, "calm", "persist-then-release"),
+    (Fault::ForgetLastVoted, "calm", "persist-then-release"),
+    (Fault::QuorumTooSmall, "calm", "certificate-has-a-quorum"),
+    (Fault::TimeoutSkipsLock, "lossy", "timeouts-claim-attested-blocks"),
+    (Fault::IgnoreTcQc, "byz-split-two", "votes-follow-certificates"),
+    (Fault::TcWithoutQc, "byz-claim-liar", "no-honest-node-is-accused"),
+    (Fault::DuplicateSigner, "byz-forger", "run-completes"),
+    (Fault::AncestorsOutOfOrder, "lossy", "heights-are-dense"),
+    (Fault::TimeoutSentOnce, "flapping", "run-completes"),
+    (Fault::IgnoreLateQc, "byz-split-two", "the-newest-certificate-is-kept"),
+    (Fault::LaggardsUnanswered, "reconfigure-silent", "run-completes"),
+    (Fault::AttestOnlyLive, "lost-attestation", "every-applied-height-is-attested"),
+    (Fault::NewestAwaited, "slow-straggler", "certification-keeps-up"),
+    (Fault::LeaderFromLocal, "lossy", "no-honest-node-is-accused"),
+    (Fault::ExclusionUncapped, "lossy", "at-most-f-are-left-out"),
+    (Fault::SyncUnverified, "byz-lying-sync", "no-fence-without-cause"),
+    (Fault::QcIsDecision, "hidden-qc", "agreement"),
+    (Fault::RejoinVotesAtOnce, "lost-record", "fence-covers-signed-views"),
+    (Fault::FenceNotInRecord, "lost-record", "fence-is-not-lifted-early"),
+    (Fault::MarkDroppedEarly, "lost-record", "fence-is-not-lifted-early"),
+    (Fault::GenerationBeforeSync, "power-cut", "no-fence-without-cause"),
+    (Fault::FoundNotSynced, "kill-then-cut", "synced-records-are-found"),
+    (Fault::PayloadNotDurable, "calm", "payload-is-durable"),
+    (Fault::SetFromUndecided, "reconfigure", "epoch-begins-certified"),
+    (Fault::EpochlessStatements, "reconfigure", "no-honest-node-is-accused"),
+    (Fault::NoLowerTimeBound, "byz-clock-stall", "votes-bound-the-time"),
+    (Fault::DueUnbounded, "due-slow-executor", "batches-are-included"),
+    (Fault::OrderingUnbounded, "slow-executor", "ordering-is-bounded"),
+    (Fault::NoIdleTimer, "idle-and-wake", "decision-after-healing"),
+    (Fault::CompareSignatures, "twin", "evidence-verifies"),
+    (Fault::AttestAfterTimeout, "hidden-qc", "no-attestation-after-a-timeout"),
+    (Fault::AttestBeforePersist, "calm", "persist-then-release"),
+    (Fault::EarlyResultTakesEffect, "hidden-end", "void-blocks-are-not-applied"),
+    (Fault::AnyEarlyResultCommitted, "hidden-qc", "only-decided-results-are-written"),
+    (Fault::ResultsComparedByHeight, "hidden-qc", "no-halt-without-cause"),
+    (Fault::DecidedNotAttestedAfterTimeout, "due-slow-executor", "every-applied-height-is-attested"),
+    (Fault::AttestationNotShown, "crash-random", "attestations-are-shown"),
+    (Fault::TimersDoNotLookAgain, "single-events", "timeouts-have-a-reason"),
+    (Fault::PayloadUnbounded, "byz-stuffer", "payload-is-bounded"),
+    (Fault::SystemItemsBehindEvents, "flood", "system-items-have-their-own-batches"),
+    (Fault::ItemsReturnTwice, "byz-silent-crash", "items-are-packed-once"),
+    (Fault::OrderedForgotten, "calm", "batches-are-ordered-once"),
+    (Fault::BatchNumberNotRecovered, "clocks-leap-restart", "batch-numbers-rise"),
+    (Fault::AbandonedBatchesRequested, "byz-disk-filler", "abandoned-batches-are-not-requested"),
+    (Fault::AbandonedBatchesKept, "byz-disk-filler", "expired-batches-are-deleted"),
+    (Fault::DiskQuotaIgnored, "byz-disk-filler", "disk-usage-is-bounded"),
+    (Fault::DecidedBatchesChecked, "batches-expire", "decided-batches-skip-the-check"),
+    (Fault::DecidedBatchesDeleted, "byz-disk-filler", "ordered-batches-stay-on-disk"),
+    (Fault::OnePeerForcesSnapshot, "byz-snapshot-liar", "no-snapshot-without-cause"),
+    (Fault::TrickleDelaysSnapshot, "byz-snapshot-liar", "run-completes"),
+    (Fault::SnapshotPartUnverified, "byz-snapshot-liar", "snapshots-equal-the-state"),
+    (Fault::PruneIgnoresConsensus, "pruned-restarts", "no-honest-node-is-accused"),
+    (Fault::SeqUsedAgain, "twins-drawn", "effects-happen-once"),
+];
 
 /// The result of the search for one planted fault.
 #[derive(Debug)]
@@ -42,7 +102,10 @@ pub fn search(plans: &[Plan], fault: Fault, seeds: u64) -> FaultSearch {
     let generic_plans: Vec<_> =
         plans.iter().filter(|plan| GENERIC_PLANS.contains(&plan.name.as_str())).collect();
     let all: Vec<_> = plans.iter().collect();
-    FaultSearch { fault, first: first(&all, fault, seeds), generic: first(&generic_plans, fault, seeds) }
+    let is_targeted = |plan: &&Plan| TARGETS.iter().any(|(one, name, _)| *one == fault && *name == plan.name);
+    let targeted: Vec<_> = plans.iter().filter(is_targeted).collect();
+    let found = first(&targeted, fault, seeds).or_else(|| first(&all, fault, seeds));
+    FaultSearch { fault, first: found, generic: first(&generic_plans, fault, seeds) }
 }
 
 fn first(plans: &[&Plan], fault: Fault, seeds: u64) -> Option<Detection> {

@@ -3,7 +3,7 @@
 use std::process::ExitCode;
 
 use clap::{Args, Parser, Subcommand};
-use cybermesh_proto::planted::Fault;
+use cybermesh_proto::planted::{Fault, RULES};
 use cybermesh_sim::costs;
 use cybermesh_sim::fault_search::search;
 use cybermesh_sim::keys::Keys;
@@ -275,7 +275,7 @@ fn twins(depth: u64, only: Option<u64>, args: &RunArgs) -> Result<bool, String> 
 
 /// Prints the hit count of each rule, which shows the rules that a plan does not exercise.
 fn print_rules(rows: &[Row], sum: &Row) {
-    let heads: String = (1..=16).map(|rule| format!("{:>7}", format!("R{rule}"))).collect();
+    let heads: String = (1..RULES).map(|rule| format!("{:>7}", format!("R{rule}"))).collect();
     println!("\n{:<28}{heads}", "rule hits");
     rows.iter().for_each(|row| println!("{:<28}{}", row.plan, row.rules()));
     println!("{:<28}{}\n", "all", sum.rules());

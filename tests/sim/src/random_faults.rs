@@ -35,6 +35,9 @@ fn draw_links(plan: &mut Plan, rng: &mut Rng) {
     if rng.chance(0.4) {
         links.loss = [0.01, 0.05, 0.2][rng.index(3)];
     }
+    if rng.chance(0.2) {
+        links.attestation_loss = 0.5;
+    }
     if rng.chance(0.3) {
         links.duplicate = 0.1;
     }
@@ -47,7 +50,7 @@ fn draw_links(plan: &mut Plan, rng: &mut Rng) {
 fn draw_benign(heal_ms: u64, rng: &mut Rng) -> Fault {
     let at_ms = [200, heal_ms.saturating_sub(500).max(200)];
     let down_ms = [50, 2_000];
-    match rng.below(9) {
+    match rng.below(10) {
         0 => Fault::Crash { who: Target::All, at_ms, down_ms },
         1 => Fault::Crash { who: Target::Any, at_ms, down_ms },
         2 => Fault::CrashOften { every_ms: rng.between(200, 2_000), down_ms },
@@ -56,6 +59,7 @@ fn draw_benign(heal_ms: u64, rng: &mut Rng) -> Fault {
         5 => Fault::Flapping { every_ms: [100, 1_500] },
         6 => Fault::PartitionViews { from: rng.between(2, 10), to: rng.between(11, 40) },
         7 => Fault::SlowDisk { who: Target::Any, times: rng.between(5, 50) },
+        8 => Fault::HideQcs { for_ms: [100, 1_200], pause_ms: [200, 1_500], governance_only: false },
         _ => Fault::SlowExecutor { who: Target::Any, times: rng.between(10, 200) },
     }
 }

@@ -20,17 +20,17 @@ fn delays(blocks: &[Times], us: impl Fn(&Times) -> u64) -> Vec<u64> {
 }
 
 #[test]
-fn without_faults_a_block_is_decided_four_delays_after_its_proposal_and_certified_after_five() {
+fn without_faults_a_block_is_decided_and_certified_three_delays_after_its_proposal() {
     let calm = measured(Situation::Calm, 20, 60);
     assert_eq!((calm.views, calm.timed_out, calm.blocks.len()), (40, 0, 40), "every view must have a block");
     for (name, all) in [
         ("first", delays(&calm.blocks, |times| times.first_decided - times.proposed)),
         ("last", delays(&calm.blocks, |times| times.decided - times.proposed)),
     ] {
-        assert!(all.iter().all(|delays| *delays == 4), "decided at the {name} node: {all:?}");
+        assert!(all.iter().all(|delays| *delays == 3), "decided at the {name} node: {all:?}");
     }
     let certified = delays(&calm.blocks, |times| times.certified - times.proposed);
-    assert!(certified.iter().all(|delays| *delays == 5), "{certified:?}");
+    assert!(certified.iter().all(|delays| *delays == 3), "{certified:?}");
 }
 
 #[test]
@@ -42,6 +42,17 @@ fn without_faults_a_view_costs_one_proposal_and_votes_and_attestations_from_all_
     assert_eq!(calm.sums.signed, decisions * (1 + 2 * n));
     let certificates = (n - 1) * (1 + q);
     assert_eq!(calm.sums.checked, decisions * (certificates + 2 * n * (n - 1)));
+}
+
+#[test]
+fn the_block_before_a_dead_leaders_view_is_decided_and_certified_after_three_delays() {
+    let dead = measured(Situation::OneDead, 8, 24);
+    let is_before_a_gap = |pair: &[Times]| pair[0].view.next() < pair[1].view;
+    assert!(dead.blocks.windows(2).any(is_before_a_gap), "the dead node must lead a measured view");
+    let decided = delays(&dead.blocks, |times| times.decided - times.proposed);
+    assert!(decided.iter().all(|delays| *delays == 3), "{decided:?}");
+    let certified = delays(&dead.blocks, |times| times.certified - times.proposed);
+    assert!(certified.iter().all(|delays| *delays == 3), "{certified:?}");
 }
 
 #[test]

@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
 use cybermesh_proto::planted::Fault;
+use cybermesh_sim::fault_search::TARGETS;
 use cybermesh_sim::plan::{all, named};
 use cybermesh_sim::properties::RunStatus;
 use cybermesh_sim::run::{Options, Outcome, run};
@@ -33,6 +34,10 @@ const REGRESSION_SEEDS: &[(&str, u64)] = &[
     ("generic", 28),
     // A node restarts after its batch has expired, and before it has packed the items again.
     ("batches-expire", 5050),
+    // A snapshot takes a node back to an epoch before its record's, in which the node attests nothing.
+    ("pruned-reconfigure", 7),
+    // A result survives a power cut at all nodes, although no sync of it has returned.
+    ("power-cut-unwritten", 2),
 ];
 
 fn must_pass(outcome: &Outcome, plan: &str) {
@@ -75,53 +80,16 @@ fn regression_seeds_pass() {
     }
 }
 
-/// Each planted fault with the plan that targets it, the number of seeds, and the property that must be
-/// violated.
-const PLANTED: &[(Fault, &str, u64, &str)] = &[
-    (Fault::VoteBeforePersist, "calm", 1, "persist-then-release"),
-    (Fault::PayloadNotDurable, "calm", 1, "payload-is-durable"),
-    (Fault::QuorumTooSmall, "calm", 3, "certificate-has-a-quorum"),
-    (Fault::TimeoutSkipsLock, "lossy", 5, "timeouts-claim-the-lock"),
-    (Fault::AncestorsOutOfOrder, "lossy", 5, "heights-are-dense"),
-    (Fault::ExclusionUncapped, "lossy", 5, "at-most-f-are-left-out"),
-    (Fault::OrderingUnbounded, "slow-executor", 3, "ordering-is-bounded"),
-    (Fault::SetFromUndecided, "reconfigure", 3, "epoch-begins-certified"),
-    (Fault::GenerationBeforeSync, "power-cut", 5, "no-fence-without-cause"),
-    (Fault::FoundNotSynced, "kill-then-cut", 5, "synced-records-are-found"),
-    (Fault::MarkDroppedEarly, "lost-record", 3, "fence-is-not-lifted-early"),
-    (Fault::RejoinVotesAtOnce, "lost-record", 3, "fence-covers-signed-views"),
-    (Fault::AttestOnlyLive, "byz-two-selective", 3, "every-applied-height-is-attested"),
-    (Fault::NewestAwaited, "slow-straggler", 1, "certification-keeps-up"),
-    (Fault::NoLowerTimeBound, "byz-clock-stall", 10, "votes-bound-the-time"),
-    (Fault::CompareSignatures, "twin", 3, "evidence-verifies"),
-    (Fault::PayloadUnbounded, "byz-stuffer", 3, "payload-is-bounded"),
-    (Fault::SystemItemsBehindEvents, "flood", 3, "system-items-have-their-own-batches"),
-    (Fault::ItemsReturnTwice, "byz-silent-crash", 3, "items-are-packed-once"),
-    (Fault::OrderedForgotten, "calm", 3, "batches-are-ordered-once"),
-    (Fault::BatchNumberNotRecovered, "clocks-leap-restart", 1, "batch-numbers-rise"),
-    (Fault::AbandonedBatchesRequested, "byz-disk-filler", 2, "abandoned-batches-are-not-requested"),
-    (Fault::AbandonedBatchesKept, "byz-disk-filler", 2, "expired-batches-are-deleted"),
-    (Fault::DiskQuotaIgnored, "byz-disk-filler", 2, "disk-usage-is-bounded"),
-    (Fault::DecidedBatchesChecked, "batches-expire", 2, "decided-batches-skip-the-check"),
-    (Fault::DecidedBatchesDeleted, "byz-disk-filler", 2, "ordered-batches-stay-on-disk"),
-    (Fault::OnePeerForcesSnapshot, "byz-snapshot-liar", 3, "no-snapshot-without-cause"),
-    (Fault::TrickleDelaysSnapshot, "byz-snapshot-liar", 1, "run-completes"),
-    (Fault::SnapshotPartUnverified, "byz-snapshot-liar", 3, "snapshots-equal-the-state"),
-    (Fault::PruneIgnoresConsensus, "pruned-restarts", 2, "no-honest-node-is-accused"),
-    (Fault::SeqUsedAgain, "twins-drawn", 5, "effects-happen-once"),
-];
-
 #[test]
 fn a_planted_fault_breaks_the_property_it_is_about() {
+    assert_eq!(TARGETS.map(|(fault, ..)| fault), Fault::ALL);
     let mut missed = Vec::new();
-    for (fault, name, seeds, property) in PLANTED {
+    for (fault, name, property) in TARGETS {
         let plan = named(name).unwrap();
-        let options = Options { fault: Some(*fault), ..Options::default() };
-        let found: Vec<_> = (0..*seeds)
-            .filter_map(|seed| run(&plan, seed, options).violation.map(|violation| violation.property))
-            .collect();
-        if !found.contains(property) {
-            missed.push((fault, name, property, found));
+        let options = Options { fault: Some(fault), ..Options::default() };
+        let mut violations = (0..16).filter_map(|seed| run(&plan, seed, options).violation);
+        if !violations.any(|violation| violation.property == property) {
+            missed.push((fault, name, property));
         }
     }
     assert!(missed.is_empty(), "{missed:#?}");

@@ -95,8 +95,8 @@ def check(message, committee: Committee) -> None:
 def check_decision(certificate: DecisionCertificate, decision: Decision, committee: Committee) -> None:
     """Checks that this certificate certifies this decision."""
     committee.check_chain_and_epoch(decision.chain, decision.epoch)
-    statement = (certificate.epoch, certificate.height, certificate.decision)
-    same = statement == (decision.epoch, decision.height, decision.hash())
+    statement = (certificate.epoch, certificate.view, certificate.height, certificate.decision)
+    same = statement == (decision.epoch, decision.view, decision.height, decision.hash())
     ensure(same, "certificate.decision", "the certificate is of another decision")
     named = decision.validator_set_hash == committee.validators.hash()
     ensure(named, "decision.validator_set", "the decision names another validator set")

@@ -192,6 +192,7 @@ class Decision(Record):
         "version": U16,
         "chain": HASH,
         "epoch": NUMBER,
+        "view": NUMBER,
         "height": NUMBER,
         "block": HASH,
         "time_us": NUMBER,
@@ -219,17 +220,19 @@ class Decision(Record):
 
 
 class DecisionCertificate(Record):
-    """Proof that q validators computed the same decision."""
+    """Proof that a block is decided, and that q validators computed the same result."""
 
     NAME, BYTES_MAX = "decision certificate", QC_BYTES_MAX
-    FIELDS = {"epoch": NUMBER, "height": NUMBER, "decision": HASH, "attestations": QuorumSignatures}
+    FIELDS = {"epoch": NUMBER, "view": NUMBER, "height": NUMBER, "decision": HASH, "attestations": QuorumSignatures}
 
     def check_shape(self) -> None:
         self.attestations.check_shape()
 
     def statement(self, chain: bytes) -> AttestationStatement:
         """Returns the statement that each signer signed."""
-        return AttestationStatement(chain=chain, epoch=self.epoch, height=self.height, decision=self.decision)
+        return AttestationStatement(
+            chain=chain, epoch=self.epoch, view=self.view, height=self.height, decision=self.decision
+        )
 
 
 class EpochChange(Record):

@@ -79,12 +79,13 @@ class OwnStatements(Record):
         "proposal": Maybe(SignedProposal),
         "vote": Maybe(Vote),
         "timeout": Maybe(SignedTimeout),
+        "attestation": Maybe(Attestation),
         "high_qc": Qc,
         "high_tc": Maybe(Tc),
     }
 
     def check_shape(self) -> None:
-        check_shapes(self.proposal, self.vote, self.timeout, self.high_qc, self.high_tc)
+        check_shapes(self.proposal, self.vote, self.timeout, self.attestation, self.high_qc, self.high_tc)
 
 
 class RecoveryRequest(Record):

@@ -112,11 +112,11 @@ class BatchHeader(Statement):
 
 
 class AttestationStatement(Statement):
-    """The decision that a validator computed at one height."""
+    """The decision that a validator computed for the block of one view."""
 
     NAME, SIGNED_NAME = "attestation statement", "attestation"
-    DOMAIN, SLOT = hashes.ATTESTATION, "height"
-    FIELDS = {"chain": HASH, "epoch": NUMBER, "height": NUMBER, "decision": HASH}
+    DOMAIN, SLOT = hashes.ATTESTATION, "view"
+    FIELDS = {"chain": HASH, "epoch": NUMBER, "view": NUMBER, "height": NUMBER, "decision": HASH}
 
 
 class RecoveryReportStatement(Statement):

@@ -55,6 +55,7 @@ pub(super) fn decision(decision: &Decision) -> Value {
     json!({
         "height": decision.height.get(),
         "epoch": decision.epoch.get(),
+        "view": decision.view.get(),
         "time_ms": decision.time_us.get() / 1000,
         "hash": decision.hash().to_string(),
         "previous": decision.previous.to_string(),

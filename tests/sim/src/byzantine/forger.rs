@@ -149,8 +149,14 @@ impl Forger {
             }
             4 => {
                 let (high_qc, high_tc) = (self.qc(context, slot)?, self.tc(context, slot));
-                let (proposal, vote, timeout) = (None, None, None);
-                let own = OwnStatements { proposal, vote, timeout, high_qc, high_tc };
+                let own = OwnStatements {
+                    proposal: None,
+                    vote: None,
+                    timeout: None,
+                    attestation: None,
+                    high_qc,
+                    high_tc,
+                };
                 packet_of(Kind::OwnStatements, &own)
             }
             5 => {

@@ -8,13 +8,13 @@ use cybermesh_proto::consensus::{
     TimeoutStatement, Vote,
 };
 use cybermesh_proto::wire::List;
-use cybermesh_proto::{Epoch, Height, View};
+use cybermesh_proto::{Epoch, View};
 
 use super::Context;
 use super::toolkit::leader;
 use crate::net::{Kind, Packet};
 
-/// The number of newest views or heights kept for each kind of message.
+/// The number of newest views kept for each kind of message.
 const KEPT: usize = 48;
 
 type Slot = (Epoch, View);
@@ -27,7 +27,7 @@ pub struct Observed {
     timeouts: BTreeMap<Slot, Vec<Signed<TimeoutStatement>>>,
     qcs: BTreeMap<Slot, Qc>,
     tcs: BTreeMap<Slot, Tc>,
-    attestations: BTreeMap<(Epoch, Height), Vec<Attestation>>,
+    attestations: BTreeMap<Slot, Vec<Attestation>>,
     last: Option<Rc<Packet>>,
 }
 
@@ -61,7 +61,7 @@ impl Observed {
             }
             Kind::Attestation => {
                 if let Some(one) = packet.decode::<Attestation>().filter(|one| context.is_valid(one)) {
-                    keep(&mut self.attestations, (one.statement.epoch, one.statement.height), one);
+                    keep(&mut self.attestations, (one.statement.epoch, one.statement.view), one);
                 }
             }
             Kind::CatchUpResponse => {
@@ -166,7 +166,7 @@ impl Observed {
         self.proposals.get(&(epoch, view)).map_or(&[], Vec::as_slice)
     }
 
-    /// Returns the attestations of the newest observed height.
+    /// Returns the attestations of the newest observed view.
     #[must_use]
     pub fn attestations(&self) -> &[Attestation] {
         self.attestations.last_key_value().map_or(&[], |(_, all)| all.as_slice())

@@ -56,7 +56,7 @@ impl RecoveryAbuser {
         let old = self.old.get(&context.index_of(to)?)?;
         let (vote, timeout) = (old.vote.clone(), old.timeout.clone());
         let high_qc = Qc::of_root(context.committee());
-        let own = OwnStatements { proposal: None, vote, timeout, high_qc, high_tc: None };
+        let own = OwnStatements { proposal: None, vote, timeout, attestation: None, high_qc, high_tc: None };
         Some(packet_of(Kind::OwnStatements, &own))
     }
 

@@ -1,12 +1,13 @@
 //! Sends votes, timeouts or attestations to a single peer, which changes with the view. The behaviour attacks
-//! R6, R7, R12 and R16.
+//! R6, R7, R12, R16 and R17.
 //!
 //! As leader, the node sends its block to so few peers that the QC needs its own vote. One peer then has a QC
-//! for a view in which the other peers time out.
+//! for a view in which the other peers time out. An attestation for a single peer lets that peer decide alone.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
+use cybermesh_proto::consensus::Attestation;
 use cybermesh_proto::{Epoch, View};
 
 use super::toolkit::leader;
@@ -44,16 +45,26 @@ impl Selective {
     }
 }
 
+/// Returns the view that a statement is about. The sender of an attestation has already left that view.
+fn view_of(packet: &Packet) -> Option<(Epoch, View)> {
+    if packet.kind != Kind::Attestation {
+        return packet.view;
+    }
+    packet
+        .decode::<Attestation>()
+        .map(|attestation| (attestation.statement.epoch, attestation.statement.view))
+}
+
 impl Behaviour for Selective {
     fn outbound(&mut self, context: &mut Context<'_>, to: u32, packet: &Rc<Packet>) -> Outgoing {
-        let slot = packet.view.unwrap_or_else(|| context.view());
+        let slot = view_of(packet).unwrap_or_else(|| context.view());
         let tactic = self.tactic(context, slot);
         let alone = to == tactic.chosen;
         let withheld = match packet.kind {
             Kind::Proposal => !tactic.shown.contains(&to) && tactic.mode < 4,
             Kind::Vote => tactic.mode < 4 && !alone,
             Kind::Timeout => matches!(tactic.mode, 2 | 4) && !alone,
-            Kind::Attestation => tactic.mode == 3 && !alone,
+            Kind::Attestation => matches!(tactic.mode, 1 | 3 | 5) && !alone,
             Kind::CatchUpResponse => tactic.mode < 2 && !alone,
             _ => false,
         };

@@ -55,7 +55,7 @@ impl ViewJumper {
                 let decision = DecisionHash(block.0);
                 packet_of(
                     Kind::Attestation,
-                    &context.sign(AttestationStatement { chain, epoch, height, decision })?,
+                    &context.sign(AttestationStatement { chain, epoch, view: up, height, decision })?,
                 )
             }
             3 => {

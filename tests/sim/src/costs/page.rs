@@ -24,8 +24,8 @@ The simulator measures these figures in virtual time, per decision and after a w
 
 Dead nodes are down from the start, and no two dead nodes are consecutive leaders. Rows with dead nodes cover eleven
 windows of 2n views, which is the period of the leader rotation. A dead node is left out of nine of these windows. In the
-other two windows, each of its turns costs a timeout of 400 ms. The median decision is therefore as fast as without faults,
-and the worst decisions wait for timeouts.
+other two windows, each of its turns costs a timeout of 400 ms. Attestations decide a block without the next leader, so that
+timeout delays only the next proposal, and not the block before it.
 
 Eleven windows take too long to simulate with 100 nodes, so those rows cover a few views in which dead nodes still lead.
 One dead node costs one view of ten, and f dead nodes cost three views of nine.

@@ -45,6 +45,7 @@ impl Disks {
         self.safety.kill();
         while self.payload.sync().is_some() {}
         while self.state.sync().is_some() {}
+        self.state.sync_certificate();
     }
 
     /// Erases a store of a stopped node.

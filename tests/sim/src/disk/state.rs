@@ -1,4 +1,7 @@
 //! The state store: one synced write batch for each applied height, the certificates, and the floors.
+//!
+//! A node keeps its certificates in another database, so here they are synced independently of the results. A
+//! certificate above the newest result stays invisible.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
@@ -7,7 +10,7 @@ use std::sync::Arc;
 use cybermesh_consensus::Generation;
 use cybermesh_consensus::retention::Floors;
 use cybermesh_fixtures::rng::Rng;
-use cybermesh_proto::consensus::{Attestation, Block, Decision, DecisionCertificate, EpochChange};
+use cybermesh_proto::consensus::{Block, Decision, DecisionCertificate, EpochChange};
 use cybermesh_proto::snapshot::PastBlock;
 use cybermesh_proto::{Epoch, Height};
 use cybermesh_verify::VerifiedHead;
@@ -21,8 +24,6 @@ pub struct Applied {
     pub block: Arc<Block>,
     /// The result of the block.
     pub executed: Rc<Executed>,
-    /// This node's attestation, if the height needed one.
-    pub attestation: Option<Attestation>,
     /// The newest generation of the safety record that was on disk when the batch was built.
     pub synced_generation: Generation,
 }
@@ -43,8 +44,6 @@ pub struct StoredCertificate {
 pub enum StateWrite {
     /// The result of a block.
     Applied(Rc<Applied>),
-    /// A certificate.
-    StoredCertificate(Rc<StoredCertificate>),
     /// New floors, with the deletion of the heights below them.
     Floors(Floors),
 }
@@ -60,6 +59,8 @@ pub struct StateStore {
     applied: BTreeMap<Height, Rc<Applied>>,
     certified: BTreeMap<Height, Rc<StoredCertificate>>,
     pending: VecDeque<StateWrite>,
+    /// The certificate that is being written. The core writes one at a time.
+    pending_certificate: Option<StoredCertificate>,
 }
 
 impl StateStore {
@@ -96,6 +97,26 @@ impl StateStore {
         Some(write)
     }
 
+    /// Starts the write of a certificate.
+    pub fn write_certificate(&mut self, certified: StoredCertificate) {
+        assert!(self.pending_certificate.replace(certified).is_none(), "two certificates are being written");
+    }
+
+    /// Syncs the certificate and returns its height.
+    pub fn sync_certificate(&mut self) -> Option<Height> {
+        let certified = self.pending_certificate.take()?;
+        let height = certified.decision.height;
+        if let Some(epoch_change) = &certified.epoch_change {
+            self.epoch_changes.insert(certified.decision.epoch, epoch_change.clone());
+        }
+        self.certified.insert(height, Rc::new(certified));
+        Some(height)
+    }
+
+    fn height(&self) -> Height {
+        self.head.as_ref().map_or(Height::ZERO, |head| head.state.height())
+    }
+
     fn apply(&mut self, write: StateWrite) {
         match write {
             StateWrite::Applied(applied) => {
@@ -107,12 +128,6 @@ impl StateStore {
                 self.head = Some(Rc::clone(&applied.executed));
                 self.synced_generation = applied.synced_generation;
                 self.applied.insert(height, applied);
-            }
-            StateWrite::StoredCertificate(certified) => {
-                if let Some(epoch_change) = &certified.epoch_change {
-                    self.epoch_changes.insert(certified.decision.epoch, epoch_change.clone());
-                }
-                self.certified.insert(certified.decision.height, certified);
             }
             StateWrite::Floors(Floors { blocks, events }) => {
                 self.floors =
@@ -129,6 +144,8 @@ impl StateStore {
         let pending = std::mem::take(&mut self.pending);
         let (count, kept) = (pending.len(), rng.index(pending.len() + 1));
         pending.into_iter().take(kept).for_each(|write| self.apply(write));
+        self.pending_certificate.take_if(|_| rng.chance(0.5));
+        self.sync_certificate();
         count as u64
     }
 
@@ -170,7 +187,7 @@ impl StateStore {
     /// The newest certificate.
     #[must_use]
     pub fn newest_certified(&self) -> Option<&Rc<StoredCertificate>> {
-        self.certified.last_key_value().map(|(_, certified)| certified)
+        self.certified.range(..=self.height()).next_back().map(|(_, certified)| certified)
     }
 
     /// The certificate of a height.
@@ -181,7 +198,7 @@ impl StateStore {
 
     /// The epoch changes, oldest first.
     pub fn epoch_changes(&self) -> impl Iterator<Item = &EpochChange> {
-        self.epoch_changes.values()
+        self.epoch_changes.values().filter(|change| change.decision.height <= self.height())
     }
 
     /// The epoch change that ended an epoch.

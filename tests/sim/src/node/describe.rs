@@ -8,7 +8,7 @@ pub(super) fn input(input: &Input) -> String {
     match input {
         Input::Message { from, message } => format!("<- n{} {}", from.0, describe_message(message)),
         Input::Signed(statement) => format!("<- signed {}", signed(statement)),
-        Input::Executed(execution) => format!(
+        Input::Executed(execution, _) => format!(
             "<- executed h{} of {}{}",
             execution.decision.height,
             short(&execution.decision.block),
@@ -68,7 +68,12 @@ fn describe_message(message: &Message) -> String {
             )
         }
         Message::Attestation(one) => {
-            format!("attestation of {} h{}", one.get().author, one.get().statement.height)
+            format!(
+                "attestation of {} v{} h{}",
+                one.get().author,
+                one.get().statement.view,
+                one.get().statement.height
+            )
         }
         Message::Heartbeat(one) => {
             let statement = &one.get().statement;
@@ -142,9 +147,10 @@ pub(super) fn effect(effect: &Effect) -> String {
             format!("-> decide e{} v{} h{} {}", header.epoch, header.view, header.height, short(&header.id()))
         }
         Effect::Void(blocks) => format!("-> void {} blocks", blocks.len()),
-        Effect::Commit(height, attestation) => {
-            format!("-> commit h{height}{}", if attestation.is_some() { ", attested" } else { "" })
+        Effect::Execute(block) => {
+            format!("-> execute h{} {}", block.header.height, short(&block.header.id()))
         }
+        Effect::Commit(block) => format!("-> commit {}", short(block)),
         Effect::StoreCertificate(certified, epoch_change) => {
             format!("-> store certificate h{} epoch change {}", certified.0.height, epoch_change.is_some())
         }
@@ -179,7 +185,9 @@ fn describe_outbound(outbound: &Outbound) -> String {
         }
         Outbound::Pruned(floor) => format!("pruned up to h{floor}"),
         Outbound::TimeoutAck(epoch, view) => format!("acknowledged e{epoch} v{view}"),
-        Outbound::Attestation(one) => format!("attestation h{}", one.statement.height),
+        Outbound::Attestation(one) => {
+            format!("attestation v{} h{}", one.statement.view, one.statement.height)
+        }
         Outbound::Heartbeat(one) => format!("heartbeat v{}", one.statement.view),
         Outbound::Evidence(one) => format!("evidence against {:?}", one.offender()),
         Outbound::CatchUpRequest(one) => {
@@ -205,7 +213,7 @@ fn to_sign(statement: &ToSign) -> String {
         ToSign::Proposal(one) => format!("proposal v{} {}", one.view, short(&one.block)),
         ToSign::Vote(one) => format!("vote v{} {}", one.view, short(&one.block)),
         ToSign::Timeout(one) => format!("timeout v{} claim v{}", one.view, one.hqc_view),
-        ToSign::Attestation(one) => format!("attestation h{}", one.height),
+        ToSign::Attestation(one) => format!("attestation v{} h{}", one.view, one.height),
         ToSign::Heartbeat(one) => format!("heartbeat v{}", one.view),
         ToSign::RecoveryReport(one) => format!("report v{}", one.entered),
     }
@@ -216,7 +224,9 @@ fn signed(statement: &SignedStatement) -> String {
         SignedStatement::Proposal(one) => format!("proposal v{}", one.statement.view),
         SignedStatement::Vote(one) => format!("vote v{}", one.statement.view),
         SignedStatement::Timeout(one) => format!("timeout v{}", one.statement.view),
-        SignedStatement::Attestation(one) => format!("attestation h{}", one.statement.height),
+        SignedStatement::Attestation(one) => {
+            format!("attestation v{} h{}", one.statement.view, one.statement.height)
+        }
         SignedStatement::Heartbeat(one) => format!("heartbeat v{}", one.statement.view),
         SignedStatement::RecoveryReport(one) => format!("report v{}", one.statement.entered),
     }

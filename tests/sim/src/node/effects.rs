@@ -18,11 +18,15 @@ impl Node {
     /// Performs the effects of one step.
     pub(crate) fn perform_all(&mut self, env: &mut Env, effects: Vec<Effect>) {
         let incarnation = self.incarnation;
+        let mut committed = None;
         for effect in effects {
             if self.core.is_none() || self.incarnation != incarnation {
                 return;
             }
             env.trace.line(env.now, Some(self.number), || describe::effect(&effect));
+            if let Effect::Commit(_) = effect {
+                committed = self.process.result.as_ref().map(|(block, _)| Arc::clone(block));
+            }
             self.perform(env, effect);
             self.effects += 1;
             if let Some(down_us) = self.crash_points.remove(&self.effects) {
@@ -30,6 +34,9 @@ impl Node {
                 self.crash(env);
                 env.after(down_us, Event::Start(self.number));
             }
+        }
+        if let Some(block) = committed {
+            self.check_attested(env, &block);
         }
     }
 
@@ -62,7 +69,8 @@ impl Node {
                 env.checker.void(self.number, &blocks);
                 self.feed_mempool(env, BatchInput::Void(blocks));
             }
-            Effect::Commit(height, attestation) => self.commit(env, height, attestation),
+            Effect::Execute(block) => self.execute(env, block),
+            Effect::Commit(block) => self.commit(env, block),
             Effect::StoreCertificate(certified, epoch_change) => {
                 let (decision, certificate) = *certified;
                 let epoch_change = epoch_change.map(|epoch_change| *epoch_change);
@@ -76,7 +84,9 @@ impl Node {
                 let committee = self.process.committees.get(decision.epoch).cloned();
                 env.checker.certificate(self.number, &decision, &certificate, committee.as_deref());
                 let certified = StoredCertificate { decision, certificate, epoch_change };
-                self.write_state(env, StateWrite::StoredCertificate(Rc::new(certified)));
+                self.disks.state.write_certificate(certified);
+                let us = env.rng.range(env.plan.disk.payload_us) * self.slow.0;
+                self.later(env, us, Work::CertificateSynced);
             }
             Effect::Certified(height) => {
                 self.process.certified = self.process.certified.max(height);
@@ -124,13 +134,13 @@ impl Node {
         }
         self.process.timer_number += 1;
         let number = self.process.timer_number;
-        self.process.timers.insert(kind(timer), number);
+        self.process.timers.insert(timer.kind(), number);
         env.after(us.max(1), Event::Timer(self.number, self.incarnation, timer, number));
     }
 
     /// Whether a timer that ran out is still the newest of its kind.
     pub(crate) fn is_current_timer(&mut self, timer: Timer, number: u64) -> bool {
-        self.process.timers.get(&kind(timer)) == Some(&number)
+        self.process.timers.get(&timer.kind()) == Some(&number)
     }
 
     pub(crate) fn sync_safety(&mut self, env: &mut Env) {
@@ -166,6 +176,7 @@ impl Node {
         if let Some(meter) = &mut env.meter {
             meter.signs(&statement);
         }
+        env.checker.signs(self.number, &statement, self.process.decided);
         let signed = match statement {
             ToSign::Proposal(one) => self.signed(one).map(SignedStatement::Proposal),
             ToSign::Vote(one) => self.signed(one).map(SignedStatement::Vote),
@@ -200,6 +211,8 @@ impl Node {
     }
 
     fn entered(&mut self, env: &mut Env, committee: &cybermesh_proto::consensus::Committee) {
+        // The blocks that were decided after the last block of the old epoch are void.
+        self.process.decided = committee.root.height;
         let interned = env.interner.intern(committee);
         env.checker.entered_epoch(self.number, &interned);
         self.process.previous_committee = Some(Rc::clone(self.process.committees.current()));
@@ -233,21 +246,6 @@ fn readable(epoch_change: &EpochChange) -> Result<(), Refusal> {
     decode_canonical::<EpochChange>(&encode_canonical(epoch_change)).map(|_| ())
 }
 
-/// Returns the kind of a timer. Timers of one kind replace each other.
-fn kind(timer: Timer) -> u8 {
-    match timer {
-        Timer::View(..) => 0,
-        Timer::BusyView(..) => 1,
-        Timer::Propose(..) => 2,
-        Timer::Due => 3,
-        Timer::EarlyProposal => 4,
-        Timer::Resend => 5,
-        Timer::Heartbeat => 6,
-        Timer::Retry => 7,
-        Timer::ResendProposal(..) => 8,
-    }
-}
-
 impl Node {
     /// Completes an operation whose delay has passed.
     pub fn finish(&mut self, env: &mut Env, work: Work) {
@@ -262,7 +260,12 @@ impl Node {
             Work::PayloadSynced => self.payload_synced(env),
             Work::StateSynced => self.state_synced(env),
             Work::WakeExecutor => self.execute_next(env),
-            Work::Executed => self.executed(env),
+            Work::CertificateSynced => {
+                if let Some(height) = self.disks.state.sync_certificate() {
+                    self.feed(env, Input::CertificateStored(height));
+                }
+            }
+            Work::Executed(block, duration) => self.executed(env, block, duration),
             Work::Build(build) => {
                 let Build { epoch, view, height, anchor, exclude } = *build;
                 self.feed_mempool(env, BatchInput::Build { epoch, view, height, anchor, exclude });
@@ -297,9 +300,6 @@ impl Node {
         match self.disks.state.sync() {
             Some(StateWrite::Floors(_)) => self.reclaim(env),
             Some(StateWrite::Applied(applied)) => self.applied(env, &applied),
-            Some(StateWrite::StoredCertificate(certified)) => {
-                self.feed(env, Input::CertificateStored(certified.decision.height));
-            }
             None => {}
         }
     }

@@ -1,12 +1,13 @@
-//! Executes decided blocks in order, and writes each result with its attestation.
+//! Executes the blocks that the core names, and writes the results of decided blocks.
 
 use std::rc::Rc;
 use std::sync::Arc;
+use std::time::Duration;
 
 use cybermesh_consensus::Input;
 use cybermesh_mempool::Input as BatchInput;
-use cybermesh_proto::Height;
-use cybermesh_proto::consensus::{Attestation, BatchRef, Block};
+use cybermesh_proto::BlockId;
+use cybermesh_proto::consensus::{BatchRef, Block};
 
 use super::{Node, Work};
 use crate::disk::{Applied, StateWrite};
@@ -15,29 +16,26 @@ use crate::world::Env;
 
 impl Node {
     pub(crate) fn decide(&mut self, env: &mut Env, block: Arc<Block>) {
-        let expected =
-            self.process.queue.back().map_or(self.head().height(), |last| last.header.height).next();
-        env.checker.decided(self.number, &block, expected);
+        env.checker.decided(self.number, &block, self.process.decided.next());
+        self.process.decided = block.header.height;
         if let Some(meter) = &mut env.meter {
             meter.decided(&block.header, env.now);
         }
         env.checker.batches_named(self.number, &block);
-        self.feed_mempool(env, BatchInput::Decided(Arc::clone(&block)));
-        self.process.queue.push_back(block);
+        self.feed_mempool(env, BatchInput::Decided(block));
+    }
+
+    pub(crate) fn execute(&mut self, env: &mut Env, block: Arc<Block>) {
+        if let Some((_, dropped)) = self.process.result.take() {
+            env.checker.dropped_result(self.number, dropped.execution.next.is_some());
+        }
+        self.process.next = Some(block);
         self.execute_next(env);
     }
 
-    /// Starts to execute the next block if its batches are on disk.
+    /// Starts the execution of the waiting block if its batches are on disk.
     pub(crate) fn execute_next(&mut self, env: &mut Env) {
-        if self.process.executing || self.core.is_none() {
-            return;
-        }
-        let epoch = self.head().epoch;
-        // Blocks that were decided after the last block of their epoch are never executed.
-        while self.process.queue.front().is_some_and(|block| block.header.epoch < epoch) {
-            self.process.queue.pop_front();
-        }
-        let Some(block) = self.process.queue.front().cloned() else {
+        let Some(block) = self.process.next.clone() else {
             return;
         };
         let missing: Vec<_> =
@@ -46,28 +44,18 @@ impl Node {
         if !missing.is_empty() {
             return self.feed_mempool(env, BatchInput::ExecutorNeeds(missing));
         }
-        self.process.executing = true;
+        self.process.next = None;
         let us = env.rng.range(env.plan.executor.delay_us) * self.slow.1;
-        self.later(env, us, Work::Executed);
+        self.later(env, us, Work::Executed(block, Duration::from_micros(us)));
     }
 
-    pub(crate) fn executed(&mut self, env: &mut Env) {
-        self.process.executing = false;
-        let Some(block) = self.process.queue.pop_front() else {
-            return;
-        };
+    pub(crate) fn executed(&mut self, env: &mut Env, block: Arc<Block>, duration: Duration) {
         let Some(executed) = self.result(env, &block) else {
             return;
         };
-        env.checker.executed(self.number, &executed);
-        // The mempool must learn of the execution first, because the core stops excluding the batches of an
-        // executed block.
-        self.feed_mempool(env, BatchInput::Executed(Arc::clone(&block)));
-        self.process.head = Some(Rc::clone(&executed.state));
-        self.process.executed = Some((block.header.epoch, block.header.view));
-        self.process.results.insert(block.header.height, (block, Rc::clone(&executed)));
-        self.feed(env, Input::Executed(Box::new(executed.execution.clone())));
-        self.execute_next(env);
+        let execution = Box::new(executed.execution.clone());
+        self.process.result = Some((block, executed));
+        self.feed(env, Input::Executed(execution, duration));
     }
 
     /// Returns the result of a block. If execution fails, the node reports a violation and stops.
@@ -101,22 +89,32 @@ impl Node {
         Some(executed)
     }
 
-    pub(crate) fn commit(&mut self, env: &mut Env, height: Height, attestation: Option<Box<Attestation>>) {
-        let Some((block, executed)) = self.process.results.remove(&height) else {
-            return env.checker.violation(self.number, "commit-unexecuted", &format!("height {height}"));
+    pub(crate) fn commit(&mut self, env: &mut Env, id: BlockId) {
+        let Some((block, executed)) = self.process.result.take().filter(|(block, _)| block.header.id() == id)
+        else {
+            return env.checker.violation(self.number, "commit-unexecuted", &format!("block {id}"));
         };
-        let attestation = attestation.map(|attestation| *attestation);
-        let synced_generation = self.synced_generation();
-        let applied = Applied { block, executed, attestation, synced_generation };
+        env.checker.committed(self.number, &block.header);
+        env.checker.executed(self.number, &executed);
+        self.process.head = Some(Rc::clone(&executed.state));
+        self.process.executed = Some((block.header.epoch, block.header.view));
+        let applied = Applied { block, executed, synced_generation: self.synced_generation() };
         self.write_state(env, StateWrite::Applied(Rc::new(applied)));
+    }
+
+    /// Checks at the end of a step that a validator has attested the block that the step committed.
+    pub(crate) fn check_attested(&self, env: &mut Env, block: &Block) {
+        if self.is_up()
+            && self.index_in(block.header.epoch).is_some()
+            && let Some(record) = self.disks.safety.newest()
+        {
+            env.checker.check_attested(self.number, &block.header, self.process.certified, record);
+        }
     }
 
     pub(crate) fn applied(&mut self, env: &mut Env, applied: &Rc<Applied>) {
         let header = &applied.block.header;
         env.checker.applied(self.number, header, &applied.executed);
-        if applied.attestation.is_none() && self.index_in(header.epoch).is_some() {
-            env.checker.unattested(self.number, header);
-        }
         self.process.applied = header.height;
         self.mempool_applied(env, applied);
         self.feed(env, Input::Committed(header.height));

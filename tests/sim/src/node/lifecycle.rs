@@ -31,9 +31,16 @@ impl Node {
                 "the newest synced record is lost",
             );
         }
+        // A result can survive a crash although its sync never returned.
+        for applied in self.disks.state.all_applied() {
+            if applied.block.header.height > env.checker.height() {
+                env.checker.applied(self.number, &applied.block.header, &applied.executed);
+            }
+        }
         let start = self.recover(env);
         let state = Rc::clone(self.applied_state(env));
         self.process.applied = state.height();
+        self.process.decided = state.height();
         self.process.certified =
             self.disks.state.newest_certified().map_or_else(Default::default, |one| one.decision.height);
         self.process.head = Some(state);
@@ -150,9 +157,8 @@ impl Node {
             start.certified = Some(Box::new((certified.decision.clone(), certified.certificate.clone())));
         }
         let certified = state.newest_certified().map_or_else(Default::default, |one| one.decision.height);
-        let open = || state.all_applied().filter(|applied| applied.block.header.height > certified);
-        start.uncertified = open().map(|applied| applied.executed.execution.decision.clone()).collect();
-        start.attestations = open().filter_map(|applied| applied.attestation.clone()).collect();
+        let open = state.all_applied().filter(|applied| applied.block.header.height > certified);
+        start.uncertified = open.map(|applied| applied.executed.execution.decision.clone()).collect();
         start.past = self.past(start);
     }
 

@@ -15,7 +15,7 @@ mod snapshot;
 mod work;
 
 use std::cell::Cell;
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::sync::Arc;
 
@@ -85,7 +85,7 @@ pub struct Process {
     pub(crate) committees: Committees,
     /// The committee of the previous epoch, while the node still sends to its validators.
     pub(crate) previous_committee: Option<Rc<Interned>>,
-    pub(crate) timers: BTreeMap<u8, u64>,
+    pub(crate) timers: BTreeMap<usize, u64>,
     pub(crate) timer_number: u64,
     /// The newest view entered.
     pub(crate) view: (Epoch, View),
@@ -98,11 +98,14 @@ pub struct Process {
     pub(crate) joining: Option<Joining>,
     /// The batches for which the executor waits.
     pub(crate) awaited: Vec<BatchRef>,
-    pub(crate) queue: VecDeque<Arc<Block>>,
-    pub(crate) executing: bool,
+    /// The block whose execution waits for these batches.
+    pub(crate) next: Option<Arc<Block>>,
+    /// The state after the newest committed result, which may not be synced yet.
     pub(crate) head: Option<Rc<State>>,
-    pub(crate) results: BTreeMap<Height, (Arc<Block>, Rc<Executed>)>,
-    /// Epoch and view of the newest block executed in this incarnation.
+    /// The result that is not committed yet.
+    pub(crate) result: Option<(Arc<Block>, Rc<Executed>)>,
+    pub(crate) decided: Height,
+    /// Epoch and view of the newest block committed in this incarnation.
     pub(crate) executed: Option<(Epoch, View)>,
     pub(crate) applied: Height,
     pub(crate) certified: Height,
@@ -152,7 +155,7 @@ impl Node {
         TimeUs::new((START_US + now).saturating_add_signed(wrong))
     }
 
-    /// Returns the state after the last executed block.
+    /// Returns the state after the last committed block.
     #[must_use]
     pub fn head(&self) -> &Rc<State> {
         self.process.head.as_ref().expect("a running node has a state")

@@ -8,10 +8,10 @@ use cybermesh_consensus::codec::{Inbound, encode};
 use cybermesh_consensus::{Input, Message, Outbound, Peer, Recipient, Timer};
 use cybermesh_join::Input as JoinInput;
 use cybermesh_mempool::Input as BatchInput;
-use cybermesh_proto::consensus::{Block, BlocksResponse, Branch, CatchUpResponse};
+use cybermesh_proto::consensus::{Block, BlocksResponse, Branch, CatchUpResponse, Item, VoteStatement};
 use cybermesh_proto::limits::RESPONSE_BLOCKS_MAX;
 use cybermesh_proto::wire::{List, encode_canonical};
-use cybermesh_proto::{BatchId, Digest, Epoch, ValidatorIndex, View};
+use cybermesh_proto::{BatchId, BlockId, Digest, Epoch, ValidatorIndex, View};
 
 use super::Node;
 use super::behaviour::{Context, Incoming, Outgoing};
@@ -163,13 +163,41 @@ impl Node {
             clock: self.clock(env.now),
             patience_us: self.process.view_timeouts_us.into_iter().max().unwrap_or_default(),
         };
-        env.checker.released(self.number, self.key, outbound, &self.disks, clock);
+        env.checker.released(self.number, outbound, &self.disks, &self.process.committees, clock);
+        match (outbound, to) {
+            (Outbound::Vote(vote), _) => self.hide_qc(env, &vote.statement),
+            (Outbound::OwnStatements(own), Recipient::Peer(peer)) => {
+                env.checker.shows_own_statements(self.number, peer.0, own, &self.process.committees);
+            }
+            _ => {}
+        }
         let packet = packet(outbound);
         match to {
             Recipient::All => self.broadcast(env, &packet),
             Recipient::Validator(index) => self.send_to_validator(env, index, &packet),
             Recipient::Peer(peer) => self.transmit(env, peer.0, &packet),
         }
+    }
+
+    /// Lets the plan's adversary hide the QC of the block for which this node votes.
+    fn hide_qc(&self, env: &mut Env, vote: &VoteStatement) {
+        let Some(hider) = &mut env.qc_hider else { return };
+        if !hider.is_ready(env.now, (vote.epoch, vote.view))
+            || (hider.governance_only && !self.has_governance(&vote.block))
+        {
+            return;
+        }
+        let validators = self.process.committees.current().keys();
+        let nodes: Vec<u32> = validators.filter_map(|key| env.running.get(&key)).flatten().copied().collect();
+        let witness = *env.rng.pick(&nodes);
+        hider.hide(env.now, witness, &mut env.rng);
+        env.inject("qc-shown-to-one");
+    }
+
+    fn has_governance(&self, block: &BlockId) -> bool {
+        let Some(block) = self.disks.payload.block(block) else { return false };
+        let mut batches = block.batches.iter().filter_map(|one| self.disks.payload.batch(&one.id)?.batch());
+        batches.any(|batch| batch.items.iter().any(|item| matches!(item, Item::Governance(_))))
     }
 
     /// Sends a packet to every other node that runs with the key of a validator.

@@ -1,10 +1,11 @@
 //! The operations that a node has started and that finish later.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use cybermesh_consensus::{Build, Input};
 use cybermesh_proto::BatchId;
-use cybermesh_proto::consensus::{Batch, Item};
+use cybermesh_proto::consensus::{Batch, Block, Item};
 use cybermesh_proto::wire::Verified;
 
 /// An operation whose simulated delay has passed.
@@ -17,10 +18,12 @@ pub enum Work {
     PayloadSynced,
     /// The oldest write of the state store is synced.
     StateSynced,
+    /// The oldest unsynced certificate is synced.
+    CertificateSynced,
     /// The executor learns that a missing batch is on disk.
     WakeExecutor,
-    /// The first block in the executor's queue is executed.
-    Executed,
+    /// The execution of this block ends after this time.
+    Executed(Arc<Block>, Duration),
     /// The leader's request for a payload reaches the mempool.
     Build(Box<Build>),
     /// The node checks a submitted item.
@@ -45,17 +48,18 @@ impl Work {
             Self::PayloadSynced => 3,
             Self::StateSynced => 4,
             Self::WakeExecutor => 5,
-            Self::Executed => 6,
+            Self::Executed(..) => 6,
             Self::Build(_) => 7,
             Self::Submitted(_) => 8,
             Self::Check(_) => 9,
             Self::Reload(_) => 10,
             Self::Poll => 11,
             Self::JoinTick => 12,
+            Self::CertificateSynced => 13,
         }
     }
 
     pub(crate) fn is_sync(&self) -> bool {
-        matches!(self, Self::SafetySynced | Self::PayloadSynced | Self::StateSynced)
+        matches!(self, Self::SafetySynced | Self::PayloadSynced | Self::StateSynced | Self::CertificateSynced)
     }
 }

@@ -127,6 +127,16 @@ pub enum Fault {
         /// The first view without a partition.
         to: u64,
     },
+    /// The votes of some views reach one node only, which is then cut off. The attack repeats until healing.
+    HideQcs {
+        /// The time for which the node with the QC is cut off.
+        for_ms: [u64; 2],
+        /// The shortest time between two attacks.
+        pause_ms: [u64; 2],
+        /// Whether only blocks with a governance transaction are hidden.
+        #[serde(default)]
+        governance_only: bool,
+    },
     /// A node loses storage while it is down. A node that has lost a store fetches a snapshot.
     Lose {
         /// The affected nodes.

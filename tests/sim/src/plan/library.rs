@@ -18,6 +18,9 @@ plans!(
     "flapping",
     "partition",
     "partition-views",
+    "hidden-qc",
+    "hidden-end",
+    "lost-attestation",
     "crash-random",
     "crash-everywhere",
     "all-crash",
@@ -25,6 +28,7 @@ plans!(
     "lost-record-all-crash",
     "lost-everything-reconfigure",
     "power-cut",
+    "power-cut-unwritten",
     "kill-then-cut",
     "old-backup",
     "twin",
@@ -48,6 +52,7 @@ plans!(
     "reconfigure",
     "reconfigure-silent",
     "split-result",
+    "single-events",
     "idle-and-wake",
     "idle-bus-waits",
     "due-times",
@@ -74,6 +79,7 @@ plans!(
     "byz-clock-cheat-cut",
     "byz-selective-cut",
     "byz-split-brain",
+    "byz-split-two",
     "byz-split-three",
     "byz-stale-qc",
     "byz-tail-forker",
@@ -90,6 +96,7 @@ plans!(
     "twins-drawn",
     "twins-two",
     "generic",
+    "generic-epochs",
 );
 
 /// All plans.

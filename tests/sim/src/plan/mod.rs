@@ -89,6 +89,8 @@ pub struct Links {
     pub spike_us: u64,
     /// The probability that a message is lost.
     pub loss: f64,
+    /// The additional probability that an attestation is lost.
+    pub attestation_loss: f64,
     /// The probability that a message arrives twice.
     pub duplicate: f64,
     /// Bytes per second of a link.
@@ -103,6 +105,7 @@ impl Default for Links {
             spike: 0.0,
             spike_us: 0,
             loss: 0.0,
+            attestation_loss: 0.0,
             duplicate: 0.0,
             bytes_per_s: 125_000_000,
         }
@@ -165,9 +168,11 @@ pub struct Load {
     pub from_ms: u64,
     /// The end of the load, or 0 for one second after healing.
     pub until_ms: u64,
-    /// The mean interval between transactions. Each transaction causes two or three blocks, so a higher rate
-    /// mainly makes runs slower.
+    /// The mean interval between transactions. Each transaction causes at most one block, so the rate sets the
+    /// number of decisions and the cost of a run.
     pub every_ms: u64,
+    /// Whether all intervals equal `every_ms`.
+    pub regular: bool,
     /// The percentage of transactions that set a due time.
     pub due_percent: u64,
     /// The delay until such a due time.
@@ -187,7 +192,8 @@ impl Default for Load {
         Self {
             from_ms: 100,
             until_ms: 0,
-            every_ms: 300,
+            every_ms: 120,
+            regular: false,
             due_percent: 0,
             due_ms: [200, 2_000],
             payload_bytes: 0,
@@ -230,6 +236,8 @@ pub struct Bounds {
     pub uncertified_most: Option<u64>,
     /// The maximum height of a run, which detects unnecessary blocks.
     pub heights_most: Option<u64>,
+    /// The number of timeouts that honest nodes may sign. `None` disables the check.
+    pub timeouts_most: Option<u64>,
     /// Whether each validator must have led its share of the decided blocks.
     pub fair: bool,
     /// Whether every equivocation that an honest node saw must end as evidence.
@@ -245,6 +253,7 @@ impl Default for Bounds {
             inclusion_views_more: Some(0),
             uncertified_most: None,
             heights_most: None,
+            timeouts_most: None,
             fair: false,
             evidence: true,
             live: true,

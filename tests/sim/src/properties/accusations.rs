@@ -26,6 +26,7 @@ impl Checker {
     pub fn started(&mut self, node: u32, _incarnation: u32) {
         self.failed_storage.remove(&node);
         self.starts_to_certify(node);
+        self.attestations.started(node);
     }
 
     /// Records that a process stopped.
@@ -59,6 +60,10 @@ impl Checker {
         self.note(text.to_owned());
         if *alarm == Alarm::SafetyRecordLost && self.honesty(node) == Honesty::Honest {
             self.violation(node, "no-fence-without-cause", "the node treats its intact record as lost");
+        }
+        // Nodes with wrong results count against f, so they cannot contradict an honest node.
+        if let Alarm::Contradicted(height) = alarm {
+            self.violation(node, "honest-results-are-not-contradicted", &format!("height {height}"));
         }
     }
 
@@ -105,6 +110,7 @@ fn name(halt: &Halt) -> String {
     match halt {
         Halt::Failed(what) => format!("{what:?}"),
         Halt::Diverged { .. } => "diverged".to_owned(),
+        Halt::ResultChanged { .. } => "result changed".to_owned(),
         Halt::Invariant { rule, .. } => format!("invariant of R{rule}"),
     }
 }

@@ -60,6 +60,7 @@ impl Checker {
         }
         if self.chain.checked_blocks.insert(id) {
             self.check_certificates(node, block);
+            self.note_way(node, header);
         }
         self.progressed(header);
     }
@@ -95,6 +96,7 @@ impl Checker {
     /// Checks that no honest node applied a void block.
     pub fn void(&mut self, node: u32, blocks: &[Arc<Block>]) {
         for block in blocks {
+            self.note("void block".to_owned());
             let id = block.header.id();
             if self.chain.applied.get(&block.header.height).is_some_and(|(applied, _)| *applied == id) {
                 self.violation(
@@ -120,6 +122,10 @@ impl Checker {
                 self.payload_fits(header, executed);
                 self.check_uniqueness(header, executed);
                 self.record_outcomes(header, executed);
+                // Events do not share a batch with the transaction that ends the epoch.
+                if executed.execution.next.is_some() && executed.batches.len() > 1 {
+                    self.note("last block under load".to_owned());
+                }
             }
             Some(first) if first != mine => {
                 let what = format!("height {}: {first:?} and {mine:?}", header.height);
@@ -131,18 +137,11 @@ impl Checker {
         self.check_certification_lag(node, header.height);
     }
 
-    /// Checks that a validator skipped an attestation only if a certificate exists or could exist.
-    pub fn unattested(&mut self, node: u32, header: &Header) {
-        let covered =
-            self.chain.certified.last_key_value().is_some_and(|(newest, _)| *newest >= header.height);
-        let Some(committee) = self.chain.committees.get(&header.epoch).cloned() else {
-            return;
-        };
-        let may_have = |key: &[u8; 32]| !self.key_is_honest(key) || self.has_attested(key, header);
-        let signers = committee.keys().filter(may_have).count();
-        if !covered && signers < committee.committee.quorum() {
-            let what = format!("height {}, {signers} others may have attested it", header.height);
-            self.violation(node, "every-applied-height-is-attested", &what);
+    /// Checks that a node writes only the result of a decided block.
+    pub fn committed(&mut self, node: u32, header: &Header) {
+        if self.chain.decided.get(&(header.epoch, header.height)) != Some(&header.id()) {
+            let what = format!("height {}, view {}", header.height, header.view);
+            self.violation(node, "only-decided-results-are-written", &what);
         }
     }
 

@@ -17,7 +17,7 @@ const AHEAD: u64 = 16;
 /// The evidence kind for two batches with one number.
 const BATCHES: u8 = 5;
 
-/// The author's key, the epoch, the statement kind, and the view or height.
+/// The author's key, the epoch, the statement kind, and the view or batch number.
 type Slot = ([u8; 32], Epoch, u8, u64);
 
 /// The observed equivocations and the reported evidence.
@@ -43,6 +43,7 @@ impl Checker {
             return;
         }
         self.observe_qc(node, incarnation, committees.newest(), message);
+        self.attestations.delivered(node, message, committees);
         let observer = (node, incarnation, view);
         match message {
             Message::Proposal(one) => {

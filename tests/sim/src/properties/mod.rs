@@ -6,6 +6,7 @@
 //! computes wrong results, and is exempt.
 
 mod accusations;
+mod attestations;
 mod batches;
 mod chain;
 mod evidence;
@@ -24,6 +25,7 @@ use crate::keys::SignScheme;
 use crate::plan::Bounds;
 use crate::setup::Setup;
 
+use attestations::Attestations;
 use batches::Batches;
 use chain::Chain;
 use evidence::Equivocations;
@@ -87,6 +89,7 @@ pub struct Checker {
     floor: Height,
     chain: Chain,
     slots: Slots,
+    attestations: Attestations,
     equivocations: Equivocations,
     shown: ReceivedQcs,
     uniqueness: Uniqueness,
@@ -113,6 +116,7 @@ impl Checker {
             floor: Height::ZERO,
             chain: Chain::default(),
             slots: Slots::default(),
+            attestations: Attestations::default(),
             equivocations: Equivocations::default(),
             shown: ReceivedQcs::default(),
             uniqueness: Uniqueness::default(),

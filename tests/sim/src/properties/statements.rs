@@ -4,18 +4,19 @@
 use std::collections::BTreeMap;
 
 use cybermesh_consensus::{Outbound, SafetyRecord};
-use cybermesh_proto::consensus::{Header, Proposal, Slotted, TimeoutStatement, VoteStatement};
+use cybermesh_proto::consensus::{Proposal, Slotted, TimeoutStatement, VoteStatement};
 use cybermesh_proto::{BlockId, Epoch, TimeUs, View};
 
 use super::Checker;
 use crate::disk::Disks;
+use crate::world::Committees;
 
 const PROPOSAL: u8 = 1;
 const VOTE: u8 = 2;
 const TIMEOUT: u8 = 3;
 const ATTESTATION: u8 = 4;
 
-/// The author's key, the epoch, the statement kind, and the view or height.
+/// The author's key, the epoch, the statement kind, and the view.
 type Slot = ([u8; 32], Epoch, u8, u64);
 
 /// The minimum tolerance for the age of a header (R9).
@@ -50,14 +51,15 @@ impl Checker {
     pub fn released(
         &mut self,
         node: u32,
-        key: [u8; 32],
         outbound: &Outbound,
         disks: &Disks,
+        committees: &Committees,
         reading: ClockReading,
     ) {
         if self.is_faulty(node) {
             return;
         }
+        let key = self.keys[node as usize];
         match outbound {
             Outbound::Proposal(proposal) => {
                 let statement = proposal.signed().statement;
@@ -83,6 +85,7 @@ impl Checker {
                 self.check_slot(node, key, TIMEOUT, statement);
                 self.check_lock(node, disks, statement);
                 let view = statement.view;
+                self.attestations.timeout_sent(node, (statement.epoch, view));
                 self.check_persisted(node, disks, (statement.epoch, view), "timeout", |record| {
                     record.highest_timeout_view >= view
                 });
@@ -90,10 +93,14 @@ impl Checker {
             Outbound::Attestation(attestation) => {
                 let statement = &attestation.statement;
                 self.check_slot(node, key, ATTESTATION, statement);
-                if disks.state.applied(statement.height).is_none() {
-                    let what = format!("attestation of height {} before its result", statement.height);
-                    self.violation(node, "persist-then-release", &what);
-                }
+                self.attestations.sent(node, attestation, committees);
+                let view = statement.view;
+                self.check_persisted(node, disks, (statement.epoch, view), "attestation", |record| {
+                    let last = record.last_attestation.as_ref();
+                    last.is_some_and(|last| last.statement.view >= view)
+                        && record.lock_view >= view
+                        && record.high_qc.view >= view
+                });
             }
             Outbound::TimeoutAck(..)
             | Outbound::Pruned(_)
@@ -126,13 +133,10 @@ impl Checker {
         }
     }
 
-    /// Whether the holder of a key has attested a height.
-    pub(super) fn has_attested(&self, key: &[u8; 32], header: &Header) -> bool {
-        self.slots.contents.contains_key(&(*key, header.epoch, ATTESTATION, header.height.get()))
-    }
-
     /// Records the loss of a safety record. The key must never sign again at or below its newest view.
-    pub fn record_lost(&mut self, key: [u8; 32]) {
+    pub fn record_lost(&mut self, node: u32) {
+        self.attestations.record_lost(node);
+        let key = self.keys[node as usize];
         if let Some(newest) = self.slots.newest.get(&key) {
             self.slots.forgotten.insert(key, *newest);
         }

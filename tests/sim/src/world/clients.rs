@@ -96,7 +96,8 @@ impl World {
         }
         let load = env.plan.load.clone();
         let ttl_ms = (env.rng.below(100) < load.due_percent).then(|| env.rng.range(load.due_ms));
-        let pause = env.rng.between(1, 2 * load.every_ms * 1_000);
+        let pause =
+            if load.regular { load.every_ms * 1_000 } else { env.rng.between(1, 2 * load.every_ms * 1_000) };
         env.after(pause, Event::NextClient);
         let item = self.event(ttl_ms);
         let submission = self.clients.submission(item, None);

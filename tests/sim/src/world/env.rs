@@ -17,7 +17,7 @@ use super::queue::Queue;
 use super::trace::Trace;
 use crate::costs::Meter;
 use crate::ledger::Ledger;
-use crate::net::{Network, Packet, PacketCache, Route};
+use crate::net::{Kind, Network, Packet, PacketCache, QcHider, Route};
 use crate::node::Work;
 use crate::plan::{Change, Plan, Storage};
 use crate::properties::Checker;
@@ -107,6 +107,8 @@ pub struct Env {
     pub rng: Rng,
     /// The network.
     pub net: Network,
+    /// The adversary that hides QCs until healing, if the plan has one.
+    pub qc_hider: Option<QcHider>,
     /// The packets that nodes serve from their disks.
     pub packets: PacketCache,
     /// The property checker.
@@ -167,6 +169,15 @@ impl Env {
     pub fn send(&mut self, from: u32, to: u32, packet: &Rc<Packet>) {
         if let Some(meter) = &mut self.meter {
             meter.sent(self.now, to, packet, self.setup.scheme.check());
+        }
+        if self.qc_hider.as_ref().is_some_and(|hider| hider.cuts(self.now, (from, to), packet)) {
+            return self.inject("cut");
+        }
+        if packet.kind == Kind::Attestation
+            && !self.healed
+            && self.rng.chance(self.plan.links.attestation_loss)
+        {
+            return self.inject("lost-attestation");
         }
         match self.net.route(self.now, (from, to), packet.bytes.len(), packet.view, &mut self.rng) {
             Route::Arrives(first, second) => {

@@ -7,6 +7,7 @@ use cybermesh_mempool::DiskSpace;
 use super::World;
 use super::env::{Event, Injection};
 use crate::byzantine::behaviour;
+use crate::net::QcHider;
 use crate::node::Node;
 use crate::plan::{Fault, Storage, Target};
 use crate::properties::Honesty;
@@ -90,6 +91,9 @@ impl World {
             }
             Fault::Flapping { every_ms } => self.at([100, 500], Injection::Flap(every_ms)),
             Fault::PartitionViews { from, to } => self.env.net.partition_views(from, to),
+            Fault::HideQcs { for_ms, pause_ms, governance_only } => {
+                self.env.qc_hider = Some(QcHider::new(for_ms, pause_ms, governance_only));
+            }
             Fault::DiskSpace { count, free_percent, at_ms, for_ms } => {
                 let count = self.env.rng.range(count);
                 let nodes = self.draw_part(count as usize);
@@ -334,7 +338,7 @@ impl World {
         });
         if matches!(what, Storage::Record | Storage::Everything) {
             self.env.checker.set_honesty(node, Honesty::LostRecord);
-            self.env.checker.record_lost(self.nodes[node as usize].key);
+            self.env.checker.record_lost(node);
         }
         let node = &mut self.nodes[node as usize];
         node.disks.lose(what);
@@ -373,6 +377,7 @@ impl World {
         self.env.trace.line(self.env.now, None, || "all temporary faults end".to_owned());
         self.env.healed = true;
         self.env.net.heal();
+        self.env.qc_hider = None;
         self.env.checker.heal();
         for node in &mut self.nodes {
             node.slow = (1, 1);

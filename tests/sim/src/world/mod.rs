@@ -90,6 +90,7 @@ impl World {
             queue: Queue::default(),
             rng,
             net,
+            qc_hider: None,
             packets: PacketCache::default(),
             checker,
             trace: Trace::new(options.readable),

@@ -1,0 +1,106 @@
+//! Tests of the leader's pace, of empty blocks and of the short timers (R13).
+
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)]
+
+mod common;
+
+use std::time::Duration;
+
+use common::forge::{Forge, Replica};
+use common::{Cluster, Fake, GENESIS, batch, first_start};
+use cybermesh_consensus::{Config, Effect, Input, Start, Timer};
+use cybermesh_proto::consensus::Header;
+use cybermesh_proto::{Epoch, View};
+
+/// The view that validator 0 leads.
+const VIEW: View = View::new(4);
+
+/// Returns the leader of view 4, which executes a certified block of view 3 with payload. The leader knows the
+/// TC of view 2, and its clock shows the block's timestamp.
+fn leader_above_payload() -> (Forge, Replica, Header) {
+    let forge = Forge::new(4);
+    let mut replica = Replica::of(Start { config: Config::default(), ..first_start(4, 0) }, 0);
+    let third = forge.ordering(3, &forge.root_qc(), Some(forge.tc(2, &[forge.root_qc()])), batch(1, 1));
+    replica.now = third.header.time_us.get();
+    replica.receive_certified(&forge, &third);
+    (forge, replica, third.header)
+}
+
+/// Returns the lengths in ms with which a timer was started.
+fn scheduled(replica: &Replica, timer: Timer) -> Vec<u128> {
+    let lengths = replica.other.iter().filter_map(|effect| match effect {
+        Effect::Schedule(one, length) if *one == timer => Some(length.as_millis()),
+        _ => None,
+    });
+    lengths.collect()
+}
+
+/// Returns the ms for which a leader waits with payload that arrives `idle_ms` after the parent's timestamp.
+fn wait_ms(execution_ms: u64, idle_ms: u64) -> Option<u128> {
+    let (forge, mut replica, third) = leader_above_payload();
+    replica.stuck = Some(|effect| matches!(effect, Effect::Build(_)));
+    replica.finish(forge.first_execution(&third), Duration::from_millis(execution_ms));
+    replica.now += idle_ms * 1000;
+    replica.input(Input::PayloadAvailable(true));
+    let builds = |replica: &Replica| replica.other.iter().any(|effect| matches!(effect, Effect::Build(_)));
+    let pace = Timer::Pace(Epoch::ZERO, VIEW);
+    let wait = scheduled(&replica, pace).pop();
+    assert_eq!(builds(&replica), wait.is_none());
+    replica.input(Input::Timer(pace));
+    assert!(builds(&replica));
+    wait
+}
+
+#[test]
+fn r13_pace_is_four_executions_within_20_and_100_ms() {
+    assert_eq!([1, 10, 50].map(|execution_ms| wait_ms(execution_ms, 0)), [Some(20), Some(40), Some(100)]);
+}
+
+#[test]
+fn r13_pace_counts_from_the_parent_so_an_idle_cluster_does_not_wait() {
+    assert_eq!([wait_ms(1, 5), wait_ms(1, 20), wait_ms(50, 100)], [Some(15), None, None]);
+}
+
+#[test]
+fn r13_empty_block_follows_undecided_payload_at_once_only_after_a_tc_of_its_view() {
+    let (forge, mut replica, _) = leader_above_payload();
+    assert_eq!(replica.proposals(), []);
+    assert_eq!(scheduled(&replica, Timer::Propose(Epoch::ZERO, VIEW)), [100]);
+    replica.receive_tc(forge.tc(3, &[forge.root_qc()]));
+    assert_eq!(replica.proposals().len(), 1);
+}
+
+#[test]
+fn r13_short_timers_have_no_effect_once_nothing_waits() {
+    for (is_decided, statements) in [(false, 1), (true, 0)] {
+        let (_, mut replica, third) = leader_above_payload();
+        let decision = replica.execute(&third, GENESIS, None);
+        if is_decided {
+            (1..3).for_each(|author| replica.receive_attestation(author, &decision));
+        }
+        for timer in [Timer::Propose(Epoch::ZERO, VIEW), Timer::BusyView(Epoch::ZERO, VIEW)] {
+            assert_eq!(scheduled(&replica, timer).len(), 1, "{timer:?} is running");
+            replica.input(Input::Timer(timer));
+        }
+        assert_eq!((replica.proposals().len(), replica.timeouts().len()), (statements, statements));
+    }
+}
+
+#[test]
+fn r13_single_event_costs_one_block_and_no_timeout() {
+    let mut cluster = Cluster::with_config(4, &Fake, Config::default());
+    cluster.deliver();
+    cluster.run(5_000_000);
+    let before = cluster.nodes[0].core.certified();
+    let view = cluster.nodes[0].core.view();
+    (0..4).for_each(|at| cluster.nodes[at].payload.push(batch(2, 1)));
+    (0..4).for_each(|at| cluster.input(at, Input::PayloadAvailable(true)));
+    cluster.deliver();
+    assert!(cluster.nodes.iter().all(|node| node.core.certified() == before.next()));
+    (0..4).for_each(|at| cluster.input(at, Input::PayloadAvailable(false)));
+    cluster.run(5_000_000);
+    for node in &cluster.nodes {
+        assert_eq!(node.core.view(), view.next());
+        assert_eq!(node.record.as_ref().unwrap().last_timeout, None);
+    }
+}
