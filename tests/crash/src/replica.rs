@@ -40,7 +40,7 @@ fn failed(reason: impl Display) -> CrashError {
 }
 
 fn producer() -> NamedSigner {
-    NamedSigner::new("detector", &[Algorithm::Ed25519])
+    cluster::producer("detector", Algorithm::MlDsa44)
 }
 
 fn genesis() -> Result<&'static TrustedGenesis, CrashError> {
