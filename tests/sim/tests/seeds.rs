@@ -10,6 +10,8 @@ use cybermesh_sim::run::{Options, Outcome, run};
 
 /// The plans and seeds that once exposed a bug in the core or the simulator.
 const REGRESSION_SEEDS: &[(&str, u64)] = &[
+    // A restarted node attested more than 16 uncertified results at once.
+    ("batches-expire", 13),
     // Only leaders with low disks got QCs, and their views were never consecutive.
     ("disk-low", 10),
     // A timeout was sent again by its timer before the record that covers it was on disk.

@@ -38,7 +38,8 @@ impl Checker {
         let bounds = [
             ("statements", load.statements, VIEWS_KEPT * KINDS * n),
             ("candidates", load.candidates, n),
-            ("waiting", load.waiting, 16),
+            // A restarted node attests its uncertified results again, up to the 128 heights that peers collect.
+            ("waiting", load.waiting, 16 + 128),
             ("decided blocks", load.decided, decided),
         ];
         for (what, count, most) in bounds {
