@@ -17,11 +17,18 @@ const PROTOS: [&str; 7] = [
     "cybermesh/control/v1/outbound.proto",
 ];
 
+/// The long fields of an event, which share the buffer of the received bytes.
+const SHARED_FIELDS: [&str; 3] = [
+    ".cybermesh.event.v1.SignedEvent.event",
+    ".cybermesh.event.v1.Event.payload",
+    ".cybermesh.event.v1.Signature.sig",
+];
+
 fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo:rerun-if-changed=cybermesh");
     println!("cargo:rerun-if-changed=codes.toml");
     let descriptors = protox::compile(PROTOS, ["."])?;
-    prost_build::Config::new().btree_map(["."]).compile_fds(descriptors)?;
+    prost_build::Config::new().btree_map(["."]).bytes(SHARED_FIELDS).compile_fds(descriptors)?;
     let out = env::var("OUT_DIR")?;
     fs::write(Path::new(&out).join("codes.rs"), codes(&fs::read_to_string("codes.toml")?)?)?;
     Ok(())

@@ -1,6 +1,8 @@
 //! Decoded batches and items, the input of the executor.
 //!
-//! Decoding does not depend on the state, so any thread can decode a batch before its block is executed.
+//! Decoding does not depend on the state, so the executor can use the events that the mempool's check decoded.
+
+use std::sync::Arc;
 
 use cybermesh_proto::consensus::{Batch, Evidence, Item, RunReport};
 use cybermesh_proto::event::SignedEvent;
@@ -26,7 +28,7 @@ pub struct DecodedItem {
 }
 
 pub(crate) enum Content {
-    Event(Box<DecodedEvent>),
+    Event(DecodedEvent),
     Governance(Box<SignedGovernance>),
     Evidence(Box<Evidence>),
     Report(Box<RunReport>),
@@ -35,7 +37,7 @@ pub(crate) enum Content {
 
 /// An event with its id and canonical subject.
 pub(crate) struct DecodedEvent {
-    pub(crate) signed: SignedEvent,
+    pub(crate) signed: Arc<SignedEvent>,
     pub(crate) id: ItemId,
     /// The subject, or `None` if the value is invalid for its kind.
     pub(crate) subject: Option<Subject>,
@@ -48,6 +50,32 @@ impl DecodedBatch {
         let items = batch.items.into_vec().into_iter().map(DecodedItem::new).collect::<Result<_, _>>()?;
         Ok(Self { author, items })
     }
+
+    /// Returns the sum of the items' bytes.
+    #[must_use]
+    pub fn bytes(&self) -> u64 {
+        self.items.iter().map(|item| u64::try_from(item.raw.bytes().len()).unwrap_or(u64::MAX)).sum()
+    }
+
+    /// Decodes only the items for which `events` has no decoded event. Each event must come from the item at its
+    /// position.
+    pub fn with_events(
+        batch: &Batch,
+        mut events: impl Iterator<Item = Option<Arc<SignedEvent>>>,
+    ) -> Result<Self, Refusal> {
+        let decode = |item: &Item| match events.next().flatten() {
+            Some(signed) => {
+                debug_assert!(signed.received() == item.bytes(), "the event belongs to another item");
+                let event = DecodedEvent::new(signed);
+                Ok(DecodedItem { raw: item.clone(), id: event.id, content: Content::Event(event) })
+            }
+            None => DecodedItem::new(item.clone()),
+        };
+        Ok(Self {
+            author: batch.header.author,
+            items: batch.items.iter().map(decode).collect::<Result<_, _>>()?,
+        })
+    }
 }
 
 impl DecodedItem {
@@ -55,7 +83,9 @@ impl DecodedItem {
     pub fn new(item: Item) -> Result<Self, Refusal> {
         let bytes = item.bytes();
         let content = match &item {
-            Item::Event(_) => Content::Event(Box::new(DecodedEvent::new(SignedEvent::decode(bytes)?))),
+            Item::Event(bytes) => {
+                Content::Event(DecodedEvent::new(SignedEvent::decode_shared(bytes.share())?))
+            }
             Item::Governance(_) => Content::Governance(Box::new(SignedGovernance::decode(bytes)?)),
             Item::Redrive(_) => Content::Redrive(Box::new(SignedRedrive::decode(bytes)?)),
             Item::Evidence(_) => Content::Evidence(Box::new(decode_canonical(bytes)?)),
@@ -73,7 +103,8 @@ impl DecodedItem {
 
 impl DecodedEvent {
     /// Computes the id and the subject of an event.
-    pub(crate) fn new(signed: SignedEvent) -> Self {
+    pub(crate) fn new(signed: impl Into<Arc<SignedEvent>>) -> Self {
+        let signed = signed.into();
         let event = signed.event();
         let subject = Subject::parse(&event.entity_kind, &event.entity_value);
         Self { id: signed.id(), subject, signed }

@@ -48,7 +48,7 @@ pub fn partition(key: &[u8], partitions: u32) -> u32 {
 pub fn leaf_of_item(topic: u16, item: &Item, outcome: u16, decided_at_ms: u64) -> Option<(Vec<u8>, Vec<u8>)> {
     match item {
         Item::Event(bytes) => {
-            let signed = SignedEvent::decode(bytes.as_slice()).ok()?;
+            let signed = SignedEvent::decode_shared(bytes.share()).ok()?;
             leaf_of_event(topic, &DecodedEvent::new(signed), outcome, decided_at_ms)
         }
         Item::Redrive(bytes) => {

@@ -105,7 +105,7 @@ impl Model {
 
     /// Returns the source records that were sent under each sequence number.
     fn sent_records(&self) -> BTreeMap<u64, BTreeSet<Vec<u8>>> {
-        let payload = |event: &Vec<u8>| SignedEvent::decode_unsigned(event).unwrap().payload;
+        let payload = |event: &Vec<u8>| SignedEvent::decode_unsigned(event).unwrap().payload.to_vec();
         self.sent.iter().map(|(seq, events)| (*seq, events.iter().map(payload).collect())).collect()
     }
 }

@@ -52,7 +52,7 @@ fn json_record_is_mapped_by_its_rules() {
     assert_eq!((event.stream, event.seq), (131, 7));
     assert_eq!((event.entity_kind.as_str(), event.entity_value.as_str()), ("host", "evil.example"));
     assert_eq!((event.severity_id, event.confidence_bp, event.tlp), (4, 8700, 4));
-    assert_eq!((event.created_at_ms, event.payload.as_slice()), (1_790_000_000_250, value.as_bytes()));
+    assert_eq!((event.created_at_ms, &event.payload[..]), (1_790_000_000_250, value.as_bytes()));
     // If this hash changes, old records map to different events, and the mapping's `VERSION` must be
     // increased.
     let hash = sha256(&[&bytes]).to_string();

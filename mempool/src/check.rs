@@ -27,19 +27,18 @@ use cybermesh_proto::keys::SignatureCheck;
 use cybermesh_proto::message::pb::control::v1::redrive::Proof;
 use cybermesh_proto::message::pb::event::v1::Event;
 use cybermesh_proto::message::{Administrators, SignedGovernance, SignedRedrive};
-use cybermesh_proto::wire::{Checked, Decoded, Received, Text, Verified};
+use cybermesh_proto::wire::{Bytes, Checked, Decoded, Received, Text, Verified};
 use cybermesh_proto::{BatchSeq, Code, Count, Digest, Epoch, Height, Kid, Refusal};
 
 use crate::checked::{
-    BatchDraft, CheckedBatch, CheckedItem, ItemInfo, Lane, Owner, Rechecked, StreamPosition, UnsignedBatch,
+    BatchDraft, CheckedBatch, CheckedItem, ItemInfo, Lane, Owner, Rechecked, UnsignedBatch,
 };
 use crate::rules::{
     KnownKey, PastCommittee, Registry, Rules, Unreadable, batch_bytes_max, bytes, fresh_until,
     item_bytes_max, readable_until,
 };
 
-/// The signatures of 256 items are verified together. Larger groups are no faster, and decoded events need
-/// several times their encoded size.
+/// The signatures of 256 items are verified together. Larger groups are no faster.
 const CHUNK_ITEMS: usize = 256;
 
 /// The reason why an item or a batch did not pass.
@@ -220,7 +219,7 @@ impl RegistryView<'_> {
         let verified = verify_batch(events.into_iter().zip(signers).collect(), self.checker.signatures);
         let mut verified = verified.into_iter().zip(&keys);
         let mut event = || match verified.next() {
-            Some((result, key)) => self.event_info(&result?, key),
+            Some((result, key)) => self.event_info(result?.into_inner(), key),
             None => Err(Unreadable("the signature verifier returned too few results".into()).into()),
         };
         done.into_iter().map(|one| one?.map_or_else(&mut event, Ok)).collect()
@@ -235,7 +234,7 @@ impl RegistryView<'_> {
             return Err(refused(too_large(kind), format!("the item has {length} bytes")));
         }
         match item {
-            Item::Event(bytes) => self.precheck_event(bytes.as_slice(), purpose),
+            Item::Event(bytes) => self.precheck_event(bytes.share(), purpose),
             Item::Governance(bytes) => self.governance(bytes.as_slice()).map(Prechecked::Done),
             Item::Redrive(bytes) => self.redrive(bytes.as_slice()).map(Prechecked::Done),
             Item::Evidence(bytes) => {
@@ -253,8 +252,8 @@ impl RegistryView<'_> {
         }
     }
 
-    fn precheck_event(&mut self, bytes: &[u8], purpose: Purpose) -> Result<Prechecked, CheckError> {
-        let signed = SignedEvent::decode(bytes)?;
+    fn precheck_event(&mut self, bytes: Bytes, purpose: Purpose) -> Result<Prechecked, CheckError> {
+        let signed = SignedEvent::decode_shared(bytes)?;
         self.check_event_size(&signed)?;
         let key = self.key(signed.producer(), Role::Producer)?;
         if purpose == Purpose::Admission {
@@ -291,15 +290,13 @@ impl RegistryView<'_> {
         Ok(())
     }
 
-    fn event_info(&mut self, signed: &Verified<SignedEvent>, key: &KnownKey) -> Result<ItemInfo, CheckError> {
-        let (signed, event) = (signed.get(), signed.get().event());
-        let has_custody = self.check_custody(signed)?;
-        let producer = signed.producer();
+    fn event_info(&mut self, signed: SignedEvent, key: &KnownKey) -> Result<ItemInfo, CheckError> {
+        let has_custody = self.check_custody(&signed)?;
         Ok(ItemInfo {
             id: signed.id(),
-            lane: Lane::of(ItemKind::Event, event.severity_id),
-            owner: Owner::Key(key.tenant.clone(), producer),
-            position: Some(StreamPosition { producer, stream: event.stream, seq: event.seq }),
+            lane: Lane::of(ItemKind::Event, signed.event().severity_id),
+            owner: Owner::Key(key.tenant.clone(), signed.producer()),
+            event: Some(Arc::new(signed)),
             has_custody,
             reg: self.reg,
         })
@@ -343,7 +340,7 @@ impl RegistryView<'_> {
             id,
             lane,
             owner: Owner::Administrators,
-            position: None,
+            event: None,
             has_custody: false,
             reg: self.reg,
         })
@@ -363,7 +360,7 @@ impl RegistryView<'_> {
         // revoked since.
         let is_new = matches!(signed.redrive().proof, Some(Proof::Gap(_)));
         let has_custody = is_new && self.check_custody(&origin)?;
-        Ok(ItemInfo { id: signed.id(), lane, owner, position: None, has_custody, reg: self.reg })
+        Ok(ItemInfo { id: signed.id(), lane, owner, event: None, has_custody, reg: self.reg })
     }
 
     /// Verifies a message that validators signed. The message's epoch must have begun by `reg`, and ended at
@@ -389,7 +386,7 @@ impl RegistryView<'_> {
 
     fn system_info(&self, item: &Item, owner: Owner) -> Result<ItemInfo, CheckError> {
         let lane = Lane::of(item.kind(), 0);
-        Ok(ItemInfo { id: item.identity()?, lane, owner, position: None, has_custody: false, reg: self.reg })
+        Ok(ItemInfo { id: item.identity()?, lane, owner, event: None, has_custody: false, reg: self.reg })
     }
 
     /// Returns the key if it is registered for this role.

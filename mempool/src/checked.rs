@@ -5,7 +5,8 @@
 use std::sync::Arc;
 
 use cybermesh_proto::consensus::{Batch, BatchHeader, BatchRef, Item, ItemKind, Signed};
-use cybermesh_proto::wire::{List, Verified, encode_canonical};
+use cybermesh_proto::event::SignedEvent;
+use cybermesh_proto::wire::{Bytes, List, Verified, encode_canonical};
 use cybermesh_proto::{BatchId, Epoch, Height, ItemId, Kid, Refusal, ValidatorIndex};
 
 use crate::rules::bytes;
@@ -86,12 +87,13 @@ struct Checked {
 }
 
 /// The properties of an item that its check has established.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct ItemInfo {
     pub(crate) id: ItemId,
     pub(crate) lane: Lane,
     pub(crate) owner: Owner,
-    pub(crate) position: Option<StreamPosition>,
+    /// The decoded event, which the executor uses again. Other kinds are rare, so the executor decodes them itself.
+    pub(crate) event: Option<Arc<SignedEvent>>,
     /// Whether the item has a chain of custody, which depends on further keys.
     pub(crate) has_custody: bool,
     /// The registry height against which the item was checked.
@@ -125,7 +127,7 @@ pub struct StreamPosition {
 pub struct CheckedBatch {
     id: BatchId,
     batch: Batch,
-    bytes: Vec<u8>,
+    bytes: Bytes,
     info: Vec<ItemInfo>,
 }
 
@@ -159,7 +161,9 @@ impl CheckedItem {
     /// Returns the stream position of an event, or `None` for other items.
     #[must_use]
     pub fn position(&self) -> Option<StreamPosition> {
-        self.0.info.position
+        let signed = self.0.info.event.as_ref()?;
+        let event = signed.event();
+        Some(StreamPosition { producer: signed.producer(), stream: event.stream, seq: event.seq })
     }
 
     /// Returns the length of the item in bytes.
@@ -172,11 +176,11 @@ impl CheckedItem {
 impl CheckedBatch {
     /// Wraps a received batch that has passed its check.
     pub(crate) fn received(batch: Verified<Batch>, info: Vec<ItemInfo>) -> Self {
-        let bytes = batch.bytes().to_vec();
+        let bytes = batch.share();
         Self::new(batch.into_inner(), bytes, info)
     }
 
-    pub(crate) fn new(batch: Batch, bytes: Vec<u8>, info: Vec<ItemInfo>) -> Self {
+    pub(crate) fn new(batch: Batch, bytes: Bytes, info: Vec<ItemInfo>) -> Self {
         Self { id: batch.header.id(), batch, bytes, info }
     }
 
@@ -209,10 +213,9 @@ impl CheckedBatch {
         &self.bytes
     }
 
-    /// Returns the decoded batch for execution.
-    #[must_use]
-    pub fn into_batch(self) -> Batch {
-        self.batch
+    /// Returns the decoded event of each item, or `None` for an item of another kind.
+    pub fn events(&self) -> impl Iterator<Item = Option<Arc<SignedEvent>>> {
+        self.info.iter().map(|info| info.event.clone())
     }
 
     /// Returns a copy of each item.
@@ -274,6 +277,6 @@ impl UnsignedBatch {
         }
         let batch = Batch { header: self.header, signature: signed.signature, items: List::new(self.items)? };
         let bytes = encode_canonical(&batch);
-        Some(CheckedBatch::new(batch, bytes, self.info))
+        Some(CheckedBatch::new(batch, bytes.into(), self.info))
     }
 }

@@ -33,7 +33,7 @@ const RESEND: Duration = Duration::from_secs(10);
 pub struct PoolSettings {
     /// The chain's limits.
     pub limits: Limits,
-    /// The capacity for events and redrives without a final outcome, in bytes. Each item counts 512 bytes
+    /// The capacity for events and redrives without a final outcome, in bytes. Each item counts 1 KiB
     /// beyond its size.
     pub bytes_max: u64,
     /// The capacity for system items, in bytes.
@@ -74,8 +74,8 @@ pub(crate) fn micros(span: Duration) -> u64 {
     u64::try_from(span.as_micros()).unwrap_or(u64::MAX)
 }
 
-/// Each item counts 512 bytes beyond its size, for its metadata and its queue entry.
-const ITEM_OVERHEAD: u64 = 512;
+/// Each item counts 1 KiB beyond its size, for its decoded fields and its queue entry.
+const ITEM_OVERHEAD: u64 = 1024;
 /// A tenant may use twice the share of a producer, which is two thirds of an otherwise empty pool.
 const TENANT_PARTS: u64 = 2;
 /// A report or a piece of evidence counts at least 16 KiB, whatever the signature scheme.

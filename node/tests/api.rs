@@ -101,7 +101,7 @@ async fn prefix_rule_is_found_after_full_page_of_address_rules() {
             };
             event.r#type = "Rule.Deny.v1".into();
             event.content_type = RULE_REQUEST_TYPE.into();
-            event.payload = request.encode_to_vec();
+            event.payload = request.encode_to_vec().into();
             event.content_sha256 = sha256(&[&event.payload]).as_bytes().to_vec();
             if seq == 202 {
                 event.entity_kind = "cidr".into();

@@ -83,7 +83,8 @@ pub fn sha256(parts: &[&[u8]]) -> Digest {
 
 /// Hashes a prefix followed by the canonical encoding of a value.
 pub(crate) fn sha256_canonical<T: Serialize + ?Sized>(before: &[u8], value: &T) -> Digest {
-    let mut bytes = Vec::new();
+    // A typical event fits 1 KiB without a reallocation.
+    let mut bytes = Vec::with_capacity(1024);
     let written = ciborium::into_writer(value, &mut bytes);
     debug_assert!(written.is_ok(), "a consensus type must always encode");
     sha256(&[before, &bytes])

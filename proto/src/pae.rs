@@ -10,7 +10,5 @@ use crate::domain::Domain;
 #[must_use]
 pub fn pae(domain: Domain, body: &[u8]) -> Vec<u8> {
     let domain = domain.as_str();
-    let mut bytes = format!("DSSEv1 {} {domain} {} ", domain.len(), body.len()).into_bytes();
-    bytes.extend_from_slice(body);
-    bytes
+    [format!("DSSEv1 {} {domain} {} ", domain.len(), body.len()).as_bytes(), body].concat()
 }

@@ -116,7 +116,7 @@ impl Mapping {
             tlp: self.tlp(&document)?,
             content_type: if payload.is_empty() { "" } else { "application/json" }.into(),
             content_sha256: sha256(&[&payload]).as_bytes().to_vec(),
-            payload,
+            payload: payload.into(),
             ..Event::default()
         })
     }

@@ -218,12 +218,12 @@ pub enum BatchData {
 }
 
 impl BatchData {
-    /// Returns the header of the batch.
+    /// Returns the decoded batch.
     #[must_use]
-    pub fn header(&self) -> &BatchHeader {
+    pub fn batch(&self) -> &Batch {
         match self {
-            Self::Checked(batch) => &batch.batch().header,
-            Self::Decided(batch) => &batch.get().header,
+            Self::Checked(batch) => batch.batch(),
+            Self::Decided(batch) => batch.get(),
         }
     }
 
@@ -233,15 +233,6 @@ impl BatchData {
         match self {
             Self::Checked(batch) => batch.bytes(),
             Self::Decided(batch) => batch.bytes(),
-        }
-    }
-
-    /// Returns the decoded batch.
-    #[must_use]
-    pub fn into_batch(self) -> Batch {
-        match self {
-            Self::Checked(batch) => Arc::unwrap_or_clone(batch).into_batch(),
-            Self::Decided(batch) => Arc::unwrap_or_clone(batch).into_inner(),
         }
     }
 }

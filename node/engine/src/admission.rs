@@ -3,8 +3,12 @@
 //! The thread checks submissions in groups, because batch verification of signatures is cheaper. Invalid
 //! items, and items that can no longer take effect ([`spent`]), are answered here and never reach the mempool.
 
+use std::thread::park_timeout;
+use std::time::{Duration, Instant};
+
 use cybermesh_keys::Fast;
 use cybermesh_mempool::{CheckError, CheckedItem, Checker, Rules};
+use cybermesh_proto::consensus::Item;
 use cybermesh_proto::{Code, Refusal};
 use tokio::sync::oneshot;
 
@@ -12,30 +16,38 @@ use crate::handle::{AdmissionReply, Admitted, Submission};
 use crate::messages::MempoolMsg;
 use crate::registry::StateRegistry;
 use crate::shared::Shared;
-use crate::spent::{self, Spent};
+use crate::spent::{self, FreshSeqs, Spent};
 
 /// A group has at most 256 submissions. Larger groups are hardly cheaper per signature, and delay their first
 /// submission.
 const GROUP_MAX: usize = 256;
 /// A group ends early at 4 MiB, because its bytes no longer count against any queue limit.
 const GROUP_BYTES_MAX: usize = 4 * 1024 * 1024;
+/// After a group has emptied the queues, the next one starts 5 ms after it at the earliest. A signature costs
+/// three times as much alone as in a large group. A submission to an idle node does not wait.
+const GROUP_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Runs the thread until the engine stops.
 pub(crate) fn run(shared: &Shared) {
     let rules = Rules::new(&shared.genesis);
     let mut in_flight = None::<oneshot::Receiver<()>>;
     while let Some(first) = shared.submissions.take() {
-        let admitted = check(shared, &rules, first);
-        if admitted.is_empty() {
-            continue;
+        let next_group = Instant::now() + GROUP_INTERVAL;
+        let group = take_group(shared, first);
+        let has_backlog = shared.submissions.depth() > 0;
+        let admitted = check(shared, &rules, group);
+        if !admitted.is_empty() {
+            // The mempool thread gets one group at a time. If that thread is slow, submissions wait in their
+            // bounded queues.
+            let (done, handled) = oneshot::channel();
+            if let Some(previous) = in_flight.replace(handled) {
+                drop(previous.blocking_recv());
+            }
+            shared.mempool.send(MempoolMsg::Admit(admitted, done));
         }
-        // The mempool thread gets one group at a time. If that thread is slow, submissions wait in their
-        // bounded queues.
-        let (done, handled) = oneshot::channel();
-        if let Some(previous) = in_flight.replace(handled) {
-            drop(previous.blocking_recv());
+        if !has_backlog {
+            park_timeout(next_group.saturating_duration_since(Instant::now()));
         }
-        shared.mempool.send(MempoolMsg::Admit(admitted, done));
     }
 }
 
@@ -45,20 +57,15 @@ pub(crate) fn refuse(shared: &Shared, answer: AdmissionReply, refusal: Refusal) 
     drop(answer.send(Err(refusal)));
 }
 
-/// Checks a group of submissions that begins with `first`. The function returns the admissible items, and
-/// answers the other submissions.
-fn check(shared: &Shared, rules: &Rules, first: Submission) -> Vec<(CheckedItem, AdmissionReply)> {
+/// Takes a group of submissions that begins with `first`.
+fn take_group(shared: &Shared, first: Submission) -> Vec<(Item, AdmissionReply)> {
     let more = std::iter::from_fn(|| shared.submissions.try_take()).take(GROUP_MAX - 1);
-    let mut items = Vec::new();
-    let mut answers = Vec::new();
+    let mut group = Vec::new();
     let mut bytes = 0;
     for submission in std::iter::once(first).chain(more) {
         bytes += submission.bytes.len();
         match submission.kind.item(submission.bytes) {
-            Some(item) => {
-                items.push(item);
-                answers.push(submission.answer);
-            }
+            Some(item) => group.push((item, submission.answer)),
             None => {
                 let refusal = Refusal::new(Code::WireTooLarge, "the item exceeds the maximum size");
                 refuse(shared, submission.answer, refusal);
@@ -68,12 +75,23 @@ fn check(shared: &Shared, rules: &Rules, first: Submission) -> Vec<(CheckedItem,
             break;
         }
     }
+    group
+}
+
+/// Returns the admissible items of a group, and answers the other submissions.
+fn check(
+    shared: &Shared,
+    rules: &Rules,
+    group: Vec<(Item, AdmissionReply)>,
+) -> Vec<(CheckedItem, AdmissionReply)> {
+    let (items, answers): (_, Vec<_>) = group.into_iter().unzip();
+    let mut fresh = FreshSeqs::default();
     let registry = StateRegistry::new(shared);
     let checker = Checker { rules, registry: &registry, signatures: &Fast };
     let mut admitted = Vec::new();
     for (checked, answer) in checker.check_items(items, shared.certified_height()).into_iter().zip(answers) {
         let refusal = match checked {
-            Ok(item) => match shared.or_halt(spent::check(&shared.state, &item)) {
+            Ok(item) => match shared.or_halt(spent::check(&shared.state, &item, &mut fresh)) {
                 Some(Spent::No) => {
                     admitted.push((item, answer));
                     continue;
@@ -102,8 +120,6 @@ fn check(shared: &Shared, rules: &Rules, first: Submission) -> Vec<(CheckedItem,
 
 #[cfg(test)]
 mod tests {
-    use std::time::{Duration, Instant};
-
     use cybermesh_fixtures::events::{anomaly, signed};
     use cybermesh_keys::sign_statement;
     use cybermesh_proto::consensus::{ItemKind, RunReportStatement};
@@ -142,7 +158,8 @@ mod tests {
             put(Submitter::Connection(2), ItemKind::Event, event(2)).unwrap(),
         ];
         let first = node.shared.submissions.try_take().unwrap();
-        let admitted = check(&node.shared, &Rules::new(&node.shared.genesis), first);
+        let admitted =
+            check(&node.shared, &Rules::new(&node.shared.genesis), take_group(&node.shared, first));
         assert_eq!(admitted.len(), others.len(), "the first group must contain all other submitters");
     }
 

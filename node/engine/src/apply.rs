@@ -16,9 +16,8 @@ use cybermesh_consensus::{Execution, Input, Quarantine};
 use cybermesh_executor::applied::Applied;
 use cybermesh_executor::block::{DecodedBatch, Parent, apply};
 use cybermesh_keys::Fast;
-use cybermesh_mempool::Input as BatchInput;
-use cybermesh_mempool::PayloadPolicy;
-use cybermesh_proto::consensus::{Batch, BatchRef, Block};
+use cybermesh_mempool::{BatchData, Input as BatchInput, PayloadPolicy};
+use cybermesh_proto::consensus::{BatchRef, Block};
 use cybermesh_proto::wire::decode_canonical;
 use cybermesh_proto::{BlockId, Code, Height};
 use cybermesh_state::{Commit, Horizon, StateError, StateStore, is_final};
@@ -110,7 +109,9 @@ impl Applier {
     fn missing(&self, block: &Block) -> Option<Vec<BatchRef>> {
         let mut missing = Vec::new();
         for one in block.batches.iter() {
-            if !self.shared.or_halt(self.shared.payload.contains_batch(&one.id))? {
+            if !self.shared.batch_cache.contains(&one.id)
+                && !self.shared.or_halt(self.shared.payload.contains_batch(&one.id))?
+            {
                 missing.push(*one);
             }
         }
@@ -121,13 +122,8 @@ impl Applier {
         let newest = self.store.reader().newest();
         let parent =
             Parent { height: newest.height, decision: newest.decision, state_root: newest.state_root };
-        let mut batches = Vec::new();
-        let mut bytes = 0;
-        for one in block.batches.iter() {
-            let batch = self.batch(one)?;
-            bytes += batch.header.bytes.get();
-            batches.push(DecodedBatch::new(batch).map_err(|refusal| refusal.to_string())?);
-        }
+        let batches = block.batches.iter().map(|one| self.batch(one)).collect::<Result<Vec<_>, _>>()?;
+        let bytes: u64 = batches.iter().map(DecodedBatch::bytes).sum();
         let limits = &self.shared.chain.limits;
         let is_open = backlog(&self.shared, newest.height).leader_policy() == PayloadPolicy::Any;
         let had_capacity = is_open && bytes + u64::from(limits.batch_bytes) <= u64::from(limits.block_bytes);
@@ -144,13 +140,17 @@ impl Applier {
     }
 
     /// Loads a batch from the cache or from disk.
-    fn batch(&self, one: &BatchRef) -> Result<Batch, String> {
-        if let Some(batch) = self.shared.batch_cache.take(&one.id) {
-            return Ok(Arc::unwrap_or_clone(batch));
-        }
-        let bytes = self.shared.payload.batch(&one.id).map_err(|error| self.failed_read(&error))?;
-        let bytes = bytes.ok_or("a batch disappeared from the payload store")?;
-        decode_canonical(&bytes).map_err(|refusal| refusal.to_string())
+    fn batch(&self, one: &BatchRef) -> Result<DecodedBatch, String> {
+        let decoded = match self.shared.batch_cache.take(&one.id) {
+            Some(BatchData::Checked(batch)) => DecodedBatch::with_events(batch.batch(), batch.events()),
+            Some(BatchData::Decided(batch)) => DecodedBatch::new(batch.get().clone()),
+            None => {
+                let bytes = self.shared.payload.batch(&one.id).map_err(|error| self.failed_read(&error))?;
+                let bytes = bytes.ok_or("a batch disappeared from the payload store")?;
+                decode_canonical(&bytes).and_then(DecodedBatch::new)
+            }
+        };
+        decoded.map_err(|refusal| refusal.to_string())
     }
 
     fn commit(&mut self, id: BlockId) {

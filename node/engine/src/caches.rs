@@ -10,8 +10,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 
 use cybermesh_keys::Fast;
-use cybermesh_mempool::KnownKey;
-use cybermesh_proto::consensus::Batch;
+use cybermesh_mempool::{BatchData, KnownKey};
 use cybermesh_proto::hash::sha256;
 use cybermesh_proto::keys::{MlDsa, SignatureCheck, Zip215Item};
 use cybermesh_proto::{BatchId, Digest, Height, Kid};
@@ -119,27 +118,30 @@ impl KeyCache {
     }
 }
 
-/// The cache takes 48 MiB of items, which is three full blocks.
-const BATCH_BYTES_MAX: usize = 48 * 1024 * 1024;
+/// The cache takes 96 MiB, which is about two full blocks.
+const BATCH_BYTES_MAX: usize = 96 * 1024 * 1024;
+/// The decoded fields of an item take about 1 KiB.
+const DECODED_BYTES: usize = 1024;
 
-/// Recently checked batches. The oldest batch is evicted first.
+/// Batches that were recently written to disk. The oldest batch is evicted first.
 #[derive(Default)]
 pub(crate) struct BatchCache(Mutex<CachedBatches>);
 
 #[derive(Default)]
 struct CachedBatches {
-    batches: BTreeMap<BatchId, Arc<Batch>>,
+    batches: BTreeMap<BatchId, BatchData>,
     order: VecDeque<BatchId>,
     bytes: usize,
 }
 
-fn size(batch: &Batch) -> usize {
-    usize::try_from(batch.header.bytes.get()).unwrap_or(BATCH_BYTES_MAX)
+/// Estimates the memory of a batch, which contains its items twice: alone, and within the encoded batch.
+fn size(batch: &BatchData) -> usize {
+    2 * batch.bytes().len() + DECODED_BYTES * batch.batch().items.len()
 }
 
 impl BatchCache {
     /// Remembers a batch.
-    pub(crate) fn put(&self, id: BatchId, batch: Arc<Batch>) {
+    pub(crate) fn put(&self, id: BatchId, batch: BatchData) {
         let mut inner = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let bytes = size(&batch);
         if inner.batches.insert(id, batch).is_none() {
@@ -154,8 +156,12 @@ impl BatchCache {
         }
     }
 
+    pub(crate) fn contains(&self, id: &BatchId) -> bool {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).batches.contains_key(id)
+    }
+
     /// Removes and returns a batch, because each batch is executed only once.
-    pub(crate) fn take(&self, id: &BatchId) -> Option<Arc<Batch>> {
+    pub(crate) fn take(&self, id: &BatchId) -> Option<BatchData> {
         let mut inner = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let batch = inner.batches.remove(id)?;
         inner.bytes -= size(&batch);

@@ -112,17 +112,8 @@ impl Engine {
             parts.on_recovered,
             heartbeat,
         );
-        let handle = EngineHandle::new(
-            Arc::clone(&shared.genesis),
-            shared.state.clone(),
-            Arc::clone(&shared.payload),
-            shared.certified.subscribe(),
-            shared.status.subscribe(),
-            shared.submissions.clone(),
-        );
-        let handle = EngineHandle { rebuild: shared.rebuild.clone(), ..handle };
-        let mempool =
-            MempoolTask::new(Arc::clone(&shared), handle.dropped.clone(), Arc::clone(&handle.bus_feed));
+        let handle = shared.handle();
+        let mempool = MempoolTask::new(Arc::clone(&shared), handle.clone());
         parts.state.on_full_disk(shared.disk.wait_for_space());
         shared.payload.on_full_disk(shared.disk.wait_for_space());
         let applier = Applier::new(Arc::clone(&shared), parts.state, Arc::clone(&handle.bus_feed));

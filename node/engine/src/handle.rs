@@ -12,6 +12,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use cybermesh_executor::applied::DecidedItem;
 use cybermesh_proto::consensus::ItemKind;
 use cybermesh_proto::genesis::TrustedGenesis;
 use cybermesh_proto::{Code, DecisionHash, Digest, Epoch, Height, ItemId, Refusal, TimeUs, View};
@@ -114,6 +115,15 @@ pub struct Dropped {
     pub reason: Refusal,
 }
 
+/// The outcomes of the items of an applied block.
+#[derive(Debug)]
+pub struct BlockOutcomes {
+    /// The height of the block.
+    pub height: Height,
+    /// The items, in the order of the block.
+    pub items: Vec<DecidedItem>,
+}
+
 /// The receiver for the result of an enqueued submission.
 pub type PendingAdmission = oneshot::Receiver<Result<Admitted, Refusal>>;
 
@@ -124,6 +134,8 @@ pub async fn answer(answered: PendingAdmission) -> Result<Admitted, Refusal> {
 
 /// The channel buffers 4,096 dropped items. A slow subscriber misses the oldest.
 const DROPPED_MAX: usize = 4096;
+/// The channel buffers the outcomes of 16 blocks, at most a few MiB each. A slow subscriber misses the oldest.
+const OUTCOMES_MAX: usize = 16;
 
 /// A cloneable handle to a running engine.
 #[derive(Clone)]
@@ -143,6 +155,7 @@ pub struct EngineHandle {
     /// The gravest pending reason to fetch a snapshot. The engine only asks, and goes on with its stores.
     pub rebuild: watch::Sender<Option<Rebuild>>,
     pub(crate) dropped: broadcast::Sender<Dropped>,
+    pub(crate) outcomes: broadcast::Sender<Arc<BlockOutcomes>>,
     pub(crate) submissions: Submissions,
 }
 
@@ -159,8 +172,9 @@ impl EngineHandle {
     ) -> Self {
         let bus_feed = Arc::default();
         let dropped = broadcast::channel(DROPPED_MAX).0;
+        let outcomes = broadcast::channel(OUTCOMES_MAX).0;
         let rebuild = watch::Sender::new(None);
-        Self { genesis, state, payload, certified, status, bus_feed, rebuild, dropped, submissions }
+        Self { genesis, state, payload, certified, status, bus_feed, rebuild, dropped, outcomes, submissions }
     }
 
     /// Asks the node to fetch a snapshot.
@@ -199,6 +213,12 @@ impl EngineHandle {
     #[must_use]
     pub fn dropped(&self) -> broadcast::Receiver<Dropped> {
         self.dropped.subscribe()
+    }
+
+    /// Subscribes to the outcomes of applied blocks. A slow subscriber must read the missed outcomes from the state.
+    #[must_use]
+    pub fn outcomes(&self) -> broadcast::Receiver<Arc<BlockOutcomes>> {
+        self.outcomes.subscribe()
     }
 }
 

@@ -73,7 +73,7 @@ pub use disk::{DiskProbe, DiskReading, report_full_disk};
 pub use engine::{Engine, EngineParts};
 pub use error::EngineError;
 pub use handle::{
-    Admitted, CertifiedHead, Dropped, EngineHandle, NodeState, PendingAdmission, Rebuild, SUBMISSION_BYTES,
-    Status, Submission, Submissions, Submitter, answer,
+    Admitted, BlockOutcomes, CertifiedHead, Dropped, EngineHandle, NodeState, PendingAdmission, Rebuild,
+    SUBMISSION_BYTES, Status, Submission, Submissions, Submitter, answer,
 };
 pub use verifier::InboundSink;

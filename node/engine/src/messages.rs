@@ -5,7 +5,7 @@
 use std::sync::Arc;
 
 use cybermesh_executor::applied::DecidedItem;
-use cybermesh_mempool::{CheckedItem, Input as BatchInput};
+use cybermesh_mempool::{BatchData, CheckedItem, Input as BatchInput};
 use cybermesh_proto::consensus::{Batch, Block, Branch, Decision, DecisionCertificate, EpochChange};
 use cybermesh_proto::network::{Peer, RawMessage};
 use cybermesh_proto::wire::Verified;
@@ -37,8 +37,8 @@ impl From<BatchInput> for MempoolMsg {
 pub(crate) enum PayloadWrite {
     /// Stores a block, and then notifies the `consensus` and `apply` threads.
     Block(Arc<Block>),
-    /// Stores a batch under its registry height, and then notifies the `mempool` thread.
-    Batch(Height, BatchId, Arc<[u8]>),
+    /// Stores a batch, and then notifies the `mempool` thread.
+    Batch(BatchId, BatchData),
     /// Stores a certificate and its epoch change, if any, and then notifies the `consensus` thread.
     Certificate(Box<(Decision, DecisionCertificate)>, Option<Box<EpochChange>>),
     /// Deletes batches that no block has ordered or can still order.

@@ -3,11 +3,10 @@
 //! Queued blocks, batches and certificates share one write and one sync. The threads that wait for a write
 //! are notified only after the sync.
 
-use std::sync::Arc;
 use std::time::Instant;
 
 use cybermesh_consensus::Input;
-use cybermesh_mempool::Input as BatchInput;
+use cybermesh_mempool::{BatchData, Input as BatchInput};
 use cybermesh_proto::wire::encode_canonical;
 use cybermesh_proto::{BatchId, BlockId, Epoch, Height};
 use cybermesh_state::Payload;
@@ -23,7 +22,7 @@ const WRITE_BYTES: usize = 16 * 1024 * 1024;
 /// An encoded row of the payload store.
 enum Row {
     Block(Height, BlockId, Vec<u8>),
-    Batch(Height, BatchId, Arc<[u8]>),
+    Batch(BatchId, BatchData),
     Certificate(Height, Vec<u8>),
     EpochChange(Epoch, Vec<u8>),
 }
@@ -32,7 +31,7 @@ impl Row {
     fn payload(&self) -> Payload<'_> {
         match self {
             Self::Block(height, id, bytes) => Payload::Block(*height, *id, bytes),
-            Self::Batch(reg, id, bytes) => Payload::Batch(*reg, *id, bytes),
+            Self::Batch(id, data) => Payload::Batch(data.batch().header.reg, *id, data.bytes()),
             Self::Certificate(height, bytes) => Payload::Certificate(*height, bytes),
             Self::EpochChange(epoch, bytes) => Payload::EpochChange(*epoch, bytes),
         }
@@ -41,7 +40,7 @@ impl Row {
     fn len(&self) -> usize {
         match self {
             Self::Block(.., bytes) | Self::Certificate(_, bytes) | Self::EpochChange(_, bytes) => bytes.len(),
-            Self::Batch(.., bytes) => bytes.len(),
+            Self::Batch(_, data) => data.bytes().len(),
         }
     }
 }
@@ -74,7 +73,7 @@ fn rows(write: PayloadWrite, expired: &mut Vec<BatchId>) -> Vec<Row> {
         PayloadWrite::Block(block) => {
             vec![Row::Block(block.header.height, block.header.id(), encode_canonical(&*block))]
         }
-        PayloadWrite::Batch(reg, id, bytes) => vec![Row::Batch(reg, id, bytes)],
+        PayloadWrite::Batch(id, data) => vec![Row::Batch(id, data)],
         PayloadWrite::Certificate(certified, epoch_change) => {
             // The epoch change and its certificate share one atomic write, so a restart finds both or
             // neither.
@@ -97,7 +96,7 @@ fn notify(shared: &Shared, row: &Row) {
             shared.consensus.send(Input::Stored(*id));
             shared.apply.send(ApplyMsg::PayloadStored);
         }
-        Row::Batch(_, id, _) => shared.mempool.send(BatchInput::Written(*id).into()),
+        Row::Batch(id, _) => shared.mempool.send(BatchInput::Written(*id).into()),
         Row::Certificate(height, _) => shared.consensus.send(Input::CertificateStored(*height)),
         Row::EpochChange(..) => {}
     }

@@ -17,7 +17,7 @@ use tokio::sync::watch;
 use crate::caches::{BatchCache, KeyCache, SignatureCache};
 use crate::committees::Committees;
 use crate::disk::Disk;
-use crate::handle::{CertifiedHead, NodeState, Rebuild, Status, Submissions};
+use crate::handle::{CertifiedHead, EngineHandle, NodeState, Rebuild, Status, Submissions};
 use crate::mailbox::Mailbox;
 use crate::messages::{ApplyMsg, MempoolMsg, PayloadWrite, WorkerTask};
 use crate::metrics::Metrics;
@@ -110,6 +110,19 @@ impl Shared {
             rebuild: watch::Sender::new(None),
             certified_height: AtomicU64::new(height),
         }
+    }
+
+    /// Creates a handle with new subscriptions and a new feed for the bus.
+    pub(crate) fn handle(&self) -> EngineHandle {
+        let handle = EngineHandle::new(
+            Arc::clone(&self.genesis),
+            self.state.clone(),
+            Arc::clone(&self.payload),
+            self.certified.subscribe(),
+            self.status.subscribe(),
+            self.submissions.clone(),
+        );
+        EngineHandle { rebuild: self.rebuild.clone(), ..handle }
     }
 
     /// The newest certified height.

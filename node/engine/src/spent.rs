@@ -8,6 +8,9 @@
 //! Some outcomes spend no value. An item with such an outcome is admitted again only when it can get a
 //! different outcome.
 
+use std::collections::BTreeMap;
+use std::ops::Range;
+
 use cybermesh_executor::parameters::Parameters;
 use cybermesh_executor::rows::{
     Conduct, KeyRow, RecentRoots, Redriven, STREAMS_MAX, SeenTransaction, Space, Stream, keys, read,
@@ -31,9 +34,16 @@ pub(crate) enum Spent {
     Refused(Refusal),
 }
 
+/// The unused sequence numbers at the end of each stream's window, so that a group of events reads a stream once.
+pub(crate) type FreshSeqs = BTreeMap<(Kid, u32), Range<u64>>;
+
 /// Checks an item with valid signatures against the state.
-pub(crate) fn check(state: &StateReader, item: &CheckedItem) -> Result<Spent, StateError> {
-    let Some(code) = outcome(state, item)? else { return Ok(Spent::No) };
+pub(crate) fn check(
+    state: &StateReader,
+    item: &CheckedItem,
+    fresh: &mut FreshSeqs,
+) -> Result<Spent, StateError> {
+    let Some(code) = outcome(state, item, fresh)? else { return Ok(Spent::No) };
     if state.has_final_outcome(&item.id())? {
         return Ok(Spent::Decided);
     }
@@ -56,9 +66,13 @@ pub(crate) fn check(state: &StateReader, item: &CheckedItem) -> Result<Spent, St
 }
 
 /// Returns the outcome that the item would get, or `None` if the item can have an effect.
-fn outcome(state: &StateReader, item: &CheckedItem) -> Result<Option<Code>, StateError> {
+fn outcome(
+    state: &StateReader,
+    item: &CheckedItem,
+    fresh: &mut FreshSeqs,
+) -> Result<Option<Code>, StateError> {
     Ok(match item.item() {
-        Item::Event(_) => event_outcome(state, item)?,
+        Item::Event(_) => event_outcome(state, item, fresh)?,
         Item::Governance(bytes) => {
             let Ok(signed) = SignedGovernance::decode(bytes.as_slice()) else { return Ok(None) };
             let until = signed.transaction().valid_until_height;
@@ -87,8 +101,15 @@ fn outcome(state: &StateReader, item: &CheckedItem) -> Result<Option<Code>, Stat
 }
 
 /// Returns the outcome of an event that cannot use its sequence number.
-fn event_outcome(state: &StateReader, item: &CheckedItem) -> Result<Option<Code>, StateError> {
+fn event_outcome(
+    state: &StateReader,
+    item: &CheckedItem,
+    fresh: &mut FreshSeqs,
+) -> Result<Option<Code>, StateError> {
     let Some(slot) = item.position() else { return Ok(None) };
+    if fresh.get(&(slot.producer, slot.stream)).is_some_and(|seqs| seqs.contains(&slot.seq)) {
+        return Ok(None);
+    }
     let Some(stream) = read::<Stream>(state, &keys::stream(&slot.producer, slot.stream))? else {
         let conduct = read::<Conduct>(state, &keys::by_kid(Space::Conduct, &slot.producer))?;
         let is_full = conduct.is_some_and(|conduct| conduct.streams >= STREAMS_MAX);
@@ -97,14 +118,15 @@ fn event_outcome(state: &StateReader, item: &CheckedItem) -> Result<Option<Code>
             is_full && read::<Stream>(state, &keys::stream(&slot.producer, slot.stream))?.is_none();
         return Ok(is_refused.then_some(Code::EventTooManyStreams));
     };
-    if slot.seq >= stream.low.saturating_add(SPAN) {
+    let seqs = stream.top.saturating_add(1).max(stream.low)..stream.low.saturating_add(SPAN);
+    fresh.insert((slot.producer, slot.stream), seqs.clone());
+    if slot.seq >= seqs.end {
         let is_early = time_ms(state, state.newest().height)? < next_try_ms(state, &item.id(), &stream)?;
         let bitmap = |chunk| read(state, &keys::chunk(&slot.producer, slot.stream, chunk));
         let must_wait = is_early && !moves_at_once(&stream, slot.seq, bitmap)?;
         return Ok(must_wait.then_some(Code::EventBeyondSpan));
     }
-    let is_new = slot.seq > stream.top && slot.seq >= stream.low;
-    let used = !is_new && is_used(state, &slot.producer, slot.stream, slot.seq)?;
+    let used = slot.seq < seqs.start && is_used(state, &slot.producer, slot.stream, slot.seq)?;
     Ok(used.then_some(Code::EventSeqUsed))
 }
 
@@ -178,7 +200,7 @@ mod tests {
     }
 
     fn answer(node: &TestNode, item: Item) -> &'static str {
-        match check(&node.shared.state, &checked(node, item)).unwrap() {
+        match check(&node.shared.state, &checked(node, item), &mut FreshSeqs::default()).unwrap() {
             Spent::No => "admitted",
             Spent::Decided => "known",
             Spent::Refused(refusal) => refusal.code.name(),

@@ -8,17 +8,19 @@
 //! If the client stops reading replies, the server stops reading its requests. After an interrupted call, the
 //! client can safely resend the same events.
 
-use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
-use cybermesh_engine::{Admitted, Dropped, SUBMISSION_BYTES};
+use cybermesh_engine::{Admitted, BlockOutcomes, Dropped, SUBMISSION_BYTES};
 use cybermesh_proto::consensus::ItemKind;
 use cybermesh_proto::{Code, Height, ItemId, Refusal};
 use cybermesh_state::is_final;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt as _};
 use tokio::sync::{broadcast, mpsc, watch};
+use tokio::time::{MissedTickBehavior, interval};
 use tonic::{Status, Streaming};
 
 use super::budget::Account;
@@ -38,6 +40,9 @@ const EVENTS_MAX: usize = 8 * 1024;
 const WAITING_BYTES: usize = 128;
 /// One iteration handles up to 256 admission results, so that their refusals share a reply.
 const RESULTS_MAX: usize = 256;
+/// Outcomes come from the applied blocks. The call reads the journal only for events that have waited 500 ms, because
+/// their block may precede their admission, or the call may have missed it.
+const LOOKUP_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The progress of one `Load` call.
 #[derive(Default)]
@@ -47,16 +52,15 @@ struct LoadState {
     /// The number and total size of the events that await admission.
     submitted: usize,
     bytes: usize,
-    /// The admitted events without a final outcome, by their number in the call.
-    waiting: BTreeMap<u64, ItemId>,
+    /// The admitted events without a final outcome, each with its number in the call.
+    waiting: BTreeSet<(ItemId, u64)>,
     next: u64,
     /// The newest height at which an event of this call got its final outcome.
     last_outcome_height: Height,
     /// The newest certified height that was reported to the client.
     reported_height: Height,
-    /// The applied height of the last outcome lookup. `None` forces a lookup, because an already known event
-    /// may have an earlier outcome.
-    checked_height: Option<Height>,
+    /// The value of `next` at the last lookup.
+    looked_up_at: u64,
 }
 
 /// Waits for shutdown. The function drops the watch guard, which must not live across an await point.
@@ -71,7 +75,9 @@ pub(super) async fn run(
     answers: mpsc::Sender<Result<pb::LoadReply, Status>>,
     mut shutdown: watch::Receiver<bool>,
 ) {
-    let mut status = reads.engine.status.clone();
+    let mut outcomes = reads.engine.outcomes();
+    let mut lookups = interval(LOOKUP_INTERVAL);
+    lookups.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut certified = reads.engine.certified.clone();
     let mut dropped_rx = reads.engine.dropped();
     let mut admissions = FuturesUnordered::new();
@@ -80,8 +86,7 @@ pub(super) async fn run(
     while !load.is_done() {
         charge.set(load.waiting.len().saturating_mul(WAITING_BYTES).saturating_add(load.bytes));
         let answer = tokio::select! {
-            // The fixed order records an admission before the loop looks up outcomes in a block that was
-            // applied after it.
+            // The fixed order records an admission before the outcomes of a block that was applied after it.
             biased;
             () = answers.closed() => return,
             () = wait_shutdown(&mut shutdown) => {
@@ -98,14 +103,17 @@ pub(super) async fn run(
                 let Some(reply) = refusals(load.on_dropped(dropped, &mut dropped_rx)) else { continue };
                 Ok(reply)
             }
-            Ok(()) = status.changed() => {
-                let applied = status.borrow_and_update().applied;
-                match load.collect_outcomes(&reads, applied).await {
-                    Ok(applied) if applied.is_empty() => continue,
-                    applied => applied.map(|applied| pb::LoadReply { applied, ..pb::LoadReply::default() }),
-                }
+            block = outcomes.recv() => {
+                let Some(applied) = block.ok().and_then(|block| load.on_block(&block)) else { continue };
+                Ok(pb::LoadReply { applied: vec![applied], ..pb::LoadReply::default() })
             }
-            Ok(()) = certified.changed() => Ok(pb::LoadReply::default()),
+            _ = lookups.tick(), if !load.waiting.is_empty() => match load.look_up(&reads).await {
+                Ok(applied) if applied.is_empty() => continue,
+                applied => applied.map(|applied| pb::LoadReply { applied, ..pb::LoadReply::default() }),
+            },
+            Ok(()) = certified.changed(), if load.reported_height < load.last_outcome_height => {
+                Ok(pb::LoadReply::default())
+            }
             // Other calls may fill this client's queue or the budget. The call then pauses, and rechecks
             // after each of its admission results.
             request = requests.message(), if load.can_read()
@@ -184,8 +192,7 @@ impl LoadState {
         self.bytes = self.bytes.saturating_sub(bytes);
         match answer {
             Ok(received) => {
-                self.waiting.insert(number, received.id);
-                self.checked_height = self.checked_height.filter(|_| !received.known);
+                self.waiting.insert((received.id, number));
                 None
             }
             Err(refusal) => Some(refused(number, refusal)),
@@ -198,35 +205,48 @@ impl LoadState {
         first: Dropped,
         dropped_rx: &mut broadcast::Receiver<Dropped>,
     ) -> Vec<pb::Refused> {
-        let mut dropped = BTreeMap::from([(first.id, first.reason)]);
-        while let Ok(next) = dropped_rx.try_recv() {
-            dropped.insert(next.id, next.reason);
+        let mut ours = Vec::new();
+        for Dropped { id, reason } in
+            std::iter::once(first).chain(std::iter::from_fn(|| dropped_rx.try_recv().ok()))
+        {
+            ours.extend(self.take(id).map(|number| refused(number, reason.clone())));
         }
-        let ours = self.waiting.iter().filter_map(|(number, id)| Some((*number, dropped.get(id)?.clone())));
-        let refused: Vec<_> = ours.map(|(number, why)| refused(number, why)).collect();
-        for one in &refused {
-            self.waiting.remove(&one.number);
-        }
-        refused
+        ours
     }
 
-    /// Removes the waiting events that have a final outcome in the journal, and returns their outcomes.
-    async fn collect_outcomes(
-        &mut self,
-        reads: &ReadPool,
-        applied: Height,
-    ) -> Result<Vec<pb::Applied>, Status> {
-        if self.waiting.is_empty() || self.checked_height.replace(applied) == Some(applied) {
+    /// Removes an event from the waiting events, and returns the numbers under which the client sent it.
+    fn take(&mut self, id: ItemId) -> impl Iterator<Item = u64> {
+        self.waiting.extract_if((id, 0)..=(id, u64::MAX), |_| true).map(|(_, number)| number)
+    }
+
+    /// Removes the waiting events to which a block has given a final outcome, and returns these outcomes.
+    fn on_block(&mut self, block: &BlockOutcomes) -> Option<pb::Applied> {
+        let mut applied = pb::Applied { height: block.height.get(), ..pb::Applied::default() };
+        // The journal has the first outcome of a duplicate.
+        let is_first = |outcome| is_final(outcome) && outcome != Code::EventSeqUsed.number();
+        for item in block.items.iter().filter(|item| is_first(item.outcome)) {
+            applied.numbers.extend(self.take(item.id));
+            applied.outcomes.resize(applied.numbers.len(), item.outcome.into());
+        }
+        if applied.numbers.is_empty() {
+            return None;
+        }
+        self.last_outcome_height = self.last_outcome_height.max(block.height);
+        Some(applied)
+    }
+
+    /// Removes the overdue events that have a final outcome in the journal, and returns their outcomes.
+    async fn look_up(&mut self, reads: &ReadPool) -> Result<Vec<pb::Applied>, Status> {
+        let below = std::mem::replace(&mut self.looked_up_at, self.next);
+        let overdue: Vec<_> = self.waiting.iter().copied().filter(|(_, number)| *number < below).collect();
+        if overdue.is_empty() {
             return Ok(Vec::new());
         }
-        let waiting: Vec<_> = self.waiting.iter().map(|(number, id)| (*number, *id)).collect();
-        let outcomes = reads.run(Cost::Rows, move |view| view.final_outcomes(&waiting)).await?;
-        for applied in &outcomes {
-            self.last_outcome_height = self.last_outcome_height.max(Height::new(applied.height));
-            for number in &applied.numbers {
-                self.waiting.remove(number);
-            }
-        }
+        let outcomes = reads.run(Cost::Rows, move |view| view.final_outcomes(&overdue)).await?;
+        let found: BTreeSet<_> = outcomes.iter().flat_map(|applied| &applied.numbers).collect();
+        self.waiting.retain(|(_, number)| !found.contains(number));
+        let heights = outcomes.iter().map(|applied| Height::new(applied.height));
+        self.last_outcome_height = heights.fold(self.last_outcome_height, Height::max);
         Ok(outcomes)
     }
 }
@@ -246,14 +266,14 @@ fn refused(number: u64, Refusal { code, note }: Refusal) -> pb::Refused {
 impl CertifiedView {
     /// Returns the final outcomes of the given items, grouped by height. The outcomes need not be certified
     /// yet.
-    fn final_outcomes(&self, waiting: &[(u64, ItemId)]) -> Result<Vec<pb::Applied>, ReadError> {
+    fn final_outcomes(&self, waiting: &[(ItemId, u64)]) -> Result<Vec<pb::Applied>, ReadError> {
         let state = &self.engine.state;
         let mut blocks = BTreeMap::new();
         let mut outcomes = BTreeMap::new();
         // A block appears in the journal shortly before the head advances, so the loop ignores positions
         // above the head.
         let newest = state.newest().height;
-        for (number, id) in waiting {
+        for (id, number) in waiting {
             let positions = state.positions_of(id)?;
             let Some(position) = positions.into_iter().find(|position| position.height <= newest) else {
                 continue;

@@ -199,7 +199,7 @@ fn event(nth: u64, at_ms: u64, payload: Vec<u8>) -> Event {
         severity_id: 1,
         confidence_bp: 1000,
         content_type: "application/octet-stream".into(),
-        payload,
+        payload: payload.into(),
         ..Event::default()
     }
 }

@@ -100,7 +100,7 @@ impl Draft {
             tlp: tlp.into(),
             content_type: self.content_type.unwrap_or_else(|| media_type.to_owned()),
             content_sha256: sha256(&[&payload]).as_bytes().to_vec(),
-            payload,
+            payload: payload.into(),
             encryption: None,
             custody: Vec::new(),
         })

@@ -234,7 +234,7 @@ fn rule_event(event_type: &str, subject: &Subject, request: &RuleRequest) -> Res
         entity_kind: subject.kind.as_str().into(),
         entity_value: subject.value.as_str().into(),
         content_type: RULE_REQUEST_TYPE.into(),
-        payload,
+        payload: payload.into(),
         ..Event::default()
     })
 }

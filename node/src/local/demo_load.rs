@@ -105,7 +105,7 @@ fn finding(subject: &str) -> Event {
         severity_id: 5,
         confidence_bp: 9000,
         content_type: "application/json".into(),
-        payload: br#"{"failed_logins": 412, "window_s": 60}"#.to_vec(),
+        payload: br#"{"failed_logins": 412, "window_s": 60}"#.as_slice().into(),
         ..Event::default()
     }
 }

@@ -7,7 +7,7 @@ use crate::domain::Domain;
 use crate::hash::tagged;
 use crate::keys::{SignatureCheck, ValidatorSignature};
 use crate::limits::{BATCH_BYTES_MAX, BATCH_ITEMS_MAX};
-use crate::merkle::BlockTree;
+use crate::merkle::{leaf_hash_of, root_of};
 use crate::refusal::ensure;
 use crate::wire::{Checked, List, Wire, encode_canonical};
 use crate::{BatchId, BatchSeq, ChainId, Code, Count, Digest, Epoch, Height, Refusal, ValidatorIndex};
@@ -67,8 +67,7 @@ impl Batch {
     /// Computes the value of [`BatchHeader::root`] for these items.
     #[must_use]
     pub fn root(items: &[Item]) -> Digest {
-        let encoded: Vec<_> = items.iter().map(encode_canonical).collect();
-        BlockTree::new(encoded.iter().map(Vec::as_slice)).root()
+        root_of(&items.iter().map(leaf_hash_of).collect::<Vec<_>>())
     }
 
     /// The sum of the items' bytes.

@@ -54,7 +54,7 @@ impl SignedEvent {
     fn zip215_item<'a>(&'a self, signer: Signer<'a>, message: &'a [u8]) -> Option<Zip215Item<'a>> {
         let half = self.halves.iter().find(|half| half.algorithm == Algorithm::Ed25519)?;
         let key = signer.bundle.key(Algorithm::Ed25519)?.try_into().ok()?;
-        Some(Zip215Item { key, message, signature: half.bytes.as_slice().try_into().ok()? })
+        Some(Zip215Item { key, message, signature: half.bytes.as_ref().try_into().ok()? })
     }
 
     fn check_post_quantum(
@@ -104,7 +104,7 @@ pub fn verify_batch(
     }
     let wrap = |(event, result): (SignedEvent, Result<(), Refusal>)| {
         result.map(|()| {
-            let bytes = event.received().to_vec();
+            let bytes = event.received.clone();
             Verified::new_unchecked(event, bytes)
         })
     };

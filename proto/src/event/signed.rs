@@ -15,6 +15,7 @@ use crate::message::pb::event::v1 as pb;
 use crate::message::{Half, StrictCodes, decode_strict, signature_halves};
 use crate::pae::pae;
 use crate::refusal::ensure;
+use crate::wire::Bytes;
 use crate::{Code, Digest, ItemId, Kid, Refusal};
 
 const WRAPPER: StrictCodes =
@@ -26,18 +27,24 @@ const EVENT: StrictCodes =
 #[derive(Clone, PartialEq, Debug)]
 pub struct SignedEvent {
     event: pb::Event,
-    event_bytes: Vec<u8>,
-    received: Vec<u8>,
+    id: ItemId,
+    event_bytes: Bytes,
+    pub(super) received: Bytes,
     pub(super) halves: Vec<Half>,
 }
 
 impl SignedEvent {
     /// Decodes a signed event and runs all checks that need no keys.
     pub fn decode(bytes: &[u8]) -> Result<Self, Refusal> {
+        Self::decode_shared(Bytes::copy_from_slice(bytes))
+    }
+
+    /// Decodes like [`Self::decode`], but shares the buffer instead of copying it.
+    pub fn decode_shared(received: Bytes) -> Result<Self, Refusal> {
         let signed: pb::SignedEvent =
-            decode_strict(bytes, EVENT_BYTES_MAX + SIGNED_EVENT_OVERHEAD_MAX, &WRAPPER)?;
+            decode_strict(received.clone(), EVENT_BYTES_MAX + SIGNED_EVENT_OVERHEAD_MAX, &WRAPPER)?;
         ensure(!signed.signatures.is_empty(), Code::EventUnsigned, || "the event has no signature".into())?;
-        let event: pb::Event = decode_strict(&signed.event, EVENT_BYTES_MAX, &EVENT)?;
+        let event: pb::Event = decode_strict(signed.event.clone(), EVENT_BYTES_MAX, &EVENT)?;
         check_fields(&event)?;
         let content = sha256(&[&event.payload]);
         let same = event.content_sha256 == content.as_bytes();
@@ -47,7 +54,8 @@ impl SignedEvent {
         ensure(by_producer, Code::AuthnDenyOtherKey, || {
             "a signature names a key other than the event's producer".into()
         })?;
-        Ok(Self { event, event_bytes: signed.event, received: bytes.to_vec(), halves })
+        let id = ItemId(tagged(Domain::EVENT_ID, &signed.event));
+        Ok(Self { event, id, event_bytes: signed.event, received, halves })
     }
 
     /// Returns the event, which is untrusted until its signatures are verified.
@@ -70,8 +78,8 @@ impl SignedEvent {
 
     /// Returns the event id, a hash that covers the event bytes but not the signatures.
     #[must_use]
-    pub fn id(&self) -> ItemId {
-        ItemId(tagged(Domain::EVENT_ID, &self.event_bytes))
+    pub const fn id(&self) -> ItemId {
+        self.id
     }
 
     /// Returns the key id of the claimed producer.
@@ -97,7 +105,7 @@ impl SignedEvent {
     /// Encodes event bytes and their signatures as a signed event.
     #[must_use]
     pub fn assemble(event_bytes: Vec<u8>, signatures: Vec<pb::Signature>) -> Vec<u8> {
-        pb::SignedEvent { event: event_bytes, signatures }.encode_to_vec()
+        pb::SignedEvent { event: event_bytes.into(), signatures }.encode_to_vec()
     }
 }
 

@@ -59,7 +59,7 @@ impl SignedGovernance {
     /// Decodes a proposed transaction, which may still be unsigned.
     pub fn decode_proposed(bytes: &[u8]) -> Result<Self, Refusal> {
         let signed: pb::SignedGovernance = decode_strict(bytes, GOVERNANCE_BYTES_MAX, &CODES)?;
-        let transaction = decode_strict(&signed.transaction, GOVERNANCE_BYTES_MAX, &CODES)?;
+        let transaction = decode_strict(signed.transaction.as_slice(), GOVERNANCE_BYTES_MAX, &CODES)?;
         check_shape(&transaction)?;
         let halves = match signed.signatures {
             none if none.is_empty() => Vec::new(),
@@ -80,7 +80,7 @@ impl SignedGovernance {
     pub fn signed_by(&self, kid: Kid, signatures: Vec<(Algorithm, Vec<u8>)>) -> Vec<u8> {
         let others = self.halves.iter().filter(|half| half.kid != kid);
         let mut list: Vec<_> = others
-            .flat_map(|half| signature_list(half.kid, vec![(half.algorithm, half.bytes.clone())]))
+            .flat_map(|half| signature_list(half.kid, vec![(half.algorithm, half.bytes.to_vec())]))
             .chain(signature_list(kid, signatures))
             .collect();
         list.sort_by(|a, b| (&a.kid, a.alg).cmp(&(&b.kid, b.alg)));

@@ -30,7 +30,7 @@ impl SignedRedrive {
     /// Decodes a redrive and checks its shape; the event inside must decode too.
     pub fn decode(bytes: &[u8]) -> Result<Self, Refusal> {
         let signed: pb::SignedRedrive = decode_strict(bytes, ITEM_BYTES_MAX, &CODES)?;
-        let redrive = decode_strict(&signed.redrive, ITEM_BYTES_MAX, &CODES)?;
+        let redrive = decode_strict(signed.redrive.as_slice(), ITEM_BYTES_MAX, &CODES)?;
         check_shape(&redrive)?;
         signature_halves(signed.signatures.clone(), SIGNATURES_MAX, Code::AuthnDenySignatureList)?;
         Ok(Self { redrive, bytes: signed.redrive, signatures: signed.signatures })

@@ -3,6 +3,7 @@
 use super::pb::event::v1::Signature;
 use crate::keys::{Algorithm, KeyBundle, SignatureCheck};
 use crate::refusal::ensure;
+use crate::wire::Bytes;
 use crate::{Code, Kid, Refusal};
 
 /// A half of a hybrid signature, with a known algorithm and the correct length.
@@ -13,7 +14,7 @@ pub struct Half {
     /// The signature algorithm.
     pub algorithm: Algorithm,
     /// The signature.
-    pub bytes: Vec<u8>,
+    pub bytes: Bytes,
 }
 
 /// Reads a list of signatures: known algorithms, right lengths, strictly ascending by (kid, algorithm).
@@ -48,7 +49,7 @@ pub fn signature_list(kid: Kid, signatures: Vec<(Algorithm, Vec<u8>)>) -> Vec<Si
     let entry = |(algorithm, sig): (Algorithm, Vec<u8>)| Signature {
         kid: kid.0.as_bytes().to_vec(),
         alg: i32::from(u8::from(algorithm)),
-        sig,
+        sig: sig.into(),
     };
     signatures.into_iter().map(entry).collect()
 }

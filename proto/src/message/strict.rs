@@ -6,6 +6,7 @@
 //! store and forward the received bytes.
 
 use prost::Message;
+use prost::bytes::Buf;
 
 use crate::limits::{NAME_BYTES_MAX, VALUE_BYTES_MAX};
 use crate::wire::NUMBER_MAX;
@@ -20,10 +21,11 @@ pub(crate) struct StrictCodes {
 
 /// Checks the size, and then decodes a message from its canonical encoding.
 pub(crate) fn decode_strict<M: Message + Default>(
-    bytes: &[u8],
+    input: impl Buf + Clone + AsRef<[u8]>,
     bytes_max: usize,
     codes: &StrictCodes,
 ) -> Result<M, Refusal> {
+    let bytes = input.as_ref();
     if bytes.len() > bytes_max {
         let note =
             format!("the input has {} bytes, but {} may have at most {bytes_max}", bytes.len(), codes.name);
@@ -32,7 +34,7 @@ pub(crate) fn decode_strict<M: Message + Default>(
     let malformed = || {
         Refusal::new(codes.malformed, format!("the input is not the canonical encoding of {}", codes.name))
     };
-    let message = M::decode(bytes).map_err(|_| malformed())?;
+    let message = M::decode(input.clone()).map_err(|_| malformed())?;
     // The length comparison catches almost all unknown or duplicate fields without an allocation.
     if message.encoded_len() == bytes.len() && message.encode_to_vec() == bytes {
         Ok(message)
@@ -61,13 +63,15 @@ pub(crate) fn text_is_clean(text: &str, bytes_min: usize, bytes_max: usize) -> b
 /// Matches control characters, format characters, line and paragraph separators, and noncharacters. The list
 /// is fixed here, because all nodes must agree regardless of their Unicode tables.
 fn is_invisible(character: char) -> bool {
+    if character.is_ascii() {
+        return character.is_ascii_control();
+    }
     let code = u32::from(character);
     code & 0xfffe == 0xfffe || INVISIBLE.iter().any(|(first, last)| (*first..=*last).contains(&code))
 }
 
-const INVISIBLE: [(u32, u32); 24] = [
-    (0x0000, 0x001f),
-    (0x007f, 0x009f),
+const INVISIBLE: [(u32, u32); 23] = [
+    (0x0080, 0x009f),
     (0x00ad, 0x00ad),
     (0x0600, 0x0605),
     (0x061c, 0x061c),

@@ -3,6 +3,7 @@
 use core::fmt;
 use std::sync::Arc;
 
+use prost::bytes::Bytes;
 use serde::de::{Error, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
@@ -13,7 +14,7 @@ pub struct Fixed<const N: usize>(pub [u8; N]);
 /// A byte string of at most `MAX` bytes. Clones share the buffer, because certificates and items are cloned
 /// often.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
-pub struct Blob<const MAX: usize>(Arc<[u8]>);
+pub struct Blob<const MAX: usize>(Bytes);
 
 /// Printable ASCII text of at most `MAX` bytes. ASCII ensures that a name has only one spelling. Clones share
 /// the buffer, because the executor clones the rows that it changes.
@@ -31,6 +32,12 @@ impl<const MAX: usize> Blob<MAX> {
     #[must_use]
     pub fn as_slice(&self) -> &[u8] {
         &self.0
+    }
+
+    /// Returns the bytes without a copy.
+    #[must_use]
+    pub fn share(&self) -> Bytes {
+        self.0.clone()
     }
 }
 
@@ -57,9 +64,20 @@ impl<const N: usize> Serialize for Fixed<N> {
 
 impl<'de, const N: usize> Deserialize<'de> for Fixed<N> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        let bytes = deserializer.deserialize_byte_buf(ByteVisitor { max: N })?;
-        let found = bytes.len();
-        bytes.try_into().map(Self).map_err(|_| D::Error::invalid_length(found, &"a fixed length"))
+        const { assert!(N <= 4096, "ciborium lends at most 4 KiB without an allocation") };
+        deserializer.deserialize_bytes(Self([0; N]))
+    }
+}
+
+impl<const N: usize> Visitor<'_> for Fixed<N> {
+    type Value = Self;
+
+    fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(formatter, "a byte string of {N} bytes")
+    }
+
+    fn visit_bytes<E: Error>(self, bytes: &[u8]) -> Result<Self, E> {
+        bytes.try_into().map(Self).map_err(|_| E::invalid_length(bytes.len(), &self))
     }
 }
 

@@ -7,6 +7,8 @@
 //! Input above the message's size limit is refused with `wire.too_large` before parsing. Any non-canonical
 //! input is refused with `wire.malformed`.
 
+use std::io;
+
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -64,5 +66,21 @@ fn decode_guarded<T: Wire>(bytes: &[u8]) -> Result<T, Refusal> {
     };
     let value: T =
         ciborium::de::from_reader_with_recursion_limit(bytes, DEPTH_MAX).map_err(|_| malformed())?;
-    if encode_canonical(&value) == bytes { Ok(value) } else { Err(malformed()) }
+    let mut expected = Expected(bytes);
+    let is_equal = ciborium::into_writer(&value, &mut expected).is_ok() && expected.0.is_empty();
+    if is_equal { Ok(value) } else { Err(malformed()) }
+}
+
+/// A writer that accepts only these bytes, so that the comparison needs no second copy of the message.
+struct Expected<'a>(&'a [u8]);
+
+impl io::Write for Expected<'_> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.0 = self.0.strip_prefix(bytes).ok_or(io::ErrorKind::InvalidData)?;
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
 }

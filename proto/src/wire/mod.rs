@@ -16,6 +16,7 @@ pub use bytes::{Blob, Fixed, Text};
 pub use canonical::{Wire, decode_canonical, encode_canonical};
 pub use list::List;
 pub use part::{ends, nth, part};
+pub use prost::bytes::Bytes;
 pub use trust::{Checked, Decoded, Received, Verified};
 
 pub(crate) use number::{NUMBER_MAX, number_newtype};

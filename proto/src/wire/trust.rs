@@ -5,9 +5,8 @@
 //! the state machines accept. Other crates cannot construct these types in any other way.
 
 use core::marker::PhantomData;
-use std::sync::Arc;
 
-use super::{Wire, decode_canonical, encode_canonical};
+use super::{Bytes, Wire, decode_canonical, encode_canonical};
 use crate::Refusal;
 use crate::consensus::Committee;
 use crate::keys::SignatureCheck;
@@ -23,7 +22,7 @@ pub struct Received<T> {
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub struct Decoded<T> {
     value: T,
-    bytes: Arc<Vec<u8>>,
+    bytes: Bytes,
 }
 
 /// A `T` whose signatures are all valid under the keys of its epoch.
@@ -31,7 +30,7 @@ pub struct Decoded<T> {
 pub struct Verified<T> {
     value: T,
     /// Clones share the bytes, because a batch can have several megabytes.
-    bytes: Arc<Vec<u8>>,
+    bytes: Bytes,
 }
 
 /// A message that can be verified with the keys of its epoch.
@@ -54,7 +53,7 @@ impl<T: Wire> Received<T> {
 
     /// Checks size, encoding and shape.
     pub fn decode(self) -> Result<Decoded<T>, Refusal> {
-        Ok(Decoded { value: decode_canonical(&self.bytes)?, bytes: Arc::new(self.bytes) })
+        Ok(Decoded { value: decode_canonical(&self.bytes)?, bytes: self.bytes.into() })
     }
 }
 
@@ -103,6 +102,12 @@ impl<T> Verified<T> {
         &self.bytes
     }
 
+    /// Returns the bytes as received, without a copy.
+    #[must_use]
+    pub fn share(&self) -> Bytes {
+        self.bytes.clone()
+    }
+
     /// Unwraps the message.
     #[must_use]
     pub fn into_inner(self) -> T {
@@ -110,7 +115,7 @@ impl<T> Verified<T> {
     }
 
     /// Wraps a value that this crate has verified without [`Checked`], such as an event.
-    pub(crate) fn new_unchecked(value: T, bytes: Vec<u8>) -> Self {
-        Self { value, bytes: Arc::new(bytes) }
+    pub(crate) fn new_unchecked(value: T, bytes: Bytes) -> Self {
+        Self { value, bytes }
     }
 }

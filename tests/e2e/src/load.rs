@@ -301,7 +301,7 @@ pub(crate) fn finding(number: u64) -> Event {
         severity_id: 1,
         confidence_bp: 1000,
         content_type: "application/json".into(),
-        payload: br#"{"failed_logins": 3}"#.to_vec(),
+        payload: br#"{"failed_logins": 3}"#.as_slice().into(),
         // Some findings belong to a case, so that every index of the stores has rows.
         trace: (number % 16 == 1).then(|| Trace { correlation_id: "load".into(), ..Trace::default() }),
         ..Event::default()

@@ -43,7 +43,7 @@ pub fn event(account: &Account, stream: u32, seq: u64, now_ms: u64, kind: &str, 
 pub fn with_payload(mut event: pb::Event, content_type: &str, payload: Vec<u8>) -> pb::Event {
     event.content_type = content_type.into();
     event.content_sha256 = sha256(&[&payload]).as_bytes().to_vec();
-    event.payload = payload;
+    event.payload = payload.into();
     event
 }
 

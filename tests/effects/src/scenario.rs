@@ -238,7 +238,7 @@ impl Scenario {
         match self.rng.below(25) {
             0 => event.content_type = "text/plain".into(),
             1 => {
-                let payload = [event.payload.clone(), vec![0x30, 1]].concat();
+                let payload = [event.payload.to_vec(), vec![0x30, 1]].concat();
                 event = with_payload(event, cybermesh_proto::message::RULE_REQUEST_TYPE, payload);
             }
             2 => {

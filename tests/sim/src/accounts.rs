@@ -129,7 +129,7 @@ impl Accounts {
             entity_value: format!("service-{}", seq % 5),
             severity_id: u32::try_from(seq % 7).unwrap_or_default(),
             content_type: "application/octet-stream".into(),
-            payload: vec![0; payload],
+            payload: vec![0; payload].into(),
             ..pb::Event::default()
         };
         self.producers[producer % PRODUCERS].event(seq, now_ms, content)
@@ -144,7 +144,7 @@ impl Accounts {
             entity_value: "any".into(),
             severity_id: 1,
             content_type: "application/octet-stream".into(),
-            payload: vec![0; 600],
+            payload: vec![0; 600].into(),
             ..pb::Event::default()
         };
         self.flooder.event(seq, now_ms, content)
@@ -159,7 +159,7 @@ impl Accounts {
             entity_kind: "host".into(),
             entity_value: format!("host-{seq}.example"),
             content_type: RULE_REQUEST_TYPE.into(),
-            payload: request.encode_to_vec(),
+            payload: request.encode_to_vec().into(),
             ..pb::Event::default()
         };
         self.operator.event(seq, now_ms, content)

@@ -27,13 +27,11 @@ use cybermesh_proto::peer::Kind;
 use cybermesh_proto::wire::{decode_canonical, encode_canonical};
 use cybermesh_proto::{BatchId, BatchSeq, Code, Height, ItemId};
 use cybermesh_state::StateError;
-use tokio::sync::broadcast;
 
 use crate::admission::refuse;
-use crate::bus_feed::BusFeed;
 use crate::clock;
 use crate::committees::validator_index;
-use crate::handle::{AdmissionReply, Admitted, Dropped};
+use crate::handle::{AdmissionReply, Admitted, BlockOutcomes, Dropped, EngineHandle};
 use crate::mailbox::Taken;
 use crate::messages::{ApplyMsg, MempoolMsg, PayloadWrite, WorkerTask};
 use crate::registry::StateRegistry;
@@ -47,8 +45,7 @@ pub(crate) struct MempoolTask {
     shared: Arc<Shared>,
     machine: BatchMachine,
     rules: Rules,
-    dropped: broadcast::Sender<Dropped>,
-    bus_feed: Arc<BusFeed>,
+    handle: EngineHandle,
     /// The submitters of the items that the machine is admitting.
     submitters: Vec<AdmissionReply>,
     /// Whether the pool contained items at the last update of the metrics.
@@ -59,19 +56,14 @@ pub(crate) struct MempoolTask {
 
 impl MempoolTask {
     /// Starts the machine from the stores.
-    pub(crate) fn new(
-        shared: Arc<Shared>,
-        dropped: broadcast::Sender<Dropped>,
-        bus_feed: Arc<BusFeed>,
-    ) -> Self {
+    pub(crate) fn new(shared: Arc<Shared>, handle: EngineHandle) -> Self {
         let (machine, effects) = BatchMachine::start(recover(&shared));
         let rules = Rules::new(&shared.genesis);
         let mut task = Self {
             shared,
             machine,
             rules,
-            dropped,
-            bus_feed,
+            handle,
             submitters: Vec::new(),
             has_items: false,
             unsettled: false,
@@ -116,11 +108,11 @@ impl MempoolTask {
                     self.step(Input::Received { batch, stored });
                 }
             }
-            MempoolMsg::Applied(block, items) => self.on_applied(&block, &items),
+            MempoolMsg::Applied(block, items) => self.on_applied(&block, items),
         }
     }
 
-    fn on_applied(&mut self, block: &Block, items: &[DecidedItem]) {
+    fn on_applied(&mut self, block: &Block, items: Vec<DecidedItem>) {
         // The executor may have read a batch from disk just before the batch entered the cache.
         for batch in block.batches.iter() {
             self.shared.batch_cache.take(&batch.id);
@@ -130,6 +122,8 @@ impl MempoolTask {
         };
         let summary = BlockSummary::new(block, backlog(&self.shared, block.header.height));
         self.step(Input::Applied(summary, items.iter().filter_map(outcome).collect()));
+        // This thread also answers the submitters, so no outcome overtakes the admission of its item.
+        drop(self.handle.outcomes.send(Arc::new(BlockOutcomes { height: block.header.height, items })));
     }
 
     fn step(&mut self, input: Input) {
@@ -158,15 +152,13 @@ impl MempoolTask {
             Effect::Dropped(DroppedItem { id, reason }) => {
                 tracing::debug!(event = "item_dropped", id = %id, refusal = %reason);
                 // The channel may have no subscriber.
-                drop(self.dropped.send(Dropped { id, reason }));
+                drop(self.handle.dropped.send(Dropped { id, reason }));
             }
             Effect::Check(batch) => shared.workers.send(WorkerTask::CheckBatch(batch)),
             Effect::Reload(id) => shared.workers.send(WorkerTask::Reload(id)),
-            Effect::Write(id, batch) => {
-                shared.payload_writer.send(PayloadWrite::Batch(batch.header().reg, id, batch.bytes().into()))
-            }
+            Effect::Write(id, batch) => shared.payload_writer.send(PayloadWrite::Batch(id, batch)),
             Effect::Delete(batches) => shared.payload_writer.send(PayloadWrite::DeleteBatches(batches)),
-            Effect::Cache(id, batch) => shared.batch_cache.put(id, Arc::new(batch.into_batch())),
+            Effect::Cache(id, batch) => shared.batch_cache.put(id, batch),
             Effect::Broadcast(batch) => {
                 shared.network.send(Destination::All, Kind::Batch, batch.bytes().into())
             }
@@ -270,7 +262,7 @@ impl MempoolTask {
     /// Tells consensus whether items or records are still in flight, so that it keeps up the fast pace of blocks.
     fn report_unsettled(&mut self) {
         let unsettled =
-            self.has_items || self.machine.backlog() != Backlog::Empty || self.bus_feed.has_pending();
+            self.has_items || self.machine.backlog() != Backlog::Empty || self.handle.bus_feed.has_pending();
         if unsettled != self.unsettled {
             self.unsettled = unsettled;
             self.shared.consensus.send(ConsensusInput::Unsettled(unsettled));

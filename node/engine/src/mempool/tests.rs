@@ -14,7 +14,7 @@ use super::*;
 use crate::test_node::TestNode;
 
 fn start(node: &TestNode) -> MempoolTask {
-    MempoolTask::new(Arc::clone(&node.shared), broadcast::channel(1).0, Arc::default())
+    MempoolTask::new(Arc::clone(&node.shared), node.shared.handle())
 }
 
 /// Returns evidence that a validator gave one number to two batches.
@@ -97,7 +97,7 @@ fn batch_for_executor_is_written_and_cached_until_its_block_is_applied() {
     task.step(Input::ExecutorNeeds(batches.clone()));
     task.handle(MempoolMsg::Received(batch));
     assert!(
-        matches!(node.shared.payload_writer.try_take(), Some(PayloadWrite::Batch(_, written, _)) if written == id)
+        matches!(node.shared.payload_writer.try_take(), Some(PayloadWrite::Batch(written, _)) if written == id)
     );
     task.step(Input::Written(id));
     assert!(matches!(node.shared.apply.try_take(), Some(ApplyMsg::PayloadStored)));

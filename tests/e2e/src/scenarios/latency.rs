@@ -178,7 +178,7 @@ impl RoundTrip for Events {
         self.producers.rotate_left(1);
         let Some(producer) = self.producers.last_mut() else { return Ok(()) };
         let mut event = finding(number);
-        event.payload.resize(PAYLOAD, b' ');
+        event.payload = format!("{:PAYLOAD$}", String::from_utf8_lossy(&event.payload)).into();
         let key = producer.keys.bundle().kid().0.as_bytes().to_vec();
         let value = producer.sign(event).map_err(std::io::Error::other)?;
         let record = Record { key: Some(key), value: Some(value), ..Record::default() };

@@ -203,8 +203,8 @@ impl Node {
                 self.promised.extend(batch.items().iter().map(CheckedItem::id));
                 env.checker.batch_broadcast(node, &batch.batch().header, &self.disks.payload);
             }
-            Effect::Cache(id, batch) if !self.is_author(batch.header()) => {
-                env.checker.batch_stored(node, *id, batch.header(), &self.disks.payload);
+            Effect::Cache(id, batch) if !self.is_author(&batch.batch().header) => {
+                env.checker.batch_stored(node, *id, &batch.batch().header, &self.disks.payload);
             }
             Effect::Check(batch) => {
                 env.checker.batch_check_started(node, &batch.get().header, &self.process.awaited)
