@@ -193,11 +193,11 @@ pub enum Effect {
     /// Write and sync the result of this block, which is decided and was executed last. Reply with
     /// [`crate::Input::Committed`].
     Commit(BlockId),
-    /// Write and sync a decision certificate and its epoch change, if any, then reply with
-    /// [`crate::Input::CertificateStored`]. The write may overtake the result of its height. Epoch
-    /// changes must never be pruned.
+    /// Show a decision certificate to readers at once, and write it soon. The write may overtake the result of its
+    /// height. If the certificate has an epoch change, write and sync both at once instead, and reply with
+    /// [`crate::Input::EpochChangeStored`]. Epoch changes must never be pruned.
     StoreCertificate(Box<(Decision, DecisionCertificate)>, Option<Box<EpochChange>>),
-    /// All heights up to this height are certified and on disk, and may be published.
+    /// All heights up to this height are certified and their results are on disk, so they may be published.
     Certified(Height),
     /// Verify the messages of the new epoch with this committee.
     EnteredEpoch(Box<Committee>),

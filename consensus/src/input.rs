@@ -184,8 +184,8 @@ pub enum Input {
     Executed(Box<Execution>, Duration),
     /// The result of this height is on disk, and the mempool knows it.
     Committed(Height),
-    /// The decision certificate of this height is on disk.
-    CertificateStored(Height),
+    /// The epoch change of [`crate::Effect::StoreCertificate`] is on disk.
+    EpochChangeStored,
     /// The driver failed, so the core must halt.
     Failed(Failure),
 }

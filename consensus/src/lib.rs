@@ -38,7 +38,7 @@
 //!
 //! - **R1 propose:** the leader of view v proposes once, after QC(v−1) or TC(v−1). The parent is the block of
 //!   the newest QC. The proposal carries the TC exactly when that QC is not of view v−1. The leader persists
-//!   the proposal first, and resends the same bytes directly, with backoff, to validators that have not
+//!   the proposal first, and resends the same bytes, with backoff, to validators that have not
 //!   voted.
 //! - **R2 vote:** a validator votes for block B only if all these conditions are true in the step that
 //!   changes the record:
@@ -80,7 +80,7 @@
 //!   only when all submitted items are decided, certified and published. Until then, the short timer also
 //!   applies to a leader whose heartbeats have stopped. A leader adds no payload on top of more than two
 //!   undecided blocks, so refused payload cannot prevent decisions.
-//! - **R14 bounded ordering:** a header names its **anchor**, the newest certified decision on the leader's
+//! - **R14 bounded ordering:** a header names its **anchor**, the newest certified result on the leader's
 //!   disk. The anchor must match a decision that the voter has applied and whose certificate it knows. Leaders
 //!   order no payload above anchor + K, and voters accept none above anchor + 2K. K is [`Config::anchor_lag`].
 //! - **R15 signer recovery:** a starting validator asks its peers for its own newest statements before it

@@ -234,8 +234,19 @@ fn r14_leader_excludes_decided_batches_and_keeps_its_anchor_until_the_result_is_
 }
 
 #[test]
-fn r7_readers_and_the_next_epoch_wait_for_both_writes_in_either_order() {
-    let mut writes = [Input::Committed(FIRST), Input::CertificateStored(FIRST)];
+fn r7_readers_wait_for_the_write_of_the_result_but_not_of_the_certificate() {
+    let (_, mut replica, first) = executing();
+    replica.stuck = Some(|effect| matches!(effect, Effect::Commit(_) | Effect::StoreCertificate(..)));
+    let decision = replica.execute(&first, GENESIS, None);
+    receive_attestations(&mut replica, &[1, 2], &decision);
+    assert!(!replica.other.contains(&Effect::Certified(FIRST)));
+    replica.input(Input::Committed(FIRST));
+    assert!(replica.other.contains(&Effect::Certified(FIRST)));
+}
+
+#[test]
+fn r10_readers_and_the_next_epoch_wait_for_both_writes_in_either_order() {
+    let mut writes = [Input::Committed(FIRST), Input::EpochChangeStored];
     for _ in 0..2 {
         writes.rotate_left(1);
         let (_, mut replica, first) = executing();

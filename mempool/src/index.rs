@@ -1,7 +1,7 @@
 //! The index of known batches, which serves proposals and votes and detects equivocation.
 //!
 //! ```text
-//!  checked and stored ─▶ Open ── ordered or too old ─▶ Closed ─────▶ evicted
+//!  checked ────────────▶ Open ── ordered or too old ─▶ Closed ─────▶ evicted
 //!  push declined, or epoch over ─────────────────────▶ HeaderOnly ─▶ evicted
 //! ```
 //!

@@ -5,8 +5,8 @@
 //! randomness.
 //!
 //! ```text
-//! item ─▶ check ─▶ fair queue ─▶ draft ─▶ sign ─▶ write ─▶ push ─┐
-//!                   batch of a peer ─▶ check ─▶ write ───────────┴▶ index ─▶ proposal, vote
+//! item ─▶ check ─▶ fair queue ─▶ draft ─▶ sign ─▶ push ─┬▶ index ─▶ proposal
+//!                          batch of a peer ─▶ check ────┴▶ write ─▶ vote
 //! ```
 //!
 //! **Promises**
@@ -25,7 +25,7 @@
 //! **Limits** are declared beside the data that they bound. `docs/mempool.md` lists them.
 //!
 //! **After a crash** the machine reloads the stored batches, and tracks the items of its own batches
-//! again. Items that were in no batch, or only in an expired batch, are lost. Their submitters get no
+//! again. Items that were in no stored batch, or only in an expired batch, are lost. Their submitters get no
 //! outcome and must submit them again.
 //!
 //! | module | contents |

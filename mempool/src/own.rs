@@ -3,7 +3,7 @@
 //! ```text
 //!                ┌── signing failed, batch too old, or epoch over ──┐
 //!                ▼                                                  │
-//! accepted ─▶ Waiting ─▶ Packing (in a draft) ─▶ Batched (on disk) ─┴▶ final outcome, or dropped
+//! accepted ─▶ Waiting ─▶ Packing (in a draft) ─▶ Batched (pushed) ──┴▶ final outcome, or dropped
 //! ```
 
 use std::collections::BTreeMap;
@@ -84,7 +84,7 @@ pub(crate) struct OwnItems {
     pub(crate) queue: Queue,
     events: Quota,
     system: Quota,
-    /// The drafts that are not on disk yet. Each entry records whether the draft contains system items, and
+    /// The drafts that are not signed yet. Each entry records whether the draft contains system items, and
     /// its item count.
     drafts: BTreeMap<Arrival, (bool, usize)>,
     batches: BTreeMap<BatchId, OwnBatch>,
@@ -164,7 +164,7 @@ impl OwnItems {
         items
     }
 
-    /// Records an own batch that is on disk. Unknown items date from before a restart, and the pool adopts
+    /// Records a signed own batch. Unknown items date from before a restart, and the pool adopts
     /// them.
     pub(crate) fn add_batch(
         &mut self,

@@ -174,7 +174,7 @@ impl Pool {
         Some(later(since, micros(self.settings.linger).saturating_mul(others)))
     }
 
-    /// Adds an own batch that is on disk, and adopts its items if it dates from before a restart. If the
+    /// Adds an own batch, and adopts its items if it dates from before a restart. If the
     /// batch can no longer be ordered, its items are queued again.
     pub fn add_own_batch(&mut self, now: TimeUs, batch: &CheckedBatch) -> Option<Evidence> {
         let id = batch.id();
@@ -254,7 +254,7 @@ impl Pool {
         self.index.put(batch.get().signed(), false, Status::HeaderOnly)
     }
 
-    /// Adds a batch that is on disk. Returns evidence if the author has used the number before.
+    /// Adds a checked batch. Returns evidence if the author has used the number before.
     pub fn add_batch(&mut self, batch: &CheckedBatch) -> Option<Evidence> {
         let header = &batch.batch().header;
         let status = if header.epoch < self.epoch {

@@ -188,7 +188,7 @@ const BATCH_OVERHEAD: u64 = 4 * 1024;
 
 /// The batches that no applied block has ordered, with their expiry and the disk usage of each author.
 ///
-/// A node writes a pushed batch before any block names it, so that a vote need not wait for the disk. Without
+/// A node writes a pushed batch even if no block names it. Without
 /// a quota and an expiry, an author whose batches are never ordered could fill the disks of all other nodes.
 ///
 /// An ordered batch never expires. The machine inserts a batch before writing it, and no block that names the

@@ -64,9 +64,40 @@ fn vote_waits_until_batch_is_checked_and_written() {
     let check = node.machine.step(node.received(&batch));
     assert!(matches!(check[..], [Effect::Check(_)]));
     let write = node.machine.step(Input::CheckPassed(Arc::new(batch.clone())));
-    assert!(matches!(write[..], [Effect::Write(..)]));
+    assert!(matches!(write[..], [Effect::Write(..), Effect::Flush(_)]));
     assert!(node.push(&batch).is_empty() && requests(&node.wait(1000)).is_empty());
     assert!(contains!(node.perform(write), Effect::BatchesAvailable(_)));
+}
+
+#[test]
+fn unwritten_batch_is_proposed_but_its_vote_flushes_and_awaits_the_write() {
+    let mut node = Driver::new();
+    let batch = node.batch(1, 1, 1000);
+    drop(node.machine.step(node.received(&batch)));
+    let write = node.machine.step(Input::CheckPassed(Arc::new(batch.clone())));
+    assert!(matches!(write[..], [Effect::Write(..)]));
+    assert_eq!(propose(&mut node), [batch.reference()]);
+    let fetch = node.run(Input::Fetch(node.block(1001, &[&batch]), None));
+    assert!(matches!(fetch[..], [Effect::Flush(id)] if id == batch.id()));
+    assert!(contains!(node.perform(write), Effect::BatchesAvailable(_)));
+}
+
+#[test]
+fn number_of_a_batch_lost_in_a_crash_is_not_reused_after_the_clock_is_set_back() {
+    let mut node = Driver::new();
+    node.wait(3_600_000);
+    node.submit(1);
+    node.pack().unwrap();
+    let lost = [1, 2].map(|ms| {
+        let reloads = node.restart();
+        node.perform(reloads);
+        node.submit(2);
+        node.wait(ms);
+        let batch = node.pack().unwrap();
+        node.disk.remove(&batch.id());
+        batch.reference().batch_seq
+    });
+    assert_ne!(lost[0], lost[1]);
 }
 
 #[test]
@@ -142,7 +173,10 @@ fn batches_of_decided_block_skip_the_check_and_expire_only_if_it_is_void() {
         node.push(&deferred);
         assert!(node.disk.is_empty());
         for effects in [node.run(Input::Decided(Arc::clone(&block))), node.push(&late)] {
-            assert!(matches!(effects[..], [Effect::Write(..), Effect::Cache(..), Effect::WakeExecutor]));
+            assert!(matches!(
+                effects[..],
+                [Effect::Write(..), Effect::Flush(_), Effect::Cache(..), Effect::WakeExecutor]
+            ));
         }
         if is_void {
             node.run(Input::Void(vec![block]));
@@ -302,7 +336,8 @@ fn batch_numbers_continue_after_restart_with_earlier_clock() {
         let reloads = node.restart();
         node.perform(reloads);
         node.submit(2);
-        assert_eq!(node.pack().unwrap().reference().batch_seq.get(), own.reference().batch_seq.get() + 1);
+        let above = node.pack().unwrap().reference().batch_seq.get() - own.reference().batch_seq.get();
+        assert!((1..=1_000_000).contains(&above), "{above}");
     }
 }
 

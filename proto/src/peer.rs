@@ -64,7 +64,7 @@ macro_rules! kinds {
 
 kinds! {
     /// A leader's proposal.
-    Proposal = 1, "proposal", Gossip, Proposal::BYTES_MAX;
+    Proposal = 1, "proposal", Direct, Proposal::BYTES_MAX;
     /// A vote.
     Vote = 2, "vote", Direct, Vote::BYTES_MAX;
     /// A timeout with its certificates. The gossip topic is named after the view change that timeouts cause.

@@ -57,6 +57,8 @@ pub enum Fault {
     FoundNotSynced,
     /// R2: a vote does not wait for block and batches to be on disk.
     PayloadNotDurable,
+    /// R2: the mempool reports a batch as available while it is being written.
+    VoteBeforeBatchWrite,
     /// R10: a validator set takes effect before the block that names it is certified.
     SetFromUndecided,
     /// Statements are compared by view alone, regardless of their epoch.
@@ -193,7 +195,7 @@ impl Fault {
     ];
 
     /// The faults in consensus, the mempool and the executor that the simulator must detect.
-    pub const ALL: [Self; 55] = [
+    pub const ALL: [Self; 56] = [
         Self::DecideOnHeight,
         Self::ParentUntied,
         Self::VoteBeforePersist,
@@ -219,6 +221,7 @@ impl Fault {
         Self::GenerationBeforeSync,
         Self::FoundNotSynced,
         Self::PayloadNotDurable,
+        Self::VoteBeforeBatchWrite,
         Self::SetFromUndecided,
         Self::EpochlessStatements,
         Self::NoLowerTimeBound,

@@ -3,6 +3,9 @@
 //! **Guarantees.** [`PayloadStore::put`] writes its arguments atomically and returns after one sync. A body
 //! (a batch or a block) stays readable by its ID until it is dropped. Epoch changes are never dropped.
 //!
+//! **Held certificates.** [`PayloadStore::hold_certificate`] shows a certificate to readers before it is on disk.
+//! The next put writes it, so it needs no sync of its own. A crash loses the held certificates.
+//!
 //! **Heights.** The key of a block starts with its height, and the key of a batch with its registry height,
 //! so old bodies leave the disk in whole files. An index maps each ID to that height, and a body exists only
 //! while it has an index entry. A second put of a body has no effect, and neither has a put below the heights
@@ -14,11 +17,12 @@ mod chunks;
 mod drop;
 mod scrub;
 
+use std::collections::BTreeMap;
 use std::path::Path;
-use std::sync::Mutex;
+use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use cybermesh_proto::consensus::{Batch as BatchMessage, Block, DecisionCertificate, EpochChange, Item};
-use cybermesh_proto::wire::Wire;
+use cybermesh_proto::wire::{Bytes, Wire};
 use cybermesh_proto::{BatchId, BlockId, Digest, Epoch, Height};
 
 use crate::db::{Batch, Db, DbSpec, WaitForSpace};
@@ -33,6 +37,8 @@ const NAME: &str = "payload store";
 const KEY_VERSION: u8 = 2;
 /// One put is limited to 64 MiB, the size of four full blocks.
 const PUT_BYTES_MAX: usize = 64 * 1024 * 1024;
+/// The store holds the newest 128 certificates, at most 10 MiB. A later certificate also proves the older heights.
+const HELD_MAX: usize = 128;
 
 const MARKS: Family = Family::new("marks", AccessPattern::Ordered);
 const BATCHES: Family = Family::new("batches", AccessPattern::Bodies);
@@ -90,6 +96,8 @@ pub struct PayloadStore {
     db: Db,
     /// Serializes writers, because a put reads the index before it writes.
     write_lock: Mutex<()>,
+    /// The certificates that wait for the next put.
+    held: Mutex<BTreeMap<Height, Bytes>>,
 }
 
 impl PayloadStore {
@@ -124,7 +132,7 @@ impl PayloadStore {
 
     fn from_db(db: Db, owner: &Owner) -> Result<Self, StateError> {
         owner.check("the owner of the payload store", &db.get_required(&MARKS, OWNER_KEY)?)?;
-        Ok(Self { db, write_lock: Mutex::new(()) })
+        Ok(Self { db, write_lock: Mutex::new(()), held: Mutex::default() })
     }
 
     /// Makes writes wait on a full disk, instead of failing with [`StateError::Full`].
@@ -137,12 +145,27 @@ impl PayloadStore {
         self.db.memtable_bytes()
     }
 
-    /// Writes all payloads atomically and returns after they are synced to disk.
+    /// Makes an encoded certificate readable, and leaves its write to the next put. The call never waits for the disk.
+    pub fn hold_certificate(&self, height: Height, bytes: Vec<u8>) {
+        let mut held = self.held();
+        held.insert(height, bytes.into());
+        if held.len() > HELD_MAX {
+            held.pop_first();
+        }
+    }
+
+    fn held(&self) -> MutexGuard<'_, BTreeMap<Height, Bytes>> {
+        self.held.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Writes all payloads and the held certificates atomically, and returns after they are synced to disk.
     pub fn put(&self, payloads: &[Payload<'_>]) -> Result<(), StateError> {
-        let _guard = self.write_lock.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
+        let _guard = self.write_lock.lock().unwrap_or_else(PoisonError::into_inner);
         let mut batch = self.db.batch();
-        for payload in payloads {
-            match *payload {
+        let held = self.held().clone();
+        let certificates = held.iter().map(|(height, bytes)| Payload::Certificate(*height, bytes));
+        for payload in certificates.chain(payloads.iter().copied()) {
+            match payload {
                 Payload::Batch(height, id, bytes) => {
                     self.put_if_absent(&mut batch, BATCH_KIND, height, &id.0, bytes)?
                 }
@@ -160,7 +183,12 @@ impl PayloadStore {
             }
             ensure_within("total size of a payload write", batch.size_in_bytes(), PUT_BYTES_MAX)?;
         }
-        self.db.write(batch)
+        if batch.len() == 0 {
+            return self.db.check_not_poisoned();
+        }
+        self.db.write(batch)?;
+        self.held().retain(|height, _| !held.contains_key(height));
+        Ok(())
     }
 
     fn put_if_absent(
@@ -193,7 +221,7 @@ impl PayloadStore {
     /// failed read is retried under the write lock.
     fn retrying<T>(&self, read: impl Fn() -> Result<T, StateError>) -> Result<T, StateError> {
         read().or_else(|_| {
-            let _guard = self.write_lock.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
+            let _guard = self.write_lock.lock().unwrap_or_else(PoisonError::into_inner);
             read()
         })
     }
@@ -255,17 +283,22 @@ impl PayloadStore {
     /// through the history root.
     pub fn certificate_from(&self, height: Height) -> Result<Option<(Height, Vec<u8>)>, StateError> {
         let height = height.max(self.db.expired.get(Floor::State));
+        // A put moves certificates from memory to disk, so this order misses none.
+        let held = self.held().range(height..).next().map(|(at, bytes)| (*at, bytes.to_vec()));
         let row = self.db.first(&CERTIFICATES, &number_key(height.get()), &[KEY_VERSION + 1])?;
-        parse_numbered_row(&CERTIFICATES, row)
-            .map(|found| found.map(|(number, bytes)| (Height::new(number), bytes)))
+        Ok(parse_certificate(row)?.into_iter().chain(held).min_by_key(|(at, _)| *at))
     }
 
     /// Returns the newest decision certificate at or below `height`.
     pub fn certificate_to(&self, height: Height) -> Result<Option<(Height, Vec<u8>)>, StateError> {
+        let held = self.held().range(..=height).next_back().map(|(at, bytes)| (*at, bytes.to_vec()));
+        Ok(self.synced_certificate_to(height)?.into_iter().chain(held).max_by_key(|(at, _)| *at))
+    }
+
+    /// Returns the newest decision certificate at or below `height` that survives a crash.
+    pub fn synced_certificate_to(&self, height: Height) -> Result<Option<(Height, Vec<u8>)>, StateError> {
         let oldest = number_key(self.db.expired.get(Floor::State).get());
-        let row = self.db.last(&CERTIFICATES, &oldest, &number_key(height.next().get()))?;
-        parse_numbered_row(&CERTIFICATES, row)
-            .map(|found| found.map(|(number, bytes)| (Height::new(number), bytes)))
+        parse_certificate(self.db.last(&CERTIFICATES, &oldest, &number_key(height.next().get()))?)
     }
 
     /// Returns the encoded epoch change that ends `epoch`.
@@ -331,15 +364,12 @@ fn number_key(number: u64) -> Vec<u8> {
     [&[KEY_VERSION], number.to_be_bytes().as_slice()].concat()
 }
 
-fn parse_numbered_row(
-    family: &Family,
-    row: Option<(Vec<u8>, Vec<u8>)>,
-) -> Result<Option<(u64, Vec<u8>)>, StateError> {
+fn parse_certificate(row: Option<(Vec<u8>, Vec<u8>)>) -> Result<Option<(Height, Vec<u8>)>, StateError> {
     let Some((key, bytes)) = row else {
         return Ok(None);
     };
     let number = key.get(1..).and_then(|number| number.try_into().ok()).map(u64::from_be_bytes);
-    number
-        .map(|number| Some((number, bytes)))
-        .ok_or_else(|| StateError::damaged(family.name, &key, "invalid number in the key"))
+    let number =
+        number.ok_or_else(|| StateError::damaged(CERTIFICATES.name, &key, "invalid number in the key"))?;
+    Ok(Some((Height::new(number), bytes)))
 }

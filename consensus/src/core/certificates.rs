@@ -1,12 +1,13 @@
 //! Adopts decision certificates, orders their writes, and announces certified heights.
 //!
 //! ```text
-//!   certificate ─ block decided and executed ─▶ valid anchor ─┬ certificate written ─┬▶ readers, next epoch
-//!                                                             └ result written ──────┘
+//!   certificate ─ block decided and executed ─▶ valid anchor ─ result written ─▶ readers
+//!                                        the last certificate of an epoch written ─▶ next epoch
 //! ```
 //!
-//! The two writes go to different stores at the same time. After a crash between them, the driver ignores a
-//! certificate above its newest result.
+//! Only the last certificate of an epoch waits for the disk. A node that loses another certificate in a crash attests
+//! its results again (R17). A certificate may also reach the disk before its result, so a starting driver ignores
+//! certificates above its newest result.
 
 use std::sync::Arc;
 
@@ -30,13 +31,13 @@ pub(super) struct Certificates {
     /// The first certificate received above the applied height, kept until this node reaches its height.
     /// `target` keeps moving, so a lagging node that waited only for `target` would never use a certificate.
     next: Option<SharedCertificate>,
-    /// The height of the last certificate that went to the driver. One write is open at a time.
+    /// The height of the last certificate that went to the driver. The next one follows its announcement.
     requested: Height,
-    /// The height of the newest certificate on disk.
-    stored: Height,
+    /// Whether that certificate ends the epoch and is not on disk yet.
+    awaits_disk: bool,
     /// The height of the newest result on disk.
     committed: Height,
-    /// The newest height whose certificate and result are both on disk.
+    /// The newest height whose result is on disk and whose certificate the driver has.
     announced: Height,
 }
 
@@ -47,7 +48,7 @@ impl Certificates {
             target: None,
             next: None,
             requested: certified,
-            stored: certified,
+            awaits_disk: false,
             committed,
             announced: certified,
         }
@@ -166,22 +167,24 @@ impl Core {
         let certified = Box::new((**newest).clone());
         let epoch_change = self.epoch_change_of(newest).map(Box::new);
         self.certificates.requested = certified.0.height;
+        self.certificates.awaits_disk = epoch_change.is_some();
         self.push(Effect::StoreCertificate(certified, epoch_change));
-    }
-
-    pub(super) fn on_certificate_stored(&mut self, height: Height) {
-        self.certificates.stored = self.certificates.stored.max(height);
         self.announce();
     }
 
-    /// Announces the height of the stored certificate once its result is on disk too.
+    pub(super) fn on_epoch_change_stored(&mut self) {
+        self.certificates.awaits_disk = false;
+        self.announce();
+    }
+
+    /// Announces the height of the driver's newest certificate once its result is on disk.
     pub(super) fn announce(&mut self) {
-        let Certificates { stored, committed, announced, .. } = self.certificates;
-        if stored <= announced || stored > committed {
+        let Certificates { requested, awaits_disk, committed, announced, .. } = self.certificates;
+        if awaits_disk || requested <= announced || requested > committed {
             return;
         }
-        self.certificates.announced = stored;
-        self.push(Effect::Certified(stored));
+        self.certificates.announced = requested;
+        self.push(Effect::Certified(requested));
         self.on_anchor_raised();
         self.enter_next_epoch();
         self.store_certificate();

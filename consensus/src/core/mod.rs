@@ -152,7 +152,7 @@ impl Core {
             Input::Built(epoch, view, batches) => self.on_built(epoch, view, batches),
             Input::Executed(execution, duration) => self.on_executed(execution, duration),
             Input::Committed(height) => self.on_committed(height),
-            Input::CertificateStored(height) => self.on_certificate_stored(height),
+            Input::EpochChangeStored => self.on_epoch_change_stored(),
             Input::Failed(failure) => self.halt(Halt::Failed(failure)),
         }
     }
@@ -242,7 +242,7 @@ impl Core {
         self.pacemaker.view()
     }
 
-    /// The newest height whose result and certificate are on disk.
+    /// The newest certified height whose result is on disk.
     #[must_use]
     pub fn certified(&self) -> Height {
         self.certificates.announced()

@@ -283,7 +283,7 @@ impl Core {
         self.out.extend(effects);
     }
 
-    /// R14: returns the newest certified decision on this node's disk, or the parent's anchor if that is
+    /// R14: returns the newest certified decision whose result is on disk, or the parent's anchor if that is
     /// newer. The mempool knows the backlog only of heights that are on disk.
     fn anchor_on(&self, parent: &BlockInfo) -> cybermesh_proto::consensus::Anchor {
         // R14
@@ -311,8 +311,8 @@ impl Core {
         self.push(Effect::Schedule(Timer::ResendProposal(self.epoch(), self.view()), pause));
     }
 
-    /// R1: resends the proposal directly to each validator that has not voted. Gossip may have lost the
-    /// proposal, or a Byzantine relay may have withheld it.
+    /// R1: resends the proposal to each validator that has not voted. A full queue or a broken
+    /// link may have lost the proposal.
     pub(super) fn on_resend_proposal_timer(&mut self, epoch: Epoch, view: View) {
         // A leader that has timed out can no longer vote for its own block.
         if (epoch, view) != (self.epoch(), self.view()) || self.pacemaker.expired() {

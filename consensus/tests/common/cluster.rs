@@ -253,12 +253,12 @@ impl Cluster {
             Effect::Execute(block) => return Some(self.execute(at, block)),
             Effect::Commit(id) => return Some(self.nodes[at].commit(id)),
             Effect::StoreCertificate(pair, epoch_change) => {
-                let height = pair.0.height;
+                let reply = epoch_change.as_ref().map(|_| Input::EpochChangeStored);
                 let epoch_change =
                     epoch_change.map(|epoch_change| (epoch_change.decision.epoch, *epoch_change));
                 self.nodes[at].epoch_changes.extend(epoch_change);
                 self.nodes[at].certified = Some(*pair);
-                return Some(Input::CertificateStored(height));
+                return reply;
             }
             Effect::ServeEpochChange(Peer(peer), epoch) => {
                 let epoch_change = self.nodes[at].epoch_changes.get(&epoch).cloned();

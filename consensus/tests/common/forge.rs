@@ -351,7 +351,7 @@ impl Replica {
             Effect::Store(block) => return Some(Input::Stored(block.header.id())),
             Effect::Fetch(block, _) => return Some(Input::BatchesAvailable(block.header.id())),
             Effect::Commit(_) => return Some(Input::Committed(self.executed)),
-            Effect::StoreCertificate(pair, _) => return Some(Input::CertificateStored(pair.0.height)),
+            Effect::StoreCertificate(_, Some(_)) => return Some(Input::EpochChangeStored),
             Effect::Build(build) => return Some(Input::Built(build.epoch, build.view, Vec::new())),
             Effect::Execute(block) => self.executing = Some(block.header.clone()),
             Effect::Send(_, message) => self.sent.push(message),

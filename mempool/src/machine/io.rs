@@ -167,14 +167,17 @@ pub enum Effect {
 
     /// Find out whether the payload store contains a batch.
     Lookup(BatchId),
-    /// Write a batch to the payload store and sync it.
+    /// Write a batch to the payload store and sync it. The driver may hold the write back for a short time, so
+    /// that it shares a sync with the next block.
     Write(BatchId, BatchData),
+    /// Stop holding back the write of this batch, because a vote or the executor waits for it.
+    Flush(BatchId),
     /// Delete batches that no block has ordered and no block can order any more.
     Delete(Vec<BatchId>),
     /// Keep a stored batch in memory for the executor. A driver may ignore this effect.
     Cache(BatchId, BatchData),
 
-    /// Push this node's batch, which is now on disk, to all validators.
+    /// Push this node's batch to all validators.
     Broadcast(Arc<CheckedBatch>),
     /// Read an undecided batch of this node from disk and push it again.
     Resend(BatchId),

@@ -4,9 +4,10 @@
 //! through its stages until it is on disk.
 //!
 //! **Promises**
-//! - The machine pushes or proposes a batch, or lets the node vote for it, only when it is checked and on disk.
-//! - The numbers of own batches rise, also across a restart after which the clock shows an earlier time. Two
-//!   batches with one number would be evidence against this node.
+//! - The machine pushes or proposes only checked batches, and lets the node vote only for batches on disk.
+//! - The numbers of own batches rise above all numbers on disk. Two batches with one number would be evidence
+//!   against this node. A number that a crash has erased recurs only if the clock is set back, and the node then
+//!   packs a batch in the same microsecond of a second.
 //! - The machine never deletes a batch that an applied block has ordered.
 //!
 //! **After a crash** only the stored batches remain. [`BatchMachine::start`] reloads the unordered ones.
@@ -37,6 +38,9 @@ use pipeline::Pending;
 const TICK_US: u64 = 100_000;
 /// The machine remembers this node's index in 64 epochs. A node cannot verify batches of older epochs.
 const EPOCHS_KEPT: usize = 64;
+/// The batches of one poll get consecutive numbers, which exceed the clock by less than 64 µs.
+const SAME_POLL_US: u64 = 64;
+const SECOND_US: u64 = 1_000_000;
 
 /// All batch logic of a node, without clock, disk, network or keys.
 ///
@@ -88,7 +92,7 @@ pub struct BatchMachine {
     pending: BTreeMap<BatchId, Pending>,
     /// The live blocks whose votes wait only for disk space, or for the backlog at their anchor. Consensus bounds their number.
     withheld: BTreeMap<BlockId, Arc<Block>>,
-    /// The submitted items, and the batches that have reached the disk.
+    /// The submitted items, and the checked batches.
     pool: Pool,
     /// The disk usage of other validators' unordered batches.
     unordered: UnorderedBatches,
@@ -269,8 +273,7 @@ impl BatchMachine {
             && self.now >= self.paused_until
             && let Some(draft) = self.pool.pack(self.now)
         {
-            // The number also follows the clock, so that a node that has lost its store reuses no number.
-            self.last_number = BatchSeq::new(self.now.get().max(self.last_number.get().saturating_add(1)));
+            self.last_number = self.next_number();
             self.signing = draft.items.iter().map(CheckedItem::id).collect();
             // `on_signed` continues the poll.
             return self.effects.push(Effect::Sign(draft, self.last_number));
@@ -290,6 +293,15 @@ impl BatchMachine {
             self.payload_announced = has_payload;
             self.effects.push(Effect::PayloadAvailable(has_payload));
         }
+    }
+
+    /// Returns the reading of the clock, raised by whole seconds if the clock was set back. Counting on from the
+    /// last number would repeat the numbers that a crash has erased.
+    fn next_number(&self) -> BatchSeq {
+        let least = self.last_number.get().saturating_add(1);
+        let behind = least.saturating_sub(later(self.now, SAME_POLL_US).get());
+        let raised = later(self.now, behind.div_ceil(SECOND_US).saturating_mul(SECOND_US));
+        BatchSeq::new(raised.get().max(least))
     }
 
     fn on_signed(&mut self, batch: Option<Arc<CheckedBatch>>, refused: Vec<(ItemId, Refusal)>) {

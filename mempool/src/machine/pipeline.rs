@@ -4,9 +4,12 @@
 //!                          pushed   Deferred                own batch signed
 //!                             │      ▲   │ registry applied      │
 //!                             ▼      │   ▼                       ▼
-//!   needed ─▶ Missing ─ received ─▶ Checking ─── passed ───▶ Writing ─ synced ─▶ pool, executor
+//!   needed ─▶ Missing ─ received ─▶ Checking ─── passed ───▶ Writing ─ synced ─▶ votes, executor
 //!                └───────── received, and its block is decided ──▲
 //! ```
+//!
+//! **Writing.** A checked batch enters the pool before it is on disk, so a leader may propose it at once. The
+//! voters then write the batch together with its block.
 //!
 //! **Requests.** The machine asks one peer at a time: first the peer that delivered the block, then the
 //! author, then every validator in turn. The machine stops when the block is abandoned or its height is
@@ -123,7 +126,12 @@ impl BatchMachine {
             Availability::Available if awaits_anchor || !self.pool.has_space_for(&block.batches) => {
                 self.withheld.insert(id, block);
             }
-            Availability::Available => self.effects.push(Effect::BatchesAvailable(id)),
+            // R2: the vote waits for the disk. The block is validated again after this write.
+            Availability::Available => match block.batches.iter().rfind(|batch| self.is_unwritten(&batch.id))
+            {
+                Some(&batch) => drop(self.need(batch, peer).blocks.insert(id, (block, peer))),
+                None => self.effects.push(Effect::BatchesAvailable(id)),
+            },
             Availability::Missing(batches) => {
                 for batch in batches {
                     let was_missing = self.pending.get(&batch.id).is_some_and(Pending::is_missing);
@@ -151,6 +159,9 @@ impl BatchMachine {
             self.effects.push(Effect::Lookup(batch.id));
             Pending::default()
         });
+        if matches!(pending.stage, Stage::Writing(_)) {
+            self.effects.push(Effect::Flush(batch.id));
+        }
         pending.need.get_or_insert_with(|| Need {
             blocks: BTreeMap::new(),
             by_executor: false,
@@ -382,28 +393,34 @@ impl BatchMachine {
         self.write(id, BatchData::Decided(batch));
     }
 
-    pub(super) fn write(&mut self, id: BatchId, batch: BatchData) {
-        self.set_stage(id, Stage::Writing(batch.clone()));
-        self.effects.push(Effect::Write(id, batch));
+    pub(super) fn write(&mut self, id: BatchId, data: BatchData) {
+        self.set_stage(id, Stage::Writing(data.clone()));
+        self.effects.push(Effect::Write(id, data.clone()));
+        if self.is_needed(&id) {
+            self.effects.push(Effect::Flush(id));
+        }
+        let header = &data.batch().header;
+        let is_own = self.is_own(header.epoch, header.author);
+        if is_own {
+            // A peer may return a batch that this node has lost in a crash.
+            self.last_number = self.last_number.max(header.batch_seq);
+        }
+        let BatchData::Checked(batch) = data else { return };
+        let evidence = if is_own {
+            self.effects.push(Effect::Broadcast(Arc::clone(&batch)));
+            self.pool.add_own_batch(self.now, &batch)
+        } else {
+            self.pool.add_batch(&batch)
+        };
+        if let Some(evidence) = evidence {
+            self.on_evidence(evidence);
+        }
+        self.has_new_batch = true;
     }
 
     pub(super) fn on_written(&mut self, id: BatchId) {
         let Some(Pending { stage: Stage::Writing(data), .. }) = self.pending.get(&id) else { return };
-        let data = data.clone();
-        if let BatchData::Checked(batch) = &data {
-            let header = &batch.batch().header;
-            let evidence = if self.is_own(header.epoch, header.author) {
-                self.effects.push(Effect::Broadcast(Arc::clone(batch)));
-                self.pool.add_own_batch(self.now, batch)
-            } else {
-                self.pool.add_batch(batch)
-            };
-            if let Some(evidence) = evidence {
-                self.on_evidence(evidence);
-            }
-            self.has_new_batch = true;
-        }
-        self.effects.push(Effect::Cache(id, data));
+        self.effects.push(Effect::Cache(id, data.clone()));
         self.complete(id);
     }
 
@@ -455,6 +472,11 @@ impl BatchMachine {
 
     pub(super) fn is_in_progress(&self, id: &BatchId) -> bool {
         self.pending.get(id).is_some_and(|pending| !pending.is_missing())
+    }
+
+    fn is_unwritten(&self, id: &BatchId) -> bool {
+        self.pending.get(id).is_some_and(|pending| matches!(pending.stage, Stage::Writing(_)))
+            && !planted(Fault::VoteBeforeBatchWrite)
     }
 
     fn is_stored(&self, id: &BatchId) -> bool {

@@ -19,12 +19,10 @@ use cybermesh_keys::Fast;
 use cybermesh_mempool::{BatchData, Input as BatchInput, PayloadPolicy};
 use cybermesh_proto::consensus::{BatchRef, Block};
 use cybermesh_proto::wire::decode_canonical;
-use cybermesh_proto::{BlockId, Code, Height};
+use cybermesh_proto::{BlockId, Code};
 use cybermesh_state::{Commit, Horizon, StateError, StateStore, is_final};
 
 use crate::bus_feed::{AppliedBlock, BusFeed};
-use crate::clock;
-use crate::handle::CertifiedHead;
 use crate::handle::Rebuild;
 use crate::mailbox::Taken;
 use crate::mempool::backlog;
@@ -71,7 +69,6 @@ impl Applier {
                 }
                 ApplyMsg::Commit(block) => self.commit(block),
                 ApplyMsg::PayloadStored => {}
-                ApplyMsg::Certified(height) => self.certified(height),
                 ApplyMsg::Prune(horizon) => self.horizon = Some(horizon),
             }
             self.execute_next();
@@ -181,10 +178,10 @@ impl Applier {
         metrics.applied.set(i64::try_from(height.get()).unwrap_or(i64::MAX));
         metrics.items.inc_by(applied.items.len() as u64);
         self.bus_feed.push(|| applied_block(&applied, had_capacity));
+        self.shared.status.send_modify(|status| status.applied = height);
         // The mempool must know this height before consensus stops excluding its batches, or uses it as an anchor.
         self.shared.mempool.send(MempoolMsg::Applied(block, applied.items));
         self.shared.consensus.send(Input::Committed(height));
-        self.shared.status.send_modify(|status| status.applied = height);
         self.prune();
     }
 
@@ -195,17 +192,6 @@ impl Applier {
         {
             self.horizon = None;
         }
-    }
-
-    /// Publishes the new certified head, which wakes the readers that wait for outcomes.
-    fn certified(&self, height: Height) {
-        let Some(decision) = self.shared.or_halt(self.shared.state.decision(height)).flatten() else {
-            return;
-        };
-        let time_us = decision.time_us;
-        let decision = decision.hash();
-        tracing::debug!(event = "certified", height = height.get(), at_us = clock::now().get());
-        self.shared.certified.send_replace(CertifiedHead { height, decision, time_us });
     }
 }
 
@@ -247,9 +233,9 @@ mod tests {
         shared.payload_writer.send(PayloadWrite::Block(block));
         std::thread::scope(|scope| {
             scope.spawn(|| payload_writer::run(&shared));
-            let received = shared.apply.take(Some(Instant::now() + Duration::from_secs(60)));
+            let received = shared.consensus.take(Some(Instant::now() + Duration::from_secs(60)));
             shared.payload_writer.close();
-            assert!(matches!(received, Taken::Item(ApplyMsg::PayloadStored)));
+            assert!(matches!(received, Taken::Item(Input::Stored(_))));
         });
         applier.execute_next();
         assert!(applier.result.is_some());

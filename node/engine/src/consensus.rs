@@ -20,13 +20,16 @@ use cybermesh_consensus::{
 };
 use cybermesh_keys::sign_statement;
 use cybermesh_mempool::Input as BatchInput;
-use cybermesh_proto::consensus::{Committee, Signed, Statement, Validator};
+use cybermesh_proto::consensus::{
+    Committee, Decision, DecisionCertificate, EpochChange, Signed, Statement, Validator,
+};
 use cybermesh_proto::network::Destination;
-use cybermesh_proto::{Height, TimeUs};
+use cybermesh_proto::wire::encode_canonical;
+use cybermesh_proto::{BlockId, Height, TimeUs};
 use cybermesh_state::{RecordFile, StateError};
 
 use crate::committees::validator_index;
-use crate::handle::{NodeState, Rebuild};
+use crate::handle::{CertifiedHead, NodeState, Rebuild};
 use crate::mailbox::Taken;
 use crate::messages::{ApplyMsg, PayloadWrite, WorkerTask};
 use crate::shared::Shared;
@@ -51,6 +54,10 @@ pub(crate) struct ConsensusTask {
     on_recovered: Box<dyn FnMut() -> Result<(), String> + Send>,
     /// The newest record that is not on disk.
     record: Option<Box<SafetyRecord>>,
+    /// The block of the newest execution, which may wait for its write.
+    executing: Option<BlockId>,
+    /// The decision of the newest certificate, until the core announces its height.
+    unannounced: Option<CertifiedHead>,
     local_inputs: VecDeque<Input>,
     timers: Timers,
     clock: TimeUs,
@@ -78,6 +85,8 @@ impl ConsensusTask {
             writer,
             on_recovered,
             record: None,
+            executing: None,
+            unannounced: None,
             local_inputs: VecDeque::new(),
             timers: Timers::default(),
             clock: clock::now(),
@@ -135,6 +144,9 @@ impl ConsensusTask {
             let effects = self.core.step(Input::Clock(reading));
             self.perform_all(effects);
         }
+        if matches!(input, Input::Stored(block) if Some(block) == self.executing) {
+            self.shared.apply.send(ApplyMsg::PayloadStored);
+        }
         let effects = self.core.step(input);
         self.perform_all(effects);
     }
@@ -167,11 +179,14 @@ impl ConsensusTask {
                 shared.mempool.send(BatchInput::Build { epoch, view, height, anchor, exclude }.into());
             }
             Effect::Decide(block) => shared.mempool.send(BatchInput::Decided(block).into()),
-            Effect::Execute(block) => shared.apply.send(ApplyMsg::Execute(block)),
+            Effect::Execute(block) => {
+                self.executing = Some(block.header.id());
+                shared.apply.send(ApplyMsg::Execute(block));
+            }
             Effect::Void(blocks) => shared.mempool.send(BatchInput::Void(blocks).into()),
             Effect::Commit(block) => shared.apply.send(ApplyMsg::Commit(block)),
             Effect::StoreCertificate(certified, epoch_change) => {
-                shared.payload_writer.send(PayloadWrite::Certificate(certified, epoch_change));
+                self.store_certificate(&certified, epoch_change)
             }
             Effect::Certified(height) => self.on_certified(height),
             Effect::EnteredEpoch(committee) => self.on_epoch_entered(*committee),
@@ -265,10 +280,32 @@ impl ConsensusTask {
         self.local_inputs.push_back(Input::Persisted(record.generation));
     }
 
-    fn on_certified(&self, height: Height) {
-        self.shared.certified_height.store(height.get(), Ordering::Release);
+    fn store_certificate(
+        &mut self,
+        (decision, certificate): &(Decision, DecisionCertificate),
+        epoch_change: Option<Box<EpochChange>>,
+    ) {
+        let height = decision.height;
+        self.unannounced =
+            Some(CertifiedHead { height, decision: certificate.decision, time_us: decision.time_us });
+        let write = match epoch_change {
+            Some(epoch_change) => PayloadWrite::EpochChange(epoch_change),
+            None => {
+                self.shared.payload.hold_certificate(height, encode_canonical(certificate));
+                PayloadWrite::HeldCertificate
+            }
+        };
+        self.shared.payload_writer.send(write);
+    }
+
+    /// Publishes the new certified head, which wakes the readers that wait for outcomes.
+    fn on_certified(&mut self, height: Height) {
+        let Some(head) = self.unannounced.take_if(|head| head.height == height) else {
+            return self.shared.halt(format!("height {height} is announced without its certificate"));
+        };
+        tracing::debug!(event = "certified", height = height.get(), at_us = clock::now().get());
         self.shared.metrics.certified.set(i64::try_from(height.get()).unwrap_or(i64::MAX));
-        self.shared.apply.send(ApplyMsg::Certified(height));
+        self.shared.certified.send_replace(head);
         self.shared.mempool.send(BatchInput::Certified(height).into());
     }
 

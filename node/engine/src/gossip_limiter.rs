@@ -13,16 +13,9 @@ use cybermesh_proto::{Epoch, TimeUs, ValidatorIndex};
 /// The counts are reset every second.
 const WINDOW: Duration = Duration::from_secs(1);
 
-/// Returns the number of messages of a kind that are forwarded per author and [`WINDOW`]. Evidence counts for
-/// its offender.
-const fn limit(kind: Kind) -> u32 {
-    match kind {
-        // The limit allows a validator to lead every second view, with views of 2 ms.
-        Kind::Proposal => 256,
-        // An honest validator sends the other kinds only a few times per second.
-        _ => 16,
-    }
-}
+/// A window forwards 16 messages for each author and kind, and an honest validator sends only a few. Evidence counts
+/// for its offender.
+const FORWARDED_MAX: u32 = 16;
 
 /// The counts of the current window, and the newest heartbeats.
 #[derive(Default)]
@@ -60,7 +53,7 @@ impl GossipLimiter {
         }
         let count = self.counts.entry((kind, author)).or_default();
         *count += 1;
-        *count <= limit(kind)
+        *count <= FORWARDED_MAX
     }
 }
 
@@ -77,7 +70,7 @@ mod tests {
         };
         assert_eq!(forwarded(now, Kind::Heartbeat, 1), 16);
         assert_eq!(forwarded(now, Kind::Heartbeat, 2), 16, "another author");
-        assert_eq!(forwarded(now, Kind::Proposal, 1), 256, "another kind");
+        assert_eq!(forwarded(now, Kind::Timeout, 1), 16, "another kind");
         assert_eq!(forwarded(now + WINDOW / 2, Kind::Heartbeat, 1), 0);
         assert_eq!(forwarded(now + WINDOW, Kind::Heartbeat, 1), 16);
     }

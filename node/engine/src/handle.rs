@@ -146,7 +146,7 @@ pub struct EngineHandle {
     pub state: StateReader,
     /// Batches, blocks and certificates.
     pub payload: Arc<PayloadStore>,
-    /// The newest certified decision, updated after its certificate is on disk.
+    /// The newest certified decision, updated after its result is on disk. A crash may set it back for a moment.
     pub certified: watch::Receiver<CertifiedHead>,
     /// The status of the engine.
     pub status: watch::Receiver<Status>,

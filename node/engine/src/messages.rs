@@ -6,10 +6,10 @@ use std::sync::Arc;
 
 use cybermesh_executor::applied::DecidedItem;
 use cybermesh_mempool::{BatchData, CheckedItem, Input as BatchInput};
-use cybermesh_proto::consensus::{Batch, Block, Branch, Decision, DecisionCertificate, EpochChange};
+use cybermesh_proto::consensus::{Batch, Block, Branch, EpochChange};
 use cybermesh_proto::network::{Peer, RawMessage};
 use cybermesh_proto::wire::Verified;
-use cybermesh_proto::{BatchId, BlockId, Epoch, Height};
+use cybermesh_proto::{BatchId, BlockId, Epoch};
 use cybermesh_state::Horizon;
 use tokio::sync::oneshot;
 
@@ -35,12 +35,16 @@ impl From<BatchInput> for MempoolMsg {
 
 /// A message to the `payload_writer` thread.
 pub(crate) enum PayloadWrite {
-    /// Stores a block, and then notifies the `consensus` and `apply` threads.
+    /// Stores a block, and then notifies the `consensus` thread.
     Block(Arc<Block>),
-    /// Stores a batch, and then notifies the `mempool` thread.
+    /// Stores a batch with the next block, and then notifies the `mempool` thread.
     Batch(BatchId, BatchData),
-    /// Stores a certificate and its epoch change, if any, and then notifies the `consensus` thread.
-    Certificate(Box<(Decision, DecisionCertificate)>, Option<Box<EpochChange>>),
+    /// Stores this batch at once, if it still waits for a block.
+    Flush(BatchId),
+    /// Stores the certificate that the payload store holds in memory, with the next block.
+    HeldCertificate,
+    /// Stores an epoch change with its certificate, and then notifies the `consensus` thread.
+    EpochChange(Box<EpochChange>),
     /// Deletes batches that no block has ordered or can still order.
     DeleteBatches(Vec<BatchId>),
 }
@@ -53,8 +57,6 @@ pub(crate) enum ApplyMsg {
     Commit(BlockId),
     /// A block, or a batch that was missing, is on disk, or the disk may have space again.
     PayloadStored,
-    /// All heights up to this height are certified.
-    Certified(Height),
     /// The heights below the horizon may be pruned.
     Prune(Horizon),
 }

@@ -1,103 +1,111 @@
-//! The `payload_writer` thread, the only thread that adds to the payload store.
+//! The `payload_writer` thread, the only thread that writes blocks, batches and certificates.
 //!
-//! Queued blocks, batches and certificates share one write and one sync. The threads that wait for a write
-//! are notified only after the sync.
+//! The thread holds batches and certificates back until the next block, so that all share one write and one sync.
+//! The threads that wait for a write are notified only after the sync.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use cybermesh_consensus::Input;
 use cybermesh_mempool::{BatchData, Input as BatchInput};
 use cybermesh_proto::wire::encode_canonical;
 use cybermesh_proto::{BatchId, BlockId, Epoch, Height};
-use cybermesh_state::Payload;
+use cybermesh_state::{Payload, StateError};
 
 use crate::mailbox::Taken;
-use crate::messages::{ApplyMsg, PayloadWrite};
+use crate::messages::PayloadWrite;
 use crate::shared::Shared;
 
 /// A write stops growing at 16 MiB, the batches of one full block, which bounds the delay of the waiting
 /// threads.
 const WRITE_BYTES: usize = 16 * 1024 * 1024;
+/// A write is held back for at most 50 ms, which covers the pace of a busy chain.
+const HOLD_MAX: Duration = Duration::from_millis(50);
 
-/// An encoded row of the payload store.
-enum Row {
-    Block(Height, BlockId, Vec<u8>),
-    Batch(BatchId, BatchData),
-    Certificate(Height, Vec<u8>),
-    EpochChange(Epoch, Vec<u8>),
+/// The contents of the next write.
+#[derive(Default)]
+struct Held {
+    batches: Vec<(BatchId, BatchData)>,
+    blocks: Vec<(Height, BlockId, Vec<u8>)>,
+    /// An encoded epoch change, and the encoded certificate of its height.
+    epoch_change: Option<(Epoch, Vec<u8>, Height, Vec<u8>)>,
+    expired: Vec<BatchId>,
+    bytes: usize,
+    /// The time at which the write begins, or `None` while nothing is held.
+    due: Option<Instant>,
 }
 
-impl Row {
-    fn payload(&self) -> Payload<'_> {
-        match self {
-            Self::Block(height, id, bytes) => Payload::Block(*height, *id, bytes),
-            Self::Batch(id, data) => Payload::Batch(data.batch().header.reg, *id, data.bytes()),
-            Self::Certificate(height, bytes) => Payload::Certificate(*height, bytes),
-            Self::EpochChange(epoch, bytes) => Payload::EpochChange(*epoch, bytes),
+impl Held {
+    fn add(&mut self, write: PayloadWrite, now: Instant) {
+        let mut due = now;
+        match write {
+            PayloadWrite::Block(block) => {
+                let bytes = encode_canonical(&*block);
+                self.bytes += bytes.len();
+                self.blocks.push((block.header.height, block.header.id(), bytes));
+            }
+            PayloadWrite::Batch(id, data) => {
+                self.bytes += data.bytes().len();
+                self.batches.push((id, data));
+                due += HOLD_MAX;
+            }
+            PayloadWrite::Flush(id) if self.batches.iter().any(|(held, _)| *held == id) => {}
+            PayloadWrite::Flush(_) => return,
+            PayloadWrite::HeldCertificate => due += HOLD_MAX,
+            PayloadWrite::EpochChange(change) => {
+                let certificate = encode_canonical(&change.certificate);
+                let decision = &change.decision;
+                self.epoch_change =
+                    Some((decision.epoch, encode_canonical(&*change), decision.height, certificate));
+            }
+            PayloadWrite::DeleteBatches(batches) => self.expired.extend(batches),
         }
+        self.due = Some(self.due.map_or(due, |earlier| earlier.min(due)));
     }
 
-    fn len(&self) -> usize {
-        match self {
-            Self::Block(.., bytes) | Self::Certificate(_, bytes) | Self::EpochChange(_, bytes) => bytes.len(),
-            Self::Batch(_, data) => data.bytes().len(),
+    fn write(&self, shared: &Shared) -> Result<(), StateError> {
+        let mut payloads = Vec::new();
+        for (id, data) in &self.batches {
+            payloads.push(Payload::Batch(data.batch().header.reg, *id, data.bytes()));
         }
+        payloads.extend(self.blocks.iter().map(|(height, id, bytes)| Payload::Block(*height, *id, bytes)));
+        if let Some((epoch, change, height, certificate)) = &self.epoch_change {
+            // The write is atomic, so a restart finds both or neither.
+            payloads
+                .extend([Payload::EpochChange(*epoch, change), Payload::Certificate(*height, certificate)]);
+        }
+        let begin = Instant::now();
+        shared.payload.put(&payloads)?;
+        shared.metrics.payload_sync.observe(begin.elapsed().as_secs_f64());
+        self.batches.iter().for_each(|(id, _)| shared.mempool.send(BatchInput::Written(*id).into()));
+        self.blocks.iter().for_each(|(_, id, _)| shared.consensus.send(Input::Stored(*id)));
+        if self.epoch_change.is_some() {
+            shared.consensus.send(Input::EpochChangeStored);
+        }
+        if self.expired.is_empty() { Ok(()) } else { shared.payload.drop_batches(&self.expired) }
     }
 }
 
 /// Runs the thread until the engine stops.
 pub(crate) fn run(shared: &Shared) {
-    while let Taken::Item(first) = shared.payload_writer.take(None) {
-        let mut expired = Vec::new();
-        let mut rows = rows(first, &mut expired);
-        while rows.iter().map(Row::len).sum::<usize>() < WRITE_BYTES
-            && let Some(next) = shared.payload_writer.try_take()
-        {
-            rows.extend(self::rows(next, &mut expired));
+    let mut held = Held::default();
+    loop {
+        // A write that is due still takes the queued messages with it.
+        match shared.payload_writer.take(held.due) {
+            Taken::Item(write) => {
+                held.add(write, Instant::now());
+                if held.bytes < WRITE_BYTES {
+                    continue;
+                }
+            }
+            Taken::TimedOut => {}
+            Taken::Closed => break,
         }
-        let payloads: Vec<_> = rows.iter().map(Row::payload).collect();
-        let begin = Instant::now();
-        if shared.or_halt(shared.payload.put(&payloads)).is_none() {
-            return;
-        }
-        shared.metrics.payload_sync.observe(begin.elapsed().as_secs_f64());
-        rows.iter().for_each(|row| notify(shared, row));
-        if !expired.is_empty() && shared.or_halt(shared.payload.drop_batches(&expired)).is_none() {
+        if shared.or_halt(std::mem::take(&mut held).write(shared)).is_none() {
             return;
         }
     }
-}
-
-fn rows(write: PayloadWrite, expired: &mut Vec<BatchId>) -> Vec<Row> {
-    match write {
-        PayloadWrite::Block(block) => {
-            vec![Row::Block(block.header.height, block.header.id(), encode_canonical(&*block))]
-        }
-        PayloadWrite::Batch(id, data) => vec![Row::Batch(id, data)],
-        PayloadWrite::Certificate(certified, epoch_change) => {
-            // The epoch change and its certificate share one atomic write, so a restart finds both or
-            // neither.
-            let epoch_change = epoch_change.map(|epoch_change| {
-                Row::EpochChange(epoch_change.decision.epoch, encode_canonical(&*epoch_change))
-            });
-            let certificate = Row::Certificate(certified.0.height, encode_canonical(&certified.1));
-            epoch_change.into_iter().chain([certificate]).collect()
-        }
-        PayloadWrite::DeleteBatches(batches) => {
-            expired.extend(batches);
-            Vec::new()
-        }
-    }
-}
-
-fn notify(shared: &Shared, row: &Row) {
-    match row {
-        Row::Block(_, id, _) => {
-            shared.consensus.send(Input::Stored(*id));
-            shared.apply.send(ApplyMsg::PayloadStored);
-        }
-        Row::Batch(id, _) => shared.mempool.send(BatchInput::Written(*id).into()),
-        Row::Certificate(height, _) => shared.consensus.send(Input::CertificateStored(*height)),
-        Row::EpochChange(..) => {}
+    // Offline commands, such as the export of a snapshot, expect the newest certificate on disk.
+    if let Err(error) = shared.payload.put(&[]) {
+        tracing::warn!(event = "certificate_unwritten", %error);
     }
 }

@@ -122,8 +122,11 @@ impl Pruner {
 
     /// Returns the history that the stores have, or `None` before the first certificate.
     fn history(&self) -> Result<Option<History>, StateError> {
-        let Shared { state, chain, committees, .. } = &*self.shared;
-        let certified = self.shared.certified.borrow().height;
+        let Shared { state, payload, chain, committees, .. } = &*self.shared;
+        // A start needs the heights above the newest certificate on disk.
+        let Some((certified, _)) = payload.synced_certificate_to(self.shared.certified_height())? else {
+            return Ok(None);
+        };
         let (Some(header), Some(committee)) = (state.header(certified)?, committees.current()) else {
             return Ok(None);
         };
@@ -169,6 +172,9 @@ mod tests {
         node.shared.certified.send_modify(|head| head.height = Height::new(1));
         let retention = Retention { blocks: None, events: None, bytes_max: None, heights_min: 0 };
         let pruner = Pruner::new(Arc::clone(&node.shared), retention, &Registry::new()).unwrap();
+        node.shared.payload.hold_certificate(Height::new(1), vec![1]);
+        assert!(pruner.history().unwrap().is_none(), "a crash would lose the certificate");
+        node.shared.payload.put(&[]).unwrap();
         assert_eq!(pruner.history().unwrap().unwrap().published, Height::ZERO);
     }
 }

@@ -1,7 +1,7 @@
 //! The state that the threads share, and the handling of fatal errors.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::AtomicU64;
 
 use cybermesh_consensus::Input;
 use cybermesh_executor::chain::Chain;
@@ -56,8 +56,6 @@ pub(crate) struct Shared {
     pub(crate) rebuild: watch::Sender<Option<Rebuild>>,
     /// The newest generation of the safety record whose sync has returned.
     pub(crate) synced: AtomicU64,
-    /// The newest certified height.
-    pub(crate) certified_height: AtomicU64,
 }
 
 /// The inputs of [`Shared::new`].
@@ -108,7 +106,6 @@ impl Shared {
             certified: parts.certified,
             status: parts.status,
             rebuild: watch::Sender::new(None),
-            certified_height: AtomicU64::new(height),
         }
     }
 
@@ -127,7 +124,7 @@ impl Shared {
 
     /// The newest certified height.
     pub(crate) fn certified_height(&self) -> Height {
-        Height::new(self.certified_height.load(Ordering::Acquire))
+        self.certified.borrow().height
     }
 
     /// Offers the consensus thread an input that a peer caused with a message of `bytes` bytes. A node with a full

@@ -151,7 +151,6 @@ fn verify_small(
 /// Returns the author and epoch of a gossiped message. For evidence, the offender counts as the author.
 fn author_of(message: &Message) -> Option<(ValidatorIndex, Epoch)> {
     match message {
-        Message::Proposal(one) => Some((one.get().header.proposer, one.get().header.epoch)),
         Message::Timeout(one) => Some((one.get().timeout.author, one.get().timeout.statement.epoch)),
         Message::Heartbeat(one) => Some((one.get().author, one.get().statement.epoch)),
         Message::Evidence(one) => Some(one.get().offender()),

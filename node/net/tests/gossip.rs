@@ -30,7 +30,7 @@ async fn until_gossiped(
 ) -> u8 {
     loop {
         *number += 1;
-        first.network.send(Destination::All, Kind::Proposal, vec![*number].into());
+        first.network.send(Destination::All, Kind::Timeout, vec![*number].into());
         if let (_, _, bytes, Some(gossip_id)) = middle.message().await {
             middle.network.report_validation(gossip_id, acceptance);
             return bytes[0];
@@ -46,7 +46,7 @@ async fn only_accepted_messages_are_forwarded() {
     let rejected = until_gossiped(&first, &mut middle, MessageAcceptance::Reject, &mut number).await;
     let accepted = until_gossiped(&first, &mut middle, MessageAcceptance::Accept, &mut number).await;
     let (from, kind, bytes, _) = last.message().await;
-    assert_eq!((from, kind), (last.number(1), Kind::Proposal));
+    assert_eq!((from, kind), (last.number(1), Kind::Timeout));
     assert_eq!(bytes, [accepted], "message {ignored} was ignored and message {rejected} was rejected");
     middle.until(|peers| peers.iter().any(|peer| peer.penalty > 0.0)).await;
 }
@@ -56,7 +56,7 @@ async fn repeated_message_is_sent_directly() {
     let [first, mut middle, _last] = row().await;
     let mut number = 0;
     let known = until_gossiped(&first, &mut middle, MessageAcceptance::Accept, &mut number).await;
-    first.network.send(Destination::All, Kind::Proposal, vec![known].into());
+    first.network.send(Destination::All, Kind::Timeout, vec![known].into());
     let (_, _, bytes, gossip_id) = middle.message().await;
     assert_eq!((bytes, gossip_id), (vec![known], None));
 }
@@ -76,9 +76,9 @@ async fn messages_right_after_a_maximal_message_arrive() {
     let [first, mut middle, _last] = row().await;
     until_gossiped(&first, &mut middle, MessageAcceptance::Ignore, &mut 0).await;
     for round in 0..8 {
-        let lengths = [Kind::Proposal.bytes_max(), 4000, 4001, 4002, 4003];
+        let lengths = [Kind::Timeout.bytes_max(), 4000, 4001, 4002, 4003];
         for length in lengths {
-            first.network.send(Destination::All, Kind::Proposal, vec![round; length].into());
+            first.network.send(Destination::All, Kind::Timeout, vec![round; length].into());
         }
         for length in lengths {
             let (_, _, bytes, gossip_id) = middle.message().await;
@@ -98,7 +98,7 @@ async fn graylisted_peer_is_ignored_in_gossip_but_not_directly() {
     middle.until(|peers| peers.iter().any(|peer| peer.penalty > 2.5)).await;
     let bytes = vec![number + 1];
     for _ in 0..2 {
-        first.network.send(Destination::All, Kind::Proposal, bytes.clone().into());
+        first.network.send(Destination::All, Kind::Timeout, bytes.clone().into());
     }
     let (_, _, arrived, gossip_id) = middle.message().await;
     assert_eq!((arrived, gossip_id), (bytes, None));

@@ -159,7 +159,7 @@ async fn simultaneous_dials_yield_one_link_without_loss() {
 #[tokio::test]
 async fn only_gossiped_kinds_need_validation() {
     let mut nodes = cluster(0..2).await;
-    for kind in [Kind::Proposal, Kind::Vote] {
+    for kind in [Kind::Timeout, Kind::Vote] {
         // The message arrives directly until the peer has subscribed to the topic.
         let gossiped = loop {
             let unique = nodes[0].count("messages_total", &["out"]).to_le_bytes();

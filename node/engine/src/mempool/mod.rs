@@ -157,6 +157,7 @@ impl MempoolTask {
             Effect::Check(batch) => shared.workers.send(WorkerTask::CheckBatch(batch)),
             Effect::Reload(id) => shared.workers.send(WorkerTask::Reload(id)),
             Effect::Write(id, batch) => shared.payload_writer.send(PayloadWrite::Batch(id, batch)),
+            Effect::Flush(id) => shared.payload_writer.send(PayloadWrite::Flush(id)),
             Effect::Delete(batches) => shared.payload_writer.send(PayloadWrite::DeleteBatches(batches)),
             Effect::Cache(id, batch) => shared.batch_cache.put(id, batch),
             Effect::Broadcast(batch) => {

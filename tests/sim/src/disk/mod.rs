@@ -36,16 +36,31 @@ pub struct Disks {
 impl Disks {
     /// Simulates a power cut and returns the number of unsynced writes.
     pub fn crash(&mut self, rng: &mut Rng) -> u64 {
-        self.safety.crash(rng) + self.payload.crash(rng) + self.state.crash(rng)
+        let unsynced = self.safety.crash(rng) + self.payload.crash(rng) + self.state.crash(rng);
+        self.move_certificates();
+        unsynced
+    }
+
+    /// Syncs the oldest write of the payload store and returns it.
+    pub fn sync_payload(&mut self) -> Option<PayloadWrite> {
+        let write = self.payload.sync();
+        self.move_certificates();
+        write
+    }
+
+    fn move_certificates(&mut self) {
+        self.payload
+            .take_certificates()
+            .into_iter()
+            .for_each(|certified| self.state.add_certificate(certified));
     }
 
     /// Simulates a killed process. Written data survives, and the stores sync their logs when they are
     /// reopened.
     pub fn kill(&mut self) {
         self.safety.kill();
-        while self.payload.sync().is_some() {}
+        while self.sync_payload().is_some() {}
         while self.state.sync().is_some() {}
-        self.state.sync_certificate();
     }
 
     /// Erases a store of a stopped node.

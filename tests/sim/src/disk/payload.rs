@@ -8,6 +8,7 @@ use cybermesh_fixtures::rng::Rng;
 use cybermesh_proto::consensus::Block;
 use cybermesh_proto::{BatchId, BlockId, Height};
 
+use super::StoredCertificate;
 use crate::net::Packet;
 
 /// A write to the payload store.
@@ -17,6 +18,8 @@ pub enum PayloadWrite {
     Block(BlockId, Arc<Block>),
     /// An encoded batch.
     Batch(BatchId, Rc<Packet>),
+    /// A decision certificate.
+    Certificate(Box<StoredCertificate>),
     /// The deletion of expired or pruned batches.
     DeleteBatches(Vec<BatchId>),
     /// The deletion of the blocks below a height.
@@ -28,6 +31,8 @@ pub enum PayloadWrite {
 pub struct PayloadStore {
     blocks: BTreeMap<BlockId, Arc<Block>>,
     batches: BTreeMap<BatchId, Rc<Packet>>,
+    /// The synced certificates that the simulated state store has not taken over yet.
+    certificates: Vec<StoredCertificate>,
     pending: VecDeque<PayloadWrite>,
 }
 
@@ -48,6 +53,7 @@ impl PayloadStore {
         match write {
             PayloadWrite::Block(id, block) => drop(self.blocks.insert(id, block)),
             PayloadWrite::Batch(id, batch) => drop(self.batches.insert(id, batch)),
+            PayloadWrite::Certificate(certificate) => self.certificates.push(*certificate),
             PayloadWrite::DeleteBlocksBelow(floor) => {
                 self.blocks.retain(|_, block| block.header.height >= floor)
             }
@@ -61,6 +67,11 @@ impl PayloadStore {
         let (count, kept) = (pending.len(), rng.index(pending.len() + 1));
         pending.into_iter().take(kept).for_each(|write| self.apply(write));
         count as u64
+    }
+
+    /// Removes and returns the synced certificates.
+    pub(super) fn take_certificates(&mut self) -> Vec<StoredCertificate> {
+        std::mem::take(&mut self.certificates)
     }
 
     /// A block on disk.

@@ -1,6 +1,6 @@
 //! The state store: one synced write batch for each applied height, the certificates, and the floors.
 //!
-//! A node keeps its certificates in another database, so here they are synced independently of the results. A
+//! A node keeps its certificates in another database, so here they are synced with the payload. A
 //! certificate above the newest result stays invisible.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -59,8 +59,6 @@ pub struct StateStore {
     applied: BTreeMap<Height, Rc<Applied>>,
     certified: BTreeMap<Height, Rc<StoredCertificate>>,
     pending: VecDeque<StateWrite>,
-    /// The certificate that is being written. The core writes one at a time.
-    pending_certificate: Option<StoredCertificate>,
 }
 
 impl StateStore {
@@ -97,20 +95,12 @@ impl StateStore {
         Some(write)
     }
 
-    /// Starts the write of a certificate.
-    pub fn write_certificate(&mut self, certified: StoredCertificate) {
-        assert!(self.pending_certificate.replace(certified).is_none(), "two certificates are being written");
-    }
-
-    /// Syncs the certificate and returns its height.
-    pub fn sync_certificate(&mut self) -> Option<Height> {
-        let certified = self.pending_certificate.take()?;
-        let height = certified.decision.height;
+    /// Adds a certificate that the payload store has synced.
+    pub(super) fn add_certificate(&mut self, certified: StoredCertificate) {
         if let Some(epoch_change) = &certified.epoch_change {
             self.epoch_changes.insert(certified.decision.epoch, epoch_change.clone());
         }
-        self.certified.insert(height, Rc::new(certified));
-        Some(height)
+        self.certified.insert(certified.decision.height, Rc::new(certified));
     }
 
     fn height(&self) -> Height {
@@ -144,8 +134,6 @@ impl StateStore {
         let pending = std::mem::take(&mut self.pending);
         let (count, kept) = (pending.len(), rng.index(pending.len() + 1));
         pending.into_iter().take(kept).for_each(|write| self.apply(write));
-        self.pending_certificate.take_if(|_| rng.chance(0.5));
-        self.sync_certificate();
         count as u64
     }
 

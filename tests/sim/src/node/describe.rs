@@ -27,7 +27,7 @@ pub(super) fn input(input: &Input) -> String {
         | Input::Persisted(_)
         | Input::PayloadAvailable(_)
         | Input::Committed(_)
-        | Input::CertificateStored(_)
+        | Input::EpochChangeStored
         | Input::Unsettled(_)
         | Input::Failed(_) => format!("<- {input:?}"),
     }
@@ -244,7 +244,7 @@ pub(super) fn batch_effect(effect: &BatchEffect) -> String {
         }
         BatchEffect::CheckEvidence(evidence) => format!("check evidence against {:?}", evidence.offender()),
         BatchEffect::Check(batch) => format!("check {}", batch.get().header.id()),
-        BatchEffect::Write(id, batch) => format!("write {id} reg {}", &batch.batch().header.reg),
+        BatchEffect::Write(id, batch) => format!("write {id} reg {}", batch.batch().header.reg),
         BatchEffect::Cache(id, _) => format!("cache {id}"),
         BatchEffect::Broadcast(batch) => format!("broadcast {}", batch.id()),
         BatchEffect::BlockRefused(block, refusal) => {

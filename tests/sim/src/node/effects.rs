@@ -14,6 +14,9 @@ use super::{Node, Work, describe};
 use crate::disk::{PayloadWrite, StateWrite, StoredCertificate};
 use crate::world::{Env, Event, micros};
 
+/// The payload writer of a real node holds a write back for 50 ms.
+const HOLD_US: u64 = 50_000;
+
 impl Node {
     /// Performs the effects of one step.
     pub(crate) fn perform_all(&mut self, env: &mut Env, effects: Vec<Effect>) {
@@ -84,15 +87,13 @@ impl Node {
                 let committee = self.process.committees.get(decision.epoch).cloned();
                 env.checker.certificate(self.number, &decision, &certificate, committee.as_deref());
                 let certified = StoredCertificate { decision, certificate, epoch_change };
-                self.disks.state.write_certificate(certified);
-                let us = env.rng.range(env.plan.disk.payload_us) * self.slow.0;
-                self.later(env, us, Work::CertificateSynced);
+                self.write_payload(env, PayloadWrite::Certificate(Box::new(certified)));
             }
             Effect::Certified(height) => {
                 self.process.certified = self.process.certified.max(height);
                 self.feed_mempool(env, BatchInput::Certified(height));
                 env.checker.certified(self.number, height);
-                self.prune(env, height);
+                self.prune(env);
                 if let Some(meter) = &mut env.meter {
                     meter.certified(self.number, height, env.now);
                 }
@@ -148,12 +149,31 @@ impl Node {
         self.later(env, us, Work::SafetySynced);
     }
 
+    /// Writes to the payload store. Like a real node, this node holds batches and certificates back.
     pub(crate) fn write_payload(&mut self, env: &mut Env, write: PayloadWrite) {
-        self.disks.payload.write(write);
+        let is_held = match &write {
+            PayloadWrite::Batch(..) => true,
+            PayloadWrite::Certificate(certified) => certified.epoch_change.is_none(),
+            _ => false,
+        };
+        self.process.held.push(write);
+        if !is_held {
+            self.flush_payload(env);
+        } else if self.process.held.len() == 1 {
+            self.process.held_until = env.now + HOLD_US;
+            self.later(env, HOLD_US, Work::HoldOver);
+        }
+    }
+
+    /// Starts one write of all payload that is held back.
+    pub(crate) fn flush_payload(&mut self, env: &mut Env) {
         let us = env.rng.range(env.plan.disk.payload_us) * self.slow.0;
         let done = (env.now + us.max(1)).max(self.process.busy_until.0);
         self.process.busy_until.0 = done;
-        self.later(env, done - env.now, Work::PayloadSynced);
+        for write in std::mem::take(&mut self.process.held) {
+            self.disks.payload.write(write);
+            self.later(env, done - env.now, Work::PayloadSynced);
+        }
     }
 
     pub(crate) fn write_state(&mut self, env: &mut Env, write: StateWrite) {
@@ -260,9 +280,9 @@ impl Node {
             Work::PayloadSynced => self.payload_synced(env),
             Work::StateSynced => self.state_synced(env),
             Work::WakeExecutor => self.execute_next(env),
-            Work::CertificateSynced => {
-                if let Some(height) = self.disks.state.sync_certificate() {
-                    self.feed(env, Input::CertificateStored(height));
+            Work::HoldOver => {
+                if env.now >= self.process.held_until && !self.process.held.is_empty() {
+                    self.flush_payload(env);
                 }
             }
             Work::Executed(block, duration) => self.executed(env, block, duration),
@@ -289,10 +309,13 @@ impl Node {
     }
 
     fn payload_synced(&mut self, env: &mut Env) {
-        match self.disks.payload.sync() {
+        match self.disks.sync_payload() {
             Some(PayloadWrite::Block(id, _)) => self.feed(env, Input::Stored(id)),
             Some(PayloadWrite::Batch(id, _)) => self.feed_mempool(env, BatchInput::Written(id)),
-            Some(PayloadWrite::DeleteBatches(_) | PayloadWrite::DeleteBlocksBelow(_)) | None => {}
+            Some(PayloadWrite::Certificate(certified)) if certified.epoch_change.is_some() => {
+                self.feed(env, Input::EpochChangeStored);
+            }
+            _ => {}
         }
     }
 

@@ -11,8 +11,8 @@ use cybermesh_consensus::Input as ConsensusInput;
 use cybermesh_consensus::codec::Inbound;
 use cybermesh_executor::applied::DecidedItem;
 use cybermesh_mempool::{
-    Admission, Backlog, BatchDraft, BatchMachine, BlockSummary, CheckError, CheckedItem, Checker, DiskSpace,
-    Effect, Input, ItemOutcome, PoolSettings, Rechecked, Source, Start,
+    Admission, Backlog, BatchData, BatchDraft, BatchMachine, BlockSummary, CheckError, CheckedItem, Checker,
+    DiskSpace, Effect, Input, ItemOutcome, PoolSettings, Rechecked, Source, Start,
 };
 use cybermesh_proto::consensus::{Batch, BatchHeader, Evidence, Item, ItemKind, SyncRequest};
 use cybermesh_proto::snapshot::PastBlock;
@@ -148,6 +148,16 @@ impl Node {
                 let packet = env.packets.get(id.0, Kind::Batch, batch.bytes());
                 self.write_payload(env, PayloadWrite::Batch(id, packet));
             }
+            Effect::Flush(id) => {
+                if self
+                    .process
+                    .held
+                    .iter()
+                    .any(|held| matches!(held, PayloadWrite::Batch(one, _) if *one == id))
+                {
+                    self.flush_payload(env);
+                }
+            }
             Effect::Delete(batches) => self.write_payload(env, PayloadWrite::DeleteBatches(batches)),
             Effect::Broadcast(batch) => {
                 let packet = env.packets.get(batch.id().0, Kind::Batch, batch.bytes());
@@ -199,9 +209,9 @@ impl Node {
                 self.promised.remove(&item.id);
                 env.checker.item_dropped(node, self.incarnation, item);
             }
-            Effect::Broadcast(batch) => {
+            Effect::Cache(_, BatchData::Checked(batch)) if self.is_author(&batch.batch().header) => {
                 self.promised.extend(batch.items().iter().map(CheckedItem::id));
-                env.checker.batch_broadcast(node, &batch.batch().header, &self.disks.payload);
+                env.checker.own_batch_stored(node, batch.batch().header.batch_seq);
             }
             Effect::Cache(id, batch) if !self.is_author(&batch.batch().header) => {
                 env.checker.batch_stored(node, *id, &batch.batch().header, &self.disks.payload);

@@ -111,6 +111,9 @@ pub struct Process {
     pub(crate) certified: Height,
     /// The times at which the last writes to the payload store and the state store will be synced.
     pub(crate) busy_until: (u64, u64),
+    /// The payload that waits for the next block, and the time at which it is written without one.
+    pub(crate) held: Vec<crate::disk::PayloadWrite>,
+    pub(crate) held_until: u64,
 }
 
 impl Node {

@@ -18,8 +18,11 @@ const STEP_HEIGHTS: u64 = 8;
 
 impl Node {
     /// Raises the floors after a height is certified.
-    pub(super) fn prune(&mut self, env: &mut Env, certified: Height) {
+    pub(super) fn prune(&mut self, env: &mut Env) {
         let (Some(windows), None) = (env.plan.windows, &self.behaviour) else { return };
+        let Some(certified) = self.disks.state.newest_certified().map(|synced| synced.decision.height) else {
+            return;
+        };
         let retention = Retention {
             blocks: Some(Duration::from_millis(windows.blocks_ms)),
             events: Some(Duration::from_millis(windows.events_ms)),

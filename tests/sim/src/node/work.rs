@@ -18,8 +18,8 @@ pub enum Work {
     PayloadSynced,
     /// The oldest write of the state store is synced.
     StateSynced,
-    /// The oldest unsynced certificate is synced.
-    CertificateSynced,
+    /// The payload that is held back may be due.
+    HoldOver,
     /// The executor learns that a missing batch is on disk.
     WakeExecutor,
     /// The execution of this block ends after this time.
@@ -55,11 +55,11 @@ impl Work {
             Self::Reload(_) => 10,
             Self::Poll => 11,
             Self::JoinTick => 12,
-            Self::CertificateSynced => 13,
+            Self::HoldOver => 13,
         }
     }
 
     pub(crate) fn is_sync(&self) -> bool {
-        matches!(self, Self::SafetySynced | Self::PayloadSynced | Self::StateSynced | Self::CertificateSynced)
+        matches!(self, Self::SafetySynced | Self::PayloadSynced | Self::StateSynced)
     }
 }

@@ -27,8 +27,10 @@ pub(super) struct Batches {
 /// The observations about one node since it last lost its payload store.
 #[derive(Debug, Default)]
 struct NodeBatches {
-    /// The highest number of a batch that the node has broadcast.
+    /// The highest number of an own batch that the node has stored.
     highest_number: BatchSeq,
+    /// The numbers of all batches that the node has signed.
+    numbers: BTreeSet<BatchSeq>,
     /// The height of the highest block that names each batch, among the blocks that the node has seen.
     named_at: BTreeMap<BatchId, Height>,
     /// The stored batches of other authors that no block has ordered.
@@ -66,19 +68,16 @@ impl Checker {
         }
     }
 
-    /// Checks that a node has stored its own batch before the broadcast.
-    pub fn batch_broadcast(&mut self, node: u32, header: &BatchHeader, disk: &PayloadStore) {
+    /// Records that a node has stored one of its own batches.
+    pub fn own_batch_stored(&mut self, node: u32, number: BatchSeq) {
         let highest = &mut self.batches.node(node).highest_number;
-        *highest = header.batch_seq.max(*highest);
-        if disk.batch(&header.id()).is_none() {
-            self.violation(node, "payload-is-durable", "the node broadcast a batch that is not on its disk");
-        }
+        *highest = number.max(*highest);
     }
 
-    /// Checks that a new batch has a higher number than every batch that its author has broadcast.
+    /// Checks that a new batch has an unused number, above those of all batches that its author has stored.
     pub(super) fn check_batch_number(&mut self, node: u32, number: BatchSeq) {
         let highest = self.batches.node(node).highest_number;
-        if number <= highest {
+        if !self.batches.node(node).numbers.insert(number) || number <= highest {
             self.violation(node, "batch-numbers-rise", &format!("batch {number} follows batch {highest}"));
         }
     }
