@@ -31,7 +31,9 @@ pub(crate) fn apply(ctx: &mut BlockContext<'_>, input: &EventContext<'_>, produc
         return Ok(Code::EventApplied);
     }
     let key = keys::subject(input.subject);
-    let mut record: ScoreRow = ctx.state.get_or_default(&key)?;
+    let known = ctx.state.get::<ScoreRow>(&key)?.cloned();
+    let is_new = known.is_none();
+    let mut record = known.unwrap_or_default();
     let contributor = Contributor {
         kid: producer.kid,
         tenant: producer.tenant.clone(),
@@ -40,7 +42,7 @@ pub(crate) fn apply(ctx: &mut BlockContext<'_>, input: &EventContext<'_>, produc
     let at = event.created_at_ms.min(ctx.now_ms);
     record.add(contributor, input.id, weight, at, ctx.now_ms, ctx.parameters.half_life_ms);
     ctx.findings = ctx.findings.saturating_add(1);
-    update_automatic_rule(ctx, input.subject, &record)?;
+    update_automatic_rule(ctx, input.subject, &record, is_new)?;
     ctx.state.put(key, record)?;
     Ok(Code::EventApplied)
 }
@@ -50,13 +52,16 @@ fn update_automatic_rule(
     ctx: &mut BlockContext<'_>,
     subject: &Subject,
     record: &ScoreRow,
+    is_new: bool,
 ) -> Result<(), ViewError> {
-    if !ctx.touched.contains(subject) {
-        ctx.touched.insert(subject.clone());
-    }
+    ctx.touched.insert(subject.clone());
     let now = ctx.now_ms;
     let parameters = ctx.parameters;
     let score = u64::from(record.score(now, parameters.half_life_ms));
+    // A new subject has no automatic rule, because the sweep deletes no subject that has a rule.
+    if is_new && score < parameters.deny_score {
+        return Ok(());
+    }
     let key = keys::rule(subject, None);
     let existing = ctx.state.get::<RuleRow>(&key)?.cloned();
     if existing.is_none() && score < parameters.deny_score {
@@ -172,7 +177,7 @@ pub(crate) fn apply_verdict(
         analyst: analyst.kid,
         verdict: verdict.into(),
     }));
-    update_automatic_rule(ctx, input.subject, &record)?;
+    update_automatic_rule(ctx, input.subject, &record, false)?;
     ctx.state.put(key, record)?;
     Ok(Code::EventApplied)
 }

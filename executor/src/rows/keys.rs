@@ -96,16 +96,16 @@ pub fn marks(kid: &Kid, stream: u32, group: u64) -> Key {
 /// Returns the key of a subject's score.
 #[must_use]
 pub fn subject(subject: &Subject) -> Key {
-    key_of(Space::Subjects, &[&subject_bytes(subject)])
+    subject_key(Space::Subjects, subject, &[])
 }
 
 /// Returns the key of a subject's automatic rule, or of its requested rule with the given scope and action.
 #[must_use]
 pub fn rule(subject: &Subject, requested: Option<(&str, u8)>) -> Key {
     match requested {
-        None => key_of(Space::Rules, &[&subject_bytes(subject), &[0, 1]]),
+        None => subject_key(Space::Rules, subject, &[0, 1]),
         Some((scope, action)) => {
-            key_of(Space::Rules, &[&subject_bytes(subject), &[0, 2, action], scope.as_bytes()])
+            subject_key(Space::Rules, subject, &[&[0, 2, action], scope.as_bytes()].concat())
         }
     }
 }
@@ -187,6 +187,6 @@ pub fn recent(height: Height) -> Key {
 }
 
 /// Joins kind and value with a zero byte, which cannot occur in either text.
-fn subject_bytes(subject: &Subject) -> Vec<u8> {
-    [subject.kind.as_str().as_bytes(), &[0], subject.value.as_str().as_bytes()].concat()
+fn subject_key(space: Space, subject: &Subject, suffix: &[u8]) -> Key {
+    key_of(space, &[subject.kind.as_str().as_bytes(), &[0], subject.value.as_str().as_bytes(), suffix])
 }

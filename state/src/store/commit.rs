@@ -91,6 +91,7 @@ impl StateStore {
         batch.put(&MARKS, keys::HEAD, &validated.next.newest().to_bytes());
         reader.db.write(batch)?;
         reader.rows.update(applied);
+        reader.empty.update(applied);
         reader.nodes.insert(applied.tree.nodes.iter().map(|(name, node)| (name.as_slice(), node.as_slice())));
         reader.set_head(validated.next);
         Ok(())

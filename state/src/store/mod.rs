@@ -118,6 +118,7 @@ pub struct StateReader {
     floors: Floors,
     nodes: Arc<cache::NodeCache>,
     rows: Arc<cache::RowCache>,
+    empty: Arc<cache::EmptyRanges>,
 }
 
 impl StateStore {

@@ -40,6 +40,7 @@ pub(super) fn open(db: Arc<Db>, owner: &Owner, memory: &MemoryBudget) -> Result<
         floors,
         nodes: Arc::new(NodeCache::new(memory.tree_bytes)),
         rows: Arc::new(RowCache::new(memory.row_bytes)),
+        empty: Arc::default(),
     };
     reader.consensus_context()?;
     let decision = reader.check_decision(&newest)?;
