@@ -5,7 +5,10 @@
 //! verified one by one. A few bad signatures therefore cost little, and many cost at most twice as much as
 //! single verification.
 
-use aws_lc_rs::signature::{ML_DSA_44, ML_DSA_65, ML_DSA_87, UnparsedPublicKey};
+use std::sync::LazyLock;
+
+use aws_lc_rs::signature::{ED25519, ML_DSA_44, ML_DSA_65, ML_DSA_87, UnparsedPublicKey};
+use curve25519_dalek::constants::EIGHT_TORSION;
 use curve25519_dalek::edwards::CompressedEdwardsY;
 use cybermesh_proto::keys::{Algorithm, MlDsa, SignatureCheck, Zip215Item};
 use ed25519_zebra::{Signature, VerificationKey, VerificationKeyBytes, batch};
@@ -24,14 +27,16 @@ pub struct Fast;
 
 impl SignatureCheck for Fast {
     fn ed25519_zip215(&self, item: Zip215Item<'_>) -> bool {
-        VerificationKey::try_from(*item.key)
-            .is_ok_and(|key| key.verify(&Signature::from_bytes(item.signature), item.message).is_ok())
+        // The equation without the cofactor implies the equation of ZIP-215, and every honest signature meets it.
+        is_valid_without_cofactor(item)
+            || VerificationKey::try_from(*item.key)
+                .is_ok_and(|key| key.verify(&Signature::from_bytes(item.signature), item.message).is_ok())
     }
 
     fn ed25519_zip215_batch(&self, items: &[Zip215Item<'_>]) -> Vec<bool> {
+        // Batch verification is secure only with unpredictable coefficients.
         let mut seed = [0; 32];
-        if getrandom::fill(&mut seed).is_err() {
-            // Batch verification is secure only with unpredictable coefficients.
+        if items.len() < BATCH_MIN || getrandom::fill(&mut seed).is_err() {
             return items.iter().map(|item| self.ed25519_zip215(*item)).collect();
         }
         let queued: Vec<_> = items.iter().map(queued).collect();
@@ -41,9 +46,13 @@ impl SignatureCheck for Fast {
     }
 
     fn ed25519_strict(&self, key: &[u8; 32], message: &[u8], signature: &[u8; 64]) -> bool {
-        let signature = ed25519_dalek::Signature::from_bytes(signature);
-        ed25519_dalek::VerifyingKey::from_bytes(key)
-            .is_ok_and(|key| key.verify_strict(message, &signature).is_ok())
+        let commitment = signature.first_chunk().unwrap_or(&[0; 32]);
+        if may_have_small_order(key) || may_have_small_order(commitment) {
+            let signature = ed25519_dalek::Signature::from_bytes(signature);
+            return ed25519_dalek::VerifyingKey::from_bytes(key)
+                .is_ok_and(|key| key.verify_strict(message, &signature).is_ok());
+        }
+        is_valid_without_cofactor(Zip215Item { key, message, signature })
     }
 
     fn ml_dsa(&self, level: MlDsa, key: &[u8], message: &[u8], signature: &[u8]) -> bool {
@@ -62,6 +71,21 @@ impl SignatureCheck for Fast {
             point.compress().as_bytes() == key && !point.is_small_order() && point.is_torsion_free()
         })
     }
+}
+
+/// Checks the equation of RFC 8032 without the cofactor, and that the scalar and the commitment are canonical.
+/// aws-lc needs two thirds of the time of the Rust libraries for one signature.
+fn is_valid_without_cofactor(item: Zip215Item<'_>) -> bool {
+    UnparsedPublicKey::new(&ED25519, item.key).verify(item.message, item.signature).is_ok()
+}
+
+/// Returns true for every encoding of a point of small order, and for every other non-canonical encoding. The strict
+/// rule and aws-lc differ only on these points. The test looks at bytes 1 to 30 of the coordinate y, which is 0, 1,
+/// at least p − 1, or one of the two coordinates of order 8.
+fn may_have_small_order(point: &[u8; 32]) -> bool {
+    static SMALL: LazyLock<[CompressedEdwardsY; 8]> =
+        LazyLock::new(|| EIGHT_TORSION.map(|point| point.compress()));
+    SMALL.iter().any(|small| small.as_bytes()[1..31] == point[1..31])
 }
 
 /// Wraps a raw key in a SubjectPublicKeyInfo. aws-lc also accepts raw keys, but tries this format first. A

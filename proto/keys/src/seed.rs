@@ -2,11 +2,11 @@
 
 use aws_lc_rs::signature::KeyPair as _;
 use aws_lc_rs::signature::{
-    ML_DSA_44_SIGNING, ML_DSA_65_SIGNING, ML_DSA_87_SIGNING, PqdsaKeyPair, PqdsaSigningAlgorithm,
+    Ed25519KeyPair, ML_DSA_44_SIGNING, ML_DSA_65_SIGNING, ML_DSA_87_SIGNING, PqdsaKeyPair,
+    PqdsaSigningAlgorithm,
 };
 use cybermesh_proto::keys::{Algorithm, MlDsa};
 use cybermesh_proto::{Code, Refusal};
-use ed25519_dalek::Signer as _;
 use zeroize::{Zeroize, ZeroizeOnDrop};
 
 /// An error in generating, loading or using a key.
@@ -82,8 +82,9 @@ impl Seed {
 
     /// Expands the seed once, so that ML-DSA does not repeat the expansion for each signature.
     pub(crate) fn expand(&self) -> Result<SigningKey, KeyError> {
+        let library = |_| KeyError::Library { algorithm: self.algorithm.name() };
         Ok(match self.algorithm.ml_dsa() {
-            None => SigningKey::Ed25519(Box::new(ed25519_dalek::SigningKey::from_bytes(&self.bytes))),
+            None => SigningKey::Ed25519(Ed25519KeyPair::from_seed_unchecked(&self.bytes).map_err(library)?),
             Some(level) => SigningKey::MlDsa(self.algorithm, self.pair(level)?),
         })
     }
@@ -108,9 +109,9 @@ fn signing_algorithm(level: MlDsa) -> &'static PqdsaSigningAlgorithm {
     }
 }
 
-/// An expanded private key. Both libraries zeroize their keys on drop.
+/// An expanded private key. aws-lc zeroizes its keys on drop.
 pub(crate) enum SigningKey {
-    Ed25519(Box<ed25519_dalek::SigningKey>),
+    Ed25519(Ed25519KeyPair),
     MlDsa(Algorithm, PqdsaKeyPair),
 }
 
@@ -126,7 +127,10 @@ impl SigningKey {
     /// store it.
     pub(crate) fn sign(&self, message: &[u8]) -> Result<Vec<u8>, KeyError> {
         match self {
-            Self::Ed25519(key) => Ok(key.sign(message).to_bytes().to_vec()),
+            Self::Ed25519(key) => {
+                let library = |_| KeyError::Library { algorithm: Algorithm::Ed25519.name() };
+                Ok(key.try_sign(message).map_err(library)?.as_ref().to_vec())
+            }
             Self::MlDsa(algorithm, pair) => {
                 let library = |_| KeyError::Library { algorithm: algorithm.name() };
                 let mut signature = vec![0; algorithm.signature_bytes()];
