@@ -15,6 +15,7 @@ use std::time::Duration;
 use cybermesh_keys::Signer;
 use cybermesh_proto::wire::Fixed;
 use cybermesh_proto::{ChainId, Code};
+use futures::io::BufWriter;
 use futures::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use libp2p::PeerId;
 use libp2p::core::UpgradeInfo;
@@ -33,6 +34,13 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// The protocol id of the whole handshake. A peer that offers only plain TLS already fails the negotiation.
 const PROTOCOL: &str = "/cybermesh/gate/1";
+
+/// An authenticated connection. Without the buffer, the header and the body of each yamux frame would take a system
+/// call and a packet of their own.
+type Secured<C> = BufWriter<TlsStream<C>>;
+
+/// Each direction of a connection has a buffer of 32 KiB, which fits a yamux frame.
+pub(crate) const SOCKET_BUFFER: usize = 32 * 1024;
 
 /// The identity of this node and its policy for peers.
 pub(crate) struct HandshakeConfig {
@@ -100,7 +108,7 @@ impl Handshake {
         self.config.metrics.clone()
     }
 
-    async fn run<C, H>(self, side: Side, tls: H) -> Result<(PeerId, TlsStream<C>), HandshakeError>
+    async fn run<C, H>(self, side: Side, tls: H) -> Result<(PeerId, Secured<C>), HandshakeError>
     where
         C: AsyncRead + AsyncWrite + Unpin,
         H: Future<Output = Result<(PeerId, TlsStream<C>), tls::UpgradeError>>,
@@ -111,7 +119,7 @@ impl Handshake {
             known = Some(peer);
             self.config.authenticate(&mut stream, peer, side).await?;
             self.config.allowlist.record_success(peer, KeyExchange::of(stream.get_ref().1));
-            Ok((peer, stream))
+            Ok((peer, BufWriter::with_capacity(SOCKET_BUFFER, stream)))
         };
         let outcome = timeout(HANDSHAKE_TIMEOUT, handshake).await.unwrap_or(Err(HandshakeError::TimedOut));
         if let Err(error) = &outcome {
@@ -259,14 +267,13 @@ impl UpgradeInfo for Handshake {
     }
 }
 
-type HandshakeFuture<C> =
-    Pin<Box<dyn Future<Output = Result<(PeerId, TlsStream<C>), HandshakeError>> + Send>>;
+type HandshakeFuture<C> = Pin<Box<dyn Future<Output = Result<(PeerId, Secured<C>), HandshakeError>> + Send>>;
 
 impl<C> InboundConnectionUpgrade<C> for Handshake
 where
     C: AsyncRead + AsyncWrite + Send + Unpin + 'static,
 {
-    type Output = (PeerId, TlsStream<C>);
+    type Output = (PeerId, Secured<C>);
     type Error = HandshakeError;
     type Future = HandshakeFuture<C>;
 
@@ -280,7 +287,7 @@ impl<C> OutboundConnectionUpgrade<C> for Handshake
 where
     C: AsyncRead + AsyncWrite + Send + Unpin + 'static,
 {
-    type Output = (PeerId, TlsStream<C>);
+    type Output = (PeerId, Secured<C>);
     type Error = HandshakeError;
     type Future = HandshakeFuture<C>;
 

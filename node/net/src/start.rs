@@ -5,6 +5,7 @@ use std::net::TcpListener;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::io::BufReader;
 use libp2p::core::Transport as _;
 use libp2p::core::muxing::StreamMuxerBox;
 use libp2p::core::upgrade::Version;
@@ -20,7 +21,7 @@ use crate::allowlist::PeerAllowlist;
 use crate::dialer::{Dialer, multiaddr};
 use crate::events::event_channel;
 use crate::handle::{COMMANDS_MAX, Directory, PeerTable};
-use crate::handshake::{Handshake, HandshakeConfig};
+use crate::handshake::{Handshake, HandshakeConfig, SOCKET_BUFFER};
 use crate::link::CloseTimeout;
 use crate::metrics::Metrics;
 use crate::peer::{network_key, peer_id};
@@ -124,6 +125,8 @@ pub(crate) fn swarm<B: NetworkBehaviour>(identity: &Keypair, handshake: Handshak
     let mut streams = yamux::Config::default();
     streams.set_max_num_streams(STREAMS_MAX);
     let transport = tcp::tokio::Transport::new(tcp::Config::default().nodelay(true))
+        // TLS reads only 4 KiB at a time.
+        .map(|socket, _| BufReader::with_capacity(SOCKET_BUFFER, socket))
         .upgrade(Version::V1Lazy)
         .authenticate(handshake)
         .multiplex(streams)

@@ -285,6 +285,8 @@ pub(super) fn shutdown_signal(with_parent: bool) -> impl Future<Output = ()> {
 }
 
 pub(super) fn runtime() -> Result<tokio::runtime::Runtime, Failure> {
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
+    // On two cores, a second thread mostly wakes up in vain, and takes the core that the engine needs.
+    let threads = if std::thread::available_parallelism().is_ok_and(|cores| cores.get() > 2) { 2 } else { 1 };
+    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(threads).enable_all().build();
     runtime.map_err(|error| Failure::file(std::path::Path::new("cannot start the async runtime"), &error))
 }
