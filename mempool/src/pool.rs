@@ -75,6 +75,8 @@ pub struct Pool {
     n: usize,
     applied: Height,
     certified: Height,
+    /// The time at which the newest block with payload arrived.
+    pub(crate) last_block: TimeUs,
     pub(crate) disk: DiskSpace,
     own: OwnItems,
     index: BatchIndex,
@@ -94,6 +96,7 @@ impl Pool {
             n: 1,
             applied: Height::ZERO,
             certified: Height::ZERO,
+            last_block: TimeUs::ZERO,
             disk: DiskSpace::Ample,
             own: OwnItems::default(),
             index: BatchIndex::default(),
@@ -171,7 +174,10 @@ impl Pool {
             return Some(since);
         }
         let others = u64::try_from(in_flight.batches).unwrap_or(u64::MAX);
-        Some(later(since, micros(self.settings.linger).saturating_mul(others)))
+        let lingered = later(since, micros(self.settings.linger).saturating_mul(others));
+        // An event waits for at most one more block, even if blocks come in quick succession.
+        let after_block = micros(self.settings.after_block);
+        Some(lingered.max(later(self.last_block.min(later(since, after_block)), after_block)))
     }
 
     /// Adds an own batch, and adopts its items if it dates from before a restart. If the

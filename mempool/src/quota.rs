@@ -22,6 +22,9 @@ const SYSTEM_BYTES_MAX: u64 = 8 * 1024 * 1024;
 /// A batch waits 10 ms per undecided own batch. Even a tiny batch costs every node a millisecond, which
 /// dominates the latency under load.
 const LINGER: Duration = Duration::from_millis(10);
+/// A batch waits until 13 ms after the last block, and then just reaches the next leader, whose pace is 20 ms. Each
+/// author thus needs only one batch for each block.
+const AFTER_BLOCK: Duration = Duration::from_millis(13);
 /// An item waits at most 15 minutes for a batch. After that time, the submitter should try another node.
 const TTL: Duration = Duration::from_secs(15 * 60);
 /// An undecided batch is pushed again after 10 s. A peer that needs it requests it sooner, and resends add
@@ -40,6 +43,8 @@ pub struct PoolSettings {
     pub system_bytes_max: u64,
     /// The time that a batch waits for more items, per undecided own batch.
     pub linger: Duration,
+    /// The time after a block in which the node packs no batch of events, unless the batch is full.
+    pub after_block: Duration,
     /// The longest time that an item may wait for a batch.
     pub ttl: Duration,
     /// The delay before an undecided batch is pushed again. The delay doubles with each push.
@@ -57,6 +62,7 @@ impl PoolSettings {
             bytes_max: BYTES_MAX,
             system_bytes_max: SYSTEM_BYTES_MAX,
             linger: LINGER,
+            after_block: AFTER_BLOCK,
             ttl: TTL,
             resend: RESEND,
             weights: BTreeMap::new(),

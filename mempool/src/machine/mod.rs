@@ -195,7 +195,10 @@ impl BatchMachine {
             Input::Submit(items) => self.on_submit(items),
             Input::Received { .. } if self.pool.disk == DiskSpace::Full => {}
             Input::Received { batch, stored } => self.on_received(batch, stored),
-            Input::Fetch(block, peer) => self.validate_block(block, peer),
+            Input::Fetch(block, peer) => {
+                self.pool.last_block = self.now;
+                self.validate_block(block, peer);
+            }
             Input::Forget(blocks) => self.forget(&blocks),
             Input::Build { epoch, view, height, anchor, exclude } => {
                 // A leader never proposes a payload that voters would refuse, even if the backlog has shrunk since.
