@@ -86,7 +86,8 @@ pub struct SafetyRecord {
     pub highest_timeout_view: View,
     /// The node signs no new proposal at or below this view.
     pub last_proposal_view: View,
-    /// The newest signed proposal, kept so that a restarted leader resends the same bytes.
+    /// The newest signed proposal, kept so that a restarted leader resends the same bytes. The proposal loses its
+    /// signatures when its view or a later one gets a QC.
     pub last_proposal: Option<Arc<Proposal>>,
     /// The newest vote.
     pub last_vote: Option<Vote>,

@@ -13,11 +13,12 @@
 use std::sync::Arc;
 
 use cybermesh_proto::consensus::{
-    Attestation, AttestationStatement, Committee, Proposal, ProposalStatement, Qc, Signed, Tc,
-    TimeoutStatement, Vote, VoteStatement,
+    Attestation, AttestationStatement, Committee, Proposal, ProposalStatement, Qc, QuorumSignatures, Signed,
+    Tc, TimeoutStatement, Vote, VoteStatement,
 };
 use cybermesh_proto::keys::ValidatorSignature;
 use cybermesh_proto::planted::{Fault, planted, reached};
+use cybermesh_proto::wire::Blob;
 use cybermesh_proto::{Epoch, Height, View};
 
 use crate::effect::{Effect, ToSign};
@@ -75,8 +76,22 @@ impl Safety {
         let newer = qc.epoch == self.record.epoch && qc.view > self.record.high_qc.view;
         if newer {
             self.record.high_qc = Arc::new(qc.clone());
+            self.strip_proposal(qc.view);
         }
         newer
+    }
+
+    /// Removes all signatures from the stored proposal once its view has a QC, which halves each write of the record.
+    /// The proposal is never sent again, and R15 compares only its block.
+    fn strip_proposal(&mut self, certified: View) {
+        if let Some(stored) = &mut self.record.last_proposal
+            && stored.header.view <= certified
+        {
+            let stored = Arc::make_mut(stored);
+            stored.qc.votes = QuorumSignatures::default();
+            stored.tc = None;
+            stored.signature = ValidatorSignature(Blob::default());
+        }
     }
 
     /// Raises `high_tc`, and returns whether `tc` was newer.

@@ -43,7 +43,7 @@ const HELD_MAX: usize = 128;
 const MARKS: Family = Family::new("marks", AccessPattern::Ordered);
 const BATCHES: Family = Family::new("batches", AccessPattern::Bodies);
 const BLOCKS: Family = Family::new("blocks", AccessPattern::Bodies);
-const HEIGHTS: Family = Family::new("heights", AccessPattern::Hashes);
+const HEIGHTS: Family = Family::new("heights", AccessPattern::Scattered);
 const BODIES: Family = Family::new("bodies", AccessPattern::Ordered);
 const CERTIFICATES: Family = Family::new("certificates", AccessPattern::Ordered);
 const EPOCH_CHANGES: Family = Family::new("epoch_changes", AccessPattern::Ordered);
@@ -152,6 +152,11 @@ impl PayloadStore {
         if held.len() > HELD_MAX {
             held.pop_first();
         }
+    }
+
+    /// Returns whether a certificate waits for the next put.
+    pub fn holds_certificates(&self) -> bool {
+        !self.held().is_empty()
     }
 
     fn held(&self) -> MutexGuard<'_, BTreeMap<Height, Bytes>> {

@@ -23,7 +23,7 @@ use core::time::Duration;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use cybermesh_proto::consensus::{Block, Committee, Evidence};
+use cybermesh_proto::consensus::{AttestationStatement, Block, Committee, Evidence, VoteStatement};
 use cybermesh_proto::planted::reached;
 use cybermesh_proto::wire::Fixed;
 use cybermesh_proto::{Epoch, Height, TimeUs, ValidatorIndex, View};
@@ -246,6 +246,20 @@ impl Core {
     #[must_use]
     pub fn certified(&self) -> Height {
         self.certificates.announced()
+    }
+
+    /// Returns whether a vote is surplus: its view has just ended with a QC.
+    #[must_use]
+    pub fn is_surplus_vote(&self, vote: &VoteStatement) -> bool {
+        let qc = &self.safety.record().high_qc;
+        (vote.epoch, vote.view, vote.block) == (self.epoch(), qc.view, qc.block)
+            && qc.view.next() == self.view()
+    }
+
+    /// Returns whether an attestation is surplus, because its height has a certificate.
+    #[must_use]
+    pub fn is_surplus_attestation(&self, attestation: &AttestationStatement) -> bool {
+        attestation.epoch == self.epoch() && attestation.height <= self.ledger.certified()
     }
 
     /// Returns whether this node may sign proposals, votes and timeouts (R15).

@@ -375,9 +375,12 @@ impl Core {
     }
 
     pub(super) fn check_own_proposal(&mut self, signed: &Signed<ProposalStatement>) {
+        if Some(signed.author) != self.me {
+            return;
+        }
         let record = self.safety.record();
         let newest = record.last_proposal.as_ref().map(|proposal| proposal.signed().statement);
-        if Some(signed.author) == self.me && !covers(record, &signed.statement, newest.as_ref()) {
+        if !covers(record, &signed.statement, newest.as_ref()) {
             self.on_unknown_own_signature();
         }
     }

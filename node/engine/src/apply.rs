@@ -94,7 +94,7 @@ impl Applier {
             Ok((applied, had_capacity)) => {
                 let duration = begin.elapsed();
                 self.shared.metrics.execute.observe(duration.as_secs_f64());
-                self.shared.consensus.send(Input::Executed(Box::new(execution(&applied)), duration));
+                self.shared.consensus.send(Input::Executed(Box::new(execution(&applied)), duration).into());
                 self.result = Some((block, applied, had_capacity));
             }
             Err(reason) => {
@@ -181,7 +181,7 @@ impl Applier {
         self.shared.status.send_modify(|status| status.applied = height);
         // The mempool must know this height before consensus stops excluding its batches, or uses it as an anchor.
         self.shared.mempool.send(MempoolMsg::Applied(block, applied.items));
-        self.shared.consensus.send(Input::Committed(height));
+        self.shared.consensus.send(Input::Committed(height).into());
         self.prune();
     }
 
@@ -217,7 +217,7 @@ fn execution(applied: &Applied) -> Execution {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::messages::PayloadWrite;
+    use crate::messages::{ConsensusMsg, PayloadWrite};
     use crate::payload_writer::{self};
     use crate::test_node::TestNode;
 
@@ -235,7 +235,7 @@ mod tests {
             scope.spawn(|| payload_writer::run(&shared));
             let received = shared.consensus.take(Some(Instant::now() + Duration::from_secs(60)));
             shared.payload_writer.close();
-            assert!(matches!(received, Taken::Item(Input::Stored(_))));
+            assert!(matches!(received, Taken::Item(ConsensusMsg::Input(Input::Stored(_)))));
         });
         applier.execute_next();
         assert!(applier.result.is_some());

@@ -11,6 +11,7 @@ use std::sync::{Arc, Mutex, PoisonError, RwLock};
 
 use cybermesh_keys::Fast;
 use cybermesh_mempool::{BatchData, KnownKey};
+use cybermesh_proto::consensus::{Signed, Statement, Validator};
 use cybermesh_proto::hash::sha256;
 use cybermesh_proto::keys::{MlDsa, SignatureCheck, Zip215Item};
 use cybermesh_proto::{BatchId, Digest, Height, Kid};
@@ -30,6 +31,15 @@ struct Generations {
 }
 
 impl SignatureCache {
+    /// Remembers this node's own signature, which returns inside the certificates of other nodes.
+    pub(crate) fn remember_own<S: Statement>(&self, own: &Validator, signed: &Signed<S>) {
+        let message = signed.statement.signing_bytes();
+        if let Some((ed25519, ml_dsa)) = signed.signature.0.as_slice().split_first_chunk::<64>() {
+            self.is_valid([&own.ed25519.0, &message, ed25519], || true);
+            self.is_valid([&own.ml_dsa_65.0, &message, ml_dsa], || !ml_dsa.is_empty());
+        }
+    }
+
     fn is_valid(&self, parts: [&[u8]; 3], check: impl FnOnce() -> bool) -> bool {
         let [key, message, signature] = parts;
         let lengths = parts.map(|part| (part.len() as u64).to_be_bytes()).concat();

@@ -1,10 +1,10 @@
 //! The `consensus` thread, which drives the consensus core.
 //!
 //! ```text
-//!   messages, timers, results ─▶ Core::step ─▶ effects: sign · write the safety record · send · pass to other threads
+//!   verified messages, timers, results ─▶ Core::step ─▶ effects: sign · write the safety record · send · pass to other threads
 //! ```
 //!
-//! The thread signs and sends all consensus statements, including attestations. Effects are performed in
+//! The thread verifies small messages, and signs and sends all consensus statements. Effects are performed in
 //! order. The core gets `Input::Persisted` only after the safety record is synced, and one sync covers all
 //! records since the previous sync. The thread never waits for payload or for a peer.
 
@@ -23,22 +23,26 @@ use cybermesh_mempool::Input as BatchInput;
 use cybermesh_proto::consensus::{
     Committee, Decision, DecisionCertificate, EpochChange, Signed, Statement, Validator,
 };
+use cybermesh_proto::domain::Domain;
 use cybermesh_proto::network::Destination;
 use cybermesh_proto::wire::encode_canonical;
 use cybermesh_proto::{BlockId, Height, TimeUs};
 use cybermesh_state::{RecordFile, StateError};
 
 use crate::committees::validator_index;
+use crate::gossip_limiter::GossipLimiter;
 use crate::handle::{CertifiedHead, NodeState, Rebuild};
 use crate::mailbox::Taken;
-use crate::messages::{ApplyMsg, PayloadWrite, WorkerTask};
+use crate::messages::{ApplyMsg, ConsensusMsg, PayloadWrite, WorkerTask};
 use crate::shared::Shared;
 use crate::skew::Skews;
+use crate::surplus::Surplus;
+use crate::verifier::verify_small;
 use crate::{clock, disk};
 
-/// The thread handles at most 32 queued inputs between two syncs of the safety record, which bounds the delay
+/// The thread handles at most 8 queued messages between two syncs of the safety record, which bounds the delay
 /// of the first input.
-const BURST: usize = 32;
+const BURST: usize = 8;
 /// The status is updated at most every 50 ms.
 const STATUS_EVERY: Duration = Duration::from_millis(50);
 /// A ready node may be behind for 1 s before it stops being ready, because blocks often arrive out of order.
@@ -62,6 +66,8 @@ pub(crate) struct ConsensusTask {
     timers: Timers,
     clock: TimeUs,
     skewed: Skews,
+    gossip_limiter: GossipLimiter,
+    surplus: Surplus,
     /// The time since which the node has been behind the chain.
     behind_since: Option<Instant>,
     /// The number of sync requests so far, which rotates their destination.
@@ -91,6 +97,8 @@ impl ConsensusTask {
             timers: Timers::default(),
             clock: clock::now(),
             skewed: Skews::new(heartbeat),
+            gossip_limiter: GossipLimiter::default(),
+            surplus: Surplus::default(),
             behind_since: None,
             requests: 0,
             status_updated: None,
@@ -116,10 +124,10 @@ impl ConsensusTask {
                 continue;
             }
             if since_sync < BURST
-                && let Some(input) = self.shared.consensus.try_take()
+                && let Some(message) = self.shared.consensus.try_take()
             {
                 since_sync += 1;
-                self.step(input);
+                self.handle(message);
                 continue;
             }
             since_sync = 0;
@@ -130,9 +138,25 @@ impl ConsensusTask {
             self.update_status();
             let until = if paused { Some(Instant::now() + disk::INTERVAL) } else { self.timers.next() };
             match self.shared.consensus.take(until) {
-                Taken::Item(input) => self.step(input),
+                Taken::Item(message) => self.handle(message),
                 Taken::TimedOut => {}
                 Taken::Closed => return,
+            }
+        }
+    }
+
+    fn handle(&mut self, message: ConsensusMsg) {
+        match message {
+            ConsensusMsg::Input(input) => self.step(input),
+            ConsensusMsg::Unverified(raw) => {
+                let sender = self.shared.committees.key_of(raw.from);
+                for raw in self.surplus.filter(&self.core, sender, raw) {
+                    let input = verify_small(&self.shared, &mut self.gossip_limiter, Instant::now(), &raw);
+                    // A node with a full disk still serves requests, and catches up later.
+                    if let Some(input) = input.filter(|_| !self.shared.disk.is_full()) {
+                        self.step(input);
+                    }
+                }
             }
         }
     }
@@ -178,7 +202,8 @@ impl ConsensusTask {
             Effect::Build(Build { epoch, view, height, anchor, exclude }) => {
                 shared.mempool.send(BatchInput::Build { epoch, view, height, anchor, exclude }.into());
             }
-            Effect::Decide(block) => shared.mempool.send(BatchInput::Decided(block).into()),
+            // The executor wakes the mempool, with missing batches or with the outcomes.
+            Effect::Decide(block) => shared.mempool.send_quietly(BatchInput::Decided(block).into()),
             Effect::Execute(block) => {
                 self.executing = Some(block.header.id());
                 shared.apply.send(ApplyMsg::Execute(block));
@@ -259,7 +284,11 @@ impl ConsensusTask {
         let committee = self.shared.committees.of(statement.epoch())?;
         let author = validator_index(&committee, &self.shared.key)?;
         let signed = sign_statement(statement, author, committee.scheme, &*self.shared.signer);
-        signed.map_err(|error| tracing::error!(event = "signer_failed", %error)).ok()
+        let signed = signed.map_err(|error| tracing::error!(event = "signer_failed", %error)).ok()?;
+        if S::DOMAIN == Domain::VOTE {
+            self.shared.signatures.remember_own(committee.set.get(author).ok()?, &signed);
+        }
+        Some(signed)
     }
 
     /// Writes and syncs the safety record, and then notifies the core.
@@ -288,14 +317,10 @@ impl ConsensusTask {
         let height = decision.height;
         self.unannounced =
             Some(CertifiedHead { height, decision: certificate.decision, time_us: decision.time_us });
-        let write = match epoch_change {
-            Some(epoch_change) => PayloadWrite::EpochChange(epoch_change),
-            None => {
-                self.shared.payload.hold_certificate(height, encode_canonical(certificate));
-                PayloadWrite::HeldCertificate
-            }
-        };
-        self.shared.payload_writer.send(write);
+        match epoch_change {
+            Some(epoch_change) => self.shared.payload_writer.send(PayloadWrite::EpochChange(epoch_change)),
+            None => self.shared.payload.hold_certificate(height, encode_canonical(certificate)),
+        }
     }
 
     /// Publishes the new certified head, which wakes the readers that wait for outcomes.
@@ -309,7 +334,8 @@ impl ConsensusTask {
         self.shared.mempool.send(BatchInput::Certified(height).into());
     }
 
-    fn on_epoch_entered(&self, committee: Committee) {
+    fn on_epoch_entered(&mut self, committee: Committee) {
+        self.surplus = Surplus::default();
         let committee = Arc::new(committee);
         tracing::info!(event = "epoch", epoch = %committee.epoch, validators = committee.set.n());
         self.shared.committees.insert(Arc::clone(&committee));

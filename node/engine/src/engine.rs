@@ -169,8 +169,6 @@ impl Engine {
         }
         let snapshots = Arc::clone(shared);
         thread("snapshots", Box::new(move || verifier::run_snapshots(&snapshots)))?;
-        let verifier = Arc::clone(shared);
-        thread("verifier", Box::new(move || verifier::run(&verifier)))?;
         let admission = Arc::clone(shared);
         thread("admission", Box::new(move || admission::run(&admission)))?;
         thread("consensus", Box::new(move || consensus.run(effects)))

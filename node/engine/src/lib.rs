@@ -15,7 +15,7 @@
 //! ```text
 //!                                  safety record
 //!                                        ▲
-//!   InboundSink ─┬─▶ verifier ─────▶ consensus ◀──▶ apply ─▶ state store
+//!   InboundSink ─┬─────────────────▶ consensus ◀──▶ apply ─▶ state store
 //!                │                     ▲   ▲
 //!                │                     ▼   └──────────┐
 //!                └─▶ workers ◀───▶ mempool ◀──▶ payload_writer ─▶ payload store
@@ -25,8 +25,7 @@
 //!
 //! | thread | job | queue limit | when the queue is full |
 //! |---|---|---|---|
-//! | `consensus` | drives the core, signs, writes the safety record | 24 MiB per peer | drops; the peer resends |
-//! | `verifier` | verifies small messages | 24 MiB per peer | drops; the peer resends |
+//! | `consensus` | verifies small messages, drives the core, signs, writes the safety record | 24 MiB per peer | drops; the peer resends |
 //! | `worker` (one or more) | verifies batches and blocks, serves sync requests | 24 MiB per peer | drops; the peer resends |
 //! | `snapshots` | serves pieces of snapshots | 6 requests per peer | drops; the peer resends |
 //! | `mempool` | drives the batch state machine | 24 MiB per peer | drops; the batch is requested later |
@@ -63,6 +62,7 @@ mod serve;
 mod shared;
 mod skew;
 mod spent;
+mod surplus;
 #[cfg(test)]
 mod test_node;
 mod verifier;

@@ -144,6 +144,15 @@ impl<T, S: Ord> Mailbox<T, S> {
         }
     }
 
+    /// Enqueues an internal message that can wait for the next message, or for the deadline of the receiver. Waking a
+    /// thread costs more than handling most messages.
+    pub(crate) fn send_quietly(&self, item: T) {
+        let mut inner = self.lock();
+        if !inner.closed {
+            inner.internal.push_back(item);
+        }
+    }
+
     /// Enqueues an item of an untrusted sender. `bytes` is the size of the item or of its response. The
     /// function returns `false` if the item is refused.
     pub(crate) fn offer(&self, from: S, bytes: usize, item: T) -> bool {

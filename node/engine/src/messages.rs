@@ -1,9 +1,8 @@
 //! The messages that the threads of the engine send to each other.
-//!
-//! The consensus thread receives the core's own `Input`, and the verifier thread receives a [`RawMessage`].
 
 use std::sync::Arc;
 
+use cybermesh_consensus::Input;
 use cybermesh_executor::applied::DecidedItem;
 use cybermesh_mempool::{BatchData, CheckedItem, Input as BatchInput};
 use cybermesh_proto::consensus::{Batch, Block, Branch, EpochChange};
@@ -14,6 +13,20 @@ use cybermesh_state::Horizon;
 use tokio::sync::oneshot;
 
 use crate::handle::AdmissionReply;
+
+/// A message to the `consensus` thread.
+pub(crate) enum ConsensusMsg {
+    /// An input that goes to the core unchanged.
+    Input(Input),
+    /// A small message of a peer, which is not verified yet.
+    Unverified(RawMessage),
+}
+
+impl From<Input> for ConsensusMsg {
+    fn from(input: Input) -> Self {
+        Self::Input(input)
+    }
+}
 
 /// A message to the `mempool` thread.
 pub(crate) enum MempoolMsg {
@@ -41,8 +54,6 @@ pub(crate) enum PayloadWrite {
     Batch(BatchId, BatchData),
     /// Stores this batch at once, if it still waits for a block.
     Flush(BatchId),
-    /// Stores the certificate that the payload store holds in memory, with the next block.
-    HeldCertificate,
     /// Stores an epoch change with its certificate, and then notifies the `consensus` thread.
     EpochChange(Box<EpochChange>),
     /// Deletes batches that no block has ordered or can still order.

@@ -30,13 +30,11 @@ struct Held {
     epoch_change: Option<(Epoch, Vec<u8>, Height, Vec<u8>)>,
     expired: Vec<BatchId>,
     bytes: usize,
-    /// The time at which the write begins, or `None` while nothing is held.
-    due: Option<Instant>,
 }
 
 impl Held {
-    fn add(&mut self, write: PayloadWrite, now: Instant) {
-        let mut due = now;
+    /// Adds a message, and returns whether the write must begin.
+    fn add(&mut self, write: PayloadWrite) -> bool {
         match write {
             PayloadWrite::Block(block) => {
                 let bytes = encode_canonical(&*block);
@@ -46,11 +44,9 @@ impl Held {
             PayloadWrite::Batch(id, data) => {
                 self.bytes += data.bytes().len();
                 self.batches.push((id, data));
-                due += HOLD_MAX;
+                return false;
             }
-            PayloadWrite::Flush(id) if self.batches.iter().any(|(held, _)| *held == id) => {}
-            PayloadWrite::Flush(_) => return,
-            PayloadWrite::HeldCertificate => due += HOLD_MAX,
+            PayloadWrite::Flush(id) => return self.batches.iter().any(|(held, _)| *held == id),
             PayloadWrite::EpochChange(change) => {
                 let certificate = encode_canonical(&change.certificate);
                 let decision = &change.decision;
@@ -59,7 +55,7 @@ impl Held {
             }
             PayloadWrite::DeleteBatches(batches) => self.expired.extend(batches),
         }
-        self.due = Some(self.due.map_or(due, |earlier| earlier.min(due)));
+        true
     }
 
     fn write(&self, shared: &Shared) -> Result<(), StateError> {
@@ -74,33 +70,43 @@ impl Held {
                 .extend([Payload::EpochChange(*epoch, change), Payload::Certificate(*height, certificate)]);
         }
         let begin = Instant::now();
-        shared.payload.put(&payloads)?;
-        shared.metrics.payload_sync.observe(begin.elapsed().as_secs_f64());
+        if !payloads.is_empty() || shared.payload.holds_certificates() {
+            shared.payload.put(&payloads)?;
+            shared.metrics.payload_sync.observe(begin.elapsed().as_secs_f64());
+        }
         self.batches.iter().for_each(|(id, _)| shared.mempool.send(BatchInput::Written(*id).into()));
-        self.blocks.iter().for_each(|(_, id, _)| shared.consensus.send(Input::Stored(*id)));
+        self.blocks.iter().for_each(|(_, id, _)| shared.consensus.send(Input::Stored(*id).into()));
         if self.epoch_change.is_some() {
-            shared.consensus.send(Input::EpochChangeStored);
+            shared.consensus.send(Input::EpochChangeStored.into());
         }
         if self.expired.is_empty() { Ok(()) } else { shared.payload.drop_batches(&self.expired) }
     }
 }
 
-/// Runs the thread until the engine stops.
-pub(crate) fn run(shared: &Shared) {
+/// Collects the next write, or returns `None` when the engine stops. A write that is due still takes the queued
+/// messages with it.
+fn collect(shared: &Shared) -> Option<Held> {
     let mut held = Held::default();
-    loop {
-        // A write that is due still takes the queued messages with it.
-        match shared.payload_writer.take(held.due) {
+    let begin = Instant::now();
+    let mut due = begin + HOLD_MAX;
+    while held.bytes < WRITE_BYTES {
+        match shared.payload_writer.take(Some(due)) {
             Taken::Item(write) => {
-                held.add(write, Instant::now());
-                if held.bytes < WRITE_BYTES {
-                    continue;
+                if held.add(write) {
+                    due = begin;
                 }
             }
-            Taken::TimedOut => {}
-            Taken::Closed => break,
+            Taken::TimedOut => break,
+            Taken::Closed => return None,
         }
-        if shared.or_halt(std::mem::take(&mut held).write(shared)).is_none() {
+    }
+    Some(held)
+}
+
+/// Runs the thread until the engine stops.
+pub(crate) fn run(shared: &Shared) {
+    while let Some(held) = collect(shared) {
+        if shared.or_halt(held.write(shared)).is_none() {
             return;
         }
     }

@@ -19,7 +19,7 @@ use crate::committees::Committees;
 use crate::disk::Disk;
 use crate::handle::{CertifiedHead, EngineHandle, NodeState, Rebuild, Status, Submissions};
 use crate::mailbox::Mailbox;
-use crate::messages::{ApplyMsg, MempoolMsg, PayloadWrite, WorkerTask};
+use crate::messages::{ApplyMsg, ConsensusMsg, MempoolMsg, PayloadWrite, WorkerTask};
 use crate::metrics::Metrics;
 
 /// The mailboxes, stores, caches and handles that more than one thread uses.
@@ -41,8 +41,7 @@ pub(crate) struct Shared {
     pub(crate) metrics: Metrics,
 
     pub(crate) submissions: Submissions,
-    pub(crate) consensus: Mailbox<Input>,
-    pub(crate) verifier: Mailbox<RawMessage>,
+    pub(crate) consensus: Mailbox<ConsensusMsg>,
     pub(crate) workers: Mailbox<WorkerTask>,
     pub(crate) snapshots: Mailbox<RawMessage>,
     pub(crate) mempool: Mailbox<MempoolMsg>,
@@ -96,7 +95,6 @@ impl Shared {
             metrics: parts.metrics,
             submissions: Submissions::new(dropped("admission")),
             consensus: Mailbox::new(dropped("consensus")),
-            verifier: Mailbox::new(dropped("verifier")),
             workers: Mailbox::new(dropped("workers")),
             snapshots: Mailbox::new(dropped("snapshots")),
             mempool: Mailbox::new(dropped("mempool")),
@@ -131,7 +129,7 @@ impl Shared {
     /// disk drops the input, and catches up later.
     pub(crate) fn offer_input(&self, from: Peer, bytes: usize, input: Input) {
         if !self.disk.is_full() {
-            self.consensus.offer(self.committees.key_of(from), bytes, input);
+            self.consensus.offer(self.committees.key_of(from), bytes, input.into());
         }
     }
 
@@ -164,7 +162,6 @@ impl Shared {
     pub(crate) fn close(&self) {
         self.submissions.close();
         self.consensus.close();
-        self.verifier.close();
         self.workers.close();
         self.snapshots.close();
         self.mempool.close();

@@ -2,7 +2,7 @@
 //!
 //! The [`InboundSink`] sorts messages by kind, so votes never wait behind batches:
 //!
-//! - The `verifier` thread ([`run`]) handles small messages such as proposals, votes and timeouts.
+//! - The `consensus` thread itself verifies small messages such as proposals, votes and timeouts ([`verify_small`]).
 //! - The `worker` threads ([`run_worker`]) handle batches and blocks, check the items of batches, and serve
 //!   sync requests.
 //! - The `snapshots` thread ([`run_snapshots`]) serves peers that join, so no batch waits behind a scan.
@@ -18,6 +18,7 @@ use cybermesh_keys::Fast;
 use cybermesh_mempool::Input as BatchInput;
 use cybermesh_mempool::{CheckError, Checker, Rules};
 use cybermesh_proto::consensus::Batch;
+use cybermesh_proto::keys::SignatureCheck;
 use cybermesh_proto::network::{MessageAcceptance, NetworkEvent, RawMessage};
 use cybermesh_proto::peer::{Kind, Transport};
 use cybermesh_proto::wire::{Verified, decode_canonical};
@@ -25,7 +26,7 @@ use cybermesh_proto::{BatchId, Code, Epoch, Refusal, ValidatorIndex};
 
 use crate::gossip_limiter::GossipLimiter;
 use crate::mailbox::Taken;
-use crate::messages::{MempoolMsg, WorkerTask};
+use crate::messages::{ConsensusMsg, MempoolMsg, WorkerTask};
 use crate::registry::StateRegistry;
 use crate::serve;
 use crate::shared::Shared;
@@ -45,7 +46,7 @@ impl InboundSink {
                 let current = shared.committees.current();
                 let index = current.and_then(|current| shared.committees.index_of(peer, current.epoch));
                 if let Some(index) = index {
-                    shared.consensus.send(Input::Reconnected(index));
+                    shared.consensus.send(Input::Reconnected(index).into());
                 }
             }
             NetworkEvent::Disconnected(peer) => shared.committees.on_disconnected(peer),
@@ -64,7 +65,7 @@ impl InboundSink {
             return;
         }
         let gossip_id = raw.gossip_id;
-        if !shared.verifier.offer(from, raw.bytes.len(), raw)
+        if !shared.consensus.offer(from, raw.bytes.len(), ConsensusMsg::Unverified(raw))
             && let Some(id) = gossip_id
         {
             shared.network.report_validation(id, MessageAcceptance::Ignore);
@@ -72,80 +73,75 @@ impl InboundSink {
     }
 }
 
-/// Runs the `verifier` thread until the engine stops.
-pub(crate) fn run(shared: &Shared) {
-    let mut limiter = GossipLimiter::default();
-    while let Taken::Item(raw) = shared.verifier.take(None) {
-        let acceptance = verify_small(shared, &mut limiter, Instant::now(), &raw);
-        if let Some(gossip_id) = raw.gossip_id {
-            shared.network.report_validation(gossip_id, acceptance);
-        }
-    }
-}
-
-fn verify_small(
+/// Verifies a small message, reports the result for gossip, and returns the input for the core, if any.
+pub(crate) fn verify_small(
     shared: &Shared,
     limiter: &mut GossipLimiter,
     now: Instant,
     raw: &RawMessage,
-) -> MessageAcceptance {
+) -> Option<Input> {
+    let input = decode_small(shared, limiter, raw);
+    let acceptance = match &input {
+        Err(refusal) => reject(shared, raw, refusal),
+        Ok(Some(Input::Message { message, .. })) if raw.gossip_id.is_some() => match author_of(message) {
+            Some((author, epoch))
+                if current_epoch(shared) == Some(epoch) && limiter.may_forward(now, raw.kind, author) =>
+            {
+                MessageAcceptance::Accept
+            }
+            _ => MessageAcceptance::Ignore,
+        },
+        Ok(_) => MessageAcceptance::Ignore,
+    };
+    if let Some(gossip_id) = raw.gossip_id {
+        shared.network.report_validation(gossip_id, acceptance);
+    }
+    input.ok()?
+}
+
+/// Returns the input for the core, or passes a request on to the workers.
+fn decode_small(
+    shared: &Shared,
+    limiter: &mut GossipLimiter,
+    raw: &RawMessage,
+) -> Result<Option<Input>, Refusal> {
     let from = raw.from;
-    let current = || shared.committees.current().map(|committee| committee.epoch);
-    let message = match decode_and_verify(raw.kind, &raw.bytes, &shared.committees, &shared.signatures) {
-        Inbound::Message(message) => message,
-        Inbound::OwnStatements(own) => {
-            match current().and_then(|epoch| shared.committees.index_of(from, epoch)) {
-                Some(index) => Message::OwnStatements(index, own),
-                None => return MessageAcceptance::Ignore,
-            }
+    let sender = |epoch| shared.committees.index_of(from, epoch);
+    let current_sender = || sender(current_epoch(shared)?);
+    let input = |message| Input::Message { from, message };
+    // An attestation rarely arrives again, alone or in a certificate, so the cache would only cost time.
+    let signatures: &dyn SignatureCheck =
+        if raw.kind == Kind::Attestation { &Fast } else { &shared.signatures };
+    Ok(match decode_and_verify(raw.kind, &raw.bytes, &shared.committees, signatures) {
+        Inbound::Message(Message::Heartbeat(one))
+            if !limiter.accepts_heartbeat(one.get(), sender(one.get().statement.epoch)) =>
+        {
+            None
         }
+        Inbound::Message(message) => Some(input(message)),
+        Inbound::OwnStatements(own) => current_sender().map(|by| input(Message::OwnStatements(by, own))),
         Inbound::RecoveryRequest(request) => {
-            match current().and_then(|epoch| shared.committees.index_of(from, epoch)) {
-                Some(index) => Message::RecoveryRequest(index, request),
-                None => return MessageAcceptance::Ignore,
-            }
+            current_sender().map(|by| input(Message::RecoveryRequest(by, request)))
         }
-        Inbound::TimeoutAck(epoch, view) => {
-            if let Some(index) = shared.committees.index_of(from, epoch) {
-                shared.offer_input(from, 0, Input::TimeoutAck(index, epoch, view));
-            }
-            return MessageAcceptance::Ignore;
-        }
-        Inbound::Pruned(floor) => {
-            if let Some(key) = shared.committees.key_of(from) {
-                shared.offer_input(from, 0, Input::PeerPruned(key, floor));
-            }
-            return MessageAcceptance::Ignore;
-        }
+        Inbound::TimeoutAck(epoch, view) => sender(epoch).map(|by| Input::TimeoutAck(by, epoch, view)),
+        Inbound::Pruned(floor) => shared.committees.key_of(from).map(|key| Input::PeerPruned(key, floor)),
+        Inbound::FutureEpoch => Some(Input::FutureEpoch(from)),
         Inbound::BlocksRequest(branch) => {
             shared.offer_task(from, WorkerTask::SendBlocks(from, branch));
-            return MessageAcceptance::Ignore;
+            None
         }
         Inbound::BatchRequest(id) => {
             shared.offer_task(from, WorkerTask::SendBatch(from, id));
-            return MessageAcceptance::Ignore;
+            None
         }
-        Inbound::FutureEpoch => {
-            shared.offer_input(from, 0, Input::FutureEpoch(from));
-            return MessageAcceptance::Ignore;
-        }
-        Inbound::UnknownEpoch(_) => return MessageAcceptance::Ignore,
-        Inbound::Refused(refusal) => return reject(shared, raw, &refusal),
-        Inbound::Batch(_) => {
-            return reject(shared, raw, &Refusal::new(Code::WireMalformed, "a batch is not a small message"));
-        }
-    };
-    if let Message::Heartbeat(one) = &message
-        && !limiter.accepts_heartbeat(one.get(), shared.committees.index_of(from, one.get().statement.epoch))
-    {
-        return MessageAcceptance::Ignore;
-    }
-    let may_forward = raw.gossip_id.is_some()
-        && author_of(&message).is_some_and(|(author, epoch)| {
-            current() == Some(epoch) && limiter.may_forward(now, raw.kind, author)
-        });
-    shared.offer_input(from, raw.bytes.len(), Input::Message { from, message });
-    if may_forward { MessageAcceptance::Accept } else { MessageAcceptance::Ignore }
+        Inbound::UnknownEpoch(_) => None,
+        Inbound::Refused(refusal) => return Err(refusal),
+        Inbound::Batch(_) => return Err(Refusal::new(Code::WireMalformed, "a batch is not a small message")),
+    })
+}
+
+fn current_epoch(shared: &Shared) -> Option<Epoch> {
+    shared.committees.current().map(|committee| committee.epoch)
 }
 
 /// Returns the author and epoch of a gossiped message. For evidence, the offender counts as the author.
@@ -280,7 +276,10 @@ mod tests {
     #[test]
     fn validly_signed_flood_is_not_forwarded() {
         let (node, mut limiter, now) = (TestNode::new(), GossipLimiter::default(), Instant::now());
-        let mut verify = |time_us| verify_small(&node.shared, &mut limiter, now, &heartbeat(&node, time_us));
+        let mut verify = |time_us| {
+            verify_small(&node.shared, &mut limiter, now, &heartbeat(&node, time_us));
+            node.network.validations.lock().unwrap().pop().unwrap().1
+        };
         let first: Vec<_> = (0..3).map(&mut verify).collect();
         assert_eq!(first, [MessageAcceptance::Accept; 3]);
         assert!((3..100).map(&mut verify).any(|acceptance| acceptance == MessageAcceptance::Ignore));
@@ -295,8 +294,8 @@ mod tests {
                 &mut limiter,
                 now,
                 &RawMessage { from: Peer(from), ..heartbeat(&node, time_us) },
-            );
-            node.shared.consensus.try_take().is_some()
+            )
+            .is_some()
         };
         assert!(reaches(2, 9));
         assert!(!reaches(2, 9) && !reaches(2, 1), "replayed");
@@ -309,10 +308,11 @@ mod tests {
         let (node, mut limiter, now) = (TestNode::new(), GossipLimiter::default(), Instant::now());
         let mut raw = heartbeat(&node, 1);
         raw.bytes.pop();
-        assert_eq!(verify_small(&node.shared, &mut limiter, now, &raw), MessageAcceptance::Reject);
+        assert!(verify_small(&node.shared, &mut limiter, now, &raw).is_none());
+        assert_eq!(*node.network.validations.lock().unwrap(), [(MessageId(1), MessageAcceptance::Reject)]);
         assert_eq!(*node.network.penalized.lock().unwrap(), [], "rejecting gossip is the penalty");
         raw.gossip_id = None;
-        assert_eq!(verify_small(&node.shared, &mut limiter, now, &raw), MessageAcceptance::Reject);
+        assert!(verify_small(&node.shared, &mut limiter, now, &raw).is_none());
         assert_eq!(*node.network.penalized.lock().unwrap(), [Peer(2)]);
     }
 
@@ -332,8 +332,10 @@ mod tests {
         (0..100).for_each(|_| deliver(1, Kind::Batch, 4_000_000));
         deliver(2, Kind::Vote, 100);
         deliver(2, Kind::Batch, 100);
-        let messages: Vec<_> = std::iter::from_fn(|| node.shared.verifier.try_take()).take(2).collect();
-        assert!(messages.iter().any(|raw| raw.from == Peer(2)));
+        let mut messages = std::iter::from_fn(|| node.shared.consensus.try_take()).take(2);
+        assert!(
+            messages.any(|message| matches!(message, ConsensusMsg::Unverified(raw) if raw.from == Peer(2)))
+        );
         let mut tasks = std::iter::from_fn(|| node.shared.workers.try_take()).take(2);
         assert!(tasks.any(|task| matches!(task, WorkerTask::Verify(raw) if raw.from == Peer(2))));
     }
@@ -352,7 +354,7 @@ mod tests {
             }));
         }
         let validations = node.network.validations.lock().unwrap();
-        assert_eq!(validations.len() + node.shared.verifier.depth(), 10_000);
+        assert_eq!(validations.len() + node.shared.consensus.depth(), 10_000);
         assert_eq!(validations.last(), Some(&(MessageId(9_999), MessageAcceptance::Ignore)));
     }
 

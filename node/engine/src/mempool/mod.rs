@@ -156,7 +156,7 @@ impl MempoolTask {
             }
             Effect::Check(batch) => shared.workers.send(WorkerTask::CheckBatch(batch)),
             Effect::Reload(id) => shared.workers.send(WorkerTask::Reload(id)),
-            Effect::Write(id, batch) => shared.payload_writer.send(PayloadWrite::Batch(id, batch)),
+            Effect::Write(id, batch) => shared.payload_writer.send_quietly(PayloadWrite::Batch(id, batch)),
             Effect::Flush(id) => shared.payload_writer.send(PayloadWrite::Flush(id)),
             Effect::Delete(batches) => shared.payload_writer.send(PayloadWrite::DeleteBatches(batches)),
             Effect::Cache(id, batch) => shared.batch_cache.put(id, batch),
@@ -171,15 +171,19 @@ impl MempoolTask {
                 let request = encode_canonical(&SyncRequest::Batch(id));
                 shared.network.send(self.destination(source)?, Kind::SyncRequest, request.into());
             }
-            Effect::BatchesAvailable(block) => shared.consensus.send(ConsensusInput::BatchesAvailable(block)),
+            Effect::BatchesAvailable(block) => {
+                shared.consensus.send(ConsensusInput::BatchesAvailable(block).into())
+            }
             Effect::BlockRefused(block, refusal) => {
                 shared.metrics.refused.with_label_values(&["block", refusal.code.name()]).inc();
                 tracing::warn!(event = "block_refused", height = %block.header.height, refusal = %refusal);
             }
             Effect::Built(epoch, view, batches) => {
-                shared.consensus.send(ConsensusInput::Built(epoch, view, batches))
+                shared.consensus.send(ConsensusInput::Built(epoch, view, batches).into())
             }
-            Effect::PayloadAvailable(any) => shared.consensus.send(ConsensusInput::PayloadAvailable(any)),
+            Effect::PayloadAvailable(any) => {
+                shared.consensus.send(ConsensusInput::PayloadAvailable(any).into())
+            }
             Effect::WakeExecutor => shared.apply.send(ApplyMsg::PayloadStored),
         }
         None
@@ -266,7 +270,7 @@ impl MempoolTask {
             self.has_items || self.machine.backlog() != Backlog::Empty || self.handle.bus_feed.has_pending();
         if unsettled != self.unsettled {
             self.unsettled = unsettled;
-            self.shared.consensus.send(ConsensusInput::Unsettled(unsettled));
+            self.shared.consensus.send(ConsensusInput::Unsettled(unsettled).into());
         }
     }
 
@@ -275,7 +279,6 @@ impl MempoolTask {
         let depths = [
             ("admission", shared.submissions.depth()),
             ("consensus", shared.consensus.depth()),
-            ("verifier", shared.verifier.depth()),
             ("workers", shared.workers.depth()),
             ("mempool", shared.mempool.depth()),
             ("payload_writer", shared.payload_writer.depth()),
