@@ -61,7 +61,9 @@ pub enum Inbound {
 #[must_use]
 pub fn encode(outbound: &Outbound) -> (Kind, Vec<u8>) {
     match outbound {
-        Outbound::Proposal(one) => (Kind::Proposal, encode_canonical(&**one)),
+        Outbound::Proposal(one) | Outbound::ConflictingProposal(one) => {
+            (Kind::Proposal, encode_canonical(&**one))
+        }
         Outbound::Vote(one) => (Kind::Vote, encode_canonical(one)),
         Outbound::Timeout(one) => (Kind::Timeout, encode_canonical(&**one)),
         Outbound::Attestation(one) => (Kind::Attestation, encode_canonical(one)),

@@ -48,6 +48,8 @@ pub enum Recipient {
 pub enum Outbound {
     /// This node's proposal.
     Proposal(Arc<Proposal>),
+    /// The leader's proposal, for a validator that has voted for another block of that view (R11).
+    ConflictingProposal(Arc<Proposal>),
     /// This node's vote.
     Vote(Vote),
     /// This node's timeout.

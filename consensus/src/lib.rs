@@ -70,7 +70,8 @@
 //!   blocks are void. A node enters the next epoch in one write of the record, once that result and its
 //!   certificate are on disk.
 //! - **R11 evidence:** two different statements by one author for one slot are evidence. Different signatures
-//!   over equal content are not.
+//!   over equal content are not. A voter sends its proposal to each validator that has voted for another block
+//!   of that view, so that this validator holds both proposals.
 //! - **R12 leaders:** the leader is a function of the chain being extended. The rotation leaves out
 //!   validators that are in [`Quarantine`] or missed their turns.
 //! - **R13 idling:** a long view timer always runs, and a short timer runs only while work is pending. A leader

@@ -50,8 +50,13 @@ impl Tally {
     }
 
     pub(crate) fn vote(&mut self, vote: Vote) -> Counted {
-        keep_newest(&mut self.newest.entry(vote.author).or_default().vote, &vote);
+        self.remember_vote(&vote);
         count(&mut self.votes, vote.statement.view, vote, Evidence::Votes)
+    }
+
+    /// Notes a vote for signer recovery without counting it.
+    pub(crate) fn remember_vote(&mut self, vote: &Vote) {
+        keep_newest(&mut self.newest.entry(vote.author).or_default().vote, vote);
     }
 
     pub(crate) fn timeout(&mut self, timeout: Signed<TimeoutStatement>) -> Counted {

@@ -162,6 +162,30 @@ fn r11_second_statement_is_evidence() {
 }
 
 #[test]
+fn r11_voters_of_two_proposals_convict_the_leader() {
+    let forge = Forge::new(4);
+    let root = forge.root_qc();
+    let one = forge.proposal(1, &root, None);
+    let other =
+        forge.propose(Header { time_us: TimeUs::new(START_US + 9), ..one.header.clone() }, &root, None);
+    let (mut first, mut second) = (Replica::ready(4, 2), Replica::ready(4, 3));
+    first.receive_proposal(&one);
+    second.receive_proposal(&other);
+    first.receive_vote(&forge.vote(0, &one.header));
+    for _ in 0..2 {
+        first.receive_vote(&second.votes()[0]);
+    }
+    let mut shown = 0;
+    for sent in &first.sent {
+        if let Outbound::ConflictingProposal(proposal) = sent {
+            second.receive_proposal(proposal);
+            shown += 1;
+        }
+    }
+    assert_eq!((shown, second.misbehaviours()), (1, vec![Misbehaviour::Equivocation]));
+}
+
+#[test]
 fn r11_a_vote_and_then_a_timeout_in_one_view_are_legal() {
     let forge = Forge::new(4);
     let mut replica = Replica::ready(4, 0);

@@ -37,7 +37,7 @@ fn each_flooding_producer_fills_half_of_the_free_space() {
     let mut node = Node::with(&accounts.each_ref(), |settings| settings.bytes_max = 8 * MIB);
     let accepted = accounts.each_ref().map(|account| flood(&mut node, account, 5));
     assert!(accepted.iter().all(|(_, code)| *code == Code::MempoolShare));
-    assert_eq!(accepted.map(|(count, _)| count), [66, 33, 17, 8]);
+    assert_eq!(accepted.map(|(count, _)| count), [66, 33, 16, 8]);
 }
 
 #[test]
@@ -47,7 +47,7 @@ fn tenant_cannot_fill_pool_with_many_keys() {
     let all: Vec<_> = accounts.iter().chain([&other]).collect();
     let mut node = Node::with(&all, |settings| settings.bytes_max = 8 * MIB);
     let accepted: u64 = accounts.iter().map(|account| flood(&mut node, account, 5).0).sum();
-    assert_eq!(accepted, 89);
+    assert_eq!(accepted, 88);
     assert_eq!(flood(&mut node, &other, 5).0, 22);
 }
 

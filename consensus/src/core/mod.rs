@@ -23,7 +23,7 @@ use core::time::Duration;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use cybermesh_proto::consensus::{AttestationStatement, Block, Committee, Evidence, VoteStatement};
+use cybermesh_proto::consensus::{AttestationStatement, Block, Committee, Evidence, Proposal, VoteStatement};
 use cybermesh_proto::planted::reached;
 use cybermesh_proto::wire::Fixed;
 use cybermesh_proto::{Epoch, Height, TimeUs, ValidatorIndex, View};
@@ -67,6 +67,8 @@ pub struct Core {
     tree: Tree,
     /// The proposals of the current view, one per author, until this node votes for them or refuses them.
     candidates: BTreeMap<ValidatorIndex, Candidate>,
+    /// The proposal of this node's newest vote.
+    voted_for: Option<Arc<Proposal>>,
     proposing: Proposing,
     /// The decided blocks whose results are not on disk yet.
     decided: BTreeMap<Height, Arc<Block>>,

@@ -198,6 +198,7 @@ impl Core {
             tally: Tally::default(),
             tree: Tree::new(root, committee.root.height, &past),
             candidates: BTreeMap::new(),
+            voted_for: None,
             proposing: Proposing::default(),
             decided: BTreeMap::new(),
             ledger,

@@ -221,6 +221,7 @@ impl Core {
             block: candidate.id,
         };
         let effects = self.safety.vote(statement, &candidate.proposal.qc);
+        self.voted_for = Some(Arc::clone(&candidate.proposal));
         self.out.extend(effects);
         true
     }
@@ -233,6 +234,7 @@ impl Core {
         self.check_own_vote(&vote);
         let view = vote.statement.view;
         if view.next() < self.view() {
+            self.tally.remember_vote(&vote);
             return self.answer_old_view(from, view);
         }
         if view > self.view().next() {
@@ -245,9 +247,9 @@ impl Core {
 
     /// Counts a vote, and forms a QC from q equal votes.
     pub(super) fn count_vote(&mut self, vote: Vote) {
-        let statement = vote.statement.clone();
+        let (statement, author) = (vote.statement.clone(), vote.author);
         match self.tally.vote(vote) {
-            Counted::New => {}
+            Counted::New => self.show_conflict(author, &statement),
             Counted::Known => return,
             Counted::Equivocation(evidence) => return self.report_equivocation(*evidence),
         }
@@ -258,6 +260,19 @@ impl Core {
         }
         if let Some(qc) = self.tally.qc(&statement, &self.committee) {
             self.adopt_qc(&qc, None);
+        }
+    }
+
+    /// R11: sends this node's proposal to a validator that has voted for another block of the same view. Proposals
+    /// are not relayed, so no honest node would otherwise see both proposals of an equivocating leader.
+    fn show_conflict(&mut self, voter: ValidatorIndex, vote: &VoteStatement) {
+        if let Some(proposal) = &self.voted_for
+            && (proposal.header.epoch, proposal.header.view) == (vote.epoch, vote.view)
+            && proposal.header.id() != vote.block
+            && Some(voter) != self.me
+        {
+            let proposal = Outbound::ConflictingProposal(Arc::clone(proposal));
+            self.push(Effect::Send(Recipient::Validator(voter), proposal));
         }
     }
 

@@ -94,7 +94,9 @@ pub fn inbound(
     by: &dyn SignatureCheck,
 ) -> Option<Message> {
     let message = match message {
-        Outbound::Proposal(one) => Message::Proposal(Box::new(check(&*one, committee, by)?)),
+        Outbound::Proposal(one) | Outbound::ConflictingProposal(one) => {
+            Message::Proposal(Box::new(check(&*one, committee, by)?))
+        }
         Outbound::Vote(one) => Message::Vote(check(&one, committee, by)?),
         Outbound::Timeout(one) => Message::Timeout(Box::new(check(&*one, committee, by)?)),
         Outbound::Attestation(one) => Message::Attestation(check(&one, committee, by)?),

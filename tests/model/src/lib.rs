@@ -5,7 +5,7 @@
 //! and combine their signatures with all released signatures.
 //!
 //! The model has one epoch, empty blocks and a fixed clock. Catch-up is reduced to the immediate delivery of
-//! requested blocks. Decision certificates never reach the disk, so every block names the genesis as its anchor.
+//! requested blocks. Results never reach the disk, so every block names the genesis as its anchor.
 //! The simulator covers anchors, crashes and lost safety records.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]

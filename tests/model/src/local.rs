@@ -243,9 +243,9 @@ impl Local {
             }
             Effect::Store(block) => Some(Input::Stored(block.header.id())),
             Effect::Execute(block) => Some(self.execute(&block, context)),
-            Effect::Commit(block) => {
+            Effect::Commit(_) => {
                 self.last = self.executed;
-                Some(Input::Committed(context.blocks.get(context.blocks.number(block)).header.height))
+                None
             }
             Effect::Decide(block) => {
                 self.decided.push(context.blocks.number(block.header.id()));

@@ -171,7 +171,7 @@ pub(super) fn effect(effect: &Effect) -> String {
 
 fn describe_outbound(outbound: &Outbound) -> String {
     match outbound {
-        Outbound::Proposal(one) => {
+        Outbound::Proposal(one) | Outbound::ConflictingProposal(one) => {
             format!("proposal v{} h{} {}", one.header.view, one.header.height, short(&one.header.id()))
         }
         Outbound::Vote(one) => format!("vote v{} {}", one.statement.view, short(&one.statement.block)),

@@ -103,6 +103,7 @@ impl Checker {
                 });
             }
             Outbound::TimeoutAck(..)
+            | Outbound::ConflictingProposal(_)
             | Outbound::Pruned(_)
             | Outbound::Heartbeat(_)
             | Outbound::Evidence(_)
