@@ -7,7 +7,7 @@
 //! | [`BatchCache`] | reading and decoding a recently checked batch for execution |
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::sync::{Arc, Mutex, PoisonError, RwLock};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 
 use cybermesh_keys::Fast;
 use cybermesh_mempool::{BatchData, KnownKey};
@@ -125,6 +125,17 @@ impl KeyCache {
             cached.keys.clear();
         }
         cached.keys.insert(kid, known);
+    }
+}
+
+/// The batches that wait for the disk. A leader proposes such batches, so voters may ask for them. The mempool's
+/// quotas bound their size.
+#[derive(Default)]
+pub(crate) struct UnwrittenBatches(Mutex<BTreeMap<BatchId, BatchData>>);
+
+impl UnwrittenBatches {
+    pub(crate) fn lock(&self) -> MutexGuard<'_, BTreeMap<BatchId, BatchData>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -40,9 +40,9 @@ use crate::surplus::Surplus;
 use crate::verifier::verify_small;
 use crate::{clock, disk};
 
-/// The thread handles at most 8 queued messages between two syncs of the safety record, which bounds the delay
-/// of the first input.
-const BURST: usize = 8;
+/// A write of the safety record waits at most 1 ms for queued messages, which may change the record again. A limit
+/// in messages would let a peer delay each write with messages that are slow to verify.
+const BURST: Duration = Duration::from_millis(1);
 /// The status is updated at most every 50 ms.
 const STATUS_EVERY: Duration = Duration::from_millis(50);
 /// A ready node may be behind for 1 s before it stops being ready, because blocks often arrive out of order.
@@ -108,7 +108,7 @@ impl ConsensusTask {
     /// Performs the initial effects, and then runs the thread until the engine stops.
     pub(crate) fn run(mut self, first: Vec<Effect>) {
         self.perform_all(first);
-        let mut since_sync = 0;
+        let mut burst_began = Instant::now();
         loop {
             if let Some(input) = self.local_inputs.pop_front() {
                 self.step(input);
@@ -123,21 +123,22 @@ impl ConsensusTask {
                 self.step(Input::Timer(timer));
                 continue;
             }
-            if since_sync < BURST
+            if burst_began.elapsed() < BURST
                 && let Some(message) = self.shared.consensus.try_take()
             {
-                since_sync += 1;
                 self.handle(message);
                 continue;
             }
-            since_sync = 0;
             if !paused && let Some(record) = self.record.take() {
                 self.persist(record);
+                burst_began = Instant::now();
                 continue;
             }
             self.update_status();
             let until = if paused { Some(Instant::now() + disk::INTERVAL) } else { self.timers.next() };
-            match self.shared.consensus.take(until) {
+            let taken = self.shared.consensus.take(until);
+            burst_began = Instant::now();
+            match taken {
                 Taken::Item(message) => self.handle(message),
                 Taken::TimedOut => {}
                 Taken::Closed => return,

@@ -9,10 +9,10 @@
 //! the answer. All other items count against the memory budget of the API. The total is therefore bounded,
 //! even if a flooding client keeps reconnecting.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use cybermesh_executor::applied::DecidedItem;
 use cybermesh_proto::consensus::ItemKind;
 use cybermesh_proto::genesis::TrustedGenesis;
 use cybermesh_proto::{Code, DecisionHash, Digest, Epoch, Height, ItemId, Refusal, TimeUs, View};
@@ -120,8 +120,8 @@ pub struct Dropped {
 pub struct BlockOutcomes {
     /// The height of the block.
     pub height: Height,
-    /// The items, in the order of the block.
-    pub items: Vec<DecidedItem>,
+    /// The final outcomes that the block has given. A duplicate is left out, because its first outcome counts.
+    pub outcomes: BTreeMap<ItemId, u16>,
 }
 
 /// The receiver for the result of an enqueued submission.

@@ -74,7 +74,10 @@ impl Held {
             shared.payload.put(&payloads)?;
             shared.metrics.payload_sync.observe(begin.elapsed().as_secs_f64());
         }
-        self.batches.iter().for_each(|(id, _)| shared.mempool.send(BatchInput::Written(*id).into()));
+        for (id, _) in &self.batches {
+            shared.unwritten.lock().remove(id);
+            shared.mempool.send(BatchInput::Written(*id).into());
+        }
         self.blocks.iter().for_each(|(_, id, _)| shared.consensus.send(Input::Stored(*id).into()));
         if self.epoch_change.is_some() {
             shared.consensus.send(Input::EpochChangeStored.into());

@@ -24,9 +24,12 @@ const BLOCKS_BYTES: usize = 3 * 1024 * 1024;
 /// A request walks through at most 1,024 unapplied blocks, which is more than consensus allows.
 const UNDECIDED_MAX: usize = 1024;
 
-/// Sends a batch if it is stored.
+/// Sends a batch if it is stored or waits for the disk.
 pub(crate) fn batch(shared: &Shared, to: Peer, id: BatchId) {
-    if let Some(Some(bytes)) = shared.or_halt(shared.payload.batch(&id)) {
+    let unwritten = shared.unwritten.lock().get(&id).cloned();
+    if let Some(batch) = unwritten {
+        shared.network.send(Destination::Peer(to), Kind::Batch, batch.bytes().into());
+    } else if let Some(Some(bytes)) = shared.or_halt(shared.payload.batch(&id)) {
         shared.network.send(Destination::Peer(to), Kind::Batch, bytes.into());
     }
 }

@@ -14,7 +14,7 @@ use cybermesh_proto::{BlockId, Height};
 use cybermesh_state::{PayloadStore, StateError, StateReader, end_process};
 use tokio::sync::watch;
 
-use crate::caches::{BatchCache, KeyCache, SignatureCache};
+use crate::caches::{BatchCache, KeyCache, SignatureCache, UnwrittenBatches};
 use crate::committees::Committees;
 use crate::disk::Disk;
 use crate::handle::{CertifiedHead, EngineHandle, NodeState, Rebuild, Status, Submissions};
@@ -34,6 +34,7 @@ pub(crate) struct Shared {
     pub(crate) state: StateReader,
     pub(crate) payload: Arc<PayloadStore>,
     pub(crate) disk: Arc<Disk>,
+    pub(crate) unwritten: UnwrittenBatches,
     pub(crate) batch_cache: BatchCache,
     pub(crate) keys: KeyCache,
     /// The verifier for signatures of validators.
@@ -90,6 +91,7 @@ impl Shared {
             state: parts.state,
             payload: parts.payload,
             disk: Arc::default(),
+            unwritten: UnwrittenBatches::default(),
             batch_cache: BatchCache::default(),
             signatures: SignatureCache::default(),
             metrics: parts.metrics,

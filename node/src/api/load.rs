@@ -40,8 +40,8 @@ const EVENTS_MAX: usize = 8 * 1024;
 const WAITING_BYTES: usize = 128;
 /// One iteration handles up to 256 admission results, so that their refusals share a reply.
 const RESULTS_MAX: usize = 256;
-/// Outcomes come from the applied blocks. The call reads the journal only for events that have waited 500 ms, because
-/// their block may precede their admission, or the call may have missed it.
+/// Outcomes come from the applied blocks. The call reads the journal only for events that the node knew before,
+/// and for events that have waited 500 ms, because the call may have missed their block.
 const LOOKUP_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The progress of one `Load` call.
@@ -54,6 +54,8 @@ struct LoadState {
     bytes: usize,
     /// The admitted events without a final outcome, each with its number in the call.
     waiting: BTreeSet<(ItemId, u64)>,
+    /// The waiting events whose outcome may already be in the journal.
+    to_look_up: Vec<(ItemId, u64)>,
     next: u64,
     /// The newest height at which an event of this call got its final outcome.
     last_outcome_height: Height,
@@ -107,10 +109,14 @@ pub(super) async fn run(
                 let Some(applied) = block.ok().and_then(|block| load.on_block(&block)) else { continue };
                 Ok(pb::LoadReply { applied: vec![applied], ..pb::LoadReply::default() })
             }
-            _ = lookups.tick(), if !load.waiting.is_empty() => match load.look_up(&reads).await {
+            () = std::future::ready(()), if !load.to_look_up.is_empty() => match load.look_up(&reads).await {
                 Ok(applied) if applied.is_empty() => continue,
                 applied => applied.map(|applied| pb::LoadReply { applied, ..pb::LoadReply::default() }),
             },
+            _ = lookups.tick(), if !load.waiting.is_empty() => {
+                load.mark_overdue();
+                continue;
+            }
             Ok(()) = certified.changed(), if load.reported_height < load.last_outcome_height => {
                 Ok(pb::LoadReply::default())
             }
@@ -193,6 +199,9 @@ impl LoadState {
         match answer {
             Ok(received) => {
                 self.waiting.insert((received.id, number));
+                if received.known {
+                    self.to_look_up.push((received.id, number));
+                }
                 None
             }
             Err(refusal) => Some(refused(number, refusal)),
@@ -222,11 +231,16 @@ impl LoadState {
     /// Removes the waiting events to which a block has given a final outcome, and returns these outcomes.
     fn on_block(&mut self, block: &BlockOutcomes) -> Option<pb::Applied> {
         let mut applied = pb::Applied { height: block.height.get(), ..pb::Applied::default() };
-        // The journal has the first outcome of a duplicate.
-        let is_first = |outcome| is_final(outcome) && outcome != Code::EventSeqUsed.number();
-        for item in block.items.iter().filter(|item| is_first(item.outcome)) {
-            applied.numbers.extend(self.take(item.id));
-            applied.outcomes.resize(applied.numbers.len(), item.outcome.into());
+        // The loop takes the shorter list, so that many idle calls cost little.
+        let ids: Vec<_> = if self.waiting.len() < block.outcomes.len() {
+            self.waiting.iter().map(|(id, _)| *id).collect()
+        } else {
+            block.outcomes.keys().copied().collect()
+        };
+        for id in ids {
+            let Some(&outcome) = block.outcomes.get(&id) else { continue };
+            applied.numbers.extend(self.take(id));
+            applied.outcomes.resize(applied.numbers.len(), outcome.into());
         }
         if applied.numbers.is_empty() {
             return None;
@@ -235,14 +249,17 @@ impl LoadState {
         Some(applied)
     }
 
-    /// Removes the overdue events that have a final outcome in the journal, and returns their outcomes.
-    async fn look_up(&mut self, reads: &ReadPool) -> Result<Vec<pb::Applied>, Status> {
+    /// Marks the events that already waited at the previous call for a lookup.
+    fn mark_overdue(&mut self) {
         let below = std::mem::replace(&mut self.looked_up_at, self.next);
-        let overdue: Vec<_> = self.waiting.iter().copied().filter(|(_, number)| *number < below).collect();
-        if overdue.is_empty() {
-            return Ok(Vec::new());
-        }
-        let outcomes = reads.run(Cost::Rows, move |view| view.final_outcomes(&overdue)).await?;
+        self.to_look_up = self.waiting.iter().copied().filter(|(_, number)| *number < below).collect();
+    }
+
+    /// Removes the marked events that have a final outcome in the journal, and returns their outcomes.
+    async fn look_up(&mut self, reads: &ReadPool) -> Result<Vec<pb::Applied>, Status> {
+        let mut marked = std::mem::take(&mut self.to_look_up);
+        marked.retain(|event| self.waiting.contains(event));
+        let outcomes = reads.run(Cost::Rows, move |view| view.final_outcomes(&marked)).await?;
         let found: BTreeSet<_> = outcomes.iter().flat_map(|applied| &applied.numbers).collect();
         self.waiting.retain(|(_, number)| !found.contains(number));
         let heights = outcomes.iter().map(|applied| Height::new(applied.height));
@@ -314,6 +331,15 @@ mod tests {
             load.on_admission(number, 0, Ok(received));
         }
         assert!(!load.can_read(), "32,768 events have no outcome");
+    }
+
+    #[test]
+    fn only_a_resent_event_is_looked_up_at_once() {
+        let mut load = LoadState::default();
+        let id = ItemId(Digest::ZERO);
+        load.on_admission(0, 0, Ok(Admitted { id, known: false }));
+        load.on_admission(1, 0, Ok(Admitted { id, known: true }));
+        assert_eq!(load.to_look_up, [(id, 1)]);
     }
 
     #[test]

@@ -42,7 +42,7 @@ pub const TARGETS: [(Fault, &str, &str); Fault::ALL.len()] = [
     (Fault::GenerationBeforeSync, "power-cut", "no-fence-without-cause"),
     (Fault::FoundNotSynced, "kill-then-cut", "synced-records-are-found"),
     (Fault::PayloadNotDurable, "calm", "payload-is-durable"),
-    (Fault::VoteBeforeBatchWrite, "jitter", "payload-is-durable"),
+    (Fault::VoteBeforeBatchWrite, "late-batches", "payload-is-durable"),
     (Fault::SetFromUndecided, "reconfigure", "epoch-begins-certified"),
     (Fault::EpochlessStatements, "reconfigure", "no-honest-node-is-accused"),
     (Fault::NoLowerTimeBound, "byz-clock-stall", "votes-bound-the-time"),

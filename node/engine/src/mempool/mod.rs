@@ -27,6 +27,7 @@ use cybermesh_proto::peer::Kind;
 use cybermesh_proto::wire::{decode_canonical, encode_canonical};
 use cybermesh_proto::{BatchId, BatchSeq, Code, Height, ItemId};
 use cybermesh_state::StateError;
+use cybermesh_state::is_final;
 
 use crate::admission::refuse;
 use crate::clock;
@@ -123,7 +124,14 @@ impl MempoolTask {
         let summary = BlockSummary::new(block, backlog(&self.shared, block.header.height));
         self.step(Input::Applied(summary, items.iter().filter_map(outcome).collect()));
         // This thread also answers the submitters, so no outcome overtakes the admission of its item.
-        drop(self.handle.outcomes.send(Arc::new(BlockOutcomes { height: block.header.height, items })));
+        if self.handle.outcomes.receiver_count() > 0 {
+            let is_first =
+                |item: &&DecidedItem| is_final(item.outcome) && item.outcome != Code::EventSeqUsed.number();
+            let outcomes = items.iter().filter(is_first).map(|item| (item.id, item.outcome)).collect();
+            drop(
+                self.handle.outcomes.send(Arc::new(BlockOutcomes { height: block.header.height, outcomes })),
+            );
+        }
     }
 
     fn step(&mut self, input: Input) {
@@ -156,7 +164,10 @@ impl MempoolTask {
             }
             Effect::Check(batch) => shared.workers.send(WorkerTask::CheckBatch(batch)),
             Effect::Reload(id) => shared.workers.send(WorkerTask::Reload(id)),
-            Effect::Write(id, batch) => shared.payload_writer.send_quietly(PayloadWrite::Batch(id, batch)),
+            Effect::Write(id, batch) => {
+                shared.unwritten.lock().insert(id, batch.clone());
+                shared.payload_writer.send_quietly(PayloadWrite::Batch(id, batch));
+            }
             Effect::Flush(id) => shared.payload_writer.send(PayloadWrite::Flush(id)),
             Effect::Delete(batches) => shared.payload_writer.send(PayloadWrite::DeleteBatches(batches)),
             Effect::Cache(id, batch) => shared.batch_cache.put(id, batch),

@@ -311,7 +311,10 @@ impl Node {
     fn payload_synced(&mut self, env: &mut Env) {
         match self.disks.sync_payload() {
             Some(PayloadWrite::Block(id, _)) => self.feed(env, Input::Stored(id)),
-            Some(PayloadWrite::Batch(id, _)) => self.feed_mempool(env, BatchInput::Written(id)),
+            Some(PayloadWrite::Batch(id, _)) => {
+                self.process.unwritten.remove(&id);
+                self.feed_mempool(env, BatchInput::Written(id));
+            }
             Some(PayloadWrite::Certificate(certified)) if certified.epoch_change.is_some() => {
                 self.feed(env, Input::EpochChangeStored);
             }

@@ -146,6 +146,7 @@ impl Node {
             Effect::Reload(id) => self.after_check_delay(env, Work::Reload(id)),
             Effect::Write(id, batch) => {
                 let packet = env.packets.get(id.0, Kind::Batch, batch.bytes());
+                self.process.unwritten.insert(id, Rc::clone(&packet));
                 self.write_payload(env, PayloadWrite::Batch(id, packet));
             }
             Effect::Flush(id) => {
@@ -210,7 +211,10 @@ impl Node {
                 env.checker.item_dropped(node, self.incarnation, item);
             }
             Effect::Cache(_, BatchData::Checked(batch)) if self.is_author(&batch.batch().header) => {
-                self.promised.extend(batch.items().iter().map(CheckedItem::id));
+                // A removed validator may have dropped the items before the write has ended.
+                let mut items: Vec<_> = batch.items().iter().map(CheckedItem::id).collect();
+                items.retain(|id| self.mempool().accepted.contains(id));
+                self.promised.extend(items);
                 env.checker.own_batch_stored(node, batch.batch().header.batch_seq);
             }
             Effect::Cache(id, batch) if !self.is_author(&batch.batch().header) => {

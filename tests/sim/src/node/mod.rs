@@ -22,7 +22,7 @@ use std::sync::Arc;
 use cybermesh_consensus::{Core, Input};
 use cybermesh_mempool::DiskSpace;
 use cybermesh_proto::consensus::{BatchRef, Block};
-use cybermesh_proto::{Epoch, Height, ItemId, TimeUs, View};
+use cybermesh_proto::{BatchId, Epoch, Height, ItemId, TimeUs, View};
 
 use self::behaviour::{Behaviour, without_signer_recovery};
 use crate::disk::Disks;
@@ -114,6 +114,8 @@ pub struct Process {
     /// The payload that waits for the next block, and the time at which it is written without one.
     pub(crate) held: Vec<crate::disk::PayloadWrite>,
     pub(crate) held_until: u64,
+    /// The batches that are held back or being written.
+    pub(crate) unwritten: BTreeMap<BatchId, Rc<crate::net::Packet>>,
 }
 
 impl Node {

@@ -116,7 +116,10 @@ impl Node {
 
 impl Node {
     pub(crate) fn serve_batch(&mut self, env: &mut Env, to: u32, id: BatchId) {
-        if let Some(packet) = self.disks.payload.batch(&id).cloned() {
+        if let Some(packet) = self.process.unwritten.get(&id).cloned() {
+            env.inject("unwritten-batch-served");
+            self.transmit(env, to, &packet);
+        } else if let Some(packet) = self.disks.payload.batch(&id).cloned() {
             self.transmit(env, to, &packet);
         }
     }

@@ -14,6 +14,7 @@ plans!(
     "calm",
     "lossy",
     "jitter",
+    "late-batches",
     "one-way",
     "flapping",
     "partition",
