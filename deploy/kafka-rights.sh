@@ -23,6 +23,5 @@ grant() { "${tool[@]}" "${way[@]}" --add --allow-principal "$principal" "$@" >/d
 way=("$@")
 grant --operation Read --operation DescribeConfigs ${MAKES_TOPICS:+--operation Create} "${in[@]}" "${dead_letters[@]}" "${out[@]}"
 grant --operation Write "${dead_letters[@]}" "${out[@]}"
-grant --operation Write --transactional-id cybermesh-publisher
 grant --operation Read --group "cybermesh-$node"
 echo "$principal has the permissions that $node needs"

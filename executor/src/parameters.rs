@@ -90,7 +90,7 @@ parameters! {
     /// The length of a publisher's term.
     term_ms: 60_000 in 1_000..=86_400_000,
     /// The initial stall timeout. A partition that makes no progress for this long ends the term.
-    stall_ms: 10_000 in 1_000..=86_400_000,
+    stall_ms: 1_500 in 1_000..=86_400_000,
     /// The maximum stall timeout.
     stall_cap_ms: 300_000 in 1_000..=86_400_000,
     /// The number of unconfirmed records above which leaders defer payload.

@@ -15,10 +15,10 @@ use cybermesh_effects::items::{event, signed};
 use cybermesh_executor::chain::SOURCES_FROM;
 use cybermesh_ingest::gateway::Settings;
 use cybermesh_ingest::kafka::{
-    Connection, EmbeddedBroker, Gateway, GatewaySigner, InboundConsumer, Reader, TopicPartition, TopicSpec,
-    Writer, ensure_topics,
+    Connection, EmbeddedBroker, Gateway, GatewaySigner, InboundConsumer, Reader, Sender, TopicPartition,
+    TopicSpec, ensure_topics,
 };
-use cybermesh_ingest::relay::{Follower, OutboundRecord};
+use cybermesh_ingest::relay::Follower;
 use cybermesh_ingest::source::Limits;
 use cybermesh_proto::limits::PARTITIONS_MAX;
 use cybermesh_proto::{Digest, Kid};
@@ -49,17 +49,14 @@ fn altered(broker: &EmbeddedBroker, honest: &[u8], hostile: &[u8]) -> Connection
 fn three_partitions_that_end_at_the_largest_offset_are_read_and_counted() {
     let broker = broker(&[spec(TOPIC, 3), spec("ai.anomalies.v1.dlq", 1)]);
     let det = Account::producer("det-1", "acme");
-    let writer =
-        Writer::non_transactional(&Connection { bootstrap: broker.address(), ..Connection::default() })
-            .unwrap();
+    let writer = Sender::new(&Connection { bootstrap: broker.address(), ..Connection::default() }).unwrap();
     let mut ends = BTreeMap::new();
     for number in 0..3 {
         let events = (1..=7).map(|seq| {
             let value = signed(&det, &event(&det, number, seq, 1, "mailbox", "x@y")).bytes().to_vec();
-            let partition = Partition { topic: 0, number };
-            (TOPIC.to_owned(), OutboundRecord { partition, seq, key: Vec::new(), value })
+            (TopicPartition { topic: TOPIC.into(), partition: number }, value)
         });
-        writer.publish(&events.collect::<Vec<_>>()).unwrap();
+        writer.write_all(&events.collect::<Vec<_>>()).unwrap();
         ends.insert(TopicPartition { topic: TOPIC.into(), partition: number }, 7);
     }
     // An offset response contains the timestamp -1, followed by the offset.

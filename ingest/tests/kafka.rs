@@ -4,7 +4,7 @@
 
 mod common;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use common::chain::Chain;
@@ -14,12 +14,12 @@ use cybermesh_effects::Account;
 use cybermesh_effects::items::{event, signed};
 use cybermesh_fixtures::fake::AcceptAll;
 use cybermesh_ingest::kafka::{
-    Connection, InboundConsumer, Polled, Reader, Relay, Sender, TopicPartition, TopicSpec, Writer,
-    ensure_topics, purge, read_at, scan,
+    Connection, InboundConsumer, Polled, Reader, Relay, Sender, TopicPartition, TopicSpec, ensure_topics,
+    purge, read_at, scan,
 };
-use cybermesh_ingest::relay::{Follower, OutboundRecord, PublishError, Term};
+use cybermesh_ingest::relay::{Follower, Term};
 use cybermesh_ingest::source::{Limits, Record};
-use cybermesh_verify::{LightClient, Partition, RecordVerifier};
+use cybermesh_verify::{LightClient, RecordVerifier};
 use rdkafka::admin::{AdminClient, AdminOptions, NewTopic, TopicReplication};
 use rdkafka::client::DefaultClientContext;
 use rdkafka::{ClientConfig, Offset, TopicPartitionList};
@@ -98,7 +98,7 @@ fn read_all(reader: &Reader, tp: &TopicPartition) -> Vec<Record> {
 }
 
 #[test]
-fn alternating_publishers_write_each_record_once_in_order() {
+fn alternating_publishers_leave_no_gap() {
     let mut chain = Chain::new();
     let topics = chain.topics.clone();
     let names: BTreeMap<_, u32> = topics.partitions().fold(BTreeMap::new(), |mut names, one| {
@@ -110,14 +110,14 @@ fn alternating_publishers_write_each_record_once_in_order() {
         let from = topics.partitions().map(|one| (one, Some(0)));
         let light_client = LightClient::new(Chain::new().test_chain.trusted);
         let follower = Follower::new(RecordVerifier::new(topics.clone(), light_client, from, 10_000));
-        Relay::new(connection(), "cybermesh-publisher", name, follower, &BTreeMap::new(), None).unwrap()
+        Relay::new(connection(), name, follower, &BTreeMap::new(), None).unwrap()
     };
     let mut relays = [relay("cybermesh-1"), relay("cybermesh-2")];
     let started = Instant::now();
     let mut number = 0;
     loop {
         number += 1;
-        if number <= 12 {
+        if number <= 96 && number % 4 == 0 {
             for subject in 0..4 {
                 let items = (0..5).map(|one| chain.event(subject * 5 + one)).collect();
                 chain.block(200, items);
@@ -126,16 +126,17 @@ fn alternating_publishers_write_each_record_once_in_order() {
         let seen = chain.up_to(chain.height());
         for (index, relay) in relays.iter_mut().enumerate() {
             // In every third term, the previous publisher has not yet learned that its term is over.
-            let ours = number / 2 % 2 == index as u64 || number % 6 == 5;
-            let term = Term { number: number / 2 + 1, ours, stall_ms: 10_000, certified_ms: chain.now_ms };
+            let ours = number / 8 % 2 == index as u64 || number / 8 % 3 == 2;
+            let term = Term { number: number / 8 + 1, ours, stall_ms: 10_000, certified_ms: chain.now_ms };
             let anomaly = relay.poll(chain.now_ms + number, term, &seen, &AcceptAll).unwrap();
             assert!(anomaly.is_empty(), "{anomaly:?}");
         }
         chain.now_ms += 500;
+        std::thread::park_timeout(relays[0].pause());
         let heads = chain.heads();
         let done =
             |relay: &mut Relay| heads.iter().all(|(one, head)| relay.follower().last_seqs()[one] >= *head);
-        if number > 12 && relays.iter_mut().all(done) {
+        if number > 96 && relays.iter_mut().all(done) {
             break;
         }
         assert!(started.elapsed() < TIMEOUT, "not all records were published");
@@ -144,7 +145,9 @@ fn alternating_publishers_write_each_record_once_in_order() {
     for (partition, head) in chain.heads() {
         let tp =
             TopicPartition { topic: topics.name(partition.topic).to_owned(), partition: partition.number };
-        let found: Vec<_> = read_all(&reader, &tp).into_iter().map(|one| one.value.unwrap()).collect();
+        let mut found: Vec<_> = read_all(&reader, &tp).into_iter().map(|one| one.value.unwrap()).collect();
+        let mut seen = BTreeSet::new();
+        found.retain(|value| seen.insert(value.clone()));
         let expected = (1..=head).map(|seq| chain.record(partition, seq).unwrap().value.clone());
         assert!(found.iter().cloned().eq(expected), "{tp:?}: {} records, {head} were sent", found.len());
     }
@@ -316,20 +319,4 @@ fn record_with_non_utf8_header_name_is_read_without_headers() {
         InboundConsumer::new(&connection(), "cybermesh-1", &[&tp.topic], Limits::default()).unwrap();
     node.read_until(&mut sources, &BTreeMap::new(), &BTreeMap::from([(tp, 1)]));
     assert_eq!(node.submitted.len(), 1);
-}
-
-#[test]
-fn writer_fenced_during_publish_reports_fenced() {
-    create(&[("fenced".into(), 1)]);
-    let record = |seq| {
-        let partition = Partition { topic: 0, number: 0 };
-        ("fenced".to_owned(), OutboundRecord { partition, seq, key: Vec::new(), value: vec![7; 10_000] })
-    };
-    let records: Vec<_> = (1..=1000).map(record).collect();
-    let first = Writer::fence(&connection(), "shared-id").unwrap();
-    first.publish(&records).unwrap();
-    let second = Writer::fence(&connection(), "shared-id").unwrap();
-    // The client purges most of these records from its queue, which hides the fencing error.
-    assert_eq!(first.publish(&records), Err(PublishError::Fenced));
-    second.publish(&records).unwrap();
 }

@@ -9,10 +9,8 @@ use std::collections::BTreeMap;
 use common::instant_node::InstantNode;
 use cybermesh_effects::Account;
 use cybermesh_effects::items::{event, signed};
-use cybermesh_ingest::kafka::{Connection, InboundConsumer, TopicPartition, Writer};
-use cybermesh_ingest::relay::OutboundRecord;
+use cybermesh_ingest::kafka::{Connection, InboundConsumer, Sender, TopicPartition};
 use cybermesh_ingest::source::Limits;
-use cybermesh_verify::Partition;
 use rdkafka::mocking::MockCluster;
 
 const TOPIC: &str = "ai.anomalies.v1";
@@ -29,10 +27,9 @@ fn leaderless_partition_blocks_no_other_and_starts_later() {
     let mut write = |number: u32| {
         let events = (1..=10).map(|seq| {
             let value = signed(&det, &event(&det, number, seq, 1, "mailbox", "x@y")).bytes().to_vec();
-            let partition = Partition { topic: 0, number };
-            (TOPIC.to_owned(), OutboundRecord { partition, seq, key: Vec::new(), value })
+            (TopicPartition { topic: TOPIC.into(), partition: number }, value)
         });
-        Writer::non_transactional(&connection).unwrap().publish(&events.collect::<Vec<_>>()).unwrap();
+        Sender::new(&connection).unwrap().write_all(&events.collect::<Vec<_>>()).unwrap();
         ends.insert(TopicPartition { topic: TOPIC.into(), partition: number }, 10);
         ends.clone()
     };

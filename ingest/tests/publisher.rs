@@ -1,19 +1,26 @@
-//! Tests that the publisher never rereads heights that are already published.
+//! Tests where the publisher starts, what it sends at once, and how much it loads.
 #![allow(clippy::unwrap_used, missing_docs)]
 
+mod common;
+
 use std::cell::RefCell;
-use std::collections::BTreeMap;
 
 use cybermesh_ingest::relay::{Effect, Input, OutboundRecord, OutboxReader, Publisher, StoreReadError, Term};
 use cybermesh_proto::Height;
-use cybermesh_verify::Partition;
+use cybermesh_verify::{Partition, Topics};
 
-const PARTITION: Partition = Partition { topic: 3, number: 0 };
+const EVENTS: Partition = Partition { topic: 4, number: 0 };
+const KIB: usize = 1024;
 
-/// A chain with one record at each height, numbered like the height. Heights below `first` are pruned.
+/// A chain with a commits record and one other record at each height, both numbered like the height.
 struct LongChain {
+    topics: Topics,
+    /// The heights below this one are pruned.
     first: u64,
     newest: u64,
+    record_bytes: usize,
+    /// Whether every height offers the first epoch change, as if its own height were lost.
+    has_late_epoch_change: bool,
     read: RefCell<Vec<u64>>,
 }
 
@@ -25,11 +32,13 @@ impl OutboxReader for LongChain {
 
     fn records(&self, height: Height) -> Result<Vec<OutboundRecord>, StoreReadError> {
         let seq = height.get();
-        if seq < self.first {
-            return Err(StoreReadError::Pruned);
-        }
         self.read.borrow_mut().push(seq);
-        Ok(vec![OutboundRecord { partition: PARTITION, seq, key: Vec::new(), value: vec![7; 100] }])
+        let late = self.has_late_epoch_change.then_some((self.topics.epochs(), 1));
+        let all = late.into_iter().chain([(self.topics.commits(), seq), (EVENTS, seq)]);
+        let value = || vec![7; self.record_bytes];
+        Ok(all
+            .map(|(partition, seq)| OutboundRecord { partition, seq, key: Vec::new(), value: value() })
+            .collect())
     }
 
     fn height_of(&self, _: Partition, seq: u64) -> Result<Option<Height>, StoreReadError> {
@@ -40,108 +49,119 @@ impl OutboxReader for LongChain {
     }
 }
 
-/// A chain whose every height offers the same late record, like an epoch change whose own height is lost.
-struct LateRecord(LongChain);
-
-impl OutboxReader for LateRecord {
-    fn next_height(&self, from: Height) -> Result<Option<Height>, StoreReadError> {
-        self.0.next_height(from)
-    }
-
-    fn records(&self, height: Height) -> Result<Vec<OutboundRecord>, StoreReadError> {
-        let partition = Partition { topic: 0, number: 0 };
-        let late = OutboundRecord { partition, seq: 1, key: Vec::new(), value: Vec::new() };
-        Ok([vec![late], self.0.records(height)?].concat())
-    }
-
-    fn height_of(&self, partition: Partition, seq: u64) -> Result<Option<Height>, StoreReadError> {
-        self.0.height_of(partition, seq)
-    }
+struct Fixture {
+    chain: LongChain,
+    publisher: Publisher,
+    commits: Partition,
+    term: Term,
+    now_ms: u64,
 }
 
-/// Starts a publisher whose scan finds `end` as the last sequence number.
-fn start_publisher(chain: &dyn OutboxReader, end: u64) -> (Publisher, Option<Effect>) {
-    let mut publisher = Publisher::default();
-    let term = Input::Term(Term { number: 1, ours: true, stall_ms: 10_000, certified_ms: 0 });
-    assert_eq!(publisher.step(0, term, chain).unwrap(), Some(Effect::Fence));
-    assert_eq!(publisher.step(0, Input::FenceAcquired, chain).unwrap(), Some(Effect::Scan));
-    let ends = BTreeMap::from([(PARTITION, end)]);
-    let effect = publisher.step(0, Input::Scanned(ends), chain).unwrap();
-    (publisher, effect)
+impl Fixture {
+    fn new(first: u64, newest: u64) -> Self {
+        let topics = common::chain::Chain::new().topics;
+        let (publisher, commits, read) = (Publisher::new(&topics), topics.commits(), RefCell::default());
+        let chain =
+            LongChain { topics, first, newest, record_bytes: 100, has_late_epoch_change: false, read };
+        let term = Term { number: 1, ours: true, stall_ms: 10_000, certified_ms: 0 };
+        Self { chain, publisher, commits, term, now_ms: 0 }
+    }
+
+    fn step(&mut self, input: Input) -> Option<Effect> {
+        self.publisher.step(self.now_ms, input, &self.chain).unwrap()
+    }
+
+    fn sent_after(&mut self, input: Input) -> Vec<(Partition, u64)> {
+        match self.step(input) {
+            Some(Effect::Send(records)) => records.iter().map(|one| (one.partition, one.seq)).collect(),
+            Some(Effect::Abandon) | None => Vec::new(),
+        }
+    }
+
+    /// Ticks while the follower has accepted these numbers of commits records and events.
+    fn tick(&mut self, commits: u64, events: u64) -> Vec<(Partition, u64)> {
+        self.sent_after(Input::Tick {
+            term: self.term,
+            seen: [(self.commits, commits), (EVENTS, events)].into(),
+        })
+    }
+
+    fn acknowledge(&mut self, partitions: &[Partition]) -> Vec<(Partition, u64)> {
+        self.sent_after(Input::Acknowledged(partitions.to_vec()))
+    }
 }
 
 #[test]
 fn publisher_with_complete_topics_reads_no_old_heights() {
-    let mut chain = LongChain { first: 900, newest: 1000, read: RefCell::default() };
-    let (mut publisher, effect) = start_publisher(&chain, 1000);
-    assert_eq!((effect, chain.read.borrow().len()), (None, 0));
-
-    chain.newest = 1002;
-    let term = Input::Term(Term { number: 1, ours: true, stall_ms: 10_000, certified_ms: 0 });
-    let Some(Effect::Publish { records, .. }) = publisher.step(0, term, &chain).unwrap() else {
-        unreachable!("two records are new")
-    };
-    assert_eq!(records.iter().map(|one| one.seq).collect::<Vec<_>>(), [1001, 1002]);
+    let mut node = Fixture::new(900, 1000);
+    assert_eq!((node.tick(1000, 1000), node.chain.read.borrow().len()), (vec![], 0));
+    node.chain.newest = 1001;
+    assert_eq!(node.tick(1000, 1000), [(node.commits, 1001)]);
 }
 
 #[test]
-fn publisher_starts_at_the_first_unpublished_height() {
-    let chain = LongChain { first: 900, newest: 1000, read: RefCell::default() };
-    let (_, effect) = start_publisher(&chain, 997);
-    assert!(matches!(effect, Some(Effect::Publish { .. })));
-    assert_eq!(*chain.read.borrow(), [998, 999, 1000]);
+fn several_heights_are_in_flight_and_each_waits_for_its_commits_record() {
+    let mut node = Fixture::new(900, 1000);
+    let commits = node.commits;
+    // The previous publisher died after the commits record of height 998.
+    assert_eq!(node.tick(998, 997), [(EVENTS, 998), (commits, 999), (commits, 1000)]);
+    assert_eq!(*node.chain.read.borrow(), [998, 999, 1000]);
+    assert_eq!(node.acknowledge(&[EVENTS]), []);
+    assert_eq!(node.acknowledge(&[commits]), [(EVENTS, 999)]);
+    assert_eq!(node.acknowledge(&[commits]), [(EVENTS, 1000)]);
 }
 
 #[test]
-fn backlog_is_published_in_doubling_transactions() {
-    let chain = LongChain { first: 1, newest: 1000, read: RefCell::default() };
-    let (mut publisher, mut effect) = start_publisher(&chain, 0);
-    let mut parts = Vec::new();
-    while let Some(Effect::Publish { records, .. }) = effect {
-        parts.push(records.len());
-        effect = publisher.step(0, Input::Published, &chain).unwrap();
-    }
-    assert_eq!(parts, [16, 32, 64, 128, 256, 504]);
-    assert_eq!(chain.read.borrow().len(), 1000);
+fn silent_broker_bounds_the_loaded_records() {
+    let mut node = Fixture::new(1, 1000);
+    node.chain.record_bytes = 64 * KIB;
+    assert_eq!([(); 3].map(|()| node.tick(0, 0).len()), [16, 16, 0]);
+    node.acknowledge(&[node.commits, node.commits]);
+    assert_eq!(node.tick(0, 0).len(), 1);
 }
 
 #[test]
 fn publisher_that_lacks_an_unpublished_record_rests_until_its_next_term() {
-    let chain = LongChain { first: 900, newest: 901, read: RefCell::default() };
-    let (mut publisher, effect) = start_publisher(&chain, 898);
-    assert_eq!(effect, Some(Effect::Release));
-
-    let term = |number| Input::Term(Term { number, ours: true, stall_ms: 10_000, certified_ms: 1000 });
-    assert_eq!(publisher.step(1000, term(1), &chain).unwrap(), None);
-    assert_eq!(publisher.step(1000, term(5), &chain).unwrap(), Some(Effect::Fence));
-    assert_eq!(publisher.step(1000, Input::FenceAcquired, &chain).unwrap(), Some(Effect::Scan));
-    let effect = publisher.step(1000, Input::Scanned(BTreeMap::from([(PARTITION, 899)])), &chain).unwrap();
-    assert!(matches!(effect, Some(Effect::Publish { records, .. }) if records.len() == 2));
+    let mut node = Fixture::new(900, 900);
+    assert_eq!(node.tick(899, 898), []);
+    assert_eq!(node.tick(899, 899), []);
+    node.term.number = 5;
+    assert_eq!(node.tick(899, 899), [(node.commits, 900)]);
 }
 
 #[test]
 fn publisher_continues_after_a_pruned_record() {
-    let mut chain = LongChain { first: 900, newest: 899, read: RefCell::default() };
-    let (mut publisher, _) = start_publisher(&chain, 899);
-    chain.newest = 900;
-    let term = Input::Term(Term { number: 1, ours: true, stall_ms: 10_000, certified_ms: 0 });
-    assert!(matches!(publisher.step(0, term, &chain).unwrap(), Some(Effect::Publish { .. })));
+    let mut node = Fixture::new(900, 899);
+    assert_eq!(node.tick(899, 899), []);
+    node.chain.newest = 900;
+    assert_eq!(node.tick(899, 899), [(node.commits, 900)]);
 }
 
 #[test]
-fn record_that_several_heights_offer_is_published_once() {
-    let chain = LateRecord(LongChain { first: 900, newest: 901, read: RefCell::default() });
-    let (_, Some(Effect::Publish { records, .. })) = start_publisher(&chain, 899) else {
-        unreachable!("two heights are new")
-    };
-    assert_eq!(records.iter().map(|one| one.seq).collect::<Vec<_>>(), [1, 900, 901]);
+fn epoch_change_that_several_heights_offer_is_sent_once_and_alone() {
+    let mut node = Fixture::new(900, 901);
+    node.chain.has_late_epoch_change = true;
+    let (commits, epochs) = (node.commits, node.chain.topics.epochs());
+    assert_eq!(node.tick(899, 899), [(epochs, 1)]);
+    assert_eq!(node.tick(899, 899), []);
+    assert_eq!(node.acknowledge(&[epochs]), [(commits, 900), (commits, 901)]);
+}
+
+#[test]
+fn failed_write_starts_over_at_the_follower_after_a_pause() {
+    let mut node = Fixture::new(900, 901);
+    assert_eq!(node.tick(899, 899).len(), 2);
+    assert_eq!(node.step(Input::Failed), Some(Effect::Abandon));
+    assert_eq!(node.tick(900, 899), []);
+    node.now_ms = 100;
+    assert_eq!(node.tick(900, 899), [(EVENTS, 900), (node.commits, 901)]);
 }
 
 #[test]
 fn late_certificates_delay_the_publisher_only_until_terms_have_stalled() {
-    let chain = LongChain { first: 1, newest: 1, read: RefCell::default() };
-    let mut publisher = Publisher::default();
-    let term = |number, stall_ms| Input::Term(Term { number, ours: true, certified_ms: 0, stall_ms });
-    assert_eq!(publisher.step(8000, term(1, 10_000), &chain).unwrap(), None);
-    assert_eq!(publisher.step(8000, term(2, 20_000), &chain).unwrap(), Some(Effect::Fence));
+    let mut node = Fixture::new(1, 1);
+    node.now_ms = 8000;
+    assert_eq!(node.tick(0, 0), []);
+    node.term = Term { number: 2, stall_ms: 20_000, ..node.term };
+    assert_eq!(node.tick(0, 0), [(node.commits, 1)]);
 }

@@ -177,13 +177,12 @@ fn unproven_records_are_limited_in_bytes_and_queried_by_offset() {
         assert!(records.poll(&AcceptAll).is_empty());
     }
     assert_eq!(taken, 4);
-    let below = |end: u64| [(busy, end)].into();
-    assert_eq!((records.has_pending_below(&below(7)), records.has_pending_below(&below(8))), (false, true));
+    assert!(records.has_pending());
 
     records.mark_pending();
     records.expire_marked();
     assert_eq!(records.poll(&AcceptAll).len(), 5);
-    assert!(records.has_capacity(busy) && !records.has_pending_below(&below(u64::MAX)));
+    assert!(records.has_capacity(busy) && !records.has_pending());
 }
 
 #[test]

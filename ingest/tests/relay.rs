@@ -5,7 +5,7 @@ mod common;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use common::bus::ModelBroker;
+use common::bus::{ModelBroker, Producer};
 use common::chain::Chain;
 use common::node::Node;
 use cybermesh_effects::system_items::report;
@@ -29,6 +29,8 @@ struct Simulation {
     chain: Chain,
     bus: ModelBroker,
     nodes: Vec<Node>,
+    /// The dropped producers, whose records are still on their way.
+    abandoned: Vec<Producer>,
     /// The step until which each node is paused.
     paused_until: Vec<u64>,
     report_seq: u64,
@@ -45,6 +47,7 @@ impl Simulation {
             chain,
             bus: ModelBroker::default(),
             nodes,
+            abandoned: Vec::new(),
             paused_until: vec![0; 4],
             report_seq: 0,
             killed: BTreeMap::new(),
@@ -85,20 +88,22 @@ impl Simulation {
         if chain.height() > node.seen && self.rng.once_in(2) {
             node.apply(chain);
         }
-        node.on_term(chain);
+        node.tick(chain);
         for partition in chain.topics.partitions() {
             if self.rng.once_in(3) {
                 node.poll(&self.bus, partition, 20);
             }
         }
-        for _ in 0..4 {
-            let at = node.work.name();
+        for _ in 0..2 {
+            let at = node.activity(chain);
             if faults.is_some() && self.rng.once_in(if at == "idle" { 400 } else { 10 }) {
                 *self.killed.entry(at).or_default() += 1;
                 let wipe_store = self.rng.once_in(4);
                 node.kill(chain, wipe_store);
             }
-            node.publish(chain, &mut self.bus, &mut self.rng);
+            let fails = faults.is_some() && at != "idle" && self.rng.once_in(30);
+            node.publish(chain, &mut self.bus, &mut self.rng, fails);
+            self.abandoned.append(&mut node.abandoned);
         }
         if faults.is_some() && self.rng.once_in(80) {
             self.paused_until[index] = now + self.rng.below(600);
@@ -109,40 +114,28 @@ impl Simulation {
     }
 
     fn step_broker(&mut self) {
-        if self.rng.once_in(2) {
-            self.bus.deliver();
+        if self.rng.once_in(20) {
+            self.abandoned.iter_mut().for_each(|producer| producer.deliver(&mut self.bus, &mut self.rng));
         }
-        if self.rng.once_in(200) {
-            self.bus.expire();
-        }
+        self.abandoned.retain(|_| !self.rng.once_in(30));
     }
 
-    /// Writes a hostile record: replayed, premature, altered, in the wrong partition, or in a transaction
-    /// that stays open.
+    /// Writes a hostile record: replayed, premature, altered, or in the wrong partition.
     fn forge(&mut self) {
         let partitions: Vec<_> = self.chain.topics.partitions().collect();
         let partition = *self.rng.pick(&partitions);
-        let from = *self.rng.pick(&partitions);
-        let offset = self.rng.below(self.bus.high(from).max(1));
+        let log = self.bus.log(*self.rng.pick(&partitions));
+        let offset = self.rng.below(log.len().max(1) as u64) as usize;
         let future = self.rng.below(self.chain.heads().get(&partition).copied().unwrap_or(0) + 1);
         let mut value = match self.chain.record(partition, future) {
             Some(record) if self.rng.once_in(2) => record.value.clone(),
-            _ => self.bus.read_uncommitted(from, offset).unwrap_or_else(|| vec![7; 20]),
+            _ => log.get(offset).cloned().unwrap_or_else(|| vec![7; 20]),
         };
         if self.rng.once_in(4) {
             let index = self.rng.below(value.len() as u64) as usize;
             value[index] ^= 1;
         }
-        if self.rng.once_in(3) {
-            let producer = self.bus.fence();
-            self.bus.begin(producer).unwrap();
-            self.bus.write(producer, partition, value).unwrap();
-            if self.rng.once_in(2) {
-                self.bus.commit(producer).unwrap();
-            }
-        } else {
-            self.bus.write_untransacted(partition, value);
-        }
+        self.bus.write(partition, value);
     }
 
     fn waiting(&self) -> u64 {
@@ -163,15 +156,7 @@ impl Simulation {
                 return Err(format!("{} records are never confirmed", run.waiting()));
             }
         }
-        while run.bus.deliver() {}
         Ok(run)
-    }
-
-    /// Returns whether a `read_committed` consumer sees each record once and in order.
-    fn is_exact(&self, partition: Partition, head: u64) -> bool {
-        let (records, _) = self.bus.read(partition, 0, usize::MAX);
-        let expected = (1..=head).map(|seq| &self.chain.record(partition, seq).unwrap().value);
-        records.iter().map(|(_, value)| value).eq(expected)
     }
 }
 
@@ -186,8 +171,8 @@ fn consume(run: &Simulation) -> (BTreeMap<Partition, Vec<u64>>, u64) {
     let mut filled = 0;
     let own = [topics.epochs(), topics.commits()];
     for partition in own.into_iter().chain(topics.partitions().filter(|one| !own.contains(one))) {
-        for (offset, value) in run.bus.read(partition, 0, usize::MAX).0 {
-            records.push(partition, offset, value);
+        for (offset, value) in (0..).zip(run.bus.log(partition)) {
+            records.push(partition, offset, value.clone());
             records.mark_pending();
             records.expire_marked();
             for read in records.poll(&AcceptAll) {
@@ -207,11 +192,19 @@ fn consume(run: &Simulation) -> (BTreeMap<Partition, Vec<u64>>, u64) {
     (applied, filled)
 }
 
-/// Checks that under crashes even a non-verifying consumer reads every record once and in order.
+/// Checks that under crashes every record arrives, after its predecessor and after the records that it needs.
 fn crashes(seed: u64) -> Result<Simulation, String> {
     let run = Simulation::play(seed, FaultMode::Crashes)?;
-    if let Some((partition, _)) = run.chain.heads().iter().find(|(one, head)| !run.is_exact(**one, **head)) {
-        return Err(format!("{partition:?} does not have every record once and in order"));
+    let mut ends = BTreeMap::new();
+    for &(partition, seq) in &run.bus.arrivals {
+        let mut needed = run.chain.needed_by(partition, seq).into_iter().chain([(partition, seq - 1)]);
+        if let Some(lacking) = needed.find(|(one, seq)| ends.get(one).unwrap_or(&0) < seq) {
+            return Err(format!("record {seq} of {partition:?} arrived before {lacking:?}"));
+        }
+        ends.entry(partition).and_modify(|end| *end = seq.max(*end)).or_insert(seq);
+    }
+    if ends != run.chain.heads() {
+        return Err(format!("the topics end at {ends:?}"));
     }
     match run.nodes.iter().flat_map(|node| &node.suspicious).next() {
         Some(anomaly) => Err(format!("an honest node's record was flagged: {anomaly:?}")),
@@ -228,8 +221,7 @@ fn forgeries(seed: u64) -> Result<u64, String> {
         if !applied.get(&partition).is_some_and(|applied| applied.iter().copied().eq(1..=head)) {
             return Err(format!("{partition:?} is not applied once and in order up to {head}"));
         }
-        let published: BTreeSet<_> =
-            run.bus.read(partition, 0, usize::MAX).0.into_iter().map(|one| one.1).collect();
+        let published: BTreeSet<_> = run.bus.log(partition).iter().collect();
         if (1..=head).any(|seq| !published.contains(&run.chain.record(partition, seq).unwrap().value)) {
             return Err(format!("{partition:?} lacks a record"));
         }
@@ -243,13 +235,13 @@ fn seeds() -> std::ops::Range<u64> {
 }
 
 #[test]
-fn crashes_and_pauses_leave_each_record_once_in_order() {
+fn crashes_and_pauses_leave_no_gap() {
     let mut killed: BTreeMap<&str, u32> = BTreeMap::new();
     for seed in seeds() {
         let run = crashes(seed).unwrap_or_else(|why| panic!("seed {seed}: {why}"));
         run.killed.iter().for_each(|(at, times)| *killed.entry(at).or_default() += times);
     }
-    for at in ["fence", "scan", "produce", "commit"] {
+    for at in ["commits", "records"] {
         assert!(killed.get(at).is_some_and(|times| *times >= 3), "too few crashes during {at}: {killed:?}");
     }
 }
@@ -270,7 +262,7 @@ fn planted_faults_are_detected() {
         println!("{fault:?}: {}", found.as_deref().unwrap_or("not found"));
         found.is_some()
     };
-    assert!(found(Fault::ScanBeforeFence, |seed| crashes(seed).map(drop)));
+    assert!(found(Fault::RecordBeforeProof, |seed| crashes(seed).map(drop)));
     assert!(found(Fault::TailTrusted, |seed| forgeries(seed).map(drop)));
     assert!(found(Fault::RepetitionsApplied, |seed| forgeries(seed).map(drop)));
 }

@@ -13,14 +13,12 @@ use cybermesh::api::{ApiSettings, http};
 use cybermesh::client::Endpoints;
 use cybermesh_executor::view::View as _;
 use cybermesh_fixtures::bus::{Bus, TopicRecord};
-use cybermesh_ingest::kafka::{Connection, EmbeddedBroker, TopicSpec, Writer};
-use cybermesh_ingest::relay::OutboundRecord;
+use cybermesh_ingest::kafka::{Connection, EmbeddedBroker, Sender, TopicPartition, TopicSpec};
 use cybermesh_proto::Height;
 use cybermesh_proto::commits::CommitsRecord;
 use cybermesh_proto::consensus::Item;
 use cybermesh_proto::wire::{decode_canonical, encode_canonical};
 use cybermesh_state::StateError;
-use cybermesh_verify::Partition;
 use serde_json::Value;
 use tempfile::TempDir;
 use test_node::{Node, endpoint_at, serve_grpc};
@@ -175,7 +173,7 @@ fn each_decision_names_the_previous_decision_with_records() {
 struct Archive {
     home: TempDir,
     chain: String,
-    writer: Writer,
+    writer: Sender,
     _broker: EmbeddedBroker,
 }
 
@@ -199,19 +197,15 @@ impl Archive {
         fs::write(home.path().join("archive/genesis.cbor"), encode_canonical(genesis.genesis())).unwrap();
         let connection =
             Connection { bootstrap: broker.address(), properties: Default::default(), embedded: true };
-        let writer = Writer::non_transactional(&connection).unwrap();
+        let writer = Sender::new(&connection).unwrap();
         Self { home, chain: genesis.chain().to_string(), writer, _broker: broker }
     }
 
     fn publish(&self, records: &[TopicRecord]) {
         let outbound = |one: &TopicRecord| {
-            let partition = Partition { topic: 0, number: one.partition };
-            (
-                one.topic.to_owned(),
-                OutboundRecord { partition, seq: 0, key: Vec::new(), value: one.value.clone() },
-            )
+            (TopicPartition { topic: one.topic.to_owned(), partition: one.partition }, one.value.clone())
         };
-        self.writer.publish(&records.iter().map(outbound).collect::<Vec<_>>()).unwrap();
+        self.writer.write_all(&records.iter().map(outbound).collect::<Vec<_>>()).unwrap();
     }
 
     fn file(&self, name: &str) -> PathBuf {

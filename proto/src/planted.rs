@@ -128,8 +128,8 @@ pub enum Fault {
     NoTakeover,
     /// Dead letters are trusted without validation.
     DeadLettersTrusted,
-    /// A publisher reads the ends of the topics before it fences other publishers.
-    ScanBeforeFence,
+    /// A publisher sends a record before the broker has acknowledged its commits record.
+    RecordBeforeProof,
     /// Any proven record is accepted as the next record of its partition, even after a gap.
     TailTrusted,
     /// A consumer applies duplicate records.
@@ -189,7 +189,7 @@ impl Fault {
         Self::PositionBeforeFinality,
         Self::NoTakeover,
         Self::DeadLettersTrusted,
-        Self::ScanBeforeFence,
+        Self::RecordBeforeProof,
         Self::TailTrusted,
         Self::RepetitionsApplied,
     ];

@@ -18,9 +18,9 @@ import confluent_kafka as client
 from confluent_kafka.admin import AdminClient, NewTopic
 
 from cybermesh.event import SignedEvent
-from cybermesh.kafka import SignedProducer, follow
+from cybermesh.kafka import SignedProducer, follow, follow_records
 from cybermesh.keyring import from_seeds
-from cybermesh.records import COMMITS, EPOCHS, GAP, NEXT, REFUSED, REPEATED, CommitsRecord
+from cybermesh.records import COMMITS, EPOCHS, GAP, NEXT, REFUSED, CommitsRecord, RecordVerifier
 from cybermesh.saved import read_saved
 from cybermesh.schema import decode_canonical
 from cybermesh.seqs import Seqs
@@ -64,6 +64,7 @@ def main() -> int:
         only_proven_records_are_applied,
         expired_beginning_is_reported_as_a_gap,
         expired_proofs_and_partitions_are_gaps,
+        records_after_their_commits_record_are_no_gap,
         the_agent_denies,
     )
     for check in checks:
@@ -142,7 +143,7 @@ def _publish(settings: dict, records) -> None:
 
 
 def only_proven_records_are_applied(settings: dict, folder: Path) -> None:
-    """The consumer classifies forged, repeated and reordered records in partition order."""
+    """The consumer leaves out repeats, and classifies forged and reordered records in partition order."""
     case = _vector()
     (folder / "saved").write_bytes(bytes.fromhex(case["bytes"]))
     with open(folder / "saved", "rb") as file:
@@ -165,7 +166,7 @@ def only_proven_records_are_applied(settings: dict, folder: Path) -> None:
         for read in next(follow(settings, genesis, chain, [EVENTS[0]]))
     ]
     wrong = [(REFUSED, "proof.root"), (REFUSED, "proof.root"), (REFUSED, "record.malformed")]
-    assert_equal(found, [(NEXT, 1), (NEXT, 2), (REPEATED, 2), *wrong, (NEXT, 3), (GAP, 5), (NEXT, 4), (GAP, 8)])
+    assert_equal(found, [(NEXT, 1), (NEXT, 2), *wrong, (NEXT, 3), (GAP, 5), (NEXT, 4), (GAP, 8)])
 
 
 def expired_beginning_is_reported_as_a_gap(_settings: dict, _folder: Path) -> None:
@@ -202,6 +203,32 @@ def expired_proofs_and_partitions_are_gaps(_settings: dict, _folder: Path) -> No
         gaps.append(any(read.status == GAP for read in next(follow(settings, genesis, chain, [POLICY[0]]))))
         inner.flush()
     assert_equal(gaps, [True, True, True, True, False])
+
+
+def records_after_their_commits_record_are_no_gap(_settings: dict, _folder: Path) -> None:
+    """The publisher has died after a commits record, and the next publisher writes the records of that height."""
+    inner, broker = _mock_broker()
+    case = _vector()
+    kept = [(one, value) for one, _offset, value in read_saved(io.BytesIO(bytes.fromhex(case["bytes"])))]
+    rules = [record for record in kept if record[0] == POLICY]
+    settings = {"bootstrap.servers": broker, "log_level": 0}
+    _publish(settings, [record for record in kept if record != rules[-1]])
+
+    class Late(RecordVerifier):
+        """Publishes all rules again once the consumer has found the last one lacking in two passes."""
+
+        passes = 0
+
+        def waits_below(self, ends: dict) -> bool:
+            self.passes += POLICY in ends and COMMITS not in ends
+            if self.passes == 2:
+                _publish(settings, rules)
+            return super().waits_below(ends)
+
+    records = Late(bytes.fromhex(case["genesis"]), bytes.fromhex(case["chain"]), [POLICY[0]])
+    found = next(follow_records(settings, records))
+    assert_equal([(read.status, read.number) for read in found], [(NEXT, number) for number in range(1, 5)])
+    inner.flush()
 
 
 def the_agent_denies(settings: dict, folder: Path) -> None:

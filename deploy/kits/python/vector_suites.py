@@ -206,7 +206,7 @@ def saved(case) -> dict:
         for one in report.findings
     ]
     unchecked = [[*partition_id, count] for partition_id, count in report.unchecked.items()]
-    return {"expect": report.status(), "findings": found, "unchecked": unchecked}
+    return {"expect": report.status(), "findings": found, "unchecked": unchecked, "repeated": report.repeated}
 
 
 def state(case) -> dict:

@@ -40,15 +40,15 @@ pub fn missing_acls(
 }
 
 /// Logs the ACL to grant if a write failed with an authorization error.
-pub(super) fn log_missing_acl(why: Option<RDKafkaErrorCode>, topics: &str, transactional_id: &str) {
-    let problem = match why {
-        Some(RDKafkaErrorCode::TopicAuthorizationFailed) => grant_hint("Write", "topics", topics),
-        Some(RDKafkaErrorCode::TransactionalIdAuthorizationFailed) => {
-            grant_hint("Write", "transactional id", transactional_id)
-        }
-        _ => return,
-    };
-    tracing::error!(event = "topics", problem);
+pub(super) fn log_missing_acl(error: &KafkaError, topic: &str) {
+    use RDKafkaErrorCode as Is;
+    // The brokers refuse an idempotent producer for the whole cluster if it may write to no topic at all.
+    if let KafkaError::Client(error) = error
+        && let Some(Is::TopicAuthorizationFailed | Is::ClusterAuthorizationFailed) =
+            error.rdkafka_error_code()
+    {
+        tracing::error!(event = "topics", problem = grant_hint("Write", "topic", topic));
+    }
 }
 
 /// Formats the message for the operator.

@@ -20,7 +20,7 @@ use super::{Connection, KafkaError, TopicPartition};
 
 /// The maximum number of records that one poll passes to the verifier.
 const POLL_RECORDS_MAX: usize = 256;
-/// The longest wait in one poll. After the timeout, the poll takes only prefetched records.
+/// The longest wait of a [`VerifyingConsumer`] in one poll. After the timeout, the poll takes only prefetched records.
 const POLL_TIMEOUT: Duration = Duration::from_millis(10);
 
 /// A reader of every outbound partition.
@@ -76,23 +76,27 @@ impl ControlReader {
         })
     }
 
-    /// Polls the broker and adds the received records to `records`.
-    pub(super) fn poll_into(&mut self, records: &mut RecordVerifier) -> Result<(), KafkaError> {
+    /// Adds the records that arrive within `wait` to `records`. Returns whether more records may be ready.
+    pub(super) fn poll_into(
+        &mut self,
+        records: &mut RecordVerifier,
+        wait: Duration,
+    ) -> Result<bool, KafkaError> {
         if self.lost_offset {
             self.reset_offsets()?;
             self.lost_offset = false;
         }
         let started = Instant::now();
         for _ in 0..POLL_RECORDS_MAX {
-            let (tp, record) = match self.reader.poll(POLL_TIMEOUT.saturating_sub(started.elapsed()))? {
+            let (tp, record) = match self.reader.poll(wait.saturating_sub(started.elapsed()))? {
                 Polled::Record(tp, record) => (tp, record),
                 Polled::OutOfRange => {
                     self.lost_offset = true;
-                    break;
+                    return Ok(false);
                 }
                 // An operator has to recreate the topic. The other topics are still read.
                 Polled::TopicDeleted => continue,
-                Polled::Empty => break,
+                Polled::Empty => return Ok(false),
             };
             let Some(topic) = self.topics.index_of(&tp.topic) else { continue };
             let partition = Partition { topic, number: tp.partition };
@@ -102,7 +106,7 @@ impl ControlReader {
                 self.paused.insert((partition, tp));
             }
         }
-        Ok(())
+        Ok(true)
     }
 
     /// Resumes partitions that have capacity again, and gives up on records whose proof should have arrived
@@ -156,7 +160,7 @@ impl ControlReader {
     }
 
     /// Fetches the current end offsets of `partitions`.
-    pub(super) fn high_watermarks(
+    fn high_watermarks(
         &self,
         partitions: impl IntoIterator<Item = Partition>,
     ) -> Result<BTreeMap<Partition, u64>, KafkaError> {
@@ -166,7 +170,7 @@ impl ControlReader {
     }
 
     /// Returns whether all records below `ends` have been read.
-    pub(super) fn has_read(&self, ends: &BTreeMap<Partition, u64>) -> Result<bool, KafkaError> {
+    fn has_read(&self, ends: &BTreeMap<Partition, u64>) -> Result<bool, KafkaError> {
         let positions = self.reader.positions()?;
         Ok(ends.iter().all(|(partition, end)| {
             let tp = topic_partition(&self.topics, *partition);
@@ -209,7 +213,7 @@ impl VerifyingConsumer {
         let started = Instant::now();
         let mut read = Vec::new();
         while started.elapsed() < wait {
-            self.reader.poll_into(&mut self.records)?;
+            self.reader.poll_into(&mut self.records, wait.min(POLL_TIMEOUT))?;
             read.extend(self.records.poll(signatures));
             if self.reader.expire_unproven(&mut self.records)? {
                 read.extend(self.records.poll(signatures));

@@ -24,7 +24,7 @@ const POLL_RECORDS_MAX: usize = 512;
 const POLL_TIMEOUT: Duration = Duration::from_millis(10);
 /// The interval between checks for new partitions.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(30);
-/// The interval between retries of a failed broker request.
+/// The interval between retries of a failed broker request, and between commits of the group's offsets.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// The suffix that turns a topic name into the name of its dead-letter topic.
 const DLQ_SUFFIX: &str = ".dlq";
@@ -104,6 +104,8 @@ pub struct InboundConsumer {
     sent: BTreeMap<usize, (TopicPartition, u64)>,
     /// The source records of failed dead letters, which are retried after `RETRY_INTERVAL`.
     unwritten: Vec<(TopicPartition, u64)>,
+    /// The positions that monitoring tools do not see yet. A commit for each event would overload the broker.
+    uncommitted: BTreeMap<TopicPartition, u64>,
     last_retry: Option<Instant>,
     last_delivery_id: usize,
     /// The number of records read.
@@ -140,6 +142,7 @@ impl InboundConsumer {
             dlq_sender: Sender::new(connection)?,
             sent: BTreeMap::new(),
             unwritten: Vec::new(),
+            uncommitted: BTreeMap::new(),
             last_retry: None,
             last_delivery_id: 0,
             read: 0,
@@ -184,6 +187,17 @@ impl InboundConsumer {
             }
         }
         self.poll_dead_letter_deliveries(handler);
+        if self.last_retry.is_none_or(|last_retry| last_retry.elapsed() >= RETRY_INTERVAL) {
+            self.last_retry = Some(Instant::now());
+            for (tp, offset) in std::mem::take(&mut self.unwritten) {
+                self.step(&tp, Input::DeadLetterFailed(offset), handler);
+            }
+            for (tp, next) in std::mem::take(&mut self.uncommitted) {
+                if let Err(error) = self.reader.commit_offset(&tp, next) {
+                    tracing::warn!(event = "source", topic = tp.topic, partition = tp.partition, %error);
+                }
+            }
+        }
         self.refresh_partitions(positions, handler)?;
         for _ in 0..POLL_RECORDS_MAX {
             let Polled::Record(tp, record) = self.dlq_reader.poll(Duration::ZERO)? else { break };
@@ -222,13 +236,7 @@ impl InboundConsumer {
         }
         for (topic, error) in refused {
             tracing::warn!(event = "dead_letters_refused", topic, %error);
-            log_missing_acl(error.code(), &format!("{topic}{DLQ_SUFFIX}"), "");
-        }
-        if self.last_retry.is_none_or(|last_retry| last_retry.elapsed() >= RETRY_INTERVAL) {
-            self.last_retry = Some(Instant::now());
-            for (tp, offset) in std::mem::take(&mut self.unwritten) {
-                self.step(&tp, Input::DeadLetterFailed(offset), handler);
-            }
+            log_missing_acl(&error, &format!("{topic}{DLQ_SUFFIX}"));
         }
     }
 
@@ -421,7 +429,8 @@ impl InboundConsumer {
                 Effect::Advanced(position) => {
                     handler.on_position(tp, position);
                     source.final_below = position.offset.get().saturating_add(1);
-                    self.reader.commit_offset(tp, source.final_below)
+                    self.uncommitted.insert(tp.clone(), source.final_below);
+                    Ok(())
                 }
             };
             refused = refused.and(done);

@@ -28,7 +28,7 @@ pub use control::{VerifyingConsumer, outcome};
 pub use embedded::{EmbeddedBroker, is_embedded};
 pub use gateway::{Gateway, GatewayError, GatewaySigner};
 pub use inbound::{InboundConsumer, InboundStats, Notification, SourceHandler};
-pub use outbound::{Relay, Writer};
+pub use outbound::Relay;
 pub use producer::Sender;
 pub use reader::{Polled, Reader};
 pub use scan::{PartitionScan, purge, read_at, scan};
@@ -36,8 +36,6 @@ pub use text::is_decoding_broker_text;
 pub use topics::{TopicSpec, ensure_topics};
 
 use std::time::Duration;
-
-use rdkafka::error::RDKafkaErrorCode;
 
 use crate::relay::StoreReadError;
 
@@ -53,23 +51,6 @@ pub enum KafkaError {
     /// The client could not connect or authenticate to any broker. The text gives the cause.
     #[error("kafka: cannot connect to any broker: {0}")]
     Unreachable(String),
-}
-
-impl KafkaError {
-    /// Returns the error code of the broker or the client.
-    fn code(&self) -> Option<RDKafkaErrorCode> {
-        match self {
-            Self::Client(error) => code(error),
-            Self::Unreachable(_) => None,
-        }
-    }
-}
-
-fn code(error: &rdkafka::error::KafkaError) -> Option<RDKafkaErrorCode> {
-    match error {
-        rdkafka::error::KafkaError::Transaction(error) => Some(error.code()),
-        error => error.rdkafka_error_code(),
-    }
 }
 
 /// Formats a client error. The value of a refused setting is omitted, because it may be a secret.

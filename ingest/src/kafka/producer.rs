@@ -1,72 +1,43 @@
-//! Delivery tracking for producers, and a [`Sender`] for single records such as dead letters.
+//! A [`Sender`] of records without transactions, and a wait for outstanding deliveries.
 
 use std::sync::{Mutex, PoisonError};
 use std::thread::park_timeout;
 use std::time::{Duration, Instant};
 
+use cybermesh_verify::Partition;
 use rdkafka::ClientContext;
 use rdkafka::error::{KafkaError as Error, RDKafkaErrorCode};
 use rdkafka::message::{Header, OwnedHeaders};
 use rdkafka::producer::{BaseProducer, BaseRecord, DeliveryResult, Producer as _, ProducerContext};
 
-use super::{Connection, KafkaError};
+use super::reader::kafka_partition;
+use super::{Connection, KafkaError, REQUEST_TIMEOUT, TopicPartition};
 use crate::source::Record;
 
-/// Collects the delivery result of each record, with the number under which it was sent.
-#[derive(Default)]
-pub(super) struct DeliveryReports(Mutex<Vec<(usize, Result<(), Error>)>>);
+/// Collects the delivery result of each record, with the tag under which it was sent.
+struct DeliveryReports<T>(Mutex<Vec<(T, Result<(), KafkaError>)>>);
 
-impl ClientContext for DeliveryReports {}
+impl<T: Send> ClientContext for DeliveryReports<T> {}
 
-impl ProducerContext for DeliveryReports {
-    type DeliveryOpaque = Box<usize>;
+impl<T: Send + Sync> ProducerContext for DeliveryReports<T> {
+    type DeliveryOpaque = Box<T>;
 
-    fn delivery(&self, result: &DeliveryResult<'_>, number: Box<usize>) {
-        let result = result.as_ref().map(drop).map_err(|(error, _)| error.clone());
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).push((*number, result));
+    fn delivery(&self, result: &DeliveryResult<'_>, tag: Box<T>) {
+        let result = result.as_ref().map(drop).map_err(|(error, _)| error.clone().into());
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).push((*tag, result));
     }
 }
 
-impl DeliveryReports {
-    pub(super) fn take(&self) -> Vec<(usize, Result<(), Error>)> {
-        std::mem::take(&mut *self.0.lock().unwrap_or_else(PoisonError::into_inner))
-    }
-}
-
-pub(super) fn producer(
-    connection: &Connection,
-    id: Option<&str>,
-) -> Result<BaseProducer<DeliveryReports>, Error> {
-    connection.producer(id).create_with_context(DeliveryReports::default())
-}
-
-/// Enqueues a message. Blocks while the client's queue is full.
-pub(super) fn send(
-    producer: &BaseProducer<DeliveryReports>,
-    mut message: BaseRecord<'_, [u8], [u8], Box<usize>>,
-) -> Result<(), Error> {
-    loop {
-        match producer.send(message) {
-            Ok(()) => return Ok(()),
-            Err((Error::MessageProduction(RDKafkaErrorCode::QueueFull), again)) => {
-                message = again;
-                producer.poll(Duration::ZERO);
-                park_timeout(DELIVERY_POLL);
-            }
-            Err((error, _)) => return Err(error),
-        }
-    }
-}
-
-/// A non-transactional producer of individual records.
-pub struct Sender {
-    producer: BaseProducer<DeliveryReports>,
+/// An idempotent producer. The caller tags each record with a `T`, which the delivery report repeats.
+pub struct Sender<T: Send + Sync = usize> {
+    producer: BaseProducer<DeliveryReports<T>>,
 }
 
 impl Sender {
     /// Creates a sender that can write to any topic.
     pub fn new(connection: &Connection) -> Result<Self, KafkaError> {
-        Ok(Self { producer: producer(connection, None)? })
+        let reports = DeliveryReports(Mutex::default());
+        Ok(Self { producer: connection.producer(None).create_with_context(reports)? })
     }
 
     /// Sends a record. [`Self::delivery_reports`] later returns `number` with the result.
@@ -74,20 +45,76 @@ impl Sender {
         let mut message = BaseRecord::with_opaque_to(topic, Box::new(number)).headers(headers(record));
         message.key = record.key.as_deref();
         message.payload = record.value.as_deref();
-        Ok(send(&self.producer, message)?)
+        self.enqueue(message)
     }
 
+    /// Writes each value to its partition, in order, and waits for the broker.
+    pub fn write_all(&self, values: &[(TopicPartition, Vec<u8>)]) -> Result<(), KafkaError> {
+        for (tp, value) in values {
+            let message = BaseRecord::with_opaque_to(&tp.topic, Box::new(0));
+            self.enqueue(message.partition(kafka_partition(tp.partition)).payload(value.as_slice()))?;
+        }
+        await_deliveries(&self.producer, REQUEST_TIMEOUT);
+        let reports = self.delivery_reports();
+        if reports.len() < values.len() {
+            return Err(Error::MessageProduction(RDKafkaErrorCode::MessageTimedOut).into());
+        }
+        reports.into_iter().try_for_each(|(_, result)| result)
+    }
+}
+
+impl Sender<Partition> {
+    /// Creates a sender that never skips a record. The sender retries without a time limit, and refuses all
+    /// records after a permanent failure.
+    pub(super) fn gapless(connection: &Connection) -> Result<Self, KafkaError> {
+        let mut config = connection.producer(None);
+        config.set("enable.gapless.guarantee", "true").set("delivery.timeout.ms", "0");
+        Ok(Self { producer: config.create_with_context(DeliveryReports(Mutex::default()))? })
+    }
+
+    /// Sends a record to a partition of `topic`.
+    pub(super) fn send_to(
+        &self,
+        topic: &str,
+        partition: Partition,
+        key: &[u8],
+        value: &[u8],
+    ) -> Result<(), KafkaError> {
+        let message = BaseRecord::with_opaque_to(topic, Box::new(partition));
+        self.enqueue(message.partition(kafka_partition(partition.number)).key(key).payload(value))
+    }
+}
+
+impl<T: Send + Sync> Sender<T> {
     /// Returns the delivery results that have arrived since the last call.
-    pub fn delivery_reports(&self) -> Vec<(usize, Result<(), KafkaError>)> {
+    pub fn delivery_reports(&self) -> Vec<(T, Result<(), KafkaError>)> {
         let mut all = Vec::new();
         loop {
             self.producer.poll(Duration::ZERO);
-            let acknowledged = self.producer.context().take();
-            if acknowledged.is_empty() {
+            let mut reports = self.producer.context().0.lock().unwrap_or_else(PoisonError::into_inner);
+            if reports.is_empty() {
                 return all;
             }
-            let acknowledged = acknowledged.into_iter();
-            all.extend(acknowledged.map(|(number, result)| (number, result.map_err(KafkaError::from))));
+            all.append(&mut reports);
+        }
+    }
+
+    /// Enqueues a message. Blocks while the client's queue is full.
+    fn enqueue(&self, mut message: BaseRecord<'_, [u8], [u8], Box<T>>) -> Result<(), KafkaError> {
+        loop {
+            match self.producer.send(message) {
+                Ok(()) => return Ok(()),
+                Err((Error::MessageProduction(RDKafkaErrorCode::QueueFull), again)) => {
+                    message = again;
+                    self.producer.poll(Duration::ZERO);
+                    park_timeout(DELIVERY_POLL);
+                }
+                Err((error, _)) => {
+                    // A fatal error, such as a missing ACL, hides its cause.
+                    let cause = self.producer.client().fatal_error();
+                    return Err(cause.map_or(error, |(code, _)| Error::MessageProduction(code)).into());
+                }
+            }
         }
     }
 }

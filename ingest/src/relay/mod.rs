@@ -1,15 +1,13 @@
 //! The pure logic of the outbound path. One node at a time writes `control.*`, and all nodes verify it.
 //!
 //! ```text
-//!   certified outbox ─▶ Publisher (fence, scan, publish) ─▶ control.* ─▶ Follower ─▶ reports to the chain
-//!                           ▲                                               │
-//!                           └─────────── last sequence numbers ─────────────┘
+//!   certified outbox ─▶ Publisher ─▶ control.* ─▶ Follower ─▶ reports to the chain
+//!                           ▲                        │
+//!                           └─ last sequence numbers ┘
 //! ```
 
 mod follower;
 mod publisher;
 
 pub use follower::{Checkpoint, Follower};
-pub use publisher::{
-    Effect, Input, OutboundRecord, OutboxReader, PublishError, Publisher, StoreReadError, Term,
-};
+pub use publisher::{Effect, Input, OutboundRecord, OutboxReader, Publisher, StoreReadError, Term};

@@ -1,38 +1,30 @@
 //! The state machine that publishes outbound records while this node holds the publisher term.
 //!
-//! ```text
-//!          own term, node up to date
-//!   Idle ───────────────────────────▶ Fencing ─▶ Scanning ─▶ Waiting ◀─▶ Publishing
-//!    ▲                                   ▲                                   │
-//!    └── another node's term             └──────── BackingOff ◀── failure ───┘
-//! ```
+//! **Guarantees**: the publisher starts at the lowest height of which its own follower lacks a record, and sends
+//! the records of each partition in order. A crash at any moment, or a second publisher, therefore causes
+//! repeats but never a gap. Several heights are in flight at once, under two rules:
 //!
-//! **Guarantees**: the publisher first fences all other writers, then scans the topics, and continues where
-//! they end. A crash at any moment therefore causes neither a gap nor a duplicate. One transaction contains
-//! all records of a height, so a record never appears without its proof.
+//! - A record waits until the broker has acknowledged the commits record of its height. A consumer would
+//!   otherwise drop the record as unproven.
+//! - An epoch change is sent alone: it waits for all earlier records, and all later records wait for it.
+//!   Removed validators stop publishing when they see the epoch change, and later commits records need it.
 //!
-//! A Byzantine node could fence the publisher forever. After being fenced more than [`FENCED_MAX`] times in
-//! one term, the publisher writes without transactions. Consumers then rely on sequence numbers and proofs
-//! alone.
+//! **Limits**: [`PENDING_BYTES_MAX`] bounds the memory, and [`HEIGHTS_PER_STEP`] the duration of a step.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 
 use cybermesh_proto::Height;
 use cybermesh_proto::planted::{Fault, planted};
-use cybermesh_verify::Partition;
+use cybermesh_verify::{Partition, Topics};
 
-/// The size limit of a transaction, unless a single height is larger. Under load, several heights share the
-/// cost of one commit.
-const TRANSACTION_BYTES: usize = 4 * 1024 * 1024;
-/// The maximum number of heights in the first transaction; the limit doubles with each transaction. Loading a
-/// large backlog at once could take so long that every publisher loses its term before it writes.
-const INITIAL_HEIGHTS: usize = 16;
+/// The publisher loads no further height while 4 MiB are unacknowledged. That is a second of records at the
+/// highest rate.
+const PENDING_BYTES_MAX: usize = 4 * 1024 * 1024;
+/// One step loads at most 16 heights. The caller's thread also verifies and reports, and a term ends without reports.
+const HEIGHTS_PER_STEP: usize = 16;
 /// The greatest age of the newest certified block at which a node still trusts that it holds the term. The
 /// limit grows with [`Term::stall_ms`], because an overloaded chain certifies every block later than this.
 const FRESH_MS: u64 = 5000;
-/// The number of fencings without a successful write that one term tolerates. An honest former publisher
-/// fences at most once when it resumes from a pause.
-const FENCED_MAX: u32 = 8;
 /// The first retry delay. The delay doubles with each failure, up to 3.2 s.
 const BACKOFF_MS: u64 = 100;
 const BACKOFF_DOUBLINGS_MAX: u32 = 5;
@@ -50,46 +42,29 @@ pub struct Term {
     pub stall_ms: u64,
 }
 
-/// The reason why a write failed or has an unknown result.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum PublishError {
-    /// Another producer has fenced this node.
-    Fenced,
-    /// Any other failure, such as an unreachable broker or an aborted transaction.
-    Other,
-}
-
 /// An input to [`Publisher::step`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Input {
     /// A block was certified, or time has passed.
-    Term(Term),
-    /// This node has fenced all other writers.
-    FenceAcquired,
-    /// The scan is complete. The map contains the last valid sequence number of each partition.
-    Scanned(BTreeMap<Partition, u64>),
-    /// The records have been written.
-    Published,
-    /// The last effect failed or has an unknown result. The publisher backs off and starts over.
-    Failed(PublishError),
+    Tick {
+        /// The current term.
+        term: Term,
+        /// The last sequence number of each partition that this node's follower has accepted.
+        seen: BTreeMap<Partition, u64>,
+    },
+    /// The broker has acknowledged the oldest unacknowledged record of each listed partition.
+    Acknowledged(Vec<Partition>),
+    /// A record was not written. The publisher backs off and starts over.
+    Failed,
 }
 
 /// An action that the caller must perform for the publisher.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Effect {
-    /// Fence all other writers.
-    Fence,
-    /// Read all outbound topics to their current ends.
-    Scan,
-    /// Write records.
-    Publish {
-        /// The records, in the order in which to write them.
-        records: Vec<OutboundRecord>,
-        /// Whether to use a transaction. The flag is false after repeated fencing.
-        transaction: bool,
-    },
-    /// Drop the Kafka producer, because this node writes no more in this term.
-    Release,
+    /// Send the records in this order. After a failure, no later record may reach the same partition.
+    Send(Vec<OutboundRecord>),
+    /// Give up the unacknowledged records, and report none of them any more.
+    Abandon,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -97,47 +72,61 @@ enum Stage {
     Idle,
     /// The publisher retries at this time, in ms.
     BackingOff(u64),
-    /// This node lacks an unpublished record, so it lets its term stall. Later records would follow a gap,
-    /// and a retry would fence a removed validator that has the record.
+    /// This node lacks an unpublished record, so it lets its term stall. Later records would follow a gap.
     Abstaining,
-    Fencing,
-    Scanning,
-    /// The publisher waits for a certified height with unpublished records.
-    Waiting,
-    /// The publisher is writing the records up to this height.
-    Publishing(Height),
+    Publishing,
+}
+
+/// The records between the store and the broker's acknowledgement.
+#[derive(Clone, Default, Debug)]
+struct Pipeline {
+    /// The last loaded sequence number of each partition.
+    loaded: BTreeMap<Partition, u64>,
+    /// The loaded records that are not sent yet, in the order of [`OutboxReader::records`].
+    queue: VecDeque<OutboundRecord>,
+    /// For each unacknowledged commits record, oldest first, the records that wait for it.
+    held: VecDeque<Vec<OutboundRecord>>,
+    /// The sizes of the sent and unacknowledged records, oldest first. No entry is empty.
+    sent: BTreeMap<Partition, VecDeque<usize>>,
+    /// The size of all loaded and unacknowledged records.
+    bytes: usize,
 }
 
 /// The publisher state machine of one node.
 #[derive(Clone, Debug)]
 pub struct Publisher {
+    commits: Partition,
+    epochs: Partition,
     stage: Stage,
     term: Term,
+    /// The number of failures since the last complete write.
     failed: u32,
-    fenced: u32,
-    last_seqs: BTreeMap<Partition, u64>,
+    /// The lowest height that is not loaded yet.
     next: Height,
-    /// The maximum number of heights in the next transaction.
-    heights: usize,
-}
-
-impl Default for Publisher {
-    fn default() -> Self {
-        let term = Term::default();
-        let last_seqs = BTreeMap::new();
-        Self {
-            stage: Stage::Idle,
-            term,
-            failed: 0,
-            fenced: 0,
-            last_seqs,
-            next: Height::ZERO,
-            heights: INITIAL_HEIGHTS,
-        }
-    }
+    pipeline: Pipeline,
 }
 
 impl Publisher {
+    /// Creates an idle publisher.
+    #[must_use]
+    pub fn new(topics: &Topics) -> Self {
+        Self {
+            commits: topics.commits(),
+            epochs: topics.epochs(),
+            stage: Stage::Idle,
+            term: Term::default(),
+            failed: 0,
+            next: Height::ZERO,
+            pipeline: Pipeline::default(),
+        }
+    }
+
+    /// Returns whether loaded records wait for an acknowledgement, so that the caller should report it soon.
+    #[must_use]
+    pub fn is_waiting(&self) -> bool {
+        !self.pipeline.held.is_empty() || !self.pipeline.queue.is_empty()
+    }
+
     /// Handles an input and returns the next effect, if any. `now_ms` is this node's wall clock.
     pub fn step(
         &mut self,
@@ -145,155 +134,159 @@ impl Publisher {
         input: Input,
         outbox: &dyn OutboxReader,
     ) -> Result<Option<Effect>, StoreReadError> {
-        match self.handle(now_ms, input, outbox) {
-            Err(StoreReadError::Pruned) => {
-                self.stage = Stage::Abstaining;
-                Ok(Some(Effect::Release))
+        let result = match input {
+            Input::Tick { term, seen } => self.on_tick(now_ms, term, seen, outbox),
+            Input::Acknowledged(partitions) => Ok(self.on_acknowledged(partitions)),
+            Input::Failed => {
+                let pause = BACKOFF_MS << self.failed.min(BACKOFF_DOUBLINGS_MAX);
+                self.failed = self.failed.saturating_add(1);
+                self.stop(Stage::BackingOff(now_ms.saturating_add(pause)));
+                Ok(Some(Effect::Abandon))
             }
+        };
+        match result {
+            Err(StoreReadError::Pruned) => Ok(self.stop(Stage::Abstaining)),
             result => result,
         }
     }
 
-    fn handle(
-        &mut self,
-        now_ms: u64,
-        input: Input,
-        outbox: &dyn OutboxReader,
-    ) -> Result<Option<Effect>, StoreReadError> {
-        match input {
-            Input::Term(term) => return self.on_term(now_ms, term, outbox),
-            Input::FenceAcquired if self.stage == Stage::Fencing && planted(Fault::ScanBeforeFence) => {
-                self.stage = Stage::Waiting;
-            }
-            Input::FenceAcquired if self.stage == Stage::Fencing => return Ok(Some(self.start_scan())),
-            Input::Scanned(last_seqs) if self.stage == Stage::Scanning => {
-                self.last_seqs = last_seqs;
-                self.next = self.first_unpublished(outbox)?;
-                self.stage = Stage::Waiting;
-                self.heights = INITIAL_HEIGHTS;
-                if planted(Fault::ScanBeforeFence) {
-                    self.stage = Stage::Fencing;
-                    return Ok(Some(Effect::Fence));
-                }
-            }
-            Input::Published => {
-                if let Stage::Publishing(reached) = self.stage {
-                    self.next = reached.next();
-                    self.stage = Stage::Waiting;
-                    self.failed = 0;
-                    self.heights = self.heights.saturating_mul(2);
-                    if self.fenced <= FENCED_MAX {
-                        self.fenced = 0;
-                    }
-                }
-            }
-            Input::Failed(why) if self.stage != Stage::Idle => {
-                let pause = BACKOFF_MS << self.failed.min(BACKOFF_DOUBLINGS_MAX);
-                self.failed = self.failed.saturating_add(1);
-                self.fenced = self.fenced.saturating_add((why == PublishError::Fenced).into());
-                self.stage = Stage::BackingOff(now_ms.saturating_add(pause));
-            }
-            _ => {}
-        }
-        self.publish(outbox)
+    fn stop(&mut self, stage: Stage) -> Option<Effect> {
+        self.stage = stage;
+        let pipeline = std::mem::take(&mut self.pipeline);
+        if pipeline.sent.is_empty() { None } else { Some(Effect::Abandon) }
     }
 
-    fn on_term(
+    fn on_tick(
         &mut self,
         now_ms: u64,
         term: Term,
+        seen: BTreeMap<Partition, u64>,
         outbox: &dyn OutboxReader,
     ) -> Result<Option<Effect>, StoreReadError> {
-        let newer = term.number > self.term.number;
+        let is_newer = term.number > self.term.number;
         self.term = term;
-        if newer {
-            self.failed = 0;
-            self.fenced = 0;
-        }
-        let was_idle = self.stage == Stage::Idle;
         if !term.ours {
-            self.stage = Stage::Idle;
-            return Ok(if was_idle { None } else { Some(Effect::Release) });
+            self.failed = 0;
+            return Ok(self.stop(Stage::Idle));
         }
-        let due = match self.stage {
+        let is_due = match self.stage {
             Stage::Idle => true,
-            Stage::Abstaining => newer,
+            Stage::Abstaining => is_newer,
             // A deadline beyond the longest backoff means that the clock was set back.
             Stage::BackingOff(until) => {
                 until <= now_ms || until > now_ms.saturating_add(BACKOFF_MS << BACKOFF_DOUBLINGS_MAX)
             }
-            _ => false,
+            // A node may get the next term without having seen the terms between.
+            Stage::Publishing if is_newer => return Ok(self.stop(Stage::Idle)),
+            Stage::Publishing => false,
         };
-        // A node with stale state would fence the publisher of a newer term.
-        let fresh = now_ms.saturating_sub(term.certified_ms) <= FRESH_MS.max(term.stall_ms / 2);
-        if due && fresh {
-            if self.fenced > FENCED_MAX || planted(Fault::ScanBeforeFence) {
-                return Ok(Some(self.start_scan()));
-            }
-            self.stage = Stage::Fencing;
-            return Ok(Some(Effect::Fence));
+        // A node that catches up would repeat the records of all its old terms.
+        let is_fresh = now_ms.saturating_sub(term.certified_ms) <= FRESH_MS.max(term.stall_ms / 2);
+        if is_due && is_fresh {
+            self.next = first_unpublished(&seen, self.next, outbox)?;
+            self.pipeline.loaded = seen;
+            self.stage = Stage::Publishing;
         }
-        self.publish(outbox)
-    }
-
-    fn start_scan(&mut self) -> Effect {
-        self.stage = Stage::Scanning;
-        Effect::Scan
-    }
-
-    /// Returns the first height with an unpublished record, or else the height after the last published one.
-    /// The search uses sequence numbers, because the chain may be long and its first heights may be pruned.
-    fn first_unpublished(&self, outbox: &dyn OutboxReader) -> Result<Height, StoreReadError> {
-        let mut missing = None;
-        let mut after = self.next;
-        for (partition, end) in &self.last_seqs {
-            if let Some(height) = outbox.height_of(*partition, end.saturating_add(1))? {
-                missing = Some(missing.map_or(height, |first: Height| first.min(height)));
-            } else if *end > 0 {
-                match outbox.height_of(*partition, *end) {
-                    Ok(Some(height)) => after = after.max(height.next()),
-                    Ok(None) | Err(StoreReadError::Pruned) => {}
-                    Err(error) => return Err(error),
-                }
-            }
-        }
-        Ok(missing.unwrap_or(after))
-    }
-
-    fn publish(&mut self, outbox: &dyn OutboxReader) -> Result<Option<Effect>, StoreReadError> {
-        if self.stage != Stage::Waiting {
+        if self.stage != Stage::Publishing {
             return Ok(None);
         }
-        let mut records = Vec::new();
-        let mut bytes = 0;
-        let mut reached = None;
-        for _ in 0..self.heights {
-            let Some(height) = outbox.next_height(reached.map_or(self.next, Height::next))? else { break };
-            let missing: Vec<_> =
-                outbox.records(height)?.into_iter().filter(|record| self.is_unpublished(record)).collect();
-            let lengths = missing.iter().flat_map(|record| [record.key.len(), record.value.len()]);
-            bytes = lengths.fold(bytes, usize::saturating_add);
-            if bytes > TRANSACTION_BYTES && reached.is_some() {
+        self.load(outbox)?;
+        Ok(self.send(Vec::new()))
+    }
+
+    fn on_acknowledged(&mut self, partitions: Vec<Partition>) -> Option<Effect> {
+        let pipeline = &mut self.pipeline;
+        let mut released = Vec::new();
+        for partition in partitions {
+            let Some(size) = pipeline.sent.get_mut(&partition).and_then(VecDeque::pop_front) else {
+                continue;
+            };
+            pipeline.bytes = pipeline.bytes.saturating_sub(size);
+            if partition == self.commits {
+                released.extend(pipeline.held.pop_front().unwrap_or_default());
+            }
+        }
+        pipeline.sent.retain(|_, sizes| !sizes.is_empty());
+        if pipeline.bytes == 0 {
+            self.failed = 0;
+        }
+        self.send(released)
+    }
+
+    /// Queues the unpublished records of the next certified heights.
+    fn load(&mut self, outbox: &dyn OutboxReader) -> Result<(), StoreReadError> {
+        let pipeline = &mut self.pipeline;
+        for _ in 0..HEIGHTS_PER_STEP {
+            if pipeline.bytes >= PENDING_BYTES_MAX {
                 break;
             }
-            // A failed write is followed by a scan, which resets these numbers.
-            self.last_seqs.extend(missing.iter().map(|record| (record.partition, record.seq)));
-            records.extend(missing);
-            reached = Some(height);
+            let Some(height) = outbox.next_height(self.next)? else { break };
+            for record in outbox.records(height)? {
+                let last = pipeline.loaded.entry(record.partition).or_default();
+                if record.seq > *last {
+                    *last = record.seq;
+                    pipeline.bytes = pipeline.bytes.saturating_add(record.size());
+                    pipeline.queue.push_back(record);
+                }
+            }
+            self.next = height.next();
         }
-        let Some(reached) = reached else { return Ok(None) };
-        if records.is_empty() {
-            self.next = reached.next();
-            self.heights = self.heights.saturating_mul(2);
-            return Ok(None);
-        }
-        self.stage = Stage::Publishing(reached);
-        Ok(Some(Effect::Publish { records, transaction: self.fenced <= FENCED_MAX }))
+        Ok(())
     }
 
-    fn is_unpublished(&self, record: &OutboundRecord) -> bool {
-        self.last_seqs.get(&record.partition).is_none_or(|end| record.seq > *end)
+    /// Sends the `released` records, and the queued records that need not wait.
+    fn send(&mut self, released: Vec<OutboundRecord>) -> Option<Effect> {
+        let pipeline = &mut self.pipeline;
+        let mut records = released;
+        while let Some(record) = pipeline.queue.pop_front() {
+            let is_epoch_change = record.partition == self.epochs;
+            let is_alone = records.is_empty() && pipeline.sent.is_empty();
+            if (is_epoch_change && !is_alone) || pipeline.sent.contains_key(&self.epochs) {
+                pipeline.queue.push_front(record);
+                break;
+            }
+            if is_epoch_change {
+                records.push(record);
+                break;
+            } else if record.partition == self.commits {
+                pipeline.held.push_back(Vec::new());
+                records.push(record);
+            } else if let Some(held) = pipeline.held.back_mut()
+                && !planted(Fault::RecordBeforeProof)
+            {
+                held.push(record);
+            } else {
+                records.push(record);
+            }
+        }
+        for record in &records {
+            pipeline.sent.entry(record.partition).or_default().push_back(record.size());
+        }
+        if records.is_empty() { None } else { Some(Effect::Send(records)) }
     }
+}
+
+/// Returns the first height with a record after `seen`, or else the height after the last seen record. The
+/// search uses sequence numbers, because the chain may be long and its first heights may be pruned.
+fn first_unpublished(
+    seen: &BTreeMap<Partition, u64>,
+    known: Height,
+    outbox: &dyn OutboxReader,
+) -> Result<Height, StoreReadError> {
+    let mut missing = None;
+    let mut after = known;
+    for (partition, end) in seen {
+        if let Some(height) = outbox.height_of(*partition, end.saturating_add(1))? {
+            missing = Some(missing.map_or(height, |first: Height| first.min(height)));
+        } else if *end > 0 {
+            match outbox.height_of(*partition, *end) {
+                Ok(Some(height)) => after = after.max(height.next()),
+                Ok(None) | Err(StoreReadError::Pruned) => {}
+                Err(error) => return Err(error),
+            }
+        }
+    }
+    Ok(missing.unwrap_or(after))
 }
 
 /// The node's stores could not be read.
@@ -328,14 +321,21 @@ pub struct OutboundRecord {
     pub value: Vec<u8>,
 }
 
+impl OutboundRecord {
+    const fn size(&self) -> usize {
+        self.key.len().saturating_add(self.value.len())
+    }
+}
+
 /// Read access to the outbound records of certified heights. A node never prunes an unconfirmed record,
 /// but lacks the records from before its snapshot.
 pub trait OutboxReader {
     /// Returns the first certified height at or above `from` that has outbound records.
     fn next_height(&self, from: Height) -> Result<Option<Height>, StoreReadError>;
 
-    /// Returns the records of a height in publishing order: the epoch changes up to that height, the
-    /// commits record, then the other records by sequence number. Published epoch changes may be left out.
+    /// Returns the records of a height in publishing order: the epoch changes before that height, the commits
+    /// record, the other records by sequence number, and the epoch change that the height causes. Published
+    /// epoch changes may be left out.
     fn records(&self, height: Height) -> Result<Vec<OutboundRecord>, StoreReadError>;
 
     /// Returns the certified height that contains this record, or `None` if no such height exists yet. A

@@ -92,13 +92,14 @@ impl Chain {
         let height = decision.height;
         self.roots.insert(height, (decision.hash(), decision.outbox));
         let mut sent = Vec::new();
+        let mut last = None;
         if let Some(next) = &applied.next {
             let decision = decision.clone();
             let next = next.clone();
             let epoch_change = EpochChange { certificate: certificate(&decision), decision, next };
             let partition = self.topics.epochs();
             let seq = epoch.next().get();
-            sent.push(OutboundRecord {
+            last = Some(OutboundRecord {
                 partition,
                 seq,
                 key: Vec::new(),
@@ -115,7 +116,7 @@ impl Chain {
             let partition = self.topics.commits();
             let value = encode_canonical(&record);
             sent.push(OutboundRecord { partition, seq, key: Vec::new(), value });
-            sent.extend(self.leaves(&items, &applied));
+            sent.extend(self.leaves(&items, &applied).into_iter().chain(last));
             self.heights.extend(sent.iter().map(|one| ((one.partition, one.seq), height)));
             self.sent.insert(height, sent);
         }
@@ -161,6 +162,18 @@ impl Chain {
     pub fn heads(&self) -> BTreeMap<Partition, u64> {
         // The keys ascend, so each partition's highest number overwrites the others.
         self.heights.keys().copied().collect()
+    }
+
+    /// Returns the records that must be on the broker before this one: the earlier epoch changes and the commits
+    /// record of its height, or all earlier records for an epoch change.
+    pub fn needed_by(&self, partition: Partition, seq: u64) -> Vec<(Partition, u64)> {
+        let (commits, epochs) = (self.topics.commits(), self.topics.epochs());
+        let height = self.heights[&(partition, seq)];
+        let is_needed = |(one, _): (Partition, u64), at: Height| {
+            if one == epochs { at < height } else { partition == epochs || (one == commits && at == height) }
+        };
+        let earlier = self.heights.iter().filter(|(one, at)| **at <= height && **one != (partition, seq));
+        earlier.filter(|(one, at)| is_needed(**one, **at)).map(|(one, _)| *one).collect()
     }
 
     /// Returns the record with this sequence number, as a node's API would.

@@ -5,53 +5,25 @@ use std::collections::BTreeMap;
 
 use cybermesh_fixtures::fake::AcceptAll;
 use cybermesh_fixtures::rng::Rng;
-use cybermesh_ingest::relay::{
-    Checkpoint, Effect, Follower, Input, OutboundRecord, PublishError, Publisher, Term,
-};
+use cybermesh_ingest::relay::{Checkpoint, Effect, Follower, Input, Publisher, Term};
 use cybermesh_proto::Height;
 use cybermesh_proto::consensus::RunEnd;
 use cybermesh_verify::{CheckedRecord, LightClient, Partition, RecordVerifier};
 
-use super::bus::{Fenced, ModelBroker, Producer};
+use super::bus::{ModelBroker, Producer};
 use super::chain::Chain;
-
-/// The publisher's current activity. Each activity is a possible crash point.
-#[derive(Clone, Debug)]
-pub enum Work {
-    Idle,
-    Fence,
-    /// A scan up to these high watermarks, once they have been fetched.
-    Scan(Option<BTreeMap<Partition, u64>>),
-    Produce {
-        records: Vec<OutboundRecord>,
-        written: usize,
-        transaction: bool,
-    },
-    Commit,
-}
-
-impl Work {
-    pub const fn name(&self) -> &'static str {
-        match self {
-            Self::Idle => "idle",
-            Self::Fence => "fence",
-            Self::Scan(_) => "scan",
-            Self::Produce { .. } => "produce",
-            Self::Commit => "commit",
-        }
-    }
-}
 
 pub struct Node {
     pub index: u16,
     pub seen: Height,
-    pub work: Work,
     pub follower: Follower,
     /// The checkpoints in the node's state store.
     checkpoints: BTreeMap<Partition, Checkpoint>,
     offsets: BTreeMap<Partition, u64>,
     publisher: Publisher,
-    producer: Option<Producer>,
+    producer: Producer,
+    /// The producers that the node has dropped. Their records may still arrive.
+    pub abandoned: Vec<Producer>,
     /// The offsets up to which commits and epochs must be read before waiting records count as unproven.
     proof_horizon: Option<[u64; 2]>,
     pub suspicious: Vec<CheckedRecord>,
@@ -85,12 +57,12 @@ impl Node {
         Self {
             index,
             seen,
-            work: Work::Idle,
             follower: Follower::new(records),
             checkpoints,
             offsets,
-            publisher: Publisher::default(),
-            producer: None,
+            publisher: Publisher::new(&chain.topics),
+            producer: Producer::default(),
+            abandoned: Vec::new(),
             proof_horizon: None,
             suspicious: Vec::new(),
         }
@@ -99,7 +71,9 @@ impl Node {
     /// Crashes and restarts the node, with or without its stored checkpoints.
     pub fn kill(&mut self, chain: &Chain, wipe_store: bool) {
         let checkpoints = if wipe_store { BTreeMap::new() } else { std::mem::take(&mut self.checkpoints) };
-        *self = Self::start(self.index, chain, self.seen, checkpoints);
+        let old = std::mem::replace(self, Self::start(self.index, chain, self.seen, checkpoints));
+        self.abandoned.push(old.producer);
+        self.suspicious = old.suspicious;
     }
 
     /// Applies the newest block and stores the checkpoints with it.
@@ -122,16 +96,15 @@ impl Node {
     /// Reads and verifies up to `most` records of one partition.
     pub fn poll(&mut self, bus: &ModelBroker, partition: Partition, most: usize) {
         let from = self.offsets.get(&partition).copied().unwrap_or(0);
-        let (records, next) = bus.read(partition, from, most);
-        records
-            .into_iter()
-            .for_each(|(offset, value)| self.follower.records().push(partition, offset, value));
-        self.offsets.insert(partition, next);
+        for (offset, value) in (0..).zip(bus.log(partition)).skip(from as usize).take(most) {
+            self.follower.records().push(partition, offset, value.clone());
+            self.offsets.insert(partition, offset + 1);
+        }
         self.suspicious.extend(self.follower.verify(&AcceptAll));
         let own = [self.follower.records().topics().commits(), self.follower.records().topics().epochs()];
         match self.proof_horizon {
             None if self.follower.records().mark_pending() => {
-                self.proof_horizon = Some(own.map(|part| bus.high(part)))
+                self.proof_horizon = Some(own.map(|part| bus.log(part).len() as u64))
             }
             Some(ends) if own.iter().zip(ends).all(|(part, end)| self.offset(*part) >= end) => {
                 self.follower.records().expire_marked();
@@ -146,94 +119,37 @@ impl Node {
         self.offsets.get(&partition).copied().unwrap_or(0)
     }
 
-    fn step(&mut self, chain: &Chain, now_ms: u64, input: Input) {
-        let effect = self.publisher.step(now_ms, input, &chain.up_to(self.seen)).unwrap();
-        match effect {
+    fn step(&mut self, chain: &Chain, input: Input) {
+        match self.publisher.step(chain.now_ms, input, &chain.up_to(self.seen)).unwrap() {
             None => {}
-            Some(Effect::Fence) => self.work = Work::Fence,
-            Some(Effect::Scan) => self.work = Work::Scan(None),
-            Some(Effect::Publish { records, transaction }) => {
-                self.work = Work::Produce { records, written: 0, transaction };
-            }
-            Some(Effect::Release) => (self.work, self.producer) = (Work::Idle, None),
+            Some(Effect::Send(records)) => self.producer.send(records),
+            Some(Effect::Abandon) => self.abandoned.push(std::mem::take(&mut self.producer)),
         }
     }
 
     /// Passes the newest term that this node knows to the publisher.
-    pub fn on_term(&mut self, chain: &Chain) {
+    pub fn tick(&mut self, chain: &Chain) {
         let Some((term, _, certified_ms)) = chain.states.get(&self.seen) else { return };
         let ours = u16::from(term.holder) == self.index;
         let term = Term { number: term.term, ours, stall_ms: 10_000, certified_ms: *certified_ms };
-        self.step(chain, chain.now_ms, Input::Term(term));
+        self.step(chain, Input::Tick { term, seen: self.follower.last_seqs() });
     }
 
-    /// Performs the publisher's next broker call.
-    pub fn publish(&mut self, chain: &Chain, bus: &mut ModelBroker, rng: &mut Rng) {
-        match self.try_publish(chain, bus, rng) {
-            Ok(None) => {}
-            Ok(Some(input)) => self.step(chain, chain.now_ms, input),
-            Err(Fenced) => {
-                self.work = Work::Idle;
-                self.producer = None;
-                self.step(chain, chain.now_ms, Input::Failed(PublishError::Fenced));
-            }
+    /// Names what the publisher has in flight. Each activity is a possible crash point.
+    pub fn activity(&self, chain: &Chain) -> &'static str {
+        if self.producer.is_sending(|one| one == chain.topics.commits()) {
+            "commits"
+        } else if self.producer.is_sending(|_| true) {
+            "records"
+        } else {
+            "idle"
         }
     }
 
-    fn try_publish(
-        &mut self,
-        chain: &Chain,
-        bus: &mut ModelBroker,
-        rng: &mut Rng,
-    ) -> Result<Option<Input>, Fenced> {
-        match &mut self.work {
-            Work::Idle => Ok(None),
-            Work::Fence => {
-                self.producer = Some(bus.fence());
-                self.work = Work::Idle;
-                Ok(Some(Input::FenceAcquired))
-            }
-            Work::Scan(ends) => {
-                let taken = || chain.topics.partitions().map(|part| (part, bus.high(part))).collect();
-                let ends = ends.get_or_insert_with(taken).clone();
-                let behind =
-                    ends.iter().find(|(part, end)| self.offset(**part) < **end).map(|(part, _)| *part);
-                if let Some(partition) = behind {
-                    self.poll(bus, partition, 100);
-                    return Ok(None);
-                }
-                if self.follower.records().has_pending() {
-                    self.poll(bus, chain.topics.epochs(), 100);
-                    self.poll(bus, chain.topics.commits(), 100);
-                    return Ok(None);
-                }
-                self.work = Work::Idle;
-                Ok(Some(Input::Scanned(self.follower.last_seqs())))
-            }
-            Work::Produce { records, written, transaction } => {
-                let transaction = *transaction;
-                let producer = self.producer;
-                if *written == 0 && transaction {
-                    bus.begin(producer.unwrap())?;
-                }
-                for record in &records[*written..(*written + 1 + rng.below(20) as usize).min(records.len())] {
-                    *written += 1;
-                    match producer.filter(|_| transaction) {
-                        Some(producer) => bus.write(producer, record.partition, record.value.clone())?,
-                        None => bus.write_untransacted(record.partition, record.value.clone()),
-                    }
-                }
-                if *written < records.len() {
-                    return Ok(None);
-                }
-                self.work = if transaction { Work::Commit } else { Work::Idle };
-                Ok((!transaction).then_some(Input::Published))
-            }
-            Work::Commit => {
-                bus.commit(self.producer.unwrap())?;
-                self.work = Work::Idle;
-                Ok(Some(Input::Published))
-            }
-        }
+    /// Lets some records arrive, and reports them to the publisher. With `fails`, the reports are lost.
+    pub fn publish(&mut self, chain: &Chain, bus: &mut ModelBroker, rng: &mut Rng, fails: bool) {
+        self.producer.deliver(bus, rng);
+        let acknowledged = std::mem::take(&mut self.producer.acknowledged);
+        self.step(chain, if fails { Input::Failed } else { Input::Acknowledged(acknowledged) });
     }
 }

@@ -8,9 +8,9 @@ use cybermesh_proto::{Epoch, ValidatorIndex};
 
 use super::store_error;
 
-/// The successors have the first 10 s, like a term without progress.
+/// The successors have the first 10 s, enough for several terms without progress.
 const DELAY_MS: u64 = 10_000;
-/// Each removed validator then has a turn of 60 s, so that the next one does not fence a slow scan.
+/// Each removed validator then has a turn of 60 s, so that few of them repeat each other's records.
 const TURN_MS: u64 = 60_000;
 
 /// The end of the last epoch in which a removed node was a validator.

@@ -18,6 +18,7 @@ use cybermesh_proto::wire::{List, decode_canonical, encode_canonical};
 use cybermesh_proto::{Epoch, Height};
 use cybermesh_state::StateError;
 use cybermesh_verify::{CheckedRecord, LightClient, Partition, RecordVerifier};
+use tokio::time::timeout;
 
 use super::membership::Membership;
 use super::metrics::set;
@@ -26,8 +27,6 @@ use super::reports::Reporter;
 use super::{Bus, now_us, outbound_topics, position_key, store_error};
 use crate::chain::{CertifiedView, ReadError};
 
-/// The transactional ID that all nodes share, so that each new publisher fences the previous one.
-const TRANSACTIONAL_ID: &str = "cybermesh-publisher";
 /// The number of recent heights whose roots the follower keeps: about a day when idle, minutes under load.
 const PROVABLE_HEIGHTS: u64 = 10_000;
 /// A follower without checkpoints begins 2 minutes early, which covers skewed clocks and late reports. The
@@ -48,7 +47,9 @@ pub(super) fn run(bus: Bus) -> Result<(), StoreReadError> {
     let mut seen = None;
     let mut heads = OutboxHeads(List::default());
     let mut term = Term::default();
+    let mut certified = bus.engine.certified.clone();
     while !bus.is_stopped() {
+        certified.mark_unchanged();
         let view = CertifiedView::now(&bus.engine);
         if membership.refresh(&bus.engine)? {
             // Reports signed in the previous epoch may not have been applied.
@@ -85,6 +86,12 @@ pub(super) fn run(bus: Bus) -> Result<(), StoreReadError> {
             bus.engine
                 .bus_feed
                 .set_position(position_key(&topic_partition(&bus, partition)), encode_canonical(&checkpoint));
+        }
+        let pause = relay.pause();
+        // The channel closes when the engine stops.
+        if !pause.is_zero() && matches!(bus.runtime.block_on(timeout(pause, certified.changed())), Ok(Err(_)))
+        {
+            break;
         }
     }
     Ok(())
@@ -160,14 +167,7 @@ fn connect(
     let since_ms = follow_since_ms(bus, chain).map_err(store_error)?;
     while !bus.is_stopped() {
         let follower = follower(bus, checkpoints).map_err(store_error)?;
-        match Relay::new(
-            bus.connection.clone(),
-            TRANSACTIONAL_ID,
-            &bus.group,
-            follower,
-            checkpoints,
-            since_ms,
-        ) {
+        match Relay::new(bus.connection.clone(), &bus.group, follower, checkpoints, since_ms) {
             Ok(relay) => return Ok(Some(relay)),
             Err(error) => bus.back_off(&error),
         }

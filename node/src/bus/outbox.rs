@@ -53,15 +53,11 @@ impl StoredOutbox<'_> {
     fn read_records(&self, height: Height) -> Result<Vec<OutboundRecord>, ReadError> {
         let state = self.view.engine.state.at(height)?;
         let (decision, decision_proof) = self.view.decision_proven_within_epoch(height)?;
-        let mut records = Vec::new();
         // Consumers need every epoch change, even if the other records of its height are lost.
-        let entered = if decision.ends_epoch() { decision.epoch.next() } else { decision.epoch };
-        for epoch in (self.published.get()..entered.get()).map(Epoch::new) {
-            let missing = || missing_data(format!("the epoch change out of epoch {epoch}"));
-            let value = self.view.epoch_change(epoch)?.ok_or_else(missing)?;
-            let partition = self.topics.epochs();
-            records.push(OutboundRecord { partition, seq: epoch.next().get(), key: Vec::new(), value });
-        }
+        let earlier =
+            (self.published.get()..decision.epoch.get()).map(|epoch| self.epoch_change(Epoch::new(epoch)));
+        let mut records = earlier.collect::<Result<Vec<_>, _>>()?;
+        let last = if decision.ends_epoch() { Some(self.epoch_change(decision.epoch)?) } else { None };
         let heads = heads(self.chain, &state, decision.epoch)?;
         let partition = self.topics.commits();
         let seq = partition.head(&heads);
@@ -72,7 +68,20 @@ impl StoredOutbox<'_> {
             let partition = Partition { topic: one.topic, number: one.leaf.partition };
             OutboundRecord { partition, seq: one.leaf.seq, key: one.leaf.key, value: one.record }
         }));
+        records.extend(last);
         Ok(records)
+    }
+
+    /// Builds the record of the epoch change that ends `epoch`.
+    fn epoch_change(&self, epoch: Epoch) -> Result<OutboundRecord, ReadError> {
+        let missing = || missing_data(format!("the epoch change out of epoch {epoch}"));
+        let value = self.view.epoch_change(epoch)?.ok_or_else(missing)?;
+        Ok(OutboundRecord {
+            partition: self.topics.epochs(),
+            seq: epoch.next().get(),
+            key: Vec::new(),
+            value,
+        })
     }
 
     /// Finds the height of a record that is a leaf of an outbox.

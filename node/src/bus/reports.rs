@@ -17,8 +17,8 @@ use super::membership::Membership;
 use super::{now_us, store_error};
 use crate::chain::{CertifiedView, ReadError};
 
-/// The minimum interval between reports, well below the 10 s after which a term without progress ends.
-const REPORT_INTERVAL: Duration = Duration::from_millis(500);
+/// The minimum interval between reports, well below the 1.5 s after which a term without progress ends.
+const REPORT_INTERVAL: Duration = Duration::from_millis(250);
 /// The time after which an undecided report counts as lost.
 const TIMEOUT: Duration = Duration::from_secs(10);
 

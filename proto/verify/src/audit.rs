@@ -4,9 +4,11 @@
 //! |---|---|
 //! | removed | `record.missing` |
 //! | moved behind later records | `record.order` |
-//! | written twice | `record.repeated` |
 //! | rewritten and signed with retired keys | `record.link` |
 //! | modified or forged | the code of the violated rule: `proof.root`, `record.malformed`, `record.unproven`, … |
+//!
+//! A repeated record is no defect, because a new publisher may write records again. [`Report::repeated`] counts
+//! the repeats.
 //!
 //! The audit reads the records in three passes, so every proof is known before the record that needs it.
 //! Memory use is about 150 bytes for each height since the last [`Audit::end_segment`]. The newest commits
@@ -87,6 +89,8 @@ pub struct Report {
     pub unchecked: BTreeMap<(String, u32), u64>,
     /// The number of records that are proven and in order.
     pub records: u64,
+    /// The number of further copies of these records.
+    pub repeated: u64,
     /// The highest height of a proven record.
     pub height: Height,
     /// The epoch of the newest certificate, if that epoch has ended.
@@ -118,6 +122,7 @@ pub struct Audit {
     /// The decision of the newest proven commits record, and the epoch of its certificate.
     last_commit: Option<(DecisionHash, Epoch)>,
     proven: u64,
+    repeated: u64,
     height: Height,
 }
 
@@ -139,6 +144,7 @@ impl Audit {
             first_commit: None,
             last_commit: None,
             proven: 0,
+            repeated: 0,
             height: Height::ZERO,
         }
     }
@@ -168,13 +174,16 @@ impl Audit {
             self.defects.push(Defect { topic, partition, offset: Some(offset), number: None, refusal });
             return None;
         };
+        let is_new_decision = pass == Pass::Commits
+            && decode_canonical(&saved.value)
+                .is_ok_and(|one: CommitsRecord| !self.records.knows(&one.decision));
         let read = self.records.check(partition, saved.offset, saved.value, signatures)?;
         if pass == Pass::Others && self.proof_expired(&read) {
             let count = self.unchecked.entry((saved.topic, saved.partition)).or_default();
             *count = count.saturating_add(1);
             return None;
         }
-        self.note(read)
+        self.note(read, is_new_decision)
     }
 
     /// Frees the memory of the passes so far. The caller may repeat the passes with the next *segment*: a
@@ -211,7 +220,7 @@ impl Audit {
             && record_from_bytes(&read.value).is_ok_and(|record| record.height < height.get())
     }
 
-    fn note(&mut self, read: CheckedRecord) -> Option<CheckedRecord> {
+    fn note(&mut self, read: CheckedRecord, is_new_decision: bool) -> Option<CheckedRecord> {
         let CheckedRecord { partition, offset, seq, .. } = read;
         let epochs = partition == self.records.topics().epochs();
         let state = self.partitions.get_mut(&partition)?;
@@ -230,8 +239,14 @@ impl Audit {
                 Some(seq),
                 Refusal::new(Code::RecordOrder, "the record comes after records with higher numbers"),
             ),
+            // No later commits record names this decision, so retired keys could have signed it.
+            RecordStatus::Repeated if is_new_decision => (
+                Some(seq),
+                Refusal::new(Code::RecordLink, "the record repeats a number with another decision"),
+            ),
             RecordStatus::Repeated => {
-                (Some(seq), Refusal::new(Code::RecordRepeated, "the record is a duplicate"))
+                self.repeated = self.repeated.saturating_add(1);
+                return None;
             }
             RecordStatus::Gap { .. } | RecordStatus::Next => {
                 if let RecordStatus::Gap { after } = read.status {
@@ -312,6 +327,7 @@ impl Audit {
             defects: self.defects,
             unchecked: self.unchecked,
             records,
+            repeated: self.repeated,
             height,
             retired: self
                 .last_commit

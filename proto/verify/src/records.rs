@@ -12,8 +12,8 @@
 //! **Pending records.** A record is buffered until its commits record arrives, and blocks only its own
 //! partition. To time out pending records, the caller calls [`RecordVerifier::mark_pending`], reads commits
 //! and epochs up to their high watermarks, and calls [`RecordVerifier::expire_marked`]. Marked records that
-//! are still unproven are then refused with `record.unproven`. Publishers write a commits record no later
-//! than the other records of its height, so a genuine record never expires. A forged record costs one such
+//! are still unproven are then refused with `record.unproven`. Publishers write a commits record
+//! before the other records of its height, so a genuine record never expires. A forged record costs one such
 //! round.
 //!
 //! **Limits.** The caller pauses a partition while [`RecordVerifier::has_capacity`] is false, which bounds
@@ -23,7 +23,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use cybermesh_proto::commits::CommitsRecord;
-use cybermesh_proto::consensus::{EpochChange, Outbox, OutboxHeads};
+use cybermesh_proto::consensus::{Decision, EpochChange, Outbox, OutboxHeads};
 use cybermesh_proto::genesis::TrustedGenesis;
 use cybermesh_proto::keys::SignatureCheck;
 use cybermesh_proto::message::{check_in_outbox, record_from_bytes};
@@ -325,9 +325,9 @@ impl RecordVerifier {
             Ok(record) => record,
             Err(refusal) => return Some(Err(refusal)),
         };
-        let (decision, height, hash) = (&record.decision, record.decision.height, record.decision.hash());
+        let (decision, height) = (&record.decision, record.decision.height);
         let seq = self.topics.commits.head(&record.heads);
-        let known = self.heights.get(&decision.height).is_some_and(|(known, _)| *known == hash);
+        let known = self.knows(decision);
         // An early copy makes a decision known, but archives keep the copy that is next in sequence.
         if !known || self.last(self.topics.commits).is_none_or(|last| seq > last) {
             // A live consumer accepts no new decision for an old height, because stolen retired keys could
@@ -350,7 +350,7 @@ impl RecordVerifier {
                 Err(refusal) if refusal.code == Code::ReceiptEpochUnknown => return None,
                 Err(refusal) => return Some(Err(refusal)),
             }
-            self.heights.insert(decision.height, (hash, decision.outbox));
+            self.heights.insert(decision.height, (decision.hash(), decision.outbox));
         }
         if seq > self.topics.commits.head(&self.heads) {
             self.heads = record.heads;
@@ -379,16 +379,6 @@ impl RecordVerifier {
         self.streams.values().any(|stream| !stream.waiting.is_empty())
     }
 
-    /// Returns whether a pending record has an offset below the given end of its partition.
-    #[must_use]
-    pub fn has_pending_below(&self, ends: &BTreeMap<Partition, u64>) -> bool {
-        let waits = |(partition, end): (&Partition, &u64)| {
-            let front = self.streams.get(partition).and_then(|stream| stream.waiting.front());
-            front.is_some_and(|front| front.offset < *end)
-        };
-        ends.iter().any(waits)
-    }
-
     /// Marks all pending records, and returns whether there are any. The caller must then read the watermarks
     /// of commits and epochs, and must read them again after each further call.
     pub fn mark_pending(&mut self) -> bool {
@@ -412,6 +402,11 @@ impl RecordVerifier {
     /// Returns the epochs that the verifier knows.
     pub(crate) const fn client(&self) -> &LightClient {
         &self.client
+    }
+
+    /// Returns whether the verifier has accepted this decision.
+    pub(crate) fn knows(&self, decision: &Decision) -> bool {
+        self.heights.get(&decision.height).is_some_and(|(known, _)| *known == decision.hash())
     }
 
     /// Drops all outbox roots. The caller has read every record of the known heights.

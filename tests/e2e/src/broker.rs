@@ -2,9 +2,7 @@
 
 use std::process::{Command, Stdio};
 
-use cybermesh_ingest::kafka::{Connection, TopicPartition, Writer};
-use cybermesh_ingest::relay::OutboundRecord;
-use cybermesh_verify::Partition;
+use cybermesh_ingest::kafka::{Connection, Sender, TopicPartition};
 
 use crate::error::ensure;
 use crate::{TestCluster, TestError};
@@ -56,12 +54,5 @@ pub(crate) fn write(
     connection: &Connection,
     values: Vec<(TopicPartition, Vec<u8>)>,
 ) -> Result<(), TestError> {
-    let record = |(variable, value): (TopicPartition, Vec<u8>)| {
-        // The writer uses the topic name and ignores the topic index.
-        let partition = Partition { topic: 0, number: variable.partition };
-        (variable.topic, OutboundRecord { partition, seq: 0, key: Vec::new(), value })
-    };
-    let records: Vec<_> = values.into_iter().map(record).collect();
-    let written = Writer::non_transactional(connection).and_then(|writer| writer.publish(&records));
-    written.map_err(|failure| std::io::Error::other(format!("records were not written: {failure:?}")).into())
+    Ok(Sender::new(connection).and_then(|sender| sender.write_all(&values)).map_err(std::io::Error::other)?)
 }

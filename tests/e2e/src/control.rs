@@ -12,9 +12,10 @@ use cybermesh_proto::message::pb::control::v1::AuditRecord;
 use cybermesh_proto::message::record_from_bytes;
 use cybermesh_proto::wire::decode_canonical;
 use cybermesh_proto::{Code, Height, ItemId};
-use cybermesh_verify::{RecordStatus, Topics};
+use cybermesh_verify::{CheckedRecord, RecordStatus, Topics};
 use prost::Message as _;
 
+use crate::cluster::TIMEOUT;
 use crate::error::ensure;
 use crate::{TestCluster, TestError};
 
@@ -33,6 +34,10 @@ pub(crate) struct ControlObserver {
     heights: BTreeMap<ItemId, Height>,
     /// The number of accepted records, over all topics.
     pub(crate) read: u64,
+    /// The number of further copies of these records.
+    pub(crate) repeated: u64,
+    /// The highest height of an accepted record.
+    newest: Height,
     /// Dead letters of the sources.
     pub(crate) dead_letters: Vec<Record>,
     /// The ranges of source records that the chain reports as expired unread.
@@ -55,14 +60,15 @@ impl ControlObserver {
             events: BTreeMap::new(),
             heights: BTreeMap::new(),
             read: 0,
+            repeated: 0,
+            newest: Height::ZERO,
             dead_letters: Vec::new(),
             gaps: Vec::new(),
             dropped: None,
         })
     }
 
-    /// Reads the available records. With honest nodes, a `read_committed` consumer must see each sequence
-    /// number once and in order.
+    /// Reads the available records. With honest nodes, a record may repeat but never follows a gap.
     pub(crate) fn poll(&mut self) -> Result<(), TestError> {
         while let Polled::Record(_, dead_letter) =
             self.dlq_reader.poll(Duration::ZERO).map_err(std::io::Error::other)?
@@ -78,8 +84,16 @@ impl ControlObserver {
             }
             received.extend(more);
         }
+        self.take(received)
+    }
+
+    fn take(&mut self, received: Vec<CheckedRecord>) -> Result<(), TestError> {
         for read in received {
             let topic = self.consumer.records().topics().name(read.partition.topic).to_owned();
+            if read.status == RecordStatus::Repeated {
+                self.repeated += 1;
+                continue;
+            }
             if let Some(dropped) = self.dropped.as_mut().filter(|_| read.status != RecordStatus::Next) {
                 *dropped += 1;
                 continue;
@@ -88,6 +102,7 @@ impl ControlObserver {
                 format!("{topic}/{}, offset {}: {:?}", read.partition.number, read.offset, read.status)
             })?;
             self.read += 1;
+            self.newest = self.newest.max(read.height);
             match topic.as_str() {
                 "control.events.v1" => self.event(&read.value, read.height)?,
                 "control.audit.v1" => self.gaps.extend(source_gap(&read.value)),
@@ -118,6 +133,17 @@ impl ControlObserver {
     pub(crate) async fn await_next_event(&mut self, cluster: &mut TestCluster) -> Result<(), TestError> {
         let goal = self.events.len() + 1;
         self.until(cluster, "another record is published", |control| control.events.len() >= goal).await
+    }
+
+    /// Waits for a record of a height above `height`, and returns at the first one.
+    pub(crate) fn await_height_above(&mut self, height: Height) -> Result<(), TestError> {
+        let started = Instant::now();
+        while self.newest <= height {
+            let received = self.consumer.read(POLL_TIMEOUT, &Fast).map_err(std::io::Error::other)?;
+            self.take(received)?;
+            ensure(started.elapsed() < TIMEOUT, || format!("no record follows height {height}"))?;
+        }
+        Ok(())
     }
 
     /// Returns whether `events` events have their records, and every record announced by a commits record has

@@ -1,7 +1,7 @@
 //! Verifies saved topics offline, with only the genesis hash and without nodes or a broker.
 //!
-//! **Checks**: the Rust and Python verifiers accept the intact file, and both report a record that was
-//! removed, altered, moved or repeated. An archive verifies after all validators were replaced twice.
+//! **Checks**: the Rust and Python verifiers accept the intact file with its repeats, and both report a record
+//! that was removed, altered or moved. An archive verifies after all validators were replaced twice.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -36,11 +36,10 @@ type Saved = (TopicPartition, Record);
 /// various codes.
 type Tampering = (&'static str, fn(&mut Vec<Saved>, usize), &'static str);
 
-const TAMPERINGS: [Tampering; 4] = [
+const TAMPERINGS: [Tampering; 3] = [
     ("removed", |all, one| drop(all.remove(one)), "record.missing"),
     ("altered", |all, one| alter(all, one), ""),
     ("moved", |all, one| all.swap(one, one + 1), "record.order"),
-    ("repeated", |all, one| all.extend_from_within(one..=one), "record.repeated"),
 ];
 
 fn alter(all: &mut [Saved], one: usize) {
@@ -67,6 +66,9 @@ pub(crate) async fn check(cluster: &TestCluster) -> Result<usize, TestError> {
             format!("{verifier} refuses the intact records: {}", text(&output))
         })?;
     }
+    // A repeat would make up for a tampered record.
+    let mut seen = BTreeSet::new();
+    saved.retain(|(tp, record)| tp.topic != TAMPERED_TOPIC || seen.insert(record.value.clone()));
     let alike =
         |pair: &[Saved]| matches!(pair, [(one, _), (next, _)] if one == next && one.topic == TAMPERED_TOPIC);
     let tampered: Vec<_> =

@@ -18,28 +18,22 @@ const POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// A step of the publisher.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Step {
-    /// The publisher sends records to the broker.
-    Produce,
-    /// The publisher fences all other writers.
-    Fence,
-    /// The publisher commits its transaction.
-    Commit,
-    /// The publisher reads the topics to their ends.
-    Scan,
+    /// The publisher sends commits records, which the other records wait for.
+    Commits,
+    /// The publisher sends the other records.
+    Records,
     /// The publisher reports its progress to the chain.
     Report,
 }
 
 impl Step {
     /// All steps.
-    pub const ALL: [Self; 5] = [Self::Produce, Self::Fence, Self::Commit, Self::Scan, Self::Report];
+    pub const ALL: [Self; 3] = [Self::Commits, Self::Records, Self::Report];
 
     const fn line(self) -> &'static str {
         match self {
-            Self::Produce => r#""step":"produce""#,
-            Self::Fence => r#""step":"fence""#,
-            Self::Commit => r#""step":"commit""#,
-            Self::Scan => r#""step":"scan""#,
+            Self::Commits => r#""step":"commits""#,
+            Self::Records => r#""step":"records""#,
             Self::Report => r#""step":"report""#,
         }
     }
@@ -53,14 +47,9 @@ pub(crate) struct StepWatcher {
 }
 
 impl StepWatcher {
-    /// Starts watching. Fencing and scanning happen only when a publisher starts, so for these steps the
-    /// current publisher is restarted.
-    pub(crate) fn start(step: Step, cluster: &mut TestCluster) -> Result<Self, TestError> {
+    /// Starts watching.
+    pub(crate) fn start(step: Step, cluster: &TestCluster) -> Self {
         let holder = publisher(cluster).map(|(_, index)| index);
-        if let (Step::Fence | Step::Scan, Some(index)) = (step, holder) {
-            cluster.kill(index)?;
-            cluster.start_node(index)?;
-        }
         // All nodes log reports, but only the publisher logs the other steps.
         let may = |index: &usize| step != Step::Report || holder.is_none_or(|holder| holder == *index);
         let log = |index: usize| {
@@ -68,7 +57,7 @@ impl StepWatcher {
             let old = std::fs::metadata(&log).map_or(0, |file| file.len());
             Some((index, log, old))
         };
-        Ok(Self { step, nodes: cluster.running().filter(may).filter_map(log).collect() })
+        Self { step, nodes: cluster.running().filter(may).filter_map(log).collect() }
     }
 
     /// Waits until a node is in the step, and returns its index.

@@ -221,7 +221,7 @@ fn idle_chain_keeps_its_publisher_also_for_the_next_event() {
     let now = NOW + 600_000;
     fixture.block(now, vec![signed(&det, &event(&det, 0, 1, now, "mailbox", "x@y"))]);
     let applied = empty_block(&mut fixture, now + 1);
-    assert_eq!((term(&fixture).term, applied.due.unwrap().get()), (1, (now + 10_000) * 1000));
+    assert_eq!((term(&fixture).term, applied.due.unwrap().get()), (1, (now + 1_500) * 1000));
 }
 
 #[test]
@@ -259,11 +259,11 @@ fn expired_term_passes_to_the_next_validator_while_records_wait() {
 #[test]
 fn stall_ends_the_term_and_doubles_the_timeout() {
     let mut fixture = kafka(&[], 4);
-    let longer = parameters(&[("stall_cap_ms", 45_000), ("term_ms", 86_400_000)]);
+    let longer = parameters(&[("stall_cap_ms", 7_000), ("term_ms", 86_400_000)]);
     let item = governance(fixture.chain.id, 50, 1, longer, &["admin-1", "admin-2"]);
     fixture.block(NOW, vec![item]);
     let mut began = NOW;
-    for (number, timeout) in [(1, 10_000), (2, 20_000), (3, 40_000), (4, 45_000), (5, 45_000)] {
+    for (number, timeout) in [(1, 1_500), (2, 3_000), (3, 6_000), (4, 7_000), (5, 7_000)] {
         let row = term(&fixture);
         assert_eq!((row.term, row.began_ms, row.stall_ms), (number, began, timeout));
         let applied = empty_block(&mut fixture, began + timeout - 1);
@@ -275,15 +275,15 @@ fn stall_ends_the_term_and_doubles_the_timeout() {
     // Progress in any partition resets the timeout for this term and the next term.
     let ends = [(COMMITS, 0, 1)];
     let reports = [0, 1].map(|author| report(&fixture, author, 1, &ends));
-    fixture.block(began + 5000, reports.to_vec());
-    assert_eq!((term(&fixture).progressed, term(&fixture).stall_ms), (1, 10_000));
-    empty_block(&mut fixture, began + 9_999);
+    fixture.block(began + 500, reports.to_vec());
+    assert_eq!((term(&fixture).progressed, term(&fixture).stall_ms), (1, 1_500));
+    empty_block(&mut fixture, began + 1_499);
     assert_eq!(term(&fixture).term, 6);
-    empty_block(&mut fixture, began + 10_000);
+    empty_block(&mut fixture, began + 1_500);
     let row = term(&fixture);
     assert_eq!(
         (row.term, row.stall_ms, row.progressed),
-        (7, 10_000, 0),
+        (7, 1_500, 0),
         "another partition stalled throughout"
     );
 }
@@ -303,15 +303,15 @@ fn stall_timeout_starts_when_the_head_passes_the_cursor() {
     assert_eq!(term(&fixture).term, 1, "no record is unconfirmed");
     let item_for = |seq| signed(&det, &event(&det, 0, seq, NOW, "mailbox", "x@y"));
     let applied = fixture.batches(NOW + 31_000, vec![vec![item_for(1)]]);
-    assert_eq!(applied.due.unwrap().get(), (NOW + 41_000) * 1000);
+    assert_eq!(applied.due.unwrap().get(), (NOW + 32_500) * 1000);
     // A second record does not restart the stall timer. An advance of the cursor restarts the timer.
-    fixture.block(NOW + 35_000, vec![item_for(2)]);
+    fixture.block(NOW + 31_500, vec![item_for(2)]);
     let items = reports(&fixture, 2);
-    let applied = fixture.batches(NOW + 36_000, vec![[items, vec![item_for(3)]].concat()]);
-    assert_eq!(applied.due.unwrap().get(), (NOW + 46_000) * 1000);
-    empty_block(&mut fixture, NOW + 45_999);
+    let applied = fixture.batches(NOW + 32_000, vec![[items, vec![item_for(3)]].concat()]);
+    assert_eq!(applied.due.unwrap().get(), (NOW + 33_500) * 1000);
+    empty_block(&mut fixture, NOW + 33_499);
     assert_eq!(term(&fixture).term, 1);
-    empty_block(&mut fixture, NOW + 46_000);
+    empty_block(&mut fixture, NOW + 33_500);
     assert_eq!(term(&fixture).term, 2);
 }
 

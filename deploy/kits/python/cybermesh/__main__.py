@@ -98,6 +98,8 @@ def _verify_records(options) -> int:
         print(f"{one.partition_id[0]}/{one.partition_id[1]}, {where}{record}: {one.refusal}")
     for (topic, partition), count in report.unchecked.items():
         print(f"{topic}/{partition}: its first {count} records are older than every commits record, not checked")
+    if report.repeated:
+        print(f"{report.repeated} records are repeats, which a change of the publisher can cause")
     doubts = ["partly checked"] if report.unchecked else []
     if report.retired is not None:
         doubts.append(f"rests on retired keys of epoch {report.retired}")

@@ -13,13 +13,15 @@ from .event import SignedEvent, sign_event
 from .event_json import event_from_fields
 from .event_rules import check_fields
 from .keyring import KeySet
-from .records import COMMITS, EPOCHS, GAP, NEXT, REFUSED, RecordResult, RecordVerifier
+from .records import COMMITS, EPOCHS, GAP, NEXT, REFUSED, REPEATED, RecordResult, RecordVerifier
 from .refusal import Refusal
 from .seqs import Seqs
 
 # The timeout of broker requests.
 WAIT_S = 30
 TAIL_RECORDS = 1000
+# A commits record precedes the other records of its height. 5 s cover a change of the publisher between them.
+LATE_S = 5
 
 
 def highest_of_cluster(kid: bytes, stream: int) -> int:
@@ -170,7 +172,8 @@ def follow(settings: dict, genesis: bytes, chain: bytes, topics):
     """Yields lists of verification results indefinitely. The caller applies the records with `status == NEXT`.
 
     The first list covers all existing records, so the caller never acts on a partial history. Each later list has
-    the new records and may be empty. A GAP means that records are missing or that their proofs have expired.
+    the new records and may be empty. Repeats are left out. A GAP means that records are missing or that their proofs
+    have expired.
     """
     return follow_records(settings, RecordVerifier(genesis, chain, topics))
 
@@ -188,6 +191,8 @@ def follow_records(settings: dict, records: RecordVerifier, tail: int | None = N
     paused, found, gaps = set(), [], _Gaps(records)
     # The first pass reads the existing records. Each later pass reads the records announced in the previous pass.
     passes, announced = 0, {}
+    # The times at which the pass began, and at which its targets were read.
+    began = targeted = 0.0
 
     def begin(partition_id: tuple) -> int:
         # Every epoch change is needed, however old it is.
@@ -227,9 +232,11 @@ def follow_records(settings: dict, records: RecordVerifier, tail: int | None = N
             reader.resume([parts[partition_id] for partition_id in paused - full])
             paused = full
             if are_reached(targets) and not records.waits_below(targets):
-                found += gaps.missing(announced, targets)
-                announced = gaps.announced()
-                targets, passes = ends(announced), passes + 1
+                announced = gaps.lacking(announced)
+                if not announced or targeted - began >= LATE_S:
+                    found += gaps.missing(announced, targets)
+                    announced, began, passes = gaps.announced(), time.monotonic(), passes + 1
+                targeted, targets = time.monotonic(), ends(announced)
             if passes >= 2:
                 yield found
                 found = []
@@ -247,9 +254,10 @@ class _Gaps:
         self.reported = {}
 
     def poll(self) -> list:
-        """Returns the available results, excluding commits and epochs."""
+        """Returns the available results, excluding commits, epochs and repeats."""
         begun = {partition_id for partition_id in self.records.streams if self.records.last(partition_id) is not None}
-        return [self._mark(read, begun) for read in self.records.poll() if read.partition_id not in (COMMITS, EPOCHS)]
+        reads = (read for read in self.records.poll() if read.partition_id not in (COMMITS, EPOCHS))
+        return [self._mark(read, begun) for read in reads if read.status != REPEATED]
 
     def _mark(self, read: RecordResult, begun: set) -> RecordResult:
         """Marks a record as a GAP if its predecessors or all commits records have expired."""
@@ -264,16 +272,15 @@ class _Gaps:
 
     def announced(self) -> dict:
         """Returns the heads in the newest commits record that the caller has not received yet."""
-        behind = self.records.behind().items()
-        return {
-            partition_id: head
-            for partition_id, head in behind
-            if partition_id not in (COMMITS, EPOCHS) and self._lacks(partition_id, head)
-        }
+        heads = self.lacking(self.records.behind())
+        return {partition_id: head for partition_id, head in heads.items() if partition_id not in (COMMITS, EPOCHS)}
 
-    def missing(self, announced: dict, ends: dict) -> list:
+    def lacking(self, heads: dict) -> dict:
+        """Returns the heads that the caller has not received yet."""
+        return {partition_id: head for partition_id, head in heads.items() if self._lacks(partition_id, head)}
+
+    def missing(self, lacking: dict, ends: dict) -> list:
         """Reports a GAP without a leaf for each fully read partition that lacks an announced number."""
-        lacking = {partition_id: head for partition_id, head in announced.items() if self._lacks(partition_id, head)}
         self.reported |= lacking
         last = self.records.last
         return [

@@ -117,6 +117,8 @@ class RecordVerifier:
         self.outboxes, self.heads = {}, {}
         # The height of the newest commits record that was applied.
         self.newest = 0
+        # The number of commits records that proved a decision which was not known.
+        self.learned = 0
 
     def push(self, partition_id: tuple, offset: int, value: bytes) -> None:
         """Buffers the next record of a partition. Records of other topics are dropped."""
@@ -189,6 +191,7 @@ class RecordVerifier:
                     return None
                 raise
             self.outboxes[decision.height] = decision.hash(), decision.outbox, top.epoch
+            self.learned += is_new
         if number > self.heads.get(COMMITS, 0):
             self.heads = heads
         return number, decision.height, None

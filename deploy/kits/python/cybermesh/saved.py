@@ -1,10 +1,11 @@
-"""Checks files of saved records for removed, altered, reordered and repeated records.
+"""Checks files of saved records for removed, altered and reordered records.
 
 The format is the output of `kcat -f '%t %p %o %S\\n%s\\n'`: a line `topic partition offset length`, the value and a
 newline. The check makes three passes (epochs, commits, all others), so every proof is known before its record.
 
-A finding has the code `record.missing`, `record.order` or `record.repeated`, or the code of the check that an
-altered record fails. Only a node can reveal a truncation that also removed the matching commits records.
+A finding has the code `record.missing` or `record.order`, or the code of the check that an altered record fails. A
+repeated record is only counted. Only a node can reveal a truncation that also removed the matching
+commits records.
 
 Each commits record names its predecessor by hash (`record.link`), so the newest certificate proves all records.
 
@@ -48,6 +49,8 @@ class Report:
     retired: int | None
     # The number of leading records of each partition that are older than every commits record.
     unchecked: dict
+    # The number of further copies of proven records.
+    repeated: int
 
     def status(self) -> str:
         """Returns the overall result, which is the weakest status that applies."""
@@ -115,6 +118,7 @@ class _Audit:
         self.begun = {EPOCHS, COMMITS}
         # The decision hash of the newest proven commits record, and the epoch of its certificate.
         self.last_commit, self.signers = None, None
+        self.repeated = 0
 
     def push(self, partition_id: tuple, offset: int, value: bytes) -> None:
         if partition_id not in self.records.streams:
@@ -125,11 +129,12 @@ class _Audit:
         # An earlier pass has read every possible proof of this record.
         self.records.mark_pending()
         self.records.expire_marked()
+        learned = self.records.learned
         for read in self.records.poll():
             if self.proof_expired(read, value):
                 self.unchecked[partition_id] += 1
             else:
-                self.note(read)
+                self.note(read, self.records.learned > learned)
 
     def proof_expired(self, read: RecordResult, value: bytes) -> bool:
         """Returns whether a record begins its partition and names a height whose commits record can have expired."""
@@ -143,7 +148,7 @@ class _Audit:
             and record_from_bytes(value).height < self.first_commit.height
         )
 
-    def note(self, read: RecordResult) -> None:
+    def note(self, read: RecordResult, is_new_decision: bool) -> None:
         partition_id, number = read.partition_id, read.number
         self.begun.add(partition_id)
         if read.status == REFUSED:
@@ -162,8 +167,11 @@ class _Audit:
             self.proven, self.height = self.proven + 1, max(self.height, read.height)
         elif self.was_missing(partition_id, number):
             self.find(read, Refusal("record.order", "the record comes after later records"))
+        elif is_new_decision:
+            # No later commits record names this decision, so retired keys could have signed it.
+            self.find(read, Refusal("record.link", "the record repeats a number with another decision"))
         else:
-            self.find(read, Refusal("record.repeated", "the record is a duplicate"))
+            self.repeated += 1
 
     def note_link(self, read: RecordResult) -> None:
         """Records a finding unless a proven commits record names the previous one. A gap is already a finding."""
@@ -207,4 +215,4 @@ class _Audit:
         self.findings.sort(key=lambda one: topics.index(one.partition_id[0]) if one.partition_id[0] in topics else 2)
         unchecked = dict(sorted(self.unchecked.items()))
         retired = self.signers if self.signers is not None and self.records.known.has_ended(self.signers) else None
-        return Report(self.findings[:FINDINGS_MAX], self.proven, self.height, retired, unchecked)
+        return Report(self.findings[:FINDINGS_MAX], self.proven, self.height, retired, unchecked, self.repeated)

@@ -11,6 +11,8 @@ use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{BufWriter, Write as _};
 use std::path::{Path, PathBuf};
+use std::thread::park_timeout;
+use std::time::{Duration, Instant};
 
 use clap::Args;
 use cybermesh_ingest::kafka::{PartitionScan, TopicPartition};
@@ -36,6 +38,9 @@ const CURSORS_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// A gap counts as final after 100,000 later numbers. By default, a chain has no more unconfirmed records that
 /// a publisher could write too early.
 const EARLY_RECORDS_MAX: usize = 100_000;
+/// A commits record precedes the other records of its height. 5 s cover a change of the publisher between them.
+const LATE_RECORDS_WAIT: Duration = Duration::from_secs(5);
+const LATE_RECORDS_POLL: Duration = Duration::from_millis(100);
 
 #[derive(Args)]
 pub(in crate::cli) struct Save {
@@ -214,9 +219,14 @@ impl Saver<'_> {
         };
         let CommitsRecord { heads, .. } = decode_canonical(&newest.value)
             .map_err(|refusal| Failure::refused("cannot decode a proven record", refusal))?;
+        let announced = Instant::now();
         for partition in topics.partitions() {
             let head = partition.head(&heads);
             self.copy(partition, head, &mut segment)?;
+            while self.cursor(partition).seq < head && announced.elapsed() < LATE_RECORDS_WAIT {
+                park_timeout(LATE_RECORDS_POLL);
+                self.copy(partition, head, &mut segment)?;
+            }
             self.require(partition, head)?;
         }
         self.verifier.forget_heights();

@@ -163,6 +163,7 @@ fn answer(report: &Report, arguments: &Records) -> Answer {
     let columns = ["topic", "partition", "offset", "record", "code", "because"];
     answer
         .field_as("records", report.records.to_string(), report.records)
+        .field_as("repeated", report.repeated.to_string(), report.repeated)
         .field_as("height", report.height.to_string(), report.height.get())
         .table("findings", &columns, report.defects.iter().map(row).collect())
 }

@@ -24,8 +24,6 @@ const TOPICS: [&str; 2] = ["control.commits.v1", "control.events.v1"];
 const RECORDS: u64 = 300;
 /// The number of forged records in one attack.
 const FORGERIES: u64 = 50;
-/// The transactional ID of the nodes.
-const PUBLISHER: &str = "cybermesh-publisher";
 /// The longest transaction timeout that the broker allows.
 const OPEN_MS: &str = "60000";
 
@@ -38,7 +36,7 @@ pub struct Report {
     pub dropped: u64,
     /// The number of suspicious records that each node logged.
     pub logged: Vec<usize>,
-    /// The longest delay that an open transaction caused for the consumer.
+    /// The delay that an open transaction caused for the consumer.
     pub waited: Duration,
 }
 
@@ -57,15 +55,12 @@ async fn scenario(cluster: &mut TestCluster) -> Result<Report, TestError> {
     producers.write_and_wait(cluster, &mut control, RECORDS).await?;
     write_premature(cluster, &connection, &mut producers).await?;
     producers.write_and_wait(cluster, &mut control, RECORDS).await?;
-    let mut waited = Duration::ZERO;
-    for name in [PUBLISHER, "attacker"] {
-        // The transaction stays open until it times out, as after a crash.
-        let open = leave_open(&connection, name)?;
-        let started = Instant::now();
-        producers.write_and_wait(cluster, &mut control, RECORDS).await?;
-        waited = waited.max(started.elapsed());
-        drop(open);
-    }
+    // The transaction stays open until it times out, as after a crash.
+    let open = leave_open(&connection)?;
+    let started = Instant::now();
+    producers.write_and_wait(cluster, &mut control, RECORDS).await?;
+    let waited = started.elapsed();
+    drop(open);
     producers.check_outcomes(cluster, &mut control).await?;
     let logged: Vec<_> =
         (0..cluster.n()).map(|index| cluster.count_log_lines(index, "suspicious_record")).collect();
@@ -127,13 +122,13 @@ fn record(data: &str) -> Option<(TopicPartition, Vec<u8>)> {
     Some((tp, STANDARD.decode(data.get("record")?.as_str()?).ok()?))
 }
 
-/// Opens a transaction under the transactional ID `name` and never ends it.
-fn leave_open(connection: &Connection, name: &str) -> Result<BaseProducer, TestError> {
+/// Opens a transaction and never ends it.
+fn leave_open(connection: &Connection) -> Result<BaseProducer, TestError> {
     let open = || {
         let mut config = ClientConfig::new();
         config.extend(connection.properties.clone());
         config.set("bootstrap.servers", &connection.bootstrap);
-        config.set("transactional.id", name).set("transaction.timeout.ms", OPEN_MS);
+        config.set("transactional.id", "attacker").set("transaction.timeout.ms", OPEN_MS);
         let producer: BaseProducer = config.create()?;
         producer.init_transactions(TIMEOUT)?;
         producer.begin_transaction()?;

@@ -11,7 +11,7 @@ use crate::{Plan, TestCluster, TestError, broker};
 const RECORDS: u64 = 850;
 
 /// Each ACL as arguments of `kafka-acls.sh`, with the log message that its absence causes.
-const ACLS: [(&[&str], &str); 6] = [
+const ACLS: [(&[&str], &str); 5] = [
     (&["--operation", "Read", "--topic", "ai.anomalies.v1"], "Read on the topic ai.anomalies.v1"),
     (
         &[
@@ -29,12 +29,8 @@ const ACLS: [(&[&str], &str); 6] = [
         "Read on the group cybermesh-",
     ),
     (&["--operation", "Read", "--topic", "control.events.v1"], "Read on the topic control.events.v1"),
-    (&["--operation", "Write", "--topic", "control.events.v1"], "Write on the topics control."),
-    (&["--operation", "Write", "--topic", "ai.anomalies.v1.dlq"], "Write on the topics ai.anomalies.v1.dlq"),
-    (
-        &["--operation", "Write", "--transactional-id", "cybermesh-publisher"],
-        "Write on the transactional id cybermesh-publisher",
-    ),
+    (&["--operation", "Write", "--topic", "control.events.v1"], "Write on the topic control.events.v1"),
+    (&["--operation", "Write", "--topic", "ai.anomalies.v1.dlq"], "Write on the topic ai.anomalies.v1.dlq"),
 ];
 
 /// Runs the scenario and returns the logged messages.
@@ -51,7 +47,7 @@ async fn scenario(cluster: &mut TestCluster) -> Result<Vec<String>, TestError> {
         };
         let before = logged(cluster).len();
         broker::acls(cluster, "--remove", acl)?;
-        // Restarting the publisher forces a new fencing, and makes the node check its read access again.
+        // The restart makes the node check its read access again.
         let index = publisher(cluster).map_or_else(|| cluster.least_killed(), |(_, index)| index);
         let reads = cluster.count_log_lines(index, "\"inbound_started\"");
         cluster.kill(index)?;

@@ -1,7 +1,6 @@
 //! Pauses the publisher until its term is over, and resumes it while another node publishes.
 //!
-//! **Checks**: a `read_committed` consumer sees each record once and in order. The next publisher writes the
-//! backlog.
+//! **Checks**: a consumer sees no gap. The next publisher writes the backlog.
 
 use std::time::{Duration, Instant};
 
