@@ -73,8 +73,10 @@ def measure(program: str, seconds: int) -> dict[str, float]:
             figures[f"syncs per block and replica {at}"] = syncs / blocks
             figures[f"CPU per event and replica {at}, µs"] = float(result["us_per_event_and_node"])
         search = bench(program, folder, "--highest", "--rate", SEARCH_FROM, "--seconds", seconds)
-        kept = [int(one["events_per_s"]) for one in search["rounds"] if one["of_ceiling"].endswith("%")]
-        figures["highest rate kept, events/s"] = max(kept, default=0)
+        kept = [one for one in search["rounds"] if one["of_ceiling"].endswith("%")]
+        best = max(kept, key=lambda one: int(one["events_per_s"]), default=defaultdict(int))
+        figures["highest rate kept, events/s"] = int(best["events_per_s"])
+        figures["CPU per event and replica at that rate, µs"] = float(best["us_per_event_and_node"])
     return figures
 
 
