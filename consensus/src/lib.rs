@@ -70,14 +70,15 @@
 //!   blocks are void. A node enters the next epoch in one write of the record, once that result and its
 //!   certificate are on disk.
 //! - **R11 evidence:** two different statements by one author for one slot are evidence. Different signatures
-//!   over equal content are not. A voter sends its proposal to each validator that has voted for another block
-//!   of that view, so that this validator holds both proposals.
+//!   over equal content are not. A voter forwards the proposal for which it voted to each validator that voted
+//!   for another block of that view. That validator then holds both proposals as evidence.
 //! - **R12 leaders:** the leader is a function of the chain being extended. The rotation leaves out
 //!   validators that are in [`Quarantine`] or missed their turns.
 //! - **R13 idling:** a long view timer always runs, and a short timer runs only while work is pending. A leader
 //!   with payload proposes one *pace* after the parent's timestamp: four times its newest execution time, within
 //!   20 to 100 ms. A leader without payload proposes an empty block after a pause. The leader skips the pause if
-//!   a due time has passed, or if it knows a TC of an undecided payload's view or a later one. The pause is long
+//!   a *due time*, a deadline that the executor reported, has passed. The leader also skips the pause if a block
+//!   with payload is undecided, and that block's view or a later one has a TC. The pause is long
 //!   only when all submitted items are decided, certified and published. Until then, the short timer also
 //!   applies to a leader whose heartbeats have stopped. A leader adds no payload on top of more than two
 //!   undecided blocks, so refused payload cannot prevent decisions.

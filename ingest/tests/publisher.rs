@@ -104,10 +104,11 @@ fn several_heights_are_in_flight_and_each_waits_for_its_commits_record() {
     let mut node = Fixture::new(900, 1000);
     let commits = node.commits;
     // The previous publisher died after the commits record of height 998.
-    assert_eq!(node.tick(998, 997), [(EVENTS, 998), (commits, 999), (commits, 1000)]);
-    assert_eq!(*node.chain.read.borrow(), [998, 999, 1000]);
+    node.chain.newest = 1001;
+    assert_eq!(node.tick(998, 997), [(EVENTS, 998), (commits, 999)], "first records are sent alone");
+    assert_eq!(*node.chain.read.borrow(), [998, 999, 1000, 1001]);
     assert_eq!(node.acknowledge(&[EVENTS]), []);
-    assert_eq!(node.acknowledge(&[commits]), [(EVENTS, 999)]);
+    assert_eq!(node.acknowledge(&[commits]), [(commits, 1000), (commits, 1001), (EVENTS, 999)]);
     assert_eq!(node.acknowledge(&[commits]), [(EVENTS, 1000)]);
 }
 
@@ -115,9 +116,23 @@ fn several_heights_are_in_flight_and_each_waits_for_its_commits_record() {
 fn silent_broker_bounds_the_loaded_records() {
     let mut node = Fixture::new(1, 1000);
     node.chain.record_bytes = 64 * KIB;
-    assert_eq!([(); 3].map(|()| node.tick(0, 0).len()), [16, 16, 0]);
-    node.acknowledge(&[node.commits, node.commits]);
-    assert_eq!(node.tick(0, 0).len(), 1);
+    let loaded = [(); 3].map(|()| {
+        node.tick(0, 0);
+        node.chain.read.borrow().len()
+    });
+    assert_eq!(loaded, [16, 32, 32]);
+}
+
+#[test]
+fn stuck_partition_stops_the_commits_records_before_its_proof_is_forgotten() {
+    let mut node = Fixture::new(1, 5000);
+    for (events, newest) in [(0, 1025), (500, 1525)] {
+        for _ in 0..100 {
+            node.tick(events, events);
+            node.acknowledge(&[node.commits; 16]);
+        }
+        assert_eq!(node.chain.read.borrow().last(), Some(&newest));
+    }
 }
 
 #[test]
@@ -144,13 +159,13 @@ fn epoch_change_that_several_heights_offer_is_sent_once_and_alone() {
     let (commits, epochs) = (node.commits, node.chain.topics.epochs());
     assert_eq!(node.tick(899, 899), [(epochs, 1)]);
     assert_eq!(node.tick(899, 899), []);
-    assert_eq!(node.acknowledge(&[epochs]), [(commits, 900), (commits, 901)]);
+    assert_eq!(node.acknowledge(&[epochs]), [(commits, 900)]);
 }
 
 #[test]
 fn failed_write_starts_over_at_the_follower_after_a_pause() {
     let mut node = Fixture::new(900, 901);
-    assert_eq!(node.tick(899, 899).len(), 2);
+    assert_eq!(node.tick(899, 899).len(), 1);
     assert_eq!(node.step(Input::Failed), Some(Effect::Abandon));
     assert_eq!(node.tick(900, 899), []);
     node.now_ms = 100;

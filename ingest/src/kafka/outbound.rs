@@ -4,7 +4,7 @@
 //! A poll waits neither for records nor for acknowledgements.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use cybermesh_proto::keys::SignatureCheck;
 use cybermesh_verify::{CheckedRecord, Partition};
@@ -19,6 +19,8 @@ use crate::relay::{Checkpoint, Effect, Follower, Input, OutboundRecord, OutboxRe
 const FETCH_BYTES_MIN: &str = "262144";
 /// The pause between polls while records wait for an acknowledgement.
 const BUSY_PAUSE: Duration = Duration::from_millis(1);
+/// A broker that has not answered within 100 ms is slow or away, so short pauses would only waste processor time.
+const BUSY_TIME: Duration = Duration::from_millis(100);
 /// The pause between other polls, a tenth of the interval between reports.
 const IDLE_PAUSE: Duration = Duration::from_millis(25);
 
@@ -32,6 +34,7 @@ pub struct Relay {
     sender: Option<Sender<Partition>>,
     /// Whether the last poll has read or sent records, so that more may be ready.
     is_active: bool,
+    last_sent: Instant,
 }
 
 impl Relay {
@@ -50,7 +53,15 @@ impl Relay {
         let topics = follower.records().topics();
         let reader = ControlReader::new(&reading, group, topics, next, since_ms)?;
         let publisher = Publisher::new(topics);
-        Ok(Self { connection, reader, follower, publisher, sender: None, is_active: false })
+        Ok(Self {
+            connection,
+            reader,
+            follower,
+            publisher,
+            sender: None,
+            is_active: false,
+            last_sent: Instant::now(),
+        })
     }
 
     /// Returns the follower.
@@ -63,7 +74,7 @@ impl Relay {
     pub fn pause(&self) -> Duration {
         if self.is_active {
             Duration::ZERO
-        } else if self.publisher.is_waiting() {
+        } else if self.publisher.is_waiting() && self.last_sent.elapsed() < BUSY_TIME {
             BUSY_PAUSE
         } else {
             IDLE_PAUSE
@@ -101,6 +112,7 @@ impl Relay {
             Some(Effect::Abandon) => self.sender = None,
             Some(Effect::Send(records)) => {
                 self.is_active = true;
+                self.last_sent = Instant::now();
                 if !self.send(&records) {
                     return self.step(now_ms, Input::Failed, outbox);
                 }

@@ -88,15 +88,17 @@ impl Sender<Partition> {
 impl<T: Send + Sync> Sender<T> {
     /// Returns the delivery results that have arrived since the last call.
     pub fn delivery_reports(&self) -> Vec<(T, Result<(), KafkaError>)> {
-        let mut all = Vec::new();
-        loop {
+        // A poll handles one event, which may be a log line or an error. The count includes the queued events.
+        let mut open = self.producer.in_flight_count();
+        while open > 0 {
             self.producer.poll(Duration::ZERO);
-            let mut reports = self.producer.context().0.lock().unwrap_or_else(PoisonError::into_inner);
-            if reports.is_empty() {
-                return all;
+            let left = self.producer.in_flight_count();
+            if left >= open {
+                break;
             }
-            all.append(&mut reports);
+            open = left;
         }
+        std::mem::take(&mut *self.producer.context().0.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
     /// Enqueues a message. Blocks while the client's queue is full.

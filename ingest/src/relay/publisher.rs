@@ -2,16 +2,19 @@
 //!
 //! **Guarantees**: the publisher starts at the lowest height of which its own follower lacks a record, and sends
 //! the records of each partition in order. A crash at any moment, or a second publisher, therefore causes
-//! repeats but never a gap. Several heights are in flight at once, under two rules:
+//! repeats but never a gap. Several heights are in flight at once, under three rules:
 //!
 //! - A record waits until the broker has acknowledged the commits record of its height. A consumer would
 //!   otherwise drop the record as unproven.
 //! - An epoch change is sent alone: it waits for all earlier records, and all later records wait for it.
 //!   Removed validators stop publishing when they see the epoch change, and later commits records need it.
+//! - The first record of each partition is sent alone. A broker checks the order of a producer's records only
+//!   after it has accepted one of them.
 //!
-//! **Limits**: [`PENDING_BYTES_MAX`] bounds the memory, and [`HEIGHTS_PER_STEP`] the duration of a step.
+//! **Limits**: [`PENDING_BYTES_MAX`] bounds the memory, [`HEIGHTS_PER_STEP`] the duration of a step, and
+//! [`HEIGHTS_AHEAD_MAX`] the lead over the node's [`Follower`](super::Follower), which reads the records back.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use cybermesh_proto::Height;
 use cybermesh_proto::planted::{Fault, planted};
@@ -22,6 +25,9 @@ use cybermesh_verify::{Partition, Topics};
 const PENDING_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// One step loads at most 16 heights. The caller's thread also verifies and reports, and a term ends without reports.
 const HEIGHTS_PER_STEP: usize = 16;
+/// The publisher stays within 1,024 heights of the first record that its follower lacks. Verifiers keep only the
+/// newest proofs, so the record of a stuck partition must not fall far behind the commits records.
+const HEIGHTS_AHEAD_MAX: u64 = 1024;
 /// The greatest age of the newest certified block at which a node still trusts that it holds the term. The
 /// limit grows with [`Term::stall_ms`], because an overloaded chain certifies every block later than this.
 const FRESH_MS: u64 = 5000;
@@ -88,6 +94,12 @@ struct Pipeline {
     held: VecDeque<Vec<OutboundRecord>>,
     /// The sizes of the sent and unacknowledged records, oldest first. No entry is empty.
     sent: BTreeMap<Partition, VecDeque<usize>>,
+    /// The partitions in which the broker has acknowledged a record.
+    opened: BTreeSet<Partition>,
+    /// The records that count as sent, but wait for the first acknowledgement in their partition.
+    behind_first: Vec<OutboundRecord>,
+    /// The highest height that may be loaded without another look at the follower.
+    horizon: Height,
     /// The size of all loaded and unacknowledged records.
     bytes: usize,
 }
@@ -124,7 +136,8 @@ impl Publisher {
     /// Returns whether loaded records wait for an acknowledgement, so that the caller should report it soon.
     #[must_use]
     pub fn is_waiting(&self) -> bool {
-        !self.pipeline.held.is_empty() || !self.pipeline.queue.is_empty()
+        let Pipeline { held, queue, behind_first, .. } = &self.pipeline;
+        !held.is_empty() || !queue.is_empty() || !behind_first.is_empty()
     }
 
     /// Handles an input and returns the next effect, if any. `now_ms` is this node's wall clock.
@@ -184,13 +197,13 @@ impl Publisher {
         let is_fresh = now_ms.saturating_sub(term.certified_ms) <= FRESH_MS.max(term.stall_ms / 2);
         if is_due && is_fresh {
             self.next = first_unpublished(&seen, self.next, outbox)?;
-            self.pipeline.loaded = seen;
+            self.pipeline.loaded = seen.clone();
             self.stage = Stage::Publishing;
         }
         if self.stage != Stage::Publishing {
             return Ok(None);
         }
-        self.load(outbox)?;
+        self.load(&seen, outbox)?;
         Ok(self.send(Vec::new()))
     }
 
@@ -202,6 +215,7 @@ impl Publisher {
                 continue;
             };
             pipeline.bytes = pipeline.bytes.saturating_sub(size);
+            pipeline.opened.insert(partition);
             if partition == self.commits {
                 released.extend(pipeline.held.pop_front().unwrap_or_default());
             }
@@ -214,13 +228,24 @@ impl Publisher {
     }
 
     /// Queues the unpublished records of the next certified heights.
-    fn load(&mut self, outbox: &dyn OutboxReader) -> Result<(), StoreReadError> {
+    fn load(
+        &mut self,
+        seen: &BTreeMap<Partition, u64>,
+        outbox: &dyn OutboxReader,
+    ) -> Result<(), StoreReadError> {
         let pipeline = &mut self.pipeline;
         for _ in 0..HEIGHTS_PER_STEP {
             if pipeline.bytes >= PENDING_BYTES_MAX {
                 break;
             }
             let Some(height) = outbox.next_height(self.next)? else { break };
+            if height > pipeline.horizon {
+                let lacking = first_unpublished(seen, height, outbox)?;
+                pipeline.horizon = Height::new(lacking.get().saturating_add(HEIGHTS_AHEAD_MAX));
+            }
+            if height > pipeline.horizon {
+                break;
+            }
             for record in outbox.records(height)? {
                 let last = pipeline.loaded.entry(record.partition).or_default();
                 if record.seq > *last {
@@ -259,10 +284,27 @@ impl Publisher {
                 records.push(record);
             }
         }
-        for record in &records {
-            pipeline.sent.entry(record.partition).or_default().push_back(record.size());
+        let ready = pipeline.hand_over(records);
+        if ready.is_empty() { None } else { Some(Effect::Send(ready)) }
+    }
+}
+
+impl Pipeline {
+    /// Counts the records as sent. Returns these and earlier records, unless they wait behind a first record.
+    fn hand_over(&mut self, records: Vec<OutboundRecord>) -> Vec<OutboundRecord> {
+        let opened = &self.opened;
+        let mut ready: Vec<_> =
+            self.behind_first.extract_if(.., |one| opened.contains(&one.partition)).collect();
+        for record in records {
+            let sizes = self.sent.entry(record.partition).or_default();
+            sizes.push_back(record.size());
+            if sizes.len() == 1 || opened.contains(&record.partition) {
+                ready.push(record);
+            } else {
+                self.behind_first.push(record);
+            }
         }
-        if records.is_empty() { None } else { Some(Effect::Send(records)) }
+        ready
     }
 }
 

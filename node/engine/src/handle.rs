@@ -120,7 +120,7 @@ pub struct Dropped {
 pub struct BlockOutcomes {
     /// The height of the block.
     pub height: Height,
-    /// The final outcomes that the block has given. A duplicate is left out, because its first outcome counts.
+    /// The first final outcome of each item in the block.
     pub outcomes: BTreeMap<ItemId, u16>,
 }
 

@@ -5,8 +5,9 @@
 //! [`Network`](cybermesh_proto::network::Network) and arrive through the [`InboundSink`]. The API and the bus
 //! use an [`EngineHandle`].
 //!
-//! **Guarantees**: effects are performed in order. A signed statement leaves the node only after its safety
-//! record or batch is on disk. Votes never queue behind batches, and every queue is bounded.
+//! **Guarantees**: effects are performed in order. A proposal, vote, timeout or attestation leaves the node only
+//! after its safety record is on disk. A batch may leave before its write.
+//! Votes never queue behind batches, and every queue is bounded.
 //!
 //! **Failures**: a full disk pauses the engine.
 //! Any other failed write ends the process. A broken invariant, or a result that differs from the

@@ -1,6 +1,7 @@
 //! The `payload_writer` thread, the only thread that writes blocks, batches and certificates.
 //!
-//! The thread holds batches and certificates back until the next block, so that all share one write and one sync.
+//! The thread holds batches and certificates back for at most 50 ms, so that they share one sync with the next block.
+//! A batch that a block needs, or an epoch change, starts the write at once. A crash loses the held data.
 //! The threads that wait for a write are notified only after the sync.
 
 use std::time::{Duration, Instant};

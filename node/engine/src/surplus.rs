@@ -1,9 +1,8 @@
 //! Postpones the verification of votes and attestations that arrive after their quorum, which are up to a third of all.
 //!
-//! The core needs such a statement for two purposes only. A second statement for the same view may be evidence (R11) or a
-//! call for help (R16), and a restarted validator asks for its newest statements (R15). In both cases the postponed
-//! statement reaches the core first. Otherwise the peer's next statement replaces it, which the core cannot tell from a lost
-//! message.
+//! The node keeps the late statement unverified. The node verifies that statement if its author sends another one for the
+//! same or an older view (R11, R16), or asks for its own statements (R15). Otherwise the author's next late statement
+//! replaces it. The core treats a replaced statement as a lost message.
 
 use std::collections::BTreeMap;
 

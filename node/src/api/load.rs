@@ -239,6 +239,11 @@ impl LoadState {
         };
         for id in ids {
             let Some(&outcome) = block.outcomes.get(&id) else { continue };
+            // The journal has the first outcome of a duplicate.
+            if outcome == Code::EventSeqUsed.number() {
+                self.to_look_up.extend(self.waiting.range((id, 0)..=(id, u64::MAX)));
+                continue;
+            }
             applied.numbers.extend(self.take(id));
             applied.outcomes.resize(applied.numbers.len(), outcome.into());
         }

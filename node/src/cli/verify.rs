@@ -26,7 +26,7 @@ pub(super) enum Command {
     /// The exit code is 0 only for a verified receipt. A receipt that is certified by the keys of a past
     /// epoch gives exit code 6, unless --accept-retired-keys is set.
     Receipt(Receipt),
-    /// Verify that saved `control.*` records are authentic, complete, in order and not repeated.
+    /// Verify that saved `control.*` records are authentic, complete and in order.
     ///
     /// Pass the folder of `cybermesh records save`. Alternatively, save each topic with
     /// `kcat -C -e -q -b BROKER -t TOPIC -f '%t %p %o %S\n%s\n'`, the commits topic last. The command lists

@@ -8,7 +8,8 @@
 //! | modified or forged | the code of the violated rule: `proof.root`, `record.malformed`, `record.unproven`, … |
 //!
 //! A repeated record is no defect, because a new publisher may write records again. [`Report::repeated`] counts
-//! the repeats.
+//! the repeats. A repeated commits record or epoch change must have the decision of its first copy. Its certificate
+//! is not verified again.
 //!
 //! The audit reads the records in three passes, so every proof is known before the record that needs it.
 //! Memory use is about 150 bytes for each height since the last [`Audit::end_segment`]. The newest commits
@@ -22,9 +23,10 @@
 //! record. The audit counts them in [`Report::unchecked`]. Such records can be forged, so a caller must not
 //! call that report verified.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use cybermesh_proto::commits::CommitsRecord;
+use cybermesh_proto::consensus::EpochChange;
 use cybermesh_proto::genesis::TrustedGenesis;
 use cybermesh_proto::keys::SignatureCheck;
 use cybermesh_proto::message::record_from_bytes;
@@ -121,6 +123,8 @@ pub struct Audit {
     first_commit: Option<(u64, Height)>,
     /// The decision of the newest proven commits record, and the epoch of its certificate.
     last_commit: Option<(DecisionHash, Epoch)>,
+    /// The decisions of the proven epoch changes.
+    epoch_ends: BTreeSet<DecisionHash>,
     proven: u64,
     repeated: u64,
     height: Height,
@@ -143,6 +147,7 @@ impl Audit {
             unchecked: BTreeMap::new(),
             first_commit: None,
             last_commit: None,
+            epoch_ends: BTreeSet::new(),
             proven: 0,
             repeated: 0,
             height: Height::ZERO,
@@ -174,16 +179,36 @@ impl Audit {
             self.defects.push(Defect { topic, partition, offset: Some(offset), number: None, refusal });
             return None;
         };
-        let is_new_decision = pass == Pass::Commits
-            && decode_canonical(&saved.value)
-                .is_ok_and(|one: CommitsRecord| !self.records.knows(&one.decision));
+        let is_new_decision = match pass {
+            Pass::Epochs => decode_canonical(&saved.value)
+                .is_ok_and(|one: EpochChange| !self.epoch_ends.contains(&one.decision.hash())),
+            Pass::Commits => match decode_canonical::<CommitsRecord>(&saved.value) {
+                Ok(one) if self.precedes_first_commit(partition.head(&one.heads)) => {
+                    return self.skip_unchecked(saved.topic, saved.partition);
+                }
+                decoded => decoded.is_ok_and(|one| !self.records.knows(&one.decision)),
+            },
+            Pass::Others => false,
+        };
         let read = self.records.check(partition, saved.offset, saved.value, signatures)?;
         if pass == Pass::Others && self.proof_expired(&read) {
-            let count = self.unchecked.entry((saved.topic, saved.partition)).or_default();
-            *count = count.saturating_add(1);
-            return None;
+            return self.skip_unchecked(saved.topic, saved.partition);
+        }
+        if pass == Pass::Epochs && read.status == RecordStatus::Next {
+            self.epoch_ends.extend(decode_canonical(&read.value).map(|one: EpochChange| one.decision.hash()));
         }
         self.note(read, is_new_decision)
+    }
+
+    /// Returns whether a partial audit began after the commits record `seq`. A new publisher may repeat that record.
+    fn precedes_first_commit(&self, seq: u64) -> bool {
+        self.scope.partial && self.first_commit.is_some_and(|(first, _)| seq < first)
+    }
+
+    fn skip_unchecked(&mut self, topic: String, partition: u32) -> Option<CheckedRecord> {
+        let count = self.unchecked.entry((topic, partition)).or_default();
+        *count = count.saturating_add(1);
+        None
     }
 
     /// Frees the memory of the passes so far. The caller may repeat the passes with the next *segment*: a
@@ -239,7 +264,7 @@ impl Audit {
                 Some(seq),
                 Refusal::new(Code::RecordOrder, "the record comes after records with higher numbers"),
             ),
-            // No later commits record names this decision, so retired keys could have signed it.
+            // The chain of hashes does not cover this decision, so it may be forged.
             RecordStatus::Repeated if is_new_decision => (
                 Some(seq),
                 Refusal::new(Code::RecordLink, "the record repeats a number with another decision"),

@@ -117,8 +117,6 @@ class RecordVerifier:
         self.outboxes, self.heads = {}, {}
         # The height of the newest commits record that was applied.
         self.newest = 0
-        # The number of commits records that proved a decision which was not known.
-        self.learned = 0
 
     def push(self, partition_id: tuple, offset: int, value: bytes) -> None:
         """Buffers the next record of a partition. Records of other topics are dropped."""
@@ -172,7 +170,7 @@ class RecordVerifier:
         return leaf.seq, record.height, leaf
 
     def _commit(self, record: CommitsRecord):
-        decision, heads = record.decision, self._by_partition(record.heads)
+        decision, heads = record.decision, self.by_partition(record.heads)
         known = self.outboxes.get(decision.height)
         number = heads.get(COMMITS, 0)
         is_new = known is None or known[0] != decision.hash()
@@ -191,12 +189,12 @@ class RecordVerifier:
                     return None
                 raise
             self.outboxes[decision.height] = decision.hash(), decision.outbox, top.epoch
-            self.learned += is_new
         if number > self.heads.get(COMMITS, 0):
             self.heads = heads
         return number, decision.height, None
 
-    def _by_partition(self, heads: OutboxHeads) -> dict:
+    def by_partition(self, heads: OutboxHeads) -> dict:
+        """Returns the head of each partition."""
         named = [
             (self.topics[one.topic][0], one.seqs) for one in heads.content if one.topic < len(self.topics)
         ]

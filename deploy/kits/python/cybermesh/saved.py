@@ -18,8 +18,10 @@ from collections import Counter
 from dataclasses import dataclass
 from itertools import product
 
+from .schema import decode_canonical
+from .consensus import EpochChange
 from .limits import MIB
-from .records import ANYWHERE, COMMITS, EPOCHS, GAP, NEXT, REFUSED, RecordResult, RecordVerifier
+from .records import ANYWHERE, COMMITS, EPOCHS, GAP, NEXT, REFUSED, CommitsRecord, RecordResult, RecordVerifier
 from .refusal import Refusal, ensure
 from .transactions import record_from_bytes
 
@@ -106,6 +108,15 @@ def check_segments(genesis: bytes, chain: bytes, segments, topics=(), part: bool
     )
 
 
+def _decoded(partition_id: tuple, value: bytes):
+    """Returns an epoch change or a commits record, or None for any other or malformed record."""
+    kind = {EPOCHS: EpochChange, COMMITS: CommitsRecord}.get(partition_id)
+    try:
+        return kind and decode_canonical(kind, value)
+    except Refusal:
+        return None
+
+
 class _Audit:
     def __init__(self, records: RecordVerifier, part: bool):
         self.records, self.findings, self.proven, self.height = records, [], 0, 0
@@ -118,23 +129,38 @@ class _Audit:
         self.begun = {EPOCHS, COMMITS}
         # The decision hash of the newest proven commits record, and the epoch of its certificate.
         self.last_commit, self.signers = None, None
-        self.repeated = 0
+        # The decision hashes of the proven epoch changes.
+        self.epoch_ends, self.repeated = set(), 0
 
     def push(self, partition_id: tuple, offset: int, value: bytes) -> None:
         if partition_id not in self.records.streams:
             refusal = Refusal("record.partition", "the chain has no such topic or partition")
             self.findings.append(Finding(partition_id, offset, None, refusal))
             return
+        proof = _decoded(partition_id, value)
+        if self.part and partition_id == COMMITS and proof and self.first_commit:
+            # A new publisher may repeat commits records from before the beginning of the export.
+            if self.records.by_partition(proof.heads).get(COMMITS, 0) < self.first_commit.number:
+                self.unchecked[partition_id] += 1
+                return
+        is_new_decision = proof is not None and not self.knows(partition_id, proof.decision)
         self.records.push(partition_id, offset, value)
         # An earlier pass has read every possible proof of this record.
         self.records.mark_pending()
         self.records.expire_marked()
-        learned = self.records.learned
         for read in self.records.poll():
             if self.proof_expired(read, value):
                 self.unchecked[partition_id] += 1
             else:
-                self.note(read, self.records.learned > learned)
+                self.note(read, is_new_decision)
+            if partition_id == EPOCHS and read.status == NEXT:
+                self.epoch_ends.add(proof.decision.hash())
+
+    def knows(self, partition_id: tuple, decision) -> bool:
+        """Returns whether an earlier record of the epochs or commits topic has proven this decision."""
+        if partition_id == EPOCHS:
+            return decision.hash() in self.epoch_ends
+        return self.records.outboxes.get(decision.height, [None])[0] == decision.hash()
 
     def proof_expired(self, read: RecordResult, value: bytes) -> bool:
         """Returns whether a record begins its partition and names a height whose commits record can have expired."""
@@ -168,7 +194,7 @@ class _Audit:
         elif self.was_missing(partition_id, number):
             self.find(read, Refusal("record.order", "the record comes after later records"))
         elif is_new_decision:
-            # No later commits record names this decision, so retired keys could have signed it.
+            # The chain of hashes does not cover this decision, so it may be forged.
             self.find(read, Refusal("record.link", "the record repeats a number with another decision"))
         else:
             self.repeated += 1

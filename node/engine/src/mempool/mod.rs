@@ -4,7 +4,7 @@
 //! its batches, and passes its other effects to the threads that perform them. The thread never writes to
 //! disk itself.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -125,9 +125,10 @@ impl MempoolTask {
         self.step(Input::Applied(summary, items.iter().filter_map(outcome).collect()));
         // This thread also answers the submitters, so no outcome overtakes the admission of its item.
         if self.handle.outcomes.receiver_count() > 0 {
-            let is_first =
-                |item: &&DecidedItem| is_final(item.outcome) && item.outcome != Code::EventSeqUsed.number();
-            let outcomes = items.iter().filter(is_first).map(|item| (item.id, item.outcome)).collect();
+            // The first outcome of a duplicate overwrites the later ones.
+            let finals = items.iter().rev().filter(|item| is_final(item.outcome));
+            let mut outcomes = BTreeMap::new();
+            outcomes.extend(finals.map(|item| (item.id, item.outcome)));
             drop(
                 self.handle.outcomes.send(Arc::new(BlockOutcomes { height: block.header.height, outcomes })),
             );

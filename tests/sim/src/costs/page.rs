@@ -19,7 +19,7 @@ The simulator measures these figures in virtual time, per decision and after a w
 - *Per node* divides a total by the number of running nodes.
 - *KB* assumes Ed25519 signatures. *KB, hybrid* adds 3,310 bytes per signature. The hybrid scheme allows at most 31 nodes.
 - *Checked* counts signature checks without a cache, so a vote that reappears in a certificate counts twice.
-- *Decided* and *certified* count the delays from the proposal until the last running node has decided the block or stored
+- *Decided* and *certified* count the delays from the proposal until the last running node has decided the block or knows
   its decision certificate.
 
 Dead nodes are down from the start, and no two dead nodes are consecutive leaders. Rows with dead nodes cover eleven
