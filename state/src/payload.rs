@@ -3,7 +3,7 @@
 //! **Guarantees.** [`PayloadStore::put`] writes its arguments atomically and returns after one sync. A body
 //! (a batch or a block) stays readable by its ID until it is dropped. Epoch changes are never dropped.
 //!
-//! **Held certificates.** [`PayloadStore::hold_certificate`] shows a certificate to readers before it is on disk.
+//! **Held certificates.** [`PayloadStore::defer_certificate`] shows a certificate to readers before it is on disk.
 //! The next put writes it, so it needs no sync of its own. A crash loses the held certificates.
 //!
 //! **Heights.** The key of a block starts with its height, and the key of a batch with its registry height,
@@ -38,7 +38,7 @@ const KEY_VERSION: u8 = 2;
 /// One put is limited to 64 MiB, the size of four full blocks.
 const PUT_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// The store holds the newest 128 certificates, at most 10 MiB. A later certificate also proves the older heights.
-const HELD_MAX: usize = 128;
+const DEFERRED_MAX: usize = 128;
 
 const MARKS: Family = Family::new("marks", AccessPattern::Ordered);
 const BATCHES: Family = Family::new("batches", AccessPattern::Bodies);
@@ -97,7 +97,7 @@ pub struct PayloadStore {
     /// Serializes writers, because a put reads the index before it writes.
     write_lock: Mutex<()>,
     /// The certificates that wait for the next put.
-    held: Mutex<BTreeMap<Height, Bytes>>,
+    deferred: Mutex<BTreeMap<Height, Bytes>>,
 }
 
 impl PayloadStore {
@@ -132,7 +132,7 @@ impl PayloadStore {
 
     fn from_db(db: Db, owner: &Owner) -> Result<Self, StateError> {
         owner.check("the owner of the payload store", &db.get_required(&MARKS, OWNER_KEY)?)?;
-        Ok(Self { db, write_lock: Mutex::new(()), held: Mutex::default() })
+        Ok(Self { db, write_lock: Mutex::new(()), deferred: Mutex::default() })
     }
 
     /// Makes writes wait on a full disk, instead of failing with [`StateError::Full`].
@@ -146,29 +146,29 @@ impl PayloadStore {
     }
 
     /// Makes an encoded certificate readable, and leaves its write to the next put. The call never waits for the disk.
-    pub fn hold_certificate(&self, height: Height, bytes: Vec<u8>) {
-        let mut held = self.held();
-        held.insert(height, bytes.into());
-        if held.len() > HELD_MAX {
-            held.pop_first();
+    pub fn defer_certificate(&self, height: Height, bytes: Vec<u8>) {
+        let mut deferred = self.deferred();
+        deferred.insert(height, bytes.into());
+        if deferred.len() > DEFERRED_MAX {
+            deferred.pop_first();
         }
     }
 
     /// Returns whether a certificate waits for the next put.
-    pub fn holds_certificates(&self) -> bool {
-        !self.held().is_empty()
+    pub fn has_deferred_certificates(&self) -> bool {
+        !self.deferred().is_empty()
     }
 
-    fn held(&self) -> MutexGuard<'_, BTreeMap<Height, Bytes>> {
-        self.held.lock().unwrap_or_else(PoisonError::into_inner)
+    fn deferred(&self) -> MutexGuard<'_, BTreeMap<Height, Bytes>> {
+        self.deferred.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Writes all payloads and the held certificates atomically, and returns after they are synced to disk.
     pub fn put(&self, payloads: &[Payload<'_>]) -> Result<(), StateError> {
         let _guard = self.write_lock.lock().unwrap_or_else(PoisonError::into_inner);
         let mut batch = self.db.batch();
-        let held = self.held().clone();
-        let certificates = held.iter().map(|(height, bytes)| Payload::Certificate(*height, bytes));
+        let deferred = self.deferred().clone();
+        let certificates = deferred.iter().map(|(height, bytes)| Payload::Certificate(*height, bytes));
         for payload in certificates.chain(payloads.iter().copied()) {
             match payload {
                 Payload::Batch(height, id, bytes) => {
@@ -192,7 +192,7 @@ impl PayloadStore {
             return self.db.check_not_poisoned();
         }
         self.db.write(batch)?;
-        self.held().retain(|height, _| !held.contains_key(height));
+        self.deferred().retain(|height, _| !deferred.contains_key(height));
         Ok(())
     }
 
@@ -289,15 +289,15 @@ impl PayloadStore {
     pub fn certificate_from(&self, height: Height) -> Result<Option<(Height, Vec<u8>)>, StateError> {
         let height = height.max(self.db.expired.get(Floor::State));
         // A put moves certificates from memory to disk, so this order misses none.
-        let held = self.held().range(height..).next().map(|(at, bytes)| (*at, bytes.to_vec()));
+        let deferred = self.deferred().range(height..).next().map(|(at, bytes)| (*at, bytes.to_vec()));
         let row = self.db.first(&CERTIFICATES, &number_key(height.get()), &[KEY_VERSION + 1])?;
-        Ok(parse_certificate(row)?.into_iter().chain(held).min_by_key(|(at, _)| *at))
+        Ok(parse_certificate(row)?.into_iter().chain(deferred).min_by_key(|(at, _)| *at))
     }
 
     /// Returns the newest decision certificate at or below `height`.
     pub fn certificate_to(&self, height: Height) -> Result<Option<(Height, Vec<u8>)>, StateError> {
-        let held = self.held().range(..=height).next_back().map(|(at, bytes)| (*at, bytes.to_vec()));
-        Ok(self.synced_certificate_to(height)?.into_iter().chain(held).max_by_key(|(at, _)| *at))
+        let deferred = self.deferred().range(..=height).next_back().map(|(at, bytes)| (*at, bytes.to_vec()));
+        Ok(self.synced_certificate_to(height)?.into_iter().chain(deferred).max_by_key(|(at, _)| *at))
     }
 
     /// Returns the newest decision certificate at or below `height` that survives a crash.

@@ -37,9 +37,9 @@ fn sum(sizes: Vec<(&'static str, u64)>) -> u64 {
 fn held_certificate_is_readable_at_once_and_durable_after_the_next_put() {
     let (directory, store) = fresh();
     let [first, second] = [1, 2].map(|height| (Height::new(height.into()), vec![height]));
-    store.hold_certificate(first.0, first.1.clone());
+    store.defer_certificate(first.0, first.1.clone());
     store.put(&[Payload::Block(Height::ZERO, BlockId(id(0)), b"block")]).unwrap();
-    store.hold_certificate(second.0, second.1.clone());
+    store.defer_certificate(second.0, second.1.clone());
     assert_eq!(store.certificate_from(Height::ZERO).unwrap().as_ref(), Some(&first));
     assert_eq!(store.certificate_from(second.0).unwrap().as_ref(), Some(&second));
     assert_eq!(store.certificate_to(Height::new(9)).unwrap(), Some(second));

@@ -91,7 +91,7 @@ struct Pipeline {
     /// The loaded records that are not sent yet, in the order of [`OutboxReader::records`].
     queue: VecDeque<OutboundRecord>,
     /// For each unacknowledged commits record, oldest first, the records that wait for it.
-    held: VecDeque<Vec<OutboundRecord>>,
+    behind_commits: VecDeque<Vec<OutboundRecord>>,
     /// The sizes of the sent and unacknowledged records, oldest first. No entry is empty.
     sent: BTreeMap<Partition, VecDeque<usize>>,
     /// The partitions in which the broker has acknowledged a record.
@@ -136,8 +136,8 @@ impl Publisher {
     /// Returns whether loaded records wait for an acknowledgement, so that the caller should report it soon.
     #[must_use]
     pub fn is_waiting(&self) -> bool {
-        let Pipeline { held, queue, behind_first, .. } = &self.pipeline;
-        !held.is_empty() || !queue.is_empty() || !behind_first.is_empty()
+        let Pipeline { behind_commits, queue, behind_first, .. } = &self.pipeline;
+        !behind_commits.is_empty() || !queue.is_empty() || !behind_first.is_empty()
     }
 
     /// Handles an input and returns the next effect, if any. `now_ms` is this node's wall clock.
@@ -217,7 +217,7 @@ impl Publisher {
             pipeline.bytes = pipeline.bytes.saturating_sub(size);
             pipeline.opened.insert(partition);
             if partition == self.commits {
-                released.extend(pipeline.held.pop_front().unwrap_or_default());
+                released.extend(pipeline.behind_commits.pop_front().unwrap_or_default());
             }
         }
         pipeline.sent.retain(|_, sizes| !sizes.is_empty());
@@ -274,12 +274,12 @@ impl Publisher {
                 records.push(record);
                 break;
             } else if record.partition == self.commits {
-                pipeline.held.push_back(Vec::new());
+                pipeline.behind_commits.push_back(Vec::new());
                 records.push(record);
-            } else if let Some(held) = pipeline.held.back_mut()
+            } else if let Some(behind_commits) = pipeline.behind_commits.back_mut()
                 && !planted(Fault::RecordBeforeProof)
             {
-                held.push(record);
+                behind_commits.push(record);
             } else {
                 records.push(record);
             }

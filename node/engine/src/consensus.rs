@@ -320,7 +320,7 @@ impl ConsensusTask {
             Some(CertifiedHead { height, decision: certificate.decision, time_us: decision.time_us });
         match epoch_change {
             Some(epoch_change) => self.shared.payload_writer.send(PayloadWrite::EpochChange(epoch_change)),
-            None => self.shared.payload.hold_certificate(height, encode_canonical(certificate)),
+            None => self.shared.payload.defer_certificate(height, encode_canonical(certificate)),
         }
     }
 

@@ -20,11 +20,11 @@ use crate::shared::Shared;
 /// threads.
 const WRITE_BYTES: usize = 16 * 1024 * 1024;
 /// A write is held back for at most 50 ms, which covers the pace of a busy chain.
-const HOLD_MAX: Duration = Duration::from_millis(50);
+const DELAY_MAX: Duration = Duration::from_millis(50);
 
 /// The contents of the next write.
 #[derive(Default)]
-struct Held {
+struct PendingWrite {
     batches: Vec<(BatchId, BatchData)>,
     blocks: Vec<(Height, BlockId, Vec<u8>)>,
     /// An encoded epoch change, and the encoded certificate of its height.
@@ -33,7 +33,7 @@ struct Held {
     bytes: usize,
 }
 
-impl Held {
+impl PendingWrite {
     /// Adds a message, and returns whether the write must begin.
     fn add(&mut self, write: PayloadWrite) -> bool {
         match write {
@@ -47,7 +47,7 @@ impl Held {
                 self.batches.push((id, data));
                 return false;
             }
-            PayloadWrite::Flush(id) => return self.batches.iter().any(|(held, _)| *held == id),
+            PayloadWrite::Flush(id) => return self.batches.iter().any(|(one, _)| *one == id),
             PayloadWrite::EpochChange(change) => {
                 let certificate = encode_canonical(&change.certificate);
                 let decision = &change.decision;
@@ -71,7 +71,7 @@ impl Held {
                 .extend([Payload::EpochChange(*epoch, change), Payload::Certificate(*height, certificate)]);
         }
         let begin = Instant::now();
-        if !payloads.is_empty() || shared.payload.holds_certificates() {
+        if !payloads.is_empty() || shared.payload.has_deferred_certificates() {
             shared.payload.put(&payloads)?;
             shared.metrics.payload_sync.observe(begin.elapsed().as_secs_f64());
         }
@@ -89,14 +89,14 @@ impl Held {
 
 /// Collects the next write, or returns `None` when the engine stops. A write that is due still takes the queued
 /// messages with it.
-fn collect(shared: &Shared) -> Option<Held> {
-    let mut held = Held::default();
+fn collect(shared: &Shared) -> Option<PendingWrite> {
+    let mut pending = PendingWrite::default();
     let begin = Instant::now();
-    let mut due = begin + HOLD_MAX;
-    while held.bytes < WRITE_BYTES {
+    let mut due = begin + DELAY_MAX;
+    while pending.bytes < WRITE_BYTES {
         match shared.payload_writer.take(Some(due)) {
             Taken::Item(write) => {
-                if held.add(write) {
+                if pending.add(write) {
                     due = begin;
                 }
             }
@@ -104,13 +104,13 @@ fn collect(shared: &Shared) -> Option<Held> {
             Taken::Closed => return None,
         }
     }
-    Some(held)
+    Some(pending)
 }
 
 /// Runs the thread until the engine stops.
 pub(crate) fn run(shared: &Shared) {
-    while let Some(held) = collect(shared) {
-        if shared.or_halt(held.write(shared)).is_none() {
+    while let Some(pending) = collect(shared) {
+        if shared.or_halt(pending.write(shared)).is_none() {
             return;
         }
     }

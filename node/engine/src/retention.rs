@@ -172,7 +172,7 @@ mod tests {
         node.shared.certified.send_modify(|head| head.height = Height::new(1));
         let retention = Retention { blocks: None, events: None, bytes_max: None, heights_min: 0 };
         let pruner = Pruner::new(Arc::clone(&node.shared), retention, &Registry::new()).unwrap();
-        node.shared.payload.hold_certificate(Height::new(1), vec![1]);
+        node.shared.payload.defer_certificate(Height::new(1), vec![1]);
         assert!(pruner.history().unwrap().is_none(), "a crash would lose the certificate");
         node.shared.payload.put(&[]).unwrap();
         assert_eq!(pruner.history().unwrap().unwrap().published, Height::ZERO);

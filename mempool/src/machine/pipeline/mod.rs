@@ -23,6 +23,8 @@
 //! **Limits.** The machine drops a batch that exceeds a limit of this file, and requests it again if a block
 //! needs it.
 
+mod needs;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -33,31 +35,14 @@ use cybermesh_proto::wire::Verified;
 use cybermesh_proto::{BatchId, BlockId, Height, TimeUs, ValidatorIndex};
 
 use super::BatchMachine;
-use super::io::{BatchData, Effect, Source};
-use crate::block::{Availability, BlockParams, PayloadPolicy};
+use super::io::{BatchData, Effect};
 use crate::checked::CheckedBatch;
-use crate::own::later;
 
-/// The machine waits 200 ms for the push of a young batch. With one tick added, the request must still be answered
-/// within a view of 400 ms, or every lost push would cost a view.
-const PUSH_WAIT_US: u64 = 200_000;
-/// The first retry of a request comes after 300 ms.
-const RETRY_US: u64 = 300_000;
-/// The delay doubles up to 4.8 s, because the answer may already wait in a queue of this node.
-const RETRY_MAX_US: u64 = 16 * RETRY_US;
-/// A batch younger than 2 s is not requested at once. The author's push is probably on the way, so the batch
-/// would arrive twice.
-const YOUNG_US: u64 = 2_000_000;
 /// At most 64 batches are deferred. Other validators pack about that many while this node lags by a few blocks.
 const DEFERRED_MAX: usize = 64;
 /// At most 16 deferred batches have the same author, so that an author that names unreachable heights cannot
 /// displace the batches of other authors.
 const DEFERRED_PER_AUTHOR_MAX: usize = 16;
-/// At most 256 batches are fetched ahead of the executor. The executor itself asks for the batches of its
-/// next block.
-const PREFETCH_MAX: usize = 256;
-/// Requests are repeated only for the next 64 heights. The answers for later heights queue behind the earlier ones.
-const RETRY_HEIGHTS: u64 = 64;
 /// At most 32 MiB of unchecked batches, or two full blocks, wait for the disk.
 const UNCHECKED_BYTES_MAX: usize = 32 * 1024 * 1024;
 
@@ -105,187 +90,6 @@ impl Pending {
     }
 }
 
-// These methods track the batches that blocks need.
-impl BatchMachine {
-    /// Validates the payload of a block, and starts to fetch the missing batches.
-    pub(super) fn validate_block(&mut self, block: Arc<Block>, peer: Option<Peer>) {
-        let header = &block.header;
-        let id = header.id();
-        let anchor = header.anchor_height;
-        let params = BlockParams {
-            epoch: header.epoch,
-            height: header.height,
-            anchor,
-            policy: self.voter_policy(anchor),
-        };
-        // Consensus accepts an anchor before its result is on disk. Near the limit, the vote waits for the backlog
-        // at the anchor, or a leader could evade the limit by always naming the newest anchor.
-        let awaits_anchor =
-            anchor > self.pool.applied_height() && self.backlog.leader_policy() == PayloadPolicy::SystemOnly;
-        match self.pool.validate(id, &params, &block.batches) {
-            Availability::Available if awaits_anchor || !self.pool.has_space_for(&block.batches) => {
-                self.withheld.insert(id, block);
-            }
-            // R2: the vote waits for the disk. The block is validated again after this write.
-            Availability::Available => match block.batches.iter().rfind(|batch| self.is_unwritten(&batch.id))
-            {
-                Some(&batch) => drop(self.need(batch, peer).blocks.insert(id, (block, peer))),
-                None => self.effects.push(Effect::BatchesAvailable(id)),
-            },
-            Availability::Missing(batches) => {
-                for batch in batches {
-                    let was_missing = self.pending.get(&batch.id).is_some_and(Pending::is_missing);
-                    let known = self.need(batch, peer).blocks.insert(id, (Arc::clone(&block), peer));
-                    // An earlier leader may have withheld the batch, and the next retry may come after this
-                    // view. The retries keep their schedule, so that a leader cannot postpone them.
-                    if was_missing
-                        && known.is_none()
-                        && let Some(peer) = peer
-                    {
-                        self.effects.push(Effect::Request(batch.id, Source::Peer(peer)));
-                    }
-                }
-            }
-            Availability::Refused(refusal) => {
-                self.effects.push(Effect::BlockRefused(block, refusal));
-                self.forget(&[id]);
-            }
-        }
-    }
-
-    /// Marks a batch as needed. The search for an unknown batch begins on the local disk.
-    pub(super) fn need(&mut self, batch: BatchRef, first_peer: Option<Peer>) -> &mut Need {
-        let pending = self.pending.entry(batch.id).or_insert_with(|| {
-            self.effects.push(Effect::Lookup(batch.id));
-            Pending::default()
-        });
-        if matches!(pending.stage, Stage::Writing(_)) {
-            self.effects.push(Effect::Flush(batch.id));
-        }
-        pending.need.get_or_insert_with(|| Need {
-            blocks: BTreeMap::new(),
-            by_executor: false,
-            decided_at: None,
-            batch,
-            first_peer,
-            attempts: 0,
-            retry_at: later(self.now, PUSH_WAIT_US),
-            retry_us: RETRY_US,
-        })
-    }
-
-    fn need_mut(&mut self, id: &BatchId) -> Option<&mut Need> {
-        self.pending.get_mut(id)?.need.as_mut()
-    }
-
-    pub(super) fn on_looked_up(&mut self, id: BatchId, stored: bool) {
-        let Some(Pending { stage: Stage::Missing, need: Some(need), .. }) = self.pending.get(&id) else {
-            return;
-        };
-        // An honest author uses its clock as the batch number.
-        let is_young = self.now.get() < need.batch.batch_seq.get().saturating_add(YOUNG_US);
-        if stored && need.by_executor {
-            self.complete(id);
-        } else if stored {
-            self.reload(id);
-        } else if !is_young {
-            self.request(id);
-        }
-    }
-
-    pub(super) fn retry_requests(&mut self) {
-        let horizon = self.pool.applied_height().get().saturating_add(RETRY_HEIGHTS);
-        let is_due =
-            |need: &Need| need.retry_at <= self.now && need.decided_at.is_none_or(|at| at.get() <= horizon);
-        let is_overdue =
-            |pending: &Pending| pending.is_missing() && pending.need.as_ref().is_some_and(is_due);
-        let overdue: Vec<_> =
-            self.pending.iter().filter(|(_, pending)| is_overdue(pending)).map(|(id, _)| *id).collect();
-        for id in overdue {
-            self.request(id);
-        }
-    }
-
-    fn request(&mut self, id: BatchId) {
-        let now = self.now;
-        let Some(need) = self.need_mut(&id) else { return };
-        need.retry_at = later(now, need.retry_us);
-        if let Some(peer) = need.first_peer.take() {
-            return self.effects.push(Effect::Request(id, Source::Peer(peer)));
-        }
-        let rotation = need.batch.author.as_usize().saturating_add(need.attempts);
-        need.attempts = need.attempts.saturating_add(1);
-        need.retry_us = need.retry_us.saturating_mul(2).min(RETRY_MAX_US);
-        if let Some(index) = self.pool.other_validator(rotation) {
-            self.effects.push(Effect::Request(id, Source::Validator { index, rotation }));
-        }
-    }
-
-    /// Ends the wait for a vote on the block, and fetches its batches for the executor instead.
-    pub(super) fn on_decided(&mut self, block: &Block) {
-        let id = block.header.id();
-        let mut waiting = None;
-        for batch in block.batches.iter() {
-            self.unordered.release_quota(&batch.id);
-            if let Some(need) = self.need_mut(&batch.id) {
-                need.decided_at.get_or_insert(block.header.height);
-                waiting = need.blocks.remove(&id).or(waiting);
-            }
-        }
-        let Some((_, peer)) = waiting else { return };
-        let mut needed = self.pending.values().filter(|pending| pending.need.is_some()).count();
-        for batch in block.batches.iter() {
-            if let Some(need) = self.need_mut(&batch.id) {
-                need.by_executor = true;
-            } else if needed < PREFETCH_MAX {
-                needed = needed.saturating_add(1);
-                self.need(*batch, peer).by_executor = true;
-            }
-            if let Some(deferred) = self.deferred(&batch.id) {
-                self.write_unchecked(batch.id, deferred);
-            }
-        }
-    }
-
-    pub(super) fn on_void(&mut self, blocks: &[Arc<Block>]) {
-        for batch in blocks.iter().flat_map(|block| block.batches.iter()) {
-            if let Some(need) = self.need_mut(&batch.id) {
-                need.by_executor = false;
-            }
-        }
-        let ids: Vec<_> = blocks.iter().map(|block| block.header.id()).collect();
-        self.forget(&ids);
-    }
-
-    /// Stops fetching the batches that only these blocks need.
-    pub(super) fn forget(&mut self, blocks: &[BlockId]) {
-        self.pool.forget(blocks);
-        self.retain_blocks(|id, _| !blocks.contains(id));
-    }
-
-    /// Stops fetching for the blocks at or below an applied height, because none of them can still be decided.
-    pub(super) fn forget_up_to(&mut self, applied: Height) {
-        self.retain_blocks(|_, block| block.header.height > applied);
-    }
-
-    fn retain_blocks(&mut self, is_live: impl Fn(&BlockId, &Block) -> bool) {
-        self.withheld.retain(|id, block| is_live(id, block));
-        if planted(Fault::AbandonedBatchesRequested) {
-            return;
-        }
-        self.pending.retain(|_, pending| {
-            if let Some(need) = &mut pending.need {
-                need.blocks.retain(|id, (block, _)| is_live(id, block));
-                if need.blocks.is_empty() && !need.by_executor {
-                    pending.need = None;
-                }
-            }
-            pending.need.is_some() || !pending.is_missing()
-        });
-    }
-}
-
-// These methods move a batch from stage to stage.
 impl BatchMachine {
     /// Accepts a batch that is needed, or that is new and within the limits of its author.
     pub(super) fn on_received(&mut self, batch: Arc<Verified<Batch>>, stored: bool) {
