@@ -34,7 +34,7 @@ fn sum(sizes: Vec<(&'static str, u64)>) -> u64 {
 }
 
 #[test]
-fn held_certificate_is_readable_at_once_and_durable_after_the_next_put() {
+fn deferred_certificate_is_readable_at_once_and_durable_after_the_next_put() {
     let (directory, store) = fresh();
     let [first, second] = [1, 2].map(|height| (Height::new(height.into()), vec![height]));
     store.defer_certificate(first.0, first.1.clone());

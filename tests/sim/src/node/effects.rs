@@ -15,7 +15,7 @@ use crate::disk::{PayloadWrite, StateWrite, StoredCertificate};
 use crate::world::{Env, Event, micros};
 
 /// The payload writer of a real node holds a write back for 50 ms.
-const HOLD_US: u64 = 50_000;
+const DEFER_US: u64 = 50_000;
 
 impl Node {
     /// Performs the effects of one step.
@@ -151,17 +151,17 @@ impl Node {
 
     /// Writes to the payload store. Like a real node, this node holds batches and certificates back.
     pub(crate) fn write_payload(&mut self, env: &mut Env, write: PayloadWrite) {
-        let is_held = match &write {
+        let is_deferred = match &write {
             PayloadWrite::Batch(..) => true,
             PayloadWrite::Certificate(certified) => certified.epoch_change.is_none(),
             _ => false,
         };
-        self.process.held.push(write);
-        if !is_held {
+        self.process.deferred.push(write);
+        if !is_deferred {
             self.flush_payload(env);
-        } else if self.process.held.len() == 1 {
-            self.process.held_until = env.now + HOLD_US;
-            self.later(env, HOLD_US, Work::HoldOver);
+        } else if self.process.deferred.len() == 1 {
+            self.process.deferred_until = env.now + DEFER_US;
+            self.later(env, DEFER_US, Work::DeferredDue);
         }
     }
 
@@ -170,7 +170,7 @@ impl Node {
         let us = env.rng.range(env.plan.disk.payload_us) * self.slow.0;
         let done = (env.now + us.max(1)).max(self.process.busy_until.0);
         self.process.busy_until.0 = done;
-        for write in std::mem::take(&mut self.process.held) {
+        for write in std::mem::take(&mut self.process.deferred) {
             self.disks.payload.write(write);
             self.later(env, done - env.now, Work::PayloadSynced);
         }
@@ -280,8 +280,8 @@ impl Node {
             Work::PayloadSynced => self.payload_synced(env),
             Work::StateSynced => self.state_synced(env),
             Work::WakeExecutor => self.execute_next(env),
-            Work::HoldOver => {
-                if env.now >= self.process.held_until && !self.process.held.is_empty() {
+            Work::DeferredDue => {
+                if env.now >= self.process.deferred_until && !self.process.deferred.is_empty() {
                     self.flush_payload(env);
                 }
             }

@@ -152,9 +152,9 @@ impl Node {
             Effect::Flush(id) => {
                 if self
                     .process
-                    .held
+                    .deferred
                     .iter()
-                    .any(|held| matches!(held, PayloadWrite::Batch(one, _) if *one == id))
+                    .any(|deferred| matches!(deferred, PayloadWrite::Batch(one, _) if *one == id))
                 {
                     self.flush_payload(env);
                 }

@@ -112,8 +112,8 @@ pub struct Process {
     /// The times at which the last writes to the payload store and the state store will be synced.
     pub(crate) busy_until: (u64, u64),
     /// The payload that waits for the next block, and the time at which it is written without one.
-    pub(crate) held: Vec<crate::disk::PayloadWrite>,
-    pub(crate) held_until: u64,
+    pub(crate) deferred: Vec<crate::disk::PayloadWrite>,
+    pub(crate) deferred_until: u64,
     /// The batches that are held back or being written.
     pub(crate) unwritten: BTreeMap<BatchId, Rc<crate::net::Packet>>,
 }

@@ -19,7 +19,7 @@ pub enum Work {
     /// The oldest write of the state store is synced.
     StateSynced,
     /// The payload that is held back may be due.
-    HoldOver,
+    DeferredDue,
     /// The executor learns that a missing batch is on disk.
     WakeExecutor,
     /// The execution of this block ends after this time.
@@ -55,7 +55,7 @@ impl Work {
             Self::Reload(_) => 10,
             Self::Poll => 11,
             Self::JoinTick => 12,
-            Self::HoldOver => 13,
+            Self::DeferredDue => 13,
         }
     }
 
