@@ -38,6 +38,8 @@ const REGRESSION_SEEDS: &[(&str, u64)] = &[
     ("batches-expire", 5050),
     // A snapshot takes a node back to an epoch before its record's, in which the node attests nothing.
     ("pruned-reconfigure", 7),
+    // A disk fills between the arrival of a block and its write, so the vote leaves 30 s later.
+    ("disk-full", 472),
     // A result survives a power cut at all nodes, although no sync of it has returned.
     ("power-cut-unwritten", 2),
 ];

@@ -87,6 +87,9 @@ impl Node {
 
     /// Changes the free space of the disks.
     pub(crate) fn set_disk_space(&mut self, env: &mut Env, space: DiskSpace) {
+        if [self.disk_space, space].contains(&DiskSpace::Full) {
+            env.checker.disk_filled(self.number);
+        }
         self.disk_space = space;
         if self.process.mempool.is_some() {
             self.feed_mempool(env, Input::Disk(space));

@@ -17,6 +17,11 @@ impl Checker {
         self.jumped.insert(node);
     }
 
+    /// Records that a node's disk is full, which delays a vote that the node is about to send.
+    pub fn disk_filled(&mut self, node: u32) {
+        self.paused.insert(node);
+    }
+
     /// Records that all clocks jumped together to this reading.
     pub fn all_clocks_jumped(&mut self, clock: TimeUs) {
         self.leapt = Some(clock);

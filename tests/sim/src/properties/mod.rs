@@ -83,6 +83,8 @@ pub struct Checker {
     failed_storage: BTreeSet<u32>,
     /// The nodes whose clock jumped.
     jumped: BTreeSet<u32>,
+    /// The nodes whose disk was full since their last vote.
+    paused: BTreeSet<u32>,
     /// The clock reading just after all clocks jumped together.
     leapt: Option<TimeUs>,
     /// The highest floor of any honest node.
@@ -112,6 +114,7 @@ impl Checker {
             first_violation: None,
             failed_storage: BTreeSet::new(),
             jumped: BTreeSet::new(),
+            paused: BTreeSet::new(),
             leapt: None,
             floor: Height::ZERO,
             chain: Chain::default(),

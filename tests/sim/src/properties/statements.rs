@@ -193,13 +193,13 @@ impl Checker {
     }
 
     /// Checks R9 with some slack, because a vote follows the header's arrival. The check skips nodes whose
-    /// clock jumped, and votes just after all clocks jumped.
+    /// clock jumped, votes just after all clocks jumped, and the first vote after a full disk.
     fn check_timestamp(&mut self, node: u32, disks: &Disks, vote: &VoteStatement, reading: ClockReading) {
         let Some(block) = disks.payload.block(&vote.block).filter(|_| !self.jumped.contains(&node)) else {
             return;
         };
         let (time, clock) = (block.header.time_us.get(), reading.clock.get());
-        if self.leapt.is_some_and(|leapt| clock < leapt.get() + SLACK_US) {
+        if self.paused.remove(&node) || self.leapt.is_some_and(|leapt| clock < leapt.get() + SLACK_US) {
             return;
         }
         // A timestamp one µs after the parent is never early. The parent of an epoch's first block may be
