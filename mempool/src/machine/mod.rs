@@ -5,9 +5,9 @@
 //!
 //! **Promises**
 //! - The machine pushes or proposes only checked batches, and lets the node vote only for batches on disk.
-//! - The numbers of own batches rise above all numbers on disk. Two batches with one number would be evidence
-//!   against this node. A number that a crash has erased recurs only if the clock is set back, and the node then
-//!   packs a batch in the same microsecond of a second.
+//! - The numbers of own batches rise above all numbers of their epoch on disk. Two batches with one number would
+//!   be evidence against this node. A number that a crash has erased recurs only if the clock is set back, and the
+//!   node then packs a batch in the same microsecond of a second.
 //! - The machine never deletes a batch that an applied block has ordered.
 //!
 //! **After a crash** only the stored batches remain. [`BatchMachine::start`] reloads the unordered ones.
@@ -110,6 +110,9 @@ pub struct BatchMachine {
 
     /// The highest number that this node has given to a batch.
     last_number: BatchSeq,
+    /// The highest number of each author that was on disk at the start. The node may start before the epoch of a
+    /// batch, and then learns only later whether it is the author.
+    stored_numbers: BTreeMap<(Epoch, ValidatorIndex), BatchSeq>,
     /// The items of the draft that the driver is signing.
     signing: Vec<ItemId>,
     /// The validators against which the machine has seen evidence since the last tick.
@@ -146,6 +149,7 @@ impl BatchMachine {
             backlog: Backlog::Empty,
             excessive_backlog: BTreeSet::new(),
             last_number: BatchSeq::ZERO,
+            stored_numbers: BTreeMap::new(),
             signing: Vec::new(),
             accused: BTreeSet::new(),
             payload_announced: false,
@@ -174,6 +178,8 @@ impl BatchMachine {
                 machine.last_number = machine.last_number.max(header.batch_seq);
                 machine.own_unordered.insert(header);
             } else {
+                let highest = machine.stored_numbers.entry((header.epoch, header.author)).or_default();
+                *highest = header.batch_seq.max(*highest);
                 machine.unordered.insert(header);
             }
             machine.reload(header.id());
@@ -338,6 +344,8 @@ impl BatchMachine {
         let index = position.and_then(ValidatorIndex::new);
         if let Some(index) = index {
             self.own_index.insert(committee.epoch, index);
+            let stored = self.stored_numbers.remove(&(committee.epoch, index));
+            self.last_number = self.last_number.max(stored.unwrap_or_default());
         }
         if self.own_index.len() > EPOCHS_KEPT {
             self.own_index.pop_first();
@@ -363,7 +371,7 @@ impl BatchMachine {
         // A block with an older anchor can name no batch at all.
         self.excessive_backlog.retain(|anchor| readable_until(&self.limits, *anchor) > block.height);
 
-        self.forget_up_to(block.height);
+        self.forget_applied(block);
         self.resume_deferred(block.height);
         self.validate_withheld();
     }

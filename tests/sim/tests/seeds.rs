@@ -40,6 +40,10 @@ const REGRESSION_SEEDS: &[(&str, u64)] = &[
     ("pruned-reconfigure", 7),
     // A disk fills between the arrival of a block and its write, so the vote leaves 30 s later.
     ("disk-full", 472),
+    // A node restarts in the epoch before that of its newest batch, with its clock set back.
+    ("generic-epochs", 777),
+    // The executor found a batch on disk, and the node requested it after its block was applied.
+    ("generic", 1134),
     // A result survives a power cut at all nodes, although no sync of it has returned.
     ("power-cut-unwritten", 2),
 ];

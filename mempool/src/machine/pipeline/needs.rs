@@ -6,12 +6,12 @@ use std::sync::Arc;
 use cybermesh_proto::consensus::{BatchRef, Block};
 use cybermesh_proto::network::Peer;
 use cybermesh_proto::planted::{Fault, planted};
-use cybermesh_proto::{BatchId, BlockId, Height};
+use cybermesh_proto::{BatchId, BlockId};
 
 use super::{Need, Pending, Stage};
 use crate::block::{Availability, BlockParams, PayloadPolicy};
 use crate::machine::BatchMachine;
-use crate::machine::io::{Effect, Source};
+use crate::machine::io::{BlockSummary, Effect, Source};
 use crate::own::later;
 
 /// The machine waits 200 ms for the push of a young batch. With one tick added, the request must still be answered
@@ -172,11 +172,7 @@ impl BatchMachine {
     }
 
     pub(in crate::machine) fn on_void(&mut self, blocks: &[Arc<Block>]) {
-        for batch in blocks.iter().flat_map(|block| block.batches.iter()) {
-            if let Some(need) = self.need_mut(&batch.id) {
-                need.by_executor = false;
-            }
-        }
+        self.end_executor_needs(blocks.iter().flat_map(|block| block.batches.iter()));
         let ids: Vec<_> = blocks.iter().map(|block| block.header.id()).collect();
         self.forget(&ids);
     }
@@ -187,9 +183,19 @@ impl BatchMachine {
         self.retain_blocks(|id, _| !blocks.contains(id));
     }
 
-    /// Stops fetching for the blocks at or below an applied height, because none of them can still be decided.
-    pub(in crate::machine) fn forget_up_to(&mut self, applied: Height) {
-        self.retain_blocks(|_, block| block.header.height > applied);
+    /// Stops fetching for an applied block, whose batches the executor may have found on disk by itself, and for all
+    /// other blocks up to its height, because none of them can still be decided.
+    pub(in crate::machine) fn forget_applied(&mut self, applied: &BlockSummary) {
+        self.end_executor_needs(applied.batches.iter());
+        self.retain_blocks(|_, block| block.header.height > applied.height);
+    }
+
+    fn end_executor_needs<'a>(&mut self, batches: impl Iterator<Item = &'a BatchRef>) {
+        for batch in batches {
+            if let Some(need) = self.need_mut(&batch.id) {
+                need.by_executor = false;
+            }
+        }
     }
 
     fn retain_blocks(&mut self, is_live: impl Fn(&BlockId, &Block) -> bool) {

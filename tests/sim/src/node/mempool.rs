@@ -218,7 +218,7 @@ impl Node {
                 let mut items: Vec<_> = batch.items().iter().map(CheckedItem::id).collect();
                 items.retain(|id| self.mempool().accepted.contains(id));
                 self.promised.extend(items);
-                env.checker.own_batch_stored(node, batch.batch().header.batch_seq);
+                env.checker.own_batch_stored(node, &batch.batch().header);
             }
             Effect::Cache(id, batch) if !self.is_author(&batch.batch().header) => {
                 env.checker.batch_stored(node, *id, &batch.batch().header, &self.disks.payload);

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use cybermesh_proto::consensus::{BatchHeader, BatchRef, Block};
 use cybermesh_proto::genesis::Limits;
-use cybermesh_proto::{BatchId, BatchSeq, Height};
+use cybermesh_proto::{BatchId, BatchSeq, Epoch, Height};
 
 use super::Checker;
 use crate::disk::PayloadStore;
@@ -27,8 +27,8 @@ pub(super) struct Batches {
 /// The observations about one node since it last lost its payload store.
 #[derive(Debug, Default)]
 struct NodeBatches {
-    /// The highest number of an own batch that the node has stored.
-    highest_number: BatchSeq,
+    /// The highest number of an own batch that the node has stored, for each epoch.
+    highest_numbers: BTreeMap<Epoch, BatchSeq>,
     /// The numbers of all batches that the node has signed.
     numbers: BTreeSet<BatchSeq>,
     /// The height of the highest block that names each batch, among the blocks that the node has seen.
@@ -69,14 +69,17 @@ impl Checker {
     }
 
     /// Records that a node has stored one of its own batches.
-    pub fn own_batch_stored(&mut self, node: u32, number: BatchSeq) {
-        let highest = &mut self.batches.node(node).highest_number;
-        *highest = number.max(*highest);
+    pub fn own_batch_stored(&mut self, node: u32, header: &BatchHeader) {
+        let highest = self.batches.node(node).highest_numbers.entry(header.epoch).or_default();
+        *highest = header.batch_seq.max(*highest);
     }
 
-    /// Checks that a new batch has an unused number, above those of all batches that its author has stored.
-    pub(super) fn check_batch_number(&mut self, node: u32, number: BatchSeq) {
-        let highest = self.batches.node(node).highest_number;
+    /// Checks that a new batch has an unused number, above those of all batches that its author has stored up to
+    /// its epoch.
+    pub(super) fn check_batch_number(&mut self, node: u32, header: &BatchHeader) {
+        let number = header.batch_seq;
+        let stored = self.batches.node(node).highest_numbers.range(..=header.epoch);
+        let highest = stored.map(|(_, highest)| *highest).max().unwrap_or_default();
         if !self.batches.node(node).numbers.insert(number) || number <= highest {
             self.violation(node, "batch-numbers-rise", &format!("batch {number} follows batch {highest}"));
         }

@@ -47,7 +47,7 @@ impl Checker {
                 self.violation(node, "items-are-packed-once", &format!("item {id} is packed again"));
             }
         }
-        self.check_batch_number(node, header.batch_seq);
+        self.check_batch_number(node, header);
         self.owns_batch(node, incarnation, batch.batch());
     }
 
