@@ -1,6 +1,6 @@
 //! Tracks the current committee and this node's index in it, for both bus threads.
 
-use cybermesh_engine::EngineHandle;
+use cybermesh_engine::{EngineHandle, NodeState, Status};
 use cybermesh_ingest::relay::StoreReadError;
 use cybermesh_proto::consensus::{Committee, EpochChange};
 use cybermesh_proto::wire::decode_canonical;
@@ -78,11 +78,58 @@ impl Membership {
         let own = self.committee.set.iter().position(|member| member.ed25519.0.as_slice() == self.key);
         own.and_then(ValidatorIndex::new)
     }
+
+    /// Returns whether this node must publish in place of the term's `publisher`.
+    ///
+    /// The next validator steps in while it is ready and has no link to the publisher. The link of a dead process
+    /// closes at once, whereas the chain needs more than a second to end the term.
+    pub(super) fn is_substitute(&self, publisher: ValidatorIndex, status: &Status) -> bool {
+        let set = &self.committee.set;
+        let next = publisher.as_usize().saturating_add(1).checked_rem(set.n()).and_then(ValidatorIndex::new);
+        let is_linked = set.get(publisher).is_ok_and(|member| status.linked.contains(&member.libp2p.0));
+        status.state == NodeState::Ready && !is_linked && next.is_some() && next == self.own_index()
+    }
 }
 
 #[cfg(test)]
 mod tests {
+    use cybermesh_fixtures::cluster;
+    use cybermesh_keys::Fast;
+    use cybermesh_proto::genesis::TrustedGenesis;
+    use cybermesh_proto::keys::Scheme;
+    use cybermesh_proto::{Height, View};
+
     use super::*;
+
+    #[test]
+    fn only_the_next_validator_substitutes_for_a_publisher_without_a_link() {
+        let genesis = cluster::genesis(&cluster::members("test", 4), Scheme::Hybrid, &[]);
+        let committee = TrustedGenesis::from_local(genesis, &Fast).unwrap().committee();
+        let key = |index: usize| committee.set.iter().nth(index).unwrap();
+        let is_substitute = |own: usize, state, linked: &[usize]| {
+            let linked = linked.iter().map(|index| key(*index).libp2p.0).collect();
+            let (applied, certified) = (Height::ZERO, Height::ZERO);
+            let status = Status {
+                state,
+                epoch: Epoch::ZERO,
+                view: View::ZERO,
+                applied,
+                certified,
+                waiting: 0,
+                linked,
+            };
+            let key = key(own).ed25519.0.to_vec();
+            let membership = Membership { committee: committee.clone(), retirement: None, key };
+            membership.is_substitute(ValidatorIndex::new(3).unwrap(), &status)
+        };
+        assert!(is_substitute(0, NodeState::Ready, &[1, 2]));
+        assert!(!is_substitute(1, NodeState::Ready, &[0, 2]), "validator 0 is the next one");
+        assert!(!is_substitute(0, NodeState::Ready, &[1, 2, 3]), "the publisher is connected");
+        assert!(
+            !is_substitute(0, NodeState::Waiting("no quorum".into()), &[1]),
+            "validator 0 may be cut off"
+        );
+    }
 
     #[test]
     fn removed_validator_has_turns_until_its_epoch_change_is_published() {

@@ -1,4 +1,5 @@
-//! The outbound thread, which verifies `control.*` and publishes records during this node's terms.
+//! The outbound thread, which verifies `control.*` and publishes records during this node's terms, or as the
+//! substitute for a dead publisher.
 //!
 //! The thread builds records from the node's stores, and only for certified heights. The follower's
 //! checkpoints are stored with the next block, so verification resumes there after a restart.
@@ -15,7 +16,7 @@ use cybermesh_keys::{Fast, Signer as _};
 use cybermesh_proto::consensus::{EpochChange, OutboxHeads};
 use cybermesh_proto::keys::Algorithm;
 use cybermesh_proto::wire::{List, decode_canonical, encode_canonical};
-use cybermesh_proto::{Epoch, Height};
+use cybermesh_proto::{Epoch, Height, ValidatorIndex};
 use cybermesh_state::StateError;
 use cybermesh_verify::{CheckedRecord, LightClient, Partition, RecordVerifier};
 use tokio::time::timeout;
@@ -46,7 +47,7 @@ pub(super) fn run(bus: Bus) -> Result<(), StoreReadError> {
     let mut reports = Reporter::new();
     let mut seen = None;
     let mut heads = OutboxHeads(List::default());
-    let mut term = Term::default();
+    let (mut term, mut publisher) = (Term::default(), None);
     let mut certified = bus.engine.certified.clone();
     while !bus.is_stopped() {
         certified.mark_unchanged();
@@ -56,7 +57,8 @@ pub(super) fn run(bus: Bus) -> Result<(), StoreReadError> {
             relay.follower().reset_reported();
         }
         if seen.replace(view.certified.height) != Some(view.certified.height) {
-            let newest = read_term(&view, &membership).map_err(store_error)?;
+            let newest;
+            (newest, publisher) = read_term(&view, &membership).map_err(store_error)?;
             if newest.ours && newest.number != term.number {
                 tracing::info!(event = "publisher_term_started", term = newest.number);
             }
@@ -76,7 +78,14 @@ pub(super) fn run(bus: Bus) -> Result<(), StoreReadError> {
         let published = Epoch::new(relay.follower().records().last(bus.topics.epochs()).unwrap_or(0));
         let outbox = StoredOutbox { view, chain: &chain, topics: &bus.topics, published };
         let has_turn = membership.retirement.is_some_and(|retirement| retirement.has_turn(published, now_ms));
-        let term = if has_turn { Term { ours: true, certified_ms: now_ms, ..term } } else { term };
+        let term = if has_turn {
+            Term { ours: true, certified_ms: now_ms, ..term }
+        } else if publisher.is_some_and(|index| membership.is_substitute(index, &bus.engine.status.borrow()))
+        {
+            Term { ours: true, ..term }
+        } else {
+            term
+        };
         match relay.poll(now_ms, term, &outbox, &Fast) {
             Ok(suspicious) => suspicious.iter().for_each(|read| log_suspicious(&bus, read)),
             Err(PollError::Kafka(error)) => bus.back_off(&error),
@@ -235,12 +244,17 @@ fn read_heads(view: &CertifiedView, chain: &Chain) -> Result<OutboxHeads, ReadEr
     Ok(heads(chain, &view.engine.state.at(view.certified.height)?, epoch)?)
 }
 
-fn read_term(view: &CertifiedView, membership: &Membership) -> Result<Term, ReadError> {
+/// Returns the current term, and its publisher if the term belongs to the current epoch.
+fn read_term(
+    view: &CertifiedView,
+    membership: &Membership,
+) -> Result<(Term, Option<ValidatorIndex>), ReadError> {
     let state_view = view.engine.state.at(view.certified.height)?;
     let certified_ms = view.certified.time_us.get() / 1000;
     let Some(row) = read::<Publisher>(&state_view, &keys::single(Space::Publisher))? else {
-        return Ok(Term { certified_ms, ..Term::default() });
+        return Ok((Term { certified_ms, ..Term::default() }, None));
     };
-    let ours = row.epoch == membership.committee.epoch && membership.own_index() == Some(row.holder);
-    Ok(Term { number: row.term, ours, certified_ms, stall_ms: row.stall_ms })
+    let publisher = (row.epoch == membership.committee.epoch).then_some(row.holder);
+    let ours = publisher.is_some() && publisher == membership.own_index();
+    Ok((Term { number: row.term, ours, certified_ms, stall_ms: row.stall_ms }, publisher))
 }
