@@ -15,6 +15,8 @@ use cybermesh_mempool::DiskSpace;
 use cybermesh_state::WaitForSpace;
 use prometheus::{IntGauge, Registry};
 
+use crate::metrics::register;
+
 /// The free space is measured, and a refused write is repeated, every 250 ms. A busy node writes a few MiB in
 /// that time.
 pub(crate) const INTERVAL: Duration = Duration::from_millis(250);
@@ -100,16 +102,12 @@ impl Disk {
 }
 
 fn gauge(registry: &Registry, name: &str, help: &str) -> prometheus::Result<IntGauge> {
-    let gauge = IntGauge::new(format!("cybermesh_disk_{name}"), help)?;
-    registry.register(Box::new(gauge.clone())).map(|()| gauge)
+    register(registry, IntGauge::new(format!("cybermesh_disk_{name}"), help))
 }
 
 fn state_gauge(registry: &Registry) -> prometheus::Result<IntGauge> {
-    gauge(
-        registry,
-        "state",
-        "0: ample space; 1: the node refuses events; 2: the node neither votes nor writes",
-    )
+    let help = "0: ample space; 1: the node refuses events; 2: the node neither votes nor writes";
+    gauge(registry, "state", help)
 }
 
 /// Reports a full disk in the metrics of a node that has no space to start its engine.

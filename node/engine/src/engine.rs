@@ -71,8 +71,7 @@ impl Engine {
     pub fn start(parts: EngineParts) -> Result<Self, EngineError> {
         let key = parts.signer.bundle().key(Algorithm::Ed25519).and_then(|key| key.try_into().ok());
         let key = Fixed(key.ok_or_else(|| EngineError::Start("the signer has no Ed25519 key".into()))?);
-        let metrics =
-            Metrics::new(&parts.metrics).map_err(|error| EngineError::Start(format!("metrics: {error}")))?;
+        let metrics = Metrics::new(&parts.metrics)?;
         let reader = parts.state.reader().clone();
         let heartbeat = parts.core.heartbeat;
         let recovery = Recovery {
@@ -117,8 +116,7 @@ impl Engine {
         parts.state.on_full_disk(shared.disk.wait_for_space());
         shared.payload.on_full_disk(shared.disk.wait_for_space());
         let applier = Applier::new(Arc::clone(&shared), parts.state, Arc::clone(&handle.bus_feed));
-        let pruner = Pruner::new(Arc::clone(&shared), parts.retention, &parts.metrics)
-            .map_err(|error| EngineError::Start(format!("metrics: {error}")))?;
+        let pruner = Pruner::new(Arc::clone(&shared), parts.retention, &parts.metrics)?;
         let mut engine = Self { shared, handle, threads: Vec::new() };
         engine.watch_disk(parts.disk, &parts.metrics)?;
         engine.launch(consensus, effects, mempool, applier, pruner, parts.workers)?;
@@ -127,8 +125,7 @@ impl Engine {
 
     /// Measures the disk before any other thread writes, and starts the `disk` thread.
     fn watch_disk(&mut self, probe: DiskProbe, registry: &prometheus::Registry) -> Result<(), EngineError> {
-        let mut monitor = DiskMonitor::new(probe, registry)
-            .map_err(|error| EngineError::Start(format!("metrics: {error}")))?;
+        let mut monitor = DiskMonitor::new(probe, registry)?;
         let failed = |error| format!("the free space of the disk cannot be measured: {error}");
         let shared = Arc::clone(&self.shared);
         let measured = monitor.measure(&shared.disk, |space| shared.on_disk_changed(space));

@@ -1,6 +1,5 @@
 //! The error type of the crate.
 
-use cybermesh_keys::SignError;
 use cybermesh_state::StateError;
 use thiserror::Error;
 
@@ -10,9 +9,9 @@ pub enum EngineError {
     /// A store failed.
     #[error(transparent)]
     State(#[from] StateError),
-    /// The signer failed.
-    #[error(transparent)]
-    Sign(#[from] SignError),
+    /// The metrics could not be registered.
+    #[error("cannot start: metrics: {0}")]
+    Metrics(#[from] prometheus::Error),
     /// The stores are inconsistent, or another precondition of the start is not met.
     #[error("cannot start: {0}")]
     Start(String),

@@ -1,5 +1,6 @@
 //! The Prometheus metrics of the engine.
 
+use prometheus::core::Collector;
 use prometheus::{
     Histogram, HistogramOpts, IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Opts, Registry,
 };
@@ -29,14 +30,18 @@ pub(crate) struct Metrics {
 impl Metrics {
     /// Creates and registers the metrics.
     pub(crate) fn new(registry: &Registry) -> Result<Self, prometheus::Error> {
-        let counter = |name: &str, help: &str| IntCounter::new(format!("cybermesh_engine_{name}"), help);
-        let gauge = |name: &str, help: &str| IntGauge::new(format!("cybermesh_engine_{name}"), help);
+        let options = |name: &str, help: &str| Opts::new(format!("cybermesh_engine_{name}"), help);
+        let counter = |name: &str, help: &str| register(registry, IntCounter::with_opts(options(name, help)));
+        let gauge = |name: &str, help: &str| register(registry, IntGauge::with_opts(options(name, help)));
         let seconds = |name: &str, help: &str| {
             let options = HistogramOpts::new(format!("cybermesh_engine_{name}_seconds"), help);
-            Histogram::with_opts(options.buckets(SECONDS.to_vec()))
+            register(registry, Histogram::with_opts(options.buckets(SECONDS.to_vec())))
         };
-        let options = |name: &str, help: &str| Opts::new(format!("cybermesh_engine_{name}"), help);
-        let metrics = Self {
+        let refused = options("refused_total", "Refused messages and submissions, by kind and code");
+        let dropped = options("dropped_total", "Items dropped by a full queue");
+        let depth = options("queue_depth", "Queued items, by queue");
+        let pool = options("pool", "Contents of the mempool");
+        Ok(Self {
             applied: gauge("applied_height", "Newest applied height")?,
             certified: gauge("certified_height", "Newest certified height")?,
             items: counter("items_total", "Items decided and applied")?,
@@ -45,40 +50,22 @@ impl Metrics {
             state_sync: seconds("state_sync", "Time to write and sync the result of a block")?,
             execute: seconds("execute", "Time to execute a block")?,
             check: seconds("check", "Time to check the items of a batch")?,
-            refused: IntCounterVec::new(
-                options("refused_total", "Refused messages and submissions, by kind and code"),
-                &["kind", "code"],
-            )?,
-            dropped: IntCounterVec::new(
-                options("dropped_total", "Items dropped by a full queue"),
-                &["queue"],
-            )?,
-            depth: IntGaugeVec::new(options("queue_depth", "Queued items, by queue"), &["queue"])?,
+            refused: register(registry, IntCounterVec::new(refused, &["kind", "code"]))?,
+            dropped: register(registry, IntCounterVec::new(dropped, &["queue"]))?,
+            depth: register(registry, IntGaugeVec::new(depth, &["queue"]))?,
             misbehaved: counter("misbehaved_total", "Protocol violations by validators")?,
             alarms: counter("alarms_total", "Alarms that need an operator; see the log")?,
-            pool: IntGaugeVec::new(options("pool", "Contents of the mempool"), &["what"])?,
-        };
-        metrics.register(registry)?;
-        Ok(metrics)
+            pool: register(registry, IntGaugeVec::new(pool, &["what"]))?,
+        })
     }
+}
 
-    fn register(&self, registry: &Registry) -> Result<(), prometheus::Error> {
-        let all: [Box<dyn prometheus::core::Collector>; 14] = [
-            Box::new(self.applied.clone()),
-            Box::new(self.certified.clone()),
-            Box::new(self.items.clone()),
-            Box::new(self.record_sync.clone()),
-            Box::new(self.payload_sync.clone()),
-            Box::new(self.state_sync.clone()),
-            Box::new(self.execute.clone()),
-            Box::new(self.check.clone()),
-            Box::new(self.refused.clone()),
-            Box::new(self.dropped.clone()),
-            Box::new(self.depth.clone()),
-            Box::new(self.misbehaved.clone()),
-            Box::new(self.alarms.clone()),
-            Box::new(self.pool.clone()),
-        ];
-        all.into_iter().try_for_each(|one| registry.register(one))
-    }
+/// Registers a new metric and returns it.
+pub(crate) fn register<M: Collector + Clone + 'static>(
+    registry: &Registry,
+    metric: prometheus::Result<M>,
+) -> prometheus::Result<M> {
+    let metric = metric?;
+    registry.register(Box::new(metric.clone()))?;
+    Ok(metric)
 }

@@ -20,6 +20,7 @@ use prometheus::{Gauge, GaugeVec, Opts, Registry};
 use crate::clock;
 use crate::mailbox::Taken;
 use crate::messages::ApplyMsg;
+use crate::metrics::register;
 use crate::published::{missing_records, published};
 use crate::shared::Shared;
 
@@ -51,15 +52,10 @@ impl Pruner {
         shared: Arc<Shared>,
         retention: Retention,
         registry: &Registry,
-    ) -> Result<Self, prometheus::Error> {
-        let gauge = |name: &str, help: &str| {
-            let gauge = Gauge::new(name, help)?;
-            registry.register(Box::new(gauge.clone())).map(|()| gauge)
-        };
-        let by_window = |name: &str, help: &str| {
-            let gauge = GaugeVec::new(Opts::new(name, help), &["window"])?;
-            registry.register(Box::new(gauge.clone())).map(|()| gauge)
-        };
+    ) -> prometheus::Result<Self> {
+        let gauge = |name: &str, help: &str| register(registry, Gauge::new(name, help));
+        let by_window =
+            |name: &str, help: &str| register(registry, GaugeVec::new(Opts::new(name, help), &["window"]));
         gauge("cybermesh_storage_max_bytes", "Size limit of the stores, or 0 without a limit")?
             .set(retention.bytes_max.unwrap_or(0) as f64);
         Ok(Self {
