@@ -4,23 +4,22 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 
 use cybermesh_consensus::retention::Retention;
-use cybermesh_consensus::{Config, Core, Effect};
+use cybermesh_consensus::{Config, Core};
 use cybermesh_keys::Signer;
-use cybermesh_proto::consensus::Committee;
+use cybermesh_proto::Height;
+use cybermesh_proto::consensus::Decision;
 use cybermesh_proto::genesis::TrustedGenesis;
 use cybermesh_proto::keys::Algorithm;
 use cybermesh_proto::network::Network;
 use cybermesh_proto::wire::Fixed;
-use cybermesh_proto::{ChainId, DecisionHash, Height, TimeUs, View};
-use cybermesh_state::{FoundRecord, PayloadStore, RecordFile, StateReader, StateStore};
-use tokio::sync::watch;
+use cybermesh_state::{FoundRecord, PayloadStore, RecordFile, StateStore};
 
 use crate::apply::Applier;
 use crate::committees::Committees;
 use crate::consensus::ConsensusTask;
 use crate::disk::{DiskMonitor, DiskProbe};
 use crate::error::EngineError;
-use crate::handle::{CertifiedHead, EngineHandle, NodeState, Status};
+use crate::handle::{CertifiedHead, EngineHandle};
 use crate::mempool::MempoolTask;
 use crate::metrics::Metrics;
 use crate::recovery::{Recovered, Recovery};
@@ -84,11 +83,13 @@ impl Engine {
             payload: &parts.payload,
         };
         let Recovered { start, writer, committees } = recovery.read()?;
-        let committee = start.committee.clone();
-        let certified =
-            certified(parts.genesis.chain(), &reader, start.certified.as_ref().map(|pair| pair.0.height))?;
-        let (certified, _) = watch::channel(certified);
-        let (status, _) = watch::channel(first_status(&reader, &committee));
+        let height = start.certified.as_ref().map_or(Height::ZERO, |pair| pair.0.height);
+        let head = |decision: Decision| CertifiedHead {
+            height,
+            decision: decision.hash(),
+            time_us: decision.time_us,
+        };
+        let certified = reader.decision(height)?.map(head);
         let shared = Arc::new(Shared::new(SharedParts {
             genesis: parts.genesis,
             signer: parts.signer,
@@ -99,7 +100,6 @@ impl Engine {
             payload: Arc::new(parts.payload),
             metrics,
             certified,
-            status,
         }));
         shared.network.set_members(shared.committees.members());
         let (core, effects) = Core::start(start);
@@ -119,7 +119,16 @@ impl Engine {
         let pruner = Pruner::new(Arc::clone(&shared), parts.retention, &parts.metrics)?;
         let mut engine = Self { shared, handle, threads: Vec::new() };
         engine.watch_disk(parts.disk, &parts.metrics)?;
-        engine.launch(consensus, effects, mempool, applier, pruner, parts.workers)?;
+        engine.spawn("payload_writer", payload_writer::run)?;
+        engine.spawn("apply", move |_| applier.run())?;
+        engine.spawn("retention", move |_| pruner.run())?;
+        engine.spawn("mempool", move |_| mempool.run())?;
+        for _ in 0..parts.workers.max(1) {
+            engine.spawn("worker", verifier::run_worker)?;
+        }
+        engine.spawn("snapshots", verifier::run_snapshots)?;
+        engine.spawn("admission", admission::run)?;
+        engine.spawn("consensus", move |_| consensus.run(effects))?;
         Ok(engine)
     }
 
@@ -127,48 +136,24 @@ impl Engine {
     fn watch_disk(&mut self, probe: DiskProbe, registry: &prometheus::Registry) -> Result<(), EngineError> {
         let mut monitor = DiskMonitor::new(probe, registry)?;
         let failed = |error| format!("the free space of the disk cannot be measured: {error}");
-        let shared = Arc::clone(&self.shared);
-        let measured = monitor.measure(&shared.disk, |space| shared.on_disk_changed(space));
+        let measured = monitor.measure(&self.shared.disk, |space| self.shared.on_disk_changed(space));
         measured.map_err(|error| EngineError::Start(failed(error)))?;
-        let thread = std::thread::Builder::new().name("disk".into()).spawn(move || {
+        self.spawn("disk", move |shared| {
             if let Err(error) = monitor.run(&shared.disk, |space| shared.on_disk_changed(space)) {
                 shared.halt(failed(error));
             }
-        })?;
-        self.threads.push(("disk", thread));
-        Ok(())
+        })
     }
 
-    fn launch(
+    fn spawn(
         &mut self,
-        consensus: ConsensusTask,
-        effects: Vec<Effect>,
-        mempool: MempoolTask,
-        applier: Applier,
-        pruner: Pruner,
-        workers: usize,
+        name: &'static str,
+        work: impl FnOnce(&Shared) + Send + 'static,
     ) -> Result<(), EngineError> {
-        let shared = &self.shared;
-        let threads = &mut self.threads;
-        let mut thread = |name: &'static str, work: Box<dyn FnOnce() + Send>| {
-            let handle = std::thread::Builder::new().name(name.into()).spawn(work)?;
-            threads.push((name, handle));
-            Ok::<_, EngineError>(())
-        };
-        let payload_writer = Arc::clone(shared);
-        thread("payload_writer", Box::new(move || payload_writer::run(&payload_writer)))?;
-        thread("apply", Box::new(move || applier.run()))?;
-        thread("retention", Box::new(move || pruner.run()))?;
-        thread("mempool", Box::new(move || mempool.run()))?;
-        for _ in 0..workers.max(1) {
-            let worker = Arc::clone(shared);
-            thread("worker", Box::new(move || verifier::run_worker(&worker)))?;
-        }
-        let snapshots = Arc::clone(shared);
-        thread("snapshots", Box::new(move || verifier::run_snapshots(&snapshots)))?;
-        let admission = Arc::clone(shared);
-        thread("admission", Box::new(move || admission::run(&admission)))?;
-        thread("consensus", Box::new(move || consensus.run(effects)))
+        let shared = Arc::clone(&self.shared);
+        let thread = std::thread::Builder::new().name(name.into()).spawn(move || work(&shared))?;
+        self.threads.push((name, thread));
+        Ok(())
     }
 
     /// Returns the handle for reading the chain and submitting items.
@@ -198,32 +183,5 @@ impl Engine {
         if let Some(panic) = panicked {
             std::panic::resume_unwind(panic);
         }
-    }
-}
-
-fn certified(
-    chain: ChainId,
-    state: &StateReader,
-    height: Option<Height>,
-) -> Result<CertifiedHead, EngineError> {
-    let height = height.unwrap_or(Height::ZERO);
-    Ok(match state.decision(height)? {
-        Some(decision) => CertifiedHead { height, decision: decision.hash(), time_us: decision.time_us },
-        // The genesis is the head until the first decision is certified.
-        None => {
-            CertifiedHead { height: Height::ZERO, decision: DecisionHash(chain.0), time_us: TimeUs::ZERO }
-        }
-    })
-}
-
-fn first_status(state: &StateReader, committee: &Committee) -> Status {
-    Status {
-        state: NodeState::Waiting("the node is starting".into()),
-        epoch: committee.epoch,
-        view: View::ZERO,
-        applied: state.newest().height,
-        certified: Height::ZERO,
-        waiting: 0,
-        linked: Vec::new(),
     }
 }

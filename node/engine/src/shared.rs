@@ -4,13 +4,14 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
 use cybermesh_consensus::Input;
+use cybermesh_consensus::codec::Committees as _;
 use cybermesh_executor::chain::Chain;
 use cybermesh_keys::Signer;
 use cybermesh_mempool::{DiskSpace, Input as BatchInput};
 use cybermesh_proto::genesis::TrustedGenesis;
 use cybermesh_proto::network::{Network, Peer, RawMessage};
 use cybermesh_proto::wire::Fixed;
-use cybermesh_proto::{BlockId, Height};
+use cybermesh_proto::{BlockId, DecisionHash, Height, TimeUs, View};
 use cybermesh_state::{PayloadStore, StateError, StateReader, end_process};
 use tokio::sync::watch;
 
@@ -68,15 +69,30 @@ pub(crate) struct SharedParts {
     pub(crate) state: StateReader,
     pub(crate) payload: Arc<PayloadStore>,
     pub(crate) metrics: Metrics,
-    pub(crate) certified: watch::Sender<CertifiedHead>,
-    pub(crate) status: watch::Sender<Status>,
+    /// The recovered head, or `None` before the first certificate.
+    pub(crate) certified: Option<CertifiedHead>,
 }
 
 impl Shared {
     pub(crate) fn new(parts: SharedParts) -> Self {
-        let height = parts.certified.borrow().height.get();
+        // The genesis is the head until the first decision is certified.
+        let decision = DecisionHash(parts.genesis.chain().0);
+        let head = parts.certified.unwrap_or(CertifiedHead {
+            height: Height::ZERO,
+            decision,
+            time_us: TimeUs::ZERO,
+        });
+        let status = Status {
+            state: NodeState::Waiting("the node is starting".into()),
+            epoch: parts.committees.newest(),
+            view: View::ZERO,
+            applied: parts.state.newest().height,
+            certified: Height::ZERO,
+            waiting: 0,
+            linked: Vec::new(),
+        };
         // The gauge starts at the recovered height, so monitoring does not see a drop to zero.
-        parts.metrics.certified.set(i64::try_from(height).unwrap_or(i64::MAX));
+        parts.metrics.certified.set(i64::try_from(head.height.get()).unwrap_or(i64::MAX));
         let dropped = parts.metrics.dropped.clone();
         let dropped = |queue: &str| dropped.with_label_values(&[queue]);
         Self {
@@ -103,8 +119,8 @@ impl Shared {
             payload_writer: Mailbox::new(dropped("payload_writer")),
             apply: Mailbox::new(dropped("apply")),
             retention: Mailbox::new(dropped("retention")),
-            certified: parts.certified,
-            status: parts.status,
+            certified: watch::Sender::new(head),
+            status: watch::Sender::new(status),
             rebuild: watch::Sender::new(None),
         }
     }

@@ -20,12 +20,10 @@ use cybermesh_proto::wire::{List, Received, Verified, encode_canonical};
 use cybermesh_proto::{BatchSeq, Count, Epoch, Height, TimeUs, ValidatorIndex, View};
 use cybermesh_state::{InitialState, InstanceId, MemoryBudget, Owner, Payload, PayloadStore, StateStore};
 use tempfile::TempDir;
-use tokio::sync::watch;
 
 use crate::apply::Applier;
 use crate::bus_feed::BusFeed;
 use crate::committees::Committees;
-use crate::handle::{CertifiedHead, NodeState, Status};
 use crate::mailbox::Taken;
 use crate::messages::{ApplyMsg, MempoolMsg};
 use crate::metrics::Metrics;
@@ -95,8 +93,7 @@ impl TestNode {
             state: state.reader().clone(),
             payload: Arc::new(payload),
             metrics: Metrics::new(&prometheus::Registry::new()).unwrap(),
-            certified: watch::channel(first(&genesis)).0,
-            status: watch::channel(ready_status()).0,
+            certified: None,
             genesis,
         });
         Self {
@@ -217,21 +214,4 @@ fn stores(home: &Path, genesis: &TrustedGenesis) -> (PayloadStore, StateStore) {
     StateStore::create(&state, &owner, &memory, &first).unwrap();
     let payload = PayloadStore::open(&payload, &owner, &memory).unwrap();
     (payload, StateStore::open(&state, &owner, &memory, &[]).unwrap())
-}
-
-fn first(genesis: &TrustedGenesis) -> CertifiedHead {
-    let decision = cybermesh_proto::DecisionHash(genesis.chain().0);
-    CertifiedHead { height: Height::ZERO, decision, time_us: TimeUs::ZERO }
-}
-
-fn ready_status() -> Status {
-    Status {
-        state: NodeState::Ready,
-        epoch: Epoch::ZERO,
-        view: View::ZERO,
-        applied: Height::ZERO,
-        certified: Height::ZERO,
-        waiting: 0,
-        linked: Vec::new(),
-    }
 }
