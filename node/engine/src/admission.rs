@@ -6,8 +6,7 @@
 use std::thread::park_timeout;
 use std::time::{Duration, Instant};
 
-use cybermesh_keys::Fast;
-use cybermesh_mempool::{CheckError, CheckedItem, Checker, Rules};
+use cybermesh_mempool::{CheckError, CheckedItem};
 use cybermesh_proto::consensus::Item;
 use cybermesh_proto::{Code, Refusal};
 use tokio::sync::oneshot;
@@ -29,13 +28,12 @@ const GROUP_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Runs the thread until the engine stops.
 pub(crate) fn run(shared: &Shared) {
-    let rules = Rules::new(&shared.genesis);
     let mut in_flight = None::<oneshot::Receiver<()>>;
     while let Some(first) = shared.submissions.take() {
         let next_group = Instant::now() + GROUP_INTERVAL;
         let group = take_group(shared, first);
         let has_backlog = shared.submissions.depth() > 0;
-        let admitted = check(shared, &rules, group);
+        let admitted = check(shared, group);
         if !admitted.is_empty() {
             // The mempool thread gets one group at a time. If that thread is slow, submissions wait in their
             // bounded queues.
@@ -79,17 +77,12 @@ fn take_group(shared: &Shared, first: Submission) -> Vec<(Item, AdmissionReply)>
 }
 
 /// Returns the admissible items of a group, and answers the other submissions.
-fn check(
-    shared: &Shared,
-    rules: &Rules,
-    group: Vec<(Item, AdmissionReply)>,
-) -> Vec<(CheckedItem, AdmissionReply)> {
+fn check(shared: &Shared, group: Vec<(Item, AdmissionReply)>) -> Vec<(CheckedItem, AdmissionReply)> {
     let (items, answers): (_, Vec<_>) = group.into_iter().unzip();
     let mut fresh = FreshSeqs::default();
-    let registry = StateRegistry::new(shared);
-    let checker = Checker { rules, registry: &registry, signatures: &Fast };
+    let results = StateRegistry::new(shared).checker().check_items(items, shared.certified_height());
     let mut admitted = Vec::new();
-    for (checked, answer) in checker.check_items(items, shared.certified_height()).into_iter().zip(answers) {
+    for (checked, answer) in results.into_iter().zip(answers) {
         let refusal = match checked {
             Ok(item) => match shared.or_halt(spent::check(&shared.state, &item, &mut fresh)) {
                 Some(Spent::No) => {
@@ -158,8 +151,7 @@ mod tests {
             put(Submitter::Connection(2), ItemKind::Event, event(2)).unwrap(),
         ];
         let first = node.shared.submissions.try_take().unwrap();
-        let admitted =
-            check(&node.shared, &Rules::new(&node.shared.genesis), take_group(&node.shared, first));
+        let admitted = check(&node.shared, take_group(&node.shared, first));
         assert_eq!(admitted.len(), others.len(), "the first group must contain all other submitters");
     }
 

@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use cybermesh_executor::administrators_at;
 use cybermesh_executor::registry::{active_key_at, end_of};
-use cybermesh_mempool::{KnownKey, PastCommittee, Registry, Unreadable};
-use cybermesh_proto::consensus::Committee;
+use cybermesh_keys::Fast;
+use cybermesh_mempool::{Checker, KnownKey, PastCommittee, Registry, Unreadable};
 use cybermesh_proto::genesis::AdministratorSet;
 use cybermesh_proto::{Epoch, Height, Kid};
 
@@ -20,6 +20,11 @@ pub(crate) struct StateRegistry<'a> {
 impl<'a> StateRegistry<'a> {
     pub(crate) fn new(shared: &'a Shared) -> Self {
         Self { shared, applied: shared.state.newest().height }
+    }
+
+    /// Returns the checker of items and batches that reads this registry.
+    pub(crate) fn checker(&self) -> Checker<'_> {
+        Checker { rules: &self.shared.rules, registry: self, signatures: &Fast }
     }
 }
 
@@ -61,7 +66,7 @@ impl Registry for StateRegistry<'_> {
     }
 
     fn committee(&self, epoch: Epoch) -> Option<PastCommittee> {
-        let committee: Arc<Committee> = self.shared.committees.of(epoch)?;
+        let committee = self.shared.committees.of(epoch)?;
         Some(PastCommittee { committee, ended: self.shared.committees.end_of(epoch) })
     }
 }

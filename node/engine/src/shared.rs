@@ -7,7 +7,7 @@ use cybermesh_consensus::Input;
 use cybermesh_consensus::codec::Committees as _;
 use cybermesh_executor::chain::Chain;
 use cybermesh_keys::Signer;
-use cybermesh_mempool::{DiskSpace, Input as BatchInput};
+use cybermesh_mempool::{DiskSpace, Input as BatchInput, Rules};
 use cybermesh_proto::genesis::TrustedGenesis;
 use cybermesh_proto::network::{Network, Peer, RawMessage};
 use cybermesh_proto::wire::Fixed;
@@ -27,6 +27,7 @@ use crate::metrics::Metrics;
 pub(crate) struct Shared {
     pub(crate) genesis: Arc<TrustedGenesis>,
     pub(crate) chain: Chain,
+    pub(crate) rules: Rules,
     pub(crate) signer: Arc<dyn Signer>,
     /// The Ed25519 key that identifies this node in every validator set.
     pub(crate) key: Fixed<32>,
@@ -97,6 +98,7 @@ impl Shared {
         let dropped = |queue: &str| dropped.with_label_values(&[queue]);
         Self {
             chain: Chain::new(&parts.genesis),
+            rules: Rules::new(&parts.genesis),
             genesis: parts.genesis,
             signer: parts.signer,
             key: parts.key,

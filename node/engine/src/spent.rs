@@ -178,8 +178,7 @@ mod tests {
     use std::sync::Arc;
 
     use cybermesh_fixtures::events::{anomaly, signed, signed_redrive};
-    use cybermesh_keys::{Fast, Signer as _};
-    use cybermesh_mempool::{Checker, Rules};
+    use cybermesh_keys::Signer as _;
     use cybermesh_proto::consensus::ItemKind;
     use cybermesh_proto::message::pb::control::v1::{GapProof, Redrive};
     use cybermesh_proto::message::pb::event::v1::Event;
@@ -194,8 +193,8 @@ mod tests {
     }
 
     fn checked(node: &TestNode, item: Item) -> CheckedItem {
-        let (registry, rules) = (StateRegistry::new(&node.shared), Rules::new(&node.shared.genesis));
-        let checker = Checker { rules: &rules, registry: &registry, signatures: &Fast };
+        let registry = StateRegistry::new(&node.shared);
+        let checker = registry.checker();
         checker.check_items(vec![item], Height::ZERO).pop().unwrap().unwrap()
     }
 

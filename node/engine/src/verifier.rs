@@ -12,11 +12,10 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use cybermesh_consensus::codec::{Inbound, decode_and_verify};
+use cybermesh_consensus::codec::{Committees as _, Inbound, decode_and_verify};
 use cybermesh_consensus::{Input, Message};
 use cybermesh_keys::Fast;
-use cybermesh_mempool::Input as BatchInput;
-use cybermesh_mempool::{CheckError, Checker, Rules};
+use cybermesh_mempool::{CheckError, Input as BatchInput};
 use cybermesh_proto::consensus::Batch;
 use cybermesh_proto::keys::SignatureCheck;
 use cybermesh_proto::network::{MessageAcceptance, NetworkEvent, RawMessage};
@@ -43,9 +42,7 @@ impl InboundSink {
             NetworkEvent::Message(raw) => self.on_message(raw),
             NetworkEvent::Connected(peer, key) => {
                 shared.committees.on_connected(peer, key);
-                let current = shared.committees.current();
-                let index = current.and_then(|current| shared.committees.index_of(peer, current.epoch));
-                if let Some(index) = index {
+                if let Some(index) = shared.committees.index_of(peer, shared.committees.newest()) {
                     shared.consensus.send(Input::Reconnected(index).into());
                 }
             }
@@ -85,7 +82,7 @@ pub(crate) fn verify_small(
         Err(refusal) => reject(shared, raw, refusal),
         Ok(Some(Input::Message { message, .. })) if raw.gossip_id.is_some() => match author_of(message) {
             Some((author, epoch))
-                if current_epoch(shared) == Some(epoch) && limiter.may_forward(now, raw.kind, author) =>
+                if epoch == shared.committees.newest() && limiter.may_forward(now, raw.kind, author) =>
             {
                 MessageAcceptance::Accept
             }
@@ -107,7 +104,7 @@ fn decode_small(
 ) -> Result<Option<Input>, Refusal> {
     let from = raw.from;
     let sender = |epoch| shared.committees.index_of(from, epoch);
-    let current_sender = || sender(current_epoch(shared)?);
+    let current_sender = || sender(shared.committees.newest());
     let input = |message| Input::Message { from, message };
     // An attestation rarely arrives again, alone or in a certificate, so the cache would only cost time.
     let signatures: &dyn SignatureCheck =
@@ -140,10 +137,6 @@ fn decode_small(
     })
 }
 
-fn current_epoch(shared: &Shared) -> Option<Epoch> {
-    shared.committees.current().map(|committee| committee.epoch)
-}
-
 /// Returns the author and epoch of a gossiped message. For evidence, the offender counts as the author.
 fn author_of(message: &Message) -> Option<(ValidatorIndex, Epoch)> {
     match message {
@@ -167,12 +160,11 @@ fn reject(shared: &Shared, raw: &RawMessage, refusal: &Refusal) -> MessageAccept
 
 /// Runs a `worker` thread until the engine stops.
 pub(crate) fn run_worker(shared: &Shared) {
-    let rules = Rules::new(&shared.genesis);
     while let Taken::Item(task) = shared.workers.take(None) {
         match task {
             WorkerTask::Verify(raw) => verify_large(shared, &raw),
-            WorkerTask::CheckBatch(batch) => check_batch(shared, &rules, batch),
-            WorkerTask::Reload(id) => reload(shared, &rules, id),
+            WorkerTask::CheckBatch(batch) => check_batch(shared, batch),
+            WorkerTask::Reload(id) => reload(shared, id),
             WorkerTask::SendBatch(to, id) => serve::batch(shared, to, id),
             WorkerTask::SendBlocks(to, branch) => serve::blocks(shared, to, &branch),
             WorkerTask::EpochChange(to, epoch) => serve::epoch_change(shared, to, epoch),
@@ -204,12 +196,11 @@ fn verify_large(shared: &Shared, raw: &RawMessage) {
     }
 }
 
-fn check_batch(shared: &Shared, rules: &Rules, batch: Arc<Verified<Batch>>) {
+fn check_batch(shared: &Shared, batch: Arc<Verified<Batch>>) {
     let id = batch.get().header.id();
     let registry = StateRegistry::new(shared);
-    let checker = Checker { rules, registry: &registry, signatures: &Fast };
     let begin = Instant::now();
-    let checked = checker.check_batch(Verified::clone(&batch));
+    let checked = registry.checker().check_batch(Verified::clone(&batch));
     shared.metrics.check.observe(begin.elapsed().as_secs_f64());
     match checked {
         Ok(checked) => shared.mempool.send(BatchInput::CheckPassed(Arc::new(checked)).into()),
@@ -233,12 +224,10 @@ fn check_batch(shared: &Shared, rules: &Rules, batch: Arc<Verified<Batch>>) {
     }
 }
 
-fn reload(shared: &Shared, rules: &Rules, id: BatchId) {
-    let Some(Some(bytes)) = shared.or_halt(shared.payload.batch(&id)) else {
-        return shared.mempool.send(BatchInput::CheckFailed(id).into());
-    };
-    match decode_and_verify(Kind::Batch, &bytes, &shared.committees, &Fast) {
-        Inbound::Batch(batch) => check_batch(shared, rules, batch),
+fn reload(shared: &Shared, id: BatchId) {
+    let stored = shared.or_halt(shared.payload.batch(&id)).flatten();
+    match stored.map(|bytes| decode_and_verify(Kind::Batch, &bytes, &shared.committees, &Fast)) {
+        Some(Inbound::Batch(batch)) => check_batch(shared, batch),
         _ => shared.mempool.send(BatchInput::CheckFailed(id).into()),
     }
 }
@@ -361,11 +350,10 @@ mod tests {
     #[test]
     fn invalid_batch_penalizes_only_its_author() {
         let node = TestNode::new();
-        let rules = Rules::new(&node.shared.genesis);
         let unregistered = NamedSigner::new("unregistered", &[Algorithm::Ed25519]);
-        check_batch(&node.shared, &rules, node.batch(2, 1, &node.producer));
+        check_batch(&node.shared, node.batch(2, 1, &node.producer));
         assert_eq!(*node.network.penalized.lock().unwrap(), []);
-        check_batch(&node.shared, &rules, node.batch(2, 2, &unregistered));
+        check_batch(&node.shared, node.batch(2, 2, &unregistered));
         assert_eq!(*node.network.penalized.lock().unwrap(), [Peer(2)]);
     }
 }

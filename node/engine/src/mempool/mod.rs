@@ -15,10 +15,10 @@ use cybermesh_executor::parameters::Parameters;
 use cybermesh_executor::publisher;
 use cybermesh_executor::rows::{Space, keys, read};
 use cybermesh_executor::view::View as _;
-use cybermesh_keys::{Fast, sign_statement};
+use cybermesh_keys::sign_statement;
 use cybermesh_mempool::{
-    Admission, Backlog, BatchDraft, BatchMachine, BlockSummary, Checker, DroppedItem, Effect, Input,
-    ItemOutcome, PoolSettings, Rechecked, Rules, Source, Start,
+    Admission, Backlog, BatchDraft, BatchMachine, BlockSummary, DroppedItem, Effect, Input, ItemOutcome,
+    PoolSettings, Rechecked, Source, Start,
 };
 use cybermesh_proto::consensus::{Batch, BatchHeader, Block, Evidence, ItemKind, Signed, SyncRequest};
 use cybermesh_proto::genesis::Bus;
@@ -26,8 +26,7 @@ use cybermesh_proto::network::Destination;
 use cybermesh_proto::peer::Kind;
 use cybermesh_proto::wire::{decode_canonical, encode_canonical};
 use cybermesh_proto::{BatchId, BatchSeq, Code, Height, ItemId};
-use cybermesh_state::StateError;
-use cybermesh_state::is_final;
+use cybermesh_state::{StateError, is_final};
 
 use crate::admission::refuse;
 use crate::clock;
@@ -45,7 +44,6 @@ const METRICS_INTERVAL: Duration = Duration::from_millis(100);
 pub(crate) struct MempoolTask {
     shared: Arc<Shared>,
     machine: BatchMachine,
-    rules: Rules,
     handle: EngineHandle,
     /// The submitters of the items that the machine is admitting.
     submitters: Vec<AdmissionReply>,
@@ -59,16 +57,8 @@ impl MempoolTask {
     /// Starts the machine from the stores.
     pub(crate) fn new(shared: Arc<Shared>, handle: EngineHandle) -> Self {
         let (machine, effects) = BatchMachine::start(recover(&shared));
-        let rules = Rules::new(&shared.genesis);
-        let mut task = Self {
-            shared,
-            machine,
-            rules,
-            handle,
-            submitters: Vec::new(),
-            has_items: false,
-            unsettled: false,
-        };
+        let mut task =
+            Self { shared, machine, handle, submitters: Vec::new(), has_items: false, unsettled: false };
         task.perform_all(effects);
         task
     }
@@ -129,9 +119,8 @@ impl MempoolTask {
             let finals = items.iter().rev().filter(|item| is_final(item.outcome));
             let mut outcomes = BTreeMap::new();
             outcomes.extend(finals.map(|item| (item.id, item.outcome)));
-            drop(
-                self.handle.outcomes.send(Arc::new(BlockOutcomes { height: block.header.height, outcomes })),
-            );
+            let outcomes = BlockOutcomes { height: block.header.height, outcomes };
+            drop(self.handle.outcomes.send(Arc::new(outcomes)));
         }
     }
 
@@ -229,8 +218,7 @@ impl MempoolTask {
 
     fn sign(&self, draft: &BatchDraft, number: BatchSeq) -> Input {
         let registry = StateRegistry::new(&self.shared);
-        let checker = Checker { rules: &self.rules, registry: &registry, signatures: &Fast };
-        match checker.recheck(draft, number) {
+        match registry.checker().recheck(draft, number) {
             Ok(Rechecked { unsigned, refused }) => {
                 let batch = unsigned.and_then(|batch| batch.sign(|header| self.sign_header(header)));
                 Input::Signed { batch: batch.map(Arc::new), refused }
@@ -256,8 +244,7 @@ impl MempoolTask {
         }
         let item = ItemKind::Evidence.item(encode_canonical(evidence))?;
         let registry = StateRegistry::new(&self.shared);
-        let checker = Checker { rules: &self.rules, registry: &registry, signatures: &Fast };
-        match checker.check_items(vec![item], self.shared.certified_height()).pop()? {
+        match registry.checker().check_items(vec![item], self.shared.certified_height()).pop()? {
             Ok(item) => Some(Input::EvidenceChecked(item)),
             Err(error) => {
                 tracing::warn!(event = "evidence_check_failed", error = ?error);

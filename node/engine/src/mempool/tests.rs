@@ -28,8 +28,7 @@ fn equivocation(node: &TestNode, author: usize, number: u64) -> Evidence {
 fn event(node: &TestNode) -> CheckedItem {
     let event = events::signed(&events::anomaly(&node.producer, 1), &node.producer);
     let registry = StateRegistry::new(&node.shared);
-    let checker =
-        Checker { rules: &Rules::new(&node.shared.genesis), registry: &registry, signatures: &Fast };
+    let checker = registry.checker();
     checker.check_items(vec![ItemKind::Event.item(event).unwrap()], Height::ZERO).pop().unwrap().unwrap()
 }
 
