@@ -86,17 +86,15 @@ impl BusFeed {
     /// Buffers an applied block if the consumer has subscribed.
     pub(crate) fn push(&self, applied: impl FnOnce() -> AppliedBlock) {
         let mut inner = self.lock();
-        let Some(waiting) = &mut inner.applied else { return };
+        let Inner { applied: Some(waiting), items, .. } = &mut *inner else { return };
         let applied = applied();
-        let mut items = applied.finalized.len();
+        *items += applied.finalized.len();
         waiting.push_back(applied);
-        items += inner.items;
-        while items > ITEMS_MAX
-            && let Some(missed) = inner.applied.as_mut().and_then(VecDeque::pop_front)
+        while *items > ITEMS_MAX
+            && let Some(missed) = waiting.pop_front()
         {
-            items -= missed.finalized.len();
+            *items -= missed.finalized.len();
         }
-        inner.items = items;
     }
 
     /// Takes up to [`SOURCES_MAX`] positions for the block that is being written. Sources take turns, so busy

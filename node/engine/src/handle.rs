@@ -205,7 +205,7 @@ impl EngineHandle {
     /// otherwise.
     #[must_use]
     pub fn has_capacity(&self, from: Submitter) -> bool {
-        self.submissions.is_half_free(from)
+        self.submissions.queues.is_half_free(&from)
     }
 
     /// Subscribes to dropped items. A slow subscriber misses some of them, and will find no outcome for those
@@ -286,11 +286,6 @@ impl Submissions {
         } else {
             Err(Refusal::new(Code::MempoolFull, "the submission queue of this client is full"))
         }
-    }
-
-    /// Whether half of a submitter's queue is free.
-    pub(crate) fn is_half_free(&self, from: Submitter) -> bool {
-        self.queues.is_half_free(&from)
     }
 
     /// Waits for the next item. The function returns `None` once the queues are closed.

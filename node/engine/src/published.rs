@@ -21,7 +21,7 @@ pub(crate) fn published(shared: &Shared, certified: Height) -> Result<Height, St
 
 /// Counts the unconfirmed records from before this node's snapshot, which only other nodes can publish.
 pub(crate) fn missing_records(shared: &Shared) -> Result<u64, StateError> {
-    let certified = shared.certified.borrow().height;
+    let certified = shared.certified_height();
     match unconfirmed(shared, shared.state.oldest(), certified) {
         // Pruning passes only confirmed records.
         Err(StateError::Pruned { .. }) => Ok(0),
@@ -32,7 +32,7 @@ pub(crate) fn missing_records(shared: &Shared) -> Result<u64, StateError> {
 /// Returns the height of the snapshot for a joining peer. The height never precedes the last epoch change,
 /// because the peer refuses a head that rests on retired keys.
 pub(crate) fn offered_height(shared: &Shared) -> Result<Height, StateError> {
-    let certified = shared.certified.borrow().height;
+    let certified = shared.certified_height();
     let epoch_root = shared.committees.current().map_or(Height::ZERO, |committee| committee.root.height);
     let first = shared.payload.certificate_from(epoch_root.max(shared.state.oldest()))?;
     Ok(published(shared, certified)?.max(first.map_or(certified, |(height, _)| height)))

@@ -12,7 +12,7 @@ use cybermesh_proto::consensus::{Block, Committee, Decision, DecisionCertificate
 use cybermesh_proto::genesis::TrustedGenesis;
 use cybermesh_proto::wire::{Fixed, Wire, decode_canonical};
 use cybermesh_proto::{BlockId, Epoch, Height};
-use cybermesh_state::{FoundRecord, PayloadStore, StateReader};
+use cybermesh_state::{FoundRecord, PayloadStore, StateError, StateReader};
 
 use crate::{EngineError, clock};
 
@@ -87,11 +87,9 @@ impl Recovery<'_> {
     fn read_results(&self, start: &mut Start) -> Result<(), EngineError> {
         let newest = self.state.newest();
         let after = self.state.consensus_context()?;
-        start.quarantines = after
-            .quarantines
-            .iter()
-            .map(|(validator, begin, end)| Quarantine { validator: *validator, begin: *begin, end: *end })
-            .collect();
+        let quarantines = after.quarantines.iter();
+        start.quarantines =
+            quarantines.map(|&(validator, begin, end)| Quarantine { validator, begin, end }).collect();
         start.due = after.due;
         let Some(decision) = self.state.decision(newest.height)? else { return Ok(()) };
         let Some(header) = self.state.header(newest.height)? else { return Ok(()) };
@@ -140,14 +138,9 @@ impl Recovery<'_> {
         Ok(())
     }
 
-    fn decisions(&self, from: Height, to: Height) -> Result<Vec<Decision>, EngineError> {
-        let mut decisions = Vec::new();
-        let mut height = from;
-        while height <= to {
-            decisions.extend(self.state.decision(height)?);
-            height = height.next();
-        }
-        Ok(decisions)
+    fn decisions(&self, from: Height, to: Height) -> Result<Vec<Decision>, StateError> {
+        let heights = (from.get()..=to.get()).map(Height::new);
+        heights.filter_map(|height| self.state.decision(height).transpose()).collect()
     }
 
     /// Returns this epoch's applied headers of the last [`WINDOWS`] windows and the header before them,

@@ -10,7 +10,7 @@ use cybermesh_proto::network::{Destination, Peer};
 use cybermesh_proto::peer::Kind;
 use cybermesh_proto::snapshot::{SnapshotRequest, SnapshotResponse};
 use cybermesh_proto::wire::{List, decode_canonical, encode_canonical};
-use cybermesh_proto::{BatchId, Epoch};
+use cybermesh_proto::{BatchId, Epoch, Height};
 use cybermesh_state::StateError;
 use cybermesh_state::snapshot::{read_head, read_piece};
 
@@ -74,10 +74,8 @@ fn path(shared: &Shared, branch: &Branch) -> Option<Vec<Block>> {
         if decided(top)? != id {
             return None;
         }
-        let mut height = branch.above.next();
-        while height <= top && path.len() < RESPONSE_BLOCKS_MAX {
-            path.push(shared.block(decided(height)?)?);
-            height = height.next();
+        for height in (branch.above.next().get()..=top.get()).take(RESPONSE_BLOCKS_MAX) {
+            path.push(shared.block(decided(Height::new(height))?)?);
         }
     }
     let remaining = RESPONSE_BLOCKS_MAX.saturating_sub(path.len());

@@ -59,14 +59,12 @@ impl Surplus {
     }
 
     fn sort(&mut self, sender: Fixed<32>, claim: Option<Claim>, raw: RawMessage) -> Vec<RawMessage> {
-        let mut postponed = |kind| self.0.get_mut(&(sender, kind))?.1.take();
+        let postponed = |kind| self.0.get_mut(&(sender, kind))?.1.take();
         let Some(Claim { view, is_surplus }) = claim else {
-            let kinds = if raw.kind == Kind::OwnStatementsRequest {
-                &[Kind::Vote, Kind::Attestation][..]
-            } else {
-                &[]
-            };
-            return kinds.iter().filter_map(|kind| postponed(*kind)).chain([raw]).collect();
+            if raw.kind != Kind::OwnStatementsRequest {
+                return vec![raw];
+            }
+            return [Kind::Vote, Kind::Attestation].into_iter().filter_map(postponed).chain([raw]).collect();
         };
         let (newest, postponed) = self.0.entry((sender, raw.kind)).or_default();
         if view <= *newest {
