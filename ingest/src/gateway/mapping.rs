@@ -158,20 +158,8 @@ impl Mapping {
 }
 
 /// Returns the field's name in the configuration file.
-fn name(field: Field) -> &'static str {
-    match field {
-        Field::Type => "type",
-        Field::EntityKind => "entity_kind",
-        Field::EntityValue => "entity_value",
-        Field::SeverityId => "severity_id",
-        Field::ConfidenceBp => "confidence_bp",
-        Field::CreatedAt => "created_at",
-        Field::Resource => "resource",
-        Field::DeviceId => "device_id",
-        Field::CorrelationId => "correlation_id",
-        Field::Traceparent => "traceparent",
-        Field::Tlp => "tlp",
-    }
+fn name(field: Field) -> String {
+    serde_json::to_string(&field).unwrap_or_default().replace('"', "")
 }
 
 fn field_error(field: Field, why: &str) -> Refusal {

@@ -83,12 +83,10 @@ impl Checkpoint {
     /// Parses offset metadata. Returns `None` if the text is not a checkpoint.
     #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
-        let mut words = text.split(' ');
-        let is_ours = words.next() == Some(PREFIX);
-        let producer = Digest::from_hex(words.next()?).map(Kid)?;
-        let mapping = words.next()?.to_owned();
-        let next_seq = words.next()?.parse().ok()?;
-        (is_ours && words.next().is_none()).then_some(Self { origin: Origin { producer, mapping }, next_seq })
+        let words: Vec<_> = text.split(' ').collect();
+        let [PREFIX, producer, mapping, next_seq] = *words.as_slice() else { return None };
+        let origin = Origin { producer: Kid(Digest::from_hex(producer)?), mapping: mapping.to_owned() };
+        Some(Self { origin, next_seq: next_seq.parse().ok()? })
     }
 }
 

@@ -38,7 +38,7 @@ const RETRY_LATER_MAX: usize = 1024;
 const READ_AHEAD_MAX: u64 = 128 * 1024;
 
 /// The state of a partition.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct PartitionState {
     limits: Limits,
     now: u64,
@@ -64,19 +64,7 @@ impl PartitionState {
     /// Creates the state of an unread partition.
     #[must_use]
     pub fn new(limits: Limits) -> Self {
-        Self {
-            limits,
-            now: 0,
-            window: Window::default(),
-            mempool_full: false,
-            throttled: BTreeSet::new(),
-            deferred: Vec::new(),
-            in_flight: 0,
-            queued: BTreeSet::new(),
-            retry_later: BTreeSet::new(),
-            early_dead_letters: BTreeMap::new(),
-            paused: false,
-        }
+        Self { limits, ..Self::default() }
     }
 
     /// Handles one input and returns the effects that the caller must perform.
@@ -101,9 +89,9 @@ impl PartitionState {
                 self.now = self.now.max(now);
                 self.mempool_full = false;
                 self.throttled.clear();
-                std::mem::take(&mut self.deferred)
-                    .into_iter()
-                    .for_each(|offset| self.window.schedule(offset, Some(0)));
+                for offset in std::mem::take(&mut self.deferred) {
+                    self.window.schedule(offset, Some(0));
+                }
             }
             Input::DeadLetterSeen(offset, hash) => self.on_dead_letter(offset, hash),
             Input::DeadLetterWritten(offset) => {
@@ -115,7 +103,7 @@ impl PartitionState {
             Input::DeadLetterFailed(offset) => self.window.schedule(offset, Some(0)),
         }
         let mut effects = self.run_due();
-        effects.extend(self.window.advance().map(Effect::Advanced));
+        effects.extend(self.window.reached.take().map(Effect::Advanced));
         effects.extend(self.backpressure());
         effects
     }
@@ -123,7 +111,7 @@ impl PartitionState {
     /// Returns the offset and hash of the newest record read.
     #[must_use]
     pub const fn newest(&self) -> Option<Position> {
-        self.window.newest()
+        self.window.newest
     }
 
     /// Returns whether fetching should be paused.
@@ -134,7 +122,7 @@ impl PartitionState {
 
     fn on_record(&mut self, record: Record, meta: Result<EventMeta, Refusal>, decided: bool, rank: usize) {
         let offset = record.offset;
-        if self.window.newest().is_some_and(|newest| offset <= newest.offset.get()) {
+        if self.window.newest.is_some_and(|newest| offset <= newest.offset.get()) {
             return;
         }
         let dead_letter = self.early_dead_letters.remove(&offset);
@@ -143,8 +131,7 @@ impl PartitionState {
             Ok(meta) => (Some(meta), Stage::Waiting),
             Err(refusal) => (None, Stage::Rejected(refusal)),
         };
-        let hash = record.hash();
-        self.window.push(Entry::new(record, hash, meta, stage));
+        self.window.push(record, meta, stage);
         let turns = u64::try_from(rank).unwrap_or(u64::MAX);
         let due = self.now.saturating_add(self.limits.takeover_ms.saturating_mul(turns));
         if rank == 0 || !planted(Fault::NoTakeover) {
@@ -159,7 +146,7 @@ impl PartitionState {
     }
 
     fn on_dead_letter(&mut self, offset: u64, hash: Digest) {
-        let unread = self.window.newest().is_none_or(|newest| offset > newest.offset.get());
+        let unread = self.window.newest.is_none_or(|newest| offset > newest.offset.get());
         if unread && self.early_dead_letters.len() < EARLY_DEAD_LETTERS_MAX {
             self.early_dead_letters.insert(offset, hash);
         }
@@ -263,10 +250,10 @@ impl PartitionState {
     }
 
     fn backpressure(&mut self) -> Option<Effect> {
-        let ((records, bytes), read_ahead) = (self.window.usage(), self.window.read_ahead());
+        let read_ahead = self.window.read_ahead();
         let above = |percent: usize| {
-            records.saturating_mul(100) > self.limits.records.saturating_mul(percent)
-                || bytes.saturating_mul(100) > self.limits.bytes.saturating_mul(percent)
+            self.window.entries.len().saturating_mul(100) > self.limits.records.saturating_mul(percent)
+                || self.window.bytes.saturating_mul(100) > self.limits.bytes.saturating_mul(percent)
         };
         let read_ahead_max = if self.paused { READ_AHEAD_MAX / 2 } else { READ_AHEAD_MAX };
         let pause = if self.paused { above(50) } else { above(80) } || read_ahead > read_ahead_max;
@@ -305,21 +292,6 @@ struct Entry {
     final_after: Option<Position>,
 }
 
-impl Entry {
-    const fn new(record: Record, hash: Digest, meta: Option<EventMeta>, stage: Stage) -> Self {
-        Self {
-            record,
-            hash,
-            meta,
-            stage,
-            has_dead_letter: false,
-            first_refused: None,
-            due: None,
-            final_after: None,
-        }
-    }
-}
-
 /// The records of a partition that are not final, each with a timer.
 ///
 /// From each run of final records the window keeps only the last position. A record that waits for a long
@@ -331,21 +303,28 @@ struct Window {
     timers: BTreeSet<(u64, u64)>,
     newest: Option<Position>,
     bytes: usize,
-    /// The new position, until `advance` takes it.
+    /// The new position, until the end of the step.
     reached: Option<Position>,
 }
 
 impl Window {
-    fn push(&mut self, entry: Entry) {
-        let offset = entry.record.offset;
-        self.newest = Some(Position { offset: Count::new(offset), hash: entry.hash });
-        self.bytes = self.bytes.saturating_add(entry.record.memory_size());
-        self.ids.extend(entry.meta.as_ref().map(|meta| (meta.id, offset)));
+    fn push(&mut self, record: Record, meta: Option<EventMeta>, stage: Stage) {
+        let offset = record.offset;
+        let hash = record.hash();
+        self.newest = Some(Position { offset: Count::new(offset), hash });
+        self.bytes = self.bytes.saturating_add(record.memory_size());
+        self.ids.extend(meta.as_ref().map(|meta| (meta.id, offset)));
+        let entry = Entry {
+            record,
+            hash,
+            meta,
+            stage,
+            has_dead_letter: false,
+            first_refused: None,
+            due: None,
+            final_after: None,
+        };
         self.entries.insert(offset, entry);
-    }
-
-    const fn newest(&self) -> Option<Position> {
-        self.newest
     }
 
     /// Returns the distance from the oldest non-final record to the newest record.
@@ -393,15 +372,5 @@ impl Window {
             Some((_, before)) => before.final_after = Some(newest),
             None => self.reached = Some(newest),
         }
-    }
-
-    /// Returns the position if it has advanced since the last call.
-    const fn advance(&mut self) -> Option<Position> {
-        self.reached.take()
-    }
-
-    /// Returns the number and the total size of the records that are not final.
-    fn usage(&self) -> (usize, usize) {
-        (self.entries.len(), self.bytes)
     }
 }

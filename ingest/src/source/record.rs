@@ -126,12 +126,9 @@ pub struct EventMeta {
 pub fn event_meta(record: &Record) -> Result<EventMeta, Refusal> {
     let signed = SignedEvent::decode(&signed_event(record)?)?;
     let event = signed.event();
-    let producer = Digest::from_slice(&event.producer).map(Kid);
-    let producer = producer.ok_or_else(|| Refusal::new(Code::EventField, "producer"))?;
-    let stream = event.stream;
-    let seq = event.seq;
     let created_at_ms = event.created_at_ms;
-    Ok(EventMeta { id: signed.id(), producer, stream, seq, created_at_ms })
+    let producer = signed.producer();
+    Ok(EventMeta { id: signed.id(), producer, stream: event.stream, seq: event.seq, created_at_ms })
 }
 
 /// Extracts the encoded signed event from a record.
