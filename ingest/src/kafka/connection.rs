@@ -4,6 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use rdkafka::admin::{AdminClient, AdminOptions};
+use rdkafka::client::DefaultClientContext;
 use rdkafka::consumer::{BaseConsumer, Consumer as _, ConsumerContext};
 use rdkafka::error::{KafkaError as Error, RDKafkaErrorCode};
 use rdkafka::{ClientConfig, ClientContext};
@@ -45,6 +47,12 @@ impl Connection {
         }
         config.set("bootstrap.servers", &self.bootstrap);
         config
+    }
+
+    /// Returns an admin client, and the options for its requests.
+    pub(super) fn admin(&self) -> Result<(AdminClient<DefaultClientContext>, AdminOptions), KafkaError> {
+        let timeout = Some(REQUEST_TIMEOUT);
+        Ok((self.client().create()?, AdminOptions::new().request_timeout(timeout).operation_timeout(timeout)))
     }
 
     /// Returns a consumer configuration that never stores, commits or resets offsets automatically.

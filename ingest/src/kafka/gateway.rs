@@ -15,7 +15,7 @@ use rdkafka::types::RDKafkaRespErr;
 use rdkafka::{ClientContext, Offset, TopicPartitionList};
 
 use super::producer::{await_deliveries, headers};
-use super::reader::{Polled, is_out_of_range, kafka_partition, record};
+use super::reader::{Polled, is_out_of_range, kafka_offset, kafka_partition, list, record};
 use super::{Connection, KafkaError, REQUEST_TIMEOUT, TopicPartition, text};
 use crate::gateway::{
     Checkpoint, Origin, STREAMS_MAX, Settings, Stream, TRANSACTION_RECORDS_MAX, Watermarks, resume_point,
@@ -81,10 +81,13 @@ impl ConsumerContext for RebalanceListener {
         rebalance: RDKafkaRespErr,
         list: &mut TopicPartitionList,
     ) {
-        let is_assigned = rebalance == RDKafkaRespErr::RD_KAFKA_RESP_ERR__ASSIGN_PARTITIONS;
-        let tps = if is_assigned { tps(list) } else { Vec::new() };
-        let end = if is_assigned { list.set_all_offsets(Offset::End) } else { Ok(()) };
-        let done = end.and_then(|()| if is_assigned { consumer.assign(list) } else { consumer.unassign() });
+        let mut tps = Vec::new();
+        let done = if rebalance == RDKafkaRespErr::RD_KAFKA_RESP_ERR__ASSIGN_PARTITIONS {
+            tps.extend(list.elements().iter().filter_map(text::partition_of));
+            list.set_all_offsets(Offset::End).and_then(|()| consumer.assign(list))
+        } else {
+            consumer.unassign()
+        };
         if let Err(error) = done {
             tracing::warn!(event = "gateway_rebalance", %error);
         }
@@ -170,9 +173,7 @@ impl<'a> Gateway<'a> {
     ) -> Result<Vec<(TopicPartition, Record)>, GatewayError> {
         let mut batch = Vec::new();
         let mut bytes = 0;
-        while batch.len() < usize::try_from(TRANSACTION_RECORDS_MAX).unwrap_or(usize::MAX)
-            && bytes < BATCH_BYTES
-        {
+        while (batch.len() as u64) < TRANSACTION_RECORDS_MAX && bytes < BATCH_BYTES {
             let polled = self.consumer.poll(POLL_TIMEOUT).transpose();
             let rebalance = self.consumer.context().0.lock().unwrap_or_else(PoisonError::into_inner).take();
             if let Some(tps) = rebalance {
@@ -236,11 +237,8 @@ impl<'a> Gateway<'a> {
         let mut count = 0;
         for source in &self.settings.sources {
             let found = self.consumer.fetch_metadata(Some(&source.topic), REQUEST_TIMEOUT)?;
-            count = found
-                .topics()
-                .iter()
-                .map(|topic| topic.partitions().len())
-                .fold(count, usize::saturating_add);
+            let partitions = found.topics().iter().map(|topic| topic.partitions().len());
+            count = partitions.fold(count, usize::saturating_add);
         }
         let fits = u32::try_from(count).is_ok_and(|count| count <= STREAMS_MAX);
         if fits { Ok(()) } else { Err(GatewayError::TooManyPartitions(count)) }
@@ -248,15 +246,12 @@ impl<'a> Gateway<'a> {
 
     /// Fetches the group's committed offset and checkpoint for a partition.
     fn committed(&self, tp: &TopicPartition) -> Result<Option<(u64, Option<Checkpoint>)>, GatewayError> {
-        let mut list = TopicPartitionList::new();
-        list.add_partition(&tp.topic, kafka_partition(tp.partition));
-        let committed = self.consumer.committed_offsets(list, REQUEST_TIMEOUT)?;
+        let committed = self.consumer.committed_offsets(list(tp), REQUEST_TIMEOUT)?;
         let Some(entry) = committed.elements().into_iter().next() else { return Ok(None) };
         entry.error()?;
         let Offset::Offset(offset) = entry.offset() else { return Ok(None) };
-        Ok(u64::try_from(offset)
-            .ok()
-            .map(|offset| (offset, text::metadata_of(&entry).and_then(Checkpoint::parse))))
+        let checkpoint = || text::metadata_of(&entry).and_then(Checkpoint::parse);
+        Ok(u64::try_from(offset).ok().map(|offset| (offset, checkpoint())))
     }
 
     fn watermarks(&self, tp: &TopicPartition) -> Result<Watermarks, GatewayError> {
@@ -314,12 +309,4 @@ const fn is_fatal(error: &Error) -> bool {
         Error::MessageConsumption(code) => is_out_of_range(*code),
         error => matches!(error, Error::MessageConsumptionFatal(_)),
     }
-}
-
-fn tps(list: &TopicPartitionList) -> Vec<TopicPartition> {
-    list.elements().iter().filter_map(text::partition_of).collect()
-}
-
-fn kafka_offset(next: u64) -> Offset {
-    Offset::Offset(next.try_into().unwrap_or(i64::MAX))
 }

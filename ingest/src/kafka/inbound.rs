@@ -108,10 +108,8 @@ pub struct InboundConsumer {
     uncommitted: BTreeMap<TopicPartition, u64>,
     last_retry: Option<Instant>,
     last_delivery_id: usize,
-    /// The number of records read.
-    read: u64,
-    /// The number of dead letters that the broker has acknowledged.
-    written: u64,
+    /// The counts since the start. [`Self::stats`] adds the lag and the pending records.
+    totals: InboundStats,
     last_refresh: Option<Instant>,
     /// Whether the last refresh lost a partition or found a topic without available partitions.
     partitions_missing: bool,
@@ -145,8 +143,7 @@ impl InboundConsumer {
             uncommitted: BTreeMap::new(),
             last_retry: None,
             last_delivery_id: 0,
-            read: 0,
-            written: 0,
+            totals: InboundStats::default(),
             last_refresh: None,
             partitions_missing: false,
         })
@@ -155,8 +152,7 @@ impl InboundConsumer {
     /// Returns the current statistics. The lag uses the log ends of the last refresh.
     #[must_use]
     pub fn stats(&self) -> InboundStats {
-        let mut stats =
-            InboundStats { read: self.read, dead_letters: self.written, ..InboundStats::default() };
+        let mut stats = self.totals;
         for source in self.sources.values() {
             let lag = source.end.max(source.next).saturating_sub(source.final_below);
             stats.lag = stats.lag.saturating_add(lag);
@@ -225,7 +221,7 @@ impl InboundConsumer {
             let Some((tp, offset)) = self.sent.remove(&number) else { continue };
             match written {
                 Ok(()) => {
-                    self.written = self.written.saturating_add(1);
+                    self.totals.dead_letters = self.totals.dead_letters.saturating_add(1);
                     self.step(&tp, Input::DeadLetterWritten(offset), handler);
                 }
                 Err(error) => {
@@ -376,7 +372,7 @@ impl InboundConsumer {
             return Ok(());
         }
         source.next = record.offset.saturating_add(1);
-        self.read = self.read.saturating_add(1);
+        self.totals.read = self.totals.read.saturating_add(1);
         if std::mem::take(&mut source.verify_next) {
             let newest = source.newest();
             if newest.is_some_and(|known| (record.offset, record.hash()) == (known.offset.get(), known.hash))
@@ -398,7 +394,6 @@ impl InboundConsumer {
 
     fn step(&mut self, tp: &TopicPartition, input: Input, handler: &mut dyn SourceHandler) {
         let Some(source) = self.sources.get_mut(tp) else { return };
-        let mut unwritten = Vec::new();
         let mut refused = Ok(());
         for effect in source.state.step(input) {
             let done = match effect {
@@ -412,15 +407,12 @@ impl InboundConsumer {
                 Effect::DeadLetter(record, refusal) => {
                     self.last_delivery_id = self.last_delivery_id.wrapping_add(1);
                     let dead_letter = dead_letter(&tp.topic, tp.partition, &record, &refusal);
-                    let sent = self.dlq_sender.send(
-                        &format!("{}{DLQ_SUFFIX}", tp.topic),
-                        &dead_letter,
-                        self.last_delivery_id,
-                    );
+                    let topic = format!("{}{DLQ_SUFFIX}", tp.topic);
+                    let sent = self.dlq_sender.send(&topic, &dead_letter, self.last_delivery_id);
                     if sent.is_ok() {
                         self.sent.insert(self.last_delivery_id, (tp.clone(), record.offset));
                     } else {
-                        unwritten.push(record.offset);
+                        self.unwritten.push((tp.clone(), record.offset));
                     }
                     sent
                 }
@@ -438,6 +430,5 @@ impl InboundConsumer {
         if let Err(error) = refused {
             tracing::warn!(event = "source", topic = tp.topic, partition = tp.partition, %error);
         }
-        self.unwritten.extend(unwritten.into_iter().map(|offset| (tp.clone(), offset)));
     }
 }

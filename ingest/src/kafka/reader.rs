@@ -73,19 +73,14 @@ impl Reader {
     /// Returns the first offset with a timestamp of at least `time_ms`, or the log's end if all records are
     /// older.
     pub fn offset_for_time(&self, tp: &TopicPartition, time_ms: u64) -> Result<u64, KafkaError> {
-        let mut list = TopicPartitionList::new();
-        let moment = Offset::Offset(time_ms.try_into().unwrap_or(i64::MAX));
-        list.add_partition_offset(&tp.topic, kafka_partition(tp.partition), moment)?;
-        let found = self.consumer.offsets_for_times(list, REQUEST_TIMEOUT)?;
+        let found = self.consumer.offsets_for_times(list_at(tp, time_ms)?, REQUEST_TIMEOUT)?;
         let first = found.elements().first().and_then(|entry| entry.offset().to_raw()?.try_into().ok());
         first.map_or_else(|| Ok(self.watermarks(tp)?.1), Ok)
     }
 
     /// Starts reading a partition at `offset`, replacing any earlier assignment of the partition.
     pub fn assign(&self, tp: &TopicPartition, offset: u64) -> Result<(), KafkaError> {
-        let mut list = TopicPartitionList::new();
-        let offset = Offset::Offset(offset.try_into().unwrap_or(i64::MAX));
-        list.add_partition_offset(&tp.topic, kafka_partition(tp.partition), offset)?;
+        let list = list_at(tp, offset)?;
         if self.consumer.assignment()?.find_partition(&tp.topic, kafka_partition(tp.partition)).is_some() {
             self.consumer.incremental_unassign(&list)?;
         }
@@ -145,10 +140,7 @@ impl Reader {
 
     /// Commits an offset asynchronously, for monitoring tools. Correctness never depends on this offset.
     pub fn commit_offset(&self, tp: &TopicPartition, next: u64) -> Result<(), KafkaError> {
-        let mut list = TopicPartitionList::new();
-        let offset = Offset::Offset(next.try_into().unwrap_or(i64::MAX));
-        list.add_partition_offset(&tp.topic, kafka_partition(tp.partition), offset)?;
-        Ok(self.consumer.commit(&list, CommitMode::Async)?)
+        Ok(self.consumer.commit(&list_at(tp, next)?, CommitMode::Async)?)
     }
 }
 
@@ -167,10 +159,20 @@ const fn is_topic_deleted(code: RDKafkaErrorCode) -> bool {
     matches!(code, Is::UnknownTopicOrPartition | Is::UnknownTopic | Is::UnknownPartition)
 }
 
-fn list(tp: &TopicPartition) -> TopicPartitionList {
+pub(super) fn list(tp: &TopicPartition) -> TopicPartitionList {
     let mut list = TopicPartitionList::new();
     list.add_partition(&tp.topic, kafka_partition(tp.partition));
     list
+}
+
+fn list_at(tp: &TopicPartition, offset: u64) -> Result<TopicPartitionList, Error> {
+    let mut list = TopicPartitionList::new();
+    list.add_partition_offset(&tp.topic, kafka_partition(tp.partition), kafka_offset(offset))?;
+    Ok(list)
+}
+
+pub(super) fn kafka_offset(offset: u64) -> Offset {
+    Offset::Offset(offset.try_into().unwrap_or(i64::MAX))
 }
 
 pub(super) fn kafka_partition(partition: u32) -> i32 {

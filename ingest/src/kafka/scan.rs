@@ -4,11 +4,9 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use rdkafka::TopicPartitionList;
-use rdkafka::admin::{AdminClient, AdminOptions};
-use rdkafka::client::DefaultClientContext;
 use rdkafka::error::{KafkaError as Error, RDKafkaErrorCode};
-use rdkafka::topic_partition_list::Offset;
 
+use super::reader::{kafka_offset, kafka_partition};
 use super::{Connection, KafkaError, Polled, REQUEST_TIMEOUT, Reader, TopicPartition};
 use crate::source::Record;
 
@@ -143,18 +141,13 @@ pub async fn purge(connection: &Connection, topics: &[String], before_ms: u64) -
         for (tp, low, high) in watermarks(&reader, topics)? {
             let below = reader.offset_for_time(&tp, before_ms)?.min(high);
             if low < below {
-                let offset = Offset::Offset(below.try_into().unwrap_or(i64::MAX));
-                let partition = tp.partition.try_into().unwrap_or(i32::MAX);
-                list.add_partition_offset(&tp.topic, partition, offset)?;
+                list.add_partition_offset(&tp.topic, kafka_partition(tp.partition), kafka_offset(below))?;
                 count = below.saturating_sub(low).saturating_add(count);
             }
         }
     }
     if count > 0 {
-        let admin: AdminClient<DefaultClientContext> = connection.client().create()?;
-        let options = AdminOptions::new()
-            .request_timeout(Some(REQUEST_TIMEOUT))
-            .operation_timeout(Some(REQUEST_TIMEOUT));
+        let (admin, options) = connection.admin()?;
         let deleted = admin.delete_records(&list, &options).await?;
         deleted.elements().iter().try_for_each(|entry| entry.error())?;
     }

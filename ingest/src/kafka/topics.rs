@@ -30,15 +30,10 @@ pub struct TopicSpec {
 /// Creates missing topics if the ACLs allow it, and checks all topics. Returns one message for each problem
 /// that an operator has to fix.
 pub async fn ensure_topics(connection: &Connection, specs: &[TopicSpec]) -> Result<Vec<String>, KafkaError> {
-    let admin: AdminClient<DefaultClientContext> = connection.client().create()?;
-    let options =
-        AdminOptions::new().request_timeout(Some(REQUEST_TIMEOUT)).operation_timeout(Some(REQUEST_TIMEOUT));
+    let (admin, options) = connection.admin()?;
     let mut problems = Vec::new();
-    let missing: Vec<_> = {
-        let found = partitions(&admin)?;
-        specs.iter().filter(|spec| !found.contains_key(&spec.name)).collect()
-    };
-    let new: Vec<_> = missing.iter().map(|spec| new_topic(spec)).collect();
+    let found = partitions(&admin)?;
+    let new: Vec<_> = specs.iter().filter(|spec| !found.contains_key(&spec.name)).map(new_topic).collect();
     if !new.is_empty() {
         for created in admin.create_topics(&new, &options).await? {
             match created {
@@ -126,15 +121,14 @@ async fn unsafe_settings(
     for (spec, described) in specs.iter().zip(described) {
         match described {
             Ok(resource) => {
-                let set = |name| resource.entries.iter().find(|entry| entry.name == name)?.value.as_deref();
                 // Compression risks memory but loses no records, so it only causes a warning.
-                if set("compression.type") != Some("uncompressed") {
+                if setting(&resource, "compression.type") != Some("uncompressed") {
                     let remedy = "set compression.type=uncompressed: a decompression bomb can exhaust the memory of every consumer";
                     tracing::warn!(event = "topic_compressed", topic = spec.name, remedy);
                 }
                 // A single copy only causes a warning, because a cluster with one broker cannot avoid it.
                 let replicas = served.get(&spec.name).map(|served| served.replicas);
-                if let Some(setting) = single_copy(replicas, set("min.insync.replicas")) {
+                if let Some(setting) = single_copy(replicas, setting(&resource, "min.insync.replicas")) {
                     let remedy = "acknowledged records can be lost with one broker: use 3 replicas and min.insync.replicas=2";
                     tracing::warn!(event = "topic_single_copy", topic = spec.name, setting, remedy);
                 }
@@ -147,16 +141,16 @@ async fn unsafe_settings(
     Ok(problems)
 }
 
+fn setting<'a>(resource: &'a ConfigResource, name: &str) -> Option<&'a str> {
+    resource.entries.iter().find(|entry| entry.name == name)?.value.as_deref()
+}
+
 fn check_settings(spec: &TopicSpec, resource: &ConfigResource) -> Vec<String> {
     let topic = &spec.name;
-    let value = |name: &str| {
-        let entry = resource.entries.iter().find(|entry| entry.name == name);
-        entry.and_then(|entry| entry.value.clone()).unwrap_or_default()
-    };
+    let value = |name| setting(resource, name).unwrap_or_default();
     let compact = value("cleanup.policy").contains("compact");
     let unclean = value("unclean.leader.election.enable") == "true";
-    let expires = spec.retain_forever
-        && [value("retention.ms"), value("retention.bytes")].iter().any(|limit| limit != "-1");
+    let expires = spec.retain_forever && [value("retention.ms"), value("retention.bytes")] != ["-1"; 2];
     let line = |setting: &str, loss: &str| format!("topic {topic} has {setting}, which loses {loss}");
     let mut problems = Vec::new();
     if compact {
