@@ -28,7 +28,7 @@ use cybermesh_proto::message::pb::control::v1::redrive::Proof;
 use cybermesh_proto::message::pb::event::v1::Event;
 use cybermesh_proto::message::{Administrators, SignedGovernance, SignedRedrive};
 use cybermesh_proto::wire::{Bytes, Checked, Decoded, Received, Text, Verified};
-use cybermesh_proto::{BatchSeq, Code, Count, Digest, Epoch, Height, Kid, Refusal};
+use cybermesh_proto::{BatchSeq, Code, Count, Digest, Epoch, Height, ItemId, Kid, Refusal};
 
 use crate::checked::{
     BatchDraft, CheckedBatch, CheckedItem, ItemInfo, Lane, Owner, Rechecked, UnsignedBatch,
@@ -119,7 +119,8 @@ impl<'a> Checker<'a> {
                 info.push(result.map_err(|error| at_item(error, number))?);
             }
         }
-        Ok(CheckedBatch::received(batch, info))
+        let encoded = batch.share();
+        Ok(CheckedBatch::new(batch.into_inner(), encoded, info))
     }
 
     /// Checks the items of a draft against the draft's registry height, and builds the batch header.
@@ -201,11 +202,10 @@ impl RegistryView<'_> {
     }
 
     fn check_chunk(&mut self, items: &[Item], purpose: Purpose) -> Vec<Result<ItemInfo, CheckError>> {
-        let prechecked: Vec<_> = items.iter().map(|item| self.precheck(item, purpose)).collect();
         let (mut events, mut keys) = (Vec::new(), Vec::new());
         let mut done = Vec::with_capacity(items.len());
-        for one in prechecked {
-            done.push(match one {
+        for item in items {
+            done.push(match self.precheck(item, purpose) {
                 Ok(Prechecked::Done(info)) => Ok(Some(info)),
                 Ok(Prechecked::Event(event, key)) => {
                     events.push(*event);
@@ -241,13 +241,13 @@ impl RegistryView<'_> {
                 let evidence = Received::<Evidence>::new(bytes.as_slice().to_vec()).decode()?;
                 let (author, epoch) = evidence.untrusted().offender();
                 self.verify(evidence, epoch)?;
-                Ok(Prechecked::Done(self.system_info(item, Owner::Validator(epoch, author))?))
+                Ok(Prechecked::Done(self.system_info(item.identity()?, Owner::Validator(epoch, author))))
             }
             Item::Report(bytes) => {
                 let report = Received::<RunReport>::new(bytes.as_slice().to_vec()).decode()?;
                 let (author, epoch) = (report.untrusted().author, report.untrusted().statement.epoch);
                 self.verify(report, epoch)?;
-                Ok(Prechecked::Done(self.system_info(item, Owner::Validator(epoch, author))?))
+                Ok(Prechecked::Done(self.system_info(item.identity()?, Owner::Validator(epoch, author))))
             }
         }
     }
@@ -335,15 +335,7 @@ impl RegistryView<'_> {
         let set = self.checker.registry.administrators(self.reg)?.ok_or_else(missing)?;
         let administrators = Administrators { threshold: set.threshold.into(), keys: &set.keys };
         signed.verify(self.checker.rules.chain, administrators, self.checker.signatures)?;
-        let (id, lane) = (signed.id(), Lane::of(ItemKind::Governance, 0));
-        Ok(ItemInfo {
-            id,
-            lane,
-            owner: Owner::Administrators,
-            event: None,
-            has_custody: false,
-            reg: self.reg,
-        })
+        Ok(self.system_info(signed.id(), Owner::Administrators))
     }
 
     fn redrive(&mut self, bytes: &[u8]) -> Result<ItemInfo, CheckError> {
@@ -384,9 +376,8 @@ impl RegistryView<'_> {
         Ok(())
     }
 
-    fn system_info(&self, item: &Item, owner: Owner) -> Result<ItemInfo, CheckError> {
-        let lane = Lane::of(item.kind(), 0);
-        Ok(ItemInfo { id: item.identity()?, lane, owner, event: None, has_custody: false, reg: self.reg })
+    fn system_info(&self, id: ItemId, owner: Owner) -> ItemInfo {
+        ItemInfo { id, lane: Lane::System, owner, event: None, has_custody: false, reg: self.reg }
     }
 
     /// Returns the key if it is registered for this role.

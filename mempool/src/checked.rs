@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use cybermesh_proto::consensus::{Batch, BatchHeader, BatchRef, Item, ItemKind, Signed};
 use cybermesh_proto::event::SignedEvent;
-use cybermesh_proto::wire::{Bytes, List, Verified, encode_canonical};
+use cybermesh_proto::wire::{Bytes, List, encode_canonical};
 use cybermesh_proto::{BatchId, Epoch, Height, ItemId, Kid, Refusal, ValidatorIndex};
 
 use crate::rules::bytes;
@@ -28,21 +28,6 @@ pub enum Lane {
 }
 
 impl Lane {
-    /// All lanes, most urgent first.
-    pub const ALL: [Self; 5] = [Self::System, Self::Critical, Self::High, Self::Normal, Self::Low];
-
-    /// Returns the name of the lane.
-    #[must_use]
-    pub const fn name(self) -> &'static str {
-        match self {
-            Self::System => "system",
-            Self::Critical => "critical",
-            Self::High => "high",
-            Self::Normal => "normal",
-            Self::Low => "low",
-        }
-    }
-
     /// The lane of an item, by its kind and, for an event, by its OCSF severity.
     pub(crate) const fn of(kind: ItemKind, severity: u32) -> Self {
         match (kind, severity) {
@@ -174,12 +159,6 @@ impl CheckedItem {
 }
 
 impl CheckedBatch {
-    /// Wraps a received batch that has passed its check.
-    pub(crate) fn received(batch: Verified<Batch>, info: Vec<ItemInfo>) -> Self {
-        let bytes = batch.share();
-        Self::new(batch.into_inner(), bytes, info)
-    }
-
     pub(crate) fn new(batch: Batch, bytes: Bytes, info: Vec<ItemInfo>) -> Self {
         Self { id: batch.header.id(), batch, bytes, info }
     }

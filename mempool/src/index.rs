@@ -220,11 +220,8 @@ impl BatchIndex {
 
     /// Returns the batches that these live blocks name.
     pub(crate) fn named_by(&self, blocks: &[BlockId]) -> Vec<BatchId> {
-        blocks
-            .iter()
-            .filter_map(|block| self.pinned.get(block))
-            .flat_map(|(_, named)| named.clone())
-            .collect()
+        let pinned = blocks.iter().filter_map(|block| self.pinned.get(block));
+        pinned.flat_map(|(_, named)| named.clone()).collect()
     }
 
     /// Removes the pins of abandoned blocks.

@@ -91,8 +91,9 @@ pub(crate) struct OwnItems {
     /// The bytes by which the window has grown beyond [`WINDOW_FIRST`].
     window: u64,
     numbers: Arrival,
-    lanes: BTreeMap<Lane, (u64, u64)>,
-    dropped: Vec<DroppedItem>,
+    /// The count and bytes of the items in each lane.
+    pub(crate) lanes: BTreeMap<Lane, (u64, u64)>,
+    pub(crate) dropped: Vec<DroppedItem>,
 }
 
 impl OwnItems {
@@ -312,10 +313,6 @@ impl OwnItems {
         waiting.into_iter().for_each(|id| self.drop_item(id, reason.clone()));
     }
 
-    pub(crate) fn take_dropped(&mut self) -> Vec<DroppedItem> {
-        std::mem::take(&mut self.dropped)
-    }
-
     /// Returns the time at which an item was accepted.
     pub(crate) fn since(&self, id: ItemId) -> Option<TimeUs> {
         self.entries.get(&id).map(|entry| entry.since)
@@ -345,11 +342,6 @@ impl OwnItems {
             *id
         })
         .collect()
-    }
-
-    /// Returns the count and bytes of the items in each lane.
-    pub(crate) const fn lanes(&self) -> &BTreeMap<Lane, (u64, u64)> {
-        &self.lanes
     }
 
     /// Returns whether any system items, or any events, are not in a batch yet.

@@ -220,16 +220,13 @@ impl Pool {
     /// Returns the items that were dropped since the last call.
     #[must_use]
     pub fn take_dropped(&mut self) -> Vec<DroppedItem> {
-        self.own.take_dropped()
+        std::mem::take(&mut self.own.dropped)
     }
 
     /// Returns the undecided own batches that are due for another push, because peers may have missed them.
     pub fn due_resends(&mut self, now: TimeUs) -> Vec<BatchId> {
-        self.own.due_resends(
-            now,
-            RESENDS_MAX,
-            micros(self.settings.resend).saturating_mul(RESEND_BACKOFF_MAX),
-        )
+        let longest = micros(self.settings.resend).saturating_mul(RESEND_BACKOFF_MAX);
+        self.own.due_resends(now, RESENDS_MAX, longest)
     }
 
     /// Returns whether a pushed batch should be checked: a live block names it, or it fits into its author's
@@ -390,7 +387,7 @@ impl Pool {
     pub fn load(&self) -> PoolLoad {
         let own = [true, false].map(|system| self.own.in_flight(system).batches);
         PoolLoad {
-            lanes: self.own.lanes().clone(),
+            lanes: self.own.lanes.clone(),
             own_batches: own.into_iter().fold(0, usize::saturating_add),
             open_batches: self.index.open().count(),
             refused: self.refused.clone(),

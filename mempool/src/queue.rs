@@ -63,11 +63,8 @@ impl Queue {
 
     /// Takes the next system item, unless it is larger than `max` bytes.
     pub(crate) fn pop_system(&mut self, max: u64) -> Option<QueueEntry> {
-        let (_, next) = self.system.first_key_value()?;
-        if next.bytes > max {
-            return None;
-        }
-        self.system.pop_first().map(|(_, queued)| queued)
+        let next = self.system.first_entry()?;
+        if next.get().bytes > max { None } else { Some(next.remove()) }
     }
 
     /// Takes the next event or redrive, unless it is larger than `max` bytes.
@@ -182,11 +179,9 @@ impl<K: Ord + Clone, V: Default + Subqueue> FairQueue<K, V> {
         let (taken, cost) = take(queue)?;
         let steps = cost.saturating_mul(STEPS).checked_div(weight(&key).into()).unwrap_or(u64::MAX);
         *at = virtual_time.saturating_add(steps);
-        let next = *at;
-        let has_waiting = queue.has_waiting();
         self.order.remove(&(virtual_time, key.clone()));
-        if has_waiting {
-            self.order.insert((next, key));
+        if queue.has_waiting() {
+            self.order.insert((*at, key));
         } else {
             self.waiting.remove(&key);
         }
@@ -199,8 +194,7 @@ impl<K: Ord + Clone, V: Default + Subqueue> FairQueue<K, V> {
         let (virtual_time, queue) = self.waiting.get_mut(key)?;
         let taken = take(queue);
         if !queue.has_waiting() {
-            let virtual_time = *virtual_time;
-            self.order.remove(&(virtual_time, key.clone()));
+            self.order.remove(&(*virtual_time, key.clone()));
             self.waiting.remove(key);
         }
         taken
