@@ -24,7 +24,7 @@ use std::sync::Arc;
 
 use cybermesh_proto::consensus::{
     Attestation, DecisionCertificate, EntryCertificate, OwnStatements, OwnStatementsRequest,
-    ProposalStatement, Qc, RecoveryReport, RecoveryReportStatement, RecoveryRequest, Signed, Tc,
+    ProposalStatement, Qc, RecoveryReport, RecoveryReportStatement, RecoveryRequest, Signed, Slotted, Tc,
     TimeoutStatement, Vote,
 };
 use cybermesh_proto::hash::sha256;
@@ -37,7 +37,7 @@ use super::catch_up::ResponseKind;
 use crate::effect::{Alarm, Effect, Outbound, Recipient, ToSign};
 use crate::input::Peer;
 use crate::invariants::covers;
-use crate::record::{Generation, RecordState};
+use crate::record::{Generation, RecordState, SafetyRecord};
 use crate::tally::Newest;
 
 /// The maximum number of recovery reports that wait for the signer. Further requesters must retry.
@@ -127,13 +127,6 @@ impl Core {
         }
     }
 
-    /// R15: stops signing and reporting, and requests recovery reports.
-    pub(super) fn restart_recovery(&mut self) {
-        self.recovery.needs_chain = true;
-        self.recovery.reports.clear();
-        self.begin_collecting_reports();
-    }
-
     fn become_ready(&mut self) {
         self.recovery.phase = Phase::Ready;
         if core::mem::take(&mut self.recovery.needs_chain) {
@@ -207,10 +200,8 @@ impl Core {
         let chain = self.committee.chain;
         let epoch = self.epoch();
         let nonce = self.recovery.nonce;
-        self.push(Effect::Send(
-            Recipient::All,
-            Outbound::RecoveryRequest(RecoveryRequest { chain, epoch, requester: asker, nonce }),
-        ));
+        let request = RecoveryRequest { chain, epoch, requester: asker, nonce };
+        self.push(Effect::Send(Recipient::All, Outbound::RecoveryRequest(request)));
         self.schedule_retry();
     }
 
@@ -386,58 +377,49 @@ impl Core {
     }
 
     pub(super) fn check_own_vote(&mut self, signed: &Vote) {
-        let record = self.safety.record();
-        let newest = record.last_vote.as_ref().map(|vote| &vote.statement);
-        if Some(signed.author) == self.me && !covers(record, &signed.statement, newest) {
-            self.on_unknown_own_signature();
+        if Some(signed.author) == self.me {
+            self.check_covered(&signed.statement, |record| &record.last_vote);
         }
     }
 
     pub(super) fn check_own_timeout(&mut self, signed: &Signed<TimeoutStatement>) {
-        let record = self.safety.record();
-        let newest = record.last_timeout.as_ref().map(|timeout| &timeout.statement);
-        if Some(signed.author) == self.me && !covers(record, &signed.statement, newest) {
-            self.on_unknown_own_signature();
+        if Some(signed.author) == self.me {
+            self.check_covered(&signed.statement, |record| &record.last_timeout);
         }
     }
 
     pub(super) fn check_own_attestation(&mut self, signed: &Attestation) {
-        let record = self.safety.record();
-        let newest = record.last_attestation.as_ref().map(|attestation| &attestation.statement);
-        if Some(signed.author) == self.me && !covers(record, &signed.statement, newest) {
-            self.on_unknown_own_signature();
+        if Some(signed.author) == self.me {
+            self.check_covered(&signed.statement, |record| &record.last_attestation);
         }
     }
 
     /// R15: checks this node's signature inside a decision certificate against the record.
     pub(super) fn check_own_attestation_in(&mut self, certificate: &DecisionCertificate) {
-        if !self.me.is_some_and(|me| certificate.attestations.signers.contains(me)) {
-            return;
-        }
-        let record = self.safety.record();
-        let newest = record.last_attestation.as_ref().map(|attestation| &attestation.statement);
-        if !covers(record, &certificate.statement(self.committee.chain), newest) {
-            self.on_unknown_own_signature();
+        if self.me.is_some_and(|me| certificate.attestations.signers.contains(me)) {
+            self.check_covered(&certificate.statement(self.committee.chain), |record| {
+                &record.last_attestation
+            });
         }
     }
 
     /// R15: checks this node's signature inside a QC against the record.
     pub(super) fn check_own_vote_in_qc(&mut self, qc: &Qc) {
-        if !self.me.is_some_and(|me| qc.votes.signers.contains(me)) {
-            return;
-        }
-        let record = self.safety.record();
-        let newest = record.last_vote.as_ref().map(|vote| &vote.statement);
-        if !covers(record, &qc.statement(self.committee.chain), newest) {
-            self.on_unknown_own_signature();
+        if self.me.is_some_and(|me| qc.votes.signers.contains(me)) {
+            self.check_covered(&qc.statement(self.committee.chain), |record| &record.last_vote);
         }
     }
 
     pub(super) fn check_own_timeout_in_tc(&mut self, tc: &Tc) {
-        let Some(claim) = tc.claims.iter().find(|claim| Some(claim.author) == self.me) else { return };
+        if let Some(claim) = tc.claims.iter().find(|claim| Some(claim.author) == self.me) {
+            self.check_covered(&tc.statement(self.committee.chain, claim), |record| &record.last_timeout);
+        }
+    }
+
+    /// Checks a statement of this node against the record. `last` selects the stored statement of that kind.
+    fn check_covered<S: Slotted>(&mut self, shown: &S, last: fn(&SafetyRecord) -> &Option<Signed<S>>) {
         let record = self.safety.record();
-        let newest = record.last_timeout.as_ref().map(|timeout| &timeout.statement);
-        if !covers(record, &tc.statement(self.committee.chain, claim), newest) {
+        if !covers(record, shown, last(record).as_ref().map(|signed| &signed.statement)) {
             self.on_unknown_own_signature();
         }
     }
@@ -450,6 +432,9 @@ impl Core {
         let write = self.safety.mark_lost();
         self.push(write);
         self.push(Effect::Alarm(Alarm::SafetyRecordLost));
-        self.restart_recovery();
+        // R15: the node stops signing and reporting, and requests recovery reports.
+        self.recovery.needs_chain = true;
+        self.recovery.reports.clear();
+        self.begin_collecting_reports();
     }
 }
