@@ -205,11 +205,10 @@ fn epoch_of_response(response: &CatchUpResponse) -> Epoch {
 }
 
 fn acknowledgement(bytes: &[u8]) -> Result<Inbound, Refusal> {
-    let numbers = bytes.split_first_chunk::<8>().and_then(|(epoch, view)| {
-        Some((u64::from_be_bytes(*epoch), u64::from_be_bytes(view.try_into().ok()?)))
-    });
-    let malformed = || Refusal::new(Code::WireMalformed, "a timeout acknowledgement must be 16 bytes long");
-    numbers.map(|(epoch, view)| Inbound::TimeoutAck(Epoch::new(epoch), View::new(view))).ok_or_else(malformed)
+    let (&[epoch, view], []) = bytes.as_chunks::<8>() else {
+        return Err(Refusal::new(Code::WireMalformed, "a timeout acknowledgement must be 16 bytes long"));
+    };
+    Ok(Inbound::TimeoutAck(Epoch::new(u64::from_be_bytes(epoch)), View::new(u64::from_be_bytes(view))))
 }
 
 fn floor(bytes: &[u8]) -> Result<Inbound, Refusal> {

@@ -13,8 +13,8 @@
 use std::sync::Arc;
 
 use cybermesh_proto::consensus::{
-    Attestation, AttestationStatement, Committee, Proposal, ProposalStatement, Qc, QuorumSignatures, Signed,
-    Tc, TimeoutStatement, Vote, VoteStatement,
+    Attestation, AttestationStatement, Committee, Proposal, Qc, QuorumSignatures, Signed, Tc,
+    TimeoutStatement, Vote, VoteStatement,
 };
 use cybermesh_proto::keys::ValidatorSignature;
 use cybermesh_proto::planted::{Fault, planted, reached};
@@ -193,7 +193,7 @@ impl Safety {
 
     /// Adds a signed statement to the record and requests the write. Ignores a signature that is no longer
     /// expected.
-    pub(crate) fn signed(&mut self, signed: SignedStatement) -> Option<Vec<Effect>> {
+    pub(crate) fn signed(&mut self, signed: SignedStatement) -> Option<Effect> {
         let released = match signed {
             SignedStatement::Vote(vote) => {
                 self.vote.take_if(|asked| *asked == vote.statement)?;
@@ -206,7 +206,8 @@ impl Safety {
                 Released::Timeout(timeout)
             }
             SignedStatement::Proposal(signed) => {
-                let proposal = Arc::new(self.take_proposal(&signed.statement, signed.signature)?);
+                let asked = self.proposal.take_if(|asked| asked.signed().statement == signed.statement)?;
+                let proposal = Arc::new(Proposal { signature: signed.signature, ..*asked });
                 self.record.last_proposal = Some(proposal.clone());
                 Released::Proposal(proposal)
             }
@@ -220,17 +221,7 @@ impl Safety {
             }
             SignedStatement::Heartbeat(_) | SignedStatement::RecoveryReport(_) => return None,
         };
-        Some(vec![self.persist(released)])
-    }
-
-    fn take_proposal(
-        &mut self,
-        statement: &ProposalStatement,
-        signature: ValidatorSignature,
-    ) -> Option<Proposal> {
-        let mut proposal = *self.proposal.take_if(|asked| asked.signed().statement == *statement)?;
-        proposal.signature = signature;
-        Some(proposal)
+        Some(self.persist(released))
     }
 
     /// Requests a write of the record, and queues `released` until the write is synced.

@@ -174,26 +174,16 @@ impl Tree {
         let on_top = self.nodes.keys().filter(|id| self.branch(**id).is_some()).copied();
         let on_top: BTreeSet<_> = on_top.collect();
         let mut abandoned = Vec::new();
-        let ids: BTreeSet<_> = self.ancestor_ids(tip);
+        let parent = |id: &BlockId| self.nodes.get(id).map(|node| node.block.header.parent);
+        let ancestors: BTreeSet<_> = core::iter::successors(Some(tip), parent).collect();
         self.nodes.retain(|id, _| {
             let kept = on_top.contains(id) && *id != tip;
-            if !kept && !ids.contains(id) {
+            if !kept && !ancestors.contains(id) {
                 abandoned.push(*id);
             }
             kept
         });
         Some((decided, abandoned))
-    }
-
-    /// Returns the IDs of `tip` and its ancestors in the tree.
-    fn ancestor_ids(&self, tip: BlockId) -> BTreeSet<BlockId> {
-        let mut ids = BTreeSet::new();
-        let mut at = tip;
-        while let Some(node) = self.nodes.get(&at) {
-            ids.insert(at);
-            at = node.block.header.parent;
-        }
-        ids
     }
 
     /// Drops the history except for the last [`WINDOWS_KEPT`] windows and the newest block before them.

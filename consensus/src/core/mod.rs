@@ -232,6 +232,12 @@ impl Core {
         self.committee.set.n()
     }
 
+    /// Returns the validators except this node, in the order of their indexes.
+    fn others(&self) -> impl Iterator<Item = ValidatorIndex> + use<> {
+        let me = self.me;
+        (0..self.n()).filter_map(ValidatorIndex::new).filter(move |member| Some(*member) != me)
+    }
+
     /// Returns the committee of the current epoch.
     #[must_use]
     pub fn committee(&self) -> &Arc<Committee> {
@@ -322,14 +328,15 @@ impl Core {
 
     fn on_signed(&mut self, signed: SignedStatement) {
         match signed {
-            SignedStatement::Heartbeat(heartbeat) => self.heartbeat_signed(heartbeat),
+            SignedStatement::Heartbeat(heartbeat) => {
+                self.push(Effect::Send(Recipient::All, Outbound::Heartbeat(heartbeat)))
+            }
             SignedStatement::RecoveryReport(report) => self.report_signed(report),
             SignedStatement::Proposal(_)
             | SignedStatement::Vote(_)
             | SignedStatement::Timeout(_)
             | SignedStatement::Attestation(_) => {
-                let effects = self.safety.signed(signed);
-                self.out.extend(effects.into_iter().flatten());
+                self.out.extend(self.safety.signed(signed));
             }
         }
     }

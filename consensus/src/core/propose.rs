@@ -6,7 +6,6 @@
 //! ```
 
 use core::time::Duration;
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use cybermesh_proto::consensus::{BatchRef, Header, IndexSet, Proposal};
@@ -319,9 +318,9 @@ impl Core {
             return;
         }
         let Some(proposal) = self.stored_proposal() else { return };
-        for member in (0..self.n()).filter_map(ValidatorIndex::new) {
+        for member in self.others() {
             // R1
-            if Some(member) != self.me && !self.tally.has_voted(member, view) {
+            if !self.tally.has_voted(member, view) {
                 self.push(Effect::Send(Recipient::Validator(member), Outbound::Proposal(proposal.clone())));
             }
         }
@@ -392,11 +391,7 @@ impl Core {
 
     /// Implements a planted fault: leaves out the validators from which this node has received no vote.
     fn left_out_locally(&self) -> IndexSet {
-        let mut voted = BTreeMap::new();
-        for member in (0..self.n()).filter_map(ValidatorIndex::new) {
-            voted.insert(member, self.tally.newest_of(member).vote.is_some());
-        }
-        let silent = voted.iter().filter(|(member, voted)| !**voted && Some(**member) != self.me);
-        silent.map(|(member, _)| *member).take(self.committee.set.f()).collect()
+        let silent = self.others().filter(|member| self.tally.newest_of(*member).vote.is_none());
+        silent.take(self.committee.set.f()).collect()
     }
 }

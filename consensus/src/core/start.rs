@@ -245,21 +245,15 @@ impl Core {
 
 /// Returns the stored record if it can be trusted, or else a fresh record.
 fn initial_record(start: &Start, committee: &Committee) -> SafetyRecord {
-    let fresh = |state, generation| SafetyRecord { state, ..SafetyRecord::fresh(committee, generation) };
+    let synced = start.synced_generation;
+    let fresh = |state| SafetyRecord { state, ..SafetyRecord::fresh(committee, synced) };
     match &start.record {
-        StoredRecord::FirstBoot if start.synced_generation == Generation::default() => {
-            fresh(RecordState::Intact, start.synced_generation)
+        StoredRecord::FirstBoot if synced == Generation::default() => fresh(RecordState::Intact),
+        // R15: a record below the synced generation was rolled back.
+        StoredRecord::Record(record) if record.chain == committee.chain && record.generation >= synced => {
+            without_unsent_statements((**record).clone())
         }
-        StoredRecord::Record(record) if record.chain == committee.chain => {
-            // R15: a record below the synced generation was rolled back.
-            if record.generation >= start.synced_generation {
-                return without_unsent_statements((**record).clone());
-            }
-            fresh(RecordState::Lost, start.synced_generation)
-        }
-        StoredRecord::Record(_) | StoredRecord::FirstBoot | StoredRecord::Missing => {
-            fresh(RecordState::Lost, start.synced_generation)
-        }
+        StoredRecord::Record(_) | StoredRecord::FirstBoot | StoredRecord::Missing => fresh(RecordState::Lost),
     }
 }
 

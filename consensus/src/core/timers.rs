@@ -5,14 +5,14 @@
 
 use core::time::Duration;
 
+use cybermesh_proto::DecisionHash;
 use cybermesh_proto::consensus::{Heartbeat, HeartbeatStatement};
 use cybermesh_proto::hash::Digest;
 use cybermesh_proto::planted::{Fault, planted};
-use cybermesh_proto::{DecisionHash, ValidatorIndex};
 
 use super::Core;
 use crate::config::micros;
-use crate::effect::{Alarm, Effect, Outbound, Recipient, ToSign};
+use crate::effect::{Alarm, Effect, ToSign};
 use crate::input::{Peer, Timer};
 use crate::pacemaker::BlockDemand;
 use crate::rotation;
@@ -118,8 +118,7 @@ impl Core {
             // Validators do not push messages to observers, so an observer polls.
             return self.poll_next_validator();
         }
-        let members = (0..self.n()).filter_map(ValidatorIndex::new);
-        self.pacemaker.heartbeat_due(members.filter(|member| Some(*member) != self.me));
+        self.pacemaker.heartbeat_due(self.others());
         let newest = self.ledger.anchor(self.ledger.certified());
         let statement = HeartbeatStatement {
             chain: self.committee.chain,
@@ -130,10 +129,6 @@ impl Core {
             time_us: self.clock,
         };
         self.push(Effect::Sign(Box::new(ToSign::Heartbeat(statement))));
-    }
-
-    pub(super) fn heartbeat_signed(&mut self, heartbeat: Heartbeat) {
-        self.push(Effect::Send(Recipient::All, Outbound::Heartbeat(heartbeat)));
     }
 
     /// Compares a peer's clock and position with this node's.
@@ -152,13 +147,9 @@ impl Core {
             self.request_catch_up(from);
         } else if statement.view.next() < self.view() {
             self.answer_old_view(from, statement.view);
-        } else if statement.certified_height < self.attest_floor() {
+        } else if statement.certified_height.get() < self.ledger.certified().get().saturating_sub(2) {
+            // In the steady state, a peer lags by at most two certified heights.
             self.answer_old_height(from, statement.certified_height.next());
         }
-    }
-
-    /// Returns the lowest certified height that a peer can have in the steady state.
-    fn attest_floor(&self) -> cybermesh_proto::Height {
-        cybermesh_proto::Height::new(self.ledger.certified().get().saturating_sub(2))
     }
 }

@@ -129,9 +129,7 @@ impl Core {
             return false;
         }
         // R4
-        let members = (0..self.n()).filter_map(cybermesh_proto::ValidatorIndex::new);
-        let others: Vec<_> = members.filter(|member| Some(*member) != self.me).collect();
-        for member in others {
+        for member in self.others() {
             if !self.pacemaker.has_acknowledged(member) {
                 self.send_timeout(&timeout, Recipient::Validator(member));
             }
