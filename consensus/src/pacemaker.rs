@@ -141,10 +141,8 @@ impl Pacemaker {
 
     /// Returns the timeout of the current view, which also bounds the age of a header (R9).
     pub(crate) fn current_timeout(&self, config: &Config) -> Duration {
-        self.length(
-            config,
-            if self.demand == Some(BlockDemand::Shared) { config.base } else { config.base_idle },
-        )
+        let base = if self.demand == Some(BlockDemand::Shared) { config.base } else { config.base_idle };
+        self.length(config, base)
     }
 
     fn length(&self, config: &Config, base: Duration) -> Duration {

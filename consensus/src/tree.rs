@@ -118,10 +118,8 @@ impl Tree {
 
     /// Returns the undecided block of this view that has a QC.
     pub(crate) fn certified_in(&self, view: View) -> Option<BlockId> {
-        self.nodes
-            .iter()
-            .find(|(_, node)| node.certified && node.block.header.view == view)
-            .map(|(id, _)| *id)
+        let found = self.nodes.iter().find(|(_, node)| node.certified && node.block.header.view == view);
+        found.map(|(id, _)| *id)
     }
 
     /// Inserts a block. Returns false if the block is already present or its parent is missing.

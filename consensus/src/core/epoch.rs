@@ -81,7 +81,11 @@ impl Core {
             let write = self.safety.enter(&committee);
             self.push(write);
         }
-        self.drop_undecided();
+        // The undecided blocks of the old epoch are released, so that their items return to the mempool.
+        let undecided: Vec<_> = self.tree.ids().collect();
+        if !undecided.is_empty() {
+            self.push(Effect::Forget(undecided));
+        }
         let anchor = cybermesh_proto::consensus::Anchor { height: last.height, decision: last.hash() };
         let root =
             BlockInfo { id: last.block, height: last.height, view: View::ZERO, time: last.time_us, anchor };
@@ -103,14 +107,6 @@ impl Core {
         self.arm_view();
         self.begin_recovery_check();
         self.want_missing();
-    }
-
-    /// Releases the undecided blocks of the old epoch, so that their items return to the mempool.
-    fn drop_undecided(&mut self) {
-        let ids: Vec<_> = self.tree.ids().collect();
-        if !ids.is_empty() {
-            self.push(Effect::Forget(ids));
-        }
     }
 
     /// R16: returns whether `epoch` differs from the current epoch. A sender in an older epoch gets the epoch

@@ -79,9 +79,8 @@ impl Settings {
     /// Parses the TOML text of a configuration file.
     pub fn parse(text: &str) -> Result<Self, Refusal> {
         let file: File = toml::from_str(text).map_err(|error| invalid(error.to_string().trim_end()))?;
-        let network = file.network.as_str();
-        let tenant = file.tenant.as_str();
-        let sources = file.source.into_iter().map(|table| source(table, (network, tenant)));
+        let scope = (file.network.as_str(), file.tenant.as_str());
+        let sources = file.source.into_iter().map(|table| source(table, scope));
         let sources = sources.collect::<Result<Vec<_>, _>>()?;
         if sources.is_empty() {
             return Err(invalid("the file needs at least one [[source]]"));

@@ -139,8 +139,7 @@ pub fn resume_point<E>(
     origin: &Origin,
     highest_seq: impl FnOnce() -> Result<u64, E>,
 ) -> Result<ResumePoint, E> {
-    let (committed, checkpoint) =
-        committed.map_or((None, None), |(offset, checkpoint)| (Some(offset), checkpoint));
+    let (committed, checkpoint) = committed.unzip();
     let offset = match (committed, start_at) {
         (Some(offset), _) if (log.low..=log.high).contains(&offset) => offset,
         (None, StartAt::Newest) => log.high,
@@ -148,7 +147,7 @@ pub fn resume_point<E>(
         _ => log.low,
     };
     // A different key has separate streams, so its checkpoint does not apply.
-    let checkpoint = checkpoint.filter(|checkpoint| checkpoint.origin.producer == origin.producer);
+    let checkpoint = checkpoint.flatten().filter(|checkpoint| checkpoint.origin.producer == origin.producer);
     let next_seq = match checkpoint {
         Some(checkpoint) if committed == Some(offset) && checkpoint.origin == *origin => {
             return Ok(ResumePoint { offset, next_seq: checkpoint.next_seq, is_committed: true });

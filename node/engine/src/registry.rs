@@ -37,9 +37,8 @@ impl Registry for StateRegistry<'_> {
         if let Some(known) = self.shared.keys.get(kid, reg) {
             return Ok(known);
         }
-        let known =
-            active_key_at(&self.shared.state, kid, reg).map_err(|error| Unreadable(error.to_string()))?;
-        let end = end_of(&self.shared.state, kid).map_err(|error| Unreadable(error.to_string()))?;
+        let known = active_key_at(&self.shared.state, kid, reg).map_err(unreadable)?;
+        let end = end_of(&self.shared.state, kid).map_err(unreadable)?;
         let known = known.map(|known| {
             Arc::new(KnownKey {
                 since: known.terms.from,
@@ -55,13 +54,12 @@ impl Registry for StateRegistry<'_> {
     }
 
     fn has_ended(&self, kid: &Kid, reg: Height) -> Result<bool, Unreadable> {
-        let end = end_of(&self.shared.state, kid).map_err(|error| Unreadable(error.to_string()))?;
+        let end = end_of(&self.shared.state, kid).map_err(unreadable)?;
         Ok(end.is_some_and(|end| end <= reg))
     }
 
     fn administrators(&self, reg: Height) -> Result<Option<Arc<AdministratorSet>>, Unreadable> {
-        let found =
-            administrators_at(&self.shared.state, reg).map_err(|error| Unreadable(error.to_string()))?;
+        let found = administrators_at(&self.shared.state, reg).map_err(unreadable)?;
         Ok(found.map(|found| Arc::new(AdministratorSet { threshold: found.threshold, keys: found.keys })))
     }
 
@@ -69,6 +67,10 @@ impl Registry for StateRegistry<'_> {
         let committee = self.shared.committees.of(epoch)?;
         Some(PastCommittee { committee, ended: self.shared.committees.end_of(epoch) })
     }
+}
+
+fn unreadable(error: impl ToString) -> Unreadable {
+    Unreadable(error.to_string())
 }
 
 #[cfg(test)]

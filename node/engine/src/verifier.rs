@@ -16,7 +16,7 @@ use cybermesh_consensus::codec::{Committees as _, Inbound, decode_and_verify};
 use cybermesh_consensus::{Input, Message};
 use cybermesh_keys::Fast;
 use cybermesh_mempool::{CheckError, Input as BatchInput};
-use cybermesh_proto::consensus::Batch;
+use cybermesh_proto::consensus::{Batch, BatchHeader};
 use cybermesh_proto::keys::SignatureCheck;
 use cybermesh_proto::network::{MessageAcceptance, NetworkEvent, RawMessage};
 use cybermesh_proto::peer::{Kind, Transport};
@@ -206,8 +206,7 @@ fn check_batch(shared: &Shared, batch: Arc<Verified<Batch>>) {
         Ok(checked) => shared.mempool.send(BatchInput::CheckPassed(Arc::new(checked)).into()),
         Err(CheckError::Wait(_)) => shared.mempool.send(BatchInput::CheckDeferred(batch).into()),
         Err(CheckError::Refused(refusal)) => {
-            let author = batch.get().header.author;
-            let epoch = batch.get().header.epoch;
+            let BatchHeader { author, epoch, .. } = batch.get().header;
             shared.metrics.refused.with_label_values(&["batch", refusal.code.name()]).inc();
             tracing::warn!(event = "batch_refused", author = %author, refusal = %refusal);
             // The penalty goes to the author, because the delivering peer may not have checked the items. Age
