@@ -83,12 +83,10 @@ impl Checkpoint {
     /// Parses offset metadata. Returns `None` if the text is not a checkpoint.
     #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
-        let mut words = text.split(' ');
-        let is_ours = words.next() == Some(PREFIX);
-        let producer = Digest::from_hex(words.next()?).map(Kid)?;
-        let mapping = words.next()?.to_owned();
-        let next_seq = words.next()?.parse().ok()?;
-        (is_ours && words.next().is_none()).then_some(Self { origin: Origin { producer, mapping }, next_seq })
+        let words: Vec<_> = text.split(' ').collect();
+        let [PREFIX, producer, mapping, next_seq] = *words.as_slice() else { return None };
+        let origin = Origin { producer: Kid(Digest::from_hex(producer)?), mapping: mapping.to_owned() };
+        Some(Self { origin, next_seq: next_seq.parse().ok()? })
     }
 }
 
@@ -141,8 +139,7 @@ pub fn resume_point<E>(
     origin: &Origin,
     highest_seq: impl FnOnce() -> Result<u64, E>,
 ) -> Result<ResumePoint, E> {
-    let (committed, checkpoint) =
-        committed.map_or((None, None), |(offset, checkpoint)| (Some(offset), checkpoint));
+    let (committed, checkpoint) = committed.unzip();
     let offset = match (committed, start_at) {
         (Some(offset), _) if (log.low..=log.high).contains(&offset) => offset,
         (None, StartAt::Newest) => log.high,
@@ -150,7 +147,7 @@ pub fn resume_point<E>(
         _ => log.low,
     };
     // A different key has separate streams, so its checkpoint does not apply.
-    let checkpoint = checkpoint.filter(|checkpoint| checkpoint.origin.producer == origin.producer);
+    let checkpoint = checkpoint.flatten().filter(|checkpoint| checkpoint.origin.producer == origin.producer);
     let next_seq = match checkpoint {
         Some(checkpoint) if committed == Some(offset) && checkpoint.origin == *origin => {
             return Ok(ResumePoint { offset, next_seq: checkpoint.next_seq, is_committed: true });

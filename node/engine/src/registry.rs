@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use cybermesh_executor::administrators_at;
 use cybermesh_executor::registry::{active_key_at, end_of};
-use cybermesh_mempool::{KnownKey, PastCommittee, Registry, Unreadable};
-use cybermesh_proto::consensus::Committee;
+use cybermesh_keys::Fast;
+use cybermesh_mempool::{Checker, KnownKey, PastCommittee, Registry, Unreadable};
 use cybermesh_proto::genesis::AdministratorSet;
 use cybermesh_proto::{Epoch, Height, Kid};
 
@@ -21,6 +21,11 @@ impl<'a> StateRegistry<'a> {
     pub(crate) fn new(shared: &'a Shared) -> Self {
         Self { shared, applied: shared.state.newest().height }
     }
+
+    /// Returns the checker of items and batches that reads this registry.
+    pub(crate) fn checker(&self) -> Checker<'_> {
+        Checker { rules: &self.shared.rules, registry: self, signatures: &Fast }
+    }
 }
 
 impl Registry for StateRegistry<'_> {
@@ -32,9 +37,8 @@ impl Registry for StateRegistry<'_> {
         if let Some(known) = self.shared.keys.get(kid, reg) {
             return Ok(known);
         }
-        let known =
-            active_key_at(&self.shared.state, kid, reg).map_err(|error| Unreadable(error.to_string()))?;
-        let end = end_of(&self.shared.state, kid).map_err(|error| Unreadable(error.to_string()))?;
+        let known = active_key_at(&self.shared.state, kid, reg).map_err(unreadable)?;
+        let end = end_of(&self.shared.state, kid).map_err(unreadable)?;
         let known = known.map(|known| {
             Arc::new(KnownKey {
                 since: known.terms.from,
@@ -50,20 +54,23 @@ impl Registry for StateRegistry<'_> {
     }
 
     fn has_ended(&self, kid: &Kid, reg: Height) -> Result<bool, Unreadable> {
-        let end = end_of(&self.shared.state, kid).map_err(|error| Unreadable(error.to_string()))?;
+        let end = end_of(&self.shared.state, kid).map_err(unreadable)?;
         Ok(end.is_some_and(|end| end <= reg))
     }
 
     fn administrators(&self, reg: Height) -> Result<Option<Arc<AdministratorSet>>, Unreadable> {
-        let found =
-            administrators_at(&self.shared.state, reg).map_err(|error| Unreadable(error.to_string()))?;
+        let found = administrators_at(&self.shared.state, reg).map_err(unreadable)?;
         Ok(found.map(|found| Arc::new(AdministratorSet { threshold: found.threshold, keys: found.keys })))
     }
 
     fn committee(&self, epoch: Epoch) -> Option<PastCommittee> {
-        let committee: Arc<Committee> = self.shared.committees.of(epoch)?;
+        let committee = self.shared.committees.of(epoch)?;
         Some(PastCommittee { committee, ended: self.shared.committees.end_of(epoch) })
     }
+}
+
+fn unreadable(error: impl ToString) -> Unreadable {
+    Unreadable(error.to_string())
 }
 
 #[cfg(test)]
