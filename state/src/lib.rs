@@ -30,7 +30,6 @@ pub mod failpoints;
 mod family;
 #[cfg(feature = "fixtures")]
 pub mod fixtures;
-mod frontier;
 pub mod owner;
 pub mod payload;
 pub mod record;

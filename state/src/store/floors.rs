@@ -54,7 +54,7 @@ impl StateReader {
 
     /// Returns the time of the retained block that is nearest to `height`, or zero before the first block.
     pub fn time_of(&self, height: Height) -> Result<TimeUs, StateError> {
-        let mut height = height.max(Height::new(1)).min(self.head().height);
+        let mut height = height.max(Height::new(1)).min(self.newest().height);
         loop {
             match self.decision(height) {
                 Err(StateError::Pruned { oldest, .. }) => height = oldest,
@@ -70,7 +70,7 @@ impl StateReader {
         height: Height,
         read: impl FnOnce() -> Result<T, StateError>,
     ) -> Result<T, StateError> {
-        let check = || super::check_height(height, self.floors.get(floor), self.head().height);
+        let check = || super::check_height(height, self.floors.get(floor), self.newest().height);
         check()?;
         let result = read();
         check()?;

@@ -3,10 +3,11 @@
 
 use std::collections::BTreeMap;
 
+use cybermesh_proto::consensus::Decision;
+use cybermesh_proto::merkle::Frontier;
 use cybermesh_proto::{BlockId, DecisionHash, Digest, Height};
 
 use crate::bytes::Reader;
-use crate::frontier::Frontier;
 
 /// The newest applied height and its hashes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -24,12 +25,9 @@ pub struct HeadSummary {
 /// The values against which the next commit is validated.
 #[derive(Clone, Debug)]
 pub(crate) struct Head {
-    pub(crate) height: Height,
-    pub(crate) decision: DecisionHash,
-    pub(crate) block: BlockId,
-    pub(crate) state_root: Digest,
+    pub(crate) newest: HeadSummary,
     pub(crate) audit: Frontier,
-    /// The frontier over the decisions from height 0 through `height`.
+    /// The frontier over the decisions from height 0 through the newest height.
     pub(crate) history: Frontier,
     /// The newest sequence number of each outbound (topic, partition).
     pub(crate) seqs: BTreeMap<(u16, u32), u64>,
@@ -38,14 +36,15 @@ pub(crate) struct Head {
 }
 
 impl HeadSummary {
+    pub(super) fn of(decision: &Decision) -> Self {
+        let Decision { height, block, state_root, .. } = *decision;
+        Self { height, decision: decision.hash(), block, state_root }
+    }
+
     /// Encodes the height, decision hash, block ID and state root, in 104 bytes.
     pub(super) fn to_bytes(self) -> Vec<u8> {
-        let height = self.height.get().to_be_bytes();
-        let hashes = [self.decision.0, self.block.0, self.state_root];
-        hashes.iter().fold(height.to_vec(), |mut row, hash| {
-            row.extend_from_slice(hash.as_bytes());
-            row
-        })
+        let hashes = [self.decision.0, self.block.0, self.state_root].map(|hash| *hash.as_bytes());
+        [self.height.get().to_be_bytes().as_slice(), hashes.as_flattened()].concat()
     }
 
     pub(super) fn from_bytes(row: &[u8]) -> Option<Self> {
@@ -55,16 +54,5 @@ impl HeadSummary {
         let block = BlockId(Digest::new(reader.array()?));
         let state_root = Digest::new(reader.array()?);
         reader.is_empty().then_some(Self { height, decision, block, state_root })
-    }
-}
-
-impl Head {
-    pub(super) const fn newest(&self) -> HeadSummary {
-        HeadSummary {
-            height: self.height,
-            decision: self.decision,
-            block: self.block,
-            state_root: self.state_root,
-        }
     }
 }

@@ -19,7 +19,6 @@ mod cache;
 mod commit;
 pub(crate) mod floors;
 mod head;
-mod initial;
 mod items;
 mod journal;
 pub(crate) mod keys;
@@ -46,11 +45,11 @@ use crate::failpoints::{Failpoint, SyncKind};
 use crate::family::{AccessPattern, Family, MemoryBudget};
 use crate::owner::Owner;
 
-pub use commit::{Commit, InitialState, SOURCES_MAX};
+pub use commit::{Commit, SOURCES_MAX};
 pub use head::HeadSummary;
-pub use initial::InitialLoader;
 pub use items::{ItemEntry, TxProof};
 pub use journal::{ItemPosition, Page, is_final};
+pub use load::{InitialLoader, InitialState};
 pub use outbox::OutboxLeaf;
 pub use prune::Horizon;
 pub use reads::{ConsensusContext, SourcePosition};
@@ -127,17 +126,6 @@ impl StateStore {
         self.reader.db.on_full_disk(wait);
     }
 
-    /// Creates a store that contains the genesis state at height 0.
-    pub fn create(
-        path: &Path,
-        owner: &Owner,
-        memory: &MemoryBudget,
-        first: &InitialState<'_>,
-    ) -> Result<(), StateError> {
-        commit::check_initial(first)?;
-        Db::create(SPEC, path, memory, |batch| commit::put_initial(batch, owner, first))
-    }
-
     /// Opens the store and runs the startup checks. The rows listed in `singletons` are also compared with
     /// the tree.
     pub fn open(
@@ -186,7 +174,7 @@ impl StateReader {
 
     /// Returns an error if `height` is pruned or not yet applied.
     fn check_retained(&self, height: Height) -> Result<(), StateError> {
-        check_height(height, self.oldest(), self.head().height)
+        check_height(height, self.oldest(), self.newest().height)
     }
 
     /// Returns the bytes used by the memtables, the shared block cache and the caches of tree nodes and rows,

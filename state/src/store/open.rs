@@ -5,6 +5,7 @@ use std::sync::{Arc, RwLock};
 
 use cybermesh_executor::tree;
 use cybermesh_proto::consensus::{Decision, LogState};
+use cybermesh_proto::merkle::{Frontier, empty_root, leaf_hash};
 use cybermesh_proto::{Count, Digest, Height};
 
 use super::cache::{NodeCache, RowCache};
@@ -13,7 +14,6 @@ use super::{DECISIONS, ITEMS, Log, MARKS, RUNS, STALE, StateReader, TILES, keys,
 use crate::db::Db;
 use crate::error::{StateError, ensure_equal};
 use crate::family::{Family, MemoryBudget};
-use crate::frontier::Frontier;
 use crate::owner::Owner;
 
 /// Builds a reader after checking the owner, head, newest decision, tree, logs and outbox.
@@ -24,12 +24,9 @@ pub(super) fn open(db: Arc<Db>, owner: &Owner, memory: &MemoryBudget) -> Result<
         .ok_or_else(|| StateError::damaged(MARKS.name, keys::HEAD, "invalid head"))?;
     let floors = super::floors::read(&db)?;
     let head = Head {
-        height: newest.height,
-        decision: newest.decision,
-        block: newest.block,
-        state_root: newest.state_root,
+        newest,
         audit: Frontier::default(),
-        history: Frontier::new(newest.height.next().get(), Vec::new()),
+        history: Frontier::default(),
         seqs: BTreeMap::new(),
         synced_generation: read_u64_mark(&db, keys::SYNCED_GENERATION)?,
     };
@@ -46,8 +43,9 @@ pub(super) fn open(db: Arc<Db>, owner: &Owner, memory: &MemoryBudget) -> Result<
     let decision = reader.check_decision(&newest)?;
     reader.check_tree(&newest)?;
     reader.check_nothing_above(newest.height)?;
-    let head = reader.with_logs(head, decision.as_ref())?;
-    reader.set_head(Head { seqs: reader.read_seqs()?, ..head });
+    let audit = reader.read_audit_log(decision.as_ref())?;
+    let history = reader.read_history(&newest, decision.as_ref())?;
+    reader.set_head(Head { audit, history, seqs: reader.read_seqs()?, ..head });
     Ok(reader)
 }
 
@@ -92,28 +90,28 @@ impl StateReader {
         Ok(())
     }
 
-    /// Rebuilds the log frontiers from their tiles and checks them against the newest decision.
-    fn with_logs(&self, mut head: Head, decision: Option<&Decision>) -> Result<Head, StateError> {
-        let empty = LogState { size: Count::ZERO, root: cybermesh_proto::merkle::empty_root() };
-        let audit = decision.map_or(empty, |one| one.audit_log);
-        head.audit = self.log_at(Log::Audit, "audit log", audit)?;
+    /// Rebuilds the frontier of the audit log from its tiles and checks it against the newest decision.
+    fn read_audit_log(&self, decision: Option<&Decision>) -> Result<Frontier, StateError> {
+        let empty = LogState { size: Count::ZERO, root: empty_root() };
+        let LogState { size, root } = decision.map_or(empty, |one| one.audit_log);
+        let frontier = self.frontier(Log::Audit, size.get())?;
+        ensure_equal("audit log", &root, &frontier.root())?;
+        self.check_no_leaf_above(Log::Audit, size.get())?;
+        Ok(frontier)
+    }
+
+    /// Rebuilds the frontier of the history from its tiles and checks it against the newest decision.
+    fn read_history(&self, head: &HeadSummary, decision: Option<&Decision>) -> Result<Frontier, StateError> {
         if let Some(decision) = decision {
             let below = self.frontier(Log::History, decision.height.get())?;
             ensure_equal("root of the history", &decision.history_root, &below.root())?;
         }
         let size = head.height.next().get();
         let newest = self.hashes(Log::History, 0, size - 1, size)?;
-        let leaf = cybermesh_proto::merkle::leaf_hash(head.decision.0.as_bytes());
+        let leaf = leaf_hash(head.decision.0.as_bytes());
         ensure_equal("newest leaf of the history", &Some(&leaf), &newest.first())?;
-        head.history = self.frontier(Log::History, size)?;
+        let frontier = self.frontier(Log::History, size)?;
         self.check_no_leaf_above(Log::History, size)?;
-        Ok(head)
-    }
-
-    fn log_at(&self, log: Log, what: &'static str, decided: LogState) -> Result<Frontier, StateError> {
-        let frontier = self.frontier(log, decided.size.get())?;
-        ensure_equal(what, &decided.root, &frontier.root())?;
-        self.check_no_leaf_above(log, decided.size.get())?;
         Ok(frontier)
     }
 

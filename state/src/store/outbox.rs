@@ -8,7 +8,7 @@
 use std::collections::BTreeMap;
 
 use cybermesh_executor::applied::{OutboundBody, OutboundRow};
-use cybermesh_proto::merkle::leaf_hash;
+use cybermesh_proto::merkle::{BlockTree, leaf_hash};
 use cybermesh_proto::{Digest, Height};
 
 use super::journal::PAGE_MAX;
@@ -17,7 +17,6 @@ use crate::bytes::{Reader, put_bytes, put_varint};
 use crate::db::Batch;
 use crate::error::{StateError, ensure_equal, ensure_within};
 use crate::expiry::Floor;
-use crate::frontier;
 
 /// An outbox leaf and its position in the chain.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -184,7 +183,7 @@ impl StateReader {
     /// Returns the path from a leaf to the outbox root in its block's decision.
     pub fn outbox_path(&self, height: Height, position: u32) -> Result<Option<Vec<Digest>>, StateError> {
         let hashes: Vec<_> = self.outbox(height)?.iter().map(|leaf| leaf.row.leaf_hash).collect();
-        Ok(frontier::path_in(&hashes, position as usize))
+        Ok(BlockTree::of_hashes(&hashes).path(position as usize))
     }
 
     /// Returns the bytes of a leaf after checking them against its hash. `rebuild` derives a leaf from its

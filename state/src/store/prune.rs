@@ -44,7 +44,7 @@ impl StateStore {
     /// floor never falls, and the newest height is always retained.
     pub fn prune_step(&mut self, horizon: &Horizon) -> Result<bool, StateError> {
         let reader = &self.reader;
-        super::check_height(horizon.state.max(horizon.journal), Height::ZERO, reader.head().height)?;
+        super::check_height(horizon.state.max(horizon.journal), Height::ZERO, reader.newest().height)?;
         let before = Floor::ALL.map(|floor| reader.floors.get(floor));
         let mut batch = reader.db.batch();
         let nodes = reader.prune_states(&mut batch, horizon.state)?;

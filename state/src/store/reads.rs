@@ -34,17 +34,18 @@ pub struct ConsensusContext {
 }
 
 /// The limit of 1,024 allows eight quarantines per validator within the heights that affect leader selection.
-pub(super) const QUARANTINES_MAX: usize = 8 * VALIDATORS_MAX;
+const QUARANTINES_MAX: usize = 8 * VALIDATORS_MAX;
 
 impl ConsensusContext {
-    /// Builds the context, or returns `None` if the quarantine list is too long.
+    /// Builds the context, or returns an error if the quarantine list is too long.
     pub(super) fn of(
         next: Option<&ValidatorSet>,
         quarantines: &[Quarantined],
         due: Option<TimeUs>,
-    ) -> Option<Self> {
+    ) -> Result<Self, StateError> {
+        ensure_within("quarantines", quarantines.len(), QUARANTINES_MAX)?;
         let quarantines = quarantines.iter().map(|one| (one.validator, one.begin, one.end)).collect();
-        Some(Self { next: next.cloned(), quarantines: List::new(quarantines)?, due })
+        Ok(Self { next: next.cloned(), quarantines: List::new(quarantines).unwrap_or_default(), due })
     }
 }
 
@@ -58,7 +59,7 @@ impl StateReader {
     /// Returns the newest applied height and its hashes.
     #[must_use]
     pub fn newest(&self) -> HeadSummary {
-        self.head().newest()
+        self.head().newest
     }
 
     /// Returns the newest generation of the safety record that was synced before the last commit.

@@ -10,21 +10,17 @@ use cybermesh_executor::block::outlook;
 use cybermesh_executor::chain::{COMMITS, Chain, EPOCHS};
 use cybermesh_executor::outbound;
 use cybermesh_proto::consensus::Header;
-use cybermesh_proto::merkle::leaf_hash;
 use cybermesh_proto::snapshot::{BLOCKS_MAX, PastBlock, SnapshotHead, TileSpan, TiledLog};
 use cybermesh_proto::wire::encode_canonical;
 use cybermesh_proto::{Digest, Height};
 use cybermesh_verify::{PureRust, VerifiedHead, VerifiedPart};
 
 use super::head::HeadSummary;
-use super::reads::{ConsensusContext, QUARANTINES_MAX};
-use super::{
-    DECISIONS, HEADERS, ITEMS, Log, MARKS, SPEC, StateReader, floors, items, keys, load, open, outbox, tiles,
-};
+use super::reads::ConsensusContext;
+use super::{Log, MARKS, SPEC, StateReader, commit, floors, keys, load, open, outbox, tiles};
 use crate::db::{Batch, Db};
 use crate::error::{StateError, ensure_equal};
 use crate::family::MemoryBudget;
-use crate::frontier::Frontier;
 use crate::owner::Owner;
 
 /// A state store that still lacks rows or its tree.
@@ -49,7 +45,9 @@ impl Restore {
         let db = Db::open(SPEC, path, memory)?;
         for blocks in head.blocks().chunks(BLOCKS_MAX) {
             let mut batch = db.batch();
-            blocks.iter().for_each(|block| put_block(&mut batch, block));
+            for PastBlock { decision, header, batches } in blocks {
+                commit::put_block(&mut batch, decision, header, batches, &[])?;
+            }
             db.write(batch)?;
         }
         Ok(Self { db, owner: *owner, memory: memory.clone() })
@@ -83,21 +81,12 @@ impl Restore {
 }
 
 fn put_marks(batch: &mut Batch<'_>, owner: &Owner, head: &VerifiedHead) {
-    let decision = head.decision();
-    let height = decision.height;
-    let newest = HeadSummary {
-        height,
-        decision: decision.hash(),
-        block: decision.block,
-        state_root: decision.state_root,
-    };
+    let height = head.decision().height;
     batch.put(&MARKS, keys::OWNER, &owner.to_bytes());
-    batch.put(&MARKS, keys::HEAD, &newest.to_bytes());
     let oldest_decision = head.blocks().first().map_or(height, |block| block.decision.height);
     floors::put(batch, [height, height.next(), oldest_decision]);
-    // The startup checks need these two rows. `Restore::finish` writes their values.
-    batch.put(&MARKS, keys::SYNCED_GENERATION, &0_u64.to_be_bytes());
-    batch.put(&MARKS, keys::CONSENSUS_CONTEXT, &encode_canonical(&ConsensusContext::default()));
+    // The startup checks need a context and a synced generation. `Restore::finish` writes their values.
+    commit::put_head(batch, HeadSummary::of(head.decision()), &ConsensusContext::default(), 0);
 }
 
 /// Writes the open tiles, and appends the snapshot's own decision to the history.
@@ -108,19 +97,8 @@ fn put_tiles(batch: &mut Batch<'_>, head: &SnapshotHead) {
             tiles::put(batch, log.into(), hashes.collect());
         }
     }
-    let history = head.frontier(TiledLog::History).unwrap_or_default();
-    let mut added = Vec::new();
-    let leaf = leaf_hash(head.decision.hash().0.as_bytes());
-    Frontier::new(history.size(), history.peaks().to_vec()).append(leaf, &mut added);
-    tiles::put(batch, Log::History, added);
-}
-
-fn put_block(batch: &mut Batch<'_>, block: &PastBlock) {
-    let key = keys::at(block.decision.height);
-    batch.put(&DECISIONS, &key, &encode_canonical(&block.decision));
-    batch.put(&HEADERS, &key, &encode_canonical(&block.header));
-    // The type of `batches` has the same limit as the row.
-    batch.put(&ITEMS, &key, &items::encode(&block.batches, &[]).unwrap_or_default());
+    let mut history = head.frontier(TiledLog::History).unwrap_or_default();
+    tiles::append(batch, Log::History, &mut history, &[head.decision.hash().0.as_bytes()]);
 }
 
 /// Writes the consensus context and the newest sequence number of each outbound partition.
@@ -131,10 +109,7 @@ fn put_derived(
     header: &Header,
 ) -> Result<(), StateError> {
     let after = outlook(reader, chain, &PureRust, header)?;
-    let context = ConsensusContext::of(after.next.as_ref(), &after.quarantines, after.due);
-    let size = after.quarantines.len();
-    let context =
-        context.ok_or(StateError::TooLarge { what: "quarantines", size, limit: QUARANTINES_MAX })?;
+    let context = ConsensusContext::of(after.next.as_ref(), &after.quarantines, after.due)?;
     batch.put(&MARKS, keys::CONSENSUS_CONTEXT, &encode_canonical(&context));
     let heads = outbound::heads(chain, reader, header.epoch)?;
     // Commits records and epoch changes have no outbox leaves.

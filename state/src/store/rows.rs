@@ -62,7 +62,7 @@ impl StateReader {
 
     /// Compares current rows with the tree of the newest height.
     pub fn verify_rows(&self, wanted: &[&[u8]]) -> Result<(), StateError> {
-        let height = self.head().height;
+        let height = self.newest().height;
         for key in wanted {
             let proven = self.proof(height, key)?.value;
             let flat = Current(&self.db).row(key)?.map(|(_, value)| value);

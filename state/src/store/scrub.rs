@@ -68,7 +68,7 @@ impl StateReader {
         rows_max: usize,
         bytes_max: usize,
     ) -> Result<Option<Digest>, StateError> {
-        let height = self.head().height;
+        let height = self.newest().height;
         self.retained(Floor::State, height, || {
             let (range, rows) =
                 self.range(&RangeQuery { height, from, to: LAST_HASH, rows_max, bytes_max })?;

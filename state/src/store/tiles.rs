@@ -5,13 +5,14 @@
 //! the rows of a tile and fails if they have a gap.
 
 use cybermesh_proto::Digest;
-use cybermesh_proto::merkle::{node_hash, root_of};
+use cybermesh_proto::merkle::{Frontier, leaf_hash, node_hash, root_of};
 
 use super::{StateReader, TILES, keys};
 use crate::db::Batch;
 use crate::error::StateError;
-use crate::frontier::{Frontier, TILE_BITS, TileHash, split_point};
 
+/// A tile contains 2^8 hashes of one level.
+const TILE_BITS: u32 = 8;
 /// The number of hashes in a tile (256).
 pub(super) const TILE: u64 = 1 << TILE_BITS;
 
@@ -24,20 +25,43 @@ pub enum Log {
     History = 2,
 }
 
-/// Writes a block's new tile hashes for one log.
-pub(super) fn put(batch: &mut Batch<'_>, log: Log, mut added: Vec<TileHash>) {
+/// Appends leaves to the frontier of a log, and writes their hashes and the roots of the tiles that they fill.
+pub(super) fn append(batch: &mut Batch<'_>, log: Log, frontier: &mut Frontier, leaves: &[impl AsRef<[u8]>]) {
+    let mut added = Vec::new();
+    for leaf in leaves {
+        let index = frontier.size();
+        let leaf = leaf_hash(leaf.as_ref());
+        added.push((0, index, leaf));
+        // The leaf completes one subtree for each trailing one-bit of its index. Every eighth subtree is a tile.
+        let completed = index.trailing_ones() / TILE_BITS * TILE_BITS;
+        let mut root = leaf;
+        for (height, left) in (1..=completed).zip(frontier.peaks().iter().rev()) {
+            root = node_hash(left, &root);
+            if height.is_multiple_of(TILE_BITS) {
+                added.push(((height / TILE_BITS) as u8, index >> height, root));
+            }
+        }
+        frontier.append_hash(leaf);
+    }
+    put(batch, log, added);
+}
+
+/// Writes new hashes of one log, each given as (level, index, hash).
+pub(super) fn put(batch: &mut Batch<'_>, log: Log, mut added: Vec<(u8, u64, Digest)>) {
     added.sort_unstable_by_key(|(level, index, _)| (*level, *index));
-    let mut rest = added.as_slice();
-    while let Some((level, first, _)) = rest.first() {
-        let same_row = |(index, hash): (u64, &TileHash)| {
-            hash.0 == *level && hash.1 == first + index && hash.1 / TILE == first / TILE
-        };
-        let count = (0..).zip(rest).take_while(|pair| same_row(*pair)).count();
-        let (row, later) = rest.split_at(count);
+    let rows = added.chunk_by(|(level, index, _), (next_level, next, _)| {
+        level == next_level && *next == index + 1 && next / TILE == index / TILE
+    });
+    for row in rows {
+        let Some((level, first, _)) = row.first() else { continue };
         let bytes: Vec<u8> = row.iter().flat_map(|(_, _, hash)| *hash.as_bytes()).collect();
         batch.put(&TILES, &keys::tile(log as u8, *level, *first), &bytes);
-        rest = later;
     }
+}
+
+/// Returns the largest power of two below `size`, which must be at least 2.
+const fn split_point(size: u64) -> u64 {
+    size.next_power_of_two() / 2
 }
 
 impl StateReader {
@@ -136,7 +160,7 @@ impl StateReader {
             peaks.push(self.perfect_root(log, bits, low >> bits)?);
             low += 1 << bits;
         }
-        Ok(Frontier::new(size, peaks))
+        Frontier::from_parts(size, peaks).ok_or_else(|| StateError::damaged(TILES.name, &[], "missing row"))
     }
 
     /// Returns the root of the subtree over the leaves `low..high`.
