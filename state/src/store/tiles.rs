@@ -88,20 +88,7 @@ impl StateReader {
         if index >= size {
             return Ok(None);
         }
-        let mut low = 0;
-        let mut high = size;
-        let mut path = Vec::new();
-        while high - low > 1 {
-            let middle = low + split_point(high - low);
-            if index < middle {
-                path.push(self.range_root(log, middle, high)?);
-                high = middle;
-            } else {
-                path.push(self.range_root(log, low, middle)?);
-                low = middle;
-            }
-        }
-        path.reverse();
+        let (_, path) = self.descend(log, index, size, |low, high| high - low == 1)?;
         Ok(Some(path))
     }
 
@@ -112,31 +99,42 @@ impl StateReader {
         if old > new {
             return Ok(None);
         }
-        let mut path = Vec::new();
         if old == 0 || old == new {
-            return Ok(Some(path));
+            return Ok(Some(Vec::new()));
         }
+        let (low, mut path) = self.descend(log, old - 1, new, |_, high| high == old)?;
         // If the old tree is a complete left subtree, the verifier already knows its root and the proof omits
         // it.
+        if low > 0 {
+            path.insert(0, self.range_root(log, low, old)?);
+        }
+        Ok(Some(path))
+    }
+
+    /// Walks from the root over `size` leaves towards leaf `index`, until `is_end` accepts the subtree over the
+    /// leaves `low..high`. Returns `low` and the path from that subtree to the root.
+    fn descend(
+        &self,
+        log: Log,
+        index: u64,
+        size: u64,
+        is_end: impl Fn(u64, u64) -> bool,
+    ) -> Result<(u64, Vec<Digest>), StateError> {
         let mut low = 0;
-        let mut high = new;
-        let mut old_root_known = true;
-        while high > old {
+        let mut high = size;
+        let mut path = Vec::new();
+        while !is_end(low, high) {
             let middle = low + split_point(high - low);
-            if old > middle {
-                path.push(self.range_root(log, low, middle)?);
-                low = middle;
-                old_root_known = false;
-            } else {
+            if index < middle {
                 path.push(self.range_root(log, middle, high)?);
                 high = middle;
+            } else {
+                path.push(self.range_root(log, low, middle)?);
+                low = middle;
             }
         }
-        if !old_root_known {
-            path.push(self.range_root(log, low, high)?);
-        }
         path.reverse();
-        Ok(Some(path))
+        Ok((low, path))
     }
 
     fn check_log_size(&self, log: Log, size: u64) -> Result<(), StateError> {
