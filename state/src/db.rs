@@ -15,10 +15,10 @@
 
 mod cursor;
 mod files;
-mod format;
 
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::io::ErrorKind;
+use std::path::Path;
 use std::sync::OnceLock;
 
 use rocksdb::{
@@ -33,6 +33,14 @@ use crate::family::{self, AccessPattern, Family, MemoryBudget};
 use crate::{checksum, directory};
 
 pub(crate) use cursor::RowCursor;
+
+/// The layout that this program reads and writes. Any change of families, keys or values raises the number.
+const FORMAT: u32 = 3;
+/// RocksDB changes files when it opens a database. The number stands in a file of its own, so that a program
+/// refuses a foreign layout without touching it.
+const FORMAT_FILE: &str = "FORMAT";
+/// The first layout had no such file.
+const FORMAT_WITHOUT_FILE: u32 = 1;
 
 /// The static description of a database: its name, column families and failpoints.
 #[derive(Clone, Copy)]
@@ -89,12 +97,32 @@ pub(crate) struct Batch<'a> {
 
 /// Checks that a database of this program's format exists.
 pub(crate) fn check_exists(spec: DbSpec, path: &Path) -> Result<(), StateError> {
-    let missing = || StateError::Missing { store: spec.name, location: path.display().to_string() };
-    if path.join("CURRENT").exists() { format::check(spec, path) } else { Err(missing()) }
+    if !path.join("CURRENT").exists() {
+        return Err(StateError::Missing { store: spec.name, location: path.display().to_string() });
+    }
+    let unreadable =
+        |cause: &dyn std::fmt::Display| StateError::disk(spec.name, "read the file FORMAT", cause);
+    let found = match fs::read_to_string(path.join(FORMAT_FILE)) {
+        Ok(text) => text.trim_end().parse().map_err(|cause| unreadable(&cause))?,
+        Err(cause) if cause.kind() == ErrorKind::NotFound => FORMAT_WITHOUT_FILE,
+        Err(cause) => return Err(unreadable(&cause)),
+    };
+    if found == FORMAT {
+        Ok(())
+    } else {
+        Err(StateError::Format { store: spec.name, found, supported: FORMAT })
+    }
 }
 
-fn open_error(spec: DbSpec, cause: &rocksdb::Error) -> StateError {
-    StateError::disk(spec.name, "open the database", cause)
+/// The way in which [`Db::open`] opens a database.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Access {
+    /// The database exists, and no file changes.
+    ReadOnly,
+    /// The database exists.
+    ReadWrite,
+    /// The database is new. Only [`Db::create`] uses this variant.
+    Create,
 }
 
 impl Db {
@@ -106,7 +134,7 @@ impl Db {
         first: impl FnOnce(&mut Batch<'_>),
     ) -> Result<(), StateError> {
         let to_error = |cause: std::io::Error| StateError::disk(spec.name, "create the database", cause);
-        let staging = staging_path(path);
+        let staging = path.with_added_extension("unfinished");
         if path.exists() {
             return Err(StateError::disk(spec.name, "create the database", "the path already exists"));
         }
@@ -114,7 +142,10 @@ impl Db {
             fs::remove_dir_all(&staging).map_err(to_error)?;
         }
         fs::create_dir_all(&staging).map_err(to_error)?;
-        let db = Self::open_writable(spec, &staging, memory, true)?;
+        // RocksDB syncs the directory afterwards.
+        directory::write_synced(&staging.join(FORMAT_FILE), format!("{FORMAT}\n").as_bytes())
+            .map_err(to_error)?;
+        let db = Self::open(spec, &staging, memory, Access::Create)?;
         let mut batch = db.batch();
         first(&mut batch);
         db.write(batch)?;
@@ -124,54 +155,30 @@ impl Db {
         directory::sync_parent(path).map_err(to_error)
     }
 
-    /// Opens an existing database.
-    pub(crate) fn open(spec: DbSpec, path: &Path, memory: &MemoryBudget) -> Result<Self, StateError> {
-        check_exists(spec, path)?;
-        Self::open_writable(spec, path, memory, false)
-    }
-
-    /// Opens an existing database without changing any file.
-    pub(crate) fn open_read_only(
+    /// Opens a database.
+    pub(crate) fn open(
         spec: DbSpec,
         path: &Path,
         memory: &MemoryBudget,
+        access: Access,
     ) -> Result<Self, StateError> {
-        check_exists(spec, path)?;
-        let expired = Floors::default();
-        let families = spec.families.iter().map(|one| spec.descriptor(one, memory, &expired));
-        let options = family::database(memory).map_err(|cause| open_error(spec, &cause))?;
-        let inner = DB::open_cf_descriptors_read_only(&options, path, families, false)
-            .map_err(|cause| open_error(spec, &cause))?;
-        Ok(Self {
-            spec,
-            inner,
-            cache: memory.cache.clone(),
-            file_bytes: memory.file_bytes(),
-            poison: OnceLock::new(),
-            expired,
-            wait_for_space: OnceLock::new(),
-        })
-    }
-
-    fn open_writable(
-        spec: DbSpec,
-        path: &Path,
-        memory: &MemoryBudget,
-        create: bool,
-    ) -> Result<Self, StateError> {
-        let mut options = family::database(memory).map_err(|cause| open_error(spec, &cause))?;
-        if create {
-            format::write(path).map_err(|cause| StateError::disk(spec.name, "create the database", cause))?;
+        let is_new = access == Access::Create;
+        if !is_new {
+            check_exists(spec, path)?;
         }
-        options.create_if_missing(create);
-        options.create_missing_column_families(create);
+        let to_error = |cause: rocksdb::Error| StateError::disk(spec.name, "open the database", cause);
+        let mut options = family::database(memory).map_err(to_error)?;
+        options.create_if_missing(is_new);
+        options.create_missing_column_families(is_new);
         let expired = Floors::default();
         let families = spec.families.iter().map(|one| spec.descriptor(one, memory, &expired));
-        let inner =
-            DB::open_cf_descriptors(&options, path, families).map_err(|cause| open_error(spec, &cause))?;
+        let inner = match access {
+            Access::ReadOnly => DB::open_cf_descriptors_read_only(&options, path, families, false),
+            Access::ReadWrite | Access::Create => DB::open_cf_descriptors(&options, path, families),
+        };
         Ok(Self {
             spec,
-            inner,
+            inner: inner.map_err(to_error)?,
             cache: memory.cache.clone(),
             file_bytes: memory.file_bytes(),
             poison: OnceLock::new(),
@@ -269,12 +276,12 @@ impl Db {
         from: &[u8],
         below: &[u8],
     ) -> Result<impl Iterator<Item = Result<Row, StateError>> + '_, StateError> {
-        self.iterate(family, from, below, ScanOrder::Ascending)
+        self.iterate(family, from, below, Direction::Forward)
     }
 
     /// Returns the last row with `from <= key < below`.
     pub(crate) fn last(&self, family: &Family, from: &[u8], below: &[u8]) -> Result<Option<Row>, StateError> {
-        self.iterate(family, from, below, ScanOrder::Descending)?.next().transpose()
+        self.iterate(family, from, below, Direction::Reverse)?.next().transpose()
     }
 
     /// Returns the first row with `from <= key < below`.
@@ -284,7 +291,7 @@ impl Db {
         from: &[u8],
         below: &[u8],
     ) -> Result<Option<Row>, StateError> {
-        self.iterate(family, from, below, ScanOrder::Ascending)?.next().transpose()
+        self.iterate(family, from, below, Direction::Forward)?.next().transpose()
     }
 
     fn iterate(
@@ -292,7 +299,7 @@ impl Db {
         family: &Family,
         from: &[u8],
         below: &[u8],
-        order: ScanOrder,
+        order: Direction,
     ) -> Result<impl Iterator<Item = Result<Row, StateError>> + '_, StateError> {
         self.check_not_poisoned()?;
         let handle = self.handle(family.name)?;
@@ -304,15 +311,15 @@ impl Db {
             // A scan within one prefix can use the prefix bloom filter. Any other scan needs a total-order
             // seek.
             AccessPattern::Grouped(shared)
-                if order == ScanOrder::Ascending && same_prefix(from, below, shared) =>
+                if matches!(order, Direction::Forward) && same_prefix(from, below, shared) =>
             {
                 options.set_prefix_same_as_start(true);
             }
             _ => options.set_total_order_seek(true),
         }
         let mode = match order {
-            ScanOrder::Ascending => IteratorMode::From(from, Direction::Forward),
-            ScanOrder::Descending => IteratorMode::End,
+            Direction::Forward => IteratorMode::From(from, Direction::Forward),
+            Direction::Reverse => IteratorMode::End,
         };
         let family = *family;
         let rows = self.inner.iterator_cf_opt(handle, options, mode);
@@ -327,12 +334,6 @@ impl Db {
     pub(crate) fn cached_bytes(&self) -> u64 {
         self.cache.get_usage() as u64
     }
-}
-
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum ScanOrder {
-    Ascending,
-    Descending,
 }
 
 impl<'a> Batch<'a> {
@@ -386,10 +387,4 @@ fn verify_row<'a>(family: &Family, key: &[u8], stored: &'a [u8]) -> Result<&'a [
 
 fn same_prefix(from: &[u8], below: &[u8], shared: usize) -> bool {
     from.get(..shared).is_some_and(|start| below.get(..shared) == Some(start))
-}
-
-fn staging_path(path: &Path) -> PathBuf {
-    let mut name = path.as_os_str().to_owned();
-    name.push(".unfinished");
-    PathBuf::from(name)
 }

@@ -1,10 +1,17 @@
-//! Directory syncs. A new directory entry is durable only after its directory has been synced.
+//! Syncs of files and directories. A new directory entry is durable only after its directory has been synced.
 
 use std::fs::File;
-use std::io;
+use std::io::{self, Write as _};
 use std::path::Path;
 
 use crate::failpoints::{self, SyncKind};
+
+/// Writes and syncs a whole file, but not its directory entry.
+pub(crate) fn write_synced(path: &Path, bytes: &[u8]) -> io::Result<()> {
+    let mut file = File::create(path)?;
+    file.write_all(bytes)?;
+    file.sync_all()
+}
 
 /// Syncs a directory.
 pub(crate) fn sync(directory: &Path) -> io::Result<()> {

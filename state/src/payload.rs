@@ -25,7 +25,7 @@ use cybermesh_proto::consensus::{Batch as BatchMessage, Block, DecisionCertifica
 use cybermesh_proto::wire::{Bytes, Wire};
 use cybermesh_proto::{BatchId, BlockId, Digest, Epoch, Height};
 
-use crate::db::{Batch, Db, DbSpec, WaitForSpace};
+use crate::db::{Access, Batch, Db, DbSpec, WaitForSpace};
 use crate::error::{StateError, ensure_within};
 use crate::expiry::{Expiry, Floor, HeightAt};
 use crate::failpoints::{Failpoint, SyncKind};
@@ -121,13 +121,13 @@ impl PayloadStore {
 
     /// Opens the store and checks that it belongs to `owner`.
     pub fn open(path: &Path, owner: &Owner, memory: &MemoryBudget) -> Result<Self, StateError> {
-        Self::from_db(Db::open(SPEC, path, memory)?, owner)
+        Self::from_db(Db::open(SPEC, path, memory, Access::ReadWrite)?, owner)
     }
 
     /// Checks that the store would open, without modifying it. No other process may write to the store
     /// meanwhile.
     pub fn check(path: &Path, owner: &Owner, memory: &MemoryBudget) -> Result<(), StateError> {
-        Self::from_db(Db::open_read_only(SPEC, path, memory)?, owner).map(drop)
+        Self::from_db(Db::open(SPEC, path, memory, Access::ReadOnly)?, owner).map(drop)
     }
 
     fn from_db(db: Db, owner: &Owner) -> Result<Self, StateError> {

@@ -18,7 +18,7 @@
 //! record by comparing its generation with the synced generation in the state store.
 
 use std::fs::{self, File, OpenOptions};
-use std::io::{self, Read as _, Write as _};
+use std::io::{self, Read as _};
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
@@ -117,12 +117,15 @@ impl RecordFile {
             directory::sync_parent(directory)?;
             let marker = directory.join(MARKER_FILE);
             if first_boot {
-                write_synced(&marker, &[])?;
+                directory::write_synced(&marker, &[])?;
             } else if marker.exists() {
                 fs::remove_file(&marker)?;
                 directory::sync(directory)?;
             }
-            write_synced(&directory.join(OWNER_UNFINISHED), &checksum::append(NAME, &[], &owner.to_bytes()))?;
+            directory::write_synced(
+                &directory.join(OWNER_UNFINISHED),
+                &checksum::append(NAME, &[], &owner.to_bytes()),
+            )?;
             directory::sync(directory)?;
             fs::rename(directory.join(OWNER_UNFINISHED), directory.join(OWNER_FILE))?;
             directory::sync(directory)
@@ -236,12 +239,6 @@ fn open_synced(directory: &Path) -> io::Result<File> {
 
 fn open_record(directory: &Path) -> io::Result<File> {
     OpenOptions::new().read(true).write(true).create(true).truncate(false).open(directory.join(RECORD_FILE))
-}
-
-fn write_synced(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    let mut file = File::create(path)?;
-    file.write_all(bytes)?;
-    file.sync_all()
 }
 
 /// Reads a file of at most `limit` bytes, or returns `None` if the file does not exist.

@@ -126,7 +126,7 @@ impl Scrub {
             let Some(last) = db.last_key(family)? else { return Ok(false) };
             self.below = [last.as_slice(), &[0]].concat();
         }
-        let mut rows = db.uncached_cursor(family, &self.from, &self.below)?;
+        let mut rows = db.cursor(family, &self.from, &self.below, false)?;
         let mut bytes = 0;
         while let Some(key) = rows.key()? {
             if bytes >= STEP_BYTES {

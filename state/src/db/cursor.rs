@@ -20,31 +20,28 @@ pub(crate) struct RowCursor<'a> {
 }
 
 impl Db {
-    /// Opens a cursor at the first row with `from <= key < below`.
+    /// Opens a cursor at the first row with `from <= key < below`. Without `fill_cache`, its reads do not
+    /// displace other blocks from the cache.
     pub(crate) fn cursor(
         &self,
         family: &Family,
         from: &[u8],
         below: &[u8],
+        fill_cache: bool,
     ) -> Result<RowCursor<'_>, StateError> {
-        self.cursor_with(ReadOptions::default(), family, from, below)
-    }
-
-    /// Opens a cursor whose reads do not displace other blocks from the cache.
-    pub(crate) fn uncached_cursor(
-        &self,
-        family: &Family,
-        from: &[u8],
-        below: &[u8],
-    ) -> Result<RowCursor<'_>, StateError> {
+        self.check_not_poisoned()?;
         let mut options = ReadOptions::default();
-        options.fill_cache(false);
-        self.cursor_with(options, family, from, below)
+        options.fill_cache(fill_cache);
+        options.set_iterate_upper_bound(below.max(from));
+        options.set_total_order_seek(true);
+        let mut inner = self.inner.raw_iterator_cf_opt(self.handle(family.name)?, options);
+        inner.seek(from);
+        Ok(RowCursor { db: self, family: *family, inner })
     }
 
     /// Returns the last key of a family, without verifying its row.
     pub(crate) fn last_key(&self, family: &Family) -> Result<Option<Vec<u8>>, StateError> {
-        let mut rows = self.uncached_cursor(family, &[u8::MAX], &[u8::MAX])?;
+        let mut rows = self.cursor(family, &[u8::MAX], &[u8::MAX], false)?;
         rows.inner.seek_to_last();
         Ok(rows.key()?.map(<[u8]>::to_vec))
     }
@@ -52,21 +49,6 @@ impl Db {
     /// Returns whether compaction may drop this row at any time.
     pub(crate) fn is_expired(&self, family: &Family, key: &[u8]) -> bool {
         self.spec.expiring.iter().any(|expiry| expiry.0 == *family && expiry.covers(key, &self.expired))
-    }
-
-    fn cursor_with(
-        &self,
-        mut options: ReadOptions,
-        family: &Family,
-        from: &[u8],
-        below: &[u8],
-    ) -> Result<RowCursor<'_>, StateError> {
-        self.check_not_poisoned()?;
-        options.set_iterate_upper_bound(below.max(from));
-        options.set_total_order_seek(true);
-        let mut inner = self.inner.raw_iterator_cf_opt(self.handle(family.name)?, options);
-        inner.seek(from);
-        Ok(RowCursor { db: self, family: *family, inner })
     }
 }
 

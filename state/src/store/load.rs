@@ -16,7 +16,7 @@ use super::reads::ConsensusContext;
 use super::rows::Current;
 use super::versions::{Version, put_nodes};
 use super::{KEYS, Log, MARKS, ROWS, SPEC, StateStore, commit, floors, keys, tiles};
-use crate::db::{Batch, Db};
+use crate::db::{Access, Batch, Db};
 use crate::error::{StateError, ensure_equal};
 use crate::family::MemoryBudget;
 use crate::owner::Owner;
@@ -68,7 +68,7 @@ impl InitialLoader {
     /// Creates the store. The path must not exist.
     pub fn begin(path: &Path, memory: &MemoryBudget) -> Result<Self, StateError> {
         Db::create(SPEC, path, memory, |_| {})?;
-        Db::open(SPEC, path, memory).map(Self)
+        Db::open(SPEC, path, memory, Access::ReadWrite).map(Self)
     }
 
     /// Writes rows, in any order. A row replaces an earlier row with the same key.

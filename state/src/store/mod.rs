@@ -38,7 +38,7 @@ use std::sync::{Arc, PoisonError, RwLock};
 
 use cybermesh_proto::{ChainId, Height};
 
-use crate::db::{Db, DbSpec, WaitForSpace};
+use crate::db::{Access, Db, DbSpec, WaitForSpace};
 use crate::error::StateError;
 use crate::expiry::{Expiry, Floor, Floors, HeightAt, trailing_height};
 use crate::failpoints::{Failpoint, SyncKind};
@@ -134,7 +134,7 @@ impl StateStore {
         memory: &MemoryBudget,
         singletons: &[&[u8]],
     ) -> Result<Self, StateError> {
-        let reader = open::open(Arc::new(Db::open(SPEC, path, memory)?), owner, memory)?;
+        let reader = open::open(Db::open(SPEC, path, memory, Access::ReadWrite)?, owner, memory)?;
         reader.verify_rows(singletons)?;
         reader.expire();
         Ok(Self { reader })
@@ -148,7 +148,7 @@ impl StateStore {
         memory: &MemoryBudget,
         singletons: &[&[u8]],
     ) -> Result<(), StateError> {
-        open::open(Arc::new(Db::open_read_only(SPEC, path, memory)?), owner, memory)?.verify_rows(singletons)
+        open::open(Db::open(SPEC, path, memory, Access::ReadOnly)?, owner, memory)?.verify_rows(singletons)
     }
 
     /// Returns the read handle, which callers may clone.

@@ -17,7 +17,7 @@ use crate::family::{Family, MemoryBudget};
 use crate::owner::Owner;
 
 /// Builds a reader after checking the owner, head, newest decision, tree, logs and outbox.
-pub(super) fn open(db: Arc<Db>, owner: &Owner, memory: &MemoryBudget) -> Result<StateReader, StateError> {
+pub(super) fn open(db: Db, owner: &Owner, memory: &MemoryBudget) -> Result<StateReader, StateError> {
     owner.check("the owner of the state store", &db.get_required(&MARKS, keys::OWNER)?)?;
     let row = db.get_required(&MARKS, keys::HEAD)?;
     let newest = HeadSummary::from_bytes(&row)
@@ -31,7 +31,7 @@ pub(super) fn open(db: Arc<Db>, owner: &Owner, memory: &MemoryBudget) -> Result<
         synced_generation: read_u64_mark(&db, keys::SYNCED_GENERATION)?,
     };
     let reader = StateReader {
-        db,
+        db: Arc::new(db),
         chain: owner.chain,
         head: Arc::new(RwLock::new(Arc::new(head.clone()))),
         floors,

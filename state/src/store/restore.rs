@@ -4,7 +4,6 @@
 //! such as the consensus context and the outbound sequence numbers, is derived from the rows.
 
 use std::path::Path;
-use std::sync::Arc;
 
 use cybermesh_executor::block::outlook;
 use cybermesh_executor::chain::{COMMITS, Chain, EPOCHS};
@@ -18,7 +17,7 @@ use cybermesh_verify::{PureRust, VerifiedHead, VerifiedPart};
 use super::head::HeadSummary;
 use super::reads::ConsensusContext;
 use super::{Log, MARKS, SPEC, StateReader, commit, floors, keys, load, open, outbox, tiles};
-use crate::db::{Batch, Db};
+use crate::db::{Access, Batch, Db};
 use crate::error::{StateError, ensure_equal};
 use crate::family::MemoryBudget;
 use crate::owner::Owner;
@@ -42,7 +41,7 @@ impl Restore {
             put_marks(batch, owner, head);
             put_tiles(batch, head.head());
         })?;
-        let db = Db::open(SPEC, path, memory)?;
+        let db = Db::open(SPEC, path, memory, Access::ReadWrite)?;
         for blocks in head.blocks().chunks(BLOCKS_MAX) {
             let mut batch = db.batch();
             for PastBlock { decision, header, batches } in blocks {
@@ -70,7 +69,7 @@ impl Restore {
         let decision = head.decision();
         let root = load::build_tree(&self.db, decision.height, progress)?;
         ensure_equal("root of the imported rows", &decision.state_root, &root)?;
-        let reader = open::open(Arc::new(self.db), &self.owner, &self.memory)?;
+        let reader = open::open(self.db, &self.owner, &self.memory)?;
         let mut batch = reader.db.batch();
         batch.put(&MARKS, keys::SYNCED_GENERATION, &synced_generation.to_be_bytes());
         if let Some(newest) = head.blocks().last() {

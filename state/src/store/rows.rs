@@ -120,7 +120,7 @@ fn cursor<'a>(
     from: &Digest,
     to: &Digest,
 ) -> Result<RowCursor<'a>, StateError> {
-    db.cursor(family, &keys::row(space, from), &keys::row_end(&keys::row(space, to)))
+    db.cursor(family, &keys::row(space, from), &keys::row_end(&keys::row(space, to)), true)
 }
 
 fn scan_of<'a>(mut next: impl FnMut() -> Result<Option<HashedRow>, StateError> + 'a) -> Scan<'a> {
@@ -182,7 +182,7 @@ fn first_in(
     from: &[u8],
     below: &[u8],
 ) -> Result<Option<Row>, ViewError> {
-    let mut entries = db.cursor(&KEYS, &section(from), &section(below))?;
+    let mut entries = db.cursor(&KEYS, &section(from), &section(below), true)?;
     while let Some((entry, _)) = entries.row()? {
         let key = entry.get(2..).unwrap_or_default();
         if let Some(value) = view.get(key)? {
