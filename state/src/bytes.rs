@@ -17,6 +17,11 @@ pub(crate) fn put_bytes(row: &mut Vec<u8>, bytes: &[u8]) {
     row.extend_from_slice(bytes);
 }
 
+/// Decodes the big-endian number that fills `bytes` from `start` to the end.
+pub(crate) fn number_from(bytes: &[u8], start: usize) -> Option<u64> {
+    Some(u64::from_be_bytes(bytes.get(start..)?.try_into().ok()?))
+}
+
 /// A cursor that decodes the output of [`put_varint`] and [`put_bytes`].
 pub(crate) struct Reader<'a>(&'a [u8]);
 
@@ -33,14 +38,8 @@ impl<'a> Reader<'a> {
         self.0
     }
 
-    pub(crate) fn take(&mut self, count: usize) -> Option<&'a [u8]> {
-        let (head, rest) = self.0.split_at_checked(count)?;
-        self.0 = rest;
-        Some(head)
-    }
-
     pub(crate) fn array<const N: usize>(&mut self) -> Option<[u8; N]> {
-        self.take(N)?.try_into().ok()
+        self.0.split_off(..N)?.try_into().ok()
     }
 
     pub(crate) fn varint(&mut self) -> Option<u64> {
@@ -66,7 +65,12 @@ impl<'a> Reader<'a> {
 
     pub(crate) fn bytes(&mut self) -> Option<&'a [u8]> {
         let length = usize::try_from(self.varint()?).ok()?;
-        self.take(length)
+        self.0.split_off(..length)
+    }
+
+    /// Decodes entries until no bytes are left.
+    pub(crate) fn list<T>(mut self, mut entry: impl FnMut(&mut Self) -> Option<T>) -> Option<Vec<T>> {
+        std::iter::from_fn(|| (!self.is_empty()).then(|| entry(&mut self))).collect()
     }
 }
 

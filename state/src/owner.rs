@@ -5,7 +5,7 @@
 
 use cybermesh_proto::ChainId;
 
-use crate::error::{StateError, ensure_equal};
+use crate::error::{StateError, ensure_equal, hex};
 
 /// The random ID of an installation, chosen once by `init`.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
@@ -30,8 +30,4 @@ impl Owner {
     pub(crate) fn check(self, what: &'static str, found: &[u8]) -> Result<(), StateError> {
         ensure_equal(what, &hex(&self.to_bytes()), &hex(found))
     }
-}
-
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }

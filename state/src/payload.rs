@@ -25,6 +25,7 @@ use cybermesh_proto::consensus::{Batch as BatchMessage, Block, DecisionCertifica
 use cybermesh_proto::wire::{Bytes, Wire};
 use cybermesh_proto::{BatchId, BlockId, Digest, Epoch, Height};
 
+use crate::bytes::number_from;
 use crate::db::{Access, Batch, Db, DbSpec, WaitForSpace};
 use crate::error::{StateError, ensure_within};
 use crate::expiry::{Expiry, Floor, HeightAt};
@@ -217,9 +218,9 @@ impl PayloadStore {
         let Some(found) = self.db.get(&HEIGHTS, &key)? else {
             return Ok(None);
         };
-        let height =
-            found.try_into().map_err(|_| StateError::damaged(HEIGHTS.name, &key, "invalid height"))?;
-        Ok(Some(Height::new(u64::from_be_bytes(height))))
+        let height = number_from(&found, 0)
+            .ok_or_else(|| StateError::damaged(HEIGHTS.name, &key, "invalid height"))?;
+        Ok(Some(Height::new(height)))
     }
 
     /// Runs a read. A concurrent drop between the index read and the body read looks like corruption, so a
@@ -373,8 +374,7 @@ fn parse_certificate(row: Option<(Vec<u8>, Vec<u8>)>) -> Result<Option<(Height, 
     let Some((key, bytes)) = row else {
         return Ok(None);
     };
-    let number = key.get(1..).and_then(|number| number.try_into().ok()).map(u64::from_be_bytes);
-    let number =
-        number.ok_or_else(|| StateError::damaged(CERTIFICATES.name, &key, "invalid number in the key"))?;
+    let number = number_from(&key, 1)
+        .ok_or_else(|| StateError::damaged(CERTIFICATES.name, &key, "invalid number in the key"))?;
     Ok(Some((Height::new(number), bytes)))
 }

@@ -9,6 +9,7 @@
 use cybermesh_proto::{Height, TimeUs};
 
 use super::{MARKS, StateReader, keys};
+use crate::bytes::number_from;
 use crate::db::{Batch, Db};
 use crate::error::StateError;
 use crate::expiry::{Floor, Floors};
@@ -26,11 +27,14 @@ pub(crate) fn put(batch: &mut Batch<'_>, heights: [Height; 3]) {
 pub(super) fn read(db: &Db) -> Result<Floors, StateError> {
     let floors = Floors::default();
     for (key, floor) in KEYS.into_iter().zip(Floor::ALL) {
-        let row = db.get_required(&MARKS, key)?;
-        let height = row.try_into().map_err(|_| StateError::damaged(MARKS.name, key, "invalid height"))?;
-        floors.raise(floor, Height::new(u64::from_be_bytes(height)));
+        floors.raise(floor, Height::new(read_mark(db, key, "invalid height")?));
     }
     Ok(floors)
+}
+
+/// Reads a mark that is one number. `cause` describes any other content.
+pub(super) fn read_mark(db: &Db, key: &[u8], cause: &'static str) -> Result<u64, StateError> {
+    number_from(&db.get_required(&MARKS, key)?, 0).ok_or_else(|| StateError::damaged(MARKS.name, key, cause))
 }
 
 impl StateReader {

@@ -62,20 +62,16 @@ struct OutcomeRun {
 pub(super) fn encode(batches: &[BatchRef], items: &[DecidedItem]) -> Option<Vec<u8>> {
     let mut row = Vec::new();
     put_bytes(&mut row, &encode_canonical(&Batches(List::new(batches.to_vec())?)));
-    let mut rest = items;
-    while let Some(first) = rest.first() {
-        let continues_run = |(nth, item): (u32, &DecidedItem)| {
-            item.batch == first.batch
-                && item.outcome == first.outcome
-                && Some(item.position) == first.position.checked_add(nth)
-        };
-        let count = (0..).zip(rest).take_while(|pair| continues_run(*pair)).count();
-        for number in
-            [u64::from(first.batch), u64::from(first.position), count as u64, u64::from(first.outcome)]
-        {
+    let runs = items.chunk_by(|item, next| {
+        item.batch == next.batch
+            && item.outcome == next.outcome
+            && item.position.checked_add(1) == Some(next.position)
+    });
+    for run in runs {
+        let first = run.first()?;
+        for number in [first.batch.into(), first.position.into(), run.len() as u64, first.outcome.into()] {
             put_varint(&mut row, number);
         }
-        rest = rest.get(count..).unwrap_or_default();
     }
     Some(row)
 }
@@ -92,11 +88,7 @@ fn run(reader: &mut Reader<'_>) -> Option<OutcomeRun> {
 fn decode(row: &[u8]) -> Option<(Vec<BatchRef>, Vec<OutcomeRun>)> {
     let mut reader = Reader::new(row);
     let batches: Batches = decode_canonical(reader.bytes()?).ok()?;
-    let mut runs = Vec::new();
-    while !reader.is_empty() {
-        runs.push(run(&mut reader)?);
-    }
-    Some((batches.0.into_vec(), runs))
+    Some((batches.0.into_vec(), reader.list(run)?))
 }
 
 /// Finds the item at `index` of the block by counting through the runs.

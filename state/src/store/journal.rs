@@ -16,7 +16,7 @@ use cybermesh_executor::applied::DecidedItem;
 use cybermesh_proto::{Class, Code, Height, ItemId};
 
 use super::{CASES, EVENTS, SUBJECTS, StateReader, keys};
-use crate::bytes::{Reader, put_varint};
+use crate::bytes::{Reader, number_from, put_varint};
 use crate::db::Batch;
 use crate::error::{StateError, ensure_within};
 use crate::family::Family;
@@ -120,14 +120,11 @@ fn encode(indices: impl Iterator<Item = u32>) -> Vec<u8> {
 }
 
 fn decode(row: &[u8]) -> Option<Vec<u32>> {
-    let mut reader = Reader::new(row);
     let mut last = 0_u32;
-    let mut indices = Vec::new();
-    while !reader.is_empty() {
+    Reader::new(row).list(|reader| {
         last = last.checked_add(reader.varint_u32()?)?;
-        indices.push(last);
-    }
-    Some(indices)
+        Some(last)
+    })
 }
 
 impl StateReader {
@@ -208,8 +205,7 @@ impl StateReader {
         for row in rows {
             let (key, list) = row?;
             let damaged = || StateError::damaged(family.name, &key, "invalid posting list");
-            let height = key.get(name.len() + 1..).and_then(|height| height.try_into().ok());
-            let height = Height::new(u64::from_be_bytes(height.ok_or_else(damaged)?));
+            let height = Height::new(number_from(&key, name.len() + 1).ok_or_else(damaged)?);
             for index in decode(&list).ok_or_else(damaged)? {
                 let position = ItemPosition { height, index };
                 if position < from {

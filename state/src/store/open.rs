@@ -10,10 +10,11 @@ use cybermesh_proto::{Count, Digest, Height};
 
 use super::cache::{NodeCache, RowCache};
 use super::head::{Head, HeadSummary};
-use super::{DECISIONS, ITEMS, Log, MARKS, RUNS, STALE, StateReader, TILES, keys, outbox};
+use super::{DECISIONS, ITEMS, Log, MARKS, RUNS, STALE, StateReader, TILES, floors, keys, outbox};
+use crate::bytes::{Reader, number_from};
 use crate::db::Db;
 use crate::error::{StateError, ensure_equal};
-use crate::family::{Family, MemoryBudget};
+use crate::family::MemoryBudget;
 use crate::owner::Owner;
 
 /// Builds a reader after checking the owner, head, newest decision, tree, logs and outbox.
@@ -22,13 +23,13 @@ pub(super) fn open(db: Db, owner: &Owner, memory: &MemoryBudget) -> Result<State
     let row = db.get_required(&MARKS, keys::HEAD)?;
     let newest = HeadSummary::from_bytes(&row)
         .ok_or_else(|| StateError::damaged(MARKS.name, keys::HEAD, "invalid head"))?;
-    let floors = super::floors::read(&db)?;
+    let floors = floors::read(&db)?;
     let head = Head {
         newest,
         audit: Frontier::default(),
         history: Frontier::default(),
         seqs: BTreeMap::new(),
-        synced_generation: read_u64_mark(&db, keys::SYNCED_GENERATION)?,
+        synced_generation: floors::read_mark(&db, keys::SYNCED_GENERATION, "invalid number")?,
     };
     let reader = StateReader {
         db: Arc::new(db),
@@ -47,12 +48,6 @@ pub(super) fn open(db: Db, owner: &Owner, memory: &MemoryBudget) -> Result<State
     let history = reader.read_history(&newest, decision.as_ref())?;
     reader.set_head(Head { audit, history, seqs: reader.read_seqs()?, ..head });
     Ok(reader)
-}
-
-fn read_u64_mark(db: &Db, key: &[u8]) -> Result<u64, StateError> {
-    let row = db.get_required(&MARKS, key)?;
-    let number = row.try_into().map_err(|_| StateError::damaged(MARKS.name, key, "invalid number"))?;
-    Ok(u64::from_be_bytes(number))
 }
 
 impl StateReader {
@@ -123,8 +118,7 @@ impl StateReader {
             // A store from a snapshot has only the open tile, which may be empty.
             return ensure_equal("leaves of a log", &(size % super::tiles::TILE), &0);
         };
-        let first = key.get(3..).and_then(|first| first.try_into().ok()).map(u64::from_be_bytes);
-        let end = first.map(|first| first + (hashes.len() / size_of::<Digest>()) as u64);
+        let end = number_from(&key, 3).map(|first| first + (hashes.len() / size_of::<Digest>()) as u64);
         ensure_equal("leaves of a log", &Some(size), &end)
     }
 
@@ -133,7 +127,8 @@ impl StateReader {
         let mut seqs = BTreeMap::new();
         let mut from = keys::START.to_vec();
         while let Some((key, _)) = self.db.first(&RUNS, &from, keys::END)? {
-            let (topic, partition) = partition_of(&RUNS, &key)?;
+            let (topic, partition) = partition_of(&key)
+                .ok_or_else(|| StateError::damaged(RUNS.name, &key, "invalid partition key"))?;
             let start = keys::partition(topic, partition);
             let end = keys::prefix_end(&start);
             if let Some((last, row)) = self.db.last(&RUNS, &start, &end)? {
@@ -146,11 +141,7 @@ impl StateReader {
     }
 }
 
-fn partition_of(family: &Family, key: &[u8]) -> Result<(u16, u32), StateError> {
-    let parts = || {
-        let (topic, rest) = key.get(1..)?.split_first_chunk::<2>()?;
-        let (partition, _) = rest.split_first_chunk::<4>()?;
-        Some((u16::from_be_bytes(*topic), u32::from_be_bytes(*partition)))
-    };
-    parts().ok_or_else(|| StateError::damaged(family.name, key, "invalid partition key"))
+fn partition_of(key: &[u8]) -> Option<(u16, u32)> {
+    let mut reader = Reader::new(key.get(1..)?);
+    Some((u16::from_be_bytes(reader.array()?), u32::from_be_bytes(reader.array()?)))
 }

@@ -13,7 +13,7 @@ use cybermesh_proto::{Digest, Height};
 
 use super::journal::PAGE_MAX;
 use super::{OUTBOX, RUNS, StateReader, keys};
-use crate::bytes::{Reader, put_bytes, put_varint};
+use crate::bytes::{Reader, number_from, put_bytes, put_varint};
 use crate::db::Batch;
 use crate::error::{StateError, ensure_equal, ensure_within};
 use crate::expiry::Floor;
@@ -106,17 +106,6 @@ fn leaf(reader: &mut Reader<'_>) -> Option<OutboundRow> {
     Some(OutboundRow { topic, partition, seq, leaf_hash, body })
 }
 
-pub(super) fn decode(key: &[u8], row: &[u8]) -> Result<Vec<OutboundRow>, StateError> {
-    let mut reader = Reader::new(row);
-    let mut leaves = Vec::new();
-    while !reader.is_empty() {
-        let next =
-            leaf(&mut reader).ok_or_else(|| StateError::damaged(OUTBOX.name, key, "invalid leaf list"))?;
-        leaves.push(next);
-    }
-    Ok(leaves)
-}
-
 impl StateReader {
     /// Returns the outbound leaves of a block in order. The list is empty if the block has no leaves.
     pub fn outbox(&self, height: Height) -> Result<Vec<OutboxLeaf>, StateError> {
@@ -124,20 +113,18 @@ impl StateReader {
         let Some(row) = self.retained(Floor::Journal, height, || self.db.get(&OUTBOX, &key))? else {
             return Ok(Vec::new());
         };
-        let leaves = (0..).zip(decode(&key, &row)?);
+        let damaged = || StateError::damaged(OUTBOX.name, &key, "invalid leaf list");
+        let leaves = (0..).zip(Reader::new(&row).list(leaf).ok_or_else(damaged)?);
         Ok(leaves.map(|(position, row)| OutboxLeaf { height, position, row }).collect())
     }
 
     /// Returns the first height at or above `height` that has retained outbound leaves.
     pub fn outbox_from(&self, height: Height) -> Result<Option<Height>, StateError> {
         let found = self.db.first(&OUTBOX, &keys::at(height.max(self.oldest_journal())), keys::END)?;
-        let height = |key: &[u8]| Some(Height::new(u64::from_be_bytes(key.get(1..)?.try_into().ok()?)));
-        match found {
-            None => Ok(None),
-            Some((key, _)) => {
-                height(&key).map(Some).ok_or_else(|| StateError::damaged(OUTBOX.name, &key, "invalid height"))
-            }
-        }
+        let Some((key, _)) = found else { return Ok(None) };
+        let number =
+            number_from(&key, 1).ok_or_else(|| StateError::damaged(OUTBOX.name, &key, "invalid height"))?;
+        Ok(Some(Height::new(number)))
     }
 
     /// Returns up to `limit` retained leaves of a partition with sequence numbers above `seq`, in order.
