@@ -4,7 +4,7 @@ use std::path::Path;
 
 use crate::db::{self, DbSpec};
 use crate::error::StateError;
-use crate::family::Family;
+use crate::family::{DEFAULT, Family};
 use crate::{payload, store};
 
 /// One of the two databases of a node.
@@ -47,6 +47,6 @@ impl Store {
     }
 
     pub(crate) fn used(self) -> impl Iterator<Item = &'static Family> {
-        self.spec().families.iter().filter(|family| family.name != rocksdb::DEFAULT_COLUMN_FAMILY_NAME)
+        self.spec().families.iter().filter(|family| **family != DEFAULT)
     }
 }

@@ -35,21 +35,12 @@ pub(crate) struct Floors(Arc<[AtomicU64; 3]>);
 
 impl Floors {
     pub(crate) fn get(&self, floor: Floor) -> Height {
-        Height::new(self.cell(floor).load(Ordering::SeqCst))
+        Height::new(self.0[floor as usize].load(Ordering::SeqCst))
     }
 
     /// Raises a floor. A lower height has no effect.
     pub(crate) fn raise(&self, floor: Floor, height: Height) {
-        self.cell(floor).fetch_max(height.get(), Ordering::SeqCst);
-    }
-
-    fn cell(&self, floor: Floor) -> &AtomicU64 {
-        let [state, journal, decisions] = &*self.0;
-        match floor {
-            Floor::State => state,
-            Floor::Journal => journal,
-            Floor::Decisions => decisions,
-        }
+        self.0[floor as usize].fetch_max(height.get(), Ordering::SeqCst);
     }
 }
 

@@ -58,6 +58,9 @@ pub(crate) struct Family {
     pub(crate) shape: AccessPattern,
 }
 
+/// RocksDB requires this family. Both stores leave it empty.
+pub(crate) const DEFAULT: Family = Family::new("default", AccessPattern::Ordered);
+
 impl Family {
     pub(crate) const fn new(name: &'static str, shape: AccessPattern) -> Self {
         Self { name, shape }

@@ -30,7 +30,7 @@ use crate::db::{Access, Batch, Db, DbSpec, WaitForSpace};
 use crate::error::{StateError, ensure_within};
 use crate::expiry::{Expiry, Floor, HeightAt};
 use crate::failpoints::{Failpoint, SyncKind};
-use crate::family::{AccessPattern, Family, MemoryBudget};
+use crate::family::{AccessPattern, DEFAULT, Family, MemoryBudget};
 use crate::owner::Owner;
 
 const NAME: &str = "payload store";
@@ -61,8 +61,6 @@ pub(crate) const SPEC: DbSpec = DbSpec {
     before: Failpoint::PayloadBefore,
     after: Failpoint::PayloadAfter,
 };
-/// RocksDB requires this family. The store leaves it empty.
-const DEFAULT: Family = Family::new("default", AccessPattern::Ordered);
 const OWNER_KEY: &[u8] = &[KEY_VERSION, b'o'];
 
 /// A value to store, in its wire encoding.
@@ -94,7 +92,7 @@ const BLOCK_KIND: BodyKind =
 
 /// An open payload store.
 pub struct PayloadStore {
-    db: Db,
+    pub(crate) db: Db,
     /// Serializes writers, because a put reads the index before it writes.
     write_lock: Mutex<()>,
     /// The certificates that wait for the next put.
@@ -206,9 +204,17 @@ impl PayloadStore {
         bytes: &[u8],
     ) -> Result<(), StateError> {
         ensure_within(kind.family.name, bytes.len(), kind.limit)?;
-        if height >= self.db.expired.get(kind.floor) && self.height(kind, id)?.is_none() {
-            write_body(batch, kind, height, id, bytes);
+        if height < self.db.expired.get(kind.floor) || self.height(kind, id)?.is_some() {
+            return Ok(());
         }
+        let key = body_key(height, id);
+        if kind.family == BATCHES {
+            chunks::put(batch, &key, bytes);
+        } else {
+            batch.put(&kind.family, &key, bytes);
+        }
+        batch.put(&HEIGHTS, &index_key(kind, id), &height.get().to_be_bytes());
+        batch.put(&BODIES, &list_key(kind, height, id), &[]);
         Ok(())
     }
 
@@ -236,18 +242,14 @@ impl PayloadStore {
         let Some(height) = self.height(kind, id)? else {
             return Ok(None);
         };
-        let bytes = self.body_at(kind, height, id)?;
+        let key = body_key(height, id);
+        let bytes = if kind.family == BATCHES {
+            chunks::read(&self.db, &key)?
+        } else {
+            self.db.get_required(&kind.family, &key)?
+        };
         ensure_within(kind.family.name, bytes.len(), kind.limit)?;
         Ok(Some(bytes))
-    }
-
-    fn body_at(&self, kind: BodyKind, height: Height, id: &Digest) -> Result<Vec<u8>, StateError> {
-        let key = body_key(height, id);
-        if kind.family == BATCHES {
-            chunks::read(&self.db, &key)
-        } else {
-            self.db.get_required(&kind.family, &key)
-        }
     }
 
     /// Returns the encoded batch, if it is stored.
@@ -331,17 +333,6 @@ impl PayloadStore {
     pub fn compact(&self) -> Result<(), StateError> {
         self.db.compact()
     }
-}
-
-fn write_body(batch: &mut Batch<'_>, kind: BodyKind, height: Height, id: &Digest, bytes: &[u8]) {
-    let key = body_key(height, id);
-    if kind.family == BATCHES {
-        chunks::put(batch, &key, bytes);
-    } else {
-        batch.put(&kind.family, &key, bytes);
-    }
-    batch.put(&HEIGHTS, &index_key(kind, id), &height.get().to_be_bytes());
-    batch.put(&BODIES, &list_key(kind, height, id), &[]);
 }
 
 /// Builds the 41-byte key `version ‖ height ‖ id`.

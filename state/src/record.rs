@@ -107,11 +107,7 @@ impl RecordFile {
     }
 
     fn initialize(directory: &Path, owner: &Owner, first_boot: bool) -> Result<(), StateError> {
-        for name in [OWNER_FILE, RECORD_FILE] {
-            if directory.join(name).exists() {
-                return Err(disk("create the directory", format!("{name} already exists")));
-            }
-        }
+        check_unused(directory)?;
         let initialize = || -> io::Result<()> {
             fs::create_dir_all(directory)?;
             directory::sync_parent(directory)?;
@@ -138,12 +134,7 @@ impl RecordFile {
         if directory.join(OWNER_FILE).exists() {
             return Self::open(directory, owner).map(drop);
         }
-        let has_record = directory.join(RECORD_FILE).exists();
-        if has_record {
-            Err(disk("create the directory", format!("{RECORD_FILE} already exists")))
-        } else {
-            Ok(())
-        }
+        check_unused(directory)
     }
 
     /// Opens the record and returns it together with the content found on disk.
@@ -224,6 +215,14 @@ impl RecordFile {
         }
         self.first_write_pending = false;
         Ok(())
+    }
+}
+
+/// Refuses a directory that has an owner file or a record.
+fn check_unused(directory: &Path) -> Result<(), StateError> {
+    match [OWNER_FILE, RECORD_FILE].into_iter().find(|name| directory.join(name).exists()) {
+        Some(name) => Err(disk("create the directory", format!("{name} already exists"))),
+        None => Ok(()),
     }
 }
 

@@ -83,11 +83,11 @@ impl Scrub {
         let (store, stage, more) = match stages().nth(self.stage) {
             None => return Ok(None),
             Some(Stage::Rows(Store::Payload, family)) => {
-                let more = self.rows(payload.db(), family, |key, _| payload.scrub_row(family, key));
+                let more = self.rows(&payload.db, family, |key, _| payload.scrub_row(family, key));
                 (Store::Payload, family.name, more)
             }
             Some(Stage::Rows(Store::State, family)) => {
-                let more = self.rows(state.db(), family, |key, value| state.scrub_row(family, key, value));
+                let more = self.rows(&state.db, family, |key, value| state.scrub_row(family, key, value));
                 (Store::State, family.name, more)
             }
             Some(Stage::History) => (Store::State, "history", self.history(state, payload)),

@@ -261,7 +261,7 @@ fn single_item_is_read_from_chunked_batch() {
     drop(store);
     let at = directory.path().join("payload");
     for nth in [1, 0] {
-        fixtures::delete_chunk(&at, nth).unwrap();
+        fixtures::delete_row(&at, "batches", nth).unwrap();
         let store = open(&directory);
         assert!(matches!(store.batch(&id), Err(StateError::Damaged { .. })));
         let read = |index| store.item(&id, index);

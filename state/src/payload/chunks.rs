@@ -64,12 +64,9 @@ pub(super) fn read(db: &Db, body: &[u8]) -> Result<Vec<u8>, StateError> {
 
 /// Reads one item, or returns `None` if the batch has no item at `index`.
 pub(super) fn item(db: &Db, body: &[u8], index: u32) -> Result<Option<Item>, StateError> {
-    let found = match db.last(&BATCHES, body, &key(body, index.saturating_add(1)))? {
-        Some((found, chunk)) => item_in_chunk(body, &found, &chunk, index).map(<[u8]>::to_vec),
-        None => None,
-    };
-    let encoded = match found {
-        Some(encoded) => Some(encoded),
+    let last = db.last(&BATCHES, body, &key(body, index.saturating_add(1)))?;
+    let encoded = match last.as_ref().and_then(|(found, chunk)| item_in_chunk(body, found, chunk, index)) {
+        Some(encoded) => Some(encoded.to_vec()),
         // Either the item does not exist or a chunk is missing. Reading the whole batch distinguishes the two
         // cases.
         None => part(&read(db, body)?, &[ITEMS_FIELD, index as usize]).map(<[u8]>::to_vec),

@@ -4,15 +4,10 @@ use cybermesh_proto::consensus::{Batch, Block};
 use cybermesh_proto::wire::decode_canonical;
 
 use super::{BATCH_KIND, BLOCK_KIND, BODIES, HEIGHTS, PayloadStore, index_key, listed_id};
-use crate::db::Db;
 use crate::error::StateError;
 use crate::family::Family;
 
 impl PayloadStore {
-    pub(crate) const fn db(&self) -> &Db {
-        &self.db
-    }
-
     /// Checks the body that a row of `bodies` lists, and returns its size. Decoding a body compares its content
     /// with the hashes in its header.
     pub(crate) fn scrub_row(&self, family: &Family, key: &[u8]) -> Result<usize, StateError> {

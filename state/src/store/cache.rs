@@ -17,15 +17,18 @@ use crate::error::StateError;
 /// The estimated overhead of one entry in bytes, including its key.
 const ENTRY_BYTES: usize = 112;
 
+/// A bounded map from keys to tagged bytes, which threads can share.
+pub(super) struct Cache<K, T>(Mutex<Generations<K, T>>);
+
 /// The newest known node of each path, with its version. A read of another version misses, so all readers can
-/// share the cache.
-pub(super) struct NodeCache(Mutex<Generations<u64, u64>>);
+/// share the cache. The top four levels of a full tree take 4 MiB.
+pub(super) type NodeCache = Cache<u64, u64>;
 
 /// The current rows by hashed key, each with a flag that says whether the row exists.
 ///
 /// Only the [write handle](super::StateStore) uses this cache. No read can therefore race with a commit, and
 /// queries cannot displace the rows that blocks need.
-pub(super) struct RowCache(Mutex<Generations<Digest, bool>>);
+pub(super) type RowCache = Cache<Digest, bool>;
 
 /// One range of keys without a row for each space. Every block looks for expired rows in several spaces, and a seek
 /// that finds nothing costs as much as an event. Only the write handle uses this cache, too.
@@ -51,17 +54,20 @@ impl EmptyRanges {
     }
 }
 
-impl NodeCache {
-    /// Creates a cache of `bytes_max` bytes. The top four levels of a full tree take 4 MiB.
+impl<K: Copy + Eq + Hash, T: Copy + Eq> Cache<K, T> {
+    /// Creates a cache of `bytes_max` bytes.
     pub(super) fn new(bytes_max: usize) -> Self {
         Self(Mutex::new(Generations::new(bytes_max)))
     }
 
     /// Returns the approximate size of the cache in bytes.
     pub(super) fn bytes(&self) -> u64 {
-        lock(&self.0).bytes()
+        let generations = lock(&self.0);
+        (generations.young_bytes + generations.old_bytes) as u64
     }
+}
 
+impl NodeCache {
     pub(super) fn get(&self, name: &[u8]) -> Option<Vec<u8>> {
         let (version, path) = split(name)?;
         lock(&self.0).visit(path, |cached, node| (*cached == version).then(|| node.clone()))?
@@ -104,16 +110,6 @@ fn split(name: &[u8]) -> Option<(u64, u64)> {
 }
 
 impl RowCache {
-    /// Creates a cache of `bytes_max` bytes.
-    pub(super) fn new(bytes_max: usize) -> Self {
-        Self(Mutex::new(Generations::new(bytes_max)))
-    }
-
-    /// Returns the approximate size of the cache in bytes.
-    pub(super) fn bytes(&self) -> u64 {
-        lock(&self.0).bytes()
-    }
-
     /// Returns the value of a row, and calls `read` on a miss.
     pub(super) fn get_or_read(
         &self,
@@ -164,10 +160,6 @@ struct Generations<K, T> {
 impl<K: Copy + Eq + Hash, T: Copy + Eq> Generations<K, T> {
     fn new(bytes_max: usize) -> Self {
         Self { young: HashMap::new(), old: HashMap::new(), young_bytes: 0, old_bytes: 0, bytes_max }
-    }
-
-    fn bytes(&self) -> u64 {
-        (self.young_bytes + self.old_bytes) as u64
     }
 
     /// Lets `visitor` read or change an entry. Returns `None` if the key has no entry.

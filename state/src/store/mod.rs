@@ -42,7 +42,7 @@ use crate::db::{Access, Db, DbSpec, WaitForSpace};
 use crate::error::StateError;
 use crate::expiry::{Expiry, Floor, Floors, HeightAt, trailing_height};
 use crate::failpoints::{Failpoint, SyncKind};
-use crate::family::{AccessPattern, Family, MemoryBudget};
+use crate::family::{AccessPattern, DEFAULT, Family, MemoryBudget};
 use crate::owner::Owner;
 
 pub use commit::{Commit, SOURCES_MAX};
@@ -79,8 +79,6 @@ pub(crate) const CASES: Family = Family::new("cases", AccessPattern::Ordered);
 pub(crate) const SUBJECTS: Family = Family::new("subjects", AccessPattern::Ordered);
 pub(crate) const OUTBOX: Family = Family::new("outbox", AccessPattern::Ordered);
 pub(crate) const RUNS: Family = Family::new("runs", AccessPattern::Ordered);
-/// RocksDB requires this family. The store leaves it empty.
-const DEFAULT: Family = Family::new("default", AccessPattern::Ordered);
 
 pub(crate) const SPEC: DbSpec = DbSpec {
     name: NAME,
@@ -111,7 +109,7 @@ pub struct StateStore {
 /// A cloneable read handle of the state store.
 #[derive(Clone)]
 pub struct StateReader {
-    db: Arc<Db>,
+    pub(crate) db: Arc<Db>,
     chain: ChainId,
     head: Arc<RwLock<Arc<Head>>>,
     floors: Floors,
@@ -215,11 +213,6 @@ impl StateReader {
     pub fn count_rows(&self, name: &str) -> Result<usize, StateError> {
         let family = SPEC.families.iter().find(|family| family.name == name);
         let family = family.ok_or_else(|| StateError::disk(NAME, "count rows", "no such family"))?;
-        let mut rows = 0;
-        for row in self.db.scan(family, &[], &[0xff])? {
-            row?;
-            rows += 1;
-        }
-        Ok(rows)
+        self.db.scan(family, &[], &[0xff])?.try_fold(0, |rows, row| row.map(|_| rows + 1))
     }
 }

@@ -11,7 +11,6 @@ use cybermesh_proto::{Digest, Height};
 use super::tiles::TILE;
 use super::versions::Version;
 use super::{AUDIT, DECISIONS, ITEMS, KEYS, Log, NODES, OUTBOX, REPLACED, StateReader, TILES, keys};
-use crate::db::Db;
 use crate::error::StateError;
 use crate::expiry::Floor;
 use crate::family::Family;
@@ -38,10 +37,6 @@ fn ensure(is_valid: bool, family: &Family, key: &[u8], cause: &'static str) -> R
 }
 
 impl StateReader {
-    pub(crate) fn db(&self) -> &Db {
-        &self.db
-    }
-
     /// Compares a row of `replaced` with the last tree that contained its value. Returns the bytes read.
     pub(crate) fn scrub_row(&self, family: &Family, name: &[u8], bytes: &[u8]) -> Result<usize, StateError> {
         if *family != REPLACED || bytes.is_empty() {
