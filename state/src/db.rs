@@ -266,7 +266,7 @@ impl Db {
 
     /// Returns the value of `key`, and treats a missing row as corruption.
     pub(crate) fn get_required(&self, family: &Family, key: &[u8]) -> Result<Vec<u8>, StateError> {
-        self.get(family, key)?.ok_or_else(|| StateError::damaged(family.name, key, "missing row"))
+        self.get(family, key)?.ok_or_else(|| family.damaged(key, "missing row"))
     }
 
     /// Iterates over the rows with `from <= key < below`, in key order.
@@ -382,7 +382,7 @@ impl<'a> Batch<'a> {
 
 fn verify_row<'a>(family: &Family, key: &[u8], stored: &'a [u8]) -> Result<&'a [u8], StateError> {
     checksum::verify(family.name, key, stored)
-        .ok_or_else(|| StateError::damaged(family.name, key, crate::error::CHECKSUM_MISMATCH))
+        .ok_or_else(|| family.damaged(key, crate::error::CHECKSUM_MISMATCH))
 }
 
 fn same_prefix(from: &[u8], below: &[u8], shared: usize) -> bool {

@@ -9,6 +9,8 @@ use rocksdb::{
     LruCacheOptions, Options, SliceTransform,
 };
 
+use crate::error::StateError;
+
 /// A compaction reads about 4 files at most, because its input and its output occupy the disk together.
 const COMPACTION_FILES_MAX: u64 = 4;
 /// With 512 open files per store, both stores and all sockets fit within the usual process limit.
@@ -64,6 +66,11 @@ pub(crate) const DEFAULT: Family = Family::new("default", AccessPattern::Ordered
 impl Family {
     pub(crate) const fn new(name: &'static str, shape: AccessPattern) -> Self {
         Self { name, shape }
+    }
+
+    /// Returns the error for a row of this family that failed a check.
+    pub(crate) fn damaged(&self, key: &[u8], cause: &'static str) -> StateError {
+        StateError::damaged(self.name, key, cause)
     }
 }
 

@@ -224,8 +224,7 @@ impl PayloadStore {
         let Some(found) = self.db.get(&HEIGHTS, &key)? else {
             return Ok(None);
         };
-        let height = number_from(&found, 0)
-            .ok_or_else(|| StateError::damaged(HEIGHTS.name, &key, "invalid height"))?;
+        let height = number_from(&found, 0).ok_or_else(|| HEIGHTS.damaged(&key, "invalid height"))?;
         Ok(Some(Height::new(height)))
     }
 
@@ -352,7 +351,7 @@ fn list_key(kind: BodyKind, height: Height, id: &Digest) -> Vec<u8> {
 
 /// Decodes the ID at the end of a [`list_key`].
 fn listed_id(key: &[u8]) -> Result<Digest, StateError> {
-    let id = key.last_chunk().ok_or_else(|| StateError::damaged(BODIES.name, key, "invalid ID"))?;
+    let id = key.last_chunk().ok_or_else(|| BODIES.damaged(key, "invalid ID"))?;
     Ok(Digest::new(*id))
 }
 
@@ -365,7 +364,7 @@ fn parse_certificate(row: Option<(Vec<u8>, Vec<u8>)>) -> Result<Option<(Height, 
     let Some((key, bytes)) = row else {
         return Ok(None);
     };
-    let number = number_from(&key, 1)
-        .ok_or_else(|| StateError::damaged(CERTIFICATES.name, &key, "invalid number in the key"))?;
+    let number =
+        number_from(&key, 1).ok_or_else(|| CERTIFICATES.damaged(&key, "invalid number in the key"))?;
     Ok(Some((Height::new(number), bytes)))
 }

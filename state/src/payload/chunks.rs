@@ -58,7 +58,7 @@ pub(super) fn read(db: &Db, body: &[u8]) -> Result<Vec<u8>, StateError> {
     let complete = bytes
         .split_first_chunk()
         .filter(|(length, rest)| u32::from_be_bytes(**length) as usize == rest.len());
-    let damaged = || StateError::damaged(BATCHES.name, body, "a chunk of the batch is missing");
+    let damaged = || BATCHES.damaged(body, "a chunk of the batch is missing");
     complete.map(|(_, rest)| rest.to_vec()).ok_or_else(damaged)
 }
 
@@ -71,7 +71,7 @@ pub(super) fn item(db: &Db, body: &[u8], index: u32) -> Result<Option<Item>, Sta
         // cases.
         None => part(&read(db, body)?, &[ITEMS_FIELD, index as usize]).map(<[u8]>::to_vec),
     };
-    let damaged = |_| StateError::damaged(BATCHES.name, body, "invalid item encoding");
+    let damaged = |_| BATCHES.damaged(body, "invalid item encoding");
     encoded.map(|encoded| decode_canonical(&encoded)).transpose().map_err(damaged)
 }
 

@@ -61,6 +61,6 @@ impl PayloadStore {
 /// Decodes the height in a [`list_key`].
 fn listed_height(key: &[u8]) -> Result<Height, StateError> {
     let height = key.get(2..).and_then(<[u8]>::first_chunk);
-    let height = height.ok_or_else(|| StateError::damaged(BODIES.name, key, "invalid height"))?;
+    let height = height.ok_or_else(|| BODIES.damaged(key, "invalid height"))?;
     Ok(Height::new(u64::from_be_bytes(*height)))
 }

@@ -19,7 +19,7 @@ impl PayloadStore {
         let id = listed_id(key)?;
         let body = self.retrying(|| match self.read(kind, &id)? {
             None if self.db.get(&BODIES, key)?.is_some() => {
-                Err(StateError::damaged(HEIGHTS.name, &index_key(kind, &id), "missing row"))
+                Err(HEIGHTS.damaged(&index_key(kind, &id), "missing row"))
             }
             body => Ok(body),
         })?;
@@ -30,11 +30,7 @@ impl PayloadStore {
             decode_canonical::<Block>(&body).map(|block| block.header.id().0)
         };
         if found.ok() != Some(id) {
-            return Err(StateError::damaged(
-                kind.family.name,
-                id.as_bytes(),
-                "the body does not match its ID",
-            ));
+            return Err(kind.family.damaged(id.as_bytes(), "the body does not match its ID"));
         }
         Ok(body.len())
     }

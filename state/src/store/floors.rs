@@ -34,7 +34,7 @@ pub(super) fn read(db: &Db) -> Result<Floors, StateError> {
 
 /// Reads a mark that is one number. `cause` describes any other content.
 pub(super) fn read_mark(db: &Db, key: &[u8], cause: &'static str) -> Result<u64, StateError> {
-    number_from(&db.get_required(&MARKS, key)?, 0).ok_or_else(|| StateError::damaged(MARKS.name, key, cause))
+    number_from(&db.get_required(&MARKS, key)?, 0).ok_or_else(|| MARKS.damaged(key, cause))
 }
 
 impl StateReader {

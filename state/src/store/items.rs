@@ -116,7 +116,7 @@ impl StateReader {
         let (batches, runs) = self.runs(Floor::Journal, height)?;
         let mut items = Vec::new();
         for run in runs {
-            let damaged = || StateError::damaged(ITEMS.name, &keys::at(height), "no such batch");
+            let damaged = || ITEMS.damaged(&keys::at(height), "no such batch");
             let batch = batches.get(run.batch as usize).ok_or_else(damaged)?;
             let indices = (0..run.count).map(|nth| run.first_index.saturating_add(nth));
             items.extend(indices.map(|index_in_batch| ItemEntry {
@@ -142,7 +142,7 @@ impl StateReader {
     fn runs(&self, floor: Floor, height: Height) -> Result<(Vec<BatchRef>, Vec<OutcomeRun>), StateError> {
         let key = keys::at(height);
         let row = self.retained(floor, height, || self.db.get_required(&ITEMS, &key))?;
-        decode(&row).ok_or_else(|| StateError::damaged(ITEMS.name, &key, "invalid item list"))
+        decode(&row).ok_or_else(|| ITEMS.damaged(&key, "invalid item list"))
     }
 }
 
@@ -174,8 +174,7 @@ impl StateReader {
                     .insert(self.retained(Floor::Journal, height, || load_batch(&key, &item.batch, &load))?),
             };
             let found = from.items.get(item.index_in_batch as usize);
-            let found =
-                found.ok_or_else(|| StateError::damaged(ITEMS.name, &key, "no such item in its batch"))?;
+            let found = found.ok_or_else(|| ITEMS.damaged(&key, "no such item in its batch"))?;
             leaves.push(TxLeaf {
                 index: Count::new(index),
                 author: item.batch.author,
@@ -211,10 +210,9 @@ fn load_batch(
     load: impl Fn(&BatchRef) -> Result<Option<Vec<u8>>, StateError>,
 ) -> Result<Batch, StateError> {
     let bytes = load(reference)?;
-    let bytes =
-        bytes.ok_or_else(|| StateError::damaged(ITEMS.name, key, "a batch of the block is missing"))?;
-    let batch: Batch = decode_canonical(&bytes)
-        .map_err(|_| StateError::damaged(ITEMS.name, key, "a batch of the block cannot be decoded"))?;
+    let bytes = bytes.ok_or_else(|| ITEMS.damaged(key, "a batch of the block is missing"))?;
+    let batch: Batch =
+        decode_canonical(&bytes).map_err(|_| ITEMS.damaged(key, "a batch of the block cannot be decoded"))?;
     ensure_equal("batch ID", &reference.id, &batch.header.id())?;
     Ok(batch)
 }

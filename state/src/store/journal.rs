@@ -151,8 +151,7 @@ impl StateReader {
         let mut positions = Vec::new();
         for row in self.db.scan(&EVENTS, &from, &below)? {
             let (key, _) = row?;
-            let position = position(&key)
-                .ok_or_else(|| StateError::damaged(EVENTS.name, &key, "invalid item position"))?;
+            let position = position(&key).ok_or_else(|| EVENTS.damaged(&key, "invalid item position"))?;
             if position.height >= self.oldest_journal() {
                 positions.push(position);
             }
@@ -204,7 +203,7 @@ impl StateReader {
         let mut page = Page::default();
         for row in rows {
             let (key, list) = row?;
-            let damaged = || StateError::damaged(family.name, &key, "invalid posting list");
+            let damaged = || family.damaged(&key, "invalid posting list");
             let height = Height::new(number_from(&key, name.len() + 1).ok_or_else(damaged)?);
             for index in decode(&list).ok_or_else(damaged)? {
                 let position = ItemPosition { height, index };

@@ -21,8 +21,7 @@ use crate::owner::Owner;
 pub(super) fn open(db: Db, owner: &Owner, memory: &MemoryBudget) -> Result<StateReader, StateError> {
     owner.check("the owner of the state store", &db.get_required(&MARKS, keys::OWNER)?)?;
     let row = db.get_required(&MARKS, keys::HEAD)?;
-    let newest = HeadSummary::from_bytes(&row)
-        .ok_or_else(|| StateError::damaged(MARKS.name, keys::HEAD, "invalid head"))?;
+    let newest = HeadSummary::from_bytes(&row).ok_or_else(|| MARKS.damaged(keys::HEAD, "invalid head"))?;
     let floors = floors::read(&db)?;
     let head = Head {
         newest,
@@ -79,7 +78,7 @@ impl StateReader {
         for family in [&DECISIONS, &super::HEADERS, &ITEMS, &STALE, &super::NODES, &super::OUTBOX] {
             let above = self.db.first(family, &from, keys::END)?.map(|(key, _)| key);
             if let Some(key) = above {
-                return Err(StateError::damaged(family.name, &key, "the row is above the newest height"));
+                return Err(family.damaged(&key, "the row is above the newest height"));
             }
         }
         Ok(())
@@ -127,8 +126,8 @@ impl StateReader {
         let mut seqs = BTreeMap::new();
         let mut from = keys::START.to_vec();
         while let Some((key, _)) = self.db.first(&RUNS, &from, keys::END)? {
-            let (topic, partition) = partition_of(&key)
-                .ok_or_else(|| StateError::damaged(RUNS.name, &key, "invalid partition key"))?;
+            let (topic, partition) =
+                partition_of(&key).ok_or_else(|| RUNS.damaged(&key, "invalid partition key"))?;
             let start = keys::partition(topic, partition);
             let end = keys::prefix_end(&start);
             if let Some((last, row)) = self.db.last(&RUNS, &start, &end)? {

@@ -64,7 +64,7 @@ pub(super) struct BlockSeqs {
 pub(super) fn run(key: &[u8], row: &[u8]) -> Result<BlockSeqs, StateError> {
     let mut reader = Reader::new(row);
     let run = reader.array().zip(reader.array()).filter(|_| reader.is_empty());
-    let (height, last) = run.ok_or_else(|| StateError::damaged(RUNS.name, key, "invalid sequence range"))?;
+    let (height, last) = run.ok_or_else(|| RUNS.damaged(key, "invalid sequence range"))?;
     Ok(BlockSeqs { height: Height::new(u64::from_be_bytes(height)), last: u64::from_be_bytes(last) })
 }
 
@@ -113,7 +113,7 @@ impl StateReader {
         let Some(row) = self.retained(Floor::Journal, height, || self.db.get(&OUTBOX, &key))? else {
             return Ok(Vec::new());
         };
-        let damaged = || StateError::damaged(OUTBOX.name, &key, "invalid leaf list");
+        let damaged = || OUTBOX.damaged(&key, "invalid leaf list");
         let leaves = (0..).zip(Reader::new(&row).list(leaf).ok_or_else(damaged)?);
         Ok(leaves.map(|(position, row)| OutboxLeaf { height, position, row }).collect())
     }
@@ -122,8 +122,7 @@ impl StateReader {
     pub fn outbox_from(&self, height: Height) -> Result<Option<Height>, StateError> {
         let found = self.db.first(&OUTBOX, &keys::at(height.max(self.oldest_journal())), keys::END)?;
         let Some((key, _)) = found else { return Ok(None) };
-        let number =
-            number_from(&key, 1).ok_or_else(|| StateError::damaged(OUTBOX.name, &key, "invalid height"))?;
+        let number = number_from(&key, 1).ok_or_else(|| OUTBOX.damaged(&key, "invalid height"))?;
         Ok(Some(Height::new(number)))
     }
 

@@ -77,8 +77,7 @@ impl StateReader {
         let mut nodes = Vec::new();
         for row in self.db.scan(&STALE, &keys::at(self.oldest().next()), &keys::at(horizon.next()))? {
             let (key, list) = row?;
-            let height = leading_height(&key)
-                .ok_or_else(|| StateError::damaged(STALE.name, &key, "invalid height"))?;
+            let height = leading_height(&key).ok_or_else(|| STALE.damaged(&key, "invalid height"))?;
             if height > self.oldest() && batch.len() >= STEP_ROWS {
                 return Ok(nodes);
             }

@@ -75,8 +75,8 @@ impl StateReader {
         }
         let key = keys::at(height);
         let row = self.retained(Floor::Decisions, height, || self.db.get_required(&DECISIONS, &key))?;
-        let decision: Decision = decode_canonical(&row)
-            .map_err(|_| StateError::damaged(DECISIONS.name, &key, "invalid decision"))?;
+        let decision: Decision =
+            decode_canonical(&row).map_err(|_| DECISIONS.damaged(&key, "invalid decision"))?;
         ensure_equal("height of a decision", &height, &decision.height)?;
         Ok(Some(decision))
     }
@@ -89,7 +89,7 @@ impl StateReader {
         let row = self.retained(Floor::Decisions, height, || self.db.get_required(&HEADERS, &key))?;
         match decode_canonical::<Header>(&row) {
             Ok(header) if header.id() == decision.block && header.view == decision.view => Ok(Some(header)),
-            _ => Err(StateError::damaged(HEADERS.name, &key, "the header differs from the decision")),
+            _ => Err(HEADERS.damaged(&key, "the header differs from the decision")),
         }
     }
 
@@ -129,8 +129,7 @@ impl StateReader {
     /// Returns the consensus context after the newest block.
     pub fn consensus_context(&self) -> Result<ConsensusContext, StateError> {
         let row = self.db.get_required(&MARKS, keys::CONSENSUS_CONTEXT)?;
-        decode_canonical(&row).map_err(|_| {
-            StateError::damaged(MARKS.name, keys::CONSENSUS_CONTEXT, "invalid consensus context")
-        })
+        decode_canonical(&row)
+            .map_err(|_| MARKS.damaged(keys::CONSENSUS_CONTEXT, "invalid consensus context"))
     }
 }

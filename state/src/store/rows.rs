@@ -88,7 +88,7 @@ impl StateReader {
         match replaced {
             Some((name, bytes)) => Ok(replaced_row(&name, &bytes)?.map(|row| row.value)),
             None if current.is_none() => Ok(None),
-            None => Err(StateError::damaged(REPLACED.name, &row, "missing row")),
+            None => Err(REPLACED.damaged(&row, "missing row")),
         }
     }
 }
@@ -129,7 +129,7 @@ fn scan_of<'a>(mut next: impl FnMut() -> Result<Option<HashedRow>, StateError> +
 
 fn hashed_row(family: &Family, name: &[u8], bytes: &[u8]) -> Result<HashedRow, StateError> {
     let hash = name.get(2..keys::ROW_BYTES).and_then(Digest::from_slice);
-    let hash = hash.ok_or_else(|| StateError::damaged(family.name, name, "invalid key"))?;
+    let hash = hash.ok_or_else(|| family.damaged(name, "invalid key"))?;
     let Version { key, value, .. } = Version::decode(family, name, bytes)?;
     Ok(HashedRow { hash, key: key.to_vec(), value: value.to_vec() })
 }

@@ -33,7 +33,7 @@ impl TreeStore for StoredTree<'_> {
 }
 
 fn ensure(is_valid: bool, family: &Family, key: &[u8], cause: &'static str) -> Result<(), StateError> {
-    if is_valid { Ok(()) } else { Err(StateError::damaged(family.name, key, cause)) }
+    if is_valid { Ok(()) } else { Err(family.damaged(key, cause)) }
 }
 
 impl StateReader {

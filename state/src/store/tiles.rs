@@ -158,7 +158,7 @@ impl StateReader {
             peaks.push(self.perfect_root(log, bits, low >> bits)?);
             low += 1 << bits;
         }
-        Frontier::from_parts(size, peaks).ok_or_else(|| StateError::damaged(TILES.name, &[], "missing row"))
+        Frontier::from_parts(size, peaks).ok_or_else(|| TILES.damaged(&[], "missing row"))
     }
 
     /// Returns the root of the subtree over the leaves `low..high`.
@@ -191,11 +191,7 @@ impl StateReader {
             let (key, bytes) = row?;
             let follows = key == keys::tile(log as u8, level, start + found.len() as u64);
             if !follows || bytes.is_empty() || bytes.len() % 32 != 0 {
-                return Err(StateError::damaged(
-                    TILES.name,
-                    &key,
-                    "the row does not follow the preceding hashes",
-                ));
+                return Err(TILES.damaged(&key, "the row does not follow the preceding hashes"));
             }
             found.extend(bytes.chunks_exact(32).filter_map(Digest::from_slice));
         }
@@ -203,7 +199,7 @@ impl StateReader {
         match wanted {
             Some(hashes) => Ok(hashes.to_vec()),
             None if self.precedes_journal(log, level, start)? => Err(self.before_journal()),
-            None => Err(StateError::damaged(TILES.name, &keys::tile(log as u8, level, low), "missing row")),
+            None => Err(TILES.damaged(&keys::tile(log as u8, level, low), "missing row")),
         }
     }
 

@@ -48,7 +48,7 @@ impl<'a> Version<'a> {
         let mut reader = Reader::new(bytes);
         match (reader.varint(), reader.bytes()) {
             (Some(height), Some(key)) => Ok(Self { height: Height::new(height), key, value: reader.rest() }),
-            _ => Err(StateError::damaged(family.name, name, "invalid version of a row")),
+            _ => Err(family.damaged(name, "invalid version of a row")),
         }
     }
 }
@@ -109,7 +109,7 @@ impl StateReader {
         name: &[u8],
         list: &[u8],
     ) -> Result<Vec<Vec<u8>>, StateError> {
-        let damaged = || StateError::damaged(STALE.name, name, "invalid stale list");
+        let damaged = || STALE.damaged(name, "invalid stale list");
         let height = name.get(1..9).ok_or_else(damaged)?;
         let mut nodes = Vec::new();
         let mut reader = Reader::new(list);
