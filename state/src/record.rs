@@ -118,10 +118,8 @@ impl RecordFile {
                 fs::remove_file(&marker)?;
                 directory::sync(directory)?;
             }
-            directory::write_synced(
-                &directory.join(OWNER_UNFINISHED),
-                &checksum::append(NAME, &[], &owner.to_bytes()),
-            )?;
+            let stored = checksum::append(NAME, &[], &owner.to_bytes());
+            directory::write_synced(&directory.join(OWNER_UNFINISHED), &stored)?;
             directory::sync(directory)?;
             fs::rename(directory.join(OWNER_UNFINISHED), directory.join(OWNER_FILE))?;
             directory::sync(directory)

@@ -79,11 +79,12 @@ pub(super) fn put_block(
     batches: &[BatchRef],
     items: &[DecidedItem],
 ) -> Result<(), StateError> {
-    ensure_within("batches of a block", batches.len(), BLOCK_BATCHES_MAX)?;
+    let too_large =
+        StateError::TooLarge { what: "batches of a block", size: batches.len(), limit: BLOCK_BATCHES_MAX };
     let key = keys::at(decision.height);
     batch.put(&DECISIONS, &key, &encode_canonical(decision));
     batch.put(&HEADERS, &key, &encode_canonical(header));
-    batch.put(&ITEMS, &key, &items::encode(batches, items).unwrap_or_default());
+    batch.put(&ITEMS, &key, &items::encode(batches, items).ok_or(too_large)?);
     Ok(())
 }
 

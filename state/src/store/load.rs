@@ -74,11 +74,8 @@ impl InitialLoader {
     /// Writes rows, in any order. A row replaces an earlier row with the same key.
     pub fn add(&self, rows: &[Row]) -> Result<(), StateError> {
         let mut batch = self.0.batch();
-        put_rows(
-            &mut batch,
-            Height::ZERO,
-            rows.iter().map(|(key, value)| (key.as_slice(), value.as_slice())),
-        );
+        let rows = rows.iter().map(|(key, value)| (key.as_slice(), value.as_slice()));
+        put_rows(&mut batch, Height::ZERO, rows);
         self.0.write(batch)
     }
 

@@ -43,9 +43,10 @@ impl ConsensusContext {
         quarantines: &[Quarantined],
         due: Option<TimeUs>,
     ) -> Result<Self, StateError> {
-        ensure_within("quarantines", quarantines.len(), QUARANTINES_MAX)?;
+        let too_large =
+            StateError::TooLarge { what: "quarantines", size: quarantines.len(), limit: QUARANTINES_MAX };
         let quarantines = quarantines.iter().map(|one| (one.validator, one.begin, one.end)).collect();
-        Ok(Self { next: next.cloned(), quarantines: List::new(quarantines).unwrap_or_default(), due })
+        Ok(Self { next: next.cloned(), quarantines: List::new(quarantines).ok_or(too_large)?, due })
     }
 }
 

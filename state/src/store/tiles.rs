@@ -158,7 +158,7 @@ impl StateReader {
             peaks.push(self.perfect_root(log, bits, low >> bits)?);
             low += 1 << bits;
         }
-        Frontier::from_parts(size, peaks).ok_or_else(|| TILES.damaged(&[], "missing row"))
+        Frontier::from_parts(size, peaks).ok_or_else(|| TILES.damaged(&[], "invalid frontier"))
     }
 
     /// Returns the root of the subtree over the leaves `low..high`.
