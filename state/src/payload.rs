@@ -15,21 +15,21 @@
 
 mod chunks;
 mod drop;
-mod scrub;
 
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use cybermesh_proto::consensus::{Batch as BatchMessage, Block, DecisionCertificate, EpochChange, Item};
-use cybermesh_proto::wire::{Bytes, Wire};
+use cybermesh_proto::wire::{Bytes, Wire, decode_canonical};
 use cybermesh_proto::{BatchId, BlockId, Digest, Epoch, Height};
 
-use crate::db::{Batch, Db, DbSpec, WaitForSpace};
+use crate::bytes::number_from;
+use crate::db::{Access, Batch, Db, DbSpec, WaitForSpace};
 use crate::error::{StateError, ensure_within};
 use crate::expiry::{Expiry, Floor, HeightAt};
 use crate::failpoints::{Failpoint, SyncKind};
-use crate::family::{AccessPattern, Family, MemoryBudget};
+use crate::family::{AccessPattern, DEFAULT, Family, MemoryBudget};
 use crate::owner::Owner;
 
 const NAME: &str = "payload store";
@@ -60,8 +60,6 @@ pub(crate) const SPEC: DbSpec = DbSpec {
     before: Failpoint::PayloadBefore,
     after: Failpoint::PayloadAfter,
 };
-/// RocksDB requires this family. The store leaves it empty.
-const DEFAULT: Family = Family::new("default", AccessPattern::Ordered);
 const OWNER_KEY: &[u8] = &[KEY_VERSION, b'o'];
 
 /// A value to store, in its wire encoding.
@@ -93,7 +91,7 @@ const BLOCK_KIND: BodyKind =
 
 /// An open payload store.
 pub struct PayloadStore {
-    db: Db,
+    pub(crate) db: Db,
     /// Serializes writers, because a put reads the index before it writes.
     write_lock: Mutex<()>,
     /// The certificates that wait for the next put.
@@ -121,13 +119,13 @@ impl PayloadStore {
 
     /// Opens the store and checks that it belongs to `owner`.
     pub fn open(path: &Path, owner: &Owner, memory: &MemoryBudget) -> Result<Self, StateError> {
-        Self::from_db(Db::open(SPEC, path, memory)?, owner)
+        Self::from_db(Db::open(SPEC, path, memory, Access::ReadWrite)?, owner)
     }
 
     /// Checks that the store would open, without modifying it. No other process may write to the store
     /// meanwhile.
     pub fn check(path: &Path, owner: &Owner, memory: &MemoryBudget) -> Result<(), StateError> {
-        Self::from_db(Db::open_read_only(SPEC, path, memory)?, owner).map(drop)
+        Self::from_db(Db::open(SPEC, path, memory, Access::ReadOnly)?, owner).map(drop)
     }
 
     fn from_db(db: Db, owner: &Owner) -> Result<Self, StateError> {
@@ -205,9 +203,17 @@ impl PayloadStore {
         bytes: &[u8],
     ) -> Result<(), StateError> {
         ensure_within(kind.family.name, bytes.len(), kind.limit)?;
-        if height >= self.db.expired.get(kind.floor) && self.height(kind, id)?.is_none() {
-            write_body(batch, kind, height, id, bytes);
+        if height < self.db.expired.get(kind.floor) || self.height(kind, id)?.is_some() {
+            return Ok(());
         }
+        let key = body_key(height, id);
+        if kind.family == BATCHES {
+            chunks::put(batch, &key, bytes);
+        } else {
+            batch.put(&kind.family, &key, bytes);
+        }
+        batch.put(&HEIGHTS, &index_key(kind, id), &height.get().to_be_bytes());
+        batch.put(&BODIES, &list_key(kind, height, id), &[]);
         Ok(())
     }
 
@@ -217,9 +223,8 @@ impl PayloadStore {
         let Some(found) = self.db.get(&HEIGHTS, &key)? else {
             return Ok(None);
         };
-        let height =
-            found.try_into().map_err(|_| StateError::damaged(HEIGHTS.name, &key, "invalid height"))?;
-        Ok(Some(Height::new(u64::from_be_bytes(height))))
+        let height = number_from(&found, 0).ok_or_else(|| HEIGHTS.damaged(&key, "invalid height"))?;
+        Ok(Some(Height::new(height)))
     }
 
     /// Runs a read. A concurrent drop between the index read and the body read looks like corruption, so a
@@ -235,18 +240,14 @@ impl PayloadStore {
         let Some(height) = self.height(kind, id)? else {
             return Ok(None);
         };
-        let bytes = self.body_at(kind, height, id)?;
+        let key = body_key(height, id);
+        let bytes = if kind.family == BATCHES {
+            chunks::read(&self.db, &key)?
+        } else {
+            self.db.get_required(&kind.family, &key)?
+        };
         ensure_within(kind.family.name, bytes.len(), kind.limit)?;
         Ok(Some(bytes))
-    }
-
-    fn body_at(&self, kind: BodyKind, height: Height, id: &Digest) -> Result<Vec<u8>, StateError> {
-        let key = body_key(height, id);
-        if kind.family == BATCHES {
-            chunks::read(&self.db, &key)
-        } else {
-            self.db.get_required(&kind.family, &key)
-        }
     }
 
     /// Returns the encoded batch, if it is stored.
@@ -330,17 +331,33 @@ impl PayloadStore {
     pub fn compact(&self) -> Result<(), StateError> {
         self.db.compact()
     }
-}
 
-fn write_body(batch: &mut Batch<'_>, kind: BodyKind, height: Height, id: &Digest, bytes: &[u8]) {
-    let key = body_key(height, id);
-    if kind.family == BATCHES {
-        chunks::put(batch, &key, bytes);
-    } else {
-        batch.put(&kind.family, &key, bytes);
+    /// Checks for the [scrub](crate::scrub) the body that a row of `bodies` lists, and returns its size. Decoding
+    /// a body compares its content with the hashes in its header.
+    pub(crate) fn scrub_row(&self, family: &Family, key: &[u8]) -> Result<usize, StateError> {
+        if *family != BODIES {
+            return Ok(0);
+        }
+        let is_batch = key.get(1) == Some(&BATCH_KIND.number);
+        let kind = if is_batch { BATCH_KIND } else { BLOCK_KIND };
+        let id = listed_id(key)?;
+        let body = self.retrying(|| match self.read(kind, &id)? {
+            None if self.db.get(&BODIES, key)?.is_some() => {
+                Err(HEIGHTS.damaged(&index_key(kind, &id), "missing row"))
+            }
+            body => Ok(body),
+        })?;
+        let Some(body) = body else { return Ok(0) };
+        let found = if is_batch {
+            decode_canonical::<BatchMessage>(&body).map(|batch| batch.header.id().0)
+        } else {
+            decode_canonical::<Block>(&body).map(|block| block.header.id().0)
+        };
+        if found.ok() != Some(id) {
+            return Err(kind.family.damaged(id.as_bytes(), "the body does not match its ID"));
+        }
+        Ok(body.len())
     }
-    batch.put(&HEIGHTS, &index_key(kind, id), &height.get().to_be_bytes());
-    batch.put(&BODIES, &list_key(kind, height, id), &[]);
 }
 
 /// Builds the 41-byte key `version ‖ height ‖ id`.
@@ -360,7 +377,7 @@ fn list_key(kind: BodyKind, height: Height, id: &Digest) -> Vec<u8> {
 
 /// Decodes the ID at the end of a [`list_key`].
 fn listed_id(key: &[u8]) -> Result<Digest, StateError> {
-    let id = key.last_chunk().ok_or_else(|| StateError::damaged(BODIES.name, key, "invalid ID"))?;
+    let id = key.last_chunk().ok_or_else(|| BODIES.damaged(key, "invalid ID"))?;
     Ok(Digest::new(*id))
 }
 
@@ -373,8 +390,7 @@ fn parse_certificate(row: Option<(Vec<u8>, Vec<u8>)>) -> Result<Option<(Height, 
     let Some((key, bytes)) = row else {
         return Ok(None);
     };
-    let number = key.get(1..).and_then(|number| number.try_into().ok()).map(u64::from_be_bytes);
     let number =
-        number.ok_or_else(|| StateError::damaged(CERTIFICATES.name, &key, "invalid number in the key"))?;
+        number_from(&key, 1).ok_or_else(|| CERTIFICATES.damaged(&key, "invalid number in the key"))?;
     Ok(Some((Height::new(number), bytes)))
 }

@@ -18,7 +18,7 @@
 //! record by comparing its generation with the synced generation in the state store.
 
 use std::fs::{self, File, OpenOptions};
-use std::io::{self, Read as _, Write as _};
+use std::io::{self, Read as _};
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
@@ -107,22 +107,19 @@ impl RecordFile {
     }
 
     fn initialize(directory: &Path, owner: &Owner, first_boot: bool) -> Result<(), StateError> {
-        for name in [OWNER_FILE, RECORD_FILE] {
-            if directory.join(name).exists() {
-                return Err(disk("create the directory", format!("{name} already exists")));
-            }
-        }
+        check_unused(directory)?;
         let initialize = || -> io::Result<()> {
             fs::create_dir_all(directory)?;
             directory::sync_parent(directory)?;
             let marker = directory.join(MARKER_FILE);
             if first_boot {
-                write_synced(&marker, &[])?;
+                directory::write_synced(&marker, &[])?;
             } else if marker.exists() {
                 fs::remove_file(&marker)?;
                 directory::sync(directory)?;
             }
-            write_synced(&directory.join(OWNER_UNFINISHED), &checksum::append(NAME, &[], &owner.to_bytes()))?;
+            let stored = checksum::append(NAME, &[], &owner.to_bytes());
+            directory::write_synced(&directory.join(OWNER_UNFINISHED), &stored)?;
             directory::sync(directory)?;
             fs::rename(directory.join(OWNER_UNFINISHED), directory.join(OWNER_FILE))?;
             directory::sync(directory)
@@ -135,12 +132,7 @@ impl RecordFile {
         if directory.join(OWNER_FILE).exists() {
             return Self::open(directory, owner).map(drop);
         }
-        let has_record = directory.join(RECORD_FILE).exists();
-        if has_record {
-            Err(disk("create the directory", format!("{RECORD_FILE} already exists")))
-        } else {
-            Ok(())
-        }
+        check_unused(directory)
     }
 
     /// Opens the record and returns it together with the content found on disk.
@@ -224,6 +216,14 @@ impl RecordFile {
     }
 }
 
+/// Refuses a directory that has an owner file or a record.
+fn check_unused(directory: &Path) -> Result<(), StateError> {
+    match [OWNER_FILE, RECORD_FILE].into_iter().find(|name| directory.join(name).exists()) {
+        Some(name) => Err(disk("create the directory", format!("{name} already exists"))),
+        None => Ok(()),
+    }
+}
+
 /// Opens and syncs the record file. A killed process may have written the newest record without syncing it.
 /// The next write overwrites the older slot, so the newest record must be durable first.
 fn open_synced(directory: &Path) -> io::Result<File> {
@@ -236,12 +236,6 @@ fn open_synced(directory: &Path) -> io::Result<File> {
 
 fn open_record(directory: &Path) -> io::Result<File> {
     OpenOptions::new().read(true).write(true).create(true).truncate(false).open(directory.join(RECORD_FILE))
-}
-
-fn write_synced(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    let mut file = File::create(path)?;
-    file.write_all(bytes)?;
-    file.sync_all()
 }
 
 /// Reads a file of at most `limit` bytes, or returns `None` if the file does not exist.

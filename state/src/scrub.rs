@@ -83,11 +83,11 @@ impl Scrub {
         let (store, stage, more) = match stages().nth(self.stage) {
             None => return Ok(None),
             Some(Stage::Rows(Store::Payload, family)) => {
-                let more = self.rows(payload.db(), family, |key, _| payload.scrub_row(family, key));
+                let more = self.rows(&payload.db, family, |key, _| payload.scrub_row(family, key));
                 (Store::Payload, family.name, more)
             }
             Some(Stage::Rows(Store::State, family)) => {
-                let more = self.rows(state.db(), family, |key, value| state.scrub_row(family, key, value));
+                let more = self.rows(&state.db, family, |key, value| state.scrub_row(family, key, value));
                 (Store::State, family.name, more)
             }
             Some(Stage::History) => (Store::State, "history", self.history(state, payload)),
@@ -126,7 +126,7 @@ impl Scrub {
             let Some(last) = db.last_key(family)? else { return Ok(false) };
             self.below = [last.as_slice(), &[0]].concat();
         }
-        let mut rows = db.uncached_cursor(family, &self.from, &self.below)?;
+        let mut rows = db.cursor(family, &self.from, &self.below, false)?;
         let mut bytes = 0;
         while let Some(key) = rows.key()? {
             if bytes >= STEP_BYTES {

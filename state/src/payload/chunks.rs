@@ -58,23 +58,20 @@ pub(super) fn read(db: &Db, body: &[u8]) -> Result<Vec<u8>, StateError> {
     let complete = bytes
         .split_first_chunk()
         .filter(|(length, rest)| u32::from_be_bytes(**length) as usize == rest.len());
-    let damaged = || StateError::damaged(BATCHES.name, body, "a chunk of the batch is missing");
+    let damaged = || BATCHES.damaged(body, "a chunk of the batch is missing");
     complete.map(|(_, rest)| rest.to_vec()).ok_or_else(damaged)
 }
 
 /// Reads one item, or returns `None` if the batch has no item at `index`.
 pub(super) fn item(db: &Db, body: &[u8], index: u32) -> Result<Option<Item>, StateError> {
-    let found = match db.last(&BATCHES, body, &key(body, index.saturating_add(1)))? {
-        Some((found, chunk)) => item_in_chunk(body, &found, &chunk, index).map(<[u8]>::to_vec),
-        None => None,
-    };
-    let encoded = match found {
-        Some(encoded) => Some(encoded),
+    let last = db.last(&BATCHES, body, &key(body, index.saturating_add(1)))?;
+    let encoded = match last.as_ref().and_then(|(found, chunk)| item_in_chunk(body, found, chunk, index)) {
+        Some(encoded) => Some(encoded.to_vec()),
         // Either the item does not exist or a chunk is missing. Reading the whole batch distinguishes the two
         // cases.
         None => part(&read(db, body)?, &[ITEMS_FIELD, index as usize]).map(<[u8]>::to_vec),
     };
-    let damaged = |_| StateError::damaged(BATCHES.name, body, "invalid item encoding");
+    let damaged = |_| BATCHES.damaged(body, "invalid item encoding");
     encoded.map(|encoded| decode_canonical(&encoded)).transpose().map_err(damaged)
 }
 

@@ -62,20 +62,16 @@ struct OutcomeRun {
 pub(super) fn encode(batches: &[BatchRef], items: &[DecidedItem]) -> Option<Vec<u8>> {
     let mut row = Vec::new();
     put_bytes(&mut row, &encode_canonical(&Batches(List::new(batches.to_vec())?)));
-    let mut rest = items;
-    while let Some(first) = rest.first() {
-        let continues_run = |(nth, item): (u32, &DecidedItem)| {
-            item.batch == first.batch
-                && item.outcome == first.outcome
-                && Some(item.position) == first.position.checked_add(nth)
-        };
-        let count = (0..).zip(rest).take_while(|pair| continues_run(*pair)).count();
-        for number in
-            [u64::from(first.batch), u64::from(first.position), count as u64, u64::from(first.outcome)]
-        {
+    let runs = items.chunk_by(|item, next| {
+        item.batch == next.batch
+            && item.outcome == next.outcome
+            && item.position.checked_add(1) == Some(next.position)
+    });
+    for run in runs {
+        let first = run.first()?;
+        for number in [first.batch.into(), first.position.into(), run.len() as u64, first.outcome.into()] {
             put_varint(&mut row, number);
         }
-        rest = rest.get(count..).unwrap_or_default();
     }
     Some(row)
 }
@@ -92,11 +88,7 @@ fn run(reader: &mut Reader<'_>) -> Option<OutcomeRun> {
 fn decode(row: &[u8]) -> Option<(Vec<BatchRef>, Vec<OutcomeRun>)> {
     let mut reader = Reader::new(row);
     let batches: Batches = decode_canonical(reader.bytes()?).ok()?;
-    let mut runs = Vec::new();
-    while !reader.is_empty() {
-        runs.push(run(&mut reader)?);
-    }
-    Some((batches.0.into_vec(), runs))
+    Some((batches.0.into_vec(), reader.list(run)?))
 }
 
 /// Finds the item at `index` of the block by counting through the runs.
@@ -124,7 +116,7 @@ impl StateReader {
         let (batches, runs) = self.runs(Floor::Journal, height)?;
         let mut items = Vec::new();
         for run in runs {
-            let damaged = || StateError::damaged(ITEMS.name, &keys::at(height), "no such batch");
+            let damaged = || ITEMS.damaged(&keys::at(height), "no such batch");
             let batch = batches.get(run.batch as usize).ok_or_else(damaged)?;
             let indices = (0..run.count).map(|nth| run.first_index.saturating_add(nth));
             items.extend(indices.map(|index_in_batch| ItemEntry {
@@ -150,7 +142,7 @@ impl StateReader {
     fn runs(&self, floor: Floor, height: Height) -> Result<(Vec<BatchRef>, Vec<OutcomeRun>), StateError> {
         let key = keys::at(height);
         let row = self.retained(floor, height, || self.db.get_required(&ITEMS, &key))?;
-        decode(&row).ok_or_else(|| StateError::damaged(ITEMS.name, &key, "invalid item list"))
+        decode(&row).ok_or_else(|| ITEMS.damaged(&key, "invalid item list"))
     }
 }
 
@@ -182,8 +174,7 @@ impl StateReader {
                     .insert(self.retained(Floor::Journal, height, || load_batch(&key, &item.batch, &load))?),
             };
             let found = from.items.get(item.index_in_batch as usize);
-            let found =
-                found.ok_or_else(|| StateError::damaged(ITEMS.name, &key, "no such item in its batch"))?;
+            let found = found.ok_or_else(|| ITEMS.damaged(&key, "no such item in its batch"))?;
             leaves.push(TxLeaf {
                 index: Count::new(index),
                 author: item.batch.author,
@@ -219,10 +210,9 @@ fn load_batch(
     load: impl Fn(&BatchRef) -> Result<Option<Vec<u8>>, StateError>,
 ) -> Result<Batch, StateError> {
     let bytes = load(reference)?;
-    let bytes =
-        bytes.ok_or_else(|| StateError::damaged(ITEMS.name, key, "a batch of the block is missing"))?;
-    let batch: Batch = decode_canonical(&bytes)
-        .map_err(|_| StateError::damaged(ITEMS.name, key, "a batch of the block cannot be decoded"))?;
+    let bytes = bytes.ok_or_else(|| ITEMS.damaged(key, "a batch of the block is missing"))?;
+    let batch: Batch =
+        decode_canonical(&bytes).map_err(|_| ITEMS.damaged(key, "a batch of the block cannot be decoded"))?;
     ensure_equal("batch ID", &reference.id, &batch.header.id())?;
     Ok(batch)
 }

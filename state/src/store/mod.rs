@@ -19,7 +19,6 @@ mod cache;
 mod commit;
 pub(crate) mod floors;
 mod head;
-mod initial;
 mod items;
 mod journal;
 pub(crate) mod keys;
@@ -39,18 +38,18 @@ use std::sync::{Arc, PoisonError, RwLock};
 
 use cybermesh_proto::{ChainId, Height};
 
-use crate::db::{Db, DbSpec, WaitForSpace};
+use crate::db::{Access, Db, DbSpec, WaitForSpace};
 use crate::error::StateError;
 use crate::expiry::{Expiry, Floor, Floors, HeightAt, trailing_height};
 use crate::failpoints::{Failpoint, SyncKind};
-use crate::family::{AccessPattern, Family, MemoryBudget};
+use crate::family::{AccessPattern, DEFAULT, Family, MemoryBudget};
 use crate::owner::Owner;
 
-pub use commit::{Commit, InitialState, SOURCES_MAX};
+pub use commit::{Commit, SOURCES_MAX};
 pub use head::HeadSummary;
-pub use initial::InitialLoader;
 pub use items::{ItemEntry, TxProof};
 pub use journal::{ItemPosition, Page, is_final};
+pub use load::{InitialLoader, InitialState};
 pub use outbox::OutboxLeaf;
 pub use prune::Horizon;
 pub use reads::{ConsensusContext, SourcePosition};
@@ -80,8 +79,6 @@ pub(crate) const CASES: Family = Family::new("cases", AccessPattern::Ordered);
 pub(crate) const SUBJECTS: Family = Family::new("subjects", AccessPattern::Ordered);
 pub(crate) const OUTBOX: Family = Family::new("outbox", AccessPattern::Ordered);
 pub(crate) const RUNS: Family = Family::new("runs", AccessPattern::Ordered);
-/// RocksDB requires this family. The store leaves it empty.
-const DEFAULT: Family = Family::new("default", AccessPattern::Ordered);
 
 pub(crate) const SPEC: DbSpec = DbSpec {
     name: NAME,
@@ -112,7 +109,7 @@ pub struct StateStore {
 /// A cloneable read handle of the state store.
 #[derive(Clone)]
 pub struct StateReader {
-    db: Arc<Db>,
+    pub(crate) db: Arc<Db>,
     chain: ChainId,
     head: Arc<RwLock<Arc<Head>>>,
     floors: Floors,
@@ -127,17 +124,6 @@ impl StateStore {
         self.reader.db.on_full_disk(wait);
     }
 
-    /// Creates a store that contains the genesis state at height 0.
-    pub fn create(
-        path: &Path,
-        owner: &Owner,
-        memory: &MemoryBudget,
-        first: &InitialState<'_>,
-    ) -> Result<(), StateError> {
-        commit::check_initial(first)?;
-        Db::create(SPEC, path, memory, |batch| commit::put_initial(batch, owner, first))
-    }
-
     /// Opens the store and runs the startup checks. The rows listed in `singletons` are also compared with
     /// the tree.
     pub fn open(
@@ -146,7 +132,7 @@ impl StateStore {
         memory: &MemoryBudget,
         singletons: &[&[u8]],
     ) -> Result<Self, StateError> {
-        let reader = open::open(Arc::new(Db::open(SPEC, path, memory)?), owner, memory)?;
+        let reader = open::open(Db::open(SPEC, path, memory, Access::ReadWrite)?, owner, memory)?;
         reader.verify_rows(singletons)?;
         reader.expire();
         Ok(Self { reader })
@@ -160,7 +146,7 @@ impl StateStore {
         memory: &MemoryBudget,
         singletons: &[&[u8]],
     ) -> Result<(), StateError> {
-        open::open(Arc::new(Db::open_read_only(SPEC, path, memory)?), owner, memory)?.verify_rows(singletons)
+        open::open(Db::open(SPEC, path, memory, Access::ReadOnly)?, owner, memory)?.verify_rows(singletons)
     }
 
     /// Returns the read handle, which callers may clone.
@@ -186,7 +172,7 @@ impl StateReader {
 
     /// Returns an error if `height` is pruned or not yet applied.
     fn check_retained(&self, height: Height) -> Result<(), StateError> {
-        check_height(height, self.oldest(), self.head().height)
+        check_height(height, self.oldest(), self.newest().height)
     }
 
     /// Returns the bytes used by the memtables, the shared block cache and the caches of tree nodes and rows,
@@ -227,11 +213,6 @@ impl StateReader {
     pub fn count_rows(&self, name: &str) -> Result<usize, StateError> {
         let family = SPEC.families.iter().find(|family| family.name == name);
         let family = family.ok_or_else(|| StateError::disk(NAME, "count rows", "no such family"))?;
-        let mut rows = 0;
-        for row in self.db.scan(family, &[], &[0xff])? {
-            row?;
-            rows += 1;
-        }
-        Ok(rows)
+        self.db.scan(family, &[], &[0xff])?.try_fold(0, |rows, row| row.map(|_| rows + 1))
     }
 }

@@ -5,36 +5,33 @@ use std::sync::{Arc, RwLock};
 
 use cybermesh_executor::tree;
 use cybermesh_proto::consensus::{Decision, LogState};
+use cybermesh_proto::merkle::{Frontier, empty_root, leaf_hash};
 use cybermesh_proto::{Count, Digest, Height};
 
 use super::cache::{NodeCache, RowCache};
 use super::head::{Head, HeadSummary};
-use super::{DECISIONS, ITEMS, Log, MARKS, RUNS, STALE, StateReader, TILES, keys, outbox};
+use super::{DECISIONS, ITEMS, Log, MARKS, RUNS, STALE, StateReader, TILES, floors, keys, outbox};
+use crate::bytes::{Reader, number_from};
 use crate::db::Db;
 use crate::error::{StateError, ensure_equal};
-use crate::family::{Family, MemoryBudget};
-use crate::frontier::Frontier;
+use crate::family::MemoryBudget;
 use crate::owner::Owner;
 
 /// Builds a reader after checking the owner, head, newest decision, tree, logs and outbox.
-pub(super) fn open(db: Arc<Db>, owner: &Owner, memory: &MemoryBudget) -> Result<StateReader, StateError> {
+pub(super) fn open(db: Db, owner: &Owner, memory: &MemoryBudget) -> Result<StateReader, StateError> {
     owner.check("the owner of the state store", &db.get_required(&MARKS, keys::OWNER)?)?;
     let row = db.get_required(&MARKS, keys::HEAD)?;
-    let newest = HeadSummary::from_bytes(&row)
-        .ok_or_else(|| StateError::damaged(MARKS.name, keys::HEAD, "invalid head"))?;
-    let floors = super::floors::read(&db)?;
+    let newest = HeadSummary::from_bytes(&row).ok_or_else(|| MARKS.damaged(keys::HEAD, "invalid head"))?;
+    let floors = floors::read(&db)?;
     let head = Head {
-        height: newest.height,
-        decision: newest.decision,
-        block: newest.block,
-        state_root: newest.state_root,
+        newest,
         audit: Frontier::default(),
-        history: Frontier::new(newest.height.next().get(), Vec::new()),
+        history: Frontier::default(),
         seqs: BTreeMap::new(),
-        synced_generation: read_u64_mark(&db, keys::SYNCED_GENERATION)?,
+        synced_generation: floors::read_mark(&db, keys::SYNCED_GENERATION, "invalid number")?,
     };
     let reader = StateReader {
-        db,
+        db: Arc::new(db),
         chain: owner.chain,
         head: Arc::new(RwLock::new(Arc::new(head.clone()))),
         floors,
@@ -46,15 +43,10 @@ pub(super) fn open(db: Arc<Db>, owner: &Owner, memory: &MemoryBudget) -> Result<
     let decision = reader.check_decision(&newest)?;
     reader.check_tree(&newest)?;
     reader.check_nothing_above(newest.height)?;
-    let head = reader.with_logs(head, decision.as_ref())?;
-    reader.set_head(Head { seqs: reader.read_seqs()?, ..head });
+    let audit = reader.read_audit_log(decision.as_ref())?;
+    let history = reader.read_history(&newest, decision.as_ref())?;
+    reader.set_head(Head { audit, history, seqs: reader.read_seqs()?, ..head });
     Ok(reader)
-}
-
-fn read_u64_mark(db: &Db, key: &[u8]) -> Result<u64, StateError> {
-    let row = db.get_required(&MARKS, key)?;
-    let number = row.try_into().map_err(|_| StateError::damaged(MARKS.name, key, "invalid number"))?;
-    Ok(u64::from_be_bytes(number))
 }
 
 impl StateReader {
@@ -86,34 +78,34 @@ impl StateReader {
         for family in [&DECISIONS, &super::HEADERS, &ITEMS, &STALE, &super::NODES, &super::OUTBOX] {
             let above = self.db.first(family, &from, keys::END)?.map(|(key, _)| key);
             if let Some(key) = above {
-                return Err(StateError::damaged(family.name, &key, "the row is above the newest height"));
+                return Err(family.damaged(&key, "the row is above the newest height"));
             }
         }
         Ok(())
     }
 
-    /// Rebuilds the log frontiers from their tiles and checks them against the newest decision.
-    fn with_logs(&self, mut head: Head, decision: Option<&Decision>) -> Result<Head, StateError> {
-        let empty = LogState { size: Count::ZERO, root: cybermesh_proto::merkle::empty_root() };
-        let audit = decision.map_or(empty, |one| one.audit_log);
-        head.audit = self.log_at(Log::Audit, "audit log", audit)?;
+    /// Rebuilds the frontier of the audit log from its tiles and checks it against the newest decision.
+    fn read_audit_log(&self, decision: Option<&Decision>) -> Result<Frontier, StateError> {
+        let empty = LogState { size: Count::ZERO, root: empty_root() };
+        let LogState { size, root } = decision.map_or(empty, |one| one.audit_log);
+        let frontier = self.frontier(Log::Audit, size.get())?;
+        ensure_equal("audit log", &root, &frontier.root())?;
+        self.check_no_leaf_above(Log::Audit, size.get())?;
+        Ok(frontier)
+    }
+
+    /// Rebuilds the frontier of the history from its tiles and checks it against the newest decision.
+    fn read_history(&self, head: &HeadSummary, decision: Option<&Decision>) -> Result<Frontier, StateError> {
         if let Some(decision) = decision {
             let below = self.frontier(Log::History, decision.height.get())?;
             ensure_equal("root of the history", &decision.history_root, &below.root())?;
         }
         let size = head.height.next().get();
         let newest = self.hashes(Log::History, 0, size - 1, size)?;
-        let leaf = cybermesh_proto::merkle::leaf_hash(head.decision.0.as_bytes());
+        let leaf = leaf_hash(head.decision.0.as_bytes());
         ensure_equal("newest leaf of the history", &Some(&leaf), &newest.first())?;
-        head.history = self.frontier(Log::History, size)?;
+        let frontier = self.frontier(Log::History, size)?;
         self.check_no_leaf_above(Log::History, size)?;
-        Ok(head)
-    }
-
-    fn log_at(&self, log: Log, what: &'static str, decided: LogState) -> Result<Frontier, StateError> {
-        let frontier = self.frontier(log, decided.size.get())?;
-        ensure_equal(what, &decided.root, &frontier.root())?;
-        self.check_no_leaf_above(log, decided.size.get())?;
         Ok(frontier)
     }
 
@@ -125,8 +117,7 @@ impl StateReader {
             // A store from a snapshot has only the open tile, which may be empty.
             return ensure_equal("leaves of a log", &(size % super::tiles::TILE), &0);
         };
-        let first = key.get(3..).and_then(|first| first.try_into().ok()).map(u64::from_be_bytes);
-        let end = first.map(|first| first + (hashes.len() / size_of::<Digest>()) as u64);
+        let end = number_from(&key, 3).map(|first| first + (hashes.len() / size_of::<Digest>()) as u64);
         ensure_equal("leaves of a log", &Some(size), &end)
     }
 
@@ -135,7 +126,8 @@ impl StateReader {
         let mut seqs = BTreeMap::new();
         let mut from = keys::START.to_vec();
         while let Some((key, _)) = self.db.first(&RUNS, &from, keys::END)? {
-            let (topic, partition) = partition_of(&RUNS, &key)?;
+            let (topic, partition) =
+                partition_of(&key).ok_or_else(|| RUNS.damaged(&key, "invalid partition key"))?;
             let start = keys::partition(topic, partition);
             let end = keys::prefix_end(&start);
             if let Some((last, row)) = self.db.last(&RUNS, &start, &end)? {
@@ -148,11 +140,7 @@ impl StateReader {
     }
 }
 
-fn partition_of(family: &Family, key: &[u8]) -> Result<(u16, u32), StateError> {
-    let parts = || {
-        let (topic, rest) = key.get(1..)?.split_first_chunk::<2>()?;
-        let (partition, _) = rest.split_first_chunk::<4>()?;
-        Some((u16::from_be_bytes(*topic), u32::from_be_bytes(*partition)))
-    };
-    parts().ok_or_else(|| StateError::damaged(family.name, key, "invalid partition key"))
+fn partition_of(key: &[u8]) -> Option<(u16, u32)> {
+    let mut reader = Reader::new(key.get(1..)?);
+    Some((u16::from_be_bytes(reader.array()?), u32::from_be_bytes(reader.array()?)))
 }

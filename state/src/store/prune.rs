@@ -44,7 +44,7 @@ impl StateStore {
     /// floor never falls, and the newest height is always retained.
     pub fn prune_step(&mut self, horizon: &Horizon) -> Result<bool, StateError> {
         let reader = &self.reader;
-        super::check_height(horizon.state.max(horizon.journal), Height::ZERO, reader.head().height)?;
+        super::check_height(horizon.state.max(horizon.journal), Height::ZERO, reader.newest().height)?;
         let before = Floor::ALL.map(|floor| reader.floors.get(floor));
         let mut batch = reader.db.batch();
         let nodes = reader.prune_states(&mut batch, horizon.state)?;
@@ -77,8 +77,7 @@ impl StateReader {
         let mut nodes = Vec::new();
         for row in self.db.scan(&STALE, &keys::at(self.oldest().next()), &keys::at(horizon.next()))? {
             let (key, list) = row?;
-            let height = leading_height(&key)
-                .ok_or_else(|| StateError::damaged(STALE.name, &key, "invalid height"))?;
+            let height = leading_height(&key).ok_or_else(|| STALE.damaged(&key, "invalid height"))?;
             if height > self.oldest() && batch.len() >= STEP_ROWS {
                 return Ok(nodes);
             }

@@ -34,17 +34,19 @@ pub struct ConsensusContext {
 }
 
 /// The limit of 1,024 allows eight quarantines per validator within the heights that affect leader selection.
-pub(super) const QUARANTINES_MAX: usize = 8 * VALIDATORS_MAX;
+const QUARANTINES_MAX: usize = 8 * VALIDATORS_MAX;
 
 impl ConsensusContext {
-    /// Builds the context, or returns `None` if the quarantine list is too long.
+    /// Builds the context, or returns an error if the quarantine list is too long.
     pub(super) fn of(
         next: Option<&ValidatorSet>,
         quarantines: &[Quarantined],
         due: Option<TimeUs>,
-    ) -> Option<Self> {
+    ) -> Result<Self, StateError> {
+        let too_large =
+            StateError::TooLarge { what: "quarantines", size: quarantines.len(), limit: QUARANTINES_MAX };
         let quarantines = quarantines.iter().map(|one| (one.validator, one.begin, one.end)).collect();
-        Some(Self { next: next.cloned(), quarantines: List::new(quarantines)?, due })
+        Ok(Self { next: next.cloned(), quarantines: List::new(quarantines).ok_or(too_large)?, due })
     }
 }
 
@@ -58,7 +60,7 @@ impl StateReader {
     /// Returns the newest applied height and its hashes.
     #[must_use]
     pub fn newest(&self) -> HeadSummary {
-        self.head().newest()
+        self.head().newest
     }
 
     /// Returns the newest generation of the safety record that was synced before the last commit.
@@ -74,8 +76,8 @@ impl StateReader {
         }
         let key = keys::at(height);
         let row = self.retained(Floor::Decisions, height, || self.db.get_required(&DECISIONS, &key))?;
-        let decision: Decision = decode_canonical(&row)
-            .map_err(|_| StateError::damaged(DECISIONS.name, &key, "invalid decision"))?;
+        let decision: Decision =
+            decode_canonical(&row).map_err(|_| DECISIONS.damaged(&key, "invalid decision"))?;
         ensure_equal("height of a decision", &height, &decision.height)?;
         Ok(Some(decision))
     }
@@ -88,7 +90,7 @@ impl StateReader {
         let row = self.retained(Floor::Decisions, height, || self.db.get_required(&HEADERS, &key))?;
         match decode_canonical::<Header>(&row) {
             Ok(header) if header.id() == decision.block && header.view == decision.view => Ok(Some(header)),
-            _ => Err(StateError::damaged(HEADERS.name, &key, "the header differs from the decision")),
+            _ => Err(HEADERS.damaged(&key, "the header differs from the decision")),
         }
     }
 
@@ -128,8 +130,7 @@ impl StateReader {
     /// Returns the consensus context after the newest block.
     pub fn consensus_context(&self) -> Result<ConsensusContext, StateError> {
         let row = self.db.get_required(&MARKS, keys::CONSENSUS_CONTEXT)?;
-        decode_canonical(&row).map_err(|_| {
-            StateError::damaged(MARKS.name, keys::CONSENSUS_CONTEXT, "invalid consensus context")
-        })
+        decode_canonical(&row)
+            .map_err(|_| MARKS.damaged(keys::CONSENSUS_CONTEXT, "invalid consensus context"))
     }
 }

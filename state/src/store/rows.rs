@@ -62,7 +62,7 @@ impl StateReader {
 
     /// Compares current rows with the tree of the newest height.
     pub fn verify_rows(&self, wanted: &[&[u8]]) -> Result<(), StateError> {
-        let height = self.head().height;
+        let height = self.newest().height;
         for key in wanted {
             let proven = self.proof(height, key)?.value;
             let flat = Current(&self.db).row(key)?.map(|(_, value)| value);
@@ -88,7 +88,7 @@ impl StateReader {
         match replaced {
             Some((name, bytes)) => Ok(replaced_row(&name, &bytes)?.map(|row| row.value)),
             None if current.is_none() => Ok(None),
-            None => Err(StateError::damaged(REPLACED.name, &row, "missing row")),
+            None => Err(REPLACED.damaged(&row, "missing row")),
         }
     }
 }
@@ -120,7 +120,7 @@ fn cursor<'a>(
     from: &Digest,
     to: &Digest,
 ) -> Result<RowCursor<'a>, StateError> {
-    db.cursor(family, &keys::row(space, from), &keys::row_end(&keys::row(space, to)))
+    db.cursor(family, &keys::row(space, from), &keys::row_end(&keys::row(space, to)), true)
 }
 
 fn scan_of<'a>(mut next: impl FnMut() -> Result<Option<HashedRow>, StateError> + 'a) -> Scan<'a> {
@@ -129,7 +129,7 @@ fn scan_of<'a>(mut next: impl FnMut() -> Result<Option<HashedRow>, StateError> +
 
 fn hashed_row(family: &Family, name: &[u8], bytes: &[u8]) -> Result<HashedRow, StateError> {
     let hash = name.get(2..keys::ROW_BYTES).and_then(Digest::from_slice);
-    let hash = hash.ok_or_else(|| StateError::damaged(family.name, name, "invalid key"))?;
+    let hash = hash.ok_or_else(|| family.damaged(name, "invalid key"))?;
     let Version { key, value, .. } = Version::decode(family, name, bytes)?;
     Ok(HashedRow { hash, key: key.to_vec(), value: value.to_vec() })
 }
@@ -182,7 +182,7 @@ fn first_in(
     from: &[u8],
     below: &[u8],
 ) -> Result<Option<Row>, ViewError> {
-    let mut entries = db.cursor(&KEYS, &section(from), &section(below))?;
+    let mut entries = db.cursor(&KEYS, &section(from), &section(below), true)?;
     while let Some((entry, _)) = entries.row()? {
         let key = entry.get(2..).unwrap_or_default();
         if let Some(value) = view.get(key)? {

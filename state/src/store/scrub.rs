@@ -11,7 +11,6 @@ use cybermesh_proto::{Digest, Height};
 use super::tiles::TILE;
 use super::versions::Version;
 use super::{AUDIT, DECISIONS, ITEMS, KEYS, Log, NODES, OUTBOX, REPLACED, StateReader, TILES, keys};
-use crate::db::Db;
 use crate::error::StateError;
 use crate::expiry::Floor;
 use crate::family::Family;
@@ -34,14 +33,10 @@ impl TreeStore for StoredTree<'_> {
 }
 
 fn ensure(is_valid: bool, family: &Family, key: &[u8], cause: &'static str) -> Result<(), StateError> {
-    if is_valid { Ok(()) } else { Err(StateError::damaged(family.name, key, cause)) }
+    if is_valid { Ok(()) } else { Err(family.damaged(key, cause)) }
 }
 
 impl StateReader {
-    pub(crate) fn db(&self) -> &Db {
-        &self.db
-    }
-
     /// Compares a row of `replaced` with the last tree that contained its value. Returns the bytes read.
     pub(crate) fn scrub_row(&self, family: &Family, name: &[u8], bytes: &[u8]) -> Result<usize, StateError> {
         if *family != REPLACED || bytes.is_empty() {
@@ -68,7 +63,7 @@ impl StateReader {
         rows_max: usize,
         bytes_max: usize,
     ) -> Result<Option<Digest>, StateError> {
-        let height = self.head().height;
+        let height = self.newest().height;
         self.retained(Floor::State, height, || {
             let (range, rows) =
                 self.range(&RangeQuery { height, from, to: LAST_HASH, rows_max, bytes_max })?;

@@ -5,13 +5,14 @@
 //! the rows of a tile and fails if they have a gap.
 
 use cybermesh_proto::Digest;
-use cybermesh_proto::merkle::{node_hash, root_of};
+use cybermesh_proto::merkle::{Frontier, leaf_hash, node_hash, root_of};
 
 use super::{StateReader, TILES, keys};
 use crate::db::Batch;
 use crate::error::StateError;
-use crate::frontier::{Frontier, TILE_BITS, TileHash, split_point};
 
+/// A tile contains 2^8 hashes of one level.
+const TILE_BITS: u32 = 8;
 /// The number of hashes in a tile (256).
 pub(super) const TILE: u64 = 1 << TILE_BITS;
 
@@ -24,20 +25,43 @@ pub enum Log {
     History = 2,
 }
 
-/// Writes a block's new tile hashes for one log.
-pub(super) fn put(batch: &mut Batch<'_>, log: Log, mut added: Vec<TileHash>) {
+/// Appends leaves to the frontier of a log, and writes their hashes and the roots of the tiles that they fill.
+pub(super) fn append(batch: &mut Batch<'_>, log: Log, frontier: &mut Frontier, leaves: &[impl AsRef<[u8]>]) {
+    let mut added = Vec::new();
+    for leaf in leaves {
+        let index = frontier.size();
+        let leaf = leaf_hash(leaf.as_ref());
+        added.push((0, index, leaf));
+        // The leaf completes one subtree for each trailing one-bit of its index. Every eighth subtree is a tile.
+        let completed = index.trailing_ones() / TILE_BITS * TILE_BITS;
+        let mut root = leaf;
+        for (height, left) in (1..=completed).zip(frontier.peaks().iter().rev()) {
+            root = node_hash(left, &root);
+            if height.is_multiple_of(TILE_BITS) {
+                added.push(((height / TILE_BITS) as u8, index >> height, root));
+            }
+        }
+        frontier.append_hash(leaf);
+    }
+    put(batch, log, added);
+}
+
+/// Writes new hashes of one log, each given as (level, index, hash).
+pub(super) fn put(batch: &mut Batch<'_>, log: Log, mut added: Vec<(u8, u64, Digest)>) {
     added.sort_unstable_by_key(|(level, index, _)| (*level, *index));
-    let mut rest = added.as_slice();
-    while let Some((level, first, _)) = rest.first() {
-        let same_row = |(index, hash): (u64, &TileHash)| {
-            hash.0 == *level && hash.1 == first + index && hash.1 / TILE == first / TILE
-        };
-        let count = (0..).zip(rest).take_while(|pair| same_row(*pair)).count();
-        let (row, later) = rest.split_at(count);
+    let rows = added.chunk_by(|(level, index, _), (next_level, next, _)| {
+        level == next_level && *next == index + 1 && next / TILE == index / TILE
+    });
+    for row in rows {
+        let Some((level, first, _)) = row.first() else { continue };
         let bytes: Vec<u8> = row.iter().flat_map(|(_, _, hash)| *hash.as_bytes()).collect();
         batch.put(&TILES, &keys::tile(log as u8, *level, *first), &bytes);
-        rest = later;
     }
+}
+
+/// Returns the largest power of two below `size`, which must be at least 2.
+const fn split_point(size: u64) -> u64 {
+    size.next_power_of_two() / 2
 }
 
 impl StateReader {
@@ -64,20 +88,7 @@ impl StateReader {
         if index >= size {
             return Ok(None);
         }
-        let mut low = 0;
-        let mut high = size;
-        let mut path = Vec::new();
-        while high - low > 1 {
-            let middle = low + split_point(high - low);
-            if index < middle {
-                path.push(self.range_root(log, middle, high)?);
-                high = middle;
-            } else {
-                path.push(self.range_root(log, low, middle)?);
-                low = middle;
-            }
-        }
-        path.reverse();
+        let (_, path) = self.descend(log, index, size, |low, high| high - low == 1)?;
         Ok(Some(path))
     }
 
@@ -88,31 +99,42 @@ impl StateReader {
         if old > new {
             return Ok(None);
         }
-        let mut path = Vec::new();
         if old == 0 || old == new {
-            return Ok(Some(path));
+            return Ok(Some(Vec::new()));
         }
+        let (low, mut path) = self.descend(log, old - 1, new, |_, high| high == old)?;
         // If the old tree is a complete left subtree, the verifier already knows its root and the proof omits
         // it.
+        if low > 0 {
+            path.insert(0, self.range_root(log, low, old)?);
+        }
+        Ok(Some(path))
+    }
+
+    /// Walks from the root over `size` leaves towards leaf `index`, until `is_end` accepts the subtree over the
+    /// leaves `low..high`. Returns `low` and the path from that subtree to the root.
+    fn descend(
+        &self,
+        log: Log,
+        index: u64,
+        size: u64,
+        is_end: impl Fn(u64, u64) -> bool,
+    ) -> Result<(u64, Vec<Digest>), StateError> {
         let mut low = 0;
-        let mut high = new;
-        let mut old_root_known = true;
-        while high > old {
+        let mut high = size;
+        let mut path = Vec::new();
+        while !is_end(low, high) {
             let middle = low + split_point(high - low);
-            if old > middle {
-                path.push(self.range_root(log, low, middle)?);
-                low = middle;
-                old_root_known = false;
-            } else {
+            if index < middle {
                 path.push(self.range_root(log, middle, high)?);
                 high = middle;
+            } else {
+                path.push(self.range_root(log, low, middle)?);
+                low = middle;
             }
         }
-        if !old_root_known {
-            path.push(self.range_root(log, low, high)?);
-        }
         path.reverse();
-        Ok(Some(path))
+        Ok((low, path))
     }
 
     fn check_log_size(&self, log: Log, size: u64) -> Result<(), StateError> {
@@ -136,7 +158,7 @@ impl StateReader {
             peaks.push(self.perfect_root(log, bits, low >> bits)?);
             low += 1 << bits;
         }
-        Ok(Frontier::new(size, peaks))
+        Frontier::from_parts(size, peaks).ok_or_else(|| TILES.damaged(&[], "invalid frontier"))
     }
 
     /// Returns the root of the subtree over the leaves `low..high`.
@@ -169,11 +191,7 @@ impl StateReader {
             let (key, bytes) = row?;
             let follows = key == keys::tile(log as u8, level, start + found.len() as u64);
             if !follows || bytes.is_empty() || bytes.len() % 32 != 0 {
-                return Err(StateError::damaged(
-                    TILES.name,
-                    &key,
-                    "the row does not follow the preceding hashes",
-                ));
+                return Err(TILES.damaged(&key, "the row does not follow the preceding hashes"));
             }
             found.extend(bytes.chunks_exact(32).filter_map(Digest::from_slice));
         }
@@ -181,7 +199,7 @@ impl StateReader {
         match wanted {
             Some(hashes) => Ok(hashes.to_vec()),
             None if self.precedes_journal(log, level, start)? => Err(self.before_journal()),
-            None => Err(StateError::damaged(TILES.name, &keys::tile(log as u8, level, low), "missing row")),
+            None => Err(TILES.damaged(&keys::tile(log as u8, level, low), "missing row")),
         }
     }
 
