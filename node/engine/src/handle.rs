@@ -13,8 +13,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use cybermesh_keys::Fast;
 use cybermesh_proto::consensus::ItemKind;
 use cybermesh_proto::genesis::TrustedGenesis;
+use cybermesh_proto::keys::SignatureCheck;
 use cybermesh_proto::{Code, DecisionHash, Digest, Epoch, Height, ItemId, Refusal, TimeUs, View};
 use cybermesh_state::{PayloadStore, StateError, StateReader};
 use prometheus::IntCounter;
@@ -154,6 +156,8 @@ pub struct EngineHandle {
     pub bus_feed: Arc<BusFeed>,
     /// The gravest pending reason to fetch a snapshot. The engine only asks, and goes on with its stores.
     pub rebuild: watch::Sender<Option<Rebuild>>,
+    /// A verifier that knows the validators' recent signatures, so that a certificate is cheap to check again.
+    pub signatures: Arc<dyn SignatureCheck>,
     pub(crate) dropped: broadcast::Sender<Dropped>,
     pub(crate) outcomes: broadcast::Sender<Arc<BlockOutcomes>>,
     pub(crate) submissions: Submissions,
@@ -174,7 +178,19 @@ impl EngineHandle {
         let dropped = broadcast::channel(DROPPED_MAX).0;
         let outcomes = broadcast::channel(OUTCOMES_MAX).0;
         let rebuild = watch::Sender::new(None);
-        Self { genesis, state, payload, certified, status, bus_feed, rebuild, dropped, outcomes, submissions }
+        Self {
+            genesis,
+            state,
+            payload,
+            certified,
+            status,
+            bus_feed,
+            rebuild,
+            signatures: Arc::new(Fast),
+            dropped,
+            outcomes,
+            submissions,
+        }
     }
 
     /// Asks the node to fetch a snapshot.

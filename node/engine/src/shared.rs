@@ -40,7 +40,7 @@ pub(crate) struct Shared {
     pub(crate) batch_cache: BatchCache,
     pub(crate) keys: KeyCache,
     /// The verifier for signatures of validators.
-    pub(crate) signatures: SignatureCache,
+    pub(crate) signatures: Arc<SignatureCache>,
     pub(crate) metrics: Metrics,
 
     pub(crate) submissions: Submissions,
@@ -111,7 +111,7 @@ impl Shared {
             disk: Arc::default(),
             unwritten: UnwrittenBatches::default(),
             batch_cache: BatchCache::default(),
-            signatures: SignatureCache::default(),
+            signatures: Arc::default(),
             metrics: parts.metrics,
             submissions: Submissions::new(dropped("admission")),
             consensus: Mailbox::new(dropped("consensus")),
@@ -137,7 +137,7 @@ impl Shared {
             self.status.subscribe(),
             self.submissions.clone(),
         );
-        EngineHandle { rebuild: self.rebuild.clone(), ..handle }
+        EngineHandle { rebuild: self.rebuild.clone(), signatures: self.signatures.clone(), ..handle }
     }
 
     /// The newest certified height.

@@ -17,7 +17,6 @@ use cybermesh_consensus::{Input, Message};
 use cybermesh_keys::Fast;
 use cybermesh_mempool::{CheckError, Input as BatchInput};
 use cybermesh_proto::consensus::{Batch, BatchHeader};
-use cybermesh_proto::keys::SignatureCheck;
 use cybermesh_proto::network::{MessageAcceptance, NetworkEvent, RawMessage};
 use cybermesh_proto::peer::{Kind, Transport};
 use cybermesh_proto::wire::{Verified, decode_canonical};
@@ -106,10 +105,7 @@ fn decode_small(
     let sender = |epoch| shared.committees.index_of(from, epoch);
     let current_sender = || sender(shared.committees.newest());
     let input = |message| Input::Message { from, message };
-    // An attestation rarely arrives again, alone or in a certificate, so the cache would only cost time.
-    let signatures: &dyn SignatureCheck =
-        if raw.kind == Kind::Attestation { &Fast } else { &shared.signatures };
-    Ok(match decode_and_verify(raw.kind, &raw.bytes, &shared.committees, signatures) {
+    Ok(match decode_and_verify(raw.kind, &raw.bytes, &shared.committees, &*shared.signatures) {
         Inbound::Message(Message::Heartbeat(one))
             if !limiter.accepts_heartbeat(one.get(), sender(one.get().statement.epoch)) =>
         {
@@ -185,7 +181,7 @@ pub(crate) fn run_snapshots(shared: &Shared) {
 fn verify_large(shared: &Shared, raw: &RawMessage) {
     let from = raw.from;
     let bytes = raw.bytes.len();
-    match decode_and_verify(raw.kind, &raw.bytes, &shared.committees, &shared.signatures) {
+    match decode_and_verify(raw.kind, &raw.bytes, &shared.committees, &*shared.signatures) {
         Inbound::Batch(batch) => {
             shared.mempool.offer(shared.committees.key_of(from), bytes, MempoolMsg::Received(batch));
         }

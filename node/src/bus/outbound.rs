@@ -86,7 +86,7 @@ pub(super) fn run(bus: Bus) -> Result<(), StoreReadError> {
         } else {
             term
         };
-        match relay.poll(now_ms, term, &outbox, &Fast) {
+        match relay.poll(now_ms, term, &outbox, &*bus.engine.signatures) {
             Ok(suspicious) => suspicious.iter().for_each(|read| log_suspicious(&bus, read)),
             Err(PollError::Kafka(error)) => bus.back_off(&error),
             Err(PollError::Store(error)) => return Err(error),
