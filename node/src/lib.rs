@@ -39,6 +39,10 @@ use clap::Parser as _;
 
 pub use setup::SetupError;
 
+/// The allocator stands here, and not in `main.rs`, so that tests measure the same program.
+#[global_allocator]
+static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
+
 /// Parses the command line, runs the command and returns its exit code.
 #[must_use]
 pub fn run() -> ExitCode {
