@@ -30,7 +30,9 @@ def crates() -> list[dict]:
     found = {}
     for name, version, licence in re.findall(r"^(\S+) v([^\s|]+)[^|]*\|(.*?)(?: \(\*\))?$", tree, re.MULTILINE):
         one = component(name, version, f"pkg:cargo/{name}@{quote(version)}")
-        one["licenses"] = [{"expression": re.sub(" */ *", " OR ", licence)}]
+        licence = re.sub(" */ *", " OR ", licence)
+        # The crate's manifest omits the licence of the C library that it links statically.
+        one["licenses"] = [{"expression": f"({licence}) AND BSD-2-Clause" if name == "tikv-jemalloc-sys" else licence}]
         if checksum := hashes[name, version]:
             one["hashes"] = [{"alg": "SHA-256", "content": checksum}]
         found[name, version] = one

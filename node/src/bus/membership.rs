@@ -12,6 +12,23 @@ use super::store_error;
 const DELAY_MS: u64 = 10_000;
 /// Each removed validator then has a turn of 60 s, so that few of them repeat each other's records.
 const TURN_MS: u64 = 60_000;
+/// A substitute goes on for 3 s after the publisher's link has returned, because a restarted node must first catch up.
+const HANDOVER_MS: u64 = 3000;
+
+/// The term and the time in ms at which this node last had to [substitute](Membership::is_substitute).
+#[derive(Default)]
+pub(super) struct Substitution(Option<(u64, u64)>);
+
+impl Substitution {
+    /// Returns whether this node publishes in place of the term's publisher.
+    pub(super) fn step(&mut self, term: u64, is_due: bool, now_ms: u64) -> bool {
+        self.0.take_if(|(known, due_ms)| *known != term || now_ms.abs_diff(*due_ms) > HANDOVER_MS);
+        if is_due && self.0.replace((term, now_ms)).is_none() {
+            tracing::info!(event = "publisher_substituted", term);
+        }
+        self.0.is_some()
+    }
+}
 
 /// The end of the last epoch in which a removed node was a validator.
 ///
@@ -129,6 +146,21 @@ mod tests {
             !is_substitute(0, NodeState::Waiting("no quorum".into()), &[1]),
             "validator 0 may be cut off"
         );
+    }
+
+    #[test]
+    fn substitution_outlasts_the_missing_link_but_not_the_term() {
+        let steps = [
+            (1, false, 0),
+            (1, true, 100),
+            (1, false, 3100),
+            (1, false, 3101),
+            (1, true, 4000),
+            (2, false, 4001),
+        ];
+        let mut substitution = Substitution::default();
+        let publishes = steps.map(|(term, is_due, now_ms)| substitution.step(term, is_due, now_ms));
+        assert_eq!(publishes, [false, true, true, false, true, false]);
     }
 
     #[test]

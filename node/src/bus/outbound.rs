@@ -21,7 +21,7 @@ use cybermesh_state::StateError;
 use cybermesh_verify::{CheckedRecord, LightClient, Partition, RecordVerifier};
 use tokio::time::timeout;
 
-use super::membership::Membership;
+use super::membership::{Membership, Substitution};
 use super::metrics::set;
 use super::outbox::{StoredOutbox, height_of_commit};
 use super::reports::Reporter;
@@ -48,6 +48,7 @@ pub(super) fn run(bus: Bus) -> Result<(), StoreReadError> {
     let mut seen = None;
     let mut heads = OutboxHeads(List::default());
     let (mut term, mut publisher) = (Term::default(), None);
+    let mut substitution = Substitution::default();
     let mut certified = bus.engine.certified.clone();
     while !bus.is_stopped() {
         certified.mark_unchanged();
@@ -64,7 +65,6 @@ pub(super) fn run(bus: Bus) -> Result<(), StoreReadError> {
             }
             term = newest;
             set(&bus.metrics.term, term.number);
-            set(&bus.metrics.is_publisher, term.ours.into());
             heads = read_heads(&view, &chain).map_err(store_error)?;
             let confirmed = confirmed(&bus, &view).map_err(store_error)?;
             confirmed.into_iter().for_each(|(one, end)| relay.follower().on_confirmed(one, end.seq));
@@ -78,14 +78,10 @@ pub(super) fn run(bus: Bus) -> Result<(), StoreReadError> {
         let published = Epoch::new(relay.follower().records().last(bus.topics.epochs()).unwrap_or(0));
         let outbox = StoredOutbox { view, chain: &chain, topics: &bus.topics, published };
         let has_turn = membership.retirement.is_some_and(|retirement| retirement.has_turn(published, now_ms));
-        let term = if has_turn {
-            Term { ours: true, certified_ms: now_ms, ..term }
-        } else if publisher.is_some_and(|index| membership.is_substitute(index, &bus.engine.status.borrow()))
-        {
-            Term { ours: true, ..term }
-        } else {
-            term
-        };
+        let is_due = publisher.is_some_and(|one| membership.is_substitute(one, &bus.engine.status.borrow()));
+        let ours = substitution.step(term.number, is_due, now_ms) || has_turn || term.ours;
+        set(&bus.metrics.is_publisher, ours.into());
+        let term = Term { ours, certified_ms: if has_turn { now_ms } else { term.certified_ms }, ..term };
         match relay.poll(now_ms, term, &outbox, &*bus.engine.signatures) {
             Ok(suspicious) => suspicious.iter().for_each(|read| log_suspicious(&bus, read)),
             Err(PollError::Kafka(error)) => bus.back_off(&error),

@@ -110,6 +110,24 @@ fn batch_for_executor_is_written_and_cached_until_its_block_is_applied() {
 }
 
 #[test]
+fn batch_is_served_while_it_waits_for_the_disk() {
+    let node = TestNode::new();
+    let mut task = start(&node);
+    let batch = node.batch(1, 1, &node.producer);
+    let header = &batch.get().header;
+    let id = header.id();
+    task.step(Input::ExecutorNeeds(vec![BatchRef {
+        id,
+        author: header.author,
+        batch_seq: header.batch_seq,
+    }]));
+    task.handle(MempoolMsg::Received(batch));
+    assert!(!node.shared.payload.contains_batch(&id).unwrap());
+    crate::serve::batch(&node.shared, cybermesh_proto::network::Peer(2), id);
+    assert_eq!(*node.network.sent.lock().unwrap(), [cybermesh_proto::peer::Kind::Batch]);
+}
+
+#[test]
 fn unpublished_record_counts_as_backlog() {
     let mut node = TestNode::new();
     // The first block begins a publisher's term, which yields a record.
