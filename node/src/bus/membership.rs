@@ -13,7 +13,7 @@ const DELAY_MS: u64 = 10_000;
 /// Each removed validator then has a turn of 60 s, so that few of them repeat each other's records.
 const TURN_MS: u64 = 60_000;
 /// A substitute goes on for 3 s after the publisher's link has returned, because a restarted node must first catch up.
-const HANDOVER_MS: u64 = 3000;
+const OVERLAP_MS: u64 = 3000;
 
 /// The term and the time in ms at which this node last had to [substitute](Membership::is_substitute).
 #[derive(Default)]
@@ -22,7 +22,7 @@ pub(super) struct Substitution(Option<(u64, u64)>);
 impl Substitution {
     /// Returns whether this node publishes in place of the term's publisher.
     pub(super) fn step(&mut self, term: u64, is_due: bool, now_ms: u64) -> bool {
-        self.0.take_if(|(known, due_ms)| *known != term || now_ms.abs_diff(*due_ms) > HANDOVER_MS);
+        self.0.take_if(|(known, due_ms)| *known != term || now_ms.abs_diff(*due_ms) > OVERLAP_MS);
         if is_due && self.0.replace((term, now_ms)).is_none() {
             tracing::info!(event = "publisher_substituted", term);
         }

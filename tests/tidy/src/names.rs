@@ -111,7 +111,7 @@ const ITEMS: &[(&str, &str)] = &[
     ("Turns", "FairQueue"),
     ("ViewChange", "Timeout"),
     ("edge", "frontier"),
-    ("look", "open_read_only"),
+    ("look", "open"),
     ("made", "fixtures"),
     ("must", "get_required"),
     ("points", "failpoints"),
