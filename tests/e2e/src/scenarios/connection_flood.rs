@@ -83,10 +83,12 @@ async fn scenario(cluster: &mut TestCluster) -> Result<Report, TestError> {
             attack(node.grpc, "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n", Some(vec![0xff; CHUNK_BYTES]));
         }
     }
-    let during = probe(cluster, DURING).await?;
+    let during = probe(cluster, DURING).await;
     let broken = load.count().broken.load(Ordering::Relaxed);
-    ensure(broken == 0, || format!("{broken} streams of events broke"))?;
+    // Dropping the runtime on an early return would panic, and hide the error.
     attackers.shutdown_background();
+    let during = during?;
+    ensure(broken == 0, || format!("{broken} streams of events broke"))?;
     let reconnects = reconnects.load(Ordering::Relaxed);
     let applied = cluster.check_invariants(&load.finish().await?).await?.applied;
     Ok(Report { waited: [before, during], reconnects, applied })

@@ -71,10 +71,10 @@ async fn listen(
         stalled.push(subscribe(socket.connect(address).await?).await?);
     }
     let mut readers = JoinSet::new();
-    let connected = Arc::new(AtomicU64::new(0));
+    let (connected, delivered) = (Arc::new(AtomicU64::new(0)), Arc::new(AtomicU64::new(0)));
     for _ in 0..streams {
         let stream = subscribe(TcpStream::connect(address).await?).await?;
-        readers.spawn(read(stream, Arc::clone(&connected)));
+        readers.spawn(read(stream, Arc::clone(&connected), Arc::clone(&delivered)));
     }
     cluster
         .until("all streams are open", async |_| connected.load(Ordering::Relaxed) >= streams as u64)
@@ -83,6 +83,9 @@ async fn listen(
     load.await_events(cluster, rate * seconds).await?;
     let sent = load.finish().await?;
     let after = used(cluster);
+    // The first node may lag behind the nodes that have reported the outcomes.
+    let all = load.done() * streams as u64;
+    cluster.until("all streams have all events", async |_| delivered.load(Ordering::Relaxed) >= all).await?;
 
     for stream in &mut stalled {
         let mut rest = Vec::new();
@@ -134,7 +137,11 @@ async fn subscribe(mut stream: TcpStream) -> Result<TcpStream, TestError> {
 }
 
 /// Reads until the connection closes, and returns each event ID with its arrival time.
-async fn read(mut stream: TcpStream, connected: Arc<AtomicU64>) -> Result<Vec<((u64, u64), u64)>, TestError> {
+async fn read(
+    mut stream: TcpStream,
+    connected: Arc<AtomicU64>,
+    delivered: Arc<AtomicU64>,
+) -> Result<Vec<((u64, u64), u64)>, TestError> {
     let mut received = Vec::new();
     let mut text = Vec::new();
     let mut part = vec![0; READ_BYTES];
@@ -152,6 +159,7 @@ async fn read(mut stream: TcpStream, connected: Arc<AtomicU64>) -> Result<Vec<((
                 position.and_then(|(height, index)| Some((height.parse().ok()?, index.parse().ok()?)));
             // The maximum index marks progress without an event.
             let position = position.filter(|(_, index)| *index < u64::from(u32::MAX));
+            delivered.fetch_add(position.is_some().into(), Ordering::Relaxed);
             received.extend(position.map(|position| (position, u64::try_from(now).unwrap_or(u64::MAX))));
         }
     }
