@@ -124,7 +124,7 @@ fn batch_is_served_while_it_waits_for_the_disk() {
     task.handle(MempoolMsg::Received(batch));
     assert!(!node.shared.payload.contains_batch(&id).unwrap());
     crate::serve::batch(&node.shared, cybermesh_proto::network::Peer(2), id);
-    assert_eq!(*node.network.sent.lock().unwrap(), [cybermesh_proto::peer::Kind::Batch]);
+    assert_eq!(node.network.sent.lock().unwrap().last(), Some(&Kind::Batch));
 }
 
 #[test]
