@@ -85,9 +85,12 @@ async fn scenario(cluster: &mut TestCluster, kills: u64, events: u64) -> Result<
             let killed = Instant::now();
             let other = usize::from(index == 0);
             let height = metric(cluster, other, "cybermesh_engine_certified_height").await?;
-            // The partitions of these events belong to all nodes, so the dead node delays only some of them.
-            producers.write(AFTER_KILL)?;
-            control.await_height_above(Height::new(height + 1))?;
+            // The dead node may have published one height more. Each group of events causes a further height. Their
+            // partitions belong to all nodes, so the dead node delays only some of them.
+            for height in [height, height + 1] {
+                producers.write(AFTER_KILL)?;
+                control.await_height_above(Height::new(height))?;
+            }
             failovers.push(killed.elapsed());
             index
         } else {
