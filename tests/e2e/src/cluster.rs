@@ -28,8 +28,10 @@ use crate::statements::Statements;
 const NETWORK: &str = "cybermesh";
 
 /// The log filter under which nodes log their publisher steps and certified heights.
-const LOG_LEVEL: (&str, &str) =
-    ("log.level", "info,cybermesh::bus=debug,cybermesh_ingest::kafka=debug,cybermesh_engine::apply=debug");
+const LOG_LEVEL: (&str, &str) = (
+    "log.level",
+    "info,cybermesh::bus=debug,cybermesh_ingest::kafka=debug,cybermesh_engine::consensus=debug",
+);
 /// The disk reserve of the nodes in MiB, which is small enough for a test machine.
 pub(crate) const RESERVE_MIB: u64 = 256;
 /// The tenant of all test producers.

@@ -107,6 +107,7 @@ async fn listen(
         let delay = |((height, _), at): &((u64, u64), u64)| Some(at.saturating_sub(*certified.get(height)?));
         delays.extend(received.iter().filter_map(delay).map(Duration::from_micros));
     }
+    ensure(!delays.is_empty(), || "the node's log names no certified height".to_owned())?;
     delays.sort_unstable();
     cluster.start_node(0)?;
     cluster.check_invariants(&sent).await?;
@@ -145,9 +146,10 @@ async fn read(
     let mut received = Vec::new();
     let mut text = Vec::new();
     let mut part = vec![0; READ_BYTES];
+    let mut connected = Some(connected);
     while let Ok(count @ 1..) = stream.read(&mut part).await {
         let now = UNIX_EPOCH.elapsed().unwrap_or_default().as_micros();
-        if text.is_empty() && received.is_empty() {
+        if let Some(connected) = connected.take() {
             connected.fetch_add(1, Ordering::Relaxed);
         }
         text.extend_from_slice(part.get(..count).unwrap_or_default());
