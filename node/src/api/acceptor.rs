@@ -71,6 +71,10 @@ impl Acceptor {
         let mut pause = interval(ACCEPT_RETRY_DELAY);
         pause.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
+            // A burst waits in the kernel's queue until the earlier connections have had their turn. Otherwise the
+            // burst would evict clients that are waiting for this node.
+            tokio::task::yield_now().await;
+            drop(accepted.reserve().await);
             let (socket, from) = match tcp.accept().await {
                 Ok((socket, from)) => (socket, from.ip()),
                 Err(cause) => {
