@@ -25,6 +25,9 @@ use crate::audit::Refusals;
 /// At most 256 connections are pending. During a flood, a handshake must finish before newer connections
 /// evict it.
 const PENDING_MAX: usize = 256;
+/// The acceptor lets the handshakes run after every 32 connections, so that a burst does not evict clients that are
+/// waiting for this node. Yielding after each connection would let a flood fill the kernel's queue.
+const ACCEPTS_IN_A_ROW: usize = 32;
 /// A handshake may take 5 s, which is ample even on a slow network.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// An authenticated client waits up to 5 s for a free connection slot.
@@ -70,11 +73,10 @@ impl Acceptor {
         let mut pending = ConnectionTasks::new(PENDING_MAX);
         let mut pause = interval(ACCEPT_RETRY_DELAY);
         pause.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        loop {
-            // A burst waits in the kernel's queue until the earlier connections have had their turn. Otherwise the
-            // burst would evict clients that are waiting for this node.
-            tokio::task::yield_now().await;
-            drop(accepted.reserve().await);
+        for turn in (0..ACCEPTS_IN_A_ROW).cycle() {
+            if turn == 0 {
+                tokio::task::yield_now().await;
+            }
             let (socket, from) = match tcp.accept().await {
                 Ok((socket, from)) => (socket, from.ip()),
                 Err(cause) => {
