@@ -39,7 +39,7 @@ use clap::Parser as _;
 
 pub use setup::SetupError;
 
-/// The allocator stands here, and not in `main.rs`, so that tests measure the same program.
+/// The allocator is set here, and not in `main.rs`, so that tests that link this library use it, too.
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 

@@ -1,6 +1,6 @@
 //! Drives the [`Follower`] and the [`Publisher`] against Kafka.
 //!
-//! Every node reads and verifies `control.*`. The node that holds the publisher term also writes the records.
+//! Every node reads and verifies `control.*`. The term's publisher, or its substitute, also writes the records.
 //! A poll waits neither for records nor for acknowledgements.
 
 use std::collections::BTreeMap;

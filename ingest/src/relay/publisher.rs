@@ -1,4 +1,4 @@
-//! The state machine that publishes outbound records while this node holds the publisher term.
+//! The state machine that publishes outbound records while this node is the publisher or its substitute.
 //!
 //! **Guarantees**: the publisher starts at the lowest height of which its own follower lacks a record, and sends
 //! the records of each partition in order. A crash at any moment, or a second publisher, therefore causes
@@ -35,12 +35,12 @@ const FRESH_MS: u64 = 5000;
 const BACKOFF_MS: u64 = 100;
 const BACKOFF_DOUBLINGS_MAX: u32 = 5;
 
-/// The publisher term according to the newest certified state. One validator publishes in each term.
+/// The publisher term according to the newest certified state.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Term {
     /// The term number, or 0 before the first term.
     pub number: u64,
-    /// Whether this node is the term's publisher.
+    /// Whether this node publishes: as the term's publisher, as its substitute, or as a removed validator.
     pub ours: bool,
     /// The time of the newest certified block, in ms.
     pub certified_ms: u64,

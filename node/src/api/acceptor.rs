@@ -25,8 +25,8 @@ use crate::audit::Refusals;
 /// At most 256 connections are pending. During a flood, a handshake must finish before newer connections
 /// evict it.
 const PENDING_MAX: usize = 256;
-/// The acceptor lets the handshakes run after every 32 connections, so that a burst does not evict clients that are
-/// waiting for this node. Yielding after each connection would let a flood fill the kernel's queue.
+/// The acceptor lets the handshakes run after every 32 connections, so that a burst does not evict clients whose
+/// handshake has had no turn. Yielding after each connection would let a flood fill the kernel's queue.
 const ACCEPTS_IN_A_ROW: usize = 32;
 /// A handshake may take 5 s, which is ample even on a slow network.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);

@@ -115,7 +115,7 @@ impl Listener {
 
     /// Starts the acceptor and returns its connections. Dropping the stream closes the listening socket.
     pub(super) fn accept(self) -> Incoming {
-        // The queue has room for every slot, because a connection that waited for the queue could be evicted.
+        // The queue has a place for every slot, because a connection that waited for the queue could be evicted.
         let (accepted, connections) = mpsc::channel(self.service.connections.max(1));
         let mut tasks = JoinSet::new();
         let acceptor = Acceptor::new(self.service, self.tls, self.refusals);

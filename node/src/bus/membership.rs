@@ -12,7 +12,7 @@ use super::store_error;
 const DELAY_MS: u64 = 10_000;
 /// Each removed validator then has a turn of 60 s, so that few of them repeat each other's records.
 const TURN_MS: u64 = 60_000;
-/// A substitute goes on for 3 s after the publisher's link has returned, because a restarted node must first catch up.
+/// A substitute keeps publishing for 3 s after the publisher's link has returned, because a restarted node must first catch up.
 const OVERLAP_MS: u64 = 3000;
 
 /// The term and the time in ms at which this node last had to [substitute](Membership::is_substitute).
