@@ -184,7 +184,12 @@ impl Publisher {
         }
         let is_due = match self.stage {
             Stage::Idle => true,
-            Stage::Abstaining => is_newer,
+            // The new term ends the abstention even if the tick is too stale to begin the work.
+            Stage::Abstaining if is_newer => {
+                self.stage = Stage::Idle;
+                true
+            }
+            Stage::Abstaining => false,
             // A deadline beyond the longest backoff means that the clock was set back.
             Stage::BackingOff(until) => {
                 until <= now_ms || until > now_ms.saturating_add(BACKOFF_MS << BACKOFF_DOUBLINGS_MAX)

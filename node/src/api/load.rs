@@ -40,9 +40,9 @@ const EVENTS_MAX: usize = 8 * 1024;
 const WAITING_BYTES: usize = 128;
 /// One iteration handles up to 256 admission results, so that their refusals share a reply.
 const RESULTS_MAX: usize = 256;
-/// Outcomes come from the applied blocks. The call reads the journal only for events that the node knew before,
-/// and for events that have waited 500 ms, because the call may have missed their block.
-const LOOKUP_INTERVAL: Duration = Duration::from_millis(500);
+/// Outcomes come from the applied blocks. The call reads the journal only for events that the node knew before, after
+/// it has missed a block, and for events that have waited 5 s. A shorter wait would add work to an overloaded node.
+const LOOKUP_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The progress of one `Load` call.
 #[derive(Default)]
@@ -106,6 +106,9 @@ pub(super) async fn run(
                 Ok(reply)
             }
             block = outcomes.recv() => {
+                if matches!(block, Err(broadcast::error::RecvError::Lagged(_))) {
+                    load.to_look_up = load.waiting.iter().copied().collect();
+                }
                 let Some(applied) = block.ok().and_then(|block| load.on_block(&block)) else { continue };
                 Ok(pb::LoadReply { applied: vec![applied], ..pb::LoadReply::default() })
             }

@@ -79,7 +79,8 @@ pub(super) fn run(bus: Bus) -> Result<(), StoreReadError> {
         let outbox = StoredOutbox { view, chain: &chain, topics: &bus.topics, published };
         let has_turn = membership.retirement.is_some_and(|retirement| retirement.has_turn(published, now_ms));
         let is_due = publisher.is_some_and(|one| membership.is_substitute(one, &bus.engine.status.borrow()));
-        let ours = substitution.step(term.number, is_due, now_ms) || has_turn || term.ours;
+        let is_substitute = publisher.is_some() && substitution.step(term.number, is_due, now_ms);
+        let ours = is_substitute || has_turn || term.ours;
         set(&bus.metrics.is_publisher, ours.into());
         let term = Term { ours, certified_ms: if has_turn { now_ms } else { term.certified_ms }, ..term };
         match relay.poll(now_ms, term, &outbox, &*bus.engine.signatures) {
