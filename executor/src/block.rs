@@ -280,8 +280,8 @@ fn search_keys_of_event(decoded: &DecodedEvent, redriven: Option<ItemId>) -> Sea
 
 /// Publishes the changed scores that consumers can no longer extrapolate.
 fn publish_scores(ctx: &mut BlockContext<'_>) -> Result<(), ViewError> {
-    for subject in std::mem::take(&mut ctx.touched) {
-        finding::publish(ctx, &subject)?;
+    for (scope, subject) in std::mem::take(&mut ctx.touched) {
+        finding::publish(ctx, scope.as_str(), &subject)?;
     }
     Ok(())
 }

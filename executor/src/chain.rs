@@ -106,6 +106,12 @@ pub enum Topic {
     Reputation = 7,
 }
 
+impl Topic {
+    /// All topics whose records are outbox leaves, ascending.
+    pub const ALL: [Self; 6] =
+        [Self::Audit, Self::Dlq, Self::Events, Self::Evidence, Self::Policy, Self::Reputation];
+}
+
 /// The index of `control.commits.v1`. Commit records carry their own certificate and are not outbox leaves.
 pub const COMMITS: u16 = 1;
 

@@ -71,8 +71,8 @@ pub(crate) struct BlockContext<'a> {
     pub(crate) audit: Vec<AuditEntry>,
     /// The number of findings that were added to a score.
     pub(crate) findings: usize,
-    /// Subjects whose score may have moved.
-    pub(crate) touched: BTreeSet<Subject>,
+    /// The scopes and subjects of the scores that may have moved.
+    pub(crate) touched: BTreeSet<(Text<64>, Subject)>,
     /// Topics and partitions whose confirmed cursor may have moved.
     pub(crate) reported: BTreeSet<(u16, u32)>,
 }

@@ -1,8 +1,10 @@
 //! Applies findings and analysts' verdicts.
 //!
 //! Both kinds of events change a subject's score and can create or lift its automatic rule. A verdict also
-//! changes the conduct of the finding's producer. See `docs/effects.md`, sections 4, 6 and 7.
+//! changes the conduct of the finding's producer. Each tenant has its own scores and automatic rules, unless the
+//! parameter `shared_findings` is 1. See `docs/effects.md`, sections 4, 6 and 7.
 
+use cybermesh_proto::access::ALL_TENANTS;
 use cybermesh_proto::audit::{AnalystVerdict, AuditEntry};
 use cybermesh_proto::genesis::Reach;
 use cybermesh_proto::wire::{Blob, List, Text};
@@ -30,7 +32,8 @@ pub(crate) fn apply(ctx: &mut BlockContext<'_>, input: &EventContext<'_>, produc
     if ignored {
         return Ok(Code::EventApplied);
     }
-    let key = keys::subject(input.subject);
+    let scope = score_scope(ctx, producer);
+    let key = keys::score(scope.as_str(), input.subject);
     let known = ctx.state.get::<ScoreRow>(&key)?.cloned();
     let is_new = known.is_none();
     let mut record = known.unwrap_or_default();
@@ -42,27 +45,33 @@ pub(crate) fn apply(ctx: &mut BlockContext<'_>, input: &EventContext<'_>, produc
     let at = event.created_at_ms.min(ctx.now_ms);
     record.add(contributor, input.id, weight, at, ctx.now_ms, ctx.parameters.half_life_ms);
     ctx.findings = ctx.findings.saturating_add(1);
-    update_automatic_rule(ctx, input.subject, &record, is_new)?;
+    update_automatic_rule(ctx, &scope, input.subject, &record, is_new)?;
     ctx.state.put(key, record)?;
     Ok(Code::EventApplied)
 }
 
-/// Creates, renews or lifts the automatic rule of a subject whose score row has changed.
+/// Returns the scope of the scores that a producer's events change.
+fn score_scope(ctx: &BlockContext<'_>, producer: &Producer) -> Text<64> {
+    Text::new(ctx.parameters.score_scope(producer.tenant.as_str())).unwrap_or_default()
+}
+
+/// Creates, renews or lifts the automatic rule of a score whose row has changed.
 fn update_automatic_rule(
     ctx: &mut BlockContext<'_>,
+    scope: &Text<64>,
     subject: &Subject,
     record: &ScoreRow,
     is_new: bool,
 ) -> Result<(), ViewError> {
-    ctx.touched.insert(subject.clone());
+    ctx.touched.insert((scope.clone(), subject.clone()));
     let now = ctx.now_ms;
     let parameters = ctx.parameters;
     let score = u64::from(record.score(now, parameters.half_life_ms));
-    // A new subject has no automatic rule, because the sweep deletes no subject that has a rule.
+    // A new score has no automatic rule, because the sweep deletes no score that has one.
     if is_new && score < parameters.deny_score {
         return Ok(());
     }
-    let key = keys::rule(subject, None);
+    let key = keys::automatic_rule(subject, scope.as_str());
     let existing = ctx.state.get::<RuleRow>(&key)?.cloned();
     if existing.is_none() && score < parameters.deny_score {
         return Ok(());
@@ -72,43 +81,56 @@ fn update_automatic_rule(
     let qualifies = score >= parameters.deny_score && corroborated && !ctx.chain.protected.covers(subject);
     match existing {
         Some(row) if qualifies => {
-            let scope = scope(&found);
             let aging = row.expires_ms.saturating_sub(now) < parameters.rule_ttl_ms / 2;
-            let wider = scope.as_str() == "*" && row.scope.as_str() != "*";
-            if aging || wider {
-                rule::put(ctx, key, automatic(ctx, subject, &found, score, scope))
-            } else {
-                Ok(())
-            }
+            let wider = found.tenants.len() != 1 && row.scope.as_str() != ALL_TENANTS;
+            if aging || wider { put_automatic(ctx, scope.as_str(), subject, &found, score) } else { Ok(()) }
         }
         Some(row) if score < parameters.lift_score || !corroborated => {
             let why = if corroborated { "the score fell" } else { "too few agree any more" };
             rule::lift(ctx, &key, &row, why)
         }
-        None if qualifies => {
-            let scope = scope(&found);
-            rule::put(ctx, key, automatic(ctx, subject, &found, score, scope))
-        }
+        None if qualifies => put_automatic(ctx, scope.as_str(), subject, &found, score),
         _ => Ok(()),
     }
 }
 
-fn automatic(
-    ctx: &BlockContext<'_>,
+/// Creates or renews the automatic rule of the score with this scope.
+fn put_automatic(
+    ctx: &mut BlockContext<'_>,
+    scope: &str,
     subject: &Subject,
     found: &Corroboration,
     score: u64,
-    scope: Text<64>,
-) -> RuleRow {
+) -> Result<(), ViewError> {
+    let row = automatic(ctx, subject, found, score);
+    // After a switch of `shared_findings`, the joint score and a tenant's score may both have a rule for that
+    // tenant. Consumers could not tell the two rules apart, so the new rule replaces the other one.
+    let other_scope = if scope == ALL_TENANTS { row.scope.as_str() } else { ALL_TENANTS };
+    if other_scope != scope {
+        let other_key = keys::automatic_rule(subject, other_scope);
+        if let Some(other) = ctx.state.get::<RuleRow>(&other_key)?.cloned()
+            && other.scope == row.scope
+        {
+            rule::lift(ctx, &other_key, &other, "another score replaces it")?;
+        }
+    }
+    rule::put(ctx, keys::automatic_rule(subject, scope), row)
+}
+
+fn automatic(ctx: &BlockContext<'_>, subject: &Subject, found: &Corroboration, score: u64) -> RuleRow {
     let denies = matches!(subject.kind(), Kind::Ip | Kind::Cidr);
-    let producers = found.counting.len();
-    let tenants = found.tenants.len();
-    let reason = format!("score {score} of 10000, by {producers} producers of {tenants} tenants");
+    let reason = match (found.counting.len(), found.tenants.len()) {
+        (1, _) => format!("score {score} of 10000, by 1 producer"),
+        (producers, 1) => format!("score {score} of 10000, by {producers} producers"),
+        (producers, tenants) => {
+            format!("score {score} of 10000, by {producers} producers of {tenants} tenants")
+        }
+    };
     RuleRow {
         subject: subject.clone(),
         origin: Origin::Automatic,
         action: if denies { RuleAction::Deny } else { RuleAction::Quarantine },
-        scope,
+        scope: rule_scope(found),
         priority: u16::try_from(ctx.parameters.automatic_priority).unwrap_or(u16::MAX),
         made_ms: ctx.now_ms,
         expires_ms: ctx.now_ms.saturating_add(ctx.parameters.rule_ttl_ms),
@@ -119,16 +141,16 @@ fn automatic(
 }
 
 /// Returns the tenant that all counting producers share, or `*` if they belong to several tenants.
-fn scope(found: &Corroboration) -> Text<64> {
+fn rule_scope(found: &Corroboration) -> Text<64> {
     match found.tenants.as_slice() {
         [one] => one.clone(),
-        _ => Text::new("*").unwrap_or_default(),
+        _ => Text::new(ALL_TENANTS).unwrap_or_default(),
     }
 }
 
 /// Publishes a subject's score if it has left the band that consumers extrapolate.
-pub(crate) fn publish(ctx: &mut BlockContext<'_>, subject: &Subject) -> Result<(), ViewError> {
-    let key = keys::subject(subject);
+pub(crate) fn publish(ctx: &mut BlockContext<'_>, scope: &str, subject: &Subject) -> Result<(), ViewError> {
+    let key = keys::score(scope, subject);
     let now = ctx.now_ms;
     let half_life = ctx.parameters.half_life_ms;
     let Some(record) = ctx.state.get::<ScoreRow>(&key)? else { return Ok(()) };
@@ -137,7 +159,7 @@ pub(crate) fn publish(ctx: &mut BlockContext<'_>, subject: &Subject) -> Result<(
     }
     let published = PublishedScore::new(now, half_life, |at| record.score(at, half_life));
     let record = ScoreRow { published, ..record.clone() };
-    outbound::emit_reputation(ctx, subject, &record);
+    outbound::emit_reputation(ctx, scope, subject, &record);
     ctx.state.put(key, record)
 }
 
@@ -155,7 +177,8 @@ pub(crate) fn apply_verdict(
     let Some(event) = event_of_resource(&input.signed.event().resource) else {
         return Ok(Code::VerdictResource);
     };
-    let key = keys::subject(input.subject);
+    let scope = score_scope(ctx, analyst);
+    let key = keys::score(scope.as_str(), input.subject);
     let mut record: ScoreRow = ctx.state.get_or_default(&key)?;
     let Some(position) = record.find(event) else {
         return Ok(if record.folded { Code::VerdictTooOld } else { Code::VerdictUnknown });
@@ -177,7 +200,7 @@ pub(crate) fn apply_verdict(
         analyst: analyst.kid,
         verdict: verdict.into(),
     }));
-    update_automatic_rule(ctx, input.subject, &record, false)?;
+    update_automatic_rule(ctx, &scope, input.subject, &record, false)?;
     ctx.state.put(key, record)?;
     Ok(Code::EventApplied)
 }

@@ -9,6 +9,7 @@ use cybermesh_proto::wire::{List, encode_canonical};
 use cybermesh_proto::{Digest, Height};
 use thiserror::Error;
 
+use crate::access;
 use crate::block::Parent;
 use crate::chain::Chain;
 use crate::parameters::Parameters;
@@ -92,12 +93,13 @@ pub fn first_rows(genesis: &Genesis) -> Result<Writes, ViewError> {
     for key in genesis.registry.iter() {
         registry::put(&mut state, first, candidate(key))?;
     }
+    access::put_first(&mut state, &genesis.principals)?;
     Ok(state.writes().0)
 }
 
 /// The spaces that a continued chain takes over unchanged. Their rows contain no height, epoch or outbound
 /// number.
-const UNCHANGED: [Space; 10] = [
+const UNCHANGED: [Space; 13] = [
     Space::Parameters,
     Space::Bundles,
     Space::Conduct,
@@ -108,6 +110,9 @@ const UNCHANGED: [Space; 10] = [
     Space::Subjects,
     Space::Rules,
     Space::Due,
+    Space::Roles,
+    Space::Principals,
+    Space::RightsRevision,
 ];
 
 /// Converts a row of an old chain at `height` to the row with which the continued chain begins. Returns `None`

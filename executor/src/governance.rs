@@ -14,10 +14,10 @@ use cybermesh_proto::wire::{Blob, List, Text, decode_canonical};
 use cybermesh_proto::{Code, Digest, Height, Kid};
 
 use crate::context::{ActionResult, BlockContext, ItemResult};
-use crate::members;
 use crate::registry::{self, Candidate};
 use crate::rows::{Bundle, KeyRow, SeenTransaction, Space, Terms, keys};
 use crate::view::ViewError;
+use crate::{access, members};
 
 /// The longest validity of a transaction, in heights. The state stores the transaction's id for that long to
 /// detect replays.
@@ -58,6 +58,7 @@ pub(crate) fn apply(ctx: &mut BlockContext<'_>, signed: &SignedGovernance) -> It
         id: signed.id(),
         action: Text::new(action).unwrap_or_default(),
         reason: Blob::new(transaction.reason.clone().into_bytes()).unwrap_or_default(),
+        name: Text::new(changed_name(transaction)).unwrap_or_default(),
     }));
     Ok(Code::GovernanceApplied)
 }
@@ -68,7 +69,7 @@ fn has_quorum(ctx: &mut BlockContext<'_>, signed: &SignedGovernance) -> Result<b
     let administrators = ctx.administrators()?;
     let signers = signed.signers();
     let known = signers.iter().all(|kid| administrators.keys.iter().any(|bundle| bundle.kid() == *kid));
-    Ok(known && signers.len() >= usize::from(administrators.threshold))
+    Ok(known && signers.len() >= signed.threshold(administrators.threshold.into()))
 }
 
 /// Deletes the ids of expired transactions and the offenses of lapsed epochs.
@@ -98,9 +99,24 @@ fn apply_action(
             ("change_administrators", members::change_administrators(ctx, change)?)
         }
         Some(Action::ChangeParameters(change)) => ("change_parameters", change_parameters(ctx, change)?),
+        Some(Action::SetRole(role)) => ("set_role", access::set_role(ctx, role)?),
+        Some(Action::SetPrincipal(principal)) => ("set_principal", access::set_principal(ctx, principal)?),
+        Some(Action::RevokePrincipal(principal)) => {
+            ("revoke_principal", access::revoke_principal(ctx, &principal.name)?)
+        }
         // The decoder refuses a transaction without an action.
         None => ("none", Some(Code::ExecutorFault)),
     })
+}
+
+/// Returns the role or principal that a transaction changes, or an empty name.
+fn changed_name(transaction: &pb::GovernanceTransaction) -> &str {
+    match &transaction.action {
+        Some(Action::SetRole(role)) => &role.name,
+        Some(Action::SetPrincipal(principal)) => &principal.name,
+        Some(Action::RevokePrincipal(principal)) => &principal.name,
+        _ => "",
+    }
 }
 
 fn register(ctx: &mut BlockContext<'_>, key: &pb::RegisterKey) -> ActionResult {

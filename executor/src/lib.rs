@@ -58,7 +58,7 @@
 //! | `event`, [`window`], `marks` | the checks of an event, and replay protection |
 //! | `finding`, [`score`], [`subject`], `sweep` | findings, verdicts and scores, and the deletion of old subjects |
 //! | `rule`, [`protected`] | rules, and the subjects that no rule may deny |
-//! | `governance`, [`registry`], `members` | changes of keys, administrators and validators |
+//! | `governance`, [`registry`], `members`, `access` | changes of keys, administrators, validators and rights |
 //! | [`redrive`] | retries of rejected events |
 //! | [`outbound`], [`publisher`] | outbound records, and the validator that publishes them |
 //! | [`rows`], [`parameters`], `state` | the schema of the state, and the write buffer of a block |
@@ -77,6 +77,7 @@
     )
 )]
 
+mod access;
 pub mod applied;
 pub mod block;
 pub mod chain;

@@ -136,7 +136,7 @@ pub(crate) fn emit_rule(ctx: &mut BlockContext<'_>, row: &RuleRow, lifted: Optio
 }
 
 /// Queues a record with a subject's current score and its projected decay.
-pub(crate) fn emit_reputation(ctx: &mut BlockContext<'_>, subject: &Subject, record: &ScoreRow) {
+pub(crate) fn emit_reputation(ctx: &mut BlockContext<'_>, scope: &str, subject: &Subject, record: &ScoreRow) {
     let now = ctx.now_ms;
     let half_life = ctx.parameters.half_life_ms;
     let record = pb::Reputation {
@@ -147,8 +147,9 @@ pub(crate) fn emit_reputation(ctx: &mut BlockContext<'_>, subject: &Subject, rec
         contributions: u32::try_from(record.contributions.len()).unwrap_or(u32::MAX),
         half_life_ms: half_life,
         fading_bp: record.published.scores.iter().skip(1).map(|score| u32::from(*score)).collect(),
+        scope: scope.into(),
     };
-    let key = key("", subject.value.as_str());
+    let key = key(scope, subject.value.as_str());
     let value = record.encode_to_vec();
     ctx.records.push(PendingRecord::Inline { topic: Topic::Reputation, key, value });
 }
@@ -214,9 +215,8 @@ pub fn heads(chain: &Chain, view: &dyn View, epoch: Epoch) -> Result<OutboxHeads
 type TopicSeqs = Vec<(u16, Vec<u64>)>;
 
 fn read_heads(chain: &Chain, state: &mut State<'_>) -> Result<TopicSeqs, ViewError> {
-    let topics = [Topic::Audit, Topic::Dlq, Topic::Events, Topic::Evidence, Topic::Policy, Topic::Reputation];
-    let mut heads = Vec::with_capacity(topics.len());
-    for topic in topics.map(|topic| topic as u16) {
+    let mut heads = Vec::with_capacity(Topic::ALL.len());
+    for topic in Topic::ALL.map(|topic| topic as u16) {
         let row: Heads = state.get_or_default(&keys::by_topic(Space::Heads, topic))?;
         let mut seqs = row.seqs.into_vec();
         seqs.resize(usize::try_from(chain.partitions(topic)).unwrap_or(1), 0);

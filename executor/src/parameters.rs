@@ -1,6 +1,7 @@
 //! The execution parameters that administrators can change, with their defaults and bounds. See
 //! `docs/effects.md`, section 9.
 
+use cybermesh_proto::access::ALL_TENANTS;
 use serde_tuple::{Deserialize_tuple, Serialize_tuple};
 
 use crate::rows::row;
@@ -95,9 +96,17 @@ parameters! {
     stall_cap_ms: 300_000 in 1_000..=86_400_000,
     /// The number of unconfirmed records above which leaders defer payload.
     backlog: 100_000 in 1_000..=100_000_000,
+    /// A flag that is 1 if the findings of all tenants make up one joint score for each subject.
+    shared_findings: 0 in 0..=1,
 }
 
 impl Parameters {
+    /// Returns the scope of the scores to which the findings and verdicts of a tenant go.
+    #[must_use]
+    pub const fn score_scope<'a>(&self, tenant: &'a str) -> &'a str {
+        if self.shared_findings == 0 { tenant } else { ALL_TENANTS }
+    }
+
     /// The weight of an event's severity.
     #[must_use]
     pub const fn severity(&self, severity_id: u32) -> u64 {

@@ -1,11 +1,11 @@
 //! Rotates the publisher and tracks which outbound records have reached the bus.
 //!
 //! Validators report how far they have verified each partition. The confirmed cursor is the highest sequence
-//! number that f+1 validators have reached. A chain without a bus has no publisher and refuses reports. See
-//! `docs/governance.md`, section 7.
+//! number that f+1 validators have reached. A chain without a bus has no publisher, and accepts only the reports
+//! of validators about their own audit logs. See `docs/governance.md`, sections 7 and 12.
 
-use cybermesh_proto::audit::{AuditEntry, SourceGap, Term};
-use cybermesh_proto::consensus::{OutboxHeads, RunEnd, RunReport, Validator, ValidatorSet};
+use cybermesh_proto::audit::{AuditEntry, NodeLog, SourceGap, Term};
+use cybermesh_proto::consensus::{LogState, OutboxHeads, RunEnd, RunReport, Validator, ValidatorSet};
 use cybermesh_proto::genesis::Bus;
 use cybermesh_proto::wire::{List, Text};
 use cybermesh_proto::{Code, Count, ValidatorIndex};
@@ -17,17 +17,24 @@ use crate::outbound;
 use crate::rows::{Confirmed, ConfirmedEnd, Heads, Logs, Publisher, Reported, Runs, Space, keys};
 use crate::view::{View, ViewError};
 
+/// The minimum block time between two log reports of a validator, in ms. Each report adds an audit leaf for ever,
+/// and an honest validator reports once a minute.
+pub const LOG_REPORT_INTERVAL_MIN_MS: u64 = 30_000;
+
 /// The newest sequence numbers, by topic and partition.
 pub(crate) type Seqs = Vec<(u16, Vec<u64>)>;
 
 /// Validates and stores a validator's report.
 pub(crate) fn apply_report(ctx: &mut BlockContext<'_>, report: &RunReport) -> ItemResult {
-    if ctx.chain.bus == Bus::None {
+    let statement = &report.statement;
+    if ctx.chain.bus == Bus::None && statement.audit_log.is_none() {
         return Ok(Code::ReportNoBus);
     }
-    let statement = &report.statement;
     let author = member(ctx, report.author)?;
     let Some(author) = author.filter(|_| statement.epoch == ctx.epoch) else { return Ok(Code::ReportStale) };
+    if let Some(log) = statement.audit_log {
+        return apply_log_report(ctx, &author, statement.report_seq.get(), log);
+    }
     let key = keys::by_validator(Space::Reported, &author);
     let newest: Reported = ctx.state.get_or_default(&key)?;
     if statement.report_seq.get() <= newest.seq {
@@ -38,7 +45,7 @@ pub(crate) fn apply_report(ctx: &mut BlockContext<'_>, report: &RunReport) -> It
             return Ok(Code::ReportAhead);
         }
     }
-    ctx.state.put(key, Reported { seq: statement.report_seq.get() })?;
+    ctx.state.put(key, Reported { seq: statement.report_seq.get(), ..newest })?;
     for of_topic in statement.ends.chunk_by(|one, next| one.topic == next.topic) {
         let moved = store_ends(ctx, &author, of_topic)?;
         let Some(topic) = of_topic.first().map(|end| end.topic) else { continue };
@@ -47,6 +54,22 @@ pub(crate) fn apply_report(ctx: &mut BlockContext<'_>, report: &RunReport) -> It
             None => ctx.reported.extend(moved.into_iter().map(|partition| (topic, partition))),
         }
     }
+    Ok(Code::ReportApplied)
+}
+
+/// Records a validator's claim about its own audit log. A log that has shrunk is recorded too, because an auditor
+/// must see it.
+fn apply_log_report(ctx: &mut BlockContext<'_>, author: &Validator, seq: u64, log: LogState) -> ItemResult {
+    let key = keys::by_validator(Space::Reported, author);
+    let newest: Reported = ctx.state.get_or_default(&key)?;
+    let is_early =
+        newest.log_seq != 0 && ctx.now_ms.saturating_sub(newest.log_at_ms) < LOG_REPORT_INTERVAL_MIN_MS;
+    if seq <= newest.log_seq || is_early {
+        return Ok(Code::ReportStale);
+    }
+    ctx.state.put(key, Reported { log_seq: seq, log_at_ms: ctx.now_ms, ..newest })?;
+    let LogState { size, root } = log;
+    ctx.audit.push(AuditEntry::NodeLog(NodeLog { validator: author.name.clone(), size, root }));
     Ok(Code::ReportApplied)
 }
 

@@ -3,6 +3,7 @@
 //! Every change updates the rule's row and expiry, and produces an outbound record and an audit entry. See
 //! `docs/effects.md`, section 7.
 
+use cybermesh_proto::access::ALL_TENANTS;
 use cybermesh_proto::audit::{AuditEntry, RuleChange};
 use cybermesh_proto::genesis::Reach;
 use cybermesh_proto::message::pb::event::v1::RuleRequest;
@@ -12,7 +13,7 @@ use cybermesh_proto::{Code, Height};
 
 use crate::context::{BlockContext, EventContext, ItemResult, Producer};
 use crate::outbound;
-use crate::rows::{Conduct, Due, Key, Origin, RecentRoots, RuleAction, RuleRow, Space, keys};
+use crate::rows::{Conduct, Due, Key, KeyRow, Origin, RecentRoots, RuleAction, RuleRow, Space, keys};
 use crate::view::ViewError;
 
 /// The maximum number of rules that expire in one block, so that a mass expiry cannot delay the block.
@@ -30,7 +31,7 @@ pub(crate) fn put(ctx: &mut BlockContext<'_>, key: Key, row: RuleRow) -> Result<
     }
     let due = Due { at_ms: row.expires_ms, rule: Blob::new(key.clone()).unwrap_or_default() };
     ctx.state.put(keys::due(row.expires_ms, &key), due)?;
-    set_producer_quarantine(ctx, &row, true)?;
+    update_quarantine(ctx, &key, &row, true)?;
     record_change(ctx, &row, None);
     ctx.state.put(key, row)
 }
@@ -38,7 +39,7 @@ pub(crate) fn put(ctx: &mut BlockContext<'_>, key: Key, row: RuleRow) -> Result<
 /// Lifts a rule.
 pub(crate) fn lift(ctx: &mut BlockContext<'_>, key: &Key, row: &RuleRow, why: &str) -> Result<(), ViewError> {
     ctx.state.delete::<Due>(keys::due(row.expires_ms, key))?;
-    set_producer_quarantine(ctx, row, false)?;
+    update_quarantine(ctx, key, row, false)?;
     record_change(ctx, row, Some(why));
     ctx.state.delete::<RuleRow>(key.clone())
 }
@@ -73,15 +74,28 @@ pub(crate) fn next_due(ctx: &mut BlockContext<'_>) -> Result<Option<u64>, ViewEr
     Ok(Some(ctx.state.get_required::<Due>(&key)?.at_ms))
 }
 
-/// Updates a producer's quarantine flag if `row` is an automatic rule about that producer.
-fn set_producer_quarantine(
+/// Updates a producer's quarantine flag when an automatic rule about it begins or ends. Only the rules of the joint
+/// score and of the producer's own tenant count. After a switch of `shared_findings`, both may exist.
+fn update_quarantine(
     ctx: &mut BlockContext<'_>,
+    key: &Key,
     row: &RuleRow,
-    quarantined: bool,
+    is_active: bool,
 ) -> Result<(), ViewError> {
     let (Some(kid), Origin::Automatic) = (row.subject.producer(), row.origin) else {
         return Ok(());
     };
+    let mut counting = vec![keys::automatic_rule(&row.subject, ALL_TENANTS)];
+    if let Some(registered) = ctx.state.get::<KeyRow>(&keys::by_kid(Space::Keys, &kid))? {
+        counting.push(keys::automatic_rule(&row.subject, registered.tenant.as_str()));
+    }
+    if !counting.contains(key) {
+        return Ok(());
+    }
+    let mut quarantined = is_active;
+    for other in counting.iter().filter(|other| *other != key) {
+        quarantined |= ctx.state.get::<RuleRow>(other)?.is_some();
+    }
     let key = keys::by_kid(Space::Conduct, &kid);
     let conduct: Conduct = ctx.state.get_or_default(&key)?;
     ctx.state.put(key, Conduct { quarantined: quarantined.into(), ..conduct })
@@ -125,7 +139,7 @@ pub(crate) fn apply_request(
         rests_on: List::new(vec![input.id]).unwrap_or_default(),
         by: Some(operator.kid),
     };
-    put(ctx, keys::rule(input.subject, Some((scope.as_str(), action.into()))), row)?;
+    put(ctx, keys::requested_rule(input.subject, scope.as_str(), action.into()), row)?;
     Ok(Code::EventApplied)
 }
 
@@ -140,7 +154,7 @@ pub(crate) fn apply_lift(
         Err(code) => return Ok(code),
     };
     let action = u8::try_from(request.action).unwrap_or_default();
-    let key = keys::rule(input.subject, Some((scope.as_str(), action)));
+    let key = keys::requested_rule(input.subject, scope.as_str(), action);
     let Some(row) = ctx.state.get::<RuleRow>(&key)?.cloned() else { return Ok(Code::RuleUnknown) };
     lift(ctx, &key, &row, &request.reason)?;
     Ok(Code::EventApplied)

@@ -10,8 +10,8 @@ use cybermesh_proto::wire::{Wire, encode_canonical};
 use crate::parameters::Parameters;
 use crate::rows::{
     Administrators, Bundle, Chunk, Conduct, Confirmed, Due, EpochRow, Heads, Key, KeyPart, KeyRow, Logs,
-    Marks, Offense, Publisher, RecentRoots, Redriven, Reported, Row, RuleRow, Runs, SeenTransaction, Stream,
-    ValidatorQuarantine, decode, keys,
+    Marks, Offense, PrincipalRow, Publisher, RecentRoots, Redriven, Reported, RightsRevision, RoleRow, Row,
+    RuleRow, Runs, SeenTransaction, Stream, ValidatorQuarantine, decode, keys,
 };
 use crate::score::ScoreRow;
 use crate::view::{Replaced, View, ViewError, Writes};
@@ -87,6 +87,9 @@ state! {
     runs: Runs,
     confirmed: Confirmed,
     marks: Marks,
+    roles: RoleRow,
+    principals: PrincipalRow,
+    rights_revision: RightsRevision,
 }
 
 impl State<'_> {

@@ -6,9 +6,10 @@
 //! findings, and looks at no subject twice. See `docs/effects.md`, section 4.
 
 use cybermesh_proto::Digest;
+use cybermesh_proto::access::ALL_TENANTS;
 
 use crate::context::BlockContext;
-use crate::rows::{Logs, RuleRow, Space, keys};
+use crate::rows::{Logs, RuleAction, RuleRow, Space, keys};
 use crate::score::{HALVINGS_MAX, ScoreRow};
 use crate::view::{HashedRow, LAST_HASH, ViewError, next_hash};
 
@@ -55,11 +56,33 @@ fn delete_if_old(ctx: &mut BlockContext<'_>, row: HashedRow) -> Result<(), ViewE
     if is_young(ctx.state.get_required::<ScoreRow>(&row.key)?.last_finding_ms) {
         return Ok(());
     }
-    let (from, below) = keys::rules_about(&row.key);
-    if ctx.state.first::<RuleRow>((&from, &below))?.is_some() {
+    if has_rule(ctx, &row.key)? {
         return Ok(());
     }
     ctx.state.delete::<ScoreRow>(row.key)
+}
+
+/// Returns whether a rule keeps the score with this key. Only the rules of a tenant keep that tenant's score, and
+/// any rule keeps the joint score.
+fn has_rule(ctx: &mut BlockContext<'_>, score: &[u8]) -> Result<bool, ViewError> {
+    let damaged = || ViewError::Fault("the key of a score is damaged".into());
+    let (scope, subject) = keys::split_score(score).ok_or_else(damaged)?;
+    let (from, below) = keys::rules_about(&subject);
+    if ctx.state.first::<RuleRow>((&from, &below))?.is_none() {
+        return Ok(false);
+    }
+    if scope == ALL_TENANTS {
+        return Ok(true);
+    }
+    // Four lookups bound the work, however many tenants have a rule about the subject.
+    let actions = [RuleAction::Deny, RuleAction::Allow, RuleAction::Quarantine];
+    let requested = actions.map(|action| keys::requested_rule(&subject, scope, action.into()));
+    for key in requested.into_iter().chain([keys::automatic_rule(&subject, scope)]) {
+        if ctx.state.get::<RuleRow>(&key)?.is_some() {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }
 
 /// Reads the first field of an encoded [`ScoreRow`], because decoding two whole rows would cost as much as the

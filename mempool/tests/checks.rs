@@ -5,7 +5,9 @@ mod common;
 
 use common::{TestRegistry, admins, code, event_of, sensor, small_event};
 use cybermesh_effects::items::{event, governance, signed, signed_with};
-use cybermesh_effects::system_items::{administrators, report, two_votes};
+use cybermesh_effects::system_items::{
+    administrators, log_report, report, revoke_principal, set_principal, two_votes,
+};
 use cybermesh_effects::{Account, BEGIN_MS, Setup, TestChain};
 use cybermesh_mempool::{BatchDraft, CheckError, Lane};
 use cybermesh_proto::consensus::Item;
@@ -239,6 +241,30 @@ fn governance_needs_administrators_of_registry_height() {
     assert_eq!(code(registry.check(transaction.clone())), Code::GovernanceQuorum);
     registry.administrators = admins(&["admin-1", "admin-4"], 1);
     assert_eq!(code(registry.check(transaction)), Code::AuthnDenyUnknownKey);
+}
+
+#[test]
+fn one_administrator_can_revoke_a_principal_but_not_set_one() {
+    let mut registry = TestRegistry::new(&[], 4);
+    registry.administrators = admins(&["admin-1", "admin-2", "admin-3"], 2);
+    let chain = registry.rules.chain;
+    let by = |signer: &str, action| governance(chain, 2000, 1, action, &[signer]);
+    assert!(registry.check(by("admin-3", revoke_principal("key:ci"))).is_ok());
+    assert_eq!(code(registry.check(by("admin-4", revoke_principal("key:ci")))), Code::AuthnDenyUnknownKey);
+    assert_eq!(
+        code(registry.check(by("admin-3", set_principal("key:ci", 0, &[], &[])))),
+        Code::GovernanceQuorum
+    );
+}
+
+#[test]
+fn log_report_and_bus_report_of_one_number_are_different_items() {
+    let test_chain = TestChain::new(&Setup::default());
+    let registry = TestRegistry::new(&[], 4);
+    let reports = [log_report(&test_chain, 1, 1, 7), report(&test_chain, 1, 1, &[])];
+    let [log, bus] = reports.map(|item| registry.check(item).unwrap());
+    assert_eq!((log.lane(), bus.lane()), (Lane::System, Lane::System));
+    assert_ne!(log.id(), bus.id());
 }
 
 #[test]

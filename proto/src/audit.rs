@@ -5,6 +5,7 @@
 
 use serde_tuple::{Deserialize_tuple, Serialize_tuple};
 
+use crate::access::PrincipalName;
 use crate::limits::{NAME_BYTES_MAX, VALUE_BYTES_MAX};
 use crate::merkle::leaf_hash;
 use crate::refusal::ensure;
@@ -36,6 +37,8 @@ pub struct GovernanceChange {
     pub action: Text<32>,
     /// The reason stated in the transaction (UTF-8).
     pub reason: Blob<VALUE_BYTES_MAX>,
+    /// The changed role or principal. The name is empty for all other actions.
+    pub name: PrincipalName,
 }
 
 /// The creation, renewal or lifting of a rule.
@@ -97,6 +100,17 @@ pub struct SourceGap {
     pub until: Count,
 }
 
+/// A validator's report on its own audit log. The chain records the claim, and cannot check it.
+#[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize_tuple, Deserialize_tuple)]
+pub struct NodeLog {
+    /// The validator's name.
+    pub validator: Text<NAME_BYTES_MAX>,
+    /// The number of lines in the log.
+    pub size: Count,
+    /// The RFC 6962 root of these lines.
+    pub root: Digest,
+}
+
 /// The content of an audit leaf.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub enum AuditEntry {
@@ -118,6 +132,8 @@ pub enum AuditEntry {
     Term(Term),
     /// Inbound records were lost before they reached the cluster.
     SourceGap(SourceGap),
+    /// A validator reported the size and root of its own audit log.
+    NodeLog(NodeLog),
 }
 
 union!(AuditEntry {
@@ -130,6 +146,7 @@ union!(AuditEntry {
     7 => Fault(ItemId),
     8 => Term(Term),
     9 => SourceGap(SourceGap),
+    10 => NodeLog(NodeLog),
 });
 
 /// A leaf of the audit log.
@@ -160,7 +177,7 @@ impl AuditLeaf {
 
 impl Wire for AuditLeaf {
     const NAME: &'static str = "audit leaf";
-    /// The longest leaf describes a rule about a subject of 256 bytes.
+    /// The longest leaf names a principal and a reason of 256 bytes each.
     const BYTES_MAX: usize = 1024;
 
     fn check_shape(&self) -> Result<(), Refusal> {

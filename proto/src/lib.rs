@@ -17,6 +17,7 @@
 //! | [`ids`], [`code`] | newtypes and stable codes |
 //! | [`event`], [`message`] | events and other protobuf messages |
 //! | [`consensus`], [`peer`] | consensus messages, certificates, and the kinds of peer messages |
+//! | [`access`] | principals, permissions and grants |
 //! | [`genesis`] | the root of trust |
 //! | [`merkle`], [`receipt`], [`commits`], [`state_proof`], [`state_range`] | trees and proofs |
 //! | [`snapshot`] | the state of one height in verifiable pieces |
@@ -33,6 +34,7 @@
     )
 )]
 
+pub mod access;
 pub mod audit;
 pub mod code;
 pub mod commits;
@@ -60,7 +62,7 @@ pub mod state_range;
 pub mod wire;
 
 /// The version of all rules and bytes that replicas and verifiers must have in common. The genesis of a chain names it.
-pub const PROTOCOL_VERSION: u32 = 6;
+pub const PROTOCOL_VERSION: u32 = 7;
 
 pub use code::{Class, Code};
 pub use hash::Digest;

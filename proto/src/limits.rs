@@ -67,6 +67,9 @@ pub const ADMINISTRATORS_MAX: usize = 16;
 /// The number of keys in the initial registry. Governance can register further keys.
 pub const GENESIS_KEYS_MAX: usize = 4096;
 
+/// The number of principals in a genesis, which every receipt contains. Governance can add further principals.
+pub const GENESIS_PRINCIPALS_MAX: usize = 1024;
+
 /// The number of protected subjects in a genesis.
 pub const PROTECTED_MAX: usize = 1024;
 

@@ -8,7 +8,7 @@
 #![allow(clippy::unwrap_used, clippy::print_stdout, missing_docs, reason = "a bench prints its table")]
 
 use cybermesh_effects::clock::{Elapsed, measured, process_us};
-use cybermesh_effects::load::{Load, Subjects, address_of};
+use cybermesh_effects::load::{Load, Subjects, TENANT, address_of};
 use cybermesh_effects::{BEGIN_MS, Setup, TestChain};
 use cybermesh_executor::applied::Writes;
 use cybermesh_executor::block::{DecodedBatch, Parent, apply, simulate};
@@ -50,7 +50,7 @@ struct Cost {
 }
 
 fn row_of(rank: u32) -> Vec<u8> {
-    keys::subject(&Subject::parse("ip", &address_of(rank)).unwrap())
+    keys::score(TENANT, &Subject::parse("ip", &address_of(rank)).unwrap())
 }
 
 /// Returns the genesis rows plus `subjects` subjects with one finding each.

@@ -3,9 +3,10 @@
 use cybermesh_proto::consensus::Validator;
 use cybermesh_proto::hash::sha256;
 use cybermesh_proto::keys::Algorithm;
+use cybermesh_proto::wire::Text;
 use cybermesh_proto::{Epoch, Height, ItemId, Kid};
 
-use super::Space;
+use super::{Origin, Space};
 use crate::subject::Subject;
 
 /// The key of a row.
@@ -13,6 +14,11 @@ pub type Key = Vec<u8>;
 
 /// The schema version of all key spaces.
 const VERSION: u8 = 1;
+
+/// The byte that follows the subject in the key of an automatic rule.
+const AUTOMATIC: u8 = Origin::Automatic as u8;
+/// The byte that follows the subject in the key of a requested rule.
+const REQUESTED: u8 = Origin::Requested as u8;
 
 /// A key range with an inclusive start and an exclusive end.
 pub type Bounds = (Key, Key);
@@ -68,6 +74,12 @@ pub fn by_kid(space: Space, kid: &Kid) -> Key {
     key_of(space, &[kid.0.as_bytes()])
 }
 
+/// Returns the key of a role or a principal.
+#[must_use]
+pub fn by_name(space: Space, name: &str) -> Key {
+    key_of(space, &[name.as_bytes()])
+}
+
 /// Returns the key of the row that reserves a public key.
 #[must_use]
 pub fn key_part(algorithm: Algorithm, key: &[u8]) -> Key {
@@ -93,27 +105,53 @@ pub fn marks(kid: &Kid, stream: u32, group: u64) -> Key {
     key_of(Space::Marks, &[kid.0.as_bytes(), &stream.to_be_bytes(), &group.to_be_bytes()])
 }
 
-/// Returns the key of a subject's score.
+/// Returns the key of a subject's score. The scope is a tenant, or `*` for the joint score.
 #[must_use]
-pub fn subject(subject: &Subject) -> Key {
-    subject_key(Space::Subjects, subject, &[])
+pub fn score(scope: &str, subject: &Subject) -> Key {
+    let Subject { kind, value } = subject;
+    key_of(
+        Space::Subjects,
+        &[scope.as_bytes(), &[0], kind.as_str().as_bytes(), &[0], value.as_str().as_bytes()],
+    )
 }
 
-/// Returns the key of a subject's automatic rule, or of its requested rule with the given scope and action.
-#[must_use]
-pub fn rule(subject: &Subject, requested: Option<(&str, u8)>) -> Key {
-    match requested {
-        None => subject_key(Space::Rules, subject, &[0, 1]),
-        Some((scope, action)) => {
-            subject_key(Space::Rules, subject, &[&[0, 2, action], scope.as_bytes()].concat())
-        }
-    }
+/// Splits the key of a score into its scope and its subject.
+pub(crate) fn split_score(key: &[u8]) -> Option<(&str, Subject)> {
+    let mut parts = str::from_utf8(key.get(2..)?).ok()?.split('\0');
+    let scope = parts.next()?;
+    Some((scope, Subject { kind: Text::new(parts.next()?)?, value: Text::new(parts.next()?)? }))
 }
 
-/// Returns the range of all rules about the subject whose score has the key `subject`.
-pub(crate) fn rules_about(subject: &[u8]) -> Bounds {
-    let name = subject.get(2..).unwrap_or_default();
-    (key_of(Space::Rules, &[name, &[0]]), key_of(Space::Rules, &[name, &[1]]))
+/// Returns the key of the automatic rule that the score of this scope creates.
+#[must_use]
+pub fn automatic_rule(subject: &Subject, scope: &str) -> Key {
+    rule_key(subject, &[0, AUTOMATIC], scope)
+}
+
+/// Returns the key of a requested rule.
+#[must_use]
+pub fn requested_rule(subject: &Subject, scope: &str, action: u8) -> Key {
+    rule_key(subject, &[0, REQUESTED, action], scope)
+}
+
+/// Returns the range of all rules about a subject. Automatic rules sort before requested rules.
+#[must_use]
+pub fn rules_about(subject: &Subject) -> Bounds {
+    (rule_key(subject, &[0], ""), rule_key(subject, &[1], ""))
+}
+
+/// Returns the scope in the key of a score or a rule, or `None` for any other key.
+#[must_use]
+pub fn scope_of(key: &[u8]) -> Option<&str> {
+    let [space, VERSION, rest @ ..] = key else { return None };
+    let mut parts = rest.splitn(3, |byte| *byte == 0);
+    let first = parts.next()?;
+    let scope = match parts.nth(1)? {
+        _ if *space == Space::Subjects as u8 => first,
+        [AUTOMATIC, scope @ ..] | [REQUESTED, _, scope @ ..] if *space == Space::Rules as u8 => scope,
+        _ => return None,
+    };
+    str::from_utf8(scope).ok()
 }
 
 /// Returns the key of an expiry. Expiries sort by time, then by the hash of the expiring row's key.
@@ -187,6 +225,28 @@ pub fn recent(height: Height) -> Key {
 }
 
 /// Joins kind and value with a zero byte, which cannot occur in either text.
-fn subject_key(space: Space, subject: &Subject, suffix: &[u8]) -> Key {
-    key_of(space, &[subject.kind.as_str().as_bytes(), &[0], subject.value.as_str().as_bytes(), suffix])
+fn rule_key(subject: &Subject, origin: &[u8], scope: &str) -> Key {
+    let Subject { kind, value } = subject;
+    key_of(
+        Space::Rules,
+        &[kind.as_str().as_bytes(), &[0], value.as_str().as_bytes(), origin, scope.as_bytes()],
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_keys_of_scores_and_rules_have_a_scope() {
+        let eve = Subject::parse("user", "eve").unwrap();
+        for key in [score("acme", &eve), automatic_rule(&eve, "acme"), requested_rule(&eve, "acme", 3)] {
+            assert_eq!(scope_of(&key), Some("acme"));
+        }
+        let other_space = key_of(Space::Streams, &[b"acme\0user\0\x01eve"]);
+        for key in [other_space, by_name(Space::Subjects, "acme"), rules_about(&eve).0, Vec::new()] {
+            assert_eq!(scope_of(&key), None);
+        }
+        assert_eq!(split_score(&score("*", &eve)), Some(("*", eve)));
+    }
 }

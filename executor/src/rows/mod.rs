@@ -3,6 +3,7 @@
 //! A key is `[space, version of the space, …]`. A value is the canonical encoding of its row type. Numbers in
 //! keys are big-endian, so rows sort numerically. `docs/state.md` lists every space.
 
+mod access;
 pub mod keys;
 mod log;
 mod publisher;
@@ -10,6 +11,7 @@ mod registry;
 mod rule;
 mod stream;
 
+pub use access::{PrincipalRow, RightsRevision, RoleRow};
 pub use keys::Key;
 pub use log::{Heads, LogRow, Logs, RecentRoots};
 pub use publisher::{Confirmed, ConfirmedEnd, Publisher, Reported, Runs};
@@ -46,7 +48,7 @@ pub enum Space {
     Streams = 8,
     /// The bitmaps of used sequence numbers.
     Chunks = 9,
-    /// Scores of subjects.
+    /// Scores of subjects, by scope.
     Subjects = 10,
     /// Active rules.
     Rules = 11,
@@ -68,7 +70,7 @@ pub enum Space {
     Recent = 19,
     /// The publisher's term.
     Publisher = 20,
-    /// The sequence number of each validator's newest report.
+    /// The sequence numbers of each validator's newest reports.
     Reported = 21,
     /// The positions that each validator reported, by topic.
     Runs = 22,
@@ -76,6 +78,45 @@ pub enum Space {
     Confirmed = 23,
     /// The id prefixes of the events that used recent sequence numbers.
     Marks = 24,
+    /// Roles, by name.
+    Roles = 25,
+    /// Principals with their grants, by name.
+    Principals = 26,
+    /// The number of changes of roles and principals.
+    RightsRevision = 27,
+}
+
+impl Space {
+    /// All spaces, ascending.
+    pub const ALL: [Self; 27] = [
+        Self::Parameters,
+        Self::Epochs,
+        Self::Administrators,
+        Self::Keys,
+        Self::Bundles,
+        Self::KeyParts,
+        Self::Conduct,
+        Self::Streams,
+        Self::Chunks,
+        Self::Subjects,
+        Self::Rules,
+        Self::Due,
+        Self::Quarantines,
+        Self::Offenses,
+        Self::Seen,
+        Self::Redriven,
+        Self::Heads,
+        Self::Logs,
+        Self::Recent,
+        Self::Publisher,
+        Self::Reported,
+        Self::Runs,
+        Self::Confirmed,
+        Self::Marks,
+        Self::Roles,
+        Self::Principals,
+        Self::RightsRevision,
+    ];
 }
 
 /// A kind of row.

@@ -26,11 +26,15 @@ pub struct Publisher {
     pub progressed: u8,
 }
 
-/// The newest report of a validator.
+/// The newest reports of a validator.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize_tuple, Deserialize_tuple)]
 pub struct Reported {
-    /// The report's sequence number.
+    /// The sequence number of the newest report about the bus.
     pub seq: u64,
+    /// The sequence number of the newest log report, or 0 before the first one.
+    pub log_seq: u64,
+    /// The block time of the newest log report, in ms.
+    pub log_at_ms: u64,
 }
 
 /// The positions up to which one validator has verified a topic without a gap.
@@ -57,6 +61,6 @@ pub struct Confirmed {
 }
 
 row!(Publisher, Publisher, "publisher row", 64);
-row!(Reported, Reported, "reported row", 16);
+row!(Reported, Reported, "reported row", 32);
 row!(Runs, Runs, "runs row", 64 * 1024);
 row!(Confirmed, Confirmed, "confirmed row", 128 * 1024);

@@ -17,7 +17,7 @@ pub enum Item {
     Governance(Bytes),
     /// Evidence against a validator.
     Evidence(Bytes),
-    /// A validator's report on the publisher's progress.
+    /// A validator's report on the publisher's progress, or on its own audit log.
     Report(Bytes),
     /// An operator's redrive of a rejected event (protobuf).
     Redrive(Bytes),

@@ -1,9 +1,10 @@
 //! A run report states the publisher's progress as one validator has observed it. A *run* is a gapless
-//! sequence of proven records in an outbound partition.
+//! sequence of proven records in an outbound partition. A *log report* is a run report that states the size and
+//! the root of its author's own audit log instead.
 
 use serde_tuple::{Deserialize_tuple, Serialize_tuple};
 
-use super::{Signed, Statement};
+use super::{LogState, Signed, Statement};
 use crate::domain::Domain;
 use crate::limits::{PARTITIONS_MAX, REPORT_ENDS_MAX, TOPICS_MAX};
 use crate::refusal::ensure;
@@ -28,12 +29,14 @@ pub struct RunReportStatement {
     pub chain: ChainId,
     /// The epoch.
     pub epoch: Epoch,
-    /// The author's report number, which increases strictly.
+    /// The author's report number, which increases strictly. Log reports have their own sequence.
     pub report_seq: Count,
-    /// The publisher term during which the report was created.
+    /// The publisher term during which the report was created. The executor ignores this field.
     pub term: Count,
     /// The run ends, strictly ascending by (topic, partition).
     pub ends: List<RunEnd, REPORT_ENDS_MAX>,
+    /// The size and root of the author's own audit log. A report with this field has no run ends.
+    pub audit_log: Option<LogState>,
 }
 
 /// A signed run report.
@@ -58,6 +61,8 @@ impl Wire for RunReportStatement {
     const BYTES_MAX: usize = 32 * 1024;
 
     fn check_shape(&self) -> Result<(), Refusal> {
+        let has_one_kind = self.audit_log.is_none() || self.ends.is_empty();
+        ensure(has_one_kind, Code::ReportEnds, || "a log report has run ends".into())?;
         let sort_key = |end: &RunEnd| (end.topic, end.partition);
         let ascending = self.ends.windows(2).all(|pair| matches!(pair, [a, b] if sort_key(a) < sort_key(b)));
         ensure(ascending, Code::ReportEnds, || "the run ends are not strictly ascending".into())?;

@@ -3,13 +3,14 @@
 use serde_tuple::{Deserialize_tuple, Serialize_tuple};
 
 use super::RegisteredKey;
+use crate::access::FirstPrincipal;
 use crate::consensus::{Anchor, Decision, Header, IndexSet, ValidatorSet};
 use crate::domain::Domain;
 use crate::hash::tagged;
 use crate::keys::{KeyBundle, Scheme};
 use crate::limits::{
-    ADMINISTRATORS_MAX, GENESIS_BYTES_MAX, GENESIS_KEYS_MAX, NAME_BYTES_MAX, PROTECTED_MAX, TOPICS_MAX,
-    VALUE_BYTES_MAX,
+    ADMINISTRATORS_MAX, GENESIS_BYTES_MAX, GENESIS_KEYS_MAX, GENESIS_PRINCIPALS_MAX, NAME_BYTES_MAX,
+    PROTECTED_MAX, TOPICS_MAX, VALUE_BYTES_MAX,
 };
 use crate::merkle::empty_root;
 use crate::wire::{Fixed, List, Text, Wire, encode_canonical};
@@ -93,6 +94,8 @@ pub struct Genesis {
     pub topics: List<TopicPartitions, TOPICS_MAX>,
     /// The first registered keys, ascending by kid.
     pub registry: List<RegisteredKey, GENESIS_KEYS_MAX>,
+    /// The first principals, ascending by name.
+    pub principals: List<FirstPrincipal, GENESIS_PRINCIPALS_MAX>,
     /// Subjects no rule may deny, ascending.
     pub protected: List<Protected, PROTECTED_MAX>,
     /// The protocol version under which blocks are executed.

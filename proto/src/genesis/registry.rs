@@ -2,6 +2,7 @@
 
 use serde_tuple::{Deserialize_tuple, Serialize_tuple};
 
+use crate::access::ALL_TENANTS;
 use crate::event::Demand;
 use crate::event_type::{is_covered, is_type_pattern};
 use crate::keys::KeyBundle;
@@ -70,6 +71,8 @@ impl RegisteredKey {
     pub(super) fn check(&self) -> Result<(), Refusal> {
         let named = !self.tenant.as_str().is_empty() && !self.subject.as_str().is_empty();
         ensure(named, Code::GenesisRegistry, || "a key has no tenant or no subject".into())?;
+        let has_one_tenant = self.tenant.as_str() != ALL_TENANTS;
+        ensure(has_one_tenant, Code::GenesisRegistry, || "no key may have the tenant `*`".into())?;
         let valid = self.types.iter().all(|pattern| is_type_pattern(pattern.as_str()));
         ensure(valid, Code::GenesisRegistry, || "a key has an invalid event type pattern".into())?;
         let ascending = self.types.windows(2).all(|pair| matches!(pair, [a, b] if a < b));

@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 
 use super::{Bus, Genesis, Limits, Protected, Role, TopicPartitions};
+use crate::access::{FIRST_ROLES, FirstPrincipal, Grant, api_keys_are_valid, is_principal};
 use crate::consensus::{Decision, ValidatorSet};
 use crate::event::{Demand, kind_is_valid};
 use crate::keys::{Algorithm, KeyBundle, SignatureCheck};
@@ -50,6 +51,7 @@ impl Genesis {
         self.validators.check(self.scheme, signatures)?;
         self.check_administrators(signatures)?;
         self.check_registry(signatures)?;
+        self.check_principals()?;
         self.check_keys_distinct()?;
         check_limits(&self.limits, &self.validators)?;
         self.check_topics()?;
@@ -95,6 +97,14 @@ impl Genesis {
         })
     }
 
+    fn check_principals(&self) -> Result<(), Refusal> {
+        let ascending = self.principals.is_sorted_by(|a, b| a.name < b.name);
+        ensure(ascending, Code::GenesisPrincipals, || {
+            "the principals are not strictly ascending by name".into()
+        })?;
+        self.principals.iter().try_for_each(check_principal)
+    }
+
     /// A reused key would let one role impersonate another.
     fn check_keys_distinct(&self) -> Result<(), Refusal> {
         let bundled =
@@ -131,6 +141,18 @@ impl Genesis {
             "the genesis is not newer than the decision that it continues".into()
         })
     }
+}
+
+fn check_principal(principal: &FirstPrincipal) -> Result<(), Refusal> {
+    let name = principal.name.as_str();
+    let field = |valid: bool, what: &str| {
+        ensure(valid, Code::GenesisPrincipals, || format!("the principal \"{name}\" has {what}").into())
+    };
+    let has_first_role = |grant: &Grant| FIRST_ROLES.iter().any(|(role, _)| *role == grant.role.as_str());
+    field(is_principal(name), "an invalid name")?;
+    field(principal.grants.iter().all(Grant::is_valid), "an invalid grant")?;
+    field(principal.grants.iter().all(has_first_role), "a grant of an unknown role")?;
+    field(api_keys_are_valid(name, &principal.api_keys), "invalid API keys")
 }
 
 fn check_limits(limits: &Limits, validators: &ValidatorSet) -> Result<(), Refusal> {

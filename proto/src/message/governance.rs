@@ -10,6 +10,9 @@ use super::{
     Half, StrictCodes, check_all_of_bundle, decode_strict, name_is_valid, number_is_valid, signature_halves,
     signature_list, text_is_clean,
 };
+use crate::access::{
+    ALL_TENANTS, GRANTS_MAX, Grant, Permissions, api_keys_are_valid, is_principal, is_short_name,
+};
 use crate::domain::Domain;
 use crate::event_type::is_type_pattern;
 use crate::genesis::STANDING_MAX;
@@ -105,6 +108,16 @@ impl SignedGovernance {
         self.halves.iter().map(|half| half.kid).collect()
     }
 
+    /// Returns the number of administrators that must sign this transaction, given the threshold of their set.
+    /// One administrator can revoke a principal, because a stolen credential cannot wait for a quorum.
+    #[must_use]
+    pub fn threshold(&self, of_administrators: usize) -> usize {
+        match self.transaction.action {
+            Some(Action::RevokePrincipal(_)) => of_administrators.min(1),
+            _ => of_administrators,
+        }
+    }
+
     /// Verifies that enough administrators of this chain signed the transaction, and returns the transaction.
     pub fn verify(
         &self,
@@ -115,10 +128,9 @@ impl SignedGovernance {
         let same = self.transaction.chain == chain.0.as_bytes();
         ensure(same, Code::ChainOther, || "the transaction is for another chain".into())?;
         let signers = self.signers();
-        let enough = signers.len() >= administrators.threshold;
-        ensure(enough, Code::GovernanceQuorum, || {
-            format!("{} administrators signed, but {} are required", signers.len(), administrators.threshold)
-                .into()
+        let threshold = self.threshold(administrators.threshold);
+        ensure(signers.len() >= threshold, Code::GovernanceQuorum, || {
+            format!("{} administrators signed, but {threshold} are required", signers.len()).into()
         })?;
         let message = self.signing_bytes();
         for kid in signers {
@@ -132,8 +144,11 @@ impl SignedGovernance {
     }
 }
 
+fn field(valid: bool, name: &'static str) -> Result<(), Refusal> {
+    ensure(valid, Code::GovernanceField, || name.into())
+}
+
 fn check_shape(transaction: &pb::GovernanceTransaction) -> Result<(), Refusal> {
-    let field = |valid: bool, name: &'static str| ensure(valid, Code::GovernanceField, || name.into());
     field(Digest::from_slice(&transaction.chain).is_some(), "chain")?;
     field(number_is_valid(transaction.valid_until_height), "valid_until_height")?;
     field(transaction.nonce.len() == 16, "nonce")?;
@@ -144,7 +159,7 @@ fn check_shape(transaction: &pb::GovernanceTransaction) -> Result<(), Refusal> {
         Some(Action::RegisterKey(key)) => {
             field(pb::Role::try_from(key.role).is_ok_and(|role| role != pb::Role::Unspecified), "role")?;
             field(is_bundle(&key.bundle), "bundle")?;
-            field(name_is_valid(&key.tenant), "tenant")?;
+            field(name_is_valid(&key.tenant) && key.tenant != ALL_TENANTS, "tenant")?;
             field(name_is_valid(&key.subject), "subject")?;
             field(key.role != i32::from(pb::Role::Producer) || !key.types.is_empty(), "types")?;
             field(types_are_valid(&key.types), "types")?;
@@ -184,8 +199,24 @@ fn check_shape(transaction: &pb::GovernanceTransaction) -> Result<(), Refusal> {
             field(names.iter().all(|name| name_is_valid(name)), "name")?;
             field(change.parameters.iter().all(|one| number_is_valid(one.value)), "value")
         }
+        Some(Action::SetRole(role)) => {
+            field(is_short_name(&role.name), "name")?;
+            field(number_is_valid(role.revision), "revision")?;
+            field(Permissions::from_number(role.permissions).is_some(), "permissions")
+        }
+        Some(Action::SetPrincipal(principal)) => check_principal(principal),
+        Some(Action::RevokePrincipal(principal)) => field(is_principal(&principal.name), "name"),
         None => field(false, "action"),
     }
+}
+
+fn check_principal(principal: &pb::SetPrincipal) -> Result<(), Refusal> {
+    field(is_principal(&principal.name), "name")?;
+    field(number_is_valid(principal.revision), "revision")?;
+    field(principal.grants.len() <= GRANTS_MAX, "grants")?;
+    field(principal.grants.iter().all(|grant| Grant::from_message(grant).is_some()), "grants")?;
+    let hashes: Option<Vec<_>> = principal.api_keys.iter().map(|hash| Digest::from_slice(hash)).collect();
+    field(hashes.is_some_and(|hashes| api_keys_are_valid(&principal.name, &hashes)), "api_keys")
 }
 
 fn types_are_valid(types: &[String]) -> bool {

@@ -92,7 +92,8 @@ pub(crate) fn partition(topic: u16, partition: u32) -> Vec<u8> {
 }
 
 /// Returns the smallest key above all keys that have the prefix `start`.
-pub(crate) fn prefix_end(start: &[u8]) -> Vec<u8> {
+#[must_use]
+pub fn prefix_end(start: &[u8]) -> Vec<u8> {
     let mut end = start.to_vec();
     while let Some(last) = end.pop() {
         if last < 0xff {

@@ -49,6 +49,7 @@ pub use commit::{Commit, SOURCES_MAX};
 pub use head::HeadSummary;
 pub use items::{ItemEntry, TxProof};
 pub use journal::{ItemPosition, Page, is_final};
+pub use keys::prefix_end;
 pub use load::{InitialLoader, InitialState};
 pub use outbox::OutboxLeaf;
 pub use prune::Horizon;

@@ -185,9 +185,10 @@ pub fn genesis(setup: &Setup) -> Genesis {
         },
         topics: List::new(topics(setup.bus)).unwrap(),
         registry: List::new(registry).unwrap(),
+        principals: List::default(),
         protected: List::new(protected).unwrap(),
         // The last version that changed the rules of execution. The golden decisions depend on this number.
-        protocol_version: 5,
+        protocol_version: 7,
         continues: None,
     }
 }

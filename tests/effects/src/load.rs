@@ -6,6 +6,9 @@ use cybermesh_proto::consensus::Item;
 use crate::accounts::Account;
 use crate::items::{event, signed, with_payload};
 
+/// The tenant of all producers. With one tenant, the number of subjects is the number of scores.
+pub const TENANT: &str = "acme";
+
 /// The distribution of subjects.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Subjects {
@@ -32,8 +35,7 @@ impl Load {
     #[must_use]
     pub fn new(producers: usize, hybrid: bool, subjects: Subjects) -> Self {
         let account = |number: usize| {
-            let account = Account::producer(&format!("load-{number}"), &format!("tenant-{}", number % 7))
-                .standing(3000);
+            let account = Account::producer(&format!("load-{number}"), TENANT).standing(3000);
             if hybrid { account } else { account.ed25519_only() }
         };
         Self {

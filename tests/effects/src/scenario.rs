@@ -4,20 +4,23 @@
 use std::collections::BTreeMap;
 
 use cybermesh_executor::parameters::Parameters;
+use cybermesh_executor::rows::{PrincipalRow, RoleRow, Space, keys};
 use cybermesh_fixtures::rng::Rng;
+use cybermesh_proto::access::{FirstPrincipal, Grant, Permission};
 use cybermesh_proto::consensus::Item;
 use cybermesh_proto::event::SignedEvent;
-use cybermesh_proto::genesis::Role;
+use cybermesh_proto::genesis::{Genesis, Role};
 use cybermesh_proto::keys::Algorithm;
 use cybermesh_proto::message::pb::control::v1 as control;
 use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
 use cybermesh_proto::message::pb::event::v1::{Encryption, Event, RuleRequest};
-use cybermesh_proto::wire::encode_canonical;
-use cybermesh_proto::{ItemId, Kid};
+use cybermesh_proto::wire::{List, Text, encode_canonical};
+use cybermesh_proto::{Digest, ItemId, Kid};
 
 use crate::accounts::Account;
-use crate::chain::{BEGIN_MS, Setup, TestChain};
+use crate::chain::{BEGIN_MS, Setup, TestChain, genesis};
 use crate::items::{event, governance, signed, signed_with, with_payload, with_rule_request, with_verdict};
+use crate::system_items::{chain_of, grant, parameters, revoke_principal, set_principal, set_role};
 
 /// A generator of random blocks.
 pub struct Scenario {
@@ -68,6 +71,11 @@ const SUBJECTS: [(&str, &str); 34] = [
     ("ip", "::1"),
 ];
 
+/// The roles that transactions name. The genesis lacks the last two.
+const ROLES: [&str; 5] = ["administrator", "analyst", "reader", "hunter", "visitor"];
+/// The principals that transactions name. The genesis has only the first.
+const PRINCIPALS: [&str; 4] = ["cert:client", "group:sso/soc", "key:ci", "user:sso/ann"];
+
 impl Scenario {
     /// Creates the scenario of a seed and its test chain.
     #[must_use]
@@ -89,7 +97,13 @@ impl Scenario {
         }
         accounts.push(Account::operator("chief", "initech").denies_alone());
         let protected = vec![("cidr", "192.0.2.0/24"), ("host", "vault.example"), ("user", "root")];
-        let fixture = TestChain::new(&Setup { accounts: accounts.clone(), protected, ..Setup::default() });
+        let setup = Setup { accounts: accounts.clone(), protected, ..Setup::default() };
+        let client = FirstPrincipal {
+            name: Text::new(PRINCIPALS[0]).unwrap(),
+            grants: List::new(vec![grant("administrator", "*")]).unwrap(),
+            api_keys: List::default(),
+        };
+        let fixture = chain_of(Genesis { principals: List::new(vec![client]).unwrap(), ..genesis(&setup) });
         let scenario = Self {
             rng,
             accounts,
@@ -113,7 +127,7 @@ impl Scenario {
     }
 
     fn item(&mut self, fixture: &TestChain) -> Item {
-        if self.rng.once_in(200) {
+        if self.rng.once_in(60) {
             return self.govern(fixture);
         }
         if !self.replay.is_empty() && self.rng.once_in(15) {
@@ -130,7 +144,9 @@ impl Scenario {
         let mut event = event(&account, stream, seq, self.now_ms, kind, value);
         if self.rng.once_in(40) {
             event.entity_kind = "producer".into();
-            event.entity_value = self.rng.pick(&self.accounts).kid().0.to_string();
+            // Half of these findings concern three producers, so that their quarantines overlap.
+            let suspects = if self.rng.once_in(2) { 3 } else { self.accounts.len() };
+            event.entity_value = self.rng.pick(&self.accounts[..suspects]).kid().0.to_string();
         }
         self.vary(&mut event);
         let event = self.shape(&account, event);
@@ -256,7 +272,7 @@ impl Scenario {
         let until = fixture.parent.height.get() + 10;
         let account = self.rng.pick(&self.accounts).clone();
         let kid = account.kid().0.as_bytes().to_vec();
-        let action = match self.rng.below(10) {
+        let action = match self.rng.below(33) {
             0 => Action::RevokeKey(control::RevokeKey { kid }),
             1..4 => Action::AmendKey(control::AmendKey {
                 kid,
@@ -266,9 +282,47 @@ impl Scenario {
                 denies_alone: self.rng.once_in(5),
             }),
             4..6 => self.join(),
-            _ => Action::ChangeParameters(control::ChangeParameters { parameters: self.parameters() }),
+            6..10 => Action::ChangeParameters(control::ChangeParameters { parameters: self.parameters() }),
+            10..17 => parameters(&[("shared_findings", self.rng.below(2))]),
+            17..22 => self.change_role(fixture),
+            22..30 => self.change_principal(fixture),
+            _ => revoke_principal(PRINCIPALS[self.rng.index(PRINCIPALS.len())]),
         };
         governance(fixture.chain.id, until, self.nonce, action, &["admin-1", "admin-2"])
+    }
+
+    fn change_role(&mut self, fixture: &TestChain) -> Action {
+        let name = *self.rng.pick(&ROLES);
+        let row: RoleRow = fixture.row(&keys::by_name(Space::Roles, name)).unwrap_or_default();
+        let permissions: Vec<_> = Permission::ALL.into_iter().filter(|_| self.rng.once_in(2)).collect();
+        set_role(name, self.revision(row.revision), &permissions)
+    }
+
+    fn change_principal(&mut self, fixture: &TestChain) -> Action {
+        let name = *self.rng.pick(&PRINCIPALS);
+        let row: PrincipalRow = fixture.row(&keys::by_name(Space::Principals, name)).unwrap_or_default();
+        let grants: Vec<_> = (0..self.rng.below(3)).map(|_| self.grant()).collect();
+        let count = if name.starts_with("key:") { self.rng.below(3) } else { 0 };
+        let mut api_keys: Vec<_> = (0..count).map(|_| Digest::new(self.rng.array())).collect();
+        api_keys.sort();
+        set_principal(name, self.revision(row.revision), &grants, &api_keys)
+    }
+
+    fn grant(&mut self) -> Grant {
+        let role = *self.rng.pick(&ROLES);
+        let tenant = *self.rng.pick(&["acme", "globex", "*"]);
+        Grant {
+            clearance: *self.rng.pick(&[0, 3, u32::MAX]),
+            layer: *self.rng.pick(&[None, Some(0), Some(7)]),
+            device: self.rng.once_in(4).then(|| Text::new("cam-7").unwrap()),
+            expires_ms: self.rng.once_in(4).then_some(self.now_ms + 60_000),
+            ..grant(role, tenant)
+        }
+    }
+
+    /// Returns the present revision of a row, and sometimes a wrong one.
+    fn revision(&mut self, present: u64) -> u64 {
+        if self.rng.once_in(4) { self.rng.below(present + 2) } else { present }
     }
 
     /// Registers a new producer.

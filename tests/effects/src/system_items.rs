@@ -7,16 +7,17 @@ use cybermesh_executor::genesis::GenesisState;
 use cybermesh_executor::memory::MemoryStore;
 use cybermesh_executor::view::ViewError;
 use cybermesh_fixtures::fake::AcceptAll;
+use cybermesh_proto::access::{Grant, Permission, Permissions};
 use cybermesh_proto::consensus::VoteStatement;
 use cybermesh_proto::consensus::{
-    Evidence, Header, Item, ItemKind, Pair, RunEnd, RunReportStatement, Signed, Validator,
+    Evidence, Header, Item, ItemKind, LogState, Pair, RunEnd, RunReportStatement, Signed, Validator,
 };
 use cybermesh_proto::event::Demand;
 use cybermesh_proto::genesis::{Genesis, Reach, TrustedGenesis};
 use cybermesh_proto::keys::{KeyBundle, SignatureCheck, ValidatorSignature};
 use cybermesh_proto::message::pb::control::v1 as control;
 use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
-use cybermesh_proto::wire::{List, encode_canonical};
+use cybermesh_proto::wire::{List, Text, encode_canonical};
 use cybermesh_proto::{BlockId, Count, Digest, Epoch, Height, Kid, ValidatorIndex, View};
 
 use crate::accounts::Account;
@@ -117,6 +118,36 @@ pub fn parameters(values: &[(&str, u64)]) -> Action {
     Action::ChangeParameters(control::ChangeParameters { parameters })
 }
 
+/// Creates or replaces a role.
+#[must_use]
+pub fn set_role(name: &str, revision: u64, permissions: &[Permission]) -> Action {
+    let permissions = u8::from(Permissions::of(permissions)).into();
+    Action::SetRole(control::SetRole { name: name.into(), revision, permissions })
+}
+
+/// Returns a grant for one tenant, with no other limit.
+#[must_use]
+pub fn grant(role: &str, tenant: &str) -> Grant {
+    Grant { tenant: Text::new(tenant).unwrap(), ..Grant::unlimited(Text::new(role).unwrap()) }
+}
+
+/// Creates or replaces a principal.
+#[must_use]
+pub fn set_principal(name: &str, revision: u64, grants: &[Grant], api_keys: &[Digest]) -> Action {
+    Action::SetPrincipal(control::SetPrincipal {
+        name: name.into(),
+        revision,
+        grants: grants.iter().map(control::Grant::from).collect(),
+        api_keys: api_keys.iter().map(|hash| hash.as_bytes().to_vec()).collect(),
+    })
+}
+
+/// Revokes the credentials of a principal.
+#[must_use]
+pub fn revoke_principal(name: &str) -> Action {
+    Action::RevokePrincipal(control::RevokePrincipal { name: name.into() })
+}
+
 /// Returns evidence of two conflicting votes by one validator.
 #[must_use]
 pub fn two_votes(fixture: &TestChain, author: u16, epoch: u64, view: u64) -> Item {
@@ -157,7 +188,26 @@ pub fn report_of(
         report_seq: Count::new(report_seq),
         term: Count::ZERO,
         ends: List::new(ends.iter().map(end).collect()).unwrap(),
+        audit_log: None,
     };
+    signed_report(statement, author)
+}
+
+/// Returns a report of the current epoch about a log of `size` lines.
+#[must_use]
+pub fn log_report(fixture: &TestChain, author: u16, report_seq: u64, size: u64) -> Item {
+    let statement = RunReportStatement {
+        chain: fixture.chain.id,
+        epoch: fixture.epoch,
+        report_seq: Count::new(report_seq),
+        term: Count::ZERO,
+        ends: List::default(),
+        audit_log: Some(LogState { size: Count::new(size), root: Digest::new([9; 32]) }),
+    };
+    signed_report(statement, author)
+}
+
+fn signed_report(statement: RunReportStatement, author: u16) -> Item {
     let author = ValidatorIndex::try_from(author).unwrap();
     let signature = ValidatorSignature::new(vec![0; 64]).unwrap();
     ItemKind::Report.item(encode_canonical(&Signed { statement, author, signature })).unwrap()

@@ -4,9 +4,12 @@ use std::collections::BTreeSet;
 
 use cybermesh_executor::applied::Applied;
 use cybermesh_executor::parameters::Parameters;
-use cybermesh_executor::rows::{CHUNK_SEQS, Chunk, Conduct, RuleRow, Space, Stream, decode, keys};
+use cybermesh_executor::rows::{
+    CHUNK_SEQS, Chunk, Conduct, PrincipalRow, RightsRevision, RoleRow, RuleRow, Space, Stream, decode, keys,
+};
 use cybermesh_executor::score::{ReviewStatus, ScoreRow};
 use cybermesh_executor::window::SPAN;
+use cybermesh_proto::access::{FirstPrincipal, Grant};
 use cybermesh_proto::audit::{AuditEntry, AuditLeaf, SeqRange};
 use cybermesh_proto::consensus::Item;
 use cybermesh_proto::event::{Demand, SignedEvent};
@@ -33,8 +36,29 @@ pub fn genesis(fixture: &TestChain) -> Value {
         "network": genesis.network.as_str(),
         "protected": protected.collect::<Vec<_>>(),
         "keys": genesis.registry.iter().map(key).collect::<Vec<_>>(),
+        "principals": genesis.principals.iter().map(first_principal).collect::<Vec<_>>(),
         "parameters": parameters,
     }})
+}
+
+fn first_principal(principal: &FirstPrincipal) -> Value {
+    let FirstPrincipal { name, grants, api_keys } = principal;
+    json!({"name": name.as_str(), "grants": grant_list(grants), "api_keys": hashes(api_keys)})
+}
+
+fn grant_list(grants: &[Grant]) -> Vec<Value> {
+    let grant = |grant: &Grant| {
+        json!({
+            "role": grant.role.as_str(), "tenant": grant.tenant.as_str(), "clearance": grant.clearance,
+            "layer": grant.layer, "device": grant.device.as_ref().map(|device| device.as_str()),
+            "expires_ms": grant.expires_ms,
+        })
+    };
+    grants.iter().map(grant).collect()
+}
+
+fn hashes(hashes: &[Digest]) -> Vec<String> {
+    hashes.iter().map(Digest::to_string).collect()
 }
 
 fn key(key: &RegisteredKey) -> Value {
@@ -119,12 +143,26 @@ fn action(action: &Action) -> Value {
             let parameters = change.parameters.iter().map(|one| (one.name.clone(), one.value.into()));
             json!({"action": "change_parameters", "parameters": parameters.collect::<serde_json::Map<_, Value>>()})
         }
+        Action::SetRole(role) => json!({
+            "action": "set_role", "name": role.name, "revision": role.revision, "permissions": role.permissions,
+        }),
+        Action::SetPrincipal(principal) => {
+            let grants: Vec<_> =
+                principal.grants.iter().map(|one| Grant::from_message(one).unwrap()).collect();
+            let api_keys: Vec<_> = principal.api_keys.iter().map(|hash| hex(hash)).collect();
+            json!({
+                "action": "set_principal", "name": principal.name, "revision": principal.revision,
+                "grants": grant_list(&grants), "api_keys": api_keys,
+            })
+        }
+        Action::RevokePrincipal(principal) => json!({"action": "revoke_principal", "name": principal.name}),
         other => panic!("no such action in a trace: {other:?}"),
     }
 }
 
 fn after(fixture: &TestChain, now_ms: u64, applied: &Applied) -> Value {
     let (mut subjects, mut rules, mut conduct) = (Vec::new(), Vec::new(), Vec::new());
+    let (mut roles, mut principals) = (Vec::new(), Vec::new());
     let mut moved = BTreeSet::new();
     let parameters: Parameters = fixture.row(&keys::single(Space::Parameters)).unwrap();
     for (key, value) in &applied.writes {
@@ -143,6 +181,8 @@ fn after(fixture: &TestChain, now_ms: u64, applied: &Applied) -> Value {
                 conduct
                     .push(json!({"kid": hex(&key[2..]), "bp": row.bp, "quarantined": row.quarantined != 0}));
             }
+            space if space == Space::Roles as u8 => roles.push(role(key, value.unwrap())),
+            space if space == Space::Principals as u8 => principals.push(principal(key, value.unwrap())),
             space if space == Space::Streams as u8 || space == Space::Chunks as u8 => {
                 moved.insert(key[2..38].to_vec());
             }
@@ -151,11 +191,31 @@ fn after(fixture: &TestChain, now_ms: u64, applied: &Applied) -> Value {
     }
     let streams: Vec<_> = moved.iter().map(|name| stream(fixture, name)).collect();
     let audit: Vec<_> = applied.audit_leaves.iter().filter_map(|leaf| gap(leaf)).collect();
-    json!({"subjects": subjects, "rules": rules, "conduct": conduct, "streams": streams, "audit": audit})
+    let rights: RightsRevision = fixture.row(&keys::single(Space::RightsRevision)).unwrap();
+    json!({
+        "subjects": subjects, "rules": rules, "conduct": conduct, "streams": streams, "audit": audit,
+        "roles": roles, "principals": principals, "rights_revision": rights.changes,
+    })
+}
+
+fn role(key: &[u8], value: &[u8]) -> Value {
+    let row: RoleRow = decode(key, value).unwrap();
+    let name = std::str::from_utf8(&key[2..]).unwrap();
+    json!({"name": name, "revision": row.revision, "permissions": u8::from(row.permissions)})
+}
+
+fn principal(key: &[u8], value: &[u8]) -> Value {
+    let row: PrincipalRow = decode(key, value).unwrap();
+    let name = std::str::from_utf8(&key[2..]).unwrap();
+    json!({
+        "name": name, "revision": row.revision, "grants": grant_list(&row.grants),
+        "api_keys": hashes(&row.api_keys), "issued_after_ms": row.issued_after_ms,
+    })
 }
 
 fn subject(key: &[u8], record: &ScoreRow, now_ms: u64, parameters: &Parameters) -> Value {
-    let (kind, value, _) = named(key);
+    let scope = keys::scope_of(key).unwrap();
+    let (kind, value, _) = named(&key[3 + scope.len()..]);
     let corroboration = record.corroboration(now_ms, parameters.half_life_ms, parameters.corroboration_floor);
     let contributions = record.contributions.iter().map(|one| {
         let backer = &record.contributors[usize::from(one.contributor)];
@@ -171,17 +231,17 @@ fn subject(key: &[u8], record: &ScoreRow, now_ms: u64, parameters: &Parameters) 
         })
     });
     json!({
-        "kind": kind, "value": value, "score": record.score(now_ms, parameters.half_life_ms),
+        "scope": scope, "kind": kind, "value": value, "score": record.score(now_ms, parameters.half_life_ms),
         "points": corroboration.points, "contributions": contributions.collect::<Vec<_>>(),
         "residue": record.residue, "residue_at_ms": record.residue_at_ms, "folded": record.folded,
     })
 }
 
 fn rule(key: &[u8], row: Option<RuleRow>) -> Value {
-    let (kind, value, rest) = named(key);
+    let (kind, value, rest) = named(&key[2..]);
     let actions = ["", "deny", "allow", "quarantine"];
     let requested = rest[0] == 2;
-    let scope = if requested { std::str::from_utf8(&rest[2..]).unwrap() } else { "" };
+    let scope = keys::scope_of(key).unwrap();
     let action = if requested {
         actions[usize::from(rest[1])]
     } else if kind == "ip" || kind == "cidr" {
@@ -238,9 +298,8 @@ fn gap(leaf: &[u8]) -> Option<Value> {
     }))
 }
 
-/// Splits a row key into the subject's kind, its value and the remaining bytes.
-fn named(key: &[u8]) -> (String, String, &[u8]) {
-    let rest = &key[2..];
+/// Splits the end of a row key into the subject's kind, its value and the remaining bytes.
+fn named(rest: &[u8]) -> (String, String, &[u8]) {
     let end = rest.iter().position(|byte| *byte == 0).unwrap();
     let (kind, rest) = (String::from_utf8(rest[..end].to_vec()).unwrap(), &rest[end + 1..]);
     let end = rest.iter().position(|byte| *byte == 0).unwrap_or(rest.len());

@@ -9,7 +9,6 @@ use cybermesh_executor::score::{CONTRIBUTIONS_MAX, ScoreRow};
 use cybermesh_executor::subject::Subject;
 use cybermesh_proto::Code;
 use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
-use cybermesh_proto::message::pb::control::v1::{ChangeParameters, Parameter};
 use cybermesh_proto::message::pb::event::v1::{Event, RuleRequest};
 
 const NOW: u64 = BEGIN_MS + 1000;
@@ -33,11 +32,11 @@ fn subject(kind: &str, value: &str) -> Subject {
 }
 
 fn automatic(fixture: &TestChain, kind: &str, value: &str) -> Option<RuleRow> {
-    fixture.row(&keys::rule(&subject(kind, value), None))
+    fixture.row(&keys::automatic_rule(&subject(kind, value), "acme"))
 }
 
 fn record(fixture: &TestChain, kind: &str, value: &str) -> ScoreRow {
-    fixture.row(&keys::subject(&subject(kind, value))).unwrap_or_default()
+    fixture.row(&keys::score("acme", &subject(kind, value))).unwrap_or_default()
 }
 
 fn score(fixture: &TestChain, kind: &str, value: &str, now: u64) -> u16 {
@@ -63,36 +62,6 @@ fn producer_with_denies_alone_needs_no_corroboration() {
     fixture.block(NOW, vec![signed(&det, &critical(&det, 1, NOW, "ip", "198.51.100.9"))]);
     let rule = automatic(&fixture, "ip", "198.51.100.9").unwrap();
     assert_eq!((rule.action, rule.scope.as_str()), (RuleAction::Deny, "acme"));
-}
-
-#[test]
-fn two_producers_of_one_tenant_deny_for_their_tenant_and_one_of_another_for_all() {
-    let [a, b, c] =
-        [("det-1", "acme"), ("det-2", "acme"), ("det-3", "globex")].map(|(n, t)| Account::producer(n, t));
-    let mut fixture = fixture(&[&a, &b, &c]);
-    let item_for =
-        |account: &Account, now: u64| signed(account, &critical(account, 1, now, "ip", "198.51.100.9"));
-    fixture.block(NOW, vec![item_for(&a, NOW), item_for(&b, NOW)]);
-    assert_eq!(automatic(&fixture, "ip", "198.51.100.9").unwrap().scope.as_str(), "acme");
-    fixture.block(NOW + 1, vec![item_for(&c, NOW + 1)]);
-    let rule = automatic(&fixture, "ip", "198.51.100.9").unwrap();
-    assert_eq!((rule.scope.as_str(), rule.rests_on.len()), ("*", 3));
-}
-
-#[test]
-fn producers_of_two_tenants_count_more_than_two_of_one() {
-    let accounts =
-        [("a-1", "a"), ("a-2", "a"), ("b-1", "b")].map(|(name, tenant)| Account::producer(name, tenant));
-    let numbers = ChangeParameters { parameters: vec![Parameter { name: "corroboration".into(), value: 4 }] };
-    let item_for = |account: &Account| signed(account, &critical(account, 1, NOW, "user", "mallory"));
-    let mut one = fixture(&accounts.iter().collect::<Vec<_>>());
-    let change = governance(one.chain.id, 100, 1, Action::ChangeParameters(numbers), &["admin-1", "admin-2"]);
-    assert_eq!(one.block(NOW - 1, vec![change]), [Code::GovernanceApplied]);
-    let mut other = one.clone();
-    one.block(NOW, vec![item_for(&accounts[0]), item_for(&accounts[1])]);
-    other.block(NOW, vec![item_for(&accounts[0]), item_for(&accounts[2])]);
-    assert_eq!(automatic(&one, "user", "mallory"), None);
-    assert_eq!(automatic(&other, "user", "mallory").unwrap().action, RuleAction::Quarantine);
 }
 
 #[test]
@@ -259,7 +228,7 @@ fn analysts_judge_events_of_their_tenant_that_are_not_their_own() {
         )
     };
     let codes = fixture.block(NOW, vec![signed(&det, &found), verdict(&det, 2), verdict(&outsider, 1)]);
-    assert_eq!(codes, [Code::EventApplied, Code::VerdictOwn, Code::VerdictTenant]);
+    assert_eq!(codes, [Code::EventApplied, Code::VerdictOwn, Code::VerdictUnknown]);
 }
 
 #[test]
@@ -276,7 +245,8 @@ fn operator_rules_are_limited_to_its_tenant() {
     };
     let codes = fixture.block(NOW, vec![ask(1, "*"), ask(2, "globex"), ask(3, "")]);
     assert_eq!(codes, [Code::RuleScope, Code::RuleScope, Code::EventApplied]);
-    let row: RuleRow = fixture.row(&keys::rule(&subject("host", "evil.example"), Some(("acme", 1)))).unwrap();
+    let row: RuleRow =
+        fixture.row(&keys::requested_rule(&subject("host", "evil.example"), "acme", 1)).unwrap();
     assert_eq!((row.origin, row.reason.as_slice()), (Origin::Requested, b"because".as_slice()));
     let lift = RuleRequest { action: 1, reason: "done".into(), ..Default::default() };
     let lift = |seq| {
@@ -290,8 +260,8 @@ fn operator_rules_are_limited_to_its_tenant() {
 
 #[test]
 fn a_producer_in_quarantine_weighs_nothing() {
-    let [a, b, bad] = [("a", "acme"), ("b", "globex"), ("bad", "acme")]
-        .map(|(name, tenant)| Account::producer(name, tenant));
+    let [a, b, bad] =
+        [("a", "acme"), ("b", "acme"), ("bad", "acme")].map(|(name, tenant)| Account::producer(name, tenant));
     let mut fixture = fixture(&[&a, &b, &bad]);
     let name = bad.kid().0.to_string();
     let against = |account: &Account| signed(account, &critical(account, 1, NOW, "producer", &name));

@@ -34,7 +34,10 @@ fn archive(accounts: &[&Account]) -> Archive {
 
 fn contribution_count(archive: &Archive) -> usize {
     let subject = Subject::parse("user", "mallory").unwrap();
-    archive.fixture.row::<ScoreRow>(&keys::subject(&subject)).map_or(0, |record| record.contributions.len())
+    archive
+        .fixture
+        .row::<ScoreRow>(&keys::score("acme", &subject))
+        .map_or(0, |record| record.contributions.len())
 }
 
 fn code(archive: &mut Archive, now: u64, item: Item) -> Code {

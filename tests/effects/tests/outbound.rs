@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use cybermesh_effects::chain::BEGIN_MS;
 use cybermesh_effects::items::{event, governance, id, signed, with_verdict};
 use cybermesh_effects::proofs::Archive;
-use cybermesh_effects::system_items::{report, two_votes, validators};
+use cybermesh_effects::system_items::{parameters, report, two_votes, validators};
 use cybermesh_effects::{Account, Setup, TestChain};
 use cybermesh_executor::applied::{Applied, OutboundBody};
 use cybermesh_executor::chain::TOPICS;
@@ -295,6 +295,8 @@ fn scope_change_lifts_the_rule_of_the_old_scope() {
     let analyst = Account::analyst("ana", "globex");
     let accounts = vec![acme.clone(), globex.clone(), analyst.clone()];
     let mut fixture = TestChain::new(&Setup { accounts, bus: Bus::Kafka, ..Setup::default() });
+    let share = parameters(&[("shared_findings", 1)]);
+    fixture.block(NOW, vec![governance(fixture.chain.id, 50, 1, share, &["admin-1", "admin-2"])]);
     let finding = |account: &Account, seq, now| {
         let mut event = event(account, 0, seq, now, "ip", "198.51.100.1");
         event.severity_id = 6;
@@ -341,10 +343,11 @@ fn a_score_that_only_fades_is_known_from_its_last_record() {
         .map(|account| signed(account, &event(account, 0, 1, NOW, "ip", "198.51.100.1")))
         .collect();
     let applied = fixture.batches(NOW, vec![items.clone()]);
-    let [(_, reputation)] = &records::<Reputation>(&items, &applied, REPUTATION, NOW)[..] else {
+    let [(key, reputation)] = &records::<Reputation>(&items, &applied, REPUTATION, NOW)[..] else {
         panic!("one record")
     };
     let subject = Subject::parse("ip", "198.51.100.1").unwrap();
+    assert_eq!((key.as_slice(), reputation.scope.as_str()), (b"acme\x00198.51.100.1".as_slice(), "acme"));
     let mut known = vec![reputation.score_bp];
     known.extend(&reputation.fading_bp);
     assert_eq!(known, [7500, 4375, 2343, 1210, 614]);
@@ -352,7 +355,7 @@ fn a_score_that_only_fades_is_known_from_its_last_record() {
         let now = NOW + halvings * reputation.half_life_ms;
         let applied = fixture.batches(now + 1, vec![vec![]]);
         assert_eq!(applied.outbound.len(), 0);
-        let record: ScoreRow = fixture.row(&keys::subject(&subject)).unwrap();
+        let record: ScoreRow = fixture.row(&keys::score("acme", &subject)).unwrap();
         assert_eq!(
             u32::from(record.score(now, reputation.half_life_ms)),
             known,

@@ -38,7 +38,10 @@ fn ahead(account: &Account, seq: u64) -> Event {
 
 fn contribution_count(archive: &Archive) -> usize {
     let subject = Subject::parse("user", "mallory").unwrap();
-    archive.fixture.row::<ScoreRow>(&keys::subject(&subject)).map_or(0, |record| record.contributions.len())
+    archive
+        .fixture
+        .row::<ScoreRow>(&keys::score("acme", &subject))
+        .map_or(0, |record| record.contributions.len())
 }
 
 fn code(archive: &mut Archive, now: u64, item: Item) -> Code {
@@ -329,14 +332,14 @@ fn redriven_verdicts_and_rule_requests_take_effect() {
     let (done, rejected) = (Code::RedriveApplied, Code::RedriveRejected);
     assert_eq!(codes(&applied), [done, rejected, Code::GovernanceApplied, done, Code::RedriveRepeated]);
     let subject = Subject::parse("user", "mallory").unwrap();
-    let row: RuleRow = archive.fixture.row(&keys::rule(&subject, Some(("*", 1)))).unwrap();
+    let row: RuleRow = archive.fixture.row(&keys::requested_rule(&subject, "*", 1)).unwrap();
     assert_eq!(
         (row.by, row.made_ms, row.expires_ms),
         (Some(requester.kid()), NOW + 2, NOW + 9002),
         "the lifetime starts at the redrive"
     );
     assert_eq!(
-        archive.fixture.row::<ScoreRow>(&keys::subject(&subject)).unwrap().score(NOW + 2, 86_400_000),
+        archive.fixture.row::<ScoreRow>(&keys::score("acme", &subject)).unwrap().score(NOW + 2, 86_400_000),
         0
     );
 }

@@ -50,7 +50,8 @@ fn panicking_event_is_rolled_back_and_consumes_its_seq() {
     healthy.batches(NOW, vec![vec![normal(1), signed(&det, &without), normal(3)]]);
     let subject = |fixture: &TestChain| {
         let name = cybermesh_executor::subject::Subject::parse("user", "mallory").unwrap();
-        fixture.row::<cybermesh_executor::score::ScoreRow>(&cybermesh_executor::rows::keys::subject(&name))
+        fixture
+            .row::<cybermesh_executor::score::ScoreRow>(&cybermesh_executor::rows::keys::score("acme", &name))
     };
     assert_eq!(subject(&faulty), subject(&healthy));
     let again =
@@ -125,6 +126,7 @@ fn meaningless_system_items_end_with_a_code() {
             report_seq: Count::new(1),
             term: Count::ZERO,
             ends: List::default(),
+            audit_log: None,
         },
         author: ValidatorIndex::default(),
         signature: ValidatorSignature::new(vec![0; 64]).unwrap(),

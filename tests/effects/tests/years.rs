@@ -6,7 +6,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use cybermesh_effects::chain::BEGIN_MS;
 use cybermesh_effects::items::{event, governance, signed, with_rule_request};
-use cybermesh_effects::system_items::{amend, parameters, register, renew, revoke, two_votes, validators};
+use cybermesh_effects::system_items::{
+    amend, grant, parameters, register, renew, revoke, revoke_principal, set_principal, set_role, two_votes,
+    validators,
+};
 use cybermesh_effects::{Account, Setup, TestChain, codes};
 use cybermesh_executor::applied::Applied;
 use cybermesh_executor::block::{Outlook, Parent, outlook};
@@ -14,7 +17,7 @@ use cybermesh_executor::chain::Chain;
 use cybermesh_executor::genesis::{carry_over, first_rows};
 use cybermesh_executor::memory::MemoryStore;
 use cybermesh_executor::parameters::Parameters;
-use cybermesh_executor::rows::{KeyRow, Space, keys};
+use cybermesh_executor::rows::{KeyRow, PrincipalRow, RightsRevision, RoleRow, Space, keys};
 use cybermesh_executor::score::ScoreRow;
 use cybermesh_executor::subject::Subject;
 use cybermesh_executor::view::{LAST_HASH, View as _, scan_all};
@@ -62,7 +65,7 @@ fn govern(chain: &TestChain, action: Action) -> Item {
 }
 
 fn findings_about(chain: &TestChain, user: &str) -> Option<usize> {
-    let row = chain.row::<ScoreRow>(&keys::subject(&Subject::parse("user", user).unwrap()));
+    let row = chain.row::<ScoreRow>(&keys::score("acme", &Subject::parse("user", user).unwrap()));
     row.map(|row| row.contributions.len())
 }
 
@@ -76,7 +79,7 @@ fn subject_leaves_after_exactly_14_half_lives() {
     chain.block(NOW, vec![finding(1, "old")]);
     chain.block(OLD - 1, vec![finding(2, "new")]);
     chain.block(OLD, vec![]);
-    let row: ScoreRow = chain.row(&keys::subject(&Subject::parse("user", "old").unwrap())).unwrap();
+    let row: ScoreRow = chain.row(&keys::score("acme", &Subject::parse("user", "old").unwrap())).unwrap();
     assert_eq!(row.score(OLD, DAY), 0);
     chain.block(OLD, vec![finding(3, "new")]);
     assert_eq!(["old", "new"].map(|user| findings_about(&chain, user)), [None, Some(2)]);
@@ -196,6 +199,23 @@ fn continued_chain_keeps_registrations_revocations_and_the_rest_of_an_overlap() 
     );
     let amended: KeyRow = chain.row(&keys::by_kid(Space::Keys, &detector("det").kid())).unwrap();
     assert_eq!(amended.at(Height::ZERO).unwrap().standing_bp, 77);
+}
+
+#[test]
+fn continued_chain_keeps_roles_principals_and_revocations() {
+    let old = chain();
+    let changes = [
+        set_role("reader", 1, &[]),
+        set_principal("cert:ann", 0, &[grant("reader", "acme")], &[]),
+        revoke_principal("cert:ann"),
+    ];
+    let items = changes.map(|action| govern(&old, action)).into();
+    let chain = continued_after(old, items);
+    let reader: RoleRow = chain.row(&keys::by_name(Space::Roles, "reader")).unwrap();
+    assert_eq!(reader, RoleRow { revision: 2, ..RoleRow::default() });
+    let ann: PrincipalRow = chain.row(&keys::by_name(Space::Principals, "cert:ann")).unwrap();
+    assert_eq!((ann.revision, ann.grants.len(), ann.issued_after_ms), (2, 1, NOW));
+    assert_eq!(chain.row::<RightsRevision>(&keys::single(Space::RightsRevision)).unwrap().changes, 3);
 }
 
 #[test]

@@ -105,6 +105,7 @@ fn make(Shape { n, spares, anchor_lag, keys }: Shape) -> Setup {
         },
         topics: List::default(),
         registry: List::new(accounts.registry()).expect("the registry fits"),
+        principals: List::default(),
         protected: List::default(),
         protocol_version: cybermesh_proto::PROTOCOL_VERSION,
         continues: None,

@@ -95,7 +95,7 @@ fn a_planted_fault_breaks_the_property_it_is_about() {
     for (fault, name, property) in TARGETS {
         let plan = named(name).unwrap();
         let options = Options { fault: Some(fault), ..Options::default() };
-        let mut violations = (0..16).filter_map(|seed| run(&plan, seed, options).violation);
+        let mut violations = (0..64).filter_map(|seed| run(&plan, seed, options).violation);
         if !violations.any(|violation| violation.property == property) {
             missed.push((fault, name, property));
         }

@@ -1,0 +1,314 @@
+//! The vocabulary of access control: principals, permissions, roles and grants.
+//!
+//! A *principal* is the name under which a client acts. A *role* is a set of permissions. A *grant* gives a
+//! principal one role, within limits. The chain stores roles and grants, and each node enforces them at its API.
+//! [`Grant::covers`] is the one comparison of limits, for reading and for submitting. See `docs/access.md`.
+
+use core::fmt;
+
+use serde_tuple::{Deserialize_tuple, Serialize_tuple};
+
+use crate::Digest;
+use crate::limits::{EVENT_TEXT_MAX, NAME_BYTES_MAX};
+use crate::message::pb::control::v1 as pb;
+use crate::message::pb::event::v1::Event;
+use crate::wire::{List, NUMBER_MAX, Text};
+
+/// The tenant of a grant, rule or score that stands for all tenants. No key belongs to this tenant.
+pub const ALL_TENANTS: &str = "*";
+/// The role with all permissions. No transaction changes this role, so its principals are never locked out.
+pub const ADMINISTRATOR: &str = "administrator";
+/// A principal's name has at most 256 bytes, like every other text of an event.
+pub const PRINCIPAL_BYTES_MAX: usize = 256;
+/// A principal has at most 32 grants, because each request compares all of them.
+pub const GRANTS_MAX: usize = 32;
+/// A principal has at most 4 API keys, enough for an overlap during a renewal.
+pub const API_KEYS_MAX: usize = 4;
+
+/// The name of a principal. [`is_principal`] tells which names are valid.
+pub type PrincipalName = Text<PRINCIPAL_BYTES_MAX>;
+
+/// The right to use one group of calls and data.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+#[repr(u8)]
+pub enum Permission {
+    /// Status, decisions and public keys.
+    Chain = 1,
+    /// Events, their outcomes and cases.
+    Events = 2,
+    /// Rules and scores.
+    Rules = 4,
+    /// The submission of anything signed.
+    Submit = 8,
+    /// Peers, and the reports and offenses of validators.
+    Node = 16,
+    /// Audit logs, rights and governance transactions.
+    Audit = 32,
+}
+
+/// A set of permissions, encoded as the sum of their numbers.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default, serde::Serialize, serde::Deserialize)]
+#[serde(try_from = "u8", into = "u8")]
+pub struct Permissions(u8);
+
+/// The roles with which every chain begins, sorted by name.
+pub const FIRST_ROLES: [(&str, &[Permission]); 7] = {
+    use Permission::{Audit, Chain, Events, Node, Rules, Submit};
+    [
+        (ADMINISTRATOR, &Permission::ALL),
+        ("agent", &[Chain, Rules, Submit]),
+        ("analyst", &[Chain, Events, Rules, Submit]),
+        ("auditor", &[Chain, Events, Rules, Node, Audit]),
+        ("operator", &[Chain, Events, Rules, Submit, Node]),
+        ("producer", &[Chain, Submit]),
+        ("reader", &[Chain, Events, Rules]),
+    ]
+};
+
+/// One role of a principal, with the limits within which it applies.
+#[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize_tuple, Deserialize_tuple)]
+pub struct Grant {
+    /// The name of the role.
+    pub role: Text<NAME_BYTES_MAX>,
+    /// The tenant, or [`ALL_TENANTS`].
+    pub tenant: Text<NAME_BYTES_MAX>,
+    /// The highest clearance of a covered event.
+    pub clearance: u32,
+    /// The highest layer of a covered event, or `None` for all layers.
+    pub layer: Option<u32>,
+    /// The only device whose events are covered, or `None` for all devices.
+    pub device: Option<Text<EVENT_TEXT_MAX>>,
+    /// The time in ms at which the grant ends, or `None` if it lasts.
+    pub expires_ms: Option<u64>,
+}
+
+/// A principal of the genesis.
+#[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize_tuple, Deserialize_tuple)]
+pub struct FirstPrincipal {
+    /// The principal's name.
+    pub name: PrincipalName,
+    /// The principal's grants, which name only [`FIRST_ROLES`].
+    pub grants: List<Grant, GRANTS_MAX>,
+    /// The SHA-256 of each API key, ascending.
+    pub api_keys: List<Digest, API_KEYS_MAX>,
+}
+
+/// The part of an object that the limits of a grant are compared with.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Label<'a> {
+    /// The object concerns every tenant, like a decision, a public key or a rule for all tenants.
+    Common,
+    /// The object belongs to one tenant, like a score or a rule.
+    Tenant(&'a str),
+    /// The object is an event, or contains one.
+    Event {
+        /// The event's tenant.
+        tenant: &'a str,
+        /// The clearance that the event requires.
+        clearance: u32,
+        /// The event's layer.
+        layer: u32,
+        /// The event's device, which may be empty.
+        device: &'a str,
+    },
+    /// The object mixes the data of tenants, like the audit log.
+    Mixed,
+    /// The object may contain any event, like a snapshot.
+    Everything,
+}
+
+impl<'a> Label<'a> {
+    /// Returns the label of an event.
+    #[must_use]
+    pub fn of(event: &'a Event) -> Self {
+        let Event { tenant, clearance, layer, device_id, .. } = event;
+        Self::Event { tenant, clearance: *clearance, layer: *layer, device: device_id }
+    }
+
+    /// Returns the object's tenant: [`ALL_TENANTS`] if it mixes tenants, and nothing if it is common to all.
+    #[must_use]
+    pub const fn tenant(&self) -> &'a str {
+        match self {
+            Self::Common => "",
+            Self::Tenant(tenant) | Self::Event { tenant, .. } => tenant,
+            Self::Mixed | Self::Everything => ALL_TENANTS,
+        }
+    }
+}
+
+impl Grant {
+    /// Returns a grant of `role` without any limit.
+    #[must_use]
+    pub fn unlimited(role: Text<NAME_BYTES_MAX>) -> Self {
+        let tenant = Text::new(ALL_TENANTS).unwrap_or_default();
+        Self { role, tenant, clearance: u32::MAX, layer: None, device: None, expires_ms: None }
+    }
+
+    /// Reads a grant of a transaction, or returns `None` if a field is invalid.
+    #[must_use]
+    pub fn from_message(grant: &pb::Grant) -> Option<Self> {
+        let grant = Self {
+            role: Text::new(&grant.role)?,
+            tenant: Text::new(&grant.tenant)?,
+            clearance: grant.clearance,
+            layer: grant.layer,
+            device: if grant.device.is_empty() { None } else { Some(Text::new(&grant.device)?) },
+            expires_ms: (grant.expires_at_ms != 0).then_some(grant.expires_at_ms),
+        };
+        grant.is_valid().then_some(grant)
+    }
+
+    /// Returns whether a transaction can express this grant. The role need not exist.
+    pub(crate) fn is_valid(&self) -> bool {
+        is_short_name(self.role.as_str())
+            && !self.tenant.as_str().is_empty()
+            && self.device.as_ref().is_none_or(|device| !device.as_str().is_empty())
+            && self.expires_ms.is_none_or(|end| (1..=NUMBER_MAX).contains(&end))
+    }
+
+    /// Returns whether an object with this label lies within the limits. The caller checks role and expiry.
+    #[must_use]
+    pub fn covers(&self, label: Label<'_>) -> bool {
+        let has_all_tenants = self.tenant.as_str() == ALL_TENANTS;
+        let has_tenant = |tenant: &str| has_all_tenants || self.tenant.as_str() == tenant;
+        match label {
+            Label::Common => true,
+            Label::Tenant(tenant) => has_tenant(tenant),
+            Label::Event { tenant, clearance, layer, device } => {
+                has_tenant(tenant)
+                    && clearance <= self.clearance
+                    && self.layer.is_none_or(|highest| layer <= highest)
+                    && self.device.as_ref().is_none_or(|only| only.as_str() == device)
+            }
+            Label::Mixed => has_all_tenants,
+            Label::Everything => {
+                has_all_tenants && self.clearance == u32::MAX && self.layer.is_none() && self.device.is_none()
+            }
+        }
+    }
+}
+
+impl From<&Grant> for pb::Grant {
+    fn from(grant: &Grant) -> Self {
+        Self {
+            role: grant.role.as_str().to_owned(),
+            tenant: grant.tenant.as_str().to_owned(),
+            clearance: grant.clearance,
+            layer: grant.layer,
+            device: grant.device.as_ref().map(|device| device.as_str().to_owned()).unwrap_or_default(),
+            expires_at_ms: grant.expires_ms.unwrap_or_default(),
+        }
+    }
+}
+
+impl fmt::Display for Grant {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(out, "{} of tenant {}", self.role, self.tenant)?;
+        match self.clearance {
+            u32::MAX => write!(out, ", any clearance")?,
+            clearance => write!(out, ", clearance {clearance}")?,
+        }
+        if let Some(layer) = self.layer {
+            write!(out, ", layer {layer}")?;
+        }
+        if let Some(device) = &self.device {
+            write!(out, ", device {device}")?;
+        }
+        Ok(())
+    }
+}
+
+impl Permission {
+    /// All permissions, in the order of their numbers.
+    pub const ALL: [Self; 6] =
+        [Self::Chain, Self::Events, Self::Rules, Self::Submit, Self::Node, Self::Audit];
+
+    /// Returns the name that commands, logs and documents use.
+    #[must_use]
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Chain => "chain",
+            Self::Events => "events",
+            Self::Rules => "rules",
+            Self::Submit => "submit",
+            Self::Node => "node",
+            Self::Audit => "audit",
+        }
+    }
+
+    /// Returns the permission with this name.
+    #[must_use]
+    pub fn from_name(name: &str) -> Option<Self> {
+        Self::ALL.into_iter().find(|permission| permission.name() == name)
+    }
+}
+
+impl Permissions {
+    /// Returns the set of these permissions.
+    #[must_use]
+    pub fn of(permissions: &[Permission]) -> Self {
+        Self(permissions.iter().fold(0, |set, permission| set | *permission as u8))
+    }
+
+    /// Returns the set whose numbers have this sum, or `None` if the sum contains an unknown permission.
+    #[must_use]
+    pub fn from_number(sum: u32) -> Option<Self> {
+        Self::try_from(u8::try_from(sum).ok()?).ok()
+    }
+
+    /// Returns whether the set has this permission.
+    #[must_use]
+    pub const fn contains(self, permission: Permission) -> bool {
+        self.0 & permission as u8 != 0
+    }
+
+    /// Lists the permissions in the order of their numbers.
+    pub fn iter(self) -> impl Iterator<Item = Permission> {
+        Permission::ALL.into_iter().filter(move |permission| self.contains(*permission))
+    }
+}
+
+impl From<Permissions> for u8 {
+    fn from(permissions: Permissions) -> Self {
+        permissions.0
+    }
+}
+
+impl TryFrom<u8> for Permissions {
+    type Error = &'static str;
+
+    fn try_from(set: u8) -> Result<Self, Self::Error> {
+        if set <= Self::of(&Permission::ALL).0 { Ok(Self(set)) } else { Err("unknown permission") }
+    }
+}
+
+/// Returns whether a text can name a role, an issuer or an API key: 1 to 64 letters, digits, `.`, `_` and `-`.
+#[must_use]
+pub fn is_short_name(text: &str) -> bool {
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
+    (1..=NAME_BYTES_MAX).contains(&text.len()) && text.bytes().all(is_allowed)
+}
+
+/// Returns whether the state can store a principal of this name: `spiffe://…`, `cert:NAME`, `user:ISSUER/SUBJECT`,
+/// `group:ISSUER/NAME` or `key:NAME`, in printable ASCII. The principal `local` gets its role from a node's settings.
+#[must_use]
+pub fn is_principal(name: &str) -> bool {
+    let is_valid = match name.split_once(':') {
+        Some(("spiffe", rest)) => rest.strip_prefix("//").is_some_and(|rest| !rest.is_empty()),
+        Some(("cert", rest)) => !rest.is_empty(),
+        Some(("user" | "group", rest)) => {
+            rest.split_once('/').is_some_and(|(issuer, rest)| is_short_name(issuer) && !rest.is_empty())
+        }
+        Some(("key", rest)) => is_short_name(rest),
+        _ => false,
+    };
+    is_valid && PrincipalName::new(name).is_some()
+}
+
+/// Returns whether a principal may have these hashes of API keys. An API key names its principal as `key:NAME`, so
+/// no other principal could use one.
+pub(crate) fn api_keys_are_valid(principal: &str, hashes: &[Digest]) -> bool {
+    (hashes.is_empty() || principal.starts_with("key:"))
+        && hashes.len() <= API_KEYS_MAX
+        && hashes.is_sorted_by(|a, b| a < b)
+}

@@ -1,0 +1,207 @@
+//! Tests the transactions about roles and principals, and the reports of validators about their own logs.
+#![allow(clippy::unwrap_used, missing_docs)]
+
+use cybermesh_effects::chain::BEGIN_MS;
+use cybermesh_effects::items::governance;
+use cybermesh_effects::system_items::{
+    chain_of, grant, log_report, report, revoke_principal, set_principal, set_role, validators,
+};
+use cybermesh_effects::{Setup, TestChain, codes, genesis};
+use cybermesh_executor::applied::Applied;
+use cybermesh_executor::rows::{PrincipalRow, RightsRevision, RoleRow, Space, keys};
+use cybermesh_proto::access::{FIRST_ROLES, FirstPrincipal, Grant, Permission, Permissions};
+use cybermesh_proto::audit::{AuditEntry, AuditLeaf, NodeLog};
+use cybermesh_proto::genesis::{Bus, Genesis};
+use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
+use cybermesh_proto::wire::{List, Text, decode_canonical};
+use cybermesh_proto::{Code, Count, Digest};
+
+const NOW: u64 = BEGIN_MS + 1000;
+const TWO: [&str; 2] = ["admin-1", "admin-2"];
+const API_KEY: Digest = Digest::new([1; 32]);
+
+/// Returns a chain whose genesis has the principal `key:ci`, a reader with one API key.
+fn chain() -> TestChain {
+    let first = FirstPrincipal {
+        name: Text::new("key:ci").unwrap(),
+        grants: List::new(vec![grant("reader", "acme")]).unwrap(),
+        api_keys: List::new(vec![API_KEY]).unwrap(),
+    };
+    chain_of(Genesis { principals: List::new(vec![first]).unwrap(), ..genesis(&Setup::default()) })
+}
+
+/// Decides one transaction in a block whose time is `NOW` plus its height.
+fn decide(chain: &mut TestChain, action: Action, signers: &[&str]) -> Applied {
+    let height = chain.parent.height.next().get();
+    let item = governance(chain.chain.id, 100, height, action, signers);
+    chain.batches(NOW + height, vec![vec![item]])
+}
+
+fn act(chain: &mut TestChain, action: Action) -> Code {
+    codes(&decide(chain, action, &TWO))[0]
+}
+
+fn role(chain: &TestChain, name: &str) -> Option<RoleRow> {
+    chain.row(&keys::by_name(Space::Roles, name))
+}
+
+fn principal(chain: &TestChain, name: &str) -> Option<PrincipalRow> {
+    chain.row(&keys::by_name(Space::Principals, name))
+}
+
+fn changes(chain: &TestChain) -> u64 {
+    chain.row::<RightsRevision>(&keys::single(Space::RightsRevision)).unwrap().changes
+}
+
+fn entries(applied: &Applied) -> Vec<AuditEntry> {
+    applied.audit_leaves.iter().map(|leaf| decode_canonical::<AuditLeaf>(leaf).unwrap().entry).collect()
+}
+
+#[test]
+fn chain_begins_with_the_first_roles_and_the_principals_of_its_genesis() {
+    let chain = chain();
+    for (name, permissions) in FIRST_ROLES {
+        assert_eq!(
+            role(&chain, name),
+            Some(RoleRow { revision: 1, permissions: Permissions::of(permissions) })
+        );
+    }
+    let row = principal(&chain, "key:ci").unwrap();
+    assert_eq!((row.revision, row.issued_after_ms, changes(&chain)), (1, 0, 0));
+    assert_eq!((row.grants.to_vec(), row.api_keys.to_vec()), (vec![grant("reader", "acme")], vec![API_KEY]));
+}
+
+#[test]
+fn role_changes_only_from_its_present_revision() {
+    let mut chain = chain();
+    let mut set = |revision, permission| act(&mut chain, set_role("hunter", revision, &[permission]));
+    assert_eq!(set(1, Permission::Audit), Code::GovernanceStaleRevision);
+    assert_eq!(set(0, Permission::Chain), Code::GovernanceApplied);
+    assert_eq!(set(1, Permission::Rules), Code::GovernanceApplied);
+    assert_eq!(set(1, Permission::Audit), Code::GovernanceStaleRevision);
+    let expected = RoleRow { revision: 2, permissions: Permissions::of(&[Permission::Rules]) };
+    assert_eq!((role(&chain, "hunter"), changes(&chain)), (Some(expected), 2));
+}
+
+#[test]
+fn role_administrator_cannot_be_changed() {
+    let mut chain = chain();
+    for revision in [0, 1] {
+        assert_eq!(act(&mut chain, set_role("administrator", revision, &[])), Code::GovernanceRoleFixed);
+    }
+    assert_eq!((role(&chain, "administrator").unwrap().revision, changes(&chain)), (1, 0));
+}
+
+#[test]
+fn grant_needs_an_existing_role_and_keeps_all_its_limits() {
+    let mut chain = chain();
+    let limited = Grant {
+        layer: Some(0),
+        device: Text::new("cam-7"),
+        expires_ms: Some(NOW),
+        ..grant("hunter", "acme")
+    };
+    let grants = [grant("reader", "*"), limited];
+    let set = |revision| set_principal("user:sso/ann", revision, &grants, &[]);
+    assert_eq!(act(&mut chain, set(1)), Code::GovernanceStaleRevision);
+    assert_eq!(act(&mut chain, set(0)), Code::GovernanceRoleUnknown);
+    assert_eq!((principal(&chain, "user:sso/ann"), changes(&chain)), (None, 0));
+    act(&mut chain, set_role("hunter", 0, &[]));
+    assert_eq!(act(&mut chain, set(0)), Code::GovernanceApplied);
+    assert_eq!(principal(&chain, "user:sso/ann").unwrap().grants.to_vec(), grants);
+    assert_eq!(changes(&chain), 2);
+}
+
+#[test]
+fn revocation_removes_api_keys_and_outlasts_later_changes() {
+    let mut chain = chain();
+    assert_eq!(act(&mut chain, revoke_principal("key:ci")), Code::GovernanceApplied);
+    let row = principal(&chain, "key:ci").unwrap();
+    assert_eq!((row.revision, row.grants.len(), row.api_keys.len(), row.issued_after_ms), (2, 1, 0, NOW + 1));
+
+    let signed_before = set_principal("key:ci", 1, &[], &[API_KEY]);
+    assert_eq!(act(&mut chain, signed_before), Code::GovernanceStaleRevision);
+    assert_eq!(act(&mut chain, set_principal("key:ci", 2, &[], &[Digest::ZERO])), Code::GovernanceApplied);
+    let row = principal(&chain, "key:ci").unwrap();
+    assert_eq!((row.revision, row.grants.len(), row.api_keys.len(), row.issued_after_ms), (3, 0, 1, NOW + 1));
+    assert_eq!(changes(&chain), 2);
+}
+
+#[test]
+fn one_administrator_revokes_a_principal_without_a_row_but_changes_nothing_else() {
+    let mut chain = chain();
+    let mut by = |signer: &str, action| codes(&decide(&mut chain, action, &[signer]))[0];
+    assert_eq!(by("admin-3", revoke_principal("user:sso/eve")), Code::GovernanceApplied);
+    assert_eq!(by("admin-9", revoke_principal("key:ci")), Code::GovernanceQuorumLost);
+    assert_eq!(by("admin-3", set_principal("key:ci", 1, &[], &[])), Code::GovernanceQuorumLost);
+    assert_eq!(by("admin-3", set_role("hunter", 0, &[])), Code::GovernanceQuorumLost);
+    let revoked = PrincipalRow { revision: 1, issued_after_ms: NOW + 1, ..PrincipalRow::default() };
+    assert_eq!((principal(&chain, "user:sso/eve"), changes(&chain)), (Some(revoked), 1));
+}
+
+#[test]
+fn audit_leaf_names_the_changed_role_or_principal() {
+    let mut chain = chain();
+    let longest = format!("cert:{}", "a".repeat(251));
+    let mut logged = Vec::new();
+    for action in
+        [set_role("hunter", 0, &[]), set_principal("key:ci", 1, &[], &[]), revoke_principal(&longest)]
+    {
+        for entry in entries(&decide(&mut chain, action, &TWO)) {
+            if let AuditEntry::GovernanceChange(change) = entry {
+                logged.push(format!("{} {}", change.action, change.name));
+            }
+        }
+    }
+    assert_eq!(logged, ["set_role hunter", "set_principal key:ci", &format!("revoke_principal {longest}")]);
+}
+
+#[test]
+fn log_report_becomes_an_audit_leaf_without_a_bus() {
+    let mut chain = chain();
+    let validator = chain.trusted.genesis().validators.iter().nth(2).unwrap().name.clone();
+    let items = vec![log_report(&chain, 2, 1, 70), report(&chain, 2, 2, &[])];
+    let applied = chain.batches(NOW, vec![items]);
+    assert_eq!(codes(&applied), [Code::ReportApplied, Code::ReportNoBus]);
+    let expected = NodeLog { validator, size: Count::new(70), root: Digest::new([9; 32]) };
+    assert_eq!(entries(&applied), [AuditEntry::NodeLog(expected)]);
+}
+
+#[test]
+fn log_report_needs_a_higher_number_and_30_seconds_but_no_growth() {
+    let mut chain = chain();
+    let mut send = |after_ms: u64, author, seq, size| {
+        let item = log_report(&chain, author, seq, size);
+        let applied = chain.batches(NOW + after_ms, vec![vec![item]]);
+        (codes(&applied)[0], applied.audit_leaves.len())
+    };
+    assert_eq!(send(0, 0, 5, 70), (Code::ReportApplied, 1));
+    assert_eq!(send(29_999, 0, 6, 80), (Code::ReportStale, 0));
+    assert_eq!(send(29_999, 1, 1, 80), (Code::ReportApplied, 1), "each validator has its own interval");
+    assert_eq!(send(30_000, 0, 5, 80), (Code::ReportStale, 0));
+    assert_eq!(send(30_000, 0, 6, 10), (Code::ReportApplied, 1));
+}
+
+#[test]
+fn log_reports_and_bus_reports_do_not_displace_each_other() {
+    let mut chain = TestChain::new(&Setup { bus: Bus::Kafka, ..Setup::default() });
+    let first = vec![report(&chain, 0, 50, &[]), log_report(&chain, 0, 40, 1)];
+    assert_eq!(chain.block(NOW, first), [Code::ReportApplied; 2]);
+    let second = vec![report(&chain, 0, 50, &[]), report(&chain, 0, 51, &[]), log_report(&chain, 0, 60, 2)];
+    assert_eq!(chain.block(NOW + 1, second), [Code::ReportStale, Code::ReportApplied, Code::ReportStale]);
+    let third = vec![log_report(&chain, 0, 60, 2), report(&chain, 0, 52, &[])];
+    let applied = chain.batches(NOW + 30_000, vec![third]);
+    assert_eq!(codes(&applied), [Code::ReportApplied; 2]);
+    assert_eq!(entries(&applied).iter().filter(|entry| matches!(entry, AuditEntry::NodeLog(_))).count(), 1);
+}
+
+#[test]
+fn log_report_of_a_removed_validator_or_a_past_epoch_is_stale() {
+    let mut chain = TestChain::new(&Setup { n: 5, ..Setup::default() });
+    let name = chain.trusted.genesis().validators.iter().next().unwrap().name.clone();
+    let removal = governance(chain.chain.id, 100, 1, validators(&[name.as_str()], &[]), &TWO);
+    let late = log_report(&chain, 1, 1, 1);
+    let items = vec![removal, log_report(&chain, 0, 1, 1)];
+    assert_eq!(chain.block(NOW, items), [Code::GovernanceApplied, Code::ReportStale]);
+    assert_eq!(chain.block(NOW + 1, vec![late]), [Code::ReportStale]);
+}
