@@ -82,7 +82,7 @@ class Cluster:
 
 def the_detector_runs_as_shown_with_a_key_of_dev(cluster: Cluster) -> None:
     assert_equal(subprocess.run(shown("detector.py"), shell=True, cwd=HERE, check=False).returncode, 0)
-    until("the detector's finding", lambda: cluster.get("/v1/state/ip/198.51.100.7")["content"])
+    until("the detector's finding", lambda: cluster.get("/v1/state/ip/198.51.100.7?tenant=acme")["content"])
     # An empty line consumes no sequence number and does not affect the other lines.
     seqs = cluster.home / "producers" / "edge-1.key.seqs"
     before = seqs.read_bytes()
@@ -90,7 +90,7 @@ def the_detector_runs_as_shown_with_a_key_of_dev(cluster: Cluster) -> None:
     assert_equal(seqs.read_bytes(), before)
     line = shown("detector.py").replace("echo 198.51.100.7", "(echo 198.51.100.8; echo)")
     assert_equal(subprocess.run(line, shell=True, cwd=HERE, check=False).returncode, 0)
-    until("the finding before the empty line", lambda: cluster.get("/v1/state/ip/198.51.100.8")["content"])
+    until("the finding before the empty line", lambda: cluster.get("/v1/state/ip/198.51.100.8?tenant=acme")["content"])
 
 
 def late_agent_loads_the_rules_and_follows_updates(cluster: Cluster) -> None:
@@ -180,6 +180,7 @@ def load_fails_if_only_a_malicious_node_answers(cluster: Cluster) -> None:
 
 def a_second_load_never_goes_behind_the_first(cluster: Cluster) -> None:
     old, records = cluster.get("/v1/rules?height=1"), RecordVerifier(*cluster.trust, [POLICY])
+    assert_equal(load_rules(records, cluster.nodes, token="cmk_0_unknown"), None)
     assert_equal(bool(load_rules(records, cluster.nodes)), True)
     assert_equal(loaded_through(cluster, [lambda answer: answer.update(old)], records=records), None)
 

@@ -10,9 +10,21 @@ import inspect
 import sys
 import traceback
 
-from effects_tests import requested, automatic, findings, verdicts, kinds, specification, subjects, traces, windows
+from effects_tests import (
+    automatic,
+    findings,
+    kinds,
+    requested,
+    rights,
+    specification,
+    subjects,
+    tenants,
+    traces,
+    verdicts,
+    windows,
+)
 
-MODULES = (kinds, windows, findings, subjects, verdicts, automatic, requested, specification, traces)
+MODULES = (kinds, windows, findings, subjects, verdicts, automatic, requested, tenants, rights, specification, traces)
 
 
 def cases(module):

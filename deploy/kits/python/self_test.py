@@ -1,6 +1,7 @@
 """Self-tests of the kit: RFC 8032 vectors, a comparison with `cryptography`, event files and stream failover."""
 
 import json
+from contextlib import suppress
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from itertools import islice
 from pathlib import Path
@@ -17,6 +18,7 @@ from cybermesh.messages import EVENT
 from cybermesh.protobuf import encode
 from cybermesh.refusal import Refusal
 from cybermesh.streams import follow_stream
+from cybermesh.tokens import token_headers
 
 # RFC 8032, section 7.1: secret key, public key, message, signature.
 RFC_8032 = [
@@ -55,6 +57,8 @@ def failures():
         yield f"ML-DSA, algorithm {algorithm}", _ml_dsa(algorithm)
     yield "a hybrid key set", _key_set()
     yield "a stream that breaks", _stream()
+    yield "a stream with a token", _stream_with_token()
+    yield "a token without https", _token_without_https()
     for name, (answers, expected) in FAILOVERS.items():
         yield f"a stream {name}", _next_node(answers, expected)
     left, right = trees.leaf_hash(b"left"), trees.leaf_hash(b"right")
@@ -93,6 +97,37 @@ def _stream():
         node.shutdown()
     received = [(message.id, message.data["n"]) for message in received]
     return None if received == [("1-0", 1), ("2-0", 2), ("3-0", 3)] else f"the stream yielded {received}"
+
+
+def _stream_with_token():
+    """The node receives the token, but the target of a redirect does not."""
+    seen = []
+
+    class Node(_DisconnectingNode):
+        def do_GET(self):
+            seen.append(self.headers.get("Authorization"))
+            if self.path == "/moved":
+                super().do_GET()
+                return
+            self.send_response(302)
+            self.send_header("Location", "/moved")
+            self.end_headers()
+
+    with HTTPServer(("127.0.0.1", 0), Node) as node:
+        Thread(target=node.serve_forever, args=(0.01,), daemon=True).start()
+        next(follow_stream([f"http://127.0.0.1:{node.server_port}"], "/", token="secret"))
+        node.shutdown()
+    return None if seen == ["Bearer secret", None] else f"the node saw {seen}"
+
+
+def _token_without_https():
+    for node in ("https://node.example", "http://localhost:7402", "http://[::1]:7402"):
+        token_headers(node, "secret")
+    for node in ("http://node.example", "http://192.0.2.1:7402", "http://127.0.0.1@node.example"):
+        with suppress(ValueError):
+            token_headers(node, "secret")
+            return f"a token would go to {node}"
+    return None
 
 
 FIRST, SECOND = (b"id: %d-0\nevent: event\ndata: {}\n\n" % height for height in (1, 9))

@@ -5,8 +5,8 @@ implementations. The only trust anchor is a genesis hash. Every refusal has a st
 
 - `cbor`, `protobuf` and `schema` implement the encodings, and `wire_types` lists the messages.
 - `hashes`, `ed25519`, `mldsa`, `keys` and `key_file` implement the cryptography.
-- `event`, `certificates`, `genesis`, `receipt` and `records` verify messages.
-- `kafka`, `rules` and `streams` connect to a cluster.
+- `event`, `certificates`, `genesis`, `access`, `receipt` and `records` verify messages.
+- `kafka`, `rules`, `streams` and `tokens` connect to a cluster.
 """
 
 from .refusal import Refusal

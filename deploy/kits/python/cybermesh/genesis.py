@@ -2,10 +2,11 @@
 
 `open_genesis` compares the hash before it parses the bytes. The refusal codes are `wire.too_large`, `genesis.other`
 and `wire.*`, followed by the content checks `genesis.field`, `validator_set.*`, `genesis.administrators`,
-`genesis.registry`, `key.*`, `genesis.limits` and `genesis.topics`.
+`genesis.registry`, `genesis.principals`, `key.*`, `genesis.limits` and `genesis.topics`.
 """
 
 from . import hashes, trees
+from .access import ALL_TENANTS, FirstPrincipal
 from .certificates import Committee
 from .consensus import Decision, ValidatorSet
 from .event_rules import is_type_pattern, kind_is_valid
@@ -18,6 +19,7 @@ from .limits import (
     EVENT_TEXT_MAX,
     GENESIS_BYTES_MAX,
     GENESIS_KEYS_MAX,
+    GENESIS_PRINCIPALS_MAX,
     GOVERNANCE_BYTES_MAX,
     KEY_TYPES_MAX,
     KIB,
@@ -157,6 +159,7 @@ class RegisteredKey(Record):
         code, producer = "genesis.registry", self.role == ROLE_PRODUCER
         self.bundle.check_shape()
         ensure(bool(self.tenant and self.subject), code, "a key without tenant or subject")
+        ensure(self.tenant != ALL_TENANTS, code, "a key of the tenant `*`")
         ensure(all(map(is_type_pattern, self.types)), code, "an invalid event type pattern")
         ensure(ascending(self.types), code, "event types are not strictly ascending")
         ensure(not producer or bool(self.types), code, "a producer without event types")
@@ -183,6 +186,7 @@ class Genesis(Record):
         "limits": Limits,
         "topics": ListOf(TopicPartitions, TOPICS_MAX),
         "registry": ListOf(RegisteredKey, GENESIS_KEYS_MAX),
+        "principals": ListOf(FirstPrincipal, GENESIS_PRINCIPALS_MAX),
         "protected": ListOf(Protected, PROTECTED_MAX),
         "protocol_version": U32,
         "continues": Maybe(Decision),
@@ -230,6 +234,10 @@ class Genesis(Record):
         ensure(ascending(kids), "genesis.registry", "keys are not strictly ascending by kid")
         for key in self.registry:
             key.check()
+        names = [principal.name for principal in self.principals]
+        ensure(ascending(names), "genesis.principals", "principals are not strictly ascending by name")
+        for principal in self.principals:
+            principal.check()
         self._check_keys_distinct()
         self.limits.check(len(self.validators.content))
         self._check_topics()

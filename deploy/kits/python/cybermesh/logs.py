@@ -11,13 +11,14 @@ ENTRY = Tagged(
     {
         1: SEQ_RANGE,  # gap
         2: SEQ_RANGE,  # gap closed
-        3: Row(HASH, WORD, Blob(VALUE_BYTES_MAX)),  # change by administrators
+        3: Row(HASH, WORD, Blob(VALUE_BYTES_MAX), Text(VALUE_BYTES_MAX)),  # change by administrators
         4: Row(WORD, Text(VALUE_BYTES_MAX), U8, NAME, U8, U8),  # rule
         5: Row(NAME, HASH, NUMBER),  # validator quarantine
         6: Row(HASH, HASH, U8),  # verdict
         7: HASH,  # executor fault
         8: Row(NUMBER, NAME),  # publisher's term
         9: Row(NAME, U32, NUMBER),  # source gap
+        10: Row(NAME, NUMBER, HASH),  # node log
     }
 )
 

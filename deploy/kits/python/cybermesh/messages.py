@@ -127,6 +127,33 @@ CHANGE_VALIDATORS = Message(
     Field(2, "add", BYTES, repeated=True),
 )
 
+SET_ROLE = Message(
+    "SetRole",
+    Field(1, "name", STRING),
+    Field(2, "revision", UINT64),
+    Field(3, "permissions", UINT32),
+)
+
+GRANT = Message(
+    "Grant",
+    Field(1, "role", STRING),
+    Field(2, "tenant", STRING),
+    Field(3, "clearance", UINT32),
+    Field(4, "layer", UINT32, optional=True),
+    Field(5, "device", STRING),
+    Field(6, "expires_at_ms", UINT64),
+)
+
+SET_PRINCIPAL = Message(
+    "SetPrincipal",
+    Field(1, "name", STRING),
+    Field(2, "revision", UINT64),
+    Field(3, "grants", MESSAGE, GRANT, repeated=True),
+    Field(4, "api_keys", BYTES, repeated=True),
+)
+
+REVOKE_PRINCIPAL = Message("RevokePrincipal", Field(1, "name", STRING))
+
 GOVERNANCE_TRANSACTION = Message(
     "GovernanceTransaction",
     Field(1, "chain", BYTES),
@@ -140,6 +167,9 @@ GOVERNANCE_TRANSACTION = Message(
     Field(14, "amend_key", MESSAGE, AMEND_KEY, choice="action"),
     Field(15, "change_administrators", MESSAGE, CHANGE_ADMINISTRATORS, choice="action"),
     Field(16, "change_parameters", MESSAGE, CHANGE_PARAMETERS, choice="action"),
+    Field(17, "set_role", MESSAGE, SET_ROLE, choice="action"),
+    Field(18, "set_principal", MESSAGE, SET_PRINCIPAL, choice="action"),
+    Field(19, "revoke_principal", MESSAGE, REVOKE_PRINCIPAL, choice="action"),
 )
 
 SIGNED_GOVERNANCE = Message(

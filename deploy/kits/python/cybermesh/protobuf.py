@@ -5,7 +5,8 @@ minimal, text is UTF-8, and unknown fields and trailing bytes are refused. Stand
 default.
 
 Enums are open: the decoder preserves unknown and negative numbers (ten bytes on the wire) for later validation. An
-empty sub-message counts as present. A oneof has at most one member.
+empty sub-message counts as present. A oneof has at most one member. An `optional` field is None while it is absent,
+so its value 0 is written.
 
 Invalid input raises `DecodeError`, which the caller maps to a refusal code.
 """
@@ -35,13 +36,15 @@ class DecodeError(Exception):
 class Field:
     """One field; `choice` names the oneof it belongs to."""
 
-    def __init__(self, number: int, name: str, kind: str, message=None, repeated=False, choice=None):
+    def __init__(self, number: int, name: str, kind: str, message=None, repeated=False, choice=None, optional=False):
         self.number, self.name, self.kind, self.message = number, name, kind, message
-        self.repeated, self.choice = repeated, choice
+        self.repeated, self.choice, self.optional = repeated, choice, optional
 
     def default(self):
         """Returns the value of an absent field."""
-        return [] if self.repeated else DEFAULTS[self.kind]
+        if self.repeated:
+            return []
+        return None if self.optional else DEFAULTS[self.kind]
 
 
 class Message:
@@ -70,7 +73,7 @@ def encode(kind: Message, message) -> bytes:
         if field.repeated:
             for element in value:
                 out += _encode_field(field, element)
-        elif value != DEFAULTS[field.kind]:
+        elif value != field.default():
             out += _encode_field(field, value)
     return bytes(out)
 
@@ -94,7 +97,7 @@ def decode(kind: Message, data: bytes):
         value, at = _read_value(field, data, at)
         if field.repeated:
             getattr(message, field.name).append(value)
-        elif value == DEFAULTS[field.kind]:
+        elif value == field.default():
             raise DecodeError("a default value that is written out")
         else:
             setattr(message, field.name, value)

@@ -31,6 +31,7 @@ from .records import GAP, NEXT, REFUSED, RecordVerifier
 from .refusal import Refusal, ensure
 from .schema import HASH, NUMBER, U8, U16, Blob, ListOf, Maybe, Record, Row, Text, decode_canonical
 from .state import StateProof, check_state
+from .tokens import token_headers
 
 POLICY = "control.policy.v1"
 # Keys of the state (docs/state.md): the prefix of all rules, and the newest numbers of the topic of rules.
@@ -40,7 +41,7 @@ AUTOMATIC = 1
 TAIL = 16
 # The size limit of a page of 200 rules with their proofs.
 ANSWER_BYTES_MAX = 8192 * KIB
-# An answer may take 10 s. A node that lacks the height is asked 3 times, with a pause of 1 s.
+# An answer may take 10 s. A node that lacks the height, or limits the rate, is asked 3 times, with a pause of 1 s.
 WAIT_S, TRIES, PAUSE_S = 10, 3, 1
 # A node has 60 s for all pages, plus 50 ms for each proven rule, so tiny slow pages cannot stall a load.
 LIST_S, RULE_S = 60, 0.05
@@ -85,12 +86,12 @@ class HeadsRow(Record):
     FIELDS = {"seqs": ListOf(NUMBER, PARTITIONS_MAX)}
 
 
-def follow_rules(settings: dict, genesis: bytes, chain: bytes, nodes: list, tls=None):
+def follow_rules(settings: dict, genesis: bytes, chain: bytes, nodes: list, tls=None, token: str | None = None):
     """Yields the list of unlifted rules as `PolicyRule` messages, several times a second and indefinitely.
 
     The first list comes only after the rules are known. While a later gap cannot be filled, the last known rules are
     yielded. Without `nodes`, the function reads the whole topic and refuses a gap as `record.missing`. `tls` is an
-    `ssl.SSLContext`.
+    `ssl.SSLContext`, and `token` is an API key or a JWT.
     """
     records = RecordVerifier(genesis, chain, [POLICY])
     rules, must_load = (None, True) if nodes else ({}, False)
@@ -107,7 +108,7 @@ def follow_rules(settings: dict, genesis: bytes, chain: bytes, nodes: list, tls=
             elif read.status == REFUSED:
                 log.warning("ignored offset %s of %s: %s", read.offset, read.partition_id, read.refusal)
         if must_load:
-            loaded = load_rules(records, nodes, tls)
+            loaded = load_rules(records, nodes, tls, token)
             if loaded is None:
                 log.warning("too few nodes returned the rules; retrying")
                 time.sleep(PAUSE_S)
@@ -117,20 +118,20 @@ def follow_rules(settings: dict, genesis: bytes, chain: bytes, nodes: list, tls=
             yield list(rules.values())
 
 
-def load_rules(records: RecordVerifier, nodes: list, tls=None) -> dict | None:
+def load_rules(records: RecordVerifier, nodes: list, tls=None, token: str | None = None) -> dict | None:
     """Loads the rules of the newest proven height and advances `records`.
 
     The function returns None if too few nodes answer.
     """
-    nodes = set(nodes)
+    nodes = {node: SimpleNamespace(url=urlsplit(node), tls=tls, headers=token_headers(node, token)) for node in nodes}
     faulty = (len(records.known.committees[-1].validators.content) - 1) // 3
     needed = min(faulty + 1, len(nodes))
-    heights = dict(_answers(nodes, lambda node: _page(records, _get(node, {}, tls)).height))
+    heights = dict(_answers(nodes, lambda node: _page(records, _get(nodes[node], {})).height))
     if not heights:
         return None
     height, enough = max(heights.values()), Event()
     try:
-        lists = dict(islice(_answers(heights, lambda node: _load(records, node, height, enough, tls)), needed))
+        lists = dict(islice(_answers(heights, lambda node: _load(records, nodes[node], height, enough)), needed))
     finally:
         enough.set()
     if len(lists) < needed:
@@ -166,13 +167,13 @@ def _apply(rules: dict, rule) -> None:
         rules[key] = rule
 
 
-def _load(records: RecordVerifier, node: str, height: int, enough: Event, tls) -> tuple:
+def _load(records: RecordVerifier, node, height: int, enough: Event) -> tuple:
     """The rules of all pages of one node, and the numbers of the last records that they include."""
     query, last, rules, begun = {"height": height}, b"", {}, time.monotonic()
     while True:
         if enough.is_set() or time.monotonic() - begun > LIST_S + RULE_S * len(rules):
             raise TimeoutError("the node sends its pages too slowly")
-        answer = _get(node, query, tls)
+        answer = _get(node, query)
         page = _page(records, answer)
         ensure(page.height == height, "state_proof.height", "a page of another height")
         for partition_id, head in page.heads.items():
@@ -189,26 +190,26 @@ def _load(records: RecordVerifier, node: str, height: int, enough: Event, tls) -
         query["from"] = answer["next"]
 
 
-def _get(node: str, query: dict, tls, tries: int = TRIES) -> dict:
-    status, body = _request(urlsplit(node), query, tls)
+def _get(node, query: dict, tries: int = TRIES) -> dict:
+    status, body = _request(node, query)
     if status == 200:
         return json.loads(body)
-    if status != 404 or tries == 1:
+    if status not in (404, 429) or tries == 1:
         raise OSError(f"HTTP status {status}")
     time.sleep(PAUSE_S)
-    return _get(node, query, tls, tries - 1)
+    return _get(node, query, tries - 1)
 
 
-def _request(node, query: dict, tls) -> tuple:
+def _request(node, query: dict) -> tuple:
     """Returns status and body. Unlike `urlopen`, the request follows no redirect and has a total deadline."""
-    if node.scheme == "https":
-        connection = HTTPSConnection(node.netloc, timeout=WAIT_S, context=tls)
-    elif node.scheme == "http":
-        connection = HTTPConnection(node.netloc, timeout=WAIT_S)
+    if node.url.scheme == "https":
+        connection = HTTPSConnection(node.url.netloc, timeout=WAIT_S, context=node.tls)
+    elif node.url.scheme == "http":
+        connection = HTTPConnection(node.url.netloc, timeout=WAIT_S)
     else:
         raise ValueError("a node address must begin with http:// or https://")
     with closing(connection):
-        connection.request("GET", f"{node.path}/v1/rules?{urlencode(query)}")
+        connection.request("GET", f"{node.url.path}/v1/rules?{urlencode(query)}", headers=node.headers)
         deadline = Timer(WAIT_S, _shut_down, [connection.sock])
         deadline.start()
         try:

@@ -167,7 +167,7 @@ class Bits:
 
 
 NUMBER = Number(NUMBER_MAX)
-U8, U16, U32 = Number(2**8 - 1), Number(2**16 - 1), Number(2**32 - 1)
+U8, U16, U32, U64 = Number(2**8 - 1), Number(2**16 - 1), Number(2**32 - 1), Number(2**64 - 1)
 INDEX = Number(127)
 HASH = Fixed(32)
 

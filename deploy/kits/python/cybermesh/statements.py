@@ -8,7 +8,7 @@ from . import hashes
 from .keys import SCHEME_BYTES
 from .limits import KIB, PARTITIONS_MAX, REPORT_ENDS_MAX, TOPICS_MAX
 from .refusal import ensure
-from .schema import HASH, INDEX, NUMBER, U16, U32, Blob, ListOf, Record, ascending
+from .schema import HASH, INDEX, NUMBER, U16, U32, Blob, ListOf, Maybe, Record, Row, ascending
 
 # A validator's signature is Ed25519, followed by ML-DSA-65 on a hybrid chain.
 SIGNATURE = Blob(max(SCHEME_BYTES.values()))
@@ -142,7 +142,10 @@ class RunEnd(Record):
 
 
 class RunReportStatement(Statement):
-    """A validator's report of positions, strictly ascending by topic and partition."""
+    """A validator's report of positions, strictly ascending by topic and partition.
+
+    A log report has no positions, and states the size and the root of its author's own audit log.
+    """
 
     NAME, SIGNED_NAME = "run report statement", "run report"
     BYTES_MAX = 32 * KIB
@@ -153,9 +156,11 @@ class RunReportStatement(Statement):
         "report_seq": NUMBER,
         "term": NUMBER,
         "ends": ListOf(RunEnd, REPORT_ENDS_MAX),
+        "audit_log": Maybe(Row(NUMBER, HASH)),
     }
 
     def check_shape(self) -> None:
+        ensure(self.audit_log is None or not self.ends, "report.ends", "a log report has run ends")
         partitions = [(end.topic, end.partition) for end in self.ends]
         ensure(ascending(partitions), "report.ends", "run ends are not strictly ascending")
         known = all(topic < TOPICS_MAX and partition < PARTITIONS_MAX for topic, partition in partitions)

@@ -12,7 +12,9 @@ from dataclasses import dataclass
 from http.client import HTTPException
 from itertools import cycle
 from urllib.error import HTTPError
-from urllib.request import Request, urlopen
+from urllib.request import HTTPSHandler, ProxyHandler, Request, build_opener
+
+from .tokens import token_headers
 
 # Nodes send a keep-alive every 15 s.
 SILENCE_S = 45
@@ -28,17 +30,23 @@ class Message:
     data: dict
 
 
-def follow_stream(nodes: list, path: str, last: str | None = None, tls=None):
+def follow_stream(nodes: list, path: str, last: str | None = None, tls=None, token: str | None = None):
     """Yields the messages after `last` indefinitely.
 
     The function raises `HTTPError` if all nodes refuse the request or one node answers 400. `tls` is an
-    `ssl.SSLContext` with the client's certificate, for nodes on other machines.
+    `ssl.SSLContext` with the client's certificate, for nodes on other machines. `token` is an API key or a JWT.
     """
+    credentials = {node: token_headers(node, token) for node in nodes}
+    # A token passes no proxy and follows no redirect.
+    opener = build_opener(HTTPSHandler(context=tls), ProxyHandler({} if token else None))
     refusals = 0
     for node in cycle(nodes):
         headers = {"Accept": "text/event-stream"} | ({"Last-Event-ID": last} if last else {})
+        request = Request(node + path, headers=headers)
+        for name, value in credentials[node].items():
+            request.add_unredirected_header(name, value)
         try:
-            with urlopen(Request(node + path, headers=headers), timeout=SILENCE_S, context=tls) as answer:
+            with opener.open(request, timeout=SILENCE_S) as answer:
                 refusals = 0
                 for fields in _blocks(answer):
                     # An id without data also sets the position, in case the stream breaks before a message.

@@ -5,14 +5,17 @@ signature gives `authn.deny.*`, and a record outside the decision's outbox gives
 """
 
 from . import hashes, trees
+from .access import ALL_PERMISSIONS, ALL_TENANTS, api_keys_are_valid, is_principal, is_short_name
 from .consensus import Decision, Validator
 from .event import SignedEvent
 from .event_rules import is_type_pattern
 from .keys import KeyBundle
 from .limits import (
     ADMINISTRATORS_MAX,
+    API_KEYS_MAX,
     DECISION_BYTES_MAX,
     GOVERNANCE_BYTES_MAX,
+    GRANTS_MAX,
     ITEM_BYTES_MAX,
     KEY_TYPES_MAX,
     KIB,
@@ -34,6 +37,7 @@ from .messages import (
     decode_strict,
     name_is_valid,
     text_is_clean,
+    value_is_valid,
 )
 from .payload import TxLeaf
 from .protobuf import encode
@@ -64,12 +68,14 @@ class SignedGovernance:
         return hashes.tagged(hashes.GOVERNANCE_ID, self.bytes)
 
     def verify(self, chain: bytes, threshold: int, administrators) -> None:
-        """Verifies that all signers are administrators of this chain and reach the threshold."""
+        """Verifies that all signers are administrators of this chain and reach the threshold.
+
+        One administrator can revoke a principal, whatever the threshold is.
+        """
         ensure(self.transaction.chain == chain, "chain.other", "a transaction for another chain")
         signers = sorted({half.kid for half in self.halves})
-        ensure(
-            len(signers) >= threshold, "governance.quorum", f"{len(signers)} administrators, not {threshold}"
-        )
+        needed = threshold if self.transaction.revoke_principal is None else 1
+        ensure(len(signers) >= needed, "governance.quorum", f"{len(signers)} administrators, not {needed}")
         known = {bundle.kid(): bundle for bundle in administrators}
         message = hashes.pae(hashes.GOVERNANCE, self.bytes)
         for kid in signers:
@@ -134,7 +140,7 @@ def _governance_rules(transaction):
         key = transaction.register_key
         yield "role", key.role in ROLES
         yield "bundle", _decodes(KeyBundle, key.bundle)
-        yield "tenant", name_is_valid(key.tenant)
+        yield "tenant", name_is_valid(key.tenant) and key.tenant != ALL_TENANTS
         yield "subject", name_is_valid(key.subject)
         has_types = key.role != ROLE_PRODUCER or bool(key.types)
         yield "types", has_types and _types_are_valid(key.types)
@@ -167,6 +173,31 @@ def _governance_rules(transaction):
         yield "parameters", 1 <= len(names) <= PARAMETERS_MAX and ascending(names)
         yield "name", all(map(name_is_valid, names))
         yield "value", all(one.value <= NUMBER_MAX for one in parameters)
+    else:
+        yield from _access_rules(transaction)
+
+
+def _access_rules(transaction):
+    if transaction.set_role is not None:
+        role = transaction.set_role
+        yield "name", is_short_name(role.name)
+        yield "revision", role.revision <= NUMBER_MAX
+        yield "permissions", role.permissions <= ALL_PERMISSIONS
+    elif transaction.set_principal is not None:
+        principal = transaction.set_principal
+        yield "name", is_principal(principal.name)
+        yield "revision", principal.revision <= NUMBER_MAX
+        yield "grants", len(principal.grants) <= GRANTS_MAX
+        for grant in principal.grants:
+            yield "role", is_short_name(grant.role)
+            yield "tenant", name_is_valid(grant.tenant)
+            yield "device", not grant.device or value_is_valid(grant.device)
+            yield "expires_at_ms", grant.expires_at_ms <= NUMBER_MAX
+        yield "api_keys", len(principal.api_keys) <= API_KEYS_MAX
+        yield "api_keys", all(len(one) == 32 for one in principal.api_keys)
+        yield "api_keys", api_keys_are_valid(principal.name, principal.api_keys)
+    elif transaction.revoke_principal is not None:
+        yield "name", is_principal(transaction.revoke_principal.name)
     else:
         yield "action", False
 

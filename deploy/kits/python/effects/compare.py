@@ -12,11 +12,15 @@ from .errors import Disagreement, TraceError
 from .state import State
 
 GOVERNED = "governance.applied"
+# These outcomes depend on heights and signatures, which a trace lacks.
+UNCHECKED = ("governance.expired", "governance.repeated", "governance.quorum_lost")
 ROWS = {
     "subjects": rows.subject_row,
     "rules": lambda state, key, _: rows.rule_row(state, key),
     "conduct": lambda state, kid, _: rows.conduct_row(state, kid),
     "streams": lambda state, key, _: rows.stream_row(state, key),
+    "roles": lambda state, name, _: rows.role_row(state, name),
+    "principals": lambda state, name, _: rows.principal_row(state, name),
 }
 
 
@@ -42,16 +46,23 @@ class Comparison:
     def item(self, where: str, item, now: int) -> None:
         found = trace.take(item, "outcome", str)
         if "governance" in item:
-            if found == GOVERNED:
-                trace.govern(self.state, trace.take(item, "governance", dict))
+            self._govern(where, trace.take(item, "governance", dict), found, now)
             return
         expected = self.state.apply(trace.read_event(item), now)
         _agree(where, expected, found)
         self.events += 1
         self.outcomes[found] += 1
 
+    def _govern(self, where: str, action, found: str, now: int) -> None:
+        """Decides the outcome of a change of rights. Any other action has the outcome that the trace gives."""
+        if action.get("action") in trace.RIGHTS_ACTIONS and found not in UNCHECKED:
+            _agree(where, trace.change_rights(self.state.rights, action, now) or GOVERNED, found)
+            self.outcomes[found] += 1
+        elif found == GOVERNED:
+            trace.govern(self.state, action)
+
     def _after(self, where: str, after, now: int) -> None:
-        unknown = sorted(after.keys() - set(trace.TABLES))
+        unknown = sorted(after.keys() - {*trace.TABLES, "rights_revision"})
         if unknown:
             raise TraceError(f"{where}: no table is called {', '.join(unknown)}")
         listed = set()
@@ -62,6 +73,7 @@ class Comparison:
                 _agree_on_row(f"{where}, {name} {shown(key)}", row_of(self.state, key, now), row)
                 self.rows[name] += 1
         self._unlisted(where, listed, now)
+        _agree(f"{where}, rights revision", self.state.rights.revision, trace.take(after, "rights_revision", int))
         expected = sorted(map(rows.audit_row, self.state.audit), key=_audit_order)
         _agree(f"{where}, audit", expected, sorted(trace.table(after, "audit"), key=_audit_order))
         self.rows.update(leaf["kind"] for leaf in expected)

@@ -34,6 +34,7 @@ PARAMETERS = {
     "stall_ms": (1_500, 1_000, 86_400_000),
     "stall_cap_ms": (300_000, 1_000, 86_400_000),
     "backlog": (100_000, 1_000, 100_000_000),
+    "shared_findings": (0, 0, 1),
 }
 
 DEFAULTS = {name: default for name, (default, _, _) in PARAMETERS.items()}

@@ -1,13 +1,16 @@
-"""Formats subjects, rules, conduct and streams as the rows of a trace."""
+"""Formats subjects, rules, conduct, streams and rights as the rows of a trace."""
+
+from dataclasses import asdict
 
 from . import scores
 from .parameters import BP_SCALE
 from .rules import AUTOMATIC
 from .scores import Subject
 
-def subject_row(state, name, now: int) -> dict:
-    """Returns a subject's row with its current score and points."""
-    subject = state.subjects.get(name) or Subject()
+
+def subject_row(state, key, now: int) -> dict:
+    """Returns the row of a (scope, kind, value) with its current score and points."""
+    subject = state.subjects.get(key) or Subject()
     half_life, floor = state.parameters["half_life_ms"], state.parameters["corroboration_floor"]
     return {
         "score": subject.score(now, half_life),
@@ -40,11 +43,11 @@ def rule_row(state, key) -> dict:
     rule = state.rules.active.get(key)
     if rule is None:
         return {"rule": None}
-    row = {name: getattr(rule, name) for name in ("scope", "action", "priority", "made_ms", "expires_ms")}
+    row = {name: getattr(rule, name) for name in ("scope", "action", "priority", "made_ms", "expires_ms", "reason")}
     if key[2] == AUTOMATIC:
         return {"rule": row | {"rests_on": [event.hex() for event in rule.rests_on]}}
     # The specification defines `rests_on` only for automatic rules.
-    return {"rule": row | {"reason": rule.reason}}
+    return {"rule": row}
 
 
 def conduct_row(state, kid: bytes) -> dict:
@@ -58,6 +61,17 @@ def stream_row(state, key) -> dict:
     return {"low": stream.low, "used": stream.ranges()} if stream else {"low": 1, "used": []}
 
 
+def role_row(state, name: str) -> dict:
+    """A role."""
+    return asdict(state.rights.role(name))
+
+
+def principal_row(state, name: str) -> dict:
+    """A principal."""
+    principal = state.rights.principal(name)
+    return asdict(principal) | {"api_keys": [one.hex() for one in principal.api_keys]}
+
+
 def audit_row(leaf) -> dict:
     """An audit leaf."""
     kind, kid, stream, first, last, bits = leaf
@@ -67,9 +81,11 @@ def audit_row(leaf) -> dict:
 
 def snapshot(state) -> dict:
     """Returns the time-independent state by table and key, for detecting a block's changes."""
-    found = {("subjects", name): _stored(subject) for name, subject in state.subjects.items()}
+    found = {("subjects", key): _stored(subject) for key, subject in state.subjects.items()}
     found |= {("rules", key): rule_row(state, key) for key in state.rules.active}
-    found |= {("conduct", kid): conduct_row(state, kid) for kid in state.keys}
+    found |= {("conduct", kid): conduct_row(state, kid) for kid in state.keys.keys() | state.rules.quarantined}
+    found |= {("roles", name): role for name, role in state.rights.roles.items()}
+    found |= {("principals", name): principal for name, principal in state.rights.principals.items()}
     for key, stream in state.windows.streams.items():
         bits = tuple((number, chunk.bits) for number, chunk in sorted(stream.chunks.items()))
         found["streams", key] = stream.low, bits

@@ -3,9 +3,12 @@
 from dataclasses import dataclass
 from hashlib import sha256
 
+from cybermesh.access import ALL_TENANTS
+
 from .parameters import UNIT_OF_WEIGHT, BP_SCALE
 from .protection import Protection
 from .requests import request
+from .rights import Rights
 from .rules import Rules
 from .scores import HALVINGS, Contribution, Subject
 from .subjects import SCORED, normalize
@@ -68,19 +71,21 @@ class Event:
 class State:
     """The state of the effects."""
 
-    def __init__(self, parameters: dict, protected, keys):
+    def __init__(self, parameters: dict, protected, keys, principals=()):
         self.parameters = dict(parameters)
         self.protection = Protection(protected)
         self.keys = {key.kid: key for key in keys}
         self.windows = Windows()
-        self.rules = Rules()
+        self.rules = Rules(self.keys)
+        self.rights = Rights(principals)
+        # The scores by (scope, kind, value).
         self.subjects = {}
         self.conduct = {}
         # The audit leaves of the current block: (kind, kid, stream, first, last, bitmap).
         self.audit = []
-        # The key hash of the last subject that the sweep looked at.
+        # The key hash of the last score that the sweep looked at.
         self.cursor = b""
-        # The subjects before the current block, and the number of contributions that the block has added.
+        # The scores before the current block, and the number of contributions that the block has added.
         self.earlier, self.findings = [], 0
 
     def begin_block(self, now: int) -> None:
@@ -90,14 +95,13 @@ class State:
         self.rules.expire(now)
 
     def end_block(self, now: int) -> None:
-        """Ends a block and deletes the old subjects among those behind the cursor."""
-        lap = sorted(self.earlier, key=lambda name: (key_hash(name) <= self.cursor, key_hash(name)))
-        ruled = {key[:2] for key in self.rules.active}
-        for name in lap[: SUBJECTS_PER_FINDING * self.findings]:
-            self.cursor = key_hash(name)
-            age = now - self.subjects[name].last_finding_ms
-            if age >= HALVINGS * self.parameters["half_life_ms"] and name not in ruled:
-                del self.subjects[name]
+        """Ends a block and deletes the old scores among those behind the cursor."""
+        lap = sorted(self.earlier, key=lambda key: (key_hash(key) <= self.cursor, key_hash(key)))
+        for key in lap[: SUBJECTS_PER_FINDING * self.findings]:
+            self.cursor = key_hash(key)
+            age = now - self.subjects[key].last_finding_ms
+            if age >= HALVINGS * self.parameters["half_life_ms"] and not self.rules.keeps(key[0], key[1:]):
+                del self.subjects[key]
 
     def apply(self, event: Event, now: int) -> str:
         """Applies an event and returns its outcome."""
@@ -140,24 +144,29 @@ class State:
             return
         at_ms = min(event.created_at_ms, now)
         added = Contribution(event.id, key.kid, key.tenant, key.denies_alone, weight, at_ms)
-        subject = self.subjects.setdefault(name, Subject())
+        scope = self.score_scope(key)
+        subject = self.subjects.setdefault((scope, *name), Subject())
         subject.add(added, now, self.parameters["half_life_ms"])
         self.findings += 1
-        self.update_automatic_rule(name, now)
+        self.update_automatic_rule(scope, name, now)
 
-    def update_automatic_rule(self, name, now: int) -> None:
-        """Updates a subject's automatic rule from its score."""
-        is_protected = self.protection.covers(name)
-        self.rules.update_automatic_rule(name, self.subjects[name], is_protected, now, self.parameters)
+    def score_scope(self, key: Key) -> str:
+        """Returns the scope of the scores that a key's findings and verdicts change."""
+        return ALL_TENANTS if self.parameters["shared_findings"] else key.tenant
+
+    def update_automatic_rule(self, scope: str, name, now: int) -> None:
+        """Updates the automatic rule of a score."""
+        subject, is_protected = self.subjects[scope, *name], self.protection.covers(name)
+        self.rules.update_automatic_rule(scope, name, subject, is_protected, now, self.parameters)
 
     def conduct_of(self, kid: bytes) -> int:
         """A producer's conduct."""
         return self.conduct.get(kid, BP_SCALE)
 
 
-def key_hash(name) -> bytes:
-    """Returns the hash of a subject's key in the state."""
-    return sha256(b"\x0a\x01" + "\0".join(name).encode()).digest()
+def key_hash(key) -> bytes:
+    """Returns the hash of a score's key in the state."""
+    return sha256(b"\x0a\x01" + "\0".join(key).encode()).digest()
 
 
 def author_outcome(key, event: Event):

@@ -5,15 +5,19 @@ A missing, mistyped or unknown value raises `TraceError`.
 
 import json
 
+from cybermesh.access import ALL_TENANTS
+
 from .errors import TraceError
 from .parameters import check, check_all
+from .rights import Grant
 from .rules import AUTOMATIC, REQUESTED, automatic_key, requested_key
 from .state import Event, Key
 from .subjects import normalize
 
 # The limit covers a block of 16 MiB with its changed rows.
 LINE_MAX = 256 * 1024 * 1024
-TABLES = ("subjects", "rules", "conduct", "streams", "audit")
+TABLES = ("subjects", "rules", "conduct", "streams", "roles", "principals", "audit")
+RIGHTS_ACTIONS = ("set_role", "set_principal", "revoke_principal")
 
 
 def lines(file):
@@ -38,6 +42,11 @@ def take(plain, name: str, kind):
     return plain[name]
 
 
+def take_optional(plain, name: str, kind):
+    """A field that is null, or of exactly this type."""
+    return None if name in plain and plain[name] is None else take(plain, name, kind)
+
+
 def take_bytes(plain, name: str, length=None) -> bytes:
     """A field of hex digits."""
     try:
@@ -58,13 +67,31 @@ def take_list(plain, name: str, kind) -> list:
 
 
 def read_genesis(plain):
-    """Returns the parameters, protected subjects and keys of a genesis."""
+    """Returns the parameters, protected subjects, keys and principals of a genesis."""
     parameters = take(plain, "parameters", dict)
     check_all(parameters)
     protected = [
         (take(one, "kind", str), take(one, "value", str)) for one in take_list(plain, "protected", dict)
     ]
-    return parameters, protected, [read_key(one) for one in take_list(plain, "keys", dict)]
+    keys = [read_key(one) for one in take_list(plain, "keys", dict)]
+    principals = [(take(one, "name", str), *_grants_and_keys(one)) for one in take_list(plain, "principals", dict)]
+    return parameters, protected, keys, principals
+
+
+def _grants_and_keys(plain):
+    grants = tuple(map(_grant, take_list(plain, "grants", dict)))
+    return grants, tuple(take_bytes({"api_keys": one}, "api_keys", 32) for one in take(plain, "api_keys", list))
+
+
+def _grant(plain) -> Grant:
+    return Grant(
+        role=take(plain, "role", str),
+        tenant=take(plain, "tenant", str),
+        clearance=take(plain, "clearance", int),
+        layer=take_optional(plain, "layer", int),
+        device=take_optional(plain, "device", str),
+        expires_ms=take_optional(plain, "expires_ms", int),
+    )
 
 
 def read_key(plain) -> Key:
@@ -83,6 +110,8 @@ def read_key(plain) -> Key:
 
 
 def _check_key(key: Key) -> None:
+    if key.tenant == ALL_TENANTS:
+        raise TraceError("a key of the tenant `*`")
     if key.demand not in ("whole", "ed25519") or not 0 <= key.standing_bp <= 10_000:
         raise TraceError(f"invalid demand {key.demand} or standing {key.standing_bp}")
 
@@ -99,6 +128,16 @@ def read_event(plain) -> Event:
     if not (event.severity_id in range(7) or event.severity_id == 99) or event.seq < 1:
         raise TraceError(f"invalid severity {event.severity_id} or seq {event.seq}")
     return event
+
+
+def change_rights(rights, plain, now: int):
+    """Applies one of `RIGHTS_ACTIONS`, and returns its refusal, or None."""
+    action, name = take(plain, "action", str), take(plain, "name", str)
+    if action == "set_role":
+        return rights.set_role(name, take(plain, "revision", int), take(plain, "permissions", int))
+    if action == "set_principal":
+        return rights.set_principal(name, take(plain, "revision", int), *_grants_and_keys(plain))
+    return rights.revoke_principal(name, now)
 
 
 def govern(state, plain) -> None:
@@ -138,7 +177,9 @@ def table(after, name: str) -> list:
 def row_key(name: str, row):
     """Returns the key of a row."""
     if name == "subjects":
-        return _subject(row)
+        return take(row, "scope", str), *_subject(row)
+    if name in ("roles", "principals"):
+        return take(row, "name", str)
     if name == "rules":
         return _rule_key(row)
     kid = take_bytes(row, "kid", 32)
@@ -148,7 +189,7 @@ def row_key(name: str, row):
 def _rule_key(row):
     name, origin = _subject(row), take(row, "origin", str)
     if origin == AUTOMATIC:
-        return automatic_key(name)
+        return automatic_key(name, take(row, "scope", str))
     if origin != REQUESTED:
         raise TraceError(f"unknown rule origin {origin}")
     return requested_key(name, take(row, "scope", str), take(row, "action", str))

@@ -20,7 +20,8 @@ def apply_verdict(state, event, key, name, now: int):
     urn = EVENT_URN.match(event.resource)
     if urn is None:
         return "verdict.resource"
-    subject = state.subjects.get(name)
+    scope = state.score_scope(key)
+    subject = state.subjects.get((scope, *name))
     about = bytes.fromhex(urn[1])
     found = next((one for one in subject.contributions if one.event == about), None) if subject else None
     if found is None:
@@ -35,7 +36,7 @@ def apply_verdict(state, event, key, name, now: int):
     found.verdict = verdict
     conduct = state.conduct_of(found.producer)
     state.conduct[found.producer] = updated_conduct(conduct, verdict, state.parameters)
-    state.update_automatic_rule(name, now)
+    state.update_automatic_rule(scope, name, now)
     return None
 
 

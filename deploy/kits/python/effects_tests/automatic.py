@@ -24,13 +24,22 @@ def a_rule_needs_score_and_corroboration():
     assert_equal(fixture.automatic(), None)
     report(fixture, "a2", confidence=500)
     # The rule cites each producer's heaviest finding, heaviest first.
-    expected = Rule("acme", "deny", 100, T0, T0 + HOUR, [event_id(1), event_id(3)])
+    reason = "score 9050 of 10000, by 2 producers"
+    expected = Rule("acme", "deny", 100, T0, T0 + HOUR, [event_id(1), event_id(3)], reason)
     assert_equal(fixture.automatic(), expected)
-    fixture = Fixture()
+    fixture = Fixture(shared_findings=1)
     report(fixture, "a1", "a2", confidence=5_000)
     assert_equal((fixture.score(), fixture.automatic()), (7_500, None))
     report(fixture, "b1", confidence=2_000)
     assert_equal((fixture.score(), fixture.automatic().scope), (8_000, "*"))
+
+
+def the_reason_counts_producers_and_tenants():
+    fixture = Fixture(shared_findings=1)
+    report(fixture, "solo")
+    assert_equal(fixture.automatic().reason, "score 9000 of 10000, by 1 producer")
+    report(fixture, "a1", "b1")
+    assert_equal(fixture.automatic().reason, "score 9990 of 10000, by 3 producers of 2 tenants")
 
 
 def subject_kind_determines_the_action():
@@ -51,7 +60,7 @@ def subject_kind_determines_the_action():
 def protected_subjects_get_no_rule():
     fixture = Fixture(protected=[("user", "root")])
     for about in (("ip", "127.0.0.1"), ("user", "root"), ("validator", "node-1"), ("cidr", "0.0.0.0/0")):
-        report(fixture, "a1", "a2", "b1", about=about)
+        report(fixture, "a1", "a2", "a3", about=about)
         assert_equal((fixture.score(about), fixture.automatic(about)), (9_990, None))
 
 
@@ -76,7 +85,7 @@ def half_of_an_odd_time_is_rounded_down():
 
 
 def a_wider_scope_makes_the_rule_anew_and_a_narrower_does_not():
-    fixture = Fixture()
+    fixture = Fixture(shared_findings=1)
     report(fixture, "a1", "a2")
     fixture.at(1_000)
     report(fixture, "b1", confidence=500)
@@ -129,14 +138,14 @@ def a_rule_is_lifted_below_the_lift_score_or_without_corroboration():
 
 
 def a_rule_rests_on_16_events_heaviest_first_then_by_identity():
-    subject_rules, subject = rules.Rules(), Subject()
+    subject_rules, subject = rules.Rules({}), Subject()
     for number in range(20):
         producer, weight = bytes([number]) * 32, 5_000 + 100 * (number // 2)
         # The ids descend, so that ties are not in order of application.
         for event in (event_id(900 - number), event_id(number)):
             subject.add(Contribution(event, producer, "acme", False, weight, T0), T0, DAY)
-    subject_rules.update_automatic_rule(IP, subject, False, T0, DEFAULTS)
-    found = subject_rules.active[*IP, "automatic", "", ""].rests_on
+    subject_rules.update_automatic_rule("acme", IP, subject, False, T0, DEFAULTS)
+    found = subject_rules.active[*IP, "automatic", "acme", ""].rests_on
     expected = [event_id(900 - number) for pair in range(9, 1, -1) for number in (2 * pair + 1, 2 * pair)]
     assert_equal(found, expected)
 
@@ -148,7 +157,7 @@ def quarantined_producer_has_no_effect():
     assert_equal(fixture.automatic(accused).action, "quarantine")
     assert_equal(fixture.state.rules.in_quarantine(kid("a3")), True)
     assert_equal(fixture.submit("a3"), "event.applied")
-    assert_equal(fixture.state.subjects.keys(), {accused})
+    assert_equal(fixture.state.subjects.keys(), {("acme", *accused)})
     assert_equal(fixture.submit("a3", type="Verdict.Confirm.v1"), "producer.quarantined")
     assert_equal(fixture.submit("a3", type="Rule.Deny.v1"), "producer.quarantined")
     assert_equal(fixture.submit("a3", ("ip", "x"), type="Rule.Deny.v1"), "event.subject")
@@ -166,10 +175,10 @@ def a_rule_ends_before_the_items_of_its_block():
 
 
 def rules_expire_oldest_first():
-    table = rules.Rules()
+    table = rules.Rules({})
     for number in range(5_000):
         ends = T0 - number
-        table.active["ip", str(number), "requested", "t", "deny"] = Rule("t", "deny", 1, 0, ends, [])
+        table.active["ip", str(number), "requested", "t", "deny"] = Rule("t", "deny", 1, 0, ends, [], "scan")
     table.expire(T0 - 5_000)
     assert_equal(len(table.active), 5_000)
     table.expire(T0)

@@ -31,7 +31,7 @@ def weightless_finding_adds_no_contribution():
     assert_equal(fixture.state.subjects, {})
     assert_equal(fixture.submit("a2", ("producer", kid("a1").hex())), "event.applied")
     assert_equal(fixture.submit("a1", ("validator", "node-1")), "event.applied")
-    assert_equal(list(fixture.state.subjects), [("validator", "node-1")])
+    assert_equal(list(fixture.state.subjects), [("acme", "validator", "node-1")])
 
 
 def time_is_the_earlier_of_both():
@@ -52,7 +52,7 @@ def decay_halves_and_falls_in_a_straight_line_between():
 
 
 def one_producer_saturates_and_several_strengthen_each_other():
-    fixture = Fixture()
+    fixture = Fixture(shared_findings=1)
     for _ in range(9):
         fixture.submit("a1")
     assert_equal(fixture.score(), 5_000)
@@ -147,7 +147,7 @@ def the_residue_is_a_floor_of_the_score():
 
 
 def the_first_of_a_tenant_gives_two_points_and_others_one():
-    fixture = Fixture()
+    fixture = Fixture(shared_findings=1)
     expected = {"a1": 2, "a2": 3, "b1": 5, "b2": 6, "a3": 7}
     for name, total in expected.items():
         fixture.submit(name)
@@ -195,5 +195,5 @@ def a_finding_deletes_two_subjects_that_are_14_half_lives_old():
     for later, left in ((14 * DAY - 1, 5), (14 * DAY, 3)):
         fixture.at(later).submit("a1")
         fixture.state.end_block(fixture.now)
-        del fixture.state.subjects[IP]
+        del fixture.state.subjects["acme", *IP]
         assert_equal(len(fixture.state.subjects), left)

@@ -93,9 +93,13 @@ class Fixture:
         }
         return self.state.apply(Event(**values | changed), self.now)
 
+    def scope(self) -> str:
+        """Returns the scope that the queries read: that of a finding of the tenant `acme`."""
+        return self.state.score_scope(key("a1"))
+
     def subject(self, name=IP):
         """Returns the findings about a subject."""
-        return self.state.subjects[name]
+        return self.state.subjects[self.scope(), *name]
 
     def weights(self, name=IP) -> list:
         """Returns the initial weights of a subject's contributions."""
@@ -112,7 +116,7 @@ class Fixture:
 
     def automatic(self, name=IP):
         """Returns a subject's automatic rule, or None."""
-        return self.state.rules.active.get((*name, "automatic", "", ""))
+        return self.state.rules.active.get((*name, "automatic", self.scope(), ""))
 
     def requested(self, scope="acme", action="deny", name=IP):
         """Returns a subject's requested rule, or None."""

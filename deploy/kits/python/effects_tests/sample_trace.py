@@ -1,5 +1,7 @@
 """Builds a correct trace from the reference itself, which tests then modify."""
 
+import json
+
 from cybermesh.protobuf import encode
 from effects import rows
 from effects.compare import Comparison
@@ -10,6 +12,7 @@ from .fixture import HOUR, LISTED, ACCOUNTS, T0, event_id, kid, urn
 
 OTHER_KID = bytes([99]) * 32
 REQUEST = encode(RULE_REQUEST, RULE_REQUEST.new(ttl_ms=HOUR, reason="scan"))
+GRANT = {"role": "reader", "tenant": "acme", "clearance": 2, "layer": 0, "device": None, "expires_ms": T0}
 
 
 def key_row(name: str, **changed) -> dict:
@@ -24,7 +27,9 @@ def genesis() -> dict:
     """Returns the genesis line."""
     keys = [key_row(name) for name in ACCOUNTS]
     protected = [{"kind": "user", "value": "root"}]
-    return {"genesis": {"network": "lab", "protected": protected, "keys": keys, "parameters": dict(DEFAULTS)}}
+    principals = [{"name": "cert:client", "grants": [GRANT], "api_keys": []}]
+    content = {"protected": protected, "keys": keys, "principals": principals, "parameters": dict(DEFAULTS)}
+    return {"genesis": {"network": "lab"} | content}
 
 
 def item(number: int, name: str, outcome="event.applied", **changed) -> dict:
@@ -81,6 +86,11 @@ def items() -> list:
         govern("change_parameters", parameters={"max_age_ms": 1_000, "conduct_loss": 1_000}),
         item(11, "ana", "event.applied_late", **verdict),
         item(12, "a2", "event.applied_late"),
+        govern("set_role", name="hunter", revision=0, permissions=3),
+        govern("set_role", "governance.stale_revision", name="hunter", revision=0, permissions=1),
+        govern("set_principal", name="key:ci", revision=0, grants=[GRANT], api_keys=["ab" * 32]),
+        govern("revoke_principal", "governance.expired", name="key:ci"),
+        govern("revoke_principal", name="cert:client"),
     ]
     return [(T0, first), (T0 + 2_000, second), (T0 + 2 * HOUR, [item(13, "a3", "event.applied_late")])]
 
@@ -101,18 +111,24 @@ def sample_trace() -> list:
 
 def changed_rows(state, before, now: int) -> dict:
     """Returns the rows that differ from `before`."""
-    tables = {"subjects": [], "rules": [], "conduct": [], "streams": []}
+    tables = {"subjects": [], "rules": [], "conduct": [], "streams": [], "roles": [], "principals": []}
     snapshot = rows.snapshot(state)
     for name, key in sorted(before.keys() | snapshot.keys(), key=repr):
         if before.get((name, key), rows.fresh(name)) == snapshot.get((name, key), rows.fresh(name)):
             continue
         if name == "subjects":
-            row = dict(zip(("kind", "value"), key)) | rows.subject_row(state, key, now)
+            row = dict(zip(("scope", "kind", "value"), key)) | rows.subject_row(state, key, now)
         elif name == "rules":
             row = dict(zip(("kind", "value", "origin", "scope", "action"), key)) | rows.rule_row(state, key)
         elif name == "conduct":
             row = {"kid": key.hex()} | rows.conduct_row(state, key)
+        elif name == "roles":
+            row = {"name": key} | rows.role_row(state, key)
+        elif name == "principals":
+            row = {"name": key} | rows.principal_row(state, key)
         else:
             row = {"kid": key[0].hex(), "stream": key[1]} | rows.stream_row(state, key)
         tables[name].append(row)
-    return tables | {"audit": [rows.audit_row(leaf) for leaf in state.audit]}
+    tables["audit"] = [rows.audit_row(leaf) for leaf in state.audit]
+    # The rows take the form of parsed JSON, which has no tuples.
+    return json.loads(json.dumps(tables)) | {"rights_revision": state.rights.revision}

@@ -1,8 +1,9 @@
-"""Section 9: the parameters match the table in `docs/effects.md`."""
+"""The parameters and the first roles match `docs/effects.md` and `docs/governance.md`."""
 
 import re
 from pathlib import Path
 
+from cybermesh.access import FIRST_ROLES
 from effects.parameters import PARAMETERS
 
 from .fixture import assert_equal
@@ -18,3 +19,9 @@ def parameters_match_the_specification():
         for name, *parameters in ROW.findall(PAGE.read_text(encoding="utf-8"))
     }
     assert_equal(found, PARAMETERS)
+
+
+def first_roles_match_the_specification():
+    text = PAGE.with_name("governance.md").read_text(encoding="utf-8")
+    sentence = text.partition("*first roles*:")[2].partition(".")[0]
+    assert_equal({name: int(number) for name, number in re.findall(r"`(\w+)`\s(\d+)", sentence)}, FIRST_ROLES)

@@ -6,6 +6,7 @@ import json
 
 from effects.compare import compare
 from effects.errors import Disagreement, TraceError
+from effects.trace import RIGHTS_ACTIONS, TABLES
 
 from .fixture import kid, assert_equal
 from .sample_trace import govern, sample_trace
@@ -24,7 +25,8 @@ def result_of(lines) -> str:
 
 def correct_trace_agrees():
     outcomes = "2 authn.deny.revoked, 8 event.applied, 3 event.applied_late"
-    rows = "1 conduct, 1 gap, 4 rules, 9 streams, 3 subjects"
+    outcomes += ", 3 governance.applied, 1 governance.stale_revision"
+    rows = "1 conduct, 1 gap, 2 principals, 1 roles, 6 rules, 9 streams, 5 subjects"
     assert_equal(result_of(sample_trace()), f"agree: 13 events, 3 blocks; rows: {rows}; outcomes: {outcomes}")
 
 
@@ -44,14 +46,16 @@ def every_changed_value_is_compared():
     wanted = {"score", "points", "weight", "verdict", "residue", "folded", "expires_ms", "rests_on", "reason"}
     assert_equal(wanted - columns, set())
     assert_equal({"bp", "quarantined", "low", "used", "bitmap", "first", "last"} - columns, set())
+    rights = {"revision", "permissions", "layer", "device", "api_keys", "issued_after_ms", "rights_revision"}
+    assert_equal(rights - columns, set())
 
 
 def paths(plain, path=()):
     """Yields the path to each compared scalar of a structure."""
     if isinstance(plain, dict) and plain:
         for name, part in plain.items():
-            # The key of an automatic rule is its subject alone.
-            if plain.get("origin") != "automatic" or name not in ("scope", "action"):
+            # The key of an automatic rule has no action.
+            if plain.get("origin") != "automatic" or name != "action":
                 yield from paths(part, (*path, name))
     elif isinstance(plain, list) and plain:
         for index, part in enumerate(plain):
@@ -75,14 +79,14 @@ def every_row_is_needed():
     lines = sample_trace()
     dropped = 0
     for block in (1, 2, 3):
-        for table, listed in lines[block]["block"]["after"].items():
-            for index in range(len(listed)):
+        for table in TABLES:
+            for index in range(len(lines[block]["block"]["after"][table])):
                 changed = copy.deepcopy(lines)
                 del changed[block]["block"]["after"][table][index]
                 found = result_of(changed)
                 assert found.startswith(f"disagree: block {block}, after, "), f"{table} {index}: {found}"
                 dropped += 1
-    assert dropped >= 18, dropped
+    assert dropped >= 23, dropped
 
 
 def a_row_of_something_unchanged_has_to_be_right_too():
@@ -100,7 +104,8 @@ def every_outcome_is_compared():
     lines = sample_trace()
     for block in (1, 2, 3):
         for index, one in enumerate(lines[block]["block"]["items"]):
-            if "governance" in one:
+            action = one.get("governance", {}).get("action")
+            if action not in (None, *RIGHTS_ACTIONS) or one["outcome"] == "governance.expired":
                 continue
             changed = copy.deepcopy(lines)
             changed[block]["block"]["items"][index]["outcome"] = "event.seq_used"
@@ -116,7 +121,7 @@ def a_row_has_every_column_and_may_have_more():
         assert_equal((table, result_of(lines)[:10]), (table, "unreadable"))
     lines = sample_trace()
     for row in lines[1]["block"]["after"]["rules"]:
-        row["rule"] |= {"reason": None} if row["origin"] == "automatic" else {"rests_on": []}
+        row["rule"] |= {"by": None} if row["origin"] == "automatic" else {"rests_on": []}
     assert_equal(result_of(lines)[:5], "agree")
     lines[1]["block"]["after"]["nonsense"] = []
     assert_equal(result_of(lines)[:10], "unreadable")
@@ -126,7 +131,7 @@ def a_missing_rule_is_not_a_rule():
     lines = sample_trace()
     lines[1]["block"]["after"]["rules"][0]["rule"] = None
     found = result_of(lines)
-    assert_equal(found.startswith("disagree: block 1, after, rules ip 203.0.113.9 automatic  , rule: the ref"), True)
+    assert_equal(found.startswith("disagree: block 1, after, rules ip 203.0.113.9 automatic acme , rule: the"), True)
 
 
 def equal_values_of_different_types_disagree():
@@ -148,10 +153,16 @@ def malformed_trace_is_unreadable():
         lines = copy.deepcopy(good)
         del lines[1]["block"]["items"][0][name]
         assert_equal((name, result_of(lines)[:10]), (name, "unreadable"))
-    for name in ("network", "protected", "keys", "parameters"):
+    for name in ("network", "protected", "keys", "principals", "parameters"):
         lines = copy.deepcopy(good)
         del lines[0]["genesis"][name]
         assert_equal((name, result_of(lines)[:10]), (name, "agree: 13 " if name == "network" else "unreadable"))
+
+
+def a_key_of_all_tenants_is_refused():
+    lines = sample_trace()
+    lines[0]["genesis"]["keys"][0]["tenant"] = "*"
+    assert_equal(result_of(lines), "unreadable: a key of the tenant `*`")
 
 
 def invalid_parameters_are_refused():

@@ -42,7 +42,7 @@ def verdict_on_a_folded_finding_is_too_old():
 
 
 def verdict_on_own_or_foreign_finding_is_rejected():
-    fixture = Fixture()
+    fixture = Fixture(shared_findings=1)
     fixture.submit("ana")
     fixture.submit("b1")
     assert_equal(apply_verdict(fixture, "ana", CONFIRM, 1), "verdict.own")

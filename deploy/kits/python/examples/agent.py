@@ -20,18 +20,21 @@ for name in ("broker", "genesis", "genesis_hash", "tenant", "out"):
     parser.add_argument(name)
 parser.add_argument("nodes", nargs="*", help="nodes to load the active rules from, such as http://127.0.0.1:7402")
 parser.add_argument("--tls", type=Path, help="folder with ca.crt, tls.crt and tls.key, for https")
+parser.add_argument("--token-file", type=Path, help="file with an API key; the default is $CYBERMESH_TOKEN")
 options = parser.parse_args()
 logging.basicConfig(level=logging.INFO, format="%(message)s")
 signal.signal(signal.SIGINT, signal.SIG_DFL)
 
+token = options.token_file.read_text("utf-8").strip() if options.token_file else os.environ.get("CYBERMESH_TOKEN")
 tls = None
 if options.tls:
     tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     tls.load_verify_locations(options.tls / "ca.crt")
-    tls.load_cert_chain(options.tls / "tls.crt", options.tls / "tls.key")
+    if token is None or (options.tls / "tls.crt").exists():
+        tls.load_cert_chain(options.tls / "tls.crt", options.tls / "tls.key")
 trust = Path(options.genesis).read_bytes(), bytes.fromhex(options.genesis_hash)
 out, written = options.out, None
-for rules in follow_rules({"bootstrap.servers": options.broker}, *trust, options.nodes, tls):
+for rules in follow_rules({"bootstrap.servers": options.broker}, *trust, options.nodes, tls, token):
     mine = [one for one in rules if one.subject.kind in ("ip", "cidr") and one.scope in (options.tenant, "*")]
     mine = [one for one in mine if one.expires_at_ms > time.time() * 1000]
     mine.sort(key=lambda one: (one.priority, STRENGTH[one.action]))
