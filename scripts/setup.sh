@@ -15,7 +15,7 @@ need=${1:-} all=true
 [ "$need" != program ] || all=false
 
 log=$CYBERMESH_CACHE/setup.log
-pins=deploy/kits/python/requirements.txt
+kit_pins=deploy/kits/python/requirements.txt test_pins=scripts/requirements.txt
 rust_min=$(sed -n 's/^rust-version = "\(.*\)"$/\1/p' Cargo.toml)
 did_something=
 
@@ -41,7 +41,8 @@ have_roots() {
     any_file "${SSL_CERT_FILE:-/nowhere}" /etc/ssl/certs/ca-certificates.crt /etc/ssl/cert.pem \
         /etc/pki/tls/cert.pem
 }
-have_venv() { [ -x "$PY" ] && [ "$(cat "$VENV/.pins" 2>/dev/null)" = "$(cksum <"$pins")" ]; }
+pins() { cat "$kit_pins" "$test_pins"; }
+have_venv() { [ -x "$PY" ] && [ "$(cat "$VENV/.pins" 2>/dev/null)" = "$(pins | cksum)" ]; }
 can_venv() { have_venv || python3 -c 'import ensurepip, venv' 2>/dev/null; }
 
 missing_packages() {
@@ -140,14 +141,14 @@ get_rocksdb() {
 
 make_venv() {
     have_venv && return 0
-    doing "Python: making $VENV with $(grep -v '^#' "$pins" | paste -s -d ' ' -)"
+    doing "Python: making $VENV with $(pins | grep -v '^#' | paste -s -d ' ' -)"
     rm -rf "$VENV"
     python3 -m venv "$VENV" >>"$log" 2>&1 ||
         die "python3 could not make a virtual environment" "look at $log"
-    "$PY" -m pip install --quiet --disable-pip-version-check -r "$pins" >>"$log" 2>&1 ||
-        die "pip could not install what $pins names" "look at $log (is the Python package index reachable?)"
+    "$PY" -m pip install --quiet --disable-pip-version-check -r "$kit_pins" -r "$test_pins" >>"$log" 2>&1 ||
+        die "pip could not install what $kit_pins and $test_pins name" "look at $log (is the Python package index reachable?)"
     "$PY" -c 'import cryptography' || die "the Python package cryptography does not load" "look at $log"
-    cksum <"$pins" >"$VENV/.pins" # The marker comes last, so that an interrupted setup runs again.
+    pins | cksum >"$VENV/.pins" # The marker comes last, so that an interrupted setup runs again.
     say "Python environment is ready"
 }
 

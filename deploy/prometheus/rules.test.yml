@@ -46,6 +46,17 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, node: node-1}
             exp_annotations: {summary: "node-1 neither votes nor writes, because its disk is full", runbook: docs/runbooks.md#diskfull}
+  - name: an unwritable audit log raises an alert
+    interval: 1m
+    input_series:
+      - {series: 'cybermesh_audit_log_failing{node="node-1"}', values: 0 1}
+    alert_rule_test:
+      - {eval_time: 0m, alertname: AuditLogFailing, exp_alerts: []}
+      - eval_time: 1m
+        alertname: AuditLogFailing
+        exp_alerts:
+          - exp_labels: {severity: critical, node: node-1}
+            exp_annotations: {summary: "node-1 answers no request, because it cannot write its audit log", runbook: docs/runbooks.md#auditlogfailing}
   - name: only a long join raises an alert
     interval: 1m
     input_series:

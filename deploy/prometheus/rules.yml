@@ -55,6 +55,10 @@ groups:
         expr: cybermesh_disk_state == 2
         labels: {severity: critical}
         annotations: {summary: "{{ $labels.node }} neither votes nor writes, because its disk is full", runbook: docs/runbooks.md#diskfull}
+      - alert: AuditLogFailing
+        expr: cybermesh_audit_log_failing == 1
+        labels: {severity: critical}
+        annotations: {summary: "{{ $labels.node }} answers no request, because it cannot write its audit log", runbook: docs/runbooks.md#auditlogfailing}
       - alert: StoreDamaged
         expr: cybermesh_store_damaged == 1
         labels: {severity: critical}

@@ -1,167 +1,22 @@
-//! The append-only files of the audit log: the current file, and rotated files with an increasing numeric
-//! suffix.
+//! Appends lines to the files of the audit log, and rotates the files.
 //!
-//! A rotation is a single rename. The first line of a new file contains the hash of the previous file's last
-//! line, even after a crash.
+//! A rotation is a single rename. The first line of the new file continues the hash chain and the tree, even after a
+//! crash. That line also announces the deletion of the oldest file, so a check can tell a rotation from a removal.
 
 use std::fs::{self, File, OpenOptions};
-use std::io::{self, Read as _, Seek as _, SeekFrom, Write as _};
-use std::net::IpAddr;
+use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 
-use cybermesh_proto::merkle::leaf_hash;
-use cybermesh_proto::{Digest, Refusal};
+use cybermesh_proto::consensus::LogState;
+use cybermesh_proto::merkle::{Frontier, leaf_hash};
+use cybermesh_proto::{Count, Digest};
 use rustix::fs::{FallocateFlags, fallocate};
-use serde::{Deserialize, Serialize};
 
-use crate::time::utc_from_ms;
+use super::files::{FileLines, first_line, rotated_files};
+use super::line::{FileStart, INITIAL_HASH, Line, Record, VERSION};
 
-/// A line is limited to 1 KiB.
-pub(super) const LINE_MAX: usize = 1024;
-/// A note is truncated to 256 characters, because clients control part of its text.
-const NOTE_MAX: usize = 256;
-/// The log keeps 4 MiB allocated beyond its end, for two hours of the worst flood on a full disk.
+/// The log keeps 4 MiB allocated beyond its end, so that a node with a full disk can answer some 10,000 requests.
 const SPARE_BYTES: u64 = 4 * 1024 * 1024;
-/// The `previous` hash of the first line.
-pub(crate) const INITIAL_HASH: Digest = Digest::ZERO;
-
-/// The aggregated refusals that become one log line.
-#[derive(Clone, Debug)]
-pub(crate) struct RefusalCount {
-    /// The name of the listener's address setting.
-    pub(crate) listener: &'static str,
-    /// The client address, or `None` for the overflow entry.
-    pub(crate) from: Option<IpAddr>,
-    /// The most recent refusal.
-    pub(crate) refusal: Refusal,
-    pub(crate) times: u64,
-    /// The time of the most recent refusal, in ms since the Unix epoch.
-    pub(crate) last_ms: u64,
-}
-
-/// One JSON line of the log.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(crate) struct Leaf {
-    pub(crate) version: u16,
-    /// The hash of the previous line.
-    pub(crate) previous: String,
-    /// The time of the most recent refusal, in UTC.
-    pub(crate) at: String,
-    /// The action, which is always `refused`.
-    pub(crate) what: String,
-    /// The name of the listener's address setting.
-    pub(crate) listener: String,
-    /// The client address, or `others` for the overflow entry.
-    pub(crate) from: String,
-    pub(crate) code: String,
-    pub(crate) note: String,
-    /// The number of refusals that this line aggregates.
-    pub(crate) times: u64,
-}
-
-/// An audit log that is open for appending.
-pub struct Log {
-    file: File,
-    previous: Digest,
-    path: PathBuf,
-    rotation: Rotation,
-}
-
-impl Log {
-    /// Opens the log at `path`, creating the file if necessary.
-    pub fn open(path: &Path, rotation: Rotation) -> io::Result<Self> {
-        let open = |file: &Path| OpenOptions::new().create(true).read(true).append(true).open(file);
-        let file = open(path)?;
-        // The directory entry of a new file must be durable before its lines count as written.
-        File::open(path.with_file_name("."))?.sync_all()?;
-        let mut previous = recover(&file)?;
-        if previous.is_none()
-            && let Some((_, newest)) = full_files(path)?.last()
-        {
-            previous = recover(&open(newest)?)?;
-        }
-        allocate_space(&file)?;
-        Ok(Self { file, previous: previous.unwrap_or(INITIAL_HASH), path: path.to_owned(), rotation })
-    }
-
-    /// Appends one line per count and returns true after the lines are on disk. If the disk has no space, the
-    /// function appends nothing and returns false.
-    pub(crate) fn add(&mut self, all: &[RefusalCount]) -> io::Result<bool> {
-        let mut length = self.file.metadata()?.len();
-        if length >= self.rotation.file_bytes {
-            // Truncation releases the space beyond the end, so that the next file can take it.
-            self.file.set_len(length)?;
-            self.rotation.rotate(&self.path)?;
-            *self = Self::open(&self.path, self.rotation)?;
-            length = 0;
-        }
-        let before = self.previous;
-        let mut text = Vec::new();
-        for count in all {
-            let line = serde_json::to_vec(&self.leaf(count))?;
-            self.previous = leaf_hash(&line);
-            text.extend_from_slice(&line);
-            text.push(b'\n');
-        }
-        match self.file.write_all(&text) {
-            Err(error) if error.kind() == io::ErrorKind::StorageFull => {
-                self.previous = before;
-                self.file.set_len(length)?;
-                return Ok(false);
-            }
-            written => written?,
-        }
-        self.file.sync_data()?;
-        allocate_space(&self.file)?;
-        Ok(true)
-    }
-
-    fn leaf(&self, count: &RefusalCount) -> Leaf {
-        let plain = |c: char| if c.is_ascii_graphic() || c == ' ' { c } else { '?' };
-        Leaf {
-            version: 1,
-            previous: self.previous.to_string(),
-            at: utc_from_ms(count.last_ms),
-            what: "refused".into(),
-            listener: count.listener.into(),
-            from: count.from.map_or_else(|| "others".into(), |from| from.to_string()),
-            code: count.refusal.code.name().into(),
-            note: count.refusal.note.chars().take(NOTE_MAX).map(plain).collect(),
-            times: count.times,
-        }
-    }
-}
-
-/// Allocates [`SPARE_BYTES`] beyond the end of a file, if the disk has the space and supports the call.
-fn allocate_space(file: &File) -> io::Result<()> {
-    if let Err(error) = fallocate(file, FallocateFlags::KEEP_SIZE, file.metadata()?.len(), SPARE_BYTES) {
-        tracing::debug!(event = "audit_space_not_allocated", %error);
-    }
-    Ok(())
-}
-
-/// Removes a torn line from the end of a file, and returns the hash of the last complete line.
-fn recover(mut file: &File) -> io::Result<Option<Digest>> {
-    let length = file.metadata()?.len();
-    let mut tail = Vec::new();
-    let mut begin = length;
-    // The tail starts at two lines, because the last line may be torn. The tail grows if a power loss left
-    // garbage after them.
-    while begin > 0 && tail.iter().filter(|byte| **byte == b'\n').count() < 2 {
-        begin = begin.saturating_sub((2 * LINE_MAX).max(tail.len()) as u64);
-        file.seek(SeekFrom::Start(begin))?;
-        tail.clear();
-        file.read_to_end(&mut tail)?;
-    }
-    let complete = tail.iter().rposition(|byte| *byte == b'\n').map_or(0, |end| end + 1);
-    if complete < tail.len() {
-        file.set_len(begin + complete as u64)?;
-        file.sync_all()?;
-    }
-    let lines = tail.get(..complete.saturating_sub(1)).unwrap_or_default();
-    let last = lines.rsplit(|byte| *byte == b'\n').next().filter(|_| complete > 0);
-    Ok(last.map(leaf_hash))
-}
 
 /// The limits on the disk space of a log.
 #[derive(Clone, Copy, Debug)]
@@ -173,33 +28,252 @@ pub struct Rotation {
     pub files_kept: u64,
 }
 
-impl Rotation {
-    /// Gives the current file the next number, and deletes the oldest files.
-    pub(super) fn rotate(self, path: &Path) -> io::Result<()> {
-        let full = full_files(path)?;
-        let next = full.last().map_or(1, |(number, _)| number.saturating_add(1));
-        fs::rename(path, path.with_extension(next.to_string()))?;
-        for (number, file) in full {
-            if next - number >= self.files_kept {
-                fs::remove_file(file)?;
-            }
+/// The state that the next line continues: the tree, the hash of the last line, and the oldest kept line.
+#[derive(Clone)]
+struct Head {
+    tree: Frontier,
+    previous: Digest,
+    /// The index of the oldest line that no rotation has deleted.
+    oldest: u64,
+}
+
+impl Head {
+    fn append(&mut self, line: &[u8]) {
+        self.previous = leaf_hash(line);
+        self.tree.append_hash(self.previous);
+    }
+
+    /// Appends a line for each record, and returns the text. The first line may begin a file.
+    fn append_all(&mut self, records: &[Record], begins_file: bool) -> io::Result<Vec<u8>> {
+        let peaks = self.tree.peaks().iter().map(ToString::to_string).collect();
+        let mut file = if begins_file { Some(FileStart { peaks, oldest: self.oldest }) } else { None };
+        let mut text = Vec::new();
+        for record in records {
+            let record = Record { index: self.tree.size(), ..record.clone() };
+            let line =
+                Line { version: VERSION, record, previous: self.previous.to_string(), file: file.take() };
+            let line = serde_json::to_vec(&line)?;
+            self.append(&line);
+            text.extend_from_slice(&line);
+            text.push(b'\n');
         }
-        Ok(())
+        Ok(text)
     }
 }
 
-/// Lists the rotated files with their numbers, oldest first.
-pub(super) fn full_files(path: &Path) -> io::Result<Vec<(u64, PathBuf)>> {
-    let mut full = Vec::new();
-    for entry in fs::read_dir(path.with_file_name("."))? {
-        let file = entry?.path();
-        let number = file.extension().and_then(|number| number.to_str()?.parse::<u64>().ok());
-        if let Some(number) = number
-            && file.file_stem() == path.file_name()
+/// An audit log that is ready for appending.
+pub struct Log {
+    path: PathBuf,
+    rotation: Rotation,
+    /// The head after the last synced line.
+    head: Head,
+    /// The length of the current file before a failed write, whose remains the next write removes.
+    failed_at: Option<u64>,
+    /// The files whose deletion a synced line has announced.
+    expired: Vec<PathBuf>,
+}
+
+impl Log {
+    /// Opens the log at `path`, creating the file if necessary. The function reads the newest file to rebuild the
+    /// tree. Damaged lines do not keep the node from starting, and `cybermesh audit verify` names them.
+    pub fn open(path: &Path, rotation: Rotation) -> io::Result<Self> {
+        let file = open_for_append(path)?;
+        let (head, length) = recover(path)?;
+        if length < file.metadata()?.len() {
+            file.set_len(length)?;
+        }
+        // The previous process may have died before its sync, and the node reports these lines.
+        file.sync_all()?;
+        sync_folder(path)?;
+        allocate_space(&file, length);
+        Ok(Self { path: path.to_owned(), rotation, head, failed_at: None, expired: Vec::new() })
+    }
+
+    pub(super) fn path(&self) -> &Path {
+        &self.path
+    }
+
+    /// Returns the size and the root of the tree over all synced lines.
+    pub(super) fn state(&self) -> LogState {
+        LogState { size: Count::new(self.head.tree.size()), root: self.head.tree.root() }
+    }
+
+    /// Appends and syncs one line for each record, under the next indices. After a failure, the caller may repeat the
+    /// call, and no line appears twice.
+    pub(super) fn add(&mut self, records: &[Record]) -> io::Result<()> {
+        let mut file = self.current_file()?;
+        let length = file.metadata()?.len();
+        let mut head = self.head.clone();
+        let mut expired = Vec::new();
+        if length == 0 {
+            // The name of a new file must be durable before its lines count as written.
+            sync_folder(&self.path)?;
+            (expired, head.oldest) = self.surplus()?;
+        }
+        let text = head.append_all(records, length == 0)?;
+        self.failed_at = Some(length);
+        file.write_all(&text)?;
+        file.sync_data()?;
+        self.failed_at = None;
+        self.head = head;
+        self.expired.extend(expired);
+        allocate_space(&file, length + text.len() as u64);
+        Ok(())
+    }
+
+    /// Deletes the files that the last rotation has deleted. After a failure, the next rotation tries again.
+    pub(super) fn delete_expired(&mut self) -> io::Result<()> {
+        self.expired.drain(..).try_for_each(fs::remove_file)
+    }
+
+    /// Opens the file for the next lines. Each write opens the file anew, so no line goes to a deleted file.
+    fn current_file(&mut self) -> io::Result<File> {
+        let file = open_for_append(&self.path)?;
+        let mut length = file.metadata()?.len();
+        if let Some(synced) = self.failed_at
+            && synced < length
         {
-            full.push((number, file));
+            file.set_len(synced)?;
+            length = synced;
+        }
+        self.failed_at = None;
+        if length < self.rotation.file_bytes {
+            return Ok(file);
+        }
+        // Truncation releases the space beyond the end, so that the next file can take it.
+        file.set_len(length)?;
+        let next = rotated_files(&self.path)?.last().map_or(1, |(number, _)| number.saturating_add(1));
+        fs::rename(&self.path, self.path.with_extension(next.to_string()))?;
+        open_for_append(&self.path)
+    }
+
+    /// Returns the rotated files beyond the limit, and the index of the oldest line that remains without them.
+    fn surplus(&self) -> io::Result<(Vec<PathBuf>, u64)> {
+        let mut surplus: Vec<_> = rotated_files(&self.path)?.into_iter().map(|(_, file)| file).collect();
+        let files_kept = usize::try_from(self.rotation.files_kept).unwrap_or(usize::MAX);
+        let kept = surplus.split_off(surplus.len().saturating_sub(files_kept));
+        let first = match kept.first() {
+            Some(file) if !surplus.is_empty() => first_line(file)?,
+            _ => None,
+        };
+        Ok((surplus, first.map_or(self.head.oldest, |line| line.record.index)))
+    }
+}
+
+fn open_for_append(path: &Path) -> io::Result<File> {
+    OpenOptions::new().create(true).append(true).open(path)
+}
+
+fn sync_folder(path: &Path) -> io::Result<()> {
+    File::open(path.with_file_name("."))?.sync_all()
+}
+
+/// Allocates [`SPARE_BYTES`] beyond the end of a file, if the disk has the space and supports the call.
+fn allocate_space(file: &File, length: u64) {
+    if let Err(error) = fallocate(file, FallocateFlags::KEEP_SIZE, length, SPARE_BYTES) {
+        tracing::debug!(event = "audit_space_not_allocated", %error);
+    }
+}
+
+/// Returns the head after the last complete line, and the length of the current file without a torn line.
+fn recover(path: &Path) -> io::Result<(Head, u64)> {
+    let rotated = rotated_files(path)?;
+    let mut head = Head { tree: Frontier::default(), previous: INITIAL_HASH, oldest: 0 };
+    let mut newest_first = Vec::new();
+    for file in std::iter::once(path).chain(rotated.iter().rev().map(|(_, file)| file.as_path())) {
+        newest_first.push(file);
+        if let Some(line) = first_line(file)?
+            && let (Some(tree), Some(start)) = (line.tree_before(), &line.file)
+        {
+            (head.tree, head.oldest) = (tree, start.oldest);
+            break;
         }
     }
-    full.sort();
-    Ok(full)
+    let mut length = 0;
+    for file in newest_first.into_iter().rev() {
+        let mut lines = FileLines::open(file)?.ok_or(io::ErrorKind::NotFound)?;
+        while let Some(line) = lines.next_line()? {
+            head.append(&line);
+        }
+        length = lines.offset;
+    }
+    Ok((head, length))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::audit::files::AllLines;
+
+    const NEVER: Rotation = Rotation { file_bytes: u64::MAX, files_kept: 1 };
+
+    fn lines(path: &Path) -> Vec<Vec<u8>> {
+        let mut all = AllLines::open(path).unwrap();
+        std::iter::from_fn(|| all.next_line().unwrap()).collect()
+    }
+
+    fn append(path: &Path, bytes: &[u8]) {
+        open_for_append(path).unwrap().write_all(bytes).unwrap();
+    }
+
+    fn indices(path: &Path) -> Vec<u64> {
+        lines(path).iter().map(|line| Line::parse(line).unwrap().record.index).collect()
+    }
+
+    #[test]
+    fn start_removes_a_torn_line_of_any_length() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("audit");
+        append(&path, b"{\"version\":2");
+        for torn in [0, 1, 300, 8191, 8192, 50_000] {
+            Log::open(&path, NEVER).unwrap().add(&[Record::default()]).unwrap();
+            append(&path, &vec![0; torn]);
+        }
+        assert_eq!(indices(&path), [0, 1, 2, 3, 4, 5]);
+    }
+
+    #[test]
+    fn one_tree_covers_all_lines_across_rotations_deletions_and_crashes() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("audit");
+        let rotation = Rotation { file_bytes: 1, files_kept: 3 };
+        let mut tree = Frontier::default();
+        let mut previous = INITIAL_HASH;
+        for round in 1..=11 {
+            let mut log = Log::open(&path, rotation).unwrap();
+            log.add(&[Record::default()]).unwrap();
+            log.delete_expired().unwrap();
+            let line = lines(&path).pop().unwrap();
+            assert_eq!(Line::parse(&line).unwrap().previous, previous.to_string());
+            previous = leaf_hash(&line);
+            tree.append(&line);
+            assert_eq!(log.state(), LogState { size: Count::new(round), root: tree.root() });
+            if round == 6 {
+                // The node dies between the rename and the first line of the new file.
+                fs::rename(&path, path.with_extension("6")).unwrap();
+            }
+        }
+        assert_eq!(indices(&path), [7, 8, 9, 10]);
+        assert_eq!(first_line(&path).unwrap().unwrap().file.unwrap().oldest, 7);
+    }
+
+    #[test]
+    fn repeated_write_replaces_the_remains_of_a_failed_one() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("audit");
+        let mut log = Log::open(&path, NEVER).unwrap();
+        log.add(&[Record::default()]).unwrap();
+        let (written, state) = (fs::read(&path).unwrap(), log.state());
+        fs::remove_file(&path).unwrap();
+        std::os::unix::fs::symlink("/dev/full", &path).unwrap();
+        assert_eq!(log.add(&[Record::default()]).unwrap_err().kind(), io::ErrorKind::StorageFull);
+        assert_eq!((log.state(), log.failed_at), (state, Some(0)));
+
+        // A real disk keeps the earlier lines, and a part of the failed write.
+        fs::remove_file(&path).unwrap();
+        fs::write(&path, [written.as_slice(), b"one line\nand a half"].concat()).unwrap();
+        log.failed_at = Some(written.len() as u64);
+        log.add(&[Record::default()]).unwrap();
+        assert_eq!(indices(&path), [0, 1]);
+    }
 }

@@ -1,22 +1,38 @@
-//! The node's local audit log of refused connections and requests.
+//! The node's own audit log of logins, decisions about requests, and refused connections.
 //!
-//! Each line is a JSON object whose `previous` field is the RFC 6962 leaf hash of the preceding line. An
-//! auditor with a copy of the last line or of the root can detect any earlier modification, deletion or
-//! insertion.
+//! ```text
+//! listeners ─▶ Recorder ─▶ writer ─▶ files ─▶ Reader ─▶ API ─▶ Checker
+//!                             └────▶ reporter ─▶ the chain's audit log ─┘
+//! ```
 //!
-//! **Guarantees.** A log line counts every client that a listener refuses. The log has space of its own on a
-//! full disk. After that space is used up, the counts wait in memory. Any other failed write stops the node.
+//! Each line is a JSON object that contains the RFC 6962 leaf hash of the preceding line. One tree covers all lines
+//! that the node has ever written. A validator reports size and root of that tree to the chain once a minute, so a
+//! reported line cannot be changed or cut off unseen.
 //!
-//! **Limits.** Refusals with the same listener, address and code share one count, and at most [`ENTRIES_MAX`]
-//! counts name an address. During sustained refusals, the node writes one line per count each minute.
-//! [`Rotation`] bounds the size and number of the files.
+//! **Guarantees.** Every answered request and every refused client is counted in a line. An authenticated client's
+//! line is on disk after about 1 s. The API serves and the node reports only lines that are on disk.
 //!
-//! **Crashes.** The next start removes a torn line. Up to one minute of refusals can be missing.
+//! **Refusals.** While the log cannot be written, [`Recorder::record`] fails with `node.audit_log`, and the writer
+//! tries again every second. Consensus does not depend on the log.
+//!
+//! **Limits.** Equal entries share a line. A principal adds at most 4,096 lines a second, and further entries of
+//! `local` lose their object and tenant. Clients without a principal add at most about 64 lines to a write, and a steady
+//! flood is written once a minute. [`Rotation`] bounds the size and number of the files.
+//!
+//! **Crashes.** The next start removes a torn line. The last second can be missing, and up to one minute of a flood.
 
 mod check;
+mod files;
+mod line;
 mod log;
-mod refusals;
+mod recorder;
+mod reporter;
+mod writer;
 
-pub(crate) use check::{CheckReport, check_files};
+pub(crate) use check::{Checker, LogReport, Summary};
+pub(crate) use files::{AllLines, Reader};
+pub(crate) use line::{Filter, Line, Record};
 pub use log::{Log, Rotation};
-pub use refusals::{ENTRIES_MAX, Refusals, run_writer};
+pub use recorder::{Entry, EntryKind, Recorder};
+pub(crate) use reporter::Reporter;
+pub use writer::run_writer;

@@ -4,33 +4,24 @@
 
 use std::time::{Duration, Instant};
 
-use cybermesh_engine::{PendingAdmission, Submitter};
 use cybermesh_executor::rows::{Reported, Space, keys, read};
 use cybermesh_ingest::relay::{Follower, StoreReadError};
-use cybermesh_keys::{KeySet, sign_statement};
-use cybermesh_proto::consensus::{ItemKind, RunReportStatement};
-use cybermesh_proto::wire::encode_canonical;
-use cybermesh_proto::{Code, Count, ItemId, Refusal};
-use tokio::sync::oneshot;
+use cybermesh_keys::KeySet;
+use cybermesh_proto::consensus::{Committee, RunReportStatement};
+use cybermesh_proto::{Count, ValidatorIndex};
 
 use super::membership::Membership;
-use super::{now_us, store_error};
+use super::store_error;
 use crate::chain::{CertifiedView, ReadError};
+use crate::reports::{PendingReport, Progress, next_seq};
 
 /// The minimum interval between reports, well below the 1.5 s after which a term without progress ends.
 const REPORT_INTERVAL: Duration = Duration::from_millis(250);
-/// The time after which an undecided report counts as lost.
-const TIMEOUT: Duration = Duration::from_secs(10);
-
-enum Stage {
-    Submitted(PendingAdmission),
-    Admitted(ItemId),
-}
 
 /// Submits this node's reports and tracks their outcomes.
 pub(super) struct Reporter {
     last_report: Instant,
-    pending: Option<Stage>,
+    pending: Option<PendingReport>,
 }
 
 impl Reporter {
@@ -47,79 +38,41 @@ impl Reporter {
         term: u64,
         keys: &KeySet,
     ) -> Result<(), StoreReadError> {
-        if let Some(stage) = self.pending.take() {
-            match self.progress(stage, view).map_err(store_error)? {
-                Progress::Pending(stage) => self.pending = Some(stage),
+        if let Some(report) = self.pending.take() {
+            match report.progress(view).map_err(store_error)? {
+                Progress::Pending(report) => self.pending = Some(report),
                 Progress::Applied => {}
                 Progress::Lost => follower.reset_reported(),
             }
             return Ok(());
         }
-        if self.last_report.elapsed() < REPORT_INTERVAL || membership.own_index().is_none() {
+        if self.last_report.elapsed() < REPORT_INTERVAL {
             return Ok(());
         }
+        let Some(author) = membership.own_index() else { return Ok(()) };
         let Some(ends) = follower.report() else { return Ok(()) };
         self.last_report = Instant::now();
         tracing::debug!(event = "publisher", step = "report", term);
-        let bytes = sign(ends, view, membership, term, keys).map_err(store_error)?;
-        match view.engine.enqueue(Submitter::Reports, ItemKind::Report, bytes) {
-            Ok(answer) => self.pending = Some(Stage::Submitted(answer)),
-            Err(_) => follower.reset_reported(),
+        let committee = &membership.committee;
+        let statement = RunReportStatement {
+            chain: committee.chain,
+            epoch: committee.epoch,
+            report_seq: next_seq(last_seq(view, committee, author).map_err(store_error)?),
+            term: Count::new(term),
+            ends,
+            audit_log: None,
+        };
+        self.pending = PendingReport::submit(&view.engine, statement, author, keys).map_err(store_error)?;
+        if self.pending.is_none() {
+            follower.reset_reported();
         }
         Ok(())
     }
-
-    fn progress(&self, stage: Stage, view: &CertifiedView) -> Result<Progress, ReadError> {
-        let late = self.last_report.elapsed() > TIMEOUT;
-        let id = match stage {
-            Stage::Admitted(id) => id,
-            Stage::Submitted(mut answer) => match answer.try_recv() {
-                Ok(Ok(received)) => received.id,
-                Err(oneshot::error::TryRecvError::Empty) if !late => {
-                    return Ok(Progress::Pending(Stage::Submitted(answer)));
-                }
-                Ok(Err(_)) | Err(_) => return Ok(Progress::Lost),
-            },
-        };
-        Ok(match view.certified_outcome(&id)? {
-            Some((_, outcome)) if outcome == Code::ReportApplied.number() => Progress::Applied,
-            None if !late => Progress::Pending(Stage::Admitted(id)),
-            _ => Progress::Lost,
-        })
-    }
 }
 
-enum Progress {
-    Pending(Stage),
-    Applied,
-    Lost,
-}
-
-fn sign(
-    ends: cybermesh_proto::wire::List<
-        cybermesh_proto::consensus::RunEnd,
-        { cybermesh_proto::limits::REPORT_ENDS_MAX },
-    >,
-    view: &CertifiedView,
-    membership: &Membership,
-    term: u64,
-    keys: &KeySet,
-) -> Result<Vec<u8>, ReadError> {
-    let committee = &membership.committee;
-    let author = membership.own_index().unwrap_or_default();
-    let member = committee.set.get(author)?;
-    let state_view = view.engine.state.at(view.certified.height)?;
-    let last =
-        read::<Reported>(&state_view, &keys::by_validator(Space::Reported, member))?.unwrap_or_default().seq;
-    let statement = RunReportStatement {
-        chain: committee.chain,
-        epoch: committee.epoch,
-        // The timestamp keeps the number above all reports from before a restart, including undecided ones.
-        report_seq: Count::new(now_us().max(last.saturating_add(1))),
-        term: Count::new(term),
-        ends,
-    };
-    let signed = sign_statement(statement, author, committee.scheme, keys)
-        .map_err(|error| Refusal::new(Code::NodeHalted, error.to_string()))?;
-    Ok(encode_canonical(&signed))
+/// Returns the number of the author's last applied report about the bus.
+fn last_seq(view: &CertifiedView, committee: &Committee, author: ValidatorIndex) -> Result<u64, ReadError> {
+    let state = view.engine.state.at(view.certified.height)?;
+    let key = keys::by_validator(Space::Reported, committee.set.get(author)?);
+    Ok(read::<Reported>(&state, &key)?.unwrap_or_default().seq)
 }

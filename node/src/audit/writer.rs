@@ -1,0 +1,222 @@
+//! Moves the recorder's entries to the log, and keeps trying while the log cannot be written.
+
+use std::time::Duration;
+
+use prometheus::{IntCounterVec, IntGauge, Opts, Registry};
+use tokio::sync::watch;
+use tokio::task::spawn_blocking;
+use tokio::time::{Instant, interval, timeout};
+
+use super::line::Record;
+use super::log::Log;
+use super::recorder::Recorder;
+
+/// The writer runs every second, which costs one sync.
+const WRITE_INTERVAL: Duration = Duration::from_secs(1);
+/// During a flood of unauthenticated clients, the interval between refusal lines doubles, up to 60 s.
+const REFUSAL_INTERVAL_MAX: Duration = Duration::from_secs(60);
+/// A write with 8 refusal lines counts as a flood. A few misconfigured clients cause fewer lines, and delay none.
+const FLOOD_LINES_MIN: usize = 8;
+/// During shutdown, the writer checks every 20 ms whether all listeners have stopped.
+const SHUTDOWN_POLL: Duration = Duration::from_millis(20);
+/// The writer waits at most 6 s for the listeners, which give their requests 5 s.
+const SHUTDOWN_WAIT: Duration = Duration::from_secs(6);
+
+/// Gives the recorder its log at once, and returns the task that writes the log until the node stops.
+pub fn run_writer(
+    log: Log,
+    recorder: Recorder,
+    registry: Registry,
+    mut stopped: watch::Receiver<bool>,
+) -> impl Future<Output = Result<(), String>> {
+    let writer = Writer::new(log, recorder, &registry).map_err(|error| error.to_string());
+    async move {
+        let mut writer = writer?;
+        while timeout(WRITE_INTERVAL, stopped.wait_for(|stop| *stop)).await.is_err() {
+            // A failed write comes first, which bounds the memory of the unwritten lines.
+            if writer.unwritten.is_empty() {
+                writer.take_due();
+            }
+            writer = writer.write().await?;
+        }
+        let stopping = Instant::now();
+        let mut poll = interval(SHUTDOWN_POLL);
+        while writer.recorder.is_shared() && stopping.elapsed() < SHUTDOWN_WAIT {
+            poll.tick().await;
+        }
+        writer.recorder.set_writable(false);
+        writer.take(true);
+        writer.write().await?.recorder.set_writable(false);
+        Ok(())
+    }
+}
+
+struct Writer {
+    log: Log,
+    recorder: Recorder,
+    /// The lines of the next write, or of a failed one.
+    unwritten: Vec<Record>,
+    refusal_interval: Duration,
+    /// The time of the last write of a flood, or `None` without a flood.
+    refusals_taken: Option<Instant>,
+    refused: IntCounterVec,
+    failing: IntGauge,
+}
+
+impl Writer {
+    fn new(log: Log, recorder: Recorder, registry: &Registry) -> prometheus::Result<Self> {
+        let about = Opts::new("cybermesh_refused_total", "Refused connections and requests.");
+        let refused = IntCounterVec::new(about, &["listener", "code"])?;
+        let failing =
+            IntGauge::new("cybermesh_audit_log_failing", "1 while the audit log cannot be written.")?;
+        registry.register(Box::new(refused.clone()))?;
+        registry.register(Box::new(failing.clone()))?;
+        recorder.attach(log.path().to_owned(), log.state());
+        let refusal_interval = WRITE_INTERVAL;
+        Ok(Self {
+            log,
+            recorder,
+            unwritten: Vec::new(),
+            refusal_interval,
+            refusals_taken: None,
+            refused,
+            failing,
+        })
+    }
+
+    /// Takes the entries of principals, and the other refusals if their interval has passed.
+    fn take_due(&mut self) {
+        let is_due = self.refusals_taken.is_none_or(|taken| taken.elapsed() >= self.refusal_interval);
+        let is_flood = self.take(is_due) >= FLOOD_LINES_MIN;
+        if is_due {
+            let longer = REFUSAL_INTERVAL_MAX.min(2 * self.refusal_interval);
+            self.refusal_interval = if is_flood { longer } else { WRITE_INTERVAL };
+            self.refusals_taken = is_flood.then(Instant::now);
+        }
+    }
+
+    /// Takes lines from the recorder, and returns the number of lines of clients without a principal.
+    fn take(&mut self, with_refusals: bool) -> usize {
+        let mut records = if with_refusals { self.recorder.take_refusals() } else { Vec::new() };
+        let refusals = records.len();
+        records.extend(self.recorder.take_entries());
+        for record in records.iter().filter(|record| !record.is_ok()) {
+            self.refused
+                .with_label_values(&[record.listener.as_str(), record.result.as_str()])
+                .inc_by(record.count);
+        }
+        self.unwritten.extend(records);
+        refusals
+    }
+
+    async fn write(mut self) -> Result<Self, String> {
+        if self.unwritten.is_empty() {
+            return Ok(self);
+        }
+        let written = spawn_blocking(move || {
+            self.write_blocking();
+            self
+        });
+        written.await.map_err(|error| error.to_string())
+    }
+
+    fn write_blocking(&mut self) {
+        let was_failing = self.failing.get() == 1;
+        if let Err(error) = self.log.add(&self.unwritten) {
+            self.recorder.set_writable(false);
+            self.failing.set(1);
+            if !was_failing {
+                let remedy = "repair or free the disk of data/audit; the node answers no request until then";
+                tracing::error!(event = "audit_log_failed", %error, remedy);
+            }
+            return;
+        }
+        self.unwritten = Vec::new();
+        self.recorder.set_synced(self.log.state());
+        if was_failing {
+            self.recorder.set_writable(true);
+            self.failing.set(0);
+            tracing::info!(event = "audit_log_resumed");
+        }
+        // Readers can see the line that announces this deletion before the files are gone.
+        if let Err(error) = self.log.delete_expired() {
+            tracing::warn!(event = "audit_file_not_deleted", %error);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use cybermesh_proto::{Code, Refusal};
+
+    use super::*;
+    use crate::audit::log::Rotation;
+
+    fn writer(path: &std::path::Path) -> Writer {
+        let log = Log::open(path, Rotation { file_bytes: u64::MAX, files_kept: 1 }).unwrap();
+        Writer::new(log, Recorder::default(), &Registry::new()).unwrap()
+    }
+
+    fn refuse(writer: &Writer, addresses: u8) {
+        for host in 0..addresses {
+            writer.recorder.refused(
+                "api.listen",
+                [10, 0, 0, host].into(),
+                Refusal::new(Code::AuthnDenyTls, ""),
+            );
+        }
+    }
+
+    #[test]
+    fn failed_lines_are_not_reported_and_are_written_after_the_repair() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("audit");
+        let mut writer = writer(&path);
+        let state = |writer: &Writer| {
+            let size = writer.recorder.synced().borrow().size.get();
+            (size, writer.recorder.check_writable().is_ok(), writer.failing.get())
+        };
+        fs::remove_file(&path).unwrap();
+        fs::create_dir(&path).unwrap();
+        refuse(&writer, 1);
+        writer.take_due();
+        writer.write_blocking();
+        assert_eq!(state(&writer), (0, false, 1));
+        fs::remove_dir(&path).unwrap();
+        writer.write_blocking();
+        assert_eq!(state(&writer), (1, true, 0));
+    }
+
+    #[test]
+    fn flood_is_written_once_a_minute_until_it_ends() {
+        let folder = tempfile::tempdir().unwrap();
+        let mut writer = writer(&folder.path().join("audit"));
+        // Each step gives the number of written lines, and the next interval.
+        let refuse_after = |(seconds, addresses)| {
+            writer.refusals_taken =
+                writer.refusals_taken.map(|_| Instant::now() - Duration::from_secs(seconds));
+            refuse(&writer, addresses);
+            writer.take_due();
+            (std::mem::take(&mut writer.unwritten).len(), writer.refusal_interval.as_secs())
+        };
+        let (steps, expected): (Vec<_>, Vec<_>) = [
+            ((1, 7), (7, 1)),
+            ((1, 7), (7, 1)),
+            ((1, 8), (8, 2)),
+            ((2, 8), (8, 4)),
+            ((4, 8), (8, 8)),
+            ((8, 8), (8, 16)),
+            ((16, 8), (8, 32)),
+            ((32, 8), (8, 60)),
+            ((1, 8), (0, 60)),
+            ((60, 0), (8, 60)),
+            ((60, 0), (0, 1)),
+            ((1, 1), (1, 1)),
+        ]
+        .into_iter()
+        .unzip();
+        assert_eq!(steps.into_iter().map(refuse_after).collect::<Vec<_>>(), expected);
+    }
+}

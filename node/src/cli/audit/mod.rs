@@ -1,0 +1,119 @@
+//! `cybermesh audit`: shows, exports and verifies the chain's audit log and the logs of the nodes.
+//!
+//! Every command names each log that it could not read in full, and then exits with an error code.
+
+mod export;
+mod leaves;
+mod notes;
+mod ocsf;
+mod sources;
+mod verify;
+
+use std::collections::BTreeMap;
+
+use clap::{Args, Subcommand};
+
+use super::failure::Failure;
+use super::output::{Answer, plural};
+use crate::audit::Record;
+use leaves::CHAIN;
+use notes::plain;
+use sources::Selection;
+
+#[derive(Subcommand)]
+pub(super) enum Command {
+    /// Show the newest logins, decisions and changes.
+    Query(Query),
+    /// Write the logs as JSON, CSV or OCSF.
+    Export(export::Export),
+    /// Check that no line of a node's log was changed, removed or cut off.
+    ///
+    /// The command compares each log with all reports of its validator in the chain. The command names the first
+    /// wrong line or report, and counts the lines that no report protects yet.
+    Verify(verify::Verify),
+    /// Count the entries by log, principal and result.
+    Stats(Selection),
+}
+
+#[derive(Args)]
+pub(super) struct Query {
+    /// Number of lines to show, with the newest line last.
+    #[arg(long, default_value_t = 20)]
+    newest: usize,
+    #[command(flatten)]
+    selection: Selection,
+}
+
+pub(super) fn run(command: &Command) -> Result<Answer, Failure> {
+    match command {
+        Command::Query(arguments) => query(arguments),
+        Command::Export(arguments) => export::run(arguments),
+        Command::Verify(arguments) => verify::run(arguments),
+        Command::Stats(selection) => stats(selection),
+    }
+}
+
+fn query(arguments: &Query) -> Result<Answer, Failure> {
+    let mut newest = BTreeMap::new();
+    let mut matches = 0_u64;
+    let notes = arguments.selection.read(|log, record| {
+        matches += 1;
+        newest.insert((record.at.clone(), matches), (log.to_owned(), record));
+        if newest.len() > arguments.newest {
+            newest.pop_first();
+        }
+        Ok(())
+    })?;
+    let headline = match matches {
+        0 => "no line matches".to_owned(),
+        _ => format!("the newest {} of {}", newest.len(), plural(matches, "line")),
+    };
+    let row = |(log, record): (String, Record)| -> Vec<String> {
+        let Record { at, kind, from, principal, method, object, tenant, result, reason, count, .. } = record;
+        let cells =
+            [at, log, kind, principal, from, method, object, tenant, result, count.to_string(), reason];
+        cells.iter().map(|cell| plain(cell)).collect()
+    };
+    let columns =
+        ["at", "log", "kind", "principal", "from", "method", "object", "tenant", "result", "count", "reason"];
+    let answer = Answer::new(headline).table("lines", &columns, newest.into_values().map(row).collect());
+    Ok(notes.attach(answer))
+}
+
+/// The numbers of accepted and of refused entries, by name.
+#[derive(Default)]
+struct Totals(BTreeMap<String, [u64; 2]>);
+
+impl Totals {
+    fn add(&mut self, name: &str, record: &Record) {
+        let [ok, refused] = self.0.entry(plain(name)).or_default();
+        let total = if record.is_ok() { ok } else { refused };
+        *total = total.saturating_add(record.count);
+    }
+
+    fn rows(self) -> Vec<Vec<String>> {
+        self.0
+            .into_iter()
+            .map(|(name, [ok, refused])| vec![name, ok.to_string(), refused.to_string()])
+            .collect()
+    }
+}
+
+fn stats(selection: &Selection) -> Result<Answer, Failure> {
+    let [mut logs, mut principals, mut results] = <[Totals; 3]>::default();
+    let mut lines = 0_u64;
+    let notes = selection.read(|log, record| {
+        lines += 1;
+        logs.add(log, &record);
+        if log != CHAIN {
+            principals.add(if record.principal.is_empty() { "(none)" } else { &record.principal }, &record);
+            results.add(&record.result, &record);
+        }
+        Ok(())
+    })?;
+    let answer = Answer::new(format!("totals of {}", plural(lines, "line")))
+        .table("logs", &["log", "ok", "refused"], logs.rows())
+        .table("principals", &["principal", "ok", "refused"], principals.rows())
+        .table("results", &["result", "ok", "refused"], results.rows());
+    Ok(notes.attach(answer))
+}
