@@ -37,10 +37,10 @@ use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio::time::{MissedTickBehavior, interval, timeout};
 
-use crate::api::http::check_host_header;
+use crate::api::host::check_host_header;
 use crate::api::limiter::ConnectionTasks;
 use crate::api::{PeerList, pb};
-use crate::audit::Refusals;
+use crate::audit::Recorder;
 use crate::setup::SetupError;
 
 /// The limit of 32 connections covers two scrapers, a supervisor and operators. Each connection uses a few
@@ -76,12 +76,12 @@ pub async fn serve(
     listener: TcpListener,
     registry: Registry,
     readiness: Readiness,
-    refusals: Refusals,
+    recorder: Recorder,
     stop: impl Future<Output = ()> + Send + 'static,
 ) {
     let mut router = routes(registry, readiness);
     if listener.local_addr().is_ok_and(|address| address.ip().is_loopback()) {
-        router = router.layer(from_fn_with_state(("admin.listen", refusals), check_host_header));
+        router = router.layer(from_fn_with_state(("admin.listen", recorder), check_host_header));
     }
     let service = TowerToHyperService::new(router);
     let answering = async {

@@ -9,11 +9,14 @@
 //! |---|---|
 //! | `run`, `config`, `home` | the start of a node, its settings and its directory |
 //! | `api`, `bus`, `chain` | gRPC and HTTP, the Kafka threads, and the proven reads that both use |
-//! | `admin`, `logs`, `audit` | metrics and health, logging, and the log of refused clients |
+//! | `access` | principals, and the rights of a request |
+//! | `admin`, `logs`, `audit` | metrics and health, logging, and the node's audit log |
+//! | `reports` | a validator's reports to the chain |
 //! | `cli`, `client` | the commands, and their verifying gRPC client |
 //! | `snapshot` | snapshot files |
 //! | `local`, `bench`, `produce` | local clusters, the load generator, and an in-process producer |
 
+pub mod access;
 pub mod admin;
 pub mod api;
 pub mod audit;
@@ -27,6 +30,7 @@ pub mod home;
 pub mod local;
 pub mod logs;
 pub mod produce;
+mod reports;
 pub mod run;
 mod setup;
 pub mod snapshot;

@@ -128,7 +128,8 @@ mod tests {
     fn report(node: &TestNode) -> Vec<u8> {
         let (chain, committee) = (node.shared.genesis.chain(), node.shared.committees.current().unwrap());
         let (report_seq, term, ends) = (Count::new(1), Count::new(0), List::default());
-        let statement = RunReportStatement { chain, epoch: Epoch::ZERO, report_seq, term, ends };
+        let statement =
+            RunReportStatement { chain, epoch: Epoch::ZERO, report_seq, term, ends, audit_log: None };
         let (me, signer) = (ValidatorIndex::default(), &*node.members[0].signer);
         encode_canonical(&sign_statement(statement, me, committee.scheme, signer).unwrap())
     }

@@ -250,9 +250,9 @@ const SWEEP_EVERY: usize = 8 * 1024 * 1024;
 /// The sender of a submitted item.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Submitter {
-    /// A client identified by the SHA-256 of its certificate, across all its connections.
-    Certificate(Digest),
-    /// A client without a certificate, known by its connection alone.
+    /// A client identified by the SHA-256 of its principal's name, across all its connections.
+    Principal(Digest),
+    /// A loopback client without a credential, known by its connection alone.
     Connection(u64),
     /// The Kafka consumer of this node.
     Bus,

@@ -1,26 +1,26 @@
-//! Accepts and authenticates API connections. This module alone decides which clients may connect.
+//! Accepts API connections, and verifies their certificates. [`super::authorize`] then decides about each request.
 //!
 //! A plaintext listener on loopback accepts any local client that sends data. A TLS listener requires a
-//! certificate from the configured CA. A pending (unauthenticated) connection gets one time-limited handshake
-//! and occupies no connection slot.
+//! certificate from the configured CA, unless a token may replace it. A pending (unauthenticated) connection gets
+//! one time-limited handshake and occupies no connection slot.
 
-use std::collections::BTreeMap;
 use std::io;
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use cybermesh_proto::hash::sha256;
-use cybermesh_proto::{Code, Digest, Refusal};
+use cybermesh_proto::{Code, Refusal};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Semaphore, mpsc};
 use tokio::time::{MissedTickBehavior, interval, timeout};
 use tokio_rustls::TlsAcceptor;
 
 use super::budget::Budget;
-use super::connection::{Connection, Slot, Socket};
+use super::connection::{Connection, ConnectionInfo, Share, Socket, WITHOUT_GRANT};
 use super::limiter::ConnectionTasks;
-use crate::audit::Refusals;
+use super::shares::Shares;
+use crate::access::{Identity, TableCache, identity_of_certificate};
+use crate::audit::Recorder;
 
 /// At most 256 connections are pending. During a flood, a handshake must finish before newer connections
 /// evict it.
@@ -42,7 +42,7 @@ pub(crate) struct ServiceLimits {
     pub(crate) setting: &'static str,
     /// The maximum number of concurrent connections.
     pub(crate) connections: usize,
-    /// The maximum number of concurrent connections per client certificate.
+    /// The maximum number of concurrent connections per principal, and of all clients without a grant together.
     pub(crate) share: usize,
     /// The ALPN protocols that the service offers.
     pub(crate) protocols: &'static [&'static [u8]],
@@ -53,18 +53,23 @@ pub(super) struct Acceptor {
     service: ServiceLimits,
     tls: Option<TlsAcceptor>,
     slots: Arc<Semaphore>,
-    /// The connection quota of each client, by certificate hash.
-    shares: Mutex<BTreeMap<Digest, Arc<Semaphore>>>,
+    shares: Arc<Shares>,
+    table: Arc<TableCache>,
     budget: Arc<Budget>,
-    refusals: Arc<Refusals>,
+    recorder: Recorder,
 }
 
 impl Acceptor {
-    pub(super) fn new(service: ServiceLimits, tls: Option<TlsAcceptor>, refusals: Refusals) -> Self {
+    pub(super) fn new(
+        service: ServiceLimits,
+        tls: Option<TlsAcceptor>,
+        table: Arc<TableCache>,
+        budget: Arc<Budget>,
+        recorder: Recorder,
+    ) -> Self {
         let slots = Arc::new(Semaphore::new(service.connections));
-        let refusals = Arc::new(refusals);
-        let budget = Budget::new(service.setting, Arc::downgrade(&refusals));
-        Self { service, tls, slots, shares: Mutex::default(), budget, refusals }
+        let shares = Arc::new(Shares::new("connection", service.share));
+        Self { service, tls, slots, shares, table, budget, recorder }
     }
 
     /// Accepts connections and sends them to `accepted` until the task is aborted.
@@ -106,10 +111,7 @@ impl Acceptor {
         let connection = match authenticated {
             // The client closed the socket without sending data, as a port probe does.
             Ok(None) => return,
-            Ok(Some((socket, client))) => self
-                .acquire_slot(client)
-                .await
-                .map(|slot| Connection::new(socket, self.budget.open(client, from), slot)),
+            Ok(Some((socket, certificate))) => self.open(socket, from, certificate).await,
             Err(refusal) => Err(refusal),
         };
         match connection {
@@ -118,13 +120,31 @@ impl Acceptor {
         }
     }
 
-    fn refuse(&self, from: IpAddr, refusal: Refusal) {
-        self.refusals.add(self.service.setting, from, refusal);
+    async fn open(
+        &self,
+        socket: Socket,
+        from: IpAddr,
+        certificate: Option<Identity>,
+    ) -> Result<Connection, Refusal> {
+        let share =
+            if self.tls.is_some() { Some(Mutex::new(self.share(certificate.as_ref()).await?)) } else { None };
+        let full = || Refusal::new(Code::ApiFull, "no connection slot became free in time");
+        let slot = timeout(SLOT_TIMEOUT, Arc::clone(&self.slots).acquire_owned()).await;
+        let slot = slot.map_err(|_| full())?.map_err(|_| full())?;
+        let (listener, certificate, login) =
+            (self.service.setting, certificate.map(Arc::new), Mutex::default());
+        let (registration, evicted) = self.budget.open(listener, from);
+        let info = ConnectionInfo { listener, from, share, certificate, registration, login };
+        Ok(Connection::new(socket, info, evicted, slot))
     }
 
-    /// Returns the socket and, under TLS, the hash of the client certificate. The function returns `None` if
+    fn refuse(&self, from: IpAddr, refusal: Refusal) {
+        self.recorder.refused(self.service.setting, from, refusal);
+    }
+
+    /// Returns the socket and, under TLS, the identity of the client certificate. The function returns `None` if
     /// the client closes without sending data.
-    async fn handshake(&self, socket: TcpStream) -> Result<Option<(Socket, Option<Digest>)>, Refusal> {
+    async fn handshake(&self, socket: TcpStream) -> Result<Option<(Socket, Option<Identity>)>, Refusal> {
         // `TCP_NODELAY` sends small responses immediately.
         if socket.set_nodelay(true).is_err() || !matches!(socket.peek(&mut [0]).await, Ok(1..)) {
             return Ok(None);
@@ -135,27 +155,19 @@ impl Acceptor {
         let group = session.negotiated_key_exchange_group().map(|group| group.name());
         tracing::debug!(event = "api_link", key_exchange = ?group);
         let client = session.peer_certificates().and_then(|chain| chain.first());
-        let client = client.map(|certificate| sha256(&[certificate]));
+        let client = client.map(|certificate| identity_of_certificate(certificate)).transpose()?;
         Ok(Some((Box::new(connection), client)))
     }
 
-    /// Acquires a permit from the client's quota and then a connection slot of the service.
-    async fn acquire_slot(&self, client: Option<Digest>) -> Result<Slot, Refusal> {
-        let full = |note: &'static str| Refusal::new(Code::ApiFull, note);
-        let own = client.map(|client| self.share(client).try_acquire_owned()).transpose();
-        let own = own.map_err(|_| full("this client certificate has reached its connection limit"))?;
-        match timeout(SLOT_TIMEOUT, Arc::clone(&self.slots).acquire_owned()).await {
-            Ok(Ok(slot)) => Ok((slot, own)),
-            _ => Err(full("no connection slot became free in time")),
-        }
-    }
-
-    fn share(&self, client: Digest) -> Arc<Semaphore> {
-        let mut shares = self.shares.lock().unwrap_or_else(PoisonError::into_inner);
-        // The map drops clients that have no open connection.
-        shares.retain(|_, share| Arc::strong_count(share) > 1);
-        let share = shares.entry(client).or_insert_with(|| Arc::new(Semaphore::new(self.service.share)));
-        Arc::clone(share)
+    /// Takes a permit of the certificate's principal. All other TLS clients have one share together, so revoked
+    /// certificates and unknown clients cannot take the slots of clients with rights.
+    async fn share(&self, certificate: Option<&Identity>) -> Result<Share, Refusal> {
+        let client = match certificate {
+            Some(identity) if self.table.has_grant(identity).await => identity.principal.as_str(),
+            _ => WITHOUT_GRANT,
+        };
+        let permit = self.shares.acquire(client)?;
+        Ok(Share { shares: Arc::clone(&self.shares), has_grant: client != WITHOUT_GRANT, permit })
     }
 }
 

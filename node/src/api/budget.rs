@@ -1,25 +1,26 @@
-//! The memory budget of one service, which covers unfinished requests, events in flight and unread responses.
+//! The memory budget of a node's API, which covers unfinished requests, events in flight and unread responses.
 //!
-//! Each connection has an [`Account`], and each buffer owns a [`Charge`] on that account. A charge never
-//! waits, so calls cannot block each other. When the total exceeds [`BYTES_MAX`], the service closes the
-//! largest connection of the client that uses the most memory, so a flood evicts only itself. The audit log
-//! and `cybermesh_refused_total` count each eviction as `api.full`.
+//! A client is a principal, or a loopback connection without a credential. Each request has an [`Account`], and each
+//! buffer owns a [`Charge`] on that account. A charge never waits, so calls cannot block each other. When a client
+//! exceeds its share, the node closes that client's largest connection. When all clients together exceed the budget,
+//! the node does the same to the client that uses the most. A flood therefore evicts only itself. The audit log and
+//! `cybermesh_refused_total` count each eviction as `api.full`.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use cybermesh_engine::Submitter;
-use cybermesh_proto::{Code, Digest, Refusal};
+use cybermesh_proto::{Code, Refusal};
 use futures::channel::oneshot;
 
-use crate::audit::Refusals;
+use crate::audit::Recorder;
 
-/// All connections of a service share 128 MiB, which fits the largest receipt even in base64.
-const BYTES_MAX: usize = 128 * 1024 * 1024;
-/// Above 96 MiB, calls stop reading ahead, so that honest load slows down before a connection is closed.
-const READ_AHEAD_MAX: usize = BYTES_MAX / 4 * 3;
+/// All clients share 256 MiB.
+const BYTES_MAX: usize = 256 * 1024 * 1024;
+/// One client may use 64 MiB, so three flooding clients leave a share for the others.
+const CLIENT_BYTES_MAX: usize = 64 * 1024 * 1024;
 
 /// The process-wide counter for connection IDs.
 static CONNECTIONS: AtomicU64 = AtomicU64::new(0);
@@ -27,34 +28,39 @@ static CONNECTIONS: AtomicU64 = AtomicU64::new(0);
 /// A future that completes when the connection has to be closed.
 pub(super) type Evicted = oneshot::Receiver<()>;
 
-/// The accounts of one service.
+/// The accounts of the gRPC and HTTP servers.
 pub(super) struct Budget {
-    /// The setting that names the address of the service.
-    listener: &'static str,
-    /// The reference is weak because a stopping node waits until all clones are dropped, and a connection may
-    /// outlive its listener.
-    refusals: Weak<Refusals>,
-    ledger: Mutex<BudgetState>,
+    recorder: Recorder,
+    ledger: Mutex<Ledger>,
 }
 
 #[derive(Default)]
-struct BudgetState {
+struct Ledger {
     total: usize,
+    /// The bytes of each client that uses any.
+    clients: BTreeMap<Submitter, usize>,
     connections: BTreeMap<u64, Usage>,
 }
 
 struct Usage {
-    client: Submitter,
+    /// The setting that names the address of the service.
+    listener: &'static str,
     from: IpAddr,
-    bytes: usize,
+    /// The bytes by client. A proxy sends the requests of several clients over one connection.
+    bytes: BTreeMap<Submitter, usize>,
     /// Dropping this sender completes [`Evicted`].
     _open: oneshot::Sender<()>,
 }
 
-/// The part of the budget that one connection uses.
-pub(super) struct Account {
+/// The entry of an open connection in the budget.
+pub(super) struct Registration {
     budget: Arc<Budget>,
-    connection: u64,
+    pub(super) id: u64,
+}
+
+/// The part of the budget that one client uses on one connection.
+pub(super) struct Account {
+    connection: Arc<Registration>,
     pub(super) client: Submitter,
 }
 
@@ -65,41 +71,69 @@ pub(super) struct Charge {
 }
 
 impl Budget {
-    pub(super) fn new(listener: &'static str, refusals: Weak<Refusals>) -> Arc<Self> {
-        Arc::new(Self { listener, refusals, ledger: Mutex::default() })
+    pub(super) fn new(recorder: Recorder) -> Arc<Self> {
+        Arc::new(Self { recorder, ledger: Mutex::default() })
     }
 
-    /// Opens the account of a new connection. A connection without a certificate counts as a separate client.
+    /// Registers a new connection.
     pub(super) fn open(
         self: &Arc<Self>,
-        certificate: Option<Digest>,
+        listener: &'static str,
         from: IpAddr,
-    ) -> (Arc<Account>, Evicted) {
-        let connection = CONNECTIONS.fetch_add(1, Ordering::Relaxed);
-        let client = certificate.map_or(Submitter::Connection(connection), Submitter::Certificate);
+    ) -> (Arc<Registration>, Evicted) {
+        let id = CONNECTIONS.fetch_add(1, Ordering::Relaxed);
         let (open, evicted) = oneshot::channel();
-        self.lock().connections.insert(connection, Usage { client, from, bytes: 0, _open: open });
-        (Arc::new(Account { budget: Arc::clone(self), connection, client }), evicted)
+        self.lock().connections.insert(id, Usage { listener, from, bytes: BTreeMap::new(), _open: open });
+        (Arc::new(Registration { budget: Arc::clone(self), id }), evicted)
     }
 
-    fn lock(&self) -> MutexGuard<'_, BudgetState> {
+    fn lock(&self) -> MutexGuard<'_, Ledger> {
         self.ledger.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl BudgetState {
-    /// Removes the largest connection of the client that uses the most memory.
-    fn evict(&mut self) -> Option<Usage> {
-        let mut clients = BTreeMap::<_, usize>::new();
-        for usage in self.connections.values() {
-            let sum = clients.entry(usage.client).or_default();
-            *sum = sum.saturating_add(usage.bytes);
-        }
-        let (&largest, _) =
-            self.connections.iter().max_by_key(|(_, usage)| (clients.get(&usage.client), usage.bytes))?;
+/// Replaces `before` by `after` in a client's sum, and removes a sum of 0.
+fn adjust(sums: &mut BTreeMap<Submitter, usize>, client: Submitter, before: usize, after: usize) {
+    let sum = sums.entry(client).or_default();
+    *sum = sum.saturating_sub(before).saturating_add(after);
+    if *sum == 0 {
+        sums.remove(&client);
+    }
+}
+
+impl Ledger {
+    fn bytes_of(&self, client: Submitter) -> usize {
+        self.clients.get(&client).copied().unwrap_or(0)
+    }
+
+    /// Removes one connection if `client` exceeds its share, or if all clients exceed the budget.
+    fn evict(&mut self, client: Submitter) -> Option<Usage> {
+        let client = if self.bytes_of(client) > CLIENT_BYTES_MAX {
+            client
+        } else if self.total > BYTES_MAX {
+            *self.clients.iter().max_by_key(|(_, bytes)| **bytes)?.0
+        } else {
+            return None;
+        };
+        let (&largest, _) = self.connections.iter().max_by_key(|(_, usage)| usage.bytes.get(&client))?;
         let usage = self.connections.remove(&largest)?;
-        self.total = self.total.saturating_sub(usage.bytes);
+        for (client, bytes) in &usage.bytes {
+            adjust(&mut self.clients, *client, *bytes, 0);
+            self.total = self.total.saturating_sub(*bytes);
+        }
         Some(usage)
+    }
+}
+
+impl Registration {
+    pub(super) fn account(self: &Arc<Self>, client: Submitter) -> Arc<Account> {
+        Arc::new(Account { connection: Arc::clone(self), client })
+    }
+}
+
+impl Drop for Registration {
+    fn drop(&mut self) {
+        self.budget.lock().connections.remove(&self.id);
     }
 }
 
@@ -110,15 +144,17 @@ impl Account {
         charge
     }
 
-    /// Returns whether the budget allows `bytes` of optional buffering.
-    pub(super) fn can_spare(&self, bytes: usize) -> bool {
-        self.budget.lock().total.saturating_add(bytes) <= READ_AHEAD_MAX
+    /// Returns whether the connection still counts. The calls of an evicted connection must take no more memory.
+    pub(super) fn is_open(&self) -> bool {
+        self.connection.budget.lock().connections.contains_key(&self.connection.id)
     }
-}
 
-impl Drop for Account {
-    fn drop(&mut self) {
-        self.budget.lock().connections.remove(&self.connection);
+    /// Returns whether the budget allows `bytes` of optional buffering. Calls stop reading ahead at three quarters of
+    /// either limit, so that honest load slows down before a connection is closed.
+    pub(super) fn can_spare(&self, bytes: usize) -> bool {
+        let ledger = self.connection.budget.lock();
+        let fits = |used: usize, limit: usize| used.saturating_add(bytes) <= limit / 4 * 3;
+        fits(ledger.total, BYTES_MAX) && fits(ledger.bytes_of(self.client), CLIENT_BYTES_MAX)
     }
 }
 
@@ -127,28 +163,25 @@ impl Charge {
         self.bytes
     }
 
-    /// Changes the amount, and evicts connections while the budget is exceeded.
+    /// Changes the amount, and evicts connections while a limit is exceeded.
     pub(super) fn set(&mut self, bytes: usize) {
         let before = std::mem::replace(&mut self.bytes, bytes);
         if before == bytes {
             return;
         }
-        let budget = &self.account.budget;
-        let mut ledger = budget.lock();
+        let Account { connection, client } = &*self.account;
+        let mut ledger = connection.budget.lock();
         // An evicted connection no longer counts, because its buffers are about to be freed.
-        let Some(usage) = ledger.connections.get_mut(&self.account.connection) else { return };
-        usage.bytes = usage.bytes.saturating_sub(before).saturating_add(bytes);
+        let Some(usage) = ledger.connections.get_mut(&connection.id) else { return };
+        adjust(&mut usage.bytes, *client, before, bytes);
+        adjust(&mut ledger.clients, *client, before, bytes);
         ledger.total = ledger.total.saturating_sub(before).saturating_add(bytes);
-        while ledger.total > BYTES_MAX
-            && let Some(usage) = ledger.evict()
-        {
+        while let Some(usage) = ledger.evict(*client) {
+            let used: usize = usage.bytes.values().sum();
             let note = format!(
-                "the memory budget is exhausted, so the node closed this connection, which used {} bytes",
-                usage.bytes
+                "the memory budget is exhausted, so the node closed this connection, which used {used} bytes"
             );
-            if let Some(refusals) = budget.refusals.upgrade() {
-                refusals.add(budget.listener, usage.from, Refusal::new(Code::ApiFull, note));
-            }
+            connection.budget.recorder.refused(usage.listener, usage.from, Refusal::new(Code::ApiFull, note));
         }
     }
 }
@@ -161,20 +194,35 @@ impl Drop for Charge {
 
 #[cfg(test)]
 mod tests {
+    use cybermesh_proto::Digest;
+
     use super::*;
 
-    #[test]
-    fn a_certificate_with_many_small_connections_is_evicted_before_a_larger_connection() {
-        let budget = Budget::new("api.listen", Weak::new());
-        let open = |certificate: u8, eighths: usize| {
-            let (account, evicted) = budget.open(Some(Digest::new([certificate; 32])), [0; 4].into());
-            (account.charge(BYTES_MAX / 8 * eighths), evicted)
-        };
-        let mut all = [open(1, 1), open(1, 2), open(1, 1), open(1, 1), open(2, 4)];
+    /// Opens a connection for each pair of principal and MiB, and returns which of the connections were closed.
+    fn closed<const N: usize>(connections: [(u8, usize); N]) -> [bool; N] {
+        let budget = Budget::new(Recorder::default());
+        let mut all = connections.map(|(principal, mib)| {
+            let (connection, evicted) = budget.open("api.listen", [0; 4].into());
+            (
+                connection.account(Submitter::Principal(Digest::new([principal; 32]))).charge(mib << 20),
+                evicted,
+            )
+        });
         let closed = all.each_mut().map(|(_, evicted)| evicted.try_recv().is_err());
-        assert_eq!(closed, [false, true, false, false, false]);
         drop(all);
         let ledger = budget.lock();
-        assert_eq!((ledger.total, ledger.connections.len()), (0, 0));
+        assert_eq!((ledger.total, ledger.clients.len(), ledger.connections.len()), (0, 0, 0));
+        closed
+    }
+
+    #[test]
+    fn principal_above_its_share_loses_its_largest_connection() {
+        assert_eq!(closed([(2, 60), (1, 20), (1, 30), (1, 15)]), [false, false, true, false]);
+    }
+
+    #[test]
+    fn exhausted_budget_evicts_the_largest_principal_and_not_the_largest_connection() {
+        let connections = [(1, 33), (1, 31), (2, 60), (3, 60), (4, 60), (5, 13)];
+        assert_eq!(closed(connections), [true, false, false, false, false, false]);
     }
 }

@@ -12,7 +12,9 @@ use tonic::Status;
 
 use super::budget::Charge;
 use super::pb;
-use super::reads::{Cost, ReadPool};
+use super::reads::{ClientView, Cost, ReadPool};
+use super::visibility::Audience;
+use crate::access::Rights;
 use crate::chain::{CertifiedView, ReadError, decode_stored, path_bytes};
 
 /// A reply contains at most 100 items of a block.
@@ -90,7 +92,9 @@ impl CertifiedView {
         }
         Ok(pb::EpochChangesReply { epoch_changes })
     }
+}
 
+impl ClientView {
     pub(super) fn block(&self, request: &pb::BlockRequest) -> Result<pb::BlockReply, ReadError> {
         let height = self.height(request.height)?;
         let (decision, _) = self.decision_with_proof(height)?;
@@ -100,12 +104,14 @@ impl CertifiedView {
         Ok(pb::BlockReply { decision: Some(self.proven(height)?), block, items })
     }
 
+    /// Returns the items from index `from` that the client may see.
     fn items(&self, height: Height, from: u32, wanted: usize) -> Result<Vec<pb::ProvenItem>, ReadError> {
         let leaves = self.leaves(height)?;
         let tree = TxLeaf::tree(&leaves);
         let mut items = Vec::new();
         let mut bytes = 0_usize;
-        for (index, leaf) in leaves.iter().enumerate().skip(from as usize).take(wanted) {
+        let is_visible = |(_, leaf): &(usize, &TxLeaf)| self.sees(&Audience::of_item(&leaf.item));
+        for (index, leaf) in leaves.iter().enumerate().skip(from as usize).filter(is_visible).take(wanted) {
             bytes = bytes.saturating_add(leaf.item.bytes().len());
             if bytes > ANSWER_BYTES {
                 break;
@@ -158,6 +164,7 @@ impl CertifiedView {
 /// Streams decisions until the client disconnects or the node stops.
 pub(super) async fn stream_decisions(
     reads: &ReadPool,
+    rights: &Rights,
     from: u64,
     answers: &mpsc::Sender<Result<pb::DecisionsReply, Status>>,
     mut unread: Charge,
@@ -174,7 +181,7 @@ pub(super) async fn stream_decisions(
         let newest = certified.borrow_and_update().height;
         if next <= newest {
             let from = next;
-            let found = reads.run(Cost::Rows, move |view| view.decisions(from)).await;
+            let found = reads.run(rights, Cost::Rows, move |view| view.decisions(from)).await;
             let (answer, ended) = match found {
                 Ok((reply, after)) => {
                     next = after;

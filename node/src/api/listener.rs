@@ -13,9 +13,11 @@ use tokio_rustls::TlsAcceptor;
 
 use super::TlsSettings;
 use super::acceptor::{Acceptor, ServiceLimits};
+use super::budget::Budget;
 use super::connection::Incoming;
 use super::tls::PROTOCOL;
-use crate::audit::Refusals;
+use crate::access::{Access, AccessSettings, TableCache};
+use crate::audit::Recorder;
 
 /// The limit of 256 connections allows one for every client process of a large site.
 pub(super) const GRPC: ServiceLimits =
@@ -56,30 +58,47 @@ pub struct Listener {
     address: SocketAddr,
     service: ServiceLimits,
     tls: Option<TlsAcceptor>,
-    refusals: Refusals,
+    shared: Shared,
+}
+
+/// The access control and the memory budget that the gRPC and HTTP servers of a node have in common.
+#[derive(Clone)]
+pub struct Shared {
+    access: Access,
+    budget: Arc<Budget>,
+}
+
+impl Shared {
+    /// Checks the settings. The servers write their logins, decisions and refusals to `recorder`.
+    pub fn new(settings: AccessSettings, recorder: Recorder) -> Result<Self, Refusal> {
+        Ok(Self { budget: Budget::new(recorder.clone()), access: Access::new(settings, recorder)? })
+    }
 }
 
 /// Binds the gRPC address. The node binds early, so that a bad setting fails the start before other
 /// components run.
-pub async fn bind(settings: &ApiSettings) -> Result<Listener, Refusal> {
-    bind_service(settings, &GRPC).await
+pub async fn bind(settings: &ApiSettings, shared: &Shared) -> Result<Listener, Refusal> {
+    bind_service(settings, &GRPC, shared).await
 }
 
 /// Validates the settings and binds the address of a service.
 pub(crate) async fn bind_service(
     settings: &ApiSettings,
     service: &ServiceLimits,
+    shared: &Shared,
 ) -> Result<Listener, Refusal> {
     let listen = settings.listen;
     let setting = service.setting;
     settings.check(setting)?;
-    let tls = settings.tls.as_ref().map(|tls| tls.server(service.protocols)).transpose()?;
+    let needs_certificate = !shared.access.settings().token_replaces_certificate;
+    let tls =
+        settings.tls.as_ref().map(|tls| tls.server(service.protocols, needs_certificate)).transpose()?;
     let bind_error =
         |cause: io::Error| Refusal::new(Code::ConfigField, format!("{setting} {listen}: {cause}"));
     let tcp = open(listen).map_err(bind_error)?;
     let address = tcp.local_addr().map_err(bind_error)?;
     let tls = tls.map(|config| TlsAcceptor::from(Arc::new(config)));
-    Ok(Listener { tcp, address, service: *service, tls, refusals: Refusals::default() })
+    Ok(Listener { tcp, address, service: *service, tls, shared: shared.clone() })
 }
 
 fn open(listen: SocketAddr) -> io::Result<TcpListener> {
@@ -91,34 +110,23 @@ fn open(listen: SocketAddr) -> io::Result<TcpListener> {
 }
 
 impl Listener {
-    /// Makes the listener count its refusals in `refusals`.
-    #[must_use]
-    pub fn with_refusals(self, refusals: &Refusals) -> Self {
-        Self { refusals: refusals.clone(), ..self }
-    }
-
     /// Returns the bound address, including the actual port.
     #[must_use]
     pub const fn address(&self) -> SocketAddr {
         self.address
     }
 
-    /// Returns whether the listener runs without TLS and therefore accepts every local client.
-    pub(super) const fn is_plaintext(&self) -> bool {
-        self.tls.is_none()
-    }
-
-    /// Returns the listener's refusal counters.
-    pub(super) const fn refusals(&self) -> &Refusals {
-        &self.refusals
+    pub(super) const fn access(&self) -> &Access {
+        &self.shared.access
     }
 
     /// Starts the acceptor and returns its connections. Dropping the stream closes the listening socket.
-    pub(super) fn accept(self) -> Incoming {
+    pub(super) fn accept(self, table: Arc<TableCache>) -> Incoming {
         // The queue has a place for every slot, because a connection that waited for the queue could be evicted.
         let (accepted, connections) = mpsc::channel(self.service.connections.max(1));
         let mut tasks = JoinSet::new();
-        let acceptor = Acceptor::new(self.service, self.tls, self.refusals);
+        let Shared { access, budget } = self.shared;
+        let acceptor = Acceptor::new(self.service, self.tls, table, budget, access.recorder().clone());
         tasks.spawn(acceptor.run(self.tcp, accepted));
         Incoming { connections, _acceptor: tasks }
     }

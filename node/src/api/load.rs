@@ -14,6 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cybermesh_engine::{Admitted, BlockOutcomes, Dropped, SUBMISSION_BYTES};
+use cybermesh_proto::access::{Label, Permission};
 use cybermesh_proto::consensus::ItemKind;
 use cybermesh_proto::{Code, Height, ItemId, Refusal};
 use cybermesh_state::is_final;
@@ -25,7 +26,9 @@ use tonic::{Status, Streaming};
 
 use super::budget::Account;
 use super::reads::{Cost, ReadPool};
+use super::visibility::Audience;
 use super::{pb, status};
+use crate::access::Rights;
 use crate::chain::{CertifiedView, ReadError};
 
 /// One call has at most 32,768 events in flight, which is about 1.5 s at 20,000 events per second.
@@ -72,7 +75,7 @@ async fn wait_shutdown(shutdown: &mut watch::Receiver<bool>) {
 
 pub(super) async fn run(
     reads: Arc<ReadPool>,
-    account: Arc<Account>,
+    (rights, account): (Rights, Arc<Account>),
     mut requests: Streaming<pb::LoadRequest>,
     answers: mpsc::Sender<Result<pb::LoadReply, Status>>,
     mut shutdown: watch::Receiver<bool>,
@@ -112,7 +115,7 @@ pub(super) async fn run(
                 let Some(applied) = block.ok().and_then(|block| load.on_block(&block)) else { continue };
                 Ok(pb::LoadReply { applied: vec![applied], ..pb::LoadReply::default() })
             }
-            () = std::future::ready(()), if !load.to_look_up.is_empty() => match load.look_up(&reads).await {
+            () = std::future::ready(()), if !load.to_look_up.is_empty() => match load.look_up(&reads, &rights).await {
                 Ok(applied) if applied.is_empty() => continue,
                 applied => applied.map(|applied| pb::LoadReply { applied, ..pb::LoadReply::default() }),
             },
@@ -126,28 +129,16 @@ pub(super) async fn run(
             // Other calls may fill this client's queue or the budget. The call then pauses, and rechecks
             // after each of its admission results.
             request = requests.message(), if load.can_read()
+                && account.is_open()
                 && (load.submitted == 0 || (reads.engine.has_capacity(account.client) && account.can_spare(0)))
             => match request {
-                Ok(Some(request)) if request.events.len() > EVENTS_MAX => {
-                    let note = format!("events: a message may contain at most {EVENTS_MAX}");
-                    Err(status::from_refusal(&Refusal::new(Code::ApiArgument, note)))
-                }
-                Ok(Some(request)) => {
-                    for event in request.events {
-                        let bytes = event.len().saturating_add(SUBMISSION_BYTES);
-                        let number = load.register(bytes);
-                        // The event stays in the queue even if this call ends.
-                        let pending = reads.engine.enqueue(account.client, ItemKind::Event, event);
-                        admissions.push(async move {
-                            let received = match pending {
-                                Ok(pending) => cybermesh_engine::answer(pending).await,
-                                Err(refusal) => Err(refusal),
-                            };
-                            (number, bytes, received)
-                        });
+                Ok(Some(request)) => match submit(&reads, &rights, &mut load, request.events).await {
+                    Ok(submitted) => {
+                        admissions.extend(submitted);
+                        continue;
                     }
-                    continue;
-                }
+                    Err(refusal) => Err(status::from_refusal(&refusal)),
+                },
                 Ok(None) => {
                     load.input_closed = true;
                     continue;
@@ -157,13 +148,55 @@ pub(super) async fn run(
                 Err(status) => Err(status),
             }
         };
-        let failed = answer.is_err();
         load.reported_height = certified.borrow_and_update().height;
+        let answer = rights.check().await.map_err(|refusal| status::from_refusal(&refusal)).and(answer);
+        let failed = answer.is_err();
         let answer = answer.map(|reply| pb::LoadReply { certified: load.reported_height.get(), ..reply });
         if answers.send(answer).await.is_err() || failed {
             return;
         }
     }
+}
+
+/// Queues the events of one message that lie within the client's grants. Each future gives an event's number, its size
+/// and the result of its admission.
+async fn submit(
+    reads: &ReadPool,
+    rights: &Rights,
+    load: &mut LoadState,
+    events: Vec<Vec<u8>>,
+) -> Result<Vec<impl Future<Output = (u64, usize, Result<Admitted, Refusal>)> + use<>>, Refusal> {
+    if events.len() > EVENTS_MAX {
+        return Err(Refusal::new(
+            Code::ApiArgument,
+            format!("events: a message may contain at most {EVENTS_MAX}"),
+        ));
+    }
+    let checked = rights.check().await?;
+    rights.set_object("events".into());
+    // A grant without limits covers every event, so one decision serves the whole message.
+    let is_unlimited = checked.grants.allow(Permission::Submit, Label::Everything);
+    if is_unlimited {
+        rights.decide(&checked, Permission::Submit, Label::Everything)?;
+    }
+    let decide = |event: &[u8]| {
+        rights.decide(&checked, Permission::Submit, Audience::of_submission(ItemKind::Event, event).label())
+    };
+    let enqueue = |event: Vec<u8>| {
+        let bytes = event.len().saturating_add(SUBMISSION_BYTES);
+        let number = load.register(bytes);
+        let allowed = if is_unlimited { Ok(()) } else { decide(&event) };
+        // The event stays in the queue even if this call ends.
+        let pending = allowed.and_then(|()| reads.engine.enqueue(rights.client(), ItemKind::Event, event));
+        async move {
+            let admitted = match pending {
+                Ok(pending) => cybermesh_engine::answer(pending).await,
+                Err(refusal) => Err(refusal),
+            };
+            (number, bytes, admitted)
+        }
+    };
+    Ok(events.into_iter().map(enqueue).collect())
 }
 
 impl LoadState {
@@ -264,10 +297,10 @@ impl LoadState {
     }
 
     /// Removes the marked events that have a final outcome in the journal, and returns their outcomes.
-    async fn look_up(&mut self, reads: &ReadPool) -> Result<Vec<pb::Applied>, Status> {
+    async fn look_up(&mut self, reads: &ReadPool, rights: &Rights) -> Result<Vec<pb::Applied>, Status> {
         let mut marked = std::mem::take(&mut self.to_look_up);
         marked.retain(|event| self.waiting.contains(event));
-        let outcomes = reads.run(Cost::Rows, move |view| view.final_outcomes(&marked)).await?;
+        let outcomes = reads.run(rights, Cost::Rows, move |view| view.final_outcomes(&marked)).await?;
         let found: BTreeSet<_> = outcomes.iter().flat_map(|applied| &applied.numbers).collect();
         self.waiting.retain(|(_, number)| !found.contains(number));
         let heights = outcomes.iter().map(|applied| Height::new(applied.height));

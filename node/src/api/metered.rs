@@ -1,8 +1,8 @@
-//! Middleware that charges every request and response body to the account of its connection.
+//! Middleware that charges every request and response body to the account of its client.
 //!
 //! A request counts until its call ends. A response frame counts until it is written to the socket. The gRPC
 //! codec keeps its buffers for the whole call, so for gRPC the largest message in each direction counts until
-//! the call ends.
+//! the call ends. The codec allocates a whole message when its length arrives, so the message counts from then on.
 
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -17,6 +17,8 @@ use hyper::body::{Frame, SizeHint};
 
 use super::budget::{Account, Charge};
 
+/// A gRPC request may contain 4 MiB of events plus 64 KiB of framing.
+pub(super) const REQUEST_BYTES_MAX: usize = 4 * 1024 * 1024 + 64 * 1024;
 /// Each gRPC call is charged 32 KiB for its headers, its tasks and the codec's initial buffers.
 const CALL_BYTES: usize = 32 * 1024;
 /// Each response frame is charged 512 extra bytes for its entry in the connection's queue.
@@ -86,7 +88,8 @@ struct Messages {
 }
 
 impl Messages {
-    /// Consumes `data` and returns the largest number of bytes received for any single message so far.
+    /// Consumes `data` and returns the size of the largest message so far. The server refuses a message above the limit
+    /// without allocating it.
     fn largest_after(&mut self, mut data: &[u8]) -> usize {
         while let Some(first) = data.first() {
             let taken = if self.arrived < PREFIX_BYTES {
@@ -97,7 +100,9 @@ impl Messages {
             };
             data = data.get(taken..).unwrap_or_default();
             self.arrived = self.arrived.saturating_add(taken);
-            self.largest = self.largest.max(self.arrived);
+            if self.arrived >= PREFIX_BYTES {
+                self.largest = self.largest.max(PREFIX_BYTES + REQUEST_BYTES_MAX.min(self.length as usize));
+            }
             if self.missing() == 0 {
                 self.arrived = 0;
             }

@@ -4,10 +4,10 @@
 //! that verifies from the genesis hash. An admitted item is either decided or reported as refused. Each
 //! refusal has a stable code and a remedy.
 //!
-//! **Refusals.** The API does not listen beyond loopback without mutual TLS. The API refuses oversized
-//! requests, and all store reads after the node has halted.
+//! **Refusals.** The API does not listen beyond loopback without TLS. The API refuses requests without a
+//! [right](crate::access), oversized requests, and all store reads after the node has halted.
 //!
-//! **Limits.** The server allows 256 connections and 128 MiB for their requests and replies. At most 16 row
+//! **Limits.** The server allows 256 connections, and each client 64 MiB for requests and replies. At most 16 row
 //! reads and 2 block reads run at once, so clients cannot starve consensus of disk I/O. Each call declares
 //! its other limits as constants.
 //!
@@ -15,30 +15,37 @@
 //! resends the same bytes.
 //!
 //! ```text
-//! listener ─▶ acceptor ─▶ service ─┬▶ ReadPool ─▶ crate::chain ─▶ stores     queries
-//!                                  └▶ EngineHandle ─▶ engine                 submissions
+//! listener ─▶ acceptor ─▶ authorize ─▶ service ─┬▶ ReadPool ─▶ crate::chain ─▶ visibility    queries
+//!                                               └▶ visibility ─▶ EngineHandle ─▶ engine      submissions
 //! ```
 
 mod acceptor;
 mod admitted;
+mod authorize;
 mod budget;
 mod chain;
 mod connection;
+pub(crate) mod host;
 pub mod http;
 mod items;
 pub(crate) mod limiter;
 mod listener;
 mod load;
+mod log;
 mod metered;
+mod needs;
+mod problem;
 mod reads;
 mod rows;
 mod serve;
 mod service;
+mod shares;
 mod snapshot;
 pub(crate) mod status;
 pub(crate) mod tls;
+mod visibility;
 
-pub use listener::{ApiSettings, Listener, bind};
+pub use listener::{ApiSettings, Listener, Shared, bind};
 pub(crate) use serve::ANSWER_BYTES_MAX;
 pub use serve::{ServeError, serve};
 pub use service::PeerList;

@@ -1,14 +1,19 @@
 //! Builds the replies that contain proven state rows: a single row, a key range, or the rules that match a
-//! subject.
+//! subject. A list leaves out the rows that the client may not see, and its `next` key never names such a row.
 
+use cybermesh_executor::rows::{Space, keys};
 use cybermesh_executor::subject::Subject;
 use cybermesh_executor::view::View as _;
+use cybermesh_proto::access::Label;
 use cybermesh_proto::limits::STATE_KEY_BYTES_MAX;
 use cybermesh_proto::wire::encode_canonical;
 use cybermesh_proto::{Code, Height, Refusal};
+use cybermesh_state::store::prefix_end;
 
 use super::pb;
-use crate::chain::{CertifiedView, ReadError, matching_rules};
+use super::reads::ClientView;
+use super::visibility::Audience;
+use crate::chain::{ReadError, matching_rules};
 
 /// A page has at most 200 rows, which take a few hundred kilobytes with their proofs.
 const ROWS_MAX: usize = 200;
@@ -28,11 +33,20 @@ impl Page {
     }
 }
 
-impl CertifiedView {
+impl ClientView {
     pub(super) fn row(&self, request: &pb::RowRequest) -> Result<pb::RowReply, ReadError> {
         check_key(&request.key, "key")?;
         let height = self.height(request.height)?;
         let proof = self.engine.state.proof(height, &request.key)?;
+        let value = proof.value.as_ref().map(|value| value.as_slice());
+        let rows = self.engine.state.at(height)?;
+        let (audience, _) = Audience::of_row(&rows, &request.key, value)?;
+        // A refusal depends only on the key, so it reads the same whether or not the row exists.
+        self.decide(&if self.sees(&audience) {
+            audience
+        } else {
+            Audience::of_row(&rows, &request.key, None)?.0
+        })?;
         Ok(pb::RowReply { decision: Some(self.proven(height)?), proof: encode_canonical(&proof) })
     }
 
@@ -90,19 +104,39 @@ impl CertifiedView {
         let state = &self.engine.state;
         let rows = state.at(height)?;
         let mut from = from.to_vec();
-        while let Some((key, _)) = rows.first(&from, below)? {
+        while let Some((key, value)) = rows.first(&from, below)? {
+            let (audience, shared) = Audience::of_row(&rows, &key, Some(&value))?;
+            if !self.sees(&audience) {
+                // All rows of a space need the same permission, so a client without it skips the whole space.
+                let grants = &self.checked.grants;
+                let shared =
+                    if grants.allow(audience.permission(grants), Label::Common) { shared } else { 1 };
+                from = key.get(..shared).map_or_else(|| keys::successor(&key), prefix_end);
+                continue;
+            }
             if !page.has_capacity(limit) {
                 return Ok(key);
             }
             let proof = encode_canonical(&state.proof(height, &key)?);
             page.bytes = page.bytes.saturating_add(proof.len());
             page.proofs.push(proof);
-            // Appending a zero byte gives the next possible key.
-            from = key;
-            from.push(0);
+            from = keys::successor(&key);
         }
         Ok(Vec::new())
     }
+}
+
+/// Names a row for the audit log, such as `Subjects acme ip 10.0.0.5`. Keys that are not text appear in hex.
+pub(super) fn describe(key: &[u8]) -> String {
+    let space = Space::ALL.into_iter().find(|space| key.first() == Some(&(*space as u8)));
+    let name = key.iter().skip(2).take(STATE_KEY_BYTES_MAX);
+    let name: String =
+        if matches!(space, Some(Space::Subjects | Space::Rules | Space::Roles | Space::Principals)) {
+            name.map(|byte| if byte.is_ascii_graphic() { char::from(*byte) } else { ' ' }).collect()
+        } else {
+            name.map(|byte| format!("{byte:02x}")).collect()
+        };
+    space.map_or_else(|| "no space".into(), |space| format!("{space:?} {name}"))
 }
 
 fn check_key(key: &[u8], name: &str) -> Result<(), ReadError> {

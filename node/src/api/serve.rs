@@ -14,16 +14,16 @@ use tonic::transport::Server;
 use tonic_health::ServingStatus;
 use tonic_health::server::HealthReporter;
 
+use super::authorize::{Authorizer, authorize};
 use super::items::WAIT_MS_MAX;
 use super::listener::Listener;
-use super::metered::{Protocol, meter};
+use super::metered::{Protocol, REQUEST_BYTES_MAX, meter};
 use super::pb::node_server::{NodeServer, SERVICE_NAME};
 use super::reads::ReadPool;
 use super::service::Service;
 use super::{PeerList, pb, snapshot};
+use crate::access::TableCache;
 
-/// A request may contain 4 MiB of events plus 64 KiB of framing.
-const REQUEST_BYTES_MAX: usize = 4 * 1024 * 1024 + 64 * 1024;
 /// A reply may contain the largest receipt (64 MiB) plus 1 MiB. Only a chain with about a thousand epochs has
 /// such receipts.
 pub(crate) const ANSWER_BYTES_MAX: usize = cybermesh_proto::limits::RECEIPT_BYTES_MAX + 1024 * 1024;
@@ -73,6 +73,9 @@ pub async fn serve(
     let (fatal_error, mut fatal_error_rx) = watch::channel(None::<StateError>);
     let (shutdown_tx, shutdown) = watch::channel(false);
     let status = engine.status.clone();
+    let table = Arc::new(TableCache::new(engine.clone(), fatal_error.clone()));
+    let authorizer =
+        Authorizer { protocol: Protocol::Grpc, access: listener.access().clone(), table: Arc::clone(&table) };
     let reads = Arc::new(ReadPool::new(engine, fatal_error));
     let snapshots = snapshot::Streams::default();
     let service = Service { reads, peers, snapshots, shutdown: shutdown.clone() };
@@ -93,8 +96,9 @@ pub async fn serve(
         .add_service(health.max_decoding_message_size(TOOL_REQUEST_BYTES_MAX))
         .add_service(reflection.max_decoding_message_size(TOOL_REQUEST_BYTES_MAX));
     let routes = routes.into_axum_router().layer(from_fn_with_state(Protocol::Grpc, meter));
+    let routes = routes.layer(from_fn_with_state(authorizer, authorize));
     let services = limits().add_routes(routes.into());
-    let serving = services.serve_with_incoming_shutdown(listener.accept(), stopped);
+    let serving = services.serve_with_incoming_shutdown(listener.accept(table), stopped);
     tokio::pin!(serving);
     let mut shutdown_rx = shutdown;
     tokio::select! {

@@ -5,14 +5,16 @@ use std::time::UNIX_EPOCH;
 
 use cybermesh_engine::NodeState;
 use cybermesh_net::{LinkError, LinkState, PeerState};
+use cybermesh_proto::access::{Label, Permission};
 use tokio::sync::{mpsc, watch};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::budget::Account;
-use super::reads::{Cost, ReadPool};
-use super::{chain, items, load, pb, snapshot};
-use crate::chain::CertifiedView;
+use super::reads::{ClientView, Cost, ReadPool};
+use super::{chain, items, load, log, pb, rows, snapshot, status};
+use crate::access::{Credential, Rights};
+use crate::chain::ReadError;
 
 /// A stream buffers one unread reply and then waits for the client.
 const UNREAD_MAX: usize = 1;
@@ -25,9 +27,28 @@ pub(super) struct Service {
     pub(super) shutdown: watch::Receiver<bool>,
 }
 
-/// Returns the memory account of the request's connection.
-fn account<T>(request: &Request<T>) -> Result<Arc<Account>, Status> {
-    request.extensions().get().cloned().ok_or_else(|| Status::internal("the connection has no account"))
+/// Returns the rights or the memory account that the layer has given to a request.
+fn extension<E: Clone + Send + Sync + 'static>(request: &Request<impl Sized>) -> Result<E, Status> {
+    request.extensions().get().cloned().ok_or_else(|| Status::internal("the request was not authorized"))
+}
+
+/// Splits a request into its rights and its message, and names its object for the audit log.
+fn open<T>(request: Request<T>, object: impl FnOnce(&T) -> String) -> Result<(Rights, T), Status> {
+    let rights: Rights = extension(&request)?;
+    rights.set_object(object(request.get_ref()));
+    Ok((rights, request.into_inner()))
+}
+
+impl Service {
+    /// Answers a request with one read.
+    async fn read<T: Send + 'static, R: Send + 'static>(
+        &self,
+        cost: Cost,
+        (rights, request): (Rights, T),
+        read: fn(&ClientView, &T) -> Result<R, ReadError>,
+    ) -> RpcResult<R> {
+        self.reads.run(&rights, cost, move |view| read(view, &request)).await.map(Response::new)
+    }
 }
 
 type RpcResult<T> = Result<Response<T>, Status>;
@@ -39,13 +60,13 @@ impl pb::node_server::Node for Service {
     type LoadStream = ReplyStream<pb::LoadReply>;
     type SnapshotStream = ReplyStream<pb::SnapshotReply>;
 
-    async fn status(&self, _: Request<pb::StatusRequest>) -> RpcResult<pb::StatusReply> {
+    async fn status(&self, request: Request<pb::StatusRequest>) -> RpcResult<pb::StatusReply> {
         let halted = matches!(self.reads.engine.status.borrow().state, NodeState::Halted(_));
         // A halted node reports its status without reading the stores.
         let status = if halted {
             self.reads.local_status()
         } else {
-            self.reads.run(Cost::Rows, CertifiedView::status).await?
+            self.reads.run(&extension(&request)?, Cost::Rows, |view| view.status()).await?
         };
         Ok(Response::new(status))
     }
@@ -63,26 +84,25 @@ impl pb::node_server::Node for Service {
         &self,
         request: Request<pb::EpochChangesRequest>,
     ) -> RpcResult<pb::EpochChangesReply> {
-        let request = request.into_inner();
-        self.reads.run(Cost::Rows, move |view| view.epoch_changes(&request)).await.map(Response::new)
+        let request = open(request, |wanted| format!("from epoch {}", wanted.from_epoch))?;
+        self.read(Cost::Rows, request, |view, request| view.epoch_changes(request)).await
     }
 
     async fn block(&self, request: Request<pb::BlockRequest>) -> RpcResult<pb::BlockReply> {
-        let request = request.into_inner();
-        let cost = if request.items == 0 { Cost::Rows } else { Cost::Block };
-        self.reads.run(cost, move |view| view.block(&request)).await.map(Response::new)
+        let cost = if request.get_ref().items == 0 { Cost::Rows } else { Cost::Block };
+        self.read(cost, open(request, |wanted| format!("height {}", wanted.height))?, ClientView::block).await
     }
 
     async fn decisions(&self, request: Request<pb::DecisionsRequest>) -> RpcResult<Self::DecisionsStream> {
         let (answers, stream) = mpsc::channel(UNREAD_MAX);
         let reads = Arc::clone(&self.reads);
         let shutdown = self.shutdown.clone();
-        let unread = account(&request)?.charge(0);
-        let from = request.into_inner().from_height;
+        let unread = extension::<Arc<Account>>(&request)?.charge(0);
+        let (rights, wanted) = open(request, |wanted| format!("from height {}", wanted.from_height))?;
         // The task ends when the client disconnects or the server shuts down.
         tokio::spawn(async move {
             tokio::select! {
-                () = chain::stream_decisions(&reads, from, &answers, unread, shutdown) => {}
+                () = chain::stream_decisions(&reads, &rights, wanted.from_height, &answers, unread, shutdown) => {}
                 () = answers.closed() => {}
             }
         });
@@ -93,33 +113,56 @@ impl pb::node_server::Node for Service {
         &self,
         request: Request<pb::AuditLeavesRequest>,
     ) -> RpcResult<pb::AuditLeavesReply> {
-        let request = request.into_inner();
-        self.reads.run(Cost::Rows, move |view| view.audit_leaves(&request)).await.map(Response::new)
+        let request = open(request, |wanted| format!("from leaf {}", wanted.from_index))?;
+        self.read(Cost::Rows, request, ClientView::audit_leaves).await
+    }
+
+    async fn node_log(&self, request: Request<pb::NodeLogRequest>) -> RpcResult<pb::NodeLogReply> {
+        let page = log::page(&extension(&request)?, request.get_ref()).await;
+        page.map(Response::new).map_err(|refusal| status::from_refusal(&refusal))
+    }
+
+    async fn identity(&self, request: Request<pb::IdentityRequest>) -> RpcResult<pb::IdentityReply> {
+        let rights: Rights = extension(&request)?;
+        let checked = rights.check().await.map_err(|refusal| status::from_refusal(&refusal))?;
+        let identity = rights.identity();
+        let permissions = Permission::ALL.into_iter().filter(|one| checked.grants.allow(*one, Label::Common));
+        Ok(Response::new(pb::IdentityReply {
+            principal: identity.principal.clone(),
+            groups: identity.groups.clone(),
+            grants: checked.grants.0.iter().map(ToString::to_string).collect(),
+            permissions: permissions.map(|one| one.name().to_owned()).collect(),
+            expires_at_ms: match identity.credential {
+                Credential::Issued { expires_ms, .. } => expires_ms,
+                Credential::ApiKey(_) | Credential::Local(_) => 0,
+            },
+            height: checked.height.get(),
+        }))
     }
 
     async fn row(&self, request: Request<pb::RowRequest>) -> RpcResult<pb::RowReply> {
-        let request = request.into_inner();
-        self.reads.run(Cost::Rows, move |view| view.row(&request)).await.map(Response::new)
+        let request = open(request, |wanted| rows::describe(&wanted.key))?;
+        self.read(Cost::Rows, request, ClientView::row).await
     }
 
     async fn rows(&self, request: Request<pb::RowsRequest>) -> RpcResult<pb::RowsReply> {
-        let request = request.into_inner();
-        self.reads.run(Cost::Rows, move |view| view.rows(&request)).await.map(Response::new)
+        let request = open(request, |wanted| format!("from {}", rows::describe(&wanted.from)))?;
+        self.read(Cost::Rows, request, ClientView::rows).await
     }
 
     async fn rules(&self, request: Request<pb::RulesRequest>) -> RpcResult<pb::RowsReply> {
-        let request = request.into_inner();
-        self.reads.run(Cost::Rows, move |view| view.rules(&request)).await.map(Response::new)
+        let request = open(request, |wanted| format!("{} {}", wanted.kind, wanted.value))?;
+        self.read(Cost::Rows, request, ClientView::rules).await
     }
 
     async fn snapshot(&self, request: Request<pb::SnapshotRequest>) -> RpcResult<Self::SnapshotStream> {
         let (answers, stream) = mpsc::channel(UNREAD_MAX);
         let reads = Arc::clone(&self.reads);
-        let account = account(&request)?;
+        let (rights, account): (Rights, Arc<Account>) = (extension(&request)?, extension(&request)?);
         let permit = self.snapshots.admit(account.client)?;
         let mut unread = account.charge(0);
         tokio::spawn(async move {
-            if let Err(status) = snapshot::stream(&reads, permit, &answers, &mut unread).await {
+            if let Err(status) = snapshot::stream(&reads, &rights, permit, &answers, &mut unread).await {
                 // The client may have disconnected.
                 drop(answers.send(Err(status)).await);
             }
@@ -128,11 +171,11 @@ impl pb::node_server::Node for Service {
     }
 
     async fn item(&self, request: Request<pb::ItemRequest>) -> RpcResult<pb::ItemReply> {
-        items::find(&self.reads, request.get_ref()).await.map(Response::new)
+        Ok(Response::new(items::find(&self.reads, &extension(&request)?, request.get_ref()).await?.0))
     }
 
     async fn submit(&self, request: Request<pb::SubmitRequest>) -> RpcResult<pb::SubmitReply> {
-        items::submit(&self.reads, account(&request)?.client, request.into_inner()).await.map(Response::new)
+        items::submit(&self.reads, &extension(&request)?, request.into_inner()).await.map(Response::new)
     }
 
     async fn load(&self, request: Request<Streaming<pb::LoadRequest>>) -> RpcResult<Self::LoadStream> {
@@ -140,7 +183,13 @@ impl pb::node_server::Node for Service {
         let reads = Arc::clone(&self.reads);
         let shutdown = self.shutdown.clone();
         // The task ends when the client disconnects or the server shuts down.
-        tokio::spawn(load::run(reads, account(&request)?, request.into_inner(), answers, shutdown));
+        tokio::spawn(load::run(
+            reads,
+            (extension(&request)?, extension(&request)?),
+            request.into_inner(),
+            answers,
+            shutdown,
+        ));
         Ok(Response::new(ReceiverStream::new(stream)))
     }
 }

@@ -20,6 +20,7 @@ use tonic::Status;
 use super::budget::Charge;
 use super::reads::{Cost, ReadPool};
 use super::{pb, status};
+use crate::access::Rights;
 use crate::chain::{CertifiedView, ReadError};
 
 /// A node streams at most 2 snapshots at once. Each stream keeps a core busy, and its head in memory.
@@ -66,6 +67,7 @@ fn full(note: &'static str) -> Status {
 /// Sends all pieces, or ends with the status that the client must receive.
 pub(super) async fn stream(
     reads: &ReadPool,
+    rights: &Rights,
     _permit: Permit,
     answers: &mpsc::Sender<Result<pb::SnapshotReply, Status>>,
     unread: &mut Charge,
@@ -75,7 +77,7 @@ pub(super) async fn stream(
         let slot = timeout(STALL_MAX, answers.reserve()).await;
         let slot = slot.map_err(|_| full("the client read the snapshot too slowly"))?;
         let (Ok(slot), Some(position)) = (slot, next) else { return Ok(()) };
-        let (piece, after) = reads.run(Cost::Block, move |view| read_next(view, position)).await?;
+        let (piece, after) = reads.run(rights, Cost::Block, move |view| read_next(view, position)).await?;
         unread.set(piece.len());
         slot.send(Ok(pb::SnapshotReply { piece }));
         next = after;

@@ -65,21 +65,33 @@ pub(crate) fn to_refusal(status: &Status) -> Option<Refusal> {
 }
 
 /// Maps a code to the gRPC code that tells a generic client whether and where to retry.
-fn kind(code: Code) -> tonic::Code {
+pub(super) fn kind(code: Code) -> tonic::Code {
     match code {
-        Code::NodeStopping | Code::NodeNotReady | Code::NodeHalted | Code::NodeDiskFull => {
-            tonic::Code::Unavailable
+        Code::NodeStopping
+        | Code::NodeNotReady
+        | Code::NodeHalted
+        | Code::NodeDiskFull
+        | Code::NodeAuditLog
+        | Code::NodeIssuerKeys => tonic::Code::Unavailable,
+        Code::MempoolFull | Code::MempoolShare | Code::ApiFull | Code::ApiRate => {
+            tonic::Code::ResourceExhausted
         }
-        Code::MempoolFull | Code::MempoolShare | Code::ApiFull => tonic::Code::ResourceExhausted,
+        Code::SignedEventBusNotProvisioned => tonic::Code::Unimplemented,
+        Code::AuthnDenyNoCredential
+        | Code::AuthnDenyToken
+        | Code::AuthnDenyApiKey
+        | Code::AuthnDenyExpired
+        | Code::AuthnDenyPrincipalRevoked => tonic::Code::Unauthenticated,
         Code::ApiNotFound => tonic::Code::NotFound,
         Code::ApiPruned => tonic::Code::OutOfRange,
+        // A wrong signature of an item counts here, because a new login would not help.
         _ if is_denial(code) => tonic::Code::PermissionDenied,
         _ => tonic::Code::InvalidArgument,
     }
 }
 
 /// Returns whether a code is an authentication or authorization failure.
-pub(super) fn is_denial(code: Code) -> bool {
+fn is_denial(code: Code) -> bool {
     matches!(code.name().split_once('.'), Some(("authn" | "authz", _)))
 }
 

@@ -46,7 +46,7 @@ impl TlsSettings {
 
     /// Checks that a server can use these files, and returns the details of its certificate.
     pub(crate) fn check(&self) -> Result<Certificate, Refusal> {
-        self.server(&[])?;
+        self.server(&[], true)?;
         Certificate::read(&self.read()?.chain).map_err(|cause| invalid_file(&self.certificate, &cause))
     }
 
@@ -65,10 +65,15 @@ impl TlsSettings {
         Ok(Identity { chain: certificates(&self.certificate)?, key, authority, provider })
     }
 
-    /// Builds a TLS 1.3 server configuration that requires client certificates.
-    pub(super) fn server(&self, protocols: &[&[u8]]) -> Result<ServerConfig, Refusal> {
+    /// Builds a TLS 1.3 server configuration that verifies client certificates.
+    pub(super) fn server(
+        &self,
+        protocols: &[&[u8]],
+        needs_certificate: bool,
+    ) -> Result<ServerConfig, Refusal> {
         let Identity { chain, key, authority, provider } = self.read()?;
         let clients = WebPkiClientVerifier::builder_with_provider(authority.into(), Arc::clone(&provider));
+        let clients = if needs_certificate { clients } else { clients.allow_unauthenticated() };
         let clients = clients.build().map_err(|cause| invalid_file(&self.authority, &cause))?;
         let config = ServerConfig::builder_with_provider(provider)
             .with_protocol_versions(&[&rustls::version::TLS13])

@@ -7,22 +7,14 @@ use std::net::IpAddr;
 
 use cybermesh_executor::rows::{Space, keys};
 use cybermesh_executor::subject::{Kind, Subject};
+use cybermesh_proto::access::ALL_TENANTS;
+use cybermesh_proto::limits::NAME_BYTES_MAX;
+use cybermesh_proto::wire::Text;
 use cybermesh_proto::{Digest, Epoch, Kid};
 
 /// Returns the key ranges of all rules that match `subject`, most specific subject first.
 pub(crate) fn matching_rules(subject: &Subject) -> Vec<(Vec<u8>, Vec<u8>)> {
-    covering(subject).iter().map(rules_of).collect()
-}
-
-/// Returns the key range of the rules for exactly this subject. The automatic rule sorts before the requested
-/// rules.
-fn rules_of(subject: &Subject) -> (Vec<u8>, Vec<u8>) {
-    let from = keys::rule(subject, None);
-    let mut below = from.clone();
-    if let Some(last) = below.last_mut() {
-        *last = last.saturating_add(2);
-    }
-    (from, below)
+    covering(subject).iter().map(keys::rules_about).collect()
 }
 
 /// Returns the subject, followed by all enclosing prefixes from longest to shortest if it is an address or
@@ -47,8 +39,8 @@ fn covering(subject: &Subject) -> Vec<Subject> {
 
 /// A state row that users can query by name.
 pub(crate) enum RowName {
-    /// The score of a subject, written `ip 10.0.0.5`.
-    Subject(Subject),
+    /// The score of a subject in a scope, written `ip 10.0.0.5`.
+    Subject(String, Subject),
     /// The owner and permissions of a key, written `key KID`.
     Key(Kid),
     /// The conduct score of a key's owner, written `conduct KID`.
@@ -62,8 +54,9 @@ pub(crate) enum RowName {
 }
 
 impl RowName {
-    /// Parses a row name, or returns `None` if the name is invalid.
-    pub(crate) fn parse(kind: &str, value: &str) -> Option<Self> {
+    /// Parses a row name, or returns `None` if the name is invalid. Only a subject uses `tenant`, and a subject
+    /// without a tenant means the joint score.
+    pub(crate) fn parse(kind: &str, value: &str, tenant: Option<&str>) -> Option<Self> {
         let kid = || Digest::from_hex(value).map(Kid);
         match kind {
             "key" => kid().map(Self::Key),
@@ -74,14 +67,20 @@ impl RowName {
             }
             "epoch" => value.parse().ok().map(|number: u64| Self::Epoch(Epoch::new(number))),
             "parameters" => value.is_empty().then_some(Self::Parameters),
-            _ => Subject::parse(kind, value).map(Self::Subject),
+            _ => {
+                let scope = tenant.unwrap_or(ALL_TENANTS);
+                if scope.is_empty() || Text::<NAME_BYTES_MAX>::new(scope).is_none() {
+                    return None;
+                }
+                Some(Self::Subject(scope.to_owned(), Subject::parse(kind, value)?))
+            }
         }
     }
 
     /// Returns the state key of the row.
     pub(crate) fn key(&self) -> Vec<u8> {
         match self {
-            Self::Subject(subject) => keys::subject(subject),
+            Self::Subject(scope, subject) => keys::score(scope, subject),
             Self::Key(kid) => keys::by_kid(Space::Keys, kid),
             Self::Conduct(kid) => keys::by_kid(Space::Conduct, kid),
             Self::Stream(kid, stream) => keys::stream(kid, *stream),

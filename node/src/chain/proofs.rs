@@ -8,7 +8,7 @@ use cybermesh_proto::consensus::{Decision, DecisionCertificate, EpochChange};
 use cybermesh_proto::limits::EPOCH_CHANGES_MAX;
 use cybermesh_proto::receipt::{DecisionProof, HistoryProof, Receipt, TxLeaf};
 use cybermesh_proto::wire::{Blob, List, encode_canonical};
-use cybermesh_proto::{Epoch, Height, ItemId};
+use cybermesh_proto::{Count, Epoch, Height, ItemId};
 use cybermesh_state::{ItemPosition, StateError};
 
 use super::{CertifiedView, ReadError, decode_stored, missing_data};
@@ -140,6 +140,15 @@ impl CertifiedView {
         };
         let all = (0..epoch.get()).map(one).collect::<Result<Vec<_>, ReadError>>()?;
         List::new(all).ok_or_else(|| missing_data("a receipt within the limit on epoch changes"))
+    }
+
+    /// Returns the item at `position` with its outcome.
+    pub(crate) fn item_at(&self, position: ItemPosition) -> Result<TxLeaf, ReadError> {
+        let lost = || missing_data(format!("item {} of height {}", position.index, position.height));
+        let found = self.engine.state.item(position.height, position.index)?.ok_or_else(lost)?;
+        let item = self.engine.payload.item(&found.batch.id, found.index_in_batch)?.ok_or_else(lost)?;
+        let index = Count::new(position.index.into());
+        Ok(TxLeaf { index, author: found.batch.author, outcome: found.outcome, item })
     }
 
     /// Returns the items of a block with their outcomes.

@@ -2,15 +2,19 @@
 //! table.
 
 use std::net::SocketAddr;
-use std::path::PathBuf;
+use std::num::NonZeroU32;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use cybermesh_consensus::retention::{HEIGHTS_MIN, Retention};
 use cybermesh_proto::ChainId;
+use cybermesh_proto::wire::Text;
+use jsonwebtoken::Algorithm;
 
 use super::value::{
     Bounded, Form, Hex32, Host, Key, Levels, LogFormat, Origin, Pairs, Peers, Values, Window,
 };
+use crate::access::AccessSettings;
 use crate::setup::SetupError;
 
 macro_rules! settings {
@@ -93,6 +97,26 @@ settings! {
         /// The listen address of the HTTP API.
         listen: SocketAddr = "127.0.0.1:7402";
     }
+    /// Access to the APIs. Roles and grants are in the chain's state, and `docs/access.md` explains them.
+    access: Access {
+        /// The URL of each OpenID Connect issuer whose tokens the node accepts, by the issuer's name in principals.
+        /// All nodes should use the same names.
+        issuers: Pairs = "";
+        /// The authorities that an issuer's HTTPS certificate must chain to (PEM).
+        issuer_ca: PathBuf = "/etc/ssl/certs/ca-certificates.crt";
+        /// The audience that every token must name.
+        audience: String = "cybermesh";
+        /// The accepted signature algorithms of tokens.
+        algorithms: Vec<Algorithm> = "RS256,ES256,EdDSA";
+        /// The claim of a token that lists the user's groups.
+        groups_claim: String = "groups";
+        /// Accept TLS clients that have a token but no certificate.
+        token_replaces_certificate: bool = "false";
+        /// The role of loopback clients without a credential. With `none`, they need a token.
+        local_role: String = "administrator";
+        /// The requests per second that each principal but `local` may send to this node.
+        requests_per_second: Bounded<1, 1_000_000> = "1000";
+    }
     /// Apache Kafka, on chains whose genesis names it as their bus.
     kafka: Kafka {
         /// The bootstrap brokers. One broker is enough to discover the others.
@@ -125,7 +149,7 @@ settings! {
         /// A file that records the raw consensus messages of peers, for cluster tests.
         capture: Option<PathBuf> = "";
     }
-    /// The log of refused connections, `data/audit`.
+    /// The node's audit log, `data/audit`.
     audit: Audit {
         /// The size at which the audit log is rotated, in MiB.
         file_mib: Bounded<1, 4_096> = "16";
@@ -190,6 +214,24 @@ impl Config {
     #[must_use]
     pub fn text(&self, key: &Key) -> String {
         self.values.text(key.name).unwrap_or(key.default).to_owned()
+    }
+}
+
+impl Access {
+    /// Converts the settings for the API. Relative paths begin at `home`.
+    #[must_use]
+    pub fn settings(&self, home: &Path) -> AccessSettings {
+        let rate = u32::try_from(self.requests_per_second.get()).ok().and_then(NonZeroU32::new);
+        AccessSettings {
+            issuers: self.issuers.0.clone(),
+            issuer_ca: home.join(&self.issuer_ca),
+            audience: self.audience.clone(),
+            algorithms: self.algorithms.clone(),
+            groups_claim: self.groups_claim.clone(),
+            token_replaces_certificate: self.token_replaces_certificate,
+            local_role: Text::new(&self.local_role).filter(|role| role.as_str() != "none"),
+            requests_per_second: rate.unwrap_or(NonZeroU32::MIN),
+        }
     }
 }
 

@@ -166,6 +166,26 @@ impl Setting for bool {
     }
 }
 
+impl Setting for String {
+    fn form() -> String {
+        "a name without spaces".into()
+    }
+
+    fn parse(text: &str) -> Option<Self> {
+        (!text.is_empty() && text.bytes().all(|byte| byte.is_ascii_graphic())).then(|| text.into())
+    }
+}
+
+impl Setting for jsonwebtoken::Algorithm {
+    fn form() -> String {
+        "an algorithm of JWT, such as RS256, PS256, ES256 or EdDSA".into()
+    }
+
+    fn parse(text: &str) -> Option<Self> {
+        text.parse().ok()
+    }
+}
+
 impl Setting for SocketAddr {
     fn form() -> String {
         "an address with its port, such as 127.0.0.1:7400".into()

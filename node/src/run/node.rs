@@ -35,7 +35,7 @@ use super::scrub::{Scrubber, report_damage};
 use crate::SetupError;
 use crate::admin::{self, Readiness};
 use crate::api::{self, ApiSettings, Listener, PeerList, ServeError};
-use crate::audit::{self, Refusals};
+use crate::audit::{self, Recorder, Reporter};
 use crate::bus::Bus;
 use crate::home::{Home, LockedData, Stores, Unusable};
 
@@ -81,8 +81,8 @@ pub async fn start(
 ) -> Result<RunningNode, SetupError> {
     let home = Home::open(folder, flags)?;
     crate::logs::start(&home.config.log)?;
-    let refusals = Refusals::default();
-    let listeners = bind_apis(&home, &refusals).await?;
+    let recorder = Recorder::default();
+    let listeners = bind_apis(&home, &recorder).await?;
     let admin_listener = admin::bind(home.config.admin.listen).await?;
     raise_open_file_limit();
     let capture = capture(&home)?;
@@ -119,28 +119,31 @@ pub async fn start(
     let inbox = Arc::new(Inbox::default());
     let sink = node.engine.as_ref().map(Engine::inbound_sink);
     node.tasks.spawn(forward_events(events, Arc::clone(&inbox), sink, capture).map(Ok));
-    node.start_services(&home, embedded, listeners, &registry)?;
+    // The recorder gets its log before the first request can arrive.
+    node.tasks.spawn(audit::run_writer(log, recorder.clone(), registry.clone(), node.stop.subscribe()));
+    node.start_services(&home, embedded, listeners, &recorder, &registry)?;
     let (progress, join) = watch::channel(None);
     if lacks_space {
         node.wait_for_space(&home, &registry)?;
     } else {
         node.start_join(&home, inbox, progress, &registry)?;
     }
-    node.tasks.spawn(audit::run_writer(log, refusals.clone(), registry.clone(), node.stop.subscribe()));
     let readiness = Readiness { status, peers: node.peers(), join };
-    node.tasks.spawn(admin::serve(admin_listener, registry, readiness, refusals, node.stopped()).map(Ok));
+    node.tasks.spawn(admin::serve(admin_listener, registry, readiness, recorder, node.stopped()).map(Ok));
     tracing::info!(event = "started", chain = %home.genesis.chain());
     Ok(node)
 }
 
 /// Binds the addresses of gRPC and HTTP.
-async fn bind_apis(home: &Home, refusals: &Refusals) -> Result<[Listener; 2], SetupError> {
+async fn bind_apis(home: &Home, recorder: &Recorder) -> Result<[Listener; 2], SetupError> {
     let refused = |what: &'static str| move |refusal| SetupError { what: what.into(), refusal };
+    let shared = api::Shared::new(home.config.access.settings(&home.folder), recorder.clone());
+    let shared = shared.map_err(refused("the API cannot start"))?;
     let settings = ApiSettings { listen: home.config.api.listen, tls: home.tls()? };
-    let grpc = api::bind(&settings).await.map_err(refused("the gRPC API cannot start"))?;
+    let grpc = api::bind(&settings, &shared).await.map_err(refused("the gRPC API cannot start"))?;
     let settings = ApiSettings { listen: home.config.http.listen, ..settings };
-    let http = api::http::bind(&settings).await.map_err(refused("the HTTP API cannot start"))?;
-    Ok([grpc, http].map(|listener| listener.with_refusals(refusals)))
+    let http = api::http::bind(&settings, &shared).await.map_err(refused("the HTTP API cannot start"))?;
+    Ok([grpc, http])
 }
 
 /// Fails the start unless the node can wait for disk space or for a snapshot. An archive node takes no snapshot,
@@ -227,6 +230,7 @@ impl RunningNode {
         home: &Home,
         embedded: bool,
         [grpc, http]: [Listener; 2],
+        recorder: &Recorder,
         registry: &Registry,
     ) -> Result<(), SetupError> {
         let Some(engine) = self.engine.as_ref().map(Engine::handle) else { return Ok(()) };
@@ -241,6 +245,7 @@ impl RunningNode {
         let handle = engine.clone();
         let served = api::http::serve(engine.clone(), http, self.stopped());
         self.tasks.spawn(served.map_err(move |error| failed_read(&handle, &error)));
+        self.tasks.spawn(Reporter::new(engine, Arc::clone(&home.keys), recorder).run(self.stop.subscribe()));
         if let Some(scrubber) = Scrubber::new(home, engine, registry).map_err(|error| unregistered(&error))? {
             self.tasks.spawn(scrubber.run(self.stop.subscribe()));
         }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use axum::extract::rejection::{PathRejection, QueryRejection};
-use axum::extract::{Path, Query, State};
+use axum::extract::{Extension, Path, Query, State};
 use axum::http::{HeaderMap, header};
 use axum::response::{IntoResponse, Response};
 use cybermesh_executor::rows::{EpochRow, decode, keys};
@@ -13,11 +13,11 @@ use serde::Deserialize;
 use serde_json::json;
 
 use super::AppState;
-use super::problem::{Problem, decode_or_problem};
 use super::views::{self, Json, with_etag};
+use crate::access::Rights;
 use crate::api::pb;
-use crate::api::reads::Cost;
-use crate::chain::CertifiedView;
+use crate::api::problem::{Problem, decode_or_problem};
+use crate::api::reads::{ClientView, Cost};
 
 /// The path segment that selects the newest certified height.
 const NEWEST: &str = "newest";
@@ -59,13 +59,16 @@ pub(super) async fn genesis(State(app): State<Arc<AppState>>) -> Response {
     ([(header::CONTENT_TYPE, "application/octet-stream")], app.reads.genesis.to_vec()).into_response()
 }
 
-pub(super) async fn validators(State(app): State<Arc<AppState>>) -> Result<Json, Problem> {
-    let read = |view: &CertifiedView| {
+pub(super) async fn validators(
+    State(app): State<Arc<AppState>>,
+    Extension(rights): Extension<Rights>,
+) -> Result<Json, Problem> {
+    let read = |view: &ClientView| {
         let newest = view.engine.state.decision(view.certified.height)?;
         let epoch = newest.map(|decision| decision.epoch).unwrap_or_default();
         Ok((view.row(&pb::RowRequest { key: keys::epoch(epoch), height: 0 })?, epoch))
     };
-    let (reply, epoch) = app.reads.run(Cost::Rows, read).await?;
+    let (reply, epoch) = app.reads.run(&rights, Cost::Rows, read).await?;
     let (decision, row) = super::state::proven_row(&reply)?;
     let row = row.value.map(|value| decode::<EpochRow>(&[], value.as_slice())).transpose();
     let set = row.ok().flatten().map(|row| row.set);
@@ -77,12 +80,13 @@ pub(super) async fn validators(State(app): State<Arc<AppState>>) -> Result<Json,
 
 pub(super) async fn decision(
     State(app): State<Arc<AppState>>,
+    Extension(rights): Extension<Rights>,
     path: Result<Path<String>, PathRejection>,
     headers: HeaderMap,
 ) -> Result<Response, Problem> {
     let wanted = height(&path?.0)?;
-    let read = move |view: &CertifiedView| view.proven(view.height(wanted)?);
-    let proven = app.reads.run(Cost::Rows, read).await?;
+    let read = move |view: &ClientView| view.proven(view.height(wanted)?);
+    let proven = app.reads.run(&rights, Cost::Rows, read).await?;
     let decision: Decision = decode_or_problem(&proven.decision)?;
     let body = json!({ "decision": views::decision(&decision), "proof": views::proof(&proven) });
     Ok(with_etag(&headers, &body))
@@ -104,12 +108,14 @@ const fn default_items() -> u32 {
 
 pub(super) async fn block(
     State(app): State<Arc<AppState>>,
+    Extension(rights): Extension<Rights>,
     path: Result<Path<String>, PathRejection>,
     query: Result<Query<ItemsQuery>, QueryRejection>,
 ) -> Result<Json, Problem> {
     let (height, Query(ItemsQuery { from, items })) = (height(&path?.0)?, query?);
+    rights.set_object(format!("height {height}"));
     let request = pb::BlockRequest { height, from_item: from, items };
-    let reply = app.reads.run(Cost::Block, move |view| view.block(&request)).await?;
+    let reply = app.reads.run(&rights, Cost::Block, move |view| view.block(&request)).await?;
     let proven = reply.decision.unwrap_or_default();
     let decision: Decision = decode_or_problem(&proven.decision)?;
     let leaves = reply

@@ -9,22 +9,24 @@ use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use cybermesh_executor::subject::Subject;
 use cybermesh_proto::consensus::ItemKind;
-use cybermesh_proto::receipt::TxLeaf;
-use cybermesh_proto::{Count, Digest, Height};
-use cybermesh_state::{ItemPosition, is_final};
+use cybermesh_proto::{Digest, Height};
+use cybermesh_state::{ItemPosition, Page, StateError, is_final};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::AppState;
-use super::problem::Problem;
 use super::views::{self, Json, base64, from_base64, with_etag};
-use crate::api::budget::Account;
-use crate::api::reads::Cost;
+use crate::access::Rights;
+use crate::api::problem::Problem;
+use crate::api::reads::{ClientView, Cost};
+use crate::api::visibility::Audience;
 use crate::api::{items, pb};
-use crate::chain::{CertifiedView, ReadError, missing_data};
+use crate::chain::ReadError;
 
 /// The maximum number of items per page.
 const PAGE_MAX: u32 = 100;
+/// A page ends early after 10,000 items that the client may not see, which bounds the work for one request.
+const HIDDEN_MAX: usize = 10_000;
 
 /// The query parameters of an outcome lookup.
 #[derive(Deserialize)]
@@ -45,7 +47,7 @@ struct SubmitBody {
 
 pub(super) async fn submit(
     State(app): State<Arc<AppState>>,
-    Extension(account): Extension<Arc<Account>>,
+    Extension(rights): Extension<Rights>,
     headers: HeaderMap,
     body: Result<Bytes, BytesRejection>,
 ) -> Result<Response, Problem> {
@@ -58,7 +60,7 @@ pub(super) async fn submit(
     } else {
         body.to_vec()
     };
-    let received = items::admit(&app.reads, account.client, ItemKind::Event, event).await?;
+    let received = items::admit(&app.reads, &rights, ItemKind::Event, event).await?;
     // Without a wait, another pruned node would answer 410 until the event has its outcome.
     let location = format!("/v1/events/{}?wait_ms=1000", received.id);
     let body = Json(json!({ "id": received.id.to_string(), "known": received.known, "outcome": location }));
@@ -67,6 +69,7 @@ pub(super) async fn submit(
 
 pub(super) async fn find(
     State(app): State<Arc<AppState>>,
+    Extension(rights): Extension<Rights>,
     path: Result<Path<String>, PathRejection>,
     query: Result<Query<OutcomeQuery>, QueryRejection>,
     headers: HeaderMap,
@@ -81,7 +84,7 @@ pub(super) async fn find(
         receipt: params.receipt || raw,
         by_newest: false,
     };
-    let reply = items::find(&app.reads, &request).await?;
+    let (reply, shows_item) = items::find(&app.reads, &rights, &request).await?;
     let Some(decided) = reply.decided else {
         let oldest = app.reads.engine.state.oldest_journal();
         let note = format!("no certified outcome in the kept heights {oldest} to {}", reply.certified);
@@ -92,9 +95,12 @@ pub(super) async fn find(
     }
     let outcome = u16::try_from(decided.outcome).unwrap_or_default();
     let position = ItemPosition { height: Height::new(decided.height), index: decided.index };
-    let item = app.reads.run(Cost::Rows, move |view| view.item_at(position)).await?;
+    let item = app.reads.run(&rights, Cost::Rows, move |view| view.item_at(position)).await?;
     let mut body = views::item(&item);
     body["height"] = decided.height.into();
+    if !shows_item {
+        body["event"] = Value::Null;
+    }
     if params.receipt {
         body["receipt"] = base64(&decided.receipt).into();
     }
@@ -121,22 +127,24 @@ const fn default_limit() -> u32 {
 
 pub(super) async fn search(
     State(app): State<Arc<AppState>>,
+    Extension(rights): Extension<Rights>,
     query: Result<Query<SearchQuery>, QueryRejection>,
 ) -> Result<Json, Problem> {
     let Query(params) = query?;
-    page(&app, params).await
+    page(&app, &rights, params).await
 }
 
 pub(super) async fn case(
     State(app): State<Arc<AppState>>,
+    Extension(rights): Extension<Rights>,
     path: Result<Path<String>, PathRejection>,
     query: Result<Query<SearchQuery>, QueryRejection>,
 ) -> Result<Json, Problem> {
     let (Path(correlation), Query(params)) = (path?, query?);
-    page(&app, SearchQuery { correlation_id: Some(correlation), ..params }).await
+    page(&app, &rights, SearchQuery { correlation_id: Some(correlation), ..params }).await
 }
 
-async fn page(app: &AppState, params: SearchQuery) -> Result<Json, Problem> {
+async fn page(app: &AppState, rights: &Rights, params: SearchQuery) -> Result<Json, Problem> {
     let bad_position =
         || Problem::argument("from: expected <height>-<index>, as in `next` of the previous page");
     let from =
@@ -144,28 +152,63 @@ async fn page(app: &AppState, params: SearchQuery) -> Result<Json, Problem> {
     let limit = params.limit.clamp(1, PAGE_MAX) as usize;
     let subject =
         params.kind.as_ref().zip(params.value.as_ref()).map(|(kind, value)| normalize_subject(kind, value));
-    let read = move |view: &CertifiedView| {
+    rights.set_object(match (&params.correlation_id, &subject) {
+        (Some(case), _) => format!("case {case}"),
+        (None, Some((kind, value))) => format!("{kind} {value}"),
+        (None, None) => String::new(),
+    });
+    let read = move |view: &ClientView| {
         let state = &view.engine.state;
-        let page = match (&params.correlation_id, &subject) {
-            (Some(case), None) => state.by_correlation_id(case, from, limit)?,
-            (None, Some((kind, value))) => state.by_subject(kind, value, from, limit)?,
+        let step = PAGE_MAX as usize;
+        let (items, next) = match (&params.correlation_id, &subject) {
+            (Some(case), None) => {
+                collect(view, from, limit, |from| state.by_correlation_id(case, from, step))?
+            }
+            (None, Some((kind, value))) => {
+                collect(view, from, limit, |from| state.by_subject(kind, value, from, step))?
+            }
             _ => return Ok(None),
         };
-        let certified = |position: &&ItemPosition| position.height <= view.certified.height;
-        let items = page.positions.iter().filter(certified).map(|position| {
-            let mut item = views::item(&view.item_at(*position)?);
-            item["height"] = position.height.get().into();
-            Ok(item)
-        });
-        let items = items.collect::<Result<Vec<Value>, ReadError>>()?;
-        let next = page.next.filter(|position| position.height <= view.certified.height);
         let next = next.map(|position| format!("{}-{}", position.height, position.index));
         let as_of = json!({ "height": view.certified.height.get() });
         let oldest = state.oldest_journal().get();
         Ok(Some(json!({ "as_of": as_of, "oldest_items": oldest, "events": items, "next": next })))
     };
-    let found = app.reads.run(Cost::Rows, read).await?;
+    let found = app.reads.run(rights, Cost::Rows, read).await?;
     found.map(Json).ok_or_else(|| Problem::argument("specify either correlation_id, or both kind and value"))
+}
+
+/// Returns up to `limit` certified items of an index that the client may see, and the position of the next one.
+fn collect(
+    view: &ClientView,
+    mut from: Option<ItemPosition>,
+    limit: usize,
+    index: impl Fn(Option<ItemPosition>) -> Result<Page, StateError>,
+) -> Result<(Vec<Value>, Option<ItemPosition>), ReadError> {
+    let mut items = Vec::new();
+    let mut hidden = 0;
+    loop {
+        let page = index(from)?;
+        for position in page.positions {
+            if position.height > view.certified.height {
+                return Ok((items, None));
+            }
+            let leaf = view.item_at(position)?;
+            let is_visible = view.sees(&Audience::of_item(&leaf.item));
+            if hidden == HIDDEN_MAX || (is_visible && items.len() == limit) {
+                return Ok((items, Some(position)));
+            }
+            if is_visible {
+                let mut item = views::item(&leaf);
+                item["height"] = position.height.get().into();
+                items.push(item);
+            } else {
+                hidden += 1;
+            }
+        }
+        let Some(next) = page.next else { return Ok((items, None)) };
+        from = Some(next);
+    }
 }
 
 /// Returns a subject in the canonical form that the journal indexes. An invalid subject is returned
@@ -180,15 +223,4 @@ pub(super) fn normalize_subject(kind: &str, value: &str) -> (String, String) {
 pub(super) fn parse_position(text: &str) -> Option<ItemPosition> {
     let (height, index) = text.split_once('-')?;
     Some(ItemPosition { height: Height::new(height.parse().ok()?), index: index.parse().ok()? })
-}
-
-impl CertifiedView {
-    /// Returns the item at `position` with its outcome.
-    fn item_at(&self, position: ItemPosition) -> Result<TxLeaf, ReadError> {
-        let lost = || missing_data(format!("item {} of height {}", position.index, position.height));
-        let found = self.engine.state.item(position.height, position.index)?.ok_or_else(lost)?;
-        let item = self.engine.payload.item(&found.batch.id, found.index_in_batch)?.ok_or_else(lost)?;
-        let index = Count::new(position.index.into());
-        Ok(TxLeaf { index, author: found.batch.author, outcome: found.outcome, item })
-    }
 }

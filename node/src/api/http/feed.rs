@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use cybermesh_executor::chain::Topic;
 use cybermesh_executor::rows::RuleAction;
 use cybermesh_proto::consensus::Decision;
 use cybermesh_proto::message::pb::control::v1::{EventRecord, PolicyRule};
@@ -16,18 +17,18 @@ use serde_json::{Value, json};
 use tokio::sync::OnceCell;
 
 use super::events::normalize_subject;
-use super::problem::Problem;
 use super::views::{self, base64};
+use crate::access::Rights;
 use crate::api::budget::{Account, Charge};
+use crate::api::problem::Problem;
 use crate::api::reads::{Cost, ReadPool};
+use crate::api::visibility::Audience;
 use crate::chain::{CertifiedView, ProvenRecord, ReadError, decode_stored, missing_data};
 
 /// The cache keeps 64 MiB of JSON, so streams at the tip of the chain share one read per height.
 const CACHE_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// A stream counts as replaying history if it is more than 64 heights behind, which is 1.5 s under full load.
 const LIVE_HEIGHTS: u64 = 64;
-/// The topic whose records are rules.
-const POLICY: &str = "control.policy.v1";
 /// The topic whose records describe events.
 pub(super) const EVENTS: &str = "control.events.v1";
 
@@ -39,6 +40,8 @@ pub(super) struct FeedEntry {
     pub(super) topic: String,
     /// The filterable fields, if the record describes an event.
     pub(super) event: Option<FilterFields>,
+    /// The cache is common to all clients, so each stream compares this field with its own grants.
+    pub(super) audience: Audience,
     /// The JSON text for the `data:` line.
     pub(super) data: String,
 }
@@ -49,6 +52,7 @@ pub(super) struct FilterFields {
     pub(super) kind: String,
     pub(super) value: String,
     pub(super) correlation: String,
+    pub(super) user: String,
     pub(super) severity: u32,
 }
 
@@ -69,13 +73,14 @@ impl Feed {
     /// Returns the entries of a certified height.
     pub(super) async fn at(
         &self,
+        rights: &Rights,
         height: Height,
         cursor: &mut FeedCursor,
     ) -> Result<Arc<[FeedEntry]>, Problem> {
         let read = async {
             let behind = self.reads.engine.certified.borrow().height.get().saturating_sub(height.get());
             let _guard = if behind > LIVE_HEIGHTS { Some(self.replay.lock().await) } else { None };
-            Ok(self.reads.run(Cost::Block, move |view| read_entries(view, height)).await?)
+            Ok(self.reads.run_for_all(rights, Cost::Block, move |view| read_entries(view, height)).await?)
         };
         self.cache.get(height, cursor, read).await
     }
@@ -85,7 +90,8 @@ fn read_entries(view: &CertifiedView, height: Height) -> Result<Vec<FeedEntry>, 
     let proven = view.proven(height)?;
     let decision: Decision = decode_stored(&proven.decision)?;
     let data = json!({ "decision": views::decision(&decision), "proof": views::proof(&proven) }).to_string();
-    let mut entries = vec![FeedEntry { index: None, topic: String::new(), event: None, data }];
+    let mut entries =
+        vec![FeedEntry { index: None, topic: String::new(), event: None, audience: Audience::CHAIN, data }];
     let time_ms = decision.time_us.get() / 1000;
     let (sent, items) = view.outbound_with_items(height, time_ms)?;
     if sent.len() as u64 != decision.outbox.count.get() {
@@ -93,12 +99,21 @@ fn read_entries(view: &CertifiedView, height: Height) -> Result<Vec<FeedEntry>, 
     }
     for (index, sent) in (0..).zip(sent) {
         let item = sent.item.and_then(|position| items.get(position as usize));
-        entries.push(record(height, time_ms, index, &sent, item));
+        let topic = Topic::ALL.into_iter().find(|topic| *topic as u16 == sent.topic);
+        let topic =
+            topic.ok_or_else(|| missing_data(format!("the topic of record {index} of height {height}")))?;
+        entries.push(record(height, time_ms, index, (topic, &sent), item));
     }
     Ok(entries)
 }
 
-fn record(height: Height, time_ms: u64, index: u32, sent: &ProvenRecord, item: Option<&TxLeaf>) -> FeedEntry {
+fn record(
+    height: Height,
+    time_ms: u64,
+    index: u32,
+    (topic, sent): (Topic, &ProvenRecord),
+    item: Option<&TxLeaf>,
+) -> FeedEntry {
     let leaf = &sent.leaf;
     let mut data = json!({
         "topic": leaf.topic,
@@ -108,12 +123,13 @@ fn record(height: Height, time_ms: u64, index: u32, sent: &ProvenRecord, item: O
         "time_ms": time_ms,
         "record": base64(&sent.record),
     });
-    let event = (leaf.topic == EVENTS).then(|| EventRecord::decode(leaf.value.as_slice()).ok()).flatten();
+    let event = (topic == Topic::Events).then(|| EventRecord::decode(leaf.value.as_slice()).ok()).flatten();
     let event = event.and_then(|event| add_event_fields(&event, item, &mut data));
-    if leaf.topic == POLICY {
+    if topic == Topic::Policy {
         data["rule"] = PolicyRule::decode(leaf.value.as_slice()).ok().map(rule_view).into();
     }
-    FeedEntry { index: Some(index), topic: leaf.topic.clone(), event, data: data.to_string() }
+    let audience = Audience::of_record(topic, &leaf.value, item.map(|leaf| &leaf.item));
+    FeedEntry { index: Some(index), topic: leaf.topic.clone(), event, audience, data: data.to_string() }
 }
 
 /// Adds the event's ID and outcome to `data`, and the full event if it was applied. The returned filter
@@ -127,10 +143,10 @@ fn add_event_fields(event: &EventRecord, item: Option<&TxLeaf>, data: &mut Value
     }
     let fields = signed.event();
     let (kind, value) = normalize_subject(&fields.entity_kind, &fields.entity_value);
-    let correlation = fields.trace.as_ref().map(|trace| trace.correlation_id.clone()).unwrap_or_default();
+    let trace = fields.trace.clone().unwrap_or_default();
     let r#type = fields.r#type.clone();
     let severity = fields.severity_id;
-    Some(FilterFields { r#type, kind, value, correlation, severity })
+    Some(FilterFields { r#type, kind, value, correlation: trace.correlation_id, user: trace.user, severity })
 }
 
 /// Renders a rule with the same field names as `/v1/rules`.
@@ -236,25 +252,34 @@ impl CacheState {
 
 #[cfg(test)]
 mod tests {
+    use cybermesh_engine::Submitter;
+
     use super::*;
     use crate::api::budget::Budget;
+    use crate::audit::Recorder;
 
     #[tokio::test]
     async fn large_old_blocks_and_an_oversized_newest_one_are_read_once() {
         let cache = Cache::default();
-        let (account, _evicted) =
-            Budget::new("http.listen", std::sync::Weak::new()).open(None, [0; 4].into());
+        let (connection, _evicted) = Budget::new(Recorder::default()).open("http.listen", [0; 4].into());
+        let account = |height| connection.account(Submitter::Connection(height));
         // The budget cannot pin the heights of the first and last streams, so those streams depend on the
         // cache.
-        let mut streams = [(9, 100), (1, 40), (2, 40), (3, 40)]
-            .map(|(height, mib)| (height, mib, FeedCursor { account: Arc::clone(&account), pinned: None }));
+        let mut streams = [(9, 100), (1, 40), (2, 40), (3, 50)]
+            .map(|(height, mib)| (height, mib, FeedCursor { account: account(height), pinned: None }));
         let mut reads = Vec::new();
         for _part in 0..3 {
             for (height, mib, cursor) in &mut streams {
                 let read = async {
                     reads.push(*height);
                     let data = " ".repeat(*mib << 20);
-                    Ok(vec![FeedEntry { index: None, topic: String::new(), event: None, data }])
+                    Ok(vec![FeedEntry {
+                        index: None,
+                        topic: String::new(),
+                        event: None,
+                        audience: Audience::CHAIN,
+                        data,
+                    }])
                 };
                 cache.get(Height::new(*height), cursor, read).await.unwrap();
             }

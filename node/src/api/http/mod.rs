@@ -5,31 +5,30 @@
 //! refusal is a problem document (RFC 9457) with a stable code. A client can resume an interrupted stream
 //! without gaps or duplicates.
 //!
-//! **Refusals.** The server authenticates connections as the gRPC API does. The server refuses oversized or
+//! **Refusals.** The server authorizes requests as the gRPC API does. The server refuses oversized or
 //! compressed bodies, and all store reads after the node has halted.
 //!
-//! **Limits.** The server allows 2,048 connections, 2,000 streams and 128 MiB for all requests and responses.
+//! **Limits.** The server allows 2,048 connections and 2,000 streams, and shares the memory budget of gRPC.
 //! A client has 10 s to send its headers and may stop reading for at most 60 s. A connection lasts at most an
 //! hour.
 //!
 //! `openapi.json` lists every path, and a test compares it with the routes below.
 
+mod audit;
 mod chain;
 mod events;
 mod feed;
-mod problem;
+mod jwks;
 mod server;
 mod state;
 mod stream;
 mod views;
 
-use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 
 use axum::Router;
-use axum::extract::{DefaultBodyLimit, Request, State};
+use axum::extract::{DefaultBodyLimit, Request};
 use axum::http::header;
-use axum::http::uri::Authority;
 use axum::middleware::{Next, from_fn, from_fn_with_state};
 use axum::response::{Html, IntoResponse as _, Response};
 use axum::routing::{get, post};
@@ -38,11 +37,12 @@ use cybermesh_proto::{Code, Refusal};
 use tokio::sync::{Semaphore, watch};
 use tokio::time::timeout;
 
+use super::authorize::{Authorizer, authorize};
 use super::metered::{Protocol, meter};
+use super::problem::Problem;
 use super::reads::ReadPool;
-use crate::audit::Refusals;
+use super::shares::Shares;
 use feed::Feed;
-use problem::Problem;
 pub use server::{bind, serve};
 
 /// The OpenAPI description of all routes.
@@ -59,6 +59,8 @@ pub(super) struct AppState {
     reads: Arc<ReadPool>,
     feed: Feed,
     streams: Arc<Semaphore>,
+    /// A principal may open half of the streams.
+    stream_shares: Shares,
     /// A flag that becomes true when the server shuts down.
     shutdown: watch::Receiver<bool>,
 }
@@ -66,13 +68,13 @@ pub(super) struct AppState {
 impl AppState {
     fn new(reads: Arc<ReadPool>, shutdown: watch::Receiver<bool>) -> Self {
         let feed = Feed::new(Arc::clone(&reads));
-        Self { reads, feed, streams: Arc::new(Semaphore::new(STREAMS_MAX)), shutdown }
+        let stream_shares = Shares::new("stream", STREAMS_MAX / 2);
+        Self { reads, feed, streams: Arc::new(Semaphore::new(STREAMS_MAX)), stream_shares, shutdown }
     }
 }
 
-/// Builds the router. A plaintext listener passes `loopback`, which enables the `Host` check and counts its
-/// refusals.
-fn routes(app: Arc<AppState>, loopback: Option<Refusals>) -> Router {
+/// Builds the router. Each route also needs an entry in [`super::needs`].
+fn routes(app: Arc<AppState>, authorizer: Authorizer) -> Router {
     let answers = Router::new()
         .route("/v1/status", get(chain::status))
         .route("/v1/genesis", get(chain::genesis))
@@ -85,45 +87,22 @@ fn routes(app: Arc<AppState>, loopback: Option<Refusals>) -> Router {
         .route("/v1/events", post(events::submit).get(events::search))
         .route("/v1/events/{id}", get(events::find))
         .route("/events/{correlation}", get(events::case))
+        .route("/v1/audit", get(audit::lines))
+        .route("/keys/jwks-pqc", get(jwks::keys))
         .layer(DefaultBodyLimit::max(BODY_MAX))
         .layer(from_fn(limit_request));
     let streams = Router::new()
         .route("/v1/decisions/stream", get(stream::decisions))
         .route("/v1/records/stream", get(stream::records))
         .route("/v1/events/stream", get(stream::events))
-        .route("/events/stream", get(stream::events));
+        .route("/events/stream", get(stream::events))
+        .route("/events/stream/user", get(stream::user));
     let documents = Router::new()
         .route("/", get(|| async { Html(PAGE) }))
         .route("/openapi.json", get(|| async { ([(header::CONTENT_TYPE, "application/json")], OPENAPI) }));
-    let unknown =
-        || async { Problem::from(Refusal::new(Code::ApiNotFound, "no such path: see /openapi.json")) };
-    let all = answers.merge(streams).with_state(app).merge(documents).fallback(unknown);
-    let all = all.layer(from_fn_with_state(Protocol::Http, meter));
-    match loopback {
-        Some(refusals) => all.layer(from_fn_with_state(("http.listen", refusals), check_host_header)),
-        None => all,
-    }
-}
-
-/// Refuses a request whose `Host` is neither `localhost` nor an IP address. The check prevents DNS rebinding,
-/// by which a web page could read a loopback service.
-pub(crate) async fn check_host_header(
-    State((listener, refusals)): State<(&'static str, Refusals)>,
-    request: Request,
-    next: Next,
-) -> Response {
-    let Some(host) = request.headers().get(header::HOST).cloned() else { return next.run(request).await };
-    let is_local = |host: &Authority| {
-        let name = host.host().trim_matches(['[', ']']);
-        name == "localhost" || name.parse::<IpAddr>().is_ok()
-    };
-    let host = host.to_str().unwrap_or_default();
-    if host.parse::<Authority>().is_ok_and(|host| is_local(&host)) {
-        return next.run(request).await;
-    }
-    let refusal = Refusal::new(Code::ApiHost, host.to_owned());
-    refusals.add(listener, Ipv4Addr::LOCALHOST.into(), refusal.clone());
-    Problem::from(refusal).into_response()
+    // The layer refuses every unknown path before the router's fallback sees it.
+    let all = answers.merge(streams).with_state(app).merge(documents);
+    all.layer(from_fn_with_state(Protocol::Http, meter)).layer(from_fn_with_state(authorizer, authorize))
 }
 
 /// Applies the request timeout, and refuses compressed bodies because they could expand without bound.

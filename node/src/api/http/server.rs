@@ -17,9 +17,12 @@ use tokio::time::timeout;
 use tokio_stream::StreamExt as _;
 
 use super::{AppState, routes};
+use crate::access::TableCache;
 use crate::api::acceptor::ServiceLimits;
+use crate::api::authorize::Authorizer;
 use crate::api::items::WAIT_MS_MAX;
-use crate::api::listener::{ApiSettings, Listener, bind_service};
+use crate::api::listener::{ApiSettings, Listener, Shared, bind_service};
+use crate::api::metered::Protocol;
 use crate::api::reads::ReadPool;
 use crate::api::serve::CONNECTION_AGE_MAX;
 
@@ -38,8 +41,8 @@ const SHUTDOWN_GRACE: Duration = Duration::from_secs(5);
 
 /// Binds the listen address. The node binds early, so that a bad setting fails the start before other
 /// components run.
-pub async fn bind(settings: &ApiSettings) -> Result<Listener, Refusal> {
-    bind_service(settings, &HTTP).await
+pub async fn bind(settings: &ApiSettings, shared: &Shared) -> Result<Listener, Refusal> {
+    bind_service(settings, &HTTP, shared).await
 }
 
 /// Serves requests until `stop` completes. An error means that a store is damaged.
@@ -50,16 +53,19 @@ pub async fn serve(
 ) -> Result<(), StateError> {
     let (fatal_error, mut fatal_error_rx) = watch::channel(None::<StateError>);
     let (shutdown_tx, shutdown) = watch::channel(false);
+    let table = Arc::new(TableCache::new(engine.clone(), fatal_error.clone()));
+    let authorizer =
+        Authorizer { protocol: Protocol::Http, access: listener.access().clone(), table: Arc::clone(&table) };
     let app = Arc::new(AppState::new(Arc::new(ReadPool::new(engine, fatal_error)), shutdown.clone()));
-    let router = routes(app, listener.is_plaintext().then(|| listener.refusals().clone()));
-    let mut connections = listener.accept();
+    let router = routes(app, authorizer);
+    let mut connections = listener.accept(table);
     let mut open = JoinSet::new();
     tokio::pin!(stop);
     loop {
         tokio::select! {
             Some(Ok(connection)) = connections.next() => {
                 while open.try_join_next().is_some() {}
-                let router = router.clone().layer(Extension(Arc::clone(&connection.account)));
+                let router = router.clone().layer(Extension(Arc::clone(&connection.info)));
                 open.spawn(serve_connection(connection, router, shutdown.clone(), CONNECTION_AGE_MAX, CALL_TIMEOUT));
             }
             found = fatal_error_rx.wait_for(Option::is_some) => {

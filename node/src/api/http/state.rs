@@ -3,22 +3,28 @@
 use std::sync::Arc;
 
 use axum::extract::rejection::{PathRejection, QueryRejection};
-use axum::extract::{Path, Query, State};
+use axum::extract::{Extension, Path, Query, State};
 use cybermesh_executor::chain::Topic;
 use cybermesh_executor::parameters::Parameters;
-use cybermesh_executor::rows::{Conduct, EpochRow, KeyRow, Row, RuleRow, Space, Stream, decode, keys};
+use cybermesh_executor::rows::{Conduct, EpochRow, KeyRow, Row, RuleRow, Space, Stream, decode, keys, read};
 use cybermesh_executor::score::{ReviewStatus, ScoreRow};
+use cybermesh_executor::subject::Subject;
+use cybermesh_executor::view::View as _;
+use cybermesh_proto::access::{ALL_TENANTS, Label, Permission};
 use cybermesh_proto::consensus::Decision;
 use cybermesh_proto::state_proof::StateProof;
+use cybermesh_proto::{Code, Height, Refusal};
+use cybermesh_state::store::prefix_end;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::AppState;
-use super::problem::{Problem, decode_or_problem};
 use super::views::{self, Json, base64};
-use crate::api::pb;
-use crate::api::reads::Cost;
-use crate::chain::RowName;
+use crate::access::Rights;
+use crate::api::problem::{Problem, decode_or_problem};
+use crate::api::reads::{ClientView, Cost};
+use crate::api::{pb, rows};
+use crate::chain::{ReadError, RowName};
 
 /// The query parameters of a row lookup.
 #[derive(Deserialize)]
@@ -28,31 +34,52 @@ pub(super) struct RowQuery {
     height: u64,
     #[serde(default)]
     proof: bool,
+    /// The tenant of a score, or `*` for the joint score.
+    tenant: Option<String>,
 }
 
 /// Returns a singleton row, such as `parameters`.
 pub(super) async fn single(
     app: State<Arc<AppState>>,
+    Extension(rights): Extension<Rights>,
     path: Result<Path<String>, PathRejection>,
     query: Result<Query<RowQuery>, QueryRejection>,
 ) -> Result<Json, Problem> {
-    read_row(&app, &path?.0, "", &query?.0).await
+    read_row(&app, &rights, &path?.0, "", &query?.0).await
 }
 
 pub(super) async fn row(
     app: State<Arc<AppState>>,
+    Extension(rights): Extension<Rights>,
     path: Result<Path<(String, String)>, PathRejection>,
     query: Result<Query<RowQuery>, QueryRejection>,
 ) -> Result<Json, Problem> {
     let Path((kind, value)) = path?;
-    read_row(&app, &kind, &value, &query?.0).await
+    read_row(&app, &rights, &kind, &value, &query?.0).await
 }
 
-async fn read_row(app: &AppState, kind: &str, value: &str, params: &RowQuery) -> Result<Json, Problem> {
-    let row = RowName::parse(kind, value);
+async fn read_row(
+    app: &AppState,
+    rights: &Rights,
+    kind: &str,
+    value: &str,
+    params: &RowQuery,
+) -> Result<Json, Problem> {
+    let row = RowName::parse(kind, value, params.tenant.as_deref());
     let row = row.ok_or_else(|| Problem::argument(format!("no row is named {kind}/{value}")))?;
-    let request = pb::RowRequest { key: row.key(), height: params.height };
-    let reply = app.reads.run(Cost::Rows, move |view| view.row(&request)).await?;
+    let (height, has_tenant) = (params.height, params.tenant.is_some());
+    let read = move |view: &ClientView| {
+        let height = view.height(height)?;
+        let row = match row {
+            RowName::Subject(_, subject) if !has_tenant => {
+                RowName::Subject(default_scope(view, height, &subject)?, subject)
+            }
+            row => row,
+        };
+        view.rights.set_object(rows::describe(&row.key()));
+        Ok((view.row(&pb::RowRequest { key: row.key(), height: height.get() })?, row))
+    };
+    let (reply, row) = app.reads.run(rights, Cost::Rows, read).await?;
     let (decision, found) = proven_row(&reply)?;
     let content = found.value.as_ref().and_then(|value| describe(&row, value.as_slice()));
     let mut body = json!({
@@ -66,6 +93,38 @@ async fn read_row(app: &AppState, kind: &str, value: &str, params: &RowQuery) ->
         body["proof"] = json!({ "row": base64(&reply.proof), "decision": decision });
     }
     Ok(Json(body))
+}
+
+/// Chooses the scope of a score for a request that names none: the joint score while findings are shared, or else the
+/// only visible tenant with a score for the subject. Without any such score, the reply proves an absence.
+fn default_scope(view: &ClientView, height: Height, subject: &Subject) -> Result<String, ReadError> {
+    let rows = view.engine.state.at(height)?;
+    let grants = &view.checked.grants;
+    let is_visible = |scope: &str| grants.allow(Permission::Rules, Label::Tenant(scope));
+    let parameters: Parameters = read(&rows, &keys::single(Space::Parameters))?.unwrap_or_default();
+    if parameters.shared_findings != 0 && is_visible(ALL_TENANTS) {
+        return Ok(ALL_TENANTS.into());
+    }
+    let mut scopes = Vec::new();
+    let (mut from, below) = keys::below(Space::Subjects, None);
+    while let Some((key, _)) = rows.first(&from, &below)? {
+        let scope = keys::scope_of(&key).unwrap_or_default();
+        if is_visible(scope) && rows.get(&keys::score(scope, subject))?.is_some() {
+            scopes.push(scope.to_owned());
+        }
+        from =
+            prefix_end(&keys::key_of(Space::Subjects, &[scope.as_bytes(), &[0]])).max(keys::successor(&key));
+    }
+    let own =
+        grants.find(Permission::Rules, Label::Common).map_or(ALL_TENANTS, |one| one.grant.tenant.as_str());
+    match scopes.as_slice() {
+        [] => Ok(own.into()),
+        [one] => Ok(one.clone()),
+        _ => {
+            Err(Refusal::new(Code::ApiArgument, format!("tenant: choose one of {}", scopes.join(", ")))
+                .into())
+        }
+    }
 }
 
 /// Returns the height and time of the row's decision as JSON, and the decoded proof.
@@ -85,7 +144,7 @@ fn describe(row: &RowName, value: &[u8]) -> Option<Value> {
         decode(&[], value).ok()
     }
     Some(match row {
-        RowName::Subject(_) => {
+        RowName::Subject(scope, _) => {
             let record: ScoreRow = read(value)?;
             let finding = |one: &cybermesh_executor::score::Contribution| {
                 let backer = record
@@ -101,6 +160,7 @@ fn describe(row: &RowName, value: &[u8]) -> Option<Value> {
                 })
             };
             json!({
+                "tenant": scope,
                 "published_bp": record.published.score(),
                 "findings": record.contributions.iter().map(finding).collect::<Vec<_>>(),
             })
@@ -155,6 +215,7 @@ pub(super) struct RulesQuery {
 
 pub(super) async fn rules(
     State(app): State<Arc<AppState>>,
+    Extension(rights): Extension<Rights>,
     query: Result<Query<RulesQuery>, QueryRejection>,
 ) -> Result<Json, Problem> {
     let Query(RulesQuery { kind, value, height, from }) = query?;
@@ -163,14 +224,15 @@ pub(super) async fn rules(
     let from = from.transpose()?;
     let reply = match (kind, value) {
         (Some(kind), Some(value)) => {
+            rights.set_object(format!("{kind} {value}"));
             let request = pb::RulesRequest { kind, value, height, from: from.unwrap_or_default() };
-            app.reads.run(Cost::Rows, move |view| view.rules(&request)).await?
+            app.reads.run(&rights, Cost::Rows, move |view| view.rules(&request)).await?
         }
         (None, None) => {
             let (first, below) = keys::below(Space::Rules, None);
             let from = from.unwrap_or(first);
             let request = pb::RowsRequest { from, below, height, limit: 0 };
-            app.reads.run(Cost::Rows, move |view| view.rows(&request)).await?
+            app.reads.run(&rights, Cost::Rows, move |view| view.rows(&request)).await?
         }
         _ => return Err(Problem::argument("specify both kind and value, or neither")),
     };
@@ -181,7 +243,7 @@ pub(super) async fn rules(
         key: keys::by_topic(Space::Heads, Topic::Policy as u16),
         height: decision.height.get(),
     };
-    let heads = app.reads.run(Cost::Rows, move |view| view.row(&request)).await?;
+    let heads = app.reads.run(&rights, Cost::Rows, move |view| view.row(&request)).await?;
     let rules = reply.proofs.iter().map(|proof| {
         let row: StateProof = decode_or_problem(proof)?;
         let rule = row.value.and_then(|value| decode::<RuleRow>(&[], value.as_slice()).ok());

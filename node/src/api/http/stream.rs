@@ -7,6 +7,8 @@
 //! One loop serves both old and newly certified heights, so the switch from replay to live data has no gap.
 //! The client pulls its stream, so a slow client delays no other client. If the client takes too long to read
 //! a chunk, the stream ends with a `lagged` event.
+//!
+//! A stream checks its rights after it has read a height and before it sends anything of it.
 
 use std::convert::Infallible;
 use std::fmt::Write as _;
@@ -19,7 +21,8 @@ use axum::extract::{Extension, Query, State};
 use axum::http::{HeaderMap, header};
 use axum::response::{IntoResponse, Response};
 use cybermesh_engine::{CertifiedHead, NodeState};
-use cybermesh_executor::chain::TOPICS;
+use cybermesh_executor::chain::Topic;
+use cybermesh_executor::outbound;
 use cybermesh_proto::{Code, Height, Refusal};
 use cybermesh_state::ItemPosition;
 use futures::stream::unfold;
@@ -30,11 +33,11 @@ use tokio::time::{Instant, timeout};
 use super::AppState;
 use super::events::{normalize_subject, parse_position};
 use super::feed::{EVENTS, FeedCursor, FeedEntry};
-use super::problem::Problem;
+use crate::access::{Grants, LOCAL, Rights};
 use crate::api::budget::Account;
+use crate::api::needs;
+use crate::api::problem::Problem;
 
-/// These topics have no record stream, because the decision stream carries their content.
-const DECISION_TOPICS: [&str; 2] = ["control.commits.v1", "control.epochs.v1"];
 /// An idle stream sends a comment every 15 s, because proxies close silent connections.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
 /// A client has 30 s to read one chunk.
@@ -63,6 +66,9 @@ pub(super) struct StreamQuery {
     after: Option<String>,
     /// The start without an ID: `tail`, or `start` for the oldest retained height.
     from: Option<String>,
+    /// The `trace.user` to match, which only the token can set.
+    #[serde(skip)]
+    user: Option<String>,
 }
 
 impl StreamQuery {
@@ -70,6 +76,7 @@ impl StreamQuery {
         self.entity.is_some()
             || self.correlation.is_some()
             || self.r#type.is_some()
+            || self.user.is_some()
             || self.severity.is_some()
     }
 
@@ -87,6 +94,7 @@ impl StreamQuery {
         let same =
             |params: &Option<String>, found: &String| params.as_ref().is_none_or(|entry| entry == found);
         same(&self.correlation, &event.correlation)
+            && same(&self.user, &event.user)
             && same(&self.r#type, &event.r#type)
             && entity.is_none_or(|(kind, value)| kind == event.kind && value == event.value)
             && self.severity.is_none_or(|least| severity >= least)
@@ -95,43 +103,67 @@ impl StreamQuery {
 
 pub(super) async fn decisions(
     app: State<Arc<AppState>>,
+    Extension(rights): Extension<Rights>,
     Extension(account): Extension<Arc<Account>>,
     headers: HeaderMap,
     query: Result<Query<StreamQuery>, QueryRejection>,
 ) -> Result<Response, Problem> {
     let Query(params) = query?;
-    open(app.0, account, &headers, StreamQuery { topic: None, ..params }, "decision")
+    open(app.0, (rights, account), &headers, StreamQuery { topic: None, ..params }, "decision")
 }
 
 pub(super) async fn events(
     app: State<Arc<AppState>>,
+    Extension(rights): Extension<Rights>,
     Extension(account): Extension<Arc<Account>>,
     headers: HeaderMap,
     query: Result<Query<StreamQuery>, QueryRejection>,
 ) -> Result<Response, Problem> {
     let Query(params) = query?;
-    open(app.0, account, &headers, StreamQuery { topic: Some(EVENTS.into()), ..params }, "event")
+    open(app.0, (rights, account), &headers, StreamQuery { topic: Some(EVENTS.into()), ..params }, "event")
+}
+
+/// Streams the events about the asking user. The name only filters, and the grants decide as for every other stream.
+pub(super) async fn user(
+    app: State<Arc<AppState>>,
+    Extension(rights): Extension<Rights>,
+    Extension(account): Extension<Arc<Account>>,
+    headers: HeaderMap,
+    query: Result<Query<StreamQuery>, QueryRejection>,
+) -> Result<Response, Problem> {
+    if rights.access().settings().issuers.is_empty() {
+        return Err(Refusal::new(Code::SignedEventBusNotProvisioned, "this node has no token issuer").into());
+    }
+    let user = rights.identity().principal.strip_prefix("user:").and_then(|name| name.split_once('/'));
+    let Some((_issuer, user)) = user else {
+        return Err(Problem::argument("this stream needs the token of a user"));
+    };
+    let params = StreamQuery { topic: Some(EVENTS.into()), user: Some(user.to_owned()), ..query?.0 };
+    open(app.0, (rights, account), &headers, params, "event")
 }
 
 pub(super) async fn records(
     app: State<Arc<AppState>>,
+    Extension(rights): Extension<Rights>,
     Extension(account): Extension<Arc<Account>>,
     headers: HeaderMap,
     query: Result<Query<StreamQuery>, QueryRejection>,
 ) -> Result<Response, Problem> {
     let Query(params) = query?;
-    let has_records =
-        |topic: &String| !DECISION_TOPICS.contains(&topic.as_str()) && TOPICS.contains(&topic.as_str());
-    if !params.topic.as_ref().is_some_and(has_records) {
+    let is_wanted = |topic: &Topic| params.topic.as_deref() == Some(outbound::name(*topic as u16));
+    let Some(topic) = Topic::ALL.into_iter().find(is_wanted) else {
         let note = "topic: specify an outbound topic such as control.events.v1 or control.policy.v1; for commits and epochs use /v1/decisions/stream";
         return Err(Problem::argument(note));
-    }
-    open(app.0, account, &headers, params, "record")
+    };
+    rights.set_object(outbound::name(topic as u16).into());
+    let rights = rights.with_needs(needs::of_topic(topic));
+    rights.record_call(&rights.check().await?)?;
+    open(app.0, (rights, account), &headers, params, "record")
 }
 
 fn open(
     app: Arc<AppState>,
-    account: Arc<Account>,
+    (rights, account): (Rights, Arc<Account>),
     headers: &HeaderMap,
     params: StreamQuery,
     name: &'static str,
@@ -150,6 +182,10 @@ fn open(
         Ok::<_, Problem>(format!("{kind}:{value}"))
     });
     let params = StreamQuery { entity: entity.transpose()?, ..params };
+    let filters = [&params.topic, &params.entity, &params.correlation, &params.r#type];
+    rights.set_object(filters.into_iter().flatten().cloned().collect::<Vec<_>>().join(" "));
+    let principal = &rights.identity().principal;
+    let share = if principal == LOCAL { None } else { Some(app.stream_shares.acquire(principal)?) };
     let full = || Refusal::new(Code::ApiFull, "the node has reached its limit of open streams");
     let permit = Arc::clone(&app.streams).try_acquire_owned().map_err(|_| full())?;
     let certified = app.reads.engine.certified.clone();
@@ -164,6 +200,7 @@ fn open(
     let cursor = FeedCursor { account, pinned: None };
     let subscription = Subscription {
         app,
+        rights,
         cursor,
         params,
         name,
@@ -172,7 +209,7 @@ fn open(
         shutdown,
         sent: None,
         finished: false,
-        _permit: permit,
+        _permits: (permit, share),
     };
     let body = Body::from_stream(unfold(subscription, Subscription::step));
     let head = [
@@ -218,6 +255,7 @@ fn has_halted(app: &AppState) -> bool {
 /// The state of one client's stream.
 struct Subscription {
     app: Arc<AppState>,
+    rights: Rights,
     cursor: FeedCursor,
     params: StreamQuery,
     name: &'static str,
@@ -227,7 +265,7 @@ struct Subscription {
     /// The time at which the previous chunk was passed to the connection.
     sent: Option<Instant>,
     finished: bool,
-    _permit: OwnedSemaphorePermit,
+    _permits: (OwnedSemaphorePermit, Option<OwnedSemaphorePermit>),
 }
 
 type Chunk = Result<Bytes, Infallible>;
@@ -254,13 +292,10 @@ impl Subscription {
         loop {
             let newest = self.certified.borrow_and_update().height;
             while self.next.height <= newest && text.len() < self.chunk_bytes() && Instant::now() < until {
-                match self.app.feed.at(self.next.height, &mut self.cursor).await {
-                    Ok(entries) if !self.write(&entries, &mut text) => return Some(text),
+                match self.read().await {
+                    Ok((entries, grants)) if !self.write(&entries, &grants, &mut text) => return Some(text),
                     Ok(_) => self.cursor.pinned = None,
-                    Err(problem) => {
-                        tracing::info!(event = "stream_ended", ?problem);
-                        return Some(text + &self.end("ended", &problem.document().to_string()));
-                    }
+                    Err(problem) => return Some(text + &self.fail(&problem)),
                 }
                 self.next = ItemPosition { height: self.next.height.next(), index: 0 };
             }
@@ -270,12 +305,28 @@ impl Subscription {
             let Some(rest) = until.checked_duration_since(Instant::now()) else {
                 return Some(self.keepalive());
             };
-            tokio::select! {
+            let refusal = tokio::select! {
                 // A timeout is not an error, because the next iteration sends a keepalive.
-                changed = timeout(rest, self.certified.changed()) => if matches!(changed, Ok(Err(_))) { return None },
+                changed = timeout(rest, self.certified.changed()) => match changed {
+                    Ok(Err(_)) => return None,
+                    _ => continue,
+                },
                 _ = self.shutdown.wait_for(|shutdown| *shutdown) => return None,
-            }
+                refusal = self.rights.ended() => refusal,
+            };
+            return Some(self.fail(&refusal.into()));
         }
+    }
+
+    /// Returns the entries of the next height, and grants that are at least as new.
+    async fn read(&mut self) -> Result<(Arc<[FeedEntry]>, Grants), Problem> {
+        let entries = self.app.feed.at(&self.rights, self.next.height, &mut self.cursor).await?;
+        Ok((entries, self.rights.check().await?.grants))
+    }
+
+    fn fail(&mut self, problem: &Problem) -> String {
+        tracing::info!(event = "stream_ended", ?problem);
+        self.end("ended", &problem.document().to_string())
     }
 
     /// Returns a keepalive whose ID advances the client's resume position. If the node has halted, the stream
@@ -306,13 +357,13 @@ impl Subscription {
 
     /// Appends the matching entries of a height to `text`. The function returns false if the chunk fills up
     /// before the height is complete.
-    fn write(&mut self, entries: &[FeedEntry], text: &mut String) -> bool {
+    fn write(&mut self, entries: &[FeedEntry], grants: &Grants, text: &mut String) -> bool {
         let height = self.next.height;
         let name = self.name;
         let limit = self.chunk_bytes();
         for entry in entries.iter().skip(self.next.index as usize) {
             let index = entry.index.unwrap_or(0);
-            if index < self.next.index || !self.params.matches(entry) {
+            if index < self.next.index || !self.params.matches(entry) || !entry.audience.includes(grants) {
                 continue;
             }
             if text.len() >= limit {

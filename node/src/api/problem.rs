@@ -21,15 +21,17 @@ impl Problem {
     }
 
     fn status(&self) -> StatusCode {
-        match self.0.code {
-            Code::NodeStopping | Code::NodeNotReady | Code::NodeHalted | Code::NodeDiskFull => {
-                StatusCode::SERVICE_UNAVAILABLE
+        match status::kind(self.0.code) {
+            _ if matches!(self.0.code, Code::WireTooLarge | Code::EventTooLarge) => {
+                StatusCode::PAYLOAD_TOO_LARGE
             }
-            Code::MempoolFull | Code::MempoolShare | Code::ApiFull => StatusCode::TOO_MANY_REQUESTS,
-            Code::ApiNotFound => StatusCode::NOT_FOUND,
-            Code::ApiPruned => StatusCode::GONE,
-            Code::WireTooLarge | Code::EventTooLarge => StatusCode::PAYLOAD_TOO_LARGE,
-            code if status::is_denial(code) => StatusCode::FORBIDDEN,
+            tonic::Code::Unavailable => StatusCode::SERVICE_UNAVAILABLE,
+            tonic::Code::ResourceExhausted => StatusCode::TOO_MANY_REQUESTS,
+            tonic::Code::Unimplemented => StatusCode::NOT_IMPLEMENTED,
+            tonic::Code::NotFound => StatusCode::NOT_FOUND,
+            tonic::Code::OutOfRange => StatusCode::GONE,
+            tonic::Code::Unauthenticated => StatusCode::UNAUTHORIZED,
+            tonic::Code::PermissionDenied => StatusCode::FORBIDDEN,
             _ => StatusCode::BAD_REQUEST,
         }
     }
@@ -56,8 +58,10 @@ impl IntoResponse for Problem {
         let kind = (header::CONTENT_TYPE, "application/problem+json");
         let again = status == StatusCode::SERVICE_UNAVAILABLE || status == StatusCode::TOO_MANY_REQUESTS;
         let wait = again.then_some([(header::RETRY_AFTER, "1")]);
+        let login = (status == StatusCode::UNAUTHORIZED).then_some([(header::WWW_AUTHENTICATE, "Bearer")]);
         // A proxy may cache 404 and 410 by default, but an event can still get its outcome.
-        (status, [kind, (header::CACHE_CONTROL, "no-store")], wait, format!("{body}\n")).into_response()
+        (status, [kind, (header::CACHE_CONTROL, "no-store")], wait, login, format!("{body}\n"))
+            .into_response()
     }
 }
 
@@ -112,9 +116,11 @@ mod tests {
             let refusal = Refusal::new(code, "");
             (status::from_refusal(&refusal).code(), Problem(refusal).status().as_u16())
         };
-        for code in Code::ALL.iter().filter(|code| code.name().contains(".deny.")) {
-            assert_eq!(statuses(*code), (tonic::Code::PermissionDenied, 403), "{code:?}");
+        for code in [Code::AuthzDenyPermission, Code::AuthzDenyLimits, Code::AuthnDenySignature] {
+            assert_eq!(statuses(code), (tonic::Code::PermissionDenied, 403), "{code:?}");
         }
+        assert_eq!(statuses(Code::AuthnDenyToken), (tonic::Code::Unauthenticated, 401));
+        assert_eq!(statuses(Code::NodeAuditLog), (tonic::Code::Unavailable, 503));
         assert_eq!(statuses(Code::ApiFull), (tonic::Code::ResourceExhausted, 429));
     }
 }

@@ -1,0 +1,138 @@
+//! Decides who a client is and what the client may do. `docs/access.md` describes the rules.
+//!
+//! **Guarantees.** Each request has one principal. A node decides by the roles and grants of its newest certified
+//! height, so all nodes agree. The node answers only after it has queued the decision for its audit log.
+//!
+//! **Limits.** Each principal but `local` has a limit of requests per second.
+//!
+//! **Crashes.** The module keeps nothing on disk.
+//!
+//! | module | content |
+//! |---|---|
+//! | `table` | the pure decision, from roles and principals |
+//! | `certificates`, `tokens` | the identities of certificates and JWTs |
+//! | `issuer` | the keys of a token issuer |
+//! | `rights` | the checked rights of one request |
+
+mod certificates;
+mod issuer;
+mod rights;
+mod table;
+mod tokens;
+
+use std::collections::BTreeMap;
+use std::num::NonZeroU32;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use cybermesh_proto::access::ADMINISTRATOR;
+use cybermesh_proto::limits::NAME_BYTES_MAX;
+use cybermesh_proto::wire::Text;
+use cybermesh_proto::{Code, Refusal};
+use governor::{DefaultKeyedRateLimiter, Quota, RateLimiter};
+use jsonwebtoken::Algorithm;
+
+use crate::audit::Recorder;
+pub(crate) use certificates::identity_of_certificate;
+pub(crate) use rights::{Caller, Checked, Needs, Rights, TableCache};
+pub use table::{ActiveGrant, Credential, Grants, Identity, LOCAL, Table, api_key};
+use tokens::Tokens;
+
+/// The rate limiter forgets idle principals after every 65,536 requests, which bounds its memory.
+const REQUESTS_PER_CLEANUP: u64 = 1 << 16;
+
+/// A node's own settings for access. The rights themselves are in the chain's state.
+#[derive(Clone, Debug)]
+pub struct AccessSettings {
+    /// The URL of each issuer of tokens, by the name that it has in principals.
+    pub issuers: BTreeMap<String, String>,
+    /// The PEM file of the authorities that an issuer's HTTPS certificate must chain to.
+    pub issuer_ca: PathBuf,
+    /// The audience that every token must name.
+    pub audience: String,
+    /// The accepted signature algorithms of tokens.
+    pub algorithms: Vec<Algorithm>,
+    /// The claim that lists a user's groups.
+    pub groups_claim: String,
+    /// Whether a client may connect over TLS with a token and no certificate.
+    pub token_replaces_certificate: bool,
+    /// The role of `local`, or `None` if loopback clients need a token.
+    pub local_role: Option<Text<NAME_BYTES_MAX>>,
+    /// The requests per second of each principal, which is also its largest burst.
+    pub requests_per_second: NonZeroU32,
+}
+
+impl Default for AccessSettings {
+    fn default() -> Self {
+        Self {
+            issuers: BTreeMap::new(),
+            issuer_ca: PathBuf::new(),
+            audience: "cybermesh".into(),
+            algorithms: vec![Algorithm::RS256, Algorithm::ES256, Algorithm::EdDSA],
+            groups_claim: "groups".into(),
+            token_replaces_certificate: false,
+            local_role: Text::new(ADMINISTRATOR),
+            requests_per_second: NonZeroU32::new(1000).unwrap_or(NonZeroU32::MIN),
+        }
+    }
+}
+
+/// The part of access control that the gRPC and HTTP servers of a node share.
+#[derive(Clone)]
+pub struct Access(Arc<Shared>);
+
+struct Shared {
+    settings: AccessSettings,
+    tokens: Tokens,
+    recorder: Recorder,
+    rates: DefaultKeyedRateLimiter<String>,
+    requests: AtomicU64,
+}
+
+impl Access {
+    /// Checks the settings. The node contacts an issuer only when the first token of that issuer arrives.
+    pub fn new(settings: AccessSettings, recorder: Recorder) -> Result<Self, Refusal> {
+        let tokens = Tokens::new(&settings)?;
+        let rates = RateLimiter::keyed(Quota::per_second(settings.requests_per_second));
+        Ok(Self(Arc::new(Shared { settings, tokens, recorder, rates, requests: AtomicU64::new(0) })))
+    }
+
+    pub(crate) fn settings(&self) -> &AccessSettings {
+        &self.0.settings
+    }
+
+    pub(crate) fn recorder(&self) -> &Recorder {
+        &self.0.recorder
+    }
+
+    /// Returns the identity of an API key or a JWT. Only the table can tell whether the identity is still valid.
+    pub(crate) async fn identity_of_token(&self, token: &str) -> Result<Identity, Refusal> {
+        match Identity::of_api_key(token) {
+            Some(identity) => Ok(identity),
+            None => self.0.tokens.verify(token, &self.0.settings).await,
+        }
+    }
+
+    /// Returns the identity of a loopback client without a credential.
+    pub(crate) fn local_identity(&self) -> Result<Identity, Refusal> {
+        let refused = || Refusal::new(Code::AuthnDenyNoCredential, "this node gives `local` no role");
+        let role = self.0.settings.local_role.clone().ok_or_else(refused)?;
+        Ok(Identity { principal: LOCAL.into(), groups: Vec::new(), credential: Credential::Local(role) })
+    }
+
+    /// Counts a request of an authenticated principal, and refuses a request above the limit.
+    fn limit_rate(&self, principal: &String) -> Result<(), Refusal> {
+        let Shared { settings, rates, requests, .. } = &*self.0;
+        if principal == LOCAL {
+            return Ok(());
+        }
+        if requests.fetch_add(1, Ordering::Relaxed).is_multiple_of(REQUESTS_PER_CLEANUP) {
+            rates.retain_recent();
+        }
+        rates.check_key(principal).map_err(|_| {
+            let limit = settings.requests_per_second;
+            Refusal::new(Code::ApiRate, format!("a principal may send {limit} requests per second"))
+        })
+    }
+}

@@ -1,0 +1,183 @@
+//! Allows or denies a request, from the roles and principals of one height. The module is pure, and the node and `cybermesh authz check`
+//! both use it.
+
+use std::collections::BTreeMap;
+
+use cybermesh_executor::rows::{PrincipalRow, RoleRow, Space, decode, keys};
+use cybermesh_executor::view::ViewError;
+use cybermesh_proto::access::{Grant, Label, Permission, Permissions};
+use cybermesh_proto::hash::sha256;
+use cybermesh_proto::limits::NAME_BYTES_MAX;
+use cybermesh_proto::wire::Text;
+use cybermesh_proto::{Code, Digest, Refusal};
+
+use crate::time::utc_from_ms;
+
+/// The principal of a request without a credential, on loopback.
+pub const LOCAL: &str = "local";
+/// The first characters of every API key, which let secret scanners recognize it.
+const API_KEY_PREFIX: &str = "cmk_";
+
+/// An authenticated client.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Identity {
+    /// The client's principal.
+    pub principal: String,
+    /// The principals of the groups that the client's token names.
+    pub groups: Vec<String>,
+    /// The credential that the client has shown.
+    pub credential: Credential,
+}
+
+/// The facts about a credential that the table needs to accept it.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Credential {
+    /// A verified certificate or JWT, with the start and the end of its validity in ms.
+    Issued {
+        /// The `notBefore` of a certificate, or the `iat` of a JWT.
+        at_ms: u64,
+        /// The first time at which the credential is invalid.
+        expires_ms: u64,
+    },
+    /// The SHA-256 of an API key.
+    ApiKey(Digest),
+    /// The client is on loopback, and has the role of the node's settings.
+    Local(Text<NAME_BYTES_MAX>),
+}
+
+/// All roles and principals of one height, by name.
+#[derive(Clone, Default, Debug)]
+pub struct Table {
+    /// The roles.
+    pub roles: BTreeMap<String, RoleRow>,
+    /// The principals.
+    pub principals: BTreeMap<String, PrincipalRow>,
+}
+
+/// A grant that is in force for a client.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct ActiveGrant {
+    /// The principal that has the grant: the client, or one of its groups.
+    pub principal: String,
+    /// The grant.
+    pub grant: Grant,
+    /// The permissions of the grant's role.
+    pub permissions: Permissions,
+}
+
+/// The grants that are in force for a client at one time.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Grants(pub Vec<ActiveGrant>);
+
+impl Identity {
+    /// Returns the identity that an API key claims, or `None` if the text is not an API key. [`Table::grants`]
+    /// checks the claim.
+    #[must_use]
+    pub fn of_api_key(key: &str) -> Option<Self> {
+        let (_secret, name) = key.strip_prefix(API_KEY_PREFIX)?.split_once('_')?;
+        let credential = Credential::ApiKey(sha256(&[key.as_bytes()]));
+        Some(Self { principal: format!("key:{name}"), groups: Vec::new(), credential })
+    }
+}
+
+/// Returns the API key of `key:NAME` with these random bits, and the hash that the state stores.
+#[must_use]
+pub fn api_key(name: &str, random: [u8; 32]) -> (String, Digest) {
+    let key = format!("{API_KEY_PREFIX}{}_{name}", Digest::new(random));
+    let hash = sha256(&[key.as_bytes()]);
+    (key, hash)
+}
+
+impl Table {
+    /// Adds a row of the space of roles or of principals. Rows of other spaces are ignored.
+    pub fn insert(&mut self, key: &[u8], value: &[u8]) -> Result<(), ViewError> {
+        let name_in =
+            |space| Some(String::from_utf8_lossy(key.strip_prefix(&*keys::single(space))?).into_owned());
+        if let Some(name) = name_in(Space::Roles) {
+            self.roles.insert(name, decode(key, value)?);
+        } else if let Some(name) = name_in(Space::Principals) {
+            self.principals.insert(name, decode(key, value)?);
+        }
+        Ok(())
+    }
+
+    /// Returns the grants of a client and of its groups, or refuses a credential that is unknown, expired or revoked.
+    pub fn grants(&self, identity: &Identity, now_ms: u64) -> Result<Grants, Refusal> {
+        let own = self.principals.get(&identity.principal);
+        let issued_ms = match &identity.credential {
+            Credential::Local(role) => {
+                let grant = self.activate(LOCAL, &Grant::unlimited(role.clone()), now_ms);
+                return Ok(Grants(grant.into_iter().collect()));
+            }
+            // The comparison needs no constant time, because a client cannot choose the bytes of a hash.
+            Credential::ApiKey(hash) if own.is_some_and(|row| row.api_keys.contains(hash)) => u64::MAX,
+            Credential::ApiKey(_) => {
+                return Err(Refusal::new(Code::AuthnDenyApiKey, "the API key is unknown or revoked"));
+            }
+            Credential::Issued { expires_ms, .. } if *expires_ms <= now_ms => {
+                let note = format!("the credential expired at {}", utc_from_ms(*expires_ms));
+                return Err(Refusal::new(Code::AuthnDenyExpired, note));
+            }
+            Credential::Issued { at_ms, .. } => *at_ms,
+        };
+        let is_revoked = |row: &PrincipalRow| row.issued_after_ms != 0 && issued_ms <= row.issued_after_ms;
+        if let Some(row) = own.filter(|row| is_revoked(row)) {
+            let note = format!("{} was revoked at {}", identity.principal, utc_from_ms(row.issued_after_ms));
+            return Err(Refusal::new(Code::AuthnDenyPrincipalRevoked, note));
+        }
+        let mut grants = Vec::new();
+        for name in std::iter::once(&identity.principal).chain(&identity.groups) {
+            if let Some(row) = self.principals.get(name).filter(|row| !is_revoked(row)) {
+                grants.extend(row.grants.iter().filter_map(|grant| self.activate(name, grant, now_ms)));
+            }
+        }
+        Ok(Grants(grants))
+    }
+
+    /// Returns `None` if the grant has ended, or if its role does not exist.
+    fn activate(&self, principal: &str, grant: &Grant, now_ms: u64) -> Option<ActiveGrant> {
+        if grant.expires_ms.is_some_and(|end| end <= now_ms) {
+            return None;
+        }
+        let permissions = self.roles.get(grant.role.as_str())?.permissions;
+        Some(ActiveGrant { principal: principal.to_owned(), grant: grant.clone(), permissions })
+    }
+}
+
+impl Grants {
+    /// Returns the first grant that has the permission and covers the label. Limits of several grants never combine.
+    #[must_use]
+    pub fn find(&self, permission: Permission, label: Label<'_>) -> Option<&ActiveGrant> {
+        self.0.iter().find(|one| one.permissions.contains(permission) && one.grant.covers(label))
+    }
+
+    /// Returns whether any grant has the permission and covers the label.
+    #[must_use]
+    pub fn allow(&self, permission: Permission, label: Label<'_>) -> bool {
+        self.find(permission, label).is_some()
+    }
+
+    /// Returns the deciding grant, or a refusal that names the missing one.
+    pub fn decide(&self, permission: Permission, label: Label<'_>) -> Result<&ActiveGrant, Refusal> {
+        self.find(permission, label).ok_or_else(|| {
+            let missing = format!("no grant has the permission `{}`", permission.name());
+            if !self.allow(permission, Label::Common) {
+                return Refusal::new(Code::AuthzDenyPermission, missing);
+            }
+            let limits = match label {
+                Label::Common | Label::Tenant(_) | Label::Mixed => String::new(),
+                Label::Event { clearance, layer, device, .. } => {
+                    format!(" with clearance {clearance}, layer {layer} and device \"{device}\"")
+                }
+                Label::Everything => " without a limit on clearance, layer or device".to_owned(),
+            };
+            Refusal::new(Code::AuthzDenyLimits, format!("{missing} for tenant {}{limits}", label.tenant()))
+        })
+    }
+}
+
+impl std::fmt::Display for ActiveGrant {
+    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(out, "{} is {}", self.principal, self.grant)
+    }
+}

@@ -1,0 +1,38 @@
+//! Protects the services on loopback against DNS rebinding, by which a web page could read them.
+
+use std::net::{IpAddr, Ipv4Addr};
+
+use axum::extract::{Request, State};
+use axum::http::uri::Authority;
+use axum::http::{HeaderMap, header};
+use axum::middleware::Next;
+use axum::response::{IntoResponse as _, Response};
+use cybermesh_proto::{Code, Refusal};
+
+use super::problem::Problem;
+use crate::audit::Recorder;
+
+/// Refuses a request whose `Host` is neither `localhost` nor an IP address.
+pub(super) fn check_host(headers: &HeaderMap) -> Result<(), Refusal> {
+    let Some(host) = headers.get(header::HOST) else { return Ok(()) };
+    let is_local = |host: &Authority| {
+        let name = host.host().trim_matches(['[', ']']);
+        name == "localhost" || name.parse::<IpAddr>().is_ok()
+    };
+    let host = host.to_str().unwrap_or_default();
+    if host.parse::<Authority>().is_ok_and(|host| is_local(&host)) {
+        return Ok(());
+    }
+    Err(Refusal::new(Code::ApiHost, host.to_owned()))
+}
+
+/// The same check as a layer, for the admin port.
+pub(crate) async fn check_host_header(
+    State((listener, recorder)): State<(&'static str, Recorder)>,
+    request: Request,
+    next: Next,
+) -> Response {
+    let Err(refusal) = check_host(request.headers()) else { return next.run(request).await };
+    recorder.refused(listener, Ipv4Addr::LOCALHOST.into(), refusal.clone());
+    Problem::from(refusal).into_response()
+}

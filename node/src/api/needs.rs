@@ -1,0 +1,104 @@
+//! The permissions that each gRPC method, HTTP route and topic needs. The API refuses whatever has no entry here.
+//!
+//! An entry decides whether a client may call at all. [`super::visibility`] then decides about each row, item and record.
+
+use cybermesh_executor::chain::Topic;
+use cybermesh_proto::access::{Label, Permission};
+
+use crate::access::Needs;
+
+/// Every valid credential suffices.
+const ANY: Needs = &[];
+const CHAIN: Needs = &[(Permission::Chain, Label::Common)];
+const EVENTS: Needs = &[(Permission::Events, Label::Common)];
+const RULES: Needs = &[(Permission::Rules, Label::Common)];
+const SUBMIT: Needs = &[(Permission::Submit, Label::Common)];
+const NODE: Needs = &[(Permission::Node, Label::Common)];
+const AUDIT: Needs = &[(Permission::Audit, Label::Mixed)];
+/// A snapshot leaves no row out, so it needs every permission that any row needs.
+const SNAPSHOT: Needs = &[
+    (Permission::Audit, Label::Everything),
+    (Permission::Events, Label::Everything),
+    (Permission::Rules, Label::Mixed),
+    (Permission::Node, Label::Common),
+    (Permission::Chain, Label::Common),
+];
+
+/// The path of every method of the `Node` service begins with this text.
+const NODE_SERVICE: &str = "/cybermesh.api.v1.Node/";
+
+const METHODS: &[(&str, Needs)] = &[
+    ("Status", CHAIN),
+    ("Peers", NODE),
+    ("Genesis", CHAIN),
+    ("EpochChanges", CHAIN),
+    ("Block", CHAIN),
+    ("Decisions", CHAIN),
+    ("AuditLeaves", AUDIT),
+    ("NodeLog", AUDIT),
+    ("Identity", ANY),
+    ("Row", CHAIN),
+    ("Rows", CHAIN),
+    ("Rules", RULES),
+    ("Snapshot", SNAPSHOT),
+    ("Item", CHAIN),
+    ("Submit", SUBMIT),
+    ("Load", SUBMIT),
+];
+
+/// The standard services beside `Node`.
+const OTHER_METHODS: &[(&str, Needs)] = &[
+    ("/grpc.health.v1.Health/Check", ANY),
+    ("/grpc.health.v1.Health/Watch", ANY),
+    ("/grpc.reflection.v1.ServerReflection/ServerReflectionInfo", ANY),
+];
+
+const ROUTES: &[(&str, Needs)] = &[
+    ("GET /", ANY),
+    ("GET /openapi.json", ANY),
+    ("GET /v1/status", CHAIN),
+    ("GET /v1/genesis", CHAIN),
+    ("GET /v1/validators", CHAIN),
+    ("GET /v1/decisions/{height}", CHAIN),
+    ("GET /v1/decisions/stream", CHAIN),
+    ("GET /v1/blocks/{height}", CHAIN),
+    ("GET /keys/jwks-pqc", CHAIN),
+    ("GET /v1/state/{kind}", CHAIN),
+    ("GET /v1/state/{kind}/{*value}", CHAIN),
+    ("GET /v1/rules", RULES),
+    ("POST /v1/events", SUBMIT),
+    ("GET /v1/events/{id}", CHAIN),
+    ("GET /v1/events", EVENTS),
+    ("GET /events/{correlation}", EVENTS),
+    ("GET /v1/events/stream", EVENTS),
+    ("GET /events/stream", EVENTS),
+    ("GET /events/stream/user", EVENTS),
+    ("GET /v1/records/stream", CHAIN),
+    ("GET /v1/audit", AUDIT),
+];
+
+/// Returns the name and the needs of the gRPC method with this path.
+pub(super) fn of_method(path: &str) -> Option<(&'static str, Needs)> {
+    match path.strip_prefix(NODE_SERVICE) {
+        Some(name) => find(METHODS, name),
+        None => find(OTHER_METHODS, path),
+    }
+}
+
+/// Returns the name and the needs of an HTTP route. `HEAD` counts as `GET`.
+pub(super) fn of_route(verb: &str, route: &str) -> Option<(&'static str, Needs)> {
+    find(ROUTES, &format!("{} {route}", if verb == "HEAD" { "GET" } else { verb }))
+}
+
+/// Returns the needs of a stream of records.
+pub(super) const fn of_topic(topic: Topic) -> Needs {
+    match topic {
+        Topic::Events | Topic::Dlq | Topic::Evidence => EVENTS,
+        Topic::Policy | Topic::Reputation => RULES,
+        Topic::Audit => AUDIT,
+    }
+}
+
+fn find(table: &[(&'static str, Needs)], name: &str) -> Option<(&'static str, Needs)> {
+    table.iter().copied().find(|(entry, _)| *entry == name)
+}
