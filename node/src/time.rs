@@ -2,6 +2,9 @@
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use time::OffsetDateTime;
+use time::format_description::well_known::Rfc3339;
+
 /// Returns the Unix time in milliseconds.
 pub(crate) fn now_ms() -> u64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
@@ -16,6 +19,21 @@ pub(crate) fn duration_ms(text: &str) -> Result<u64, &'static str> {
         }
     }
     Err("write a positive whole number with a unit, such as 90s, 30m, 12h or 7d")
+}
+
+/// Parses a time of RFC 3339, such as `2026-11-21T11:54:22Z`, into Unix time in milliseconds.
+pub(crate) fn ms_from_rfc3339(text: &str) -> Option<u64> {
+    u64::try_from(OffsetDateTime::parse(text, &Rfc3339).ok()?.unix_timestamp_nanos() / 1_000_000).ok()
+}
+
+/// Parses a time of RFC 3339, or an age such as `2h`, into Unix time in milliseconds.
+pub(crate) fn parse_time(text: &str) -> Result<u64, &'static str> {
+    match duration_ms(text) {
+        Ok(age_ms) => Ok(now_ms().saturating_sub(age_ms)),
+        Err(_) => {
+            ms_from_rfc3339(text).ok_or("write a time such as 2026-11-21T12:00:00Z, or an age such as 2h")
+        }
+    }
 }
 
 /// Formats a duration in a readable unit, such as `3 min`.
@@ -76,6 +94,7 @@ mod tests {
             (4_107_542_400_000, "2100-03-01T00:00:00.000Z"),
         ] {
             assert_eq!(utc_from_ms(ms), text);
+            assert_eq!(parse_time(text), Ok(ms));
         }
     }
 }

@@ -89,6 +89,9 @@ pub(super) fn status(nodes: &NodeArgs) -> Result<Answer, Failure> {
     }
     let columns = ["node", "state", "certified", "applied", "epoch", "view", "waiting", "links", "note"];
     let answer = answer.table("nodes", &columns, reports.iter().map(line).chain(unlisted).collect());
+    if !conflict && reports.iter().any(|report| report.answer.as_ref().is_err_and(ClientError::is_denial)) {
+        return Ok(answer.with_exit(Exit::Access));
+    }
     if conflict || ready < all { Ok(answer.with_exit(Exit::Unhealthy)) } else { Ok(answer) }
 }
 
@@ -141,16 +144,20 @@ fn line(report: &NodeReport) -> Vec<String> {
 /// Runs `cybermesh peers`.
 pub(super) fn peers(nodes: &NodeArgs) -> Result<Answer, Failure> {
     let cluster = nodes.find()?;
-    let ask = async |node: &Endpoint| {
-        let peers = async { Client::connect(&cluster.channels, node, cluster.chain).await?.peers().await };
-        match peers.await {
-            Ok(peers) => peers.iter().map(|peer| link(&node.name, peer)).collect(),
-            Err(error) => vec![vec![node.name.clone(), "–".into(), error.to_string()]],
+    let ask =
+        async |node: &Endpoint| Client::connect(&cluster.channels, node, cluster.chain).await?.peers().await;
+    let replies = block_on(async { Ok(join_all(cluster.nodes.iter().map(ask)).await) })?;
+    let mut rows = Vec::new();
+    for (node, reply) in cluster.nodes.iter().zip(&replies) {
+        match reply {
+            Ok(peers) => rows.extend(peers.iter().map(|peer| link(&node.name, peer))),
+            Err(error) => rows.push(vec![node.name.clone(), "–".into(), error.to_string()]),
         }
-    };
-    let rows = block_on(async { Ok(join_all(cluster.nodes.iter().map(ask)).await) })?;
+    }
     let columns = ["node", "peer", "role", "link", "round trip", "age", "note"];
-    Ok(Answer::new("peer links, as reported by each node").table("links", &columns, rows.concat()))
+    let answer = Answer::new("peer links, as reported by each node").table("links", &columns, rows);
+    let is_denied = replies.iter().any(|reply| reply.as_ref().is_err_and(ClientError::is_denial));
+    Ok(if is_denied { answer.with_exit(Exit::Access) } else { answer })
 }
 
 fn link(node: &str, peer: &pb::Peer) -> Vec<String> {

@@ -1,15 +1,23 @@
-//! Parses a hand-written event: JSON with the field names of `event.proto`.
+//! Parses and signs a hand-written event: JSON with the field names of `event.proto`.
 //!
 //! The producer is derived from the key and the content hash from the payload. The time defaults to now. The
 //! Python kit reads the same format, and its `event_files.json` tests both parsers.
 
+use cybermesh_keys::{KeySet, Signer as _};
+use cybermesh_proto::event::{SignedEvent, event_signing_bytes};
 use cybermesh_proto::hash::sha256;
+use cybermesh_proto::limits::EVENT_BYTES_MAX;
 use cybermesh_proto::message::pb::event::v1::{Event, Tlp, Trace};
+use cybermesh_proto::message::signature_list;
+use prost::Message as _;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 
 use super::failure::Failure;
 use crate::time::now_ms;
+
+/// JSON escapes can make an event six times as long as its bytes.
+pub(super) const DRAFT_BYTES_MAX: usize = 6 * EVENT_BYTES_MAX;
 
 /// An event to be signed.
 #[derive(Deserialize)]
@@ -71,12 +79,30 @@ fn one() -> u32 {
 
 impl Draft {
     pub(super) fn from_json(bytes: &[u8]) -> Result<Self, Failure> {
-        serde_json::from_slice(bytes).map_err(|error| {
-            Failure::usage(format!("invalid event JSON: {error}"), "see `cybermesh event sign --help`")
-        })
+        serde_json::from_slice(bytes).map_err(|error| Self::invalid(&error))
     }
 
-    pub(super) fn into_event(self, producer: &[u8; 32]) -> Result<Event, Failure> {
+    /// Reads JSON that is parsed already, so an error names no position.
+    pub(super) fn from_value(value: serde_json::Value) -> Result<Self, Failure> {
+        serde_json::from_value(value).map_err(|error| Self::invalid(&error))
+    }
+
+    fn invalid(error: &serde_json::Error) -> Failure {
+        Failure::usage(format!("invalid event JSON: {error}"), "see `cybermesh event sign --help`")
+    }
+
+    /// Signs the event with all keys of its producer, unless the event is malformed.
+    pub(super) fn sign(self, keys: &KeySet) -> Result<SignedEvent, Failure> {
+        let kid = keys.bundle().kid();
+        let event_bytes = self.into_event(kid.0.as_bytes())?.encode_to_vec();
+        let refused = |refusal| Failure::refused("the event is invalid and was not signed", refusal);
+        SignedEvent::decode_unsigned(&event_bytes).map_err(refused)?;
+        let signatures = keys.sign(&event_signing_bytes(&event_bytes))?;
+        let record = SignedEvent::assemble(event_bytes, signature_list(kid, signatures));
+        SignedEvent::decode(&record).map_err(refused)
+    }
+
+    fn into_event(self, producer: &[u8; 32]) -> Result<Event, Failure> {
         let (payload, media_type) = payload(&self)?;
         let tlp = self.tlp.as_deref().map_or(Ok(Tlp::Unspecified), marking)?;
         Ok(Event {
@@ -149,7 +175,6 @@ fn marking(word: &str) -> Result<Tlp, Failure> {
 
 #[cfg(test)]
 mod tests {
-    use prost::Message as _;
     use serde_json::Value;
 
     use super::*;

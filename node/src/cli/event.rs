@@ -3,15 +3,13 @@
 use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
-use cybermesh_keys::{Fast, Signer as _, read_public_file};
-use cybermesh_proto::event::{Demand, SignedEvent, Signer, event_signing_bytes};
+use cybermesh_keys::{Fast, read_public_file};
+use cybermesh_proto::event::{Demand, SignedEvent, Signer};
 use cybermesh_proto::keys::Algorithm;
 use cybermesh_proto::limits::{EVENT_BYTES_MAX, SIGNED_EVENT_OVERHEAD_MAX};
 use cybermesh_proto::message::pb::event::v1::{Event, Tlp};
-use cybermesh_proto::message::signature_list;
-use prost::Message as _;
 
-use super::draft::Draft;
+use super::draft::{DRAFT_BYTES_MAX, Draft};
 use super::failure::Failure;
 use super::files;
 use super::operator;
@@ -22,8 +20,6 @@ use crate::time::utc_from_ms;
 
 /// Maximum size of a record on `ai.*`.
 const RECORD_BYTES_MAX: usize = EVENT_BYTES_MAX + SIGNED_EVENT_OVERHEAD_MAX;
-/// JSON escapes can make an event six times as long as its bytes.
-const DRAFT_BYTES_MAX: usize = 6 * EVENT_BYTES_MAX;
 
 #[derive(Subcommand)]
 pub(super) enum Command {
@@ -102,27 +98,21 @@ pub(super) fn run(command: Command) -> Result<Answer, Failure> {
 
 fn sign_event(sign: &Sign) -> Result<Answer, Failure> {
     let draft = Draft::from_json(&files::read(&sign.event, DRAFT_BYTES_MAX)?)?;
-    let keys = sign.passphrase.open(&sign.key)?;
-    let kid = keys.bundle().kid();
-    let event_bytes = draft.into_event(kid.0.as_bytes())?.encode_to_vec();
-    let refused = |refusal| Failure::refused("the event is invalid and was not signed", refusal);
-    SignedEvent::decode_unsigned(&event_bytes).map_err(refused)?;
-    let signatures = keys.sign(&event_signing_bytes(&event_bytes))?;
-    let record = SignedEvent::assemble(event_bytes, signature_list(kid, signatures));
-    let signed = SignedEvent::decode(&record).map_err(refused)?;
+    let signed = draft.sign(&sign.passphrase.open(&sign.key)?)?;
+    let record = signed.received();
     if lacks_confidence(signed.event()) {
         eprintln!(
             "warning: this finding has confidence 0 and changes no score; set confidence_bp (1 to 10000)"
         );
     }
     if sign.out == Path::new("-") {
-        files::create(&sign.out, &record)?;
+        files::create(&sign.out, record)?;
         return Ok(Answer::empty());
     }
     if !sign.out.is_file() {
-        files::create(&sign.out, &record)?;
+        files::create(&sign.out, record)?;
     } else if sign.force {
-        files::replace(&sign.out, &record)?;
+        files::replace(&sign.out, record)?;
     } else {
         let what = format!("{} already exists", sign.out.display());
         return Err(Failure::usage(what, "pass --force to overwrite the file, or choose another name"));

@@ -58,6 +58,17 @@ impl Failure {
         Self { remedy: Some(remedy.into()), ..self }
     }
 
+    /// Creates an error for a file or folder that cannot be locked. `remedy` applies if another process has the lock.
+    pub(super) fn lock(path: &std::path::Path, error: &std::fs::TryLockError, remedy: &str) -> Self {
+        match error {
+            std::fs::TryLockError::Error(error) => Self::file(path, error),
+            std::fs::TryLockError::WouldBlock => {
+                let what = format!("another process has locked {}", path.display());
+                Self { exit: Exit::Error, what, because: None, remedy: Some(remedy.into()) }
+            }
+        }
+    }
+
     /// Creates an error for a file that cannot be read or written.
     pub(super) fn file(path: &std::path::Path, error: &std::io::Error) -> Self {
         let missing = error.kind() == std::io::ErrorKind::NotFound;
@@ -98,6 +109,7 @@ fn exit_of(code: Code) -> Exit {
     match code {
         Code::ApiNotFound | Code::ApiPruned => Exit::NotFound,
         Code::NodeHalted | Code::NodeNotReady | Code::NodeStopping | Code::NodeDiskFull => Exit::Unhealthy,
+        Code::NodeAuditLog | Code::NodeIssuerKeys => Exit::Unhealthy,
         Code::SnapshotDamaged | Code::SnapshotFormat | Code::SnapshotOtherChain => Exit::VerificationFailed,
         // The prefix covers authentication (`authn`) and authorization (`authz`).
         _ if code.name().starts_with("auth") => Exit::Access,

@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::io::{Read as _, Write as _};
+use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 
 use cybermesh_proto::{Code, Refusal};
@@ -32,6 +33,19 @@ pub(super) fn create(path: &Path, bytes: &[u8]) -> Result<(), Failure> {
     } else {
         fs::File::create_new(path).and_then(|mut file| file.write_all(bytes).and_then(|()| file.sync_all()))
     };
+    written.map_err(|error| Failure::file(path, &error))
+}
+
+/// Writes a new file that only its owner can read, and syncs the file and its folder. The function fails if the
+/// file exists.
+pub(super) fn create_private(path: &Path, bytes: &[u8]) -> Result<(), Failure> {
+    let written = fs::File::options()
+        .write(true)
+        .create_new(true)
+        .mode(0o600)
+        .open(path)
+        .and_then(|mut file| file.write_all(bytes).and_then(|()| file.sync_all()))
+        .and_then(|()| fs::File::open(parent(path))?.sync_all());
     written.map_err(|error| Failure::file(path, &error))
 }
 

@@ -260,7 +260,7 @@ fn answer(folder: &Path, cluster: &Cluster, plan: &ClusterPlan) -> Answer {
         Some(client) => answer.field(
             "clients",
             format!(
-                "use the client certificate in {}; `cybermesh keys certificate` issues more",
+                "the certificate in {} has all rights; `cybermesh auth register --ca` issues others",
                 folder.join(client).display()
             ),
         ),

@@ -165,10 +165,12 @@ impl Certificate {
         authority.issue(&folder, &self.name, &self.host)?;
         let answer = Answer::new(format!("issued a certificate for {} in {}", self.name, folder.display()));
         Ok(if self.host.is_empty() {
-            answer.field(
-                "next",
-                "copy the folder to the client, and set `tls` in its endpoints.json to that folder",
-            )
+            answer
+                .field("rights", format!("only those that `cybermesh authz grant cert:{}` gives", self.name))
+                .field(
+                    "next",
+                    "copy the folder to the client, and set `tls` in its endpoints.json to that folder",
+                )
         } else {
             answer.field("next", "replace tls/ in the node's home with this folder, and restart the node")
         })

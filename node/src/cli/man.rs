@@ -58,6 +58,12 @@ const SHARED: &[SharedArguments] = &[
         title: "Terms of a proposal",
         text: "Every proposal takes these options.",
     },
+    SharedArguments {
+        group: "Approval",
+        title: "Approval of a change",
+        text: "With enough keys, the command submits the change at once. With fewer keys, the command writes a \
+               proposal for `gov sign` and `gov submit`.",
+    },
 ];
 
 impl SharedArguments {

@@ -3,6 +3,7 @@
 //! A command returns an [`output::Answer`] or a [`Failure`]. [`output`] prints the answer or failure as text
 //! or JSON.
 
+mod access;
 mod audit;
 mod bench;
 mod cluster;
@@ -32,6 +33,7 @@ mod rows;
 mod rule_rows;
 mod rules;
 mod run;
+mod signer;
 mod snapshot;
 mod state;
 mod verify;
@@ -81,7 +83,7 @@ enum Command {
     Health(health::Health),
     /// Diagnose a local node, and suggest a remedy for each problem.
     Doctor(doctor::Doctor),
-    /// Show and verify a node's log of refused clients.
+    /// Query, export and verify the audit logs of the chain and of the nodes.
     #[command(subcommand)]
     Audit(audit::Command),
     /// Collect diagnostics for a support request.
@@ -93,6 +95,12 @@ enum Command {
     /// Propose, sign and submit changes to keys, validators, administrators and parameters.
     #[command(subcommand)]
     Gov(gov::Command),
+    /// Register, list, renew, revoke and verify the credentials of clients.
+    #[command(subcommand)]
+    Auth(access::auth::Command),
+    /// Manage roles and grants, and check the rights of a principal.
+    #[command(subcommand)]
+    Authz(access::authz::Command),
     /// Show the state of each node and the certified height.
     Status(nodes::NodeArgs),
     /// Show the peer links of each node.
@@ -120,6 +128,11 @@ enum Command {
     Records(records::Command),
     /// Turn unsigned Kafka records into signed events, each exactly once.
     Gateway(Box<gateway::Gateway>),
+    /// Number and sign events for programs without ML-DSA, on a Unix socket.
+    ///
+    /// A program posts an event file without `stream` and `seq` to /v1/sign, and receives the signed event.
+    /// docs/signer.md has an example.
+    Signer(Box<signer::Signer>),
     /// Measure the throughput and latency of the cluster.
     Bench(bench::Bench),
     /// Print the command reference as Markdown, or write man pages.
@@ -148,6 +161,8 @@ pub(crate) fn run(arguments: Arguments) -> ExitCode {
         Command::Debug(command) => debug::run(&command),
         Command::Config(command) => config::run(&command),
         Command::Gov(command) => gov::run(command),
+        Command::Auth(command) => access::auth::run(&command),
+        Command::Authz(command) => access::authz::run(&command),
         Command::Status(nodes) => cluster::status(&nodes),
         Command::Peers(nodes) => cluster::peers(&nodes),
         Command::Validators(nodes) => cluster::validators(&nodes),
@@ -159,6 +174,7 @@ pub(crate) fn run(arguments: Arguments) -> ExitCode {
         Command::Dlq(command) => dlq::run(&command),
         Command::Records(command) => records::run(&command),
         Command::Gateway(arguments) => gateway::run(&arguments),
+        Command::Signer(arguments) => signer::run(&arguments),
         Command::Bench(arguments) => bench::run(&arguments),
         Command::Man(arguments) => man::run(&arguments, Arguments::command()),
         Command::Completions { shell } => {

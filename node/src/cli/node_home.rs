@@ -19,6 +19,10 @@ pub(super) struct NodeHome {
 }
 
 impl NodeHome {
+    pub(super) fn at(home: &Path) -> Self {
+        Self { home: home.to_owned() }
+    }
+
     /// Returns the home. Any other folder is refused, with the homes that the user may have meant.
     pub(super) fn folder(&self) -> Result<&Path, Failure> {
         // A damaged or unreadable home passes: the command itself says what is wrong with it.

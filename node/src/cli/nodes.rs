@@ -31,9 +31,21 @@ pub(super) struct NodeArgs {
     /// Private key of the client certificate.
     #[arg(long, env = "CYBERMESH_TLS_KEY")]
     tls_key: Option<PathBuf>,
-    /// CA certificate that signed the certificates of the nodes.
+    /// CA certificate that signed the certificates of the nodes. Without a client certificate, the client needs
+    /// a token.
     #[arg(long, env = "CYBERMESH_TLS_AUTHORITY")]
     tls_authority: Option<PathBuf>,
+    /// File with an API key or a JWT. Without this option, the token is the value of CYBERMESH_TOKEN.
+    #[arg(long, env = "CYBERMESH_TOKEN_FILE", value_name = "FILE")]
+    token_file: Option<PathBuf>,
+}
+
+/// A token may have 16 KiB, enough for a JWT with hundreds of groups.
+const TOKEN_BYTES_MAX: usize = 16 * 1024;
+
+/// Reads the token in a file, without the surrounding white space.
+pub(super) fn read_token(file: &Path) -> Result<String, Failure> {
+    Ok(String::from_utf8_lossy(&files::read(file, TOKEN_BYTES_MAX)?).trim().to_owned())
 }
 
 /// The addresses and connection settings of a cluster.
@@ -64,7 +76,7 @@ impl NodeArgs {
         })?;
         let (known, brokers, tls) =
             known.map(|known| (known.nodes, known.brokers, known.tls)).unwrap_or_default();
-        let tls = self.tls().or(tls.map(|tls| TlsSettings::in_directory(&folder.join(tls))));
+        let listed_tls = tls.map(|tls| TlsSettings::in_directory(&folder.join(tls)));
         let nodes = match &self.node {
             Some(wanted) => {
                 vec![
@@ -82,13 +94,42 @@ impl NodeArgs {
                 "set CYBERMESH_HOME to the folder of endpoints.json, or give --node",
             ));
         }
-        let invalid = |refusal| Failure::refused("the TLS files cannot be used", refusal);
-        Ok(Cluster { chain, folder, nodes, brokers, channels: Channels::new(tls.as_ref()).map_err(invalid)? })
+        Ok(Cluster { chain, folder, nodes, brokers, channels: self.channels(listed_tls)? })
     }
 
     /// Returns whether the user selected one node with `--node`.
     pub(super) const fn is_single(&self) -> bool {
         self.node.is_some()
+    }
+
+    /// Builds the channels from the options, or else from the TLS files that endpoints.json names.
+    fn channels(&self, listed: Option<TlsSettings>) -> Result<Channels, Failure> {
+        let token = self.token()?;
+        let channels = match (self.tls(), &self.tls_authority, listed) {
+            (Some(tls), ..) => Channels::new(Some(&tls)),
+            (None, Some(authority), _) => Channels::trusting(authority),
+            (None, None, Some(tls)) if token.is_some() && !tls.certificate.exists() => {
+                Channels::trusting(&tls.authority)
+            }
+            (None, None, listed) => Channels::new(listed.as_ref()),
+        };
+        let channels =
+            channels.map_err(|refusal| Failure::refused("the TLS files cannot be used", refusal))?;
+        let Some(token) = token else { return Ok(channels) };
+        channels.with_token(&token).map_err(|refusal| {
+            let what = format!("invalid token: {}", refusal.note);
+            Failure::usage(what, "put only the token into --token-file or CYBERMESH_TOKEN")
+        })
+    }
+
+    /// No option takes the token itself, because other users of the machine can read a command line.
+    fn token(&self) -> Result<Option<String>, Failure> {
+        match &self.token_file {
+            Some(file) => read_token(file).map(Some),
+            None => {
+                Ok(std::env::var_os("CYBERMESH_TOKEN").map(|token| token.to_string_lossy().trim().to_owned()))
+            }
+        }
     }
 
     fn tls(&self) -> Option<TlsSettings> {
@@ -113,7 +154,7 @@ impl Cluster {
         let mut pruned = None;
         for node in &self.nodes {
             match Client::connect(&self.channels, node, self.chain).await {
-                Err(error @ ClientError::Unreachable { .. }) => unreachable = Some(error),
+                Err(error) if error.is_outage() => unreachable = Some(error),
                 client => match query(client?).await {
                     Err(failure) if failure.refusal_code() == Some(Code::ApiPruned) => pruned = Some(failure),
                     result => return result,

@@ -19,7 +19,7 @@ use super::nodes::{Cluster, NodeArgs, block_on};
 use super::outcome;
 use super::output::Answer;
 use super::passphrase::PassphraseFile;
-use super::rows::{next_seq, registered, score};
+use super::rows::{next_seq, parameters, registered};
 use super::rule_rows::{Target, precedence, strongest};
 use crate::client::Client;
 use crate::home::OPERATOR_KEY;
@@ -121,7 +121,8 @@ pub(super) fn create(arguments: &Create, action: RuleAction) -> Result<Answer, F
     };
     block_on(async {
         let mut sender = operator.connect().await?;
-        let ttl_max = score(&mut sender.client, &subject, 0).await?.parameters.requested_ttl_max_ms;
+        let (_, parameters) = parameters(&mut sender.client, 0).await?;
+        let ttl_max = parameters.requested_ttl_max_ms;
         if *ttl > ttl_max {
             let what = format!("a rule on this chain can last at most {}", format_duration(ttl_max));
             return Err(Failure::usage(what, "choose a shorter --ttl"));
@@ -198,7 +199,7 @@ pub(super) fn judge(arguments: &Judge) -> Result<Answer, Failure> {
 async fn only_rule(client: &mut Client, subject: &Subject, scope: &str) -> Result<RuleAction, Failure> {
     let mut found = Vec::new();
     for action in [RuleAction::Deny, RuleAction::Allow, RuleAction::Quarantine] {
-        if client.row(keys::rule(subject, Some((scope, action.into()))), 0).await?.proof.value.is_some() {
+        if client.row(keys::requested_rule(subject, scope, action.into()), 0).await?.proof.value.is_some() {
             found.push(action);
         }
     }

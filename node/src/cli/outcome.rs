@@ -18,7 +18,7 @@ use super::failure::{Exit, Failure};
 use super::files;
 use super::nodes::{BrokerArgs, Cluster, NodeArgs, block_on};
 use super::output::Answer;
-use super::rows::{format_bp, score};
+use super::rows::{Score, format_bp, scores};
 use crate::client::{Client, ProvenItem, Sent, send};
 use crate::time::utc_from_ms;
 
@@ -169,7 +169,7 @@ async fn decided(client: &mut Client, proven: ProvenItem, id: ItemId) -> Result<
     match Subject::parse(&event.entity_kind, &event.entity_value).filter(|subject| subject.kind().has_score())
     {
         Some(subject) if proven.verified.outcome.class() == Class::Final => {
-            weight(client, answer, &subject, id).await
+            weight(client, answer, &event.tenant, &subject, id).await
         }
         _ => Ok(answer),
     }
@@ -182,14 +182,16 @@ pub(super) fn event_of(proven: &ProvenItem) -> Result<Option<SignedEvent>, Failu
     event.map(Some).map_err(|refusal| Failure::refused("cannot decode the decided event", refusal))
 }
 
-/// Adds the event's current contribution to the score of its subject.
+/// Adds the event's current contribution to the score of its subject, if the client may read that score.
 async fn weight(
     client: &mut Client,
     answer: Answer,
+    tenant: &str,
     subject: &Subject,
     id: ItemId,
 ) -> Result<Answer, Failure> {
-    let score = score(client, subject, 0).await?;
+    let scores = scores(client, subject, Some(tenant), 0).await?;
+    let Some(score) = scores.into_iter().find(Score::is_in_use) else { return Ok(answer) };
     let Some(found) = score.record.contributions.iter().find(|finding| finding.event == id) else {
         return Ok(answer.field("weighs", "nothing in its subject's score").field("as of", score.as_of));
     };

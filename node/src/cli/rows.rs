@@ -1,5 +1,7 @@
 //! Reads the proven state rows that several commands need: scores, registered keys and streams.
 
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
 use std::path::Path;
 
 use cybermesh_executor::parameters::Parameters;
@@ -7,11 +9,13 @@ use cybermesh_executor::rows::{KeyRow, Row, Space, Stream, decode, keys};
 use cybermesh_executor::score::{ReviewStatus as FindingVerdict, ScoreRow};
 use cybermesh_executor::subject::Subject;
 use cybermesh_keys::{KeySet, Signer as _};
+use cybermesh_proto::access::{ADMINISTRATOR, ALL_TENANTS};
+use cybermesh_proto::consensus::Decision;
 use cybermesh_proto::{Code, Refusal};
 
 use super::failure::Failure;
 use super::nodes::as_of;
-use crate::client::Client;
+use crate::client::{Client, ClientError, ProvenRow};
 use crate::produce::Producer;
 
 pub(super) fn read<R: Row>(value: &[u8]) -> Result<R, Failure> {
@@ -23,8 +27,30 @@ pub(super) fn read<R: Row>(value: &[u8]) -> Result<R, Failure> {
     })
 }
 
+/// Fails if the client lacks the permission `rules`.
+pub(super) async fn require_rules(client: &mut Client) -> Result<(), ClientError> {
+    require_row(client, keys::single(Space::Rules)).await
+}
+
+/// Fails if the client lacks the permission `audit` for all tenants.
+pub(super) async fn require_audit(client: &mut Client) -> Result<(), ClientError> {
+    require_row(client, keys::by_name(Space::Roles, ADMINISTRATOR)).await
+}
+
+/// A node refuses a single row to a client without the right, whereas a list would only be empty. The caller's own
+/// requests report every other error.
+async fn require_row(client: &mut Client, key: Vec<u8>) -> Result<(), ClientError> {
+    match client.row(key, 0).await {
+        Err(error) if error.is_denial() => Err(error),
+        _ => Ok(()),
+    }
+}
+
 /// The proven score row of a subject, with the parameters and block time needed to evaluate it.
 pub(super) struct Score {
+    /// The tenant, or `*` for the joint score.
+    pub(super) scope: String,
+    /// The row, which is empty if the state has none.
     pub(super) record: ScoreRow,
     pub(super) parameters: Parameters,
     pub(super) now_ms: u64,
@@ -36,31 +62,63 @@ impl Score {
     pub(super) fn basis_points(&self) -> u16 {
         self.record.score(self.now_ms, self.parameters.half_life_ms)
     }
+
+    /// Returns whether the state has a row for this score.
+    pub(super) fn exists(&self) -> bool {
+        !self.record.contributions.is_empty()
+    }
+
+    /// Returns whether new findings go to this score, which depends on the parameter `shared_findings`.
+    pub(super) fn is_in_use(&self) -> bool {
+        (self.scope == ALL_TENANTS) == (self.parameters.shared_findings != 0)
+    }
 }
 
-/// Reads the score of `subject` at `height`; 0 means the newest certified height.
-pub(super) async fn score(client: &mut Client, subject: &Subject, height: u64) -> Result<Score, Failure> {
-    let proven_row = client.row(keys::subject(subject), height).await?;
-    let height = proven_row.decision.height.get();
-    let now_ms = proven_row.decision.time_us.get() / 1000;
-    let parameters = client.row(keys::single(Space::Parameters), height).await?;
-    let record = match &proven_row.proof.value {
-        Some(value) => decode(proven_row.proof.key.as_slice(), value.as_slice()),
-        None => Ok(ScoreRow::default()),
+/// Reads the parameters at `height`; 0 means the newest certified height.
+pub(super) async fn parameters(client: &mut Client, height: u64) -> Result<(Decision, Parameters), Failure> {
+    let row = client.row(keys::single(Space::Parameters), height).await?;
+    let parameters = row.proof.value.map(|value| read::<Parameters>(value.as_slice())).transpose()?;
+    Ok((row.decision, parameters.unwrap_or_default()))
+}
+
+/// Reads the joint score of `subject` and the score of `tenant`, or of every tenant, at one height. The list leaves
+/// out the scores that the client may not read. The scores in use come first, and among them the highest.
+pub(super) async fn scores(
+    client: &mut Client,
+    subject: &Subject,
+    tenant: Option<&str>,
+    height: u64,
+) -> Result<Vec<Score>, Failure> {
+    let (decision, parameters) = parameters(client, height).await?;
+    let height = decision.height.get();
+    let now_ms = decision.time_us.get() / 1000;
+    let mut scopes = match tenant {
+        Some(tenant) => BTreeSet::from([tenant.to_owned()]),
+        None => tenants(client, height).await?,
     };
-    let parameters = parameters
-        .proof
-        .value
-        .map_or_else(|| Ok(Parameters::default()), |value| decode(&[], value.as_slice()));
-    let unknown = |error: cybermesh_executor::view::ViewError| {
-        Failure::refused(
-            "cannot decode a state row; this program may be older than the node",
-            Refusal::new(Code::WireVersion, error.to_string()),
-        )
-    };
-    let record = record.map_err(unknown)?;
-    let parameters = parameters.map_err(unknown)?;
-    Ok(Score { record, parameters, now_ms, as_of: as_of(&proven_row.decision) })
+    scopes.insert(ALL_TENANTS.to_owned());
+    let mut scores = Vec::new();
+    for scope in scopes {
+        let row = match client.row(keys::score(&scope, subject), height).await {
+            Err(error) if error.is_denial() => continue,
+            row => row?,
+        };
+        let record = row.proof.value.map(|value| read::<ScoreRow>(value.as_slice())).transpose()?;
+        let record = record.unwrap_or_default();
+        scores.push(Score { scope, record, parameters, now_ms, as_of: as_of(&decision) });
+    }
+    scores.sort_by_key(|score| Reverse((score.is_in_use(), score.exists(), score.basis_points())));
+    Ok(scores)
+}
+
+/// Returns the tenants of all keys that were ever registered. The node does not prove that the list is complete.
+async fn tenants(client: &mut Client, height: u64) -> Result<BTreeSet<String>, Failure> {
+    let (_, rows) = client.all_rows(keys::below(Space::Keys, None), height).await?;
+    let mut tenants = BTreeSet::new();
+    for value in rows.iter().filter_map(|row| row.value.as_ref()) {
+        tenants.insert(read::<KeyRow>(value.as_slice())?.tenant.to_string());
+    }
+    Ok(tenants)
 }
 
 /// Formats basis points as a fraction, such as `0.8100`.
@@ -100,6 +158,11 @@ pub(super) async fn registered(
 /// Returns the first usable sequence number above all used numbers of the stream.
 pub(super) async fn next_seq(client: &mut Client, key_set: &KeySet, stream: u32) -> Result<u64, Failure> {
     let row = client.row(keys::stream(&key_set.bundle().kid(), stream), 0).await?;
+    next_seq_after(row)
+}
+
+/// Returns the first unused sequence number according to the row of a stream.
+pub(super) fn next_seq_after(row: ProvenRow) -> Result<u64, Failure> {
     let Some(row) = row.proof.value else { return Ok(1) };
     let stream: Stream = read(row.as_slice())?;
     Ok(stream.top.saturating_add(1).max(stream.low))

@@ -5,6 +5,7 @@ use cybermesh_executor::protected::Protected;
 use cybermesh_executor::rows::{Origin, RuleAction, RuleRow, Space, keys};
 use cybermesh_executor::score::Corroboration;
 use cybermesh_executor::subject::Subject;
+use cybermesh_proto::access::ALL_TENANTS;
 use cybermesh_proto::consensus::Decision;
 use cybermesh_proto::{Code, ItemId, Refusal};
 
@@ -13,7 +14,7 @@ use super::nodes::{NodeArgs, as_of, block_on};
 use super::operator;
 use super::outcome::event_of;
 use super::output::{Answer, plural};
-use super::rows::{Score, format_bp, score, verdict_label};
+use super::rows::{Score, format_bp, require_rules, scores, verdict_label};
 use super::rule_rows::{Target, creator, line, precedence, reason, rule, scope_label, subject_label, until};
 use crate::client::{Client, ClientError};
 use crate::time::utc_from_ms;
@@ -51,7 +52,7 @@ pub(super) struct List {
 pub(super) struct Explain {
     #[command(flatten)]
     target: Target,
-    /// Consider only rules that apply to this tenant.
+    /// Consider only the rules and the score that apply to this tenant.
     #[arg(long)]
     tenant: Option<String>,
     #[command(flatten)]
@@ -73,6 +74,7 @@ fn list_rules(list: &List) -> Result<Answer, Failure> {
     let cluster = list.nodes.find()?;
     block_on(async {
         let mut client = cluster.client().await?;
+        require_rules(&mut client).await?;
         let (mut from, below) = keys::below(Space::Rules, None);
         let mut rules = Vec::new();
         let mut height = 0;
@@ -112,11 +114,11 @@ fn explain_subject(explain: &Explain) -> Result<Answer, Failure> {
         let mut rules = rows.iter().map(rule).collect::<Result<Vec<_>, _>>()?;
         rules.retain(|rule| binds(rule, explain));
         rules.sort_by_key(|rule| std::cmp::Reverse((rule.priority, precedence(rule.action))));
-        // The score is read at the same height as the rules.
-        let score = score(&mut client, &subject, decision.height.get()).await?;
+        // The scores are read at the same height as the rules.
+        let scores = scores(&mut client, &subject, explain.tenant.as_deref(), decision.height.get()).await?;
         let named = format!("{kind} {value}");
         let Some(first) = rules.first() else {
-            return explain_no_rule(&mut client, explain, &subject, &decision, &score).await;
+            return explain_no_rule(&mut client, explain, &subject, &decision, &scores).await;
         };
         let effect = match first.action {
             RuleAction::Deny => "is blocked",
@@ -142,13 +144,16 @@ fn explain_subject(explain: &Explain) -> Result<Answer, Failure> {
             .field("made by", creator(first))
             .field("reason", reason(first))
             .field_as("since", utc_from_ms(first.made_ms), first.made_ms)
-            .field_as("until", until(first, decision.time_us.get() / 1000), first.expires_ms)
-            .field("score", format_bp(score.basis_points()));
-        if first.origin == Origin::Automatic {
-            // The reason dates from when the rule was made; verdicts may have come since.
-            answer = answer.field("support now", support(&score));
+            .field_as("until", until(first, decision.time_us.get() / 1000), first.expires_ms);
+        let score = score_behind(first, &scores);
+        if let Some(score) = score {
+            answer = with_score(answer, score);
+            if first.origin == Origin::Automatic {
+                // The reason dates from when the rule was made; verdicts may have come since.
+                answer = answer.field("support now", support(score));
+            }
         }
-        let events = events(&mut client, first, &score).await?;
+        let events = events(&mut client, first, score).await?;
         let columns = ["event", "type", "severity", "producer", "decided at", "verdict"];
         let answer = answer.field("proven", as_of(&decision)).table("rests on", &columns, events);
         let others = rules.iter().skip(1).map(line).collect();
@@ -160,41 +165,75 @@ fn explain_subject(explain: &Explain) -> Result<Answer, Failure> {
     })
 }
 
-/// Explains why no rule applies. The absence of an automatic rule is proven; the absence of operator rules is
-/// only the node's claim.
+/// Returns the score in use for the tenant of a rule. For a rule for all tenants, that score is the highest one.
+fn score_behind<'a>(rule: &RuleRow, scores: &'a [Score]) -> Option<&'a Score> {
+    let scope = rule.scope.as_str();
+    let applies = |score: &Score| scope == ALL_TENANTS || score.scope == score.parameters.score_scope(scope);
+    scores.iter().find(|score| score.is_in_use() && applies(score))
+}
+
+fn with_score(answer: Answer, score: &Score) -> Answer {
+    let answer = answer.field("score", format_bp(score.basis_points()));
+    if score.exists() { answer.field("score of", scope_label(&score.scope)) } else { answer }
+}
+
+/// Explains why no rule applies. The absence of an automatic rule is proven for the tenants of `scores`; the absence
+/// of other rules is only the node's claim.
 async fn explain_no_rule(
     client: &mut Client,
     explain: &Explain,
     subject: &Subject,
     decision: &Decision,
-    score: &Score,
+    scores: &[Score],
 ) -> Result<Answer, Failure> {
-    let automatic = client.row(keys::rule(subject, None), decision.height.get()).await?;
-    if automatic.proof.value.is_some() && binds(&rule(&automatic.proof)?, explain) {
-        let refusal = Refusal::new(Code::ApiArgument, "the list of rules omits the automatic rule");
-        return Err(ClientError::InvalidReply { node: client.name().to_owned(), refusal }.into());
+    // An automatic rule keeps its score in the state, so a tenant without a score has no such rule.
+    let tenants = scores.iter().filter(|score| score.exists() && score.scope != ALL_TENANTS);
+    let mut binds_another = false;
+    for scope in tenants.map(|score| score.scope.as_str()).chain([ALL_TENANTS]) {
+        let proof = match client.row(keys::automatic_rule(subject, scope), decision.height.get()).await {
+            Err(error) if error.is_denial() => continue,
+            row => row?.proof,
+        };
+        if proof.value.is_some() && binds(&rule(&proof)?, explain) {
+            let refusal = Refusal::new(Code::ApiArgument, "the list of rules omits the automatic rule");
+            return Err(ClientError::InvalidReply { node: client.name().to_owned(), refusal }.into());
+        }
+        binds_another |= proof.value.is_some();
     }
-    let found = corroboration(score);
-    let because = if automatic.proof.value.is_some() {
+    let score = scores.iter().find(|score| score.is_in_use());
+    let because = if binds_another {
         "the automatic rule applies to another tenant".to_owned()
     } else if Protected::new(&client.light_client().genesis().genesis().protected).covers(subject) {
         "the subject is protected".to_owned()
-    } else if u64::from(score.basis_points()) < score.parameters.deny_score {
+    } else {
+        score.map_or_else(|| "this client can read no score of the subject".to_owned(), missing_condition)
+    };
+    let mut answer =
+        Answer::new(format!("no rule about {} {}", subject.kind.as_str(), subject.value.as_str()));
+    if let Some(score) = score {
+        answer = with_score(answer, score);
+    }
+    let mut claim = format!("{} claims that no operator rule or prefix covers the subject", client.name());
+    if explain.tenant.is_none() {
+        claim.push_str(", and that it has listed all tenants");
+    }
+    Ok(answer
+        .field("because", because)
+        .field("proven", format!("no automatic rule; {}", as_of(decision)))
+        .field("not proven", claim))
+}
+
+/// Names the first condition of an automatic rule that a score does not meet.
+fn missing_condition(score: &Score) -> String {
+    let found = corroboration(score);
+    if u64::from(score.basis_points()) < score.parameters.deny_score {
         let needed = format_bp(u16::try_from(score.parameters.deny_score).unwrap_or(u16::MAX));
         format!("an automatic rule needs a score of {needed}")
     } else if !found.alone && u64::from(found.points) < score.parameters.corroboration {
         format!("too few producers agree: {}", support(score))
     } else {
         "only a new finding or verdict creates an automatic rule or renews an expired rule".to_owned()
-    };
-    Ok(Answer::new(format!("no rule about {} {}", subject.kind.as_str(), subject.value.as_str()))
-        .field("score", format_bp(score.basis_points()))
-        .field("because", because)
-        .field("proven", format!("no automatic rule; {}", as_of(decision)))
-        .field(
-            "not proven",
-            format!("{} claims that no operator rule or prefix covers the subject", client.name()),
-        ))
+    }
 }
 
 fn corroboration(score: &Score) -> Corroboration {
@@ -225,7 +264,11 @@ fn binds(rule: &RuleRow, explain: &Explain) -> bool {
 }
 
 /// Returns a table row for each supporting event of a rule, after verifying the event's receipt.
-async fn events(client: &mut Client, rule: &RuleRow, score: &Score) -> Result<Vec<Vec<String>>, Failure> {
+async fn events(
+    client: &mut Client,
+    rule: &RuleRow,
+    score: Option<&Score>,
+) -> Result<Vec<Vec<String>>, Failure> {
     let mut rows = Vec::new();
     for id in rule.rests_on.iter() {
         rows.push(event(client, *id, score).await?);
@@ -233,12 +276,16 @@ async fn events(client: &mut Client, rule: &RuleRow, score: &Score) -> Result<Ve
     Ok(rows)
 }
 
-async fn event(client: &mut Client, id: ItemId, score: &Score) -> Result<Vec<String>, Failure> {
-    let Some(found) = client.item(id, 0).await? else {
-        return Ok(vec![id.to_string(), "no longer stored on this node".into()]);
+async fn event(client: &mut Client, id: ItemId, score: Option<&Score>) -> Result<Vec<String>, Failure> {
+    let found = match client.item(id, 0).await {
+        Ok(Some(found)) => found,
+        Ok(None) => return Ok(vec![id.to_string(), "no longer stored on this node, or not visible".into()]),
+        // A client may read rules without the right to read events.
+        Err(error) if error.is_denial() => return Ok(vec![id.to_string(), "not visible".into()]),
+        Err(error) => return Err(error.into()),
     };
     let Some(event) = event_of(&found)? else { return Ok(vec![id.to_string(), "not an event".into()]) };
-    let finding = score.record.contributions.iter().find(|finding| finding.event == id);
+    let finding = score.and_then(|score| score.record.contributions.iter().find(|one| one.event == id));
     let height = found.verified.height;
     let producer = event.producer().to_string();
     let short = producer.chars().take(16).collect();

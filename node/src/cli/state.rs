@@ -2,15 +2,17 @@
 
 use clap::{Args, Subcommand};
 use cybermesh_executor::parameters::Parameters;
-use cybermesh_executor::rows::{Conduct, EpochRow, KeyRow, Stream};
+use cybermesh_executor::rows::{Conduct, EpochRow, KeyRow, Stream, keys};
 use cybermesh_executor::score::ScoreRow;
+use cybermesh_executor::subject::Subject;
 use cybermesh_proto::wire::encode_canonical;
 
 use super::failure::{Exit, Failure};
 use super::nodes::{NodeArgs, as_of, block_on};
 use super::output::Answer;
-use super::rows::{format_bp, read, score, verdict_label};
+use super::rows::{Score, format_bp, parameters, read, scores, verdict_label};
 use crate::chain::RowName;
+use crate::client::{Client, ProvenRow};
 use crate::time::format_duration;
 
 #[derive(Subcommand)]
@@ -30,6 +32,10 @@ pub(super) struct Get {
     /// Value that identifies the row, such as an address or a KID.
     #[arg(default_value = "")]
     value: String,
+    /// Show this tenant's score of a subject, or the joint score for `*`. By default, the command shows the highest
+    /// score that you may read, and lists the others.
+    #[arg(long)]
+    tenant: Option<String>,
     /// Read the state at this height; 0 means the newest certified height.
     #[arg(long, default_value_t = 0)]
     at_height: u64,
@@ -46,19 +52,15 @@ pub(super) fn run(command: &Command) -> Result<Answer, Failure> {
         let what = format!("invalid row name: {} {}", get.kind, get.value);
         Failure::usage(what, "see `cybermesh state get --help`")
     };
-    let wanted = RowName::parse(&get.kind, &get.value).ok_or_else(unknown)?;
+    let wanted = RowName::parse(&get.kind, &get.value, get.tenant.as_deref()).ok_or_else(unknown)?;
     let cluster = get.nodes.find()?;
     let name = format!("{} {}", get.kind, get.value);
     let (proven_row, answer) = block_on(cluster.query(async |mut client| {
-        let proven_row = client.row(wanted.key(), get.at_height).await?;
-        let mut answer = Answer::new(name.trim_end());
-        if let RowName::Subject(subject) = &wanted
-            && !get.raw
-        {
-            let score = score(&mut client, subject, proven_row.decision.height.get()).await?;
-            answer = answer.field("score", format_bp(score.basis_points()));
+        let answer = Answer::new(name.trim_end());
+        match &wanted {
+            RowName::Subject(scope, subject) => read_score(&mut client, get, scope, subject, answer).await,
+            _ => Ok((client.row(wanted.key(), get.at_height).await?, answer)),
         }
-        Ok((proven_row, answer))
     }))?;
     let proven = as_of(&proven_row.decision);
     if get.raw {
@@ -80,9 +82,40 @@ pub(super) fn run(command: &Command) -> Result<Answer, Failure> {
     Ok(show(&wanted, answer, value.as_slice(), now_ms)?.field("proven", proven))
 }
 
+/// Reads the row of the score that the command shows, and adds the present scores to `answer`.
+async fn read_score(
+    client: &mut Client,
+    get: &Get,
+    scope: &str,
+    subject: &Subject,
+    answer: Answer,
+) -> Result<(ProvenRow, Answer), Failure> {
+    // The height comes first, so that the scores and the row belong to one state.
+    let height = parameters(client, get.at_height).await?.0.height.get();
+    let mut scores = scores(client, subject, get.tenant.as_deref(), height).await?;
+    if get.tenant.is_some() {
+        scores.retain(|score| score.scope == scope);
+    }
+    scores.sort_by_key(|score| !score.exists());
+    // If the client may read no score, this request fails with the node's reason.
+    let shown = scores.first().map_or(scope, |score| score.scope.as_str());
+    let row = client.row(keys::score(shown, subject), height).await?;
+    let Some((first, others)) = scores.split_first() else { return Ok((row, answer)) };
+    let line = |score: &Score| {
+        vec![
+            score.scope.clone(),
+            format_bp(score.basis_points()),
+            score.record.contributions.len().to_string(),
+        ]
+    };
+    let others = others.iter().filter(|score| score.exists()).map(line).collect();
+    let answer = answer.field("tenant", first.scope.as_str()).field("score", format_bp(first.basis_points()));
+    Ok((row, answer.table("other scores", &["other tenant", "score", "findings"], others)))
+}
+
 fn show(row: &RowName, answer: Answer, value: &[u8], now_ms: u64) -> Result<Answer, Failure> {
     Ok(match row {
-        RowName::Subject(_) => record(answer, &read(value)?, now_ms),
+        RowName::Subject(..) => record(answer, &read(value)?, now_ms),
         RowName::Key(_) => key(answer, &read(value)?),
         RowName::Conduct(_) => {
             let conduct: Conduct = read(value)?;

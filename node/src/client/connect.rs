@@ -1,6 +1,9 @@
-//! Opens gRPC channels to nodes: plaintext for loopback, or mutual TLS for other hosts.
+//! Opens gRPC channels to nodes: plaintext for loopback, or TLS for other hosts. A token never leaves the machine
+//! without TLS.
 
 use std::io;
+use std::net::IpAddr;
+use std::path::Path;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
@@ -8,17 +11,19 @@ use std::time::Duration;
 use cybermesh_proto::{Code, Refusal};
 use futures::future::BoxFuture;
 use hyper_util::rt::TokioIo;
-use rustls::ClientConfig;
-use rustls::pki_types::ServerName;
+use rustls::crypto::aws_lc_rs;
+use rustls::pki_types::pem::PemObject as _;
+use rustls::pki_types::{CertificateDer, ServerName};
+use rustls::{ClientConfig, RootCertStore};
 use tokio::io::AsyncBufReadExt as _;
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use tonic::codegen::Service;
-use tonic::codegen::http::Uri;
+use tonic::codegen::http::{HeaderValue, Uri};
 use tonic::transport::{Channel, Endpoint};
 
-use super::ClientError;
+use super::{ClientError, NodeChannel};
 use crate::api::{TlsSettings, tls};
 
 /// Timeout for opening a connection.
@@ -28,17 +33,65 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(45);
 /// HTTP/2 flow-control window, equal to the server's window.
 const WINDOW_BYTES: u32 = 4 * 1024 * 1024;
 
-/// The transport settings for new channels.
+/// The transport settings and the credentials for new channels.
 #[derive(Clone, Default)]
 pub struct Channels {
     tls: Option<Arc<ClientConfig>>,
+    authorization: Option<HeaderValue>,
 }
 
 impl Channels {
     /// Uses mutual TLS if `tls` is given, and plaintext otherwise.
     pub fn new(tls: Option<&TlsSettings>) -> Result<Self, Refusal> {
-        Ok(Self { tls: tls.map(TlsSettings::client).transpose()?.map(Arc::new) })
+        Ok(Self { tls: tls.map(TlsSettings::client).transpose()?.map(Arc::new), authorization: None })
     }
+
+    /// Uses TLS without a client certificate, and trusts the CA certificates in this PEM file.
+    pub fn trusting(authority: &Path) -> Result<Self, Refusal> {
+        let invalid = |cause: &dyn std::fmt::Display| tls::invalid_file(authority, cause);
+        let mut roots = RootCertStore::empty();
+        for certificate in CertificateDer::pem_file_iter(authority).map_err(|cause| invalid(&cause))? {
+            let certificate = certificate.map_err(|cause| invalid(&cause))?;
+            roots.add(certificate).map_err(|cause| invalid(&cause))?;
+        }
+        let config = ClientConfig::builder_with_provider(Arc::new(aws_lc_rs::default_provider()))
+            .with_protocol_versions(&[&rustls::version::TLS13])
+            .map_err(|cause| invalid(&cause))?;
+        let mut config = config.with_root_certificates(roots).with_no_client_auth();
+        config.alpn_protocols = vec![tls::PROTOCOL.to_vec()];
+        Ok(Self { tls: Some(Arc::new(config)), authorization: None })
+    }
+
+    /// Sends this API key or JWT with every call of a [`super::Client`].
+    pub fn with_token(self, token: &str) -> Result<Self, Refusal> {
+        // The note does not quote the token, which is a secret.
+        let invalid = || Refusal::new(Code::AuthnDenyToken, "a token is one word of printable ASCII");
+        if token.is_empty() || !token.bytes().all(|byte| byte.is_ascii_graphic()) {
+            return Err(invalid());
+        }
+        let mut authorization = HeaderValue::from_str(&format!("Bearer {token}")).map_err(|_| invalid())?;
+        authorization.set_sensitive(true);
+        Ok(Self { authorization: Some(authorization), ..self })
+    }
+
+    /// Opens a channel that sends the token with every call.
+    pub async fn open(&self, node: &super::Endpoint) -> Result<NodeChannel, ClientError> {
+        if self.authorization.is_some() && self.tls.is_none() && !is_loopback(&node.grpc) {
+            let note =
+                format!("a token for {} needs TLS: name the nodes' CA with --tls-authority", node.grpc);
+            let refusal = Refusal::new(Code::ConfigUnsafe, note);
+            return Err(ClientError::Refused { node: "this program".into(), refusal });
+        }
+        let channel = connect(self, &node.name, &node.grpc).await?;
+        Ok(NodeChannel { channel, authorization: self.authorization.clone() })
+    }
+}
+
+/// Returns whether `host:port` names this machine. The function parses the address like [`connect`].
+fn is_loopback(address: &str) -> bool {
+    let Ok(uri) = format!("http://{address}").parse::<Uri>() else { return false };
+    let host = uri.host().unwrap_or_default().trim_matches(['[', ']']);
+    host == "localhost" || host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback())
 }
 
 impl TlsSettings {
@@ -56,7 +109,7 @@ impl TlsSettings {
     }
 }
 
-/// Connects to a node's `host:port`.
+/// Connects to a node's `host:port`. The channel sends no token.
 pub async fn connect(channels: &Channels, node: &str, address: &str) -> Result<Channel, ClientError> {
     let malformed = |cause: String| ClientError::Refused {
         node: node.to_owned(),
@@ -112,9 +165,24 @@ impl Service<Uri> for TlsChannelConnector {
             // In TLS 1.3, the node refuses a client certificate only after the handshake. This read sees
             // either that refusal or the node's first HTTP/2 frame.
             let refused =
-                |cause| io::Error::other(format!("the node refused the client certificate: {cause}"));
+                |cause| io::Error::other(format!("the node needs a client certificate of its CA: {cause}"));
             link.fill_buf().await.map_err(refused)?;
             Ok(TokioIo::new(link))
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_addresses_of_this_machine_count_as_loopback() {
+        for address in ["127.0.0.1:7401", "127.0.0.2:7401", "[::1]:7401", "localhost:7401"] {
+            assert!(is_loopback(address), "{address}");
+        }
+        for address in ["192.0.2.1:7401", "localhost.example:7401", "127.0.0.1:1@example:7401", "[::]:7401"] {
+            assert!(!is_loopback(address), "{address}");
+        }
     }
 }

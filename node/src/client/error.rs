@@ -1,6 +1,6 @@
 //! The errors of a request to a node.
 
-use cybermesh_proto::{ItemId, Refusal};
+use cybermesh_proto::{Code, ItemId, Refusal};
 use thiserror::Error;
 use tonic::Status;
 
@@ -52,6 +52,23 @@ impl ClientError {
         match status::to_refusal(status) {
             Some(refusal) => Self::Refused { node, refusal },
             None => Self::Unreachable { node, cause: status.message().to_owned() },
+        }
+    }
+
+    /// Returns whether the node has refused the client's credential, or the client lacks a right.
+    #[must_use]
+    pub fn is_denial(&self) -> bool {
+        matches!(self, Self::Refused { refusal, .. } if refusal.code.name().starts_with("auth"))
+    }
+
+    /// Returns whether the node serves no request of this client for now, so that the client asks the next node.
+    pub(crate) fn is_outage(&self) -> bool {
+        match self {
+            Self::Unreachable { .. } => true,
+            Self::Refused { refusal, .. } => {
+                matches!(refusal.code, Code::NodeAuditLog | Code::NodeIssuerKeys)
+            }
+            Self::Undecided { .. } | Self::InvalidReply { .. } => false,
         }
     }
 

@@ -10,14 +10,20 @@
 //! **Limits**: one node cannot prove that no newer decision exists, so every result includes its height and
 //! time.
 
+mod audit;
+mod backoff;
+mod channel;
 mod connect;
 mod endpoints;
 mod error;
 mod rpc;
 mod send;
 
+pub use audit::FirstLeaf;
+pub use backoff::Backoff;
+pub use channel::NodeChannel;
 pub use connect::{Channels, connect};
 pub use endpoints::{Endpoint, Endpoints};
 pub use error::ClientError;
 pub use rpc::{Client, ProvenBlock, ProvenItem, ProvenRow};
-pub use send::{Backoff, Sent, send};
+pub use send::{Sent, send};

@@ -14,17 +14,20 @@ use cybermesh_proto::{ChainId, Code, Digest, Height, ItemId, Refusal};
 use cybermesh_verify::{
     Assurance, LightClient, PureRust, Trust, VerifiedReceipt, check_state, verify_receipt,
 };
-use tonic::transport::Channel;
 
-use super::{Channels, ClientError, Endpoint, connect};
+use super::{Channels, ClientError, Endpoint, NodeChannel};
 use crate::api::pb::node_client::NodeClient;
 use crate::api::{ANSWER_BYTES_MAX, pb};
 use crate::chain::matching_rules;
 
+/// A list of rules may have 1,024 empty pages, because a node leaves out the rules that the client may not read. The
+/// limit keeps a faulty node from occupying the client for ever.
+const EMPTY_PAGES_MAX: usize = 1024;
+
 /// A connection to one node, with the epochs that the client has verified so far.
 pub struct Client {
     name: String,
-    node: NodeClient<Channel>,
+    node: NodeClient<NodeChannel>,
     light_client: LightClient,
 }
 
@@ -42,7 +45,7 @@ pub struct ProvenBlock {
     pub decision: Decision,
     /// The block, if the node still stores it.
     pub block: Option<Block>,
-    /// The requested items, with their outcomes.
+    /// The requested items that the client may read, with their outcomes. The indices ascend, and may have gaps.
     pub items: Vec<TxLeaf>,
 }
 
@@ -61,7 +64,7 @@ pub struct ProvenItem {
 impl Client {
     /// Connects to a node, fetches its genesis, and verifies the genesis against `chain`.
     pub async fn connect(channels: &Channels, node: &Endpoint, chain: ChainId) -> Result<Self, ClientError> {
-        let channel = connect(channels, &node.name, &node.grpc).await?;
+        let channel = channels.open(node).await?;
         let mut client = NodeClient::new(channel).max_decoding_message_size(ANSWER_BYTES_MAX);
         let name = node.name.clone();
         let answer = client.genesis(pb::GenesisRequest {}).await;
@@ -84,7 +87,7 @@ impl Client {
     }
 
     /// Returns the raw gRPC client, which verifies nothing.
-    pub const fn raw(&mut self) -> &mut NodeClient<Channel> {
+    pub const fn raw(&mut self) -> &mut NodeClient<NodeChannel> {
         &mut self.node
     }
 
@@ -140,6 +143,25 @@ impl Client {
         Ok((decision, rows, next))
     }
 
+    /// Reads all pages of a key range at one height. Each row is proven, but completeness is not.
+    pub async fn all_rows(
+        &mut self,
+        (from, below): (Vec<u8>, Vec<u8>),
+        height: u64,
+    ) -> Result<(Decision, Vec<StateProof>), ClientError> {
+        let (decision, mut rows, mut next) = self.rows((from, below.clone()), height).await?;
+        // The loop terminates, because each page must add a proven row at the same height.
+        while let Some(from) = next {
+            let (_, page, after) = self.rows((from, below.clone()), decision.height.get()).await?;
+            if page.is_empty() && after.is_some() {
+                return Err(self.mismatch("a page of rows is empty but is not the last page"));
+            }
+            rows.extend(page);
+            next = after;
+        }
+        Ok((decision, rows))
+    }
+
     /// Reads the rules that match a subject, most specific subject first. Each rule is proven, but
     /// completeness is not.
     pub async fn rules(&mut self, subject: &Subject) -> Result<(Decision, Vec<StateProof>), ClientError> {
@@ -152,7 +174,8 @@ impl Client {
             Some((range, row.key.as_slice().to_vec()))
         };
         let mut rules = Vec::new();
-        // The loop terminates, because each page must add a proven row at the same height.
+        let mut empty_pages = 0;
+        // The loop terminates, because all but a few pages must add a proven row at the same height.
         loop {
             let answer = self.node.rules(request.clone()).await;
             let reply = self.reply_of(answer)?;
@@ -165,8 +188,9 @@ impl Client {
             if reply.next.is_empty() {
                 return Ok((decision, rules));
             }
-            if reply.proofs.is_empty() {
-                return Err(self.mismatch("a page of rules is empty but is not the last page"));
+            empty_pages += usize::from(reply.proofs.is_empty());
+            if empty_pages > EMPTY_PAGES_MAX {
+                return Err(self.mismatch("the list of rules has too many empty pages"));
             }
             request.height = decision.height.get();
             request.from = reply.next;
@@ -200,6 +224,10 @@ impl Client {
         let decision = self.prove(reply.decision.as_ref(), height).await?;
         let items = reply.items.iter().map(|item| leaf(item, &decision)).collect::<Result<Vec<_>, _>>();
         let items = self.check(items)?;
+        let ascending = items.is_sorted_by(|a, b| a.index < b.index);
+        if !ascending || items.first().is_some_and(|first| first.index.get() < u64::from(from_item)) {
+            return Err(self.mismatch("the items are out of order or before the requested range"));
+        }
         let block =
             if reply.block.is_empty() { None } else { Some(self.check(block(&reply.block, &decision))?) };
         Ok(ProvenBlock { decision, block, items })

@@ -9,14 +9,10 @@ use cybermesh_proto::consensus::Item;
 use cybermesh_proto::{ChainId, Class, Code};
 use tokio::time::Instant;
 
-use super::{Channels, Client, ClientError, Endpoint, ProvenItem};
+use super::{Backoff, Channels, Client, ClientError, Endpoint, ProvenItem};
 
 /// Time to wait for an outcome from one node before trying the next node.
 const OUTCOME_WAIT_MS: u32 = 5000;
-/// Delay before the second attempt.
-const BACKOFF_MIN: Duration = Duration::from_millis(50);
-/// Maximum delay between attempts.
-const BACKOFF_MAX: Duration = Duration::from_secs(2);
 
 /// An item that has an outcome.
 pub struct Sent {
@@ -51,6 +47,10 @@ pub async fn send(
         failures = if is_unreachable || is_permanent_refusal(&attempt) { failures + 1 } else { 0 };
         let is_final = attempt.as_ref().is_ok_and(|proven| proven.verified.outcome.class() == Class::Final);
         let attempt = attempt.map(|proven| Sent { proven, node: node.name.clone(), attempts });
+        // The item itself may have ended the client's access, so this refusal says nothing about its outcome.
+        if matches!(best, Err(ClientError::Undecided { .. })) && has_lost_access(&attempt) {
+            break;
+        }
         if is_final || refusals == nodes.len() {
             return attempt;
         }
@@ -95,54 +95,28 @@ async fn try_node(
     Err(ClientError::Undecided { node: node.name.clone(), id, cause })
 }
 
+/// Returns whether a node refused the client, and not the item.
+fn has_lost_access(attempt: &Result<Sent, ClientError>) -> bool {
+    let Err(ClientError::Refused { refusal, .. }) = attempt else {
+        return false;
+    };
+    matches!(
+        refusal.code,
+        Code::AuthnDenyApiKey
+            | Code::AuthnDenyExpired
+            | Code::AuthnDenyPrincipalRevoked
+            | Code::AuthzDenyPermission
+            | Code::AuthzDenyLimits
+    )
+}
+
 /// Returns whether a node refused the item for a reason that a retry cannot change.
 fn is_permanent_refusal<T>(attempt: &Result<T, ClientError>) -> bool {
     let Err(ClientError::Refused { refusal, .. }) = attempt else {
         return false;
     };
     let code = refusal.code;
-    matches!(code, Code::EventSeqUsed | Code::EventTooManyStreams)
+    matches!(code, Code::EventSeqUsed | Code::EventTooManyStreams | Code::ConfigUnsafe)
         || code.name().starts_with("auth")
         || (code.class() == Class::NotInBlock && !code.name().starts_with("mempool"))
-}
-
-/// Exponential backoff with jitter, so that clients do not all retry at once.
-#[derive(Clone, Copy, Debug)]
-pub struct Backoff(Duration);
-
-impl Default for Backoff {
-    fn default() -> Self {
-        Self(BACKOFF_MIN)
-    }
-}
-
-impl Backoff {
-    /// Sleeps, and doubles the next delay up to the maximum.
-    #[allow(clippy::disallowed_methods, reason = "backoff between retries needs a sleep")]
-    pub async fn wait(&mut self) {
-        let pause = self.0;
-        self.0 = pause.saturating_mul(2).min(BACKOFF_MAX);
-        tokio::time::sleep(jittered(pause)).await;
-    }
-}
-
-/// Returns a random delay between `pause / 2` and `pause`.
-fn jittered(pause: Duration) -> Duration {
-    let mut random = [0; 1];
-    // If the random source fails, the full delay is used.
-    let part = if getrandom::fill(&mut random).is_ok() { u32::from(random[0]) } else { 255 };
-    pause / 2 + pause / 510 * part
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn jitter_stays_between_half_and_full_delay() {
-        for _ in 0..100 {
-            let pause = jittered(BACKOFF_MAX);
-            assert!(pause >= BACKOFF_MAX / 2 && pause <= BACKOFF_MAX, "{pause:?}");
-        }
-    }
 }

@@ -1,5 +1,5 @@
-//! The certificate authority (CA) of a cluster's API. Nodes and clients trust every certificate that it
-//! issues.
+//! The certificate authority (CA) of a cluster's API. Nodes and clients accept every certificate that it
+//! issues. A client's rights come from the grants of its principal, `cert:NAME`.
 //!
 //! ```text
 //!   ca.key      the private key, mode 0600, encrypted if a passphrase is given; keep it offline
@@ -11,7 +11,7 @@
 //! All files are PEM with ECDSA keys, which browsers and other tools support.
 
 use std::path::Path;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use cybermesh_keys::{decrypt_block, encrypt_block};
 use cybermesh_proto::{Code, Refusal};
@@ -28,8 +28,12 @@ use super::make::in_new_folder;
 use super::plan::KeyProtection;
 use crate::api::TlsSettings;
 use crate::setup::SetupError;
+use crate::time::now_ms;
 
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
+/// A client certificate begins a minute before it is made, to tolerate clocks that are behind. The tolerance is
+/// short, because nodes refuse a certificate that begins before the revocation of its principal.
+const CLIENT_BACKDATING: Duration = Duration::from_secs(60);
 /// The CA is valid for 10 years. All certificates must then be reissued.
 const AUTHORITY_DAYS: u32 = 3650;
 /// An issued certificate is valid for 2 years, because some systems refuse more than 825 days.
@@ -51,7 +55,8 @@ impl Authority {
         protection: &KeyProtection,
     ) -> Result<Self, SetupError> {
         let key = KeyPair::generate().map_err(failed)?;
-        let mut params = certificate_params(AUTHORITY_DAYS, &format!("{network} authority"), Vec::new())?;
+        let mut params =
+            certificate_params(ago(DAY), AUTHORITY_DAYS, &format!("{network} authority"), Vec::new())?;
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
         let certificate = params.self_signed(&key).map_err(failed)?.pem();
@@ -105,8 +110,25 @@ impl Authority {
     /// Issues a certificate into a new directory: a node certificate for `hosts`, or a client certificate if
     /// `hosts` is empty.
     pub fn issue(&self, folder: &Path, name: &str, hosts: &[String]) -> Result<(), SetupError> {
+        self.issue_from(ago(if hosts.is_empty() { CLIENT_BACKDATING } else { DAY }), folder, name, hosts)
+    }
+
+    /// Issues a client certificate that begins after the revocation of its principal at `revoked_ms`.
+    pub fn issue_after(&self, revoked_ms: u64, folder: &Path, name: &str) -> Result<(), SetupError> {
+        // A certificate states its times in whole seconds.
+        let first_valid = Duration::from_secs(revoked_ms / 1000 + 1);
+        self.issue_from(ago(CLIENT_BACKDATING).max(first_valid), folder, name, &[])
+    }
+
+    fn issue_from(
+        &self,
+        start: Duration,
+        folder: &Path,
+        name: &str,
+        hosts: &[String],
+    ) -> Result<(), SetupError> {
         let key = KeyPair::generate().map_err(failed)?;
-        let mut params = certificate_params(ISSUED_DAYS, name, hosts.to_vec())?;
+        let mut params = certificate_params(start, ISSUED_DAYS, name, hosts.to_vec())?;
         params.is_ca = IsCa::ExplicitNoCa;
         params.use_authority_key_identifier_extension = true;
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
@@ -123,9 +145,19 @@ impl Authority {
     }
 }
 
-/// Returns the parameters of a certificate. The validity begins one day ago, to tolerate clocks that are
+/// Returns the Unix time that lies `duration` in the past. Certificates begin there, to tolerate clocks that are
 /// behind.
-fn certificate_params(days: u32, name: &str, hosts: Vec<String>) -> Result<CertificateParams, SetupError> {
+fn ago(duration: Duration) -> Duration {
+    Duration::from_millis(now_ms()).saturating_sub(duration)
+}
+
+/// Returns the parameters of a certificate whose validity begins at the Unix time `start`.
+fn certificate_params(
+    start: Duration,
+    days: u32,
+    name: &str,
+    hosts: Vec<String>,
+) -> Result<CertificateParams, SetupError> {
     if let Some(wrong) = hosts.iter().find(|host| ServerName::try_from(host.as_str()).is_err()) {
         let note = "a host is a name or an IP address, without a port";
         return Err(SetupError::new(Code::ConfigField, format!("{wrong} is not a valid host"), note));
@@ -133,8 +165,7 @@ fn certificate_params(days: u32, name: &str, hosts: Vec<String>) -> Result<Certi
     let mut params = CertificateParams::new(hosts).map_err(failed)?;
     params.distinguished_name = DistinguishedName::new();
     params.distinguished_name.push(DnType::CommonName, name);
-    let today = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    let start = rcgen::date_time_ymd(1970, 1, 1) + today.saturating_sub(DAY);
+    let start = rcgen::date_time_ymd(1970, 1, 1) + start;
     params.not_before = start;
     params.not_after = start + DAY * days;
     Ok(params)

@@ -6,7 +6,7 @@
 //!   FOLDER/administrators/ …        administrator keys; move them offline
 //!   FOLDER/producers/ …             keys of the initial producers
 //!   FOLDER/operator.key             signs rules and verdicts, if the plan has an operator
-//!   FOLDER/client/ …                a client certificate, if nodes serve remote clients;
+//!   FOLDER/client/ …                a client certificate with all rights, if nodes serve remote clients;
 //!                                   administrators/ca.key can issue more
 //! ```
 //!
@@ -17,6 +17,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use cybermesh_executor::chain::TOPICS;
 use cybermesh_keys::{Fast, KeyRole, KeySet, Signer as _};
+use cybermesh_proto::access::{ADMINISTRATOR, FirstPrincipal, Grant};
 use cybermesh_proto::consensus::ValidatorSet;
 use cybermesh_proto::genesis::{
     AdministratorSet, Bus, Genesis, Limits, Protected, RegisteredKey, Role, TopicPartitions, TrustedGenesis,
@@ -164,10 +165,23 @@ fn genesis(
         limits,
         topics: list(topics(plan.partitions)?, "topics")?,
         registry: list(registry, "producers")?,
+        principals: list(first_principals(plan)?, "principals")?,
         protected: list(protected, "protected subjects")?,
         protocol_version: cybermesh_proto::PROTOCOL_VERSION,
         continues: None,
     })
+}
+
+/// Makes the client certificate of [`certify`] an administrator. A cluster on loopback needs no principal.
+fn first_principals(plan: &ClusterPlan) -> Result<Vec<FirstPrincipal>, SetupError> {
+    if !plan.nodes.iter().any(NodePlan::serves_others) {
+        return Ok(Vec::new());
+    }
+    Ok(vec![FirstPrincipal {
+        name: text(&format!("cert:{CLIENT}"), "a principal")?,
+        grants: list(vec![Grant::unlimited(text(ADMINISTRATOR, "a role")?)], "grants")?,
+        api_keys: List::default(),
+    }])
 }
 
 /// Returns the outbound topics. Commits and epochs get one partition each, because they are totally ordered.

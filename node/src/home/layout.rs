@@ -15,7 +15,7 @@ pub(super) const KEY: &str = "keys/validator.key";
 /// The folder of the API's certificate.
 pub(super) const TLS: &str = "tls";
 
-/// The audit log of refused connections.
+/// The node's audit log.
 pub(crate) const AUDIT: &str = "data/audit";
 
 /// The paths below `data/`.

@@ -9,7 +9,7 @@
 //!   data/safety/           the safety record and the first-boot marker
 //!   data/payload/          batches, blocks, certificates
 //!   data/state/            the results of all applied blocks
-//!   data/audit             refused connections; older lines are in audit.1, audit.2, …
+//!   data/audit             the audit log; older lines are in audit.1, audit.2, …
 //!   data/lost              the lost-store marker, present until recovery has finished
 //!   data/lock              locked by the process that uses this home
 //! ```

@@ -77,6 +77,7 @@ pub(crate) fn continued_genesis(
         administrators: AdministratorSet { threshold, keys },
         limits: Limits { batch_bytes: old.limits.batch_bytes.min(share), ..old.limits },
         registry: List::default(),
+        principals: List::default(),
         continues: Some(decision),
         ..old
     };

@@ -46,8 +46,10 @@ pub async fn demo(cluster: &mut LocalCluster) -> Result<(), SetupError> {
     until(cluster, "100 records", async || background.count.published.load(Ordering::Relaxed) >= 100).await?;
     show(cluster, &background.producers, &background.count).await;
 
-    step(2, "The validators block the attacker, and the client verifies the proof");
+    step(2, "The validators block the attacker for the tenant whose detectors agree");
     run(cluster, &["rule", "explain", ATTACKER])?;
+    print_line("the findings of acme do not count for globex, which has only one detector");
+    run(cluster, &["rule", "explain", ATTACKER, "--tenant", "globex"])?;
 
     step(3, "The leader is killed (SIGKILL) while events keep arriving");
     kill_leader(cluster, &background).await?;

@@ -20,7 +20,7 @@ use prost::Message as _;
 
 use crate::cli::failure::Failure;
 use crate::cli::nodes::Cluster;
-use crate::client::{Backoff, Client, ClientError};
+use crate::client::{Backoff, Client};
 
 /// Number of polls for a certified height above the rejection. The polls take at least 20 s, and an idle
 /// chain makes a block every 10 s.
@@ -45,7 +45,8 @@ impl Candidate {
 
 /// Searches the kept audit log, in one pass, for the leaves that closed the gaps of the candidates.
 pub(super) async fn find_gaps(client: &mut Client, candidates: &mut [Candidate]) -> Result<(), Failure> {
-    let mut index = first_kept_leaf(client).await?;
+    let size = client.status().await?.1.map_or(0, |newest| newest.audit_log.size.get());
+    let mut index = client.first_audit_leaf(size, 0).await?.index;
     while candidates.iter().any(Candidate::needs_gap) {
         let (decision, leaves, _) = client.audit_leaves(index, 0).await?;
         for leaf in leaves {
@@ -61,23 +62,6 @@ pub(super) async fn find_gaps(client: &mut Client, candidates: &mut [Candidate])
         }
     }
     Ok(())
-}
-
-/// Finds the oldest audit leaf that the node keeps, by binary search.
-async fn first_kept_leaf(client: &mut Client) -> Result<u64, Failure> {
-    let mut low = 0_u64;
-    let mut high = client.status().await?.1.map_or(0, |newest| newest.audit_log.size.get());
-    while low < high {
-        let middle = low.midpoint(high);
-        match client.audit_leaves(middle, 1).await {
-            Ok(_) => high = middle,
-            Err(ClientError::Refused { refusal, .. }) if refusal.code == Code::ApiPruned => {
-                low = middle.saturating_add(1);
-            }
-            Err(error) => return Err(error.into()),
-        }
-    }
-    Ok(low)
 }
 
 /// Builds the signed redrive. The function returns `None` if an earlier redrive was applied or no attempts

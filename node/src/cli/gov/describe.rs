@@ -1,16 +1,18 @@
 //! Describes a proposal for an administrator to review.
 
 use cybermesh_proto::Digest;
+use cybermesh_proto::access::{Grant, Permission, Permissions};
 use cybermesh_proto::consensus::Validator;
 use cybermesh_proto::keys::KeyBundle;
 use cybermesh_proto::message::SignedGovernance;
 use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
 use cybermesh_proto::message::pb::control::v1::{
-    AmendKey, ChangeParameters, ChangeValidators, RegisterKey, Role,
+    AmendKey, ChangeParameters, ChangeValidators, RegisterKey, Role, SetPrincipal, SetRole,
 };
 use cybermesh_proto::wire::decode_canonical;
 
 use crate::cli::output::Answer;
+use crate::time::utc_from_ms;
 
 /// Summarizes the change in one line.
 pub(super) fn headline(proposal: &SignedGovernance) -> String {
@@ -26,6 +28,9 @@ pub(super) fn headline(proposal: &SignedGovernance) -> String {
             format!("replace the administrators: {} of {} must sign", change.threshold, change.bundles.len())
         }
         Some(Action::ChangeParameters(change)) => format!("set {}", parameters(change).join(", ")),
+        Some(Action::SetRole(role)) => format!("set the permissions of the role {}", role.name),
+        Some(Action::SetPrincipal(principal)) => format!("set the grants and API keys of {}", principal.name),
+        Some(Action::RevokePrincipal(principal)) => format!("revoke all credentials of {}", principal.name),
         None => "nothing".to_owned(),
     }
 }
@@ -50,12 +55,14 @@ pub(super) fn details(answer: Answer, proposal: &SignedGovernance) -> Answer {
             let parameters = parameters(change);
             answer.field_as("parameters", parameters.join(", "), parameters)
         }
-        Some(Action::RevokeKey(_)) | None => answer,
+        Some(Action::SetRole(change)) => role(answer, change),
+        Some(Action::SetPrincipal(change)) => principal(answer, change),
+        Some(Action::RevokeKey(_) | Action::RevokePrincipal(_)) | None => answer,
     };
     answer
         .field("reason", transaction.reason.clone())
         .field_as(
-            "until",
+            "submit by",
             format!("height {}", transaction.valid_until_height),
             transaction.valid_until_height,
         )
@@ -105,6 +112,32 @@ fn validators(answer: Answer, change: &ChangeValidators) -> Answer {
     let answer = if add.is_empty() { answer } else { answer.field_as("join", add.join(", "), add) };
     let leave = &change.remove;
     if leave.is_empty() { answer } else { answer.field_as("leave", leave.join(", "), leave.clone()) }
+}
+
+fn role(answer: Answer, change: &SetRole) -> Answer {
+    let permissions = Permissions::from_number(change.permissions).unwrap_or_default();
+    let names = permissions.iter().map(Permission::name).map(str::to_owned).collect();
+    list(replaced(answer, change.revision), "permissions", names)
+}
+
+fn principal(answer: Answer, change: &SetPrincipal) -> Answer {
+    let describe = |grant: Grant| match grant.expires_ms {
+        Some(end) => format!("{grant}, until {}", utc_from_ms(end)),
+        None => grant.to_string(),
+    };
+    let grants = change.grants.iter().filter_map(Grant::from_message).map(describe).collect();
+    let answer = list(replaced(answer, change.revision), "grants", grants);
+    list(answer, "API key hashes", change.api_keys.iter().map(|hash| hex(hash)).collect())
+}
+
+fn replaced(answer: Answer, revision: u64) -> Answer {
+    let text = if revision == 0 { "nothing".to_owned() } else { format!("revision {revision}") };
+    answer.field_as("replaces", text, revision)
+}
+
+fn list(answer: Answer, name: &'static str, entries: Vec<String>) -> Answer {
+    let text = if entries.is_empty() { "none".to_owned() } else { entries.join("; ") };
+    answer.field_as(name, text, entries)
 }
 
 fn kid_of(bundle: &[u8]) -> String {

@@ -3,6 +3,7 @@
 //! A proposal is a file with an encoded `SignedGovernance`. The administrators review and sign the file on
 //! their own machines, in any order. Any client may submit a proposal that has enough signatures.
 
+mod approve;
 mod change;
 mod describe;
 mod propose;
@@ -14,6 +15,7 @@ use clap::Subcommand;
 use super::failure::Failure;
 use super::output::Answer;
 
+pub(super) use approve::Signing;
 pub(super) use change::{RegisterKey, RenewKey, RevokeKey};
 pub(super) use propose::Proposed;
 

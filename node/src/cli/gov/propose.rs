@@ -3,7 +3,9 @@
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
+use cybermesh_proto::ChainId;
 use cybermesh_proto::message::SignedGovernance;
+use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
 use cybermesh_proto::message::pb::control::v1::{GovernanceTransaction, SignedGovernance as Message};
 use prost::Message as _;
 
@@ -80,22 +82,8 @@ impl Propose {
 impl<T: Args + Change> Proposed<T> {
     /// Writes the proposal, without any signature.
     pub(in crate::cli) fn write(&self) -> Result<Answer, Failure> {
-        let chain = parse_genesis(&self.terms.genesis)?.0;
-        let mut nonce = vec![0; 16];
-        getrandom::fill(&mut nonce).map_err(|error| {
-            Failure::usage(format!("cannot read random bytes from the system: {error}"), "try again")
-        })?;
-        let transaction = GovernanceTransaction {
-            chain: chain.as_bytes().to_vec(),
-            valid_until_height: self.terms.until,
-            nonce,
-            reason: self.terms.reason.clone(),
-            action: Some(self.change.action()?),
-        };
-        let message = Message { transaction: transaction.encode_to_vec(), signatures: Vec::new() };
-        let bytes = message.encode_to_vec();
-        let refused = |refusal| Failure::refused("the proposal is invalid and was not written", refusal);
-        let proposal = SignedGovernance::decode_proposed(&bytes).map_err(refused)?;
+        let chain = parse_genesis(&self.terms.genesis)?;
+        let (bytes, proposal) = unsigned(chain, self.terms.until, &self.terms.reason, self.change.action()?)?;
         files::create(&self.terms.out, &bytes)?;
         if self.terms.out == std::path::Path::new("-") {
             return Ok(Answer::empty());
@@ -104,4 +92,28 @@ impl<T: Args + Change> Proposed<T> {
         Ok(describe::details(Answer::new(format!("proposed: {}", describe::headline(&proposal))), &proposal)
             .field("next", format!("each administrator runs: cybermesh gov sign {file} --key admin.key")))
     }
+}
+
+/// Builds a proposal without any signature, and returns it with its bytes.
+pub(super) fn unsigned(
+    chain: ChainId,
+    until: u64,
+    reason: &str,
+    action: Action,
+) -> Result<(Vec<u8>, SignedGovernance), Failure> {
+    let mut nonce = vec![0; 16];
+    getrandom::fill(&mut nonce).map_err(|error| {
+        Failure::usage(format!("cannot read random bytes from the system: {error}"), "try again")
+    })?;
+    let transaction = GovernanceTransaction {
+        chain: chain.0.as_bytes().to_vec(),
+        valid_until_height: until,
+        nonce,
+        reason: reason.to_owned(),
+        action: Some(action),
+    };
+    let bytes = Message { transaction: transaction.encode_to_vec(), signatures: Vec::new() }.encode_to_vec();
+    let refused = |refusal| Failure::refused("the proposal is invalid and was not written", refusal);
+    let proposal = SignedGovernance::decode_proposed(&bytes).map_err(refused)?;
+    Ok((bytes, proposal))
 }

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use cybermesh_keys::{Fast, KeyRole, Signer as _};
+use cybermesh_keys::{Fast, KeyRole, KeySet, Signer as _};
 use cybermesh_proto::genesis::TrustedGenesis;
 use cybermesh_proto::limits::{GENESIS_BYTES_MAX, GOVERNANCE_BYTES_MAX};
 use cybermesh_proto::message::{Administrators, SignedGovernance};
@@ -45,20 +45,34 @@ pub(super) fn sign(sign: &Sign) -> Result<Answer, Failure> {
         let what = format!("{} does not match --id: its id is {}", sign.proposal.display(), proposal.id());
         return Err(Failure::usage(what, "review the proposal again with `cybermesh gov show`"));
     }
-    let keys = sign.passphrase.open(&sign.key)?;
-    if keys.role() != KeyRole::Administrator {
-        let what = format!("{} contains {} keys", sign.key.display(), keys.role().as_str());
-        return Err(Failure::usage(what, "use the key file of an administrator"));
-    }
-    let kid = keys.bundle().kid();
-    let signed = proposal.signed_by(kid, keys.sign(&proposal.signing_bytes())?);
-    let refused = |refusal| Failure::refused("cannot add the signature to the proposal", refusal);
-    let proposal = SignedGovernance::decode(&signed).map_err(refused)?;
+    let keys = open_administrator(&sign.key, &sign.passphrase)?;
+    let (signed, proposal) = add_signature(&proposal, &keys)?;
     files::replace(&sign.proposal, &signed)?;
     let answer = Answer::new(format!("signed: {}", describe::headline(&proposal)));
     let next =
         format!("once enough administrators have signed: cybermesh gov submit {}", sign.proposal.display());
     Ok(signers(describe::details(answer, &proposal), &proposal).field("next", next))
+}
+
+/// Opens a key file, and refuses keys of another role.
+pub(super) fn open_administrator(file: &Path, passphrase: &PassphraseFile) -> Result<KeySet, Failure> {
+    let keys = passphrase.open(file)?;
+    if keys.role() != KeyRole::Administrator {
+        let what = format!("{} contains {} keys", file.display(), keys.role().as_str());
+        return Err(Failure::usage(what, "use the key file of an administrator"));
+    }
+    Ok(keys)
+}
+
+/// Signs a proposal, and returns the new proposal with its bytes.
+pub(super) fn add_signature(
+    proposal: &SignedGovernance,
+    keys: &KeySet,
+) -> Result<(Vec<u8>, SignedGovernance), Failure> {
+    let bytes = proposal.signed_by(keys.bundle().kid(), keys.sign(&proposal.signing_bytes())?);
+    let refused = |refusal| Failure::refused("cannot add the signature to the proposal", refusal);
+    let signed = SignedGovernance::decode(&bytes).map_err(refused)?;
+    Ok((bytes, signed))
 }
 
 pub(super) fn show(show: &Show) -> Result<Answer, Failure> {
@@ -76,7 +90,7 @@ pub(super) fn show(show: &Show) -> Result<Answer, Failure> {
     let registered = &genesis.genesis().administrators;
     // The check lowers the threshold to the number of signers, so that an invalid signature is found before
     // the proposal is complete.
-    let enough = usize::from(registered.threshold);
+    let enough = proposal.threshold(registered.threshold.into());
     let threshold = proposal.signers().len().min(enough);
     let administrators = Administrators { threshold, keys: &registered.keys };
     let what = || format!("refused: {}", show.proposal.display());

@@ -15,6 +15,7 @@ use crate::cli::files;
 use crate::cli::nodes::{NodeArgs, as_of, block_on};
 use crate::cli::outcome::submit_item;
 use crate::cli::output::Answer;
+use crate::cli::rows::require_audit;
 use crate::client::Client;
 
 #[derive(Subcommand)]
@@ -60,6 +61,7 @@ fn list(arguments: &List) -> Result<Answer, Failure> {
     let cluster = arguments.nodes.find()?;
     block_on(async {
         let mut client = cluster.client().await?;
+        require_audit(&mut client).await?;
         let (decision, rows, _) = client.rows(keys::below(Space::Administrators, None), 0).await?;
         let newest = rows.last().and_then(|row| row.value.as_ref());
         let newest = newest.map(|value| decode::<Administrators>(&[], value.as_slice())).transpose();

@@ -105,7 +105,7 @@ fn lock(folder: &Path) -> Result<File, Failure> {
     let failed = |error| Failure::file(folder, &error);
     let handle = fs::create_dir_all(folder).and_then(|()| File::open(folder)).map_err(failed)?;
     let remedy = "wait until the other `records save` in this folder has ended";
-    handle.try_lock().map_err(|error| failed(error.into()).with_remedy(remedy))?;
+    handle.try_lock().map_err(|error| Failure::lock(folder, &error, remedy))?;
     Ok(handle)
 }
 

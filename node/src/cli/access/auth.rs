@@ -1,0 +1,209 @@
+//! `cybermesh auth`: registers, lists, renews, revokes and verifies credentials.
+
+use std::path::{Path, PathBuf};
+
+use clap::{Args, Subcommand};
+use cybermesh_executor::rows::{PrincipalRow, Space, keys};
+use cybermesh_proto::Digest;
+use cybermesh_proto::access::API_KEYS_MAX;
+use cybermesh_proto::message::pb::control::v1::RevokePrincipal;
+use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
+
+use super::credential::CredentialArgs;
+use super::grant::{GrantArgs, describe};
+use super::rights::{ProvenRights, parse_principal, set_principal, unknown_principal};
+use crate::access::{Credential, Identity};
+use crate::api::pb;
+use crate::api::pb::node_client::NodeClient;
+use crate::cli::failure::Failure;
+use crate::cli::gov::Signing;
+use crate::cli::nodes::{Cluster, NodeArgs, block_on, read_token};
+use crate::cli::output::{Answer, plural};
+use crate::client::{ClientError, Endpoint};
+use crate::time::utc_from_ms;
+
+#[derive(Subcommand)]
+pub(in crate::cli) enum Command {
+    /// Make an API key or a client certificate, and give its principal a first grant.
+    Register(Box<Register>),
+    /// List the principals with their grants.
+    List(Box<NodeArgs>),
+    /// Replace a principal's API keys with a new key, or issue a new certificate.
+    ///
+    /// A new certificate needs no signature of an administrator. Earlier certificates stay valid until they expire,
+    /// so run `auth revoke` first if a key was stolen.
+    Renew(Box<Renew>),
+    /// Refuse all current credentials of a principal. One administrator suffices.
+    ///
+    /// The grants stay, and apply to later credentials, such as the token of a user's next login.
+    Revoke(Box<Revoke>),
+    /// Ask a node for the principal and the grants of this client's credential.
+    Verify(Box<NodeArgs>),
+}
+
+#[derive(Args)]
+pub(in crate::cli) struct Register {
+    #[command(flatten)]
+    credential: CredentialArgs,
+    #[command(flatten)]
+    grant: GrantArgs,
+    #[command(flatten)]
+    signing: Signing,
+}
+
+#[derive(Args)]
+pub(in crate::cli) struct Renew {
+    #[command(flatten)]
+    credential: CredentialArgs,
+    /// Keep the current API keys, so that the client can change its key without a pause.
+    #[arg(long, conflicts_with = "ca")]
+    overlap: bool,
+    /// End an overlap: make no key, and remove all API keys except the key in this file.
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["ca", "out", "overlap"])]
+    keep_only: Option<PathBuf>,
+    #[command(flatten)]
+    signing: Signing,
+}
+
+#[derive(Args)]
+pub(in crate::cli) struct Revoke {
+    /// The principal, such as key:ci, cert:alice or user:corp/bob.
+    #[arg(value_parser = parse_principal)]
+    principal: String,
+    #[command(flatten)]
+    signing: Signing,
+}
+
+pub(in crate::cli) fn run(command: &Command) -> Result<Answer, Failure> {
+    match command {
+        Command::Register(arguments) => block_on(register(arguments)),
+        Command::List(nodes) => block_on(list(nodes)),
+        Command::Renew(arguments) => block_on(renew(arguments)),
+        Command::Revoke(arguments) => block_on(revoke(arguments)),
+        Command::Verify(nodes) => block_on(verify(nodes)),
+    }
+}
+
+async fn register(arguments: &Register) -> Result<Answer, Failure> {
+    let Register { credential, grant, signing } = arguments;
+    let principal = credential.principal()?;
+    let cluster = signing.nodes.find()?;
+    let mut rights = ProvenRights::open(&cluster).await?;
+    let grant = grant.read(&mut rights).await?;
+    let row = rights.principal(&principal).await?.unwrap_or_default();
+    if !row.grants.is_empty() || !row.api_keys.is_empty() {
+        let remedy =
+            "`cybermesh auth renew` makes a new credential, and `cybermesh authz grant` adds a grant";
+        return Err(Failure::usage(format!("{principal} is already registered"), remedy));
+    }
+    let new = credential.make(row.issued_after_ms, &signing.passphrase)?;
+    let action = set_principal(&principal, row.revision, &[grant], new.hash().as_slice());
+    new.finish(signing.approve(&cluster, &mut rights.client, action).await)
+}
+
+async fn list(nodes: &NodeArgs) -> Result<Answer, Failure> {
+    let mut rights = ProvenRights::open(&nodes.find()?).await?;
+    let principals: Vec<(String, PrincipalRow)> = rights.list(Space::Principals).await?;
+    let line = |(name, row): &(String, PrincipalRow)| {
+        let revoked =
+            if row.issued_after_ms == 0 { "never".into() } else { utc_from_ms(row.issued_after_ms) };
+        let grants: Vec<_> = row.grants.iter().map(describe).collect();
+        vec![name.clone(), row.api_keys.len().to_string(), revoked, grants.join("; ")]
+    };
+    let columns = ["principal", "API keys", "last revoked", "grants"];
+    let lines = principals.iter().map(line).collect();
+    Ok(rights.list_answer(plural(principals.len(), "principal")).table("principals", &columns, lines))
+}
+
+async fn renew(arguments: &Renew) -> Result<Answer, Failure> {
+    let Renew { credential, overlap, keep_only, signing } = arguments;
+    let principal = credential.principal()?;
+    let cluster = signing.nodes.find()?;
+    let mut rights = ProvenRights::open(&cluster).await?;
+    let row = rights.existing_principal(&principal).await?;
+    if let Some(file) = keep_only {
+        let action = set_principal(&principal, row.revision, &row.grants, &[current_key(file, &row)?]);
+        return signing.approve(&cluster, &mut rights.client, action).await;
+    }
+    let mut api_keys = if *overlap { row.api_keys.to_vec() } else { Vec::new() };
+    if api_keys.len() >= API_KEYS_MAX {
+        let what = format!("{principal} has {API_KEYS_MAX} API keys, which is the limit");
+        return Err(Failure::usage(what, "end the overlap with --keep-only"));
+    }
+    let new = credential.make(row.issued_after_ms, &signing.passphrase)?;
+    let Some(hash) = new.hash() else {
+        return new.finish(Ok(Answer::new(format!("issued a new certificate for {principal}"))));
+    };
+    api_keys.push(hash);
+    let action = set_principal(&principal, row.revision, &row.grants, &api_keys);
+    new.finish(signing.approve(&cluster, &mut rights.client, action).await)
+}
+
+/// Returns the hash of the API key in `file`. The row must have the key, so that a revoked key never returns.
+fn current_key(file: &Path, row: &PrincipalRow) -> Result<Digest, Failure> {
+    match Identity::of_api_key(&read_token(file)?).map(|identity| identity.credential) {
+        Some(Credential::ApiKey(hash)) if row.api_keys.contains(&hash) => Ok(hash),
+        _ => {
+            let what = format!("{} contains no current API key of this principal", file.display());
+            Err(Failure::usage(what, "name the file of the newest key"))
+        }
+    }
+}
+
+async fn revoke(arguments: &Revoke) -> Result<Answer, Failure> {
+    let Revoke { principal, signing } = arguments;
+    let cluster = signing.nodes.find()?;
+    let mut client = cluster.client().await?;
+    // The lookup only finds a misspelt name, so a client that may not read rights can still revoke.
+    let is_unknown = match client.row(keys::by_name(Space::Principals, principal), 0).await {
+        Ok(row) => row.proof.value.is_none(),
+        Err(error) if error.is_denial() => false,
+        Err(error) => return Err(error.into()),
+    };
+    // A user may have rights through groups alone, and thus no row.
+    if is_unknown && !principal.starts_with("user:") {
+        return Err(unknown_principal(principal));
+    }
+    let action = Action::RevokePrincipal(RevokePrincipal { name: principal.clone() });
+    let answer = signing.approve(&cluster, &mut client, action).await?;
+    if is_unknown {
+        return Ok(
+            answer.field("note", "the chain did not know this user; compare the name with the audit log")
+        );
+    }
+    Ok(answer)
+}
+
+async fn verify(nodes: &NodeArgs) -> Result<Answer, Failure> {
+    let cluster = nodes.find()?;
+    let mut failure = Failure::not_found("no node is configured");
+    for node in &cluster.nodes {
+        match identity(&cluster, node).await {
+            Ok(reply) => return Ok(describe_identity(node, reply)),
+            Err(error) if error.is_outage() => failure = error.into(),
+            Err(error) => return Err(error.into()),
+        }
+    }
+    Err(failure)
+}
+
+/// Asks without a verifying client, because a credential without grants cannot fetch the genesis.
+async fn identity(cluster: &Cluster, node: &Endpoint) -> Result<pb::IdentityReply, ClientError> {
+    let reply = NodeClient::new(cluster.channels.open(node).await?).identity(pb::IdentityRequest {}).await;
+    reply.map(tonic::Response::into_inner).map_err(|status| ClientError::from_status(&node.name, &status))
+}
+
+fn describe_identity(node: &Endpoint, reply: pb::IdentityReply) -> Answer {
+    let pb::IdentityReply { principal, groups, grants, permissions, expires_at_ms, height } = reply;
+    let joined = |list: &[String], separator: &str| {
+        if list.is_empty() { "none".to_owned() } else { list.join(separator) }
+    };
+    let expires = if expires_at_ms == 0 { "never".to_owned() } else { utc_from_ms(expires_at_ms) };
+    Answer::new(format!("{} accepts the client as {principal}", node.name))
+        .field("principal", principal)
+        .field_as("groups", joined(&groups, ", "), groups)
+        .field_as("grants", joined(&grants, "; "), grants)
+        .field_as("permissions", joined(&permissions, ", "), permissions)
+        .field_as("expires", expires, expires_at_ms)
+        .field("not proven", format!("{} claims these rights for height {height}", node.name))
+}

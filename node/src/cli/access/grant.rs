@@ -1,0 +1,94 @@
+//! The options that describe a grant.
+
+use clap::Args;
+use cybermesh_proto::access::{Grant, Permission, is_short_name};
+use cybermesh_proto::limits::NAME_BYTES_MAX;
+use cybermesh_proto::wire::Text;
+
+use super::rights::ProvenRights;
+use crate::cli::failure::Failure;
+use crate::time::{duration_ms, now_ms, utc_from_ms};
+
+#[derive(Args)]
+pub(super) struct GrantArgs {
+    /// The role, as `authz role list` shows it.
+    #[arg(long, value_parser = parse_name)]
+    role: String,
+    /// The tenant, or `*` for all tenants.
+    #[arg(long, value_parser = parse_tenant)]
+    tenant: String,
+    /// Highest clearance of the covered events: a number, or `any`.
+    #[arg(long, default_value = "0", value_parser = parse_clearance)]
+    clearance: u32,
+    /// Highest layer of the covered events. The default is all layers.
+    #[arg(long)]
+    layer: Option<u32>,
+    /// Cover only the events of this device.
+    #[arg(long)]
+    device: Option<String>,
+    /// Lifetime of the grant, such as 30m, 12h or 7d. By default, the grant does not expire.
+    #[arg(long, value_parser = duration_ms)]
+    ttl: Option<u64>,
+}
+
+impl GrantArgs {
+    /// Builds the grant. The function refuses a role that the chain does not have.
+    pub(super) async fn read(&self, rights: &mut ProvenRights) -> Result<Grant, Failure> {
+        if rights.role(&self.role).await?.is_none() {
+            let failure = Failure::not_found(format!("the chain has no role {}", self.role));
+            return Err(failure.with_remedy("see `cybermesh authz role list`"));
+        }
+        Ok(Grant {
+            role: text("--role", &self.role)?,
+            tenant: text("--tenant", &self.tenant)?,
+            clearance: self.clearance,
+            layer: self.layer,
+            device: self.device.as_deref().map(|device| text("--device", device)).transpose()?,
+            expires_ms: self.ttl.map(|ttl| now_ms().saturating_add(ttl)),
+        })
+    }
+}
+
+/// Refuses an empty text, because a transaction reads an empty device as all devices.
+fn text<const MAX: usize>(option: &str, value: &str) -> Result<Text<MAX>, Failure> {
+    match Text::new(value) {
+        Some(text) if !value.is_empty() => Ok(text),
+        _ => Err(Failure::usage(
+            format!("invalid {option}"),
+            format!("write 1 to {MAX} printable ASCII characters"),
+        )),
+    }
+}
+
+/// Formats a grant with its end.
+pub(super) fn describe(grant: &Grant) -> String {
+    match grant.expires_ms {
+        Some(end) => format!("{grant}, until {}", utc_from_ms(end)),
+        None => grant.to_string(),
+    }
+}
+
+/// Parses the name of a role.
+pub(super) fn parse_name(text: &str) -> Result<String, &'static str> {
+    if is_short_name(text) {
+        Ok(text.to_owned())
+    } else {
+        Err("write 1 to 64 letters, digits, `.`, `_` and `-`")
+    }
+}
+
+pub(super) fn parse_tenant(text: &str) -> Result<String, &'static str> {
+    if text.is_empty() || Text::<NAME_BYTES_MAX>::new(text).is_none() {
+        return Err("write a tenant's name, or `*`");
+    }
+    Ok(text.to_owned())
+}
+
+fn parse_clearance(text: &str) -> Result<u32, &'static str> {
+    if text == "any" { Ok(u32::MAX) } else { text.parse().map_err(|_| "write a whole number, or `any`") }
+}
+
+pub(super) fn parse_permission(text: &str) -> Result<Permission, String> {
+    let unknown = || format!("use one of {}", Permission::ALL.map(Permission::name).join(", "));
+    Permission::from_name(text).ok_or_else(unknown)
+}

@@ -1,0 +1,11 @@
+//! `cybermesh auth` and `cybermesh authz`: credentials, roles and grants. See `docs/access.md`.
+//!
+//! The commands read proven rows, which needs the permission `audit`. A change is a governance transaction that
+//! names the revision of the row that the command has read, so two concurrent changes never overwrite each other.
+
+pub(super) mod auth;
+pub(super) mod authz;
+mod check;
+mod credential;
+mod grant;
+mod rights;
