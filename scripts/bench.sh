@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# `make bench` measures signatures, consensus, execution, the tree, the stores and API reads. EVENTS (100000) is the
-# number of events that are stored before the benchmarks of stores, reads and pruning.
+# `make bench` measures signatures, consensus, execution, the tree, the stores, API reads and access control.
+# EVENTS (100000) is the number of events that are stored before the benchmarks of stores, reads and pruning.
 . "$(dirname "$0")/steps.sh"
 begin bench
 export EVENTS=${EVENTS:-100000}
@@ -12,5 +12,6 @@ step tree bench -p cybermesh-effects --bench tree
 step effects bench -p cybermesh-effects --bench blocks
 step blocks bench -p cybermesh-state --bench blocks
 step reads bench -p cybermesh --bench reads
+step access bench -p cybermesh --bench access
 step pruning bench -p cybermesh-state --bench pruning
 finish

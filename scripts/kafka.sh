@@ -9,10 +9,12 @@
 #   scripts/kafka.sh up <folder>      restarts the broker on the same port
 #   scripts/kafka.sh stop <folder>    stops the broker and removes the folder
 #   scripts/kafka.sh acls <folder> <arguments…>   runs kafka-acls.sh as the superuser
+#   scripts/kafka.sh grant <folder> <arguments…>  runs deploy/kafka-rights.sh as the superuser
 #
 # KAFKA_VERSION defaults to 4.1.0 and KAFKA_HEAP to 320m. The jars are cached; all other files go to a temporary folder.
 # With KAFKA_SECURE=1 the broker requires TLS and a password (SCRAM). The user `cybermesh` is the superuser, and node-1 to node-4 have
-# the ACLs of a node. All users share one password. The file `client` contains the superuser's settings in the format of
+# the ACLs of a node. The user `consumer` has no ACL. All users share one password.
+# The file `client` contains the superuser's settings in the format of
 # `cybermesh dlq --kafka-settings`; under `run`, KAFKA_CLIENT names that file.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
@@ -98,17 +100,21 @@ sasl.mechanism=SCRAM-SHA-512
 sasl.jaas.config=$login required username="cybermesh" password="$password";
 PROPERTIES
     local name
-    for name in cybermesh "${nodes[@]}"; do
+    for name in cybermesh consumer "${nodes[@]}"; do
         users+=(--add-scram "SCRAM-SHA-512=[name=$name,password=$password]")
     done
 }
 
+grant() {
+    KAFKA_ACLS="java -Dorg.slf4j.simpleLogger.defaultLogLevel=warn -cp $jars/* org.apache.kafka.tools.AclCommand" \
+        deploy/kafka-rights.sh "${@:2}" --bootstrap-server "$(cat "$1/bootstrap")" --command-config "$1/admin.properties"
+}
+
 # Grants the nodes their ACLs with the script that operators use.
 rights() {
-    local name all=() connection=(--bootstrap-server "$(cat "$1/bootstrap")" --command-config "$1/admin.properties")
+    local name all=()
     for name in "${nodes[@]}"; do
-        KAFKA_ACLS="java -Dorg.slf4j.simpleLogger.defaultLogLevel=warn -cp $jars/* org.apache.kafka.tools.AclCommand" \
-            MAKES_TOPICS=1 deploy/kafka-rights.sh "$name" "User:$name" "${connection[@]}" >>"$1/log" 2>&1 &
+        MAKES_TOPICS=1 grant "$1" "$name" "User:$name" >>"$1/log" 2>&1 &
         all+=($!)
     done
     wait "${all[@]}"
@@ -192,6 +198,7 @@ case "${1:-}" in
     up) up "${2:?which folder}" ;;
     down) down "${2:?which folder}" ;;
     acls) acls "${2:?which folder}" "${@:3}" ;;
+    grant) grant "${2:?which folder}" "${@:3}" ;;
     stop) stop "${2:?which folder}" ;;
     run)
         shift

@@ -72,7 +72,7 @@ fn address(number: u64) -> String {
 async fn run_queries(node: &Node, events: u64, cases: u64) {
     println!("| {events} events stored | median | p99 |\n|---|---:|---:|");
     let settings = ApiSettings { listen: "127.0.0.1:0".parse().unwrap(), tls: None };
-    let listener = bind(&settings).await.unwrap();
+    let listener = bind(&settings, &test_node::shared()).await.unwrap();
     let at = listener.address();
     tokio::spawn(serve(node.engine.clone(), listener, std::future::pending()));
     let mut times = Vec::new();
@@ -98,7 +98,7 @@ async fn run_queries(node: &Node, events: u64, cases: u64) {
     let (mut fetched, mut proven) = (Vec::new(), Vec::new());
     for query in 0..QUERIES {
         let subject = Subject::parse("ip", &address(scattered(query) % events)).unwrap();
-        let key = keys::subject(&subject);
+        let key = keys::score("acme", &subject);
         let begin = Instant::now();
         client.raw().row(pb::RowRequest { key: key.clone(), height: 0 }).await.unwrap();
         fetched.push(begin.elapsed());

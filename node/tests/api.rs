@@ -63,7 +63,7 @@ async fn present_and_absent_rows_are_proven() {
     node.decide(vec![node.event(1)]);
     let (endpoint, _stop) = serve_grpc(node.engine.clone()).await;
     let mut client = client(&endpoint, node.chain_id()).await;
-    let key = keys::subject(&Subject::parse("ip", "203.0.113.7").unwrap());
+    let key = keys::score("acme", &Subject::parse("ip", "203.0.113.7").unwrap());
     assert!(client.row(key.clone(), 0).await.unwrap().proof.value.is_some());
     assert!(client.row(key.clone(), 1).await.unwrap().proof.value.is_none());
     assert_eq!(refused(client.row(key, 3).await), Code::ApiNotFound);

@@ -1,4 +1,5 @@
-//! A client that exhausts the memory budget loses its connection, while the node keeps serving other clients.
+//! A client that exceeds its 64 MiB of the memory budget loses a connection, while the node keeps serving other
+//! clients. The unit tests of the budget cover the 256 MiB of all clients.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::indexing_slicing, missing_docs)]
 
 mod test_node;
@@ -12,6 +13,7 @@ use axum::http::Request;
 use cybermesh::api::{ApiSettings, http, pb};
 use cybermesh::client::{Channels, Client};
 use futures::{StreamExt as _, stream};
+use test_node::rights::grant;
 use test_node::{Node, serve_grpc};
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::TcpStream;
@@ -28,8 +30,9 @@ fn framed(message: &impl prost::Message) -> Bytes {
     [&[0][..], &length, &message.encode_to_vec()].concat().into()
 }
 
-/// Makes 128 calls on each connection, with a receive window of zero, and requires that the node closes one of the connections.
-async fn attack(node: &Node, connections: usize, method: &str, request: Bytes) {
+/// Makes 128 calls on each connection, with a receive window of zero, and requires that the node closes one of the
+/// connections. Without an API key, each connection counts as a client of its own.
+async fn attack(node: &Node, key: Option<&str>, connections: usize, method: &str, request: Bytes) {
     let (endpoint, _stop) = serve_grpc(node.engine.clone()).await;
     let mut honest = Client::connect(&Channels::default(), &endpoint, node.chain_id()).await.unwrap();
     let from_now = pb::DecisionsRequest { from_height: 0 };
@@ -41,7 +44,10 @@ async fn attack(node: &Node, connections: usize, method: &str, request: Bytes) {
         for _ in 0..128 {
             let sent = stream::iter([Ok::<_, Infallible>(request.clone())]).chain(stream::pending());
             let body = if method == "Load" { Body::from_stream(sent) } else { request.clone().into() };
-            let call = Request::post(format!("/cybermesh.api.v1.Node/{method}"));
+            let mut call = Request::post(format!("/cybermesh.api.v1.Node/{method}"));
+            if let Some(key) = key {
+                call = call.header("authorization", format!("Bearer {key}"));
+            }
             poll_fn(|context| channel.poll_ready(context)).await.unwrap();
             let answer = channel.call(call.body(tonic::body::Body::new(body)).unwrap());
             calls.spawn(async move { to_bytes(Body::new(answer.await.ok()?), usize::MAX).await.ok() });
@@ -57,38 +63,43 @@ async fn attack(node: &Node, connections: usize, method: &str, request: Bytes) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn unread_decisions_close_only_the_connection_that_asked() {
+async fn unread_decisions_of_one_principal_add_up_across_its_connections() {
     let mut node = Node::new();
     for _ in 0..300 {
         node.decide(Vec::new());
     }
-    attack(&node, 10, "Decisions", framed(&pb::DecisionsRequest { from_height: 1 })).await;
+    let key = node.register_key("flood", vec![grant("reader", "acme")]);
+    attack(&node, Some(&key), 5, "Decisions", framed(&pb::DecisionsRequest { from_height: 1 })).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn unfinished_requests_close_only_the_connection_that_sent_them() {
     let complete = framed(&pb::LoadRequest { events: vec![vec![0; 4 * 1024 * 1024]] });
-    attack(&Node::new(), 1, "Load", complete.slice(..complete.len() - 1)).await;
+    attack(&Node::new(), None, 1, "Load", complete.slice(..complete.len() - 1)).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn loads_of_tiny_events_close_only_the_connection_that_sent_them() {
     let message = framed(&pb::LoadRequest { events: vec![vec![0]; 8192] });
-    attack(&Node::new(), 1, "Load", message.repeat(4).into()).await;
+    attack(&Node::new(), None, 1, "Load", message.repeat(4).into()).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn unfinished_http_requests_close_only_connections_that_sent_them() {
     static BODY: [u8; 349_999] = [0; 349_999];
-    let node = Node::new();
+    let mut node = Node::new();
+    let key = node.register_key("flood", vec![grant("producer", "acme")]);
+    let head =
+        format!("POST /v1/events HTTP/1.1\r\nauthorization: Bearer {key}\r\ncontent-length: 350000\r\n\r\n");
     let settings = ApiSettings { listen: "127.0.0.1:0".parse().unwrap(), tls: None };
-    let listener = http::bind(&settings).await.unwrap();
+    let listener = http::bind(&settings, &test_node::shared()).await.unwrap();
     let address = listener.address();
     tokio::spawn(http::serve(node.engine.clone(), listener, pending()));
     let mut requests = JoinSet::new();
-    for _ in 0..390 {
+    // The bodies of 192 requests exceed 64 MiB.
+    for _ in 0..200 {
         let mut socket = TcpStream::connect(address).await.unwrap();
-        socket.write_all(b"POST /v1/events HTTP/1.1\r\ncontent-length: 350000\r\n\r\n").await.unwrap();
+        socket.write_all(head.as_bytes()).await.unwrap();
         socket.write_all(&BODY).await.unwrap();
         requests.spawn(async move { socket.read_u8().await });
     }

@@ -47,7 +47,9 @@ fn request(address: SocketAddr, line: &str, body: &[u8]) -> (u16, String) {
 
 async fn serve_http(node: &Node) -> SocketAddr {
     let listener =
-        http::bind(&ApiSettings { listen: "127.0.0.1:0".parse().unwrap(), tls: None }).await.unwrap();
+        http::bind(&ApiSettings { listen: "127.0.0.1:0".parse().unwrap(), tls: None }, &test_node::shared())
+            .await
+            .unwrap();
     let address = listener.address();
     tokio::spawn(http::serve(node.engine.clone(), listener, std::future::pending()));
     address

@@ -65,6 +65,15 @@ async fn an_event_is_sent_explained_and_proven_offline() {
         elsewhere["result"], "no rule about ip 203.0.113.7",
         "the rule applies only to the producer's tenant"
     );
+    let score = answer(here, &["state", "get", "ip", "203.0.113.7"]).await;
+    assert_eq!(
+        (&score["tenant"], &score["findings"][0]["event"]),
+        (&Value::from("acme"), &Value::from(id.as_str()))
+    );
+    for tenant in ["another", "*"] {
+        let absent = run(here, &["state", "get", "ip", "203.0.113.7", "--tenant", tenant]).await;
+        assert_eq!(absent.status.code(), Some(5), "{tenant} has no score");
+    }
     let why = answer(here, &["event", "why", "event.bin"]).await;
     assert_eq!(
         (why["outcome"].as_str(), why["verdict"].as_str()),

@@ -97,6 +97,8 @@ forward_calls! {
     item: ItemRequest => ItemReply,
     submit: SubmitRequest => SubmitReply,
     audit_leaves: AuditLeavesRequest => AuditLeavesReply,
+    node_log: NodeLogRequest => NodeLogReply,
+    identity: IdentityRequest => IdentityReply,
 }
 
 struct ProxiedClient {
@@ -170,7 +172,7 @@ fn node_with_blocks() -> Node {
 async fn a_changed_bit_never_changes_a_row_an_outcome_or_a_block() {
     let node = node_with_blocks();
     let id = node.event(1).identity().unwrap();
-    let key = keys::subject(&Subject::parse("ip", "203.0.113.7").unwrap());
+    let key = keys::score("acme", &Subject::parse("ip", "203.0.113.7").unwrap());
     let mut proxied = ProxiedClient::new(&node).await;
     assert_bit_flips_harmless!(
         proxied,
@@ -198,7 +200,7 @@ async fn valid_reply_to_another_request_is_refused() {
     let node = node_with_blocks();
     let mut proxied = ProxiedClient::new(&node).await;
     let mut honest = ProxiedClient::new(&node).await;
-    let key = |ip| keys::subject(&Subject::parse("ip", ip).unwrap());
+    let key = |ip| keys::score("acme", &Subject::parse("ip", ip).unwrap());
     let one = key("203.0.113.7");
     let other = key("203.0.113.8");
     // The client learns the newest epoch first, so that a missing epoch change cannot cause the refusals.
@@ -247,6 +249,29 @@ async fn valid_reply_to_another_request_is_refused() {
 
     let missed: Vec<_> = noticed.iter().filter(|(_, noticed)| !noticed).collect();
     assert!(missed.is_empty(), "accepted forgeries: {missed:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn items_of_a_block_may_have_gaps_but_must_ascend() {
+    let node = node_with_blocks();
+    let mut proxied = ProxiedClient::new(&node).await;
+    // The client learns the newest epoch first, so that all further replies are blocks.
+    proxied.client.status().await.unwrap();
+    let changes: [fn(&mut pb::BlockReply); 3] = [
+        |reply| drop(reply.items.remove(0)),
+        |reply| reply.items.swap(0, 1),
+        |reply| reply.items[1] = reply.items[0].clone(),
+    ];
+    let mut refused = Vec::new();
+    for change in changes {
+        proxied.forge(move |bytes| {
+            let mut reply = pb::BlockReply::decode(bytes.as_slice()).unwrap();
+            change(&mut reply);
+            *bytes = reply.encode_to_vec();
+        });
+        refused.push(is_invalid(proxied.client.block(1, 0, 9).await));
+    }
+    assert_eq!(refused, [false, true, true]);
 }
 
 #[tokio::test(flavor = "multi_thread")]

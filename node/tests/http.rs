@@ -25,7 +25,7 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 
 async fn open(engine: EngineHandle) -> (SocketAddr, oneshot::Sender<()>) {
     let settings = ApiSettings { listen: "127.0.0.1:0".parse().unwrap(), tls: None };
-    let listener = bind(&settings).await.unwrap();
+    let listener = bind(&settings, &test_node::shared()).await.unwrap();
     let (address, (stop, stopped)) = (listener.address(), oneshot::channel::<()>());
     tokio::spawn(serve(engine, listener, async move { drop(stopped.await) }));
     (address, stop)

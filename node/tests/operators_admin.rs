@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use cybermesh::admin;
 use cybermesh::api::PeerList;
-use cybermesh::audit::Refusals;
+use cybermesh::audit::Recorder;
 use cybermesh_engine::{NodeState, Status};
 use cybermesh_net::{LinkError, PeerState};
 use cybermesh_proto::wire::Fixed;
@@ -71,7 +71,7 @@ async fn metrics_health_and_readiness_are_answered_until_the_node_stops() {
     let at = listener.local_addr().unwrap();
     let (stop, stopped) = oneshot::channel::<()>();
     let served =
-        tokio::spawn(admin::serve(listener, registry, readiness(status_now), Refusals::default(), async {
+        tokio::spawn(admin::serve(listener, registry, readiness(status_now), Recorder::default(), async {
             stopped.await.ok();
         }));
     let (code, text) = get(at, "/metrics").await;
@@ -112,7 +112,7 @@ async fn idle_connections_do_not_block_new_clients() {
         listener,
         Registry::new(),
         readiness(status),
-        Refusals::default(),
+        Recorder::default(),
         std::future::pending(),
     ));
     let mut idle = Vec::new();

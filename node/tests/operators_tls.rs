@@ -6,7 +6,7 @@ mod common;
 
 use std::error::Error as _;
 use std::fs;
-use std::os::unix::fs::PermissionsExt as _;
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -189,12 +189,11 @@ async fn client_without_valid_certificate_is_refused_and_audited() {
     stop.send(()).unwrap();
     running.await.unwrap();
 
-    let log = run_ok(&net, &["--output", "json", "audit", "query", "--home", "node-1"]);
-    let log: Value = serde_json::from_str(&log).unwrap();
+    let log = run_ok(&net, &["audit", "export", "--home", "node-1"]);
     let refused = |listener: &str, code: &str| -> usize {
-        let lines = log["refused"].as_array().unwrap().iter();
-        let lines = lines.filter(|line| line["listener"] == listener && line["code"] == code);
-        lines.map(|line| line["times"].as_str().unwrap().parse::<usize>().unwrap()).sum()
+        let lines = log.lines().map(|line| serde_json::from_str::<Value>(line).unwrap());
+        let lines = lines.filter(|line| line["listener"] == listener && line["result"] == code);
+        lines.map(|line| usize::try_from(line["count"].as_u64().unwrap()).unwrap()).sum()
     };
     assert_eq!(refused("http.listen", "authn.deny.no_certificate"), paths.len(), "{log}");
     assert_eq!(refused("http.listen", "authn.deny.certificate"), 3 * paths.len(), "{log}");
@@ -217,6 +216,10 @@ fn encrypted_ca_key_issues_certificates_only_with_its_passphrase() {
     let ca = ["--ca", "net/administrators/ca.key", "--passphrase-file", "passphrase"];
     run_ok(workspace.path(), &[&["keys", "certificate", "alice"][..], &ca].concat());
     Channels::new(Some(&TlsSettings::in_directory(&workspace.path().join("alice")))).unwrap();
+    let pem = CertificateDer::from_pem_file(workspace.path().join("alice/tls.crt")).unwrap();
+    let begins = x509_parser::parse_x509_certificate(&pem).unwrap().1.validity().not_before.timestamp();
+    let made = fs::metadata(workspace.path().join("alice/tls.crt")).unwrap().mtime();
+    assert!((59..3600).contains(&(made - begins)), "a client certificate begins a minute before it is made");
     run_ok(
         &net,
         &["keys", "certificate", "node-1", "--host", "10.0.0.1", "--passphrase-file", "../passphrase"],

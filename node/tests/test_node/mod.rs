@@ -2,9 +2,13 @@
 //! keys and decides blocks immediately.
 #![allow(dead_code)] // Each test binary uses only some of the helpers.
 
+pub mod rights;
+
 use std::sync::Arc;
 
-use cybermesh::api::{ApiSettings, bind, serve};
+use cybermesh::access::AccessSettings;
+use cybermesh::api::{ApiSettings, Shared, bind, serve};
+use cybermesh::audit::Recorder;
 use cybermesh::client::Endpoint;
 use cybermesh_engine::{Admitted, CertifiedHead, EngineHandle, NodeState, Status, Submission, Submissions};
 use cybermesh_executor::block::{DecodedBatch, Parent, apply};
@@ -376,10 +380,19 @@ fn reference(batch: &Batch) -> BatchRef {
     BatchRef { id: batch.header.id(), author: batch.header.author, batch_seq: batch.header.batch_seq }
 }
 
+/// Returns the default access settings, with an audit log in memory.
+pub fn shared() -> Shared {
+    Shared::new(AccessSettings::default(), Recorder::default()).unwrap()
+}
+
 /// Serves the gRPC API on a free port until the returned sender is dropped.
 pub async fn serve_grpc(engine: EngineHandle) -> (Endpoint, oneshot::Sender<()>) {
+    serve_grpc_with(engine, &shared()).await
+}
+
+pub async fn serve_grpc_with(engine: EngineHandle, shared: &Shared) -> (Endpoint, oneshot::Sender<()>) {
     let settings = ApiSettings { listen: "127.0.0.1:0".parse().unwrap(), tls: None };
-    let listener = bind(&settings).await.unwrap();
+    let listener = bind(&settings, shared).await.unwrap();
     let endpoint = endpoint_at(&listener.address().to_string());
     let (stop, stopped) = oneshot::channel::<()>();
     tokio::spawn(serve(engine, Arc::new(Vec::new), listener, async move { drop(stopped.await) }));

@@ -80,6 +80,8 @@ fn rules_are_created_and_lifted(dev: &Dev) {
     let allowed = dev.expect("rule allow 203.0.113.66 --reason ours", "result", "created");
     assert!(allowed["overridden_by"].is_null(), "{allowed}");
     dev.expect("rule deny 203.0.113.66 --priority 499 --reason weaker", "overridden_by", "allow ip");
+    dev.expect("rule explain 203.0.113.66 --tenant globex", "because", "1 producer, 2 of 3 points");
+    dev.expect("rule deny 203.0.113.66 --tenant globex --priority 1 --reason theirs", "result", "created");
     dev.expect("rule explain 203.0.113.66", "result", "is allowed for tenant acme");
     dev.expect("rule explain 203.0.113.66 --tenant globex", "result", "is blocked");
     dev.expect("rule lift 203.0.113.66 --reason done", "do", "--action");
@@ -120,19 +122,26 @@ fn false_positive_lowers_score(dev: &Dev) {
     dev.line("event sign event.json --key producers/edge-1.key --out again.bin");
     let again = dev.refusal("event send again.bin");
     assert!(again.contains("event.seq_"), "{again}");
-    dev.report("edge-2", "acme");
     dev.report("mail-1", "globex");
+    dev.expect(&explain, "because", "1 producer, 2 of 3 points");
+    let second = dev.report("edge-2", "acme");
+    // The confirmation gives the third point, so the rule outlasts the first finding.
+    dev.expect(&format!("event judge {second} confirm"), "result", "is confirmed");
     dev.expect(&format!("event judge {first} false-positive"), "result", "is a false positive");
     dev.expect(&format!("event why {first}"), "weighs", "nothing");
-    let rule = dev.expect(&explain, "support_now", "2 producers");
+    let rule = dev.expect(&explain, "support_now", "1 producer");
     let listed = rule["rests_on"].as_array().unwrap().iter().find(|one| one["event"] == first.as_str());
     assert_eq!(listed.unwrap()["verdict"], "false positive");
-    let state = dev.get(&format!("/v1/state/ip/{SUBJECT}"));
+    let state = dev.get(&format!("/v1/state/ip/{SUBJECT}?tenant=acme"));
     let findings = state["content"]["findings"].as_array().unwrap();
     let judged = findings.iter().find(|one| one["event"] == first.as_str());
     assert_eq!(judged.unwrap()["verdict"], "false_positive", "{state}");
 
     let height = rule["proven"].as_str().unwrap().split([' ', ',']).nth(1).unwrap();
     let get = format!("state get ip {SUBJECT} --at-height {height}");
-    dev.expect(&get, "score", rule["score"].as_str().unwrap());
+    dev.expect(&format!("{get} --tenant acme"), "score", rule["score"].as_str().unwrap());
+    let both = dev.line(&get);
+    let mut tenants = [&both["tenant"], &both["other_scores"][0]["other_tenant"]].map(Value::as_str);
+    tenants.sort_unstable();
+    assert_eq!(tenants, [Some("acme"), Some("globex")], "{both}");
 }

@@ -37,6 +37,11 @@ pub(crate) fn acls(cluster: &TestCluster, action: &str, acl: &[&str]) -> Result<
     script("acls", &arguments)
 }
 
+/// Runs `deploy/kafka-rights.sh` as the superuser.
+pub(crate) fn rights(arguments: &[&str]) -> Result<(), TestError> {
+    script("grant", &arguments.iter().copied().map(str::to_owned).collect::<Vec<_>>())
+}
+
 fn script(subcommand: &str, arguments: &[String]) -> Result<(), TestError> {
     let variable = |name| std::env::var(name).map_err(|_| missing());
     let mut command = Command::new(variable("KAFKA_SCRIPT")?);

@@ -14,10 +14,10 @@ use clap::{Args, CommandFactory as _, Parser, Subcommand};
 use cybermesh_e2e::scenarios::disk_faults::{self, DiskFault};
 use cybermesh_e2e::scenarios::node_outage::{self, Down};
 use cybermesh_e2e::scenarios::{
-    alerts, broker_outage, byzantine_publisher, censoring_validator, clock_skew, connection_flood, drill,
-    event_flood, full, gateway_kills, governance, idle, join, kafka, kills, latency, leader_kills,
-    long_outage, missing_acls, missing_records, paused_publisher, retention, scrub, steady_load,
-    stream_failover, stream_fanout, topic_changes, wrong_password,
+    alerts, broker_outage, byzantine_publisher, censoring_validator, clock_skew, connection_flood,
+    consumer_acls, drill, event_flood, full, gateway_kills, go_detector, governance, idle, join, kafka,
+    kills, latency, leader_kills, long_outage, missing_acls, missing_records, paused_publisher, retention,
+    scrub, steady_load, stream_failover, stream_fanout, topic_changes, wrong_password,
 };
 use cybermesh_e2e::{Plan, TestError, broker};
 
@@ -220,6 +220,10 @@ enum Scenario {
     WrongPassword,
     /// Removes each required Kafka ACL in turn. The scenario needs `KAFKA_SECURE=1 scripts/kafka.sh run`.
     MissingAcls,
+    /// Grants a consumer its Kafka ACLs. The scenario needs `KAFKA_SECURE=1 scripts/kafka.sh run`.
+    ConsumerAcls,
+    /// Lets a Go program write events that `cybermesh signer` has signed. The scenario needs `make kafka`.
+    GoDetector,
     /// Registers, renews and revokes a key, and changes the validator set.
     Governance,
     /// Measures how long an empty node takes to join by snapshot, and restores nodes in every other way.
@@ -318,6 +322,8 @@ fn arguments(scenario: Scenario) -> String {
         Scenario::MissingRecords => "missing-records".into(),
         Scenario::WrongPassword => "wrong-password".into(),
         Scenario::MissingAcls => "missing-acls".into(),
+        Scenario::ConsumerAcls => "consumer-acls".into(),
+        Scenario::GoDetector => "go-detector".into(),
         Scenario::Scrub { rate } => format!("scrub --rate {rate}"),
         Scenario::Join { rows, heights } => format!("join --rows {rows} --heights {heights}"),
         Scenario::Governance => "governance".into(),
@@ -380,6 +386,8 @@ async fn run_scenario(plan: &Plan, scenario: Scenario) -> Result<tables::Table, 
         Scenario::MissingAcls => {
             missing_acls::run(plan).await?.into_iter().map(|line| ("a node reported", line)).collect()
         }
+        Scenario::ConsumerAcls => vec![("events read", consumer_acls::run(plan).await?.to_string())],
+        Scenario::GoDetector => vec![("events applied", go_detector::run(plan).await?.to_string())],
         Scenario::Scrub { rate } => {
             scrub::run(plan, rate).await?.into_iter().map(|line| ("mended", line)).collect()
         }

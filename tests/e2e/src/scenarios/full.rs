@@ -2,7 +2,7 @@
 //! at once under load.
 //!
 //! **Checks**: below the reserve, events stop and governance goes on. On a full disk, blocks stop, while reads
-//! and the log of refusals go on. No process ends. Without the file, every event takes effect once. Each kind
+//! and the audit log go on. No process ends. Without the file, every event takes effect once. Each kind
 //! of store also survives a write that finds no space.
 
 use std::io;
@@ -58,7 +58,7 @@ pub async fn run(plan: &Plan, rounds: u64) -> Result<Vec<(&'static str, String)>
             check_full(cluster).await?;
             // The stores may have deleted files since.
             disk.fill(0)?;
-            check_log_of_refusals(cluster).await?;
+            check_audit_log(cluster).await?;
             slowest = slowest.max(resume(cluster, &disk, &mut load).await?);
         }
         let summary = cluster.check_invariants(&load.finish().await?).await?;
@@ -136,14 +136,15 @@ async fn check_state(cluster: &mut TestCluster, state: u64) -> Result<(), TestEr
     Ok(())
 }
 
-async fn check_log_of_refusals(cluster: &mut TestCluster) -> Result<(), TestError> {
+async fn check_audit_log(cluster: &mut TestCluster) -> Result<(), TestError> {
     let node = cluster.local.nodes.first().ok_or_else(|| io::Error::other("no nodes"))?;
     let log = node.home.join("data/audit");
-    let before = log.metadata()?.len();
+    let refusals = || std::fs::read_to_string(&log).map(|lines| lines.matches("foreign.example").count());
+    let before = refusals()?;
     let mut stream = TcpStream::connect(node.plan.admin).await?;
     stream.write_all(b"GET /livez HTTP/1.1\r\nhost: foreign.example\r\nconnection: close\r\n\r\n").await?;
     stream.read_to_end(&mut Vec::new()).await?;
-    cluster.until("the refusal is logged", async |_| log.metadata().is_ok_and(|log| log.len() > before)).await
+    cluster.until("the refusal is logged", async |_| refusals().is_ok_and(|count| count > before)).await
 }
 
 // A node usually measures the full disk before a write fails, so the next two checks force that failure.

@@ -1,0 +1,318 @@
+//! A chain with random events of three tenants and four clearances, and principals with random grants.
+//!
+//! [`Member`] states the rules of visibility a second time, and shares no code with the node's decision.
+
+use std::collections::BTreeMap;
+
+use cybermesh_effects::{Account, items, system_items};
+use cybermesh_executor::rows::{RuleRow, Space, decode};
+use cybermesh_executor::view::View as _;
+use cybermesh_fixtures::cluster::{GENESIS_TIME_US, producer};
+use cybermesh_fixtures::events::signed_redrive;
+use cybermesh_fixtures::rng::Rng;
+use cybermesh_keys::Signer as _;
+use cybermesh_proto::consensus::{Evidence, Item, ItemKind, Pair, Signed, VoteStatement};
+use cybermesh_proto::event::SignedEvent;
+use cybermesh_proto::keys::{Algorithm, ValidatorSignature};
+use cybermesh_proto::message::SignedRedrive;
+use cybermesh_proto::message::pb::control::v1::redrive::Proof;
+use cybermesh_proto::message::pb::control::v1::{GapProof, Grant, Redrive};
+use cybermesh_proto::message::pb::event::v1::{Event, RuleRequest, Trace};
+use cybermesh_proto::wire::encode_canonical;
+use cybermesh_proto::{BlockId, Digest, Epoch, Height, ValidatorIndex, View};
+
+use crate::client::Client;
+use crate::server::{frozen, serve, settings};
+use crate::test_node::Node;
+use crate::test_node::rights::{grant, key_principal, unlimited};
+
+pub const TENANTS: [&str; 3] = ["acme", "globex", "initech"];
+pub const SCOPES: [&str; 4] = ["acme", "globex", "initech", "*"];
+pub const ADDRESSES: [&str; 3] = ["203.0.113.7", "203.0.113.8", "203.0.113.9"];
+pub const PREFIX: &str = "203.0.113.0/24";
+pub const CASES: [&str; 2] = ["case-a", "case-b"];
+const DEVICES: [&str; 3] = ["", "sensor-1", "sensor-2"];
+const BLOCK_EVENTS: usize = 16;
+const RANDOM_MEMBERS: usize = 6;
+
+const ROLES: [(&str, &str); 7] = [
+    ("reader", "chain events rules"),
+    ("analyst", "chain events rules submit"),
+    ("operator", "chain events rules submit node"),
+    ("auditor", "chain events rules node audit"),
+    ("administrator", "chain events rules submit node audit"),
+    ("producer", "chain submit"),
+    ("agent", "chain rules submit"),
+];
+
+/// A principal with its client.
+pub struct Member {
+    pub grants: Vec<Grant>,
+    pub client: Client,
+}
+
+/// Returns the event that an item contains.
+fn event_of(item: &Item) -> Option<Event> {
+    let signed = match item.kind() {
+        ItemKind::Event => SignedEvent::decode(item.bytes()),
+        ItemKind::Redrive => SignedRedrive::decode(item.bytes()).unwrap().origin(),
+        ItemKind::Governance | ItemKind::Evidence | ItemKind::Report => return None,
+    };
+    Some(signed.unwrap().event().clone())
+}
+
+impl Member {
+    /// Returns whether one grant has both the permission and the property. Every grant with an end has ended.
+    fn has_grant(&self, permission: &str, property: impl Fn(&Grant) -> bool) -> bool {
+        self.grants.iter().any(|grant| {
+            let (_, permissions) = ROLES.iter().find(|(role, _)| *role == grant.role).unwrap();
+            grant.expires_at_ms == 0 && permissions.contains(permission) && property(grant)
+        })
+    }
+
+    pub fn has(&self, permission: &str) -> bool {
+        self.has_grant(permission, |_| true)
+    }
+
+    pub fn has_for(&self, permission: &str, tenant: &str) -> bool {
+        self.has_grant(permission, |grant| grant.tenant == "*" || grant.tenant == tenant)
+    }
+
+    fn has_unlimited(&self, permission: &str) -> bool {
+        self.has_grant(permission, |grant| *grant == unlimited(&grant.role))
+    }
+
+    fn covers(&self, permission: &str, event: &Event) -> bool {
+        self.has_grant(permission, |grant| {
+            (grant.tenant == "*" || grant.tenant == event.tenant)
+                && event.clearance <= grant.clearance
+                && event.layer <= grant.layer.unwrap_or(u32::MAX)
+                && (grant.device.is_empty() || grant.device == event.device_id)
+        })
+    }
+
+    pub fn sees(&self, item: &Item) -> bool {
+        match event_of(item) {
+            Some(event) => self.covers("events", &event),
+            None if item.kind() == ItemKind::Governance => self.has_for("audit", "*"),
+            None => self.has("node"),
+        }
+    }
+
+    pub fn may_submit(&self, item: &Item) -> bool {
+        event_of(item).map_or_else(|| self.has("submit"), |event| self.covers("submit", &event))
+    }
+
+    /// A rule for all tenants binds each tenant.
+    pub fn sees_rule(&self, scope: &str) -> bool {
+        if scope == "*" { self.has("rules") } else { self.has_for("rules", scope) }
+    }
+
+    pub fn sees_streams_of(&self, tenant: &str) -> bool {
+        self.has_for("events", tenant) || self.has_for("submit", tenant)
+    }
+
+    pub fn sees_snapshots(&self) -> bool {
+        self.has_unlimited("audit")
+            && self.has_unlimited("events")
+            && self.has_for("rules", "*")
+            && self.has("node")
+    }
+}
+
+/// Makes the events of one producer for each tenant.
+pub struct Producers {
+    pub accounts: Vec<Account>,
+    rng: Rng,
+    seq: u64,
+}
+
+impl Producers {
+    fn new(rng: Rng) -> Self {
+        let account = |tenant: &str| {
+            let role = cybermesh_proto::genesis::Role::Producer;
+            let mut account =
+                Account::new(tenant, tenant, role, &["*", "Rule.*"]).denies_alone().ed25519_only();
+            account.key.bundle = producer(tenant, Algorithm::MlDsa44).bundle().clone();
+            account
+        };
+        Self { accounts: TENANTS.map(account).to_vec(), rng, seq: 0 }
+    }
+
+    /// Returns a finding, a piece of evidence, a request for a rule, or an event that the chain rejects.
+    pub fn event(&mut self) -> Item {
+        self.seq += 1;
+        let Self { accounts, rng, seq } = self;
+        let (account, address) = (rng.pick(&accounts[..]), *rng.pick(&ADDRESSES));
+        let mut event = Event {
+            network: "vectors".into(),
+            severity_id: 6,
+            trace: Some(Trace { correlation_id: (*rng.pick(&CASES)).into(), ..Trace::default() }),
+            clearance: *rng.pick(&[0, 1, 2, 3]),
+            layer: *rng.pick(&[0, 3, 7]),
+            device_id: (*rng.pick(&DEVICES)).into(),
+            ..items::event(account, 0, *seq, GENESIS_TIME_US / 1000, "ip", address)
+        };
+        let scope = (*rng.pick(&SCOPES)).to_owned();
+        let request =
+            RuleRequest { scope, ttl_ms: 3_600_000, reason: "a test".into(), ..RuleRequest::default() };
+        match *seq % 8 {
+            0 => event.r#type = "Evidence.Added.v1".into(),
+            1 => event.created_at_ms += 86_400_000,
+            2 => event.tenant = (*rng.pick(&TENANTS)).into(),
+            3 => event = items::with_rule_request(event, "Rule.Deny.v1", &request),
+            4 => {
+                (event.entity_kind, event.entity_value) = ("cidr".into(), PREFIX.into());
+                event = items::with_rule_request(event, "Rule.Allow.v1", &request);
+            }
+            _ => {}
+        }
+        // Only admission verifies signatures, and the test node has none.
+        items::signed_with(account, &event, &[Algorithm::Ed25519])
+    }
+
+    fn block(&mut self) -> Vec<Item> {
+        (0..BLOCK_EVENTS).map(|_| self.event()).collect()
+    }
+}
+
+fn random_grant(rng: &mut Rng) -> Grant {
+    Grant {
+        role: rng.pick(&ROLES).0.into(),
+        tenant: (*rng.pick(&SCOPES)).into(),
+        clearance: *rng.pick(&[0, 1, 2, 3, u32::MAX]),
+        layer: *rng.pick(&[None, None, Some(0), Some(3)]),
+        device: (*rng.pick(&["", "", "", "sensor-1"])).into(),
+        expires_at_ms: 0,
+    }
+}
+
+/// Returns the grants of each member: the cases that chance might miss, and then random ones.
+fn all_grants(rng: &mut Rng) -> Vec<Vec<Grant>> {
+    let ended = Grant { expires_at_ms: 1, ..unlimited("administrator") };
+    let mut all = vec![
+        vec![Grant { clearance: 1, ..grant("reader", "acme") }, ended],
+        vec![Grant { clearance: 2, layer: Some(3), ..grant("producer", "globex") }],
+        // The limits of these two grants must not combine.
+        vec![Grant { clearance: 3, ..grant("analyst", "initech") }, grant("agent", "*")],
+        vec![Grant { device: "sensor-1".into(), ..unlimited("administrator") }],
+        vec![Grant { clearance: u32::MAX, ..grant("auditor", "acme") }],
+        vec![unlimited("auditor")],
+    ];
+    for _ in 0..RANDOM_MEMBERS {
+        let count = rng.between(1, 3);
+        all.push((0..count).map(|_| random_grant(rng)).collect());
+    }
+    all
+}
+
+/// Returns a redrive that the chain rejects, but that contains the event.
+pub fn redrive(node: &Node, event: &Item) -> Item {
+    let redrive = Redrive {
+        chain: node.chain_id().0.as_bytes().to_vec(),
+        operator: node.producer.bundle().kid().0.as_bytes().to_vec(),
+        origin: event.bytes().to_vec(),
+        proof: Some(Proof::Gap(GapProof::default())),
+        ..Redrive::default()
+    };
+    ItemKind::Redrive.item(signed_redrive(&redrive, &node.producer)).unwrap()
+}
+
+/// Returns evidence of two conflicting votes of the last validator.
+fn offense(node: &Node) -> Item {
+    let vote = |byte: u8| Signed {
+        statement: VoteStatement {
+            chain: node.chain_id(),
+            epoch: Epoch::ZERO,
+            view: View::new(1),
+            height: Height::new(1),
+            block: BlockId(Digest::new([byte; 32])),
+        },
+        author: ValidatorIndex::new(3).unwrap(),
+        signature: ValidatorSignature::new(vec![0; 64]).unwrap(),
+    };
+    ItemKind::Evidence.item(encode_canonical(&Evidence::Votes(Pair::new(vote(1), vote(2))))).unwrap()
+}
+
+/// A node, its blocks and its clients.
+pub struct Model {
+    pub node: Node,
+    pub producers: Producers,
+    /// The items of each height, from height 1.
+    pub blocks: Vec<Vec<Item>>,
+    /// All items by their id in hex.
+    pub items: BTreeMap<String, Item>,
+    keys: Vec<(String, Vec<Grant>)>,
+}
+
+impl Model {
+    pub fn new(seed: u64) -> Self {
+        let (mut node, mut rng) = (Node::new(), Rng::chacha(seed));
+        let (mut actions, mut keys) = (Vec::new(), Vec::new());
+        for (number, grants) in all_grants(&mut rng).into_iter().enumerate() {
+            let (key, action) = key_principal(&format!("member-{number}"), 0, grants.clone());
+            actions.push(action);
+            keys.push((key, grants));
+        }
+        let mut producers = Producers::new(rng);
+        actions.extend(producers.accounts.iter().map(system_items::register));
+        let rights: Vec<_> = actions.into_iter().map(|action| node.governance_item(action)).collect();
+        // The last block has joint scores, and rules whose key names another scope than their row.
+        let sharing = vec![node.governance_item(system_items::parameters(&[("shared_findings", 1)]))];
+        let mut blocks = vec![rights, producers.block(), producers.block(), sharing, producers.block()];
+        let others = [redrive(&node, &blocks[1][0]), offense(&node)];
+        blocks[4].extend(others);
+        for block in &blocks {
+            node.decide(block.clone());
+        }
+        let items = blocks.iter().flatten().map(|item| (item.identity().unwrap().to_string(), item.clone()));
+        let items = items.collect();
+        Self { node, producers, blocks, items, keys }
+    }
+
+    /// Returns the members as clients of the same server as `local`.
+    pub fn members(&self, local: &Client) -> Vec<Member> {
+        let member = |(key, grants): &(String, Vec<Grant>)| Member {
+            grants: grants.clone(),
+            client: local.with_token(key),
+        };
+        self.keys.iter().map(member).collect()
+    }
+
+    /// Serves the present height. The function returns `local`, which sees everything, and the members.
+    pub async fn serve(&self) -> (Client, Vec<Member>) {
+        let local = serve(frozen(&self.node), settings()).await;
+        let members = self.members(&local);
+        (local, members)
+    }
+
+    /// Reads all rows from the store, in the order of their keys.
+    pub fn rows(&self) -> Vec<(Vec<u8>, Vec<u8>)> {
+        let view = self.node.engine.state.at(Height::new(self.blocks.len() as u64)).unwrap();
+        let (mut rows, mut from) = (Vec::new(), vec![0]);
+        while let Some((key, value)) = view.first(&from, &[u8::MAX]).unwrap() {
+            from = [&key[..], &[0]].concat();
+            rows.push((key, value));
+        }
+        rows
+    }
+
+    pub fn is_row_visible(&self, member: &Member, key: &[u8], value: &[u8]) -> bool {
+        match Space::ALL.into_iter().find(|space| *space as u8 == key[0]).unwrap() {
+            Space::Subjects => {
+                let scope = key[2..].split(|byte| *byte == 0).next().unwrap();
+                member.has_for("rules", str::from_utf8(scope).unwrap())
+            }
+            Space::Rules => member.sees_rule(decode::<RuleRow>(key, value).unwrap().scope.as_str()),
+            Space::Due => member.has_for("rules", "*"),
+            Space::Conduct | Space::Streams | Space::Chunks | Space::Marks | Space::Redriven => {
+                let mut accounts = self.producers.accounts.iter();
+                let owner = accounts.find(|account| key[2..].starts_with(account.kid().0.as_bytes()));
+                member.sees_streams_of(owner.map_or("acme", Account::tenant))
+            }
+            Space::Roles | Space::Principals | Space::RightsRevision => member.has_for("audit", "*"),
+            Space::Offenses | Space::Reported | Space::Runs => member.has("node"),
+            _ => member.has("chain"),
+        }
+    }
+}

@@ -1,0 +1,272 @@
+//! Every method, route and topic for every role, against a table that is written by hand.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+
+use cybermesh::access::AccessSettings;
+use cybermesh::api::pb;
+use cybermesh_executor::chain::Topic;
+use cybermesh_executor::outbound;
+use cybermesh_executor::rows::{Space, keys};
+use cybermesh_proto::consensus::Item;
+use prost::Message;
+use tonic::client::Grpc;
+use tonic::{Request, Status};
+use tonic_prost::ProstCodec;
+use tonic_reflection::pb::v1::ServerReflectionRequest;
+use tonic_reflection::pb::v1::server_reflection_request::MessageRequest;
+
+use crate::client::{Client, Connection, NO_CREDENTIAL, NO_PERMISSION, OK, answer};
+use crate::issuer::Issuer;
+use crate::server::{frozen, serve, settings};
+use crate::test_node::Node;
+use crate::test_node::rights::{principal, unlimited};
+
+const ROLES: [&str; 7] = ["reader", "analyst", "operator", "auditor", "administrator", "producer", "agent"];
+
+/// The cells of a call: one for each of [`ROLES`], one for a principal without grants, and one for a client without a
+/// credential. An `x` allows the call.
+const TABLE: &[(&str, &str)] = &[
+    ("x x x x x x x . .", "Status"),
+    ("x x x x x x x . .", "Genesis"),
+    ("x x x x x x x . .", "EpochChanges"),
+    ("x x x x x x x . .", "Block"),
+    ("x x x x x x x . .", "Decisions"),
+    ("x x x x x x x . .", "Row"),
+    ("x x x x x x x . .", "Rows"),
+    ("x x x x x x x . .", "Item"),
+    ("x x x x x x x . .", "GET /v1/status"),
+    ("x x x x x x x . .", "GET /v1/genesis"),
+    ("x x x x x x x . .", "GET /v1/validators"),
+    ("x x x x x x x . .", "GET /v1/decisions/{height}"),
+    ("x x x x x x x . .", "GET /v1/decisions/stream"),
+    ("x x x x x x x . .", "GET /v1/blocks/{height}"),
+    ("x x x x x x x . .", "GET /v1/state/{kind}"),
+    ("x x x x x x x . .", "GET /v1/state/{kind}/{value}"),
+    ("x x x x x x x . .", "GET /v1/events/{id}"),
+    ("x x x x x x x . .", "GET /keys/jwks-pqc"),
+    ("x x x x x . . . .", "GET /v1/events"),
+    ("x x x x x . . . .", "GET /events/{correlation}"),
+    ("x x x x x . . . .", "GET /v1/events/stream"),
+    ("x x x x x . . . .", "GET /events/stream"),
+    ("x x x x x . . . .", "GET /events/stream/user"),
+    ("x x x x x . . . .", "GET /v1/records/stream?topic=control.events.v1"),
+    ("x x x x x . . . .", "GET /v1/records/stream?topic=control.dlq.v1"),
+    ("x x x x x . . . .", "GET /v1/records/stream?topic=control.evidence.v1"),
+    ("x x x x x . x . .", "Rules"),
+    ("x x x x x . x . .", "GET /v1/rules"),
+    ("x x x x x . x . .", "GET /v1/records/stream?topic=control.policy.v1"),
+    ("x x x x x . x . .", "GET /v1/records/stream?topic=control.reputation.v1"),
+    (". x x . x x x . .", "Submit"),
+    (". x x . x x x . .", "Load"),
+    (". x x . x x x . .", "POST /v1/events"),
+    (". . x x x . . . .", "Peers"),
+    (". . . x x . . . .", "AuditLeaves"),
+    (". . . x x . . . .", "NodeLog"),
+    (". . . x x . . . .", "Snapshot"),
+    (". . . x x . . . .", "GET /v1/audit"),
+    (". . . x x . . . .", "GET /v1/records/stream?topic=control.audit.v1"),
+    ("x x x x x x x x .", "Identity"),
+    ("x x x x x x x x .", "grpc.health.v1.Health/Check"),
+    ("x x x x x x x x .", "grpc.health.v1.Health/Watch"),
+    ("x x x x x x x x .", "grpc.reflection.v1.ServerReflection/ServerReflectionInfo"),
+    ("x x x x x x x x .", "GET /"),
+    ("x x x x x x x x .", "GET /openapi.json"),
+];
+
+const NODE_SERVICE: &str = "cybermesh.api.v1.Node/";
+
+/// The parts of a `FileDescriptorSet` that name methods.
+#[derive(prost::Message)]
+struct Descriptors {
+    #[prost(message, repeated, tag = "1")]
+    files: Vec<FileDescriptor>,
+}
+
+#[derive(prost::Message)]
+struct FileDescriptor {
+    #[prost(string, tag = "2")]
+    package: String,
+    #[prost(message, repeated, tag = "6")]
+    services: Vec<ServiceDescriptor>,
+}
+
+#[derive(prost::Message)]
+struct ServiceDescriptor {
+    #[prost(string, tag = "1")]
+    name: String,
+    #[prost(message, repeated, tag = "2")]
+    methods: Vec<MethodDescriptor>,
+}
+
+#[derive(prost::Message)]
+struct MethodDescriptor {
+    #[prost(string, tag = "1")]
+    name: String,
+}
+
+fn methods() -> Vec<String> {
+    let sets = [
+        pb::DESCRIPTORS,
+        tonic_health::pb::FILE_DESCRIPTOR_SET,
+        tonic_reflection::pb::v1::FILE_DESCRIPTOR_SET,
+    ];
+    let mut methods = Vec::new();
+    for file in sets.into_iter().flat_map(|set| Descriptors::decode(set).unwrap().files) {
+        for service in &file.services {
+            for method in &service.methods {
+                methods.push(
+                    format!("{}.{}/{}", file.package, service.name, method.name).replace(NODE_SERVICE, ""),
+                );
+            }
+        }
+    }
+    methods
+}
+
+/// Returns the routes in the router's source, with one entry for each topic of the stream of records.
+fn routes() -> Vec<String> {
+    let mut routes = Vec::new();
+    for call in include_str!("../../src/api/http/mod.rs").split(".route(").skip(1) {
+        let call = call.split(';').next().unwrap();
+        let path = call.split('"').nth(1).unwrap().replace("{*", "{");
+        if path == "/v1/records/stream" {
+            routes
+                .extend(Topic::ALL.map(|topic| format!("GET {path}?topic={}", outbound::name(topic as u16))));
+            continue;
+        }
+        let before = routes.len();
+        for verb in ["get", "post", "put", "patch", "delete"] {
+            if call.contains(&format!("{verb}(")) {
+                routes.push(format!("{} {path}", verb.to_uppercase()));
+            }
+        }
+        assert!(routes.len() > before, "the route {path} has an unknown verb");
+    }
+    routes
+}
+
+#[test]
+fn every_method_route_and_topic_has_one_entry() {
+    let served: BTreeSet<_> = methods().into_iter().chain(routes()).collect();
+    let listed: BTreeSet<_> = TABLE.iter().map(|(_, call)| (*call).to_owned()).collect();
+    let different: Vec<_> = served.symmetric_difference(&listed).collect();
+    assert!(different.is_empty(), "the table and the API differ in {different:?}");
+    assert_eq!(listed.len(), TABLE.len());
+}
+
+/// Sends one message and reads all replies. A watch of the node's health never ends, so one reply suffices.
+async fn invoke<M>(connection: Connection, method: &str, message: M) -> Result<(), Status>
+where
+    M: Message + Send + Sync + 'static,
+{
+    let service = if method.contains('/') { "" } else { NODE_SERVICE };
+    let path = format!("/{service}{method}").parse().unwrap();
+    let mut grpc = Grpc::new(connection);
+    grpc.ready().await.unwrap();
+    let replies = grpc.server_streaming(Request::new(message), path, ProstCodec::<M, ()>::default()).await?;
+    let mut replies = replies.into_inner();
+    while replies.message().await?.is_some() && !method.ends_with("/Watch") {}
+    Ok(())
+}
+
+/// Makes a valid call. The arguments name data that is common to all tenants, or the given event.
+async fn call(client: &Client, connection: Connection, call: &str, event: &Item) -> String {
+    let id = event.identity().unwrap();
+    if let Some((verb, route)) = call.split_once(' ') {
+        let path = route.replace("{height}", "1").replace("{id}", &id.to_string());
+        let path = path.replace("{kind}/{value}", "epoch/0").replace("{kind}", "parameters");
+        let query = if call == "GET /v1/events" { "?correlation_id=case-1" } else { "" };
+        let path = format!("{}{query}", path.replace("{correlation}", "case-1"));
+        let body = if verb == "POST" { event.bytes() } else { &[] };
+        return client.request(verb, &path, body).await.answer().await;
+    }
+    let (from, below) = keys::below(Space::Parameters, None);
+    let result = match call {
+        "Row" => invoke(connection, call, pb::RowRequest { key: from, height: 0 }).await,
+        "Rows" => invoke(connection, call, pb::RowsRequest { from, below, height: 0, limit: 0 }).await,
+        "Rules" => {
+            let (kind, value) = ("ip".to_owned(), "203.0.113.7".to_owned());
+            invoke(connection, call, pb::RulesRequest { kind, value, ..Default::default() }).await
+        }
+        "Item" => {
+            invoke(connection, call, pb::ItemRequest { id: id.0.as_bytes().to_vec(), ..Default::default() })
+                .await
+        }
+        "Submit" => {
+            let item = Some(pb::submit_request::Item::Event(event.bytes().to_vec()));
+            invoke(connection, call, pb::SubmitRequest { item }).await
+        }
+        _ if call.ends_with("/ServerReflectionInfo") => {
+            let message_request = Some(MessageRequest::ListServices(String::new()));
+            invoke(connection, call, ServerReflectionRequest { host: String::new(), message_request }).await
+        }
+        _ => invoke(connection, call, ()).await,
+    };
+    answer(&result)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn each_role_may_make_exactly_the_calls_of_the_table() {
+    let (mut node, issuer) = (Node::new(), Issuer::start().await);
+    let event = node.event(1);
+    node.decide(vec![event.clone()]);
+    node.govern(ROLES.map(|role| principal(&format!("user:corp/{role}"), vec![unlimited(role)])).to_vec());
+    let anonymous = serve(frozen(&node), AccessSettings { local_role: None, ..issuer.settings() }).await;
+    let (_stop_deciding, _deciding) = node.spawn_deciding();
+    let users = ROLES.into_iter().chain(["no-grant"]);
+    let users = users.map(|user| (user, anonymous.with_token(&issuer.token(user)), NO_PERMISSION));
+    let clients: Vec<_> = users.chain([("no credential", anonymous.clone(), NO_CREDENTIAL)]).collect();
+    let mut wrong = Vec::new();
+    for (column, (name, client, refusal)) in clients.iter().enumerate() {
+        let channel = client.channel().await.unwrap();
+        for (cells, row) in TABLE {
+            let expected = if cells.split(' ').nth(column).unwrap() == "x" { OK } else { *refusal };
+            let found = call(client, client.over(channel.clone()), row, &event).await;
+            if found != expected {
+                wrong.push(format!("{row} as {name}: {found} instead of {expected}"));
+            }
+        }
+    }
+    assert!(wrong.is_empty(), "{wrong:#?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn call_without_an_entry_is_refused_even_to_an_administrator() {
+    let node = Node::new();
+    let (local, event) = (serve(frozen(&node), settings()).await, node.event(1));
+    let proxied = local.with_header("via", "1.1 proxy");
+    for unknown in ["Shutdown", "other.Service/Status", "GET /v1/secrets", "DELETE /v1/rules"] {
+        for (client, expected) in [(&local, "404 api.not_found"), (&proxied, NO_CREDENTIAL)] {
+            let connection = client.over(client.channel().await.unwrap());
+            assert_eq!(call(client, connection, unknown, &event).await, expected, "{unknown}");
+        }
+    }
+}
+
+/// Renders the table with one row for all calls that have the same cells.
+fn markdown() -> String {
+    let header = format!("| calls | {} | no grant | no credential |", ROLES.join(" | "));
+    let mut lines = vec![header, "|---".repeat(ROLES.len() + 3) + "|"];
+    for rows in TABLE.chunk_by(|a, b| a.0 == b.0) {
+        let calls: Vec<_> = rows.iter().map(|(_, call)| format!("`{call}`")).collect();
+        let cells: Vec<_> = rows[0].0.split(' ').map(|cell| if cell == "x" { "yes" } else { "–" }).collect();
+        lines.push(format!("| {} | {} |", calls.join(", "), cells.join(" | ")));
+    }
+    lines.join("\n")
+}
+
+#[test]
+fn page_shows_the_table() {
+    const BEGIN: &str = "<!-- table -->";
+    const END: &str = "<!-- end -->";
+    let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/access.md");
+    let page = std::fs::read_to_string(&file).unwrap();
+    let (before, rest) = page.split_once(BEGIN).unwrap();
+    let (shown, after) = rest.split_once(END).unwrap();
+    if std::env::var_os("BLESS").is_some() {
+        std::fs::write(file, format!("{before}{BEGIN}\n\n{}\n\n{END}{after}", markdown())).unwrap();
+    } else {
+        assert_eq!(shown.trim(), markdown(), "`make bless` writes the table into docs/access.md");
+    }
+}

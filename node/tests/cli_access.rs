@@ -1,0 +1,285 @@
+//! Tests `auth`, `authz` and tokens on one real cluster with TLS.
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)]
+
+mod common;
+
+use std::fs;
+use std::io::{BufRead as _, BufReader};
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::PathBuf;
+use std::process::{Child, Command, Stdio};
+use std::time::{Duration, Instant};
+
+use common::{Workspace, run};
+use cybermesh::local::free_ports;
+use serde_json::{Value, json};
+use tempfile::TempDir;
+
+/// The timeout for every wait is generous, so that only a stall fails the test on a busy machine.
+const TIMEOUT: Duration = Duration::from_secs(120);
+const ONE_KEY: &str = "--key administrators/admin-1.key";
+const TWO_KEYS: &str = "--key administrators/admin-1.key --key administrators/admin-2.key";
+
+/// Four running validators. Commands use the certificate `cert:client`, unless they name another credential.
+struct Cluster {
+    processes: Vec<Child>,
+    folder: TempDir,
+}
+
+impl Cluster {
+    fn start() -> Self {
+        let mut cluster = Self { processes: Vec::new(), folder: TempDir::new().unwrap() };
+        let port = free_ports(25_400, 4).unwrap();
+        let addresses = "--address 127.0.0.1 ".repeat(4);
+        cluster.ok(&format!(
+            "init --dir . --port {port} {addresses} --producer det-1 --tenant acme --operator --open-keys"
+        ));
+        for node in 1..=4 {
+            let settings = "--set access.token_replaces_certificate=true --set storage.reserve_mib=256";
+            let log = fs::File::create(cluster.path(&format!("node-{node}.log"))).unwrap();
+            cluster.spawn(&format!("start --home node-{node} {settings}"), log.into());
+        }
+        cluster.until("validators");
+        cluster
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        self.folder.path().join(name)
+    }
+
+    fn spawn(&mut self, line: &str, stderr: Stdio) -> &mut Child {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_cybermesh"));
+        command.args(line.split_whitespace()).current_dir(self.folder.path()).stderr(stderr);
+        self.processes.push(command.spawn().unwrap());
+        self.processes.last_mut().unwrap()
+    }
+
+    /// Returns the exit code and the JSON result or error. All commands ask one node, which thus knows every
+    /// earlier change.
+    fn ask(&self, line: &str, variables: &[(&str, &str)]) -> (i32, Value) {
+        let arguments: Vec<_> = ["--output", "json"].into_iter().chain(line.split_whitespace()).collect();
+        let output =
+            run(self.folder.path(), &arguments, &[variables, &[("CYBERMESH_NODE", "node-1")]].concat());
+        let printed = if output.stdout.is_empty() { output.stderr } else { output.stdout };
+        let answer = serde_json::from_slice(&printed)
+            .unwrap_or_else(|_| panic!("{line}: {}", String::from_utf8_lossy(&printed)));
+        (output.status.code().unwrap(), answer)
+    }
+
+    #[track_caller]
+    fn ok(&self, line: &str) -> Value {
+        self.exits(0, line)
+    }
+
+    #[track_caller]
+    fn exits(&self, exit: i32, line: &str) -> Value {
+        let (found, answer) = self.ask(line, &[]);
+        assert_eq!(found, exit, "{line}: {answer}");
+        answer
+    }
+
+    /// Checks that the command ends with the exit code for access, and with this code.
+    #[track_caller]
+    fn denied(&self, line: &str, code: &str) {
+        assert_eq!(self.exits(4, line)["code"], code, "{line}");
+    }
+
+    fn until(&self, line: &str) -> Value {
+        let begun = Instant::now();
+        loop {
+            match self.ask(line, &[]) {
+                (0, answer) => return answer,
+                (_, answer) => assert!(begun.elapsed() < TIMEOUT, "{line}: {answer}"),
+            }
+        }
+    }
+
+    /// Runs a command with enough keys, and checks that the chain applies the change.
+    #[track_caller]
+    fn change(&self, line: &str) -> Value {
+        let answer = self.ok(&format!("{line} {TWO_KEYS}"));
+        assert_eq!(answer["outcome"], "governance.applied", "{line}: {answer}");
+        answer
+    }
+}
+
+impl Drop for Cluster {
+    fn drop(&mut self) {
+        for process in &mut self.processes {
+            drop(process.kill());
+            drop(process.wait());
+        }
+    }
+}
+
+#[test]
+fn administrators_manage_credentials_roles_and_grants() {
+    let mut cluster = Cluster::start();
+    assert_eq!(cluster.ok("auth verify")["principal"], "cert:client");
+    producer_sends_events_and_nothing_else(&cluster);
+    signer_begins_above_the_numbers_of_the_chain(&mut cluster);
+    agent_reads_rules_without_their_events(&cluster);
+    api_key_is_renewed_and_revoked(&cluster);
+    client_that_replaces_its_own_key_keeps_the_new_one(&cluster);
+    certificate_is_revoked_and_renewed_at_once(&cluster);
+    check_names_the_deciding_or_the_missing_grant(&cluster);
+    too_few_keys_write_a_proposal_that_can_become_stale(&cluster);
+    mistakes_change_nothing(&cluster);
+}
+
+fn producer_sends_events_and_nothing_else(cluster: &Cluster) {
+    cluster.change("auth register det --role producer --tenant acme --out det.token");
+    assert_eq!(fs::metadata(cluster.path("det.token")).unwrap().permissions().mode() & 0o777, 0o600);
+    for (seq, clearance) in [(1, 0), (2, 1)] {
+        let event = json!({
+            "type": "Anomaly.Found.v1", "network": "cybermesh", "tenant": "acme", "seq": seq, "clearance": clearance,
+            "entity_kind": "ip", "entity_value": "203.0.113.7", "confidence_bp": 9000,
+        });
+        fs::write(cluster.path("event.json"), event.to_string()).unwrap();
+        cluster.ok(&format!("event sign event.json --key producers/det-1.key --out {seq}.bin"));
+    }
+    assert_eq!(cluster.ok("event send 1.bin --token-file det.token")["outcome"], "event.applied");
+    cluster.denied("event send 2.bin --token-file det.token", "authz.deny.limits");
+    for command in
+        ["rule list", "auth list", "authz role list", "gov list", "audit query", "state get ip 203.0.113.7"]
+    {
+        cluster.denied(&format!("{command} --token-file det.token"), "authz.deny.permission");
+    }
+    cluster.exits(4, "peers --token-file det.token");
+    // The client has only the CA certificate and the token.
+    let alone = cluster.ok("auth verify --token-file det.token --tls-authority client/ca.crt");
+    assert_eq!(
+        (&alone["principal"], &alone["permissions"]),
+        (&json!("key:det"), &json!(["chain", "submit"]))
+    );
+}
+
+fn signer_begins_above_the_numbers_of_the_chain(cluster: &mut Cluster) {
+    let line =
+        "signer --key producers/det-1.key --listen unix:signer.sock --token-file det.token --node node-1";
+    let stderr = cluster.spawn(line, Stdio::piped()).stderr.take().unwrap();
+    let first = BufReader::new(stderr).lines().next().unwrap().unwrap();
+    assert!(first.ends_with("next seq 2"), "{first}");
+}
+
+fn agent_reads_rules_without_their_events(cluster: &Cluster) {
+    let key = cluster.change("auth register firewall --role agent --tenant acme")["api_key"].clone();
+    let token = [("CYBERMESH_TOKEN", key.as_str().unwrap())];
+    cluster.ok("rule deny 198.51.100.7 --reason test");
+    assert_eq!(cluster.ask("auth verify", &token).1["principal"], "key:firewall");
+    assert_eq!(cluster.ask("rule list", &token).1["result"], "1 active rule");
+    assert_eq!(cluster.ask("rule explain 198.51.100.7", &token).1["result"], "ip 198.51.100.7 is blocked");
+    assert_eq!(cluster.ask("status", &token).1["nodes"][0]["node"], "node-1");
+}
+
+fn api_key_is_renewed_and_revoked(cluster: &Cluster) {
+    let accepted = |file: &str| cluster.ask(&format!("auth verify --token-file {file}.token"), &[]).0 == 0;
+    cluster.change("auth renew det --overlap --out second.token");
+    assert!(accepted("det") && accepted("second"));
+    cluster.change("auth renew det --keep-only second.token");
+    assert!(!accepted("det") && accepted("second"));
+    cluster.exits(2, &format!("auth renew det --keep-only det.token {TWO_KEYS}"));
+    cluster.change("auth renew key:det --out third.token");
+    assert!(!accepted("second") && accepted("third"));
+    assert_eq!(cluster.ok(&format!("auth revoke key:det {ONE_KEY}"))["outcome"], "governance.applied");
+    cluster.denied("validators --token-file third.token", "authn.deny.api_key");
+    cluster.exits(4, "status --token-file third.token");
+    cluster.denied("authz check key:det --permission chain", "authn.deny.api_key");
+}
+
+fn client_that_replaces_its_own_key_keeps_the_new_one(cluster: &Cluster) {
+    cluster.change("auth register ops --role administrator --tenant * --out ops.token");
+    // The old key usually cannot read the outcome of its own replacement.
+    let line = format!("auth renew ops --out ops-2.token --token-file ops.token {TWO_KEYS}");
+    let (exit, answer) = cluster.ask(&line, &[]);
+    assert!(matches!(exit, 0 | 3), "{answer}");
+    cluster.ok("auth list --token-file ops-2.token");
+}
+
+fn certificate_is_revoked_and_renewed_at_once(cluster: &Cluster) {
+    let with = |folder: &str, line: &str| {
+        format!(
+            "{line} --tls-certificate {folder}/tls.crt --tls-key {folder}/tls.key --tls-authority {folder}/ca.crt"
+        )
+    };
+    cluster.ok("keys certificate bob");
+    assert_eq!(cluster.ok(&with("bob", "auth verify"))["grants"], json!([]));
+    cluster.denied(&with("bob", "validators"), "authz.deny.permission");
+
+    cluster.change("auth register alice --ca administrators/ca.key --role reader --tenant acme");
+    cluster.ok(&with("alice", "validators"));
+    cluster.ok(&format!("auth revoke cert:alice {ONE_KEY}"));
+    cluster.denied(&with("alice", "validators"), "authn.deny.principal_revoked");
+    // The new certificate begins in the second after the revocation. An earlier start would never be accepted.
+    cluster.ok("auth renew alice --ca administrators/ca.key --out alice-2");
+    cluster.until(&with("alice-2", "validators"));
+    cluster.denied(&with("alice", "validators"), "authn.deny.principal_revoked");
+}
+
+fn check_names_the_deciding_or_the_missing_grant(cluster: &Cluster) {
+    cluster.change("authz role create watcher --permissions chain,events");
+    let roles = cluster.ok("authz role list");
+    assert_eq!(roles["roles"][7], json!({"role": "watcher", "permissions": "chain, events"}), "{roles}");
+    cluster.change("authz grant group:corp/soc --role watcher --tenant acme --clearance 3");
+    // The second grant replaces the first.
+    cluster.change("authz grant group:corp/soc --role watcher --tenant acme --clearance 2 --layer 4");
+
+    let check = "authz check user:corp/eve --group group:corp/soc --permission";
+    let allowed = cluster.ok(&format!("{check} events --tenant acme --clearance 2 --layer 4"));
+    assert_eq!(allowed["grant"], "group:corp/soc is watcher of tenant acme, clearance 2, layer 4");
+    for object in ["acme --clearance 3", "acme --layer 5", "globex"] {
+        cluster.denied(&format!("{check} events --tenant {object}"), "authz.deny.limits");
+    }
+    cluster.denied(&format!("{check} rules --tenant acme"), "authz.deny.permission");
+    cluster.denied("authz check user:corp/eve --permission events", "authz.deny.permission");
+
+    cluster.exits(5, &format!("authz revoke group:corp/soc --role watcher --tenant globex {TWO_KEYS}"));
+    cluster.change("authz revoke group:corp/soc --role watcher");
+    cluster.denied(&format!("{check} events"), "authz.deny.permission");
+}
+
+fn too_few_keys_write_a_proposal_that_can_become_stale(cluster: &Cluster) {
+    for role in ["reader", "analyst"] {
+        let line =
+            format!("authz grant user:corp/dana --role {role} --tenant acme --proposal {role}.gov {ONE_KEY}");
+        assert_eq!(cluster.ok(&line)["agreement"], "1 of 2 required signatures");
+        cluster.ok(&format!("gov sign {role}.gov --key administrators/admin-3.key"));
+    }
+    cluster.denied("authz check user:corp/dana --permission chain", "authz.deny.permission");
+    cluster.ok("gov submit reader.gov");
+    cluster.exits(1, "gov submit analyst.gov");
+    let list = cluster.ok("auth list");
+    let dana = list["principals"].as_array().unwrap().iter().find(|row| row["principal"] == "user:corp/dana");
+    assert_eq!(dana.unwrap()["grants"], "reader of tenant acme, clearance 0", "{list}");
+}
+
+fn mistakes_change_nothing(cluster: &Cluster) {
+    let before = cluster.ok("auth list")["principals"].clone();
+    cluster.ok("keys new other.key --role administrator --open-keys");
+    for (exit, line) in [
+        (2, "auth register firewall --role agent --tenant acme"),
+        (5, "auth register new --role raeder --tenant acme"),
+        (2, "auth register new --role reader --tenant acme --out new.token --key other.key"),
+        (5, "auth register new --ca missing.key --role reader --tenant acme"),
+        (2, "auth renew cert:alice"),
+        (5, "auth revoke key:firewal"),
+        (5, "authz grant key:firewal --role reader --tenant acme"),
+        (2, "authz role create reader --permissions chain"),
+    ] {
+        cluster.exits(exit, &format!("{line} {TWO_KEYS}"));
+    }
+    let without_kind = run(cluster.folder.path(), &["audit", "query", "--principal", "firewall"], &[]);
+    assert_eq!(without_kind.status.code(), Some(2));
+    assert!(!cluster.path("new.token").exists());
+    assert_eq!(cluster.ok("auth list")["principals"], before);
+}
+
+#[test]
+fn token_is_not_sent_to_another_host_without_tls() {
+    let workspace = Workspace::new();
+    let genesis = workspace.genesis();
+    let arguments = ["validators", "--node", "192.0.2.1:7401", "--genesis", &genesis];
+    assert_eq!(workspace.fails(&arguments, &[("CYBERMESH_TOKEN", "secret")]).2, "config.unsafe");
+    let (exit, error, _) = workspace.fails(&arguments, &[("CYBERMESH_TOKEN", "two secrets")]);
+    assert!(exit == 2 && !error.contains("secrets"), "{error}");
+}

@@ -1,0 +1,145 @@
+//! Tests `cybermesh signer` through its socket, without a cluster.
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)]
+
+mod common;
+
+use std::fs;
+use std::io::{BufRead as _, BufReader, Read as _, Write as _};
+use std::net::Shutdown;
+use std::os::unix::fs::PermissionsExt as _;
+use std::os::unix::net::UnixStream;
+use std::path::PathBuf;
+use std::process::{Child, ChildStderr, Command, Stdio};
+
+use common::Workspace;
+use cybermesh_proto::event::SignedEvent;
+use serde_json::{Value, json};
+
+const SIGNER: [&str; 5] = ["signer", "--key", "det.key", "--listen", "unix:signer.sock"];
+
+/// A running signer. Dropping the value kills the process with SIGKILL.
+struct Signer {
+    process: Child,
+    socket: PathBuf,
+    /// The pipe stays open, because the program ends when its output closes.
+    _stderr: BufReader<ChildStderr>,
+}
+
+impl Signer {
+    fn start(workspace: &Workspace, options: &[&str]) -> Self {
+        let folder = workspace.folder.path();
+        let mut command = Command::new(env!("CARGO_BIN_EXE_cybermesh"));
+        let mut process =
+            command.args(SIGNER).args(options).current_dir(folder).stderr(Stdio::piped()).spawn().unwrap();
+        let mut stderr = BufReader::new(process.stderr.take().unwrap());
+        let mut line = String::new();
+        stderr.read_line(&mut line).unwrap();
+        let signer = Self { process, socket: folder.join("signer.sock"), _stderr: stderr };
+        assert!(line.starts_with("signing on"), "{line}");
+        signer
+    }
+
+    fn mode(&self) -> u32 {
+        fs::metadata(&self.socket).unwrap().permissions().mode() & 0o777
+    }
+
+    /// Returns the status and the body of the response.
+    fn request(&self, body: &str) -> (u16, Vec<u8>) {
+        let mut socket = UnixStream::connect(&self.socket).unwrap();
+        write!(socket, "POST /v1/sign HTTP/1.0\r\nContent-Length: {}\r\n\r\n{body}", body.len()).unwrap();
+        socket.shutdown(Shutdown::Write).unwrap();
+        let mut response = Vec::new();
+        socket.read_to_end(&mut response).unwrap();
+        let head = response.windows(4).position(|four| four == b"\r\n\r\n").unwrap();
+        let status = String::from_utf8_lossy(&response[9..12]).parse().unwrap();
+        (status, response.split_off(head + 4))
+    }
+
+    /// Signs a finding, and returns its stream and sequence number.
+    fn sign(&self) -> (u32, u64) {
+        let (status, body) = self.request(&finding(json!({})));
+        assert_eq!(status, 200, "{}", String::from_utf8_lossy(&body));
+        let signed = SignedEvent::decode(&body).unwrap();
+        (signed.event().stream, signed.event().seq)
+    }
+}
+
+impl Drop for Signer {
+    fn drop(&mut self) {
+        drop(self.process.kill());
+        drop(self.process.wait());
+    }
+}
+
+fn workspace() -> Workspace {
+    let workspace = Workspace::new();
+    workspace.json(&["keys", "new", "det.key", "--open-keys"]);
+    workspace
+}
+
+fn finding(changes: Value) -> String {
+    let mut event = json!({
+        "type": "Anomaly.Found.v1", "network": "cybermesh", "tenant": "acme",
+        "entity_kind": "ip", "entity_value": "203.0.113.7",
+    });
+    event.as_object_mut().unwrap().extend(changes.as_object().unwrap().clone());
+    event.to_string()
+}
+
+#[test]
+fn signed_event_verifies_and_refused_requests_use_no_number() {
+    let workspace = workspace();
+    let signer = Signer::start(&workspace, &["--first-seq", "1"]);
+    assert_eq!(signer.mode(), 0o600);
+    let (_, signed) = signer.request(&finding(json!({})));
+    fs::write(workspace.folder.path().join("event.bin"), signed).unwrap();
+    let verified = workspace.json(&["event", "verify", "event.bin", "--key", "det.key.pub"]);
+    assert_eq!(verified["signatures"].as_array().unwrap().len(), 2);
+
+    let changes =
+        [json!({"seq": 1}), json!({"stream": 1}), json!({"producer": "00"}), json!({"type": "anomaly"})];
+    for body in changes.map(finding).into_iter().chain(["junk".to_owned()]) {
+        assert_eq!(signer.request(&body).0, 400, "{body}");
+    }
+    assert_eq!(signer.request(&" ".repeat(6 * 64 * 1024 + 1)).0, 413);
+    assert_eq!(signer.sign(), (0, 2));
+}
+
+#[test]
+fn numbers_are_unique_across_clients_and_a_kill() {
+    let workspace = workspace();
+    let signer = Signer::start(&workspace, &["--stream", "7", "--first-seq", "41"]);
+    let mut numbers = std::thread::scope(|scope| {
+        let clients = [(); 8].map(|()| scope.spawn(|| signer.sign().1));
+        clients.map(|client| client.join().unwrap())
+    });
+    numbers.sort_unstable();
+    assert_eq!(numbers, [41, 42, 43, 44, 45, 46, 47, 48]);
+    drop(signer);
+    let signer = Signer::start(&workspace, &["--stream", "7", "--group-access"]);
+    assert_eq!((signer.sign(), signer.mode()), ((7, 49), 0o660));
+}
+
+#[test]
+fn signer_does_not_start_where_it_could_reuse_a_number() {
+    let workspace = workspace();
+    let refusal = |options: &[&str]| workspace.fails(&[SIGNER.as_slice(), options].concat(), &[]).1;
+    // Neither a counter file nor a node tells the next number.
+    assert!(refusal(&[]).contains("genesis"));
+    let signer = Signer::start(&workspace, &["--first-seq", "1"]);
+    assert!(refusal(&[]).contains("det.key.0.seq"), "the counter is locked");
+    assert!(refusal(&["--stream", "1", "--first-seq", "1"]).contains("signer.sock"), "the socket is in use");
+    assert_eq!(signer.sign(), (0, 1));
+    drop(signer);
+    assert!(refusal(&["--first-seq", "1"]).contains("exists"));
+    assert!(refusal(&["--stream", "2", "--counter", "det.key.0.seq"]).contains("not the counter"));
+    fs::write(workspace.folder.path().join("det.key.0.seq"), "").unwrap();
+    assert!(refusal(&[]).contains("not the counter"));
+}
+
+#[test]
+fn key_of_an_administrator_is_refused() {
+    let key = "cluster/administrators/admin-1.key";
+    let arguments = ["signer", "--key", key, "--listen", "unix:signer.sock", "--first-seq", "1"];
+    assert_eq!(Workspace::new().fails(&arguments, &[]).0, 2);
+}

@@ -1,0 +1,47 @@
+//! Tests the ACLs that `deploy/kafka-rights.sh` requests. The scenario `consumer-acls` tests them on a real broker.
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)]
+
+use std::fs;
+use std::process::Command;
+
+/// Runs the script, and returns its exit code and one line for each call of `kafka-acls.sh`.
+fn requested(arguments: &str) -> (i32, String) {
+    let folder = tempfile::tempdir().unwrap();
+    fs::write(folder.path().join("acls.sh"), "echo \"$@\" >>calls\n").unwrap();
+    let output = Command::new("bash")
+        .arg(concat!(env!("CARGO_MANIFEST_DIR"), "/../deploy/kafka-rights.sh"))
+        .args(arguments.split(' '))
+        .args(["--bootstrap-server", "kafka:9092"])
+        .env("KAFKA_ACLS", "bash acls.sh")
+        .current_dir(folder.path())
+        .output()
+        .unwrap();
+    (output.status.code().unwrap(), fs::read_to_string(folder.path().join("calls")).unwrap_or_default())
+}
+
+#[test]
+fn consumer_reads_mixed_topics_only_with_all_tenants() {
+    let common = "--bootstrap-server kafka:9092 --add --allow-principal User:siem --operation Read --group siem \
+                  --topic control.commits.v1 --topic control.epochs.v1";
+    assert_eq!(requested("--consumer siem User:siem"), (0, format!("{common}\n")));
+    let mixed = ["events", "reputation", "policy", "evidence", "audit", "dlq"];
+    let mixed = mixed.map(|topic| format!(" --topic control.{topic}.v1")).concat();
+    assert_eq!(requested("--consumer siem User:siem --all-tenants"), (0, format!("{common}{mixed}\n")));
+}
+
+#[test]
+fn all_tenants_without_consumer_grants_nothing() {
+    assert_eq!(requested("siem User:siem --all-tenants"), (2, String::new()));
+}
+
+#[test]
+fn node_writes_all_outbound_topics_and_no_source_topic() {
+    let (_, calls) = requested("node-1 User:node-1");
+    let write = calls.lines().find(|call| call.contains("Write")).unwrap();
+    assert_eq!(
+        (write.matches("control.").count(), write.contains("ai.anomalies.v1 ")),
+        (8, false),
+        "{write}"
+    );
+    assert!(calls.ends_with("--group cybermesh-node-1\n"), "{calls}");
+}

@@ -1,0 +1,297 @@
+"""Tests logins with the tokens of a real Keycloak against a `cybermesh dev` cluster. `make keycloak` runs this script.
+
+    python keycloak.py PROGRAM ARCHIVE      # the `cybermesh` program, and Keycloak's zip file
+
+The script prints one line for each check, then `N passed, M failed`.
+"""
+
+import hmac
+import json
+import os
+import signal
+import socket
+import subprocess
+import sys
+import tempfile
+import time
+from base64 import b64decode, urlsafe_b64decode, urlsafe_b64encode
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from secrets import token_hex
+from textwrap import fill
+from urllib.error import HTTPError
+from urllib.parse import urlencode
+from urllib.request import ProxyHandler, Request, build_opener
+from zipfile import ZipFile
+
+# The timeout is generous, because Keycloak builds itself at its first start.
+TIMEOUT_S = 600
+PASSWORD = token_hex(16)
+OK, BAD_TOKEN, NO_PERMISSION = "ok", "401 authn.deny.token", "403 authz.deny.permission"
+open_url = build_opener(ProxyHandler({})).open
+
+
+@contextmanager
+def running(command: list, variables: dict, **options):
+    """Runs a command and its children until the `with` block ends."""
+    with subprocess.Popen(command, env=os.environ | variables, start_new_session=True, **options) as process:
+        try:
+            yield process
+        finally:
+            with suppress(ProcessLookupError):
+                os.killpg(process.pid, signal.SIGKILL)
+
+
+def until(what: str, condition) -> None:
+    deadline = time.monotonic() + TIMEOUT_S
+    while not condition():
+        if time.monotonic() > deadline:
+            raise AssertionError(f"timed out waiting for {what}")
+        time.sleep(0.2)
+
+
+def assert_equal(found, expected, case: str = "") -> None:
+    if found != expected:
+        raise AssertionError(f"{case} {found!r} instead of {expected!r}".strip())
+
+
+def fetch(url: str, data: bytes | None = None, headers: dict | None = None, method: str | None = None):
+    with open_url(Request(url, data, headers or {}, method=method), timeout=TIMEOUT_S) as response:
+        return json.loads(response.read() or "null")
+
+
+def encode(data: bytes) -> str:
+    return urlsafe_b64encode(data).decode().rstrip("=")
+
+
+def part(token: str, index: int) -> dict:
+    """Decodes the header (0) or the claims (1) of a token."""
+    return json.loads(urlsafe_b64decode(token.split(".")[index] + "=="))
+
+
+def with_header(token: str, **changes) -> str:
+    """Returns the changed header and the claims of a token, without a signature."""
+    return encode(json.dumps(part(token, 0) | changes).encode()) + "." + token.split(".")[1]
+
+
+def realm(name: str) -> dict:
+    """Describes a realm whose users alice and carol are in the group soc, and whose user bob is in no group."""
+
+    def mapper(kind: str, config: dict) -> dict:
+        config = config | {"access.token.claim": "true"}
+        return {"name": kind, "protocol": "openid-connect", "protocolMapper": f"oidc-{kind}-mapper", "config": config}
+
+    def client(client_id: str, audience: str, lifespan_s: int) -> dict:
+        return {
+            "clientId": client_id,
+            "publicClient": True,
+            "directAccessGrantsEnabled": True,
+            "attributes": {"access.token.lifespan": str(lifespan_s)},
+            "protocolMappers": [
+                mapper("audience", {"included.custom.audience": audience}),
+                mapper("group-membership", {"claim.name": "groups", "full.path": "true"}),
+            ],
+        }
+
+    def user(username: str, groups: list) -> dict:
+        profile = {"firstName": username, "lastName": "Test", "email": f"{username}@example.org"}
+        credentials = [{"type": "password", "value": PASSWORD}]
+        return profile | {"username": username, "enabled": True, "groups": groups, "credentials": credentials}
+
+    return {
+        "realm": name,
+        "enabled": True,
+        "groups": [{"name": "soc"}],
+        "clients": [client("cli", "cybermesh", 3600), client("brief", "cybermesh", 1), client("wiki", "wiki", 3600)],
+        "users": [user("alice", ["/soc"]), user("bob", []), user("carol", ["/soc"])],
+    }
+
+
+class Keycloak:
+    """A running Keycloak."""
+
+    def __init__(self, process: subprocess.Popen, port: int, log: Path):
+        self.process, self.url, self.log = process, f"http://127.0.0.1:{port}", log
+
+    def token(self, user: str, client: str = "cli", realm_name: str = "corp") -> str:
+        form = urlencode({"grant_type": "password", "client_id": client, "username": user, "password": PASSWORD})
+        return fetch(f"{self.url}/realms/{realm_name}/protocol/openid-connect/token", form.encode())["access_token"]
+
+    def admin(self, method: str, path: str, body: dict | None = None):
+        token = self.token("admin", "admin-cli", "master")
+        headers = {"Authorization": f"Bearer {token}", "Content-Type": "application/json"}
+        return fetch(f"{self.url}/admin/realms{path}", body and json.dumps(body).encode(), headers, method)
+
+    def is_ready(self) -> bool:
+        if self.process.poll() is not None:
+            raise AssertionError(f"Keycloak exited: {self.log.read_text(encoding='utf-8')[-2000:]}")
+        with suppress(OSError):
+            return bool(self.token("admin", "admin-cli", "master"))
+        return False
+
+
+@contextmanager
+def start_keycloak(archive: str, folder: Path):
+    with ZipFile(archive) as files:
+        files.extractall(folder)
+    script = next(folder.glob("keycloak-*/bin/kc.sh"))
+    script.chmod(0o755)
+    with socket.create_server(("127.0.0.1", 0)) as free:
+        port = free.getsockname()[1]
+    command = [script, "start-dev", "--http-host=127.0.0.1", f"--http-port={port}"]
+    variables = {"KC_BOOTSTRAP_ADMIN_USERNAME": "admin", "KC_BOOTSTRAP_ADMIN_PASSWORD": PASSWORD}
+    log = folder / "keycloak.log"
+    with log.open("wb") as output, running(command, variables, stdout=output, stderr=output) as process:
+        keycloak = Keycloak(process, port, log)
+        until("Keycloak", keycloak.is_ready)
+        for name in ("corp", "other"):
+            keycloak.admin("POST", "", realm(name))
+        yield keycloak
+
+
+class Cluster:
+    """A running cluster. All requests go to its first node."""
+
+    def __init__(self, program: str, home: Path):
+        endpoints = json.loads((home / "endpoints.json").read_text(encoding="utf-8"))
+        self.program, self.home = program, home
+        self.url = "http://" + endpoints["nodes"][0]["http"].removeprefix("http://")
+
+    def run(self, line: str, **variables) -> dict:
+        command = [self.program, "--output", "json", *line.split(), "--node", "node-1"]
+        variables = os.environ | variables | {"CYBERMESH_HOME": str(self.home)}
+        done = subprocess.run(command, cwd=self.home, env=variables, capture_output=True, text=True, check=False)
+        assert_equal(done.returncode, 0, f"{line}: {done.stderr}")
+        return json.loads(done.stdout)
+
+    def answer(self, token: str, path: str = "/v1/rules") -> str:
+        """Returns `ok`, or the status and the code of the refusal."""
+        try:
+            fetch(self.url + path, headers={"Authorization": f"Bearer {token}"})
+        except HTTPError as error:
+            return f"{error.code} {json.load(error)['code']}"
+        return OK
+
+
+@contextmanager
+def start_cluster(program: str, home: Path, issuer: str):
+    command = [program, "dev", "--port", "24600", "--bus", "none", "--dir", home]
+    with running(command, {"CYBERMESH_ACCESS__ISSUERS": f"corp={issuer}"}, stdout=subprocess.PIPE, text=True) as dev:
+        assert_equal(any("CYBERMESH_HOME" in line for line in dev.stdout), True, "the cluster has started:")
+        yield Cluster(program, home)
+
+
+def user_logs_in_by_group(keycloak: Keycloak, cluster: Cluster) -> None:
+    alice = keycloak.token("alice")
+    assert_equal(cluster.answer(alice), NO_PERMISSION)
+    keys = "--key administrators/admin-1.key --key administrators/admin-2.key"
+    cluster.run(f"authz grant group:corp/soc --role reader --tenant acme {keys}")
+    assert_equal(cluster.answer(alice), OK)
+    assert_equal(cluster.answer(alice, "/v1/audit"), NO_PERMISSION)
+    assert_equal(cluster.answer(keycloak.token("bob")), NO_PERMISSION)
+    identity = cluster.run("auth verify", CYBERMESH_TOKEN=alice)
+    assert_equal(identity["principal"], f"user:corp/{part(alice, 1)['sub']}")
+    assert_equal(identity["groups"], ["group:corp/soc"])
+
+
+def forged_foreign_and_expired_tokens_are_refused(keycloak: Keycloak, cluster: Cluster) -> None:
+    alice, bob = keycloak.token("alice"), keycloak.token("bob")
+    public_key = fetch(f"{keycloak.url}/realms/corp")["public_key"]
+    pem = f"-----BEGIN PUBLIC KEY-----\n{fill(public_key, 64)}\n-----END PUBLIC KEY-----\n"
+
+    def hs256(secret: bytes) -> str:
+        message = with_header(alice, alg="HS256")
+        return f"{message}.{encode(hmac.digest(secret, message.encode(), 'sha256'))}"
+
+    tokens = {
+        "alg none": with_header(alice, alg="none") + ".",
+        "HS256 with the public key": hs256(b64decode(public_key)),
+        "HS256 with its PEM": hs256(pem.encode()),
+        "signature of another token": alice.rpartition(".")[0] + "." + bob.rpartition(".")[2],
+        "wrong aud": keycloak.token("alice", client="wiki"),
+        "wrong iss": keycloak.token("alice", realm_name="other"),
+    }
+    assert_equal(cluster.answer(alice), OK)
+    for case, token in tokens.items():
+        assert_equal(cluster.answer(token), BAD_TOKEN, f"{case}:")
+    brief = keycloak.token("alice", client="brief")
+    until("the end of the token", lambda: time.time() >= part(brief, 1)["exp"])
+    assert_equal(cluster.answer(brief), "401 authn.deny.expired")
+
+
+def new_key_is_learned_and_a_withdrawn_key_is_forgotten(keycloak: Keycloak, cluster: Cluster) -> None:
+    old = keycloak.token("alice")
+    provider = {
+        "name": "second",
+        "parentId": keycloak.admin("GET", "/corp")["id"],
+        "providerId": "rsa-generated",
+        "providerType": "org.keycloak.keys.KeyProvider",
+        "config": {"priority": ["200"]},
+    }
+    keycloak.admin("POST", "/corp/components", provider)
+    new = keycloak.token("alice")
+    assert_equal(part(new, 0)["kid"] == part(old, 0)["kid"], False, "the key is unchanged:")
+    until("the new key", lambda: cluster.answer(new) == OK)
+    assert_equal(cluster.answer(old), OK)
+
+    listed = keycloak.admin("GET", "/corp/keys")["keys"]
+    first = next(key["providerId"] for key in listed if key["kid"] == part(old, 0)["kid"])
+    keycloak.admin("DELETE", f"/corp/components/{first}")
+    # An unknown key makes the node fetch the keys before they are five minutes old.
+    unknown = with_header(new, kid="unknown") + "." + new.rpartition(".")[2]
+    until("the end of the old key", lambda: cluster.answer(unknown) == cluster.answer(old) == BAD_TOKEN)
+    assert_equal(cluster.answer(new), OK)
+
+
+def revoked_user_has_no_rights_through_its_group(keycloak: Keycloak, cluster: Cluster) -> None:
+    carol = keycloak.token("carol")
+    assert_equal(cluster.answer(carol), OK)
+    cluster.run(f"auth revoke user:corp/{part(carol, 1)['sub']} --key administrators/admin-1.key")
+    assert_equal(cluster.answer(carol), "401 authn.deny.principal_revoked")
+    assert_equal(cluster.answer(keycloak.token("alice")), OK)
+
+
+def known_keys_serve_while_the_issuer_is_down(keycloak: Keycloak, cluster: Cluster) -> None:
+    alice = keycloak.token("alice")
+    os.killpg(keycloak.process.pid, signal.SIGKILL)
+    keycloak.process.wait()
+    unknown = with_header(alice, kid="unknown") + "." + alice.rpartition(".")[2]
+    log = cluster.home / "node-1" / "node.log"
+
+    def fetch_has_failed() -> bool:
+        assert_equal(cluster.answer(unknown), BAD_TOKEN)
+        return "issuer_unreachable" in log.read_text(encoding="utf-8")
+
+    until("a failed fetch of the keys", fetch_has_failed)
+    assert_equal(cluster.answer(alice), OK)
+
+
+def main() -> int:
+    """Runs all checks in order on one cluster and returns the exit code."""
+    program, archive = (os.path.abspath(path) for path in sys.argv[1:3])
+    checks = (
+        user_logs_in_by_group,
+        forged_foreign_and_expired_tokens_are_refused,
+        new_key_is_learned_and_a_withdrawn_key_is_forgotten,
+        revoked_user_has_no_rights_through_its_group,
+        known_keys_serve_while_the_issuer_is_down,
+    )
+    failed = 0
+    with (
+        tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as folder,
+        start_keycloak(archive, Path(folder)) as keycloak,
+        start_cluster(program, Path(folder) / "cluster", f"{keycloak.url}/realms/corp") as cluster,
+    ):
+        for check in checks:
+            try:
+                check(keycloak, cluster)
+                print(f"ok: {check.__name__}", flush=True)
+            except (AssertionError, OSError) as error:
+                failed += 1
+                print(f"FAILED: {check.__name__}: {error}", flush=True)
+    print(f"{len(checks) - failed} passed, {failed} failed")
+    return 1 if failed else 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,75 @@
+//! Runs the Go program of `deploy/kits/go`, which lets `cybermesh signer` sign its events and writes them with a
+//! stock Kafka client. `GO_DETECTOR` names the built program.
+//!
+//! **Checks**: the chain applies every event, also after a kill of the signer.
+
+use std::fs::File;
+use std::os::unix::net::UnixStream;
+use std::process::Stdio;
+
+use cybermesh_proto::{Code, Digest, ItemId};
+use tokio::process::{Child, Command};
+
+use crate::error::ensure;
+use crate::load::Sent;
+use crate::operator::path;
+use crate::producers::KafkaProducers;
+use crate::{Plan, TestCluster, TestError, broker};
+
+/// The addresses that the detector reports before and after the kill.
+const ROUNDS: [[&str; 2]; 2] = [["203.0.113.1", "203.0.113.2"], ["203.0.113.3", "203.0.113.4"]];
+
+/// Runs the scenario and returns the number of applied events.
+pub async fn run(plan: &Plan) -> Result<usize, TestError> {
+    let note = "this scenario needs GO_DETECTOR: make kafka SCENARIOS=go-detector";
+    let detector = std::env::var("GO_DETECTOR").map_err(|_| std::io::Error::other(note))?;
+    TestCluster::run(plan, async |cluster| scenario(cluster, &detector).await).await
+}
+
+async fn scenario(cluster: &mut TestCluster, detector: &str) -> Result<usize, TestError> {
+    let bootstrap = cluster.brokers.clone().ok_or_else(broker::missing)?.bootstrap;
+    // This call waits until the nodes have created their topics.
+    let (_, mut control) = KafkaProducers::start(cluster).await?;
+    let socket = path(cluster, "signer.sock");
+    let mut ids = Vec::new();
+    for addresses in ROUNDS {
+        let mut signer = start_signer(cluster, &socket).await?;
+        let mut command = Command::new(detector);
+        let output =
+            command.args(["-signer", &socket, "-broker", &bootstrap]).args(addresses).output().await?;
+        ensure(output.status.success(), || {
+            format!("the detector failed: {}", String::from_utf8_lossy(&output.stderr))
+        })?;
+        ids.extend(String::from_utf8_lossy(&output.stdout).lines().filter_map(Digest::from_hex).map(ItemId));
+        signer.kill().await?;
+    }
+    ensure(ids.len() == ROUNDS.as_flattened().len(), || format!("the detector printed {} ids", ids.len()))?;
+    let published = control.until(cluster, "the detector's events are published", |control| {
+        !control.dead_letters.is_empty() || ids.iter().all(|id| control.events.contains_key(id))
+    });
+    published.await?;
+    let outcomes: Vec<_> = ids.iter().map(|id| control.events.get(id).copied()).collect();
+    let are_applied = outcomes.iter().all(|outcome| *outcome == Some(Code::EventApplied));
+    ensure(are_applied, || format!("the events ended with {outcomes:?}"))?;
+    cluster.check_invariants(&Sent::new()).await?;
+    Ok(ids.len())
+}
+
+/// Starts the signer, and waits until its socket accepts connections.
+async fn start_signer(cluster: &mut TestCluster, socket: &str) -> Result<Child, TestError> {
+    let log = File::options().create(true).append(true).open(path(cluster, "signer.log"))?;
+    let mut command = Command::new(&cluster.program);
+    command
+        .args(["signer", "--listen", &format!("unix:{socket}"), "--key"])
+        .args(cluster.local.producers.first());
+    command.env("CYBERMESH_HOME", &cluster.local.folder).stdout(Stdio::null()).stderr(log).kill_on_drop(true);
+    let mut signer = command.spawn()?;
+    let mut ended = None;
+    let listens = async |_: &TestCluster| {
+        ended = signer.try_wait().ok().flatten();
+        ended.is_some() || UnixStream::connect(socket).is_ok()
+    };
+    cluster.until("the signer listens", listens).await?;
+    ensure(ended.is_none(), || format!("the signer exited unexpectedly, {ended:?}: see signer.log"))?;
+    Ok(signer)
+}
