@@ -25,6 +25,9 @@ const GB_A_DAY_MAX: f64 = 0.3;
 /// The time without a block after which a cluster is at rest, at a block every second and by default.
 const SHORT_REST: Duration = Duration::from_millis(700);
 const LONG_REST: Duration = Duration::from_secs(3);
+/// A request is a line in the node's audit log, and the node reports that line within a minute. The blocks of this
+/// report are not part of the rest.
+const LOG_REPORTED_AFTER: Duration = Duration::from_secs(65);
 
 /// Measures the writes for `seconds` and the latency of `events` events, at each pace. The function returns the
 /// rows of its report.
@@ -120,6 +123,10 @@ async fn gb_a_day(
 ) -> Result<f64, TestError> {
     // The outcome of an event shows that the start is over.
     route.send(cluster).await?;
+    let sent = Instant::now();
+    while rest == LONG_REST && sent.elapsed() < LOG_REPORTED_AFTER {
+        await_block(cluster).await?;
+    }
     await_rest(cluster, rest).await?;
     let data = cluster.local.nodes.first().map(|node| node.home.join("data")).unwrap_or_default();
     let mut lengths = BTreeMap::new();
