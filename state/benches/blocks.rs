@@ -25,6 +25,10 @@ use cybermesh_proto::{Digest, Height, ItemId};
 use cybermesh_state::{Commit, InitialState, InstanceId, MemoryBudget, Owner, StateStore};
 use tempfile::TempDir;
 
+/// The bench allocates as the program does. glibc's allocator slows down as a long run fragments its heap.
+#[global_allocator]
+static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
+
 /// The number of blocks measured for each table row.
 const BLOCKS: u64 = 8;
 /// The number of point reads, and of proofs, to measure.

@@ -24,7 +24,7 @@ const MANIFEST_BYTES_MAX: usize = 16 * 1024 * 1024;
 const BLOOM_BITS: f64 = 10.0;
 /// Table blocks are 16 KiB. Larger blocks compress better, but proofs read single rows.
 const BLOCK_BYTES: usize = 16 * 1024;
-/// Hashes and scattered rows get blocks of 4 KiB, because each cold read loads a whole block.
+/// Hashes, scattered rows, indexes and filters get blocks of 4 KiB, because each cold read loads a whole block.
 const SCATTERED_BLOCK_BYTES: usize = 4 * 1024;
 /// A filter of 0.5 % of the write buffer spares the search of the memtable for unchanged and absent rows.
 const MEMTABLE_BLOOM_SHARE: f64 = 0.005;
@@ -157,7 +157,7 @@ pub(crate) fn options(family: &Family, memory: &MemoryBudget) -> Options {
     // reload and verify them.
     table.set_index_type(BlockBasedIndexType::TwoLevelIndexSearch);
     table.set_partition_filters(true);
-    table.set_metadata_block_size(BLOCK_BYTES);
+    table.set_metadata_block_size(SCATTERED_BLOCK_BYTES);
     table.set_pin_top_level_index_and_filter(true);
     let mut options = Options::default();
     options.set_compression_type(DBCompressionType::None);
