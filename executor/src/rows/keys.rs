@@ -1,5 +1,7 @@
 //! Builds the keys of state rows.
 
+use std::net::IpAddr;
+
 use cybermesh_proto::consensus::Validator;
 use cybermesh_proto::hash::sha256;
 use cybermesh_proto::keys::Algorithm;
@@ -7,7 +9,7 @@ use cybermesh_proto::wire::Text;
 use cybermesh_proto::{Epoch, Height, ItemId, Kid};
 
 use super::{Origin, Space};
-use crate::subject::Subject;
+use crate::subject::{Kind, Subject};
 
 /// The key of a row.
 pub type Key = Vec<u8>;
@@ -140,6 +142,33 @@ pub fn rules_about(subject: &Subject) -> Bounds {
     (rule_key(subject, &[0], ""), rule_key(subject, &[1], ""))
 }
 
+/// Returns the key ranges of all rules that match `subject`, most specific subject first. A rule matches if it
+/// names the subject or an enclosing address prefix.
+#[must_use]
+pub fn matching_rules(subject: &Subject) -> Vec<Bounds> {
+    covering(subject).iter().map(rules_about).collect()
+}
+
+/// Returns the subject, followed by all enclosing prefixes from longest to shortest if it is an address or
+/// prefix.
+fn covering(subject: &Subject) -> Vec<Subject> {
+    let value = subject.value.as_str();
+    let (address, length) = match subject.kind() {
+        Kind::Ip => (value, None),
+        Kind::Cidr => {
+            value.split_once('/').map_or((value, None), |(address, length)| (address, length.parse().ok()))
+        }
+        _ => return vec![subject.clone()],
+    };
+    let Ok(address) = address.parse::<IpAddr>() else {
+        return vec![subject.clone()];
+    };
+    let most: u8 = if address.is_ipv4() { 32 } else { 128 };
+    let wider = (0..length.unwrap_or(most)).rev();
+    let wider = wider.filter_map(|length| Subject::parse("cidr", &format!("{address}/{length}")));
+    std::iter::once(subject.clone()).chain(wider).collect()
+}
+
 /// Returns the scope in the key of a score or a rule, or `None` for any other key.
 #[must_use]
 pub fn scope_of(key: &[u8]) -> Option<&str> {
@@ -236,6 +265,21 @@ fn rule_key(subject: &Subject, origin: &[u8], scope: &str) -> Key {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_address_is_covered_by_itself_and_all_its_prefixes() {
+        let names = |kind, value| {
+            let all = covering(&Subject::parse(kind, value).unwrap());
+            all.iter().map(|one| format!("{} {}", one.kind.as_str(), one.value.as_str())).collect::<Vec<_>>()
+        };
+        let address = names("ip", "10.0.0.5");
+        assert_eq!(address.len(), 33);
+        assert_eq!(address[..3], ["ip 10.0.0.5", "cidr 10.0.0.4/31", "cidr 10.0.0.4/30"]);
+        assert_eq!(address.last().unwrap(), "cidr 0.0.0.0/0");
+        assert_eq!(names("cidr", "10.0.0.0/31").len(), 32);
+        assert_eq!(names("ip", "2001:db8::1").len(), 129);
+        assert_eq!(names("host", "a.example"), ["host a.example"]);
+    }
 
     #[test]
     fn only_keys_of_scores_and_rules_have_a_scope() {

@@ -62,6 +62,16 @@ numbered! {
 }
 
 impl RuleAction {
+    /// Ranks the actions of rules with equal priority. The highest rank wins.
+    #[must_use]
+    pub const fn precedence(self) -> u8 {
+        match self {
+            Self::Deny => 3,
+            Self::Quarantine => 2,
+            Self::Allow => 1,
+        }
+    }
+
     /// Returns the action's display name.
     #[must_use]
     pub const fn name(self) -> &'static str {

@@ -13,7 +13,7 @@ use cybermesh_state::store::prefix_end;
 use super::pb;
 use super::reads::ClientView;
 use super::visibility::Audience;
-use crate::chain::{ReadError, matching_rules};
+use crate::chain::ReadError;
 
 /// A page has at most 200 rows, which take a few hundred kilobytes with their proofs.
 const ROWS_MAX: usize = 200;
@@ -68,7 +68,7 @@ impl ClientView {
         let subject = Subject::parse(&request.kind, &request.value).ok_or_else(note)?;
         let height = self.height(request.height)?;
         let mut page = Page::default();
-        let mut ranges = matching_rules(&subject);
+        let mut ranges = keys::matching_rules(&subject);
         if !request.from.is_empty() {
             check_key(&request.from, "from")?;
             // The ranges are ordered by prefix length, not by key.

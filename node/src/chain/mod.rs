@@ -6,7 +6,7 @@
 //!
 //! - `proofs` builds proofs of decisions, and receipts.
 //! - `outbound` rebuilds the outbound records of a block.
-//! - `keys` maps row names and subjects to state keys.
+//! - `keys` maps row names to state keys.
 
 mod keys;
 mod outbound;
@@ -19,7 +19,7 @@ use cybermesh_proto::wire::{Wire, decode_canonical};
 use cybermesh_proto::{Code, Digest, Height, Refusal};
 use cybermesh_state::StateError;
 
-pub(crate) use keys::{RowName, matching_rules};
+pub(crate) use keys::RowName;
 pub(crate) use outbound::ProvenRecord;
 
 /// A view of the stores at the height that was the newest certified height when the view was created.

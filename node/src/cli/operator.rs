@@ -20,7 +20,7 @@ use super::outcome;
 use super::output::Answer;
 use super::passphrase::PassphraseFile;
 use super::rows::{next_seq, parameters, registered};
-use super::rule_rows::{Target, precedence, strongest};
+use super::rule_rows::{Target, strongest};
 use crate::client::Client;
 use crate::home::OPERATOR_KEY;
 use crate::produce::{OPERATOR_STREAM, Producer};
@@ -135,7 +135,7 @@ pub(super) fn create(arguments: &Create, action: RuleAction) -> Result<Answer, F
         );
         let stronger = strongest(&mut sender.client, &subject, &payload.scope, |rule| {
             rule.action != action
-                && (u32::from(rule.priority), precedence(rule.action)) > (*priority, precedence(action))
+                && (u32::from(rule.priority), rule.action.precedence()) > (*priority, action.precedence())
         })
         .await;
         let answer = sender.send(rule_event(event_type, &subject, &payload)?, done).await?;

@@ -1,7 +1,7 @@
 //! Parses the subject of a `rule` command, and decodes, ranks and formats rules.
 
 use clap::Args;
-use cybermesh_executor::rows::{Origin, RuleAction, RuleRow, decode};
+use cybermesh_executor::rows::{Origin, RuleRow, decode};
 use cybermesh_executor::subject::Subject;
 use cybermesh_proto::state_proof::StateProof;
 use cybermesh_proto::{Code, Refusal};
@@ -45,15 +45,6 @@ pub(super) fn rule(proof: &StateProof) -> Result<RuleRow, Failure> {
     })
 }
 
-/// Ranks the actions of rules with equal priority. The highest rank wins.
-pub(super) const fn precedence(action: RuleAction) -> u8 {
-    match action {
-        RuleAction::Deny => 3,
-        RuleAction::Quarantine => 2,
-        RuleAction::Allow => 1,
-    }
-}
-
 /// Describes the strongest of the `wanted` rules that cover a subject in a scope. The text is only a hint, so a failed query
 /// gives `None` and does not stop the operator's command.
 pub(super) async fn strongest(
@@ -66,7 +57,7 @@ pub(super) async fn strongest(
     let rules = rows.iter().filter_map(|row| rule(row).ok());
     let rules =
         rules.filter(|rule| (scope == "*" || ["*", scope].contains(&rule.scope.as_str())) && wanted(rule));
-    let rule = rules.max_by_key(|rule| (rule.priority, precedence(rule.action)))?;
+    let rule = rules.max_by_key(|rule| (rule.priority, rule.action.precedence()))?;
     let scope_label = scope_label(rule.scope.as_str());
     Some(format!(
         "{} {}, for {scope_label}, priority {}",

@@ -15,7 +15,7 @@ use super::operator;
 use super::outcome::event_of;
 use super::output::{Answer, plural};
 use super::rows::{Score, format_bp, require_rules, scores, verdict_label};
-use super::rule_rows::{Target, creator, line, precedence, reason, rule, scope_label, subject_label, until};
+use super::rule_rows::{Target, creator, line, reason, rule, scope_label, subject_label, until};
 use crate::client::{Client, ClientError};
 use crate::time::utc_from_ms;
 
@@ -113,7 +113,7 @@ fn explain_subject(explain: &Explain) -> Result<Answer, Failure> {
         let (decision, rows) = client.rules(&subject).await?;
         let mut rules = rows.iter().map(rule).collect::<Result<Vec<_>, _>>()?;
         rules.retain(|rule| binds(rule, explain));
-        rules.sort_by_key(|rule| std::cmp::Reverse((rule.priority, precedence(rule.action))));
+        rules.sort_by_key(|rule| std::cmp::Reverse((rule.priority, rule.action.precedence())));
         // The scores are read at the same height as the rules.
         let scores = scores(&mut client, &subject, explain.tenant.as_deref(), decision.height.get()).await?;
         let named = format!("{kind} {value}");

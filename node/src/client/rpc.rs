@@ -1,28 +1,20 @@
-//! Sends requests to one node and verifies the replies.
+//! Sends requests to one node, and verifies the replies with [`cybermesh_verify::replies`].
 
+use cybermesh_executor::rows::keys::matching_rules;
 use cybermesh_executor::subject::Subject;
 use cybermesh_proto::audit::AuditLeaf;
-use cybermesh_proto::consensus::{Block, Decision, EpochChange, Item, ItemKind};
+use cybermesh_proto::consensus::{Block, Decision, Item, ItemKind};
 use cybermesh_proto::event::SignedEvent;
 use cybermesh_proto::genesis::TrustedGenesis;
-use cybermesh_proto::merkle::{Path, verify_inclusion};
-use cybermesh_proto::message::SignedRedrive;
-use cybermesh_proto::receipt::{DecisionProof, HistoryProof, Receipt, TxLeaf};
+use cybermesh_proto::receipt::TxLeaf;
 use cybermesh_proto::state_proof::StateProof;
-use cybermesh_proto::wire::{List, decode_canonical};
-use cybermesh_proto::{ChainId, Code, Digest, Height, ItemId, Refusal};
-use cybermesh_verify::{
-    Assurance, LightClient, PureRust, Trust, VerifiedReceipt, check_state, verify_receipt,
-};
+use cybermesh_proto::{ChainId, Code, Digest, ItemId, Refusal};
+use cybermesh_verify::replies::{self, CheckedItem, ClaimedDecision, MatchingRules};
+use cybermesh_verify::{LightClient, PureRust, Trust, VerifiedReceipt};
 
 use super::{Channels, ClientError, Endpoint, NodeChannel};
 use crate::api::pb::node_client::NodeClient;
 use crate::api::{ANSWER_BYTES_MAX, pb};
-use crate::chain::matching_rules;
-
-/// A list of rules may have 1,024 empty pages, because a node leaves out the rules that the client may not read. The
-/// limit keeps a faulty node from occupying the client for ever.
-const EMPTY_PAGES_MAX: usize = 1024;
 
 /// A connection to one node, with the epochs that the client has verified so far.
 pub struct Client {
@@ -113,10 +105,7 @@ impl Client {
         let answer = self.node.row(pb::RowRequest { key: key.clone(), height }).await;
         let reply = self.reply_of(answer)?;
         let decision = self.prove(reply.decision.as_ref(), height).await?;
-        let proof = self.check(state_proof(&reply.proof, &decision))?;
-        if proof.key.as_slice() != key {
-            return Err(self.mismatch("the row has another key than requested"));
-        }
+        let proof = self.check(replies::check_row(&reply.proof, &key, &decision))?;
         Ok(ProvenRow { decision, proof })
     }
 
@@ -131,14 +120,8 @@ impl Client {
         let request = pb::RowsRequest { from, below, height, limit: 0 };
         let answer = self.node.rows(request).await;
         let reply = self.reply_of(answer)?;
-        let (decision, rows) = self.proven_rows(&reply, height).await?;
-        let ascending = rows.is_sorted_by(|a, b| a.key.as_slice() < b.key.as_slice());
-        // A next page that starts at or before the last row would repeat rows, possibly forever.
-        let last = rows.last().map_or(range.0.as_slice(), |row| row.key.as_slice());
-        let advances = reply.next.is_empty() || reply.next.as_slice() > last;
-        if !ascending || !advances || !rows.iter().all(|row| is_inside(row, &range)) {
-            return Err(self.mismatch("the rows are out of order or outside the requested range"));
-        }
+        let decision = self.prove(reply.decision.as_ref(), height).await?;
+        let rows = self.check(replies::check_rows(&reply.proofs, &reply.next, &range, &decision))?;
         let next = if reply.next.is_empty() { None } else { Some(reply.next) };
         Ok((decision, rows, next))
     }
@@ -168,48 +151,19 @@ impl Client {
         let kind = subject.kind.as_str().to_owned();
         let value = subject.value.as_str().to_owned();
         let mut request = pb::RulesRequest { kind, value, ..pb::RulesRequest::default() };
-        let ranges = matching_rules(subject);
-        let position = |row: &StateProof| {
-            let range = ranges.iter().position(|range| is_inside(row, range))?;
-            Some((range, row.key.as_slice().to_vec()))
-        };
-        let mut rules = Vec::new();
-        let mut empty_pages = 0;
+        let mut rules = MatchingRules::new(matching_rules(subject));
         // The loop terminates, because all but a few pages must add a proven row at the same height.
         loop {
             let answer = self.node.rules(request.clone()).await;
             let reply = self.reply_of(answer)?;
-            let (decision, rows) = self.proven_rows(&reply, request.height).await?;
-            let positions: Option<Vec<_>> = rules.last().into_iter().chain(&rows).map(position).collect();
-            if !positions.is_some_and(|positions| positions.is_sorted_by(|previous, next| previous < next)) {
-                return Err(self.mismatch("a rule is repeated or does not match the subject"));
-            }
-            rules.extend(rows);
+            let decision = self.prove(reply.decision.as_ref(), request.height).await?;
+            self.check(rules.add(&reply.proofs, &reply.next, &decision))?;
             if reply.next.is_empty() {
-                return Ok((decision, rules));
-            }
-            empty_pages += usize::from(reply.proofs.is_empty());
-            if empty_pages > EMPTY_PAGES_MAX {
-                return Err(self.mismatch("the list of rules has too many empty pages"));
+                return Ok((decision, rules.into_rules()));
             }
             request.height = decision.height.get();
             request.from = reply.next;
         }
-    }
-
-    async fn proven_rows(
-        &mut self,
-        reply: &pb::RowsReply,
-        height: u64,
-    ) -> Result<(Decision, Vec<StateProof>), ClientError> {
-        let decision = self.prove(reply.decision.as_ref(), height).await?;
-        let rows =
-            reply.proofs.iter().map(|proof| state_proof(proof, &decision)).collect::<Result<Vec<_>, _>>();
-        let rows = self.check(rows)?;
-        if rows.iter().any(|proof| proof.value.is_none()) {
-            return Err(self.mismatch("a listed row has no value"));
-        }
-        Ok((decision, rows))
     }
 
     /// Reads a block and a range of its items; height 0 means the newest certified block.
@@ -222,14 +176,9 @@ impl Client {
         let answer = self.node.block(pb::BlockRequest { height, from_item, items }).await;
         let reply = self.reply_of(answer)?;
         let decision = self.prove(reply.decision.as_ref(), height).await?;
-        let items = reply.items.iter().map(|item| leaf(item, &decision)).collect::<Result<Vec<_>, _>>();
-        let items = self.check(items)?;
-        let ascending = items.is_sorted_by(|a, b| a.index < b.index);
-        if !ascending || items.first().is_some_and(|first| first.index.get() < u64::from(from_item)) {
-            return Err(self.mismatch("the items are out of order or before the requested range"));
-        }
-        let block =
-            if reply.block.is_empty() { None } else { Some(self.check(block(&reply.block, &decision))?) };
+        let items = reply.items.iter().map(|item| (item.leaf.as_slice(), item.path.as_slice()));
+        let items = self.check(replies::check_leaves(items, from_item, &decision))?;
+        let block = self.check(replies::check_block(&reply.block, &decision))?;
         Ok(ProvenBlock { decision, block, items })
     }
 
@@ -243,18 +192,8 @@ impl Client {
         let answer = self.node.audit_leaves(pb::AuditLeavesRequest { from_index, limit, height: 0 }).await;
         let reply = self.reply_of(answer)?;
         let decision = self.prove(reply.decision.as_ref(), 0).await?;
-        let leaves: Vec<AuditLeaf> =
-            self.check(reply.leaves.iter().map(|leaf| decode_canonical(leaf)).collect())?;
-        let path = self.check(decode_path(&reply.path))?;
-        let log = &decision.audit_log;
-        let index = from_index.saturating_add(leaves.len().saturating_sub(1) as u64);
-        let included = match leaves.last() {
-            Some(last) => verify_inclusion(&last.hash(), index, log.size.get(), &path, &log.root).is_ok(),
-            None => from_index >= log.size.get(),
-        };
-        if !included || !leaves.is_sorted_by(|previous, next| next.previous == previous.hash()) {
-            return Err(self.mismatch("the leaves do not match the audit log"));
-        }
+        let (leaves, path) =
+            self.check(replies::check_audit_leaves(&reply.leaves, &reply.path, from_index, &decision))?;
         Ok((decision, leaves, path.to_vec()))
     }
 
@@ -287,14 +226,9 @@ impl Client {
             return Ok(None);
         };
         let trust = Trust { chain: self.light_client.genesis().chain(), memory: None, producer: None };
-        let (verified, _) = self.check(verify_receipt(&ended.receipt, trust, &PureRust))?;
-        let receipt: Receipt = self.check(decode_canonical(&ended.receipt))?;
-        let item = receipt.leaf.item;
-        let redriven = redriven(&item, verified.outcome).filter(|event| event.id() == id);
-        if verified.item != id && redriven.is_none() {
-            return Err(self.mismatch("the receipt belongs to another item"));
-        }
-        Ok(Some(ProvenItem { verified, item, redriven, receipt: ended.receipt }))
+        let CheckedItem { verified, receipt, redriven } =
+            self.check(replies::check_item(&ended.receipt, id, trust, &PureRust))?;
+        Ok(Some(ProvenItem { verified, item: receipt.leaf.item, redriven, receipt: ended.receipt }))
     }
 
     /// Submits an item. Admission is not proven; [`Self::item`] proves the outcome.
@@ -324,24 +258,14 @@ impl Client {
 
     /// Verifies the decision in a reply, after fetching and verifying any missing epoch changes.
     async fn prove(&mut self, proven: Option<&pb::Proven>, height: u64) -> Result<Decision, ClientError> {
-        let (decision, proof) = self.check(decode_proven(proven))?;
-        let top = match &proof {
-            DecisionProof::Certificate(_) => &decision,
-            DecisionProof::History(proof) => &proof.decision,
-        };
-        while self.light_client.epoch() < top.epoch {
+        let missing = || Refusal::new(Code::WireMalformed, "the reply contains no decision");
+        let pb::Proven { decision, certificate, newer, path } = self.check(proven.ok_or_else(missing))?;
+        let claimed = self.check(ClaimedDecision::decode(decision, certificate, newer, path))?;
+        while self.light_client.epoch() < claimed.epoch() {
             self.follow().await?;
         }
-        let assurance = self.light_client.prove(&decision, &proof, &PureRust);
-        let assurance = self.check(assurance)?;
-        // The last decision of an epoch stays the newest until the next epoch certifies a block.
-        if assurance != Assurance::Verified && !top.ends_epoch() {
-            return Err(self.mismatch("the certificate belongs to a past epoch"));
-        }
-        if height != 0 && decision.height != Height::new(height) {
-            return Err(self.mismatch("the decision has another height than requested"));
-        }
-        Ok(decision)
+        let decision = claimed.check(&mut self.light_client, height, &PureRust);
+        self.check(decision)
     }
 
     /// Enters the next epoch if the proven `decision` ends its epoch, so that the client knows the new
@@ -357,15 +281,8 @@ impl Client {
         let from_epoch = self.light_client.epoch().get();
         let answer = self.node.epoch_changes(pb::EpochChangesRequest { from_epoch }).await;
         let epoch_changes = self.reply_of(answer)?.epoch_changes;
-        if epoch_changes.is_empty() {
-            return Err(self.mismatch("no epoch change leads to the epoch of the decision"));
-        }
-        for bytes in epoch_changes {
-            let epoch_change: EpochChange = self.check(decode_canonical(&bytes))?;
-            let entered = self.light_client.enter(&epoch_change, &PureRust);
-            self.check(entered)?;
-        }
-        Ok(())
+        let followed = replies::follow_epochs(&mut self.light_client, &epoch_changes, &PureRust);
+        self.check(followed)
     }
 
     fn reply_of<T>(&self, answer: Result<tonic::Response<T>, tonic::Status>) -> Result<T, ClientError> {
@@ -379,70 +296,10 @@ impl Client {
     }
 
     fn mismatch(&self, what: &'static str) -> ClientError {
-        ClientError::invalid_reply(&self.name, Refusal::new(Code::ApiArgument, what))
-    }
-}
-
-/// Returns the event of an applied redrive.
-fn redriven(item: &Item, outcome: Code) -> Option<SignedEvent> {
-    match item {
-        Item::Redrive(bytes) if outcome == Code::RedriveApplied => {
-            SignedRedrive::decode(bytes.as_slice()).ok()?.origin().ok()
-        }
-        _ => None,
+        ClientError::invalid_reply(&self.name, replies::mismatch(what))
     }
 }
 
 fn receipt_request(id: ItemId) -> pb::ItemRequest {
     pb::ItemRequest { id: id.0.as_bytes().to_vec(), receipt: true, ..pb::ItemRequest::default() }
-}
-
-fn is_inside(row: &StateProof, (from, below): &(Vec<u8>, Vec<u8>)) -> bool {
-    (from.as_slice()..below.as_slice()).contains(&row.key.as_slice())
-}
-
-fn state_proof(bytes: &[u8], decision: &Decision) -> Result<StateProof, Refusal> {
-    let proof: StateProof = decode_canonical(bytes)?;
-    check_state(&proof, decision)?;
-    Ok(proof)
-}
-
-fn leaf(item: &pb::ProvenItem, decision: &Decision) -> Result<TxLeaf, Refusal> {
-    let leaf: TxLeaf = decode_canonical(&item.leaf)?;
-    let tx = &decision.tx;
-    let path = decode_path(&item.path)?;
-    verify_inclusion(&leaf.hash(), leaf.index.get(), tx.size.get(), &path, &tx.root)?;
-    Ok(leaf)
-}
-
-fn block(bytes: &[u8], decision: &Decision) -> Result<Block, Refusal> {
-    let block: Block = decode_canonical(bytes)?;
-    if block.header.id() == decision.block && block.header.view == decision.view {
-        return Ok(block);
-    }
-    let found: Digest = block.header.id().0;
-    let note = format!(
-        "the reply contains block {found} of view {}, but block {} of view {} was decided",
-        block.header.view, decision.block, decision.view
-    );
-    Err(Refusal::new(Code::ProposalParent, note))
-}
-
-/// Decodes a decision and its proof without verifying them.
-fn decode_proven(proven: Option<&pb::Proven>) -> Result<(Decision, DecisionProof), Refusal> {
-    let proven = proven.ok_or_else(|| Refusal::new(Code::WireMalformed, "the reply contains no decision"))?;
-    let decision: Decision = decode_canonical(&proven.decision)?;
-    let certificate = decode_canonical(&proven.certificate)?;
-    if proven.newer.is_empty() {
-        return Ok((decision, DecisionProof::Certificate(certificate)));
-    }
-    let newer = decode_canonical(&proven.newer)?;
-    let path = decode_path(&proven.path)?;
-    Ok((decision, DecisionProof::History(Box::new(HistoryProof { decision: newer, certificate, path }))))
-}
-
-fn decode_path(steps: &[Vec<u8>]) -> Result<Path, Refusal> {
-    let steps: Option<Vec<_>> = steps.iter().map(|step| Digest::from_slice(step)).collect();
-    let path = steps.and_then(List::new);
-    path.ok_or_else(|| Refusal::new(Code::ProofLength, "the path is too long or contains an invalid hash"))
 }

@@ -14,6 +14,8 @@ use cybermesh_proto::wire::{List, Wire, decode_canonical, encode_canonical};
 use cybermesh_proto::{ChainId, Code, Count, DecisionHash, Epoch, Height, Refusal};
 use serde_tuple::{Deserialize_tuple, Serialize_tuple};
 
+use crate::steps::Step;
+
 /// The summary of an epoch's last decision.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize_tuple, Deserialize_tuple)]
 pub struct EpochEnd {
@@ -140,14 +142,12 @@ impl KnownEpochs {
         Self { first: first.root.height, earlier: Vec::new(), newest: first, ends: Vec::new() }
     }
 
-    /// Follows the epoch changes from the genesis, and verifies each with the keys of the epoch that it ends.
-    ///
-    /// An epoch change that contradicts the memory is refused before any signature is verified.
-    pub(crate) fn follow(
+    /// Starts at epoch 0 with the remembered ends, and refuses epoch changes that contradict them. The function
+    /// verifies no signature.
+    pub(crate) fn remember(
         genesis: &TrustedGenesis,
-        epoch_changes: &[EpochChange],
         memory: Option<&EpochMemory>,
-        signatures: &dyn SignatureCheck,
+        epoch_changes: &[EpochChange],
     ) -> Result<Self, Refusal> {
         let mut known = Self::begin(genesis);
         known.ends = memory.map_or_else(Vec::new, |memory| memory.ends.to_vec());
@@ -155,7 +155,6 @@ impl KnownEpochs {
         if claimed.zip(&known.ends).any(|(claimed, remembered)| claimed != *remembered) {
             return Err(conflicting_end());
         }
-        epoch_changes.iter().try_for_each(|epoch_change| known.extend(epoch_change, signatures))?;
         Ok(known)
     }
 
@@ -194,16 +193,21 @@ impl KnownEpochs {
         index.and_then(|index| self.ends.get(index)).ok_or_else(|| unknown(epoch))
     }
 
-    /// Checks the heights of both decisions against their epochs, and then verifies the certificate.
+    /// Checks the heights of both decisions against their epochs, and then verifies the certificate. After a
+    /// refusal, `step` names the failed step.
     pub(crate) fn prove(
         &mut self,
         decision: &Decision,
         (top, certificate): DecisionToCertify<'_>,
         signatures: &dyn SignatureCheck,
+        step: &mut Step,
     ) -> Result<Assurance, Refusal> {
         let both = [decision, top];
+        *step = Step::Heights;
         both.iter().try_for_each(|decision| self.check_within(decision))?;
+        *step = Step::Certificate;
         certificate.check_decision(top, self.committee(top.epoch)?, signatures)?;
+        *step = Step::ProvenEnds;
         // Both decisions are now proven. If either decision ends its epoch, the epoch has ended even without
         // an epoch change.
         let known = self.ends.len();

@@ -13,8 +13,8 @@
 //!
 //! | input | entry point |
 //! |---|---|
-//! | a receipt | [`verify_receipt`] |
-//! | the responses of a node | [`LightClient`], [`check_state`], [`check_range`] |
+//! | a receipt | [`verify_receipt`], [`verify_receipt_with_steps`] |
+//! | the responses of a node | [`replies`], [`LightClient`], [`check_state`], [`check_range`] |
 //! | a snapshot | [`HeadVerifier`] |
 //! | live `control.*` topics | [`RecordVerifier`] |
 //! | saved `control.*` topics | [`Audit`] |
@@ -56,16 +56,19 @@ mod light_client;
 mod pure;
 mod receipt;
 mod records;
+pub mod replies;
 mod saved;
 mod snapshot;
 mod state;
+mod steps;
 
 pub use audit::{Audit, Defect, Pass, Report, Scope};
 pub use epochs::{Assurance, EpochEnd, EpochMemory};
 pub use light_client::LightClient;
 pub use pure::PureRust;
-pub use receipt::{ProducerCheck, Trust, VerifiedReceipt, verify_receipt};
+pub use receipt::{ProducerCheck, Trust, VerifiedReceipt, verify_receipt, verify_receipt_with_steps};
 pub use records::{CheckedRecord, Partition, RecordStatus, RecordVerifier, STARTS_ANYWHERE, Topics};
 pub use saved::SavedRecord;
 pub use snapshot::{HeadVerifier, VerifiedHead, VerifiedPart};
 pub use state::{check_range, check_state, check_state_proof, check_state_range};
+pub use steps::{Step, StepState, Steps};

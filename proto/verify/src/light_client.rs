@@ -6,7 +6,8 @@ use cybermesh_proto::keys::SignatureCheck;
 use cybermesh_proto::receipt::DecisionProof;
 use cybermesh_proto::{Epoch, Refusal};
 
-use crate::epochs::{Assurance, KnownEpochs, certified_top};
+use crate::epochs::{Assurance, EpochMemory, KnownEpochs, certified_top};
+use crate::steps::Step;
 
 /// Tracks the epochs of a chain, and verifies decisions against them.
 ///
@@ -54,6 +55,12 @@ impl LightClient {
         self.known.has_ended(epoch)
     }
 
+    /// Returns the known epoch ends, against which a receipt can be verified.
+    #[must_use]
+    pub fn memory(&self) -> EpochMemory {
+        self.known.memory(self.genesis.chain())
+    }
+
     /// Verifies the epoch change that ends the newest epoch, and enters the next epoch.
     pub fn enter(
         &mut self,
@@ -71,6 +78,6 @@ impl LightClient {
         signatures: &dyn SignatureCheck,
     ) -> Result<Assurance, Refusal> {
         let top = certified_top(decision, decision_proof, self.genesis.chain())?;
-        self.known.prove(decision, top, signatures)
+        self.known.prove(decision, top, signatures, &mut Step::Heights)
     }
 }

@@ -13,6 +13,7 @@ use cybermesh_proto::wire::decode_canonical;
 use cybermesh_proto::{ChainId, Class, Code, Count, Epoch, Height, ItemId, Refusal, TimeUs};
 
 use crate::epochs::{Assurance, EpochMemory, KnownEpochs, certified_top};
+use crate::steps::{Step, Steps};
 
 /// The trusted inputs of a verifier.
 #[derive(Clone, Copy)]
@@ -71,17 +72,49 @@ pub fn verify_receipt(
     trust: Trust<'_>,
     signatures: &dyn SignatureCheck,
 ) -> Result<(VerifiedReceipt, EpochMemory), Refusal> {
+    verify_receipt_with_steps(bytes, trust, signatures).0
+}
+
+/// Works like [`verify_receipt`], and also reports the result of each step.
+pub fn verify_receipt_with_steps(
+    bytes: &[u8],
+    trust: Trust<'_>,
+    signatures: &dyn SignatureCheck,
+) -> (Result<(VerifiedReceipt, EpochMemory), Refusal>, Steps) {
+    let mut step = Step::MemoryChain;
+    let result = run_steps(bytes, trust, signatures, &mut step);
+    let failure = result.as_ref().err().map(|refusal| (step, refusal.code));
+    (result, Steps { failure })
+}
+
+/// Sets `step` before each check, so that it names the failed step after a refusal.
+fn run_steps(
+    bytes: &[u8],
+    trust: Trust<'_>,
+    signatures: &dyn SignatureCheck,
+    step: &mut Step,
+) -> Result<(VerifiedReceipt, EpochMemory), Refusal> {
     if trust.memory.is_some_and(|memory| memory.chain != trust.chain) {
         return Err(Refusal::new(Code::ReceiptMemory, "the epoch memory belongs to another chain"));
     }
+    *step = Step::Encoding;
     let receipt: Receipt = decode_canonical(bytes)?;
+    *step = Step::Genesis;
     let genesis = TrustedGenesis::open(receipt.genesis.as_slice(), trust.chain, signatures)?;
+    *step = Step::Outcome;
     let outcome = check_outcome(receipt.leaf.outcome)?;
+    *step = Step::Leaf;
     check_leaf(&receipt)?;
+    *step = Step::History;
     let certified = certified_top(&receipt.decision, &receipt.decision_proof, trust.chain)?;
-    let mut known = KnownEpochs::follow(&genesis, &receipt.epoch_changes, trust.memory, signatures)?;
-    let assurance = known.prove(&receipt.decision, certified, signatures)?;
+    *step = Step::RememberedEnds;
+    let mut known = KnownEpochs::remember(&genesis, trust.memory, &receipt.epoch_changes)?;
+    *step = Step::EpochChanges;
+    receipt.epoch_changes.iter().try_for_each(|epoch_change| known.extend(epoch_change, signatures))?;
+    let assurance = known.prove(&receipt.decision, certified, signatures, step)?;
+    *step = Step::Item;
     let item = receipt.leaf.item.identity()?;
+    *step = Step::Producer;
     let producer = check_producer(&receipt.leaf.item, trust.producer, signatures)?;
     let (decision, newest) = (&receipt.decision, certified.0);
     let verified_receipt = VerifiedReceipt {
