@@ -18,6 +18,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("cybermesh-state", &["cybermesh-fixtures", "cybermesh-proto", "cybermesh-verify", "cybermesh-executor"]),
     ("cybermesh-ingest", &["cybermesh-proto", "cybermesh-verify", "cybermesh-mempool"]),
     ("cybermesh-join", &["cybermesh-proto", "cybermesh-verify"]),
+    ("cybermesh-wasm", &["cybermesh-proto", "cybermesh-verify", "cybermesh-executor"]),
     // The network authenticates peers and carries bytes. The engine verifies the messages.
     ("cybermesh-net", &["cybermesh-proto", "cybermesh-keys"]),
     // The engine reaches peers through a trait.

@@ -40,6 +40,7 @@ const PURE: &[&str] = &[
     "cybermesh-mempool",
     "cybermesh-executor",
     "cybermesh-join",
+    "cybermesh-wasm",
 ];
 
 impl Restriction {

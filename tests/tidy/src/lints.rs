@@ -10,6 +10,9 @@ const DETERMINISTIC: &[&str] = &["proto", "consensus", "mempool", "executor", "n
 /// The folders that get the list without its deterministic part. Clippy uses the nearest file upwards, so
 /// `proto/keys`, which does I/O, needs a copy of its own below `proto`.
 const COMMON: &[&str] = &["", "proto/keys"];
+/// The only file that may contain unsafe code, and its crate, which therefore has a copy of the workspace's lints.
+const EXPORTS: &str = "node/wasm/src/exports.rs";
+const WASM: &str = "node/wasm";
 
 fn read(path: &str) -> String {
     fs::read_to_string(root().join(path)).unwrap_or_else(|e| panic!("{path}: {e}"))
@@ -74,8 +77,27 @@ fn a_forbidden_name_without_a_reason_is_refused() {
 fn a_crate_outside_the_common_lints_is_refused() {
     let findings: Vec<_> = members()
         .into_iter()
+        .filter(|m| m.folder != WASM)
         .filter(|m| m.manifest.get("lints").and_then(|l| l.get("workspace")) != Some(&Value::Boolean(true)))
         .map(|m| m.name)
         .collect();
     assert_no_findings(&findings, "Add to its Cargo.toml: [lints] workspace = true");
+}
+
+#[test]
+fn the_wasm_crate_has_the_common_lints_and_only_its_exports_are_unsafe() {
+    let mut expected = read("Cargo.toml").parse::<Table>().unwrap()["workspace"]["lints"].clone();
+    expected["rust"]["unsafe_code"] = "deny".into();
+    assert_eq!(read(&format!("{WASM}/Cargo.toml")).parse::<Table>().unwrap()["lints"], expected);
+    let mut findings = Vec::new();
+    for file in crate::tree::files(WASM, ".rs") {
+        for (number, line) in file.lines() {
+            let is_export = ["#![allow(unsafe_code)]", "#[unsafe(no_mangle)]"].contains(&line);
+            let is_exempt = line.starts_with("//") || (file.path == EXPORTS && is_export);
+            if line.contains("unsafe") && !is_exempt {
+                findings.push(format!("{}:{number}", file.path));
+            }
+        }
+    }
+    assert_no_findings(&findings, "Use safe code. Only the attribute that exports a function may be unsafe.");
 }

@@ -1,0 +1,158 @@
+//! Lists the validators with their verified heartbeats, and the epochs.
+
+use std::ops::RangeInclusive;
+
+use cybermesh_executor::rows::keys;
+use cybermesh_proto::consensus::{Decision, HeartbeatStatement, Validator, ValidatorSet};
+use cybermesh_proto::{Epoch, Refusal};
+use cybermesh_verify::PureRust;
+use cybermesh_verify::replies::{check_heartbeat, check_row};
+use serde_json::Value;
+
+use crate::follower::Follower;
+use crate::object::object;
+use crate::request::Fields;
+use crate::views;
+
+/// A heartbeat counts if it is within 5 s of the reference time.
+const PRESENT_MS: u64 = 5000;
+
+/// Verifies the decision and the epoch row in a reply of `/v1/validators`.
+fn newest(follower: &mut Follower, reply: Fields<'_>) -> Result<Decision, Refusal> {
+    let proof = reply.get("proof");
+    let decision = follower.decision(proof.get("decision"), 0)?;
+    check_row(&proof.bytes("row")?, &keys::epoch(decision.epoch), &decision)?;
+    // After the last decision of an epoch, the heartbeats already belong to the next epoch.
+    if decision.ends_epoch() {
+        follower.require(decision.epoch.next())?;
+    }
+    Ok(decision)
+}
+
+/// Returns the validators of the newest decision's epoch. `now_ms` in the request is the browser's clock.
+pub(crate) fn ring(follower: &mut Follower, request: Fields<'_>) -> Result<Value, Refusal> {
+    let reply = request.get("reply");
+    let now_ms = request.number("now_ms")?;
+    let decision = newest(follower, reply)?;
+    let light_client = &follower.light_client;
+    let set = &light_client.committee_of(decision.epoch)?.set;
+    let heartbeat = |validator: &Validator| {
+        let entry =
+            reply.list("validators").find(|one| one.optional_text("name") == Some(validator.name.as_str()));
+        let Some(entry) = entry.filter(|one| !one.get("heartbeat").0.is_null()) else { return Ok(None) };
+        check_heartbeat(&entry.bytes("heartbeat")?, validator, light_client, &PureRust).map(Some)
+    };
+    let heartbeats: Vec<Result<_, Refusal>> = set.iter().map(heartbeat).collect();
+    let times: Vec<u64> = heartbeats.iter().flatten().flatten().map(time_ms).collect();
+    let window = presence_window(&times, set.f(), now_ms);
+    let is_present = |time_ms: u64| window.contains(&time_ms);
+    let newest_ms = times.iter().filter(|time_ms| is_present(**time_ms)).max();
+    // A client without the permission `node` gets no heartbeats, so presence is unknown.
+    let is_known = reply.list("validators").any(|one| one.0.get("heartbeat").is_some());
+    let validators = set.iter().zip(&heartbeats).enumerate().map(|(index, (validator, result))| {
+        let heartbeat = result.as_ref().ok().and_then(Option::as_ref);
+        object!({
+            "index": index,
+            "name": validator.name.as_str(),
+            "ed25519": validator.ed25519.to_string(),
+            "present": is_known.then_some(heartbeat.map(time_ms).is_some_and(is_present)),
+            "heartbeat": heartbeat.map(|heartbeat| object!({
+                "time_ms": time_ms(heartbeat),
+                "age_ms": now_ms.checked_signed_diff(time_ms(heartbeat)),
+                "height": heartbeat.certified_height.get(),
+            })),
+            "failure": result.as_ref().err().map(views::failure),
+        })
+    });
+    let value = object!({
+        "epoch": decision.epoch.get(),
+        "quorum": set.q(),
+        "validators": validators.collect::<Value>(),
+        "present": is_known.then_some(times.iter().filter(|time_ms| is_present(**time_ms)).count()),
+        "newest_age_ms": newest_ms.and_then(|time_ms| now_ms.checked_signed_diff(*time_ms)),
+    });
+    Ok(views::proven(&decision, value))
+}
+
+fn time_ms(heartbeat: &HeartbeatStatement) -> u64 {
+    heartbeat.time_us.get() / 1000
+}
+
+/// Returns the times of the heartbeats that count.
+///
+/// The latest credible time is the browser's clock or the time that more than `faults` validators confirm,
+/// whichever is later. A heartbeat more than 5 s beyond it is ignored. The newest other heartbeat is the reference.
+fn presence_window(times: &[u64], faults: usize, now_ms: u64) -> RangeInclusive<u64> {
+    let is_confirmed = |time: &&u64| times.iter().filter(|other| other >= time).count() > faults;
+    let credible = times.iter().filter(is_confirmed).fold(now_ms, |latest, time| latest.max(*time));
+    let limit = credible.saturating_add(PRESENT_MS);
+    // The cap keeps a clock that is just under 5 s ahead from making all other validators absent.
+    let reference =
+        times.iter().filter(|time| **time <= limit).max().map_or(credible, |time| credible.min(*time));
+    reference.saturating_sub(PRESENT_MS)..=limit
+}
+
+/// Returns all epochs, newest first, each with its changes.
+pub(crate) fn epochs(follower: &mut Follower, reply: Fields<'_>) -> Result<Value, Refusal> {
+    let decision = newest(follower, reply)?;
+    let light_client = &follower.light_client;
+    let mut epochs = Vec::new();
+    for number in (0..=light_client.epoch().get()).rev() {
+        let committee = light_client.committee_of(Epoch::new(number))?;
+        let set = &committee.set;
+        let before = &light_client.committee_of(Epoch::new(number.saturating_sub(1)))?.set;
+        epochs.push(object!({
+            "epoch": number,
+            "from_height": committee.root.height.next().get(),
+            "quorum": set.q(),
+            "validators": names(set, &|_| true),
+            "joined": names(set, &|one| namesake(before, one).is_none()),
+            "left": names(before, &|one| namesake(set, one).is_none()),
+            "new_keys": names(set, &|one| namesake(before, one).is_some_and(|old| old != one)),
+        }));
+    }
+    Ok(views::proven(&decision, epochs.into()))
+}
+
+fn names(set: &ValidatorSet, is_wanted: &dyn Fn(&Validator) -> bool) -> Value {
+    set.iter().filter(|one| is_wanted(one)).map(|one| one.name.as_str()).collect()
+}
+
+fn namesake<'a>(set: &'a ValidatorSet, validator: &Validator) -> Option<&'a Validator> {
+    set.iter().find(|one| one.name == validator.name)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the presence of four validators. The arguments are in seconds.
+    fn present(times: [u64; 4], now: u64) -> [bool; 4] {
+        let times = times.map(|time| time * 1000);
+        times.map(|time| presence_window(&times, 1, now * 1000).contains(&time))
+    }
+
+    #[test]
+    fn browser_clock_does_not_decide_who_is_present() {
+        for now in [5, 100, 106, 9000] {
+            assert_eq!(present([100, 99, 98, 10], now), [true, true, true, false], "{now}");
+        }
+    }
+
+    #[test]
+    fn heartbeat_from_the_future_neither_counts_nor_moves_the_reference() {
+        for now in [5, 100, 106, 200] {
+            assert_eq!(present([9000, 100, 100, 99], now), [false, true, true, true], "{now}");
+        }
+    }
+
+    #[test]
+    fn clock_that_is_slightly_ahead_makes_nobody_absent() {
+        assert_eq!(present([105, 99, 99, 99], 100), [true; 4]);
+    }
+
+    #[test]
+    fn last_running_validator_is_the_only_one_present() {
+        assert_eq!(present([100, 10, 10, 10], 101), [true, false, false, false]);
+    }
+}

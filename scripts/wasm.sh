@@ -1,0 +1,49 @@
+#!/bin/sh
+# Builds the console's verifier into $CARGO_TARGET_DIR/console/verifier.wasm, which node/build.rs embeds.
+# The module's bytes do not depend on the folders of the clone, of cargo or of the build products, on a mirror, or on rust-src.
+set -eu
+cd "$(dirname "$0")/.."
+. scripts/env.sh
+
+target=wasm32-unknown-unknown
+mkdir -p "$CARGO_TARGET_DIR/wasm" "$CARGO_TARGET_DIR/console"
+build=$(cd "$CARGO_TARGET_DIR/wasm" && pwd -P)
+clone=$(pwd -P)
+module=$CARGO_TARGET_DIR/console/verifier.wasm
+
+# cargo judges freshness by file times, so the products of another clone must go. scripts/target.sh has the details.
+exec 7>>"$build/.owner.lock"
+if command -v flock >/dev/null; then flock 7; fi
+me="$clone $(ls -di . | awk '{ print $1 }')"
+if [ "$(cat "$build/.owner" 2>/dev/null)" != "$me" ]; then
+    echo "wasm: building the verifier of the console"
+    rm -rf "$build"/wasm/.fingerprint/cybermesh* "$build/$target"/wasm/.fingerprint/cybermesh*
+    echo "$me" >"$build/.owner"
+fi
+
+# Panic messages contain source paths. The last matching prefix wins, and these variables would replace the flags.
+unset RUSTFLAGS CARGO_ENCODED_RUSTFLAGS
+remap() { printf "'''--remap-path-prefix=%s=%s''', " "$1" "$2"; }
+cargo_home=${CARGO_HOME:-$HOME/.cargo}
+# The folder of a registry is named after its mirror. On a new machine, only a download creates it.
+cargo tree --quiet $LOCKED --package cybermesh-wasm --target $target >/dev/null
+flags=$(
+    remap "$clone" /cybermesh
+    remap "$cargo_home" /cargo
+    for registry in "$cargo_home"/registry/src/*; do remap "$registry" /cargo/registry; done
+    # With rust-src installed, rustc would name the local copy of the standard library.
+    remap "$(rustc --print sysroot)/lib/rustlib/src/rust" "/rustc/$(rustc -vV | sed -n 's/^commit-hash: //p')"
+    remap "$build" /build
+)
+# cargo optimises across crates only if it builds no rlib. The linker pads addresses unless it compresses them.
+# Vector instructions make copies shorter.
+cargo rustc --quiet $LOCKED --package cybermesh-wasm --crate-type cdylib --profile wasm --target $target \
+    --target-dir "$build" --config "target.$target.rustflags = [$flags '-Ctarget-feature=+simd128']" \
+    -- -Clink-arg=--compress-relocations
+
+# An unchanged module keeps its file time, so that the program is not linked again.
+built=$build/$target/wasm/cybermesh_wasm.wasm
+if ! cmp -s "$built" "$module"; then
+    cp "$built" "$module.new"
+    mv "$module.new" "$module"
+fi
