@@ -318,6 +318,11 @@ impl OwnItems {
         self.entries.get(&id).map(|entry| entry.since)
     }
 
+    /// Returns the time at which the oldest item was accepted, whether it is queued or in a batch.
+    pub(crate) fn oldest_since(&self) -> Option<TimeUs> {
+        self.entries.values().map(|entry| entry.since).min()
+    }
+
     /// Counts the drafts and undecided batches of system items, or those of events.
     pub(crate) fn in_flight(&self, system: bool) -> InFlight {
         let drafts = self.drafts.values().filter(|(is_system, _)| *is_system == system).count();

@@ -78,7 +78,7 @@ pub struct Pool {
     /// The time at which the newest block with payload arrived.
     pub(crate) last_block: TimeUs,
     pub(crate) disk: DiskSpace,
-    own: OwnItems,
+    pub(crate) own: OwnItems,
     index: BatchIndex,
     finals: RecentIds<ItemId>,
     ordered: RecentIds<BatchId>,

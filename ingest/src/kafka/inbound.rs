@@ -116,6 +116,11 @@ pub struct InboundConsumer {
 }
 
 impl AssignedPartition {
+    /// Returns the number of records that are not final.
+    fn lag(&self) -> u64 {
+        self.end.max(self.next).saturating_sub(self.final_below)
+    }
+
     /// Returns the offset and hash of the newest known record.
     fn newest(&self) -> Option<Position> {
         self.state.newest().or(self.resumed_after)
@@ -154,11 +159,15 @@ impl InboundConsumer {
     pub fn stats(&self) -> InboundStats {
         let mut stats = self.totals;
         for source in self.sources.values() {
-            let lag = source.end.max(source.next).saturating_sub(source.final_below);
-            stats.lag = stats.lag.saturating_add(lag);
+            stats.lag = stats.lag.saturating_add(source.lag());
             stats.pending = stats.pending.saturating_add(source.next.saturating_sub(source.final_below));
         }
         stats
+    }
+
+    /// Returns each assigned partition with the offset below which all records are final, and with its lag.
+    pub fn progress(&self) -> impl Iterator<Item = (&TopicPartition, u64, u64)> {
+        self.sources.iter().map(|(tp, source)| (tp, source.final_below, source.lag()))
     }
 
     /// Handles the notifications, then reads one batch of records. `positions` looks up the stored position

@@ -253,6 +253,18 @@ impl BatchMachine {
         self.pool.load()
     }
 
+    /// Returns the time at which this node admitted an item that is still in the pool.
+    #[must_use]
+    pub fn admitted_at(&self, id: ItemId) -> Option<TimeUs> {
+        self.pool.own.since(id)
+    }
+
+    /// Returns the admission time of the oldest item in the pool. The call visits every item.
+    #[must_use]
+    pub fn oldest_admission(&self) -> Option<TimeUs> {
+        self.pool.own.oldest_since()
+    }
+
     /// Returns the backlog of outbound records after the last applied block.
     #[must_use]
     pub const fn backlog(&self) -> Backlog {

@@ -177,6 +177,7 @@ impl Applier {
         metrics.state_sync.observe(begin.elapsed().as_secs_f64());
         metrics.applied.set(i64::try_from(height.get()).unwrap_or(i64::MAX));
         metrics.items.inc_by(applied.items.len() as u64);
+        metrics.events.inc_by(applied.items.iter().filter(|item| item.search_keys.is_some()).count() as u64);
         self.bus_feed.push(|| applied_block(&applied, had_capacity));
         self.shared.status.send_modify(|status| status.applied = height);
         // The mempool must know this height before consensus stops excluding its batches, or uses it as an anchor.

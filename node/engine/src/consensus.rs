@@ -272,7 +272,10 @@ impl ConsensusTask {
             ToSign::Vote(one) => self.signed(one).map(SignedStatement::Vote),
             ToSign::Timeout(one) => self.signed(one).map(SignedStatement::Timeout),
             ToSign::Attestation(one) => self.signed(one).map(SignedStatement::Attestation),
-            ToSign::Heartbeat(one) => self.signed(one).map(SignedStatement::Heartbeat),
+            ToSign::Heartbeat(one) => self
+                .signed(one)
+                .inspect(|own| self.shared.keep_heartbeat(own, true))
+                .map(SignedStatement::Heartbeat),
             ToSign::RecoveryReport(one) => self.signed(one).map(SignedStatement::RecoveryReport),
         };
         self.local_inputs.push_back(match signed {
@@ -340,6 +343,7 @@ impl ConsensusTask {
         let committee = Arc::new(committee);
         tracing::info!(event = "epoch", epoch = %committee.epoch, validators = committee.set.n());
         self.shared.committees.insert(Arc::clone(&committee));
+        self.shared.heartbeats.retain(&committee.set);
         self.shared.network.set_members(self.shared.committees.members());
         self.shared.mempool.send(BatchInput::EpochStarted(committee).into());
     }

@@ -23,6 +23,7 @@ use prometheus::IntCounter;
 use tokio::sync::{broadcast, oneshot, watch};
 
 use crate::bus_feed::BusFeed;
+use crate::heartbeats::Heartbeats;
 use crate::mailbox::{Mailbox, Taken};
 
 /// The newest certified decision.
@@ -158,6 +159,8 @@ pub struct EngineHandle {
     pub rebuild: watch::Sender<Option<Rebuild>>,
     /// A verifier that knows the validators' recent signatures, so that a certificate is cheap to check again.
     pub signatures: Arc<dyn SignatureCheck>,
+    /// The newest heartbeat of each validator.
+    pub heartbeats: Heartbeats,
     pub(crate) dropped: broadcast::Sender<Dropped>,
     pub(crate) outcomes: broadcast::Sender<Arc<BlockOutcomes>>,
     pub(crate) submissions: Submissions,
@@ -187,6 +190,7 @@ impl EngineHandle {
             bus_feed,
             rebuild,
             signatures: Arc::new(Fast),
+            heartbeats: Heartbeats::default(),
             dropped,
             outcomes,
             submissions,

@@ -48,8 +48,10 @@ mod consensus;
 mod disk;
 mod engine;
 mod error;
+mod finality;
 mod gossip_limiter;
 mod handle;
+mod heartbeats;
 mod mailbox;
 mod mempool;
 mod messages;
@@ -77,4 +79,5 @@ pub use handle::{
     Admitted, BlockOutcomes, CertifiedHead, Dropped, EngineHandle, NodeState, PendingAdmission, Rebuild,
     SUBMISSION_BYTES, Status, Submission, Submissions, Submitter, answer,
 };
+pub use heartbeats::Heartbeats;
 pub use verifier::InboundSink;

@@ -2,18 +2,27 @@
 
 use prometheus::core::Collector;
 use prometheus::{
-    Histogram, HistogramOpts, IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Opts, Registry,
+    Gauge, Histogram, HistogramOpts, IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Opts, Registry,
 };
 
 /// The histogram buckets, from 50 µs to 3 s.
 const SECONDS: [f64; 12] =
     [0.000_05, 0.000_1, 0.000_25, 0.000_5, 0.001, 0.002_5, 0.005, 0.01, 0.05, 0.2, 1.0, 3.0];
 
+/// The buckets of finality, from 10 ms to a minute. The console shows their quantiles, so they are close together.
+const FINALITY_SECONDS: [f64; 20] = [
+    0.01, 0.02, 0.03, 0.05, 0.075, 0.1, 0.15, 0.2, 0.3, 0.4, 0.5, 0.75, 1.0, 1.5, 2.0, 3.0, 5.0, 10.0, 30.0,
+    60.0,
+];
+
 /// The metrics named `cybermesh_engine_…`. The help texts in [`Metrics::new`] describe them.
 pub(crate) struct Metrics {
     pub(crate) applied: IntGauge,
     pub(crate) certified: IntGauge,
     pub(crate) items: IntCounter,
+    pub(crate) events: IntCounter,
+    pub(crate) finality: Histogram,
+    pub(crate) oldest_waiting: Gauge,
     pub(crate) record_sync: Histogram,
     pub(crate) payload_sync: Histogram,
     pub(crate) state_sync: Histogram,
@@ -41,10 +50,18 @@ impl Metrics {
         let dropped = options("dropped_total", "Items dropped by a full queue");
         let depth = options("queue_depth", "Queued items, by queue");
         let pool = options("pool", "Contents of the mempool");
+        let finality =
+            options("finality_seconds", "Time from an event's admission at this node to its certificate");
+        let finality = HistogramOpts::from(finality).buckets(FINALITY_SECONDS.to_vec());
+        let oldest =
+            options("oldest_waiting_seconds", "Age of the oldest item in the mempool, or 0 without items");
         Ok(Self {
             applied: gauge("applied_height", "Newest applied height")?,
             certified: gauge("certified_height", "Newest certified height")?,
             items: counter("items_total", "Items decided and applied")?,
+            events: counter("events_total", "Events with a final outcome, without duplicates")?,
+            finality: register(registry, Histogram::with_opts(finality))?,
+            oldest_waiting: register(registry, Gauge::with_opts(oldest))?,
             record_sync: seconds("record_sync", "Time to write and sync the safety record")?,
             payload_sync: seconds("payload_sync", "Time to write and sync blocks and batches")?,
             state_sync: seconds("state_sync", "Time to write and sync the result of a block")?,

@@ -8,6 +8,7 @@ use cybermesh_consensus::codec::Committees as _;
 use cybermesh_executor::chain::Chain;
 use cybermesh_keys::Signer;
 use cybermesh_mempool::{DiskSpace, Input as BatchInput, Rules};
+use cybermesh_proto::consensus::Heartbeat;
 use cybermesh_proto::genesis::TrustedGenesis;
 use cybermesh_proto::network::{Network, Peer, RawMessage};
 use cybermesh_proto::wire::Fixed;
@@ -16,9 +17,11 @@ use cybermesh_state::{PayloadStore, StateError, StateReader, end_process};
 use tokio::sync::watch;
 
 use crate::caches::{BatchCache, KeyCache, SignatureCache, UnwrittenBatches};
+use crate::clock;
 use crate::committees::Committees;
 use crate::disk::Disk;
 use crate::handle::{CertifiedHead, EngineHandle, NodeState, Rebuild, Status, Submissions};
+use crate::heartbeats::Heartbeats;
 use crate::mailbox::Mailbox;
 use crate::messages::{ApplyMsg, ConsensusMsg, MempoolMsg, PayloadWrite, WorkerTask};
 use crate::metrics::Metrics;
@@ -41,6 +44,7 @@ pub(crate) struct Shared {
     pub(crate) keys: KeyCache,
     /// The verifier for signatures of validators.
     pub(crate) signatures: Arc<SignatureCache>,
+    pub(crate) heartbeats: Heartbeats,
     pub(crate) metrics: Metrics,
 
     pub(crate) submissions: Submissions,
@@ -112,6 +116,7 @@ impl Shared {
             unwritten: UnwrittenBatches::default(),
             batch_cache: BatchCache::default(),
             signatures: Arc::default(),
+            heartbeats: Heartbeats::default(),
             metrics: parts.metrics,
             submissions: Submissions::new(dropped("admission")),
             consensus: Mailbox::new(dropped("consensus")),
@@ -137,7 +142,12 @@ impl Shared {
             self.status.subscribe(),
             self.submissions.clone(),
         );
-        EngineHandle { rebuild: self.rebuild.clone(), signatures: self.signatures.clone(), ..handle }
+        EngineHandle {
+            rebuild: self.rebuild.clone(),
+            signatures: self.signatures.clone(),
+            heartbeats: self.heartbeats.clone(),
+            ..handle
+        }
     }
 
     /// The newest certified height.
@@ -150,6 +160,17 @@ impl Shared {
     pub(crate) fn offer_input(&self, from: Peer, bytes: usize, input: Input) {
         if !self.disk.is_full() {
             self.consensus.offer(self.committees.key_of(from), bytes, input.into());
+        }
+    }
+
+    /// Keeps a verified heartbeat for the API.
+    pub(crate) fn keep_heartbeat(&self, heartbeat: &Heartbeat, is_from_author: bool) {
+        let Some(committee) = self.committees.of(heartbeat.statement.epoch) else { return };
+        let Ok(author) = committee.set.get(heartbeat.author) else { return };
+        if is_from_author {
+            self.heartbeats.insert_direct(author, heartbeat);
+        } else {
+            self.heartbeats.insert_relayed(author, heartbeat, clock::now());
         }
     }
 

@@ -106,10 +106,10 @@ fn decode_small(
     let current_sender = || sender(shared.committees.newest());
     let input = |message| Input::Message { from, message };
     Ok(match decode_and_verify(raw.kind, &raw.bytes, &shared.committees, &*shared.signatures) {
-        Inbound::Message(Message::Heartbeat(one))
-            if !limiter.accepts_heartbeat(one.get(), sender(one.get().statement.epoch)) =>
-        {
-            None
+        Inbound::Message(Message::Heartbeat(one)) => {
+            let sender = sender(one.get().statement.epoch);
+            shared.keep_heartbeat(one.get(), sender == Some(one.get().author));
+            limiter.accepts_heartbeat(one.get(), sender).then(|| input(Message::Heartbeat(one)))
         }
         Inbound::Message(message) => Some(input(message)),
         Inbound::OwnStatements(own) => current_sender().map(|by| input(Message::OwnStatements(by, own))),
@@ -285,6 +285,25 @@ mod tests {
         assert!(!reaches(2, 9) && !reaches(2, 1), "replayed");
         assert!(reaches(1, 1), "the author's clock was set back");
         assert!(reaches(2, 2));
+    }
+
+    #[test]
+    fn kept_heartbeat_ignores_replays_and_follows_a_corrected_clock() {
+        let (node, mut limiter, now) = (TestNode::new(), GossipLimiter::default(), Instant::now());
+        let author = &node.members[1].entry;
+        let mut kept_after = |from, time_us| {
+            let raw = RawMessage { from: Peer(from), ..heartbeat(&node, time_us) };
+            verify_small(&node.shared, &mut limiter, now, &raw);
+            node.shared.heartbeats.of(author).unwrap().statement.time_us.get()
+        };
+        let next_day = crate::clock::now().get() + 86_400_000_000;
+        assert_eq!(kept_after(2, 9), 9);
+        assert_eq!(kept_after(2, 5), 9, "replayed");
+        assert_eq!(kept_after(1, next_day), next_day);
+        assert_eq!(kept_after(1, 20), 20, "the author's clock was corrected");
+        assert_eq!(kept_after(2, next_day), 20, "replayed from before the correction");
+        node.shared.heartbeats.retain(&cybermesh_fixtures::cluster::set_of(&node.members[2..]));
+        assert!(node.shared.heartbeats.of(author).is_none(), "the validator has left");
     }
 
     #[test]

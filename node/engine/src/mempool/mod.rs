@@ -31,6 +31,7 @@ use cybermesh_state::{StateError, is_final};
 use crate::admission::refuse;
 use crate::clock;
 use crate::committees::validator_index;
+use crate::finality::{Finality, seconds_between};
 use crate::handle::{AdmissionReply, Admitted, BlockOutcomes, Dropped, EngineHandle};
 use crate::mailbox::Taken;
 use crate::messages::{ApplyMsg, MempoolMsg, PayloadWrite, WorkerTask};
@@ -39,6 +40,8 @@ use crate::shared::Shared;
 
 /// The thread updates the metrics of the pool and the queues about every 100 ms.
 const METRICS_INTERVAL: Duration = Duration::from_millis(100);
+/// The search for the oldest item visits every item, so the thread repeats it only once a second.
+const OLDEST_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The state of the `mempool` thread.
 pub(crate) struct MempoolTask {
@@ -51,14 +54,16 @@ pub(crate) struct MempoolTask {
     has_items: bool,
     /// The last value of `Input::Unsettled` that consensus received.
     unsettled: bool,
+    finality: Finality,
 }
 
 impl MempoolTask {
     /// Starts the machine from the stores.
     pub(crate) fn new(shared: Arc<Shared>, handle: EngineHandle) -> Self {
         let (machine, effects) = BatchMachine::start(recover(&shared));
+        let (submitters, finality) = (Vec::new(), Finality::default());
         let mut task =
-            Self { shared, machine, handle, submitters: Vec::new(), has_items: false, unsettled: false };
+            Self { shared, machine, handle, submitters, has_items: false, unsettled: false, finality };
         task.perform_all(effects);
         task
     }
@@ -66,6 +71,7 @@ impl MempoolTask {
     /// Runs until the mailbox is closed.
     pub(crate) fn run(mut self) {
         let mut next_metrics = Instant::now();
+        let mut next_oldest = Instant::now();
         loop {
             let wait = self.machine.next_poll().get().saturating_sub(clock::monotonic().get());
             let deadline = next_metrics.min(Instant::now() + Duration::from_micros(wait));
@@ -78,6 +84,13 @@ impl MempoolTask {
                 self.handle(message);
             }
             self.step(Input::Poll);
+            let (shared, now) = (&self.shared, clock::monotonic());
+            self.finality.on_certified(shared.certified_height(), now, &shared.metrics.finality);
+            if Instant::now() >= next_oldest {
+                next_oldest = Instant::now() + OLDEST_INTERVAL;
+                let oldest = self.machine.oldest_admission().unwrap_or(now);
+                shared.metrics.oldest_waiting.set(seconds_between(oldest, now));
+            }
             if Instant::now() >= next_metrics {
                 next_metrics = Instant::now() + METRICS_INTERVAL;
                 self.update_metrics();
@@ -111,6 +124,10 @@ impl MempoolTask {
         let outcome = |item: &DecidedItem| {
             Some(ItemOutcome { id: item.id, code: Code::from_number(item.outcome)?, batch: item.batch })
         };
+        // Only events with a final outcome have search keys. The next step removes them from the pool.
+        let events = items.iter().filter(|item| item.search_keys.is_some());
+        self.finality
+            .on_applied(block.header.height, events.filter_map(|item| self.machine.admitted_at(item.id)));
         let summary = BlockSummary::new(block, backlog(&self.shared, block.header.height));
         self.step(Input::Applied(summary, items.iter().filter_map(outcome).collect()));
         // This thread also answers the submitters, so no outcome overtakes the admission of its item.
