@@ -1,0 +1,248 @@
+// Sends GET requests to the node and reads its streams. This module verifies nothing; `chain.js` does.
+
+/** @typedef {import('./types.js').Query} Query */
+/** @typedef {import('./types.js').StreamMessage} StreamMessage */
+
+/** A request fails if the node is silent for 8 s, so that a page soon shows that its values are old. */
+const SILENCE_MS = 8000;
+/** A request also fails after a minute, so that a trickle of bytes cannot occupy a connection. */
+const REQUEST_MS = 60_000;
+/** A node sends a keepalive every 15 s. */
+const STREAM_SILENCE_MS = 40_000;
+const RECONNECT_MS = 1000;
+/** The limit covers the largest receipt in base64. */
+const ANSWER_BYTES_MAX = 96 * 1024 * 1024;
+/** The limit covers the largest record and the largest event in base64. */
+const MESSAGE_CHARS_MAX = 1024 * 1024;
+
+/** A request that the node refused or did not answer. */
+export class ApiError extends Error {
+  /**
+   * @param {number} status The HTTP status, or 0 if the node did not answer.
+   * @param {import('./types.js').Failure} failure
+   */
+  constructor(status, { code, meaning, remedy, detail }) {
+    super(`${code}: ${detail}`);
+    this.status = status;
+    this.code = code;
+    this.meaning = meaning;
+    this.remedy = remedy;
+    this.detail = detail;
+  }
+
+  /** True if the node does not answer. */
+  get unreachable() {
+    return this.code === 'console.unreachable';
+  }
+}
+
+/** @param {unknown} cause */
+function unreachable(cause, status = 0) {
+  const remedy = 'Check that the node runs, or open the console of another node.';
+  const detail = cause instanceof Error ? cause.message : String(cause);
+  return new ApiError(status, { code: 'console.unreachable', meaning: 'The node does not answer.', remedy, detail });
+}
+
+/** @param {string} detail */
+export function invalidReply(detail, status = 200) {
+  const remedy = 'Reload the page, or open the console of another node.';
+  return new ApiError(status, { code: 'console.reply', meaning: "The node's answer is invalid.", remedy, detail });
+}
+
+/**
+ * Converts a problem document. A gateway error without one means that the node behind a proxy does not answer.
+ * @param {number} status
+ * @param {any} problem
+ */
+function refusal(status, problem) {
+  if (status === 502 || status === 504) return unreachable(problem?.detail ?? `HTTP status ${status}`, status);
+  if (typeof problem?.code !== 'string') return invalidReply(`HTTP status ${status}`, status);
+  const [meaning, remedy, detail] = [problem.title, problem.remedy, problem.detail].map((text) => String(text ?? ''));
+  return new ApiError(status, { code: problem.code, meaning, remedy, detail });
+}
+
+/** @param {string} text */
+function parseJson(text) {
+  try {
+    return JSON.parse(text);
+  } catch {
+    return null;
+  }
+}
+
+/** @param {AsyncIterable<Uint8Array>} chunks */
+async function concatenate(chunks) {
+  const parts = [];
+  let length = 0;
+  for await (const chunk of chunks) {
+    length += chunk.length;
+    if (length > ANSWER_BYTES_MAX) throw invalidReply('the answer is too large');
+    parts.push(chunk);
+  }
+  const bytes = new Uint8Array(length);
+  length = 0;
+  for (const part of parts) {
+    bytes.set(part, length);
+    length += part.length;
+  }
+  return bytes;
+}
+
+/**
+ * Parses one message of a stream. A keepalive has only an id.
+ * @param {string} text
+ * @returns {StreamMessage}
+ */
+function parseMessage(text) {
+  /** @type {StreamMessage} */
+  const message = { id: null, event: '', data: null };
+  for (const line of text.split('\n')) {
+    if (line.startsWith('id: ')) message.id = line.slice(4);
+    else if (line.startsWith('event: ')) message.event = line.slice(7);
+    else if (line.startsWith('data: ')) message.data = parseJson(line.slice(6));
+  }
+  return message;
+}
+
+export class Api {
+  #token;
+  #origin;
+
+  /**
+   * @param {() => string|null} token Returns the current bearer token.
+   * @param {string} [origin]
+   */
+  constructor(token, origin = location.origin) {
+    this.#token = token;
+    this.#origin = origin;
+  }
+
+  /**
+   * Yields the chunks of a successful answer. If the caller aborts, the function throws the signal's reason.
+   * @param {string} path
+   * @param {Query} query
+   * @param {number} silenceMs
+   * @param {AbortSignal} [signal]
+   * @returns {AsyncGenerator<Uint8Array>}
+   */
+  async *#chunks(path, query, silenceMs, signal) {
+    const url = new URL(this.#origin + path);
+    for (const [name, value] of Object.entries(query)) {
+      if (value != null && value !== '') url.searchParams.set(name, String(value));
+    }
+    // `fetch` throws on other characters in a header, whereas the node answers a wrong token with 401.
+    const token = this.#token()?.replace(/[^!-~]/g, '?');
+    const connection = new AbortController();
+    const abort = () => connection.abort();
+    const watch = () => setTimeout(() => connection.abort(new Error(`no data for ${silenceMs / 1000} s`)), silenceMs);
+    let timer = watch();
+    /** @param {Response} response */
+    async function* body(response) {
+      const reader = response.body?.getReader();
+      for (let chunk = await reader?.read(); chunk?.value; chunk = await reader?.read()) {
+        clearTimeout(timer);
+        timer = watch();
+        yield chunk.value;
+      }
+    }
+    signal?.addEventListener('abort', abort);
+    try {
+      signal?.throwIfAborted();
+      // `omit` would also withhold the browser's client certificate. Nodes neither set nor read cookies.
+      const response = await fetch(url, {
+        headers: token ? { authorization: `Bearer ${token}` } : {},
+        credentials: 'same-origin',
+        cache: 'no-store',
+        redirect: 'error',
+        signal: connection.signal,
+      });
+      if (!response.ok) {
+        throw refusal(response.status, parseJson(new TextDecoder().decode(await concatenate(body(response)))));
+      }
+      yield* body(response);
+    } catch (error) {
+      signal?.throwIfAborted();
+      throw error instanceof ApiError ? error : unreachable(error);
+    } finally {
+      clearTimeout(timer);
+      signal?.removeEventListener('abort', abort);
+      abort();
+    }
+  }
+
+  /**
+   * @param {string} path
+   * @param {Query} [query]
+   * @param {AbortSignal} [signal]
+   */
+  async bytes(path, query = {}, signal) {
+    const deadline = AbortSignal.timeout(REQUEST_MS);
+    try {
+      return await concatenate(this.#chunks(path, query, SILENCE_MS, signal ? AbortSignal.any([signal, deadline]) : deadline));
+    } catch (error) {
+      throw error === deadline.reason ? unreachable(error) : error;
+    }
+  }
+
+  /**
+   * @param {string} path
+   * @param {Query} [query]
+   * @param {AbortSignal} [signal]
+   * @returns {Promise<any>}
+   */
+  async json(path, query, signal) {
+    const value = parseJson(new TextDecoder().decode(await this.bytes(path, query, signal)));
+    if (typeof value !== 'object' || value === null) throw invalidReply('the answer is not a JSON object');
+    return value;
+  }
+
+  /**
+   * Reads a stream, and reconnects after the last id when the connection ends. The promise resolves when `signal`
+   * aborts, with the id from which a later call can resume. It rejects if the node refuses the stream for good.
+   * @param {string} path
+   * @param {Query} query
+   * @param {object} options
+   * @param {AbortSignal} options.signal
+   * @param {(message: StreamMessage) => void} options.onMessage
+   * @param {(error: ApiError|null) => void} [options.onState] Gets null when the stream opens, and each interruption.
+   * @param {string|null} [options.after]
+   * @returns {Promise<string|null>}
+   */
+  async stream(path, query, { signal, onMessage, onState, after = null }) {
+    while (!signal.aborted) {
+      try {
+        for await (const message of this.#messages(path, { ...query, after }, signal, () => onState?.(null))) {
+          after = message.id ?? after;
+          if (message.event === 'ended' && message.data?.code) throw refusal(message.data.status, message.data);
+          if (message.data && message.event !== 'ended' && message.event !== 'lagged') onMessage(message);
+        }
+      } catch (error) {
+        if (signal.aborted) break;
+        if (!(error instanceof ApiError && (error.unreachable || error.status === 429 || error.status >= 500))) throw error;
+        onState?.(error);
+      }
+      await new Promise((resolve) => setTimeout(resolve, RECONNECT_MS));
+    }
+    return after;
+  }
+
+  /**
+   * @param {string} path
+   * @param {Query} query
+   * @param {AbortSignal} signal
+   * @param {() => void} onOpen
+   */
+  async *#messages(path, query, signal, onOpen) {
+    const decoder = new TextDecoder();
+    /** @type {string|null} */
+    let rest = null;
+    for await (const chunk of this.#chunks(path, query, STREAM_SILENCE_MS, signal)) {
+      if (rest === null) onOpen();
+      /** @type {string[]} */
+      const texts = ((rest ?? '') + decoder.decode(chunk, { stream: true })).split('\n\n');
+      rest = texts.pop() ?? '';
+      if (rest.length > MESSAGE_CHARS_MAX) throw invalidReply('a message of the stream is too large');
+      for (const text of texts) yield parseMessage(text);
+    }
+  }
+}

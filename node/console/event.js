@@ -1,0 +1,186 @@
+// One event: its timeline beside its proof, and its content.
+
+import { ApiError } from './api.js';
+import { failureSentence, outcomeName, scopeName, severity, unchecked } from './badges.js';
+import { h, isolated, quoted, replace } from './dom.js';
+import { clock, listed, number, parseHash, percent, plural, sentence, short } from './format.js';
+import { card, facts, failedProof, lead, note, refusalBox, toned } from './parts.js';
+import { COPY_REJECTED, RETIRED_KEYS, lookedUp, proofPanel, proofState, stepItem } from './proof.js';
+import { blockLink, href, subjectLink } from './routes.js';
+import { refusalAsValue } from './view.js';
+
+/** @import { Chain } from './chain.js' */
+/** @import { Content } from './dom.js' */
+/** @import { ChainEvent, ItemDetails, ItemResult, Kafka, OutboundRecord, ReceiptReport } from './types.js' */
+/** @import { View } from './view.js' */
+
+/** The page shows the first 4,096 characters of a payload. The receipt has all of it. */
+const PAYLOAD_CHARS_MAX = 4096;
+
+/** @param {ItemDetails} item @returns {Content} */
+function conclusion({ kind, event, outcome }) {
+  const code = outcomeName(outcome);
+  if (!event) return `This ${kind} item ended as ${code}.`;
+  const name = [quoted(event.type), event.entity_value && [' about ', quoted(`${event.entity_kind} ${event.entity_value}`)]].flat();
+  if (outcome.class === 'author') return ['One copy of ', name, ` was rejected: ${code}.`];
+  if (outcome.applied === undefined) return [name, ` ended as ${code}.`];
+  return [name, outcome.applied ? ' was applied.' : ` was rejected: ${code}.`];
+}
+
+/** @param {ItemDetails} item */
+function outcomeStep({ outcome, records }) {
+  const rejected = outcome.applied === false;
+  const rejection = outcome.class === 'author' ? 'This copy was rejected' : 'Rejected';
+  return stepItem(rejected ? 'failed' : null, rejected ? rejection : outcome.applied ? 'Applied' : 'Executed',
+    h('p', {}, h('code', {}, outcomeName(outcome)), ': ', sentence(outcome.meaning ?? ''), rejected && outcome.remedy && ` ${outcome.remedy}`),
+    records.map(effect));
+}
+
+/** @param {OutboundRecord} record */
+function effect({ score, rule }) {
+  if (score) return h('p', {}, 'The block published the score of ', subjectLink(score.kind, score.value, score.scope), `: ${percent(score.score_bp)}.`);
+  if (!rule) return null;
+  const verb = rule.lifted ? 'lifted' : 'made';
+  return h('p', {}, `The block ${verb} a rule: ${rule.action} `, subjectLink(rule.kind, rule.value), ` for ${scopeName(rule.scope)}.`);
+}
+
+/** @param {OutboundRecord[]} records @param {Kafka | ApiError} kafka */
+function kafkaStep(records, kafka) {
+  const known = kafka instanceof ApiError ? null : kafka;
+  if (known && !known.enabled) return stepItem('neutral', 'Not written to Kafka', h('p', {}, 'This node has no Kafka. Its streams carry the records.'));
+  if (records.length === 0) return stepItem('neutral', 'No record for Kafka', h('p', {}, 'The node reports no record of this item that you may read.'));
+  const states = records.map(({ topic, partition, seq }) => {
+    const offset = known?.outbound.find((one) => one.topic === topic && one.partition === partition)?.offset ?? null;
+    return offset === null ? 'unknown' : seq <= offset ? 'written' : 'waiting';
+  });
+  const written = states.every((one) => one === 'written');
+  const title = written ? 'Written to Kafka' : states.includes('waiting') ? 'Waiting for Kafka' : 'Decided for Kafka';
+  return stepItem(written ? null : 'neutral', title,
+    records.map(({ topic, partition, seq }, index) =>
+      h('p', {}, `${topic}, partition ${partition}, number ${number(seq)}`, !written && `: ${states[index]}`)),
+    note(kafka instanceof ApiError ? `The state of Kafka is unknown. ${kafka.code}: ${kafka.detail}` : 'The state of Kafka is reported by the node, without proof.'));
+}
+
+/** The chain records a time only for the first two steps. @param {ItemDetails} item @param {ReceiptReport | null} report @param {Kafka | ApiError} kafka */
+function timeline(item, report, kafka) {
+  const { event } = item;
+  const time = (/** @type {number} */ ms, /** @type {string} */ source) => h('p', { class: 'muted' }, h('span', { class: 'mono' }, clock(ms, 'ms')), `, ${source}`);
+  const signers = report?.ok ? report.signers.filter((one) => one.signed).map((one) => one.name) : [];
+  return h('ol', { class: 'steps numbered' },
+    event && stepItem(null, ['Signed by the producer ', lookedUp(item.producer_name ?? short(event.producer))],
+      event.algorithms && h('p', {}, `The event is signed with ${listed(event.algorithms)}.`),
+      time(event.created_at_ms, 'by the clock of the producer')),
+    stepItem(null, ['Ordered in ', blockLink(item.height, `block ${number(item.height)}`)],
+      h('p', {}, item.author && `${item.author} put the ${event ? 'event' : 'item'} into a batch. `, item.proposer && `${item.proposer} proposed the block in view ${number(item.view)}.`),
+      item.time_ms !== null && time(item.time_ms, 'the time of the block')),
+    outcomeStep(item),
+    report?.ok
+      ? stepItem(null, `Certified by ${signers.length} of ${plural(report.signers.length, 'validator')}`, h('p', {}, `${listed(signers)} signed the decision.`))
+      : stepItem('neutral', 'Certified', h('p', {}, 'The node reports a certificate, which this console cannot check.')),
+    kafkaStep(item.records, kafka));
+}
+
+/** @param {ChainEvent} event */
+function content(event) {
+  const text = (/** @type {string | null | undefined} */ value) => (value ? isolated(value) : null);
+  const payload = event.payload_text?.slice(0, PAYLOAD_CHARS_MAX);
+  const size = event.payload_bytes ? `${plural(event.payload_bytes, 'byte')}${event.encrypted ? ', encrypted' : ''}` : null;
+  const lines = payload?.split('\n').map((line) => h('div', {}, isolated(line)));
+  return card('Content', facts([
+    ['Subject', event.entity_value && subjectLink(event.entity_kind, event.entity_value)],
+    ['Severity', severity(event.severity_id)],
+    ['Confidence', percent(event.confidence_bp)],
+    ['Tenant', text(event.tenant)],
+    ['Case', event.correlation_id && h('a', { href: href(['case', event.correlation_id]) }, isolated(event.correlation_id))],
+    ['Producer key', h('code', {}, event.producer)],
+    ['Position', `stream ${event.stream}, number ${event.seq}`],
+    ['Resource', text(event.resource)],
+    ['User', text(event.user)],
+    ['Tenant user', text(event.tenant_user)],
+    ['Device', text(event.device)],
+    ['Device id', text(event.device_id)],
+    ['Trace', text(event.traceparent)],
+    ['TLP', text(event.tlp)],
+    ['Clearance', event.clearance || null],
+    ['Layer', event.layer || null],
+    ['Custody', event.custody?.length ? event.custody.map((one) => h('p', {}, `${clock(one.at_ms)}, key ${short(one.kid)}: `, isolated(one.note))) : null],
+    ['Media type', text(event.content_type)],
+    ['Payload', size && [size, payload !== event.payload_text && payload && ', shortened here', lines && h('div', { class: 'mono payload' }, lines)]],
+  ]));
+}
+
+/**
+ * Returns the buttons that check a changed copy of the receipt, and the original again.
+ * @param {Chain} chain @param {Uint8Array} receipt @param {ReceiptReport & {ok: true}} report @param {HTMLElement} panel
+ */
+function experiment(chain, receipt, report, panel) {
+  const flip = h('button', { type: 'button' }, 'Change one bit and check again');
+  const restore = h('button', { type: 'button', disabled: '' }, 'Check the original');
+  const status = h('p', { class: 'note', role: 'status' });
+  const check = (/** @type {Uint8Array} */ bytes, /** @type {string} */ copy) => {
+    const again = chain.recheck(bytes);
+    if (!again) return;
+    replace(panel, proofPanel(again, chain.trust.proof === 'verified'));
+    const verdict = proofState(again, chain.trust.proof === 'verified') === 'verified' ? 'verified' : 'unverified';
+    replace(status, `${copy} is ${again.ok ? verdict : `invalid: ${again.code}`}.`);
+    restore.disabled = bytes === receipt;
+    // A disabled button loses the focus.
+    if (restore.disabled) flip.focus();
+  };
+  // The first change is in the event itself. Each further one is anywhere in the receipt.
+  let offset = report.item_offset;
+  flip.addEventListener('click', () => {
+    const changed = receipt.slice();
+    changed[offset] ^= 1;
+    check(changed, `A copy with one changed bit in byte ${number(offset)}`);
+    offset = Math.floor(Math.random() * receipt.length);
+  });
+  restore.addEventListener('click', () => check(receipt, 'The original'));
+  return { buttons: [flip, restore], status };
+}
+
+/** @param {View} view @param {Chain} chain @param {string} id @param {ItemResult} result */
+function proofCard(view, chain, id, result) {
+  const { receipt, report } = result;
+  const panel = h('div');
+  if (result.proof === 'failed' && report?.code !== result.failure.code) replace(panel, failedProof(result.failure));
+  else replace(panel, report ? proofPanel(report, chain.trust.proof === 'verified') : unchecked('this console cannot verify'));
+  if (!receipt) return card('Proof', panel);
+  const file = URL.createObjectURL(new Blob([receipt], { type: 'application/octet-stream' }));
+  view.signal.addEventListener('abort', () => URL.revokeObjectURL(file));
+  const trial = report?.ok ? experiment(chain, receipt, report, panel) : null;
+  return card('Proof', panel,
+    h('div', { class: 'actions' }, h('a', { class: 'button primary', href: file, download: `${id.slice(0, 16)}.cmr` }, 'Save the receipt'), trial?.buttons),
+    trial?.status,
+    note('A lying node can serve lying pages. For evidence, save the receipt and check it with ', h('code', {}, 'cybermesh verify receipt'),
+      ' or with the file that ', h('code', {}, 'cybermesh verify page'), ' writes.'));
+}
+
+/** @param {View} view */
+export function eventPage(view) {
+  const id = parseHash(view.route.parts[0] ?? null);
+  return view.run(async () => {
+    if (!id) return view.show(lead('This is not the id of an event.', h('p', {}, 'An id has 64 hexadecimal digits.')));
+    const idLine = h('p', { class: 'mono muted' }, `event ${id}`);
+    const chain = await view.chain();
+    const [result, kafka] = await Promise.all([
+      chain.event(id, view.signal).catch(refusalAsValue),
+      view.api.json('/v1/kafka', {}, view.signal).catch(refusalAsValue),
+    ]);
+    if (result instanceof ApiError) {
+      if (result.status !== 404 && result.status !== 410) throw result;
+      const others = h('p', {}, 'The same digits could name a ', h('a', { href: href(['subject', 'file', id]) }, 'file'), ' or a ',
+        h('a', { href: href(['subject', 'producer', id]) }, 'producer'), '.');
+      return view.show(lead('The node has no outcome for this event.', idLine), refusalBox(result), others);
+    }
+    const proof = proofCard(view, chain, id, result);
+    if (result.proof === 'failed') return view.show(lead(toned('failed', failureSentence(result.failure)), idLine), proof);
+    if (result.report?.ok && result.report.retired_epoch !== null) return view.show(lead(toned('warning', `${RETIRED_KEYS}.`), idLine), proof);
+    if (result.report && !result.report.ok) return view.show(lead(toned('failed', failureSentence(result.report.failure)), idLine), proof);
+    view.show(
+      lead(conclusion(result.value), result.value.outcome.class === 'author' && h('p', {}, COPY_REJECTED), idLine),
+      h('div', { class: 'columns' },
+        h('div', { class: 'stack' }, card('Timeline', timeline(result.value, result.report, kafka)), result.value.event && content(result.value.event)),
+        proof));
+  });
+}

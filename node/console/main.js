@@ -1,0 +1,316 @@
+// The frame of the console: the pinned genesis hash, the token, the notices above each page, the search and the router.
+
+import { Api } from './api.js';
+import { openChain } from './chain.js';
+import { h, isolated, patch, replace, select } from './dom.js';
+import { eventPage } from './event.js';
+import { clock, parseHash, sentence, short } from './format.js';
+import { blockPage, casePage } from './items.js';
+import { kafkaPage } from './kafka.js';
+import { livePage } from './live.js';
+import { healthPage, overviewPage } from './overview.js';
+import { explanation, facts, lead, mark, toned } from './parts.js';
+import { parseRoute, search } from './routes.js';
+import { rulesPage } from './rules.js';
+import { subjectPage } from './subject.js';
+import { validatorsPage } from './validators.js';
+import { View } from './view.js';
+
+/** @import { ApiError } from './api.js' */
+/** @import { Chain } from './chain.js' */
+/** @import { Failure, Status, Trust } from './types.js' */
+
+/** Each page with its tab in the navigation. @type {Map<string, [(view: View) => Promise<void>, string | null]>} */
+const PAGES = new Map([
+  ['overview', [overviewPage, '#/']],
+  ['events', [livePage, '#/events']],
+  ['event', [eventPage, '#/events']],
+  ['case', [casePage, '#/events']],
+  ['block', [blockPage, null]],
+  ['subject', [subjectPage, null]],
+  ['rules', [rulesPage, '#/rules']],
+  ['validators', [validatorsPage, '#/validators']],
+  ['kafka', [kafkaPage, '#/kafka']],
+  ['health', [healthPage, '#/health']],
+]);
+
+const main = select('main', HTMLElement);
+const pinForm = select('#pin', HTMLFormElement);
+const hashField = select('#hash', HTMLInputElement);
+const loginForm = select('#login', HTMLFormElement);
+const trustButton = select('#trust', HTMLButtonElement);
+
+/** @type {Map<string, string>} */
+const unstored = new Map();
+
+/** Returns a stored value. If the browser forbids storage, the value lasts until a reload. @param {() => Storage} storage @param {string} key */
+function stored(storage, key) {
+  return {
+    get() {
+      try {
+        return unstored.get(key) ?? storage().getItem(key);
+      } catch {
+        return null;
+      }
+    },
+    set(/** @type {string} */ value) {
+      try {
+        storage().setItem(key, value);
+      } catch {
+        unstored.set(key, value);
+      }
+    },
+  };
+}
+
+const genesis = stored(() => localStorage, 'cybermesh.genesis');
+const theme = stored(() => localStorage, 'cybermesh.theme');
+const token = stored(() => sessionStorage, 'cybermesh.token');
+const api = new Api(token.get);
+const pinned = () => parseHash(genesis.get());
+
+const state = {
+  /** @type {Promise<Chain> | null} */ chain: null,
+  /** @type {Trust | null} */ trust: null,
+  /** @type {Status | null} */ status: null,
+  /** The hash in a start URL, if it differs from the pinned one. @type {string | null} */ linked: null,
+  /** True on the first page after a start URL has pinned its hash. */ pinnedByLink: false,
+  /** True once the node's name has been requested. */ named: false,
+  /** The failure of the last load. @type {ApiError | null} */ error: null,
+  /** @type {{view: View, fragment: string, leave: AbortController} | null} */ open: null,
+};
+
+/** Opens the chain once. After a failure, the next call tries again. */
+function chain() {
+  if (state.chain) return state.chain;
+  const hash = pinned();
+  const opening = openChain(api, hash, hash ? stored(() => localStorage, `cybermesh.epochs.${hash}`) : null);
+  state.chain = opening;
+  opening.then(({ trust }) => {
+    if (state.chain !== opening) return;
+    state.trust = trust;
+    if (trust.failure) refuseNode();
+    else showNotices();
+  }, () => {
+    if (state.chain === opening) state.chain = null;
+  });
+  return opening;
+}
+
+/** Ends the open page, so that a node of another chain shows none of its figures or commands. */
+function refuseNode() {
+  state.open?.leave.abort();
+  replace(select('#page', HTMLElement));
+  togglePinForm(true);
+  showNotices();
+  report(null);
+}
+
+async function showNodeName() {
+  const opening = state.chain;
+  state.named = true;
+  const name = await opening?.then((one) => one.nodeName()).catch(() => null);
+  if (state.chain === opening) replace(select('#node', HTMLElement), name && isolated(name));
+}
+
+/** Forgets the chain and every value that was checked against it. */
+function restart() {
+  state.open?.leave.abort();
+  Object.assign(state, { chain: null, trust: null, open: null, named: false });
+  replace(select('#node', HTMLElement));
+  togglePinForm(!pinned());
+  showNotices();
+  navigate();
+}
+
+/** Reads the node's status. A node on the same port may have been started with a new genesis. */
+async function checkNode() {
+  const before = state.status?.chain;
+  const status = await api.json('/v1/status').catch(() => null);
+  if (!status) return;
+  state.status = status;
+  if (before && before !== status.chain) restart();
+  else showNotices();
+}
+
+function showTrust() {
+  const hash = pinned();
+  /** @type {[string, string]} */
+  let look = hash ? ['neutral', `genesis ${short(hash, 8)}`] : ['warning', 'no genesis hash pinned'];
+  if (state.trust?.failure) look = ['failed', 'different chain'];
+  else if (state.trust?.reason === 'no-verifier') look = ['warning', 'cannot verify'];
+  else if (hash && state.trust?.proof === 'verified') look = ['ok', `pinned genesis ${short(hash, 8)}`];
+  trustButton.className = `trust ${look[0]}`;
+  patch(trustButton, mark(), look[1]);
+  patch(select('#pinned', HTMLElement), hash ? ['The pinned hash is ', h('code', {}, hash), '.'] : 'Until a hash is pinned, the console marks nothing as proven.');
+}
+
+/** @param {'neutral' | 'warning' | 'failed'} tone @param {string} title @param {import('./dom.js').Content[]} content */
+function notice(tone, title, ...content) {
+  return h('div', { class: `notice ${tone}`, 'data-key': title }, h('p', {}, toned(tone, h('strong', {}, title))), ...content);
+}
+
+/** Returns the top of the form for a node whose genesis is refused. @param {Trust} trust @param {Failure} failure */
+function foreignNode({ pinned: hash, node_genesis }, failure) {
+  const isOther = failure.code === 'genesis.other';
+  const code = (/** @type {string | null} */ text) => text && h('code', {}, text);
+  return [
+    h('h1', {}, toned('failed', isOther ? 'This node belongs to a different chain.' : 'The genesis of this node is invalid.')),
+    h('div', { 'data-proof': 'failed', 'data-code': failure.code }, explanation(isOther ? { ...failure, detail: '', remedy: '' } : failure)),
+    facts([['Pinned hash', code(hash)], ['Hash of this node', code(node_genesis)], ['Hash of the link', state.linked !== node_genesis && code(state.linked)]]),
+    state.linked && h('p', {}, state.linked === node_genesis && 'The link names the hash of this node. ', 'Use its hash only if you trust the link.'),
+    state.linked && h('div', { class: 'actions' }, h('button', { type: 'button', 'data-action': 'adopt' }, "Use the link's hash")),
+  ];
+}
+
+function showNotices() {
+  const { trust, status, linked, error } = state;
+  const shownAt = state.open?.view.shownAt ?? null;
+  showTrust();
+  const foreign = select('#foreign', HTMLElement);
+  foreign.hidden = !trust?.failure;
+  select('#pinned', HTMLElement).hidden = !foreign.hidden;
+  patch(foreign, trust?.failure && foreignNode(trust, trust.failure));
+  if (trust?.failure) return patch(select('#notices', HTMLElement));
+  patch(select('#notices', HTMLElement),
+    state.pinnedByLink && notice('neutral', 'This link has pinned the genesis hash',
+      h('p', {}, h('code', {}, pinned()), '. Compare it with your own records.')),
+    error?.unreachable && shownAt !== null && notice('warning', 'The node does not answer.',
+      h('p', {}, `The grey values are from ${clock(shownAt)}. The console keeps trying. ${error.remedy}`)),
+    linked && notice('warning', 'The link names a different genesis hash.',
+      h('p', {}, 'The console keeps the pinned hash. The link names ', h('code', {}, linked), '. Change the hash only if you trust the link.'),
+      h('button', { type: 'button', 'data-action': 'adopt' }, "Use the link's hash")),
+    trust?.reason === 'no-verifier' && notice('warning', 'This console cannot verify.',
+      h('p', {}, 'The node was built without the verifier, or this browser has WebAssembly switched off. All values are reported by the node, without proof. ',
+        'A build with ', h('code', {}, 'make'), ' includes the verifier.')),
+    status?.state === 'halted' && notice('failed', 'This node has halted (node.halted).',
+      h('p', {}, isolated(sentence(status.reason)), ' Use another node, and read the log of this node for the cause.')));
+}
+
+/** @param {boolean} open */
+function togglePinForm(open) {
+  pinForm.hidden = !open && !state.trust?.failure;
+  trustButton.setAttribute('aria-expanded', String(!pinForm.hidden));
+}
+
+/** @param {ApiError | null} error */
+function report(error) {
+  const recovered = state.error?.unreachable && !error?.unreachable;
+  state.error = error;
+  main.toggleAttribute('data-stale', Boolean(error?.unreachable));
+  main.setAttribute('aria-busy', 'false');
+  loginForm.hidden = error?.status !== 401;
+  const conclusion = error?.unreachable ? error.meaning : main.querySelector('h1')?.textContent;
+  const title = `${conclusion?.replace(/\.$/, '')} · CyberMesh`;
+  if (document.title !== title) document.title = title;
+  showNotices();
+  if (recovered) checkNode();
+  if (!error && !state.named && state.trust && !state.trust.failure) showNodeName();
+}
+
+/** Takes the hash and the token of a start URL, and removes both from the address bar and the history. */
+function takeStartUrl() {
+  if (!/^#(genesis|token)=/.test(location.hash)) return false;
+  const given = new URLSearchParams(location.hash.slice(1));
+  history.replaceState(null, '', '#/');
+  const hash = parseHash(given.get('genesis'));
+  state.pinnedByLink = Boolean(hash && !pinned());
+  if (hash && state.pinnedByLink) genesis.set(hash);
+  state.linked = hash === pinned() ? null : hash;
+  const secret = given.get('token');
+  if (secret && /^[!-~]+$/.test(secret)) token.set(secret);
+  return true;
+}
+
+async function navigate() {
+  if (takeStartUrl()) return restart();
+  const previous = state.open;
+  previous?.leave.abort();
+  const route = parseRoute(location.hash);
+  const [page, tab] = PAGES.get(route.page) ?? [];
+  const leave = new AbortController();
+  // A reload of the same page keeps its values until new ones arrive.
+  const shownAt = previous?.fragment === location.hash ? previous.view.shownAt : null;
+  const view = new View({ api, chain, report }, route, leave.signal, shownAt);
+  state.open = { view, fragment: location.hash, leave };
+  main.dataset.page = page ? route.page : 'unknown';
+  main.setAttribute('aria-busy', 'true');
+  for (const link of document.querySelectorAll('nav a')) link.ariaCurrent = link.getAttribute('href') === tab ? 'page' : null;
+  if (shownAt === null) replace(select('#page', HTMLElement), h('p', { class: 'muted' }, 'Loading…'));
+  if (previous && shownAt === null) {
+    main.focus({ preventScroll: true });
+    scrollTo(0, 0);
+  }
+  // A page that needs the chain asks for it again and reports the failure.
+  await Promise.all([chain().catch(() => null), checkNode()]);
+  if (leave.signal.aborted) return;
+  if (state.trust?.failure) refuseNode();
+  else if (page) await page(view).catch((error) => view.fail(error));
+  else view.show(lead('This address names no page.', h('p', {}, h('a', { href: '#/' }, 'Open the overview'))));
+}
+
+/** @param {HTMLFormElement} form @param {() => unknown} action */
+function onSubmit(form, action) {
+  form.addEventListener('submit', (event) => {
+    event.preventDefault();
+    action();
+  });
+}
+
+/** @param {string} fragment */
+function go(fragment) {
+  if (fragment === location.hash) navigate();
+  else location.hash = fragment;
+}
+
+/** @param {HTMLElement} button */
+async function copyCommand(button) {
+  const text = button.previousElementSibling?.textContent ?? '';
+  button.textContent = await navigator.clipboard.writeText(text).then(() => 'Copied', () => 'Not copied');
+}
+
+/** @param {string | null} hash */
+function pin(hash) {
+  if (!hash) return;
+  genesis.set(hash);
+  Object.assign(state, { linked: null, pinnedByLink: false });
+  pinForm.reset();
+  trustButton.focus();
+  restart();
+}
+
+onSubmit(pinForm, () => pin(parseHash(hashField.value)));
+onSubmit(loginForm, () => {
+  token.set(select('#token', HTMLInputElement).value.trim());
+  loginForm.reset();
+  main.focus();
+  restart();
+});
+onSubmit(select('#search', HTMLFormElement), async () => {
+  const text = select('#query', HTMLInputElement).value.trim();
+  if (text) go(await search(api, text));
+});
+trustButton.addEventListener('click', () => {
+  togglePinForm(Boolean(pinForm.hidden));
+  hashField.focus();
+});
+document.addEventListener('click', ({ target }) => {
+  if (!(target instanceof HTMLElement)) return;
+  if (target.matches('nav a') && target.getAttribute('href') === location.hash) navigate();
+  if (target.dataset.action === 'copy') copyCommand(target);
+  if (target.dataset.action === 'adopt') pin(state.linked);
+});
+
+const themeField = select('#theme', HTMLSelectElement);
+document.documentElement.dataset.theme = themeField.value = theme.get() ?? 'system';
+themeField.addEventListener('change', () => theme.set((document.documentElement.dataset.theme = themeField.value)));
+
+addEventListener('hashchange', () => {
+  state.pinnedByLink = false;
+  navigate();
+});
+addEventListener('storage', ({ key }) => (key === 'cybermesh.genesis' || key === null) && restart());
+document.addEventListener('visibilitychange', () => document.hidden || checkNode());
+togglePinForm(!pinned());
+showTrust();
+navigate();

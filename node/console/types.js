@@ -1,0 +1,284 @@
+// The types of all data that the pages get from `api.js`, `chain.js` and `verifier.js`.
+//
+// Hashes and ids are hexadecimal. Times are milliseconds since 1970. `_bp` means basis points (10,000 is 100 %).
+// Unknown values are null. The verifier passes a number above 2^53 as a decimal string, so that it is never rounded.
+
+/**
+ * @typedef {object} Failure
+ * @property {string} code A code of `docs/codes.md`, or `console.unreachable`, `console.reply`, `console.verifier`.
+ * @property {string} meaning
+ * @property {string} remedy
+ * @property {string} detail
+ */
+
+/**
+ * The answer to a question about the chain. A verified value comes only from proven bytes. An unchecked value is
+ * reported by the node: no genesis hash is pinned, or the node serves no verifier. A refused request throws an `ApiError`.
+ * @template T
+ * @typedef {{proof: 'verified', value: T, height: number, time_ms: number}
+ *   | {proof: 'unchecked', value: T, height: number|null, time_ms: number|null, reason: UncheckedReason}
+ *   | {proof: 'failed', failure: Failure}} Result
+ */
+/** @typedef {'no-genesis'|'no-verifier'} UncheckedReason */
+
+/**
+ * The relation between the pinned hash and the node's genesis. With `failed`, every later result fails the same way;
+ * the code `genesis.other` means that the node has another genesis.
+ * @typedef {object} Trust
+ * @property {'verified'|'unchecked'|'failed'} proof
+ * @property {UncheckedReason|null} reason
+ * @property {Failure|null} failure
+ * @property {string|null} pinned
+ * @property {string|null} node_genesis The hash of the genesis that the node serves.
+ */
+
+/**
+ * @typedef {object} Decision
+ * @property {number} height
+ * @property {number} epoch
+ * @property {number} view
+ * @property {number} time_ms
+ * @property {string} hash
+ * @property {string} previous
+ * @property {string} block
+ * @property {number} items
+ * @property {string} tx_root
+ * @property {string} state_root
+ */
+
+/**
+ * @typedef {object} Heartbeat
+ * @property {number} time_ms The validator's clock.
+ * @property {number} age_ms The age by the browser's clock.
+ * @property {number} height The validator's newest certified height.
+ */
+/** @typedef {{state: 'self'|'linked'|'missing', rtt_ms: number|null, error: string|null}} Link Reported by the node. */
+/**
+ * @typedef {object} Validator
+ * @property {number} index
+ * @property {string} name
+ * @property {string} ed25519
+ * @property {boolean|null} present Null without the permission `node`. Without a verifier, the link decides.
+ * @property {Heartbeat|null} heartbeat
+ * @property {Failure|null} failure The reason why the heartbeat was refused.
+ * @property {Link|null} link
+ */
+/**
+ * @typedef {object} Validators
+ * @property {string|null} node The name that the answering node gives itself.
+ * @property {number} epoch
+ * @property {number} quorum
+ * @property {Validator[]} validators
+ * @property {number|null} present The number of present validators; null if the heartbeats are forbidden or old.
+ * @property {number|null} newest_age_ms The age of the newest heartbeat. A large age means replay or a wrong clock.
+ */
+/**
+ * @typedef {object} Epoch
+ * @property {number} epoch
+ * @property {number|null} from_height
+ * @property {number} quorum
+ * @property {string[]} validators
+ * @property {string[]} joined
+ * @property {string[]} left
+ * @property {string[]} new_keys
+ */
+
+/**
+ * Only the verifier sets `applied` and `class`. An outcome of the class `author` concerns only one copy of the item.
+ * @typedef {{code: string|null, number: number, meaning: string|null, remedy?: string|null, applied?: boolean,
+ *   class?: 'final'|'author'}} Outcome
+ */
+/** @typedef {string|Failure|null} Lookup A text with its own proof. It is null if the node does not supply it. */
+/**
+ * An event. The optional fields exist only if the verifier decoded the event.
+ * @typedef {object} ChainEvent
+ * @property {string} id
+ * @property {string} type
+ * @property {string} tenant
+ * @property {string} producer The key id.
+ * @property {number} stream
+ * @property {number|string} seq
+ * @property {number} created_at_ms
+ * @property {string} entity_kind
+ * @property {string} entity_value
+ * @property {number} severity_id
+ * @property {number} confidence_bp
+ * @property {string|null} correlation_id
+ * @property {string} content_type
+ * @property {string|null} [payload_text] The payload, if it is unencrypted UTF-8.
+ * @property {number} [payload_bytes]
+ * @property {boolean} [encrypted]
+ * @property {string[]} [algorithms] The producer's signatures, such as `Ed25519` and `ML-DSA-65`.
+ * @property {string} [resource]
+ * @property {string} [device_id]
+ * @property {string} [user]
+ * @property {string} [tenant_user]
+ * @property {string} [device]
+ * @property {string} [traceparent]
+ * @property {number} [clearance]
+ * @property {number} [layer]
+ * @property {string|null} [tlp]
+ * @property {{kid: string, at_ms: number, note: string}[]} [custody]
+ */
+/**
+ * An item in a list. Lists have no proof.
+ * @typedef {{index: number, kind: string, id: string|null, outcome: Outcome, event: ChainEvent|null, height?: number}} Item
+ */
+/**
+ * @typedef {object} Block
+ * @property {Decision} decision
+ * @property {{proposer: string, view: number, time_ms: number, batches: number}|null} header Null if it is pruned.
+ * @property {Item[]} items Without proof, also in a verified block.
+ */
+
+/** @typedef {'passed'|'failed'|'not_reached'} StepState */
+/** @typedef {{step: number, name: string, state: StepState, code: string|null}} Step A step of `docs/wire.md`, 1 to 14. */
+/** @typedef {'outcome'|'block'|'decision'|'certificate'|'validators'|'genesis'} StageName */
+/** @typedef {{stage: StageName, state: StepState, code: string|null}} Stage A group of steps. */
+/**
+ * The facts that a valid receipt proves.
+ * @typedef {object} ReceiptFacts
+ * @property {number|null} retired_epoch Not null if the proof rests on the retired keys of that epoch.
+ * @property {string} kind
+ * @property {string} item The item's id.
+ * @property {number} item_offset The offset of a byte in the middle of the item, in the receipt.
+ * @property {Outcome} outcome
+ * @property {ChainEvent|null} event For a redrive, the retried event.
+ * @property {number} index The position in the block, from 0.
+ * @property {number} path_length
+ * @property {number} height
+ * @property {number} epoch
+ * @property {number} time_ms
+ * @property {number} time_us
+ * @property {Decision} decision
+ * @property {number} certified_height Equal to `height` if the decision has its own certificate.
+ * @property {number} certified_epoch
+ * @property {{name: string, signed: boolean}[]} signers All validators of the certificate's epoch.
+ * @property {number} quorum
+ * @property {'ed25519'|'hybrid'} scheme
+ * @property {string} genesis
+ * @property {'not checked'|'other keys'|'holds'} producer_check
+ * @property {string} memory_after The epoch memory in hexadecimal.
+ */
+/**
+ * The report on a receipt. `stages` has the order of `StageName`. A refused receipt has no facts.
+ * @typedef {{size: number, steps: Step[], stages: Stage[]}
+ *   & (({ok: true, code: null} & ReceiptFacts) | {ok: false, code: string, failure: Failure})} ReceiptReport
+ */
+
+/**
+ * An outbound record. The proof shows that the item's block emitted the record. Only a record that names an event id
+ * is also proven to belong to the item.
+ * @typedef {object} OutboundRecord
+ * @property {string} topic
+ * @property {number} partition
+ * @property {number} seq
+ * @property {{kind: string, value: string, scope: string, score_bp: number, corroboration: number}|null} score
+ * @property {(Rule & {lifted: boolean})|null} rule
+ */
+/**
+ * @typedef {object} ItemDetails
+ * @property {string} id
+ * @property {string} kind
+ * @property {Outcome} outcome
+ * @property {ChainEvent|null} event
+ * @property {number} height
+ * @property {number} index
+ * @property {number|null} time_ms
+ * @property {number|null} view
+ * @property {string|null} author The validator that packed the item.
+ * @property {string|null} proposer The validator that proposed the block.
+ * @property {Lookup} producer_name The registered name of the producer.
+ * @property {OutboundRecord[]} records
+ */
+/**
+ * `receipt` is also present if the proof failed. `report` is null without a verifier. If the result is unchecked, the
+ * report refers to the node's own genesis and proves nothing.
+ * @typedef {Result<ItemDetails> & {receipt: Uint8Array<ArrayBuffer>|null, report: ReceiptReport|null}} ItemResult
+ */
+
+/**
+ * @typedef {object} Rule
+ * @property {string} kind
+ * @property {string} value
+ * @property {'deny'|'allow'|'quarantine'} action
+ * @property {string} scope A tenant, or `*` for all tenants.
+ * @property {number} priority
+ * @property {number} made_at_ms
+ * @property {number} expires_at_ms
+ * @property {string} reason
+ * @property {string[]} rests_on Event ids.
+ * @property {boolean|null} automatic
+ * @property {string|null} by The key id of the operator.
+ * @property {Lookup} by_name
+ */
+/** @typedef {{from: string, height: number}} RulesCursor */
+/** @typedef {{rules: Rule[], next: RulesCursor|null}} RulesPage Each rule is proven, but completeness is not. */
+
+/**
+ * @typedef {object} Finding
+ * @property {string} event
+ * @property {number} at_ms
+ * @property {string} producer The key id.
+ * @property {Lookup} producer_name
+ * @property {string|null} tenant
+ * @property {Lookup} type From the event's receipt; only the first findings of a list have type and severity.
+ * @property {number|null} severity_id
+ * @property {number|null} current_bp
+ * @property {'none'|'confirmed'|'refuted'|'false_positive'} verdict
+ * @property {boolean|null} counted False if the finding is refuted or has decayed, or its producer has a stronger one.
+ */
+/**
+ * @typedef {object} Subject
+ * @property {string} kind The canonical kind.
+ * @property {string} value The canonical value.
+ * @property {string} tenant The tenant of the score, or `*` for the joint score.
+ * @property {string[]} tenants The tenants that have a score, if there are several and none was requested.
+ * @property {boolean} shared True if the chain joins the findings of all tenants.
+ * @property {number} now_ms The time of the block, to which the score and the weights refer.
+ * @property {number|null} score_bp
+ * @property {number} deny_bp
+ * @property {number} lift_bp
+ * @property {number} half_life_ms
+ * @property {{time_ms: number, score_bp: number}[]} curve From 12 h before `now_ms` to 12 h after. Empty without a verifier.
+ * @property {number|null} below_deny_ms The time at which the score falls below `deny_bp`; null if it is below.
+ * @property {number|null} below_lift_ms
+ * @property {{points: number, needed: number, producers: number, tenants: number, alone: boolean}|null} corroboration
+ * @property {Finding[]} findings The counted findings first, and then newest first.
+ * @property {boolean} folded True if older findings were evicted from the row.
+ * @property {Rule[]} rules The rules that match, most specific subject first.
+ * @property {Rule|null} effective The winning rule for the requested tenant. Without a tenant, the winning rule for all
+ *   tenants, or else the strongest rule of any tenant. Without a verifier, null means unknown if there are rules.
+ * @property {Rule[]} exceptions The rules with another action that beat `effective` for their own tenant.
+ */
+
+// The answers below are reported by the node, without proof.
+
+/**
+ * @typedef {{version: string, chain: string, state: string, reason: string, epoch: number, view: number,
+ *   applied: number, certified: number, waiting: number, links: number, oldest_state: number, oldest_items: number}} Status
+ */
+/** @typedef {{check: string, state: 'ok'|'warning'|'failed', seen: string, remedy: string|null, command: string|null}} Check */
+/**
+ * @typedef {{events_per_s: number|null, finality_p50_ms: number|null, finality_p99_ms: number|null,
+ *   waiting: number|null, kafka_lag: number|null}} Load
+ */
+/**
+ * @typedef {{node: string|null, time_ms: number, state: string, checks: Check[],
+ *   current: Load & {oldest_waiting_ms: number|null}}} Health
+ */
+/** @typedef {{rows: (Load & {time_ms: number, height: number|null})[]}} History */
+/** @typedef {{topic: string, partition: number, offset: number|null, lag: number|null}} Partition */
+/**
+ * @typedef {{enabled: boolean, publisher: string|null, inbound: Partition[], outbound: Partition[],
+ *   dead_letters: {code: string, meaning: string, count: number, command: string|null}[], dead_letters_complete: boolean}} Kafka
+ */
+/** @typedef {{as_of: {height: number}, oldest_items: number, events: Item[], next: string|null}} Search */
+/**
+ * The data of a message of `/v1/events/stream`. A rejected event has no `event`.
+ * @typedef {{id: string, height: number, time_ms: number, outcome: Outcome, event?: ChainEvent}} StreamedEvent
+ */
+/** @typedef {{id: string|null, event: string, data: any}} StreamMessage `data` is parsed JSON. */
+/** @typedef {Record<string, string|number|boolean|null|undefined>} Query Empty values are left out. */
+
+export {};
