@@ -16,7 +16,7 @@ mod test_node;
 
 use std::time::{Duration, Instant};
 
-use cybermesh::api::http::{bind, serve};
+use cybermesh::api::http::{AnsweringNode, bind, serve};
 use cybermesh::api::{ApiSettings, pb};
 use cybermesh::client::{Channels, Client};
 use cybermesh_executor::rows::keys;
@@ -74,7 +74,12 @@ async fn run_queries(node: &Node, events: u64, cases: u64) {
     let settings = ApiSettings { listen: "127.0.0.1:0".parse().unwrap(), tls: None };
     let listener = bind(&settings, &test_node::shared()).await.unwrap();
     let at = listener.address();
-    tokio::spawn(serve(node.engine.clone(), listener, std::future::pending()));
+    tokio::spawn(serve(
+        node.engine.clone(),
+        AnsweringNode::alone("node-1"),
+        listener,
+        std::future::pending(),
+    ));
     let mut times = Vec::new();
     for query in 0..QUERIES {
         let case = scattered(query) % cases;

@@ -6,6 +6,7 @@
 //! | `/livez` | 200 while the process runs, even after a halt, so that the node can report the reason |
 //! | `/startupz` | 200 once the engine or a join runs; no response before that |
 //! | `/readyz` | 200 if the node is ready, else 503; the JSON body has the reason, the heights, the unreachable peers and the progress of a join |
+//! | `/v1/health` | 200 with the [checks](crate::health) of the node, as on the HTTP port |
 //!
 //! **Limits**: the port serves [`CONNECTIONS_MAX`] connections, each for one minute. At the limit an old
 //! connection is closed. A probe takes milliseconds, so idle connections cannot lock it out.
@@ -41,6 +42,7 @@ use crate::api::host::check_host_header;
 use crate::api::limiter::ConnectionTasks;
 use crate::api::{PeerList, pb};
 use crate::audit::Recorder;
+use crate::health::Monitor;
 use crate::setup::SetupError;
 
 /// The limit of 32 connections covers two scrapers, a supervisor and operators. Each connection uses a few
@@ -51,7 +53,7 @@ const CONNECTION_LIFETIME: Duration = Duration::from_secs(60);
 /// A failed `accept` is retried after 100 ms.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// The sources of the answer to `/readyz`.
+/// The sources of the answers to `/readyz` and `/v1/health`.
 #[derive(Clone)]
 pub struct Readiness {
     /// The status of the engine.
@@ -60,6 +62,8 @@ pub struct Readiness {
     pub peers: PeerList,
     /// The progress of a join, while the node fetches a snapshot.
     pub join: watch::Receiver<Option<String>>,
+    /// The results of the other checks.
+    pub monitor: Monitor,
 }
 
 /// Binds the admin address.
@@ -107,6 +111,7 @@ pub async fn serve(
 fn routes(registry: Registry, readiness: Readiness) -> Router {
     Router::new()
         .route("/metrics", get(metrics).with_state(registry))
+        .route("/v1/health", get(health).with_state(readiness.clone()))
         .route("/readyz", get(ready).with_state(readiness))
         .route("/livez", get(|| async { "alive\n" }))
         .route("/startupz", get(|| async { "started\n" }))
@@ -121,7 +126,13 @@ async fn metrics(State(registry): State<Registry>) -> Response {
     }
 }
 
-async fn ready(State(Readiness { status, peers, join }): State<Readiness>) -> Response {
+async fn health(State(Readiness { status, peers, monitor, .. }): State<Readiness>) -> Response {
+    let status = status.borrow().clone();
+    let answer = monitor.health(&status, peers());
+    ([(header::CONTENT_TYPE, "application/json")], format!("{answer}\n")).into_response()
+}
+
+async fn ready(State(Readiness { status, peers, join, .. }): State<Readiness>) -> Response {
     let status = status.borrow().clone();
     let missing = peers().into_iter().map(pb::Peer::from).filter(|peer| peer.link.is_none());
     let missing: BTreeMap<_, _> = missing.map(|peer| (peer.name, peer.last_error)).collect();

@@ -9,8 +9,10 @@
 //! |---|---|
 //! | `run`, `config`, `home` | the start of a node, its settings and its directory |
 //! | `api`, `bus`, `chain` | gRPC and HTTP, the Kafka threads, and the proven reads that both use |
+//! | `console` | the pages for a browser, and the server of `cybermesh console` |
 //! | `access` | principals, and the rights of a request |
-//! | `admin`, `logs`, `audit` | metrics and health, logging, and the node's audit log |
+//! | `health`, `admin` | the node's checks and history, and the port for metrics and probes |
+//! | `logs`, `audit` | logging, and the node's audit log |
 //! | `reports` | a validator's reports to the chain |
 //! | `cli`, `client` | the commands, and their verifying gRPC client |
 //! | `snapshot` | snapshot files |
@@ -26,6 +28,8 @@ mod chain;
 mod cli;
 pub mod client;
 pub mod config;
+pub mod console;
+pub mod health;
 pub mod home;
 pub mod local;
 pub mod logs;

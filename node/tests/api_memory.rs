@@ -94,7 +94,7 @@ async fn unfinished_http_requests_close_only_connections_that_sent_them() {
     let settings = ApiSettings { listen: "127.0.0.1:0".parse().unwrap(), tls: None };
     let listener = http::bind(&settings, &test_node::shared()).await.unwrap();
     let address = listener.address();
-    tokio::spawn(http::serve(node.engine.clone(), listener, pending()));
+    tokio::spawn(http::serve(node.engine.clone(), http::AnsweringNode::alone("node-1"), listener, pending()));
     let mut requests = JoinSet::new();
     // The bodies of 192 requests exceed 64 MiB.
     for _ in 0..200 {

@@ -51,7 +51,12 @@ async fn serve_http(node: &Node) -> SocketAddr {
             .await
             .unwrap();
     let address = listener.address();
-    tokio::spawn(http::serve(node.engine.clone(), listener, std::future::pending()));
+    tokio::spawn(http::serve(
+        node.engine.clone(),
+        http::AnsweringNode::alone("node-1"),
+        listener,
+        std::future::pending(),
+    ));
     address
 }
 

@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)]
 
 mod common;
+mod monitoring;
 mod walkthrough;
 
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};

@@ -8,7 +8,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use cybermesh::api::ApiSettings;
-use cybermesh::api::http::{OPENAPI, bind, serve};
+use cybermesh::api::http::{AnsweringNode, OPENAPI, bind, serve};
 use cybermesh_engine::{EngineHandle, NodeState};
 use cybermesh_proto::consensus::Decision;
 use cybermesh_proto::message::{check_in_outbox, record_from_bytes};
@@ -21,13 +21,15 @@ use tokio::net::TcpStream;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
+/// The routes that are not part of the API.
+const DOCUMENTS: [&str; 4] = ["/", "/console/{name}", "/verify.html", "/openapi.json"];
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 async fn open(engine: EngineHandle) -> (SocketAddr, oneshot::Sender<()>) {
     let settings = ApiSettings { listen: "127.0.0.1:0".parse().unwrap(), tls: None };
     let listener = bind(&settings, &test_node::shared()).await.unwrap();
     let (address, (stop, stopped)) = (listener.address(), oneshot::channel::<()>());
-    tokio::spawn(serve(engine, listener, async move { drop(stopped.await) }));
+    tokio::spawn(serve(engine, AnsweringNode::alone("node-1"), listener, async move { drop(stopped.await) }));
     (address, stop)
 }
 
@@ -88,7 +90,7 @@ async fn openapi_paths_equal_routes() {
     let source = include_str!("../src/api/http/mod.rs");
     let routes =
         source.split(".route(\"").skip(1).map(|rest| rest.split('"').next().unwrap().replace("{*", "{"));
-    let routes: BTreeSet<_> = routes.filter(|path| path != "/" && path != "/openapi.json").collect();
+    let routes: BTreeSet<_> = routes.filter(|path| !DOCUMENTS.contains(&path.as_str())).collect();
     assert_eq!(documented, routes);
     for path in documented.iter().filter(|path| !path.contains("stream")) {
         let asked = path.replace("{height}", "1").replace("{id}", &id).replace("{correlation}", "none");

@@ -2,16 +2,19 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::indexing_slicing, missing_docs)]
 
 use std::net::SocketAddr;
+use std::path::Path;
 use std::sync::Arc;
 
 use cybermesh::admin;
 use cybermesh::api::PeerList;
 use cybermesh::audit::Recorder;
+use cybermesh::health::Monitor;
 use cybermesh_engine::{NodeState, Status};
 use cybermesh_net::{LinkError, PeerState};
 use cybermesh_proto::wire::Fixed;
 use cybermesh_proto::{Code, Epoch, Height, View};
 use prometheus::{IntCounter, Registry};
+use serde_json::Value;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::sync::{oneshot, watch};
@@ -34,7 +37,7 @@ fn missing() -> PeerList {
         name: "node-3".into(),
         key: Fixed([3; 32]),
         role: cybermesh_net::PeerRole::Member,
-        address: None,
+        address: Some("10.0.0.3:7400".into()),
         link: None,
         penalty: 0.0,
         last_error: Some(LinkError::Refused(Code::PeerClassical)),
@@ -43,7 +46,13 @@ fn missing() -> PeerList {
 }
 
 fn readiness(status: watch::Receiver<Status>) -> admin::Readiness {
-    admin::Readiness { status, peers: missing(), join: watch::channel(Some("fetching height 7".into())).1 }
+    let join = watch::channel(Some("fetching height 7".into())).1;
+    admin::Readiness {
+        status,
+        peers: missing(),
+        join,
+        monitor: Monitor::new("node-1", Path::new("/srv/node-1")),
+    }
 }
 
 async fn get(at: SocketAddr, path: &str) -> (u16, String) {
@@ -93,6 +102,32 @@ async fn metrics_health_and_readiness_are_answered_until_the_node_stops() {
     assert!(code == 400 && text.contains("api.host"), "{text}");
     stop.send(()).unwrap();
     served.await.unwrap();
+}
+
+#[tokio::test]
+async fn health_names_a_missing_peer_and_still_answers_after_a_halt() {
+    let listener = admin::bind("127.0.0.1:0".parse().unwrap()).await.unwrap();
+    let at = listener.local_addr().unwrap();
+    let (node_state, status_now) = watch::channel(status(NodeState::Ready));
+    let stop = std::future::pending();
+    tokio::spawn(admin::serve(listener, Registry::new(), readiness(status_now), Recorder::default(), stop));
+    let health = async || {
+        let (code, text) = get(at, "/v1/health").await;
+        assert_eq!(code, 200);
+        serde_json::from_str::<Value>(&text).unwrap()
+    };
+    let ready = health().await;
+    let peer = &ready["checks"][1];
+    assert!(ready["node"] == "node-1" && ready["state"] == "warning", "{ready}");
+    assert!(peer["check"] == "peer node-3" && peer["seen"] == "refused: peer.classical", "{ready}");
+    assert_eq!(ready["current"].get("events_per_s"), Some(&Value::Null));
+
+    node_state.send(status(NodeState::Halted("another result".into()))).unwrap();
+    let halted = health().await;
+    let node = &halted["checks"][0];
+    assert!(halted["state"] == "failed" && node["seen"] == "halted: another result", "{halted}");
+    assert_eq!(node["command"], "cybermesh debug bundle --home /srv/node-1");
+    assert!(!halted.to_string().contains("peer node-3"), "the halt explains the missing link: {halted}");
 }
 
 #[tokio::test]

@@ -28,7 +28,7 @@ fn failure_after(change: impl FnOnce(&Workspace), variables: &[(&str, &str)]) ->
     let doctor_output = workspace.run(&["--output", "json", "doctor", "--home", "cluster/node-1"], variables);
     let home = serde_json::from_slice::<Value>(&doctor_output.stdout).unwrap()["checks"][0].clone();
     assert_eq!((doctor_output.status.code(), home["state"].as_str()), (Some(3), Some("FAILED")));
-    assert!(home["detail"].as_str().unwrap().starts_with(&printed.1), "{home}");
+    assert!(home["seen"].as_str().unwrap().starts_with(&printed.1), "{home}");
     printed
 }
 
@@ -276,11 +276,14 @@ fn doctor_reports_failed_checks_with_remedies() {
     };
     let (exit, found) = doctor_output();
     assert_eq!((exit, found("home")["state"].as_str()), (Some(3), Some("ok")));
-    assert_eq!(found("node")["detail"], "not running");
+    assert_eq!(found("node")["seen"], "not running");
     assert_eq!(found("node")["state"], "FAILED");
     assert_eq!(found("network.listen")["state"], "FAILED");
     assert!(
-        found("network.listen")["do"].as_str().unwrap().contains("stop the process that uses this address")
+        found("network.listen")["remedy"]
+            .as_str()
+            .unwrap()
+            .contains("stop the process that uses this address")
     );
     fs::write(workspace.home(1).join("genesis.cbor"), "another").unwrap();
     let (exit, found) = doctor_output();

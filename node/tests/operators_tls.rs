@@ -251,7 +251,7 @@ fn doctor_reports_expired_and_mismatched_certificates() {
     let fresh = doctor_output("certificate");
     assert_eq!(fresh["state"], "ok");
     assert!(
-        fresh["detail"].as_str().unwrap().starts_with("for localhost, 127.0.0.1, ::1, until 20"),
+        fresh["seen"].as_str().unwrap().starts_with("for localhost, 127.0.0.1, ::1, until 20"),
         "{fresh}"
     );
 
@@ -260,7 +260,7 @@ fn doctor_reports_expired_and_mismatched_certificates() {
     let mut old = CertificateParams::new(vec!["localhost".to_owned()]).unwrap();
     old.not_after = date_time_ymd(2026, 1, 1);
     fs::write(&files.certificate, old.self_signed(&key).unwrap().pem()).unwrap();
-    assert!(doctor_output("home")["detail"].as_str().unwrap().contains("certificate"));
+    assert!(doctor_output("home")["seen"].as_str().unwrap().contains("certificate"));
     fs::write(&files.key, key.serialize_pem()).unwrap();
     assert_eq!(doctor_output("certificate")["state"], "FAILED");
 }

@@ -1,7 +1,7 @@
 //! The layer around both servers, which finds the principal of each request and checks its permission.
 //!
 //! A handler finds the [`Rights`](crate::access::Rights) and the memory [`Account`](super::budget::Account) of its
-//! request in the extensions. Only this layer creates them.
+//! request in the extensions. Only this layer creates them. A request for a page of the console gets no rights.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -19,7 +19,7 @@ use cybermesh_proto::{Code, Refusal};
 use futures::future::BoxFuture;
 use hyper::body::Frame;
 
-use super::connection::ConnectionInfo;
+use super::connection::{ConnectionInfo, WITHOUT_GRANT};
 use super::host::check_host;
 use super::metered::Protocol;
 use super::problem::Problem;
@@ -60,6 +60,10 @@ impl Authorizer {
         mut request: Request,
         next: Next,
     ) -> Result<Response, Refusal> {
+        let route = request.extensions().get::<MatchedPath>().filter(|_| self.protocol == Protocol::Http);
+        if route.is_some_and(|route| needs::is_open(request.method().as_str(), route.as_str())) {
+            return self.run_open(connection, request, next).await;
+        }
         let (entry, object) = self.target(&request);
         let method = entry.map_or(UNKNOWN, |(name, _)| name);
         let Self { protocol, access, table } = self;
@@ -94,6 +98,26 @@ impl Authorizer {
             }),
             Protocol::Http => response,
         })
+    }
+
+    /// Serves a page without looking at credentials, so the connection gains no grant and keeps its deadline.
+    async fn run_open(
+        self,
+        connection: &ConnectionInfo,
+        mut request: Request,
+        next: Next,
+    ) -> Result<Response, Refusal> {
+        if connection.share.is_none()
+            && !is_proxied(request.headers())
+            && let Err(refusal) = check_host(request.headers())
+        {
+            self.access.recorder().refused(connection.listener, connection.from, refusal.clone());
+            return Err(refusal);
+        }
+        // All unread pages count as one client, so a flood of requests for them evicts only itself.
+        let client = Submitter::Principal(sha256(&[WITHOUT_GRANT.as_bytes()]));
+        request.extensions_mut().insert(connection.registration.account(client));
+        Ok(next.run(request).await)
     }
 
     /// Returns the entry of the request's method or route, and the object that its path names. A handler names the
@@ -160,7 +184,7 @@ async fn authenticate(
         if connection.share.is_some() {
             return missing("the connection has no certificate, so each request needs a token");
         }
-        if PROXY_HEADERS.iter().any(|name| headers.contains_key(*name)) {
+        if is_proxied(headers) {
             return missing("the request came through a proxy, so it needs a token");
         }
         check_host(headers)?;
@@ -176,9 +200,13 @@ async fn authenticate(
     }
 }
 
+fn is_proxied(headers: &HeaderMap) -> bool {
+    PROXY_HEADERS.iter().any(|name| headers.contains_key(*name))
+}
+
 /// Returns the token of the `Authorization` header. Any other content is refused, so a mistake never falls back to
 /// the wider rights of a certificate or of `local`.
-fn bearer_token(headers: &HeaderMap) -> Result<Option<&str>, Refusal> {
+pub(crate) fn bearer_token(headers: &HeaderMap) -> Result<Option<&str>, Refusal> {
     let mut values = headers.get_all(header::AUTHORIZATION).iter();
     let Some(value) = values.next() else { return Ok(None) };
     match (value.to_str().unwrap_or_default().split_once(' '), values.next()) {

@@ -13,7 +13,7 @@ use super::problem::Problem;
 use crate::audit::Recorder;
 
 /// Refuses a request whose `Host` is neither `localhost` nor an IP address.
-pub(super) fn check_host(headers: &HeaderMap) -> Result<(), Refusal> {
+pub(crate) fn check_host(headers: &HeaderMap) -> Result<(), Refusal> {
     let Some(host) = headers.get(header::HOST) else { return Ok(()) };
     let is_local = |host: &Authority| {
         let name = host.host().trim_matches(['[', ']']);

@@ -21,7 +21,7 @@
 
 mod acceptor;
 mod admitted;
-mod authorize;
+pub(crate) mod authorize;
 mod budget;
 mod chain;
 mod connection;
@@ -34,7 +34,7 @@ mod load;
 mod log;
 mod metered;
 mod needs;
-mod problem;
+pub(crate) mod problem;
 mod reads;
 mod rows;
 mod serve;

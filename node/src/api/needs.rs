@@ -53,12 +53,15 @@ const OTHER_METHODS: &[(&str, Needs)] = &[
     ("/grpc.reflection.v1.ServerReflection/ServerReflectionInfo", ANY),
 ];
 
+/// The routes of the console's pages. They need no credential, because they contain no data.
+const PAGES: [&str; 3] = ["/", "/console/{name}", "/verify.html"];
+
 const ROUTES: &[(&str, Needs)] = &[
-    ("GET /", ANY),
     ("GET /openapi.json", ANY),
     ("GET /v1/status", CHAIN),
     ("GET /v1/genesis", CHAIN),
     ("GET /v1/validators", CHAIN),
+    ("GET /v1/epoch-changes", CHAIN),
     ("GET /v1/decisions/{height}", CHAIN),
     ("GET /v1/decisions/stream", CHAIN),
     ("GET /v1/blocks/{height}", CHAIN),
@@ -75,6 +78,9 @@ const ROUTES: &[(&str, Needs)] = &[
     ("GET /events/stream/user", EVENTS),
     ("GET /v1/records/stream", CHAIN),
     ("GET /v1/audit", AUDIT),
+    ("GET /v1/health", NODE),
+    ("GET /v1/history", NODE),
+    ("GET /v1/kafka", NODE),
 ];
 
 /// Returns the name and the needs of the gRPC method with this path.
@@ -88,6 +94,11 @@ pub(super) fn of_method(path: &str) -> Option<(&'static str, Needs)> {
 /// Returns the name and the needs of an HTTP route. `HEAD` counts as `GET`.
 pub(super) fn of_route(verb: &str, route: &str) -> Option<(&'static str, Needs)> {
     find(ROUTES, &format!("{} {route}", if verb == "HEAD" { "GET" } else { verb }))
+}
+
+/// Returns whether an HTTP route is open to clients without a credential.
+pub(super) fn is_open(verb: &str, route: &str) -> bool {
+    matches!(verb, "GET" | "HEAD") && PAGES.contains(&route)
 }
 
 /// Returns the needs of a stream of records.

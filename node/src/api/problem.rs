@@ -12,7 +12,7 @@ use crate::chain::{ReadError, decode_stored};
 
 /// A refusal that is returned as an HTTP error response.
 #[derive(Debug)]
-pub(super) struct Problem(Refusal);
+pub(crate) struct Problem(Refusal);
 
 impl Problem {
     /// Creates an `api.argument` problem for an invalid request.
@@ -34,6 +34,14 @@ impl Problem {
             tonic::Code::PermissionDenied => StatusCode::FORBIDDEN,
             _ => StatusCode::BAD_REQUEST,
         }
+    }
+
+    /// Returns the response of a proxy that got no usable answer from a node.
+    pub(crate) fn bad_gateway(note: String) -> Response {
+        let mut body = Self(Refusal::new(Code::NodeNotReady, note)).document();
+        body["status"] = StatusCode::BAD_GATEWAY.as_u16().into();
+        let head = [(header::CONTENT_TYPE, "application/problem+json"), (header::CACHE_CONTROL, "no-store")];
+        (StatusCode::BAD_GATEWAY, head, format!("{body}\n")).into_response()
     }
 
     /// Returns the problem document.

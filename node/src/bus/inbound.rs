@@ -31,6 +31,8 @@ use tokio::sync::oneshot;
 use super::membership::Membership;
 use super::{Bus, SourceGaps, inbound_topics, position_key, store_error};
 use crate::chain::{CertifiedView, ReadError};
+use crate::health::PartitionLag;
+use crate::health::sampler::SAMPLE_INTERVAL;
 
 /// Runs the inbound loop until the node stops.
 pub(super) fn run(bus: Bus) -> Result<(), StoreReadError> {
@@ -44,6 +46,7 @@ pub(super) fn run(bus: Bus) -> Result<(), StoreReadError> {
         stored.map(|bytes| decode_canonical(&bytes).map_err(store_error)).transpose()
     };
     tracing::info!(event = "inbound_started", topics = ?SOURCES);
+    let mut last_sample = Instant::now();
     while !bus.is_stopped() {
         match consumer.poll(&node.notifications()?, &position, &mut node) {
             Ok(()) => {
@@ -53,6 +56,16 @@ pub(super) fn run(bus: Bus) -> Result<(), StoreReadError> {
             }
             Err(PollError::Kafka(error)) => bus.back_off(&error),
             Err(PollError::Store(error)) => return Err(error),
+        }
+        if last_sample.elapsed() >= SAMPLE_INTERVAL {
+            last_sample = Instant::now();
+            let partitions = consumer.progress().map(|(tp, offset, lag)| PartitionLag {
+                topic: tp.topic.clone(),
+                partition: tp.partition,
+                offset,
+                lag: Some(lag),
+            });
+            bus.monitor.update_kafka(|kafka| kafka.inbound = partitions.collect());
         }
     }
     Ok(())

@@ -6,6 +6,8 @@
 //!                       └─────────▶ engine: reports on the published records
 //! ```
 //!
+//! A third thread counts the dead letters for `/v1/kafka`, and only reads.
+//!
 //! **Guarantees**: consensus never waits for a broker. The threads do not use topics whose settings can lose
 //! records. The threads log the problem and wait until an operator fixes it. Kafka errors are retried, and a
 //! failed store read stops the node. A failed checksum requests a snapshot instead.
@@ -13,23 +15,26 @@
 // This module computes with numbers from a broker, and an overflow would end the process.
 #![deny(clippy::arithmetic_side_effects, clippy::indexing_slicing)]
 
+mod dead_letters;
+pub(crate) mod dlq_entry;
 mod inbound;
 mod membership;
 mod metrics;
 mod outbound;
 mod outbox;
+mod progress;
 mod reports;
 
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use cybermesh_engine::{EngineHandle, Rebuild};
-use cybermesh_executor::chain::SOURCES;
+use cybermesh_executor::chain::{Chain, SOURCES};
 use cybermesh_ingest::kafka::{
     Connection, KafkaError, TopicPartition, TopicSpec, ensure_topics, is_embedded, missing_acls,
 };
 use cybermesh_ingest::relay::StoreReadError;
-use cybermesh_keys::{KeySet, Signer as _};
+use cybermesh_keys::KeySet;
 use cybermesh_proto::genesis::TrustedGenesis;
 use cybermesh_proto::{Code, Height};
 use cybermesh_state::StateError;
@@ -41,7 +46,10 @@ use tokio::time::timeout;
 
 use crate::SetupError;
 use crate::chain::ReadError;
+use crate::health::Monitor;
+use crate::health::sampler::{SAMPLE_INTERVAL, repeat};
 use crate::home::Home;
+use membership::Membership;
 use metrics::Metrics;
 
 /// The interval between retries while the broker is unreachable.
@@ -50,7 +58,7 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// abandoning it loses no data.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The context that both bus threads share.
+/// The context that the bus threads share.
 #[derive(Clone)]
 pub(crate) struct Bus {
     connection: Connection,
@@ -63,6 +71,7 @@ pub(crate) struct Bus {
     skip_to_height: Height,
     runtime: Handle,
     metrics: Metrics,
+    monitor: Monitor,
     source_gaps: SourceGaps,
     stopped: watch::Receiver<bool>,
 }
@@ -79,6 +88,7 @@ impl Bus {
         embedded: bool,
         engine: &EngineHandle,
         registry: &Registry,
+        monitor: &Monitor,
         stopped: watch::Receiver<bool>,
     ) -> Result<Option<Self>, SetupError> {
         let Some((connection, topics)) = home.brokers()?.zip(Topics::new(&home.genesis)) else {
@@ -87,18 +97,18 @@ impl Bus {
         let metrics = Metrics::new(registry).map_err(|error| {
             SetupError::new(Code::ConfigHome, "cannot register the bus metrics", error.to_string())
         })?;
-        let kid = || home.keys.bundle().kid().to_string();
         let connection = Connection { embedded, ..connection };
-        let name = home.member().map_or_else(kid, |member| member.name.as_str().to_owned());
+        monitor.update_kafka(|kafka| (kafka.enabled, kafka.is_embedded) = (true, embedded));
         Ok(Some(Self {
             connection,
             engine: engine.clone(),
             topics,
             keys: Arc::clone(&home.keys),
-            group: format!("cybermesh-{name}"),
+            group: format!("cybermesh-{}", home.name()),
             skip_to_height: Height::new(home.config.kafka.skip_to_height.get()),
             runtime: Handle::current(),
             metrics,
+            monitor: monitor.clone(),
             source_gaps: SourceGaps::default(),
             stopped,
         }))
@@ -112,6 +122,22 @@ impl Bus {
     /// Runs the outbound thread until the node stops. An error stops the node.
     pub(crate) async fn run_outbound(self) -> Result<(), String> {
         self.run(outbound::run).await
+    }
+
+    /// Runs the thread that counts dead letters until the node stops.
+    pub(crate) async fn count_dead_letters(self) -> Result<(), String> {
+        self.run(dead_letters::run).await
+    }
+
+    /// Reads the progress of publishing until the node stops.
+    pub(crate) async fn sample_progress(self) -> Result<(), String> {
+        let chain = Chain::new(&self.engine.genesis);
+        let membership = Mutex::new(Membership::new(&self.engine, &[]));
+        let stopped = self.stopped.clone();
+        let measure = move || {
+            progress::publish(&self, &chain, &mut membership.lock().unwrap_or_else(PoisonError::into_inner));
+        };
+        repeat(SAMPLE_INTERVAL, stopped, measure).await
     }
 
     async fn run(self, work: fn(Self) -> Result<(), StoreReadError>) -> Result<(), String> {

@@ -219,7 +219,10 @@ fn follower(bus: &Bus, checkpoints: &BTreeMap<Partition, Checkpoint>) -> Result<
 }
 
 /// Reads the confirmed cursor: for each partition, the sequence number that f+1 nodes have reported.
-fn confirmed(bus: &Bus, view: &CertifiedView) -> Result<BTreeMap<Partition, ConfirmedEnd>, ReadError> {
+pub(super) fn confirmed(
+    bus: &Bus,
+    view: &CertifiedView,
+) -> Result<BTreeMap<Partition, ConfirmedEnd>, ReadError> {
     let state_view = view.engine.state.at(view.certified.height)?;
     let mut confirmed = BTreeMap::new();
     for partition in bus.topics.partitions().filter(|one| one.number == 0) {
@@ -236,13 +239,13 @@ fn count_unpublished(heads: &OutboxHeads, seen: &BTreeMap<Partition, u64>) -> u6
     seen.iter().map(|(one, end)| one.head(heads).saturating_sub(*end)).sum()
 }
 
-fn read_heads(view: &CertifiedView, chain: &Chain) -> Result<OutboxHeads, ReadError> {
+pub(super) fn read_heads(view: &CertifiedView, chain: &Chain) -> Result<OutboxHeads, ReadError> {
     let epoch = view.engine.status.borrow().epoch;
     Ok(heads(chain, &view.engine.state.at(view.certified.height)?, epoch)?)
 }
 
 /// Returns the current term, and its publisher if the term belongs to the current epoch.
-fn read_term(
+pub(super) fn read_term(
     view: &CertifiedView,
     membership: &Membership,
 ) -> Result<(Term, Option<ValidatorIndex>), ReadError> {

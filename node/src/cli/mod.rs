@@ -8,6 +8,7 @@ mod audit;
 mod bench;
 mod cluster;
 mod config;
+mod console;
 mod debug;
 mod dlq;
 mod doctor;
@@ -103,6 +104,11 @@ enum Command {
     Authz(access::authz::Command),
     /// Show the state of each node and the certified height.
     Status(nodes::NodeArgs),
+    /// Show the console of a remote node in a browser on this machine, until Ctrl-C.
+    ///
+    /// The command serves its own pages, and forwards their reads with your certificate or token to the first node
+    /// that answers.
+    Console(console::Console),
     /// Show the peer links of each node.
     Peers(nodes::NodeArgs),
     /// Show the current validator set.
@@ -164,6 +170,7 @@ pub(crate) fn run(arguments: Arguments) -> ExitCode {
         Command::Auth(command) => access::auth::run(&command),
         Command::Authz(command) => access::authz::run(&command),
         Command::Status(nodes) => cluster::status(&nodes),
+        Command::Console(arguments) => console::run(&arguments, format),
         Command::Peers(nodes) => cluster::peers(&nodes),
         Command::Validators(nodes) => cluster::validators(&nodes),
         Command::Block(arguments) => cluster::block(&arguments),

@@ -19,7 +19,7 @@ use crate::time::{format_duration, now_ms, utc_from_ms};
 /// directory.
 #[derive(Args, Clone)]
 pub(super) struct NodeArgs {
-    /// Query only this node, given by name or as host:port of its API.
+    /// Query only this node, given by name or as host:port of gRPC, or of HTTP for `console`.
     #[arg(long, env = "CYBERMESH_NODE")]
     node: Option<String>,
     /// The trusted genesis hash (64 hex digits). The default comes from endpoints.json.

@@ -176,6 +176,7 @@ async fn show(cluster: &mut LocalCluster, arguments: &Dev) -> Result<(), SetupEr
             "           for kcat and other librdkafka clients; Java and Go clients need `make up-local`"
         );
     }
+    println!("\n  console  {}", console_url(cluster));
     if arguments.demo {
         demo(cluster).await?;
     }
@@ -183,8 +184,18 @@ async fn show(cluster: &mut LocalCluster, arguments: &Dev) -> Result<(), SetupEr
         println!("\nNext: run `cybermesh dev`, and try the commands above on your own cluster.");
         return Ok(());
     }
+    if arguments.demo {
+        println!("\nSee the attack in a browser: {}", console_url(cluster));
+    }
     print_suggestions(cluster);
     supervise(cluster).await
+}
+
+/// Returns the address of the first node's console. The page pins the genesis hash of the fragment.
+fn console_url(cluster: &LocalCluster) -> String {
+    let url =
+        cluster.nodes.first().map(|node| format!("http://{}/#genesis={}", node.plan.http, cluster.chain));
+    url.unwrap_or_default()
 }
 
 /// Prints commands to try on the running cluster.

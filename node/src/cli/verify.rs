@@ -1,11 +1,12 @@
 //! `cybermesh verify`: verifies proofs offline. Verification needs no network or clock, and trusts only the
 //! genesis hash.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
 use cybermesh_keys::read_public_file;
 use cybermesh_proto::ChainId;
+use cybermesh_proto::hash::sha256;
 use cybermesh_proto::limits::RECEIPT_BYTES_MAX;
 use cybermesh_proto::wire::Wire as _;
 use cybermesh_verify::{
@@ -17,6 +18,7 @@ use super::files;
 use super::nodes::parse_genesis;
 use super::output::Answer;
 use super::records::{self, Records};
+use crate::console::verify_page;
 use crate::time::utc_from_ms;
 
 #[derive(Subcommand)]
@@ -32,6 +34,12 @@ pub(super) enum Command {
     /// `kcat -C -e -q -b BROKER -t TOPIC -f '%t %p %o %S\n%s\n'`, the commits topic last. The command lists
     /// each problem with its code, and then exits with code 6.
     Records(Records),
+    /// Write verify.html, which verifies receipts in a browser without a network, and print its SHA-256.
+    Page {
+        /// The HTML file to create.
+        #[arg(long, value_name = "FILE")]
+        out: PathBuf,
+    },
 }
 
 #[derive(Args)]
@@ -56,7 +64,21 @@ pub(super) fn run(command: Command) -> Result<Answer, Failure> {
     match command {
         Command::Receipt(receipt) => check(&receipt),
         Command::Records(records) => records::check(&records, parse_genesis(&records.genesis)?),
+        Command::Page { out } => write_page(&out),
     }
+}
+
+fn write_page(out: &Path) -> Result<Answer, Failure> {
+    let page = verify_page().ok_or_else(|| {
+        Failure::not_found("this program was built without the verifier for browsers")
+            .with_remedy("build the program with `make warm`, which builds the WebAssembly module first")
+    })?;
+    files::create(out, page.as_bytes())?;
+    if out == Path::new("-") {
+        return Ok(Answer::empty());
+    }
+    Ok(Answer::new(format!("wrote {}", out.display()))
+        .field("sha256", sha256(&[page.as_bytes()]).to_string()))
 }
 
 fn check(arguments: &Receipt) -> Result<Answer, Failure> {

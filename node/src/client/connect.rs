@@ -1,5 +1,5 @@
-//! Opens gRPC channels to nodes: plaintext for loopback, or TLS for other hosts. A token never leaves the machine
-//! without TLS.
+//! Opens gRPC channels and HTTP connections to nodes: plaintext for loopback, or TLS for other hosts. A token never
+//! leaves the machine without TLS.
 
 use std::io;
 use std::net::IpAddr;
@@ -8,19 +8,23 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use axum::body::Body;
 use cybermesh_proto::{Code, Refusal};
 use futures::future::BoxFuture;
+use hyper::body::Incoming;
+use hyper::client::conn::http1::{SendRequest, handshake};
 use hyper_util::rt::TokioIo;
 use rustls::crypto::aws_lc_rs;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::{ClientConfig, RootCertStore};
-use tokio::io::AsyncBufReadExt as _;
+use tokio::io::{AsyncBufReadExt as _, AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
+use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use tonic::codegen::Service;
-use tonic::codegen::http::{HeaderValue, Uri};
+use tonic::codegen::http::{HeaderValue, Request, Response, Uri, header};
 use tonic::transport::{Channel, Endpoint};
 
 use super::{ClientError, NodeChannel};
@@ -76,15 +80,69 @@ impl Channels {
 
     /// Opens a channel that sends the token with every call.
     pub async fn open(&self, node: &super::Endpoint) -> Result<NodeChannel, ClientError> {
-        if self.authorization.is_some() && self.tls.is_none() && !is_loopback(&node.grpc) {
-            let note =
-                format!("a token for {} needs TLS: name the nodes' CA with --tls-authority", node.grpc);
-            let refusal = Refusal::new(Code::ConfigUnsafe, note);
-            return Err(ClientError::Refused { node: "this program".into(), refusal });
-        }
+        self.check_token_is_protected(&node.grpc)?;
         let channel = connect(self, &node.name, &node.grpc).await?;
         Ok(NodeChannel { channel, authorization: self.authorization.clone() })
     }
+
+    /// Sends one request with the token to a node's HTTP port, over a new connection. The connection closes with the
+    /// body of the response.
+    pub(crate) async fn request(
+        &self,
+        node: &str,
+        address: &str,
+        mut request: Request<Body>,
+    ) -> Result<Response<Incoming>, ClientError> {
+        self.check_token_is_protected(address)?;
+        let unreachable = |cause: String| ClientError::Unreachable { node: node.to_owned(), cause };
+        let host = HeaderValue::from_str(address).map_err(|cause| unreachable(cause.to_string()))?;
+        request.headers_mut().insert(header::HOST, host);
+        if let Some(authorization) = &self.authorization {
+            request.headers_mut().insert(header::AUTHORIZATION, authorization.clone());
+        }
+        let connected = timeout(CONNECT_TIMEOUT, self.connect_http(address)).await;
+        let connected = connected.map_err(|_| unreachable("the connection timed out".into()))?;
+        let mut sender = connected.map_err(|error| unreachable(root_cause(&error)))?;
+        sender.send_request(request).await.map_err(|error| unreachable(root_cause(&error)))
+    }
+
+    async fn connect_http(&self, address: &str) -> io::Result<SendRequest<Body>> {
+        let uri: Uri = format!("http://{address}").parse().map_err(io::Error::other)?;
+        let (host, tcp) = connect_tcp(&uri).await?;
+        let Some(tls) = &self.tls else { return start_http(tcp).await };
+        let mut config = ClientConfig::clone(tls);
+        config.alpn_protocols = vec![b"http/1.1".to_vec()];
+        let name = ServerName::try_from(host).map_err(io::Error::other)?;
+        start_http(TlsConnector::from(Arc::new(config)).connect(name, tcp).await?).await
+    }
+
+    fn check_token_is_protected(&self, address: &str) -> Result<(), ClientError> {
+        if self.authorization.is_some() && self.tls.is_none() && !is_loopback(address) {
+            let note = format!("a token for {address} needs TLS: name the nodes' CA with --tls-authority");
+            let refusal = Refusal::new(Code::ConfigUnsafe, note);
+            return Err(ClientError::Refused { node: "this program".into(), refusal });
+        }
+        Ok(())
+    }
+}
+
+/// Returns the host of an address, and a connection to its port.
+async fn connect_tcp(address: &Uri) -> io::Result<(String, TcpStream)> {
+    let host = address.host().unwrap_or_default().trim_matches(['[', ']']).to_owned();
+    let port = address.port_u16().unwrap_or_default();
+    let tcp = TcpStream::connect((host.as_str(), port)).await?;
+    tcp.set_nodelay(true)?;
+    Ok((host, tcp))
+}
+
+async fn start_http<S>(socket: S) -> io::Result<SendRequest<Body>>
+where
+    S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
+{
+    let (sender, connection) = handshake::<_, Body>(TokioIo::new(socket)).await.map_err(io::Error::other)?;
+    // The task ends when the sender and the response are dropped. Its errors reach them, too.
+    tokio::spawn(connection);
+    Ok(sender)
 }
 
 /// Returns whether `host:port` names this machine. The function parses the address like [`connect`].
@@ -157,9 +215,7 @@ impl Service<Uri> for TlsChannelConnector {
     fn call(&mut self, address: Uri) -> Self::Future {
         let tls = self.tls.clone();
         Box::pin(async move {
-            let host = address.host().unwrap_or_default().trim_matches(['[', ']']).to_owned();
-            let tcp = TcpStream::connect((host.as_str(), address.port_u16().unwrap_or_default())).await?;
-            tcp.set_nodelay(true)?;
+            let (host, tcp) = connect_tcp(&address).await?;
             let name = ServerName::try_from(host).map_err(io::Error::other)?;
             let mut link = tls.connect(name, tcp).await?;
             // In TLS 1.3, the node refuses a client certificate only after the handshake. This read sees

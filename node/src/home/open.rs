@@ -71,6 +71,13 @@ impl Home {
         self.genesis.genesis().validators.iter().find(|one| one.ed25519.0.as_slice() == key)
     }
 
+    /// Returns the node's name in the genesis, or the ID of its key if the node is not a genesis validator.
+    #[must_use]
+    pub fn name(&self) -> String {
+        let kid = || self.keys.bundle().kid().to_string();
+        self.member().map_or_else(kid, |member| member.name.as_str().to_owned())
+    }
+
     /// Returns the configuration of the consensus core.
     #[must_use]
     pub fn core_settings(&self) -> cybermesh_consensus::Config {

@@ -11,5 +11,4 @@ mod memory;
 mod node;
 mod scrub;
 
-pub(crate) use node::OPEN_FILES_MIN;
 pub use node::{ExitReason, RunningNode, start};

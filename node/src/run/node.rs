@@ -17,7 +17,9 @@ use std::time::Duration;
 use cybermesh_engine::{
     Engine, EngineError, EngineHandle, EngineParts, InboundSink, NodeState, Rebuild, Status, report_full_disk,
 };
+use cybermesh_keys::Signer as _;
 use cybermesh_net::{EventReceiver, NetworkHandle};
+use cybermesh_proto::keys::Algorithm;
 use cybermesh_proto::network::NetworkEvent;
 use cybermesh_proto::{Code, Epoch, Height, View};
 use cybermesh_state::StateError;
@@ -34,13 +36,14 @@ use super::memory::StoresMemory;
 use super::scrub::{Scrubber, report_damage};
 use crate::SetupError;
 use crate::admin::{self, Readiness};
+use crate::api::http::AnsweringNode;
 use crate::api::{self, ApiSettings, Listener, PeerList, ServeError};
 use crate::audit::{self, Recorder, Reporter};
 use crate::bus::Bus;
+use crate::health::home::{HomeChecks, OPEN_FILES_MIN};
+use crate::health::{Monitor, sampler};
 use crate::home::{Home, LockedData, Stores, Unusable};
 
-/// A node should be allowed 4,096 open files: 512 for each of the two stores, and the rest for connections.
-pub(crate) const OPEN_FILES_MIN: u64 = 4096;
 /// A node that cannot open its stores on a full disk tries again at most every 5 s.
 const REOPEN_AFTER: Duration = Duration::from_secs(5);
 
@@ -121,14 +124,15 @@ pub async fn start(
     node.tasks.spawn(forward_events(events, Arc::clone(&inbox), sink, capture).map(Ok));
     // The recorder gets its log before the first request can arrive.
     node.tasks.spawn(audit::run_writer(log, recorder.clone(), registry.clone(), node.stop.subscribe()));
-    node.start_services(&home, embedded, listeners, &recorder, &registry)?;
+    let monitor = node.start_monitor(&home, &registry);
+    node.start_services(&home, embedded, listeners, &recorder, &registry, &monitor)?;
     let (progress, join) = watch::channel(None);
     if lacks_space {
         node.wait_for_space(&home, &registry)?;
     } else {
         node.start_join(&home, inbox, progress, &registry)?;
     }
-    let readiness = Readiness { status, peers: node.peers(), join };
+    let readiness = Readiness { status, peers: node.peers(), join, monitor };
     node.tasks.spawn(admin::serve(admin_listener, registry, readiness, recorder, node.stopped()).map(Ok));
     tracing::info!(event = "started", chain = %home.genesis.chain());
     Ok(node)
@@ -223,6 +227,14 @@ fn failed_read(engine: &EngineHandle, error: &StateError) -> String {
 }
 
 impl RunningNode {
+    /// Starts the tasks that measure the node's health. They also run without an engine.
+    fn start_monitor(&mut self, home: &Home, registry: &Registry) -> Monitor {
+        let monitor = Monitor::new(&home.name(), &home.folder);
+        self.tasks.spawn(sampler::sample_metrics(monitor.clone(), registry.clone(), self.stop.subscribe()));
+        self.tasks.spawn(sampler::check_home(monitor.clone(), HomeChecks::new(home), self.stop.subscribe()));
+        monitor
+    }
+
     /// Starts the tasks that need the engine. Without an engine the listeners close, so clients try another
     /// node.
     fn start_services(
@@ -232,6 +244,7 @@ impl RunningNode {
         [grpc, http]: [Listener; 2],
         recorder: &Recorder,
         registry: &Registry,
+        monitor: &Monitor,
     ) -> Result<(), SetupError> {
         let Some(engine) = self.engine.as_ref().map(Engine::handle) else { return Ok(()) };
         let memory = StoresMemory::new(engine).and_then(|memory| registry.register(Box::new(memory)));
@@ -243,13 +256,17 @@ impl RunningNode {
             other => other.to_string(),
         }));
         let handle = engine.clone();
-        let served = api::http::serve(engine.clone(), http, self.stopped());
+        let key = home.keys.bundle().key(Algorithm::Ed25519).unwrap_or_default().to_vec();
+        let local = AnsweringNode { name: home.name(), key, peers: self.peers(), monitor: monitor.clone() };
+        let served = api::http::serve(engine.clone(), local, http, self.stopped());
         self.tasks.spawn(served.map_err(move |error| failed_read(&handle, &error)));
         self.tasks.spawn(Reporter::new(engine, Arc::clone(&home.keys), recorder).run(self.stop.subscribe()));
         if let Some(scrubber) = Scrubber::new(home, engine, registry).map_err(|error| unregistered(&error))? {
             self.tasks.spawn(scrubber.run(self.stop.subscribe()));
         }
-        if let Some(bus) = Bus::new(home, embedded, engine, registry, self.stop.subscribe())? {
+        if let Some(bus) = Bus::new(home, embedded, engine, registry, monitor, self.stop.subscribe())? {
+            self.tasks.spawn(bus.clone().count_dead_letters());
+            self.tasks.spawn(bus.clone().sample_progress());
             self.tasks.spawn(bus.clone().run_inbound());
             self.tasks.spawn(bus.run_outbound());
         }

@@ -58,7 +58,7 @@ impl Interceptor for Headers {
 #[derive(Clone)]
 pub struct Client {
     grpc: SocketAddr,
-    http: SocketAddr,
+    pub http: SocketAddr,
     /// The CA of a server with TLS.
     authority: Option<PathBuf>,
     certificate: Option<TlsSettings>,
@@ -199,6 +199,11 @@ impl Reply {
     pub async fn json(mut self) -> Value {
         let body = self.read_until("\n").await;
         serde_json::from_str(&body).unwrap_or_else(|_| panic!("{}{body}", self.head))
+    }
+
+    /// Reads a text to the end of the connection.
+    pub async fn text(mut self) -> String {
+        self.read_until("\0").await
     }
 
     pub async fn answer(self) -> String {

@@ -4,11 +4,13 @@
 mod client;
 #[path = "../common/mod.rs"]
 mod common;
+mod console;
 mod credentials;
 mod issuer;
 mod logins;
 mod memory;
 mod model;
+mod proofs;
 mod reads;
 mod routes;
 mod server;

@@ -38,6 +38,7 @@ const TABLE: &[(&str, &str)] = &[
     ("x x x x x x x . .", "GET /v1/status"),
     ("x x x x x x x . .", "GET /v1/genesis"),
     ("x x x x x x x . .", "GET /v1/validators"),
+    ("x x x x x x x . .", "GET /v1/epoch-changes"),
     ("x x x x x x x . .", "GET /v1/decisions/{height}"),
     ("x x x x x x x . .", "GET /v1/decisions/stream"),
     ("x x x x x x x . .", "GET /v1/blocks/{height}"),
@@ -61,6 +62,9 @@ const TABLE: &[(&str, &str)] = &[
     (". x x . x x x . .", "Load"),
     (". x x . x x x . .", "POST /v1/events"),
     (". . x x x . . . .", "Peers"),
+    (". . x x x . . . .", "GET /v1/health"),
+    (". . x x x . . . .", "GET /v1/history"),
+    (". . x x x . . . .", "GET /v1/kafka"),
     (". . . x x . . . .", "AuditLeaves"),
     (". . . x x . . . .", "NodeLog"),
     (". . . x x . . . .", "Snapshot"),
@@ -70,8 +74,10 @@ const TABLE: &[(&str, &str)] = &[
     ("x x x x x x x x .", "grpc.health.v1.Health/Check"),
     ("x x x x x x x x .", "grpc.health.v1.Health/Watch"),
     ("x x x x x x x x .", "grpc.reflection.v1.ServerReflection/ServerReflectionInfo"),
-    ("x x x x x x x x .", "GET /"),
     ("x x x x x x x x .", "GET /openapi.json"),
+    ("x x x x x x x x x", "GET /"),
+    ("x x x x x x x x x", "GET /console/{name}"),
+    ("x x x x x x x x x", "GET /verify.html"),
 ];
 
 const NODE_SERVICE: &str = "cybermesh.api.v1.Node/";
@@ -177,7 +183,8 @@ async fn call(client: &Client, connection: Connection, call: &str, event: &Item)
         let path = route.replace("{height}", "1").replace("{id}", &id.to_string());
         let path = path.replace("{kind}/{value}", "epoch/0").replace("{kind}", "parameters");
         let query = if call == "GET /v1/events" { "?correlation_id=case-1" } else { "" };
-        let path = format!("{}{query}", path.replace("{correlation}", "case-1"));
+        let path =
+            format!("{}{query}", path.replace("{correlation}", "case-1").replace("{name}", "console.css"));
         let body = if verb == "POST" { event.bytes() } else { &[] };
         return client.request(verb, &path, body).await.answer().await;
     }
@@ -222,6 +229,8 @@ async fn each_role_may_make_exactly_the_calls_of_the_table() {
         let channel = client.channel().await.unwrap();
         for (cells, row) in TABLE {
             let expected = if cells.split(' ').nth(column).unwrap() == "x" { OK } else { *refusal };
+            let is_missing = *row == "GET /verify.html" && cybermesh::console::verify_page().is_none();
+            let expected = if is_missing { "404 api.not_found" } else { expected };
             let found = call(client, client.over(channel.clone()), row, &event).await;
             if found != expected {
                 wrong.push(format!("{row} as {name}: {found} instead of {expected}"));
@@ -236,7 +245,7 @@ async fn call_without_an_entry_is_refused_even_to_an_administrator() {
     let node = Node::new();
     let (local, event) = (serve(frozen(&node), settings()).await, node.event(1));
     let proxied = local.with_header("via", "1.1 proxy");
-    for unknown in ["Shutdown", "other.Service/Status", "GET /v1/secrets", "DELETE /v1/rules"] {
+    for unknown in ["Shutdown", "other.Service/Status", "GET /v1/secrets", "DELETE /v1/rules", "POST /"] {
         for (client, expected) in [(&local, "404 api.not_found"), (&proxied, NO_CREDENTIAL)] {
             let connection = client.over(client.channel().await.unwrap());
             assert_eq!(call(client, connection, unknown, &event).await, expected, "{unknown}");

@@ -1,4 +1,4 @@
-//! HTTP handlers for the status, genesis, validators, decisions and blocks.
+//! HTTP handlers for the status, genesis, decisions and blocks.
 
 use std::sync::Arc;
 
@@ -6,7 +6,6 @@ use axum::extract::rejection::{PathRejection, QueryRejection};
 use axum::extract::{Extension, Path, Query, State};
 use axum::http::{HeaderMap, header};
 use axum::response::{IntoResponse, Response};
-use cybermesh_executor::rows::{EpochRow, decode, keys};
 use cybermesh_proto::consensus::Decision;
 use cybermesh_proto::receipt::TxLeaf;
 use serde::Deserialize;
@@ -57,25 +56,6 @@ pub(super) async fn status(State(app): State<Arc<AppState>>) -> Result<Json, Pro
 
 pub(super) async fn genesis(State(app): State<Arc<AppState>>) -> Response {
     ([(header::CONTENT_TYPE, "application/octet-stream")], app.reads.genesis.to_vec()).into_response()
-}
-
-pub(super) async fn validators(
-    State(app): State<Arc<AppState>>,
-    Extension(rights): Extension<Rights>,
-) -> Result<Json, Problem> {
-    let read = |view: &ClientView| {
-        let newest = view.engine.state.decision(view.certified.height)?;
-        let epoch = newest.map(|decision| decision.epoch).unwrap_or_default();
-        Ok((view.row(&pb::RowRequest { key: keys::epoch(epoch), height: 0 })?, epoch))
-    };
-    let (reply, epoch) = app.reads.run(&rights, Cost::Rows, read).await?;
-    let (decision, row) = super::state::proven_row(&reply)?;
-    let row = row.value.map(|value| decode::<EpochRow>(&[], value.as_slice())).transpose();
-    let set = row.ok().flatten().map(|row| row.set);
-    let member = |(index, one): (usize, &cybermesh_proto::consensus::Validator)| json!({ "index": index, "name": one.name.as_str(), "ed25519": one.ed25519.to_string() });
-    let members: Vec<_> = set.iter().flat_map(|set| set.iter()).enumerate().map(member).collect();
-    let quorum = set.as_ref().map(cybermesh_proto::consensus::ValidatorSet::q);
-    Ok(Json(json!({ "as_of": decision, "epoch": epoch.get(), "quorum": quorum, "validators": members })))
 }
 
 pub(super) async fn decision(

@@ -7,10 +7,13 @@ use axum::extract::rejection::{BytesRejection, PathRejection, QueryRejection};
 use axum::extract::{Extension, Path, Query, State};
 use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse, Response};
+use cybermesh_executor::chain::Topic;
 use cybermesh_executor::subject::Subject;
 use cybermesh_proto::consensus::ItemKind;
+use cybermesh_proto::message::pb::control::v1::PolicyRule;
 use cybermesh_proto::{Digest, Height};
 use cybermesh_state::{ItemPosition, Page, StateError, is_final};
+use prost::Message as _;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
@@ -20,7 +23,7 @@ use crate::access::Rights;
 use crate::api::problem::Problem;
 use crate::api::reads::{ClientView, Cost};
 use crate::api::visibility::Audience;
-use crate::api::{items, pb};
+use crate::api::{items, needs, pb};
 use crate::chain::ReadError;
 
 /// The maximum number of items per page.
@@ -36,6 +39,8 @@ pub(super) struct OutcomeQuery {
     wait_ms: u32,
     #[serde(default)]
     receipt: bool,
+    #[serde(default)]
+    records: bool,
 }
 
 /// A JSON request body with a base64-encoded signed event.
@@ -104,8 +109,41 @@ pub(super) async fn find(
     if params.receipt {
         body["receipt"] = base64(&decided.receipt).into();
     }
+    if params.records {
+        let read = move |view: &ClientView| records_of(view, position, &id);
+        body["records"] = app.reads.run(&rights, Cost::Block, read).await?.into();
+    }
     // A non-final outcome may still change, so its response has no ETag.
     Ok(if is_final(outcome) { with_etag(&headers, &body) } else { Json(body).into_response() })
+}
+
+/// Returns the records about an item, and the rules of its block that rest on it. The client gets only the records
+/// that its streams would carry.
+fn records_of(view: &ClientView, position: ItemPosition, id: &Digest) -> Result<Vec<Value>, ReadError> {
+    let time_ms = view.engine.state.time_of(position.height)?.get() / 1000;
+    let (records, items) = view.outbound_with_items(position.height, time_ms)?;
+    let rests_on_item =
+        |rule: PolicyRule| rule.rests_on.iter().any(|event| event.as_slice() == id.as_bytes());
+    let mut found = Vec::new();
+    for sent in records {
+        let Some(topic) = Topic::ALL.into_iter().find(|topic| *topic as u16 == sent.topic) else { continue };
+        let leaf = &sent.leaf;
+        let is_caused = match topic {
+            Topic::Policy => PolicyRule::decode(leaf.value.as_slice()).is_ok_and(rests_on_item),
+            _ => sent.item == Some(position.index),
+        };
+        let item = sent.item.and_then(|index| items.get(index as usize)).map(|leaf| &leaf.item);
+        if is_caused
+            && needs::of_topic(topic)
+                .iter()
+                .all(|(permission, label)| view.checked.grants.allow(*permission, *label))
+            && view.sees(&Audience::of_record(topic, &leaf.value, item))
+        {
+            let record = base64(&sent.record);
+            found.push(json!({ "topic": leaf.topic, "partition": leaf.partition, "seq": leaf.seq, "record": record }));
+        }
+    }
+    Ok(found)
 }
 
 /// The query parameters of an event search.

@@ -43,7 +43,32 @@ pub(super) struct FeedEntry {
     /// The cache is common to all clients, so each stream compares this field with its own grants.
     pub(super) audience: Audience,
     /// The JSON text for the `data:` line.
-    pub(super) data: String,
+    pub(super) data: FeedData,
+}
+
+/// A JSON object whose last field is its proof, so one text serves the streams with and without proofs.
+pub(super) struct FeedData {
+    text: String,
+    /// The offset of the comma before the last field.
+    proof_at: usize,
+}
+
+impl FeedData {
+    /// Renders an object with at least one field, and appends the proof as the field `name`.
+    fn new(fields: &Value, name: &str, proof: &Value) -> Self {
+        let fields = fields.to_string();
+        let open = fields.strip_suffix('}').unwrap_or(&fields);
+        Self { text: format!("{open},\"{name}\":{proof}}}"), proof_at: open.len() }
+    }
+
+    /// Returns the two parts of the object's text.
+    pub(super) fn parts(&self, with_proof: bool) -> [&str; 2] {
+        if with_proof {
+            [self.text.as_str(), ""]
+        } else {
+            [self.text.get(..self.proof_at).unwrap_or("{"), "}"]
+        }
+    }
 }
 
 /// The event fields that stream filters match.
@@ -89,7 +114,8 @@ impl Feed {
 fn read_entries(view: &CertifiedView, height: Height) -> Result<Vec<FeedEntry>, ReadError> {
     let proven = view.proven(height)?;
     let decision: Decision = decode_stored(&proven.decision)?;
-    let data = json!({ "decision": views::decision(&decision), "proof": views::proof(&proven) }).to_string();
+    let data =
+        FeedData::new(&json!({ "decision": views::decision(&decision) }), "proof", &views::proof(&proven));
     let mut entries =
         vec![FeedEntry { index: None, topic: String::new(), event: None, audience: Audience::CHAIN, data }];
     let time_ms = decision.time_us.get() / 1000;
@@ -121,7 +147,6 @@ fn record(
         "seq": leaf.seq,
         "height": height.get(),
         "time_ms": time_ms,
-        "record": base64(&sent.record),
     });
     let event = (topic == Topic::Events).then(|| EventRecord::decode(leaf.value.as_slice()).ok()).flatten();
     let event = event.and_then(|event| add_event_fields(&event, item, &mut data));
@@ -129,7 +154,8 @@ fn record(
         data["rule"] = PolicyRule::decode(leaf.value.as_slice()).ok().map(rule_view).into();
     }
     let audience = Audience::of_record(topic, &leaf.value, item.map(|leaf| &leaf.item));
-    FeedEntry { index: Some(index), topic: leaf.topic.clone(), event, audience, data: data.to_string() }
+    let data = FeedData::new(&data, "record", &Value::from(base64(&sent.record)));
+    FeedEntry { index: Some(index), topic: leaf.topic.clone(), event, audience, data }
 }
 
 /// Adds the event's ID and outcome to `data`, and the full event if it was applied. The returned filter
@@ -211,7 +237,7 @@ impl Cache {
         let cell = Arc::clone(&self.lock().touch(height).entries);
         let fill = async {
             let entries: Entries = read.await?.into();
-            let bytes = entries.iter().map(|one| one.data.len()).sum();
+            let bytes = entries.iter().map(|one| one.data.text.len()).sum();
             self.lock().insert(height, &cell, bytes);
             if cursor.account.can_spare(bytes) {
                 cursor.pinned = Some((height, Arc::clone(&entries), cursor.account.charge(bytes)));
@@ -272,7 +298,7 @@ mod tests {
             for (height, mib, cursor) in &mut streams {
                 let read = async {
                     reads.push(*height);
-                    let data = " ".repeat(*mib << 20);
+                    let data = FeedData { text: " ".repeat(*mib << 20), proof_at: 0 };
                     Ok(vec![FeedEntry {
                         index: None,
                         topic: String::new(),

@@ -5,8 +5,8 @@
 //! refusal is a problem document (RFC 9457) with a stable code. A client can resume an interrupted stream
 //! without gaps or duplicates.
 //!
-//! **Refusals.** The server authorizes requests as the gRPC API does. The server refuses oversized or
-//! compressed bodies, and all store reads after the node has halted.
+//! **Refusals.** The server authorizes requests as the gRPC API does, and only the console's pages are open. The
+//! server refuses oversized or compressed bodies, and all store reads after the node has halted.
 //!
 //! **Limits.** The server allows 2,048 connections and 2,000 streams, and shares the memory budget of gRPC.
 //! A client has 10 s to send its headers and may stop reading for at most 60 s. A connection lasts at most an
@@ -18,10 +18,12 @@ mod audit;
 mod chain;
 mod events;
 mod feed;
+mod health;
 mod jwks;
 mod server;
 mod state;
 mod stream;
+mod validators;
 mod views;
 
 use std::sync::Arc;
@@ -30,7 +32,7 @@ use axum::Router;
 use axum::extract::{DefaultBodyLimit, Request};
 use axum::http::header;
 use axum::middleware::{Next, from_fn, from_fn_with_state};
-use axum::response::{Html, IntoResponse as _, Response};
+use axum::response::{IntoResponse as _, Response};
 use axum::routing::{get, post};
 use cybermesh_proto::limits::ITEM_BYTES_MAX;
 use cybermesh_proto::{Code, Refusal};
@@ -41,21 +43,47 @@ use super::authorize::{Authorizer, authorize};
 use super::metered::{Protocol, meter};
 use super::problem::Problem;
 use super::reads::ReadPool;
+use super::service::PeerList;
 use super::shares::Shares;
+use crate::console;
+use crate::health::Monitor;
 use feed::Feed;
 pub use server::{bind, serve};
 
 /// The OpenAPI description of all routes.
 pub const OPENAPI: &str = include_str!("openapi.json");
-/// The HTML index page served at `/`.
-const PAGE: &str = include_str!("page.html");
 /// The body limit fits the largest event in base64 plus its JSON wrapper.
 const BODY_MAX: usize = ITEM_BYTES_MAX / 3 * 4 + 1024;
 /// At most 2,000 streams are open, because each stream costs a task and a buffered chunk.
 const STREAMS_MAX: usize = 2000;
 
+/// The facts about the answering node that its engine does not know.
+pub struct AnsweringNode {
+    /// The name of the node.
+    pub name: String,
+    /// The node's Ed25519 key, which also identifies a validator that joined after the genesis.
+    pub key: Vec<u8>,
+    /// The peers and their links.
+    pub peers: PeerList,
+    /// The node's checks, its history and its view of Kafka.
+    pub monitor: Monitor,
+}
+
+impl AnsweringNode {
+    /// Describes a node that has no network, and whose health is not sampled.
+    #[must_use]
+    pub fn alone(name: &str) -> Self {
+        let monitor = Monitor::new(name, std::path::Path::new("."));
+        Self { name: name.to_owned(), key: Vec::new(), peers: Arc::new(Vec::new), monitor }
+    }
+}
+
 /// The state shared by all handlers.
 pub(super) struct AppState {
+    name: String,
+    key: Vec<u8>,
+    peers: PeerList,
+    monitor: Monitor,
     reads: Arc<ReadPool>,
     feed: Feed,
     streams: Arc<Semaphore>,
@@ -66,10 +94,12 @@ pub(super) struct AppState {
 }
 
 impl AppState {
-    fn new(reads: Arc<ReadPool>, shutdown: watch::Receiver<bool>) -> Self {
+    fn new(reads: Arc<ReadPool>, node: AnsweringNode, shutdown: watch::Receiver<bool>) -> Self {
+        let AnsweringNode { name, key, peers, monitor } = node;
         let feed = Feed::new(Arc::clone(&reads));
         let stream_shares = Shares::new("stream", STREAMS_MAX / 2);
-        Self { reads, feed, streams: Arc::new(Semaphore::new(STREAMS_MAX)), stream_shares, shutdown }
+        let streams = Arc::new(Semaphore::new(STREAMS_MAX));
+        Self { name, key, peers, monitor, reads, feed, streams, stream_shares, shutdown }
     }
 }
 
@@ -78,7 +108,8 @@ fn routes(app: Arc<AppState>, authorizer: Authorizer) -> Router {
     let answers = Router::new()
         .route("/v1/status", get(chain::status))
         .route("/v1/genesis", get(chain::genesis))
-        .route("/v1/validators", get(chain::validators))
+        .route("/v1/validators", get(validators::validators))
+        .route("/v1/epoch-changes", get(validators::epoch_changes))
         .route("/v1/decisions/{height}", get(chain::decision))
         .route("/v1/blocks/{height}", get(chain::block))
         .route("/v1/rules", get(state::rules))
@@ -88,6 +119,9 @@ fn routes(app: Arc<AppState>, authorizer: Authorizer) -> Router {
         .route("/v1/events/{id}", get(events::find))
         .route("/events/{correlation}", get(events::case))
         .route("/v1/audit", get(audit::lines))
+        .route("/v1/health", get(health::checks))
+        .route("/v1/history", get(health::history))
+        .route("/v1/kafka", get(health::kafka))
         .route("/keys/jwks-pqc", get(jwks::keys))
         .layer(DefaultBodyLimit::max(BODY_MAX))
         .layer(from_fn(limit_request));
@@ -98,7 +132,9 @@ fn routes(app: Arc<AppState>, authorizer: Authorizer) -> Router {
         .route("/events/stream", get(stream::events))
         .route("/events/stream/user", get(stream::user));
     let documents = Router::new()
-        .route("/", get(|| async { Html(PAGE) }))
+        .route("/", get(console::page))
+        .route("/console/{name}", get(console::page))
+        .route("/verify.html", get(console::page))
         .route("/openapi.json", get(|| async { ([(header::CONTENT_TYPE, "application/json")], OPENAPI) }));
     // The layer refuses every unknown path before the router's fallback sees it.
     let all = answers.merge(streams).with_state(app).merge(documents);

@@ -16,7 +16,7 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tokio_stream::StreamExt as _;
 
-use super::{AppState, routes};
+use super::{AnsweringNode, AppState, routes};
 use crate::access::TableCache;
 use crate::api::acceptor::ServiceLimits;
 use crate::api::authorize::Authorizer;
@@ -48,6 +48,7 @@ pub async fn bind(settings: &ApiSettings, shared: &Shared) -> Result<Listener, R
 /// Serves requests until `stop` completes. An error means that a store is damaged.
 pub async fn serve(
     engine: EngineHandle,
+    node: AnsweringNode,
     listener: Listener,
     stop: impl Future<Output = ()> + Send + 'static,
 ) -> Result<(), StateError> {
@@ -56,7 +57,7 @@ pub async fn serve(
     let table = Arc::new(TableCache::new(engine.clone(), fatal_error.clone()));
     let authorizer =
         Authorizer { protocol: Protocol::Http, access: listener.access().clone(), table: Arc::clone(&table) };
-    let app = Arc::new(AppState::new(Arc::new(ReadPool::new(engine, fatal_error)), shutdown.clone()));
+    let app = Arc::new(AppState::new(Arc::new(ReadPool::new(engine, fatal_error)), node, shutdown.clone()));
     let router = routes(app, authorizer);
     let mut connections = listener.accept(table);
     let mut open = JoinSet::new();

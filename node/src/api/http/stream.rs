@@ -66,6 +66,8 @@ pub(super) struct StreamQuery {
     after: Option<String>,
     /// The start without an ID: `tail`, or `start` for the oldest retained height.
     from: Option<String>,
+    /// Whether messages carry their `record` or `proof`. The default is true.
+    proof: Option<bool>,
     /// The `trace.user` to match, which only the token can set.
     #[serde(skip)]
     user: Option<String>,
@@ -370,8 +372,9 @@ impl Subscription {
                 self.next.index = index;
                 return false;
             }
+            let [data, end] = entry.data.parts(self.params.proof.unwrap_or(true));
             // Writing to a string cannot fail.
-            let _written = write!(text, "id: {height}-{index}\nevent: {name}\ndata: {}\n\n", entry.data);
+            let _written = write!(text, "id: {height}-{index}\nevent: {name}\ndata: {data}{end}\n\n");
         }
         true
     }

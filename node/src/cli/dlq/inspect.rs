@@ -6,7 +6,7 @@ use clap::Args;
 use cybermesh_ingest::kafka::{TopicPartition, read_at};
 use cybermesh_proto::Code;
 
-use super::entry::{DlqEntry, Source};
+use crate::bus::dlq_entry::{DlqEntry, Source};
 use crate::cli::failure::Failure;
 use crate::cli::files;
 use crate::cli::nodes::{BrokerArgs, Cluster, NodeArgs, block_on};

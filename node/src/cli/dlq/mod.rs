@@ -18,14 +18,15 @@ use std::collections::BTreeMap;
 use clap::{Args, Subcommand};
 use cybermesh_ingest::kafka::{is_embedded, purge};
 
-pub(super) use entry::{DlqEntry, find_by_event};
+pub(super) use entry::find_by_event;
 pub(super) use inspect::describe;
 
 use super::failure::Failure;
 use super::nodes::{BrokerArgs, NodeArgs, block_on};
 use super::output::{Answer, plural};
+use crate::bus::dlq_entry::{DlqEntry, INBOUND_DLQ_TOPICS};
 use crate::time::{now_ms, utc_from_ms};
-use entry::{Filter, INBOUND_DLQ_TOPICS, outcomes};
+use entry::{Filter, outcomes};
 
 #[derive(Subcommand)]
 pub(super) enum Command {

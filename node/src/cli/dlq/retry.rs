@@ -14,9 +14,10 @@ use cybermesh_proto::hash::sha256;
 use cybermesh_proto::{Code, Digest, ItemId};
 use futures::{StreamExt as _, stream};
 
-use super::entry::{DlqEntry, Filter, Source, outcomes};
+use super::entry::{Filter, outcomes};
 use super::redrive::Candidate;
 use super::{inspect, redrive};
+use crate::bus::dlq_entry::{DlqEntry, Source};
 use crate::cli::failure::Failure;
 use crate::cli::nodes::{Cluster, NodeArgs, block_on};
 use crate::cli::output::Answer;
@@ -175,9 +176,9 @@ impl Retries {
     }
 
     fn take(&mut self, entry: DlqEntry) {
-        let needs_redrive =
-            matches!(entry.source, Source::Rejected(_)) || entry.code == Code::EventSeqUsed.name();
-        if needs_redrive && let Some(event) = entry.event {
+        if entry.needs_redrive()
+            && let Some(event) = entry.event
+        {
             self.rejected.push(Candidate { event, code: entry.code, gap: None });
             return;
         }

@@ -1,0 +1,312 @@
+//! Evaluates the alerts of `deploy/prometheus/rules.yml` on the node's own metrics.
+//!
+//! A test compares each threshold, window and duration with that file. Related alerts share the name of
+//! a check, so the answer shows only the worst of them.
+
+use std::collections::BTreeMap;
+
+use super::checks::{Check, DEBUG_BUNDLE, DOCTOR, FREE_SPACE, SETTINGS, STATUS, Severity};
+use super::sample::{DAY_MS, EVENTS_KEPT, HEIGHT, MINUTE_MS, Samples, WINDOW_MS};
+
+const MISSING_RECORDS: &str = "cybermesh_storage_missing_records";
+const RECORD_SYNC: &str = "cybermesh_engine_record_sync_seconds";
+const DISK_RESERVE: &str = "cybermesh_disk_reserve_bytes";
+const STORED: &str = "cybermesh_storage_bytes";
+const STORED_MAX: &str = "cybermesh_storage_max_bytes";
+const MIB: f64 = 1024.0 * 1024.0;
+/// The prediction of the free space looks 3 days ahead.
+const AHEAD_DAYS: u64 = 3;
+
+/// The expression of an alert.
+#[derive(Clone, Copy)]
+enum Condition {
+    /// A gauge exceeds a limit.
+    Above(&'static str, f64),
+    /// A gauge has reached a level.
+    AtLeast(&'static str, f64),
+    /// A counter has grown by more than a limit within five minutes.
+    Increase(&'static str, f64),
+    /// The certified height equals the height of a minute ago.
+    Stalled,
+    /// The 99th percentile of the safety record's sync exceeds a limit in seconds.
+    SlowSync(f64),
+    /// The trend of the free space falls below the reserve.
+    FillsSoon,
+    /// The stores exceed their size limit.
+    AboveSizeLimit,
+    /// The unconfirmed records exceed a limit. The chain's count replaces the median over all nodes.
+    Backlog(f64),
+    /// The node keeps events for less than half of its longest time.
+    EventsHalved,
+}
+
+impl Condition {
+    /// Returns whether the condition is met, and the number to show. The result is `None` if the node lacks the metric.
+    fn evaluate(self, samples: &Samples) -> Option<(bool, f64)> {
+        let now = &samples.newest;
+        let above = |value: f64, limit: f64| (value > limit, value);
+        match self {
+            Self::Above(gauge, limit) => Some(above(now.value(gauge)?, limit)),
+            Self::AtLeast(gauge, level) => now.value(gauge).map(|value| (value >= level, value)),
+            Self::Increase(counter, limit) => {
+                Some(above(now.increase(counter, samples.ago(WINDOW_MS))?, limit))
+            }
+            Self::Stalled => {
+                let height = now.value(HEIGHT)?;
+                Some((samples.ago(MINUTE_MS).value(HEIGHT) == Some(height), height))
+            }
+            Self::SlowSync(limit) => {
+                let seconds = now.quantile(RECORD_SYNC, 0.99, samples.ago(WINDOW_MS))?;
+                Some((seconds > limit, seconds * 1000.0))
+            }
+            Self::FillsSoon => {
+                let free = samples.predict_free(AHEAD_DAYS * DAY_MS)?;
+                Some((free < now.value(DISK_RESERVE)?, free / MIB))
+            }
+            Self::AboveSizeLimit => {
+                let (bytes, limit) = (now.value(STORED)?, now.value(STORED_MAX)?);
+                Some((limit > 0.0 && bytes > limit, bytes / MIB))
+            }
+            Self::Backlog(limit) => Some(above(now.kafka_lag? as f64, limit)),
+            Self::EventsHalved => {
+                let kept = now.value(EVENTS_KEPT)?;
+                Some((kept < samples.events_kept_max() / 2.0, kept / 3600.0))
+            }
+        }
+    }
+}
+
+struct Alert {
+    /// The name in `rules.yml`, which is also the heading of the runbook.
+    name: &'static str,
+    check: &'static str,
+    condition: Condition,
+    /// The alert fires once the condition has been met for this time.
+    for_s: u64,
+    severity: Severity,
+    /// The texts without and with the condition, in which `{}` stands for the condition's number.
+    seen: [&'static str; 2],
+    remedy: &'static str,
+    command: &'static str,
+}
+
+const ALERTS: &[Alert] = &[
+    Alert {
+        name: "NothingDecided",
+        check: "node",
+        condition: Condition::Stalled,
+        for_s: 30,
+        severity: Severity::Failed,
+        seen: ["height {} is certified", "no block was decided for more than a minute; the height is {}"],
+        remedy: "check the other nodes",
+        command: STATUS,
+    },
+    Alert {
+        name: "NodeAlarm",
+        check: "alarms",
+        condition: Condition::Increase("cybermesh_engine_alarms_total", 0.0),
+        for_s: 0,
+        severity: Severity::Failed,
+        seen: ["no alarm in five minutes", "the node raised an alarm; count in five minutes: {}"],
+        remedy: "read the log line with event=alarm",
+        command: DEBUG_BUNDLE,
+    },
+    Alert {
+        name: "ValidatorMisbehaves",
+        check: "validators",
+        condition: Condition::Increase("cybermesh_engine_misbehaved_total", 0.0),
+        for_s: 0,
+        severity: Severity::Failed,
+        seen: [
+            "no protocol violation in five minutes",
+            "a validator violated the protocol; count in five minutes: {}",
+        ],
+        remedy: "stop the validator that the log line with event=misbehaved names",
+        command: "cybermesh validators",
+    },
+    Alert {
+        name: "SlowDisk",
+        check: "disk speed",
+        condition: Condition::SlowSync(0.1),
+        for_s: 120,
+        severity: Severity::Warning,
+        seen: ["a sync takes {} ms (p99)", "the node waits {} ms (p99) for its disk before it may vote"],
+        remedy: "move data/ to a dedicated or faster disk",
+        command: DEBUG_BUNDLE,
+    },
+    Alert {
+        name: "DiskFillsSoon",
+        check: "disk",
+        condition: Condition::FillsSoon,
+        for_s: 3600,
+        severity: Severity::Warning,
+        seen: [
+            "the trend leaves {} MiB free in three days",
+            "the node will use up its disk within three days",
+        ],
+        remedy: "enlarge the disk, or set storage.max_gib",
+        command: FREE_SPACE,
+    },
+    Alert {
+        name: "DiskFull",
+        check: "disk",
+        condition: Condition::AtLeast("cybermesh_disk_state", 2.0),
+        for_s: 0,
+        severity: Severity::Failed,
+        seen: ["the disk is not full", "the node neither votes nor writes, because its disk is full"],
+        remedy: "delete other files, or enlarge the disk",
+        command: FREE_SPACE,
+    },
+    Alert {
+        name: "DiskLow",
+        check: "disk",
+        condition: Condition::AtLeast("cybermesh_disk_state", 1.0),
+        for_s: 0,
+        severity: Severity::Failed,
+        seen: [
+            "the free space exceeds the reserve",
+            "the node refuses events, because its disk is nearly full",
+        ],
+        remedy: "delete other files, or enlarge the disk",
+        command: FREE_SPACE,
+    },
+    Alert {
+        name: "StoresAboveLimit",
+        check: "store size",
+        condition: Condition::AboveSizeLimit,
+        for_s: 900,
+        severity: Severity::Warning,
+        seen: ["the stores have {} MiB", "the stores have {} MiB, which exceeds storage.max_gib"],
+        remedy: "resolve a publishing backlog, or raise storage.max_gib",
+        command: SETTINGS,
+    },
+    Alert {
+        name: "AuditLogFailing",
+        check: "audit log",
+        condition: Condition::AtLeast("cybermesh_audit_log_failing", 1.0),
+        for_s: 0,
+        severity: Severity::Failed,
+        seen: [
+            "the audit log is written",
+            "the node answers no request, because it cannot write its audit log",
+        ],
+        remedy: "free or repair the disk before a restart",
+        command: "ls -ld {home}/data/audit",
+    },
+    Alert {
+        name: "StoreDamaged",
+        check: "stores",
+        condition: Condition::AtLeast("cybermesh_store_damaged", 1.0),
+        for_s: 0,
+        severity: Severity::Failed,
+        seen: ["no damage was found", "the node found damage in a store"],
+        remedy: "check the disk, and stop no other node",
+        command: DEBUG_BUNDLE,
+    },
+    Alert {
+        name: "JoinStuck",
+        check: "join",
+        condition: Condition::AtLeast("cybermesh_join_active", 1.0),
+        for_s: 600,
+        severity: Severity::Failed,
+        seen: ["the node needs no snapshot", "the node is fetching a snapshot"],
+        remedy: "read the field `join` of /readyz, and check the peers",
+        command: DEBUG_BUNDLE,
+    },
+    Alert {
+        name: "TopicsUnusable",
+        check: "topics",
+        condition: Condition::Above("cybermesh_bus_topic_problems", 0.0),
+        for_s: 30,
+        severity: Severity::Failed,
+        seen: ["no problem is known", "topics would lose records and are not used; problems: {}"],
+        remedy: "make the change that the log line with event=topics names",
+        command: DEBUG_BUNDLE,
+    },
+    Alert {
+        name: "PublishingBacklog",
+        check: "publishing",
+        condition: Condition::Backlog(1000.0),
+        for_s: 120,
+        severity: Severity::Warning,
+        seen: ["{} decided records wait for Kafka", "{} decided records are not on Kafka yet"],
+        remedy: "check that Kafka is reachable and that the publisher may write",
+        command: DOCTOR,
+    },
+    Alert {
+        name: "RecordsMissing",
+        check: "records",
+        condition: Condition::Above(MISSING_RECORDS, 0.0),
+        for_s: 300,
+        severity: Severity::Failed,
+        seen: [
+            "the node has every record that waits for Kafka",
+            "the node lacks {} of the records that Kafka has not confirmed",
+        ],
+        remedy: "keep all other nodes, also removed ones, and their data",
+        command: STATUS,
+    },
+    Alert {
+        name: "DeadLetters",
+        check: "dead letters",
+        condition: Condition::Increase("cybermesh_bus_dead_letters", 100.0),
+        for_s: 0,
+        severity: Severity::Warning,
+        seen: [
+            "the node wrote {} dead letters in five minutes",
+            "{} records became dead letters in five minutes",
+        ],
+        remedy: "find the cause by its code",
+        command: "cybermesh dlq stats",
+    },
+    Alert {
+        name: "EventsDropped",
+        check: "event history",
+        condition: Condition::EventsHalved,
+        for_s: 0,
+        severity: Severity::Warning,
+        seen: [
+            "the event history covers {} h",
+            "the node has lost its older events; the event history covers {} h",
+        ],
+        remedy: "pause the maintenance of other nodes",
+        command: SETTINGS,
+    },
+];
+
+/// The time since which each alert's condition has been met without a break.
+#[derive(Default)]
+pub(super) struct Alerts(BTreeMap<&'static str, u64>);
+
+impl Alerts {
+    /// Evaluates all alerts after a new sample.
+    pub(super) fn step(&mut self, samples: &Samples) -> Vec<Check> {
+        ALERTS.iter().filter_map(|alert| self.evaluate(alert, samples)).collect()
+    }
+
+    fn evaluate(&mut self, alert: &Alert, samples: &Samples) -> Option<Check> {
+        let began_ms = self.0.remove(alert.name);
+        let (is_met, number) = alert.condition.evaluate(samples)?;
+        let [quiet, met] = alert.seen;
+        let seen = (if is_met { met } else { quiet }).replace("{}", &format!("{number:.0}"));
+        if !is_met {
+            return Some(Check::passed(alert.check, seen));
+        }
+        let now_ms = samples.newest.at_ms;
+        let began_ms = began_ms.unwrap_or(now_ms);
+        self.0.insert(alert.name, began_ms);
+        let state = if now_ms.saturating_sub(began_ms) >= alert.for_s * 1000 {
+            alert.severity
+        } else if matches!(alert.condition, Condition::Above(MISSING_RECORDS, _)) {
+            // An operator asks `doctor` before deleting a node, so this warning cannot wait for the alert.
+            Severity::Warning
+        } else {
+            return Some(Check::passed(alert.check, seen));
+        };
+        let remedy = format!("{}; see docs/runbooks.md#{}", alert.remedy, alert.name.to_lowercase());
+        Some(Check { state, ..Check::warning(alert.check, seen, &remedy, alert.command) })
+    }
+}
+
+#[cfg(test)]
+mod tests;

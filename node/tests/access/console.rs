@@ -1,0 +1,172 @@
+//! The console's open pages, `cybermesh console`, and `cybermesh verify page`.
+
+use std::net::SocketAddr;
+use std::process::Stdio;
+
+use axum::Router;
+use axum::http::{HeaderMap, header};
+use axum::response::Html;
+use axum::routing::get;
+use cybermesh::access::AccessSettings;
+use cybermesh::console::verify_page;
+use cybermesh_proto::hash::sha256;
+use tempfile::TempDir;
+use tokio::io::{AsyncBufReadExt as _, BufReader};
+use tokio::net::TcpListener;
+use tokio::process::{Child, Command};
+use tokio::time::timeout;
+
+use crate::client::{BAD_TOKEN, Client, NO_CREDENTIAL, NO_PERMISSION, OK, TIMEOUT};
+use crate::common::run;
+use crate::server::{Authority, frozen, serve, settings};
+use crate::test_node::Node;
+use crate::test_node::rights::{principal, unlimited};
+
+/// A running `cybermesh console`, and two browsers: one without the printed token, and one with it.
+struct Console {
+    anonymous: Client,
+    browser: Client,
+    _process: Child,
+}
+
+impl Console {
+    async fn start(node: SocketAddr, variables: &[(&str, &str)]) -> Self {
+        let genesis = "07".repeat(32);
+        let mut command = Command::new(env!("CARGO_BIN_EXE_cybermesh"));
+        command.args([
+            "console",
+            "--listen",
+            "127.0.0.1:0",
+            "--genesis",
+            &genesis,
+            "--node",
+            &node.to_string(),
+        ]);
+        command.env_remove("CYBERMESH_HOME").envs(variables.iter().copied());
+        let mut process = command.stdout(Stdio::piped()).kill_on_drop(true).spawn().unwrap();
+        let mut lines = BufReader::new(process.stdout.take().unwrap()).lines();
+        let url = timeout(TIMEOUT, lines.next_line()).await.unwrap().unwrap().unwrap();
+        let (address, token) = url.split_once(&format!("/#genesis={genesis}&token=")).unwrap();
+        let address: SocketAddr = address.strip_prefix("http://").unwrap().parse().unwrap();
+        let anonymous = Client::new(address, address, None);
+        Self { browser: anonymous.with_token(token), anonymous, _process: process }
+    }
+}
+
+fn header_of<'a>(head: &'a str, name: &str) -> &'a str {
+    head.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(": ")).unwrap_or_default()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn pages_are_open_on_a_tls_port_but_data_is_not() {
+    let (node, authority) = (Node::new(), Authority::new());
+    let access = AccessSettings { token_replaces_certificate: true, ..settings() };
+    let anonymous = authority.serve(frozen(&node), access).await;
+    for client in [anonymous.with_token("outdated"), anonymous.clone()] {
+        for path in ["/", "/console/console.css", "/console/verify.js"] {
+            assert_eq!(client.get(path).await.answer().await, OK, "{path}");
+        }
+        assert!(client.http_status().await.starts_with("401"));
+    }
+    assert_eq!(anonymous.get("/console/..%2FCargo.toml").await.answer().await, "404 api.not_found");
+    let module = if verify_page().is_some() { OK } else { "404 api.not_found" };
+    assert_eq!(anonymous.get("/console/verifier.wasm").await.answer().await, module);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn page_has_a_policy_is_revalidated_and_is_refused_to_a_foreign_host() {
+    let node = Node::new();
+    let local = serve(frozen(&node), settings()).await;
+    let head = local.get("/").await.head;
+    let policy = "default-src 'none'; script-src 'self' 'wasm-unsafe-eval'; style-src 'self'; connect-src 'self'; \
+                  base-uri 'none'; form-action 'none'; frame-ancestors 'none'; \
+                  require-trusted-types-for 'script'; trusted-types 'none'";
+    assert_eq!(header_of(&head, "content-security-policy"), policy);
+    assert_eq!(header_of(&head, "x-content-type-options"), "nosniff");
+    let cached = local.with_header("if-none-match", header_of(&head, "etag"));
+    assert!(cached.get("/").await.head.starts_with("HTTP/1.0 304"));
+    assert!(cached.get("/console/console.css").await.is_ok());
+    assert_eq!(local.with_header("host", "evil.example").get("/").await.answer().await, "400 api.host");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn command_reads_with_its_certificate_only_for_a_browser_with_its_token() {
+    let (mut node, authority) = (Node::new(), Authority::new());
+    node.govern(vec![principal("cert:engineer", vec![unlimited("analyst")])]);
+    let remote = authority.serve(node.engine.clone(), settings()).await;
+    let tls = authority.issue("engineer");
+    let variables = [
+        ("CYBERMESH_TLS_CERTIFICATE", tls.certificate.to_str().unwrap()),
+        ("CYBERMESH_TLS_KEY", tls.key.to_str().unwrap()),
+        ("CYBERMESH_TLS_AUTHORITY", tls.authority.to_str().unwrap()),
+    ];
+    let console = Console::start(remote.http, &variables).await;
+    let Console { anonymous, browser, .. } = &console;
+
+    assert_eq!(anonymous.get("/").await.answer().await, OK);
+    assert_eq!(anonymous.http_status().await, NO_CREDENTIAL);
+    assert_eq!(anonymous.with_token(&"07".repeat(32)).http_status().await, BAD_TOKEN);
+    // A forwarded token would replace the certificate, and the node would refuse it.
+    assert_eq!(browser.http_status().await, OK);
+    assert_eq!(browser.get("/v1/audit").await.answer().await, NO_PERMISSION);
+    assert_eq!(browser.with_header("host", "evil.example").http_status().await, "400 api.host");
+    let refused = browser.request("POST", "/v1/events", &[]).await.json().await;
+    assert!(refused["detail"].as_str().unwrap().contains("only GET"), "{refused}");
+
+    let mut stream = browser.get("/v1/events/stream").await;
+    node.decide(vec![node.event(1)]);
+    assert_eq!(stream.message().await.unwrap().data["event"]["seq"], 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn lying_node_sees_no_header_of_the_browser_and_serves_no_page() {
+    let echo = |headers: HeaderMap| async move {
+        let head = [(header::CONTENT_TYPE, "application/json"), (header::SET_COOKIE, "planted=1")];
+        (head, format!("{headers:?}"))
+    };
+    let script = || async { Html("<script>alert(1)</script>") };
+    let router = Router::new().route("/v1/status", get(echo)).fallback(script);
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap();
+    tokio::spawn(axum::serve(listener, router).into_future());
+    let console = Console::start(address, &[("CYBERMESH_TOKEN", "engineers-key")]).await;
+
+    let reply = console.browser.with_header("cookie", "private=1").get("/v1/status").await;
+    assert_eq!(header_of(&reply.head, "set-cookie"), "");
+    assert_eq!(header_of(&reply.head, "x-content-type-options"), "nosniff");
+    assert!(header_of(&reply.head, "content-security-policy").contains("sandbox"));
+    let seen = reply.text().await;
+    assert!(seen.contains("Bearer engineers-key") && seen.matches("Bearer").count() == 1, "{seen}");
+    assert!(!seen.contains("private"), "{seen}");
+    assert_eq!(console.browser.get("/v1/rules").await.answer().await, "502 node.not_ready");
+    assert!(!console.browser.get("/").await.text().await.contains("alert(1)"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn unreachable_node_gives_a_problem_document() {
+    let console = Console::start("127.0.0.1:1".parse().unwrap(), &[]).await;
+    assert_eq!(console.browser.http_status().await, "502 node.not_ready");
+}
+
+#[test]
+fn command_listens_only_on_loopback() {
+    let (folder, genesis) = (TempDir::new().unwrap(), "07".repeat(32));
+    let arguments = ["console", "--listen", "0.0.0.0:0", "--node", "127.0.0.1:1", "--genesis", &genesis];
+    let output = run(folder.path(), &arguments, &[]);
+    assert_eq!(output.status.code(), Some(2));
+    assert!(String::from_utf8_lossy(&output.stderr).contains("not loopback"));
+}
+
+#[test]
+fn verify_page_prints_the_hash_of_its_file_or_names_the_missing_module() {
+    let folder = TempDir::new().unwrap();
+    let output = run(folder.path(), &["verify", "page", "--out", "verify.html"], &[]);
+    let written = std::fs::read_to_string(folder.path().join("verify.html")).ok();
+    assert!(written.as_deref() == verify_page());
+    assert_eq!(output.status.success(), written.is_some());
+    let (printed, expected) = match written {
+        Some(page) => (output.stdout, sha256(&[page.as_bytes()]).to_string()),
+        None => (output.stderr, "built without the verifier".to_owned()),
+    };
+    assert!(String::from_utf8_lossy(&printed).contains(&expected));
+}
