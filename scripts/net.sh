@@ -35,9 +35,12 @@ ready() {
 }
 
 say_how() {
+    local genesis
+    genesis=$(sed -n 's/^ *"genesis": "\([0-9a-f]*\)".*/\1/p' "$net/endpoints.json")
     cat <<WORDS
 
 Four validators, Apache Kafka and Prometheus run on this machine's loopback.
+  console: http://127.0.0.1:7402/#genesis=$genesis
   export CYBERMESH_HOME=$net PATH=${program%/*}:\$PATH
   cybermesh status
   cybermesh rule deny 198.51.100.7 --reason test              block an address; \`rule lift\` ends that

@@ -4,6 +4,7 @@
 #   setup.sh           everything that `make test` and `make check` need
 #   setup.sh program   only the tools that compile the program
 #   setup.sh broker    everything, and Maven with Java, which fetch and run Apache Kafka
+#   setup.sh browser   everything, and Chromium, a font, Node.js and the npm packages that test the console
 #
 # The script probes for each tool and not for a package name, so a compiler or Python from another source counts. If
 # nothing is missing, the script needs no network and no root.
@@ -16,6 +17,7 @@ need=${1:-} all=true
 
 log=$CYBERMESH_CACHE/setup.log
 kit_pins=deploy/kits/python/requirements.txt test_pins=scripts/requirements.txt
+node_min=20 npm_dir=$CYBERMESH_CACHE/console
 rust_min=$(sed -n 's/^rust-version = "\(.*\)"$/\1/p' Cargo.toml)
 did_something=
 
@@ -44,6 +46,8 @@ have_roots() {
 pins() { cat "$kit_pins" "$test_pins"; }
 have_venv() { [ -x "$PY" ] && [ "$(cat "$VENV/.pins" 2>/dev/null)" = "$(pins | cksum)" ]; }
 can_venv() { have_venv || python3 -c 'import ensurepip, venv' 2>/dev/null; }
+have_font() { [ "$(uname)" != Linux ] || [ -n "$(fc-list 2>/dev/null)" ]; }
+npm_pins() { cksum <tests/console/package-lock.json; }
 
 missing_packages() {
     { have c++ && have make; } || echo build-essential
@@ -57,6 +61,11 @@ missing_packages() {
     have git || echo git
     have python3 || echo python3
     can_venv || echo python3-venv
+    [ "$need" = browser ] || return 0
+    have "${CHROMIUM:-chromium}" || echo chromium
+    have_font || echo fontconfig fonts-dejavu-core
+    have node || echo nodejs
+    have npm || echo npm
 }
 
 root_prefix() { # Sets $sudo, the prefix for commands that need root.
@@ -127,6 +136,19 @@ install_rust() {
     say "Rust $(rust_version) is ready"
 }
 
+# The console's verifier is a WebAssembly module.
+wasm_target=wasm32-unknown-unknown
+have_wasm_target() { any_file "$(rustc --print target-libdir --target "$wasm_target" 2>/dev/null)"/libcore-*; }
+
+install_wasm_target() {
+    have_wasm_target && return 0
+    have rustup || die "this Rust has no standard library for $wasm_target, and rustup is not installed" \
+        "install that library from the source of your Rust (Debian: libstd-rust-dev-wasm32), or use https://rustup.rs"
+    doing "Rust: no target $wasm_target; asking rustup for it"
+    rustup target add "$wasm_target" >>"$log" 2>&1 && have_wasm_target ||
+        die "rustup could not add the target $wasm_target" "look at $log; then run: rustup target add $wasm_target"
+}
+
 get_rocksdb() {
     if lacks_rocksdb; then
         doing "RocksDB $rocksdb_version: taking the library that its authors publish, by Maven (log: $log)"
@@ -152,6 +174,20 @@ make_venv() {
     say "Python environment is ready"
 }
 
+get_npm_packages() {
+    [ "$(node -p 'parseInt(process.versions.node)')" -ge "$node_min" ] ||
+        die "Node.js $(node --version) is older than $node_min" \
+            "put Node.js $node_min or newer first on the PATH (Debian 13 has it; others: https://nodejs.org), then run this again"
+    [ "$(cat "$npm_dir/node_modules/.pins" 2>/dev/null)" != "$(npm_pins)" ] || return 0
+    doing "npm: installing the packages of tests/console/package.json into $npm_dir"
+    mkdir -p "$npm_dir"
+    cp tests/console/package.json tests/console/package-lock.json "$npm_dir"
+    (cd "$npm_dir" && npm ci --ignore-scripts --no-audit --no-fund) >>"$log" 2>&1 ||
+        die "npm could not install the packages" "look at $log (is the npm registry reachable?)"
+    npm_pins >"$npm_dir/node_modules/.pins"
+    say "npm packages are ready"
+}
+
 mkdir -p "$CYBERMESH_CACHE"
 if have flock; then # Concurrent runs would build the same venv twice.
     exec 9>"$CYBERMESH_CACHE/setup.lock"
@@ -160,6 +196,8 @@ fi
 : >"$log"
 install_packages
 install_rust
+install_wasm_target
 get_rocksdb
 ! "$all" || make_venv
+[ "$need" != browser ] || get_npm_packages
 [ -n "$did_something" ] || say "nothing is missing (Rust $(rust_version); environment in $CYBERMESH_CACHE)"

@@ -1,7 +1,7 @@
 # Bash functions that run the steps of a make target and print a table of their results.
 #
 #   announce <product> <minutes>   say how long the first run takes, unless the target directory contains that product
-#   begin <target> [<need>]    enter the clone and install what is missing (needs: see setup.sh)
+#   begin <target> [<need>]    enter the clone, install what is missing (needs: see setup.sh), and build the console's verifier
 #   step <name> <command…>     run the command and record its result; later steps run even after a failure
 #   not_run <name> <reason>    record a skipped step, which the table, the result line and the gate report
 #   finish [<words>]           print the table and the result line, and set the script's exit code
@@ -14,6 +14,10 @@ announce() {
         echo "The first run installs what is missing and compiles some 400 crates: about $2 minutes on 2 cores. Later runs reuse them."
 }
 
+build_verifier() {
+    sh scripts/wasm.sh || { echo "result: fail $target: the console's verifier did not build"; exit 1; }
+}
+
 begin() {
     cd "$(dirname "${BASH_SOURCE[0]}")/.." || exit 1
     . scripts/env.sh
@@ -21,6 +25,13 @@ begin() {
     target=$1 rows=() failed=0 passed=0 skipped='' began=$SECONDS
     sh scripts/setup.sh "${2:-}" || { echo "result: fail $target: setup did not finish"; exit 1; }
     claim || { echo "result: fail $target: the target directory is taken"; exit 1; }
+    case $target in
+        sim | faults | model | costs | crash | effects | mutants | mutate | fuzz | sizes | differential) ;;
+        # These targets compile the program even if BINARIES is set.
+        demo | warm | test | bench | bless) build_verifier ;;
+        # The other targets build the program, which embeds the module.
+        *) [ -n "${BINARIES:-}" ] || build_verifier ;;
+    esac
     # Each run has its own log folder, because clones share the cache. Logs are kept for a week.
     mkdir -p "$CYBERMESH_CACHE/log"
     find "$CYBERMESH_CACHE/log" -mindepth 1 -maxdepth 1 -mtime +7 -exec rm -rf {} +

@@ -69,6 +69,7 @@ case $1 in
         # An image for distribution has RocksDB compiled in. A separate target directory spares the next `make up` a
         # rebuild.
         if [ -z "${BINARIES:-}" ]; then
+            mkdir -p "$CARGO_TARGET_DIR/image" && ln -sfn ../console "$CARGO_TARGET_DIR/image/console"
             export ROCKSDB_COMPILE=1 CARGO_TARGET_DIR=$CARGO_TARGET_DIR/image
             program=$CARGO_TARGET_DIR/${profile/#dev/debug}/cybermesh
         fi

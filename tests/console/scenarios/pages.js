@@ -1,0 +1,205 @@
+// Every page shows its data, is accessible, and shows hostile text as text.
+
+import assert from 'node:assert/strict';
+import { readFileSync } from 'node:fs';
+import { join } from 'node:path';
+import { expectAccessible } from '../support/accessibility.js';
+import { openConsole } from '../support/browser.js';
+import { ownCluster } from '../support/cluster.js';
+import { run, scratch } from '../support/processes.js';
+import { ATTACKER, BYSTANDER, CASE, DENIED, REASON, TYPE, routes, shared } from '../support/shared.js';
+import { eventually } from '../support/wait.js';
+
+const MARKUP = '<img src=x onerror=alert(1)>';
+
+/** The texts that each page must show. */
+const CONTENT = {
+  overview: ['4 of 4', '3 are needed', /Events per second since [\d -]*\d\d:\d\d/, /finality/i, /events\/s|events per second/i, /Kafka/],
+  events: [BYSTANDER, /Live events: \d+ received since/, 'reported by the node, without proof'],
+  event: [TYPE, ATTACKER, '412 failed logins', 'edge-1', /signed/i, /ordered/i, /applied/i, /certified/i, /^(Written to|Waiting for) Kafka$/m,
+    'put the event into a batch', 'the file that cybermesh verify page writes'],
+  subject: [`ip ${ATTACKER} is blocked for`, 'until', 'edge-1', 'edge-2', 'acme', /^Why$/m,
+    'The node chose this scope.', 'That no other rule applies is reported by the node, without proof.'],
+  case: [CASE, TYPE, ATTACKER],
+  block: [TYPE, ATTACKER],
+  rules: [ATTACKER, DENIED, REASON],
+  validators: ['node-1', 'node-2', 'node-3', 'node-4', /epoch/i, '4 of 4 validators are online; 3 are needed.', 'in step'],
+  kafka: ['ai.anomalies.v1', 'control.events.v1', 'event.unsigned', /Kafka has (at least )?\d+ dead letters/, 'cannot be retried', 'cybermesh dlq retry --all --code '],
+  health: [/disk/i, 'Result'],
+};
+
+/** The number of proof badges on a page. Each needs the note about lying nodes. */
+const BADGES = { overview: 2, subject: 1, block: 1, rules: 1, validators: 1 };
+
+function pageTest(name) {
+  return async () => {
+    const { cluster, event } = await shared();
+    const tab = await openConsole(cluster.origin, cluster.genesis);
+    if (name === 'events') await cluster.send({ entity_value: BYSTANDER, severity_id: 2, confidence_bp: 100 });
+    if (name === 'kafka') await eventually(async () => assert.equal((await cluster.get('/v1/kafka')).dead_letters.length, 2));
+    await tab.visit(routes(event)[name]);
+    await tab.settled(name);
+    await tab.shows(...CONTENT[name]);
+    assert.match(await tab.heading(), /\S+ \S+/);
+    assert.doesNotMatch(await tab.text(), /\b(undefined|null|NaN)\b|\[object/);
+    assert.equal(await tab.proofs('failed').count(), 0);
+    if (name === 'overview') {
+      assert.equal(await tab.page.locator('.ring path.ok').count(), 4);
+      assert.match(await tab.page.locator('.chart .curve').first().getAttribute('d'), /^M[\d.]+ [\d.]+/);
+    }
+    const caveats = tab.page.locator('.proven:has([data-proof=verified])', { hasText: 'A lying node can serve lying pages' });
+    if (name in BADGES) await eventually(async () => assert.equal(await caveats.count(), BADGES[name]));
+    if (name === 'event') await tab.shows('A lying node can serve lying pages');
+    await expectAccessible(tab, name);
+  };
+}
+
+export const tests = {
+  ...Object.fromEntries(Object.keys(CONTENT).map((name) => [`${name} shows its data and is accessible`, pageTest(name)])),
+
+  async 'a written event says so'() {
+    const { cluster, event } = await shared();
+    const tab = await openConsole(cluster.origin, cluster.genesis);
+    await eventually(async () => {
+      await tab.visit(`/event/${event.id}`);
+      assert.match(await tab.text(), /^Written to Kafka$/m);
+    });
+    assert.deepEqual(await tab.page.locator('h1 code').allInnerTexts(), [TYPE, `ip ${ATTACKER}`]);
+  },
+
+  async 'the score has a forecast, two thresholds and weights, and folds the findings that do not count'() {
+    const { cluster } = await shared();
+    for (const confidence_bp of [9000, 3000]) await cluster.send({ entity_value: '192.0.2.45', confidence_bp });
+    const tab = await openConsole(cluster.origin, cluster.genesis);
+    await tab.visit(`/subject/ip/${ATTACKER}`);
+    assert.match(await tab.heading(), /^ip 203\.0\.113\.66 is blocked for (everybody|tenant acme) until .*\d\d:\d\d.*\.$/);
+    await tab.shows(/The score is [\d.]+\s?%\. If no event arrives, it falls below [\d.]+\s?% at .*\d\d:\d\d/);
+    assert.match(await tab.page.locator('.chart .curve.dashed').getAttribute('d'), /^M50\.00 .*L100\.00 /);
+    assert.equal(await tab.page.locator('.chart .threshold').count(), 2);
+    assert.match(await tab.page.locator('td[data-label="Weight now"]').first().innerText(), /^[1-9][\d.]*\s?%$/);
+    await tab.visit('/subject/ip/192.0.2.45');
+    assert.ok(!(await tab.text()).includes('has a stronger finding'));
+    await tab.page.getByText('1 finding not counted').click();
+    await tab.shows('not counted: edge-1 has a stronger finding');
+  },
+
+  async 'the conclusion names every tenant that blocks a subject'(t) {
+    const cluster = await ownCluster(t, '--operator');
+    for (const tenant of ['acme', 'globex']) await cluster.ask('rule', 'deny', DENIED, '--reason', REASON, '--tenant', tenant);
+    const tab = await openConsole(cluster.origin, cluster.genesis);
+    await eventually(async () => assert.equal((await cluster.get('/v1/rules')).rules.length, 2));
+    await tab.visit(`/subject/ip/${DENIED}`);
+    await tab.concludes(`ip ${DENIED} is blocked for tenants acme and globex.`);
+  },
+
+  async 'a subject that a path cannot carry gets an explanation'() {
+    const { cluster } = await shared();
+    const tab = await openConsole(cluster.origin, cluster.genesis);
+    for (const value of ['.', '..']) {
+      await tab.visit(`/subject/user/${value}`);
+      await tab.concludes('The console cannot look up this subject.');
+    }
+  },
+
+  async 'dev prints a start URL, and every page has the policy'() {
+    const { cluster } = await shared();
+    assert.ok(cluster.printed.includes(`${cluster.origin}/#genesis=${cluster.genesis}`), cluster.printed);
+    const policy =
+      "default-src 'none'; script-src 'self' 'wasm-unsafe-eval'; style-src 'self'; connect-src 'self'; base-uri 'none'; " +
+      "form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'; trusted-types 'none'";
+    assert.equal((await fetch(cluster.origin)).headers.get('content-security-policy'), policy);
+  },
+
+  async 'the tests notice a request that the policy blocks'() {
+    const { cluster } = await shared();
+    const tab = await openConsole(cluster.origin, cluster.genesis);
+    await tab.visit('/health');
+    await tab.page.evaluate(() => fetch('http://127.0.0.1:1/').catch(() => {}));
+    await eventually(() => assert.match(tab.violations.join(), /policy: connect-src/));
+    tab.violations.length = 0;
+  },
+
+  async 'the search field takes an address, host, user, case, event or height'() {
+    const { cluster, event } = await shared();
+    await cluster.send({ entity_kind: 'host', entity_value: 'mail.evil.example' });
+    await cluster.send({ entity_kind: 'user', entity_value: 'mallory' });
+    const tab = await openConsole(cluster.origin, cluster.genesis);
+    await tab.visit('/health');
+    for (const [query, name, text] of [
+      [ATTACKER, 'subject', `ip ${ATTACKER} is blocked`],
+      [event.id, 'event', '412 failed logins'],
+      ['mail.evil.example', 'subject', 'host mail.evil.example'],
+      [CASE, 'case', TYPE],
+      ['mallory', 'subject', 'user mallory'],
+      [String(event.height), 'block', TYPE],
+    ]) {
+      await tab.page.getByRole('searchbox').fill(query);
+      await tab.page.keyboard.press('Enter');
+      await tab.settled(name);
+      await tab.shows(text);
+    }
+  },
+
+  async 'one changed bit makes the check of an event fail'() {
+    const { cluster, event } = await shared();
+    const tab = await openConsole(cluster.origin, cluster.genesis);
+    await tab.visit(`/event/${event.id}`);
+    await tab.proofs('verified').first().waitFor();
+    assert.equal(await tab.proofs('failed').count(), 0);
+    assert.ok(await tab.button('Check the original').isDisabled());
+    await tab.button('Change one bit and check again').click();
+    await tab.shows(await tab.proofs('failed').first().getAttribute('data-code'));
+    await expectAccessible(tab, 'event with a changed bit');
+    await tab.button('Check the original').click();
+    await tab.shows('The original is verified.');
+  },
+
+  async 'the command line verifies the saved receipt'() {
+    const { cluster, event } = await shared();
+    const tab = await openConsole(cluster.origin, cluster.genesis);
+    await tab.visit(`/event/${event.id}`);
+    const download = tab.page.waitForEvent('download');
+    await tab.page.getByRole('link', { name: 'Save the receipt' }).click();
+    const file = join(scratch, 'saved.cmr');
+    await (await download).saveAs(file);
+    assert.ok((await run(scratch, '--output', 'json', 'verify', 'receipt', file, '--genesis', cluster.genesis)).includes(event.id));
+  },
+
+  async 'markup in every free text appears as text'() {
+    const { cluster } = await shared();
+    const tab = await openConsole(cluster.origin, cluster.genesis);
+    const marked = (field) => `${field}${MARKUP}`;
+    async function expectText(...fields) {
+      await tab.shows(...fields.map(marked));
+      assert.equal(await tab.page.locator('img, [onerror]').count(), 0);
+    }
+    await tab.visit('/events');
+    const trace = Object.fromEntries(['correlation_id', 'user', 'tenant_user', 'device'].map((field) => [field, marked(field)]));
+    const event = await cluster.send({
+      entity_kind: 'process',
+      entity_value: marked('subject'),
+      resource: marked('urn:'),
+      device_id: marked('device_id'),
+      content_type: marked('text/'),
+      payload_text: marked('payload'),
+      trace: { ...trace, traceparent: marked('traceparent').padEnd(55, '0') },
+    });
+    await expectText('subject');
+    await cluster.ask('rule', 'deny', marked('subject'), '--kind', 'process', '--reason', marked('reason'));
+    for (const [route, ...fields] of [
+      [`/event/${event.id}`, 'subject', 'correlation_id', 'payload', 'urn:', 'user', 'tenant_user', 'device', 'device_id', 'traceparent', 'text/'],
+      [`/subject/process/${encodeURIComponent(marked('subject'))}`, 'subject', 'reason'],
+      [`/case/${encodeURIComponent(marked('correlation_id'))}`, 'correlation_id', 'subject'],
+      [`/block/${event.height}`, 'subject'],
+      ['/rules', 'subject', 'reason'],
+      ['/', 'subject', 'reason'],
+    ]) {
+      await tab.visit(route);
+      await expectText(...fields);
+    }
+    await tab.load('verify.html');
+    await tab.page.getByRole('textbox', { name: 'Genesis hash' }).fill(cluster.genesis);
+    await tab.page.locator('input[type=file]').setInputFiles({ name: marked('file'), mimeType: 'text/html', buffer: readFileSync(event.receipt) });
+    await expectText('subject', 'file');
+  },
+};

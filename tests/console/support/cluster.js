@@ -1,0 +1,101 @@
+// Real clusters of four validators on free loopback ports.
+
+import assert from 'node:assert/strict';
+import { randomInt } from 'node:crypto';
+import { mkdtempSync, readFileSync, writeFileSync } from 'node:fs';
+import { createServer } from 'node:net';
+import { join } from 'node:path';
+import { run, scratch, start } from './processes.js';
+import { eventually } from './wait.js';
+
+/** A node keeps 5 % of the disk free by default, which a test machine may lack. */
+const SMALL_RESERVE = { CYBERMESH_STORAGE__RESERVE_MIB: '256' };
+
+function isFree(port) {
+  return new Promise((resolve) => {
+    const server = createServer().on('error', () => resolve(false));
+    server.listen(port, '127.0.0.1', () => server.close(() => resolve(true)));
+  });
+}
+
+/** Returns the first of 40 free ports, below the range that the kernel gives to clients. */
+async function freePorts() {
+  for (;;) {
+    const first = randomInt(100, 200) * 100;
+    const free = await Promise.all(Array.from({ length: 40 }, (_, offset) => isFree(first + offset)));
+    if (free.every(Boolean)) return String(first);
+  }
+}
+
+class Cluster {
+  #nodes = new Map();
+  #seq = 0;
+
+  constructor(folder) {
+    const endpoints = JSON.parse(readFileSync(join(folder, 'endpoints.json'), 'utf8'));
+    this.folder = folder;
+    this.genesis = endpoints.genesis;
+    this.brokers = endpoints.brokers;
+    this.names = endpoints.nodes.map((node) => node.name);
+    /** The HTTP address of node-1. */
+    this.origin = `http://${endpoints.nodes[0].http.replace('http://', '')}`;
+  }
+
+  /** Runs a command against the cluster, and returns its JSON result. */
+  async ask(...args) {
+    return JSON.parse(await run(this.folder, '--output', 'json', ...args));
+  }
+
+  /** Fetches JSON from node-1. */
+  async get(path) {
+    const response = await fetch(this.origin + path);
+    assert.equal(response.status, 200, path);
+    return response.json();
+  }
+
+  /** Signs a finding, sends it, and returns its id, its height and the file of its receipt. */
+  async send(fields, producer = 'edge-1') {
+    const seq = ++this.#seq;
+    const [json, signed, receipt] = ['json', 'bin', 'cmr'].map((ending) => join(this.folder, `event-${seq}.${ending}`));
+    const event = { type: 'Anomaly.Detected.v1', network: 'cybermesh', tenant: 'acme', entity_kind: 'ip', severity_id: 5, confidence_bp: 9000 };
+    writeFileSync(json, JSON.stringify({ ...event, seq, ...fields }));
+    await this.ask('event', 'sign', json, '--key', `producers/${producer}.key`, '--out', signed);
+    assert.equal((await this.ask('event', 'send', signed, '--receipt', receipt)).outcome, 'event.applied');
+    const { event_id: id } = await this.ask('event', 'show', signed);
+    const { height } = await eventually(() => this.get(`/v1/events/${id}`));
+    return { id, height, receipt };
+  }
+
+  /** Starts the named nodes of a cluster that `init` created. */
+  start(...names) {
+    for (const name of names) {
+      this.#nodes.set(name, start(name, this.folder, ['start', '--with-parent', '--home', name], SMALL_RESERVE));
+    }
+  }
+
+  kill(...names) {
+    return Promise.all(names.map((name) => this.#nodes.get(name).kill()));
+  }
+}
+
+/** Starts `cybermesh dev`, which has a broker and restarts a node that exits. */
+export async function devCluster() {
+  const folder = join(scratch, 'dev');
+  const dev = start('dev', scratch, ['dev', '--dir', folder, '--port', await freePorts()]);
+  await eventually(() => assert.match(dev.output, /cybermesh bench/));
+  return Object.assign(new Cluster(folder), { printed: dev.output });
+}
+
+/** Starts a cluster with the given options of `cybermesh init`. The nodes are killed after the test `t`. */
+export async function ownCluster(t, ...options) {
+  const folder = mkdtempSync(join(scratch, 'cluster-'));
+  const common = ['--open-keys', '--producer', 'edge-1', '--tenant', 'acme', '--port', await freePorts()];
+  await run(scratch, 'init', '--dir', folder, ...common, ...options);
+  const cluster = new Cluster(folder);
+  cluster.start(...cluster.names);
+  t.after(() => cluster.kill(...cluster.names));
+  // A ready node answers reads only after the first certified decision.
+  const isCertified = async (name) => assert.ok((await cluster.ask('health', '--home', name)).certified > 0);
+  await eventually(() => Promise.all(cluster.names.map(isCertified)));
+  return cluster;
+}
