@@ -136,12 +136,12 @@ async function checkNode() {
 function showTrust() {
   const hash = pinned();
   /** @type {[string, string]} */
-  let look = hash ? ['neutral', `genesis ${short(hash, 8)}`] : ['warning', 'no genesis hash pinned'];
-  if (state.trust?.failure) look = ['failed', 'different chain'];
-  else if (state.trust?.reason === 'no-verifier') look = ['warning', 'cannot verify'];
-  else if (hash && state.trust?.proof === 'verified') look = ['ok', `pinned genesis ${short(hash, 8)}`];
-  trustButton.className = `trust ${look[0]}`;
-  patch(trustButton, mark(), look[1]);
+  let appearance = hash ? ['neutral', `genesis ${short(hash, 8)}`] : ['warning', 'no genesis hash pinned'];
+  if (state.trust?.failure) appearance = ['failed', 'different chain'];
+  else if (state.trust?.reason === 'no-verifier') appearance = ['warning', 'cannot verify'];
+  else if (hash && state.trust?.proof === 'verified') appearance = ['ok', `pinned genesis ${short(hash, 8)}`];
+  trustButton.className = `trust ${appearance[0]}`;
+  patch(trustButton, mark(), appearance[1]);
   patch(select('#pinned', HTMLElement), hash ? ['The pinned hash is ', h('code', {}, hash), '.'] : 'Until a hash is pinned, the console marks nothing as proven.');
 }
 
