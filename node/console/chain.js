@@ -17,7 +17,7 @@ import { bytesFromBase64, loadVerifier } from './verifier.js';
 /** Heartbeats that are older than 30 s say nothing about the present, even allowing for a wrong clock. */
 const HEARTBEAT_AGE_MS = 30_000;
 /** A page resolves at most 16 names and 16 findings, because each one costs a request. */
-const LOOKUPS_MAX = 16;
+export const LOOKUPS_MAX = 16;
 /** A full cache of names and findings is emptied. */
 const CACHED_MAX = 1024;
 /** The limit keeps a faulty node from occupying the page for ever. */
@@ -113,7 +113,8 @@ export class Chain {
         return { proof: 'unchecked', reason: 'no-verifier', value, height, time_ms };
       }
       const answer = this.verifier.call(operation, request);
-      this.#remember(this.verifier);
+      // Another tab may have verified a later epoch meanwhile.
+      if (!this.#remember(this.verifier).ok) continue;
       if (answer.ok) return reason ? { ...answer.value, proof: 'unchecked', reason } : { ...answer.value, proof: 'verified' };
       const refused = answer.needs_epoch ? await this.#follow(this.verifier) : null;
       if (refused || epoch === this.#epoch) return { proof: 'failed', failure: refused ?? answer.failure };
@@ -125,7 +126,7 @@ export class Chain {
    * @param {Verifier} verifier
    */
   #remember(verifier) {
-    const remembered = this.#memory?.get();
+    const remembered = this.#memory?.get() || null;
     const answer = verifier.call('memory', { remembered });
     if (answer.ok && answer.value !== remembered) this.#memory?.set(answer.value);
     return answer;

@@ -68,6 +68,7 @@ const theme = stored(() => localStorage, 'cybermesh.theme');
 const token = stored(() => sessionStorage, 'cybermesh.token');
 const api = new Api(token.get);
 const pinned = () => parseHash(genesis.get());
+const epochsOf = (/** @type {string} */ hash) => stored(() => localStorage, `cybermesh.epochs.${hash}`);
 
 const state = {
   /** @type {Promise<Chain> | null} */ chain: null,
@@ -84,7 +85,7 @@ const state = {
 function chain() {
   if (state.chain) return state.chain;
   const hash = pinned();
-  const opening = openChain(api, hash, hash ? stored(() => localStorage, `cybermesh.epochs.${hash}`) : null);
+  const opening = openChain(api, hash, hash ? epochsOf(hash) : null);
   state.chain = opening;
   opening.then(({ trust }) => {
     if (state.chain !== opening) return;
@@ -279,7 +280,12 @@ function pin(hash) {
   restart();
 }
 
-onSubmit(pinForm, () => pin(parseHash(hashField.value)));
+onSubmit(pinForm, () => {
+  // A hash that the user enters by hand starts without remembered epochs. That is the way out of a damaged memory.
+  const hash = parseHash(hashField.value);
+  if (hash) epochsOf(hash).set('');
+  pin(hash);
+});
 onSubmit(loginForm, () => {
   token.set(select('#token', HTMLInputElement).value.trim());
   loginForm.reset();

@@ -1,5 +1,6 @@
 // One subject: whether a rule blocks it, its score over time, and the findings behind the score.
 
+import { LOOKUPS_MAX } from './chain.js';
 import { failedPage, proven, rulesTable, scopeName, severity } from './badges.js';
 import { timeChart } from './charts.js';
 import { h, isolated, quoted } from './dom.js';
@@ -63,7 +64,7 @@ function conclusion(subject, tenant) {
  */
 function scoreHeading({ kind, value, tenant, tenants, shared }, asked) {
   const joint = h('a', { href: href(['subject', kind, value], { tenant: '*' }) }, 'joint score');
-  const choice = tenants.length > 0 ? 'The node chose the tenants, and this one has the highest score. ' : 'The node chose this scope. ';
+  const choice = tenants.length > 0 ? `The node chose the tenants, and this one has the highest score${tenants.length > LOOKUPS_MAX ? ` of the first ${LOOKUPS_MAX}` : ''}. ` : 'The node chose this scope. ';
   return [
     h('h2', {}, tenant === '*' ? 'Joint score' : ['Score for tenant ', quoted(tenant)]),
     !asked && note(choice, !shared && 'Other tenants may have findings, too.'),

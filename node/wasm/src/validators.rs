@@ -4,7 +4,7 @@ use std::ops::RangeInclusive;
 
 use cybermesh_executor::rows::keys;
 use cybermesh_proto::consensus::{Decision, HeartbeatStatement, Validator, ValidatorSet};
-use cybermesh_proto::{Epoch, Refusal};
+use cybermesh_proto::{Code, Epoch, Refusal};
 use cybermesh_verify::PureRust;
 use cybermesh_verify::replies::{check_heartbeat, check_row};
 use serde_json::Value;
@@ -23,8 +23,11 @@ fn newest(follower: &mut Follower, reply: Fields<'_>) -> Result<Decision, Refusa
     let decision = follower.decision(proof.get("decision"), 0)?;
     check_row(&proof.bytes("row")?, &keys::epoch(decision.epoch), &decision)?;
     // After the last decision of an epoch, the heartbeats already belong to the next epoch.
-    if decision.ends_epoch() {
-        follower.require(decision.epoch.next())?;
+    let epoch = if decision.ends_epoch() { decision.epoch.next() } else { decision.epoch };
+    follower.require(epoch)?;
+    // An old decision has a valid proof, too, but its validators are retired.
+    if epoch != follower.light_client.epoch() {
+        return Err(Refusal::new(Code::ApiArgument, "the validators belong to a past epoch"));
     }
     Ok(decision)
 }

@@ -300,11 +300,24 @@ export const tests = {
       await target.rewrite('/v1/epoch-changes', (answer) => flip(answer, 'epoch_changes.0', position));
       await target.expectCode(`epoch change at ${position}`, 'online');
     }
+    const old = await cluster.get(`/v1/state/epoch/0?proof=true&height=${before.as_of.height}`);
+    await target.rewrite('/v1/validators', (answer) => (answer.json.proof = old.proof));
+    assert.equal(await target.expectCode('an old decision under a new certificate', 'online'), 'api.argument');
     // After a reload, the node hides the epoch change and answers with the retired keys.
     await target.rewrite('/v1/', (answer) => {
       if (answer.path.startsWith('/v1/epoch-changes')) answer.json.epoch_changes = [];
       if (answer.path.startsWith('/v1/validators')) answer.json = before;
     });
     assert.equal(await target.expectCode('retired keys', 'online'), 'receipt.epoch_unknown');
+
+    target.proxy.rewrite = () => {};
+    const { page } = target.tab;
+    await page.evaluate((hash) => localStorage.setItem(`cybermesh.epochs.${hash}`, '00'), cluster.genesis);
+    await target.tab.visit('/validators');
+    assert.equal(await target.expectCode('a damaged memory', 'online'), 'receipt.memory');
+    await page.getByRole('button', { name: /genesis/ }).first().click();
+    await page.getByLabel('Genesis hash').fill(cluster.genesis);
+    await page.keyboard.press('Enter');
+    await target.tab.shows('node-5 joined');
   },
 };
