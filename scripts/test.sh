@@ -2,7 +2,7 @@
 # `make test` runs the Rust tests, the simulator and the Python tests, and compares the two implementations.
 . "$(dirname "$0")/steps.sh"
 . "$(dirname "$0")/effects.sh"
-announce debug/cybermesh-sim 20
+announce debug/cybermesh-sim 25
 begin test
 
 step rust cargo test --workspace --no-fail-fast $LOCKED
