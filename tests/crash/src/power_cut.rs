@@ -43,7 +43,10 @@ pub fn library(directory: &Path) -> Result<PathBuf, CrashError> {
     let library = directory.join("powerloss.so");
     let mut cc = Command::new("cc");
     cc.args(["-shared", "-fPIC", "-O2", "-o"]).arg(&library).arg(source).args(["-ldl", "-lpthread"]);
-    ensure(cc.status()?.success(), || "the library does not compile".to_owned())?;
+    if !cc.status()?.success() {
+        // A violation would count as the detection of a skipped sync.
+        return Err(std::io::Error::other("the tracing library does not compile").into());
+    }
     Ok(library)
 }
 
