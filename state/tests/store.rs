@@ -2,6 +2,7 @@
 //! restart.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)]
 
+mod changes;
 mod common;
 
 use std::collections::BTreeMap;

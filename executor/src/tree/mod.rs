@@ -15,6 +15,7 @@ mod node;
 mod prove;
 mod range;
 mod update;
+mod witness;
 
 use cybermesh_proto::limits::{STATE_KEY_BYTES_MAX, STATE_VALUE_BYTES_MAX};
 use cybermesh_proto::state_proof::{key_hash, value_hash};
@@ -25,6 +26,7 @@ pub use build::Builder;
 use node::{Node, read};
 pub use prove::prove;
 pub use range::{RangeQuery, check_nodes, prove_range};
+pub use witness::{WitnessNode, witness};
 
 use update::Updater;
 

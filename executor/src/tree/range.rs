@@ -153,7 +153,7 @@ fn compare(path: &[u8], hash: &Digest) -> Ordering {
     path.iter().copied().cmp(key::nibbles(hash).take(path.len()))
 }
 
-fn halves(span: Span) -> Result<(Span, Span), ViewError> {
+pub(super) fn halves(span: Span) -> Result<(Span, Span), ViewError> {
     span.halves().ok_or_else(|| ViewError::Fault("a tree path exceeds 64 nibbles".to_owned()))
 }
 

@@ -15,7 +15,9 @@
 //! |---|---|
 //! | a receipt | [`verify_receipt`], [`verify_receipt_with_steps`] |
 //! | the responses of a node | [`replies`], [`LightClient`], [`check_state`], [`check_range`] |
+//! | a stream of whole heights | [`heights`] |
 //! | a snapshot | [`HeadVerifier`] |
+//! | the writes of blocks | [`changes`] |
 //! | live `control.*` topics | [`RecordVerifier`] |
 //! | saved `control.*` topics | [`Audit`] |
 //!
@@ -51,7 +53,9 @@
 )]
 
 mod audit;
+pub mod changes;
 mod epochs;
+pub mod heights;
 mod light_client;
 mod pure;
 mod receipt;

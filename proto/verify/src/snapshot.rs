@@ -276,22 +276,7 @@ impl VerifiedHead {
 
     /// Verifies the answer to a request for rows. The result does not depend on any other part.
     pub fn check_part(&self, request: &PartRequest, part: SnapshotPart) -> Result<VerifiedPart, Refusal> {
-        if part.range.from != request.from || part.range.to > request.to {
-            return Err(false_piece("the part does not cover the requested range"));
-        }
-        let rest = request.rest_after(&part.range.to);
-        if planted(Fault::SnapshotPartUnverified) {
-            return Ok(VerifiedPart { part, rest });
-        }
-        let leaves = check_range(&part.range, self.decision())?;
-        if !part.rows.iter().map(|(key, value)| StateLeaf::of(key.as_slice(), value.as_slice())).eq(leaves) {
-            return Err(false_piece("the rows of a part do not match its proof"));
-        }
-        // Without this rule, a source could answer for ever with true parts that contain no row.
-        if rest.is_some() && !is_large(&part) {
-            return Err(false_piece("the part ends early although it is not full"));
-        }
-        Ok(VerifiedPart { part, rest })
+        VerifiedPart::check(self.decision(), request, part)
     }
 }
 
@@ -311,6 +296,26 @@ pub struct VerifiedPart {
 }
 
 impl VerifiedPart {
+    /// Verifies the answer to a request against a decision. The caller must verify that the decision is certified.
+    pub fn check(decision: &Decision, request: &PartRequest, part: SnapshotPart) -> Result<Self, Refusal> {
+        if part.range.from != request.from || part.range.to > request.to {
+            return Err(false_piece("the part does not cover the requested range"));
+        }
+        let rest = request.rest_after(&part.range.to);
+        if planted(Fault::SnapshotPartUnverified) {
+            return Ok(Self { part, rest });
+        }
+        let leaves = check_range(&part.range, decision)?;
+        if !part.rows.iter().map(|(key, value)| StateLeaf::of(key.as_slice(), value.as_slice())).eq(leaves) {
+            return Err(false_piece("the rows of a part do not match its proof"));
+        }
+        // Without this rule, a source could answer for ever with true parts that contain no row.
+        if rest.is_some() && !is_large(&part) {
+            return Err(false_piece("the part ends early although it is not full"));
+        }
+        Ok(Self { part, rest })
+    }
+
     /// Returns the keys and values, ascending by hashed key.
     pub fn rows(&self) -> impl ExactSizeIterator<Item = (&[u8], &[u8])> {
         self.part.rows.iter().map(|(key, value)| (key.as_slice(), value.as_slice()))

@@ -16,6 +16,7 @@
 //! `docs/storage.md` lists all column families and keys.
 
 mod cache;
+mod changes;
 mod commit;
 pub(crate) mod floors;
 mod head;

@@ -100,6 +100,24 @@ pub(super) fn put_nodes(batch: &mut Batch<'_>, nodes: &[Row]) {
 }
 
 impl StateReader {
+    /// Returns the keys in `rows` that the block at `height` wrote. The state before the block must be retained.
+    pub(super) fn written_rows(&self, height: Height) -> Result<Vec<Vec<u8>>, StateError> {
+        let mut rows = Vec::new();
+        for part in 0..u32::MAX {
+            let name = keys::stale(height, part);
+            let Some(list) = self.db.get(&STALE, &name)? else { break };
+            let mut reader = Reader::new(&list);
+            while !reader.is_empty() {
+                match reader.varint().zip(reader.bytes()) {
+                    Some((STALE_VALUE, row)) => rows.push(row.to_vec()),
+                    Some((STALE_NODE | STALE_KEY, _)) => {}
+                    _ => return Err(STALE.damaged(&name, "invalid stale list")),
+                }
+            }
+        }
+        Ok(rows)
+    }
+
     /// Deletes the entries that one row of `stale` lists. The row's height must be at most the floor, and no
     /// commit may come between this call and the write of the batch. Returns the keys of the tree nodes, which
     /// the cache must drop after the write.
