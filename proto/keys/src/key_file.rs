@@ -194,8 +194,14 @@ fn oid(algorithm: Algorithm) -> ObjectIdentifier {
 }
 
 fn role_from(word: Option<&str>) -> Result<KeyRole, KeyError> {
-    let roles =
-        [KeyRole::Producer, KeyRole::Service, KeyRole::Agent, KeyRole::Administrator, KeyRole::Validator];
+    let roles = [
+        KeyRole::Producer,
+        KeyRole::Service,
+        KeyRole::Forwarder,
+        KeyRole::Agent,
+        KeyRole::Administrator,
+        KeyRole::Validator,
+    ];
     let found = roles.into_iter().find(|role| Some(role.as_str()) == word);
     found.ok_or_else(|| KeyError::format("the `role` line is missing or invalid"))
 }

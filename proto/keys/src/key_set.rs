@@ -17,6 +17,8 @@ pub enum KeyRole {
     Producer,
     /// Signs operator transactions.
     Service,
+    /// Signs the envelopes of the QSL event bus, which knows only ML-DSA-44. The chain registers the key as a service.
+    Forwarder,
     /// Signs acknowledgements.
     Agent,
     /// Signs governance transactions.
@@ -52,6 +54,7 @@ impl KeyRole {
         match self {
             Self::Producer => "producer",
             Self::Service => "service",
+            Self::Forwarder => "forwarder",
             Self::Agent => "agent",
             Self::Administrator => "administrator",
             Self::Validator => "validator",
@@ -63,6 +66,7 @@ impl KeyRole {
         let sign = |algorithm| (Use::Sign, algorithm);
         match self {
             Self::Producer => vec![sign(Algorithm::Ed25519), sign(post_quantum)],
+            Self::Forwarder => vec![sign(Algorithm::Ed25519), sign(Algorithm::MlDsa44)],
             Self::Service | Self::Agent | Self::Administrator => {
                 vec![sign(Algorithm::Ed25519), sign(Algorithm::MlDsa65)]
             }
