@@ -130,11 +130,41 @@ fn invalid_configuration_is_refused_with_its_reason() {
     for (sources, why) in [
         (source("a", 0, "ai.anomalies.v2"), "must be one of"),
         (source("ai.evidence.v1", 0, "ai.evidence.v1"), "signed already"),
-        (source("a", 0, "ai.evidence.v1") + &source("b", 0, "ai.evidence.v1"), "same number"),
+        (source("a", 0, "ai.evidence.v1") + &source("b", 0, "ai.evidence.v1"), "a and b have the same"),
         (source("a", 0, "ai.evidence.v1") + &source("a", 1, "ai.evidence.v1"), "same topic"),
     ] {
         let refusal = Settings::parse(&format!("network = 'n'\ntenant = 't'\n{sources}")).unwrap_err();
         assert!(refusal.note.contains(why), "{sources}: {refusal}");
+    }
+}
+
+#[test]
+fn layer_and_clearance_are_mapped_and_never_default_silently() {
+    let settings = settings("json", &format!("{PLAIN}layer = 3\nclearance = {{ at = '/c' }}")).unwrap();
+    let (event, _) = map_record(&settings, &record(r#"{"who":"a","score":1,"c":2}"#)).unwrap();
+    assert_eq!((event.layer, event.clearance), (3, 2));
+    let refusal = map_record(&settings, &record(r#"{"who":"a","score":1}"#)).unwrap_err();
+    assert_eq!(refusal.note, "clearance has no usable value at /c");
+}
+
+#[test]
+fn invalid_redis_or_http_source_is_refused_without_quoting_a_password() {
+    let (redis, listen) = ("redis = 'redis://:secret@bus'", "listen = '127.0.0.1:1'");
+    for (top, source, why) in [
+        ("", "redis = 'in'", "needs `redis`"),
+        ("redis = 'http://:secret@bus'", "redis = 'in'", "must begin with redis://"),
+        ("", redis, "names the stream"),
+        ("redis = 'redis://:secret@bus", "redis = 'in'", "line 3"),
+        (redis, "redis = 'in'\nto = 'ai.evidence.v1'", "`to` applies only"),
+        (redis, "redis = 'in'\ntopic = 'in'", "exactly one of"),
+        ("", "http = '/in'", "source /in needs `listen = "),
+        (listen, "http = 'in'", "begins with /"),
+        (listen, "http = '/in'\nbegin = 'oldest'", "`begin` does not apply"),
+    ] {
+        let text =
+            format!("network = 'n'\ntenant = 't'\n{top}\n[[source]]\nnumber = 0\nformat = 'ocsf'\n{source}");
+        let refusal = Settings::parse(&text).unwrap_err();
+        assert!(refusal.note.contains(why) && !refusal.note.contains("secret"), "{text}: {refusal}");
     }
 }
 

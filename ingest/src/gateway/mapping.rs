@@ -34,6 +34,8 @@ pub enum Field {
     CorrelationId,
     Traceparent,
     Tlp,
+    Layer,
+    Clearance,
 }
 
 /// The fields that need a rule, because they give an event its subject and its weight.
@@ -113,6 +115,8 @@ impl Mapping {
             confidence_bp: self.number(Field::ConfidenceBp, &document)?,
             trace: (trace != Trace::default()).then_some(trace),
             device_id: self.text(Field::DeviceId, &document),
+            layer: self.optional_number(Field::Layer, &document)?,
+            clearance: self.optional_number(Field::Clearance, &document)?,
             tlp: self.tlp(&document)?,
             content_type: if payload.is_empty() { "" } else { "application/json" }.into(),
             content_sha256: sha256(&[&payload]).as_bytes().to_vec(),
@@ -131,11 +135,20 @@ impl Mapping {
     }
 
     fn number(&self, field: Field, document: &Value) -> Result<u32, Refusal> {
-        let text = self.lookup(field, document).ok_or_else(|| field_error(field, "is not in the record"))?;
+        let text = self.lookup(field, document).ok_or_else(|| {
+            let pointers = self.rules.get(&field).map(Rule::pointers).unwrap_or_default();
+            field_error(field, &format!("has no usable value at {pointers}"))
+        })?;
         text.parse().map_err(|_| field_error(field, "is not a non-negative integer"))
     }
 
-    /// Returns the mapped time, or else the record's Kafka timestamp. The local clock is never used, because
+    /// Returns 0 without a rule. A rule without a value refuses the record, because 0 would let more clients read
+    /// the event.
+    fn optional_number(&self, field: Field, document: &Value) -> Result<u32, Refusal> {
+        if self.rules.contains_key(&field) { self.number(field, document) } else { Ok(0) }
+    }
+
+    /// Returns the mapped time, or else the record's own timestamp. The local clock is never used, because
     /// rereading a record must give the same event.
     fn created_at_ms(&self, document: &Value, record: &Record) -> Result<u64, Refusal> {
         let Some(text) = self.lookup(Field::CreatedAt, document) else { return Ok(record.time_ms) };

@@ -7,16 +7,21 @@
 //!
 //! **Guarantees**: rereading a record gives the same event, and no two records share a sequence number. Each
 //! partition has its own stream, and the next sequence number is committed together with the offset
-//! ([`Checkpoint`]), so both guarantees survive a crash.
+//! ([`Checkpoint`]), so both guarantees survive a crash. A Redis stream keeps the same in its [`Cursor`].
 
+mod cursor;
 mod mapping;
 mod rule;
 mod settings;
 mod stream;
 
+pub use cursor::{Cursor, Entry, EntryId, Plan};
 pub use mapping::{Field, Format, Mapping};
 pub use rule::Rule;
-pub use settings::{STREAMS_MAX, Settings, Source};
+pub use settings::{
+    DirectSource, RedisAccess, RedisUrl, STREAMS_MAX, ServerTls, Settings, Source, Transport,
+};
 pub use stream::{
-    Checkpoint, Origin, ResumePoint, StartAt, Stream, TRANSACTION_RECORDS_MAX, Watermarks, resume_point,
+    BATCH_EVENTS_MAX, Checkpoint, Origin, ResumePoint, StartAt, Stream, TRANSACTION_RECORDS_MAX,
+    UnsignedEvent, Watermarks, resume_point, unused_seq,
 };

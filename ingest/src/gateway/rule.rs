@@ -52,7 +52,8 @@ enum Pointers {
 
 impl Rule {
     /// Evaluates the rule. Returns `None` if the value is missing and the rule has no default.
-    pub(super) fn value(&self, document: &Value) -> Option<String> {
+    #[must_use]
+    pub fn value(&self, document: &Value) -> Option<String> {
         match self {
             Self::Constant(literal) => Some(literal.text()),
             Self::Lookup(lookup) => {
@@ -61,8 +62,29 @@ impl Rule {
         }
     }
 
+    /// Evaluates the rule like [`Self::value`], but keeps the JSON type. A rule without `table` and `times` also takes
+    /// objects and arrays.
+    #[must_use]
+    pub fn json(&self, document: &Value) -> Option<Value> {
+        match self {
+            Self::Constant(literal) => Some(literal.json()),
+            Self::Lookup(lookup) => {
+                lookup.json(document).or_else(|| lookup.otherwise.as_ref().map(Literal::json))
+            }
+        }
+    }
+
+    /// Lists the rule's pointers for an error message.
+    pub(super) fn pointers(&self) -> String {
+        match self {
+            Self::Constant(_) => String::new(),
+            Self::Lookup(lookup) => lookup.at.list().join(" or "),
+        }
+    }
+
     /// Returns an error message if the rule has no pointer or a malformed pointer.
-    pub(super) fn validation_error(&self) -> Option<String> {
+    #[must_use]
+    pub fn validation_error(&self) -> Option<String> {
         let Self::Lookup(lookup) = self else { return None };
         let pointers = lookup.at.list();
         let wrong = pointers.iter().find(|pointer| !pointer.is_empty() && !pointer.starts_with('/'));
@@ -76,6 +98,13 @@ impl Literal {
         match self {
             Self::Text(text) => text.clone(),
             Self::Number(number) => number.to_string(),
+        }
+    }
+
+    fn json(&self) -> Value {
+        match self {
+            Self::Text(text) => text.as_str().into(),
+            Self::Number(number) => (*number).into(),
         }
     }
 }
@@ -101,6 +130,17 @@ impl Lookup {
             Some(times) => multiplied(&found, times).unwrap_or_else(|| found.into_owned()),
             None => found.into_owned(),
         })
+    }
+
+    fn json(&self, document: &Value) -> Option<Value> {
+        if self.times.is_some() {
+            return self.value(document)?.parse::<i64>().ok().map(Value::from);
+        }
+        let mut found = self.at.list().iter().filter_map(|pointer| document.pointer(pointer));
+        match &self.table {
+            Some(table) => table.get(found.find_map(scalar)?.as_ref()).map(Literal::json),
+            None => found.find(|value| !value.is_null()).cloned(),
+        }
     }
 }
 

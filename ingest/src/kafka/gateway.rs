@@ -56,7 +56,7 @@ pub enum GatewayError {
     #[error("{0}")]
     Signer(String),
     /// The source topics have more partitions than a key has streams. A restart does not help.
-    #[error("the topics have {0} partitions, and a key has {STREAMS_MAX} streams")]
+    #[error("the sources have {0} partitions, and a key has {STREAMS_MAX} streams")]
     TooManyPartitions(usize),
 }
 
@@ -234,7 +234,8 @@ impl<'a> Gateway<'a> {
 
     /// Fails if the source topics have more partitions than a key has streams.
     fn check_partition_count(&self) -> Result<(), GatewayError> {
-        let mut count = 0;
+        // Each Redis or HTTP source takes one stream, like a partition.
+        let mut count = self.settings.direct.len();
         for source in &self.settings.sources {
             let found = self.consumer.fetch_metadata(Some(&source.topic), REQUEST_TIMEOUT)?;
             let partitions = found.topics().iter().map(|topic| topic.partitions().len());

@@ -53,6 +53,16 @@ pub enum KafkaError {
     Unreachable(String),
 }
 
+impl KafkaError {
+    /// Returns whether the error refuses the size or the topic name of a record, so that waiting does not help.
+    #[must_use]
+    pub fn refuses_record(&self) -> bool {
+        use rdkafka::error::RDKafkaErrorCode::{InvalidTopic, MessageBatchTooLarge, MessageSizeTooLarge};
+        let Self::Client(error) = self else { return false };
+        matches!(error.rdkafka_error_code(), Some(InvalidTopic | MessageBatchTooLarge | MessageSizeTooLarge))
+    }
+}
+
 /// Formats a client error. The value of a refused setting is omitted, because it may be a secret.
 fn redacted(error: &rdkafka::error::KafkaError) -> String {
     match error {

@@ -10,9 +10,14 @@ use rdkafka::error::{KafkaError as Error, RDKafkaErrorCode};
 use rdkafka::message::{Header, OwnedHeaders};
 use rdkafka::producer::{BaseProducer, BaseRecord, DeliveryResult, Producer as _, ProducerContext};
 
+use super::connection::cluster_id;
 use super::reader::kafka_partition;
 use super::{Connection, KafkaError, REQUEST_TIMEOUT, TopicPartition};
 use crate::source::Record;
+
+/// The time after which a topic counts as missing. The time is below the delivery timeout, so that the error names the
+/// cause.
+const MISSING_TOPIC_MS: &str = "5000";
 
 /// Collects the delivery result of each record, with the tag under which it was sent.
 struct DeliveryReports<T>(Mutex<Vec<(T, Result<(), KafkaError>)>>);
@@ -38,6 +43,33 @@ impl Sender {
     pub fn new(connection: &Connection) -> Result<Self, KafkaError> {
         let reports = DeliveryReports(Mutex::default());
         Ok(Self { producer: connection.producer(None).create_with_context(reports)? })
+    }
+
+    /// Creates a sender for [`Self::deliver`], after a probe that tells why the brokers cannot be used. The sender
+    /// reports a failed record within seconds.
+    pub fn connect(connection: &Connection) -> Result<Self, KafkaError> {
+        cluster_id(connection)?;
+        let mut config = connection.producer(None);
+        config.set("delivery.timeout.ms", REQUEST_TIMEOUT.as_millis().to_string());
+        config.set("topic.metadata.propagation.max.ms", MISSING_TOPIC_MS);
+        Ok(Self { producer: config.create_with_context(DeliveryReports(Mutex::default()))? })
+    }
+
+    /// Writes each record to its topic, waits for the broker, and returns one result for each record. Drop the sender
+    /// after a timeout, because a late report would be mistaken for a report of the next call.
+    pub fn deliver(&self, records: &[(String, Record)]) -> Vec<Result<(), KafkaError>> {
+        let timed_out = KafkaError::from(Error::MessageProduction(RDKafkaErrorCode::MessageTimedOut));
+        let mut results = Vec::new();
+        for (number, (topic, record)) in records.iter().enumerate() {
+            results.push(self.send(topic, record, number).and(Err(timed_out.clone())));
+        }
+        await_deliveries(&self.producer, REQUEST_TIMEOUT.saturating_mul(2));
+        for (number, report) in self.delivery_reports() {
+            if let Some(result) = results.get_mut(number) {
+                *result = report;
+            }
+        }
+        results
     }
 
     /// Sends a record. [`Self::delivery_reports`] later returns `number` with the result.

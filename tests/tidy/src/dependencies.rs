@@ -17,6 +17,11 @@ const ALLOWED: &[(&str, &[&str])] = &[
     // The stores use the fixtures only under their test feature `fixtures`.
     ("cybermesh-state", &["cybermesh-fixtures", "cybermesh-proto", "cybermesh-verify", "cybermesh-executor"]),
     ("cybermesh-ingest", &["cybermesh-proto", "cybermesh-verify", "cybermesh-mempool"]),
+    // The forwarder reaches nodes through a trait.
+    (
+        "cybermesh-forward",
+        &["cybermesh-proto", "cybermesh-verify", "cybermesh-keys", "cybermesh-executor", "cybermesh-ingest"],
+    ),
     ("cybermesh-join", &["cybermesh-proto", "cybermesh-verify"]),
     ("cybermesh-wasm", &["cybermesh-proto", "cybermesh-verify", "cybermesh-executor"]),
     // The network authenticates peers and carries bytes. The engine verifies the messages.
@@ -47,6 +52,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "cybermesh-executor",
             "cybermesh-state",
             "cybermesh-ingest",
+            "cybermesh-forward",
         ],
     ),
     // The simulator drives only pure crates, because it must control every source of nondeterminism.

@@ -22,7 +22,7 @@ const RESTRICTIONS: &[Restriction] = &[
     Restriction { library: "tonic*", crates: &["cybermesh"], tests_too: false },
     Restriction {
         library: "tokio*",
-        crates: &["cybermesh-ingest", "cybermesh-net", "cybermesh-engine", "cybermesh"],
+        crates: &["cybermesh-ingest", "cybermesh-forward", "cybermesh-net", "cybermesh-engine", "cybermesh"],
         tests_too: false,
     },
     Restriction { library: "ciborium*", crates: &["cybermesh-proto"], tests_too: false },

@@ -1,0 +1,71 @@
+-- The tables of the archive. docs/postgres.md explains each column.
+-- The forwarder runs this file in one transaction if the tables are missing.
+
+CREATE TABLE blocks (
+    height       BIGINT NOT NULL PRIMARY KEY,
+    hash         BYTEA NOT NULL UNIQUE,
+    parent_hash  BYTEA NOT NULL,
+    proposer_id  BYTEA,
+    tx_count     BIGINT NOT NULL,
+    tx_root      BYTEA NOT NULL,
+    state_root   BYTEA NOT NULL,
+    qc           BYTEA,
+    committed_at TIMESTAMP WITH TIME ZONE
+);
+
+CREATE TABLE transactions (
+    block_height BIGINT NOT NULL,
+    idx          BIGINT NOT NULL,
+    tx_id        BYTEA UNIQUE,
+    type         TEXT NOT NULL,
+    payload      BYTEA NOT NULL,
+    content_hash BYTEA,
+    producer_id  TEXT,
+    created_at   TIMESTAMP WITH TIME ZONE,
+    signature    BYTEA,
+    pubkey       BYTEA,
+    outcome      TEXT NOT NULL,
+    PRIMARY KEY (block_height, idx)
+);
+
+CREATE TABLE evidence (
+    evidence_id BYTEA NOT NULL PRIMARY KEY,
+    type        TEXT NOT NULL,
+    offender_id BYTEA,
+    "view"      BIGINT,
+    height      BIGINT NOT NULL,
+    reporter_id BYTEA,
+    proof       BYTEA NOT NULL,
+    created_at  TIMESTAMP WITH TIME ZONE,
+    signature   BYTEA,
+    status      TEXT NOT NULL
+);
+
+CREATE INDEX evidence_offender ON evidence (offender_id);
+
+-- No root repeats, because the state contains its own height.
+CREATE TABLE state_snapshots (
+    state_root     BYTEA NOT NULL PRIMARY KEY,
+    version_height BIGINT NOT NULL UNIQUE,
+    created_at     TIMESTAMP WITH TIME ZONE,
+    meta           TEXT NOT NULL
+);
+
+CREATE TABLE state_kv (
+    namespace  TEXT NOT NULL,
+    key_hash   BYTEA NOT NULL,
+    version    BIGINT NOT NULL,
+    "key"      BYTEA NOT NULL,
+    "value"    BYTEA,
+    created_at TIMESTAMP WITH TIME ZONE,
+    PRIMARY KEY (namespace, key_hash, version)
+);
+
+CREATE TABLE validators (
+    validator_id BYTEA NOT NULL PRIMARY KEY,
+    pubkey       BYTEA NOT NULL,
+    reputation   DOUBLE PRECISION,
+    active       BOOLEAN NOT NULL,
+    joined_view  BIGINT,
+    updated_at   TIMESTAMP WITH TIME ZONE
+);

@@ -1,0 +1,76 @@
+//! The files of one sink in the data folder. All functions block.
+//!
+//! | file | content |
+//! |---|---|
+//! | `NAME.position` | the position, if the system does not store it |
+//! | `NAME.begin` | the newest height at the first start of a sink with `begin = "newest"` |
+//! | `NAME.dead` | the dead letters |
+//! | `NAME.lock` | locked by the process that moves `NAME.position` |
+//! | `NAME.retry.lock` | locked by `forward retry` |
+//! | `NAME.write.lock` | locked during each change of `NAME.begin` and `NAME.dead` |
+
+use std::fs::{self, File, OpenOptions, TryLockError};
+use std::io::{self, Write as _};
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::path::{Path, PathBuf};
+
+/// The files of one sink.
+#[derive(Clone, Debug)]
+pub struct SinkFiles {
+    folder: PathBuf,
+    pub(crate) name: String,
+}
+
+impl SinkFiles {
+    /// Names the files, without opening any.
+    #[must_use]
+    pub fn new(folder: &Path, name: &str) -> Self {
+        Self { folder: folder.to_owned(), name: name.to_owned() }
+    }
+
+    /// Returns the path `NAME.extension`.
+    #[must_use]
+    pub fn path(&self, extension: &str) -> PathBuf {
+        self.folder.join(format!("{}.{extension}", self.name))
+    }
+
+    /// Locks `NAME.extension` until the result is dropped, or fails if another process has the lock.
+    pub fn try_lock(&self, extension: &str) -> Result<File, TryLockError> {
+        let file = self.open(extension).map_err(TryLockError::Error)?;
+        file.try_lock()?;
+        Ok(file)
+    }
+
+    /// Waits for the lock that guards changes. The lock has its own file, because a change replaces the others.
+    pub(crate) fn lock_for_writing(&self) -> io::Result<File> {
+        let file = self.open("write.lock")?;
+        file.lock()?;
+        Ok(file)
+    }
+
+    /// Opens `NAME.extension` for appending.
+    pub(crate) fn open(&self, extension: &str) -> io::Result<File> {
+        open(&self.path(extension))
+    }
+}
+
+/// Only the owner can read a new file, because records may be confidential.
+fn open(path: &Path) -> io::Result<File> {
+    OpenOptions::new().read(true).append(true).create(true).mode(0o600).open(path)
+}
+
+/// Replaces a file atomically, and syncs it. The caller has the lock that guards the file.
+pub(crate) fn replace(path: &Path, bytes: &[u8]) -> io::Result<()> {
+    let temporary = path.with_added_extension("new");
+    let mut file = open(&temporary)?;
+    file.set_len(0)?;
+    file.write_all(bytes)?;
+    file.sync_all()?;
+    fs::rename(&temporary, path)?;
+    sync_folder_of(path)
+}
+
+pub(crate) fn sync_folder_of(path: &Path) -> io::Result<()> {
+    // The parent of a bare file name is the empty path.
+    File::open(path.with_file_name("."))?.sync_all()
+}

@@ -1,0 +1,349 @@
+//! The JSON of an outbound record, which envelopes read and `/v1/records/stream` sends.
+//!
+//! Every field derives from the leaf and its position alone. The JSON therefore tells a reader no more than the
+//! leaf does, and it is verified if the leaf is. A value that does not decode leaves only the common fields.
+
+mod audit;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use cybermesh_executor::chain::Topic;
+use cybermesh_executor::outbound::name;
+use cybermesh_executor::rows::RuleAction;
+use cybermesh_proto::audit::AuditLeaf;
+use cybermesh_proto::event::SignedEvent;
+use cybermesh_proto::message::pb::control::v1 as control;
+use cybermesh_proto::message::pb::event::v1::Event;
+use cybermesh_proto::wire::decode_canonical;
+use cybermesh_proto::{Code, Digest, Height};
+use prost::Message as _;
+use serde_json::{Value, json};
+use time::UtcDateTime;
+
+pub use audit::AuditFields;
+
+/// The markings of the Traffic Light Protocol, by their number from 1.
+const TLP: [&str; 5] = ["CLEAR", "GREEN", "AMBER", "AMBER+STRICT", "RED"];
+/// `data` nests at most 24 levels, so that the record and its envelope stay within the limits of common parsers.
+const DATA_DEPTH_MAX: usize = 24;
+/// `data` has at most 8,192 elements and members, one for every 8 bytes of the largest event. A parsed object takes
+/// about 700 bytes, so the limit keeps the tree of one record below 6 MiB.
+const DATA_VALUES_MAX: usize = 8192;
+
+/// Renders the record at `index` in the outbox of a height.
+#[must_use]
+pub fn record(height: Height, time_ms: u64, index: u32, leaf: &control::Leaf) -> Value {
+    let topic = Topic::ALL.into_iter().find(|topic| name(*topic as u16) == leaf.topic);
+    let mut record = topic.and_then(|topic| content(topic, &leaf.value)).unwrap_or_else(|| json!({}));
+    record["topic"] = leaf.topic.as_str().into();
+    record["partition"] = leaf.partition.into();
+    record["seq"] = leaf.seq.into();
+    record["height"] = height.get().into();
+    record["index"] = index.into();
+    record["record_id"] = format!("{height}-{index}").into();
+    record["time_ms"] = time_ms.into();
+    record["time"] = utc_from_ms(time_ms).into();
+    record
+}
+
+/// Returns an object with the fields that depend on the topic.
+fn content(topic: Topic, value: &[u8]) -> Option<Value> {
+    Some(match topic {
+        Topic::Events => {
+            let record = control::EventRecord::decode(value).ok()?;
+            let mut fields = id_and_outcome(&record.event_id, record.outcome);
+            if let Some(subject) = record.subject {
+                fields["event"] = encoded_event(&record.signed_event);
+                fields["subject"] = json!({ "kind": subject.kind, "value": subject.value });
+            }
+            fields
+        }
+        Topic::Dlq => {
+            let record = control::DeadLetter::decode(value).ok()?;
+            let mut fields = id_and_outcome(&record.event_id, record.outcome);
+            fields["rejected_event"] = encoded_event(&record.original);
+            fields
+        }
+        Topic::Policy => json!({ "rule": rule(control::PolicyRule::decode(value).ok()?) }),
+        Topic::Reputation => json!({ "score": score(control::Reputation::decode(value).ok()?) }),
+        Topic::Evidence => json!({ "evidence": evidence(&control::EvidenceRecord::decode(value).ok()?) }),
+        Topic::Audit => {
+            let record = control::AuditRecord::decode(value).ok()?;
+            let leaf: AuditLeaf = decode_canonical(&record.leaf).ok()?;
+            json!({ "audit": audit_leaf(record.index, &leaf) })
+        }
+    })
+}
+
+fn id_and_outcome(id: &[u8], number: u32) -> Value {
+    json!({ "id": hex(id), "outcome": outcome(u16::try_from(number).unwrap_or_default()) })
+}
+
+/// Renders a numeric outcome code with its name and meaning.
+#[must_use]
+pub fn outcome(number: u16) -> Value {
+    let code = Code::from_number(number);
+    json!({ "code": code.map(Code::name), "number": number, "meaning": code.map(Code::meaning) })
+}
+
+/// Renders the event of a record. The field `data` exists only if the payload is readable JSON.
+fn encoded_event(bytes: &[u8]) -> Value {
+    let Ok(signed) = SignedEvent::decode(bytes) else { return Value::Null };
+    let mut fields = event(&signed);
+    if let Some(data) = data(signed.event()) {
+        fields["data"] = data;
+    }
+    fields
+}
+
+/// Renders an event without parsing its payload, so that a caller can keep the events of a whole block.
+#[must_use]
+pub fn event(signed: &SignedEvent) -> Value {
+    let event = signed.event();
+    let ids = event.trace.clone().unwrap_or_default();
+    let trace = json!({
+        "correlation_id": optional(&ids.correlation_id),
+        "user": optional(&ids.user),
+        "tenant_user": optional(&ids.tenant_user),
+        "device": optional(&ids.device),
+        "traceparent": optional(&ids.traceparent),
+    });
+    let tlp = (1..).zip(TLP).find(|(number, _)| *number == event.tlp).map(|(_, marking)| marking);
+    let mut fields = json!({
+        "id": signed.id().to_string(),
+        "type": event.r#type,
+        "schema_version": event.schema_version,
+        "network": event.network,
+        "tenant": event.tenant,
+        "producer": signed.producer().to_string(),
+        "stream": event.stream,
+        "seq": event.seq,
+        "created_at_ms": event.created_at_ms,
+        "entity_kind": event.entity_kind,
+        "entity_value": event.entity_value,
+        "resource": optional(&event.resource),
+        "severity_id": event.severity_id,
+        "confidence_bp": event.confidence_bp,
+        "correlation_id": optional(&ids.correlation_id),
+        "layer": event.layer,
+        "device_id": optional(&event.device_id),
+        "clearance": event.clearance,
+        "tlp": tlp,
+        "encrypted": event.encryption.is_some(),
+        "content_type": optional(&event.content_type),
+        "payload": STANDARD.encode(&event.payload),
+    });
+    fields["trace"] = trace;
+    fields
+}
+
+fn data(event: &Event) -> Option<Value> {
+    let media_type = event.content_type.split(';').next()?.trim().to_ascii_lowercase();
+    let is_json = media_type == "application/json" || media_type.ends_with("+json");
+    if !is_json || event.encryption.is_some() || !is_within_limits(&event.payload) {
+        return None;
+    }
+    serde_json::from_slice(&event.payload).ok()
+}
+
+/// Measures JSON by the brackets and commas outside its strings, without building a tree.
+fn is_within_limits(text: &[u8]) -> bool {
+    let (mut depth, mut values, mut in_string) = (0_usize, 0_usize, false);
+    let mut bytes = text.iter();
+    while let Some(byte) = bytes.next() {
+        match (in_string, *byte) {
+            (_, b'"') => in_string = !in_string,
+            (true, b'\\') => {
+                bytes.next();
+            }
+            (false, b'[' | b'{') => (depth, values) = (depth + 1, values + 1),
+            (false, b']' | b'}') => depth = depth.saturating_sub(1),
+            (false, b',') => values += 1,
+            _ => {}
+        }
+        if depth > DATA_DEPTH_MAX || values > DATA_VALUES_MAX {
+            return false;
+        }
+    }
+    true
+}
+
+/// Renders a rule with the same field names as `/v1/rules`.
+fn rule(rule: control::PolicyRule) -> Value {
+    let subject = rule.subject.unwrap_or_default();
+    let action = u8::try_from(rule.action).ok().and_then(|action| RuleAction::try_from(action).ok());
+    json!({
+        "kind": subject.kind,
+        "value": subject.value,
+        "action": action.map(RuleAction::name),
+        "scope": rule.scope,
+        "automatic": rule.automatic,
+        "lifted": rule.lifted,
+        "priority": rule.priority,
+        "made_at_ms": rule.made_at_ms,
+        "expires_at_ms": rule.expires_at_ms,
+        "reason": rule.reason,
+        "rests_on": rule.rests_on.iter().filter_map(|id| hex(id)).collect::<Vec<_>>(),
+    })
+}
+
+fn score(score: control::Reputation) -> Value {
+    let subject = score.subject.unwrap_or_default();
+    json!({
+        "kind": subject.kind,
+        "value": subject.value,
+        "scope": score.scope,
+        "score_bp": score.score_bp,
+        "at_ms": score.at_ms,
+        "corroboration": score.corroboration,
+        "contributions": score.contributions,
+        "half_life_ms": score.half_life_ms,
+        "fading_bp": score.fading_bp,
+    })
+}
+
+/// Renders an `Evidence.*` event, or the proof of a validator's offense.
+fn evidence(record: &control::EvidenceRecord) -> Value {
+    let mut fields = id_and_outcome(&record.item_id, record.outcome);
+    fields["validator"] = optional(&record.validator).into();
+    if record.validator.is_empty() {
+        fields["event"] = encoded_event(&record.item);
+    } else {
+        fields["proof"] = STANDARD.encode(&record.item).into();
+    }
+    fields
+}
+
+fn audit_leaf(index: u64, leaf: &AuditLeaf) -> Value {
+    let fields = AuditFields::of(&leaf.entry);
+    json!({
+        "index": index,
+        "hash": leaf.hash().to_string(),
+        "previous": leaf.previous.to_string(),
+        "kind": fields.kind,
+        "method": fields.method,
+        "object": fields.object,
+        "reason": fields.reason,
+        "principal": optional(&fields.principal),
+        "tenant": optional(&fields.tenant),
+    })
+}
+
+fn optional(text: &str) -> Option<&str> {
+    if text.is_empty() { None } else { Some(text) }
+}
+
+fn hex(id: &[u8]) -> Option<String> {
+    Digest::from_slice(id).map(|id| id.to_string())
+}
+
+/// Formats a Unix time in milliseconds as UTC, such as `2026-11-21T11:54:22.629Z`. Times end with the year 9999.
+#[must_use]
+pub fn utc_from_ms(ms: u64) -> String {
+    let time = UtcDateTime::from_unix_timestamp_nanos(i128::from(ms) * 1_000_000).unwrap_or(UtcDateTime::MAX);
+    let ((year, month, day), (hour, minute, second, milli)) = (time.to_calendar_date(), time.as_hms_milli());
+    format!("{year:04}-{:02}-{day:02}T{hour:02}:{minute:02}:{second:02}.{milli:03}Z", u8::from(month))
+}
+
+#[cfg(test)]
+mod tests {
+    use cybermesh_executor::outbound::leaf_of_item;
+    use cybermesh_fixtures::cluster::producer;
+    use cybermesh_fixtures::events::{anomaly, signed};
+    use cybermesh_proto::audit::AuditEntry;
+    use cybermesh_proto::consensus::ItemKind;
+    use cybermesh_proto::hash::sha256;
+    use cybermesh_proto::keys::Algorithm;
+    use cybermesh_proto::message::pb::event::v1::Encryption;
+    use cybermesh_proto::wire::encode_canonical;
+    use cybermesh_proto::{ItemId, TimeUs};
+
+    use super::*;
+
+    fn rendered(topic: Topic, value: Vec<u8>) -> Value {
+        let topic = name(topic as u16).into();
+        record(
+            Height::new(7),
+            1500,
+            2,
+            &control::Leaf { topic, partition: 1, seq: 9, key: Vec::new(), value },
+        )
+    }
+
+    /// Renders the executor's record about an event.
+    fn about_event(topic: Topic, outcome: Code) -> Value {
+        let producer = producer("det-1", Algorithm::MlDsa44);
+        let event = Event { layer: 3, tlp: 4, trace: None, ..anomaly(&producer, 1) };
+        let item = ItemKind::Event.item(signed(&event, &producer)).unwrap();
+        rendered(topic, leaf_of_item(topic as u16, &item, outcome.number(), 1500).unwrap().1)
+    }
+
+    #[test]
+    fn undecodable_value_leaves_the_common_fields() {
+        for topic in Topic::ALL {
+            let expected = json!({
+                "topic": name(topic as u16), "partition": 1, "seq": 9, "height": 7, "index": 2,
+                "record_id": "7-2", "time_ms": 1500, "time": "1970-01-01T00:00:01.500Z",
+            });
+            assert_eq!(rendered(topic, vec![0xff]), expected);
+        }
+    }
+
+    #[test]
+    fn only_an_applied_event_has_the_field_event() {
+        let applied = about_event(Topic::Events, Code::EventApplied);
+        let event = &applied["event"];
+        assert_eq!((&event["layer"], &event["tlp"]), (&json!(3), &json!("AMBER+STRICT")));
+        assert_eq!(event["trace"].get("user"), Some(&Value::Null));
+        assert_eq!((&applied["id"], &applied["subject"]["kind"]), (&event["id"], &event["entity_kind"]));
+
+        let [rejected, dlq] = [Topic::Events, Topic::Dlq].map(|topic| about_event(topic, Code::EventSubject));
+        let evidence = about_event(Topic::Evidence, Code::EventApplied);
+        assert_eq!(rejected["outcome"]["code"], Code::EventSubject.name());
+        assert_eq!([&dlq["rejected_event"], &evidence["evidence"]["event"]], [event; 2]);
+        assert_eq!([&rejected, &dlq, &evidence].map(|record| record.get("event")), [None; 3]);
+    }
+
+    #[test]
+    fn scores_offenses_and_audit_leaves_are_readable() {
+        let score = control::Reputation { score_bp: 4200, ..Default::default() };
+        assert_eq!(rendered(Topic::Reputation, score.encode_to_vec())["score"]["score_bp"], 4200);
+
+        let offense = control::EvidenceRecord { validator: "n".into(), item: vec![1], ..Default::default() };
+        assert_eq!(rendered(Topic::Evidence, offense.encode_to_vec())["evidence"]["proof"], "AQ==");
+
+        let leaf = AuditLeaf {
+            version: AuditLeaf::VERSION,
+            previous: Digest::ZERO,
+            height: Height::new(7),
+            time_us: TimeUs::ZERO,
+            entry: AuditEntry::Fault(ItemId(sha256(&[]))),
+        };
+        let audit = control::AuditRecord { index: 5, leaf: encode_canonical(&leaf) };
+        assert_eq!(rendered(Topic::Audit, audit.encode_to_vec())["audit"]["kind"], "fault");
+    }
+
+    #[test]
+    fn data_needs_readable_json_of_a_bounded_depth_and_size() {
+        let with = |content_type: &str, payload: &str| Event {
+            content_type: content_type.into(),
+            payload: payload.as_bytes().to_vec().into(),
+            ..Event::default()
+        };
+        let nested = |levels: usize| with("application/json", &("[".repeat(levels) + &"]".repeat(levels)));
+        assert_eq!(data(&with("Application/JSON; charset=utf-8", "[1]")), Some(json!([1])));
+        assert_eq!(data(&with("application/cloudevents+json", "[1]")), Some(json!([1])));
+        assert!(data(&nested(DATA_DEPTH_MAX)).is_some());
+        let list =
+            |one: &str, count: usize| with("application/json", &format!("[{}]", vec![one; count].join(",")));
+        assert!(data(&list(r#""\"[,{\\""#, DATA_VALUES_MAX)).is_some());
+        assert!(data(&list(r#"{"name":"ip","type_id":2,"value":"10.0.0.1"}"#, 1450)).is_some());
+        assert_eq!(data(&list("0", DATA_VALUES_MAX + 1)), None);
+        assert_eq!(data(&list(r#"{"":{"":0}}"#, 5000)), None);
+        let encrypted = Event { encryption: Some(Encryption::default()), ..nested(1) };
+        let too_deep = nested(DATA_DEPTH_MAX + 1);
+        for event in [with("text/plain", "[1]"), with("application/json", "["), encrypted, too_deep] {
+            assert_eq!(data(&event), None);
+        }
+    }
+}

@@ -1,0 +1,47 @@
+//! Delivers the decided records of a chain to other systems, after verifying that they are genuine and complete.
+//!
+//! ```text
+//!   node ─▶ Source ─▶ ProvenHeight ─▶ Route (filter, destination, envelope) ─▶ Batch ─▶ Sink
+//! ```
+//!
+//! Each sink is one task with its own stream from a node and its own position, so a dead sink delays no other.
+//! `docs/forward.md` is the operator's guide.
+//!
+//! # Guarantees
+//!
+//! - A sink receives only records that a quorum certified, in order and without a gap.
+//! - A position passes a record only after the system has accepted it, or after it is stored as a dead letter.
+//!   A record that does not fit its envelope may only be logged, so that no producer can stop a sink with such records.
+//! - Redis and PostgreSQL store the position together with the records, so they receive each record once. The other
+//!   systems may receive a record again after a crash, with the same ID.
+
+mod archive;
+mod clock;
+mod dead;
+pub mod envelope;
+mod files;
+pub mod json;
+mod metrics;
+pub mod position_file;
+pub mod qsl;
+mod reader;
+mod reason;
+mod retry;
+mod route;
+pub mod rows;
+mod settings;
+mod sink;
+pub mod sinks;
+mod source;
+mod task;
+pub mod tls;
+
+pub use clock::Timing;
+pub use files::SinkFiles;
+pub use metrics::SinkMetrics;
+pub use retry::{Retried, retry_dead_letters};
+pub use route::{Format, Route, Routed, Selection};
+pub use settings::{Begin, EnvelopeSetting, SinkSettings, parse_settings};
+pub use sink::{Batch, Position, Record, Sink, SinkError};
+pub use source::{Contents, ProvenHeight, Source, SourceError};
+pub use task::{Task, TaskOptions};

@@ -1,0 +1,128 @@
+//! The metrics of one sink.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use prometheus::core::{Collector, Desc};
+use prometheus::proto::MetricFamily;
+use prometheus::{Gauge, IntCounter, IntGauge, Opts, Registry};
+
+use crate::clock::now_ms;
+
+/// The value of [`Delay::since_ms`] while the sink is up to date.
+const UP_TO_DATE: u64 = u64::MAX;
+
+/// The metrics of one sink. Clones share their values.
+#[derive(Clone)]
+pub struct SinkMetrics {
+    pub(crate) height: IntGauge,
+    pub(crate) delay: Delay,
+    pub(crate) records: IntCounter,
+    pub(crate) dead_letters: IntCounter,
+    pub(crate) failures: IntCounter,
+    pub(crate) stopped: IntGauge,
+}
+
+impl SinkMetrics {
+    /// Registers the metrics with the label `sink`.
+    pub fn register(registry: &Registry, sink: &str) -> prometheus::Result<Self> {
+        let opts = |name: &str, help: &str| {
+            Opts::new(format!("cybermesh_forward_{name}"), help).const_label("sink", sink)
+        };
+        let delay = opts("delay_seconds", "Age of the oldest undelivered height, or duration of the outage.");
+        let metrics = Self {
+            height: IntGauge::with_opts(opts("height", "The newest height that is delivered completely."))?,
+            delay: Delay { gauge: Gauge::with_opts(delay)?, since_ms: Arc::new(AtomicU64::new(now_ms())) },
+            records: IntCounter::with_opts(opts("records_total", "Records that the system accepted."))?,
+            dead_letters: IntCounter::with_opts(opts(
+                "dead_letters_total",
+                "Records that the system refused or that do not fit the envelope.",
+            ))?,
+            failures: IntCounter::with_opts(opts(
+                "failures_total",
+                "Attempts that failed and are repeated.",
+            ))?,
+            stopped: IntGauge::with_opts(opts(
+                "stopped",
+                "1 if the sink has stopped and needs an operator.",
+            ))?,
+        };
+        registry.register(Box::new(metrics.height.clone()))?;
+        registry.register(Box::new(metrics.delay.clone()))?;
+        registry.register(Box::new(metrics.records.clone()))?;
+        registry.register(Box::new(metrics.dead_letters.clone()))?;
+        registry.register(Box::new(metrics.failures.clone()))?;
+        registry.register(Box::new(metrics.stopped.clone()))?;
+        Ok(metrics)
+    }
+}
+
+/// The delay of a sink. Each scrape computes it, so it also grows while the sink's task waits or has stopped.
+#[derive(Clone)]
+pub(crate) struct Delay {
+    gauge: Gauge,
+    since_ms: Arc<AtomicU64>,
+}
+
+impl Delay {
+    /// Lets the delay count from the time of the oldest undelivered height.
+    pub(crate) fn count_from(&self, time_ms: u64) {
+        self.since_ms.store(time_ms, Ordering::Relaxed);
+    }
+
+    /// Lets the delay count from now, unless it counts already.
+    pub(crate) fn start(&self) {
+        self.since_ms.fetch_min(now_ms(), Ordering::Relaxed);
+    }
+
+    /// Keeps the delay at zero.
+    pub(crate) fn clear(&self) {
+        self.count_from(UP_TO_DATE);
+    }
+
+    pub(crate) fn get(&self) -> Duration {
+        Duration::from_millis(now_ms().saturating_sub(self.since_ms.load(Ordering::Relaxed)))
+    }
+
+    #[cfg(test)]
+    pub(crate) fn is_counting(&self) -> bool {
+        self.since_ms.load(Ordering::Relaxed) != UP_TO_DATE
+    }
+}
+
+impl Collector for Delay {
+    fn desc(&self) -> Vec<&Desc> {
+        self.gauge.desc()
+    }
+
+    fn collect(&self) -> Vec<MetricFamily> {
+        self.gauge.set(self.get().as_secs_f64());
+        self.gauge.collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use prometheus::TextEncoder;
+
+    use super::*;
+
+    #[test]
+    fn each_sink_exports_every_metric_that_the_alerts_use() {
+        let registry = Registry::new();
+        SinkMetrics::register(&registry, "a").unwrap().delay.clear();
+        SinkMetrics::register(&registry, "b").unwrap().delay.count_from(0);
+        let text = TextEncoder::new().encode_to_string(&registry.gather()).unwrap();
+        let rules = include_str!("../../../deploy/prometheus/rules.yml");
+        let words = rules.split(|character: char| !character.is_ascii_alphanumeric() && character != '_');
+        let names: Vec<_> = words.filter(|word| word.starts_with("cybermesh_forward_")).collect();
+        assert!(!names.is_empty());
+        for name in names {
+            assert!(text.contains(&format!("{name}{{sink=\"a\"}} 0\n")), "{name}: {text}");
+        }
+        let delay =
+            text.lines().find_map(|line| line.strip_prefix("cybermesh_forward_delay_seconds{sink=\"b\"} "));
+        assert!(delay.unwrap().parse::<f64>().unwrap() > 1e9, "{text}");
+    }
+}

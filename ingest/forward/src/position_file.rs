@@ -1,0 +1,139 @@
+//! The position of a sink whose system cannot store it: a file with `{"height": N, "block": HEX}`.
+//!
+//! The file is replaced atomically and synced, so a crash leaves the old or the new position. A damaged file stops the
+//! sink, because a guessed position would skip or repeat records.
+
+use std::fs;
+use std::io::ErrorKind;
+use std::path::PathBuf;
+
+use cybermesh_proto::{Digest, Height};
+use serde_json::{Value, json};
+
+use crate::files::replace;
+use crate::sink::{Batch, Position, SinkError};
+
+/// The file that stores one sink's position.
+#[derive(Clone, Debug)]
+pub struct PositionFile {
+    path: PathBuf,
+}
+
+impl PositionFile {
+    /// Names the file, whose folder must exist before the first delivery.
+    #[must_use]
+    pub fn new(path: PathBuf) -> Self {
+        Self { path }
+    }
+
+    /// Reads the position, or returns `None` if the file does not exist.
+    pub async fn read(&self) -> Result<Option<Position>, SinkError> {
+        let path = self.path.clone();
+        let name = self.path.display().to_string();
+        match blocking(move || fs::read(path)).await? {
+            Ok(bytes) => parse(&bytes).map(Some).ok_or_else(|| {
+                SinkError::Conflict(format!(
+                    "{name} contains no position; restore the file, or delete it to begin again"
+                ))
+            }),
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+            Err(error) => Err(SinkError::Unavailable(format!("cannot read {name}: {error}"))),
+        }
+    }
+
+    /// Returns [`SinkError::Moved`] if the batch would move the position but does not start at the stored position.
+    pub async fn check(&self, batch: &Batch<'_>) -> Result<(), SinkError> {
+        if batch.end().is_some() && self.read().await? != batch.after {
+            return Err(SinkError::Moved);
+        }
+        Ok(())
+    }
+
+    /// Stores the position after the batch. A batch without heights leaves the file as it is.
+    pub async fn advance(&self, batch: &Batch<'_>) -> Result<(), SinkError> {
+        let Some(end) = batch.end() else { return Ok(()) };
+        self.write(end).await
+    }
+
+    pub(crate) async fn write(&self, end: Position) -> Result<(), SinkError> {
+        let text = format!("{}\n", json!({ "height": end.height.get(), "block": end.block.to_string() }));
+        let path = self.path.clone();
+        let written = blocking(move || replace(&path, text.as_bytes())).await?;
+        written
+            .map_err(|error| SinkError::Unavailable(format!("cannot write {}: {error}", self.path.display())))
+    }
+}
+
+/// Runs blocking work off the reactor.
+pub(crate) async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Result<T, SinkError> {
+    let result = tokio::task::spawn_blocking(work).await;
+    result.map_err(|error| SinkError::Unavailable(format!("a background task failed: {error}")))
+}
+
+fn parse(bytes: &[u8]) -> Option<Position> {
+    let stored: Value = serde_json::from_slice(bytes).ok()?;
+    let height = Height::new(stored.get("height")?.as_u64()?);
+    Some(Position { height, block: Digest::from_hex(stored.get("block")?.as_str()?)? })
+}
+
+#[cfg(test)]
+pub(crate) mod tests {
+    use cybermesh_effects::{BEGIN_MS, Setup, TestChain};
+    use cybermesh_fixtures::fake;
+
+    use super::*;
+    use crate::sink::Record;
+    use crate::source::ProvenHeight;
+
+    /// Returns a list with one height, for a batch that moves the position.
+    pub(crate) fn one_height() -> [ProvenHeight; 1] {
+        let header = TestChain::new(&Setup::default()).header(BEGIN_MS);
+        let set = fake::validators(4);
+        let decision = fake::decision(&header, header.anchor_hash, &set, &set);
+        [ProvenHeight { decision, header, leaves: Vec::new(), contents: None }]
+    }
+
+    /// Returns the records `1-0`, `1-1` and so on, each with its destination and the body `{"text": …}`.
+    pub(crate) fn records(list: &[(&str, &str)]) -> Vec<Record> {
+        let record = |(index, (to, text)): (usize, &(&str, &str))| Record {
+            id: format!("1-{index}"),
+            to: (*to).to_owned(),
+            key: b"key".to_vec(),
+            body: json!({ "text": text }).to_string(),
+        };
+        list.iter().enumerate().map(record).collect()
+    }
+
+    /// Returns the indexes of the refused records.
+    pub(crate) fn refused(result: Result<(), SinkError>) -> Vec<usize> {
+        let Err(SinkError::Refused(refused)) = result else { panic!("no record is refused: {result:?}") };
+        refused.into_iter().map(|(index, _)| index).collect()
+    }
+
+    #[tokio::test]
+    async fn position_moves_only_with_heights_and_only_from_the_stored_position() {
+        let folder = tempfile::tempdir().unwrap();
+        let file = PositionFile::new(folder.path().join("a.position"));
+        let heights = one_height();
+        let batch = Batch { after: None, heights: &heights, records: &[] };
+        assert_eq!(file.read().await, Ok(None));
+        file.check(&batch).await.unwrap();
+        file.advance(&batch).await.unwrap();
+        assert_eq!(file.check(&batch).await, Err(SinkError::Moved));
+
+        let retry = Batch { heights: &[], ..batch };
+        file.check(&retry).await.unwrap();
+        file.advance(&retry).await.unwrap();
+        assert_eq!(file.read().await, Ok(Some(Position::after(&heights[0].decision))));
+    }
+
+    #[tokio::test]
+    async fn damaged_file_stops_the_sink() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("a.position");
+        fs::write(&path, r#"{"height": 3}"#).unwrap();
+        assert!(matches!(PositionFile::new(path).read().await, Err(SinkError::Conflict(_))));
+    }
+}

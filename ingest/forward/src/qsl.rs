@@ -1,0 +1,107 @@
+//! The signed envelope of the QSL event bus. [`Qsl::new`] takes a [`KeySet`] of the role `forwarder`.
+//!
+//! `sig_compact` is `header.payload.signature` in base64url. The payload is `detailCore` by RFC 8785, and the
+//! signature is ML-DSA-44 with an empty context over `header.payload`. The signature covers nothing else: `source`,
+//! `detail-type`, `resources`, `trace` and `id` are not signed.
+//!
+//! A signature of this form is valid in no domain of the chain, and the reverse. The chain's signed bytes begin with
+//! `DSSEv1` and a space, and base64url has no space.
+
+mod strict;
+#[cfg(test)]
+mod tests;
+
+use std::sync::Arc;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
+use cybermesh_keys::{KeyRole, KeySet, Signer as _};
+use cybermesh_proto::keys::Algorithm;
+use serde_json::{Value, json};
+
+use crate::json::utc_from_ms;
+
+pub use strict::{DEPTH_MAX, QslError, canonical, parse};
+
+/// The header's constant members. QSL calls ML-DSA-44 by its former name.
+const HEADER: [(&str, &str); 3] = [("alg", "Dilithium2"), ("hash", "SHA-256"), ("typ", "QSL-JWS-PQC")];
+
+/// Signs events as `qsl` envelopes.
+#[derive(Clone, Debug)]
+pub struct Qsl {
+    key: Arc<KeySet>,
+    kid: String,
+}
+
+impl Qsl {
+    /// Refuses a key of another role, because consumers would not find it in `/keys/jwks-pqc?compat=qsl`.
+    pub fn new(key: KeySet) -> Result<Self, String> {
+        if key.role() != KeyRole::Forwarder {
+            return Err(format!(
+                "the signing key has the role {}, but qsl needs a service key with ML-DSA-44; create one with \
+                 `cybermesh keys new FILE --role forwarder`, and register it",
+                key.role().as_str()
+            ));
+        }
+        Ok(Self { kid: key.bundle().kid().to_string(), key: Arc::new(key) })
+    }
+
+    /// Returns `{source, detail-type, resources, detail}` for the JSON of a record, or the reason why the record
+    /// has no envelope. Consumers refuse an envelope 5 minutes after `now_ms`, so each attempt needs a new one.
+    pub fn render(&self, record: &Value, now_ms: u64) -> Result<Value, String> {
+        let event = &record["event"];
+        let event_type = event["type"].as_str().ok_or("the record has no event")?;
+        if event["encrypted"] == true {
+            return Err("the event's payload is encrypted, but qsl needs a JSON object".to_owned());
+        }
+        // The record's `data` has already lost duplicate keys and the last digits of large integers.
+        let payload = STANDARD
+            .decode(event["payload"].as_str().unwrap_or_default())
+            .map_err(|_| "the record's payload is not base64")?;
+        let core = parse(&payload, DEPTH_MAX)
+            .map_err(|error| format!("the event's payload cannot be signed: {}: {error}", error.code()))?;
+        if !core.is_object() {
+            return Err("the event's payload is not a JSON object".to_owned());
+        }
+        let compact = self.sign(&core, now_ms)?;
+        let entity = event_type.split('.').next().unwrap_or_default();
+        let trace = &event["trace"];
+        let tenant = if trace["tenant_user"].is_null() { &event["tenant"] } else { &trace["tenant_user"] };
+        let resources: Vec<&str> = event["resource"].as_str().into_iter().collect();
+        Ok(json!({
+            "source": format!("qsl.{}", entity.to_ascii_lowercase()),
+            "detail-type": event_type,
+            "resources": resources,
+            "detail": {
+                "version": "v1",
+                "id": record["record_id"],
+                "trace": {
+                    "correlationId": trace["correlation_id"],
+                    "userId": trace["user"],
+                    "tenantId": tenant,
+                    "deviceId": trace["device"],
+                },
+                "resource": event["resource"],
+                "detailCore": core,
+                "sig_compact": compact,
+            },
+        }))
+    }
+
+    /// Returns the `sig_compact` of a `detailCore` that [`parse`] has accepted.
+    pub fn sign(&self, core: &Value, now_ms: u64) -> Result<String, String> {
+        let mut header = json!({ "kid": self.kid, "ts": utc_from_ms(now_ms) });
+        for (name, value) in HEADER {
+            header[name] = value.into();
+        }
+        let part = |value: &Value| encoded(value).map_err(|error| error.to_string());
+        let signed = format!("{}.{}", part(&header)?, part(core)?);
+        let signature =
+            self.key.sign_half(Algorithm::MlDsa44, signed.as_bytes()).map_err(|error| error.to_string())?;
+        Ok(format!("{signed}.{}", URL_SAFE_NO_PAD.encode(signature)))
+    }
+}
+
+fn encoded(value: &Value) -> Result<String, QslError> {
+    Ok(URL_SAFE_NO_PAD.encode(canonical(value)?))
+}

@@ -1,0 +1,114 @@
+//! Sends a sink's dead letters again, also while the forwarder runs.
+//!
+//! The current settings choose the destination and the envelope, so an operator can correct both first. A line leaves
+//! the file only after the system has accepted its record. A crash between these two steps sends the record twice.
+
+use std::collections::{HashMap, HashSet};
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+
+use crate::clock::{Timing, now_ms, pause};
+use crate::dead::{DeadLetter, DeadLetterFile};
+use crate::files::SinkFiles;
+use crate::route::{Route, Routed};
+use crate::sink::{Batch, Record, Sink, SinkError};
+
+/// The number of dead letters in one delivery. The file is rewritten after each.
+const BATCH_RECORDS_MAX: usize = 500;
+/// The number of times that a running forwarder may overtake one delivery.
+const MOVES_MAX: u32 = 100;
+
+/// The result of a retry.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Retried {
+    /// The number of records that the system accepted.
+    pub delivered: usize,
+    /// The number of lines that the file still has.
+    pub kept: usize,
+}
+
+/// The dead letters that stay, and `None` for the delivered ones, by ID.
+type Changes = HashMap<String, Option<DeadLetter>>;
+
+/// Sends the dead letters again. The caller has locked `NAME.retry.lock`. The function blocks on files.
+pub async fn retry_dead_letters(
+    files: &SinkFiles,
+    route: &Route,
+    sink: &mut impl Sink,
+    timing: Timing,
+) -> Result<Retried, String> {
+    let file = DeadLetterFile::new(files.clone());
+    let describe = |error: std::io::Error| file.describe(&error);
+    let mut seen = HashSet::new();
+    let mut delivered = 0;
+    for lines in file.read().map_err(describe)?.chunks(BATCH_RECORDS_MAX) {
+        let parsed = lines.iter().filter_map(|line| serde_json::from_slice::<DeadLetter>(line).ok());
+        let dead_letters = parsed.filter(|dead_letter| seen.insert(dead_letter.id.clone())).collect();
+        let changes = send(dead_letters, route, sink, timing).await;
+        let changes =
+            changes.map_err(|error| format!("{error} ({delivered} records were delivered before)"))?;
+        file.update(&changes).map_err(describe)?;
+        delivered += changes.values().filter(|change| change.is_none()).count();
+    }
+    Ok(Retried { delivered, kept: file.read().map_err(describe)?.len() })
+}
+
+async fn send(
+    mut dead_letters: Vec<DeadLetter>,
+    route: &Route,
+    sink: &mut impl Sink,
+    timing: Timing,
+) -> Result<Changes, SinkError> {
+    let mut changes = Changes::new();
+    let mut moves = 0;
+    loop {
+        let mut records = Vec::new();
+        dead_letters.retain(|dead_letter| match render(route, dead_letter) {
+            _ if changes.contains_key(&dead_letter.id) => false,
+            Ok(record) => {
+                records.push(record);
+                true
+            }
+            Err(reason) => {
+                changes.insert(dead_letter.id.clone(), Some(DeadLetter { reason, ..dead_letter.clone() }));
+                false
+            }
+        });
+        if records.is_empty() {
+            return Ok(changes);
+        }
+        let after = timing.limit(sink.position()).await?;
+        match timing.limit(sink.deliver(Batch { after, heights: &[], records: &records })).await {
+            Ok(()) => {
+                changes.extend(records.into_iter().map(|record| (record.id, None)));
+                return Ok(changes);
+            }
+            Err(SinkError::Refused(reasons)) if reasons.iter().any(|(index, _)| *index < records.len()) => {
+                for (index, reason) in reasons {
+                    if let Some((dead_letter, record)) = dead_letters.get(index).zip(records.get(index)) {
+                        let again = DeadLetter { to: record.to.clone(), reason, ..dead_letter.clone() };
+                        changes.insert(record.id.clone(), Some(again));
+                    }
+                }
+            }
+            Err(SinkError::Moved) if moves < MOVES_MAX => {
+                moves += 1;
+                pause(timing.pause_min).await;
+            }
+            Err(error) => return Err(error),
+        }
+    }
+}
+
+fn render(route: &Route, dead_letter: &DeadLetter) -> Result<Record, String> {
+    let key = STANDARD.decode(&dead_letter.key).map_err(|_| "the line's `key` is not base64".to_owned())?;
+    let record = serde_json::from_str(&dead_letter.record).map_err(|error| error.to_string())?;
+    match route.apply(record, now_ms()) {
+        Routed::Deliver { to, body } => {
+            Ok(Record { id: dead_letter.id.clone(), to, key, body: body.to_string() })
+        }
+        Routed::DeadLetter { reason, .. } => Err(reason),
+        Routed::Skip(reason) => Err(format!("the settings now skip the record: {reason}")),
+    }
+}

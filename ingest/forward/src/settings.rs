@@ -1,0 +1,308 @@
+//! Parses and validates the forwarder's configuration file.
+//!
+//! The parser refuses unknown keys, and keys that the chosen system would ignore. A URL may contain a password, so the
+//! settings have no `Debug`, and an error names a line without quoting it.
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+
+use cybermesh_executor::chain::Topic;
+use cybermesh_executor::outbound;
+use cybermesh_ingest::gateway::Rule;
+use cybermesh_proto::event_type::is_type_pattern;
+use serde::Deserialize;
+
+use crate::route::Selection;
+use crate::sinks::{Access, System};
+
+/// The limit on sinks, each of which takes a thread and a stream from a node.
+const SINKS_MAX: usize = 64;
+/// The limit on a name in bytes. The name is a part of file names.
+const NAME_BYTES_MAX: usize = 64;
+
+/// The settings of one sink.
+pub struct SinkSettings {
+    /// The name in logs, metrics, file names and the position key.
+    pub name: String,
+    /// The receiving system.
+    pub system: System,
+    /// The starting point of a sink without a position.
+    pub begin: Begin,
+    /// The records to send, and their destinations.
+    pub selection: Selection,
+    /// The envelope.
+    pub envelope: EnvelopeSetting,
+}
+
+/// The starting point of a sink without a position.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Begin {
+    /// The oldest height that a node keeps.
+    #[default]
+    Oldest,
+    /// The first height that is decided after the sink's first start.
+    Newest,
+}
+
+/// The envelope that a file names.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum EnvelopeSetting {
+    /// A built-in template.
+    Named(String),
+    /// The file of a template.
+    File(PathBuf),
+    /// `qsl`, with the file of its signing key.
+    Qsl(PathBuf),
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct File {
+    #[serde(default)]
+    sink: Vec<SinkTable>,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct SinkTable {
+    name: String,
+    redis: Option<String>,
+    postgres: Option<String>,
+    kafka: Option<String>,
+    http: Option<String>,
+    eventbridge: Option<String>,
+    topics: Option<Vec<String>>,
+    types: Option<Vec<String>>,
+    envelope: Option<String>,
+    to: Option<Rule>,
+    #[serde(default)]
+    begin: Begin,
+    ca: Option<PathBuf>,
+    certificate: Option<PathBuf>,
+    key: Option<PathBuf>,
+    password_file: Option<PathBuf>,
+    authorization_file: Option<PathBuf>,
+    kafka_settings: Option<PathBuf>,
+    endpoint: Option<String>,
+    signing_key: Option<PathBuf>,
+}
+
+/// Parses the TOML text of a configuration file. Relative paths start at `folder`.
+pub fn parse_settings(text: &str, folder: &Path) -> Result<Vec<SinkSettings>, String> {
+    let file: File = toml::from_str(text).map_err(|error| {
+        let tables = toml::from_str::<toml::Table>(text).unwrap_or_default();
+        if tables.get("sink").is_some_and(toml::Value::is_table) {
+            return "the file has [sink]; write [[sink]] above each sink".to_owned();
+        }
+        let start = error.span().map_or(0, |span| span.start);
+        let line = text.bytes().take(start).filter(|byte| *byte == b'\n').count() + 1;
+        format!("line {line}: {}", error.message())
+    })?;
+    if !(1..=SINKS_MAX).contains(&file.sink.len()) {
+        return Err(format!("the file needs 1 to {SINKS_MAX} tables [[sink]]"));
+    }
+    let mut names = BTreeSet::new();
+    let mut sinks = Vec::new();
+    for (number, table) in (1_usize..).zip(&file.sink) {
+        let name = &table.name;
+        if !is_name(name) {
+            return Err(format!("sink {number}: `name` needs 1 to {NAME_BYTES_MAX} of a-z, 0-9, _ and -"));
+        }
+        if !names.insert(name) {
+            return Err(format!("two sinks have the name {name}"));
+        }
+        sinks.push(table.settings(folder).map_err(|why| format!("sink {name}: {why}"))?);
+    }
+    Ok(sinks)
+}
+
+fn is_name(name: &str) -> bool {
+    (1..=NAME_BYTES_MAX).contains(&name.len())
+        && name.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'_' | b'-'))
+}
+
+impl SinkTable {
+    fn settings(&self, folder: &Path) -> Result<SinkSettings, String> {
+        let system = self.system(folder)?;
+        self.check_keys(system.kind())?;
+        Ok(SinkSettings {
+            name: self.name.clone(),
+            begin: self.begin,
+            selection: self.selection(&system)?,
+            envelope: self.envelope(folder)?,
+            system,
+        })
+    }
+
+    fn system(&self, folder: &Path) -> Result<System, String> {
+        let path = |path: &Option<PathBuf>| path.as_ref().map(|path| folder.join(path));
+        let access = Access {
+            ca: path(&self.ca),
+            certificate: path(&self.certificate),
+            key: path(&self.key),
+            password_file: path(&self.password_file),
+        };
+        let addresses = [&self.redis, &self.postgres, &self.kafka, &self.http, &self.eventbridge];
+        Ok(match addresses.map(Option::clone) {
+            [Some(url), None, None, None, None] => System::Redis { url, access },
+            [None, Some(url), None, None, None] => System::Postgres { url, access },
+            [None, None, Some(brokers), None, None] if brokers.contains("://") => {
+                return Err("`kafka` takes no URL; list brokers as HOST:9092, separated by commas".into());
+            }
+            [None, None, Some(brokers), None, None] => {
+                System::Kafka { brokers, properties_file: path(&self.kafka_settings) }
+            }
+            [None, None, None, Some(url), None] => {
+                System::Http { url, access, authorization_file: path(&self.authorization_file) }
+            }
+            [None, None, None, None, Some(region)] => {
+                System::EventBridge { region, endpoint: self.endpoint.clone() }
+            }
+            _ => {
+                return Err(
+                    "set exactly one of `redis`, `postgres`, `kafka`, `http` and `eventbridge`".into()
+                );
+            }
+        })
+    }
+
+    /// Refuses a key that has no effect on a system of this kind.
+    fn check_keys(&self, kind: &str) -> Result<(), String> {
+        const RECORDS: &[&str] = &["redis", "kafka", "http", "eventbridge"];
+        const TLS: &[&str] = &["redis", "postgres", "http"];
+        let keys: [(&str, bool, &[&str]); 12] = [
+            ("topics", self.topics.is_some(), RECORDS),
+            ("types", self.types.is_some(), RECORDS),
+            ("envelope", self.envelope.is_some(), RECORDS),
+            ("to", self.to.is_some(), RECORDS),
+            ("signing_key", self.signing_key.is_some(), RECORDS),
+            ("ca", self.ca.is_some(), TLS),
+            ("certificate", self.certificate.is_some(), TLS),
+            ("key", self.key.is_some(), TLS),
+            ("password_file", self.password_file.is_some(), &["redis", "postgres"]),
+            ("authorization_file", self.authorization_file.is_some(), &["http"]),
+            ("kafka_settings", self.kafka_settings.is_some(), &["kafka"]),
+            ("endpoint", self.endpoint.is_some(), &["eventbridge"]),
+        ];
+        for (key, is_set, kinds) in keys {
+            if is_set && !kinds.contains(&kind) {
+                return Err(format!("`{key}` does not apply to {kind}, only to {}", kinds.join(", ")));
+            }
+        }
+        if self.certificate.is_some() != self.key.is_some() {
+            return Err("set both `certificate` and `key`, or neither".into());
+        }
+        Ok(())
+    }
+
+    fn selection(&self, system: &System) -> Result<Selection, String> {
+        for (key, list) in [("topics", &self.topics), ("types", &self.types)] {
+            if list.as_ref().is_some_and(Vec::is_empty) {
+                return Err(format!("`{key}` is empty; remove the key to send all records"));
+            }
+        }
+        let known = Topic::ALL.map(|topic| outbound::name(topic as u16));
+        if let Some(topic) = self.topics.iter().flatten().find(|topic| !known.contains(&topic.as_str())) {
+            return Err(format!("the topic {topic} is not one of {}", known.join(", ")));
+        }
+        if let Some(pattern) = self.types.iter().flatten().find(|pattern| !is_type_pattern(pattern)) {
+            return Err(format!("`types` has {pattern}, which is not `*`, `Entity.*` or `Entity.Action.vN`"));
+        }
+        if self.types.is_some()
+            && let Some(topics) = &self.topics
+            && !topics.iter().any(|topic| topic == outbound::name(Topic::Events as u16))
+        {
+            return Err(format!(
+                "`types` selects events, and {} has none; remove `types`",
+                topics.join(", ")
+            ));
+        }
+        let has_default_destination = matches!(system, System::Http { .. } | System::Postgres { .. });
+        match &self.to {
+            None if !has_default_destination => {
+                return Err("`to` is missing; it names the stream, topic or event bus".into());
+            }
+            None => {}
+            Some(rule) => {
+                if let Some(why) = rule.validation_error() {
+                    return Err(format!("`to` {why}"));
+                }
+            }
+        }
+        Ok(Selection {
+            topics: self.topics.clone(),
+            types: self.types.clone(),
+            to: self.to.clone(),
+            has_default_destination,
+        })
+    }
+
+    fn envelope(&self, folder: &Path) -> Result<EnvelopeSetting, String> {
+        match (self.envelope.as_deref().unwrap_or("plain"), &self.signing_key) {
+            ("qsl", Some(key)) => Ok(EnvelopeSetting::Qsl(folder.join(key))),
+            ("qsl", None) => Err("the envelope qsl needs a `signing_key`".into()),
+            (_, Some(_)) => Err("`signing_key` applies only to the envelope qsl".into()),
+            (file, None) if file.ends_with(".json") => Ok(EnvelopeSetting::File(folder.join(file))),
+            (name, None) => Ok(EnvelopeSetting::Named(name.to_owned())),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const REDIS: &str = "redis = 'redis://:hunter2@bus'\nto = 'S'";
+
+    fn parse(keys: &str) -> Result<Vec<SinkSettings>, String> {
+        parse_settings(&format!("[[sink]]\nname = 'a'\n{keys}"), Path::new("/etc/forward"))
+    }
+
+    #[test]
+    fn relative_paths_start_at_the_folder_of_the_file() {
+        let sinks = parse(&format!("{REDIS}\nca = 'ca.pem'\npassword_file = '/run/p'\nenvelope = 'my.json'"));
+        let sink = sinks.unwrap().remove(0);
+        let System::Redis { access, .. } = sink.system else { panic!("the sink is not Redis") };
+        assert_eq!(access.ca, Some(PathBuf::from("/etc/forward/ca.pem")));
+        assert_eq!(access.password_file, Some(PathBuf::from("/run/p")));
+        assert_eq!(sink.envelope, EnvelopeSetting::File("/etc/forward/my.json".into()));
+    }
+
+    #[test]
+    fn single_brackets_are_named_as_the_mistake() {
+        let error = parse_settings("[sink]\nname = 'a'", Path::new(".")).err().unwrap();
+        assert!(error.contains("write [[sink]]"), "{error}");
+    }
+
+    #[test]
+    fn each_mistake_is_refused_without_the_password() {
+        let with_redis = [
+            ("colour = 1", "line 5: unknown field `colour`"),
+            ("http = 'http://h'", "exactly one"),
+            ("kafka_settings = 'k'", "`kafka_settings` does not apply to redis"),
+            ("certificate = 'c'", "both"),
+            ("topics = ['control.commits.v1']", "is not one of"),
+            ("topics = []", "is empty"),
+            ("types = ['Anom*']", "Entity.*"),
+            ("topics = ['control.dlq.v1']\ntypes = ['*']", "control.dlq.v1 has none; remove `types`"),
+            ("envelope = 'qsl'", "needs a `signing_key`"),
+            ("signing_key = 'k'", "only to the envelope qsl"),
+            ("[[sink]]\nname = 'a'\nhttp = 'http://h'", "two sinks"),
+            ("[[sink]]\nname = '../a'\nhttp = 'http://h'", "sink 2"),
+        ];
+        let alone = [
+            ("", "exactly one"),
+            ("redis = 'redis://:hunter2@bus", "line 3"),
+            ("redis = 'redis://:hunter2@bus'", "`to` is missing"),
+            ("kafka = 'kafka://u:hunter2@k:1'\nto = 'S'", "`kafka` takes no URL"),
+            ("kafka = 'k:1'\nto = { at = 'topic' }", "does not begin with /"),
+            ("postgres = 'postgresql://u:hunter2@db'\nto = 'S'", "`to` does not apply to postgres"),
+        ];
+        let with_redis = with_redis.map(|(keys, why)| (format!("{REDIS}\n{keys}"), why));
+        for (keys, why) in with_redis.into_iter().chain(alone.map(|(keys, why)| (keys.to_owned(), why))) {
+            let error = parse(&keys).err().unwrap();
+            assert!(error.contains(why) && !error.contains("hunter2"), "{keys}: {error}");
+        }
+    }
+}

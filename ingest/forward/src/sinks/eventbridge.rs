@@ -1,0 +1,349 @@
+//! Sends records to Amazon EventBridge with `PutEvents`, under the role that the AWS SDK finds.
+//!
+//! EventBridge keeps no order, so several calls run at once. The position is a file, which moves after EventBridge
+//! has accepted the whole batch. A record arrives again after a crash or a lost answer.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use aws_config::timeout::TimeoutConfig;
+use aws_config::{BehaviorVersion, Region};
+use aws_sdk_eventbridge::Client;
+use aws_sdk_eventbridge::error::ProvideErrorMetadata;
+use aws_sdk_eventbridge::types::PutEventsRequestEntry;
+use futures::future::join_all;
+use serde_json::Value;
+
+use crate::position_file::PositionFile;
+use crate::reason::{shortened, with_causes};
+use crate::sink::{Batch, Position, Record, Sink, SinkError};
+
+/// `PutEvents` takes at most 10 entries.
+const CALL_ENTRIES_MAX: usize = 10;
+/// The bytes of a call with several entries. EventBridge takes 1 MB, but some compatible services take 256 KiB.
+const CALL_BYTES_MAX: usize = 250_000;
+/// The number of calls that run at once.
+const CALLS_MAX: usize = 8;
+/// The time for one attempt. The SDK makes three attempts, with a pause after throttling.
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
+/// The time for one call with all its attempts.
+const CALL_TIMEOUT: Duration = Duration::from_secs(30);
+/// The codes that name a fault of the record. All other codes, such as those of permissions, are tried again.
+const REFUSALS: [&str; 3] = ["InvalidArgument", "MalformedDetail", "ValidationException"];
+
+/// The sink `eventbridge`. A record's destination is the name or the ARN of an event bus.
+pub struct EventBridgeSink {
+    region: String,
+    endpoint: Option<String>,
+    position: PositionFile,
+    connection: Option<Client>,
+    /// The buses that were found to exist since the last failure.
+    buses: BTreeSet<String>,
+    /// The IDs of the unfinished batch that EventBridge has accepted. The next attempt skips them, so a throttled
+    /// batch makes progress and a refused record does not duplicate the others.
+    accepted: BTreeSet<String>,
+}
+
+/// An entry of a call, with its record's index in the batch.
+struct Entry {
+    index: usize,
+    request: PutEventsRequestEntry,
+}
+
+/// The reason why EventBridge did not accept an entry.
+#[derive(Clone, PartialEq, Eq, Debug)]
+enum EntryError {
+    Refused(String),
+    Unavailable(String),
+}
+
+impl EventBridgeSink {
+    /// Validates the settings, without connecting. `endpoint` replaces the URL of AWS.
+    pub fn new(region: &str, endpoint: Option<&str>, position: PositionFile) -> Result<Self, String> {
+        if region.is_empty() || !region.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-')) {
+            return Err("`eventbridge` is not an AWS region; write a name such as eu-west-1".to_owned());
+        }
+        if endpoint.is_some_and(|url| !is_endpoint(url)) {
+            return Err("`endpoint` must be an http:// or https:// URL without credentials".to_owned());
+        }
+        Ok(Self {
+            region: region.to_owned(),
+            endpoint: endpoint.map(str::to_owned),
+            position,
+            connection: None,
+            buses: BTreeSet::new(),
+            accepted: BTreeSet::new(),
+        })
+    }
+
+    async fn connect(&mut self) -> Client {
+        if let Some(client) = &self.connection {
+            return client.clone();
+        }
+        let timeouts = TimeoutConfig::builder()
+            .operation_attempt_timeout(ATTEMPT_TIMEOUT)
+            .operation_timeout(CALL_TIMEOUT)
+            .build();
+        let mut loader = aws_config::defaults(BehaviorVersion::latest())
+            .region(Region::new(self.region.clone()))
+            .timeout_config(timeouts);
+        if let Some(endpoint) = &self.endpoint {
+            loader = loader.endpoint_url(endpoint.clone());
+        }
+        let client = Client::new(&Box::pin(loader.load()).await);
+        self.connection = Some(client.clone());
+        client
+    }
+
+    /// Checks that a bus exists, because `PutEvents` reports success for a missing bus and drops the events.
+    async fn check_bus(&mut self, client: &Client, bus: &str, records: &[Record]) -> Result<(), SinkError> {
+        if self.buses.contains(bus) {
+            return Ok(());
+        }
+        if let Err(error) = Box::pin(client.describe_event_bus().name(bus).send()).await {
+            return Err(bus_error(bus, classify(error.code(), describe(&error)), records));
+        }
+        self.buses.insert(bus.to_owned());
+        Ok(())
+    }
+
+    async fn send(&mut self, records: &[Record]) -> Result<(), SinkError> {
+        let client = self.connect().await;
+        let mut entries = Vec::new();
+        for (index, record) in records.iter().enumerate() {
+            if !self.accepted.contains(&record.id) {
+                self.check_bus(&client, &record.to, records).await?;
+                entries.push(Entry { index, request: request(record) });
+            }
+        }
+        let calls = calls(entries);
+        let mut refused = Vec::new();
+        for round in calls.chunks(CALLS_MAX) {
+            let mut running = Vec::new();
+            for call in round {
+                running.push(put_or_split(&client, call));
+            }
+            let mut failure = None;
+            let results = join_all(running).await;
+            for (entry, result) in round.iter().flatten().zip(results.into_iter().flatten()) {
+                match result {
+                    Ok(()) => self.accepted.extend(records.get(entry.index).map(|record| record.id.clone())),
+                    Err(EntryError::Refused(reason)) => refused.push((entry.index, reason)),
+                    Err(EntryError::Unavailable(reason)) => failure = Some(reason),
+                }
+            }
+            if let Some(reason) = failure {
+                return Err(SinkError::Unavailable(format!("EventBridge did not take the events: {reason}")));
+            }
+        }
+        if refused.is_empty() { Ok(()) } else { Err(SinkError::Refused(refused)) }
+    }
+}
+
+impl Sink for EventBridgeSink {
+    async fn position(&mut self) -> Result<Option<Position>, SinkError> {
+        self.position.read().await
+    }
+
+    async fn deliver(&mut self, batch: Batch<'_>) -> Result<(), SinkError> {
+        self.position.check(&batch).await?;
+        let sent = self.send(batch.records).await;
+        if matches!(sent, Err(SinkError::Unavailable(_))) {
+            // A new client reads the files of credentials again.
+            self.connection = None;
+            self.buses.clear();
+        }
+        sent?;
+        self.position.advance(&batch).await?;
+        self.accepted.clear();
+        Ok(())
+    }
+}
+
+/// An invalid name refuses all records for that bus, because nobody can create the bus. A missing bus is an outage.
+fn bus_error(bus: &str, error: EntryError, records: &[Record]) -> SinkError {
+    match error {
+        EntryError::Refused(reason) => {
+            let for_bus = records.iter().enumerate().filter(|(_, record)| record.to == bus);
+            SinkError::Refused(for_bus.map(|(index, _)| (index, reason.clone())).collect())
+        }
+        EntryError::Unavailable(reason) => SinkError::Unavailable(format!(
+            "cannot find the event bus {bus:?}; the bus must exist, and the role needs \
+             events:DescribeEventBus: {reason}"
+        )),
+    }
+}
+
+fn is_endpoint(url: &str) -> bool {
+    let Ok(uri) = url.parse::<hyper::Uri>() else { return false };
+    matches!(uri.scheme_str(), Some("http" | "https")) && !url.contains('@')
+}
+
+/// Takes apart an envelope that has EventBridge's own fields. Any other envelope becomes the detail.
+fn request(record: &Record) -> PutEventsRequestEntry {
+    let body: Value = serde_json::from_str(&record.body).unwrap_or_default();
+    let entry = PutEventsRequestEntry::builder().event_bus_name(&record.to);
+    let (entry, detail) = match (body["source"].as_str(), body["detail-type"].as_str(), &body["detail"]) {
+        (Some(source), Some(detail_type), detail @ Value::Object(_)) => {
+            let resources = body["resources"].as_array().into_iter().flatten().filter_map(Value::as_str);
+            let entry = resources.fold(entry, |entry, resource| entry.resources(resource));
+            (entry.source(source).detail_type(detail_type), detail)
+        }
+        _ => (entry.source("cybermesh").detail_type("Record"), &body),
+    };
+    // EventBridge gives each delivery a new ID, so consumers recognise a repeated record only by this one.
+    let mut detail = detail.clone();
+    if detail["id"] != record.id.as_str()
+        && let Some(members) = detail.as_object_mut()
+    {
+        members.insert("record_id".to_owned(), record.id.clone().into());
+    }
+    entry.detail(detail.to_string()).build()
+}
+
+/// Packs entries into calls. An entry above the size of a call travels alone, and EventBridge judges it.
+fn calls(entries: Vec<Entry>) -> Vec<Vec<Entry>> {
+    let mut calls: Vec<Vec<Entry>> = Vec::new();
+    let mut bytes = 0;
+    for entry in entries {
+        let request = &entry.request;
+        let texts = [request.source(), request.detail_type(), request.detail()];
+        let size = texts.into_iter().flatten().map(str::len).sum::<usize>()
+            + request.resources().iter().map(String::len).sum::<usize>();
+        bytes += size;
+        match calls.last_mut() {
+            Some(call) if call.len() < CALL_ENTRIES_MAX && bytes <= CALL_BYTES_MAX => call.push(entry),
+            _ => {
+                calls.push(vec![entry]);
+                bytes = size;
+            }
+        }
+    }
+    calls
+}
+
+/// Returns one result for each entry. One invalid entry can fail a whole call, which is then sent entry by entry.
+async fn put_or_split(client: &Client, call: &[Entry]) -> Vec<Result<(), EntryError>> {
+    match put(client, call).await {
+        Ok(results) => results,
+        Err(EntryError::Refused(_)) if call.len() > 1 => {
+            let mut results = Vec::new();
+            for single in call.chunks(1) {
+                results.extend(put(client, single).await.unwrap_or_else(|error| vec![Err(error)]));
+            }
+            results
+        }
+        Err(error) => vec![Err(error); call.len()],
+    }
+}
+
+async fn put(client: &Client, call: &[Entry]) -> Result<Vec<Result<(), EntryError>>, EntryError> {
+    let requests = call.iter().map(|entry| entry.request.clone()).collect();
+    let answer = match Box::pin(client.put_events().set_entries(Some(requests)).send()).await {
+        Ok(answer) => answer,
+        Err(error) if error.raw_response().is_some_and(|response| response.status().as_u16() == 413) => {
+            return Err(EntryError::Refused("the event is too large for EventBridge".to_owned()));
+        }
+        Err(error) => return Err(classify(error.code(), describe(&error))),
+    };
+    if answer.entries().len() != call.len() {
+        return Err(EntryError::Unavailable("the answer does not have one result for each event".to_owned()));
+    }
+    let results = answer.entries().iter().map(|result| match (result.error_code(), result.event_id()) {
+        (None, Some(_)) => Ok(()),
+        (code, _) => {
+            let message = result.error_message().unwrap_or_default();
+            Err(classify(code, shortened(&format!("{}: {message}", code.unwrap_or("no event ID")))))
+        }
+    });
+    Ok(results.collect())
+}
+
+fn classify(code: Option<&str>, reason: String) -> EntryError {
+    if code.is_some_and(|code| REFUSALS.contains(&code)) {
+        EntryError::Refused(reason)
+    } else {
+        EntryError::Unavailable(reason)
+    }
+}
+
+/// Describes an error without the raw response, which for a provider of credentials could contain secrets.
+fn describe<E: std::error::Error + ProvideErrorMetadata>(error: &E) -> String {
+    if let Some(code) = error.code() {
+        // The message for a wrong signature quotes the request with its session token after the first line.
+        let message = error.message().and_then(|message| message.lines().next()).unwrap_or_default();
+        return shortened(&format!("{code}: {message}"));
+    }
+    shortened(&with_causes(error))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::position_file::tests::{records, refused};
+
+    fn request_of(body: Value) -> PutEventsRequestEntry {
+        request(&Record {
+            id: "7-1".to_owned(),
+            to: "qsl-core".to_owned(),
+            key: Vec::new(),
+            body: body.to_string(),
+        })
+    }
+
+    fn detail(request: &PutEventsRequestEntry) -> Value {
+        serde_json::from_str(request.detail().unwrap()).unwrap()
+    }
+
+    #[test]
+    fn envelope_with_the_fields_of_eventbridge_is_taken_apart() {
+        let request = request_of(json!({
+            "source": "qsl.payment", "detail-type": "Payment.Failed.v1", "resources": ["urn:a"], "detail": { "id": "7-1" },
+        }));
+        assert_eq!(request.event_bus_name(), Some("qsl-core"));
+        assert_eq!(
+            (request.source(), request.detail_type()),
+            (Some("qsl.payment"), Some("Payment.Failed.v1"))
+        );
+        assert_eq!(request.resources(), ["urn:a"]);
+        assert_eq!(detail(&request), json!({ "id": "7-1" }));
+    }
+
+    #[test]
+    fn other_envelope_becomes_the_detail_and_names_the_record() {
+        let request = request_of(json!({ "id": "other", "source": "urn:a" }));
+        assert_eq!((request.source(), request.detail_type()), (Some("cybermesh"), Some("Record")));
+        assert_eq!(detail(&request), json!({ "id": "other", "source": "urn:a", "record_id": "7-1" }));
+    }
+
+    #[test]
+    fn calls_respect_the_limits_of_entries_and_bytes() {
+        let lengths = |sizes: &[usize]| {
+            let entry = |(index, size): (usize, &usize)| Entry {
+                index,
+                request: request_of(json!({ "text": "a".repeat(*size) })),
+            };
+            calls(sizes.iter().enumerate().map(entry).collect()).iter().map(Vec::len).collect::<Vec<_>>()
+        };
+        assert_eq!(lengths(&[1; 21]), [10, 10, 1]);
+        assert_eq!(lengths(&[100_000, 100_000, 100_000, 300_000, 1, 1]), [2, 1, 1, 2]);
+    }
+
+    #[test]
+    fn invalid_name_of_a_bus_refuses_its_records_and_a_missing_bus_is_an_outage() {
+        let records = records(&[("a b", ""), ("core", ""), ("a b", "")]);
+        let error = |code| bus_error("a b", classify(Some(code), String::new()), &records);
+        assert_eq!(refused(Err(error("ValidationException"))), [0, 2]);
+        assert!(matches!(error("ResourceNotFoundException"), SinkError::Unavailable(_)));
+    }
+
+    #[test]
+    fn only_a_fault_of_the_record_makes_a_dead_letter() {
+        assert_eq!(classify(Some("MalformedDetail"), String::new()), EntryError::Refused(String::new()));
+        for code in ["ThrottlingException", "InternalFailure", "NotAuthorizedForSourceException", "Unknown"] {
+            assert_eq!(classify(Some(code), String::new()), EntryError::Unavailable(String::new()));
+        }
+    }
+}

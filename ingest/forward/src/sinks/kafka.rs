@@ -1,0 +1,230 @@
+//! Kafka topics: the value is the envelope, the key is the record's key, and the header `id` is the record's ID.
+//!
+//! The producer is idempotent, and the position file moves after all in-sync replicas have the batch. A crash or a lost
+//! acknowledgement can repeat records. The sink never writes to the chain's own topics.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+
+use cybermesh_ingest::kafka::{Connection, KafkaError, Sender};
+use cybermesh_ingest::source::Record as KafkaRecord;
+
+use crate::position_file::{PositionFile, blocking};
+use crate::sink::{Batch, Position, Record, Sink, SinkError};
+use crate::tls::read_file;
+
+/// The prefixes of the topics that nodes read and write.
+const RESERVED: [&str; 2] = ["ai.", "control."];
+/// Kafka's limit for a topic name, in bytes.
+const TOPIC_BYTES_MAX: usize = 249;
+/// The most records that await their acknowledgement together, so that all get it within the delivery timeout.
+const IN_FLIGHT_MAX: usize = 1000;
+
+/// The sink for Kafka topics.
+pub struct KafkaSink {
+    brokers: String,
+    properties_file: Option<PathBuf>,
+    position: PositionFile,
+    sender: Option<Sender>,
+    /// The IDs that the brokers have acknowledged since the last complete delivery. Without the set, a missing topic
+    /// would make every attempt repeat the batch's records for the other topics.
+    accepted: BTreeSet<String>,
+}
+
+impl KafkaSink {
+    /// Validates the settings, without connecting. `properties_file` has one `name=value` of librdkafka on each line.
+    pub fn new(
+        brokers: &str,
+        properties_file: Option<&Path>,
+        position: PositionFile,
+    ) -> Result<Self, String> {
+        if brokers.split(',').any(|broker| broker.trim().is_empty()) {
+            return Err("kafka must list brokers as host:port, separated by commas".to_owned());
+        }
+        connection(brokers, properties_file)?;
+        Ok(Self {
+            brokers: brokers.to_owned(),
+            properties_file: properties_file.map(Path::to_owned),
+            position,
+            sender: None,
+            accepted: BTreeSet::new(),
+        })
+    }
+
+    async fn take_sender(&mut self) -> Result<Sender, SinkError> {
+        if let Some(sender) = self.sender.take() {
+            return Ok(sender);
+        }
+        let (brokers, file) = (self.brokers.clone(), self.properties_file.clone());
+        let connect = move || -> Result<Sender, String> {
+            Sender::connect(&connection(&brokers, file.as_deref())?).map_err(|error| error.to_string())
+        };
+        blocking(connect).await?.map_err(SinkError::Unavailable)
+    }
+
+    /// Writes the records, each with its index in the batch, and returns the refused records.
+    async fn write(&mut self, records: &[(usize, &Record)]) -> Result<Vec<(usize, String)>, SinkError> {
+        let sender = self.take_sender().await?;
+        let messages: Vec<_> = records.iter().map(|(_, record)| message(record)).collect();
+        let (sender, results) = blocking(move || produce(sender, &messages)).await?;
+        self.sender = sender;
+        let mut refused = Vec::new();
+        let mut failure = None;
+        for ((index, record), result) in records.iter().zip(results) {
+            match result {
+                Ok(()) => {
+                    self.accepted.insert(record.id.clone());
+                }
+                Err(error) if error.refuses_record() => refused.push((*index, error.to_string())),
+                Err(error) => failure = failure.or(Some((&record.to, error))),
+            }
+        }
+        let Some((topic, error)) = failure else { return Ok(refused) };
+        Err(SinkError::Unavailable(format!(
+            "cannot write to the topic {topic}: {error}; check the brokers, and the topic and its ACLs"
+        )))
+    }
+}
+
+impl Sink for KafkaSink {
+    async fn position(&mut self) -> Result<Option<Position>, SinkError> {
+        self.position.read().await
+    }
+
+    async fn deliver(&mut self, batch: Batch<'_>) -> Result<(), SinkError> {
+        self.position.check(&batch).await?;
+        let mut refused = Vec::new();
+        let mut pending = Vec::new();
+        for (index, record) in batch.records.iter().enumerate() {
+            if let Some(reason) = topic_error(&record.to) {
+                refused.push((index, reason.to_owned()));
+            } else if !self.accepted.contains(&record.id) {
+                pending.push((index, record));
+            }
+        }
+        for chunk in pending.chunks(IN_FLIGHT_MAX) {
+            refused.extend(self.write(chunk).await?);
+        }
+        if !refused.is_empty() {
+            refused.sort();
+            return Err(SinkError::Refused(refused));
+        }
+        self.position.advance(&batch).await?;
+        self.accepted.clear();
+        Ok(())
+    }
+}
+
+/// Reads the client properties. The function blocks.
+fn connection(brokers: &str, properties_file: Option<&Path>) -> Result<Connection, String> {
+    let mut properties = BTreeMap::new();
+    if let Some(path) = properties_file {
+        let text = String::from_utf8_lossy(&read_file(path)?).into_owned();
+        for line in text.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with('#')) {
+            // The error does not quote the line, which may contain a secret.
+            let invalid = || format!("{} has an invalid line; write name=value", path.display());
+            let (name, value) = line.split_once('=').ok_or_else(invalid)?;
+            properties.insert(name.trim().to_owned(), value.trim().to_owned());
+        }
+    }
+    Ok(Connection { bootstrap: brokers.to_owned(), properties, embedded: false })
+}
+
+fn topic_error(topic: &str) -> Option<&'static str> {
+    let legal = topic.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte));
+    if !legal || matches!(topic, "" | "." | "..") || topic.len() > TOPIC_BYTES_MAX {
+        return Some(
+            "the topic name is invalid; use at most 249 letters, digits, dots, underscores and hyphens",
+        );
+    }
+    if RESERVED.iter().any(|prefix| topic.starts_with(*prefix)) {
+        return Some("the topics ai.* and control.* belong to the chain; choose another topic");
+    }
+    None
+}
+
+fn message(record: &Record) -> (String, KafkaRecord) {
+    let message = KafkaRecord {
+        key: Some(record.key.clone()),
+        value: Some(record.body.clone().into_bytes()),
+        headers: vec![("id".to_owned(), Some(record.id.clone().into_bytes()))],
+        ..KafkaRecord::default()
+    };
+    (record.to.clone(), message)
+}
+
+/// Writes the messages, and returns the sender if it is still usable. The function blocks.
+fn produce(
+    sender: Sender,
+    messages: &[(String, KafkaRecord)],
+) -> (Option<Sender>, Vec<Result<(), KafkaError>>) {
+    let failed =
+        |result: &Result<(), KafkaError>| result.as_ref().is_err_and(|error| !error.refuses_record());
+    let mut results = sender.deliver(messages);
+    let mut usable = !results.iter().any(failed);
+    // A broker refuses a whole producer batch for its size, so only a refusal of the message alone counts.
+    for (result, message) in results.iter_mut().zip(messages) {
+        if usable
+            && result.is_err()
+            && let Some(alone) = sender.deliver(std::slice::from_ref(message)).pop()
+        {
+            usable = !failed(&alone);
+            *result = alone;
+        }
+    }
+    (usable.then_some(sender), results)
+}
+
+#[cfg(test)]
+mod tests {
+    use cybermesh_ingest::kafka::{EmbeddedBroker, TopicSpec, scan};
+
+    use super::*;
+    use crate::position_file::tests::{one_height, records, refused};
+
+    #[tokio::test]
+    async fn large_records_and_forbidden_topics_are_refused_and_the_others_arrive_once() {
+        let broker = EmbeddedBroker::start().unwrap();
+        let topic =
+            TopicSpec { name: "siem".into(), partitions: 1, exact_partitions: true, retain_forever: false };
+        broker.create(&[topic]).unwrap();
+        let folder = tempfile::tempdir().unwrap();
+        let position = PositionFile::new(folder.path().join("a.position"));
+        let mut sink = KafkaSink::new(&broker.address(), None, position).unwrap();
+        let (heights, large) = (one_height(), "x".repeat(2_000_000));
+        let records = records(&[
+            ("siem", "a"),
+            ("siem", "b"),
+            ("siem", large.as_str()),
+            ("control.events.v1", ""),
+            ("ai.anomalies.v1", ""),
+            ("a\0b", ""),
+        ]);
+
+        let batch = Batch { after: None, heights: &heights, records: &records };
+        assert_eq!(refused(sink.deliver(batch).await), [2, 3, 4, 5]);
+        assert_eq!(sink.position().await, Ok(None));
+        sink.deliver(Batch { records: &records[..2], ..batch }).await.unwrap();
+        assert_eq!(sink.position().await, Ok(batch.end()));
+
+        let mut found = Vec::new();
+        scan(&connection(&broker.address(), None).unwrap(), &["siem".to_owned()], |_, record| {
+            found.push(record)
+        })
+        .unwrap();
+        assert_eq!(found.len(), 2);
+        assert_eq!(found[1].key, Some(b"key".to_vec()));
+        assert_eq!(found[1].value, Some(br#"{"text":"b"}"#.to_vec()));
+        assert_eq!(found[1].headers, [("id".to_owned(), Some(b"1-1".to_vec()))]);
+    }
+
+    #[test]
+    fn properties_are_read_and_an_invalid_line_is_not_quoted() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("client.properties");
+        std::fs::write(&path, "# login\nsasl.password = a=b\n").unwrap();
+        assert_eq!(connection("b:9092", Some(&path)).unwrap().properties["sasl.password"], "a=b");
+        std::fs::write(&path, "sasl.password secret\n").unwrap();
+        assert!(!connection("b:9092", Some(&path)).unwrap_err().contains("secret"));
+    }
+}

@@ -1,0 +1,187 @@
+//! The five receiving systems, and the credentials with which a sink connects to one.
+
+#[cfg(feature = "aws")]
+pub mod eventbridge;
+pub mod http;
+pub mod kafka;
+pub mod postgres;
+pub mod redis;
+
+use std::path::PathBuf;
+
+use crate::position_file::PositionFile;
+use crate::rows::RowSource;
+use crate::sink::{Batch, Position, Sink, SinkError};
+use crate::tls::read_file;
+
+/// The files with which a sink authenticates. They are read at each connect, so an operator can rotate them.
+#[derive(Clone, Debug, Default)]
+pub struct Access {
+    /// The CA certificates (PEM) that replace the roots of the operating system.
+    pub ca: Option<PathBuf>,
+    /// The client certificate (PEM).
+    pub certificate: Option<PathBuf>,
+    /// The private key of the client certificate (PEM).
+    pub key: Option<PathBuf>,
+    /// The file with the password on its first line.
+    pub password_file: Option<PathBuf>,
+}
+
+impl Access {
+    /// Reads the password, or returns `None` without a password file. The function blocks.
+    pub fn password(&self) -> Result<Option<String>, String> {
+        let Some(path) = &self.password_file else { return Ok(None) };
+        let text = String::from_utf8(read_file(path)?)
+            .map_err(|_| format!("{} is not UTF-8; put the password on the first line", path.display()))?;
+        match text.lines().next() {
+            Some(line) if !line.is_empty() => Ok(Some(line.to_owned())),
+            _ => Err(format!("{} contains no password; put it on the first line", path.display())),
+        }
+    }
+
+    /// Reads the TLS files. The function blocks.
+    pub fn tls(&self) -> Result<rustls::ClientConfig, String> {
+        crate::tls::client_config(self.ca.as_deref(), self.certificate.as_deref().zip(self.key.as_deref()))
+    }
+}
+
+/// A receiving system with its settings. The type has no `Debug`, because a URL may contain a password.
+#[derive(Clone)]
+pub enum System {
+    /// Redis Streams.
+    Redis {
+        /// The `redis://` or `rediss://` URL.
+        url: String,
+        /// The credentials.
+        access: Access,
+    },
+    /// The archive in PostgreSQL.
+    Postgres {
+        /// The `postgresql://` URL.
+        url: String,
+        /// The credentials.
+        access: Access,
+    },
+    /// Kafka topics.
+    Kafka {
+        /// The brokers, separated by commas.
+        brokers: String,
+        /// The file of client properties.
+        properties_file: Option<PathBuf>,
+    },
+    /// An HTTP endpoint.
+    Http {
+        /// The `http://` or `https://` URL.
+        url: String,
+        /// The TLS files.
+        access: Access,
+        /// The file with the value of the `Authorization` header.
+        authorization_file: Option<PathBuf>,
+    },
+    /// Amazon EventBridge.
+    EventBridge {
+        /// The AWS region.
+        region: String,
+        /// A URL that replaces that of AWS.
+        endpoint: Option<String>,
+    },
+}
+
+impl System {
+    /// Returns the key that selects the system in the configuration file.
+    #[must_use]
+    pub const fn kind(&self) -> &'static str {
+        match self {
+            Self::Redis { .. } => "redis",
+            Self::Postgres { .. } => "postgres",
+            Self::Kafka { .. } => "kafka",
+            Self::Http { .. } => "http",
+            Self::EventBridge { .. } => "eventbridge",
+        }
+    }
+
+    /// Returns whether the system is the archive, which takes whole heights with their items instead of records.
+    #[must_use]
+    pub const fn is_archive(&self) -> bool {
+        matches!(self, Self::Postgres { .. })
+    }
+
+    /// Returns whether the system stores the position itself, so that several processes may deliver to it.
+    #[must_use]
+    pub const fn stores_position(&self) -> bool {
+        matches!(self, Self::Redis { .. } | Self::Postgres { .. })
+    }
+}
+
+/// One of the five sinks.
+pub enum AnySink<R: RowSource> {
+    /// Redis Streams.
+    Redis(Box<redis::RedisSink>),
+    /// The archive in PostgreSQL.
+    Postgres(Box<postgres::PostgresSink<R>>),
+    /// Kafka topics.
+    Kafka(Box<kafka::KafkaSink>),
+    /// An HTTP endpoint.
+    Http(Box<http::HttpSink>),
+    /// Amazon EventBridge.
+    #[cfg(feature = "aws")]
+    EventBridge(Box<eventbridge::EventBridgeSink>),
+}
+
+impl<R: RowSource> AnySink<R> {
+    /// Validates the settings and creates the sink, without connecting. Only the archive uses `rows`.
+    pub fn new(name: &str, system: &System, position_file: PathBuf, rows: R) -> Result<Self, String> {
+        let position = PositionFile::new(position_file);
+        Ok(match system.clone() {
+            System::Redis { url, access } => {
+                Self::Redis(Box::new(redis::RedisSink::new(name, &url, access)?))
+            }
+            System::Postgres { url, access } => {
+                Self::Postgres(Box::new(postgres::PostgresSink::new(&url, access, rows)?))
+            }
+            System::Kafka { brokers, properties_file } => {
+                Self::Kafka(Box::new(kafka::KafkaSink::new(&brokers, properties_file.as_deref(), position)?))
+            }
+            System::Http { url, access, authorization_file } => {
+                Self::Http(Box::new(http::HttpSink::new(&url, access, authorization_file, position)?))
+            }
+            #[cfg(feature = "aws")]
+            System::EventBridge { region, endpoint } => {
+                let sink = eventbridge::EventBridgeSink::new(&region, endpoint.as_deref(), position)?;
+                Self::EventBridge(Box::new(sink))
+            }
+            #[cfg(not(feature = "aws"))]
+            System::EventBridge { .. } => {
+                return Err(
+                    "this program was built without the EventBridge sink; use the container image, or \
+                            build the program with `--features aws`"
+                        .to_owned(),
+                );
+            }
+        })
+    }
+}
+
+impl<R: RowSource> Sink for AnySink<R> {
+    async fn position(&mut self) -> Result<Option<Position>, SinkError> {
+        match self {
+            Self::Redis(sink) => sink.position().await,
+            Self::Postgres(sink) => sink.position().await,
+            Self::Kafka(sink) => sink.position().await,
+            Self::Http(sink) => sink.position().await,
+            #[cfg(feature = "aws")]
+            Self::EventBridge(sink) => sink.position().await,
+        }
+    }
+
+    async fn deliver(&mut self, batch: Batch<'_>) -> Result<(), SinkError> {
+        match self {
+            Self::Redis(sink) => sink.deliver(batch).await,
+            Self::Postgres(sink) => sink.deliver(batch).await,
+            Self::Kafka(sink) => sink.deliver(batch).await,
+            Self::Http(sink) => sink.deliver(batch).await,
+            #[cfg(feature = "aws")]
+            Self::EventBridge(sink) => sink.deliver(batch).await,
+        }
+    }
+}

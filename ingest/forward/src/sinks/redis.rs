@@ -1,0 +1,354 @@
+//! Redis Streams: `XADD <to> * id <record ID> json <envelope>`.
+//!
+//! One transaction adds a batch's entries and sets the position key, which the sink watches. A stream therefore gets
+//! each record once, also from two processes.
+//!
+//! Redis does not roll a transaction back, so the sink checks the type of each destination first. An XADD can still
+//! fail, for example if another client replaces the key after the check. The position has then passed the record, so
+//! the sink logs the record and reports it as refused, and never repeats the other entries.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+use std::time::Duration;
+
+use cybermesh_proto::{Digest, Height};
+use redis::aio::MultiplexedConnection;
+use redis::io::tcp::TcpSettings;
+use redis::{
+    AsyncConnectionConfig, Client, ClientTlsConfig, ConnectionAddr, IntoConnectionInfo as _, Pipeline,
+    TlsCertificates, Value,
+};
+
+use super::Access;
+use crate::position_file::blocking;
+use crate::reason::shortened;
+use crate::sink::{Batch, Position, Record, Sink, SinkError};
+use crate::tls::read_file;
+
+/// The prefix of the sinks' position keys.
+const POSITION_PREFIX: &str = "cybermesh:forward:";
+/// The prefixes of all keys that store positions. A stream with such a name would block a sink or a gateway.
+const RESERVED: [&str; 2] = [POSITION_PREFIX, "cybermesh:gateway:"];
+/// The time for connecting, with the TLS handshake and the login.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+/// The time for one round trip. The library's default of 500 ms is too short for a large batch.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Reads the credentials and connects. A request on the connection fails after 30 s without a reply.
+pub async fn connect(url: &str, access: &Access) -> Result<MultiplexedConnection, String> {
+    let (url, access) = (url.to_owned(), access.clone());
+    let client = blocking(move || client(&url, &access)).await.map_err(|error| error.to_string())??;
+    let config = AsyncConnectionConfig::new()
+        .set_connection_timeout(Some(CONNECT_TIMEOUT))
+        .set_response_timeout(Some(RESPONSE_TIMEOUT));
+    let connected = client.get_multiplexed_async_connection_with_config(&config).await;
+    connected.map_err(|error| {
+        format!("cannot connect to Redis at {}: {}", client.get_connection_info().addr(), shortened(&error))
+    })
+}
+
+/// Validates the URL and reads the credentials. No error repeats the URL, which may contain a password.
+fn client(url: &str, access: &Access) -> Result<Client, String> {
+    let invalid = |error: redis::RedisError| format!("invalid Redis settings: {error}");
+    let mut info = url.into_connection_info().map_err(|_| "`redis` needs a URL such as redis://HOST:6379")?;
+    info = info.set_tcp_settings(TcpSettings::default().set_nodelay(true));
+    if let Some(password) = access.password()? {
+        let settings = info.redis_settings().clone().set_password(password);
+        info = info.set_redis_settings(settings);
+    }
+    if access.ca.is_none() && access.certificate.is_none() && access.key.is_none() {
+        return Client::open(info).map_err(invalid);
+    }
+    if !matches!(info.addr(), ConnectionAddr::TcpTls { .. }) {
+        return Err("ca, certificate and key need a URL that begins with rediss://".to_owned());
+    }
+    // The library's own errors name no file, and may quote a key.
+    access.tls()?;
+    let read = |path: Option<&Path>| path.map(read_file).transpose();
+    let client_tls = match (read(access.certificate.as_deref())?, read(access.key.as_deref())?) {
+        (Some(client_cert), Some(client_key)) => Some(ClientTlsConfig { client_cert, client_key }),
+        (None, None) => None,
+        _ => return Err("certificate and key must be set together".to_owned()),
+    };
+    let root_cert = read(access.ca.as_deref())?;
+    Client::build_with_tls(info, TlsCertificates { client_tls, root_cert }).map_err(invalid)
+}
+
+/// The sink for Redis Streams.
+pub struct RedisSink {
+    url: String,
+    access: Access,
+    position_key: String,
+    /// The idle connection. Only a successful call puts it back, so no call inherits an open transaction.
+    connection: Option<MultiplexedConnection>,
+    /// The IDs that a partly failed transaction has written. The set is never larger than that batch.
+    written: BTreeSet<String>,
+}
+
+impl RedisSink {
+    /// Validates the settings of the sink `name`, without connecting.
+    pub fn new(name: &str, url: &str, access: Access) -> Result<Self, String> {
+        client(url, &access)?;
+        let position_key = format!("{POSITION_PREFIX}{name}");
+        Ok(Self { url: url.to_owned(), access, position_key, connection: None, written: BTreeSet::new() })
+    }
+
+    async fn take_connection(&mut self) -> Result<MultiplexedConnection, SinkError> {
+        match self.connection.take() {
+            Some(connection) => Ok(connection),
+            None => connect(&self.url, &self.access).await.map_err(SinkError::Unavailable),
+        }
+    }
+
+    /// Returns the commands that check position and destinations, and open the transaction. MULTI is confirmed before
+    /// the first XADD is sent, because Redis would execute each XADD at once after a refused MULTI.
+    fn opening(&self, batch: &Batch<'_>) -> Pipeline {
+        let mut commands = redis::pipe();
+        if batch.end().is_some() {
+            commands.cmd("WATCH").arg(&self.position_key).cmd("GET").arg(&self.position_key);
+        }
+        for stream in streams(batch.records) {
+            commands.cmd("TYPE").arg(stream);
+        }
+        commands.cmd("MULTI");
+        commands
+    }
+
+    /// Decides from the replies to [`Self::opening`] whether the batch may be written.
+    fn check(&self, batch: &Batch<'_>, replies: &[Value]) -> Result<(), SinkError> {
+        first_error(replies)?;
+        let mut replies = replies.iter();
+        if batch.end().is_some() && self.parse_position(replies.nth(1))? != batch.after {
+            return Err(SinkError::Moved);
+        }
+        let types: BTreeMap<&str, &Value> = streams(batch.records).into_iter().zip(replies).collect();
+        let mut refused = Vec::new();
+        for (index, record) in batch.records.iter().enumerate() {
+            match types.get(record.to.as_str()) {
+                Some(Value::SimpleString(kind)) if kind == "stream" || kind == "none" => {}
+                Some(Value::SimpleString(kind)) => {
+                    refused
+                        .push((index, format!("WRONGTYPE: the key is a {}, not a stream", shortened(kind))));
+                }
+                Some(_) => return Err(unexpected_reply()),
+                None => {
+                    refused.push((index, "the stream's name is empty or reserved for positions".to_owned()))
+                }
+            }
+        }
+        if refused.is_empty() { Ok(()) } else { Err(SinkError::Refused(refused)) }
+    }
+
+    /// Returns the commands that write the batch and close the transaction.
+    fn closing(&self, batch: &Batch<'_>) -> Pipeline {
+        let mut commands = redis::pipe();
+        for record in batch.records.iter().filter(|record| !self.written.contains(&record.id)) {
+            commands.cmd("XADD").arg(&record.to).arg("*").arg("id").arg(&record.id);
+            commands.arg("json").arg(&record.body);
+        }
+        if let Some(end) = batch.end() {
+            commands.cmd("SET").arg(&self.position_key).arg(format!("{} {}", end.height.get(), end.block));
+        }
+        commands.cmd("EXEC");
+        commands
+    }
+
+    /// Evaluates the replies to [`Self::closing`].
+    fn conclude(&mut self, batch: &Batch<'_>, replies: &[Value]) -> Result<(), SinkError> {
+        // An error while commands are queued, such as OOM or READONLY, discards the whole transaction.
+        first_error(replies)?;
+        let results = match replies.last() {
+            Some(Value::Array(results)) if results.len() + 1 == replies.len() => results,
+            Some(Value::Nil) => return Err(SinkError::Moved),
+            _ => return Err(unexpected_reply()),
+        };
+        if first_error(results).is_ok() {
+            self.written.clear();
+            return Ok(());
+        }
+        let mut results = results.iter();
+        let mut written = BTreeSet::new();
+        let mut refused = Vec::new();
+        for (index, record) in batch.records.iter().enumerate() {
+            if !self.written.contains(&record.id)
+                && let Some(Value::ServerError(error)) = results.next()
+            {
+                let reason = shortened(error);
+                tracing::error!(
+                    event = "transaction_incomplete",
+                    id = record.id.as_str(),
+                    to = record.to.as_str(),
+                    reason = reason.as_str(),
+                    "Redis executed a transaction without this record"
+                );
+                refused.push((index, reason));
+            } else {
+                written.insert(record.id.clone());
+            }
+        }
+        self.written = written;
+        // If SET failed, the position has not moved, and the batch comes again.
+        first_error(results.as_slice())?;
+        Err(SinkError::Refused(refused))
+    }
+
+    fn parse_position(&self, reply: Option<&Value>) -> Result<Option<Position>, SinkError> {
+        let parse = |bytes: &[u8]| {
+            let (height, block) = std::str::from_utf8(bytes).ok()?.split_once(' ')?;
+            Some(Position { height: Height::new(height.parse().ok()?), block: Digest::from_hex(block)? })
+        };
+        match reply {
+            Some(Value::Nil) => Ok(None),
+            Some(Value::BulkString(bytes)) => parse(bytes).map(Some).ok_or_else(|| {
+                let key = &self.position_key;
+                SinkError::Conflict(format!(
+                    "the Redis key {key} contains no position; delete it to begin again"
+                ))
+            }),
+            _ => Err(unexpected_reply()),
+        }
+    }
+}
+
+impl Sink for RedisSink {
+    async fn position(&mut self) -> Result<Option<Position>, SinkError> {
+        let mut connection = self.take_connection().await?;
+        let mut commands = redis::pipe();
+        commands.cmd("GET").arg(&self.position_key);
+        let replies = query(&mut connection, commands).await?;
+        first_error(&replies)?;
+        self.connection = Some(connection);
+        self.parse_position(replies.first())
+    }
+
+    async fn deliver(&mut self, batch: Batch<'_>) -> Result<(), SinkError> {
+        let mut connection = self.take_connection().await?;
+        let replies = query(&mut connection, self.opening(&batch)).await?;
+        self.check(&batch, &replies)?;
+        let replies = query(&mut connection, self.closing(&batch)).await?;
+        self.conclude(&batch, &replies)?;
+        self.connection = Some(connection);
+        Ok(())
+    }
+}
+
+/// Returns the distinct destinations whose names are allowed.
+fn streams(records: &[Record]) -> BTreeSet<&str> {
+    let allowed = |name: &&str| !name.is_empty() && !RESERVED.iter().any(|prefix| name.starts_with(*prefix));
+    records.iter().map(|record| record.to.as_str()).filter(allowed).collect()
+}
+
+/// Returns one reply for each command. A reply may be an error.
+async fn query(
+    connection: &mut MultiplexedConnection,
+    mut commands: Pipeline,
+) -> Result<Vec<Value>, SinkError> {
+    commands.ignore_errors();
+    let replies = commands.query_async::<Vec<Value>>(connection).await;
+    replies.map_err(|error| {
+        SinkError::Unavailable(format!("the connection to Redis failed: {}", shortened(&error)))
+    })
+}
+
+fn first_error(replies: &[Value]) -> Result<(), SinkError> {
+    for reply in replies {
+        if let Value::ServerError(error) = reply {
+            return Err(SinkError::Unavailable(format!("Redis refuses a command: {}", shortened(error))));
+        }
+    }
+    Ok(())
+}
+
+fn unexpected_reply() -> SinkError {
+    SinkError::Unavailable(
+        "Redis sent an unexpected reply; check that the server is no proxy or cluster".to_owned(),
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::position_file::tests::{one_height, records, refused};
+
+    fn sink() -> RedisSink {
+        RedisSink::new("a", "redis://127.0.0.1", Access::default()).unwrap()
+    }
+
+    /// Parses replies in the wire format, with `|` for the end of a line.
+    fn replies(list: &[&str]) -> Vec<Value> {
+        let parse =
+            |reply: &&str| redis::parse_redis_value(format!("{reply}|").replace('|', "\r\n").as_bytes());
+        list.iter().map(parse).collect::<Result<_, _>>().unwrap()
+    }
+
+    fn names(commands: &Pipeline) -> Vec<String> {
+        let name = |command: &redis::Cmd| {
+            String::from_utf8(command.get_packed_command()).unwrap().lines().nth(2).unwrap().to_owned()
+        };
+        commands.cmd_iter().map(name).collect()
+    }
+
+    #[test]
+    fn keys_of_another_type_and_position_keys_are_refused_before_the_transaction() {
+        let heights = one_height();
+        let records = records(&[("b", ""), ("cybermesh:forward:other", ""), ("a", ""), ("c", ""), ("b", "")]);
+        let batch = Batch { after: None, heights: &heights, records: &records };
+        assert_eq!(names(&sink().opening(&batch)), ["WATCH", "GET", "TYPE", "TYPE", "TYPE", "MULTI"]);
+        let replies = replies(&["+OK", "$-1", "+none", "+hash", "+stream", "+OK"]);
+        assert_eq!(refused(sink().check(&batch, &replies)), [0, 1, 4]);
+    }
+
+    #[test]
+    fn position_of_another_process_stops_the_batch() {
+        let heights = one_height();
+        let batch = Batch { after: None, heights: &heights, records: &[] };
+        let stored = replies(&["+OK", &format!("$66|1 {}", heights[0].decision.block.0), "+OK"]);
+        assert_eq!(sink().check(&batch, &stored), Err(SinkError::Moved));
+        let after = Some(Position { height: Height::new(1), block: heights[0].decision.block.0 });
+        assert_eq!(sink().check(&Batch { after, ..batch }, &stored), Ok(()));
+        assert_eq!(sink().conclude(&batch, &replies(&["+QUEUED", "*-1"])), Err(SinkError::Moved));
+        assert!(matches!(
+            sink().check(&batch, &replies(&["+OK", "$1|x", "+OK"])),
+            Err(SinkError::Conflict(_))
+        ));
+    }
+
+    #[test]
+    fn full_server_is_unavailable_and_refuses_no_record() {
+        let records = records(&[("a", "")]);
+        let batch = Batch { after: None, heights: &[], records: &records };
+        let result = sink().conclude(&batch, &replies(&["-OOM no memory", "-EXECABORT discarded"]));
+        assert!(matches!(result, Err(SinkError::Unavailable(text)) if text.contains("OOM")));
+    }
+
+    #[test]
+    fn failure_inside_exec_refuses_the_record_and_repeats_no_other() {
+        let records = records(&[("a", ""), ("b", "")]);
+        let batch = Batch { after: None, heights: &[], records: &records };
+        let mut sink = sink();
+        let replies = replies(&["+QUEUED", "+QUEUED", "*2|$3|5-0|-WRONGTYPE no stream"]);
+        assert_eq!(refused(sink.conclude(&batch, &replies)), [1]);
+        assert_eq!(names(&sink.closing(&Batch { records: &records[..1], ..batch })), ["EXEC"]);
+    }
+
+    #[test]
+    fn failed_set_inside_exec_is_repeated_without_the_entries() {
+        let (heights, records) = (one_height(), records(&[("a", "")]));
+        let batch = Batch { after: None, heights: &heights, records: &records };
+        let mut sink = sink();
+        assert_eq!(names(&sink.closing(&batch)), ["XADD", "SET", "EXEC"]);
+        let result =
+            sink.conclude(&batch, &replies(&["+QUEUED", "+QUEUED", "*2|$3|5-0|-NOPERM rules changed"]));
+        assert!(matches!(result, Err(SinkError::Unavailable(_))));
+        assert_eq!(names(&sink.closing(&batch)), ["SET", "EXEC"]);
+    }
+
+    #[test]
+    fn invalid_settings_are_refused_without_the_password() {
+        let ca = Access { ca: Some("ca.pem".into()), ..Access::default() };
+        for (url, access) in [("redis://:secret@bus/x", Access::default()), ("redis://:secret@bus", ca)] {
+            let error = RedisSink::new("a", url, access).err().unwrap();
+            assert!(!error.contains("secret"), "{error}");
+        }
+    }
+}
