@@ -23,7 +23,7 @@ use std::time::Duration;
 
 use axum::Router;
 use axum::extract::State;
-use axum::http::{StatusCode, header};
+use axum::http::{HeaderMap, StatusCode, header};
 use axum::middleware::from_fn_with_state;
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
@@ -38,7 +38,7 @@ use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio::time::{MissedTickBehavior, interval, timeout};
 
-use crate::api::host::check_host_header;
+use crate::api::host::{check_host, check_host_header};
 use crate::api::limiter::ConnectionTasks;
 use crate::api::{PeerList, pb};
 use crate::audit::Recorder;
@@ -87,24 +87,37 @@ pub async fn serve(
     if listener.local_addr().is_ok_and(|address| address.ip().is_loopback()) {
         router = router.layer(from_fn_with_state(("admin.listen", recorder), check_host_header));
     }
-    let service = TowerToHyperService::new(router);
-    let answering = async {
-        let mut connections = ConnectionTasks::new(CONNECTIONS_MAX);
-        let mut pause = interval(PAUSE);
-        pause.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        loop {
-            let Ok((stream, from)) = listener.accept().await else {
-                pause.tick().await;
-                continue;
-            };
-            let served = Builder::new().serve_connection(TokioIo::new(stream), service.clone());
-            // The result does not matter, because a client without a response retries.
-            connections.spawn(from.ip(), async move { drop(timeout(CONNECTION_LIFETIME, served).await) });
-        }
-    };
     tokio::select! {
-        () = answering => {}
+        () = answer(listener, router) => {}
         () = stop => {}
+    }
+}
+
+/// Serves only `/metrics`, for a process that is no node.
+pub(crate) async fn serve_metrics(listener: TcpListener, registry: Registry) {
+    let is_loopback = listener.local_addr().is_ok_and(|address| address.ip().is_loopback());
+    let handler = move |registry: State<Registry>, headers: HeaderMap| async move {
+        if is_loopback && check_host(&headers).is_err() {
+            return StatusCode::FORBIDDEN.into_response();
+        }
+        metrics(registry).await
+    };
+    answer(listener, Router::new().route("/metrics", get(handler).with_state(registry))).await;
+}
+
+async fn answer(listener: TcpListener, router: Router) {
+    let service = TowerToHyperService::new(router);
+    let mut connections = ConnectionTasks::new(CONNECTIONS_MAX);
+    let mut pause = interval(PAUSE);
+    pause.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    loop {
+        let Ok((stream, from)) = listener.accept().await else {
+            pause.tick().await;
+            continue;
+        };
+        let served = Builder::new().serve_connection(TokioIo::new(stream), service.clone());
+        // The result does not matter, because a client without a response retries.
+        connections.spawn(from.ip(), async move { drop(timeout(CONNECTION_LIFETIME, served).await) });
     }
 }
 

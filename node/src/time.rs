@@ -2,6 +2,7 @@
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
+pub(crate) use cybermesh_forward::json::utc_from_ms;
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
@@ -45,32 +46,6 @@ pub(crate) fn format_duration(ms: u64) -> String {
         7_200_000..172_800_000 => format!("{} h", ms / 3_600_000),
         _ => format!("{} days", ms / 86_400_000),
     }
-}
-
-/// Formats a Unix time in milliseconds as UTC, such as `2026-11-21T11:54:22.629Z`.
-pub(crate) fn utc_from_ms(ms: u64) -> String {
-    const DAY_MS: u64 = 86_400_000;
-    let days = ms / DAY_MS;
-    let in_day = ms % DAY_MS;
-    let (year, month, day) = civil_from_days(days);
-    let hour = in_day / 3_600_000;
-    let minute = in_day / 60_000 % 60;
-    let second = in_day / 1000 % 60;
-    format!("{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}.{:03}Z", ms % 1000)
-}
-
-/// Converts days since 1970-01-01 to year, month and day. The algorithm counts eras of 400 years that begin
-/// in March, so that leap days come last.
-fn civil_from_days(days: u64) -> (u64, u64, u64) {
-    let from_era = days + 719_468;
-    let era = from_era / 146_097;
-    let day_of_era = from_era % 146_097;
-    let year_of_era = (day_of_era - day_of_era / 1460 + day_of_era / 36_524 - day_of_era / 146_096) / 365;
-    let day_of_year = day_of_era - (365 * year_of_era + year_of_era / 4 - year_of_era / 100);
-    let shifted = (5 * day_of_year + 2) / 153;
-    let day = day_of_year - (153 * shifted + 2) / 5 + 1;
-    let month = if shifted < 10 { shifted + 3 } else { shifted - 9 };
-    (year_of_era + era * 400 + u64::from(month <= 2), month, day)
 }
 
 #[cfg(test)]

@@ -1,6 +1,8 @@
 //! A proxy between node and client forges replies. The client must return the decided data or an error.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::indexing_slicing, missing_docs)]
 
+mod forged_heights;
+mod node_rows;
 mod test_node;
 
 use std::process::Command;
@@ -16,6 +18,7 @@ use cybermesh_executor::subject::Subject;
 use cybermesh_proto::ChainId;
 use cybermesh_proto::state_proof::StateProof;
 use cybermesh_proto::wire::decode_canonical;
+use forged_heights::{Pages, StreamForgery};
 use prost::Message;
 use test_node::{Node, endpoint_at, serve_grpc};
 use tokio_stream::wrappers::ReceiverStream;
@@ -30,6 +33,7 @@ type Forgery = Arc<dyn Fn(&mut Vec<u8>) + Send + Sync>;
 struct ForgingProxy {
     node: NodeClient<Channel>,
     forgery: Arc<Mutex<Option<Forgery>>>,
+    heights: Arc<Mutex<Option<StreamForgery>>>,
 }
 
 impl ForgingProxy {
@@ -49,6 +53,7 @@ macro_rules! forward_calls {
         #[tonic::async_trait]
         impl Service for ForgingProxy {
             type DecisionsStream = ReceiverStream<Result<pb::DecisionsReply, Status>>;
+            type HeightsStream = Pages;
             type LoadStream = ReceiverStream<Result<pb::LoadReply, Status>>;
             type SnapshotStream = tokio_stream::Iter<std::vec::IntoIter<Result<pb::SnapshotReply, Status>>>;
 
@@ -66,6 +71,15 @@ macro_rules! forward_calls {
                 let last = Response::new(replies.pop().unwrap()?);
                 replies.push(self.tamper(last).map(Response::into_inner));
                 Ok(Response::new(tokio_stream::iter(replies)))
+            }
+
+            async fn heights(&self, request: Request<pb::HeightsRequest>) -> Result<Response<Pages>, Status> {
+                let pages: Pages = Box::pin(self.node.clone().heights(request.into_inner()).await?.into_inner());
+                let forgery = self.heights.lock().unwrap();
+                Ok(Response::new(match &*forgery {
+                    Some(forge) => forge(pages),
+                    None => pages,
+                }))
             }
 
             async fn decisions(
@@ -99,12 +113,15 @@ forward_calls! {
     audit_leaves: AuditLeavesRequest => AuditLeavesReply,
     node_log: NodeLogRequest => NodeLogReply,
     identity: IdentityRequest => IdentityReply,
+    state_part: StatePartRequest => SnapshotReply,
+    state_changes: StateChangesRequest => StateChangesReply,
 }
 
 struct ProxiedClient {
     address: String,
     client: Client,
     forgery: Arc<Mutex<Option<Forgery>>>,
+    heights: Arc<Mutex<Option<StreamForgery>>>,
     _stop: tokio::sync::oneshot::Sender<()>,
 }
 
@@ -115,14 +132,19 @@ impl ProxiedClient {
         let channel =
             Channel::from_shared(format!("http://{}", endpoint.grpc)).unwrap().connect().await.unwrap();
         let forgery = Arc::new(Mutex::new(None));
-        let proxy = ForgingProxy { node: NodeClient::new(channel), forgery: Arc::clone(&forgery) };
+        let heights = Arc::new(Mutex::new(None));
+        let proxy = ForgingProxy {
+            node: NodeClient::new(channel),
+            forgery: Arc::clone(&forgery),
+            heights: Arc::clone(&heights),
+        };
         // `TCP_NODELAY` keeps the hundreds of small replies fast.
         let incoming = TcpIncoming::bind("127.0.0.1:0".parse().unwrap()).unwrap().with_nodelay(Some(true));
         let address = incoming.local_addr().unwrap().to_string();
         tokio::spawn(Server::builder().serve_with_incoming(NodeServer::new(proxy), incoming));
         let client =
             Client::connect(&Channels::default(), &endpoint_at(&address), node.chain_id()).await.unwrap();
-        Self { address, client, forgery, _stop: stop }
+        Self { address, client, forgery, heights, _stop: stop }
     }
 
     fn forge(&self, forgery: impl Fn(&mut Vec<u8>) + Send + Sync + 'static) {

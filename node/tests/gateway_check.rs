@@ -34,5 +34,5 @@ fn documented_example_maps_a_record_and_reports_a_missing_field() {
     let refused = check(r#"{"src": {"ip": "203.0.113.9"}}"#);
     let why: Value = serde_json::from_slice(&refused.stderr).unwrap();
     assert_eq!((refused.status.code(), &why["code"]), (Some(6), &"event.field".into()));
-    assert_eq!(why["because"], "confidence_bp is not in the record");
+    assert_eq!(why["because"], "confidence_bp has no usable value at /score");
 }

@@ -108,6 +108,17 @@ fn a_quorum_that_is_not_the_safe_one_is_refused() {
 }
 
 #[test]
+fn pqc_settings_that_the_node_cannot_meet_are_refused() {
+    let algorithm = "CYBERMESH_PQC__SIGNATURE_ALGORITHM";
+    let (_, line, _) = failure_after(|_| {}, &[(algorithm, "ML-DSA-87")]);
+    assert_eq!(line, "pqc.signature_algorithm differs from the genesis");
+    let (_, line, _) = failure_after(|_| {}, &[("CYBERMESH_PQC__ENABLED", "require")]);
+    assert_eq!(line, "pqc.enabled is `require`, but the API has no TLS");
+    let check = ["config", "check", "--home", "cluster/node-1"];
+    assert!(Workspace::new().run(&check, &[(algorithm, "ML-DSA-65")]).status.success());
+}
+
+#[test]
 fn unknown_setting_is_a_usage_error() {
     let add = |workspace: &Workspace| {
         let file = workspace.home(1).join("config.toml");

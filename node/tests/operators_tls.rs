@@ -8,6 +8,7 @@ use std::error::Error as _;
 use std::fs;
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
+use std::process::Stdio;
 use std::sync::Arc;
 
 use common::run;
@@ -16,7 +17,8 @@ use cybermesh::api::http::OPENAPI;
 use cybermesh::client::{Channels, Client, Endpoint, Endpoints, connect};
 use cybermesh::local::free_ports;
 use rcgen::{CertificateParams, ExtendedKeyUsagePurpose, Issuer, KeyPair, date_time_ymd};
-use rustls::crypto::aws_lc_rs;
+use rustls::crypto::aws_lc_rs::kx_group::{SECP384R1MLKEM1024, X25519, X25519MLKEM768};
+use rustls::crypto::{CryptoProvider, SupportedKxGroup, aws_lc_rs};
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::{ClientConfig, HandshakeKind, RootCertStore};
@@ -55,9 +57,18 @@ fn cluster(hosts: [&str; 4], port: u16, key_flags: &[&str]) -> TempDir {
 
 /// Builds a TLS client that presents the given certificate and trusts the CA in `trusted`.
 fn client(presented: Option<&TlsSettings>, trusted: &Path) -> Arc<ClientConfig> {
+    client_with_groups(presented, trusted, aws_lc_rs::DEFAULT_KX_GROUPS)
+}
+
+fn client_with_groups(
+    presented: Option<&TlsSettings>,
+    trusted: &Path,
+    groups: &[&'static dyn SupportedKxGroup],
+) -> Arc<ClientConfig> {
+    let provider = CryptoProvider { kx_groups: groups.to_vec(), ..aws_lc_rs::default_provider() };
     let mut authority = RootCertStore::empty();
     authority.add(CertificateDer::from_pem_file(trusted).unwrap()).unwrap();
-    let config = ClientConfig::builder_with_provider(Arc::new(aws_lc_rs::default_provider()));
+    let config = ClientConfig::builder_with_provider(Arc::new(provider));
     let config = config.with_safe_default_protocol_versions().unwrap().with_root_certificates(authority);
     Arc::new(match presented {
         Some(files) => {
@@ -199,6 +210,46 @@ async fn client_without_valid_certificate_is_refused_and_audited() {
     assert_eq!(refused("http.listen", "authn.deny.certificate"), 3 * paths.len(), "{log}");
     // A refused gRPC client may reconnect automatically.
     assert!(refused("api.listen", "authn.deny.certificate") >= 3 * calls.len(), "{log}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn pqc_settings_select_the_key_exchange() {
+    cybermesh::choose_tls();
+    let workspace = cluster(["127.0.0.1"; 4], free_ports(11_700, 4).unwrap(), &["--open-keys"]);
+    let net = workspace.path().join("net");
+    let endpoints = Endpoints::from_json(&fs::read(net.join("endpoints.json")).unwrap()).unwrap();
+    let known = TlsSettings::in_directory(&net.join("client"));
+    let offers = [&[X25519][..], &[X25519MLKEM768, X25519], &[SECP384R1MLKEM1024, X25519]];
+    // Each case has the settings of one node, and the group that each offer gets.
+    let cases = [
+        ("false", "ML-KEM-768", [Some(X25519); 3]),
+        ("true", "ML-KEM-1024", [Some(X25519), Some(X25519), Some(SECP384R1MLKEM1024)]),
+        ("require", "ML-KEM-768", [None, Some(X25519MLKEM768), None]),
+        ("require", "ML-KEM-1024", [None, None, Some(SECP384R1MLKEM1024)]),
+    ];
+    for (endpoint, (enabled, kem, expected)) in endpoints.nodes.iter().zip(cases) {
+        let flags = [format!("--set=pqc.enabled={enabled}"), format!("--set=pqc.kem_algorithm={kem}")];
+        // A process can start only one node, because the node installs the logger.
+        let mut command = tokio::process::Command::new(env!("CARGO_BIN_EXE_cybermesh"));
+        command.args(["start", "--home", &endpoint.name]).args(&flags).current_dir(&net);
+        let mut node = command.stderr(Stdio::piped()).kill_on_drop(true).spawn().unwrap();
+        let mut log = BufReader::new(node.stderr.take().unwrap()).lines();
+        while !log.next_line().await.unwrap().unwrap().contains(r#""event":"started""#) {}
+        for address in [&endpoint.grpc, endpoint.http.as_ref().unwrap()] {
+            for (offer, expected) in offers.iter().zip(expected) {
+                let link =
+                    connect_tls(address, client_with_groups(Some(&known), &known.authority, offer)).await;
+                let group =
+                    link.ok().map(|link| link.get_ref().1.negotiated_key_exchange_group().unwrap().name());
+                assert_eq!(group, expected.map(SupportedKxGroup::name), "{flags:?} at {address}: {offer:?}");
+            }
+        }
+        assert!(
+            over_grpc(endpoint, Some(&known), "/grpc.health.v1.Health/Check").await,
+            "our client: {flags:?}"
+        );
+        node.kill().await.unwrap();
+    }
 }
 
 #[test]

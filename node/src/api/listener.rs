@@ -18,6 +18,7 @@ use super::connection::Incoming;
 use super::tls::PROTOCOL;
 use crate::access::{Access, AccessSettings, TableCache};
 use crate::audit::Recorder;
+use crate::config::KeyExchange;
 
 /// The limit of 256 connections allows one for every client process of a large site.
 pub(super) const GRPC: ServiceLimits =
@@ -61,17 +62,25 @@ pub struct Listener {
     shared: Shared,
 }
 
-/// The access control and the memory budget that the gRPC and HTTP servers of a node have in common.
+/// The access control, memory budget and key exchange that the gRPC and HTTP servers of a node have in common.
 #[derive(Clone)]
 pub struct Shared {
     access: Access,
     budget: Arc<Budget>,
+    key_exchange: KeyExchange,
 }
 
 impl Shared {
     /// Checks the settings. The servers write their logins, decisions and refusals to `recorder`.
     pub fn new(settings: AccessSettings, recorder: Recorder) -> Result<Self, Refusal> {
-        Ok(Self { budget: Budget::new(recorder.clone()), access: Access::new(settings, recorder)? })
+        let budget = Budget::new(recorder.clone());
+        Ok(Self { budget, access: Access::new(settings, recorder)?, key_exchange: KeyExchange::default() })
+    }
+
+    /// Replaces the default key exchange of TLS.
+    #[must_use]
+    pub fn with_key_exchange(self, key_exchange: KeyExchange) -> Self {
+        Self { key_exchange, ..self }
     }
 }
 
@@ -91,8 +100,8 @@ pub(crate) async fn bind_service(
     let setting = service.setting;
     settings.check(setting)?;
     let needs_certificate = !shared.access.settings().token_replaces_certificate;
-    let tls =
-        settings.tls.as_ref().map(|tls| tls.server(service.protocols, needs_certificate)).transpose()?;
+    let server = |tls: &TlsSettings| tls.server(service.protocols, needs_certificate, shared.key_exchange);
+    let tls = settings.tls.as_ref().map(server).transpose()?;
     let bind_error =
         |cause: io::Error| Refusal::new(Code::ConfigField, format!("{setting} {listen}: {cause}"));
     let tcp = open(listen).map_err(bind_error)?;
@@ -101,7 +110,7 @@ pub(crate) async fn bind_service(
     Ok(Listener { tcp, address, service: *service, tls, shared: shared.clone() })
 }
 
-fn open(listen: SocketAddr) -> io::Result<TcpListener> {
+pub(super) fn open(listen: SocketAddr) -> io::Result<TcpListener> {
     let socket = if listen.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
     socket.set_reuseaddr(true)?;
     socket.set_send_buffer_size(SEND_BUFFER_BYTES)?;
@@ -125,7 +134,7 @@ impl Listener {
         // The queue has a place for every slot, because a connection that waited for the queue could be evicted.
         let (accepted, connections) = mpsc::channel(self.service.connections.max(1));
         let mut tasks = JoinSet::new();
-        let Shared { access, budget } = self.shared;
+        let Shared { access, budget, .. } = self.shared;
         let acceptor = Acceptor::new(self.service, self.tls, table, budget, access.recorder().clone());
         tasks.spawn(acceptor.run(self.tcp, accepted));
         Incoming { connections, _acceptor: tasks }

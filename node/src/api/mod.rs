@@ -24,7 +24,9 @@ mod admitted;
 pub(crate) mod authorize;
 mod budget;
 mod chain;
+mod changes;
 mod connection;
+mod heights;
 pub(crate) mod host;
 pub mod http;
 mod items;
@@ -45,6 +47,7 @@ pub(crate) mod status;
 pub(crate) mod tls;
 mod visibility;
 
+pub(crate) use heights::HEIGHTS_REPLY_BYTES_MAX;
 pub use listener::{ApiSettings, Listener, Shared, bind};
 pub(crate) use serve::ANSWER_BYTES_MAX;
 pub use serve::{ServeError, serve};

@@ -15,7 +15,7 @@ const RULES: Needs = &[(Permission::Rules, Label::Common)];
 const SUBMIT: Needs = &[(Permission::Submit, Label::Common)];
 const NODE: Needs = &[(Permission::Node, Label::Common)];
 const AUDIT: Needs = &[(Permission::Audit, Label::Mixed)];
-/// A snapshot leaves no row out, so it needs every permission that any row needs.
+/// A snapshot leaves no row out and a whole height no record, so both need every permission that any part needs.
 const SNAPSHOT: Needs = &[
     (Permission::Audit, Label::Everything),
     (Permission::Events, Label::Everything),
@@ -34,6 +34,7 @@ const METHODS: &[(&str, Needs)] = &[
     ("EpochChanges", CHAIN),
     ("Block", CHAIN),
     ("Decisions", CHAIN),
+    ("Heights", SNAPSHOT),
     ("AuditLeaves", AUDIT),
     ("NodeLog", AUDIT),
     ("Identity", ANY),
@@ -41,6 +42,8 @@ const METHODS: &[(&str, Needs)] = &[
     ("Rows", CHAIN),
     ("Rules", RULES),
     ("Snapshot", SNAPSHOT),
+    ("StatePart", SNAPSHOT),
+    ("StateChanges", SNAPSHOT),
     ("Item", CHAIN),
     ("Submit", SUBMIT),
     ("Load", SUBMIT),

@@ -45,7 +45,7 @@ impl Problem {
     }
 
     /// Returns the problem document.
-    pub(super) fn document(&self) -> serde_json::Value {
+    pub(crate) fn document(&self) -> serde_json::Value {
         let (status, Refusal { code, note }) = (self.status(), &self.0);
         json!({
             "type": format!("urn:cybermesh:code:{}", code.name()),

@@ -12,7 +12,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::budget::Account;
 use super::reads::{ClientView, Cost, ReadPool};
-use super::{chain, items, load, log, pb, rows, snapshot, status};
+use super::{chain, heights, items, load, log, pb, rows, snapshot, status};
 use crate::access::{Credential, Rights};
 use crate::chain::ReadError;
 
@@ -57,6 +57,7 @@ type ReplyStream<T> = ReceiverStream<Result<T, Status>>;
 #[tonic::async_trait]
 impl pb::node_server::Node for Service {
     type DecisionsStream = ReplyStream<pb::DecisionsReply>;
+    type HeightsStream = ReplyStream<pb::HeightsReply>;
     type LoadStream = ReplyStream<pb::LoadReply>;
     type SnapshotStream = ReplyStream<pb::SnapshotReply>;
 
@@ -103,6 +104,22 @@ impl pb::node_server::Node for Service {
         tokio::spawn(async move {
             tokio::select! {
                 () = chain::stream_decisions(&reads, &rights, wanted.from_height, &answers, unread, shutdown) => {}
+                () = answers.closed() => {}
+            }
+        });
+        Ok(Response::new(ReceiverStream::new(stream)))
+    }
+
+    async fn heights(&self, request: Request<pb::HeightsRequest>) -> RpcResult<Self::HeightsStream> {
+        let (answers, stream) = mpsc::channel(UNREAD_MAX);
+        let reads = Arc::clone(&self.reads);
+        let shutdown = self.shutdown.clone();
+        let unread = extension::<Arc<Account>>(&request)?.charge(0);
+        let (rights, wanted) = open(request, |_| "whole heights".to_owned())?;
+        // The task ends when the client disconnects or the server shuts down.
+        tokio::spawn(async move {
+            tokio::select! {
+                () = heights::stream(&reads, &rights, wanted, &answers, unread, shutdown) => {}
                 () = answers.closed() => {}
             }
         });
@@ -168,6 +185,20 @@ impl pb::node_server::Node for Service {
             }
         });
         Ok(Response::new(ReceiverStream::new(stream)))
+    }
+
+    async fn state_part(&self, request: Request<pb::StatePartRequest>) -> RpcResult<pb::SnapshotReply> {
+        let request = open(request, |_| "the whole state".to_owned())?;
+        self.read(Cost::Block, request, ClientView::state_part).await
+    }
+
+    async fn state_changes(
+        &self,
+        request: Request<pb::StateChangesRequest>,
+    ) -> RpcResult<pb::StateChangesReply> {
+        // The archive calls ten times a second, and the audit log merges only lines with the same object.
+        let request = open(request, |_| "state changes".to_owned())?;
+        self.read(Cost::Block, request, ClientView::state_changes).await
     }
 
     async fn item(&self, request: Request<pb::ItemRequest>) -> RpcResult<pb::ItemReply> {

@@ -1,17 +1,19 @@
-//! Mutual TLS for the API. The key exchange is post-quantum hybrid if the client supports it.
+//! Mutual TLS for the API. The section `[pqc]` selects the key exchange.
 
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use cybermesh_proto::{Code, Refusal};
-use rustls::crypto::{CryptoProvider, aws_lc_rs};
+use rustls::crypto::{CryptoProvider, SupportedKxGroup, aws_lc_rs};
 use rustls::pki_types::pem::{self, PemObject as _};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
 use rustls::{RootCertStore, ServerConfig};
 use x509_parser::extensions::GeneralName;
 use x509_parser::parse_x509_certificate;
+
+use crate::config::KeyExchange;
 
 /// The PEM files with the identity and the trusted CA of a server or client.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -29,7 +31,6 @@ pub(crate) struct Identity {
     pub(crate) chain: Vec<CertificateDer<'static>>,
     pub(crate) key: PrivateKeyDer<'static>,
     pub(crate) authority: RootCertStore,
-    pub(crate) provider: Arc<CryptoProvider>,
 }
 
 /// The ALPN name of HTTP/2, which gRPC requires.
@@ -46,7 +47,7 @@ impl TlsSettings {
 
     /// Checks that a server can use these files, and returns the details of its certificate.
     pub(crate) fn check(&self) -> Result<Certificate, Refusal> {
-        self.server(&[], true)?;
+        self.server(&[], true, KeyExchange::default())?;
         Certificate::read(&self.read()?.chain).map_err(|cause| invalid_file(&self.certificate, &cause))
     }
 
@@ -61,8 +62,7 @@ impl TlsSettings {
         for certificate in certificates(&self.authority)? {
             authority.add(certificate).map_err(|cause| invalid_file(&self.authority, &cause))?;
         }
-        let provider = Arc::new(aws_lc_rs::default_provider());
-        Ok(Identity { chain: certificates(&self.certificate)?, key, authority, provider })
+        Ok(Identity { chain: certificates(&self.certificate)?, key, authority })
     }
 
     /// Builds a TLS 1.3 server configuration that verifies client certificates.
@@ -70,8 +70,10 @@ impl TlsSettings {
         &self,
         protocols: &[&[u8]],
         needs_certificate: bool,
+        key_exchange: KeyExchange,
     ) -> Result<ServerConfig, Refusal> {
-        let Identity { chain, key, authority, provider } = self.read()?;
+        let Identity { chain, key, authority } = self.read()?;
+        let provider = provider(key_exchange.server_groups());
         let clients = WebPkiClientVerifier::builder_with_provider(authority.into(), Arc::clone(&provider));
         let clients = if needs_certificate { clients } else { clients.allow_unauthenticated() };
         let clients = clients.build().map_err(|cause| invalid_file(&self.authority, &cause))?;
@@ -86,6 +88,11 @@ impl TlsSettings {
         (config.send_tls13_tickets, config.session_storage) = (0, Arc::new(NoServerSessionStorage {}));
         Ok(config)
     }
+}
+
+/// Returns the TLS provider with these key exchange groups.
+pub(crate) fn provider(kx_groups: Vec<&'static dyn SupportedKxGroup>) -> Arc<CryptoProvider> {
+    Arc::new(CryptoProvider { kx_groups, ..aws_lc_rs::default_provider() })
 }
 
 fn unreadable(path: &Path, cause: &pem::Error) -> Refusal {

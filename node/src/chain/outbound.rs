@@ -7,6 +7,7 @@ use cybermesh_proto::Height;
 use cybermesh_proto::merkle::BlockTree;
 use cybermesh_proto::message::pb::control::v1::{ControlRecord, Leaf};
 use cybermesh_proto::receipt::TxLeaf;
+use cybermesh_state::store::OutboxLeaf;
 use prost::Message as _;
 
 use super::{CertifiedView, ReadError, missing_data, path_bytes};
@@ -39,28 +40,16 @@ impl CertifiedView {
         height: Height,
         decided_at_ms: u64,
     ) -> Result<(Vec<ProvenRecord>, Vec<TxLeaf>), ReadError> {
-        let state = &self.engine.state;
-        let leaves = state.outbox(height)?;
+        let leaves = self.engine.state.outbox(height)?;
         let hashes: Vec<_> = leaves.iter().map(|leaf| leaf.row.leaf_hash).collect();
         let tree = BlockTree::of_hashes(&hashes);
-        let needs_items = leaves.iter().any(|leaf| matches!(leaf.row.body, OutboundBody::Item { .. }));
-        let items = if needs_items { self.leaves(height)? } else { Vec::new() };
+        let items = self.items_for(height, &leaves)?;
         let mut records = Vec::with_capacity(leaves.len());
         for (index, stored) in leaves.iter().enumerate() {
             let row = &stored.row;
-            let rebuild = |item: u32| {
-                let missing = || missing_data(format!("item {item} of height {height}"));
-                let leaf = items.get(item as usize).ok_or_else(missing)?;
-                let rebuilt = leaf_of_item(row.topic, &leaf.item, leaf.outcome, decided_at_ms);
-                let (key, value) = rebuilt.ok_or_else(missing)?;
-                let topic = name(row.topic).into();
-                let partition = row.partition;
-                let seq = row.seq;
-                Ok::<_, ReadError>(Leaf { topic, partition, seq, key, value }.encode_to_vec())
-            };
             let missing = || missing_data(format!("outbound leaf {index} of height {height}"));
-            let leaf =
-                Leaf::decode(state.outbox_bytes(stored, rebuild)?.as_slice()).map_err(|_| missing())?;
+            let bytes = self.outbound_leaf(stored, &items, decided_at_ms)?;
+            let leaf = Leaf::decode(bytes.as_slice()).map_err(|_| missing())?;
             let path = path_bytes(&tree.path(index).ok_or_else(missing)?);
             let record =
                 ControlRecord { leaf: Some(leaf.clone()), height: height.get(), index: index as u64, path };
@@ -68,5 +57,29 @@ impl CertifiedView {
             records.push(ProvenRecord { topic: row.topic, leaf, record: record.encode_to_vec(), item });
         }
         Ok((records, items))
+    }
+
+    /// Returns the items of a block if any of its outbound leaves derives from an item.
+    pub(crate) fn items_for(&self, height: Height, leaves: &[OutboxLeaf]) -> Result<Vec<TxLeaf>, ReadError> {
+        let needs_items = leaves.iter().any(|leaf| matches!(leaf.row.body, OutboundBody::Item { .. }));
+        if needs_items { self.leaves(height) } else { Ok(Vec::new()) }
+    }
+
+    /// Returns the bytes of an outbound leaf, checked against its stored hash.
+    pub(crate) fn outbound_leaf(
+        &self,
+        stored: &OutboxLeaf,
+        items: &[TxLeaf],
+        decided_at_ms: u64,
+    ) -> Result<Vec<u8>, ReadError> {
+        let row = &stored.row;
+        self.engine.state.outbox_bytes::<ReadError>(stored, |item| {
+            let missing = || missing_data(format!("item {item} of height {}", stored.height));
+            let leaf = items.get(item as usize).ok_or_else(missing)?;
+            let rebuilt = leaf_of_item(row.topic, &leaf.item, leaf.outcome, decided_at_ms);
+            let (key, value) = rebuilt.ok_or_else(missing)?;
+            let topic = name(row.topic).into();
+            Ok(Leaf { topic, partition: row.partition, seq: row.seq, key, value }.encode_to_vec())
+        })
     }
 }

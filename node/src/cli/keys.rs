@@ -60,6 +60,7 @@ pub(super) struct Show {
 enum RoleArg {
     Producer,
     Service,
+    Forwarder,
     Agent,
     Administrator,
     Validator,
@@ -120,6 +121,7 @@ impl From<RoleArg> for KeyRole {
         match word {
             RoleArg::Producer => Self::Producer,
             RoleArg::Service => Self::Service,
+            RoleArg::Forwarder => Self::Forwarder,
             RoleArg::Agent => Self::Agent,
             RoleArg::Administrator => Self::Administrator,
             RoleArg::Validator => Self::Validator,

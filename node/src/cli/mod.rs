@@ -16,6 +16,7 @@ mod draft;
 mod event;
 mod failure;
 mod files;
+mod forward;
 mod gateway;
 mod gov;
 mod health;
@@ -132,7 +133,9 @@ enum Command {
     /// Archive the records of `control.*`.
     #[command(subcommand)]
     Records(records::Command),
-    /// Turn unsigned Kafka records into signed events, each exactly once.
+    /// Deliver verified records to Redis, PostgreSQL, EventBridge, Kafka and HTTP endpoints.
+    Forward(Box<forward::Forward>),
+    /// Turn unsigned records from Kafka, Redis or HTTP into signed events.
     Gateway(Box<gateway::Gateway>),
     /// Number and sign events for programs without ML-DSA, on a Unix socket.
     ///
@@ -180,6 +183,7 @@ pub(crate) fn run(arguments: Arguments) -> ExitCode {
         Command::Rule(command) => rules::run(&command),
         Command::Dlq(command) => dlq::run(&command),
         Command::Records(command) => records::run(&command),
+        Command::Forward(arguments) => forward::run(&arguments),
         Command::Gateway(arguments) => gateway::run(&arguments),
         Command::Signer(arguments) => signer::run(&arguments),
         Command::Bench(arguments) => bench::run(&arguments),

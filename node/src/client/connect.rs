@@ -14,7 +14,6 @@ use futures::future::BoxFuture;
 use hyper::body::Incoming;
 use hyper::client::conn::http1::{SendRequest, handshake};
 use hyper_util::rt::TokioIo;
-use rustls::crypto::aws_lc_rs;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::{ClientConfig, RootCertStore};
@@ -29,6 +28,7 @@ use tonic::transport::{Channel, Endpoint};
 
 use super::{ClientError, NodeChannel};
 use crate::api::{TlsSettings, tls};
+use crate::config::KeyExchange;
 
 /// Timeout for opening a connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -58,7 +58,7 @@ impl Channels {
             let certificate = certificate.map_err(|cause| invalid(&cause))?;
             roots.add(certificate).map_err(|cause| invalid(&cause))?;
         }
-        let config = ClientConfig::builder_with_provider(Arc::new(aws_lc_rs::default_provider()))
+        let config = ClientConfig::builder_with_provider(tls::provider(KeyExchange::client_groups()))
             .with_protocol_versions(&[&rustls::version::TLS13])
             .map_err(|cause| invalid(&cause))?;
         let mut config = config.with_root_certificates(roots).with_no_client_auth();
@@ -156,7 +156,7 @@ impl TlsSettings {
     /// Builds the client's TLS configuration: its certificate and the trusted CA.
     fn client(&self) -> Result<ClientConfig, Refusal> {
         let identity = self.read()?;
-        let config = ClientConfig::builder_with_provider(identity.provider)
+        let config = ClientConfig::builder_with_provider(tls::provider(KeyExchange::client_groups()))
             .with_protocol_versions(&[&rustls::version::TLS13])
             .map_err(|cause| tls::invalid_file(&self.certificate, &cause))?;
         let config = config.with_root_certificates(identity.authority);

@@ -16,6 +16,9 @@ mod channel;
 mod connect;
 mod endpoints;
 mod error;
+mod heights;
+mod pruning;
+mod row_changes;
 mod rpc;
 mod send;
 
@@ -25,5 +28,7 @@ pub use channel::NodeChannel;
 pub use connect::{Channels, connect};
 pub use endpoints::{Endpoint, Endpoints};
 pub use error::ClientError;
+pub use heights::HeightSource;
+pub use row_changes::NodeRows;
 pub use rpc::{Client, ProvenBlock, ProvenItem, ProvenRow};
 pub use send::{Sent, send};

@@ -15,13 +15,16 @@
 
 mod layers;
 mod nearest;
+mod pqc;
 mod renamed;
 mod schema;
 mod settings;
 mod value;
 
-pub use settings::{Admin, Api, Audit, Chain, Config, Core, KEYS, Kafka, Keys, Log, Network, Storage};
+pub use pqc::{Kem, KeyExchange, PqcMode};
+pub use settings::{Admin, Api, Audit, Chain, Config, Core, KEYS, Kafka, Keys, Log, Network, Pqc, Storage};
 pub use value::{Bounded, Form, Hex32, Host, Key, Levels, LogFormat, Origin, Pairs, Peers, Setting, Window};
 
 pub(crate) use layers::file_text;
 pub(crate) use nearest::nearest;
+pub(crate) use pqc::signature_algorithm;

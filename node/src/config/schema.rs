@@ -54,7 +54,8 @@ mod tests {
             let (section, name) = key.name.split_once('.').unwrap();
             let property = &schema["properties"][section]["properties"][name];
             let default = &property["default"];
-            let fits = match property["type"].as_str().unwrap() {
+            let fits = match property["type"].as_str().unwrap_or("enum") {
+                "enum" => property["enum"].as_array().unwrap().contains(default),
                 "integer" => default.as_u64().is_some_and(|number| {
                     (property["minimum"].as_u64().unwrap()..=property["maximum"].as_u64().unwrap())
                         .contains(&number)

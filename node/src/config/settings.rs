@@ -11,6 +11,7 @@ use cybermesh_proto::ChainId;
 use cybermesh_proto::wire::Text;
 use jsonwebtoken::Algorithm;
 
+use super::pqc::{Kem, KeyExchange, PqcMode};
 use super::value::{
     Bounded, Form, Hex32, Host, Key, Levels, LogFormat, Origin, Pairs, Peers, Values, Window,
 };
@@ -96,6 +97,16 @@ settings! {
     http: Http {
         /// The listen address of the HTTP API.
         listen: SocketAddr = "127.0.0.1:7402";
+    }
+    /// Post-quantum cryptography in the TLS of gRPC and HTTP.
+    pqc: Pqc {
+        /// With `true`, clients may choose the hybrid key exchange. `"require"` refuses clients without it.
+        enabled: PqcMode = "true";
+        /// The hybrid key exchange: `ML-KEM-768` with X25519, or `ML-KEM-1024` with P-384.
+        kem_algorithm: Kem = "ML-KEM-768";
+        /// The expected signature algorithm of the validators, as an optional check: `ML-DSA-65` or `Ed25519`. The
+        /// node refuses a genesis with another algorithm.
+        signature_algorithm: Option<String> = "";
     }
     /// Access to the APIs. Roles and grants are in the chain's state, and `docs/access.md` explains them.
     access: Access {
@@ -214,6 +225,14 @@ impl Config {
     #[must_use]
     pub fn text(&self, key: &Key) -> String {
         self.values.text(key.name).unwrap_or(key.default).to_owned()
+    }
+}
+
+impl Pqc {
+    /// Converts the settings for the API.
+    #[must_use]
+    pub const fn key_exchange(&self) -> KeyExchange {
+        KeyExchange { mode: self.enabled, kem: self.kem_algorithm }
     }
 }
 

@@ -10,6 +10,7 @@ use super::Home;
 use super::open::first_line;
 use crate::api::{ApiSettings, Certificate, TlsSettings};
 use crate::config::Pairs;
+use crate::config::PqcMode;
 use crate::setup::SetupError;
 
 impl Home {
@@ -48,6 +49,15 @@ impl Home {
                 key: self.folder.join(key),
                 authority: self.folder.join(client_ca),
             })),
+            (None, None, None) if self.config.pqc.enabled == PqcMode::Require => {
+                let note =
+                    "set api.tls_certificate, api.tls_key and api.client_ca, or set pqc.enabled to true";
+                Err(SetupError::new(
+                    Code::ConfigUnsafe,
+                    "pqc.enabled is `require`, but the API has no TLS",
+                    note,
+                ))
+            }
             (None, None, None) => Ok(None),
             _ => {
                 let note = "set api.tls_certificate, api.tls_key and api.client_ca, or none of them";

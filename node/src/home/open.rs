@@ -130,6 +130,15 @@ fn open_genesis(folder: &Path, config: &Config) -> Result<TrustedGenesis, SetupE
         check_quorum(genesis.genesis().validators.n(), configured)
             .map_err(|refusal| SetupError { what: "chain.quorum is unsafe".into(), refusal })?;
     }
+    let actual = crate::config::signature_algorithm(genesis.genesis().scheme);
+    if config.pqc.signature_algorithm.as_ref().is_some_and(|expected| expected != actual) {
+        let note = format!("the validators of this chain sign with {actual}; correct or remove the setting");
+        return Err(SetupError::new(
+            Code::ConfigField,
+            "pqc.signature_algorithm differs from the genesis",
+            note,
+        ));
+    }
     Ok(genesis)
 }
 

@@ -25,8 +25,14 @@ use crate::setup::SetupError;
 const TITLE: &str = "CyberMesh open keys";
 /// The file may have 64 KiB, like an encrypted key file.
 const FILE_BYTES_MAX: usize = 64 * 1024;
-const ROLES: [KeyRole; 5] =
-    [KeyRole::Producer, KeyRole::Service, KeyRole::Agent, KeyRole::Administrator, KeyRole::Validator];
+const ROLES: [KeyRole; 6] = [
+    KeyRole::Producer,
+    KeyRole::Service,
+    KeyRole::Forwarder,
+    KeyRole::Agent,
+    KeyRole::Administrator,
+    KeyRole::Validator,
+];
 
 /// Opens a key file of either format. The function calls `passphrase` only if the file is encrypted.
 pub fn open_keys<E: From<SetupError>>(

@@ -142,7 +142,8 @@ pub async fn start(
 async fn bind_apis(home: &Home, recorder: &Recorder) -> Result<[Listener; 2], SetupError> {
     let refused = |what: &'static str| move |refusal| SetupError { what: what.into(), refusal };
     let shared = api::Shared::new(home.config.access.settings(&home.folder), recorder.clone());
-    let shared = shared.map_err(refused("the API cannot start"))?;
+    let shared =
+        shared.map_err(refused("the API cannot start"))?.with_key_exchange(home.config.pqc.key_exchange());
     let settings = ApiSettings { listen: home.config.api.listen, tls: home.tls()? };
     let grpc = api::bind(&settings, &shared).await.map_err(refused("the gRPC API cannot start"))?;
     let settings = ApiSettings { listen: home.config.http.listen, ..settings };

@@ -2,8 +2,9 @@
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use cybermesh_effects::system_items;
-use cybermesh_keys::Signer as _;
+use cybermesh_effects::{Account, system_items};
+use cybermesh_keys::{KeyRole, KeySet, Signer as _};
+use cybermesh_proto::genesis::Role;
 use cybermesh_proto::keys::Algorithm;
 use serde_json::{Value, json};
 
@@ -50,9 +51,13 @@ async fn name_of_a_user_filters_its_stream_and_gives_no_right() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn registered_key_is_listed_in_both_forms_until_its_revocation() {
+async fn service_key_is_listed_in_both_forms_until_its_revocation() {
     let mut node = Node::new();
-    let bundle = node.producer.bundle().clone();
+    let seed = |n: usize| [u8::try_from(n + 41).unwrap(); 32];
+    let bundle = KeySet::from_seeds(KeyRole::Forwarder, Algorithm::MlDsa44, seed).unwrap().bundle().clone();
+    let mut service = Account::new("forwarder", "qsl", Role::Service, &[]);
+    service.key.bundle = bundle.clone();
+    node.govern(vec![system_items::register(&service)]);
     let (kid, key) =
         (bundle.kid().to_string(), URL_SAFE_NO_PAD.encode(bundle.key(Algorithm::MlDsa44).unwrap()));
     let local = serve(node.engine.clone(), settings()).await;
@@ -70,6 +75,16 @@ async fn registered_key_is_listed_in_both_forms_until_its_revocation() {
     assert_eq!(local.get("/keys/jwks-pqc?compat=other").await.answer().await, "400 api.argument");
     node.govern(vec![system_items::revoke(bundle.kid())]);
     assert_eq!([listed("").await, listed("?compat=qsl").await], [None::<Value>, None]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn key_of_a_producer_is_not_listed_for_qsl() {
+    let node = Node::new();
+    let local = serve(node.engine.clone(), settings()).await;
+    let standard = local.get("/keys/jwks-pqc").await.json().await;
+    let is_candidate = |jwk: &Value| jwk["role"] == "producer" && jwk["alg"] == "ML-DSA-44";
+    assert!(standard["keys"].as_array().unwrap().iter().any(is_candidate));
+    assert_eq!(local.get("/keys/jwks-pqc?compat=qsl").await.json().await, json!({ "keys": [] }));
 }
 
 #[tokio::test(flavor = "multi_thread")]

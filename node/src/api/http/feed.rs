@@ -7,12 +7,9 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use cybermesh_executor::chain::Topic;
-use cybermesh_executor::rows::RuleAction;
+use cybermesh_proto::Height;
 use cybermesh_proto::consensus::Decision;
-use cybermesh_proto::message::pb::control::v1::{EventRecord, PolicyRule};
 use cybermesh_proto::receipt::TxLeaf;
-use cybermesh_proto::{Digest, Height};
-use prost::Message as _;
 use serde_json::{Value, json};
 use tokio::sync::OnceCell;
 
@@ -141,58 +138,23 @@ fn record(
     item: Option<&TxLeaf>,
 ) -> FeedEntry {
     let leaf = &sent.leaf;
-    let mut data = json!({
-        "topic": leaf.topic,
-        "partition": leaf.partition,
-        "seq": leaf.seq,
-        "height": height.get(),
-        "time_ms": time_ms,
-    });
-    let event = (topic == Topic::Events).then(|| EventRecord::decode(leaf.value.as_slice()).ok()).flatten();
-    let event = event.and_then(|event| add_event_fields(&event, item, &mut data));
-    if topic == Topic::Policy {
-        data["rule"] = PolicyRule::decode(leaf.value.as_slice()).ok().map(rule_view).into();
-    }
+    let event = if topic == Topic::Events { item.and_then(filter_fields) } else { None };
+    // The fields derive from the leaf alone, so they have the audience of the leaf.
+    let data = cybermesh_forward::json::record(height, time_ms, index, leaf);
     let audience = Audience::of_record(topic, &leaf.value, item.map(|leaf| &leaf.item));
     let data = FeedData::new(&data, "record", &Value::from(base64(&sent.record)));
     FeedEntry { index: Some(index), topic: leaf.topic.clone(), event, audience, data }
 }
 
-/// Adds the event's ID and outcome to `data`, and the full event if it was applied. The returned filter
-/// fields come from the item, so filters also match rejected events.
-fn add_event_fields(event: &EventRecord, item: Option<&TxLeaf>, data: &mut Value) -> Option<FilterFields> {
-    data["id"] = Digest::from_slice(&event.event_id).map(|id| id.to_string()).into();
-    data["outcome"] = views::outcome(u16::try_from(event.outcome).unwrap_or_default());
-    let signed = views::event_of(&item?.item)?;
-    if !event.signed_event.is_empty() {
-        data["event"] = views::event(&signed);
-    }
+/// The filter fields come from the item, so filters also match rejected events.
+fn filter_fields(item: &TxLeaf) -> Option<FilterFields> {
+    let signed = views::event_of(&item.item)?;
     let fields = signed.event();
     let (kind, value) = normalize_subject(&fields.entity_kind, &fields.entity_value);
     let trace = fields.trace.clone().unwrap_or_default();
     let r#type = fields.r#type.clone();
     let severity = fields.severity_id;
     Some(FilterFields { r#type, kind, value, correlation: trace.correlation_id, user: trace.user, severity })
-}
-
-/// Renders a rule with the same field names as `/v1/rules`.
-fn rule_view(rule: PolicyRule) -> Value {
-    let subject = rule.subject.unwrap_or_default();
-    let action = u8::try_from(rule.action).ok().and_then(|action| RuleAction::try_from(action).ok());
-    let rests_on = rule.rests_on.iter().filter_map(|id| Digest::from_slice(id));
-    json!({
-        "kind": subject.kind,
-        "value": subject.value,
-        "action": action.map(RuleAction::name),
-        "scope": rule.scope,
-        "automatic": rule.automatic,
-        "lifted": rule.lifted,
-        "priority": rule.priority,
-        "made_at_ms": rule.made_at_ms,
-        "expires_at_ms": rule.expires_at_ms,
-        "reason": rule.reason,
-        "rests_on": rests_on.map(|id| id.to_string()).collect::<Vec<_>>(),
-    })
 }
 
 type Entries = Arc<[FeedEntry]>;

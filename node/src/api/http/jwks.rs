@@ -9,6 +9,7 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use cybermesh_executor::rows::{Bundle, KeyRow, Space, decode, keys, read};
 use cybermesh_executor::view::{LAST_HASH, View as _};
 use cybermesh_proto::Digest;
+use cybermesh_proto::genesis::Role;
 use cybermesh_proto::keys::{Algorithm, KeyBundle};
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -77,7 +78,8 @@ fn jwk(bundle: &KeyBundle, registered: &KeyRow, compat: Option<Compat>) -> Optio
                 json!({ "kty": "AKP", "alg": algorithm, "kid": kid, "pub": key, "role": role, "tenant": tenant }),
             )
         }
-        Some(Compat::Qsl) if algorithm == "ML-DSA-44" => {
+        // A QSL consumer trusts every key of the list, so a listed producer could forge any message.
+        Some(Compat::Qsl) if algorithm == "ML-DSA-44" && registered.role == Role::Service => {
             Some(json!({ "kty": "PQK", "alg": "Dilithium2", "crv": "Dilithium2", "kid": kid, "x": key }))
         }
         Some(Compat::Qsl) => None,

@@ -21,6 +21,7 @@ mod feed;
 mod health;
 mod jwks;
 mod server;
+mod standalone;
 mod state;
 mod stream;
 mod validators;
@@ -49,6 +50,7 @@ use crate::console;
 use crate::health::Monitor;
 use feed::Feed;
 pub use server::{bind, serve};
+pub(crate) use standalone::StandaloneServer;
 
 /// The OpenAPI description of all routes.
 pub const OPENAPI: &str = include_str!("openapi.json");

@@ -37,7 +37,7 @@ const HEADER_TIMEOUT: Duration = Duration::from_secs(10);
 /// The request headers and the write buffer are each limited to 64 KiB.
 const BUFFER_BYTES_MAX: usize = 64 * 1024;
 /// Open requests get 5 s to finish at shutdown.
-const SHUTDOWN_GRACE: Duration = Duration::from_secs(5);
+pub(super) const SHUTDOWN_GRACE: Duration = Duration::from_secs(5);
 
 /// Binds the listen address. The node binds early, so that a bad setting fails the start before other
 /// components run.
@@ -86,7 +86,7 @@ pub async fn serve(
 
 /// Serves one connection. After `age` the connection accepts no new request, so the client must present its
 /// certificate again. A stream that is still open after `grace` is closed, and the client resumes it by ID.
-async fn serve_connection(
+pub(super) async fn serve_connection(
     connection: impl AsyncRead + AsyncWrite + Unpin,
     router: Router,
     mut shutdown: watch::Receiver<bool>,

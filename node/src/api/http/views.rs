@@ -5,7 +5,7 @@ use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use cybermesh_proto::Code;
+use cybermesh_forward::json::{event, outcome};
 use cybermesh_proto::consensus::{Decision, Item};
 use cybermesh_proto::event::SignedEvent;
 use cybermesh_proto::hash::sha256;
@@ -45,12 +45,6 @@ pub(super) fn from_base64(text: &str) -> Option<Vec<u8>> {
     STANDARD.decode(text).ok()
 }
 
-/// Renders a numeric outcome code with its name and meaning.
-pub(super) fn outcome(number: u16) -> Value {
-    let code = Code::from_number(number);
-    json!({ "code": code.map(Code::name), "number": number, "meaning": code.map(Code::meaning) })
-}
-
 pub(super) fn decision(decision: &Decision) -> Value {
     json!({
         "height": decision.height.get(),
@@ -73,28 +67,6 @@ pub(super) fn proof(proven: &pb::Proven) -> Value {
         "certificate": base64(&proven.certificate),
         "newer": (!proven.newer.is_empty()).then(|| base64(&proven.newer)),
         "path": proven.path.iter().map(|step| base64(step)).collect::<Vec<_>>(),
-    })
-}
-
-pub(super) fn event(signed: &SignedEvent) -> Value {
-    let event = signed.event();
-    let trace = event.trace.as_ref();
-    json!({
-        "id": signed.id().to_string(),
-        "type": event.r#type,
-        "network": event.network,
-        "tenant": event.tenant,
-        "producer": signed.producer().to_string(),
-        "stream": event.stream,
-        "seq": event.seq,
-        "created_at_ms": event.created_at_ms,
-        "entity_kind": event.entity_kind,
-        "entity_value": event.entity_value,
-        "severity_id": event.severity_id,
-        "confidence_bp": event.confidence_bp,
-        "correlation_id": trace.map(|trace| trace.correlation_id.as_str()),
-        "content_type": event.content_type,
-        "payload": base64(&event.payload),
     })
 }
 

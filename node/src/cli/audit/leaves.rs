@@ -1,7 +1,7 @@
 //! Describes the leaves of the chain's audit log in the fields of a node's lines.
 
-use cybermesh_proto::access::is_principal;
-use cybermesh_proto::audit::{AuditEntry, AuditLeaf, RuleChange, SeqRange};
+use cybermesh_forward::json::AuditFields;
+use cybermesh_proto::audit::AuditLeaf;
 
 use crate::audit::Record;
 use crate::time::utc_from_ms;
@@ -11,75 +11,19 @@ pub(super) const CHAIN: &str = "(chain)";
 
 pub(super) fn record(index: u64, leaf: &AuditLeaf) -> Record {
     let at = utc_from_ms(leaf.time_us.get() / 1000);
+    let AuditFields { kind, method, object, reason, principal, tenant } = AuditFields::of(&leaf.entry);
     Record {
         index,
         at,
         result: Record::OK.into(),
         height: leaf.height.get(),
         count: 1,
-        ..describe(&leaf.entry)
+        kind,
+        method,
+        object,
+        reason,
+        principal,
+        tenant,
+        ..Record::default()
     }
-}
-
-fn describe(entry: &AuditEntry) -> Record {
-    match entry {
-        AuditEntry::Gap(range) => gap("open", range),
-        AuditEntry::GapClosed(range) => gap("close", range),
-        AuditEntry::GovernanceChange(change) => {
-            let name = change.name.as_str();
-            let reason =
-                format!("{} (transaction {})", String::from_utf8_lossy(change.reason.as_slice()), change.id);
-            let object = if name.is_empty() { change.id.to_string() } else { name.to_owned() };
-            // A query for a principal also finds the changes of its rights.
-            let principal = if is_principal(name) { name.to_owned() } else { String::new() };
-            Record { principal, ..fields("governance", change.action.as_str(), object, reason) }
-        }
-        AuditEntry::Rule(change) => rule(change),
-        AuditEntry::Isolation(isolation) => {
-            let reason = format!("offense {}, until height {}", isolation.offense, isolation.until);
-            fields("validator", "quarantine", isolation.validator.to_string(), reason)
-        }
-        AuditEntry::AnalystVerdict(verdict) => {
-            let method = word(verdict.verdict, &["confirm", "refute", "false_positive"]);
-            fields("verdict", method, verdict.event.to_string(), format!("analyst {}", verdict.analyst))
-        }
-        AuditEntry::Fault(item) => {
-            fields("fault", "execute", item.to_string(), "the execution failed".into())
-        }
-        AuditEntry::Term(term) => {
-            fields("term", "begin", term.publisher.to_string(), format!("term {}", term.term))
-        }
-        AuditEntry::SourceGap(gap) => {
-            let reason = format!("the broker deleted unread records before offset {}", gap.until);
-            fields("source_gap", "skip", format!("{}/{}", gap.topic, gap.partition), reason)
-        }
-        AuditEntry::NodeLog(log) => {
-            let reason = format!("size {}, root {}", log.size, log.root);
-            fields("node_log", "report", log.validator.to_string(), reason)
-        }
-    }
-}
-
-fn fields(kind: &str, method: &str, object: String, reason: String) -> Record {
-    Record { kind: kind.into(), method: method.into(), object, reason, ..Record::default() }
-}
-
-fn gap(method: &str, range: &SeqRange) -> Record {
-    let reason = format!("sequence numbers {} to {}", range.first, range.last);
-    fields("gap", method, format!("{}/{}", range.kid, range.stream), reason)
-}
-
-fn rule(rule: &RuleChange) -> Record {
-    let action = word(rule.action, &["deny", "allow", "quarantine"]);
-    let reason = format!("{action}, by {}", word(rule.origin, &["the score", "a request"]));
-    let subject = format!("{} {}", rule.kind, rule.value);
-    Record {
-        tenant: rule.scope.to_string(),
-        ..fields("rule", word(rule.change, &["set", "lift"]), subject, reason)
-    }
-}
-
-/// Returns the word for a number that counts from 1.
-fn word(number: u8, words: &[&'static str]) -> &'static str {
-    words.get(usize::from(number).wrapping_sub(1)).copied().unwrap_or("unknown")
 }

@@ -1,15 +1,20 @@
-//! `cybermesh gateway`: turns unsigned Kafka records into signed events, for detectors that cannot sign.
+//! `cybermesh gateway`: turns unsigned records from Kafka, Redis or HTTP into signed events, for detectors that
+//! cannot sign. See `docs/gateway.md`.
 
 // This module computes with numbers from a broker, and an overflow would end the process.
 #![deny(clippy::arithmetic_side_effects, clippy::indexing_slicing)]
 
+mod direct;
+mod http_source;
+mod redis_source;
 mod serve;
 mod signer;
+mod submitter;
 
 use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
-use cybermesh_ingest::gateway::{Origin, Settings, Source, Stream};
+use cybermesh_ingest::gateway::{Mapping, Settings, Transport, UnsignedEvent};
 use cybermesh_ingest::source::Record;
 use cybermesh_proto::event::SignedEvent;
 use cybermesh_proto::{Digest, Kid, Refusal};
@@ -25,13 +30,15 @@ use crate::time::{now_ms, utc_from_ms};
 const CONFIG_BYTES_MAX: usize = 1024 * 1024;
 /// Maximum record size, equal to the default limit of a broker.
 const RECORD_BYTES_MAX: usize = 1024 * 1024;
+/// The remedy for an invalid file. The remedy of the code applies to a node's settings.
+const CONFIG_REMEDY: &str = "correct the file of --config; docs/gateway.md lists its keys";
 
 #[derive(Args)]
 #[command(subcommand_negates_reqs = true)]
 pub(super) struct Gateway {
     #[command(subcommand)]
     command: Option<Command>,
-    /// Configuration file with the source topics and their mappings to events.
+    /// Configuration file with the sources and their mappings to events.
     #[arg(long, required = true, value_name = "FILE")]
     config: Option<PathBuf>,
     /// Producer key file. No other producer may use this key.
@@ -59,18 +66,18 @@ struct Check {
     /// File with the record's value; `-` is standard input.
     #[arg(default_value = "-")]
     record: PathBuf,
-    /// Configuration file with the source topics and their mappings to events.
+    /// Configuration file with the sources and their mappings to events.
     #[arg(long, value_name = "FILE")]
     config: PathBuf,
-    /// Source topic of the record, required if the configuration has several sources.
-    #[arg(long)]
-    topic: Option<String>,
+    /// Topic, Redis stream or HTTP path of the record, required if the configuration has several sources.
+    #[arg(long, alias = "topic", value_name = "NAME")]
+    source: Option<String>,
 }
 
 pub(super) fn run(gateway: &Gateway) -> Result<Answer, Failure> {
     match (&gateway.command, &gateway.config, &gateway.key) {
         (Some(Command::Check(arguments)), ..) => check(arguments),
-        (None, Some(config), Some(key)) => serve::serve(gateway, settings(config)?, key),
+        (None, Some(config), Some(key)) => serve::serve(gateway, &settings(config)?, config, key),
         (None, ..) => {
             Err(Failure::usage("--config and --key are required", "see `cybermesh gateway --help`"))
         }
@@ -80,45 +87,58 @@ pub(super) fn run(gateway: &Gateway) -> Result<Answer, Failure> {
 fn settings(file: &Path) -> Result<Settings, Failure> {
     let text = files::read(file, CONFIG_BYTES_MAX)?;
     let refused = |refusal| Failure::refused(format!("{} is invalid", file.display()), refusal);
-    Settings::parse(&String::from_utf8_lossy(&text)).map_err(refused)
+    let settings = Settings::parse(&String::from_utf8_lossy(&text));
+    settings.map_err(refused).map_err(|failure| failure.with_remedy(CONFIG_REMEDY))
 }
 
 fn check(arguments: &Check) -> Result<Answer, Failure> {
     let settings = settings(&arguments.config)?;
-    let source = match (&arguments.topic, settings.sources.as_slice()) {
-        (Some(topic), _) => settings.source(topic),
+    // Each source has a name, a mapping, and the destinations of an event and of a refused record.
+    let mut sources = Vec::new();
+    for source in &settings.sources {
+        let refused = format!("go to {}", source.dead_letter_topic());
+        sources.push((source.topic.as_str(), &source.mapping, source.to.as_str(), refused));
+    }
+    for source in &settings.direct {
+        let refused = match source.transport {
+            Transport::Redis { .. } => format!("go to {}.dlq", source.name),
+            Transport::Http { .. } => "get the status 422".to_owned(),
+        };
+        sources.push((source.name.as_str(), &source.mapping, "the nodes", refused));
+    }
+    let source = match (arguments.source.as_deref(), sources.as_slice()) {
+        (Some(wanted), all) => all.iter().find(|(name, ..)| *name == wanted),
         (None, [only]) => Some(only),
         (None, _) => None,
     };
-    let topics =
-        || settings.sources.iter().map(|source| source.topic.as_str()).collect::<Vec<_>>().join(", ");
-    let source = source.ok_or_else(|| {
-        Failure::usage(
-            "the source topic is ambiguous or unknown",
-            format!("pass --topic with one of: {}", topics()),
-        )
-    })?;
-    let value = files::read(&arguments.record, RECORD_BYTES_MAX)?;
-    let time_ms = now_ms();
-    let dead_letter = |refusal| {
-        Failure::refused(
-            format!("the record maps to no event and would go to {}", source.dead_letter_topic()),
-            refusal,
-        )
+    let Some((_, mapping, to, refused)) = source else {
+        let names: Vec<_> = sources.iter().map(|(name, ..)| *name).collect();
+        let remedy = format!("pass --source with one of: {}", names.join(", "));
+        let what = match &arguments.source {
+            Some(name) => format!("the file has no source {name}"),
+            None => "the file has several sources".to_owned(),
+        };
+        return Err(Failure::usage(what, remedy));
     };
-    show(source, &Record { value: Some(value), time_ms, ..Record::default() }).map_err(dead_letter)
+    let value = files::read(&arguments.record, RECORD_BYTES_MAX)?;
+    let record = Record { value: Some(value), time_ms: now_ms(), ..Record::default() };
+    show(mapping, to, &record).map_err(|refusal| {
+        Failure::refused(format!("the record maps to no event and would {refused}"), refusal)
+            .with_remedy("correct the record or the source's mapping; see docs/gateway.md")
+    })
 }
 
 /// Maps a record to an event, with a dummy producer and sequence number 1.
-fn show(source: &Source, record: &Record) -> Result<Answer, Refusal> {
-    let author = Origin { producer: Kid(Digest::ZERO), mapping: source.mapping.fingerprint() };
-    let event = Stream::new(0, author, 1).next_event(record, &source.mapping)?;
-    let event = SignedEvent::decode_unsigned(&event)?;
-    Ok(Answer::new(format!("the record maps to an event for {}", source.to))
+fn show(mapping: &Mapping, to: &str, record: &Record) -> Result<Answer, Refusal> {
+    let event = UnsignedEvent::new(mapping.event(record)?, Kid(Digest::ZERO), 0, 1)?;
+    let event = SignedEvent::decode_unsigned(&event.bytes)?;
+    Ok(Answer::new(format!("the record maps to an event for {to}"))
         .field("type", event.r#type)
         .field("subject", format!("{} {}", event.entity_kind, event.entity_value))
         .field_as("severity", event.severity_id.to_string(), event.severity_id)
         .field_as("confidence", format!("{} of 10000", event.confidence_bp), event.confidence_bp)
+        .field_as("layer", event.layer.to_string(), event.layer)
+        .field_as("clearance", event.clearance.to_string(), event.clearance)
         .field("network", event.network)
         .field("tenant", event.tenant)
         .field_as("created at", utc_from_ms(event.created_at_ms), event.created_at_ms)

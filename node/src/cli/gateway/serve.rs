@@ -2,6 +2,7 @@
 //! again.
 
 use std::path::Path;
+use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, TryRecvError, sync_channel};
 use std::time::Duration;
 
@@ -11,9 +12,10 @@ use cybermesh_ingest::kafka::{
 };
 use cybermesh_keys::KeyRole;
 use tokio::runtime::Runtime;
+use tokio::sync::oneshot;
 
-use super::Gateway;
 use super::signer::KeySigner;
+use super::{Gateway, direct};
 use crate::cli::failure::Failure;
 use crate::cli::output::Answer;
 use crate::cli::run::{runtime, shutdown_signal};
@@ -22,21 +24,26 @@ use crate::config::{Levels, Log, LogFormat, Setting as _};
 /// Delay between a failure and the next session.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// The state that all sessions of the gateway share.
-struct Service {
-    settings: Settings,
+/// The state that all sessions in the consumer group share.
+struct Service<'a> {
+    settings: &'a Settings,
     connection: Connection,
     /// The Kafka transactional id.
     id: String,
-    runtime: Runtime,
+    runtime: &'a Runtime,
 }
 
-pub(super) fn serve(arguments: &Gateway, settings: Settings, key: &Path) -> Result<Answer, Failure> {
+pub(super) fn serve(
+    arguments: &Gateway,
+    settings: &Settings,
+    config: &Path,
+    key: &Path,
+) -> Result<Answer, Failure> {
     let no_level =
         || Failure::usage(format!("invalid log level {}", arguments.log), "use error, warn, info or debug");
     let level = Levels::parse(&arguments.log).ok_or_else(no_level)?;
     let cluster = arguments.nodes.find()?;
-    let connection = arguments.brokers.find(&cluster)?;
+    let connection = if settings.sources.is_empty() { None } else { Some(arguments.brokers.find(&cluster)?) };
     let keys = arguments.passphrase.open(key)?;
     if keys.role() != KeyRole::Producer {
         let what = format!("{} contains {} keys", key.display(), keys.role().as_str());
@@ -45,26 +52,58 @@ pub(super) fn serve(arguments: &Gateway, settings: Settings, key: &Path) -> Resu
     let no_number = |error: getrandom::Error| Failure::file(Path::new("random numbers"), &error.into());
     let id = format!("{}-{:016x}", settings.group, getrandom::u64().map_err(no_number)?);
     crate::logs::start(&Log { level, format: LogFormat::Json, capture: None })?;
-    let service = Service { settings, connection, id, runtime: runtime()? };
-    let (shutdown_tx, shutdown) = sync_channel::<()>(1);
-    service.runtime.spawn(async move {
-        shutdown_signal(false).await;
-        drop(shutdown_tx);
-    });
-    let ended = service.run(&mut KeySigner { keys, cluster }, &shutdown);
+    let runtime = runtime()?;
+    let kafka = connection.map(|connection| Service { settings, connection, id, runtime: &runtime });
+    let paths = (config.parent().unwrap_or(Path::new("")), key);
+    let ended = run_sources(settings, &Arc::new(KeySigner { keys, cluster }), paths, &runtime, kafka);
     match &ended {
-        Ok(_) => tracing::info!(event = "gateway_stopped"),
+        Ok(()) => tracing::info!(event = "gateway_stopped"),
         Err(error) => tracing::error!(event = "gateway_stopped", %error),
     }
-    ended
+    ended.map(|()| Answer::new("stopped"))
 }
 
-impl Service {
-    fn run(&self, signer: &mut KeySigner, shutdown: &Receiver<()>) -> Result<Answer, Failure> {
+/// Runs the Kafka sources on a thread, and the other sources on the runtime. The end of one part stops the other.
+fn run_sources(
+    settings: &Settings,
+    signer: &Arc<KeySigner>,
+    paths: (&Path, &Path),
+    runtime: &Runtime,
+    kafka: Option<Service<'_>>,
+) -> Result<(), Failure> {
+    let signal = {
+        let _context = runtime.enter();
+        shutdown_signal(false)
+    };
+    if !settings.direct.is_empty() {
+        signer.check_registration(settings)?;
+    }
+    let (shutdown_tx, shutdown) = sync_channel::<()>(1);
+    let (running, kafka_ended) = oneshot::channel::<()>();
+    let has_kafka = kafka.is_some();
+    let stop = async move {
+        tokio::select! {
+            () = signal => {}
+            _ = kafka_ended, if has_kafka => {}
+        }
+    };
+    std::thread::scope(|scope| {
+        let member = scope.spawn(move || {
+            let _running = running;
+            kafka.map_or(Ok(()), |service| service.run(signer, &shutdown))
+        });
+        let ended = runtime.block_on(direct::run(settings, signer, paths, stop));
+        drop(shutdown_tx);
+        ended.and(member.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
+    })
+}
+
+impl Service<'_> {
+    fn run(&self, signer: &KeySigner, shutdown: &Receiver<()>) -> Result<(), Failure> {
         // A gateway that knows its sequence numbers keeps working while the nodes are unreachable.
         let mut checked = false;
         loop {
-            checked = checked || signer.check_registration(&self.settings)?;
+            checked = checked || signer.check_registration(self.settings)?;
             match self.run_session(signer, shutdown) {
                 Ok(()) => break,
                 Err(error @ GatewayError::TooManyPartitions(_)) => {
@@ -77,11 +116,11 @@ impl Service {
                 break;
             }
         }
-        Ok(Answer::new("stopped"))
+        Ok(())
     }
 
     /// Runs one session in the consumer group, until shutdown or an error.
-    fn run_session(&self, signer: &mut KeySigner, shutdown: &Receiver<()>) -> Result<(), GatewayError> {
+    fn run_session(&self, mut signer: &KeySigner, shutdown: &Receiver<()>) -> Result<(), GatewayError> {
         if is_embedded(&self.connection)? {
             // The embedded broker creates topics automatically, and does not store offsets that are sent in a
             // transaction.
@@ -92,9 +131,9 @@ impl Service {
         } else {
             self.create_dlq_topics();
         }
-        let mut member = Member::new(&self.connection, &self.settings, &self.id)?;
+        let mut member = Member::new(&self.connection, self.settings, &self.id)?;
         while shutdown.try_recv() == Err(TryRecvError::Empty) {
-            member = member.poll(signer)?;
+            member = member.poll(&mut signer)?;
         }
         Ok(())
     }

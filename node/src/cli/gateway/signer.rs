@@ -1,9 +1,11 @@
 //! Signs the gateway's events, and reads its registration and sequence numbers from the chain.
 
+use std::path::Path;
+
 use cybermesh_executor::rows::{KeyRow, Stream, decode};
 use cybermesh_ingest::gateway::Settings;
 use cybermesh_ingest::kafka::GatewaySigner;
-use cybermesh_keys::{KeySet, Signer as _};
+use cybermesh_keys::{KeySet, SignError, Signer as _};
 use cybermesh_proto::Kid;
 use cybermesh_proto::event::{SignedEvent, event_signing_bytes};
 use cybermesh_proto::message::signature_list;
@@ -18,11 +20,29 @@ pub(super) struct KeySigner {
     pub(super) cluster: Cluster,
 }
 
+/// Runs work that computes or writes a file on a thread of its own.
+pub(super) async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Result<T, Failure> {
+    let ended = tokio::task::spawn_blocking(work).await;
+    ended.map_err(|error| Failure::file(Path::new("a worker thread"), &error.into()))
+}
+
 impl KeySigner {
+    pub(super) fn kid(&self) -> Kid {
+        self.keys.bundle().kid()
+    }
+
+    /// Signs an encoded event, and returns the encoded signed event.
+    pub(super) fn signed(&self, event: Vec<u8>) -> Result<Vec<u8>, SignError> {
+        let signatures = self.keys.sign(&event_signing_bytes(&event))?;
+        Ok(SignedEvent::assemble(event, signature_list(self.kid(), signatures)))
+    }
+
     /// Refuses a key, tenant or network with which every event would become a dead letter. The function
     /// returns `false` if no node is reachable.
     pub(super) fn check_registration(&self, settings: &Settings) -> Result<bool, Failure> {
-        let kid = self.producer();
+        let kid = self.kid();
         let asked = block_on(async {
             let mut client = self.cluster.client().await?;
             let network = client.light_client().genesis().genesis().network.as_str().to_owned();
@@ -56,18 +76,17 @@ impl KeySigner {
     }
 }
 
-impl GatewaySigner for KeySigner {
+impl GatewaySigner for &KeySigner {
     fn producer(&self) -> Kid {
-        self.keys.bundle().kid()
+        self.kid()
     }
 
     fn sign(&mut self, event: Vec<u8>) -> Result<Vec<u8>, String> {
-        let signatures = self.keys.sign(&event_signing_bytes(&event)).map_err(|error| error.to_string())?;
-        Ok(SignedEvent::assemble(event, signature_list(self.producer(), signatures)))
+        self.signed(event).map_err(|error| error.to_string())
     }
 
     fn highest_seq(&mut self, stream: u32) -> Result<u64, String> {
-        let row = RowName::Stream(self.producer(), stream).key();
+        let row = RowName::Stream(self.kid(), stream).key();
         let proven_row = block_on(async { Ok(self.cluster.client().await?.row(row, 0).await?) });
         let Some(value) = proven_row.map_err(|failure| failure.to_string())?.proof.value else {
             return Ok(0);

@@ -119,7 +119,7 @@ impl Change for RegisterKey {
         let public = read_public_file(&self.file)?;
         let role = match public.role {
             KeyRole::Producer => Role::Producer,
-            KeyRole::Service => Role::Service,
+            KeyRole::Service | KeyRole::Forwarder => Role::Service,
             KeyRole::Agent => Role::Agent,
             KeyRole::Administrator | KeyRole::Validator => {
                 let what = format!("{} contains {} keys", self.file.display(), public.role.as_str());

@@ -17,23 +17,30 @@ use crate::cli::files;
 const FILE_BYTES_MAX: u64 = 512;
 
 /// An open and locked counter file.
-pub(super) struct Counter {
+pub(in crate::cli) struct Counter {
     path: PathBuf,
     file: File,
     kid: Kid,
-    pub(super) stream: u32,
+    pub(in crate::cli) stream: u32,
     /// The lowest number that no event has.
-    pub(super) next_seq: u64,
+    pub(in crate::cli) next_seq: u64,
 }
 
 impl Counter {
+    /// Returns the path of the key file with `.STREAM.seq` added.
+    pub(in crate::cli) fn default_path(key_file: &Path, stream: u32) -> PathBuf {
+        let mut path = key_file.as_os_str().to_owned();
+        path.push(format!(".{stream}.seq"));
+        path.into()
+    }
+
     /// Writes a new file, and fails if the file exists.
-    pub(super) fn create(path: &Path, kid: Kid, stream: u32, next_seq: u64) -> Result<(), Failure> {
+    pub(in crate::cli) fn create(path: &Path, kid: Kid, stream: u32, next_seq: u64) -> Result<(), Failure> {
         files::create_private(path, line(kid, stream, next_seq).as_bytes())
     }
 
     /// Opens the file. The function refuses a file that is in use, is damaged, or counts for another key or stream.
-    pub(super) fn open(path: &Path, kid: Kid, stream: u32) -> Result<Self, Failure> {
+    pub(in crate::cli) fn open(path: &Path, kid: Kid, stream: u32) -> Result<Self, Failure> {
         let failed = |error: io::Error| Failure::file(path, &error);
         let file = File::options().read(true).write(true).open(path).map_err(failed)?;
         let remedy = "stop the other signer, or choose another --stream";
@@ -52,8 +59,12 @@ impl Counter {
     }
 
     /// Marks the next number as used. The mark is on disk when the function returns.
-    pub(super) fn advance(&mut self) -> Result<(), Failure> {
-        let next_seq = self.next_seq.saturating_add(1);
+    pub(in crate::cli) fn advance(&mut self) -> Result<(), Failure> {
+        self.advance_to(self.next_seq.saturating_add(1))
+    }
+
+    /// Marks all numbers below `next_seq` as used. The mark is on disk when the function returns.
+    pub(in crate::cli) fn advance_to(&mut self, next_seq: u64) -> Result<(), Failure> {
         let written = self.file.write_all_at(line(self.kid, self.stream, next_seq).as_bytes(), 0);
         written.and_then(|()| self.file.sync_data()).map_err(|error| Failure::file(&self.path, &error))?;
         self.next_seq = next_seq;

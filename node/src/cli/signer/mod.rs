@@ -24,7 +24,7 @@ use super::output::Answer;
 use super::passphrase::PassphraseFile;
 use super::rows::next_seq_after;
 use crate::time::{format_duration, now_ms};
-use counter::Counter;
+pub(super) use counter::Counter;
 
 /// The decision that proves the highest used number is at most 60 s old. An idle chain decides every 10 s, and a
 /// lagging or lying node would make the signer reuse numbers.
@@ -76,11 +76,7 @@ pub(super) fn run(arguments: &Signer) -> Result<Answer, Failure> {
 impl Signer {
     fn open_counter(&self, keys: &KeySet) -> Result<Counter, Failure> {
         let kid = keys.bundle().kid();
-        let path = self.counter.clone().unwrap_or_else(|| {
-            let mut path = self.key.clone().into_os_string();
-            path.push(format!(".{}.seq", self.stream));
-            path.into()
-        });
+        let path = self.counter.clone().unwrap_or_else(|| Counter::default_path(&self.key, self.stream));
         match (path.exists(), self.first_seq) {
             (true, None) => {}
             // A start script that kept the option would reuse numbers after the loss of the file.

@@ -5,10 +5,14 @@ use crate::health::checks::{CERTIFICATE_HELP, FILE_LIMIT, PEERS, merge};
 use crate::health::sample::{DISK_FREE, HOUR_MS, PEAK_MS, Sample, TREND_MS};
 
 /// The alerts that a node does not evaluate, each with the reason.
-const ONLY_IN_PROMETHEUS: [(&str, &str); 3] = [
+const ONLY_IN_PROMETHEUS: [(&str, &str); 7] = [
     ("NodeDown", "a stopped node cannot report; the checks `peer NAME` of the other nodes show it"),
     ("NodeBehind", "the checks do not read the peers' heartbeats; `node` fails while the node catches up"),
     ("EventHistoryAtRisk", "the node does not know which events the other nodes keep"),
+    ("ForwardDown", "the forwarder is another process"),
+    ("ForwardDelayed", "the forwarder is another process"),
+    ("ForwardStopped", "the forwarder is another process"),
+    ("ForwardDeadLetters", "the forwarder is another process"),
 ];
 
 /// Returns the parts that the expression in `rules.yml` must contain.

@@ -1,0 +1,167 @@
+//! `cybermesh forward`: delivers verified records to Redis, PostgreSQL, EventBridge, Kafka and HTTP endpoints.
+
+mod serve;
+mod setup;
+
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+
+use clap::{Args, Subcommand};
+use cybermesh_forward::{Routed, SinkFiles, Timing, retry_dead_letters};
+use serde_json::{Map, Value, json};
+
+use super::failure::{Exit, Failure};
+use super::files;
+use super::nodes::{NodeArgs, block_on};
+use super::output::Answer;
+use super::passphrase::PassphraseFile;
+use crate::time::now_ms;
+
+/// Maximum size of a record's JSON, which has the payload twice and may have a proof.
+const RECORD_BYTES_MAX: usize = 4 * 1024 * 1024;
+
+#[derive(Args)]
+#[command(subcommand_negates_reqs = true)]
+pub(super) struct Forward {
+    #[command(subcommand)]
+    command: Option<Command>,
+    /// Configuration file with the sinks.
+    #[arg(long, required = true, value_name = "FILE")]
+    config: Option<PathBuf>,
+    /// Folder for positions and dead letters. The command creates the folder.
+    #[arg(long, required = true, value_name = "DIR")]
+    data: Option<PathBuf>,
+    /// Serve /metrics at this address, without access control.
+    #[arg(long, value_name = "IP:PORT")]
+    metrics: Option<SocketAddr>,
+    /// Let this sink skip one range of heights that no node keeps (repeatable). The sink never gets their records.
+    #[arg(long, value_name = "NAME")]
+    accept_gap: Vec<String>,
+    /// Log level: `error`, `warn`, `info` or `debug`.
+    #[arg(long, default_value = "info", value_name = "LEVEL")]
+    log: String,
+    #[command(flatten)]
+    passphrase: PassphraseFile,
+    #[command(flatten)]
+    nodes: NodeArgs,
+}
+
+#[derive(Subcommand)]
+enum Command {
+    /// Validate the configuration, and show the destination and envelope of a record for each sink.
+    ///
+    /// Example: `curl -sN "$NODE/v1/records/stream?topic=control.policy.v1" | grep -m1 ^data: |
+    /// cybermesh forward check --config forward.toml -`.
+    Check(Check),
+    /// Send the dead letters of a sink again. The forwarder may keep running.
+    Retry(Retry),
+}
+
+#[derive(Args)]
+struct Check {
+    /// File with a `data:` line of /v1/records/stream; `-` is standard input. Without a file, the command only validates.
+    record: Option<PathBuf>,
+    /// Configuration file with the sinks.
+    #[arg(long, value_name = "FILE")]
+    config: PathBuf,
+    #[command(flatten)]
+    passphrase: PassphraseFile,
+}
+
+#[derive(Args)]
+struct Retry {
+    /// Name of the sink.
+    name: String,
+    /// Configuration file with the sinks.
+    #[arg(long, value_name = "FILE")]
+    config: PathBuf,
+    /// The forwarder's folder for positions and dead letters.
+    #[arg(long, value_name = "DIR")]
+    data: PathBuf,
+    #[command(flatten)]
+    passphrase: PassphraseFile,
+}
+
+pub(super) fn run(forward: &Forward) -> Result<Answer, Failure> {
+    match (&forward.command, &forward.config, &forward.data) {
+        (Some(Command::Check(arguments)), ..) => check(arguments),
+        (Some(Command::Retry(arguments)), ..) => retry(arguments),
+        (None, Some(config), Some(data)) => serve::serve(forward, config, data),
+        (None, ..) => {
+            Err(Failure::usage("--config and --data are required", "see `cybermesh forward --help`"))
+        }
+    }
+}
+
+fn check(arguments: &Check) -> Result<Answer, Failure> {
+    let sinks = setup::settings(&arguments.config)?;
+    let record = arguments.record.as_deref().map(read_record).transpose()?;
+    let mut rows = Vec::new();
+    let mut results = Map::new();
+    for settings in &sinks {
+        let (route, _) = setup::route(settings, &arguments.passphrase)?;
+        setup::sink(settings, &SinkFiles::new(Path::new("."), &settings.name), None)?;
+        let routed = record.as_ref().map(|record| route.map(|route| route.apply(record.clone(), now_ms())));
+        let (text, result) = match routed {
+            None => (settings.system.kind().to_owned(), json!({"system": settings.system.kind()})),
+            Some(None) => ("archived with its height".to_owned(), json!({"archived": true})),
+            Some(Some(Routed::Deliver { to, body })) => {
+                (format!("to {to:?}: {body}"), json!({"to": to, "envelope": body}))
+            }
+            Some(Some(Routed::Skip(reason))) => (format!("skipped: {reason}"), json!({"skipped": reason})),
+            Some(Some(Routed::DeadLetter { to, reason })) => {
+                (format!("dead letter: {reason}"), json!({"to": to, "dead_letter": reason}))
+            }
+        };
+        rows.push(format!("{}  {text}", settings.name));
+        results.insert(settings.name.clone(), result);
+    }
+    let answer = Answer::new(format!("{} is valid", arguments.config.display()));
+    // The values of a field start in one column.
+    Ok(answer.field_as("sinks", rows.join("\n         "), results))
+}
+
+/// Reads the JSON of a record, alone or as a server-sent event, without the proof in `record`, which no sink receives.
+fn read_record(file: &Path) -> Result<Value, Failure> {
+    let text = String::from_utf8_lossy(&files::read(file, RECORD_BYTES_MAX)?).into_owned();
+    let json = text.lines().find_map(|line| line.strip_prefix("data:")).unwrap_or(&text);
+    let mut record: Map<String, Value> = serde_json::from_str(json).map_err(|error| {
+        let what = format!("{} contains no JSON object: {error}", file.display());
+        Failure::usage(what, "give one `data:` line of /v1/records/stream")
+    })?;
+    record.remove("record");
+    Ok(Value::Object(record))
+}
+
+fn retry(arguments: &Retry) -> Result<Answer, Failure> {
+    let sinks = setup::settings(&arguments.config)?;
+    let settings = setup::find(&sinks, &arguments.name)?;
+    let (Some(route), _) = setup::route(settings, &arguments.passphrase)? else {
+        let what = format!("the sink {} is an archive, which has no dead letters", settings.name);
+        return Err(Failure::usage(what, "name another sink"));
+    };
+    if matches!(arguments.data.try_exists(), Ok(false)) {
+        let what = format!("the folder {} does not exist", arguments.data.display());
+        return Err(Failure::not_found(what).with_remedy("pass the forwarder's folder as --data"));
+    }
+    let files = SinkFiles::new(&arguments.data, &settings.name);
+    let mut sink = setup::sink(settings, &files, None)?;
+    let _lock = files.try_lock("retry.lock").map_err(|error| {
+        Failure::lock(&files.path("retry.lock"), &error, "wait until the other retry ends")
+    })?;
+    let retried = block_on(async {
+        retry_dead_letters(&files, &route, &mut sink, Timing::RECORDS).await.map_err(|what| Failure {
+            exit: Exit::Unhealthy,
+            what,
+            because: None,
+            remedy: Some("remove the cause and run the command again; no dead letter is lost".into()),
+        })
+    })?;
+    let answer = Answer::new(format!("records delivered: {}", retried.delivered))
+        .json_field("delivered", retried.delivered)
+        .field_as("kept", retried.kept.to_string(), retried.kept);
+    if retried.kept == 0 {
+        return Ok(answer);
+    }
+    Ok(answer.field("reasons", files.path("dead").display().to_string()).with_exit(Exit::Error))
+}

@@ -1,0 +1,171 @@
+//! Runs the sinks until a shutdown signal arrives. A sink that stops leaves the process and the other sinks running.
+//!
+//! Each sink has a thread, on which it renders, signs and syncs. The runtime's own threads only move bytes, so a sink
+//! with a long backlog cannot starve another.
+
+use std::fs::File;
+use std::net::SocketAddr;
+use std::path::Path;
+use std::time::Duration;
+
+use cybermesh_executor::rows::{KeyRow, decode};
+use cybermesh_forward::sinks::AnySink;
+use cybermesh_forward::{SinkFiles, SinkMetrics, SinkSettings, Task, TaskOptions, Timing};
+use cybermesh_proto::Kid;
+use cybermesh_proto::genesis::Role;
+use prometheus::Registry;
+use tokio::net::TcpListener;
+use tokio::runtime::Runtime;
+use tokio::sync::watch;
+
+use super::{Forward, setup};
+use crate::chain::RowName;
+use crate::cli::failure::Failure;
+use crate::cli::nodes::Cluster;
+use crate::cli::output::Answer;
+use crate::cli::run::{runtime, shutdown_signal};
+use crate::client::{HeightSource, NodeRows};
+use crate::config::{Levels, Log, LogFormat, Setting as _};
+
+/// The check of a signing key delays the start by at most 10 s.
+const KEY_CHECK_MAX: Duration = Duration::from_secs(10);
+/// A sink's thread has the stack of a main thread, because unoptimised client libraries have large frames.
+const STACK_BYTES: usize = 8 * 1024 * 1024;
+
+/// A sink that is ready to run.
+struct Prepared {
+    name: String,
+    task: Task<HeightSource, AnySink<NodeRows>>,
+    /// The lock on the position file, which lasts until the process ends.
+    lock: Option<File>,
+}
+
+pub(super) fn serve(arguments: &Forward, config: &Path, data: &Path) -> Result<Answer, Failure> {
+    let no_level =
+        || Failure::usage(format!("invalid log level {}", arguments.log), "use error, warn, info or debug");
+    let level = Levels::parse(&arguments.log).ok_or_else(no_level)?;
+    let sinks = setup::settings(config)?;
+    for name in &arguments.accept_gap {
+        setup::find(&sinks, name)?;
+    }
+    let cluster = arguments.nodes.find()?;
+    std::fs::create_dir_all(data).map_err(|error| Failure::file(data, &error))?;
+    crate::logs::start(&Log { level, format: LogFormat::Json, capture: None })?;
+    let mut service = Service { arguments, data, cluster, registry: Registry::new(), runtime: runtime()? };
+    let ended = service.run(&sinks);
+    // A name lookup or a sync that hangs must not keep the process alive.
+    service.runtime.shutdown_background();
+    match &ended {
+        Ok(()) => tracing::info!(event = "forward_stopped"),
+        Err(error) => tracing::error!(event = "forward_stopped", %error),
+    }
+    ended.map(|()| Answer::new("stopped"))
+}
+
+struct Service<'a> {
+    arguments: &'a Forward,
+    data: &'a Path,
+    cluster: Cluster,
+    registry: Registry,
+    runtime: Runtime,
+}
+
+impl Service<'_> {
+    fn run(&mut self, sinks: &[SinkSettings]) -> Result<(), Failure> {
+        let mut prepared = Vec::new();
+        for settings in sinks {
+            prepared.push(self.prepare(settings)?);
+            // Each sink starts at another node, which spreads the load.
+            self.cluster.nodes.rotate_left(1);
+        }
+        let metrics = self.arguments.metrics.map(|address| self.serve_metrics(address)).transpose()?;
+        let runtime = &self.runtime;
+        let signal = {
+            let _context = runtime.enter();
+            shutdown_signal(false)
+        };
+        tracing::info!(event = "forward_started", sinks = sinks.len(), metrics = metrics.as_deref());
+        let mut locks = Vec::new();
+        std::thread::scope(|scope| {
+            // The sender is dropped at the end of this closure, which stops the sinks.
+            let (_running, running) = watch::channel(());
+            for Prepared { name, task, lock } in prepared {
+                locks.push(lock);
+                let mut running = running.clone();
+                let shutdown = async move { while running.changed().await.is_ok() {} };
+                std::thread::Builder::new()
+                    .name(format!("sink-{name}"))
+                    .stack_size(STACK_BYTES)
+                    .spawn_scoped(scope, move || runtime.block_on(task.run(shutdown)))
+                    .map_err(|error| Failure::file(Path::new("cannot start the thread of a sink"), &error))?;
+            }
+            runtime.block_on(signal);
+            Ok(())
+        })
+    }
+
+    fn prepare(&self, settings: &SinkSettings) -> Result<Prepared, Failure> {
+        let SinkSettings { name, system, .. } = settings;
+        let files = SinkFiles::new(self.data, name);
+        let mut lock = None;
+        if !system.stores_position() {
+            let remedy = "stop the other forwarder; only sinks for Redis and PostgreSQL may run twice";
+            let locked = files.try_lock("lock");
+            lock = Some(locked.map_err(|error| Failure::lock(&files.path("lock"), &error, remedy))?);
+        }
+        let (route, kid) = setup::route(settings, &self.arguments.passphrase)?;
+        if let Some(kid) = kid {
+            self.runtime.block_on(check_registration(&self.cluster, name, kid))?;
+        }
+        let _context = self.runtime.enter();
+        let sink = setup::sink(settings, &files, Some(&self.cluster))?;
+        let Cluster { channels, nodes, chain, .. } = &self.cluster;
+        let source = HeightSource::new(name, channels.clone(), nodes.clone(), *chain, system.is_archive());
+        let metrics = SinkMetrics::register(&self.registry, name).map_err(|error| {
+            Failure::usage(format!("cannot register the metrics of {name}: {error}"), "rename the sink")
+        })?;
+        let options = TaskOptions {
+            files,
+            route,
+            begin: settings.begin,
+            accept_gap: self.arguments.accept_gap.contains(name),
+            timing: if system.is_archive() { Timing::ARCHIVE } else { Timing::RECORDS },
+            metrics,
+        };
+        Ok(Prepared { name: name.clone(), task: Task::new(source, sink, options), lock })
+    }
+
+    /// Returns the bound address, which differs from `address` for port 0.
+    fn serve_metrics(&self, address: SocketAddr) -> Result<String, Failure> {
+        let taken = |error: std::io::Error| {
+            Failure::usage(format!("cannot bind {address}: {error}"), "give --metrics a free port")
+        };
+        let listener = self.runtime.block_on(TcpListener::bind(address)).map_err(taken)?;
+        let bound = listener.local_addr().map_err(taken)?;
+        self.runtime.spawn(crate::admin::serve_metrics(listener, self.registry.clone()));
+        Ok(bound.to_string())
+    }
+}
+
+/// Refuses a key with which consumers would reject every envelope. Without an answer from a node, the sink starts.
+async fn check_registration(cluster: &Cluster, sink: &str, kid: Kid) -> Result<(), Failure> {
+    let ask = async { Ok::<_, Failure>(cluster.client().await?.row(RowName::Key(kid).key(), 0).await?) };
+    let answer = match tokio::time::timeout(KEY_CHECK_MAX, ask).await {
+        Ok(answer) => answer.map_err(|failure| failure.to_string()),
+        Err(_) => Err("no node answered in time".to_owned()),
+    };
+    let proven_row = match answer {
+        Ok(proven_row) => proven_row,
+        Err(error) => {
+            tracing::warn!(event = "signing_key_unchecked", sink, error = error.as_str());
+            return Ok(());
+        }
+    };
+    let row = proven_row.proof.value.and_then(|value| decode::<KeyRow>(&[], value.as_slice()).ok());
+    if row.is_some_and(|row| row.role == Role::Service && row.at(proven_row.decision.height).is_some()) {
+        return Ok(());
+    }
+    let what =
+        format!("sink {sink}: the signing key {kid} is not registered as a service key, or was revoked");
+    Err(Failure::usage(what, "register the key with `cybermesh keys register`"))
+}

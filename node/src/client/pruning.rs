@@ -1,0 +1,112 @@
+//! Decides when a height counts as pruned. Pruning has no proof, so the claims of several nodes are weighed.
+
+use std::collections::BTreeMap;
+
+use cybermesh_proto::Height;
+
+use super::Endpoint;
+
+/// A node's claim that it no longer serves a height.
+pub(super) struct Claim {
+    pub(super) node: Endpoint,
+    /// The height that the node offers instead.
+    pub(super) oldest: Height,
+    /// The number of faulty validators that the node's proven epoch tolerates.
+    pub(super) faults: usize,
+}
+
+/// An honest node may prune the height that it has just offered, so a node's offers count until it has refused three.
+const REFUSALS_MAX: u32 = 3;
+
+/// The offers of each node since a node last served the sink, by address.
+#[derive(Default)]
+pub(super) struct Offers(BTreeMap<String, Offer>);
+
+struct Offer {
+    newest: Height,
+    /// The number of rounds in which the node refused a height that it had offered.
+    refusals: u32,
+}
+
+impl Offers {
+    pub(super) fn clear(&mut self) {
+        self.0.clear();
+    }
+
+    /// Returns the height at which a sink continues after no node has served `wanted`. The result is `None` unless
+    /// more than f nodes, or all `nodes`, claim to have pruned that height.
+    pub(super) fn agreed_oldest(
+        &mut self,
+        sink: &str,
+        wanted: Height,
+        mut claims: Vec<Claim>,
+        nodes: &[Endpoint],
+    ) -> Option<Height> {
+        let faults = claims.iter().map(|claim| claim.faults).max()?;
+        if claims.len() <= faults && claims.len() < nodes.len() {
+            return None;
+        }
+        // One of the f + 1 highest claims is honest, so no liar can raise the result above the lowest of them.
+        claims.sort_by_key(|claim| claim.oldest);
+        let mut oldest = claims.get(claims.len().saturating_sub(faults + 1))?.oldest;
+        for claim in &claims {
+            let first = Offer { newest: claim.oldest, refusals: 0 };
+            let offer = self.0.entry(claim.node.grpc.clone()).or_insert(first);
+            offer.refusals = offer.refusals.saturating_add(u32::from(offer.newest <= wanted));
+            offer.newest = claim.oldest;
+            if offer.refusals < REFUSALS_MAX || claim.oldest == wanted {
+                oldest = oldest.min(claim.oldest);
+            }
+        }
+        let unheard = nodes.iter().filter(|node| claims.iter().all(|claim| claim.node.grpc != node.grpc));
+        let unheard: Vec<_> = unheard.map(|node| node.name.as_str()).collect();
+        if oldest > wanted && !unheard.is_empty() {
+            tracing::warn!(
+                event = "pruning_unconfirmed",
+                sink,
+                height = wanted.get(),
+                oldest = oldest.get(),
+                nodes = unheard.join(", ").as_str(),
+                note = "these nodes gave no usable answer, and may still keep the height"
+            );
+        }
+        Some(oldest)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Runs one round in which four nodes offer these heights.
+    fn round(offers: &mut Offers, wanted: u64, offered: [u64; 4]) -> u64 {
+        let node = |index: usize| Endpoint {
+            name: index.to_string(),
+            grpc: index.to_string(),
+            http: None,
+            admin: None,
+            p2p: None,
+            pid: None,
+        };
+        let claim = |(index, oldest)| Claim { node: node(index), oldest: Height::new(oldest), faults: 1 };
+        let claims = offered.into_iter().enumerate().map(claim).collect();
+        offers.agreed_oldest("test", Height::new(wanted), claims, &[0, 1, 2, 3].map(node)).unwrap().get()
+    }
+
+    #[test]
+    fn node_that_prunes_its_offer_is_still_followed() {
+        let mut offers = Offers::default();
+        assert_eq!(round(&mut offers, 1, [500, 1000, 1000, 1000]), 500);
+        assert_eq!(round(&mut offers, 500, [510, 1000, 1000, 1000]), 510);
+    }
+
+    #[test]
+    fn liar_delays_a_sink_by_few_rounds() {
+        let mut offers = Offers::default();
+        let mut wanted = round(&mut offers, 1, [u64::MAX, 10, 10, 10]);
+        for _ in 0..=REFUSALS_MAX {
+            wanted = round(&mut offers, wanted, [wanted + 1, 1000, 1000, 1000]);
+        }
+        assert_eq!(wanted, 1000);
+    }
+}
