@@ -1,5 +1,5 @@
-# The image contains the program and its libraries, as scripts/up.sh collects them. The image has no shell and no
-# package manager, and runs as an unprivileged user.
+# The image contains the program, its libraries and CA certificates, as scripts/up.sh collects them. The image has no
+# shell and no package manager, and runs as an unprivileged user.
 FROM scratch
 COPY root/ /
 USER 65532:65532

@@ -127,3 +127,41 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, node: node-1}
             exp_annotations: {summary: "node-1 cannot prune its stores down to storage.max_gib", runbook: docs/runbooks.md#storesabovelimit}
+  - name: a delayed sink warns, and a stopped sink raises only the critical alert
+    interval: 1m
+    input_series:
+      - {series: 'cybermesh_forward_delay_seconds{sink="away"}', values: 0+60x10}
+      - {series: 'cybermesh_forward_stopped{sink="away"}', values: 0x10}
+      - {series: 'cybermesh_forward_delay_seconds{sink="gap"}', values: 0+60x10}
+      - {series: 'cybermesh_forward_stopped{sink="gap"}', values: 1x10}
+      - {series: 'up{job="cybermesh-forward", instance="host:7450"}', values: 1 1 0x8}
+    alert_rule_test:
+      - {eval_time: 2m, alertname: ForwardDelayed, exp_alerts: []}
+      - eval_time: 4m
+        alertname: ForwardDelayed
+        exp_alerts:
+          - exp_labels: {severity: warning, sink: away}
+            exp_annotations: {summary: "the sink away is more than a minute behind", runbook: docs/runbooks.md#forwarddelayed}
+      - eval_time: 4m
+        alertname: ForwardStopped
+        exp_alerts:
+          - exp_labels: {severity: critical, sink: gap}
+            exp_annotations: {summary: "the sink gap has stopped; see the forwarder's log", runbook: docs/runbooks.md#forwardstopped}
+      - eval_time: 4m
+        alertname: ForwardDown
+        exp_alerts:
+          - exp_labels: {severity: warning, job: cybermesh-forward, instance: "host:7450"}
+            exp_annotations: {summary: "the forwarder host:7450 does not answer", runbook: docs/runbooks.md#forwarddown}
+  - name: a dead letter of a sink warns for 15 minutes, also if it precedes the first scrape
+    interval: 1m
+    input_series:
+      - {series: 'cybermesh_forward_dead_letters_total{sink="siem"}', values: 1x29 2x30}
+    alert_rule_test:
+      - eval_time: 1m
+        alertname: ForwardDeadLetters
+        exp_alerts: &refused
+          - exp_labels: {severity: warning, sink: siem}
+            exp_annotations: {summary: "records of the sink siem became dead letters", runbook: docs/runbooks.md#forwarddeadletters}
+      - {eval_time: 20m, alertname: ForwardDeadLetters, exp_alerts: []}
+      - {eval_time: 31m, alertname: ForwardDeadLetters, exp_alerts: *refused}
+      - {eval_time: 50m, alertname: ForwardDeadLetters, exp_alerts: []}

@@ -104,3 +104,25 @@ groups:
         for: 2m
         labels: {severity: critical}
         annotations: {summary: "more than a third of the nodes lack the older events; stop all maintenance", runbook: docs/runbooks.md#eventhistoryatrisk}
+  # These alerts need a scrape job `cybermesh-forward` for the address of `cybermesh forward --metrics`.
+  - name: cybermesh-forward
+    rules:
+      - alert: ForwardDown
+        expr: up{job="cybermesh-forward"} == 0
+        for: 1m
+        labels: {severity: warning}
+        annotations: {summary: "the forwarder {{ $labels.instance }} does not answer", runbook: docs/runbooks.md#forwarddown}
+      - alert: ForwardDelayed
+        expr: cybermesh_forward_delay_seconds > 60 unless cybermesh_forward_stopped == 1
+        for: 1m
+        labels: {severity: warning}
+        annotations: {summary: "the sink {{ $labels.sink }} is more than a minute behind", runbook: docs/runbooks.md#forwarddelayed}
+      - alert: ForwardStopped
+        expr: cybermesh_forward_stopped == 1
+        labels: {severity: critical}
+        annotations: {summary: "the sink {{ $labels.sink }} has stopped; see the forwarder's log", runbook: docs/runbooks.md#forwardstopped}
+      - alert: ForwardDeadLetters
+        # The second part covers dead letters from before the first scrape, which `increase` does not count.
+        expr: increase(cybermesh_forward_dead_letters_total[15m]) > 0 or (cybermesh_forward_dead_letters_total > 0 unless cybermesh_forward_dead_letters_total offset 15m)
+        labels: {severity: warning}
+        annotations: {summary: "records of the sink {{ $labels.sink }} became dead letters", runbook: docs/runbooks.md#forwarddeadletters}

@@ -12,7 +12,7 @@ from . import mldsa
 from .keys import ED25519, ML_DSA_44, ML_DSA_65, KeyBundle
 from .refusal import ensure
 
-ROLES = ("producer", "service", "agent", "administrator", "validator")
+ROLES = ("producer", "service", "forwarder", "agent", "administrator", "validator")
 USES = ("sign", "checkpoint", "network")
 
 
@@ -62,7 +62,7 @@ class KeySet:
 
 def uses(role: str, post_quantum: int = ML_DSA_65):
     """The keys that a holder of this role has; a producer chooses its post-quantum level."""
-    level = post_quantum if role == "producer" else ML_DSA_65
+    level = {"producer": post_quantum, "forwarder": ML_DSA_44}.get(role, ML_DSA_65)
     signing = [("sign", ED25519), ("sign", level)]
     return signing + ([("checkpoint", ML_DSA_44), ("network", ED25519)] if role == "validator" else [])
 

@@ -11,10 +11,15 @@ def token_headers(node: str, token: str | None) -> dict:
     # The HTTP library would quote an invalid header, and thus the secret, in its error.
     if not token or not all("!" <= character <= "~" for character in token):
         raise ValueError("a token is one word of printable ASCII")
-    address = urlsplit(node)
-    if address.scheme != "https" and not _is_loopback(address.hostname):
+    if not is_protected(node):
         raise ValueError(f"a token for {node} needs https")
     return {"Authorization": f"Bearer {token}"}
+
+
+def is_protected(url: str) -> bool:
+    """Returns whether a URL uses https or stays on this machine."""
+    address = urlsplit(url)
+    return address.scheme == "https" or _is_loopback(address.hostname)
 
 
 def _is_loopback(host: str | None) -> bool:
