@@ -12,7 +12,7 @@ MAKEFLAGS += --no-print-directory
 .DEFAULT_GOAL := help
 .NOTPARALLEL:
 .PHONY: help setup warm test check demo bless sim faults model crash costs speed bench mutate mutants fuzz sizes differential effects \
-    cluster kafka keycloak console up up-local down logs image
+    cluster kafka keycloak console forward up up-local down logs image
 
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-13s %s\n", $$1, $$2 }' Makefile
@@ -73,6 +73,9 @@ keycloak: ## test logins, key rotation and forged tokens against Keycloak (Java 
 
 console: ## test the console in Chromium against four real validators (MINUTES=10 SCENARIOS=proofs SHORT=1; Node.js 20)
 	@bash scripts/console.sh
+
+forward: ## test the forwarder and the gateway against Redis, PostgreSQL, Kafka, rsyslog and moto (SCENARIOS=kills SHORT=1; Java 17, Maven)
+	@bash scripts/forward.sh
 
 costs: ## writes docs/consensus-costs.md: messages, bytes, signatures and delays of a decision
 	@bash scripts/run.sh costs cargo run -q -p cybermesh-sim $(LOCKED) -- costs --write

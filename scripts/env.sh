@@ -9,6 +9,7 @@ CARGO_TARGET_DIR=${CYBERMESH_TARGET:-$CYBERMESH_CACHE/target}
 LOCKED=${CI:+--locked}
 VENV=$CYBERMESH_CACHE/venv
 PY=$VENV/bin/python
+FORWARD_VENV=$CYBERMESH_CACHE/venv-forward
 export CYBERMESH_CACHE CARGO_TARGET_DIR LOCKED VENV PY
 
 # A shell that was opened before rustup was installed lacks rustup's folder in its PATH.

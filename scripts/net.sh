@@ -8,8 +8,8 @@ deploy=$PWD/deploy net=$PWD/deploy/net
 profile=${PROFILE:-release}
 program=${BINARIES:-$CARGO_TARGET_DIR/${profile/#dev/debug}}/cybermesh
 
-build_program() {
-    [ -n "${BINARIES:-}" ] || cargo build -p cybermesh --profile "$profile" $LOCKED
+build_program() { # build_program [<options of cargo…>]
+    [ -n "${BINARIES:-}" ] || cargo build -p cybermesh --profile "$profile" "$@" $LOCKED
 }
 
 # Creates keys, homes and genesis on the first run. The given command runs on the new folder before the nodes start.

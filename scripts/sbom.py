@@ -1,8 +1,8 @@
 #!/usr/bin/env python3
-"""`sbom.py PROGRAM` prints the image's bill of materials as CycloneDX.
+"""`sbom.py PROGRAM [--features aws]` prints the image's bill of materials as CycloneDX.
 
 The list contains the crates of the shipped program, with the hashes of Cargo.lock. The list also contains the system
-libraries that the program loads, with their Debian packages if known.
+libraries that the program loads, and the CA certificates, with their Debian packages if known.
 """
 
 import json
@@ -23,10 +23,10 @@ def component(name: str, version: str, purl: str) -> dict:
     return {"type": "library", "bom-ref": purl, "name": name, "version": version, "purl": purl}
 
 
-def crates() -> list[dict]:
+def crates(features: list[str]) -> list[dict]:
     with open("Cargo.lock", "rb") as file:
         hashes = {(one["name"], one["version"]): one.get("checksum") for one in tomllib.load(file)["package"]}
-    tree = said("cargo", "tree", "--locked", "-p", "cybermesh", "-e", "normal,no-proc-macro", "--prefix", "none", "--format", "{p}|{l}")
+    tree = said("cargo", "tree", "--locked", "-p", "cybermesh", *features, "-e", "normal,no-proc-macro", "--prefix", "none", "--format", "{p}|{l}")
     found = {}
     for name, version, licence in re.findall(r"^(\S+) v([^\s|]+)[^|]*\|(.*?)(?: \(\*\))?$", tree, re.MULTILINE):
         one = component(name, version, f"pkg:cargo/{name}@{quote(version)}")
@@ -51,6 +51,15 @@ def libraries(program: str) -> list[dict]:
     return list(found.values())
 
 
+def certificates() -> dict:
+    # A script of the package generates the bundle, so dpkg knows the script and not the bundle.
+    package = package_of("/usr/sbin/update-ca-certificates")
+    if not package:
+        return {"type": "file", "name": "ca-certificates.crt"}
+    name, version = package
+    return component(name, version, f"pkg:deb/debian/{quote(name)}@{quote(version)}") | {"type": "data"}
+
+
 def package_of(path: str) -> list[str] | None:
     if not shutil.which("dpkg"):
         return None
@@ -60,7 +69,7 @@ def package_of(path: str) -> list[str] | None:
     return said("dpkg-query", "-W", "-f", "${Package} ${Version}\n", known.split(": ")[0]).split()[:2] if known else None
 
 
-program, *others = crates()
+program, *others = crates(sys.argv[2:])
 program["type"] = "application"
 bom = {"bomFormat": "CycloneDX", "specVersion": "1.6", "version": 1, "metadata": {"component": program}}
-print(json.dumps(bom | {"components": others + libraries(sys.argv[1])}, indent=1))
+print(json.dumps(bom | {"components": [*others, *libraries(sys.argv[1]), certificates()]}, indent=1))

@@ -5,6 +5,7 @@
 #   setup.sh program   only the tools that compile the program
 #   setup.sh broker    everything, and Maven with Java, which fetch and run Apache Kafka
 #   setup.sh browser   everything, and Chromium, a font, Node.js and the npm packages that test the console
+#   setup.sh forward   as `broker`, and Redis, PostgreSQL, rsyslog and the Python packages that test the forwarder
 #
 # The script probes for each tool and not for a package name, so a compiler or Python from another source counts. If
 # nothing is missing, the script needs no network and no root.
@@ -17,6 +18,7 @@ need=${1:-} all=true
 
 log=$CYBERMESH_CACHE/setup.log
 kit_pins=deploy/kits/python/requirements.txt test_pins=scripts/requirements.txt
+forward_pins=tests/forward/requirements.txt
 node_min=20 npm_dir=$CYBERMESH_CACHE/console
 rust_min=$(sed -n 's/^rust-version = "\(.*\)"$/\1/p' Cargo.toml)
 did_something=
@@ -43,9 +45,10 @@ have_roots() {
     any_file "${SSL_CERT_FILE:-/nowhere}" /etc/ssl/certs/ca-certificates.crt /etc/ssl/cert.pem \
         /etc/pki/tls/cert.pem
 }
-pins() { cat "$kit_pins" "$test_pins"; }
-have_venv() { [ -x "$PY" ] && [ "$(cat "$VENV/.pins" 2>/dev/null)" = "$(pins | cksum)" ]; }
-can_venv() { have_venv || python3 -c 'import ensurepip, venv' 2>/dev/null; }
+pins() { cat "$kit_pins" "$1"; }
+have_venv() { [ -x "$1/bin/python" ] && [ "$(cat "$1/.pins" 2>/dev/null)" = "$(pins "$2" | cksum)" ]; } # <folder> <pins>
+have_venvs() { have_venv "$VENV" "$test_pins" && { [ "$need" != forward ] || have_venv "$FORWARD_VENV" "$forward_pins"; }; }
+can_venv() { have_venvs || python3 -c 'import ensurepip, venv' 2>/dev/null; }
 have_font() { [ "$(uname)" != Linux ] || [ -n "$(fc-list 2>/dev/null)" ]; }
 npm_pins() { cksum <tests/console/package-lock.json; }
 
@@ -55,12 +58,17 @@ missing_packages() {
     have_libclang || echo libclang1
     have_openssl || echo libssl-dev
     have_roots || echo ca-certificates
-    if lacks_rocksdb || [ "$need" = broker ]; then have mvn || echo maven; fi
+    if lacks_rocksdb || [ "$need" = broker ] || [ "$need" = forward ]; then have mvn || echo maven; fi
     [ -n "$(rust_version)" ] || have curl || echo curl
     "$all" || return 0
     have git || echo git
     have python3 || echo python3
     can_venv || echo python3-venv
+    if [ "$need" = forward ]; then
+        have redis-server || echo redis-server
+        have initdb || any_file /usr/lib/postgresql/*/bin/initdb || echo postgresql
+        any_file /usr/lib/*/rsyslog/imkafka.so /usr/lib*/rsyslog/imkafka.so || echo rsyslog-kafka
+    fi
     [ "$need" = browser ] || return 0
     have "${CHROMIUM:-chromium}" || echo chromium
     have_font || echo fontconfig fonts-dejavu-core
@@ -161,16 +169,16 @@ get_rocksdb() {
     configure_rocksdb
 }
 
-make_venv() {
-    have_venv && return 0
-    doing "Python: making $VENV with $(pins | grep -v '^#' | paste -s -d ' ' -)"
-    rm -rf "$VENV"
-    python3 -m venv "$VENV" >>"$log" 2>&1 ||
+make_venv() { # make_venv <folder> <pins beside the kit's>
+    have_venv "$1" "$2" && return 0
+    doing "Python: making $1 with $(pins "$2" | grep -v '^#' | paste -s -d ' ' -)"
+    rm -rf "$1"
+    python3 -m venv "$1" >>"$log" 2>&1 ||
         die "python3 could not make a virtual environment" "look at $log"
-    "$PY" -m pip install --quiet --disable-pip-version-check -r "$kit_pins" -r "$test_pins" >>"$log" 2>&1 ||
-        die "pip could not install what $kit_pins and $test_pins name" "look at $log (is the Python package index reachable?)"
-    "$PY" -c 'import cryptography' || die "the Python package cryptography does not load" "look at $log"
-    pins | cksum >"$VENV/.pins" # The marker comes last, so that an interrupted setup runs again.
+    "$1/bin/python" -m pip install --quiet --disable-pip-version-check -r "$kit_pins" -r "$2" >>"$log" 2>&1 ||
+        die "pip could not install what $kit_pins and $2 name" "look at $log (is the Python package index reachable?)"
+    "$1/bin/python" -c 'import cryptography' || die "the Python package cryptography does not load" "look at $log"
+    pins "$2" | cksum >"$1/.pins" # The marker comes last, so that an interrupted setup runs again.
     say "Python environment is ready"
 }
 
@@ -198,6 +206,7 @@ install_packages
 install_rust
 install_wasm_target
 get_rocksdb
-! "$all" || make_venv
+! "$all" || make_venv "$VENV" "$test_pins"
+[ "$need" != forward ] || make_venv "$FORWARD_VENV" "$forward_pins"
 [ "$need" != browser ] || get_npm_packages
 [ -n "$did_something" ] || say "nothing is missing (Rust $(rust_version); environment in $CYBERMESH_CACHE)"

@@ -17,6 +17,7 @@ export BINARIES=$CARGO_TARGET_DIR/debug
 step plans "$BINARIES/cybermesh-sim" sweep --seeds 5
 
 step python "$PY" deploy/kits/python/run_vectors.py proto/vectors
+step kit-qsl "$PY" deploy/kits/python/qsl_test.py
 step mutants "$PY" deploy/kits/python/run_mutants.py
 step kit-kafka "$PY" deploy/kits/python/kafka_test.py
 step kit-cluster "$PY" deploy/kits/python/cluster_test.py "$BINARIES"
@@ -28,6 +29,7 @@ closing "$log_dir/rust.log"
 grep -E '^(error|    `)' "$log_dir/rust.log"
 tail -n 1 "$log_dir/plans.log"
 tail -n 1 "$log_dir/python.log"
+tail -n 1 "$log_dir/kit-qsl.log"
 tail -n 1 "$log_dir/mutants.log"
 tail -n 1 "$log_dir/kit-kafka.log"
 tail -n 1 "$log_dir/kit-cluster.log"

@@ -22,9 +22,10 @@ need_docker() {
 }
 
 # Collects the program and its shared libraries for the image. A library that the program names by its path keeps that path.
-make_image() {
-    local staging root name library
-    build_program || return 1
+# The sinks of `cybermesh forward` verify servers with this machine's CA certificates.
+make_image() { # make_image [<options of cargo…>]
+    local staging root name library roots=/etc/ssl/certs/ca-certificates.crt
+    build_program "$@" || return 1
     staging=$(mktemp -d) && root=$staging/root
     mkdir -p "$root"/{usr/bin,usr/lib,usr/share/doc/cybermesh,srv/node,tmp,etc}
     install -s "$program" "$root/usr/bin/cybermesh"
@@ -34,7 +35,8 @@ make_image() {
             *) [ ! -e "$library" ] || install "$library" "$root/usr/lib/" ;;
         esac
     done < <(ldd "$program")
-    python3 scripts/sbom.py "$program" >"$root/usr/share/doc/cybermesh/sbom.cdx.json" || return 1
+    install -D -m 644 "$roots" "$root$roots" || return 1
+    python3 scripts/sbom.py "$program" "$@" >"$root/usr/share/doc/cybermesh/sbom.cdx.json" || return 1
     echo 'node:x:65532:65532::/srv/node:' >"$root/etc/passwd"
     cp "$deploy/image/Dockerfile" "$staging"
     docker build -q -t cybermesh:latest "$staging" && rm -rf "$staging"
@@ -73,7 +75,7 @@ case $1 in
             export ROCKSDB_COMPILE=1 CARGO_TARGET_DIR=$CARGO_TARGET_DIR/image
             program=$CARGO_TARGET_DIR/${profile/#dev/debug}/cybermesh
         fi
-        step image make_image
+        step image make_image --features aws
         finish ;;
     down)
         need_docker

@@ -1,0 +1,155 @@
+"""Scenarios of the envelopes and of the examples in deploy/, each with a program that reads the format."""
+
+import json
+import os
+import shutil
+import sys
+from secrets import token_hex
+
+from forwarder import Forwarder, Logged, Setup
+from support import KIT, ROOT, Process, assert_equal, assert_in, assert_same_list, run
+from systems import REGION
+
+QUEUES = ("treasury", "compliance", "notification", "journal", "clientupdates")
+
+
+def check(setup: Setup) -> str:
+    """`forward check` shows the envelope that the sink then delivers, and refuses a wrong file."""
+    cluster, event = setup.cluster, setup.cluster.sign(data={"text": token_hex(8)})
+    height, key = cluster.apply([event]), cluster.record_of(event[0])
+    record = setup.root / "record.json"
+    record.write_text(json.dumps(cluster.decided[key]))
+    with Forwarder(setup, "check", [setup.http.sink("check") | {"envelope": "cloudevents"}]) as forwarder:
+        forwarder.reach(height, "check")
+    delivered = next(one for one in setup.http.bodies("check") if one["id"] == key)
+    assert_equal((delivered["specversion"], delivered["type"]), ("1.0", "Anomaly.Detected.v1"), "the CloudEvent")
+    shown = cluster.cli("forward", "check", "--config", forwarder.config, record)
+    assert_equal(_contains(shown, delivered), True, f"the delivered envelope in {shown}")
+    forwarder.config.write_text(forwarder.config.read_text().replace("cloudevents", "unknown"))
+    refusal = Process(setup.logs / "refusal.log", [setup.program, "forward", "check", "--config", forwarder.config])
+    with refusal:
+        assert_equal(refusal.child.wait() != 0, True, "an unknown envelope is refused")
+    assert_in("envelope", refusal.log.read_text(), "the refusal")
+    return "`forward check` showed the delivered CloudEvent"
+
+
+def _contains(tree, part) -> bool:
+    inner = tree.values() if isinstance(tree, dict) else tree if isinstance(tree, list) else ()
+    return tree == part or any(_contains(one, part) for one in inner)
+
+
+def dsmil(setup: Setup) -> str:
+    """The example file fills the seven streams."""
+    cluster, redis = setup.cluster, setup.redis
+    routes = {
+        ("Anomaly.Detected.v1", 3): ["L3_IN"],
+        ("Anomaly.Detected.v1", 4): ["L4_IN"],
+        ("Anomaly.Detected.v1", 7): ["L7_FUSION"],
+        ("Anomaly.Detected.v1", 8): ["SECURITY_ALERTS"],
+        ("Finding.Created.v1", 3): ["L3_IN", "L3_OUT"],
+        ("Finding.Created.v1", 4): ["L4_IN", "L4_OUT"],
+    }
+    payload = {"text": token_hex(8)}
+    events = [cluster.sign(data=payload, type=kind, layer=layer, device_id="15", clearance=2) for kind, layer in routes]
+    cluster.apply(events)
+    height = cluster.cli("rule", "deny", "198.51.100.7", "--reason", "test")["height"]
+    with Forwarder(setup, "dsmil", setup.example("dsmil.toml", {"redis://127.0.0.1:6379": redis.url})) as forwarder:
+        forwarder.reach(height, "dsmil", "dsmil-out", "dsmil-exec")
+    expected = {}
+    for ((_, layer), streams), (event_id, _) in zip(routes.items(), events):
+        key = cluster.record_of(event_id)
+        for stream in streams:
+            body = {"id": key, "stream": stream, "device_id": "15", "layer": layer, "payload": payload, "clearance": 2}
+            expected.setdefault(stream, {})[key] = body
+    for stream, bodies in expected.items():
+        assert_equal({key: body for key, body in redis.entries(stream) if body["payload"] == payload}, bodies, stream)
+    rules = [(key, one["rule"]) for key, one in cluster.records(height, "control.policy.v1").items()]
+    assert_same_list([(key, body["payload"]) for key, body in redis.entries("EXEC_IN")], rules, "EXEC_IN")
+    return ", ".join(f"{stream} {redis.client.xlen(stream)}" for stream in (*sorted(expected), "EXEC_IN"))
+
+
+def ocsf(setup: Setup) -> str:
+    """The envelopes of events, scores, rules and audit records follow the OCSF schema."""
+    cluster = setup.cluster
+    cluster.apply([cluster.sign(severity_id=6, confidence_bp=10000, device_id="15", trace={"correlation_id": "case-7"})])
+    height = cluster.cli("rule", "deny", "198.51.100.8", "--reason", "test")["height"]
+    with Forwarder(setup, "ocsf", [setup.http.sink("ocsf") | {"envelope": "ocsf"}]) as forwarder:
+        forwarder.reach(height, "ocsf")
+    bodies, records = setup.http.bodies("ocsf"), cluster.records(height)
+    assert_equal(len(bodies) >= len(records), True, "an envelope for each record")
+    run([ROOT / "scripts/check-ocsf.sh"], input="".join(json.dumps(one) + "\n" for one in bodies))
+    return f"{len(bodies)} valid envelopes of {len({one['topic'] for one in records.values()})} topics"
+
+
+def cef(setup: Setup) -> str:
+    """rsyslog, with the example's settings, makes a CEF line of the plain topic. CEF escapes `|` only in the header."""
+    cluster, kafka, folder = setup.cluster, setup.kafka, setup.folder("rsyslog")
+    event = cluster.sign(entity_kind="user", entity_value="a|b=c", severity_id=4, trace={"correlation_id": "x=y"})
+    height, key = cluster.apply([event]), cluster.record_of(event[0])
+    kafka.sink("siem", "siem.events")
+    broker, lines = {"127.0.0.1:9092": kafka.brokers}, folder / "cef"
+    lines.touch()
+    (folder / "conf").write_text(setup.example("rsyslog-cef.conf", broker | {"/var/log/cybermesh.cef": lines}))
+    # Debian's AppArmor profile confines the installed path to the system's folders, and does not apply to a copy.
+    program = shutil.copy(shutil.which("rsyslogd", path=f"{os.environ['PATH']}:/usr/sbin:/sbin"), folder)
+    rsyslog = Process(setup.logs / "rsyslog.log", [program, "-n", "-iNONE", "-f", folder / "conf"])
+    with Forwarder(setup, "siem", setup.example("siem.toml", broker)) as forwarder, rsyslog:
+        forwarder.reach(height, "siem")
+        found = rsyslog.until("the line", lambda: [one for one in lines.read_text().split("\n")[:-1] if f"={key} " in one])
+    assert_in(r"CEF:0|CyberMesh|CyberMesh|1|Anomaly.Detected.v1|Anomaly.Detected.v1 a\|b=c|6|rt=", found[0], "the header")
+    assert_in(r" cs2=a|b\=c cs3Label=correlationId cs3=x\=y ", found[0], "the extension")
+    return found[0]
+
+
+def qsl(setup: Setup) -> str:
+    """A payment passes the template's bus into three queues. `inbox.py` accepts it, and refuses a changed copy."""
+    cluster, aws, key = setup.cluster, setup.aws, setup.root / "qsl.key"
+    _register(setup, key)
+    template = (ROOT / "deploy/aws/qsl-eventbridge.template.json").read_text()
+    aws.client("cloudformation").create_stack(StackName="qsl", TemplateBody=template, Capabilities=["CAPABILITY_IAM"])
+    sqs, core = aws.client("sqs"), {"paymentId": "pay-1", "amount": 125.5, "note": "Grüße"}
+    urls = {name: sqs.get_queue_url(QueueName=f"qsl-{name}-inbox")["QueueUrl"] for name in QUEUES}
+
+    def peek(url: str) -> list:
+        return sqs.receive_message(QueueUrl=url, VisibilityTimeout=0, MessageAttributeNames=["All"]).get("Messages", [])
+
+    payment = {"type": "Payment.Initiated.v1", "resource": "urn:qsl:payment:pay-1", "trace": {"correlation_id": "case-8"}}
+    event = cluster.sign(data=core, entity_kind="user", entity_value="alice", confidence_bp=0, **payment)
+    height, record = cluster.apply([event]), cluster.record_of(event[0])
+    changes = {'signing_key = "qsl.key"': f'signing_key = "{key}"\nendpoint = "{aws.url}"'}
+    with Forwarder(setup, "qsl", setup.example("qsl.toml", changes)) as forwarder:
+        forwarder.reach(height, "qsl")
+    messages = {name: json.loads(found[0]["Body"]) for name, url in urls.items() if (found := peek(url))}
+    assert_equal(list(messages), list(QUEUES[:3]), "queues with the payment")
+    for message in messages.values():
+        labels = [message[name] for name in ("source", "detail-type", "resources")]
+        assert_equal(labels, ["qsl.payment", payment["type"], [payment["resource"]]], "the labels")
+        detail = message["detail"]
+        assert_equal((detail["detailCore"], detail["trace"]["correlationId"]), (core, "case-8"), "the detail")
+    changed = messages["treasury"]
+    changed["detail"]["detailCore"]["amount"] = 9125.5
+    sqs.send_message(QueueUrl=urls["treasury"], MessageBody=json.dumps(changed))
+
+    keys = f"http://{cluster.addresses[0]}/keys/jwks-pqc"
+    command = [sys.executable, "examples/inbox.py", "--queue", "qsl-treasury-inbox", "--keys", keys]
+    env = os.environ | {"PYTHONPATH": ".", "AWS_ENDPOINT_URL": aws.url, "AWS_DEFAULT_REGION": REGION}
+    with Logged(setup.logs / "inbox.log", command, cwd=KIT, env=env) as inbox:
+        inbox.until("both results", lambda: len(inbox.lines()) >= 2)
+    results = sorted((one["result"], one["id"], one["reason"]) for one in inbox.lines())
+    assert_equal(results, [("accepted", record, None), ("refused", record, "qsl.payload_mismatch")], "results")
+    (dead,) = peek(sqs.get_queue_url(QueueName="qsl-treasury-inbox-dlq")["QueueUrl"])
+    reason = dead["MessageAttributes"]["reason"]["StringValue"]
+    assert_equal((json.loads(dead["Body"]), reason), (changed, "qsl.payload_mismatch"), "the dead letter")
+    assert_equal(peek(urls["treasury"]), [], "messages left in the queue")
+    return f"the payment is in {', '.join(messages)}; inbox.py accepted it, and moved a changed copy with {reason}"
+
+
+def _register(setup: Setup, key) -> None:
+    cluster, proposal = setup.cluster, setup.root / "qsl.gov"
+    cluster.cli("keys", "new", key, "--role", "forwarder", "--open-keys")
+    terms = ["--tenant", "qsl", "--subject", "forwarder", "--reason", "test", "--until", 100000]
+    terms += ["--genesis", cluster.trust[1].hex()]
+    cluster.cli("keys", "register", f"{key}.pub", *terms, "--out", proposal)
+    for administrator in cluster.administrators[1::2]:
+        cluster.cli("gov", "sign", proposal, "--key", administrator)
+    cluster.cli("gov", "submit", proposal)

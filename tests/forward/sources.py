@@ -1,0 +1,158 @@
+"""Scenarios of the gateway's sources `redis` and `http`."""
+
+import json
+import random
+import signal
+import time
+from base64 import b64decode
+from itertools import islice
+from urllib.error import HTTPError
+from urllib.request import Request
+
+from forwarder import Logged, Setup
+from support import SHORT, TIMEOUT_S, assert_equal, assert_in, assert_same_list, free_port
+from validators import EVENTS, open_url
+
+SETTINGS = """
+network = "cybermesh"
+tenant = "acme"
+{top}
+
+[[source]]
+{source}
+number = 0
+format = "json"
+
+[source.event]
+type = "{kind}"
+entity_kind = "ip"
+entity_value = {{ at = "/ip" }}
+severity_id = 2
+confidence_bp = 1000
+layer = {{ at = "/layer", otherwise = 0 }}
+clearance = {{ at = "/clearance", otherwise = 0 }}
+"""
+
+
+def _gateway(setup: Setup, producer: str, suffix: str = "", **settings) -> Logged:
+    config, key = setup.root / f"{producer}.toml", setup.cluster.home / f"producers/{producer}.key"
+    config.write_text(SETTINGS.format(**settings))
+    command = [setup.program, "gateway", "--config", config, "--key", key]
+    return Logged(setup.logs / f"{producer}{suffix}.log", command, env=setup.cluster.env)
+
+
+def gateway_http(setup: Setup) -> str:
+    """A posted record gets the id and the outcome of its event, and a record without an event gets 422."""
+    cluster, address = setup.cluster, f"127.0.0.1:{free_port()}"
+
+    def send_request(body: str) -> tuple:
+        request = Request(f"http://{address}/alerts", body.encode(), {"content-type": "application/json"})
+        try:
+            with open_url(request, timeout=TIMEOUT_S) as answer:
+                return answer.status, json.load(answer)
+        except HTTPError as refusal:
+            return refusal.code, json.load(refusal)
+
+    record, answers = json.dumps({"ip": "11.2.0.1", "layer": 3, "clearance": 5}), []
+    top, source = f'listen = "{address}"', 'http = "/alerts"'
+    with _gateway(setup, "gateway-1", top=top, source=source, kind="Scan.Posted.v1") as gateway:
+        gateway.wait_for_log("gateway_listening")
+        answers.append(send_request(record))
+        refusals = [send_request(body) for body in ('{"layer": 3}', "{")]
+        # The gateway signs this record, and the chain rejects the event.
+        status, rejected = send_request('{"ip": "no address"}')
+        assert_equal((status, rejected["outcome"]["code"]), (200, "event.subject"), "the rejected event")
+        # A restarted gateway must not use a sequence number again.
+        gateway.stop()
+        gateway.start().wait_for_log("gateway_listening", beyond=1)
+        answers.append(send_request(record))
+    assert_equal([(status, bool(problem["code"])) for status, problem in refusals], [(422, True)] * 2, "refusals")
+    for status, answer in answers:
+        assert_equal((status, answer["outcome"]["code"]), (200, "event.applied"), "the answer")
+        assert_equal(answer["height"], cluster.applied([answer["id"]]), "the height in the answer")
+        event = cluster.outcomes[answer["id"]]["event"]
+        assert_equal((event["layer"], event["clearance"], b64decode(event["payload"]).decode()), (3, 5, record), "the event")
+    return f"200 with id and outcome, also after a kill; 422 with {', '.join(problem['code'] for _, problem in refusals)}"
+
+
+def gateway_redis(setup: Setup) -> str:
+    """Each entry becomes one applied event, although the gateway is killed while it works."""
+    kills, size = (3, 100) if SHORT else (10, 1000)
+    cluster, client, kind = setup.cluster, setup.redis.client, "Scan.Streamed.v1"
+    first = cluster.load(1)
+
+    def events() -> list:
+        return [one for one in list(cluster.outcomes.values()) if one.get("event", {}).get("type") == kind]
+
+    def add(numbers) -> str:
+        with client.pipeline() as pipeline:
+            for number in numbers:
+                pipeline.xadd("inbound", {"json": json.dumps({"ip": f"11.3.0.{number % 100}", "number": number})})
+            return pipeline.execute()[-1]
+
+    invalid = client.xadd("inbound", {"json": '{"number": -1}'})
+    top, source = f'redis = "{setup.redis.url}"', 'redis = "inbound"\nbegin = "oldest"'
+    with _gateway(setup, "gateway-2", top=top, source=source, kind=kind) as gateway:
+        for number in range(kills):
+            # The second half arrives just before the kill, so that events are in flight.
+            moment = number * size + random.randrange(1, size // 2)
+            numbers = iter(range(number * size, (number + 1) * size))
+            add(islice(numbers, size // 2))
+            gateway.until("applied events", lambda: len(events()) >= moment)
+            last = add(numbers)
+            time.sleep(random.uniform(0, 0.1))
+            gateway.stop()
+            gateway.start()
+            print(f"  kill {number + 1} of {kills} after {len(events())} events")
+        position = "cybermesh:gateway:cybermesh-gateway:inbound"
+        gateway.until("the last entry", lambda: (client.get(position) or "").startswith(f"{last} "))
+        gateway.stop(signal.SIGTERM)
+    records = cluster.records(cluster.load(1))
+    applied = [one for one in records.values() if one["topic"] == EVENTS and one.get("event", {}).get("type") == kind]
+    numbers = [json.loads(b64decode(one["event"]["payload"]))["number"] for one in applied]
+    assert_same_list(sorted(numbers), list(range(kills * size)), "numbers in the applied events")
+    rejected = [key for key, one in records.items() if one["topic"] == "control.dlq.v1" and one["height"] > first]
+    assert_equal(rejected, [], "rejected events")
+    dead = [fields for _, fields in client.xrange("inbound.dlq")]
+    assert_equal([(one["cybermesh.entry"], one["cybermesh.code"]) for one in dead], [(invalid, "event.field")], "inbound.dlq")
+    return f"{kills * size} entries, {kills} kills: {len(applied)} events applied; one entry in inbound.dlq"
+
+
+def gateway_pair(setup: Setup) -> str:
+    """Two processes on one stream apply each entry once. They report a new stream with lower IDs, and the remedy works."""
+    size = 200 if SHORT else 2000
+    cluster, client, kind = setup.cluster, setup.redis.client, "Scan.Shared.v1"
+    first, position = cluster.load(1), "cybermesh:gateway:cybermesh-gateway:shared"
+    settings = {"top": f'redis = "{setup.redis.url}"', "source": 'redis = "shared"\nbegin = "oldest"', "kind": kind}
+    one, other = (_gateway(setup, "gateway-3", suffix, **settings) for suffix in "ab")
+
+    def add(number: int, entry: str = "*") -> str:
+        return client.xadd("shared", {"json": json.dumps({"ip": f"11.4.0.{number % 100}", "number": number})}, entry)
+
+    def finish(entry: str) -> None:
+        one.until(f"entry {entry}", lambda: (client.get(position) or "").startswith(f"{entry} "))
+
+    with one, other:
+        for gateway in (one, other):
+            gateway.wait_for_log("gateway_resume")
+        for start in range(0, size, 50):
+            finish([add(number) for number in range(start, start + 50)][-1])
+        # An entry's ID gives its event's time, so the lower ID has to be recent.
+        oldest_ms = int(client.xrange("shared", count=1)[0][0].partition("-")[0])
+        client.delete("shared")
+        lower = add(size, f"{oldest_ms - 1}-0")
+        for gateway in (one, other):
+            lines = gateway.until(
+                "the report of lower IDs",
+                lambda: [line for line in gateway.logged("gateway_retry") if f"ends at {lower}," in line["error"]],
+            )
+            assert_in(f"delete the Redis key {position}", lines[0]["error"], "the remedy")
+        client.delete(position)
+        finish(lower)
+    records = [record for record in cluster.records(cluster.load(1)).values() if record["height"] > first]
+    applied = [record["event"] for record in records if record["topic"] == EVENTS and record.get("event")]
+    numbers = [json.loads(b64decode(event["payload"]))["number"] for event in applied if event["type"] == kind]
+    assert_same_list(sorted(numbers), list(range(size + 1)), "numbers in the applied events")
+    assert_equal([record for record in records if record["topic"] == "control.dlq.v1"], [], "rejected events")
+    assert_equal(client.xrange("shared.dlq"), [], "shared.dlq")
+    return f"{size} entries, two processes: each applied once; gateway_retry for lower IDs, and the remedy works"

@@ -1,0 +1,201 @@
+"""Four real validators, a producer, and the nodes' own account of the records that they decided."""
+
+import json
+import os
+import signal
+import time
+from base64 import b64decode
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing, suppress
+from http.client import HTTPConnection
+from itertools import count
+from pathlib import Path
+from threading import Thread
+from types import SimpleNamespace
+from urllib.parse import quote, urlencode
+from urllib.request import ProxyHandler, build_opener
+
+from cybermesh import hashes
+from cybermesh.consensus import Decision
+from cybermesh.epochs import KnownEpochs
+from cybermesh.event import signing_bytes
+from cybermesh.event_json import event_from_fields
+from cybermesh.genesis import open_genesis
+from cybermesh.key_file import open_key_file
+from cybermesh.messages import EVENT, SIGNED_EVENT
+from cybermesh.protobuf import encode
+from cybermesh.rules import _decision
+from cybermesh.schema import decode_canonical
+from cybermesh.signatures import signature_list
+from cybermesh.state import StateProof, check_state
+from cybermesh.streams import follow_stream
+from support import TIMEOUT_S, Process, assert_equal, free_port, position_of, run, until
+
+EVENTS = "control.events.v1"
+TOPICS = [f"control.{name}.v1" for name in ("audit", "dlq", "events", "evidence", "policy", "reputation")]
+PRODUCERS = ("det-1", "det-2", "gateway-1", "gateway-2", "gateway-3")
+SENDERS = 16
+open_url = build_opener(ProxyHandler({})).open
+
+
+class Cluster:
+    """A chain without a bus, because the forwarder needs none."""
+
+    def __init__(self, program: str, home: Path, logs: Path, stack: ExitStack):
+        self.program, self.home = program, home
+        # The harness is one principal, and asks more often than a client should.
+        self.env = os.environ | {"CYBERMESH_HOME": str(home), "CYBERMESH_ACCESS__REQUESTS_PER_SECOND": "100000"}
+        producers = [word for name in PRODUCERS for word in ("--producer", name)]
+        self.cli("init", "--dir", home, "--port", free_port(40), "--tenant", "acme", "--operator", "--open-keys", *producers)
+        endpoints = json.loads((home / "endpoints.json").read_text())
+        self.addresses = [node["http"] for node in endpoints["nodes"]]
+        self.trust = (home / "genesis.cbor").read_bytes(), bytes.fromhex(endpoints["genesis"])
+        self.keys = {name: open_key_file(str(home / f"producers/{name}.key")) for name in PRODUCERS[:2]}
+        self.administrators = [word for n in (1, 2) for word in ("--key", home / f"administrators/admin-{n}.key")]
+        self.seqs, self.sent = {name: count(1) for name in self.keys}, 0
+        self.decisions, self.decided, self.outcomes, self.following = [], {}, {}, False
+        self.nodes = []
+        for name in (node["name"] for node in endpoints["nodes"]):
+            node = Process(logs / f"{home.name}-{name}.log", [program, "start", "--home", home / name], env=self.env)
+            self.nodes.append(stack.enter_context(node))
+        self.wait_until_ready()
+
+    def cli(self, *arguments, **options) -> dict:
+        return json.loads(run([self.program, "--output", "json", *arguments], env=self.env, **options) or "{}")
+
+    def get(self, path: str, node: int = 0, **query) -> dict:
+        with open_url(f"http://{self.addresses[node]}{path}?{urlencode(query)}", timeout=TIMEOUT_S) as answer:
+            return json.load(answer)
+
+    def wait_until_ready(self) -> None:
+        def is_ready(index: int) -> bool:
+            with suppress(OSError):
+                status = self.get("/v1/status", index)
+                return status["state"] == "ready" and status["links"] == len(self.nodes) - 1
+            return False
+
+        for index, node in enumerate(self.nodes):
+            node.until("the node is ready", lambda: is_ready(index))
+
+    def restart(self, *settings: str) -> None:
+        for node in self.nodes:
+            node.stop(signal.SIGTERM)
+        for node in self.nodes:
+            node.start(*(word for setting in settings for word in ("--set", setting)))
+        self.wait_until_ready()
+
+    def height(self) -> int:
+        return self.get("/v1/status")["certified"]
+
+    def cpu_s(self) -> float:
+        """Returns the user and system time of all nodes."""
+        fields = [Path(f"/proc/{node.child.pid}/stat").read_text().rpartition(")")[2].split() for node in self.nodes]
+        return sum(int(one[11]) + int(one[12]) for one in fields) / os.sysconf("SC_CLK_TCK")
+
+    def sign(self, producer: str = "det-1", data=None, **fields) -> tuple[str, bytes]:
+        """Returns the id and the bytes of a finding. The kit's `sign_event` also verifies, which is too slow for a load."""
+        keys = self.keys[producer]
+        seq = next(self.seqs[producer])
+        fields = {
+            "type": "Anomaly.Detected.v1",
+            "network": "cybermesh",
+            "tenant": "acme",
+            "seq": seq,
+            "entity_kind": "ip",
+            "entity_value": f"11.1.0.{seq % 100}",
+            "severity_id": 2,
+            "confidence_bp": 1000,
+            "content_type": "application/json",
+            "payload_text": json.dumps({"number": seq} if data is None else data),
+        } | fields
+        event = encode(EVENT, event_from_fields(fields, keys.bundle.kid()))
+        signatures = signature_list(keys.bundle.kid(), keys.sign(signing_bytes(event)))
+        signed = encode(SIGNED_EVENT, SIGNED_EVENT.new(event=event, signatures=signatures))
+        return hashes.tagged(hashes.EVENT_ID, event).hex(), signed
+
+    def submit(self, events: list, rate: float = 400) -> dict:
+        """Posts signed events to all nodes in turn, and returns for each id the time at which the event was due."""
+        begun = time.monotonic()
+        due = {event_id: begun + index / rate for index, (event_id, _) in enumerate(events)}
+
+        def post_share(first: int) -> None:
+            with closing(HTTPConnection(self.addresses[first % len(self.nodes)], timeout=TIMEOUT_S)) as connection:
+                for event_id, signed in events[first::SENDERS]:
+                    time.sleep(max(0, due[event_id] - time.monotonic()))
+                    until("a node admits the event", lambda: _post(connection, signed))
+                    self.sent += 1
+
+        with ThreadPoolExecutor(SENDERS) as pool:
+            list(pool.map(post_share, range(min(SENDERS, len(events)))))
+        return due
+
+    def apply(self, events: list) -> int:
+        """Submits signed events, and returns the height at which the last one was applied."""
+        return self.applied(self.submit(events))
+
+    def load(self, events: int) -> int:
+        return self.apply([self.sign() for _ in range(events)])
+
+    def applied(self, event_ids) -> int:
+        self._follow()
+        until("the outcomes of the events", lambda: all(one in self.outcomes for one in event_ids))
+        assert_equal({self.outcomes[one]["outcome"]["code"] for one in event_ids}, {"event.applied"}, "outcomes")
+        return max(self.outcomes[one]["height"] for one in event_ids)
+
+    def records(self, height: int, topic: str | None = None) -> dict:
+        """Returns the records up to a height by id, in order. The decisions tell how many records each height has."""
+        self._follow()
+        until(f"decision {height}", lambda: len(self.decisions) >= height)
+        ids = [f"{one.height}-{index}" for one in self.decisions[:height] for index in range(one.outbox.count)]
+        until("the records in the node's streams", lambda: all(one in self.decided for one in ids))
+        return {one: self.decided[one] for one in ids if topic in (None, self.decided[one]["topic"])}
+
+    def record_of(self, event_id: str) -> str:
+        """Returns the id of an applied event's record."""
+        return next(key for key, one in self.records(self.applied([event_id]), EVENTS).items() if one["id"] == event_id)
+
+    def proven_rows(self, height: int, subjects) -> dict:
+        """Returns all rules, and the scores of these subjects, as the kit verifies them from the genesis hash."""
+        verifier = SimpleNamespace(chain=self.trust[1], known=KnownEpochs(open_genesis(*self.trust), [], None))
+        page = self.get("/v1/rules", height=height)
+        decision = _decision(verifier, page["proof"])
+        assert_equal((decision.height, page["next"]), (height, None), "the only page of rules")
+        proofs = [rule["proof"] for rule in page["rules"]]
+        for kind, value in subjects:
+            path = f"/v1/state/{kind}/{quote(value, safe='')}"
+            proofs.append(self.get(path, height=height, proof="true", tenant="acme")["proof"]["row"])
+        rows = [decode_canonical(StateProof, b64decode(proof)) for proof in proofs]
+        for row in rows:
+            check_state(row, decision)
+        return {row.key: row.value for row in rows if row.value is not None}
+
+    def _follow(self) -> None:
+        """Starts to read the node's streams. A cluster that never needs them, as in the benchmark, has no such load."""
+        if self.following:
+            return
+        self.following, nodes = True, [f"http://{self.addresses[0]}"]
+
+        def read_decisions() -> None:
+            for message in follow_stream(nodes, "/v1/decisions/stream", last="0-4294967295"):
+                self.decisions.append(decode_canonical(Decision, b64decode(message.data["proof"]["decision"])))
+
+        def read_records(topic: str) -> None:
+            for message in follow_stream(nodes, f"/v1/records/stream?proof=false&topic={topic}", last="0-4294967295"):
+                assert_equal(position_of(message.id)[0], message.data["height"], "the height in an id")
+                self.decided[message.id] = message.data
+                if topic == EVENTS:
+                    self.outcomes.setdefault(message.data["id"], message.data)
+
+        Thread(target=read_decisions, daemon=True).start()
+        for topic in TOPICS:
+            Thread(target=read_records, args=(topic,), daemon=True).start()
+
+
+def _post(connection: HTTPConnection, signed: bytes) -> bool:
+    """Returns false if the node asks the client to try again."""
+    connection.request("POST", "/v1/events", signed, {"content-type": "application/octet-stream"})
+    answer = connection.getresponse()
+    body = answer.read()
+    if answer.status not in (200, 202, 429, 503):
+        raise AssertionError(f"the node refused an event: {body!r}")
+    return answer.status < 300
