@@ -29,11 +29,13 @@ const PROBE: &str =
     "SELECT 1 FROM blocks, transactions, evidence, state_snapshots, state_kv, validators WHERE 1 = 0";
 
 /// Settings of the session. The archive is correct without them, so a server may refuse each one.
-const SETTINGS: [&str; 5] = [
+const SETTINGS: [&str; 6] = [
     // Each statement is planned once and uses an index, even if the tables are still empty.
     "SET plan_cache_mode = force_generic_plan",
     "SET enable_seqscan = off",
     "SET jit = off",
+    // Signatures do not compress, and the default method takes long to find that out.
+    "SET default_toast_compression = lz4",
     // A frozen forwarder does not block a second one for ever.
     "SET statement_timeout = '60s'",
     "SET idle_in_transaction_session_timeout = '300s'",

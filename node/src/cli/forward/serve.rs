@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use cybermesh_executor::rows::{KeyRow, decode};
 use cybermesh_forward::sinks::AnySink;
-use cybermesh_forward::{SinkFiles, SinkMetrics, SinkSettings, Task, TaskOptions, Timing};
+use cybermesh_forward::{ReadAhead, SinkFiles, SinkMetrics, SinkSettings, Task, TaskOptions, Timing};
 use cybermesh_proto::Kid;
 use cybermesh_proto::genesis::Role;
 use prometheus::Registry;
@@ -35,7 +35,7 @@ const STACK_BYTES: usize = 8 * 1024 * 1024;
 /// A sink that is ready to run.
 struct Prepared {
     name: String,
-    task: Task<HeightSource, AnySink<NodeRows>>,
+    task: Task<ReadAhead<HeightSource>, AnySink<NodeRows>>,
     /// The lock on the position file, which lasts until the process ends.
     lock: Option<File>,
 }
@@ -132,7 +132,7 @@ impl Service<'_> {
             timing: if system.is_archive() { Timing::ARCHIVE } else { Timing::RECORDS },
             metrics,
         };
-        Ok(Prepared { name: name.clone(), task: Task::new(source, sink, options), lock })
+        Ok(Prepared { name: name.clone(), task: Task::new(ReadAhead::new(source), sink, options), lock })
     }
 
     /// Returns the bound address, which differs from `address` for port 0.
