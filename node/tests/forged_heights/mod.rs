@@ -163,17 +163,17 @@ pub fn claim_oldest(oldest: u64) -> impl Fn(&mut Vec<u8>) + Send + Sync + 'stati
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn node_that_refuses_its_own_oldest_height_is_no_longer_believed() {
+async fn node_that_keeps_refusing_its_own_oldest_height_is_no_longer_believed() {
     let mut node = Node::new();
-    for seq in 1..=5 {
+    for seq in 1..=8 {
         node.decide(vec![node.event(seq)]);
     }
-    node.prune(4, 4);
+    node.prune(7, 7);
     let (first, _stop_first) = serve_grpc(node.engine.clone()).await;
     let (second, _stop_second) = serve_grpc(node.engine.clone()).await;
     let proxied = ProxiedClient::new(&node).await;
     let mut source = source(&node, &[&endpoint_at(&proxied.address), &first, &second], false);
-    for (from, oldest) in [(1, 2), (2, 4)] {
+    for (from, oldest) in [(1, 2), (2, 3), (3, 4), (4, 7)] {
         proxied.forge(claim_oldest(from + 1));
         let gap = SourceError::Pruned { oldest: Height::new(oldest) };
         assert_eq!(read(&mut source, from).await.unwrap_err(), gap);

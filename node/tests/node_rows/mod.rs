@@ -108,8 +108,13 @@ async fn one_node_can_neither_declare_a_state_pruned_nor_move_the_oldest_state()
     let mut lowered = source(&node, vec![liar, first, second]);
     proxied.forge(claim_oldest(2));
     assert_eq!(lowered.page(&decisions[0], None).await.unwrap_err(), pruned(2));
-    proxied.forge(claim_oldest(3));
-    assert_eq!(lowered.page(&decisions[1], None).await.unwrap_err(), pruned(4));
+    // The node keeps offering the height that it then refuses.
+    for oldest in [3, 3, 4] {
+        proxied.forge(claim_oldest(2));
+        drop(lowered.page(&decisions[0], None).await);
+        proxied.forge(claim_oldest(3));
+        assert_eq!(lowered.page(&decisions[1], None).await.unwrap_err(), pruned(oldest));
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
