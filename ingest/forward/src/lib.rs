@@ -40,7 +40,7 @@ pub mod tls;
 pub use clock::Timing;
 pub use files::SinkFiles;
 pub use metrics::SinkMetrics;
-pub use read_ahead::ReadAhead;
+pub use read_ahead::{ReadAhead, WithChanges};
 pub use retry::{Retried, retry_dead_letters};
 pub use route::{Format, Route, Routed, Selection};
 pub use settings::{Begin, EnvelopeSetting, SinkSettings, parse_settings};

@@ -6,16 +6,8 @@
 use cybermesh_proto::Digest;
 use cybermesh_proto::consensus::Decision;
 
+pub use crate::source::RowChange;
 use crate::source::SourceError;
-
-/// A row of `Space::Subjects` or `Space::Rules` that a block created, changed or deleted.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct RowChange {
-    /// The plain state key.
-    pub key: Vec<u8>,
-    /// The new value, or `None` if the block deleted the row.
-    pub value: Option<Vec<u8>>,
-}
 
 /// The place at which a page begins: a hashed key. Only the source interprets it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

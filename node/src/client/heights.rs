@@ -297,7 +297,12 @@ fn decoded(
         if with_items && shared.as_ref().is_none_or(|(epoch, _)| *epoch != decision.epoch) {
             shared = Some((decision.epoch, Arc::new(light_client.committee_of(decision.epoch)?.set.clone())));
         }
-        let contents = shared.as_ref().map(|(_, set)| Contents { items, qc, validators: Arc::clone(set) });
+        let contents = shared.as_ref().map(|(_, set)| Contents {
+            items,
+            qc,
+            validators: Arc::clone(set),
+            changes: None,
+        });
         proven.push(ProvenHeight { decision, header, leaves, contents });
     }
     Ok(proven)

@@ -41,6 +41,11 @@ impl<R: RowSource> RowReader<R> {
         Self { source, fetched: VecDeque::new(), load_from: Height::ZERO, margin: 0 }
     }
 
+    /// Supplies the changes of the next height, so that [`Self::plan`] need not fetch them.
+    pub(crate) fn supply(&mut self, height: Height, changes: Vec<RowChange>) {
+        self.fetched = VecDeque::from([(height, changes)]);
+    }
+
     /// Plans the first of these consecutive decisions. `exact` says that `state_kv` is exact directly before it.
     pub(crate) async fn plan(&mut self, decisions: &[Decision], exact: bool) -> Result<RowPlan, SinkError> {
         let Some(decision) = decisions.first() else { return Ok(RowPlan::Skip) };

@@ -55,7 +55,8 @@ fn decide(chain: &mut TestChain, items: Vec<Item>) -> ProvenHeight {
         outcome: decided.outcome,
         item,
     });
-    let contents = Contents { items: items.collect(), qc: None, validators: Arc::new(validators(4)) };
+    let contents =
+        Contents { items: items.collect(), qc: None, validators: Arc::new(validators(4)), changes: None };
     ProvenHeight { decision: applied.decision, header, leaves, contents: Some(contents) }
 }
 

@@ -64,6 +64,9 @@ impl<R: RowSource> PostgresSink<R> {
         let decisions: Vec<Decision> = batch.heights.iter().map(|proven| proven.decision.clone()).collect();
         for (index, proven) in batch.heights.iter().enumerate() {
             head.check_next(proven)?;
+            if let Some(changes) = proven.contents.as_ref().and_then(|contents| contents.changes.clone()) {
+                self.reader.supply(proven.decision.height, changes);
+            }
             let plan = self.reader.plan(&decisions[index..], head.has_rows_before(&proven.decision)).await?;
             let mut has_rows = plan != RowPlan::Skip;
             let flush = index + 1 == decisions.len();

@@ -10,7 +10,9 @@ use std::time::Duration;
 
 use cybermesh_executor::rows::{KeyRow, decode};
 use cybermesh_forward::sinks::AnySink;
-use cybermesh_forward::{ReadAhead, SinkFiles, SinkMetrics, SinkSettings, Task, TaskOptions, Timing};
+use cybermesh_forward::{
+    ReadAhead, SinkFiles, SinkMetrics, SinkSettings, Task, TaskOptions, Timing, WithChanges,
+};
 use cybermesh_proto::Kid;
 use cybermesh_proto::genesis::Role;
 use prometheus::Registry;
@@ -35,7 +37,7 @@ const STACK_BYTES: usize = 8 * 1024 * 1024;
 /// A sink that is ready to run.
 struct Prepared {
     name: String,
-    task: Task<ReadAhead<HeightSource>, AnySink<NodeRows>>,
+    task: Task<ReadAhead<WithChanges<HeightSource, NodeRows>>, AnySink<NodeRows>>,
     /// The lock on the position file, which lasts until the process ends.
     lock: Option<File>,
 }
@@ -121,6 +123,8 @@ impl Service<'_> {
         let sink = setup::sink(settings, &files, Some(&self.cluster))?;
         let Cluster { channels, nodes, chain, .. } = &self.cluster;
         let source = HeightSource::new(name, channels.clone(), nodes.clone(), *chain, system.is_archive());
+        let rows = system.is_archive().then(|| NodeRows::new(name, channels.clone(), nodes.clone(), *chain));
+        let source = WithChanges::new(source, rows);
         let metrics = SinkMetrics::register(&self.registry, name).map_err(|error| {
             Failure::usage(format!("cannot register the metrics of {name}: {error}"), "rename the sink")
         })?;
