@@ -160,6 +160,7 @@ impl HeightSource {
             if matches!(error, ClientError::Refused { refusal, .. } if refusal.code == Code::ApiPruned)
                 && let Ok(status) = self.queries.status(node).await
                 && status.oldest > from
+                && status.newest.as_ref().is_some_and(|newest| status.oldest <= newest.height.next())
             {
                 claims.push(Claim { node: node.clone(), oldest: status.oldest, faults: status.faults });
             }

@@ -42,7 +42,8 @@ impl Offers {
         mut claims: Vec<Claim>,
         nodes: &[Endpoint],
     ) -> Option<Height> {
-        let faults = claims.iter().map(|claim| claim.faults).max()?;
+        // A liar may show an early epoch with few validators, so the number of configured nodes counts too.
+        let faults = claims.iter().map(|claim| claim.faults).max()?.max(nodes.len().saturating_sub(1) / 3);
         if claims.len() <= faults && claims.len() < nodes.len() {
             return None;
         }
@@ -57,6 +58,12 @@ impl Offers {
             if offer.refusals < REFUSALS_MAX || claim.oldest == wanted {
                 oldest = oldest.min(claim.oldest);
             }
+        }
+        if let [lowest, second, ..] = claims.as_slice()
+            && lowest.oldest == oldest
+            && oldest < second.oldest
+        {
+            tracing::info!(event = "oldest_offer", sink, node = %lowest.node.name, oldest = oldest.get());
         }
         let unheard = nodes.iter().filter(|node| claims.iter().all(|claim| claim.node.grpc != node.grpc));
         let unheard: Vec<_> = unheard.map(|node| node.name.as_str()).collect();
