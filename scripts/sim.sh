@@ -4,9 +4,11 @@
 . "$(dirname "$0")/steps.sh"
 begin sim
 seeds=${SEEDS:-10} large=${LARGE:-1} depth=${DEPTH:-1}
-sim() { cargo run -q -p cybermesh-sim $LOCKED -- "$@"; }
+# The release build takes some minutes more to compile, which only a long sweep wins back.
+[ "$seeds" -ge 100 ] && profile=release || profile=dev
+sim() { cargo run -q --profile $profile -p cybermesh-sim $LOCKED -- "$@"; }
 
-step build cargo build -q -p cybermesh-sim $LOCKED
+step build cargo build -q --profile $profile -p cybermesh-sim $LOCKED
 step plans sim sweep --seeds "$seeds"
 for nodes in 31 100; do
     for plan in calm lossy partition crash-random reconfigure byz-equivocating-proposer generic; do
