@@ -99,3 +99,101 @@ impl<S: Source, R: RowSource> Source for WithChanges<S, R> {
         self.source.newest().await
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use cybermesh_fixtures::fake;
+    use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
+
+    use super::*;
+    use crate::rows::{RowChange, RowCursor, RowPage};
+    use crate::source::Contents;
+    use crate::task::tests::HEIGHTS;
+
+    const TIMEOUT: Duration = Duration::from_secs(60);
+
+    /// Nodes that report each read, send two of their six heights at a time, and then stay idle.
+    struct Nodes(UnboundedSender<u64>);
+
+    impl Source for Nodes {
+        async fn read(&mut self, from: Height) -> Result<Vec<ProvenHeight>, SourceError> {
+            self.0.send(from.get()).unwrap();
+            if from.get() > 6 {
+                std::future::pending::<()>().await;
+            }
+            let validators = Arc::new(fake::validators(4));
+            let contents = Some(Contents { items: Vec::new(), qc: None, validators, changes: None });
+            let heights = HEIGHTS[from.get() as usize - 1..].iter().take(2).cloned();
+            Ok(heights.map(|height| ProvenHeight { contents: contents.clone(), ..height }).collect())
+        }
+
+        async fn newest(&mut self) -> Result<Decision, SourceError> {
+            Ok(HEIGHTS[5].decision.clone())
+        }
+    }
+
+    /// Nodes that fail once, by an error or by hanging, and then send the changes of one height at a time.
+    struct Rows {
+        error: Option<SourceError>,
+        has_failed: bool,
+    }
+
+    impl RowSource for Rows {
+        async fn changes(&mut self, _: &[Decision]) -> Result<Vec<Vec<RowChange>>, SourceError> {
+            if std::mem::replace(&mut self.has_failed, true) {
+                return Ok(vec![Vec::new()]);
+            }
+            match self.error.take() {
+                Some(error) => Err(error),
+                None => std::future::pending().await,
+            }
+        }
+
+        async fn page(&mut self, _: &Decision, _: Option<RowCursor>) -> Result<RowPage, SourceError> {
+            panic!("only the archive loads pages")
+        }
+    }
+
+    async fn next_read(reads: &mut UnboundedReceiver<u64>) -> u64 {
+        timeout(TIMEOUT, reads.recv()).await.unwrap().unwrap()
+    }
+
+    async fn first_height(source: &mut impl Source, from: u64) -> u64 {
+        source.read(Height::new(from)).await.unwrap()[0].decision.height.get()
+    }
+
+    #[tokio::test]
+    async fn next_read_starts_early_and_yields_to_another_height_and_to_the_newest_height() {
+        let (sender, mut reads) = unbounded_channel();
+        let mut source = ReadAhead::new(Nodes(sender));
+        assert_eq!(first_height(&mut source, 1).await, 1);
+        assert_eq!((next_read(&mut reads).await, next_read(&mut reads).await), (1, 3));
+        assert_eq!(first_height(&mut source, 3).await, 3);
+        assert_eq!(next_read(&mut reads).await, 5);
+        // A system that was restored from a backup asks for an older height.
+        assert_eq!(first_height(&mut source, 2).await, 2);
+        assert_eq!(first_height(&mut source, 5).await, 5);
+        while next_read(&mut reads).await != 7 {}
+        let newest = timeout(TIMEOUT, source.newest()).await.unwrap();
+        assert_eq!(newest.unwrap().height.get(), 6);
+    }
+
+    #[tokio::test]
+    async fn changes_are_added_above_the_pruned_heights_but_not_soon_after_a_failure() {
+        let pruned = SourceError::Pruned { oldest: Height::new(3) };
+        let away = SourceError::Unavailable("away".into());
+        for (error, expected) in [(Some(pruned), vec![5]), (Some(away), vec![]), (None, vec![])] {
+            let (sender, _reads) = unbounded_channel();
+            let mut source = WithChanges::new(Nodes(sender), Some(Rows { error, has_failed: false }));
+            let mut with_changes = Vec::new();
+            for from in [1, 3, 5] {
+                for height in source.read(Height::new(from)).await.unwrap() {
+                    if height.contents.unwrap().changes.is_some() {
+                        with_changes.push(height.decision.height.get());
+                    }
+                }
+            }
+            assert_eq!(with_changes, expected);
+        }
+    }
+}

@@ -32,7 +32,8 @@ enum Gap {
     Refused,
     /// The next gap is accepted.
     Allowed,
-    /// The sink continues at this height. The gap may still widen until a delivery succeeds.
+    /// The sink continues at this height. The gap may still widen until a delivery succeeds. A later gap stops the sink
+    /// again, because the only node with these heights may merely be restarting.
     Until(Height),
 }
 

@@ -154,7 +154,11 @@ impl HeightSource {
     }
 
     /// Asks the nodes that have refused `from` as pruned for their oldest height, and weighs their claims.
-    async fn agreed_oldest(&mut self, from: Height, failures: &[(Endpoint, ClientError)]) -> Option<Height> {
+    async fn agreed_gap(
+        &mut self,
+        from: Height,
+        failures: &[(Endpoint, ClientError)],
+    ) -> Option<SourceError> {
         let mut claims = Vec::new();
         for (node, error) in failures {
             if matches!(error, ClientError::Refused { refusal, .. } if refusal.code == Code::ApiPruned)
@@ -165,7 +169,7 @@ impl HeightSource {
                 claims.push(Claim { node: node.clone(), oldest: status.oldest, faults: status.faults });
             }
         }
-        self.offers.agreed_oldest(&self.queries.sink, from, claims, &self.queries.nodes)
+        self.offers.weigh(&self.queries.sink, from, claims, &self.queries.nodes)
     }
 }
 
@@ -191,10 +195,8 @@ impl Source for HeightSource {
                 }
             }
         }
-        Err(match self.agreed_oldest(from, &failures).await {
-            Some(oldest) => SourceError::Pruned { oldest },
-            None => unavailable(&format!("height {from}"), &failures),
-        })
+        let gap = self.agreed_gap(from, &failures).await;
+        Err(gap.unwrap_or_else(|| unavailable(&format!("height {from}"), &failures)))
     }
 
     async fn newest(&mut self) -> Result<Decision, SourceError> {

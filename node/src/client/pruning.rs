@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use cybermesh_forward::SourceError;
 use cybermesh_proto::Height;
 
 use super::Endpoint;
@@ -33,15 +34,15 @@ impl Offers {
         self.0.clear();
     }
 
-    /// Returns the height at which a sink continues after no node has served `wanted`. The result is `None` unless
-    /// more than f nodes, or all `nodes`, claim to have pruned that height.
-    pub(super) fn agreed_oldest(
+    /// Weighs the claims after no node has served `wanted`. Returns [`SourceError::Pruned`] if more than f nodes, or all
+    /// `nodes`, claim to have pruned that height.
+    pub(super) fn weigh(
         &mut self,
         sink: &str,
         wanted: Height,
         mut claims: Vec<Claim>,
         nodes: &[Endpoint],
-    ) -> Option<Height> {
+    ) -> Option<SourceError> {
         // A liar may show an early epoch with few validators, so the number of configured nodes counts too.
         let faults = claims.iter().map(|claim| claim.faults).max()?.max(nodes.len().saturating_sub(1) / 3);
         if claims.len() <= faults && claims.len() < nodes.len() {
@@ -77,7 +78,7 @@ impl Offers {
                 note = "these nodes gave no usable answer, and may still keep the height"
             );
         }
-        Some(oldest)
+        Some(SourceError::Pruned { oldest })
     }
 }
 
@@ -85,19 +86,25 @@ impl Offers {
 mod tests {
     use super::*;
 
+    fn node(index: usize) -> Endpoint {
+        let name = index.to_string();
+        Endpoint { grpc: name.clone(), name, http: None, admin: None, p2p: None, pid: None }
+    }
+
     /// Runs one round in which four nodes offer these heights.
     fn round(offers: &mut Offers, wanted: u64, offered: [u64; 4]) -> u64 {
-        let node = |index: usize| Endpoint {
-            name: index.to_string(),
-            grpc: index.to_string(),
-            http: None,
-            admin: None,
-            p2p: None,
-            pid: None,
-        };
         let claim = |(index, oldest)| Claim { node: node(index), oldest: Height::new(oldest), faults: 1 };
         let claims = offered.into_iter().enumerate().map(claim).collect();
-        offers.agreed_oldest("test", Height::new(wanted), claims, &[0, 1, 2, 3].map(node)).unwrap().get()
+        match offers.weigh("test", Height::new(wanted), claims, &[0, 1, 2, 3].map(node)) {
+            Some(SourceError::Pruned { oldest }) => oldest.get(),
+            other => panic!("{other:?}"),
+        }
+    }
+
+    #[test]
+    fn lone_node_that_shows_an_epoch_without_faults_declares_no_gap() {
+        let claims = vec![Claim { node: node(0), oldest: Height::new(9), faults: 0 }];
+        assert_eq!(Offers::default().weigh("test", Height::new(1), claims, &[0, 1, 2, 3].map(node)), None);
     }
 
     #[test]

@@ -79,12 +79,15 @@ impl NodeRows {
         let mut claims = Vec::new();
         let mut failures = Vec::new();
         for _ in 0..self.nodes.len() {
-            let Some((node, client)) = self.nodes.first_mut() else { break };
+            // The node goes to the end before it is asked, so a caller that gives up on it begins elsewhere next time.
+            self.nodes.rotate_left(1);
+            let Some((node, client)) = self.nodes.last_mut() else { break };
             let start = Instant::now();
             let asked = ask(&self.channels, self.chain, node, client, query, check.clone());
             let answer = timeout(ANSWER_TIMEOUT, asked).await;
             match answer.unwrap_or_else(|_| Err(no_answer(&node.name, "the call timed out"))) {
                 Ok(Answer::Served(result, bytes)) => {
+                    self.nodes.rotate_right(1);
                     self.offers.clear();
                     return Ok((result, Effort { bytes, time: start.elapsed() }));
                 }
@@ -103,14 +106,12 @@ impl NodeRows {
                     failures.push(error.to_string());
                 }
             }
-            self.nodes.rotate_left(1);
         }
         let (Query::Changes { first: wanted, .. } | Query::Part(PartRequest { height: wanted, .. })) = query;
         let nodes: Vec<_> = self.nodes.iter().map(|(node, _)| node.clone()).collect();
-        Err(match self.offers.agreed_oldest(&self.sink, wanted, claims, &nodes) {
-            Some(oldest) => SourceError::Pruned { oldest },
-            None => SourceError::Unavailable(format!("no node proves the state: {}", failures.join("; "))),
-        })
+        let unavailable =
+            SourceError::Unavailable(format!("no node proves the state: {}", failures.join("; ")));
+        Err(self.offers.weigh(&self.sink, wanted, claims, &nodes).unwrap_or(unavailable))
     }
 
     /// Leaves the node that has just served a call if it could throttle the archive with such answers.

@@ -133,7 +133,7 @@ async fn height_counts_as_pruned_only_if_enough_nodes_agree() {
     let (first, _stop_first) = serve_grpc(pruned.engine.clone()).await;
     let (second, _stop_second) = serve_grpc(pruned.engine.clone()).await;
     let away = endpoint_at("127.0.0.1:1");
-    let gap = SourceError::Pruned { oldest: Height::new(3) };
+    let gap = pruned_below(3);
 
     let heights = read(&mut source(&full, &[&first, &second, &keeping], false), 1).await.unwrap();
     assert_eq!(numbers(&heights), [1, 2, 3, 4]);
@@ -149,6 +149,14 @@ async fn height_counts_as_pruned_only_if_enough_nodes_agree() {
     assert_eq!(read(&mut source(&full, &[&liar, &first, &second], false), 1).await.unwrap_err(), gap);
     proxied.forge(claim_oldest(4));
     assert_eq!(read(&mut source(&full, &[&liar, &first], false), 1).await.unwrap_err(), gap);
+    // An offer above the node's proven height does not count.
+    proxied.forge(claim_oldest(6));
+    let beyond = read(&mut source(&full, &[&liar], false), 1).await.unwrap_err();
+    assert!(matches!(beyond, SourceError::Unavailable(_)), "{beyond}");
+}
+
+pub fn pruned_below(oldest: u64) -> SourceError {
+    SourceError::Pruned { oldest: Height::new(oldest) }
 }
 
 /// Changes the oldest heights in a status. Other replies pass unchanged.
@@ -175,8 +183,7 @@ async fn node_that_keeps_refusing_its_own_oldest_height_is_no_longer_believed() 
     let mut source = source(&node, &[&endpoint_at(&proxied.address), &first, &second], false);
     for (from, oldest) in [(1, 2), (2, 3), (3, 4), (4, 7)] {
         proxied.forge(claim_oldest(from + 1));
-        let gap = SourceError::Pruned { oldest: Height::new(oldest) };
-        assert_eq!(read(&mut source, from).await.unwrap_err(), gap);
+        assert_eq!(read(&mut source, from).await.unwrap_err(), pruned_below(oldest));
     }
 }
 

@@ -16,9 +16,10 @@ use cybermesh_proto::wire::{List, decode_canonical, encode_canonical};
 use cybermesh_proto::{Digest, Height};
 use cybermesh_verify::changes::ChangeProof;
 use prost::Message as _;
+use tokio::net::TcpListener;
 
 use super::ProxiedClient;
-use crate::forged_heights::claim_oldest;
+use crate::forged_heights::{claim_oldest, pruned_below};
 use crate::test_node::{Node, endpoint_at, serve_grpc};
 
 type Rows = BTreeMap<Vec<u8>, Vec<u8>>;
@@ -55,7 +56,7 @@ async fn page_and_changes_give_the_rules_and_scores_of_every_height() {
     let (node, decisions) = node_with_scores();
     let (endpoint, _stop) = serve_grpc(node.engine.clone()).await;
     let mut source = source(&node, vec![endpoint]);
-    assert_eq!(source.changes(&decisions).await, Err(SourceError::Pruned { oldest: Height::new(1) }));
+    assert_eq!(source.changes(&decisions).await, Err(pruned_below(1)));
     let page = source.page(&decisions[0], None).await.unwrap();
     assert!(page.next.is_none() && !page.rows.is_empty());
     let mut rows: Rows = page.rows.into_iter().collect();
@@ -79,7 +80,7 @@ async fn pruned_state_names_the_oldest_kept_height() {
     node.prune(3, 0);
     let (endpoint, _stop) = serve_grpc(node.engine.clone()).await;
     let mut source = source(&node, vec![endpoint]);
-    let pruned = SourceError::Pruned { oldest: Height::new(3) };
+    let pruned = pruned_below(3);
     assert_eq!(source.changes(&decisions[1..]).await.unwrap_err(), pruned);
     assert_eq!(source.changes(&decisions[2..]).await.unwrap_err(), pruned);
     assert_eq!(source.page(&decisions[1], None).await.unwrap_err(), pruned);
@@ -95,7 +96,6 @@ async fn one_node_can_neither_declare_a_state_pruned_nor_move_the_oldest_state()
     let (second, _stop_second) = serve_grpc(node.engine.clone()).await;
     let proxied = ProxiedClient::new(&node).await;
     let liar = endpoint_at(&proxied.address);
-    let pruned = |oldest| SourceError::Pruned { oldest: Height::new(oldest) };
 
     let mut alone = source(&node, vec![liar.clone(), endpoint_at("127.0.0.1:1")]);
     let error = alone.changes(&decisions[1..]).await.unwrap_err();
@@ -103,17 +103,33 @@ async fn one_node_can_neither_declare_a_state_pruned_nor_move_the_oldest_state()
 
     proxied.forge(claim_oldest(5));
     let mut raised = source(&node, vec![liar.clone(), first.clone()]);
-    assert_eq!(raised.changes(&decisions[1..]).await.unwrap_err(), pruned(4));
+    assert_eq!(raised.changes(&decisions[1..]).await.unwrap_err(), pruned_below(4));
 
     let mut lowered = source(&node, vec![liar, first, second]);
     proxied.forge(claim_oldest(2));
-    assert_eq!(lowered.page(&decisions[0], None).await.unwrap_err(), pruned(2));
+    assert_eq!(lowered.page(&decisions[0], None).await.unwrap_err(), pruned_below(2));
     // The node keeps offering the height that it then refuses.
     for oldest in [3, 3, 4] {
         proxied.forge(claim_oldest(2));
         drop(lowered.page(&decisions[0], None).await);
         proxied.forge(claim_oldest(3));
-        assert_eq!(lowered.page(&decisions[1], None).await.unwrap_err(), pruned(oldest));
+        assert_eq!(lowered.page(&decisions[1], None).await.unwrap_err(), pruned_below(oldest));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn call_after_a_cancelled_call_begins_with_another_node() {
+    let (node, decisions) = node_with_scores();
+    let (honest, _stop) = serve_grpc(node.engine.clone()).await;
+    let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let mut source = source(&node, vec![endpoint_at(&silent.local_addr().unwrap().to_string()), honest]);
+    let _connection = tokio::select! {
+        connection = silent.accept() => connection,
+        result = source.changes(&decisions[1..]) => panic!("the silent node was not asked: {result:?}"),
+    };
+    tokio::select! {
+        _ = silent.accept() => panic!("the silent node is asked again"),
+        result = source.changes(&decisions[1..]) => assert_eq!(result.unwrap().len(), 3),
     }
 }
 

@@ -33,7 +33,7 @@ use crate::sink::{Batch, Position, Record, Sink, SinkError};
 use crate::source::{ProvenHeight, Source};
 
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 
 /// At shutdown a running delivery gets 5 s to finish, so that a restart rarely repeats records.
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(5);

@@ -21,7 +21,7 @@ const TIMING: Timing =
     Timing { pause_min: Duration::from_millis(1), pause_max: Duration::from_millis(2), ..Timing::RECORDS };
 
 /// Six heights from 1970, with one record each.
-static HEIGHTS: LazyLock<Vec<ProvenHeight>> = LazyLock::new(|| {
+pub(crate) static HEIGHTS: LazyLock<Vec<ProvenHeight>> = LazyLock::new(|| {
     let members = members("node", 4);
     let mut chain = Chain::new(genesis(&members, Scheme::Ed25519, &[]), members);
     let leaf = Leaf { topic: "control.audit.v1".into(), key: b"k\0\xff".to_vec(), ..Leaf::default() };
