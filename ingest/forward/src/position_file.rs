@@ -3,6 +3,7 @@
 //! The file is replaced atomically and synced, so a crash leaves the old or the new position. A damaged file stops the
 //! sink, because a guessed position would skip or repeat records.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::io::ErrorKind;
 use std::path::PathBuf;
@@ -17,13 +18,16 @@ use crate::sink::{Batch, Position, SinkError};
 #[derive(Clone, Debug)]
 pub struct PositionFile {
     path: PathBuf,
+    /// The IDs that the system has accepted since the last complete delivery, at most those of one batch. The next
+    /// attempt leaves them out, so a throttled batch makes progress and a refused record does not repeat the others.
+    accepted: BTreeSet<String>,
 }
 
 impl PositionFile {
     /// Names the file, whose folder must exist before the first delivery.
     #[must_use]
     pub fn new(path: PathBuf) -> Self {
-        Self { path }
+        Self { path, accepted: BTreeSet::new() }
     }
 
     /// Reads the position, or returns `None` if the file does not exist.
@@ -49,10 +53,22 @@ impl PositionFile {
         Ok(())
     }
 
+    /// Remembers in memory that the system has accepted these records of the unfinished batch.
+    pub(crate) fn accept(&mut self, ids: impl IntoIterator<Item = String>) {
+        self.accepted.extend(ids);
+    }
+
+    pub(crate) fn is_accepted(&self, id: &str) -> bool {
+        self.accepted.contains(id)
+    }
+
     /// Stores the position after the batch. A batch without heights leaves the file as it is.
-    pub async fn advance(&self, batch: &Batch<'_>) -> Result<(), SinkError> {
-        let Some(end) = batch.end() else { return Ok(()) };
-        self.write(end).await
+    pub async fn advance(&mut self, batch: &Batch<'_>) -> Result<(), SinkError> {
+        if let Some(end) = batch.end() {
+            self.write(end).await?;
+        }
+        self.accepted.clear();
+        Ok(())
     }
 
     pub(crate) async fn write(&self, end: Position) -> Result<(), SinkError> {
@@ -115,7 +131,7 @@ pub(crate) mod tests {
     #[tokio::test]
     async fn position_moves_only_with_heights_and_only_from_the_stored_position() {
         let folder = tempfile::tempdir().unwrap();
-        let file = PositionFile::new(folder.path().join("a.position"));
+        let mut file = PositionFile::new(folder.path().join("a.position"));
         let heights = one_height();
         let batch = Batch { after: None, heights: &heights, records: &[] };
         assert_eq!(file.read().await, Ok(None));

@@ -39,9 +39,6 @@ pub struct EventBridgeSink {
     connection: Option<Client>,
     /// The buses that were found to exist since the last failure.
     buses: BTreeSet<String>,
-    /// The IDs of the unfinished batch that EventBridge has accepted. The next attempt skips them, so a throttled
-    /// batch makes progress and a refused record does not duplicate the others.
-    accepted: BTreeSet<String>,
 }
 
 /// An entry of a call, with its record's index in the batch.
@@ -72,7 +69,6 @@ impl EventBridgeSink {
             position,
             connection: None,
             buses: BTreeSet::new(),
-            accepted: BTreeSet::new(),
         })
     }
 
@@ -111,7 +107,7 @@ impl EventBridgeSink {
         let client = self.connect().await;
         let mut entries = Vec::new();
         for (index, record) in records.iter().enumerate() {
-            if !self.accepted.contains(&record.id) {
+            if !self.position.is_accepted(&record.id) {
                 self.check_bus(&client, &record.to, records).await?;
                 entries.push(Entry { index, request: request(record) });
             }
@@ -127,7 +123,7 @@ impl EventBridgeSink {
             let results = join_all(running).await;
             for (entry, result) in round.iter().flatten().zip(results.into_iter().flatten()) {
                 match result {
-                    Ok(()) => self.accepted.extend(records.get(entry.index).map(|record| record.id.clone())),
+                    Ok(()) => self.position.accept(records.get(entry.index).map(|record| record.id.clone())),
                     Err(EntryError::Refused(reason)) => refused.push((entry.index, reason)),
                     Err(EntryError::Unavailable(reason)) => failure = Some(reason),
                 }
@@ -154,9 +150,7 @@ impl Sink for EventBridgeSink {
             self.buses.clear();
         }
         sent?;
-        self.position.advance(&batch).await?;
-        self.accepted.clear();
-        Ok(())
+        self.position.advance(&batch).await
     }
 }
 

@@ -4,7 +4,6 @@
 //! found the single refused records. Any other status counts as an outage, and the sink follows no redirect. The
 //! position file moves after the whole batch, so a crash can repeat records.
 
-use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -47,8 +46,6 @@ pub struct HttpSink {
     position: PositionFile,
     /// The client. An outage drops it, so that the next attempt reads the credentials again.
     endpoint: Option<Endpoint>,
-    /// The IDs that the endpoint has accepted since the last complete delivery. Another attempt leaves them out.
-    accepted: BTreeSet<String>,
 }
 
 /// A record as a line of a request.
@@ -85,7 +82,7 @@ impl HttpSink {
             return Err("ca, certificate and key need a URL that begins with https://".to_owned());
         }
         Endpoint::new(&access, authorization_file.as_deref())?;
-        Ok(Self { url, access, authorization_file, position, endpoint: None, accepted: BTreeSet::new() })
+        Ok(Self { url, access, authorization_file, position, endpoint: None })
     }
 
     /// Sends lines that have the same URL in one request.
@@ -114,7 +111,7 @@ impl HttpSink {
         stack.reverse();
         while let Some(request) = stack.pop() {
             match (self.send(request).await, request) {
-                (Ok(Answer::Accepted), _) => self.accepted.extend(request.iter().map(|line| line.id.clone())),
+                (Ok(Answer::Accepted), _) => self.position.accept(request.iter().map(|line| line.id.clone())),
                 (Ok(Answer::Refused(reason)), [line]) => refused.push((line.index, reason)),
                 (Ok(Answer::Refused(_)), _) => {
                     let (first, second) = request.split_at(request.len() / 2);
@@ -151,7 +148,7 @@ impl Sink for HttpSink {
         let mut lines = Vec::new();
         for (index, record) in batch.records.iter().enumerate() {
             match with_path(&self.url, &record.to) {
-                Some(_) if self.accepted.contains(&record.id) => {}
+                Some(_) if self.position.is_accepted(&record.id) => {}
                 Some(url) => {
                     lines.push(Line { index, id: record.id.clone(), url, text: format!("{}\n", record.body) })
                 }
@@ -166,9 +163,7 @@ impl Sink for HttpSink {
             refused.sort();
             return Err(SinkError::Refused(refused));
         }
-        self.position.advance(&batch).await?;
-        self.accepted.clear();
-        Ok(())
+        self.position.advance(&batch).await
     }
 }
 

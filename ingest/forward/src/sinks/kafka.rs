@@ -3,7 +3,7 @@
 //! The producer is idempotent, and the position file moves after all in-sync replicas have the batch. A crash or a lost
 //! acknowledgement can repeat records. The sink never writes to the chain's own topics.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use cybermesh_ingest::kafka::{Connection, KafkaError, Sender};
@@ -26,9 +26,6 @@ pub struct KafkaSink {
     properties_file: Option<PathBuf>,
     position: PositionFile,
     sender: Option<Sender>,
-    /// The IDs that the brokers have acknowledged since the last complete delivery. Without the set, a missing topic
-    /// would make every attempt repeat the batch's records for the other topics.
-    accepted: BTreeSet<String>,
 }
 
 impl KafkaSink {
@@ -47,7 +44,6 @@ impl KafkaSink {
             properties_file: properties_file.map(Path::to_owned),
             position,
             sender: None,
-            accepted: BTreeSet::new(),
         })
     }
 
@@ -72,9 +68,7 @@ impl KafkaSink {
         let mut failure = None;
         for ((index, record), result) in records.iter().zip(results) {
             match result {
-                Ok(()) => {
-                    self.accepted.insert(record.id.clone());
-                }
+                Ok(()) => self.position.accept([record.id.clone()]),
                 Err(error) if error.refuses_record() => refused.push((*index, error.to_string())),
                 Err(error) => failure = failure.or(Some((&record.to, error))),
             }
@@ -98,7 +92,7 @@ impl Sink for KafkaSink {
         for (index, record) in batch.records.iter().enumerate() {
             if let Some(reason) = topic_error(&record.to) {
                 refused.push((index, reason.to_owned()));
-            } else if !self.accepted.contains(&record.id) {
+            } else if !self.position.is_accepted(&record.id) {
                 pending.push((index, record));
             }
         }
@@ -109,9 +103,7 @@ impl Sink for KafkaSink {
             refused.sort();
             return Err(SinkError::Refused(refused));
         }
-        self.position.advance(&batch).await?;
-        self.accepted.clear();
-        Ok(())
+        self.position.advance(&batch).await
     }
 }
 
