@@ -44,6 +44,7 @@ SCENARIOS = (
     sources.gateway_http,
     sources.gateway_redis,
     sources.gateway_pair,
+    sources.gateway_undecided,
     delivery.pruned,
     bench,
 )

@@ -156,3 +156,34 @@ def gateway_pair(setup: Setup) -> str:
     assert_equal([record for record in records if record["topic"] == "control.dlq.v1"], [], "rejected events")
     assert_equal(client.xrange("shared.dlq"), [], "shared.dlq")
     return f"{size} entries, two processes: each applied once; gateway_retry for lower IDs, and the remedy works"
+
+
+def gateway_undecided(setup: Setup) -> str:
+    """The position stays before an entry while the chain cannot decide its event."""
+    cluster, client, kind = setup.cluster, setup.redis.client, "Scan.Waiting.v1"
+    key, paused = "cybermesh:gateway:cybermesh-gateway:waiting", cluster.nodes[2:]
+    settings = {"top": f'redis = "{setup.redis.url}"', "source": 'redis = "waiting"\nbegin = "oldest"', "kind": kind}
+
+    def position() -> str:
+        return client.get(key).partition(" ")[0]
+
+    with _gateway(setup, "gateway-3", "c", **settings) as gateway:
+        gateway.wait_for_log("gateway_resume")
+        cluster.load(1)
+        try:
+            # The first node still proves the state, but two nodes are no quorum.
+            for node in paused:
+                node.child.send_signal(signal.SIGSTOP)
+            entry = client.xadd("waiting", {"json": '{"ip": "11.5.0.1"}'})
+            gateway.until("the reserved number", lambda: f"{entry} " in client.get(key))
+            gateway.wait_for_log("gateway_retry")
+            assert_equal(position(), "0-0", "the position without a quorum")
+        finally:
+            gateway.stop()
+            for node in paused:
+                node.child.send_signal(signal.SIGCONT)
+        cluster.wait_until_ready()
+        gateway.start().until("the position at the entry", lambda: position() == entry)
+    records = cluster.records(cluster.load(1), EVENTS).values()
+    assert_equal(sum(one.get("event", {}).get("type") == kind for one in records), 1, "applied events")
+    return "the position waited for a quorum, and the entry gave one event after a kill"

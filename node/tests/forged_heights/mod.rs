@@ -5,7 +5,8 @@ mod command;
 use std::time::Duration;
 
 use cybermesh::api::pb;
-use cybermesh::client::{Channels, Endpoint, HeightSource};
+use cybermesh::client::{Channels, Endpoint, HeightSource, NodeRows};
+use cybermesh_forward::rows::RowSource as _;
 use cybermesh_forward::{ProvenHeight, Source as _, SourceError};
 use cybermesh_proto::Height;
 use cybermesh_proto::hash::sha256;
@@ -215,4 +216,32 @@ async fn stream_needs_an_unlimited_grant_and_ends_with_it() {
     node.govern(vec![revoke("key:all")]);
     let error = read(&mut all, next.get()).await.unwrap_err().to_string();
     assert!(error.contains("authn."), "{error}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn grant_for_all_tenants_with_a_limit_gets_neither_heights_nor_rows() {
+    let mut node = Node::new();
+    let mut grants = [(); 3].map(|()| unlimited("auditor"));
+    grants[0].clearance = 5;
+    grants[1].layer = Some(3);
+    grants[2].device = "sensor-1".into();
+    let mut keys = Vec::new();
+    for (name, grant) in ["clearance", "layer", "device"].into_iter().zip(grants) {
+        keys.push((name, node.register_key(name, vec![grant])));
+    }
+    let decisions = [node.decide(Vec::new())];
+    let (honest, _stop) = serve_grpc(node.engine.clone()).await;
+    for (name, key) in keys {
+        let channels = || Channels::default().with_token(&key).unwrap();
+        let mut heights = HeightSource::new("test", channels(), vec![honest.clone()], node.chain_id(), false);
+        let mut rows = NodeRows::new("test", channels(), vec![honest.clone()], node.chain_id());
+        let errors = [
+            read(&mut heights, 1).await.unwrap_err(),
+            rows.page(&decisions[0], None).await.unwrap_err(),
+            rows.changes(&decisions).await.unwrap_err(),
+        ];
+        for error in errors {
+            assert!(error.to_string().contains("authz.deny"), "a limit on the {name}: {error}");
+        }
+    }
 }

@@ -210,6 +210,17 @@ mod tests {
         assert_eq!(found[1].headers, [("id".to_owned(), Some(b"1-1".to_vec()))]);
     }
 
+    #[tokio::test]
+    async fn batch_from_an_outdated_position_is_not_sent() {
+        let folder = tempfile::tempdir().unwrap();
+        let position = PositionFile::new(folder.path().join("a.position"));
+        let mut sink = KafkaSink::new("127.0.0.1:1", None, position).unwrap();
+        let heights = one_height();
+        let batch = Batch { after: None, heights: &heights, records: &[] };
+        sink.deliver(batch).await.unwrap();
+        assert_eq!(sink.deliver(batch).await, Err(SinkError::Moved));
+    }
+
     #[test]
     fn properties_are_read_and_an_invalid_line_is_not_quoted() {
         let folder = tempfile::tempdir().unwrap();

@@ -136,6 +136,16 @@ async fn refusals_are_reported_at_their_limit_and_at_an_outage() {
     assert_eq!(sink.position().await, Ok(None));
 }
 
+#[tokio::test]
+async fn batch_from_an_outdated_position_is_not_sent() {
+    let (mut sink, server, _folder) = start().await;
+    let (heights, records) = (one_height(), records(&[("", "a")]));
+    let batch = Batch { after: None, heights: &heights, records: &records };
+    sink.deliver(batch).await.unwrap();
+    assert_eq!(sink.deliver(batch).await, Err(SinkError::Moved));
+    assert_eq!(texts(&server), ["a"]);
+}
+
 #[test]
 fn path_from_a_record_changes_neither_host_nor_query() {
     let url = Uri::from_static("https://siem:8088/in?key=1");
