@@ -15,11 +15,11 @@ SCORES, RULES = 10, 11
 NAMESPACES = {SCORES: "scores", RULES: "rules"}
 
 
-def _rule(cluster: Cluster, verb: str, address: str, reason: str = "test") -> int:
+def rule(cluster: Cluster, verb: str, address: str, reason: str = "test") -> int:
     return cluster.cli("rule", verb, address, "--reason", reason)["height"]
 
 
-def _proven_rows(cluster: Cluster, height: int) -> dict:
+def proven_rows(cluster: Cluster, height: int) -> dict:
     events = cluster.records(height, EVENTS).values()
     subjects = {(one["subject"]["kind"], one["subject"]["value"]) for one in events if one.get("subject")}
     return cluster.proven_rows(height, subjects)
@@ -31,7 +31,7 @@ def _archived_rows(postgres: Postgres, name: str, height: int) -> list:
     return sorted(postgres.query(name, query.replace("5000", str(height))))
 
 
-def _assert_rows(postgres: Postgres, name: str, height: int, proven: dict) -> None:
+def assert_rows(postgres: Postgres, name: str, height: int, proven: dict) -> None:
     expected = sorted((NAMESPACES[key[0]], key, value) for key, value in proven.items())
     assert_same_list(_archived_rows(postgres, name, height), expected, f"{name} at {height}")
 
@@ -50,21 +50,21 @@ def state(setup: Setup) -> str:
     cluster, postgres = setup.cluster, setup.postgres
     strong = {"entity_value": "203.0.113.7", "severity_id": 6, "confidence_bp": 10000}
     cluster.load(20)
-    _rule(cluster, "deny", "203.0.113.1")
-    heights = [_rule(cluster, "deny", "203.0.113.2")]
+    rule(cluster, "deny", "203.0.113.1")
+    heights = [rule(cluster, "deny", "203.0.113.2")]
     sinks = [postgres.sink("whole"), postgres.sink("late") | {"begin": "newest"}]
     with Forwarder(setup, "state", sinks) as forwarder:
         forwarder.until("the first height of the late archive", lambda: cluster.load(1) and postgres.height("late"))
         # Two producers together make an automatic rule.
         heights.append(cluster.apply([cluster.sign(producer, **strong) for producer in ("det-1", "det-2") * 2]))
         cluster.load(20)
-        heights.append(_rule(cluster, "lift", "203.0.113.1"))
+        heights.append(rule(cluster, "lift", "203.0.113.1"))
         forwarder.reach(heights[-1], "whole", "late")
     assert_archived(cluster, postgres, "whole", heights[-1])
-    proven = [_proven_rows(cluster, height) for height in heights]
+    proven = [proven_rows(cluster, height) for height in heights]
     for name, first in (("whole", 0), ("late", 1)):
         for height, rows in list(zip(heights, proven))[first:]:
-            _assert_rows(postgres, name, height, rows)
+            assert_rows(postgres, name, height, rows)
     rules = [{key for key in rows if key[0] == RULES} for rows in proven]
     assert_equal([b"203.0.113.7" in key for key in rules[1] - rules[0]].count(True), 1, "the automatic rule")
     assert_equal([b"203.0.113.1" in key for key in rules[1] - rules[2]], [True], "the lifted rule")
@@ -130,31 +130,31 @@ def reload(setup: Setup) -> str:
     kept, changed, lifted, gone, back, new = (f"203.0.113.{host}" for host in range(21, 27))
     with Forwarder(setup, name, [postgres.sink(name)]) as forwarder:
         for address in (kept, changed, lifted, gone, back):
-            _rule(cluster, "deny", address)
-        _rule(cluster, "lift", gone)
-        exact = _rule(cluster, "lift", back)
-        _rule(cluster, "lift", lifted)
+            rule(cluster, "deny", address)
+        rule(cluster, "lift", gone)
+        exact = rule(cluster, "lift", back)
+        rule(cluster, "lift", lifted)
         for address in (changed, back, new):
-            _rule(cluster, "deny", address, "another reason")
+            rule(cluster, "deny", address, "another reason")
         forwarder.reach(cluster.load(3), name)
         top = _stop(forwarder, postgres, name)
         # The archive now looks as if the nodes had pruned the states after `exact`.
         postgres.query(name, "DELETE FROM state_kv WHERE version > %s", exact)
         postgres.query(name, "UPDATE state_snapshots SET meta = replace(meta, 'true', 'false') WHERE version_height > %s", exact)
-        before = _proven_rows(cluster, exact)
-        _assert_rows(postgres, name, exact, before)
+        before = proven_rows(cluster, exact)
+        assert_rows(postgres, name, exact, before)
         # These rows are not in the state. Their hashes are the ends of the first and the last range.
         stale = {bytes([space, end]): b"stale" for space in NAMESPACES for end in (0, 255)}
         for key, value in stale.items():
             row = NAMESPACES[key[0]], key[1:] * 32, top, key, value
             postgres.query(name, "INSERT INTO state_kv VALUES (%s, %s, %s, %s, %s)", *row)
         cluster.load(1)
-        last = _rule(cluster, "lift", new)
+        last = rule(cluster, "lift", new)
         forwarder.start().reach(last, name)
     assert_equal(_archived_rows(postgres, name, top), [], "the rows at a height that is not exact")
-    after = _proven_rows(cluster, top + 1)
-    _assert_rows(postgres, name, top + 1, after)
-    _assert_rows(postgres, name, last, _proven_rows(cluster, last))
+    after = proven_rows(cluster, top + 1)
+    assert_rows(postgres, name, top + 1, after)
+    assert_rows(postgres, name, last, proven_rows(cluster, last))
     before |= stale
     difference = {key: after.get(key) for key in before | after if before.get(key) != after.get(key)}
     stored = postgres.query(name, "SELECT key, value FROM state_kv WHERE version = %s ORDER BY key", top + 1)

@@ -16,6 +16,7 @@ from contextlib import ExitStack
 from pathlib import Path
 
 import archive
+import archive_validators
 import delivery
 import envelopes
 import sources
@@ -23,7 +24,8 @@ from bench import bench
 from forwarder import Setup
 from support import SHORT
 
-# All scenarios but `bench` share one chain, and most sinks replay it from the start. Large loads therefore come late.
+# All scenarios but `equivocation`, `epochs` and `bench` share one chain, and most sinks replay it from the start.
+# Large loads therefore come late.
 SCENARIOS = (
     envelopes.check,
     envelopes.dsmil,
@@ -34,6 +36,8 @@ SCENARIOS = (
     archive.tables,
     archive.reload,
     archive.changed_hash,
+    archive_validators.equivocation,
+    archive_validators.epochs,
     delivery.dead_letters,
     delivery.credentials,
     delivery.redis_full,

@@ -16,7 +16,7 @@ from urllib.parse import quote, urlencode
 from urllib.request import ProxyHandler, build_opener
 
 from cybermesh import hashes
-from cybermesh.consensus import Decision
+from cybermesh.consensus import Decision, EpochChange
 from cybermesh.epochs import KnownEpochs
 from cybermesh.event import signing_bytes
 from cybermesh.event_json import event_from_fields
@@ -41,7 +41,7 @@ open_url = build_opener(ProxyHandler({})).open
 class Cluster:
     """A chain without a bus, because the forwarder needs none."""
 
-    def __init__(self, program: str, home: Path, logs: Path, stack: ExitStack):
+    def __init__(self, program: str, home: Path, logs: Path, stack: ExitStack, start: bool = True):
         self.program, self.home = program, home
         # The harness is one principal, and asks more often than a client should.
         self.env = os.environ | {"CYBERMESH_HOME": str(home), "CYBERMESH_ACCESS__REQUESTS_PER_SECOND": "100000"}
@@ -54,11 +54,13 @@ class Cluster:
         self.administrators = [word for n in (1, 2) for word in ("--key", home / f"administrators/admin-{n}.key")]
         self.seqs, self.sent = {name: count(1) for name in self.keys}, 0
         self.decisions, self.decided, self.outcomes, self.following = [], {}, {}, False
-        self.nodes = []
-        for name in (node["name"] for node in endpoints["nodes"]):
+        self.names, self.nodes = [node["name"] for node in endpoints["nodes"]], []
+        for name in self.names:
             node = Process(logs / f"{home.name}-{name}.log", [program, "start", "--home", home / name], env=self.env)
-            self.nodes.append(stack.enter_context(node))
-        self.wait_until_ready()
+            stack.callback(node.stop)
+            self.nodes.append(node.start() if start else node)
+        if start:
+            self.wait_until_ready()
 
     def cli(self, *arguments, **options) -> dict:
         return json.loads(run([self.program, "--output", "json", *arguments], env=self.env, **options) or "{}")
@@ -154,9 +156,18 @@ class Cluster:
         """Returns the id of an applied event's record."""
         return next(key for key, one in self.records(self.applied([event_id]), EVENTS).items() if one["id"] == event_id)
 
+    def first_record(self, topic: str) -> dict | None:
+        self._follow()
+        return next((one for one in list(self.decided.values()) if one["topic"] == topic), None)
+
+    def epochs(self) -> KnownEpochs:
+        """Returns the validator sets, as the kit verifies them from the genesis hash."""
+        changes = self.get("/v1/epoch-changes", from_epoch=0)["epoch_changes"]
+        return KnownEpochs(open_genesis(*self.trust), [decode_canonical(EpochChange, b64decode(one)) for one in changes], None)
+
     def proven_rows(self, height: int, subjects) -> dict:
         """Returns all rules, and the scores of these subjects, as the kit verifies them from the genesis hash."""
-        verifier = SimpleNamespace(chain=self.trust[1], known=KnownEpochs(open_genesis(*self.trust), [], None))
+        verifier = SimpleNamespace(chain=self.trust[1], known=self.epochs())
         page = self.get("/v1/rules", height=height)
         decision = _decision(verifier, page["proof"])
         assert_equal((decision.height, page["next"]), (height, None), "the only page of rules")
