@@ -103,7 +103,7 @@ impl<S: Source, R: RowSource> Source for WithChanges<S, R> {
 #[cfg(test)]
 mod tests {
     use cybermesh_fixtures::fake;
-    use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
+    use tokio::sync::mpsc::{Receiver, Sender, channel};
 
     use super::*;
     use crate::rows::{RowChange, RowCursor, RowPage};
@@ -113,11 +113,11 @@ mod tests {
     const TIMEOUT: Duration = Duration::from_secs(60);
 
     /// Nodes that report each read, send two of their six heights at a time, and then stay idle.
-    struct Nodes(UnboundedSender<u64>);
+    struct Nodes(Sender<u64>);
 
     impl Source for Nodes {
         async fn read(&mut self, from: Height) -> Result<Vec<ProvenHeight>, SourceError> {
-            self.0.send(from.get()).unwrap();
+            self.0.try_send(from.get()).unwrap();
             if from.get() > 6 {
                 std::future::pending::<()>().await;
             }
@@ -154,7 +154,7 @@ mod tests {
         }
     }
 
-    async fn next_read(reads: &mut UnboundedReceiver<u64>) -> u64 {
+    async fn next_read(reads: &mut Receiver<u64>) -> u64 {
         timeout(TIMEOUT, reads.recv()).await.unwrap().unwrap()
     }
 
@@ -164,7 +164,7 @@ mod tests {
 
     #[tokio::test]
     async fn next_read_starts_early_and_yields_to_another_height_and_to_the_newest_height() {
-        let (sender, mut reads) = unbounded_channel();
+        let (sender, mut reads) = channel(16);
         let mut source = ReadAhead::new(Nodes(sender));
         assert_eq!(first_height(&mut source, 1).await, 1);
         assert_eq!((next_read(&mut reads).await, next_read(&mut reads).await), (1, 3));
@@ -183,7 +183,7 @@ mod tests {
         let pruned = SourceError::Pruned { oldest: Height::new(3) };
         let away = SourceError::Unavailable("away".into());
         for (error, expected) in [(Some(pruned), vec![5]), (Some(away), vec![]), (None, vec![])] {
-            let (sender, _reads) = unbounded_channel();
+            let (sender, _reads) = channel(16);
             let mut source = WithChanges::new(Nodes(sender), Some(Rows { error, has_failed: false }));
             let mut with_changes = Vec::new();
             for from in [1, 3, 5] {
