@@ -34,9 +34,7 @@ pub(crate) fn apply(ctx: &mut BlockContext<'_>, input: &EventContext<'_>, produc
     }
     let scope = score_scope(ctx, producer);
     let key = keys::score(scope.as_str(), input.subject);
-    let known = ctx.state.get::<ScoreRow>(&key)?.cloned();
-    let is_new = known.is_none();
-    let mut record = known.unwrap_or_default();
+    let mut record: ScoreRow = ctx.state.get_or_default(&key)?;
     let contributor = Contributor {
         kid: producer.kid,
         tenant: producer.tenant.clone(),
@@ -45,7 +43,7 @@ pub(crate) fn apply(ctx: &mut BlockContext<'_>, input: &EventContext<'_>, produc
     let at = event.created_at_ms.min(ctx.now_ms);
     record.add(contributor, input.id, weight, at, ctx.now_ms, ctx.parameters.half_life_ms);
     ctx.findings = ctx.findings.saturating_add(1);
-    update_automatic_rule(ctx, &scope, input.subject, &record, is_new)?;
+    update_automatic_rule(ctx, &scope, input.subject, &record)?;
     ctx.state.put(key, record)?;
     Ok(Code::EventApplied)
 }
@@ -61,16 +59,11 @@ fn update_automatic_rule(
     scope: &Text<64>,
     subject: &Subject,
     record: &ScoreRow,
-    is_new: bool,
 ) -> Result<(), ViewError> {
     ctx.touched.insert((scope.clone(), subject.clone()));
     let now = ctx.now_ms;
     let parameters = ctx.parameters;
     let score = u64::from(record.score(now, parameters.half_life_ms));
-    // A new score has no automatic rule, because the sweep deletes no score that has one.
-    if is_new && score < parameters.deny_score {
-        return Ok(());
-    }
     let key = keys::automatic_rule(subject, scope.as_str());
     let existing = ctx.state.get::<RuleRow>(&key)?.cloned();
     if existing.is_none() && score < parameters.deny_score {
@@ -200,7 +193,7 @@ pub(crate) fn apply_verdict(
         analyst: analyst.kid,
         verdict: verdict.into(),
     }));
-    update_automatic_rule(ctx, &scope, input.subject, &record, false)?;
+    update_automatic_rule(ctx, &scope, input.subject, &record)?;
     ctx.state.put(key, record)?;
     Ok(Code::EventApplied)
 }

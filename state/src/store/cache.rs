@@ -5,11 +5,9 @@
 
 use std::collections::HashMap;
 use std::hash::Hash;
-use std::ops::Range;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use cybermesh_executor::applied::Applied;
-use cybermesh_executor::view::space_of;
 use cybermesh_proto::Digest;
 
 use crate::error::StateError;
@@ -29,30 +27,6 @@ pub(super) type NodeCache = Cache<u64, u64>;
 /// Only the [write handle](super::StateStore) uses this cache. No read can therefore race with a commit, and
 /// queries cannot displace the rows that blocks need.
 pub(super) type RowCache = Cache<Digest, bool>;
-
-/// One range of keys without a row for each space. Every block looks for expired rows in several spaces, and a seek
-/// that finds nothing costs as much as an event. Only the write handle uses this cache, too.
-#[derive(Default)]
-pub(super) struct EmptyRanges(Mutex<HashMap<u8, Range<Vec<u8>>>>);
-
-impl EmptyRanges {
-    pub(super) fn covers(&self, from: &[u8], below: &[u8]) -> bool {
-        let ranges = lock(&self.0);
-        ranges.get(&space_of(from)).is_some_and(|empty| *empty.start <= *from && *below <= *empty.end)
-    }
-
-    pub(super) fn insert(&self, from: &[u8], below: &[u8]) {
-        lock(&self.0).insert(space_of(from), from.to_vec()..below.to_vec());
-    }
-
-    /// Forgets the ranges in which a committed block has written a row.
-    pub(super) fn update(&self, applied: &Applied) {
-        lock(&self.0).retain(|_, empty| {
-            let first = applied.writes.partition_point(|(key, _)| *key < empty.start);
-            applied.writes.get(first).is_none_or(|(key, _)| *key >= empty.end)
-        });
-    }
-}
 
 impl<K: Copy + Eq + Hash, T: Copy + Eq> Cache<K, T> {
     /// Creates a cache of `bytes_max` bytes.

@@ -64,7 +64,6 @@ impl StateStore {
         }
         reader.db.write(batch)?;
         reader.rows.update(applied);
-        reader.empty.update(applied);
         reader.nodes.insert(applied.tree.nodes.iter().map(|(name, node)| (name.as_slice(), node.as_slice())));
         reader.set_head(head);
         Ok(())

@@ -117,7 +117,6 @@ pub struct StateReader {
     floors: Floors,
     nodes: Arc<cache::NodeCache>,
     rows: Arc<cache::RowCache>,
-    empty: Arc<cache::EmptyRanges>,
 }
 
 impl StateStore {

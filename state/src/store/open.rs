@@ -37,7 +37,6 @@ pub(super) fn open(db: Db, owner: &Owner, memory: &MemoryBudget) -> Result<State
         floors,
         nodes: Arc::new(NodeCache::new(memory.tree_bytes)),
         rows: Arc::new(RowCache::new(memory.row_bytes)),
-        empty: Arc::default(),
     };
     reader.consensus_context()?;
     let decision = reader.check_decision(&newest)?;

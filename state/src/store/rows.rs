@@ -233,17 +233,7 @@ impl View for StateStore {
     }
 
     fn first(&self, from: &[u8], below: &[u8]) -> Result<Option<Row>, ViewError> {
-        let StateReader { db, empty, .. } = &self.reader;
-        db.check_not_poisoned()?;
-        if empty.covers(from, below) {
-            return Ok(None);
-        }
-        // The search goes on to the end of the space, because the next block asks for a later range.
-        let end_of_space = [space_of(from).saturating_add(1)];
-        let end = below.max(&end_of_space);
-        let found = first_in(db, self, keys::live, from, end)?;
-        empty.insert(from, found.as_ref().map_or(end, |(key, _)| key));
-        Ok(found.filter(|(key, _)| **key < *below))
+        first_in(&self.reader.db, self, keys::live, from, below)
     }
 
     fn scan(&self, space: u8, from: &Digest, to: &Digest) -> Result<Scan<'_>, ViewError> {
