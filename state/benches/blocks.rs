@@ -2,9 +2,9 @@
 //! sync.
 //!
 //! `EVENTS=1000000 cargo bench -p cybermesh-state --bench blocks` prints CPU time and wall time in µs per
-//! event, first for a new store and then with `EVENTS` events stored. Events about `unscored` subjects change
-//! only the producers' stream rows, which is 0.2 rows per event in a block of 5,000. The figures exclude
-//! decoding, which a node does earlier on other threads.
+//! event for a new store, and then compares a new store with a store of `EVENTS` events. Events about `unscored`
+//! subjects change only the producers' stream rows, which is 0.2 rows per event in a block of 5,000. The figures
+//! exclude decoding, which a node does earlier on other threads.
 #![allow(clippy::unwrap_used, clippy::print_stdout, missing_docs, reason = "a bench prints its table")]
 
 use cybermesh_effects::clock::{Elapsed, measured, process_us};
@@ -31,6 +31,10 @@ static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 /// The number of blocks measured for each table row.
 const BLOCKS: u64 = 8;
+/// The number of blocks that each store gets for a row of the comparison.
+const COMPARED_BLOCKS: u64 = 32;
+/// The numbers of events in a block.
+const BLOCK_SIZES: [usize; 3] = [100, 1000, 5000];
 /// The number of point reads, and of proofs, to measure.
 const READS: u32 = 4000;
 
@@ -51,6 +55,20 @@ struct Cost {
     write: Elapsed,
     keys: usize,
     events: usize,
+}
+
+impl Cost {
+    /// Returns the CPU time per event for execution, tree and write.
+    fn cpu(&self) -> [f64; 3] {
+        [self.execute, self.tree, self.write].map(|spent| spent.cpu / self.events as f64)
+    }
+}
+
+/// Returns the name, the subjects and the block size of each table row.
+fn workloads(subjects: u32) -> impl Iterator<Item = (&'static str, Subjects, usize)> {
+    [("unscored", Subjects::Unscored), ("Zipf 1.1", Subjects::Zipf(subjects.into()))]
+        .into_iter()
+        .flat_map(|(what, subjects)| BLOCK_SIZES.map(|events| (what, subjects, events)))
 }
 
 fn row_of(rank: u32) -> Vec<u8> {
@@ -144,11 +162,8 @@ impl Bench {
             "\n| subjects of events | in the state | events in a block | keys/event | execute | tree | write + sync | all | \
              on the wall | other threads | ms a block |\n|---|---:|---:|---:|---:|---:|---:|---:|---:|---:|---:|"
         );
-        for events in [100, 1000, 5000] {
-            self.line("unscored", Subjects::Unscored, events, false);
-        }
-        for events in [100, 1000, 5000] {
-            self.line("Zipf 1.1", Subjects::Zipf(self.subjects.into()), events, false);
+        for (what, subjects, events) in workloads(self.subjects) {
+            self.line(what, subjects, events, false);
         }
     }
 
@@ -204,19 +219,45 @@ impl Bench {
     }
 }
 
+/// Prints the CPU time per event in a new and in a filled store.
+///
+/// The blocks of the two stores alternate, because the speed of a shared machine drifts. Neither store has had scored
+/// events before, because each finding enlarges the row of its subject and so makes the next finding dearer.
+fn compare(mut stores: [&mut Bench; 2]) {
+    println!(
+        "\n| subjects of events | events in a block | new: execute · tree · write | filled: execute · tree · write | \
+         filled / new |\n|---|---:|---:|---:|---:|"
+    );
+    for (what, subjects, events) in workloads(stores[0].subjects) {
+        for bench in &mut stores {
+            bench.load.set_subjects(subjects);
+            bench.block(events, false, &mut Cost::default());
+        }
+        let mut costs = [Cost::default(), Cost::default()];
+        for _ in 0..COMPARED_BLOCKS {
+            for (bench, cost) in stores.iter_mut().zip(&mut costs) {
+                bench.block(events, false, cost);
+            }
+        }
+        let [new, filled] = costs.map(|cost| cost.cpu());
+        let ratio = filled.iter().sum::<f64>() / new.iter().sum::<f64>();
+        let [new, filled] = [new, filled].map(|parts| parts.map(|us| format!("{us:.1}")).join(" · "));
+        println!("| {what} | {events} | {new} | {filled} | **{ratio:.2}** |");
+    }
+}
+
 fn main() {
     let events = std::env::var("EVENTS").ok().and_then(|text| text.parse().ok()).unwrap_or(100_000);
     for subjects in [10_000, 1_000_000] {
         let mut bench = Bench::new(subjects, false);
         bench.lines();
         bench.reads();
-        if subjects == 1_000_000 {
-            bench.store(events);
-            bench.lines();
-            bench.reads();
-            bench.parts();
-        }
     }
+    let mut filled = Bench::new(1_000_000, false);
+    filled.store(events);
+    compare([&mut Bench::new(1_000_000, false), &mut filled]);
+    filled.reads();
+    filled.parts();
     let mut hybrid = Bench::new(10_000, true);
     println!("\nwith Ed25519 and ML-DSA-44 signatures:");
     hybrid.line("unscored", Subjects::Unscored, 5000, true);
