@@ -93,9 +93,7 @@ async fn kill_leader(cluster: &mut LocalCluster, background: &Background) -> Res
     until(cluster, "new records", async || count.published.load(Ordering::Relaxed) > sent).await?;
     let pause = killed.elapsed().as_millis();
     print_line(&format!("records    {pause:>5} ms later their records are on Kafka"));
-    print_line(
-        "one node at a time publishes records; if that node fails, the next takes over within a few seconds",
-    );
+    print_line("if the node that publishes records fails, the next one takes over within a few seconds");
     // The embedded broker keeps 5 MiB of a partition: on a slow machine, more events would exceed that limit.
     background.end.send_replace(true);
     cluster.start(leader)?;

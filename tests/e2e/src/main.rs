@@ -164,6 +164,7 @@ enum Scenario {
     /// Adds partitions to a source topic, expires its records, and recreates it.
     TopicChanges,
     /// Measures the latency from an event on Kafka to its proven record.
+    #[command(visible_alias = "speed")]
     Latency {
         /// The rate in events per second.
         #[arg(long, default_value_t = 1000)]
