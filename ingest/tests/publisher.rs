@@ -7,6 +7,7 @@ use std::cell::RefCell;
 
 use cybermesh_ingest::relay::{Effect, Input, OutboundRecord, OutboxReader, Publisher, StoreReadError, Term};
 use cybermesh_proto::Height;
+use cybermesh_proto::consensus::Outbox;
 use cybermesh_verify::{Partition, Topics};
 
 const EVENTS: Partition = Partition { topic: 4, number: 0 };
@@ -46,6 +47,10 @@ impl OutboxReader for LongChain {
             return Err(StoreReadError::Pruned);
         }
         Ok((seq <= self.newest).then_some(Height::new(seq)))
+    }
+
+    fn root(&self, _: Height) -> Result<Option<(u64, Outbox)>, StoreReadError> {
+        Ok(None)
     }
 }
 

@@ -91,7 +91,7 @@ impl Simulation {
         node.tick(chain);
         for partition in chain.topics.partitions() {
             if self.rng.once_in(3) {
-                node.poll(&self.bus, partition, 20);
+                node.poll(chain, &self.bus, partition, 20);
             }
         }
         for _ in 0..2 {

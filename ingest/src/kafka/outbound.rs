@@ -99,9 +99,9 @@ impl Relay {
         self.step(now_ms, Input::Tick { term, seen: self.follower.last_seqs() }, outbox)?;
 
         self.is_active |= self.reader.poll_into(self.follower.records(), Duration::ZERO)?;
-        let mut suspicious = self.follower.verify(signatures);
+        let mut suspicious = self.follower.verify(signatures, outbox)?;
         if self.reader.expire_unproven(self.follower.records())? {
-            suspicious.extend(self.follower.verify(signatures));
+            suspicious.extend(self.follower.verify(signatures, outbox)?);
         }
         Ok(suspicious)
     }

@@ -15,6 +15,8 @@ use cybermesh_proto::{Code, Count};
 use cybermesh_verify::{CheckedRecord, Partition, RecordStatus, RecordVerifier};
 use serde_tuple::{Deserialize_tuple, Serialize_tuple};
 
+use super::{OutboxReader, StoreReadError};
+
 /// The follower's progress in one partition. The state store keeps it beside the source positions.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize_tuple, Deserialize_tuple)]
 pub struct Checkpoint {
@@ -53,9 +55,25 @@ impl Follower {
     }
 
     /// Verifies the buffered records. Returns the suspicious ones: invalid records, and records after a gap.
-    pub fn verify(&mut self, signatures: &dyn SignatureCheck) -> Vec<CheckedRecord> {
+    pub fn verify(
+        &mut self,
+        signatures: &dyn SignatureCheck,
+        outbox: &dyn OutboxReader,
+    ) -> Result<Vec<CheckedRecord>, StoreReadError> {
+        let mut failure = None;
+        let checked = self.records.poll_with_store(signatures, &mut |height| match outbox.root(height) {
+            Ok(root) => root,
+            Err(StoreReadError::Pruned) => None,
+            Err(error) => {
+                failure = Some(error);
+                None
+            }
+        });
+        if let Some(error) = failure {
+            return Err(error);
+        }
         let mut suspicious = Vec::new();
-        for read in self.records.poll(signatures) {
+        for read in checked {
             // The checkpoint also passes records that were not accepted. Rechecking them after a restart
             // could accept a record that other consumers have dropped.
             let seq = self.records.last(read.partition).unwrap_or(0);
@@ -65,7 +83,7 @@ impl Follower {
                 suspicious.push(read);
             }
         }
-        suspicious
+        Ok(suspicious)
     }
 
     /// Takes the checkpoints that have changed since the last call.

@@ -17,6 +17,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use cybermesh_proto::Height;
+use cybermesh_proto::consensus::Outbox;
 use cybermesh_proto::planted::{Fault, planted};
 use cybermesh_verify::{Partition, Topics};
 
@@ -388,4 +389,8 @@ pub trait OutboxReader {
     /// Returns the certified height that contains this record, or `None` if no such height exists yet. A
     /// record that the node does not keep gives [`StoreReadError::Pruned`].
     fn height_of(&self, partition: Partition, seq: u64) -> Result<Option<Height>, StoreReadError>;
+
+    /// Returns the sequence number of a height's commits record and the root of its other records, or `None` if
+    /// the height is not certified.
+    fn root(&self, height: Height) -> Result<Option<(u64, Outbox)>, StoreReadError>;
 }

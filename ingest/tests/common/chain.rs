@@ -12,7 +12,7 @@ use cybermesh_fixtures::fake::validator;
 use cybermesh_ingest::relay::{OutboundRecord, OutboxReader, StoreReadError};
 use cybermesh_proto::commits::CommitsRecord;
 use cybermesh_proto::consensus::{
-    AttestationStatement, Decision, DecisionCertificate, EpochChange, Item, Outbox as Roots, QuorumSignatures,
+    AttestationStatement, Decision, DecisionCertificate, EpochChange, Item, Outbox, QuorumSignatures,
 };
 use cybermesh_proto::genesis::Bus;
 use cybermesh_proto::keys::ValidatorSignature;
@@ -20,7 +20,7 @@ use cybermesh_proto::merkle::BlockTree;
 use cybermesh_proto::message::pb::control::v1::{ControlRecord, Leaf};
 use cybermesh_proto::receipt::DecisionProof;
 use cybermesh_proto::wire::encode_canonical;
-use cybermesh_proto::{DecisionHash, Height, ValidatorIndex};
+use cybermesh_proto::{Height, ValidatorIndex};
 use cybermesh_verify::{Partition, Topics};
 use prost::Message as _;
 
@@ -32,7 +32,7 @@ pub struct Chain {
     seq: u64,
     sent: BTreeMap<Height, Vec<OutboundRecord>>,
     heights: BTreeMap<(Partition, u64), Height>,
-    pub roots: BTreeMap<Height, (DecisionHash, Roots)>,
+    roots: BTreeMap<Height, (u64, Outbox)>,
     /// The publisher term, the confirmed cursor and the time after each height.
     pub states: BTreeMap<Height, (Publisher, BTreeMap<Partition, u64>, u64)>,
     pub epoch_changes: Vec<(Height, EpochChange)>,
@@ -90,7 +90,6 @@ impl Chain {
         let applied = self.test_chain.batches(self.now_ms, vec![items.clone()]);
         let decision = &applied.decision;
         let height = decision.height;
-        self.roots.insert(height, (decision.hash(), decision.outbox));
         let mut sent = Vec::new();
         let mut last = None;
         if let Some(next) = &applied.next {
@@ -111,6 +110,7 @@ impl Chain {
             let heads = heads(&self.test_chain.chain, &self.test_chain.store, epoch).unwrap();
             let seq =
                 heads.0.iter().find(|one| one.topic == self.topics.commits().topic).unwrap().seqs[0].get();
+            self.roots.insert(height, (seq, decision.outbox));
             let decision_proof = DecisionProof::Certificate(certificate(decision));
             let record = CommitsRecord { decision: decision.clone(), decision_proof, heads };
             let partition = self.topics.commits();
@@ -207,5 +207,9 @@ impl OutboxReader for ChainView<'_> {
 
     fn height_of(&self, partition: Partition, seq: u64) -> Result<Option<Height>, StoreReadError> {
         Ok(self.chain.heights.get(&(partition, seq)).copied().filter(|one| *one <= self.height))
+    }
+
+    fn root(&self, height: Height) -> Result<Option<(u64, Outbox)>, StoreReadError> {
+        Ok(self.chain.roots.get(&height).copied().filter(|_| height <= self.height))
     }
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use cybermesh_fixtures::fake::AcceptAll;
 use cybermesh_fixtures::rng::Rng;
-use cybermesh_ingest::relay::{Checkpoint, Effect, Follower, Input, Publisher, Term};
+use cybermesh_ingest::relay::{Checkpoint, Effect, Follower, Input, OutboxReader as _, Publisher, Term};
 use cybermesh_proto::Height;
 use cybermesh_proto::consensus::RunEnd;
 use cybermesh_verify::{CheckedRecord, LightClient, Partition, RecordVerifier};
@@ -49,10 +49,10 @@ impl Node {
         };
         let from = chain.topics.partitions().map(|part| (part, Some(last(&part))));
         let mut records = RecordVerifier::new(chain.topics.clone(), light_client, from, 10_000);
-        chain
-            .roots
-            .range(..=seen)
-            .for_each(|(height, (decision, outbox))| records.add_decision(*height, *decision, *outbox));
+        let commits = chain.topics.commits();
+        let read = checkpoints.get(&commits).map_or(0, |mark| mark.seq.get());
+        let unread = chain.up_to(seen).height_of(commits, read + 1).unwrap();
+        records.resume_after(unread.map_or(seen, |unread| Height::new(unread.get() - 1)));
         let offsets = checkpoints.iter().map(|(part, mark)| (*part, mark.offset.get() + 1)).collect();
         Self {
             index,
@@ -94,13 +94,13 @@ impl Node {
     }
 
     /// Reads and verifies up to `most` records of one partition.
-    pub fn poll(&mut self, bus: &ModelBroker, partition: Partition, most: usize) {
+    pub fn poll(&mut self, chain: &Chain, bus: &ModelBroker, partition: Partition, most: usize) {
         let from = self.offsets.get(&partition).copied().unwrap_or(0);
         for (offset, value) in (0..).zip(bus.log(partition)).skip(from as usize).take(most) {
             self.follower.records().push(partition, offset, value.clone());
             self.offsets.insert(partition, offset + 1);
         }
-        self.suspicious.extend(self.follower.verify(&AcceptAll));
+        self.suspicious.extend(self.follower.verify(&AcceptAll, &chain.up_to(self.seen)).unwrap());
         let own = [self.follower.records().topics().commits(), self.follower.records().topics().epochs()];
         match self.proof_horizon {
             None if self.follower.records().mark_pending() => {
@@ -108,7 +108,7 @@ impl Node {
             }
             Some(ends) if own.iter().zip(ends).all(|(part, end)| self.offset(*part) >= end) => {
                 self.follower.records().expire_marked();
-                self.suspicious.extend(self.follower.verify(&AcceptAll));
+                self.suspicious.extend(self.follower.verify(&AcceptAll, &chain.up_to(self.seen)).unwrap());
                 self.proof_horizon = None;
             }
             _ => {}

@@ -28,8 +28,8 @@ use super::reports::Reporter;
 use super::{Bus, now_us, outbound_topics, position_key, store_error};
 use crate::chain::{CertifiedView, ReadError};
 
-/// The number of recent heights whose roots the follower keeps: about a day when idle, minutes under load.
-const PROVABLE_HEIGHTS: u64 = 10_000;
+/// The follower keeps the roots of 10,000 heights, so that it can read ahead of its node. Older roots come from the store.
+const ROOTS_MAX: usize = 10_000;
 /// A follower without checkpoints begins 2 minutes early, which covers skewed clocks and late reports. The
 /// whole topics would keep a new node from publishing for hours.
 const LOOK_BACK_MS: u64 = 120_000;
@@ -196,11 +196,8 @@ fn follower(bus: &Bus, checkpoints: &BTreeMap<Partition, Checkpoint>) -> Result<
         let checkpoint = checkpoints.get(&one).map_or(0, |checkpoint| checkpoint.seq.get());
         (one, Some(checkpoint.max(confirmed.get(&one).map_or(0, |end| end.seq))))
     };
-    let heights = usize::try_from(PROVABLE_HEIGHTS).unwrap_or(usize::MAX);
     let mut records =
-        RecordVerifier::new(bus.topics.clone(), light_client, bus.topics.partitions().map(last), heights);
-    // The follower learns only heights whose commits record it has already read, because other consumers
-    // cannot verify later heights either.
+        RecordVerifier::new(bus.topics.clone(), light_client, bus.topics.partitions().map(last), ROOTS_MAX);
     let read = checkpoints.get(&bus.topics.commits()).map_or(0, |checkpoint| checkpoint.seq.get());
     let newest = match height_of_commit(&view, read.saturating_add(1)) {
         Ok(Some(unread)) => unread.get().saturating_sub(1),
@@ -208,13 +205,7 @@ fn follower(bus: &Bus, checkpoints: &BTreeMap<Partition, Checkpoint>) -> Result<
         Err(ReadError::State(StateError::Pruned { .. })) => 0,
         Err(error) => return Err(error),
     };
-    for height in (newest.saturating_sub(PROVABLE_HEIGHTS).saturating_add(1)..=newest).rev() {
-        match view.engine.state.decision(Height::new(height)) {
-            Ok(Some(decision)) => records.add_decision(decision.height, decision.hash(), decision.outbox),
-            Ok(None) | Err(StateError::Pruned { .. }) => break,
-            Err(error) => return Err(error.into()),
-        }
-    }
+    records.resume_after(Height::new(newest));
     Ok(Follower::new(records))
 }
 

@@ -8,10 +8,10 @@ use cybermesh_executor::outbound::heads;
 use cybermesh_executor::rows::{Logs, Space, keys, read};
 use cybermesh_ingest::relay::{OutboundRecord, OutboxReader, StoreReadError};
 use cybermesh_proto::commits::CommitsRecord;
-use cybermesh_proto::consensus::EpochChange;
+use cybermesh_proto::consensus::{EpochChange, Outbox};
 use cybermesh_proto::wire::{decode_canonical, encode_canonical};
 use cybermesh_proto::{Epoch, Height};
-use cybermesh_state::StateError;
+use cybermesh_state::{StateError, StateReader};
 use cybermesh_verify::{Partition, Topics};
 
 use super::store_error;
@@ -46,6 +46,16 @@ impl OutboxReader for StoredOutbox<'_> {
             self.height_of_leaf(partition, seq)
         };
         Ok(found.map_err(store_error)?.filter(|height| *height <= self.view.certified.height))
+    }
+
+    fn root(&self, height: Height) -> Result<Option<(u64, Outbox)>, StoreReadError> {
+        if height > self.view.certified.height {
+            return Ok(None);
+        }
+        let state = &self.view.engine.state;
+        let seq = count_commits(state, height).map_err(store_error)?;
+        let decision = state.decision(height).map_err(store_error)?;
+        Ok(decision.map(|decision| (seq, decision.outbox)))
     }
 }
 
@@ -109,11 +119,13 @@ impl StoredOutbox<'_> {
 /// Finds the certified height of the commits record `seq`.
 pub(super) fn height_of_commit(view: &CertifiedView, seq: u64) -> Result<Option<Height>, ReadError> {
     let state = &view.engine.state;
-    let commits = |height| {
-        let logs = read::<Logs>(&state.at(height)?, &keys::single(Space::Logs))?;
-        Ok(logs.map_or(0, |logs| logs.commits))
-    };
-    Ok(search_commit(seq, state.oldest(), view.certified.height, commits)?)
+    Ok(search_commit(seq, state.oldest(), view.certified.height, |height| count_commits(state, height))?)
+}
+
+/// Returns the number of commits records up to a height.
+fn count_commits(state: &StateReader, height: Height) -> Result<u64, StateError> {
+    let logs = read::<Logs>(&state.at(height)?, &keys::single(Space::Logs))?;
+    Ok(logs.map_or(0, |logs| logs.commits))
 }
 
 /// Searches the heights above `oldest`. `commits` counts the commits records up to a height.

@@ -65,14 +65,16 @@ mod saved;
 mod snapshot;
 mod state;
 mod steps;
+mod topics;
 
 pub use audit::{Audit, Defect, Pass, Report, Scope};
 pub use epochs::{Assurance, EpochEnd, EpochMemory};
 pub use light_client::LightClient;
 pub use pure::PureRust;
 pub use receipt::{ProducerCheck, Trust, VerifiedReceipt, verify_receipt, verify_receipt_with_steps};
-pub use records::{CheckedRecord, Partition, RecordStatus, RecordVerifier, STARTS_ANYWHERE, Topics};
+pub use records::{CheckedRecord, RecordStatus, RecordVerifier, STARTS_ANYWHERE};
 pub use saved::SavedRecord;
 pub use snapshot::{HeadVerifier, VerifiedHead, VerifiedPart};
 pub use state::{check_range, check_state, check_state_proof, check_state_range};
 pub use steps::{Step, StepState, Steps};
+pub use topics::{Partition, Topics};

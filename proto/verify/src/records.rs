@@ -18,20 +18,20 @@
 //!
 //! **Limits.** The caller pauses a partition while [`RecordVerifier::has_capacity`] is false, which bounds
 //! its buffer by [`WAITING_MAX`] and [`WAITING_BYTES_MAX`]. The caller also sets the number of outbox roots
-//! to keep.
+//! to keep. A hostile publisher can write so many commits records in advance that needed roots are dropped, so a
+//! node looks such roots up in its own store ([`RecordVerifier::poll_with_store`]).
 
 use std::collections::{BTreeMap, VecDeque};
 
 use cybermesh_proto::commits::CommitsRecord;
 use cybermesh_proto::consensus::{Decision, EpochChange, Outbox, OutboxHeads};
-use cybermesh_proto::genesis::TrustedGenesis;
 use cybermesh_proto::keys::SignatureCheck;
 use cybermesh_proto::message::{check_in_outbox, record_from_bytes};
 use cybermesh_proto::planted::{Fault, planted};
 use cybermesh_proto::wire::decode_canonical;
 use cybermesh_proto::{Code, DecisionHash, Height, Refusal};
 
-use crate::LightClient;
+use crate::{LightClient, Partition, Topics};
 
 /// The number of pending records in one partition. A commits record rarely lags further behind.
 const WAITING_MAX: usize = 1024;
@@ -40,25 +40,6 @@ const WAITING_BYTES_MAX: usize = 4 * 1024 * 1024;
 
 /// The start position of a consumer without saved state, which begins at the first proven record.
 pub const STARTS_ANYWHERE: Option<u64> = None;
-
-/// A partition of an outbound topic.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub struct Partition {
-    /// The topic's index in the genesis.
-    pub topic: u16,
-    /// The partition.
-    pub number: u32,
-}
-
-impl Partition {
-    /// Returns the partition's newest sequence number, or 0 for an empty partition.
-    #[must_use]
-    pub fn head(self, heads: &OutboxHeads) -> u64 {
-        let topic = heads.0.iter().find(|one| one.topic == self.topic);
-        let index = usize::try_from(self.number).ok();
-        topic.zip(index).and_then(|(topic, index)| topic.seqs.get(index)).map_or(0, |seq| seq.get())
-    }
-}
 
 /// The result of verifying a record.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -94,60 +75,6 @@ pub struct CheckedRecord {
     pub value: Vec<u8>,
 }
 
-/// The outbound topics of a chain.
-#[derive(Clone, Debug)]
-pub struct Topics {
-    names: Vec<(String, u32)>,
-    commits: Partition,
-    epochs: Partition,
-}
-
-impl Topics {
-    /// Returns the topics of a genesis, or `None` for a chain without a bus.
-    #[must_use]
-    pub fn new(genesis: &TrustedGenesis) -> Option<Self> {
-        let topics = genesis.genesis().topics.iter();
-        let names: Vec<_> = topics.map(|one| (one.topic.as_str().to_owned(), one.partitions)).collect();
-        let only = |wanted: &str| {
-            let index = names.iter().position(|(name, _)| name == wanted)?;
-            Some(Partition { topic: u16::try_from(index).ok()?, number: 0 })
-        };
-        let (commits, epochs) = (only("control.commits.v1")?, only("control.epochs.v1")?);
-        Some(Self { names, commits, epochs })
-    }
-
-    /// Returns the index of a topic in the genesis.
-    #[must_use]
-    pub fn index_of(&self, name: &str) -> Option<u16> {
-        self.names.iter().position(|(one, _)| one == name).and_then(|index| u16::try_from(index).ok())
-    }
-
-    /// The name of a topic.
-    #[must_use]
-    pub fn name(&self, topic: u16) -> &str {
-        self.names.get(usize::from(topic)).map_or("", |(name, _)| name)
-    }
-
-    /// Returns all partitions of all topics.
-    pub fn partitions(&self) -> impl Iterator<Item = Partition> {
-        (0_u16..)
-            .zip(&self.names)
-            .flat_map(|(topic, (_, count))| (0..*count).map(move |number| Partition { topic, number }))
-    }
-
-    /// The partition of `control.commits.v1`.
-    #[must_use]
-    pub const fn commits(&self) -> Partition {
-        self.commits
-    }
-
-    /// The partition of `control.epochs.v1`.
-    #[must_use]
-    pub const fn epochs(&self) -> Partition {
-        self.epochs
-    }
-}
-
 /// The stage of a pending record's timeout.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Expiry {
@@ -178,6 +105,9 @@ struct Stream {
 /// A record's sequence number and height, or its refusal. `None` means that the proof may still arrive.
 type Verification = Option<Result<(u64, Height), Refusal>>;
 
+/// A lookup of a height in a trusted store.
+type StoredRoots<'a> = &'a mut dyn FnMut(Height) -> Option<(u64, Outbox)>;
+
 /// A consumer's verification state: the known decisions, and the position in each partition.
 pub struct RecordVerifier {
     topics: Topics,
@@ -193,6 +123,7 @@ pub struct RecordVerifier {
 impl RecordVerifier {
     /// Creates a verifier. `from` lists the partitions, each with its last applied sequence number. Commits
     /// and epochs are always included. The verifier keeps the outbox roots of at most `heights_max` heights.
+    /// It refuses the records of dropped heights, which the consumer then has to fetch from a node.
     #[must_use]
     pub fn new(
         topics: Topics,
@@ -201,9 +132,9 @@ impl RecordVerifier {
         heights_max: usize,
     ) -> Self {
         let stream = |(partition, last)| (partition, Stream { last, ..Stream::default() });
-        let own = [(topics.commits, STARTS_ANYWHERE), (topics.epochs, Some(client.epoch().get()))];
+        let own = [(topics.commits(), STARTS_ANYWHERE), (topics.epochs(), Some(client.epoch().get()))];
         let mut streams: BTreeMap<_, _> = own.into_iter().map(stream).collect();
-        streams.extend(from.into_iter().filter(|(partition, _)| *partition != topics.epochs).map(stream));
+        streams.extend(from.into_iter().filter(|(partition, _)| *partition != topics.epochs()).map(stream));
         let (heights, heads) = (BTreeMap::new(), OutboxHeads(Default::default()));
         Self { topics, client, heights, heights_max, heads, streams, any_order: false }
     }
@@ -221,11 +152,10 @@ impl RecordVerifier {
         &self.topics
     }
 
-    /// Adds a trusted decision whose commits record was consumed earlier. A node calls this method at
-    /// startup.
-    pub fn add_decision(&mut self, height: Height, decision: DecisionHash, outbox: Outbox) {
-        self.heights.insert(height, (decision, outbox));
-        if let Some(commits) = self.streams.get_mut(&self.topics.commits) {
+    /// Notes that the commits records up to `height` were consumed earlier, so that retired keys cannot sign a new
+    /// decision for these heights. A node calls this method at startup.
+    pub fn resume_after(&mut self, height: Height) {
+        if let Some(commits) = self.streams.get_mut(&self.topics.commits()) {
             commits.height = commits.height.max(height);
         }
     }
@@ -248,12 +178,22 @@ impl RecordVerifier {
 
     /// Verifies the buffered records, and returns the records whose status is now known.
     pub fn poll(&mut self, signatures: &dyn SignatureCheck) -> Vec<CheckedRecord> {
+        self.poll_with_store(signatures, &mut |_| None)
+    }
+
+    /// Polls like [`Self::poll`], and asks `stored` for the roots that the verifier lacks. For a certified height,
+    /// `stored` returns the sequence number of its commits record and its outbox root.
+    pub fn poll_with_store(
+        &mut self,
+        signatures: &dyn SignatureCheck,
+        stored: StoredRoots<'_>,
+    ) -> Vec<CheckedRecord> {
         let mut read = Vec::new();
-        let (epochs, commits) = (self.topics.epochs, self.topics.commits);
+        let (epochs, commits) = (self.topics.epochs(), self.topics.commits());
         let others = self.streams.keys().copied().filter(|one| *one != epochs && *one != commits);
         let order: Vec<_> = [epochs, commits].into_iter().chain(others).collect();
         for partition in order {
-            while let Some(next) = self.poll_partition(partition, signatures) {
+            while let Some(next) = self.poll_partition(partition, signatures, stored) {
                 read.push(next);
             }
         }
@@ -275,21 +215,22 @@ impl RecordVerifier {
             value,
             expiry: Expiry::Expired,
         });
-        self.poll_partition(partition, signatures)
+        self.poll_partition(partition, signatures, &mut |_| None)
     }
 
     fn poll_partition(
         &mut self,
         partition: Partition,
         signatures: &dyn SignatureCheck,
+        stored: StoredRoots<'_>,
     ) -> Option<CheckedRecord> {
         let front = self.streams.get_mut(&partition)?.waiting.pop_front()?;
-        let result = if partition == self.topics.epochs {
+        let result = if partition == self.topics.epochs() {
             self.epoch_change(&front.value, signatures)
-        } else if partition == self.topics.commits {
+        } else if partition == self.topics.commits() {
             self.commit(&front.value, signatures)
         } else {
-            self.control(partition, &front.value)
+            self.control(partition, &front.value, stored)
         };
         let unproven =
             || Err(Refusal::new(Code::RecordUnproven, "no commits record or epoch change proves the record"));
@@ -326,13 +267,13 @@ impl RecordVerifier {
             Err(refusal) => return Some(Err(refusal)),
         };
         let (decision, height) = (&record.decision, record.decision.height);
-        let seq = self.topics.commits.head(&record.heads);
+        let seq = self.topics.commits().head(&record.heads);
         let known = self.knows(decision);
         // An early copy makes a decision known, but archives keep the copy that is next in sequence.
-        if !known || self.last(self.topics.commits).is_none_or(|last| seq > last) {
+        if !known || self.last(self.topics.commits()).is_none_or(|last| seq > last) {
             // A live consumer accepts no new decision for an old height, because stolen retired keys could
             // have signed it.
-            let commits = self.streams.get(&self.topics.commits);
+            let commits = self.streams.get(&self.topics.commits());
             if let Some(commits) =
                 commits.filter(|commits| !known && !self.any_order && height <= commits.height)
             {
@@ -352,13 +293,13 @@ impl RecordVerifier {
             }
             self.heights.insert(decision.height, (decision.hash(), decision.outbox));
         }
-        if seq > self.topics.commits.head(&self.heads) {
+        if seq > self.topics.commits().head(&self.heads) {
             self.heads = record.heads;
         }
         Some(Ok((seq, height)))
     }
 
-    fn control(&self, partition: Partition, value: &[u8]) -> Verification {
+    fn control(&self, partition: Partition, value: &[u8], stored: StoredRoots<'_>) -> Verification {
         let record = match record_from_bytes(value) {
             Ok(record) => record,
             Err(refusal) => return Some(Err(refusal)),
@@ -369,8 +310,15 @@ impl RecordVerifier {
             return Some(Err(Refusal::new(Code::RecordPartition, note)));
         }
         let height = Height::new(record.height);
-        let (_, outbox) = self.heights.get(&height)?;
-        Some(check_in_outbox(&record, outbox).map(|()| (leaf.seq, height)))
+        let outbox = match self.heights.get(&height) {
+            Some((_, outbox)) => *outbox,
+            None => match stored(height)? {
+                // Other consumers cannot verify the record before its commits record is on the bus.
+                (seq, outbox) if Some(seq) <= self.last(self.topics.commits()) => outbox,
+                _ => return None,
+            },
+        };
+        Some(check_in_outbox(&record, &outbox).map(|()| (leaf.seq, height)))
     }
 
     /// Returns whether records wait for a proof.
@@ -396,7 +344,7 @@ impl RecordVerifier {
     /// Expires only the marked commits records, for which reading the epochs topic suffices. A forged commits
     /// record can fill the buffer behind it, so that the caller never reaches the watermark of commits.
     pub fn expire_marked_commits(&mut self) {
-        self.streams.get_mut(&self.topics.commits).into_iter().for_each(Stream::settle);
+        self.streams.get_mut(&self.topics.commits()).into_iter().for_each(Stream::settle);
     }
 
     /// Returns the epochs that the verifier knows.
@@ -417,7 +365,7 @@ impl RecordVerifier {
     /// Returns the last accepted sequence number of a partition.
     #[must_use]
     pub fn last(&self, partition: Partition) -> Option<u64> {
-        if partition == self.topics.epochs {
+        if partition == self.topics.epochs() {
             return Some(self.client.epoch().get());
         }
         self.streams.get(&partition)?.last
