@@ -38,6 +38,8 @@ const REGRESSION_SEEDS: &[(&str, u64)] = &[
     ("batches-expire", 5050),
     // A snapshot takes a node back to an epoch before its record's, in which the node attests nothing.
     ("pruned-reconfigure", 7),
+    // A snapshot makes an own batch too old, and pruning deletes it. The client has to submit its item again.
+    ("pruned-reconfigure", 414),
     // A disk fills between the arrival of a block and its write, so the vote leaves 30 s later.
     ("disk-full", 472),
     // A node restarts in the epoch before that of its newest batch, with its clock set back.

@@ -244,7 +244,7 @@ impl Node {
 
     /// Lets clients retry the items of an expired own batch after a restart. Until the node packs these items
     /// again, they exist only in memory, like newly admitted items.
-    fn end_promises(&mut self, expired: &BatchId) {
+    pub(super) fn end_promises(&mut self, expired: &BatchId) {
         let Some(batch) = self.disks.payload.batch(expired).and_then(|packet| packet.batch()) else { return };
         if self.is_author(&batch.header) {
             for id in batch.items.iter().filter_map(|item| item.identity().ok()) {
