@@ -7,7 +7,7 @@
 begin kafka broker
 . scripts/scenario.sh
 all='kafka ingest paused-publisher broker-outage censoring-validator event-flood long-outage byzantine-publisher topic-changes drill
-    missing-records gateway-kills go-detector kafka-secure wrong-password missing-acls consumer-acls idle retention'
+    missing-records gateway-kills go-detector kafka-secure wrong-password missing-acls commits-only consumer-acls idle retention'
 
 for one in ${SCENARIOS:-$all}; do
     if [ "$one" = go-detector ]; then
@@ -21,7 +21,7 @@ for one in ${SCENARIOS:-$all}; do
         *) command_for "${one%-secure}" ;;
     esac
     case $one in kafka* | gateway-kills | stream-failover) command+=(--kills "${KILLS:-4}" --events "${EVENTS:-3000}") ;; esac
-    case $one in kafka-secure | wrong-password | missing-acls | consumer-acls) secure=1 ;; *) secure= ;; esac
+    case $one in kafka-secure | wrong-password | missing-acls | commits-only | consumer-acls) secure=1 ;; *) secure= ;; esac
     # Each run gets a fresh broker, because scenarios change its state.
     step "$one" env KAFKA_SECURE=$secure scripts/kafka.sh run "${command[@]}"
 done

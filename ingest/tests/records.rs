@@ -185,23 +185,11 @@ fn unproven_records_are_limited_in_bytes_and_queried_by_offset() {
     assert!(records.has_capacity(busy) && !records.has_pending());
 }
 
-#[test]
-fn retired_keys_cannot_rewrite_history() {
-    let saved = Saved::new();
+/// Passes a commits record with a decision of the first epoch and the next sequence number, and expects its refusal.
+fn assert_refuses_retired_keys(saved: &mut Saved, records: &mut RecordVerifier) {
     let commits = saved.chain.topics.commits();
-    let of = |partition| &saved.topics.iter().find(|(one, _)| *one == partition).unwrap().1;
-    let from = [commits, saved.chain.topics.epochs()];
-    let light_client = LightClient::new(saved.chain.test_chain.trusted.clone());
-    let mut records =
-        RecordVerifier::new(saved.chain.topics.clone(), light_client, [(commits, Some(0))], 10_000);
-    for partition in from {
-        (0..).zip(of(partition)).for_each(|(offset, value)| records.push(partition, offset, value.clone()));
-    }
-    assert!(records.poll(&AcceptAll).iter().all(|read| read.status == RecordStatus::Next));
-
-    // The forged record has a decision of the first epoch and the next sequence number.
-    let (first, last): (CommitsRecord, CommitsRecord) =
-        (decode_canonical(&of(commits)[1]).unwrap(), decode_canonical(of(commits).last().unwrap()).unwrap());
+    let first: CommitsRecord = decode_canonical(&saved.of(commits)[1]).unwrap();
+    let last: CommitsRecord = decode_canonical(saved.of(commits).last().unwrap()).unwrap();
     assert!(first.decision.epoch < last.decision.epoch);
     let mut heads = last.heads.0.into_vec();
     let own = heads.iter_mut().find(|one| one.topic == commits.topic).unwrap();
@@ -217,6 +205,35 @@ fn retired_keys_cannot_rewrite_history() {
         matches!(&read[..], [CheckedRecord { status: RecordStatus::Refused(refusal), .. }] if refusal.code == Code::RecordOrder),
         "{read:?}"
     );
+}
+
+#[test]
+fn retired_keys_cannot_rewrite_history() {
+    let mut saved = Saved::new();
+    let commits = saved.chain.topics.commits();
+    let light_client = LightClient::new(saved.chain.test_chain.trusted.clone());
+    let mut records =
+        RecordVerifier::new(saved.chain.topics.clone(), light_client, [(commits, Some(0))], 10_000);
+    for partition in [commits, saved.chain.topics.epochs()] {
+        (0..)
+            .zip(saved.of(partition))
+            .for_each(|(offset, value)| records.push(partition, offset, value.clone()));
+    }
+    assert!(records.poll(&AcceptAll).iter().all(|read| read.status == RecordStatus::Next));
+    assert_refuses_retired_keys(&mut saved, &mut records);
+}
+
+#[test]
+fn retired_keys_cannot_rewrite_history_after_a_restart() {
+    let mut saved = Saved::new();
+    let (commits, epochs) = (saved.chain.topics.commits(), saved.chain.topics.epochs());
+    let light_client = LightClient::new(saved.chain.test_chain.trusted.clone());
+    let from = [(commits, Some(saved.chain.heads()[&commits]))];
+    let mut records = RecordVerifier::new(saved.chain.topics.clone(), light_client, from, 10_000);
+    records.push(epochs, 0, saved.of(epochs)[0].clone());
+    assert_eq!(records.poll(&AcceptAll)[0].status, RecordStatus::Next);
+    records.resume_after(saved.chain.height());
+    assert_refuses_retired_keys(&mut saved, &mut records);
 }
 
 #[test]

@@ -14,10 +14,10 @@ use clap::{Args, CommandFactory as _, Parser, Subcommand};
 use cybermesh_e2e::scenarios::disk_faults::{self, DiskFault};
 use cybermesh_e2e::scenarios::node_outage::{self, Down};
 use cybermesh_e2e::scenarios::{
-    alerts, broker_outage, byzantine_publisher, censoring_validator, clock_skew, connection_flood,
-    consumer_acls, drill, event_flood, full, gateway_kills, go_detector, governance, idle, join, kafka,
-    kills, latency, leader_kills, long_outage, missing_acls, missing_records, paused_publisher, retention,
-    scrub, steady_load, stream_failover, stream_fanout, topic_changes, wrong_password,
+    alerts, broker_outage, byzantine_publisher, censoring_validator, clock_skew, commits_only,
+    connection_flood, consumer_acls, drill, event_flood, full, gateway_kills, go_detector, governance, idle,
+    join, kafka, kills, latency, leader_kills, long_outage, missing_acls, missing_records, paused_publisher,
+    retention, scrub, steady_load, stream_failover, stream_fanout, topic_changes, wrong_password,
 };
 use cybermesh_e2e::{Plan, TestError, broker};
 
@@ -221,6 +221,9 @@ enum Scenario {
     WrongPassword,
     /// Removes each required Kafka ACL in turn. The scenario needs `KAFKA_SECURE=1 scripts/kafka.sh run`.
     MissingAcls,
+    /// Restarts all nodes while only commits records are published. The scenario needs
+    /// `KAFKA_SECURE=1 scripts/kafka.sh run`.
+    CommitsOnly,
     /// Grants a consumer its Kafka ACLs. The scenario needs `KAFKA_SECURE=1 scripts/kafka.sh run`.
     ConsumerAcls,
     /// Lets a Go program write events that `cybermesh signer` has signed. The scenario needs `make kafka`.
@@ -323,6 +326,7 @@ fn arguments(scenario: Scenario) -> String {
         Scenario::MissingRecords => "missing-records".into(),
         Scenario::WrongPassword => "wrong-password".into(),
         Scenario::MissingAcls => "missing-acls".into(),
+        Scenario::CommitsOnly => "commits-only".into(),
         Scenario::ConsumerAcls => "consumer-acls".into(),
         Scenario::GoDetector => "go-detector".into(),
         Scenario::Scrub { rate } => format!("scrub --rate {rate}"),
@@ -387,6 +391,7 @@ async fn run_scenario(plan: &Plan, scenario: Scenario) -> Result<tables::Table, 
         Scenario::MissingAcls => {
             missing_acls::run(plan).await?.into_iter().map(|line| ("a node reported", line)).collect()
         }
+        Scenario::CommitsOnly => vec![("late records", commits_only::run(plan).await?.to_string())],
         Scenario::ConsumerAcls => vec![("events read", consumer_acls::run(plan).await?.to_string())],
         Scenario::GoDetector => vec![("events applied", go_detector::run(plan).await?.to_string())],
         Scenario::Scrub { rate } => {

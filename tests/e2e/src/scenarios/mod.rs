@@ -5,6 +5,7 @@ pub mod broker_outage;
 pub mod byzantine_publisher;
 pub mod censoring_validator;
 pub mod clock_skew;
+pub mod commits_only;
 pub mod connection_flood;
 pub mod consumer_acls;
 pub mod disk_faults;
