@@ -391,6 +391,6 @@ pub trait OutboxReader {
     fn height_of(&self, partition: Partition, seq: u64) -> Result<Option<Height>, StoreReadError>;
 
     /// Returns the sequence number of a height's commits record and the root of its other records, or `None` if
-    /// the height is not certified.
+    /// the height is not certified. For a height below the oldest state, the number may be higher.
     fn root(&self, height: Height) -> Result<Option<(u64, Outbox)>, StoreReadError>;
 }

@@ -172,7 +172,7 @@ fn connect(
 ) -> Result<Option<Relay>, StoreReadError> {
     let since_ms = follow_since_ms(bus, chain).map_err(store_error)?;
     while !bus.is_stopped() {
-        let follower = follower(bus, checkpoints).map_err(store_error)?;
+        let follower = follower(bus, chain, checkpoints).map_err(store_error)?;
         match Relay::new(bus.connection.clone(), &bus.group, follower, checkpoints, since_ms) {
             Ok(relay) => return Ok(Some(relay)),
             Err(error) => bus.back_off(&error),
@@ -182,7 +182,11 @@ fn connect(
 }
 
 /// Restores the follower from its checkpoints and from the confirmed cursor.
-fn follower(bus: &Bus, checkpoints: &BTreeMap<Partition, Checkpoint>) -> Result<Follower, ReadError> {
+fn follower(
+    bus: &Bus,
+    chain: &Chain,
+    checkpoints: &BTreeMap<Partition, Checkpoint>,
+) -> Result<Follower, ReadError> {
     let view = CertifiedView::now(&bus.engine);
     let mut light_client = LightClient::new((*bus.engine.genesis).clone());
     let entered = checkpoints.get(&bus.topics.epochs()).map_or(0, |checkpoint| checkpoint.seq.get());
@@ -206,7 +210,23 @@ fn follower(bus: &Bus, checkpoints: &BTreeMap<Partition, Checkpoint>) -> Result<
         Err(error) => return Err(error),
     };
     records.resume_after(Height::new(newest));
+    let (oldest, heads) = oldest_heads(&view, chain)?;
+    records.trust_heads(oldest, heads);
     Ok(Follower::new(records))
+}
+
+/// Returns the height of the oldest state, and its heads. The head of the epochs topic is left at 0.
+fn oldest_heads(view: &CertifiedView, chain: &Chain) -> Result<(Height, OutboxHeads), ReadError> {
+    let state = &view.engine.state;
+    loop {
+        let oldest = state.oldest();
+        let read = || Ok((oldest, heads(chain, &state.at(oldest)?, Epoch::ZERO)?));
+        match read() {
+            // The floor may rise during the read.
+            Err(_) if state.oldest() > oldest => {}
+            result => return result,
+        }
+    }
 }
 
 /// Reads the confirmed cursor: for each partition, the sequence number that f+1 nodes have reported.

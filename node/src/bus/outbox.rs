@@ -52,10 +52,7 @@ impl OutboxReader for StoredOutbox<'_> {
         if height > self.view.certified.height {
             return Ok(None);
         }
-        let state = &self.view.engine.state;
-        let seq = count_commits(state, height).map_err(store_error)?;
-        let decision = state.decision(height).map_err(store_error)?;
-        Ok(decision.map(|decision| (seq, decision.outbox)))
+        stored_root(&self.view.engine.state, height).map_err(store_error)
     }
 }
 
@@ -122,6 +119,13 @@ pub(super) fn height_of_commit(view: &CertifiedView, seq: u64) -> Result<Option<
     Ok(search_commit(seq, state.oldest(), view.certified.height, |height| count_commits(state, height))?)
 }
 
+/// Reads the root of a height, and the number of commits records that a follower needs before it may use that root.
+fn stored_root(state: &StateReader, height: Height) -> Result<Option<(u64, Outbox)>, StateError> {
+    // Decisions reach further back than states. For these heights, the count of the oldest state is a safe upper bound.
+    let seq = count_commits(state, height.max(state.oldest()))?;
+    Ok(state.decision(height)?.map(|decision| (seq, decision.outbox)))
+}
+
 /// Returns the number of commits records up to a height.
 fn count_commits(state: &StateReader, height: Height) -> Result<u64, StateError> {
     let logs = read::<Logs>(&state.at(height)?, &keys::single(Space::Logs))?;
@@ -157,7 +161,32 @@ fn pruned(height: Height) -> StateError {
 
 #[cfg(test)]
 mod tests {
+    use cybermesh_proto::{ChainId, Digest};
+    use cybermesh_state::fixtures::{BlockShape, genesis_rows, initial_state, next_block};
+    use cybermesh_state::{Horizon, InstanceId, MemoryBudget, Owner, StateStore};
+
     use super::*;
+
+    #[test]
+    fn root_outlives_the_state_of_its_height() {
+        let folder = tempfile::TempDir::new().unwrap();
+        let path = folder.path().join("state");
+        let owner = Owner { chain: ChainId(Digest::ZERO), instance: InstanceId([1; 16]) };
+        let memory = MemoryBudget::new(8 * 1024 * 1024, 8 * 1024 * 1024);
+        let (writes, tree) = genesis_rows(10).unwrap();
+        StateStore::create(&path, &owner, &memory, &initial_state(&writes, &tree)).unwrap();
+        let mut store = StateStore::open(&path, &owner, &memory, &[]).unwrap();
+        let state = store.reader().clone();
+        for _ in 0..4 {
+            store.commit(&next_block(&state, &owner, &BlockShape::default()).unwrap().commit()).unwrap();
+        }
+        let root = stored_root(&state, Height::new(1)).unwrap();
+        assert!(root.is_some());
+
+        store.prune(&Horizon { state: Height::new(3), journal: Height::ZERO }).unwrap();
+        assert_eq!(state.oldest(), Height::new(3));
+        assert_eq!(stored_root(&state, Height::new(1)), Ok(root));
+    }
 
     #[test]
     fn floor_that_rises_during_the_search_hides_only_pruned_records() {

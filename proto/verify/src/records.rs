@@ -118,6 +118,8 @@ pub struct RecordVerifier {
     streams: BTreeMap<Partition, Stream>,
     /// True if a commits record may arrive after one of a greater height.
     any_order: bool,
+    /// A height and its heads, from a trusted store.
+    trusted_heads: Option<(Height, OutboxHeads)>,
 }
 
 impl RecordVerifier {
@@ -136,7 +138,7 @@ impl RecordVerifier {
         let mut streams: BTreeMap<_, _> = own.into_iter().map(stream).collect();
         streams.extend(from.into_iter().filter(|(partition, _)| *partition != topics.epochs()).map(stream));
         let (heights, heads) = (BTreeMap::new(), OutboxHeads(Default::default()));
-        Self { topics, client, heights, heights_max, heads, streams, any_order: false }
+        Self { topics, client, heights, heights_max, heads, streams, any_order: false, trusted_heads: None }
     }
 
     /// Accepts commits records out of order, for an audit of saved topics. A live consumer must not use this
@@ -158,6 +160,12 @@ impl RecordVerifier {
         if let Some(commits) = self.streams.get_mut(&self.topics.commits()) {
             commits.height = commits.height.max(height);
         }
+    }
+
+    /// Refuses every record up to `height` whose sequence number is above `heads`. A node that has joined by snapshot
+    /// cannot tell a decision of retired keys from a real one, but its oldest state says where the old records end.
+    pub fn trust_heads(&mut self, height: Height, heads: OutboxHeads) {
+        self.trusted_heads = Some((height, heads));
     }
 
     /// Returns whether the buffer of a partition can take another record.
@@ -228,9 +236,10 @@ impl RecordVerifier {
         let result = if partition == self.topics.epochs() {
             self.epoch_change(&front.value, signatures)
         } else if partition == self.topics.commits() {
-            self.commit(&front.value, signatures)
+            self.commit(&front.value, signatures).map(|proven| self.within_trusted_heads(partition, proven?))
         } else {
-            self.control(partition, &front.value, stored)
+            let proven = self.control(partition, &front.value, stored);
+            proven.map(|proven| self.within_trusted_heads(partition, proven?))
         };
         let unproven =
             || Err(Refusal::new(Code::RecordUnproven, "no commits record or epoch change proves the record"));
@@ -248,6 +257,21 @@ impl RecordVerifier {
             Ok((seq, height)) => (seq, height, stream.number(seq, height)),
         };
         Some(CheckedRecord { partition, offset: front.offset, seq, height, status, value: front.value })
+    }
+
+    fn within_trusted_heads(
+        &self,
+        partition: Partition,
+        (seq, height): (u64, Height),
+    ) -> Result<(u64, Height), Refusal> {
+        match &self.trusted_heads {
+            Some((trusted, heads)) if height <= *trusted && seq > partition.head(heads) => {
+                let note =
+                    format!("record {seq} claims height {height}, but was emitted after height {trusted}");
+                Err(Refusal::new(Code::RecordOrder, note))
+            }
+            _ => Ok((seq, height)),
+        }
     }
 
     fn epoch_change(&mut self, value: &[u8], signatures: &dyn SignatureCheck) -> Verification {

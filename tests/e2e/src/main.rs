@@ -391,7 +391,7 @@ async fn run_scenario(plan: &Plan, scenario: Scenario) -> Result<tables::Table, 
         Scenario::MissingAcls => {
             missing_acls::run(plan).await?.into_iter().map(|line| ("a node reported", line)).collect()
         }
-        Scenario::CommitsOnly => vec![("late records", commits_only::run(plan).await?.to_string())],
+        Scenario::CommitsOnly => vec![("unpublished records", commits_only::run(plan).await?.to_string())],
         Scenario::ConsumerAcls => vec![("events read", consumer_acls::run(plan).await?.to_string())],
         Scenario::GoDetector => vec![("events applied", go_detector::run(plan).await?.to_string())],
         Scenario::Scrub { rate } => {

@@ -1,9 +1,13 @@
 //! Lets commits records reach the broker without the records of their events, as a hostile publisher can. A restart
 //! of all nodes then drops the roots of these heights from memory, as a flood of commits records does.
 //!
-//! **Checks**: the nodes verify the late records with the roots in their stores, and no record stays unpublished.
+//! **Checks**: the nodes verify the records of these events with the roots in their stores, and no record stays
+//! unpublished.
 
-use crate::operator::metric;
+use std::time::Duration;
+
+use crate::error::ensure;
+use crate::operator::{await_rest, metric};
 use crate::producers::KafkaProducers;
 use crate::saved::await_bus;
 use crate::{Plan, TestCluster, TestError, broker};
@@ -12,10 +16,12 @@ use crate::{Plan, TestCluster, TestError, broker};
 const RECORDS: u64 = 100;
 /// Without this ACL, publishers write commits records but no records of events.
 const ACL: [&str; 4] = ["--operation", "Write", "--topic", "control.events.v1"];
-/// A follower's checkpoint is stored with the next block. Further heights allow for a follower that lags.
+/// The heights before the restart. A follower can lag, and its checkpoint is stored only with the next block.
 const CHECKPOINT_HEIGHTS: u64 = 5;
+/// Without events, blocks are further apart than this.
+const REST: Duration = Duration::from_millis(300);
 
-/// Runs the scenario, and returns the number of records that the restarted nodes had to verify.
+/// Runs the scenario, and returns the number of unpublished records before the restart.
 pub async fn run(plan: &Plan) -> Result<u64, TestError> {
     TestCluster::run(plan, async |cluster| scenario(cluster).await).await
 }
@@ -35,10 +41,12 @@ async fn scenario(cluster: &mut TestCluster) -> Result<u64, TestError> {
     control
         .until(cluster, "a commits record announces missing records", |control| !control.has_all(0))
         .await?;
+    await_rest(cluster, REST).await?;
     let height = cluster.height().await + CHECKPOINT_HEIGHTS;
     let has_stored = async |cluster: &TestCluster| cluster.all(|status| status.certified >= height).await;
     cluster.until("the checkpoints are stored", has_stored).await?;
-    let late = metric(cluster, 0, "cybermesh_bus_unpublished_records").await?;
+    let unpublished = metric(cluster, 0, "cybermesh_bus_unpublished_records").await?;
+    ensure(unpublished > 0, || "all records were published without the ACL".to_owned())?;
 
     cluster.kill_all()?;
     broker::acls(cluster, "--add", &ACL)?;
@@ -46,5 +54,5 @@ async fn scenario(cluster: &mut TestCluster) -> Result<u64, TestError> {
     await_bus(cluster, 0).await?;
     producers.check_outcomes(cluster, &mut control).await?;
     cluster.check_invariants(&producers.sent_by_correct()).await?;
-    Ok(late)
+    Ok(unpublished)
 }
