@@ -3,11 +3,14 @@
 
 mod common;
 
-use common::chain::Chain;
+use common::chain::{Chain, certificate};
 use cybermesh_fixtures::fake::AcceptAll;
 use cybermesh_ingest::relay::{Follower, OutboundRecord, OutboxReader, StoreReadError};
-use cybermesh_proto::Height;
+use cybermesh_proto::commits::CommitsRecord;
 use cybermesh_proto::consensus::Outbox;
+use cybermesh_proto::receipt::DecisionProof;
+use cybermesh_proto::wire::{decode_canonical, encode_canonical};
+use cybermesh_proto::{Digest, Height};
 use cybermesh_verify::{LightClient, Partition, RecordVerifier};
 
 /// Returns a chain with events in eight blocks, and a follower that keeps the roots of two heights.
@@ -76,6 +79,20 @@ fn record_without_its_commits_record_is_refused_although_the_store_has_its_root(
     push(&chain, &mut follower, false);
     assert!(settle(&mut follower, &chain.up_to(chain.height())).unwrap() > 0);
     assert!(follower.last_seqs().values().all(|seq| *seq == 0));
+}
+
+#[test]
+fn certified_commits_record_that_contradicts_the_store_does_not_replace_its_root() {
+    let (chain, mut follower) = setup();
+    let commits = chain.topics.commits();
+    let mut forged: CommitsRecord = decode_canonical(&chain.record(commits, 1).unwrap().value).unwrap();
+    forged.decision.outbox.root = Digest::ZERO;
+    forged.decision_proof = DecisionProof::Certificate(certificate(&forged.decision));
+    follower.records().push(commits, 0, encode_canonical(&forged));
+    push(&chain, &mut follower, true);
+    push(&chain, &mut follower, false);
+    assert_eq!(settle(&mut follower, &chain.up_to(chain.height())), Ok(1));
+    assert_eq!(follower.records().behind(), []);
 }
 
 /// A store whose every read fails.

@@ -7,7 +7,7 @@ mod common;
 use common::chain::{Chain, certificate};
 use cybermesh_fixtures::fake::AcceptAll;
 use cybermesh_proto::commits::CommitsRecord;
-use cybermesh_proto::consensus::OutboxHeads;
+use cybermesh_proto::consensus::{EpochChange, OutboxHeads};
 use cybermesh_proto::receipt::DecisionProof;
 use cybermesh_proto::wire::{List, decode_canonical, encode_canonical};
 use cybermesh_proto::{Code, Count, Epoch};
@@ -250,6 +250,26 @@ fn retired_keys_cannot_extend_the_history_before_a_snapshot() {
     let mut records = resumed(&mut saved);
     records.trust_heads(last.decision.height, last.heads);
     assert_refuses_retired_keys(&mut saved, &mut records);
+}
+
+#[test]
+fn retired_keys_cannot_extend_their_epoch_before_its_end_is_published() {
+    let mut saved = Saved::new();
+    let (commits, epochs) = (saved.chain.topics.commits(), saved.chain.topics.epochs());
+    let end = decode_canonical::<EpochChange>(&saved.of(epochs)[0]).unwrap().decision;
+    let mut forged: CommitsRecord = decode_canonical(&saved.of(commits)[1]).unwrap();
+    forged.decision.height = end.height.next();
+    forged.decision_proof = DecisionProof::Certificate(certificate(&forged.decision));
+    let mut light_client = LightClient::new(saved.chain.test_chain.trusted.clone());
+    light_client.trust_end(&end);
+    let mut records = RecordVerifier::new(saved.chain.topics.clone(), light_client, [], 10_000);
+    records.push(commits, 0, encode_canonical(&forged));
+    let status = records.poll(&AcceptAll).remove(0).status;
+    assert!(
+        matches!(&status, RecordStatus::Refused(one) if one.code == Code::ReceiptEpochEnded),
+        "{status:?}"
+    );
+    assert_eq!(records.last(epochs), Some(0));
 }
 
 #[test]

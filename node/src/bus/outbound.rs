@@ -190,10 +190,16 @@ fn follower(
     let view = CertifiedView::now(&bus.engine);
     let mut light_client = LightClient::new((*bus.engine.genesis).clone());
     let entered = checkpoints.get(&bus.topics.epochs()).map_or(0, |checkpoint| checkpoint.seq.get());
-    for epoch in 0..entered {
+    for epoch in 0..u64::MAX {
         // The checkpoint can be ahead of the certified height.
         let Some(bytes) = bus.engine.payload.epoch_change(Epoch::new(epoch))? else { break };
-        light_client.enter(&decode_canonical::<EpochChange>(&bytes)?, &Fast)?;
+        let change = decode_canonical::<EpochChange>(&bytes)?;
+        if epoch < entered {
+            light_client.enter(&change, &Fast)?;
+        } else {
+            // The follower enters an epoch only when the bus has its change, but must know that the old keys are retired.
+            light_client.trust_end(&change.decision);
+        }
     }
     let confirmed = confirmed(bus, &view)?;
     let last = |one: Partition| {

@@ -189,8 +189,8 @@ impl RecordVerifier {
         self.poll_with_store(signatures, &mut |_| None)
     }
 
-    /// Polls like [`Self::poll`], and asks `stored` for the roots that the verifier lacks. For a certified height,
-    /// `stored` returns the sequence number of its commits record and its outbox root.
+    /// Polls like [`Self::poll`], but takes missing roots from `stored`, and refuses commits records that contradict
+    /// it. For a certified height, `stored` returns the sequence number of its commits record and its outbox root.
     pub fn poll_with_store(
         &mut self,
         signatures: &dyn SignatureCheck,
@@ -236,7 +236,8 @@ impl RecordVerifier {
         let result = if partition == self.topics.epochs() {
             self.epoch_change(&front.value, signatures)
         } else if partition == self.topics.commits() {
-            self.commit(&front.value, signatures).map(|proven| self.within_trusted_heads(partition, proven?))
+            self.commit(&front.value, signatures, stored)
+                .map(|proven| self.within_trusted_heads(partition, proven?))
         } else {
             let proven = self.control(partition, &front.value, stored);
             proven.map(|proven| self.within_trusted_heads(partition, proven?))
@@ -285,7 +286,12 @@ impl RecordVerifier {
         Some(entered.map(|()| (seq, height)))
     }
 
-    fn commit(&mut self, value: &[u8], signatures: &dyn SignatureCheck) -> Verification {
+    fn commit(
+        &mut self,
+        value: &[u8],
+        signatures: &dyn SignatureCheck,
+        stored: StoredRoots<'_>,
+    ) -> Verification {
         let record: CommitsRecord = match decode_canonical(value) {
             Ok(record) => record,
             Err(refusal) => return Some(Err(refusal)),
@@ -309,6 +315,10 @@ impl RecordVerifier {
                     )
                 };
                 return Some(if repeated { Ok((seq, height)) } else { Err(late()) });
+            }
+            if stored(height).is_some_and(|(_, outbox)| outbox != decision.outbox) {
+                let note = format!("the store has another decision for height {height}");
+                return Some(Err(Refusal::new(Code::RecordLink, note)));
             }
             match self.client.prove(decision, &record.decision_proof, signatures) {
                 Ok(_) => {}
