@@ -7,7 +7,7 @@ use common::chain::{Chain, certificate};
 use cybermesh_fixtures::fake::AcceptAll;
 use cybermesh_ingest::relay::{Follower, OutboundRecord, OutboxReader, StoreReadError};
 use cybermesh_proto::commits::CommitsRecord;
-use cybermesh_proto::consensus::Outbox;
+use cybermesh_proto::consensus::Decision;
 use cybermesh_proto::receipt::DecisionProof;
 use cybermesh_proto::wire::{decode_canonical, encode_canonical};
 use cybermesh_proto::{Digest, Height};
@@ -82,17 +82,22 @@ fn record_without_its_commits_record_is_refused_although_the_store_has_its_root(
 }
 
 #[test]
-fn certified_commits_record_that_contradicts_the_store_does_not_replace_its_root() {
-    let (chain, mut follower) = setup();
-    let commits = chain.topics.commits();
-    let mut forged: CommitsRecord = decode_canonical(&chain.record(commits, 1).unwrap().value).unwrap();
-    forged.decision.outbox.root = Digest::ZERO;
-    forged.decision_proof = DecisionProof::Certificate(certificate(&forged.decision));
-    follower.records().push(commits, 0, encode_canonical(&forged));
-    push(&chain, &mut follower, true);
-    push(&chain, &mut follower, false);
-    assert_eq!(settle(&mut follower, &chain.up_to(chain.height())), Ok(1));
-    assert_eq!(follower.records().behind(), []);
+fn certified_commits_record_that_contradicts_the_store_is_refused() {
+    let forgeries: [fn(&mut Decision); 2] =
+        [|decision| decision.outbox.root = Digest::ZERO, |decision| decision.tx.root = Digest::ZERO];
+    for forge in forgeries {
+        let (chain, mut follower) = setup();
+        let commits = chain.topics.commits();
+        let mut forged: CommitsRecord = decode_canonical(&chain.record(commits, 1).unwrap().value).unwrap();
+        forge(&mut forged.decision);
+        forged.decision_proof = DecisionProof::Certificate(certificate(&forged.decision));
+        follower.records().push(commits, 0, encode_canonical(&forged));
+        assert_eq!(settle(&mut follower, &chain.up_to(chain.height())), Ok(1));
+        push(&chain, &mut follower, true);
+        push(&chain, &mut follower, false);
+        assert_eq!(settle(&mut follower, &chain.up_to(chain.height())), Ok(0));
+        assert_eq!(follower.records().behind(), []);
+    }
 }
 
 /// A store whose every read fails.
@@ -111,7 +116,7 @@ impl OutboxReader for Failing {
         Err(self.0.clone())
     }
 
-    fn root(&self, _: Height) -> Result<Option<(u64, Outbox)>, StoreReadError> {
+    fn decision(&self, _: Height) -> Result<Option<(u64, Decision)>, StoreReadError> {
         Err(self.0.clone())
     }
 }

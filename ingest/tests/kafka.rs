@@ -19,6 +19,7 @@ use cybermesh_ingest::kafka::{
 };
 use cybermesh_ingest::relay::{Follower, Term};
 use cybermesh_ingest::source::{Limits, Record};
+use cybermesh_proto::{Count, Height};
 use cybermesh_verify::{LightClient, RecordVerifier};
 use rdkafka::admin::{AdminClient, AdminOptions, NewTopic, TopicReplication};
 use rdkafka::client::DefaultClientContext;
@@ -98,7 +99,7 @@ fn read_all(reader: &Reader, tp: &TopicPartition) -> Vec<Record> {
 }
 
 #[test]
-fn alternating_publishers_leave_no_gap() {
+fn alternating_publishers_leave_no_gap_and_restarted_follower_misses_no_epoch() {
     let mut chain = Chain::new();
     let topics = chain.topics.clone();
     let names: BTreeMap<_, u32> = topics.partitions().fold(BTreeMap::new(), |mut names, one| {
@@ -106,17 +107,20 @@ fn alternating_publishers_leave_no_gap() {
         names
     });
     create(&names.into_iter().collect::<Vec<_>>());
-    let relay = |name: &str| {
+    let relay = |name: &str, checkpoints: &BTreeMap<_, _>| {
         let from = topics.partitions().map(|one| (one, Some(0)));
         let light_client = LightClient::new(Chain::new().test_chain.trusted);
         let follower = Follower::new(RecordVerifier::new(topics.clone(), light_client, from, 10_000));
-        Relay::new(connection(), name, follower, &BTreeMap::new(), None).unwrap()
+        Relay::new(connection(), name, follower, checkpoints, None).unwrap()
     };
-    let mut relays = [relay("cybermesh-1"), relay("cybermesh-2")];
+    let mut relays = ["cybermesh-1", "cybermesh-2"].map(|name| relay(name, &BTreeMap::new()));
     let started = Instant::now();
     let mut number = 0;
     loop {
         number += 1;
+        if number == 50 {
+            chain.change_validators();
+        }
         if number <= 96 && number % 4 == 0 {
             for subject in 0..4 {
                 let items = (0..5).map(|one| chain.event(subject * 5 + one)).collect();
@@ -150,6 +154,21 @@ fn alternating_publishers_leave_no_gap() {
         found.retain(|value| seen.insert(value.clone()));
         let expected = (1..=head).map(|seq| chain.record(partition, seq).unwrap().value.clone());
         assert!(found.iter().cloned().eq(expected), "{tp:?}: {} records, {head} were sent", found.len());
+    }
+
+    // The checkpoint is past the epoch change, but the node's store, and so its light client, is still in epoch 0.
+    let mut checkpoints = relays[0].follower().checkpoints();
+    checkpoints.retain(|partition, _| *partition == topics.epochs());
+    let epochs = TopicPartition { topic: topics.name(topics.epochs().topic).to_owned(), partition: 0 };
+    checkpoints.get_mut(&topics.epochs()).unwrap().offset =
+        Count::new(reader.watermarks(&epochs).unwrap().1 - 1);
+    let mut restarted = relay("cybermesh-3", &checkpoints);
+    let started = Instant::now();
+    while chain.heads().iter().any(|(one, head)| restarted.follower().last_seqs()[one] < *head) {
+        let suspicious = restarted.poll(0, Term::default(), &chain.up_to(Height::ZERO), &AcceptAll).unwrap();
+        assert!(suspicious.is_empty(), "{:?}", suspicious[0].status);
+        assert!(started.elapsed() < TIMEOUT, "the restarted follower has not read all records");
+        std::thread::park_timeout(restarted.pause());
     }
 }
 

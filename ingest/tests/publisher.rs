@@ -7,7 +7,7 @@ use std::cell::RefCell;
 
 use cybermesh_ingest::relay::{Effect, Input, OutboundRecord, OutboxReader, Publisher, StoreReadError, Term};
 use cybermesh_proto::Height;
-use cybermesh_proto::consensus::Outbox;
+use cybermesh_proto::consensus::Decision;
 use cybermesh_verify::{Partition, Topics};
 
 const EVENTS: Partition = Partition { topic: 4, number: 0 };
@@ -49,7 +49,7 @@ impl OutboxReader for LongChain {
         Ok((seq <= self.newest).then_some(Height::new(seq)))
     }
 
-    fn root(&self, _: Height) -> Result<Option<(u64, Outbox)>, StoreReadError> {
+    fn decision(&self, _: Height) -> Result<Option<(u64, Decision)>, StoreReadError> {
         Ok(None)
     }
 }

@@ -260,13 +260,23 @@ fn retired_keys_cannot_extend_their_epoch_before_its_end_is_published() {
     let mut forged: CommitsRecord = decode_canonical(&saved.of(commits)[1]).unwrap();
     forged.decision.height = end.height.next();
     forged.decision_proof = DecisionProof::Certificate(certificate(&forged.decision));
-    let mut light_client = LightClient::new(saved.chain.test_chain.trusted.clone());
-    light_client.trust_end(&end);
+    let light_client = LightClient::new(saved.chain.test_chain.trusted.clone());
     let mut records = RecordVerifier::new(saved.chain.topics.clone(), light_client, [], 10_000);
+    records.trust_end(&end);
     records.push(commits, 0, encode_canonical(&forged));
     let status = records.poll(&AcceptAll).remove(0).status;
     assert!(
         matches!(&status, RecordStatus::Refused(one) if one.code == Code::ReceiptEpochEnded),
+        "{status:?}"
+    );
+
+    let mut forged: EpochChange = decode_canonical(&saved.of(epochs)[0]).unwrap();
+    forged.decision.height = end.height.next();
+    forged.certificate = certificate(&forged.decision);
+    records.push(epochs, 0, encode_canonical(&forged));
+    let status = records.poll(&AcceptAll).remove(0).status;
+    assert!(
+        matches!(&status, RecordStatus::Refused(one) if one.code == Code::ReceiptEpochChangeFork),
         "{status:?}"
     );
     assert_eq!(records.last(epochs), Some(0));

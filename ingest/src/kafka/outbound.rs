@@ -47,7 +47,12 @@ impl Relay {
         checkpoints: &BTreeMap<Partition, Checkpoint>,
         since_ms: Option<u64>,
     ) -> Result<Self, KafkaError> {
-        let next = |part| checkpoints.get(&part).map(|mark| mark.offset.get().saturating_add(1));
+        // A node can restart before its store has an epoch change that it has read. It then reads that change again.
+        let seen = follower.last_seqs();
+        let next = |part| {
+            let reached = checkpoints.get(&part).filter(|mark| Some(&mark.seq.get()) <= seen.get(&part));
+            reached.map(|mark| mark.offset.get().saturating_add(1))
+        };
         let mut reading = connection.clone();
         reading.properties.insert("fetch.min.bytes".to_owned(), FETCH_BYTES_MIN.to_owned());
         let topics = follower.records().topics();

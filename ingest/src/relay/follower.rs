@@ -61,8 +61,8 @@ impl Follower {
         outbox: &dyn OutboxReader,
     ) -> Result<Vec<CheckedRecord>, StoreReadError> {
         let mut failure = None;
-        let checked = self.records.poll_with_store(signatures, &mut |height| match outbox.root(height) {
-            Ok(root) => root,
+        let checked = self.records.poll_with_store(signatures, &mut |height| match outbox.decision(height) {
+            Ok(found) => found,
             Err(StoreReadError::Pruned) => None,
             Err(error) => {
                 failure = Some(error);

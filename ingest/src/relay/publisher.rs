@@ -17,7 +17,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use cybermesh_proto::Height;
-use cybermesh_proto::consensus::Outbox;
+use cybermesh_proto::consensus::Decision;
 use cybermesh_proto::planted::{Fault, planted};
 use cybermesh_verify::{Partition, Topics};
 
@@ -390,7 +390,7 @@ pub trait OutboxReader {
     /// record that the node does not keep gives [`StoreReadError::Pruned`].
     fn height_of(&self, partition: Partition, seq: u64) -> Result<Option<Height>, StoreReadError>;
 
-    /// Returns the sequence number of a height's commits record and the root of its other records, or `None` if
+    /// Returns the sequence number of a height's commits record and its decision, or `None` if
     /// the height is not certified. For a height below the oldest state, the number may be higher.
-    fn root(&self, height: Height) -> Result<Option<(u64, Outbox)>, StoreReadError>;
+    fn decision(&self, height: Height) -> Result<Option<(u64, Decision)>, StoreReadError>;
 }

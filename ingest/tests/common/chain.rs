@@ -12,7 +12,7 @@ use cybermesh_fixtures::fake::validator;
 use cybermesh_ingest::relay::{OutboundRecord, OutboxReader, StoreReadError};
 use cybermesh_proto::commits::CommitsRecord;
 use cybermesh_proto::consensus::{
-    AttestationStatement, Decision, DecisionCertificate, EpochChange, Item, Outbox, QuorumSignatures,
+    AttestationStatement, Decision, DecisionCertificate, EpochChange, Item, QuorumSignatures,
 };
 use cybermesh_proto::genesis::Bus;
 use cybermesh_proto::keys::ValidatorSignature;
@@ -32,7 +32,7 @@ pub struct Chain {
     seq: u64,
     sent: BTreeMap<Height, Vec<OutboundRecord>>,
     heights: BTreeMap<(Partition, u64), Height>,
-    roots: BTreeMap<Height, (u64, Outbox)>,
+    decisions: BTreeMap<Height, (u64, Decision)>,
     /// The publisher term, the confirmed cursor and the time after each height.
     pub states: BTreeMap<Height, (Publisher, BTreeMap<Partition, u64>, u64)>,
     pub epoch_changes: Vec<(Height, EpochChange)>,
@@ -55,7 +55,7 @@ impl Chain {
             seq: 0,
             sent: BTreeMap::new(),
             heights: BTreeMap::new(),
-            roots: BTreeMap::new(),
+            decisions: BTreeMap::new(),
             states: BTreeMap::new(),
             epoch_changes: Vec::new(),
         };
@@ -110,7 +110,7 @@ impl Chain {
             let heads = heads(&self.test_chain.chain, &self.test_chain.store, epoch).unwrap();
             let seq =
                 heads.0.iter().find(|one| one.topic == self.topics.commits().topic).unwrap().seqs[0].get();
-            self.roots.insert(height, (seq, decision.outbox));
+            self.decisions.insert(height, (seq, decision.clone()));
             let decision_proof = DecisionProof::Certificate(certificate(decision));
             let record = CommitsRecord { decision: decision.clone(), decision_proof, heads };
             let partition = self.topics.commits();
@@ -209,7 +209,7 @@ impl OutboxReader for ChainView<'_> {
         Ok(self.chain.heights.get(&(partition, seq)).copied().filter(|one| *one <= self.height))
     }
 
-    fn root(&self, height: Height) -> Result<Option<(u64, Outbox)>, StoreReadError> {
-        Ok(self.chain.roots.get(&height).copied().filter(|_| height <= self.height))
+    fn decision(&self, height: Height) -> Result<Option<(u64, Decision)>, StoreReadError> {
+        Ok(self.chain.decisions.get(&height).cloned().filter(|_| height <= self.height))
     }
 }

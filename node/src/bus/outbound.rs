@@ -5,6 +5,7 @@
 //! checkpoints are stored with the next block, so verification resumes there after a restart.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::sync::PoisonError;
 
 use cybermesh_executor::chain::Chain;
@@ -56,6 +57,7 @@ pub(super) fn run(bus: Bus) -> Result<(), StoreReadError> {
         if membership.refresh(&bus.engine)? {
             // Reports signed in the previous epoch may not have been applied.
             relay.follower().reset_reported();
+            trust_ends(&bus, relay.follower().records()).map_err(store_error)?;
         }
         if seen.replace(view.certified.height) != Some(view.certified.height) {
             let newest;
@@ -190,16 +192,9 @@ fn follower(
     let view = CertifiedView::now(&bus.engine);
     let mut light_client = LightClient::new((*bus.engine.genesis).clone());
     let entered = checkpoints.get(&bus.topics.epochs()).map_or(0, |checkpoint| checkpoint.seq.get());
-    for epoch in 0..u64::MAX {
-        // The checkpoint can be ahead of the certified height.
-        let Some(bytes) = bus.engine.payload.epoch_change(Epoch::new(epoch))? else { break };
-        let change = decode_canonical::<EpochChange>(&bytes)?;
-        if epoch < entered {
-            light_client.enter(&change, &Fast)?;
-        } else {
-            // The follower enters an epoch only when the bus has its change, but must know that the old keys are retired.
-            light_client.trust_end(&change.decision);
-        }
+    // The checkpoint can be ahead of the certified height.
+    for change in epoch_changes(bus, 0..entered) {
+        light_client.enter(&change?, &Fast)?;
     }
     let confirmed = confirmed(bus, &view)?;
     let last = |one: Partition| {
@@ -218,7 +213,23 @@ fn follower(
     records.resume_after(Height::new(newest));
     let (oldest, heads) = oldest_heads(&view, chain)?;
     records.trust_heads(oldest, heads);
+    trust_ends(bus, &mut records)?;
     Ok(Follower::new(records))
+}
+
+/// Reads the epoch changes out of `epochs`, as far as the store has them.
+fn epoch_changes(bus: &Bus, epochs: Range<u64>) -> impl Iterator<Item = Result<EpochChange, ReadError>> {
+    let stored = epochs.map_while(|epoch| bus.engine.payload.epoch_change(Epoch::new(epoch)).transpose());
+    stored.map(|bytes| Ok(decode_canonical(&bytes?)?))
+}
+
+/// Tells the follower which keys are retired, because the bus may get their epoch changes much later.
+fn trust_ends(bus: &Bus, records: &mut RecordVerifier) -> Result<(), ReadError> {
+    let entered = records.last(bus.topics.epochs()).unwrap_or(0);
+    for change in epoch_changes(bus, entered..u64::MAX) {
+        records.trust_end(&change?.decision);
+    }
+    Ok(())
 }
 
 /// Returns the height of the oldest state, and its heads. The head of the epochs topic is left at 0.

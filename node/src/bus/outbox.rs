@@ -8,7 +8,7 @@ use cybermesh_executor::outbound::heads;
 use cybermesh_executor::rows::{Logs, Space, keys, read};
 use cybermesh_ingest::relay::{OutboundRecord, OutboxReader, StoreReadError};
 use cybermesh_proto::commits::CommitsRecord;
-use cybermesh_proto::consensus::{EpochChange, Outbox};
+use cybermesh_proto::consensus::{Decision, EpochChange};
 use cybermesh_proto::wire::{decode_canonical, encode_canonical};
 use cybermesh_proto::{Epoch, Height};
 use cybermesh_state::{StateError, StateReader};
@@ -48,11 +48,11 @@ impl OutboxReader for StoredOutbox<'_> {
         Ok(found.map_err(store_error)?.filter(|height| *height <= self.view.certified.height))
     }
 
-    fn root(&self, height: Height) -> Result<Option<(u64, Outbox)>, StoreReadError> {
+    fn decision(&self, height: Height) -> Result<Option<(u64, Decision)>, StoreReadError> {
         if height > self.view.certified.height {
             return Ok(None);
         }
-        stored_root(&self.view.engine.state, height).map_err(store_error)
+        stored_decision(&self.view.engine.state, height).map_err(store_error)
     }
 }
 
@@ -119,11 +119,11 @@ pub(super) fn height_of_commit(view: &CertifiedView, seq: u64) -> Result<Option<
     Ok(search_commit(seq, state.oldest(), view.certified.height, |height| count_commits(state, height))?)
 }
 
-/// Reads the root of a height, and the number of commits records that a follower needs before it may use that root.
-fn stored_root(state: &StateReader, height: Height) -> Result<Option<(u64, Outbox)>, StateError> {
+/// Reads the decision of a height, and the number of commits records that a follower needs before it may use its root.
+fn stored_decision(state: &StateReader, height: Height) -> Result<Option<(u64, Decision)>, StateError> {
     // Decisions reach further back than states. For these heights, the count of the oldest state is a safe upper bound.
     let seq = count_commits(state, height.max(state.oldest()))?;
-    Ok(state.decision(height)?.map(|decision| (seq, decision.outbox)))
+    Ok(state.decision(height)?.map(|decision| (seq, decision)))
 }
 
 /// Returns the number of commits records up to a height.
@@ -168,7 +168,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn root_outlives_the_state_of_its_height() {
+    fn decision_outlives_the_state_of_its_height() {
         let folder = tempfile::TempDir::new().unwrap();
         let path = folder.path().join("state");
         let owner = Owner { chain: ChainId(Digest::ZERO), instance: InstanceId([1; 16]) };
@@ -180,12 +180,12 @@ mod tests {
         for _ in 0..4 {
             store.commit(&next_block(&state, &owner, &BlockShape::default()).unwrap().commit()).unwrap();
         }
-        let root = stored_root(&state, Height::new(1)).unwrap();
-        assert!(root.is_some());
+        let decision = stored_decision(&state, Height::new(1)).unwrap();
+        assert!(decision.is_some());
 
         store.prune(&Horizon { state: Height::new(3), journal: Height::ZERO }).unwrap();
         assert_eq!(state.oldest(), Height::new(3));
-        assert_eq!(stored_root(&state, Height::new(1)), Ok(root));
+        assert_eq!(stored_decision(&state, Height::new(1)), Ok(decision));
     }
 
     #[test]

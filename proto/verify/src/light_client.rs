@@ -72,7 +72,7 @@ impl LightClient {
 
     /// Notes the last decision of the first epoch whose end is unknown, without entering the next epoch. The decision
     /// must come from a trusted store. The keys of its epoch can then prove no later height.
-    pub fn trust_end(&mut self, decision: &Decision) {
+    pub(crate) fn trust_end(&mut self, decision: &Decision) {
         self.known.learn(decision);
     }
 

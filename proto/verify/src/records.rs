@@ -106,7 +106,7 @@ struct Stream {
 type Verification = Option<Result<(u64, Height), Refusal>>;
 
 /// A lookup of a height in a trusted store.
-type StoredRoots<'a> = &'a mut dyn FnMut(Height) -> Option<(u64, Outbox)>;
+type StoredRoots<'a> = &'a mut dyn FnMut(Height) -> Option<(u64, Decision)>;
 
 /// A consumer's verification state: the known decisions, and the position in each partition.
 pub struct RecordVerifier {
@@ -168,6 +168,12 @@ impl RecordVerifier {
         self.trusted_heads = Some((height, heads));
     }
 
+    /// Notes the last decision of an epoch, from a trusted store, so that its retired keys can prove no later height and
+    /// no other epoch change. The caller passes the epochs in order. The verifier enters an epoch only through the topic.
+    pub fn trust_end(&mut self, decision: &Decision) {
+        self.client.trust_end(decision);
+    }
+
     /// Returns whether the buffer of a partition can take another record.
     #[must_use]
     pub fn has_capacity(&self, partition: Partition) -> bool {
@@ -190,7 +196,7 @@ impl RecordVerifier {
     }
 
     /// Polls like [`Self::poll`], but takes missing roots from `stored`, and refuses commits records that contradict
-    /// it. For a certified height, `stored` returns the sequence number of its commits record and its outbox root.
+    /// it. For a certified height, `stored` returns the sequence number of its commits record and its decision.
     pub fn poll_with_store(
         &mut self,
         signatures: &dyn SignatureCheck,
@@ -316,7 +322,7 @@ impl RecordVerifier {
                 };
                 return Some(if repeated { Ok((seq, height)) } else { Err(late()) });
             }
-            if stored(height).is_some_and(|(_, outbox)| outbox != decision.outbox) {
+            if stored(height).is_some_and(|(_, certified)| certified != *decision) {
                 let note = format!("the store has another decision for height {height}");
                 return Some(Err(Refusal::new(Code::RecordLink, note)));
             }
@@ -348,7 +354,7 @@ impl RecordVerifier {
             Some((_, outbox)) => *outbox,
             None => match stored(height)? {
                 // Other consumers cannot verify the record before its commits record is on the bus.
-                (seq, outbox) if Some(seq) <= self.last(self.topics.commits()) => outbox,
+                (seq, decision) if Some(seq) <= self.last(self.topics.commits()) => decision.outbox,
                 _ => return None,
             },
         };
