@@ -7,9 +7,10 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use cybermesh_proto::{ItemId, Refusal};
+use cybermesh_proto::{Digest, ItemId, Refusal};
 
 use super::acls::log_missing_acl;
+use super::anchors::Anchors;
 use super::reader::{Polled, Reader};
 use super::{Connection, KafkaError, PollError, Sender, TopicPartition};
 use crate::relay::StoreReadError;
@@ -22,7 +23,7 @@ use crate::source::{
 const POLL_RECORDS_MAX: usize = 512;
 /// The longest wait in one poll. After the timeout, the poll takes only prefetched records.
 const POLL_TIMEOUT: Duration = Duration::from_millis(10);
-/// The interval between checks for new partitions.
+/// The interval between checks for new partitions and replaced logs.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(30);
 /// The interval between retries of a failed broker request, and between commits of the group's offsets.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -96,7 +97,10 @@ pub struct InboundConsumer {
     limits: Limits,
     topics: Vec<String>,
     reader: Reader,
+    /// Whether a log was replaced, so that `reader` needs [a new client](Reader::reconnect).
+    is_reader_stale: bool,
     sources: BTreeMap<TopicPartition, AssignedPartition>,
+    anchors: Anchors,
     /// Reads the dead letters that other nodes write.
     dlq_reader: Reader,
     dlq_sender: Sender,
@@ -139,7 +143,9 @@ impl InboundConsumer {
             limits,
             topics: topics.iter().map(|&topic| topic.to_owned()).collect(),
             reader: Reader::new(connection, group, false)?,
+            is_reader_stale: false,
             sources: BTreeMap::new(),
+            anchors: Anchors::new(connection, group)?,
             // Only committed dead letters count, because an open transaction may still abort.
             dlq_reader: Reader::new(connection, group, true)?,
             dlq_sender: Sender::new(connection)?,
@@ -204,6 +210,14 @@ impl InboundConsumer {
             }
         }
         self.refresh_partitions(positions, handler)?;
+        while let Some((tp, anchor)) = self.anchors.next_replaced()? {
+            self.rewind(&tp, anchor, handler);
+        }
+        if self.is_reader_stale {
+            self.sources.values_mut().for_each(|source| source.lost_offset = true);
+            self.reader.reconnect()?;
+            self.is_reader_stale = false;
+        }
         for _ in 0..POLL_RECORDS_MAX {
             let Polled::Record(tp, record) = self.dlq_reader.poll(Duration::ZERO)? else { break };
             let topic = tp.topic.strip_suffix(DLQ_SUFFIX).unwrap_or_default().to_owned();
@@ -222,6 +236,18 @@ impl InboundConsumer {
             }
         }
         Ok(())
+    }
+
+    /// Moves a partition back to an anchor that its log lacks. The next refresh, or a restart, then finds the log replaced.
+    fn rewind(&mut self, tp: &TopicPartition, anchor: Position, handler: &mut dyn SourceHandler) {
+        // The records before the anchor may not be final, so reading must never resume there. No record has this hash.
+        let position = Position { hash: Digest::ZERO, ..anchor };
+        handler.on_position(tp, position);
+        if let Some(source) = self.sources.get_mut(tp) {
+            (source.state, source.resumed_after) = (PartitionState::new(self.limits), Some(position));
+            source.lost_offset = true;
+        }
+        self.is_reader_stale = true;
     }
 
     fn poll_dead_letter_deliveries(&mut self, handler: &mut dyn SourceHandler) {
@@ -301,7 +327,7 @@ impl InboundConsumer {
         Ok(())
     }
 
-    /// Updates a partition's high watermark, and recovers a lost offset.
+    /// Updates a partition's high watermark, and checks its anchor or recovers a lost offset.
     ///
     /// The client does not report which partition lost its offset, so every partition is reassigned at its
     /// newest known record, if the log still contains that record.
@@ -314,11 +340,15 @@ impl InboundConsumer {
         let Some(source) = self.sources.get_mut(tp) else { return Ok(()) };
         source.end = high;
         if !source.lost_offset {
+            if let Some(anchor) = self.anchors.check(tp, low..high, source.newest())? {
+                self.rewind(tp, anchor, handler);
+            }
             return Ok(());
         }
         let resume = resume_point(source.newest().as_ref(), low, high);
         if resume.anomaly == Some(LogAnomaly::Replaced) {
             handler.on_anomaly(tp, LogAnomaly::Replaced);
+            self.is_reader_stale = true;
             return self.start_partition(tp, None, handler);
         }
         self.reader.assign(tp, resume.offset)?;
@@ -349,6 +379,9 @@ impl InboundConsumer {
         if let Some(anomaly) = resume.anomaly {
             handler.on_anomaly(tp, anomaly);
         }
+        let is_replaced = resume.anomaly == Some(LogAnomaly::Replaced);
+        self.is_reader_stale |= is_replaced;
+        self.anchors.on_resume(tp, position.copied().filter(|_| !is_replaced));
         // Pending dead letters refer to offsets of the previous log.
         self.sent.retain(|_, (sent, _)| sent != tp);
         self.unwritten.retain(|(unwritten, _)| unwritten != tp);
@@ -383,17 +416,17 @@ impl InboundConsumer {
         source.next = record.offset.saturating_add(1);
         self.totals.read = self.totals.read.saturating_add(1);
         if std::mem::take(&mut source.verify_next) {
-            let newest = source.newest();
-            if newest.is_some_and(|known| (record.offset, record.hash()) == (known.offset.get(), known.hash))
-            {
+            if source.newest() == Some(Position::of(&record)) {
                 return Ok(());
             }
             // If the next call fails, the flag makes a later refresh repeat the check.
             source.lost_offset = true;
             self.start_partition(tp, None, handler)?;
             handler.on_anomaly(tp, LogAnomaly::Replaced);
+            self.is_reader_stale = true;
             return Ok(());
         }
+        self.anchors.on_read(tp, &record);
         let meta = event_meta(&record);
         let decided = meta.as_ref().map_or(Ok(false), |meta| handler.is_decided(meta))?;
         let rank = handler.rank(tp.partition);

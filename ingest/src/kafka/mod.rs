@@ -10,6 +10,7 @@
 //!   is dropped.
 
 mod acls;
+mod anchors;
 mod connection;
 mod control;
 mod embedded;

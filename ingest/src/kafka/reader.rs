@@ -4,11 +4,11 @@ use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use rdkafka::TopicPartitionList;
 use rdkafka::consumer::{BaseConsumer, CommitMode, Consumer as _};
 use rdkafka::error::{KafkaError as Error, RDKafkaErrorCode};
 use rdkafka::message::{BorrowedMessage, Message as _};
 use rdkafka::topic_partition_list::{Offset, TopicPartitionListElem};
+use rdkafka::{ClientConfig, TopicPartitionList};
 
 use super::{Connection, KafkaError, REQUEST_TIMEOUT, TopicPartition, text};
 use crate::source::Record;
@@ -31,6 +31,7 @@ pub enum Polled {
 
 /// A consumer that reads explicitly assigned partitions.
 pub struct Reader {
+    config: ClientConfig,
     consumer: BaseConsumer,
     last_warning: Cell<Option<Instant>>,
 }
@@ -38,10 +39,15 @@ pub struct Reader {
 impl Reader {
     /// Creates a reader without partitions. `group` serves only to expose the lag to monitoring tools.
     pub fn new(connection: &Connection, group: &str, committed_only: bool) -> Result<Self, KafkaError> {
-        Ok(Self {
-            consumer: connection.consumer(group, committed_only).create()?,
-            last_warning: Cell::new(None),
-        })
+        let config = connection.consumer(group, committed_only);
+        Ok(Self { consumer: config.create()?, config, last_warning: Cell::new(None) })
+    }
+
+    /// Replaces the client by one without partitions. A client never forgets the leader epoch of a partition, and
+    /// cannot read a recreated topic whose epoch is lower.
+    pub fn reconnect(&mut self) -> Result<(), KafkaError> {
+        self.consumer = self.config.create()?;
+        Ok(())
     }
 
     /// Returns the partitions of `topic` that currently have a leader.
@@ -80,17 +86,17 @@ impl Reader {
 
     /// Starts reading a partition at `offset`, replacing any earlier assignment of the partition.
     pub fn assign(&self, tp: &TopicPartition, offset: u64) -> Result<(), KafkaError> {
-        let list = list_at(tp, offset)?;
-        if self.consumer.assignment()?.find_partition(&tp.topic, kafka_partition(tp.partition)).is_some() {
-            self.consumer.incremental_unassign(&list)?;
-        }
-        Ok(self.consumer.incremental_assign(&list)?)
+        self.unassign(tp)?;
+        Ok(self.consumer.incremental_assign(&list_at(tp, offset)?)?)
     }
 
-    /// Stops reading a partition. The client also drops its leader information, which would be wrong for a
+    /// Stops reading a partition, if it is assigned. The client also drops its leader information, which would be wrong for a
     /// recreated topic.
     pub fn unassign(&self, tp: &TopicPartition) -> Result<(), KafkaError> {
-        Ok(self.consumer.incremental_unassign(&list(tp))?)
+        if self.consumer.assignment()?.find_partition(&tp.topic, kafka_partition(tp.partition)).is_some() {
+            self.consumer.incremental_unassign(&list(tp))?;
+        }
+        Ok(())
     }
 
     /// Pauses or resumes fetching from a partition.

@@ -6,6 +6,8 @@ use cybermesh_proto::wire::Wire;
 use cybermesh_proto::{Count, Digest};
 use serde_tuple::{Deserialize_tuple, Serialize_tuple};
 
+use super::Record;
+
 /// The last record of a partition's final prefix.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize_tuple, Deserialize_tuple)]
 pub struct Position {
@@ -13,6 +15,14 @@ pub struct Position {
     pub offset: Count,
     /// The record's hash. The node rereads the record on resuming, to detect a replaced log.
     pub hash: Digest,
+}
+
+impl Position {
+    /// Returns the offset and the hash of a record.
+    #[must_use]
+    pub fn of(record: &Record) -> Self {
+        Self { offset: Count::new(record.offset), hash: record.hash() }
+    }
 }
 
 impl Wire for Position {

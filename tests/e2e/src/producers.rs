@@ -169,6 +169,18 @@ impl KafkaProducers {
         Ok(self.unacknowledged == 0)
     }
 
+    /// Waits until the broker has acknowledged all records.
+    pub(crate) async fn await_delivery(&mut self, cluster: &mut TestCluster) -> Result<(), TestError> {
+        let mut all_delivered = Ok(false);
+        cluster
+            .until("all records are delivered", async |_| {
+                all_delivered = self.all_delivered();
+                !matches!(all_delivered, Ok(false))
+            })
+            .await?;
+        all_delivered.map(drop)
+    }
+
     /// Returns the highest sequence number of each producer except the faulty one.
     pub(crate) fn sent_by_correct(&self) -> Sent {
         let sent_by_correct =
@@ -186,14 +198,7 @@ impl KafkaProducers {
         cluster: &mut TestCluster,
         control: &mut ControlObserver,
     ) -> Result<u64, TestError> {
-        let mut all_delivered = Ok(false);
-        cluster
-            .until("all records are delivered", async |_| {
-                all_delivered = self.all_delivered();
-                !matches!(all_delivered, Ok(false))
-            })
-            .await?;
-        all_delivered?;
+        self.await_delivery(cluster).await?;
         let dead_lettered = |control: &ControlObserver| -> BTreeSet<_> {
             control.dead_letters.iter().filter_map(|dead_letter| dead_letter.value.clone()).collect()
         };

@@ -1,5 +1,5 @@
 //! Changes the source topic of a cluster: adds partitions, deletes the group offsets, expires unread records,
-//! and recreates the topic.
+//! and recreates the topic three times. The nodes are paused for the last two, so that their clients miss the deletion.
 //!
 //! **Checks**: every readable event gets exactly one outcome. Expired records appear as proven gaps in the
 //! audit log.
@@ -13,11 +13,13 @@ use rdkafka::client::DefaultClientContext;
 use rdkafka::error::{KafkaResult, RDKafkaErrorCode};
 use rdkafka::topic_partition_list::Offset;
 use rdkafka::{ClientConfig, TopicPartitionList};
+use rustix::process::Signal;
 use tokio::time::interval;
 
 use crate::cluster::TIMEOUT;
 use crate::control::ControlObserver;
 use crate::error::ensure;
+use crate::operator::signal;
 use crate::producers::{KafkaProducers, TOPIC};
 use crate::{Plan, TestCluster, TestError, broker};
 
@@ -80,8 +82,38 @@ async fn scenario(cluster: &mut TestCluster) -> Result<Report, TestError> {
     // The new log is longer than the old one, so offsets alone do not reveal the replacement.
     producers.write(5 * RECORDS)?;
     producers.check_outcomes(cluster, &mut control).await?;
+
+    producers.foreign_records = true;
+    recreate_unnoticed(cluster, &connection, &mut producers, 10 * RECORDS).await?;
+    producers.check_outcomes(cluster, &mut control).await?;
+
+    // A restart raises the leader epochs above those of the next log, so that the nodes' clients stall.
+    broker::set_state("down")?;
+    broker::set_state("up")?;
+    producers.write(RECORDS)?;
+    producers.check_outcomes(cluster, &mut control).await?;
+    recreate_unnoticed(cluster, &connection, &mut producers, RECORDS).await?;
+    producers.check_outcomes(cluster, &mut control).await?;
     cluster.check_invariants(&producers.sent_by_correct()).await?;
     Ok(Report { events: control.events.len(), gaps: losses(&control) })
+}
+
+/// Recreates the topic and writes `records` records to it while all nodes are paused.
+async fn recreate_unnoticed(
+    cluster: &mut TestCluster,
+    connection: &Connection,
+    producers: &mut KafkaProducers,
+    records: u64,
+) -> Result<(), TestError> {
+    let topic = Topic::new(connection)?;
+    (0..cluster.n()).try_for_each(|index| signal(cluster, index, Signal::STOP))?;
+    // These records answer the fetches in flight, which would otherwise report the deletion.
+    broker::write(connection, topic.used()?.into_iter().map(|tp| (tp, vec![7])).collect())?;
+    topic.recreate().await?;
+    producers.reconnect(connection)?;
+    producers.write(records)?;
+    producers.await_delivery(cluster).await?;
+    (0..cluster.n()).try_for_each(|index| signal(cluster, index, Signal::CONT))
 }
 
 /// Counts the partitions with a proven gap.
