@@ -36,8 +36,8 @@ impl Anchors {
         Ok(Self { reader, anchors: BTreeMap::new(), checks: BTreeMap::new() })
     }
 
-    /// Notes that reading resumes after `position`, or at the beginning of the log. An earlier anchor outranks the
-    /// position, which may belong to a new log.
+    /// Notes that reading resumes after `position`, or at the beginning of the log. An existing anchor stays,
+    /// because the position may belong to a new log. Reading from the beginning drops the anchor.
     pub(super) fn on_resume(&mut self, tp: &TopicPartition, position: Option<Position>) {
         if let Some(position) = position {
             self.anchors.entry(tp.clone()).or_insert(position);
@@ -54,8 +54,8 @@ impl Anchors {
         }
     }
 
-    /// Starts a check in a log with the offsets `log`, unless one is running. `newest` is the newest record read.
-    /// Returns the anchor if the log ends before it.
+    /// Starts rereading the anchor, unless a check is running. `log` spans the watermarks. `newest`, the newest record
+    /// read, replaces an expired anchor. Returns the anchor if the log ends before it, which counts as a replaced log.
     pub(super) fn check(
         &mut self,
         tp: &TopicPartition,
