@@ -6,7 +6,6 @@
 
 use cybermesh_proto::access::ALL_TENANTS;
 use cybermesh_proto::audit::{AnalystVerdict, AuditEntry};
-use cybermesh_proto::genesis::Reach;
 use cybermesh_proto::wire::{Blob, List, Text};
 use cybermesh_proto::{Code, Digest, ItemId, Kid};
 
@@ -38,7 +37,7 @@ pub(crate) fn apply(ctx: &mut BlockContext<'_>, input: &EventContext<'_>, produc
     let contributor = Contributor {
         kid: producer.kid,
         tenant: producer.tenant.clone(),
-        denies_alone: producer.reach == Reach::Alone,
+        denies_alone: producer.reach.denies_alone,
     };
     let at = event.created_at_ms.min(ctx.now_ms);
     record.add(contributor, input.id, weight, at, ctx.now_ms, ctx.parameters.half_life_ms);

@@ -54,12 +54,14 @@ pub(crate) fn apply(ctx: &mut BlockContext<'_>, signed: &SignedGovernance) -> It
     if let Some(code) = refused {
         return Ok(code);
     }
-    ctx.audit.push(AuditEntry::GovernanceChange(GovernanceChange {
-        id: signed.id(),
-        action: Text::new(action).unwrap_or_default(),
-        reason: Blob::new(transaction.reason.clone().into_bytes()).unwrap_or_default(),
-        name: Text::new(changed_name(transaction)).unwrap_or_default(),
-    }));
+    for (action, name) in audited_changes(action, transaction) {
+        ctx.audit.push(AuditEntry::GovernanceChange(GovernanceChange {
+            id: signed.id(),
+            action: Text::new(action).unwrap_or_default(),
+            reason: Blob::new(transaction.reason.clone().into_bytes()).unwrap_or_default(),
+            name: Text::new(name).unwrap_or_default(),
+        }));
+    }
     Ok(Code::GovernanceApplied)
 }
 
@@ -99,8 +101,7 @@ fn apply_action(
             ("change_administrators", members::change_administrators(ctx, change)?)
         }
         Some(Action::ChangeParameters(change)) => ("change_parameters", change_parameters(ctx, change)?),
-        Some(Action::SetRole(role)) => ("set_role", access::set_role(ctx, role)?),
-        Some(Action::SetPrincipal(principal)) => ("set_principal", access::set_principal(ctx, principal)?),
+        Some(Action::SetRights(rights)) => ("set_rights", access::set_rights(ctx, rights)?),
         Some(Action::RevokePrincipal(principal)) => {
             ("revoke_principal", access::revoke_principal(ctx, &principal.name)?)
         }
@@ -109,13 +110,21 @@ fn apply_action(
     })
 }
 
-/// Returns the role or principal that a transaction changes, or an empty name.
-fn changed_name(transaction: &pb::GovernanceTransaction) -> &str {
+/// Returns the action and the name of each audit leaf. Every changed role and principal has a leaf of its own, so
+/// that a query for one name finds its changes.
+fn audited_changes<'a>(
+    action: &'a str,
+    transaction: &'a pb::GovernanceTransaction,
+) -> Vec<(&'a str, &'a str)> {
     match &transaction.action {
-        Some(Action::SetRole(role)) => &role.name,
-        Some(Action::SetPrincipal(principal)) => &principal.name,
-        Some(Action::RevokePrincipal(principal)) => &principal.name,
-        _ => "",
+        Some(Action::SetRights(rights)) => {
+            let roles = rights.roles.iter().map(|role| ("set_role", role.name.as_str()));
+            let principals =
+                rights.principals.iter().map(|principal| ("set_principal", principal.name.as_str()));
+            roles.chain(principals).collect()
+        }
+        Some(Action::RevokePrincipal(principal)) => vec![(action, principal.name.as_str())],
+        _ => vec![(action, "")],
     }
 }
 
@@ -127,7 +136,7 @@ fn register(ctx: &mut BlockContext<'_>, key: &pb::RegisterKey) -> ActionResult {
         return Ok(Some(Code::GovernanceKeyUnsound));
     };
     let demand = demand(key.ed25519_only);
-    let reach = reach(key.denies_alone);
+    let reach = Reach { denies_alone: key.denies_alone, all_tenants: key.all_tenants };
     let standing_bp = u16::try_from(key.standing_bp).unwrap_or(u16::MAX);
     registry::register(ctx, Candidate { role, tenant, subject, bundle, types, demand, standing_bp, reach })
 }
@@ -185,7 +194,7 @@ fn amend(ctx: &mut BlockContext<'_>, key: &pb::AmendKey) -> ActionResult {
         types,
         demand: demand(key.ed25519_only),
         standing_bp: u16::try_from(key.standing_bp).unwrap_or(u16::MAX),
-        reach: reach(key.denies_alone),
+        reach: Reach { denies_alone: key.denies_alone, all_tenants: key.all_tenants },
     };
     // A batch is verified at an older registry height, so old terms stay while a batch can refer to them.
     let kept = ctx.height.get().saturating_sub(u64::from(ctx.chain.limits.registry_lag).saturating_mul(2));
@@ -220,8 +229,4 @@ fn types(patterns: &[String]) -> Option<List<Text<256>, 64>> {
 
 const fn demand(ed25519_only: bool) -> Demand {
     if ed25519_only { Demand::Ed25519 } else { Demand::WholeBundle }
-}
-
-const fn reach(alone: bool) -> Reach {
-    if alone { Reach::Alone } else { Reach::Together }
 }

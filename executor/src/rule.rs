@@ -5,7 +5,6 @@
 
 use cybermesh_proto::access::ALL_TENANTS;
 use cybermesh_proto::audit::{AuditEntry, RuleChange};
-use cybermesh_proto::genesis::Reach;
 use cybermesh_proto::message::pb::event::v1::RuleRequest;
 use cybermesh_proto::message::{RULE_REQUEST_TYPE, rule_request};
 use cybermesh_proto::wire::{Blob, List, Text};
@@ -180,7 +179,7 @@ fn validate_request(
     };
     let scope = if request.scope.is_empty() { operator.tenant.as_str() } else { request.scope.as_str() };
     let Some(scope) = Text::<64>::new(scope) else { return Ok(Err(Code::RuleRequest)) };
-    if scope != operator.tenant && operator.reach != Reach::Alone {
+    if scope != operator.tenant && !operator.reach.all_tenants {
         return Ok(Err(Code::RuleScope));
     }
     if !input.subject.kind().takes_rules() {

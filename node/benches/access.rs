@@ -64,11 +64,9 @@ fn main() {
 }
 
 fn table_of_roles() -> Table {
-    let mut table = Table::default();
-    for (name, permissions) in FIRST_ROLES {
-        table.roles.insert(name.into(), RoleRow { revision: 1, permissions: Permissions::of(permissions) });
-    }
-    table
+    let row = |permissions| RoleRow { permissions: Permissions::of(permissions), ..RoleRow::default() };
+    let roles = FIRST_ROLES.map(|(name, permissions)| (name.to_owned(), row(permissions)));
+    Table::new(&roles.into(), std::collections::BTreeMap::new())
 }
 
 fn of_tenant(number: usize) -> Grant {
@@ -85,7 +83,8 @@ fn decide_for_key(grants: usize) {
         let name = format!("client-{number}");
         let (key, hash) = api_key(&name, [7; 32]);
         let hashes = List::new(vec![hash]).unwrap();
-        let row = PrincipalRow { revision: 1, grants: list.clone(), api_keys: hashes, issued_after_ms: 0 };
+        let row =
+            PrincipalRow { revision: 1, grants: list.clone(), api_keys: hashes, ..PrincipalRow::default() };
         table.principals.insert(format!("key:{name}"), row);
         api_keys.push(key);
     }

@@ -11,7 +11,6 @@ use cybermesh::client::{Channels, Client};
 use cybermesh_proto::Code;
 use cybermesh_proto::access::Grant;
 use cybermesh_proto::message::pb::control::v1::SetPrincipal;
-use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
 use cybermesh_proto::wire::Text;
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair};
 use test_node::{Node, endpoint_at};
@@ -73,7 +72,7 @@ async fn only_clients_of_the_authority_are_served() {
     assert!(ask(Some(&ours)).await.err().unwrap().is_denial(), "a certificate alone gives no right");
     let grants = vec![(&Grant::unlimited(Text::new("reader").unwrap())).into()];
     let principal = SetPrincipal { name: "cert:ours".into(), grants, ..SetPrincipal::default() };
-    let decision = node.decide(vec![node.governance_item(Action::SetPrincipal(principal))]);
+    let decision = node.decide(vec![node.governance_item(test_node::rights::set_principal(principal))]);
     let mut client = ask(Some(&ours)).await.unwrap();
     assert_eq!(client.status().await.unwrap().1, Some(decision));
     // This client trusts the node but presents a certificate from another CA.

@@ -24,12 +24,13 @@ const TWO_KEYS: &str = "--key administrators/admin-1.key --key administrators/ad
 struct Cluster {
     processes: Vec<Child>,
     folder: TempDir,
+    first_port: u16,
 }
 
 impl Cluster {
     fn start() -> Self {
-        let mut cluster = Self { processes: Vec::new(), folder: TempDir::new().unwrap() };
         let port = free_ports(25_400, 4).unwrap();
+        let mut cluster = Self { processes: Vec::new(), folder: TempDir::new().unwrap(), first_port: port };
         let addresses = "--address 127.0.0.1 ".repeat(4);
         cluster.ok(&format!(
             "init --dir . --port {port} {addresses} --producer det-1 --tenant acme --operator --open-keys"
@@ -125,6 +126,9 @@ fn administrators_manage_credentials_roles_and_grants() {
     check_names_the_deciding_or_the_missing_grant(&cluster);
     too_few_keys_write_a_proposal_that_can_become_stale(&cluster);
     mistakes_change_nothing(&cluster);
+    file_sets_roles_and_grants_at_once(&cluster);
+    suspension_outranks_groups_and_later_grants(&cluster);
+    quorum_repairs_the_lockout_of_all_clients(&mut cluster);
 }
 
 fn producer_sends_events_and_nothing_else(cluster: &Cluster) {
@@ -185,6 +189,14 @@ fn api_key_is_renewed_and_revoked(cluster: &Cluster) {
     cluster.denied("validators --token-file third.token", "authn.deny.api_key");
     cluster.exits(4, "status --token-file third.token");
     cluster.denied("authz check key:det --permission chain", "authn.deny.api_key");
+
+    cluster.change("authz grant key:det --role reader --tenant acme");
+    for option in ["--overlap", "--keep-only third.token"] {
+        cluster.exits(2, &format!("auth renew det {option} {TWO_KEYS}"));
+    }
+    assert!(!accepted("third"), "no other change restores a revoked key");
+    cluster.change("auth renew det --out fourth.token");
+    assert!(!accepted("third") && accepted("fourth"));
 }
 
 fn client_that_replaces_its_own_key_keeps_the_new_one(cluster: &Cluster) {
@@ -205,6 +217,8 @@ fn certificate_is_revoked_and_renewed_at_once(cluster: &Cluster) {
     cluster.ok("keys certificate bob");
     assert_eq!(cluster.ok(&with("bob", "auth verify"))["grants"], json!([]));
     cluster.denied(&with("bob", "validators"), "authz.deny.permission");
+    cluster.ok(&format!("auth revoke cert:bob {ONE_KEY}"));
+    cluster.denied(&with("bob", "auth verify"), "authn.deny.principal_revoked");
 
     cluster.change("auth register alice --ca administrators/ca.key --role reader --tenant acme");
     cluster.ok(&with("alice", "validators"));
@@ -219,7 +233,11 @@ fn certificate_is_revoked_and_renewed_at_once(cluster: &Cluster) {
 fn check_names_the_deciding_or_the_missing_grant(cluster: &Cluster) {
     cluster.change("authz role create watcher --permissions chain,events");
     let roles = cluster.ok("authz role list");
-    assert_eq!(roles["roles"][7], json!({"role": "watcher", "permissions": "chain, events"}), "{roles}");
+    assert_eq!(
+        roles["roles"][7],
+        json!({"role": "watcher", "permissions": "chain, events", "inherits": ""}),
+        "{roles}"
+    );
     cluster.change("authz grant group:corp/soc --role watcher --tenant acme --clearance 3");
     // The second grant replaces the first.
     cluster.change("authz grant group:corp/soc --role watcher --tenant acme --clearance 2 --layer 4");
@@ -272,6 +290,70 @@ fn mistakes_change_nothing(cluster: &Cluster) {
     assert_eq!(without_kind.status.code(), Some(2));
     assert!(!cluster.path("new.token").exists());
     assert_eq!(cluster.ok("auth list")["principals"], before);
+}
+
+fn file_sets_roles_and_grants_at_once(cluster: &Cluster) {
+    let file = "
+roles:
+  hunter: {inherits: [scout], permissions: [submit]}
+  scout: {inherits: [watcher]}
+grants:
+  group:corp/soc: [{role: hunter, tenant: acme}]
+  key:det: [{role: scout, tenant: globex}]
+  user:corp/dana: []
+";
+    let apply = format!("authz apply rights.yaml {TWO_KEYS}");
+    for (exit, wrong) in [(2, "[hunter]"), (5, "[wacher]")] {
+        fs::write(cluster.path("rights.yaml"), file.replace("[watcher]", wrong)).unwrap();
+        cluster.exits(exit, &apply);
+    }
+    fs::write(cluster.path("rights.yaml"), file).unwrap();
+    assert_eq!(cluster.ok(&apply)["result"], "applied: set 2 roles and 3 principals");
+    assert_eq!(cluster.ok(&apply)["result"], "nothing to change");
+    assert_eq!(
+        cluster.ok("auth verify --token-file fourth.token")["permissions"],
+        json!(["chain", "events"])
+    );
+    cluster.denied("authz check user:corp/dana --permission chain", "authz.deny.permission");
+    cluster.change("authz role create watcher --inherits reader --replace");
+    cluster.ok("authz check group:corp/soc --permission rules --tenant acme");
+}
+
+fn suspension_outranks_groups_and_later_grants(cluster: &Cluster) {
+    let check = "authz check user:corp/eve --group group:corp/soc --permission events";
+    cluster.change("auth suspend user:corp/eve cert:alice");
+    fs::write(cluster.path("eve.yaml"), "grants: {'user:corp/eve': [{role: reader, tenant: acme}]}").unwrap();
+    cluster.change("authz apply eve.yaml");
+    cluster.denied(check, "authn.deny.principal_revoked");
+    cluster.exits(2, "auth renew alice --ca administrators/ca.key --out alice-3");
+    cluster.change("auth resume user:corp/eve");
+    cluster.ok(check);
+}
+
+/// Follows the runbook "All clients are locked out".
+fn quorum_repairs_the_lockout_of_all_clients(cluster: &mut Cluster) {
+    let genesis = cluster.ok("auth suspend key:firewall --proposal unused.gov")["chain"].clone();
+    for principal in ["cert:client", "key:det", "key:ops"] {
+        let (exit, answer) =
+            cluster.ask(&format!("auth revoke {principal} --token-file ops-2.token {ONE_KEY}"), &[]);
+        assert!(matches!(exit, 0 | 3), "{answer}");
+    }
+    cluster.exits(4, &format!("auth resume key:ops --token-file ops-2.token {TWO_KEYS}"));
+
+    cluster.processes[0].kill().unwrap();
+    cluster.processes[0].wait().unwrap();
+    let [grpc, http] = [1, 2].map(|offset| format!("127.0.0.1:{}", cluster.first_port + offset));
+    let start = format!(
+        "start --home node-1 --set api.listen={grpc} --set http.listen={http} --set api.tls_certificate= \
+         --set api.tls_key= --set api.client_ca= --set access.local_role=administrator --set storage.reserve_mib=256"
+    );
+    cluster.spawn(&start, fs::File::create(cluster.path("node-1.log")).unwrap().into());
+    fs::remove_file(cluster.path("endpoints.json")).unwrap();
+    let local = format!("--node {grpc} --genesis {}", genesis.as_str().unwrap());
+    cluster.until(&format!("auth list {local}"));
+    cluster.change(&format!("auth resume key:det key:ops {local}"));
+    cluster.ok(&format!("auth list --token-file ops-2.token {local}"));
+    cluster.ok(&format!("validators --token-file fourth.token {local}"));
 }
 
 #[test]

@@ -1,7 +1,8 @@
 //! The vocabulary of access control: principals, permissions, roles and grants.
 //!
-//! A *principal* is the name under which a client acts. A *role* is a set of permissions. A *grant* gives a
-//! principal one role, within limits. The chain stores roles and grants, and each node enforces them at its API.
+//! A *principal* is the name under which a client acts. A *role* is a set of permissions, and may inherit
+//! from other roles. A *grant* gives a principal one role, within limits.
+//! The chain stores roles and grants, and each node enforces them at its API.
 //! [`Grant::covers`] is the one comparison of limits, for reading and for submitting. See `docs/access.md`.
 
 use core::fmt;
@@ -24,6 +25,12 @@ pub const PRINCIPAL_BYTES_MAX: usize = 256;
 pub const GRANTS_MAX: usize = 32;
 /// A principal has at most 4 API keys, enough for an overlap during a renewal.
 pub const API_KEYS_MAX: usize = 4;
+/// A chain has at most 256 roles, which bounds every walk along their inheritance.
+pub const ROLES_MAX: usize = 256;
+/// A role inherits directly from at most 8 roles, more than there are permissions.
+pub const INHERITS_MAX: usize = 8;
+/// A transaction changes at most 256 roles and principals, because each of them needs an audit leaf.
+pub const RIGHTS_CHANGES_MAX: usize = 256;
 
 /// The name of a principal. [`is_principal`] tells which names are valid.
 pub type PrincipalName = Text<PRINCIPAL_BYTES_MAX>;
@@ -262,6 +269,12 @@ impl Permissions {
         self.0 & permission as u8 != 0
     }
 
+    /// Returns the permissions of both sets.
+    #[must_use]
+    pub const fn union(self, other: Self) -> Self {
+        Self(self.0 | other.0)
+    }
+
     /// Lists the permissions in the order of their numbers.
     pub fn iter(self) -> impl Iterator<Item = Permission> {
         Permission::ALL.into_iter().filter(move |permission| self.contains(*permission))
@@ -305,10 +318,16 @@ pub fn is_principal(name: &str) -> bool {
     is_valid && PrincipalName::new(name).is_some()
 }
 
-/// Returns whether a principal may have these hashes of API keys. An API key names its principal as `key:NAME`, so
+/// Returns whether API keys are the credentials of this principal. An API key names its principal as `key:NAME`, so
 /// no other principal could use one.
+#[must_use]
+pub fn uses_api_keys(principal: &str) -> bool {
+    principal.starts_with("key:")
+}
+
+/// Returns whether a principal may have these hashes of API keys.
 pub(crate) fn api_keys_are_valid(principal: &str, hashes: &[Digest]) -> bool {
-    (hashes.is_empty() || principal.starts_with("key:"))
+    (hashes.is_empty() || uses_api_keys(principal))
         && hashes.len() <= API_KEYS_MAX
         && hashes.is_sorted_by(|a, b| a < b)
 }

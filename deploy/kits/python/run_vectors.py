@@ -23,7 +23,7 @@ from vector_suites import SUITES
 HERE = Path(__file__).resolve().parent
 PROTO = HERE.parents[2] / "proto"
 VECTORS = PROTO / "vectors"
-PROTOCOL_VERSION = 7
+PROTOCOL_VERSION = 8
 SPLICE = {"base", "at", "remove", "insert"}
 # The pattern of a string literal that may be a refusal code.
 CODE = re.compile(r'"([a-z_]+(?:\.[a-z_]+)+)"')

@@ -12,7 +12,7 @@ from cybermesh.consensus import Decision, ValidatorSet
 from cybermesh.epochs import read_memory
 from cybermesh.event import SignedEvent
 from cybermesh.genesis import open_genesis
-from cybermesh.keys import KeyBundle
+from cybermesh.keys import ED25519, KeyBundle, check_ed25519_key, check_ml_dsa_key
 from cybermesh.logs import are_linked
 from cybermesh.receipt import Receipt, verify_receipt
 from cybermesh.records import RecordVerifier
@@ -73,7 +73,8 @@ def signature(case) -> dict:
 
 
 def key(case) -> dict:
-    return {"sound": ed25519.key_is_valid(bytes.fromhex(case["key"]))}
+    check_key = check_ed25519_key if case["algorithm"] == ED25519 else check_ml_dsa_key
+    return {"sound": expect(lambda: check_key(bytes.fromhex(case["key"])))["expect"] == "ok"}
 
 
 def bundle(case) -> dict:

@@ -1,19 +1,24 @@
 //! The rows for roles and principals.
 
+use std::collections::BTreeMap;
+
 use cybermesh_proto::Digest;
-use cybermesh_proto::access::{API_KEYS_MAX, GRANTS_MAX, Grant, Permissions};
-use cybermesh_proto::wire::List;
+use cybermesh_proto::access::{API_KEYS_MAX, GRANTS_MAX, Grant, INHERITS_MAX, Permissions};
+use cybermesh_proto::limits::NAME_BYTES_MAX;
+use cybermesh_proto::wire::{List, Text};
 use serde_tuple::{Deserialize_tuple, Serialize_tuple};
 
 use super::row;
 
 /// A role.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize_tuple, Deserialize_tuple)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize_tuple, Deserialize_tuple)]
 pub struct RoleRow {
     /// The number of times that the row was written. A transaction names the revision that it replaces.
     pub revision: u64,
-    /// The role's permissions.
+    /// The role's own permissions. [`effective_permissions`] adds the inherited ones.
     pub permissions: Permissions,
+    /// The roles from which this role inherits, ascending.
+    pub inherits: List<Text<NAME_BYTES_MAX>, INHERITS_MAX>,
 }
 
 /// A principal. The row stays when it has no grant any more, so that old transactions and credentials stay invalid.
@@ -27,6 +32,8 @@ pub struct PrincipalRow {
     pub api_keys: List<Digest, API_KEYS_MAX>,
     /// The block time of the newest revocation in ms, or 0. Only certificates and tokens issued later are valid.
     pub issued_after_ms: u64,
+    /// Whether nodes refuse every credential of the principal. Only a quorum ends a suspension.
+    pub suspended: bool,
 }
 
 /// The number of changes of roles and principals. A node reloads both spaces when this row changes.
@@ -34,11 +41,38 @@ pub struct PrincipalRow {
 pub struct RightsRevision {
     /// The number of applied transactions about roles and principals.
     pub changes: u64,
+    /// The number of roles.
+    pub roles: u64,
 }
 
+/// Returns the own and the inherited permissions of each role. The result lacks every role whose inheritance leads
+/// into a cycle, or to a role that is not given.
+#[must_use]
+pub fn effective_permissions(roles: &BTreeMap<String, RoleRow>) -> BTreeMap<String, Permissions> {
+    let mut resolved: BTreeMap<String, Permissions> = BTreeMap::new();
+    let mut waiting: Vec<_> = roles.iter().collect();
+    loop {
+        let before = waiting.len();
+        waiting.retain(|(name, role)| {
+            let mut permissions = role.permissions;
+            for parent in role.inherits.iter() {
+                let Some(inherited) = resolved.get(parent.as_str()) else { return true };
+                permissions = permissions.union(*inherited);
+            }
+            resolved.insert((*name).clone(), permissions);
+            false
+        });
+        if waiting.len() == before {
+            return resolved;
+        }
+    }
+}
+
+/// The size limit of a role that inherits from 8 roles with names of 64 bytes.
+const ROLE_BYTES: usize = 1024;
 /// The size limit of 32 grants of about 420 bytes each.
 const PRINCIPAL_BYTES: usize = 16 * 1024;
 
-row!(RoleRow, Roles, "role row", 16);
+row!(RoleRow, Roles, "role row", ROLE_BYTES);
 row!(PrincipalRow, Principals, "principal row", PRINCIPAL_BYTES);
 row!(RightsRevision, RightsRevision, "rights revision row", 16);

@@ -11,7 +11,7 @@ mod registry;
 mod rule;
 mod stream;
 
-pub use access::{PrincipalRow, RightsRevision, RoleRow};
+pub use access::{PrincipalRow, RightsRevision, RoleRow, effective_permissions};
 pub use keys::Key;
 pub use log::{Heads, LogRow, Logs, RecentRoots};
 pub use publisher::{Confirmed, ConfirmedEnd, Publisher, Reported, Runs};

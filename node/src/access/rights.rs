@@ -4,14 +4,15 @@
 //! grants: every read and every message of a stream [checks](Rights::check) them again, at the newest certified
 //! height. A stream therefore sends no data from the block that removes its right.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::time::Duration;
 
 use cybermesh_engine::{EngineHandle, NodeState, Submitter};
-use cybermesh_executor::rows::{RightsRevision, Space, keys, read};
-use cybermesh_executor::view::{LAST_HASH, View as _};
+use cybermesh_executor::rows::{RightsRevision, Row, Space, decode, keys, read};
+use cybermesh_executor::view::{LAST_HASH, View};
 use cybermesh_proto::access::{Label, Permission};
 use cybermesh_proto::{Code, Digest, Height, Refusal};
 use cybermesh_state::{StateError, StateReader};
@@ -111,14 +112,19 @@ fn load(state: &StateReader, height: Height, before: Option<Loaded>) -> Result<L
     if let Some(before) = before.filter(|before| before.revision == revision) {
         return Ok(Loaded { height, ..before });
     }
-    let mut table = Table::default();
-    for space in [Space::Roles, Space::Principals] {
-        for row in view.scan(space as u8, &Digest::ZERO, &LAST_HASH)? {
-            let row = row?;
-            table.insert(&row.key, &row.value)?;
+    let table = Table::new(&named_rows(&view, Space::Roles)?, named_rows(&view, Space::Principals)?);
+    Ok(Loaded { height, revision, table: Arc::new(table) })
+}
+
+fn named_rows<R: Row>(view: &impl View, space: Space) -> Result<BTreeMap<String, R>, StateError> {
+    let (prefix, mut rows) = (keys::single(space), BTreeMap::new());
+    for row in view.scan(space as u8, &Digest::ZERO, &LAST_HASH)? {
+        let row = row?;
+        if let Some(name) = row.key.strip_prefix(prefix.as_slice()) {
+            rows.insert(String::from_utf8_lossy(name).into_owned(), decode(&row.key, &row.value)?);
         }
     }
-    Ok(Loaded { height, revision, table: Arc::new(table) })
+    Ok(rows)
 }
 
 /// The origin and the target of a request, as the audit log names them.
@@ -129,6 +135,8 @@ pub(crate) struct Caller {
     pub(crate) listener: &'static str,
     pub(crate) from: IpAddr,
     pub(crate) method: &'static str,
+    /// The connection's client certificate, if it has one.
+    pub(crate) certificate: Option<Arc<Identity>>,
 }
 
 /// The rights of a request.
@@ -155,6 +163,17 @@ pub(crate) struct Checked {
 }
 
 impl Caller {
+    /// Returns the client's grants. If the node requires a certificate, the certificate must be valid beside a token, too.
+    fn grants(&self, table: &Table, identity: &Identity) -> Result<Grants, Refusal> {
+        let now_ms = now_ms();
+        if let Some(certificate) = &self.certificate
+            && !self.access.settings().token_replaces_certificate
+        {
+            table.check_credential(certificate, now_ms)?;
+        }
+        table.grants(identity, now_ms)
+    }
+
     fn entry(
         &self,
         kind: EntryKind,
@@ -187,7 +206,7 @@ impl Caller {
         let Loaded { height, table, .. } = self.table.current().await?;
         let principal = &identity.principal;
         let grants =
-            table.grants(&identity, now_ms()).map_err(|refusal| self.refuse_login(principal, refusal))?;
+            self.grants(&table, &identity).map_err(|refusal| self.refuse_login(principal, refusal))?;
         if let Err(refusal) = self.access.limit_rate(principal) {
             self.access.recorder().record(self.entry(
                 EntryKind::Decision,
@@ -256,7 +275,7 @@ impl Rights {
     pub(crate) async fn check(&self) -> Result<Checked, Refusal> {
         let Request { caller, identity, .. } = &*self.request;
         let Loaded { height, table, .. } = caller.table.current().await?;
-        match table.grants(identity, now_ms()) {
+        match caller.grants(&table, identity) {
             Ok(grants) => {
                 let checked = Checked { height, grants };
                 self.check_needs(&checked)?;

@@ -3,8 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use cybermesh_executor::rows::{PrincipalRow, RoleRow, Space, decode, keys};
-use cybermesh_executor::view::ViewError;
+use cybermesh_executor::rows::{PrincipalRow, RoleRow, effective_permissions};
 use cybermesh_proto::access::{Grant, Label, Permission, Permissions};
 use cybermesh_proto::hash::sha256;
 use cybermesh_proto::limits::NAME_BYTES_MAX;
@@ -48,8 +47,8 @@ pub enum Credential {
 /// All roles and principals of one height, by name.
 #[derive(Clone, Default, Debug)]
 pub struct Table {
-    /// The roles.
-    pub roles: BTreeMap<String, RoleRow>,
+    /// The own and the inherited permissions of each role.
+    roles: BTreeMap<String, Permissions>,
     /// The principals.
     pub principals: BTreeMap<String, PrincipalRow>,
 }
@@ -68,6 +67,13 @@ pub struct ActiveGrant {
 /// The grants that are in force for a client at one time.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Grants(pub Vec<ActiveGrant>);
+
+impl Credential {
+    /// Returns whether the credential was issued before the newest revocation of this principal or group.
+    const fn is_revoked_by(&self, row: &PrincipalRow) -> bool {
+        matches!(self, Self::Issued { at_ms, .. } if row.issued_after_ms != 0 && *at_ms <= row.issued_after_ms)
+    }
+}
 
 impl Identity {
     /// Returns the identity that an API key claims, or `None` if the text is not an API key. [`Table::grants`]
@@ -89,45 +95,54 @@ pub fn api_key(name: &str, random: [u8; 32]) -> (String, Digest) {
 }
 
 impl Table {
-    /// Adds a row of the space of roles or of principals. Rows of other spaces are ignored.
-    pub fn insert(&mut self, key: &[u8], value: &[u8]) -> Result<(), ViewError> {
-        let name_in =
-            |space| Some(String::from_utf8_lossy(key.strip_prefix(&*keys::single(space))?).into_owned());
-        if let Some(name) = name_in(Space::Roles) {
-            self.roles.insert(name, decode(key, value)?);
-        } else if let Some(name) = name_in(Space::Principals) {
-            self.principals.insert(name, decode(key, value)?);
-        }
-        Ok(())
+    /// Resolves the inheritance once, so that its depth costs a request nothing.
+    #[must_use]
+    pub fn new(roles: &BTreeMap<String, RoleRow>, principals: BTreeMap<String, PrincipalRow>) -> Self {
+        Self { roles: effective_permissions(roles), principals }
     }
 
-    /// Returns the grants of a client and of its groups, or refuses a credential that is unknown, expired or revoked.
-    pub fn grants(&self, identity: &Identity, now_ms: u64) -> Result<Grants, Refusal> {
-        let own = self.principals.get(&identity.principal);
-        let issued_ms = match &identity.credential {
-            Credential::Local(role) => {
-                let grant = self.activate(LOCAL, &Grant::unlimited(role.clone()), now_ms);
-                return Ok(Grants(grant.into_iter().collect()));
-            }
+    /// Refuses a credential that is unknown, expired or revoked, or whose principal is suspended.
+    pub fn check_credential(&self, identity: &Identity, now_ms: u64) -> Result<(), Refusal> {
+        let Identity { principal, credential, .. } = identity;
+        let own = self.principals.get(principal);
+        let code = match credential {
+            Credential::Local(_) => return Ok(()),
             // The comparison needs no constant time, because a client cannot choose the bytes of a hash.
-            Credential::ApiKey(hash) if own.is_some_and(|row| row.api_keys.contains(hash)) => u64::MAX,
+            Credential::ApiKey(hash) if own.is_some_and(|row| row.api_keys.contains(hash)) => {
+                Code::AuthnDenyApiKey
+            }
             Credential::ApiKey(_) => {
-                return Err(Refusal::new(Code::AuthnDenyApiKey, "the API key is unknown or revoked"));
+                return Err(Refusal::new(Code::AuthnDenyApiKey, "the API key is unknown or was replaced"));
             }
             Credential::Issued { expires_ms, .. } if *expires_ms <= now_ms => {
-                let note = format!("the credential expired at {}", utc_from_ms(*expires_ms));
+                let note = format!("the credential of {principal} expired at {}", utc_from_ms(*expires_ms));
                 return Err(Refusal::new(Code::AuthnDenyExpired, note));
             }
-            Credential::Issued { at_ms, .. } => *at_ms,
+            Credential::Issued { .. } => Code::AuthnDenyPrincipalRevoked,
         };
-        let is_revoked = |row: &PrincipalRow| row.issued_after_ms != 0 && issued_ms <= row.issued_after_ms;
-        if let Some(row) = own.filter(|row| is_revoked(row)) {
-            let note = format!("{} was revoked at {}", identity.principal, utc_from_ms(row.issued_after_ms));
-            return Err(Refusal::new(Code::AuthnDenyPrincipalRevoked, note));
+        match own {
+            Some(row) if row.suspended => Err(Refusal::new(code, format!("{principal} is suspended"))),
+            Some(row) if credential.is_revoked_by(row) => Err(Refusal::new(
+                code,
+                format!("{principal} was revoked at {}", utc_from_ms(row.issued_after_ms)),
+            )),
+            _ => Ok(()),
+        }
+    }
+
+    /// Checks the credential, and returns the grants of the client and of its groups.
+    pub fn grants(&self, identity: &Identity, now_ms: u64) -> Result<Grants, Refusal> {
+        self.check_credential(identity, now_ms)?;
+        if let Credential::Local(role) = &identity.credential {
+            let grant = self.activate(LOCAL, &Grant::unlimited(role.clone()), now_ms);
+            return Ok(Grants(grant.into_iter().collect()));
         }
         let mut grants = Vec::new();
         for name in std::iter::once(&identity.principal).chain(&identity.groups) {
-            if let Some(row) = self.principals.get(name).filter(|row| !is_revoked(row)) {
+            if let Some(row) = self.principals.get(name)
+                && !row.suspended
+                && !identity.credential.is_revoked_by(row)
+            {
                 grants.extend(row.grants.iter().filter_map(|grant| self.activate(name, grant, now_ms)));
             }
         }
@@ -139,7 +154,7 @@ impl Table {
         if grant.expires_ms.is_some_and(|end| end <= now_ms) {
             return None;
         }
-        let permissions = self.roles.get(grant.role.as_str())?.permissions;
+        let permissions = *self.roles.get(grant.role.as_str())?;
         Some(ActiveGrant { principal: principal.to_owned(), grant: grant.clone(), permissions })
     }
 }

@@ -67,7 +67,14 @@ impl Authorizer {
         let (entry, object) = self.target(&request);
         let method = entry.map_or(UNKNOWN, |(name, _)| name);
         let Self { protocol, access, table } = self;
-        let caller = Caller { access, table, listener: connection.listener, from: connection.from, method };
+        let caller = Caller {
+            access,
+            table,
+            listener: connection.listener,
+            from: connection.from,
+            method,
+            certificate: connection.certificate.clone(),
+        };
         let login = authenticate(&caller.access, connection, request.headers()).await;
         let (identity, is_login) = login.map_err(|refusal| caller.refuse_login("", refusal))?;
         let client = match identity.credential {

@@ -146,8 +146,10 @@ fn create(init: &Init, protection: KeyProtection) -> Result<Answer, Failure> {
         None => NodePlan::local(index, init.port),
     };
     // Producers need corroboration until the administrators amend their keys.
-    let producer =
-        |name: &String| ProducerPlan { reach: Reach::Together, ..ProducerPlan::detector(name, &init.tenant) };
+    let producer = |name: &String| ProducerPlan {
+        reach: Reach::default(),
+        ..ProducerPlan::detector(name, &init.tenant)
+    };
     let plan = ClusterPlan {
         network: init.network.clone(),
         scheme: match init.scheme {

@@ -181,11 +181,13 @@ fn key(answer: Answer, row: &KeyRow) -> Answer {
             types.join(", "),
             format_bp(terms.standing_bp),
             format!("{:?}", terms.demand),
+            terms.reach.denies_alone.to_string(),
+            terms.reach.all_tenants.to_string(),
         ]
     };
     answer.table(
         "terms",
-        &["from height", "may sign", "standing", "signatures"],
+        &["from height", "may sign", "standing", "signatures", "denies alone", "all tenants"],
         row.terms.iter().map(line).collect(),
     )
 }

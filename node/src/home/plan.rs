@@ -79,7 +79,7 @@ pub struct ProducerPlan {
     pub demand: Demand,
     /// The weight of the producer's findings, in basis points.
     pub standing_bp: u16,
-    /// The effect that the producer's findings may have on their own.
+    /// The producer's rights over rules.
     pub reach: Reach,
 }
 
@@ -150,6 +150,7 @@ impl ProducerPlan {
     pub(super) fn operator(tenant: &str) -> Self {
         Self {
             types: vec!["Rule.*".to_owned(), "Verdict.*".to_owned()],
+            reach: Reach { denies_alone: false, all_tenants: true },
             ..Self::detector("operator", tenant)
         }
     }
@@ -164,7 +165,7 @@ impl ProducerPlan {
             types: vec!["*".to_owned()],
             demand: Demand::WholeBundle,
             standing_bp: STANDING_MAX,
-            reach: Reach::Alone,
+            reach: Reach { denies_alone: true, all_tenants: false },
         }
     }
 }

@@ -266,7 +266,7 @@ pub(crate) fn current_exe() -> Result<PathBuf, SetupError> {
 fn with_detectors(plan: ClusterPlan, demand: Demand) -> ClusterPlan {
     let detector = |name: &str, tenant: &str| ProducerPlan {
         demand,
-        reach: Reach::Together,
+        reach: Reach::default(),
         ..ProducerPlan::detector(name, tenant)
     };
     let producers =

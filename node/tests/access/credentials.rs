@@ -138,6 +138,18 @@ async fn only_a_certificate_from_after_the_revocation_is_valid() {
     assert_eq!(anonymous.with_certificate(renewed).status().await, OK);
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn revoked_certificate_counts_as_none_beside_an_api_key() {
+    let ((mut node, key), authority) = (node_with_reader(), Authority::new());
+    node.govern(vec![revoke("cert:admin")]);
+    for (token_replaces_certificate, expected) in [(false, REVOKED), (true, OK)] {
+        let access = AccessSettings { token_replaces_certificate, ..settings() };
+        let anonymous = authority.serve(node.engine.clone(), access).await;
+        let client = anonymous.with_certificate(authority.issue("admin")).with_token(&key);
+        assert_eq!(client.status().await, expected);
+    }
+}
+
 /// Sends 20 requests, and returns whether the node has refused any of them as too fast.
 async fn is_limited(request: impl AsyncFn() -> String) -> bool {
     let mut is_limited = false;

@@ -2,6 +2,7 @@
 //! cases with a real issuer, and adds the rotation of its keys.
 
 use cybermesh::access::AccessSettings;
+use cybermesh_proto::message::pb::control::v1::SetPrincipal;
 use jsonwebtoken::{Algorithm, EncodingKey};
 use serde_json::json;
 
@@ -9,7 +10,7 @@ use crate::client::{BAD_TOKEN, EXPIRED, NO_PERMISSION, OK, REVOKED};
 use crate::issuer::{Issuer, signed, unsigned};
 use crate::server::{AFTER_BLOCKS_S, now_s, serve};
 use crate::test_node::Node;
-use crate::test_node::rights::{grant, principal, revoke};
+use crate::test_node::rights::{grant, principal, revoke, set_principal};
 
 /// Returns a node on which the user `alice` and the group `soc` may read.
 fn node_with_readers() -> Node {
@@ -94,6 +95,24 @@ async fn revoked_user_has_no_rights_through_groups_until_a_new_login() {
     assert_eq!([bob.status().await, carol.status().await], [REVOKED, OK]);
     let new_login = issuer.token_with("bob", json!({ "groups": ["soc"], "iat": AFTER_BLOCKS_S }));
     assert_eq!(local.with_token(&new_login).status().await, OK);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn suspension_excludes_one_member_of_a_group_even_after_a_new_login() {
+    let (mut node, issuer) = (node_with_readers(), Issuer::start().await);
+    let local = serve(node.engine.clone(), issuer.settings()).await;
+    let claims = json!({ "groups": ["soc"], "iat": AFTER_BLOCKS_S });
+    let [eve, carol, alice] =
+        ["eve", "carol", "alice"].map(|user| local.with_token(&issuer.token_with(user, claims.clone())));
+    let set = |name: &str, revision, grants, suspended| {
+        set_principal(SetPrincipal { name: name.into(), revision, grants, api_keys: Vec::new(), suspended })
+    };
+    node.govern(vec![set("user:corp/eve", 0, vec![], true)]);
+    assert_eq!([eve.status().await, carol.status().await], [REVOKED, OK]);
+    node.govern(vec![set("user:corp/eve", 1, vec![], false)]);
+    assert_eq!(eve.status().await, OK);
+    node.govern(vec![set("group:corp/soc", 1, vec![grant("reader", "acme")], true)]);
+    assert_eq!([carol.status().await, alice.status().await], [NO_PERMISSION, OK], "alice has her own grant");
 }
 
 #[tokio::test(flavor = "multi_thread")]

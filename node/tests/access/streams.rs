@@ -5,8 +5,8 @@ use std::time::Duration;
 use cybermesh::access::AccessSettings;
 use cybermesh::api::pb;
 use cybermesh::api::pb::node_client::NodeClient;
+use cybermesh_proto::message::pb::control::v1::Grant;
 use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
-use cybermesh_proto::message::pb::control::v1::{Grant, SetRole};
 use serde_json::json;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
@@ -19,7 +19,7 @@ use crate::client::{BAD_KEY, Client, EXPIRED, NO_PERMISSION, REVOKED, Reply, TIM
 use crate::issuer::Issuer;
 use crate::server::{Authority, BEFORE_BLOCKS_S, now_s, serve, settings};
 use crate::test_node::Node;
-use crate::test_node::rights::{grant, key_principal, principal, revoke};
+use crate::test_node::rights::{grant, key_principal, principal, revoke, role};
 
 /// A credential must outlive the opening of its streams. On a busy machine, the test tries again with a longer life.
 const LIFETIMES_S: [u64; 3] = [2, 10, 60];
@@ -143,14 +143,32 @@ async fn revocation_ends_the_streams_of_a_user_whose_rights_come_from_a_group() 
 
 #[tokio::test(flavor = "multi_thread")]
 async fn streams_end_when_their_role_loses_its_permissions() {
-    let role =
-        |revision, permissions| Action::SetRole(SetRole { name: "shift".into(), revision, permissions });
     let (chain, events, rules, submit) = (1, 2, 4, 8);
     let mut node = Node::new();
-    node.govern(vec![role(0, chain + events + submit)]);
+    node.govern(vec![role("shift", 0, chain + events + submit, &[])]);
     let key = node.register_key("ci", vec![grant("shift", "acme")]);
     let local = serve(node.engine.clone(), settings()).await;
-    expect_end_after(&mut node, &local.with_token(&key), &local, role(1, rules), NO_PERMISSION).await;
+    let narrowed = role("shift", 1, rules, &[]);
+    expect_end_after(&mut node, &local.with_token(&key), &local, narrowed, NO_PERMISSION).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn streams_end_when_an_inherited_role_loses_its_permissions() {
+    let mut node = Node::new();
+    node.govern(vec![role("day", 0, 0, &["analyst"]), role("night", 0, 0, &["day"])]);
+    let key = node.register_key("ci", vec![grant("night", "acme")]);
+    let local = serve(node.engine.clone(), settings()).await;
+    let emptied = role("analyst", 1, 0, &[]);
+    expect_end_after(&mut node, &local.with_token(&key), &local, emptied, NO_PERMISSION).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn revocation_of_a_required_certificate_ends_the_streams_of_its_api_key() {
+    let (mut node, authority) = (Node::new(), Authority::new());
+    let key = node.register_key("ci", analyst());
+    let anonymous = authority.serve(node.engine.clone(), settings()).await.with_token(&key);
+    let [stolen, other] = ["stolen", "other"].map(|name| anonymous.with_certificate(authority.issue(name)));
+    expect_end_after(&mut node, &stolen, &other, revoke("cert:stolen"), REVOKED).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

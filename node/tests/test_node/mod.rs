@@ -61,7 +61,7 @@ fn first(members: &[Member], producer: &NamedSigner) -> TrustedGenesis {
     let plain = genesis(members, Scheme::Ed25519, &[(producer.bundle(), "det-1")]);
     let registry = plain.registry.iter().cloned().map(|mut key| {
         key.standing_bp = 10_000;
-        key.reach = Reach::Alone;
+        key.reach = Reach { denies_alone: true, all_tenants: true };
         key.types = List::new(["Anomaly.*", "Rule.*"].map(|one| Text::new(one).unwrap()).to_vec()).unwrap();
         key
     });

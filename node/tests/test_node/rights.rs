@@ -4,7 +4,7 @@ use cybermesh::access::api_key;
 use cybermesh_proto::Code;
 use cybermesh_proto::hash::sha256;
 use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
-use cybermesh_proto::message::pb::control::v1::{Grant, RevokePrincipal, SetPrincipal};
+use cybermesh_proto::message::pb::control::v1::{Grant, RevokePrincipal, SetPrincipal, SetRights, SetRole};
 
 use super::Node;
 
@@ -18,16 +18,36 @@ pub fn unlimited(role: &str) -> Grant {
     Grant { clearance: u32::MAX, ..grant(role, "*") }
 }
 
+pub fn set_principal(principal: SetPrincipal) -> Action {
+    Action::SetRights(SetRights { roles: Vec::new(), principals: vec![principal] })
+}
+
+/// Returns the action that replaces this revision of a role.
+pub fn role(name: &str, revision: u64, permissions: u32, inherits: &[&str]) -> Action {
+    let inherits = inherits.iter().map(|&parent| parent.into()).collect();
+    let role = SetRole { name: name.into(), revision, permissions, inherits };
+    Action::SetRights(SetRights { roles: vec![role], principals: Vec::new() })
+}
+
 /// Returns the action that creates a principal without an API key.
 pub fn principal(name: &str, grants: Vec<Grant>) -> Action {
-    Action::SetPrincipal(SetPrincipal { name: name.into(), revision: 0, grants, api_keys: Vec::new() })
+    set_principal(SetPrincipal { name: name.into(), grants, ..SetPrincipal::default() })
 }
 
 /// Returns the API key of `key:NAME`, and the action that replaces this revision of the principal.
 pub fn key_principal(name: &str, revision: u64, grants: Vec<Grant>) -> (String, Action) {
     let (key, hash) = api_key(name, *sha256(&[name.as_bytes()]).as_bytes());
     let api_keys = vec![hash.as_bytes().to_vec()];
-    (key, Action::SetPrincipal(SetPrincipal { name: format!("key:{name}"), revision, grants, api_keys }))
+    (
+        key,
+        set_principal(SetPrincipal {
+            name: format!("key:{name}"),
+            revision,
+            grants,
+            api_keys,
+            suspended: false,
+        }),
+    )
 }
 
 pub fn revoke(name: &str) -> Action {

@@ -24,17 +24,14 @@ pub enum Role {
     Agent = 3,
 }
 
-/// The authority of a key over rules.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, serde::Serialize, serde::Deserialize)]
+/// The two rights of a key over rules. The encoding is the sum of 1 for `denies_alone` and 2 for `all_tenants`.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default, serde::Serialize, serde::Deserialize)]
 #[serde(try_from = "u8", into = "u8")]
-#[repr(u8)]
-pub enum Reach {
-    /// The key's findings need corroboration to create a rule, and its requested rules apply only to its own
-    /// tenant.
-    Together = 1,
-    /// The key's findings can create a rule without corroboration, and its requested rules may apply to all
-    /// tenants.
-    Alone = 2,
+pub struct Reach {
+    /// The key's findings can create a rule without corroboration.
+    pub denies_alone: bool,
+    /// The key may request and lift the rules of other tenants, and rules for all tenants.
+    pub all_tenants: bool,
 }
 
 /// A key in the initial registry.
@@ -109,7 +106,7 @@ impl TryFrom<u8> for Role {
 
 impl From<Reach> for u8 {
     fn from(reach: Reach) -> Self {
-        reach as Self
+        Self::from(reach.denies_alone) | (Self::from(reach.all_tenants) << 1)
     }
 }
 
@@ -118,8 +115,7 @@ impl TryFrom<u8> for Reach {
 
     fn try_from(number: u8) -> Result<Self, Self::Error> {
         match number {
-            1 => Ok(Self::Together),
-            2 => Ok(Self::Alone),
+            0..=3 => Ok(Self { denies_alone: number & 1 != 0, all_tenants: number & 2 != 0 }),
             _ => Err("unknown reach"),
         }
     }

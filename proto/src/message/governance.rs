@@ -11,7 +11,8 @@ use super::{
     signature_list, text_is_clean,
 };
 use crate::access::{
-    ALL_TENANTS, GRANTS_MAX, Grant, Permissions, api_keys_are_valid, is_principal, is_short_name,
+    ALL_TENANTS, GRANTS_MAX, Grant, INHERITS_MAX, Permissions, RIGHTS_CHANGES_MAX, api_keys_are_valid,
+    is_principal, is_short_name,
 };
 use crate::domain::Domain;
 use crate::event_type::is_type_pattern;
@@ -199,15 +200,28 @@ fn check_shape(transaction: &pb::GovernanceTransaction) -> Result<(), Refusal> {
             field(names.iter().all(|name| name_is_valid(name)), "name")?;
             field(change.parameters.iter().all(|one| number_is_valid(one.value)), "value")
         }
-        Some(Action::SetRole(role)) => {
-            field(is_short_name(&role.name), "name")?;
-            field(number_is_valid(role.revision), "revision")?;
-            field(Permissions::from_number(role.permissions).is_some(), "permissions")
-        }
-        Some(Action::SetPrincipal(principal)) => check_principal(principal),
+        Some(Action::SetRights(rights)) => check_rights(rights),
         Some(Action::RevokePrincipal(principal)) => field(is_principal(&principal.name), "name"),
         None => field(false, "action"),
     }
+}
+
+fn check_rights(rights: &pb::SetRights) -> Result<(), Refusal> {
+    let pb::SetRights { roles, principals } = rights;
+    let changes = roles.len().saturating_add(principals.len());
+    field((1..=RIGHTS_CHANGES_MAX).contains(&changes), "roles and principals")?;
+    field(roles.is_sorted_by(|a, b| a.name < b.name), "roles")?;
+    field(principals.is_sorted_by(|a, b| a.name < b.name), "principals")?;
+    roles.iter().try_for_each(check_role)?;
+    principals.iter().try_for_each(check_principal)
+}
+
+fn check_role(role: &pb::SetRole) -> Result<(), Refusal> {
+    field(is_short_name(&role.name), "name")?;
+    field(number_is_valid(role.revision), "revision")?;
+    field(Permissions::from_number(role.permissions).is_some(), "permissions")?;
+    field(role.inherits.len() <= INHERITS_MAX && ascends(&role.inherits), "inherits")?;
+    field(role.inherits.iter().all(|name| is_short_name(name)), "inherits")
 }
 
 fn check_principal(principal: &pb::SetPrincipal) -> Result<(), Refusal> {

@@ -115,7 +115,7 @@ impl TestCluster {
         let port = port.ok_or_else(|| std::io::Error::other("no free ports on this machine"))?;
         let producer = |number| ProducerPlan {
             demand: Demand::Ed25519,
-            reach: Reach::Together,
+            reach: Reach::default(),
             ..ProducerPlan::detector(&format!("det-{number}"), TENANT)
         };
         let plan_of_cluster = ClusterPlan {

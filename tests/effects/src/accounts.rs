@@ -45,7 +45,7 @@ impl Account {
                 types: List::new(types).unwrap(),
                 demand: Demand::WholeBundle,
                 standing_bp: 10_000,
-                reach: Reach::Together,
+                reach: Reach::default(),
             },
         }
     }
@@ -60,7 +60,14 @@ impl Account {
     /// Lets the account deny without corroboration.
     #[must_use]
     pub fn denies_alone(mut self) -> Self {
-        self.key.reach = Reach::Alone;
+        self.key.reach.denies_alone = true;
+        self
+    }
+
+    /// Lets the account request the rules of any tenant.
+    #[must_use]
+    pub fn all_tenants(mut self) -> Self {
+        self.key.reach.all_tenants = true;
         self
     }
 

@@ -188,7 +188,7 @@ pub fn genesis(setup: &Setup) -> Genesis {
         principals: List::default(),
         protected: List::new(protected).unwrap(),
         // The last version that changed the rules of execution. The golden decisions depend on this number.
-        protocol_version: 7,
+        protocol_version: 8,
         continues: None,
     }
 }

@@ -20,7 +20,9 @@ use cybermesh_proto::{Digest, ItemId, Kid};
 use crate::accounts::Account;
 use crate::chain::{BEGIN_MS, Setup, TestChain, genesis};
 use crate::items::{event, governance, signed, signed_with, with_payload, with_rule_request, with_verdict};
-use crate::system_items::{chain_of, grant, parameters, revoke_principal, set_principal, set_role};
+use crate::system_items::{
+    chain_of, grant, parameters, principal_change, revoke_principal, role_change, set_rights,
+};
 
 /// A generator of random blocks.
 pub struct Scenario {
@@ -72,7 +74,7 @@ const SUBJECTS: [(&str, &str); 34] = [
 ];
 
 /// The roles that transactions name. The genesis lacks the last two.
-const ROLES: [&str; 5] = ["administrator", "analyst", "reader", "hunter", "visitor"];
+const ROLES: [&str; 5] = ["administrator", "analyst", "hunter", "reader", "visitor"];
 /// The principals that transactions name. The genesis has only the first.
 const PRINCIPALS: [&str; 4] = ["cert:client", "group:sso/soc", "key:ci", "user:sso/ann"];
 
@@ -95,7 +97,7 @@ impl Scenario {
             accounts.push(Account::analyst(&format!("ana-{tenant}"), tenant));
             accounts.push(Account::operator(&format!("op-{tenant}"), tenant));
         }
-        accounts.push(Account::operator("chief", "initech").denies_alone());
+        accounts.push(Account::operator("chief", "initech").all_tenants());
         let protected = vec![("cidr", "192.0.2.0/24"), ("host", "vault.example"), ("user", "root")];
         let setup = Setup { accounts: accounts.clone(), protected, ..Setup::default() };
         let client = FirstPrincipal {
@@ -280,32 +282,47 @@ impl Scenario {
                 ed25519_only: self.rng.once_in(3),
                 standing_bp: self.rng.below(10_001) as u32,
                 denies_alone: self.rng.once_in(5),
+                all_tenants: self.rng.once_in(3),
             }),
             4..6 => self.join(),
             6..10 => Action::ChangeParameters(control::ChangeParameters { parameters: self.parameters() }),
             10..17 => parameters(&[("shared_findings", self.rng.below(2))]),
-            17..22 => self.change_role(fixture),
-            22..30 => self.change_principal(fixture),
+            17..30 => self.change_rights(fixture),
             _ => revoke_principal(PRINCIPALS[self.rng.index(PRINCIPALS.len())]),
         };
         governance(fixture.chain.id, until, self.nonce, action, &["admin-1", "admin-2"])
     }
 
-    fn change_role(&mut self, fixture: &TestChain) -> Action {
-        let name = *self.rng.pick(&ROLES);
-        let row: RoleRow = fixture.row(&keys::by_name(Space::Roles, name)).unwrap_or_default();
-        let permissions: Vec<_> = Permission::ALL.into_iter().filter(|_| self.rng.once_in(2)).collect();
-        set_role(name, self.revision(row.revision), &permissions)
+    /// Changes one to three rows.
+    fn change_rights(&mut self, fixture: &TestChain) -> Action {
+        let (mut roles, mut principals) = (BTreeMap::new(), BTreeMap::new());
+        for _ in 0..*self.rng.pick(&[1, 1, 2, 3]) {
+            if self.rng.once_in(2) {
+                let name = *self.rng.pick(&ROLES);
+                roles.insert(name, self.change_role(fixture, name));
+            } else {
+                let name = *self.rng.pick(&PRINCIPALS);
+                principals.insert(name, self.change_principal(fixture, name));
+            }
+        }
+        set_rights(roles.into_values().collect(), principals.into_values().collect())
     }
 
-    fn change_principal(&mut self, fixture: &TestChain) -> Action {
-        let name = *self.rng.pick(&PRINCIPALS);
+    fn change_role(&mut self, fixture: &TestChain, name: &str) -> control::SetRole {
+        let row: RoleRow = fixture.row(&keys::by_name(Space::Roles, name)).unwrap_or_default();
+        let permissions: Vec<_> = Permission::ALL.into_iter().filter(|_| self.rng.once_in(2)).collect();
+        let inherits: Vec<_> = ROLES.into_iter().filter(|_| self.rng.once_in(5)).collect();
+        role_change(name, self.revision(row.revision), &permissions, &inherits)
+    }
+
+    fn change_principal(&mut self, fixture: &TestChain, name: &str) -> control::SetPrincipal {
         let row: PrincipalRow = fixture.row(&keys::by_name(Space::Principals, name)).unwrap_or_default();
         let grants: Vec<_> = (0..self.rng.below(3)).map(|_| self.grant()).collect();
         let count = if name.starts_with("key:") { self.rng.below(3) } else { 0 };
         let mut api_keys: Vec<_> = (0..count).map(|_| Digest::new(self.rng.array())).collect();
         api_keys.sort();
-        set_principal(name, self.revision(row.revision), &grants, &api_keys)
+        let change = principal_change(name, self.revision(row.revision), &grants, &api_keys);
+        control::SetPrincipal { suspended: self.rng.once_in(3), ..change }
     }
 
     fn grant(&mut self) -> Grant {
@@ -338,6 +355,7 @@ impl Scenario {
             ed25519_only: false,
             standing_bp,
             denies_alone: false,
+            all_tenants: false,
         };
         self.accounts.push(account);
         Action::RegisterKey(key)

@@ -13,7 +13,7 @@ use cybermesh_proto::consensus::{
     Evidence, Header, Item, ItemKind, LogState, Pair, RunEnd, RunReportStatement, Signed, Validator,
 };
 use cybermesh_proto::event::Demand;
-use cybermesh_proto::genesis::{Genesis, Reach, TrustedGenesis};
+use cybermesh_proto::genesis::{Genesis, TrustedGenesis};
 use cybermesh_proto::keys::{KeyBundle, SignatureCheck, ValidatorSignature};
 use cybermesh_proto::message::pb::control::v1 as control;
 use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
@@ -63,7 +63,8 @@ pub fn register(account: &Account) -> Action {
         types: key.types.iter().map(|one| one.as_str().to_owned()).collect(),
         ed25519_only: key.demand == Demand::Ed25519,
         standing_bp: key.standing_bp.into(),
-        denies_alone: key.reach == Reach::Alone,
+        denies_alone: key.reach.denies_alone,
+        all_tenants: key.reach.all_tenants,
     })
 }
 
@@ -75,7 +76,8 @@ pub fn amend(account: &Account, standing_bp: u32) -> control::AmendKey {
         types: account.key.types.iter().map(|one| one.as_str().to_owned()).collect(),
         ed25519_only: account.key.demand == Demand::Ed25519,
         standing_bp,
-        denies_alone: account.key.reach == Reach::Alone,
+        denies_alone: account.key.reach.denies_alone,
+        all_tenants: account.key.reach.all_tenants,
     }
 }
 
@@ -118,11 +120,31 @@ pub fn parameters(values: &[(&str, u64)]) -> Action {
     Action::ChangeParameters(control::ChangeParameters { parameters })
 }
 
-/// Creates or replaces a role.
+/// Creates or replaces roles and principals together. The function sorts both lists.
+#[must_use]
+pub fn set_rights(mut roles: Vec<control::SetRole>, mut principals: Vec<control::SetPrincipal>) -> Action {
+    roles.sort_by(|a, b| a.name.cmp(&b.name));
+    principals.sort_by(|a, b| a.name.cmp(&b.name));
+    Action::SetRights(control::SetRights { roles, principals })
+}
+
+/// Returns the change of a role, for [`set_rights`].
+#[must_use]
+pub fn role_change(
+    name: &str,
+    revision: u64,
+    permissions: &[Permission],
+    inherits: &[&str],
+) -> control::SetRole {
+    let permissions = u8::from(Permissions::of(permissions)).into();
+    let inherits = inherits.iter().map(|&parent| parent.into()).collect();
+    control::SetRole { name: name.into(), revision, permissions, inherits }
+}
+
+/// Creates or replaces a role that inherits nothing.
 #[must_use]
 pub fn set_role(name: &str, revision: u64, permissions: &[Permission]) -> Action {
-    let permissions = u8::from(Permissions::of(permissions)).into();
-    Action::SetRole(control::SetRole { name: name.into(), revision, permissions })
+    set_rights(vec![role_change(name, revision, permissions, &[])], Vec::new())
 }
 
 /// Returns a grant for one tenant, with no other limit.
@@ -131,15 +153,27 @@ pub fn grant(role: &str, tenant: &str) -> Grant {
     Grant { tenant: Text::new(tenant).unwrap(), ..Grant::unlimited(Text::new(role).unwrap()) }
 }
 
-/// Creates or replaces a principal.
+/// Returns the change of a principal that is not suspended, for [`set_rights`].
 #[must_use]
-pub fn set_principal(name: &str, revision: u64, grants: &[Grant], api_keys: &[Digest]) -> Action {
-    Action::SetPrincipal(control::SetPrincipal {
+pub fn principal_change(
+    name: &str,
+    revision: u64,
+    grants: &[Grant],
+    api_keys: &[Digest],
+) -> control::SetPrincipal {
+    control::SetPrincipal {
         name: name.into(),
         revision,
         grants: grants.iter().map(control::Grant::from).collect(),
         api_keys: api_keys.iter().map(|hash| hash.as_bytes().to_vec()).collect(),
-    })
+        suspended: false,
+    }
+}
+
+/// Creates or replaces a principal.
+#[must_use]
+pub fn set_principal(name: &str, revision: u64, grants: &[Grant], api_keys: &[Digest]) -> Action {
+    set_rights(Vec::new(), vec![principal_change(name, revision, grants, api_keys)])
 }
 
 /// Revokes the credentials of a principal.

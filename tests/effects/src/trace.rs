@@ -13,9 +13,10 @@ use cybermesh_proto::access::{FirstPrincipal, Grant};
 use cybermesh_proto::audit::{AuditEntry, AuditLeaf, SeqRange};
 use cybermesh_proto::consensus::Item;
 use cybermesh_proto::event::{Demand, SignedEvent};
-use cybermesh_proto::genesis::{Reach, RegisteredKey};
+use cybermesh_proto::genesis::RegisteredKey;
 use cybermesh_proto::message::SignedGovernance;
 use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
+use cybermesh_proto::message::pb::control::v1::{SetPrincipal, SetRole};
 use cybermesh_proto::wire::decode_canonical;
 use cybermesh_proto::{Digest, Kid};
 use serde_json::{Value, json};
@@ -69,7 +70,8 @@ fn key(key: &RegisteredKey) -> Value {
         "algorithms": key.bundle.keys().iter().map(|one| u8::from(one.algorithm)).collect::<Vec<_>>(),
         "demand": if key.demand == Demand::Ed25519 { "ed25519" } else { "whole" },
         "standing_bp": key.standing_bp,
-        "denies_alone": key.reach == Reach::Alone,
+        "denies_alone": key.reach.denies_alone,
+        "all_tenants": key.reach.all_tenants,
     })
 }
 
@@ -128,7 +130,7 @@ fn action(action: &Action) -> Value {
         Action::RevokeKey(key) => json!({"action": "revoke_key", "kid": hex(&key.kid)}),
         Action::AmendKey(key) => json!({
             "action": "amend_key", "kid": hex(&key.kid), "types": key.types, "demand": word(key.ed25519_only),
-            "standing_bp": key.standing_bp, "denies_alone": key.denies_alone,
+            "standing_bp": key.standing_bp, "denies_alone": key.denies_alone, "all_tenants": key.all_tenants,
         }),
         Action::RegisterKey(key) => {
             let bundle: cybermesh_proto::keys::KeyBundle = decode_canonical(&key.bundle).unwrap();
@@ -136,28 +138,34 @@ fn action(action: &Action) -> Value {
             json!({
                 "action": "register_key", "kid": hex(bundle.kid().0.as_bytes()), "tenant": key.tenant,
                 "types": key.types, "algorithms": algorithms, "demand": word(key.ed25519_only),
-                "standing_bp": key.standing_bp, "denies_alone": key.denies_alone,
+                "standing_bp": key.standing_bp, "denies_alone": key.denies_alone, "all_tenants": key.all_tenants,
             })
         }
         Action::ChangeParameters(change) => {
             let parameters = change.parameters.iter().map(|one| (one.name.clone(), one.value.into()));
             json!({"action": "change_parameters", "parameters": parameters.collect::<serde_json::Map<_, Value>>()})
         }
-        Action::SetRole(role) => json!({
-            "action": "set_role", "name": role.name, "revision": role.revision, "permissions": role.permissions,
+        Action::SetRights(rights) => json!({
+            "action": "set_rights",
+            "roles": rights.roles.iter().map(role_change).collect::<Vec<_>>(),
+            "principals": rights.principals.iter().map(principal_change).collect::<Vec<_>>(),
         }),
-        Action::SetPrincipal(principal) => {
-            let grants: Vec<_> =
-                principal.grants.iter().map(|one| Grant::from_message(one).unwrap()).collect();
-            let api_keys: Vec<_> = principal.api_keys.iter().map(|hash| hex(hash)).collect();
-            json!({
-                "action": "set_principal", "name": principal.name, "revision": principal.revision,
-                "grants": grant_list(&grants), "api_keys": api_keys,
-            })
-        }
         Action::RevokePrincipal(principal) => json!({"action": "revoke_principal", "name": principal.name}),
         other => panic!("no such action in a trace: {other:?}"),
     }
+}
+
+fn role_change(role: &SetRole) -> Value {
+    json!({"name": role.name, "revision": role.revision, "permissions": role.permissions, "inherits": role.inherits})
+}
+
+fn principal_change(principal: &SetPrincipal) -> Value {
+    let grants: Vec<_> = principal.grants.iter().map(|grant| Grant::from_message(grant).unwrap()).collect();
+    let api_keys: Vec<_> = principal.api_keys.iter().map(|hash| hex(hash)).collect();
+    json!({
+        "name": principal.name, "revision": principal.revision, "grants": grant_list(&grants), "api_keys": api_keys,
+        "suspended": principal.suspended,
+    })
 }
 
 fn after(fixture: &TestChain, now_ms: u64, applied: &Applied) -> Value {
@@ -201,7 +209,8 @@ fn after(fixture: &TestChain, now_ms: u64, applied: &Applied) -> Value {
 fn role(key: &[u8], value: &[u8]) -> Value {
     let row: RoleRow = decode(key, value).unwrap();
     let name = std::str::from_utf8(&key[2..]).unwrap();
-    json!({"name": name, "revision": row.revision, "permissions": u8::from(row.permissions)})
+    let inherits: Vec<_> = row.inherits.iter().map(|parent| parent.as_str()).collect();
+    json!({"name": name, "revision": row.revision, "permissions": u8::from(row.permissions), "inherits": inherits})
 }
 
 fn principal(key: &[u8], value: &[u8]) -> Value {
@@ -209,7 +218,7 @@ fn principal(key: &[u8], value: &[u8]) -> Value {
     let name = std::str::from_utf8(&key[2..]).unwrap();
     json!({
         "name": name, "revision": row.revision, "grants": grant_list(&row.grants),
-        "api_keys": hashes(&row.api_keys), "issued_after_ms": row.issued_after_ms,
+        "api_keys": hashes(&row.api_keys), "issued_after_ms": row.issued_after_ms, "suspended": row.suspended,
     })
 }
 

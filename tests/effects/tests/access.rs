@@ -4,14 +4,16 @@
 use cybermesh_effects::chain::BEGIN_MS;
 use cybermesh_effects::items::governance;
 use cybermesh_effects::system_items::{
-    chain_of, grant, log_report, report, revoke_principal, set_principal, set_role, validators,
+    chain_of, grant, log_report, principal_change, report, revoke_principal, role_change, set_principal,
+    set_rights, set_role, validators,
 };
 use cybermesh_effects::{Setup, TestChain, codes, genesis};
 use cybermesh_executor::applied::Applied;
-use cybermesh_executor::rows::{PrincipalRow, RightsRevision, RoleRow, Space, keys};
-use cybermesh_proto::access::{FIRST_ROLES, FirstPrincipal, Grant, Permission, Permissions};
+use cybermesh_executor::rows::{PrincipalRow, RightsRevision, RoleRow, Space, effective_permissions, keys};
+use cybermesh_proto::access::{FIRST_ROLES, FirstPrincipal, Grant, Permission, Permissions, ROLES_MAX};
 use cybermesh_proto::audit::{AuditEntry, AuditLeaf, NodeLog};
 use cybermesh_proto::genesis::{Bus, Genesis};
+use cybermesh_proto::message::pb::control::v1::SetPrincipal;
 use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
 use cybermesh_proto::wire::{List, Text, decode_canonical};
 use cybermesh_proto::{Code, Count, Digest};
@@ -63,7 +65,7 @@ fn chain_begins_with_the_first_roles_and_the_principals_of_its_genesis() {
     for (name, permissions) in FIRST_ROLES {
         assert_eq!(
             role(&chain, name),
-            Some(RoleRow { revision: 1, permissions: Permissions::of(permissions) })
+            Some(RoleRow { revision: 1, permissions: Permissions::of(permissions), ..RoleRow::default() })
         );
     }
     let row = principal(&chain, "key:ci").unwrap();
@@ -79,7 +81,8 @@ fn role_changes_only_from_its_present_revision() {
     assert_eq!(set(0, Permission::Chain), Code::GovernanceApplied);
     assert_eq!(set(1, Permission::Rules), Code::GovernanceApplied);
     assert_eq!(set(1, Permission::Audit), Code::GovernanceStaleRevision);
-    let expected = RoleRow { revision: 2, permissions: Permissions::of(&[Permission::Rules]) };
+    let expected =
+        RoleRow { revision: 2, permissions: Permissions::of(&[Permission::Rules]), ..RoleRow::default() };
     assert_eq!((role(&chain, "hunter"), changes(&chain)), (Some(expected), 2));
 }
 
@@ -113,18 +116,79 @@ fn grant_needs_an_existing_role_and_keeps_all_its_limits() {
 }
 
 #[test]
-fn revocation_removes_api_keys_and_outlasts_later_changes() {
+fn revoked_api_keys_stay_suspended_until_a_quorum_restores_them() {
     let mut chain = chain();
-    assert_eq!(act(&mut chain, revoke_principal("key:ci")), Code::GovernanceApplied);
-    let row = principal(&chain, "key:ci").unwrap();
-    assert_eq!((row.revision, row.grants.len(), row.api_keys.len(), row.issued_after_ms), (2, 1, 0, NOW + 1));
+    let state = |chain: &TestChain| {
+        let row = principal(chain, "key:ci").unwrap();
+        (row.revision, row.grants.len(), row.api_keys.to_vec(), row.issued_after_ms, row.suspended)
+    };
+    decide(&mut chain, revoke_principal("key:ci"), &["admin-3"]);
+    assert_eq!(state(&chain), (2, 1, vec![API_KEY], NOW + 1, true));
+    decide(&mut chain, revoke_principal("key:ci"), &["admin-3"]);
+    assert_eq!(state(&chain), (3, 1, vec![API_KEY], NOW + 1, true), "the first time stays");
 
-    let signed_before = set_principal("key:ci", 1, &[], &[API_KEY]);
-    assert_eq!(act(&mut chain, signed_before), Code::GovernanceStaleRevision);
-    assert_eq!(act(&mut chain, set_principal("key:ci", 2, &[], &[Digest::ZERO])), Code::GovernanceApplied);
-    let row = principal(&chain, "key:ci").unwrap();
-    assert_eq!((row.revision, row.grants.len(), row.api_keys.len(), row.issued_after_ms), (3, 0, 1, NOW + 1));
-    assert_eq!(changes(&chain), 2);
+    let restore = |revision| set_principal("key:ci", revision, &[], &[API_KEY]);
+    assert_eq!(act(&mut chain, restore(1)), Code::GovernanceStaleRevision, "signed before the revocation");
+    assert_eq!(codes(&decide(&mut chain, restore(3), &["admin-3"])), [Code::GovernanceQuorumLost]);
+    assert_eq!(act(&mut chain, restore(3)), Code::GovernanceApplied);
+    assert_eq!((state(&chain), changes(&chain)), ((4, 0, vec![API_KEY], NOW + 1, false), 3));
+}
+
+#[test]
+fn revocation_by_one_administrator_ends_no_suspension() {
+    let mut chain = chain();
+    let suspension = SetPrincipal { suspended: true, ..principal_change("user:sso/eve", 0, &[], &[]) };
+    act(&mut chain, set_rights(vec![], vec![suspension]));
+    decide(&mut chain, revoke_principal("user:sso/eve"), &["admin-3"]);
+    let row = principal(&chain, "user:sso/eve").unwrap();
+    assert_eq!((row.revision, row.suspended), (2, true));
+}
+
+/// Sets roles without permissions of their own, each given as name, revision and inherited roles.
+fn inherit(chain: &mut TestChain, roles: &[(&str, u64, &[&str])]) -> Code {
+    let roles = roles.iter().map(|(name, revision, inherits)| role_change(name, *revision, &[], inherits));
+    act(chain, set_rights(roles.collect(), vec![]))
+}
+
+#[test]
+fn inheritance_names_existing_roles_and_never_forms_a_cycle() {
+    let chain = &mut chain();
+    assert_eq!(inherit(chain, &[("a", 0, &["b"])]), Code::GovernanceRoleUnknown);
+    assert_eq!(inherit(chain, &[("a", 0, &["a"])]), Code::GovernanceRoleCycle);
+    assert_eq!(inherit(chain, &[("a", 0, &["b"]), ("b", 0, &["a"])]), Code::GovernanceRoleCycle);
+    let diamond = [("a", 0, &["b", "c"][..]), ("b", 0, &["reader"]), ("c", 0, &["reader"])];
+    assert_eq!(inherit(chain, &diamond), Code::GovernanceApplied);
+    assert_eq!(inherit(chain, &[("reader", 1, &["a"])]), Code::GovernanceRoleCycle);
+    assert_eq!(inherit(chain, &[("a", 1, &[]), ("reader", 1, &["a"])]), Code::GovernanceApplied);
+    assert_eq!(changes(chain), 2);
+}
+
+#[test]
+fn longest_inheritance_resolves_and_no_further_role_fits() {
+    let mut chain = chain();
+    let mut names: Vec<_> = (FIRST_ROLES.len()..ROLES_MAX).map(|number| format!("r{number:03}")).collect();
+    names.push("reader".into());
+    let roles = names.windows(2).map(|pair| role_change(&pair[0], 0, &[], &[&pair[1]]));
+    assert_eq!(act(&mut chain, set_rights(roles.collect(), vec![])), Code::GovernanceApplied);
+    let rows = names.iter().map(|name| (name.clone(), role(&chain, name).unwrap())).collect();
+    assert_eq!(effective_permissions(&rows)[&names[0]], role(&chain, "reader").unwrap().permissions);
+    assert_eq!(act(&mut chain, set_role("hunter", 0, &[])), Code::GovernanceRoleLimit);
+    assert_eq!(inherit(&mut chain, &[("reader", 1, &[&names[0]])]), Code::GovernanceRoleCycle);
+    assert_eq!(act(&mut chain, set_role("reader", 1, &[])), Code::GovernanceApplied);
+}
+
+#[test]
+fn one_stale_row_refuses_all_changes_of_a_transaction() {
+    let mut chain = chain();
+    let change = |revision| {
+        let ann = principal_change("cert:ann", 0, &[grant("hunter", "acme")], &[]);
+        let principals = vec![ann, principal_change("key:ci", revision, &[], &[])];
+        set_rights(vec![role_change("hunter", 0, &[], &[])], principals)
+    };
+    assert_eq!(act(&mut chain, change(0)), Code::GovernanceStaleRevision);
+    assert_eq!((role(&chain, "hunter"), principal(&chain, "cert:ann"), changes(&chain)), (None, None, 0));
+    assert_eq!(act(&mut chain, change(1)), Code::GovernanceApplied);
+    assert_eq!((principal(&chain, "cert:ann").unwrap().grants.len(), changes(&chain)), (1, 1));
 }
 
 #[test]
@@ -144,9 +208,9 @@ fn audit_leaf_names_the_changed_role_or_principal() {
     let mut chain = chain();
     let longest = format!("cert:{}", "a".repeat(251));
     let mut logged = Vec::new();
-    for action in
-        [set_role("hunter", 0, &[]), set_principal("key:ci", 1, &[], &[]), revoke_principal(&longest)]
-    {
+    let both =
+        set_rights(vec![role_change("hunter", 0, &[], &[])], vec![principal_change("key:ci", 1, &[], &[])]);
+    for action in [both, revoke_principal(&longest)] {
         for entry in entries(&decide(&mut chain, action, &TWO)) {
             if let AuditEntry::GovernanceChange(change) = entry {
                 logged.push(format!("{} {}", change.action, change.name));

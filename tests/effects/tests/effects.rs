@@ -68,7 +68,7 @@ fn producer_with_denies_alone_needs_no_corroboration() {
 fn protected_subjects_can_never_be_denied_in_any_spelling() {
     let [a, b] = [("det-1", "acme"), ("det-2", "globex")]
         .map(|(name, tenant)| Account::producer(name, tenant).denies_alone());
-    let op = Account::operator("op", "acme").denies_alone();
+    let op = Account::operator("op", "acme").all_tenants();
     let mut fixture = fixture(&[&a, &b, &op]);
     let protected = [
         ("ip", "192.0.2.7"),
@@ -229,6 +229,24 @@ fn analysts_judge_events_of_their_tenant_that_are_not_their_own() {
     };
     let codes = fixture.block(NOW, vec![signed(&det, &found), verdict(&det, 2), verdict(&outsider, 1)]);
     assert_eq!(codes, [Code::EventApplied, Code::VerdictOwn, Code::VerdictUnknown]);
+}
+
+#[test]
+fn denying_alone_and_requesting_rules_of_other_tenants_are_separate_rights() {
+    let account = || Account::new("both", "acme", cybermesh_proto::genesis::Role::Producer, &["*", "Rule.*"]);
+    let request =
+        RuleRequest { scope: "globex".into(), ttl_ms: 9000, reason: "because".into(), ..Default::default() };
+    for (key, denies, requested) in [
+        (account().denies_alone(), true, Code::RuleScope),
+        (account().all_tenants(), false, Code::EventApplied),
+    ] {
+        let mut fixture = fixture(&[&key]);
+        let found = critical(&key, 1, NOW, "user", "mallory");
+        let asked = with_rule_request(event(&key, 0, 2, NOW, "user", "eve"), "Rule.Deny.v1", &request);
+        let codes = fixture.block(NOW, vec![signed(&key, &found), signed(&key, &asked)]);
+        assert_eq!(codes, [Code::EventApplied, requested]);
+        assert_eq!(automatic(&fixture, "user", "mallory").is_some(), denies);
+    }
 }
 
 #[test]

@@ -325,7 +325,7 @@ fn redriven_verdicts_and_rule_requests_take_effect() {
         archive.redrive(&operator(), &items[index], attempt, Proof::Rejection(archive.rejection(1, index)))
     };
     let mut reach = amend(&requester, 10_000);
-    reach.denies_alone = true;
+    reach.all_tenants = true;
     let reach = governance(archive.fixture.chain.id, 50, 1, Action::AmendKey(reach), &["admin-1", "admin-2"]);
     let items = vec![ask(0, 0), ask(0, 1), reach, ask(1, 1), ask(1, 0)];
     let applied = archive.block(NOW + 2, items);

@@ -60,7 +60,7 @@ impl Account {
             types: List::new(vec![Text::new(types).expect("short")]).expect("one"),
             demand: Demand::Ed25519,
             standing_bp: 3_000,
-            reach: Reach::Together,
+            reach: Reach::default(),
         }
     }
 

@@ -51,7 +51,8 @@ from .schema import (
 BUS_NONE, BUS_KAFKA = 0, 1
 ROLE_PRODUCER, ROLE_SERVICE, ROLE_AGENT = 1, 2, 3
 DEMAND_WHOLE_BUNDLE, DEMAND_ED25519 = 1, 2
-REACH_TOGETHER, REACH_ALONE = 1, 2
+# The reach of a key is the sum of its rights.
+DENIES_ALONE, REQUESTS_FOR_ALL_TENANTS = 1, 2
 
 # The required fields of an event take about 250 bytes, so a lower limit leaves little space for a payload.
 EVENT_BYTES_MIN = 1024
@@ -152,7 +153,7 @@ class RegisteredKey(Record):
         "types": ListOf(Text(EVENT_TEXT_MAX), KEY_TYPES_MAX),
         "demand": Choice(DEMAND_WHOLE_BUNDLE, DEMAND_ED25519),
         "standing_bp": U16,
-        "reach": Choice(REACH_TOGETHER, REACH_ALONE),
+        "reach": Choice(*range(DENIES_ALONE + REQUESTS_FOR_ALL_TENANTS + 1)),
     }
 
     def check(self) -> None:

@@ -91,6 +91,7 @@ REGISTER_KEY = Message(
     Field(6, "ed25519_only", BOOL),
     Field(7, "standing_bp", UINT32),
     Field(8, "denies_alone", BOOL),
+    Field(9, "all_tenants", BOOL),
 )
 
 AMEND_KEY = Message(
@@ -100,6 +101,7 @@ AMEND_KEY = Message(
     Field(3, "ed25519_only", BOOL),
     Field(4, "standing_bp", UINT32),
     Field(5, "denies_alone", BOOL),
+    Field(6, "all_tenants", BOOL),
 )
 
 CHANGE_ADMINISTRATORS = Message(
@@ -132,6 +134,7 @@ SET_ROLE = Message(
     Field(1, "name", STRING),
     Field(2, "revision", UINT64),
     Field(3, "permissions", UINT32),
+    Field(4, "inherits", STRING, repeated=True),
 )
 
 GRANT = Message(
@@ -150,6 +153,13 @@ SET_PRINCIPAL = Message(
     Field(2, "revision", UINT64),
     Field(3, "grants", MESSAGE, GRANT, repeated=True),
     Field(4, "api_keys", BYTES, repeated=True),
+    Field(5, "suspended", BOOL),
+)
+
+SET_RIGHTS = Message(
+    "SetRights",
+    Field(1, "roles", MESSAGE, SET_ROLE, repeated=True),
+    Field(2, "principals", MESSAGE, SET_PRINCIPAL, repeated=True),
 )
 
 REVOKE_PRINCIPAL = Message("RevokePrincipal", Field(1, "name", STRING))
@@ -167,9 +177,8 @@ GOVERNANCE_TRANSACTION = Message(
     Field(14, "amend_key", MESSAGE, AMEND_KEY, choice="action"),
     Field(15, "change_administrators", MESSAGE, CHANGE_ADMINISTRATORS, choice="action"),
     Field(16, "change_parameters", MESSAGE, CHANGE_PARAMETERS, choice="action"),
-    Field(17, "set_role", MESSAGE, SET_ROLE, choice="action"),
-    Field(18, "set_principal", MESSAGE, SET_PRINCIPAL, choice="action"),
-    Field(19, "revoke_principal", MESSAGE, REVOKE_PRINCIPAL, choice="action"),
+    Field(17, "set_rights", MESSAGE, SET_RIGHTS, choice="action"),
+    Field(18, "revoke_principal", MESSAGE, REVOKE_PRINCIPAL, choice="action"),
 )
 
 SIGNED_GOVERNANCE = Message(

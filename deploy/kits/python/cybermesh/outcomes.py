@@ -38,6 +38,8 @@ OUTCOMES = {
     50: "governance.stale_revision",
     51: "governance.role_fixed",
     52: "governance.role_unknown",
+    53: "governance.role_cycle",
+    54: "governance.role_limit",
     60: "redrive.applied",
     61: "redrive.proof",
     62: "redrive.repeated",

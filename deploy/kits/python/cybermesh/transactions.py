@@ -16,6 +16,7 @@ from .limits import (
     DECISION_BYTES_MAX,
     GOVERNANCE_BYTES_MAX,
     GRANTS_MAX,
+    INHERITS_MAX,
     ITEM_BYTES_MAX,
     KEY_TYPES_MAX,
     KIB,
@@ -23,6 +24,7 @@ from .limits import (
     NUMBER_MAX,
     PARAMETERS_MAX,
     PROOF_STEPS_MAX,
+    RIGHTS_CHANGES_MAX,
     SIGNATURES_MAX,
     STANDING_MAX,
     VALUE_BYTES_MAX,
@@ -173,18 +175,25 @@ def _governance_rules(transaction):
         yield "parameters", 1 <= len(names) <= PARAMETERS_MAX and ascending(names)
         yield "name", all(map(name_is_valid, names))
         yield "value", all(one.value <= NUMBER_MAX for one in parameters)
+    elif transaction.set_rights is not None:
+        yield from _rights_rules(transaction.set_rights.roles, transaction.set_rights.principals)
+    elif transaction.revoke_principal is not None:
+        yield "name", is_principal(transaction.revoke_principal.name)
     else:
-        yield from _access_rules(transaction)
+        yield "action", False
 
 
-def _access_rules(transaction):
-    if transaction.set_role is not None:
-        role = transaction.set_role
+def _rights_rules(roles, principals):
+    yield "roles and principals", 1 <= len(roles) + len(principals) <= RIGHTS_CHANGES_MAX
+    yield "roles", ascending([role.name for role in roles])
+    yield "principals", ascending([principal.name for principal in principals])
+    for role in roles:
         yield "name", is_short_name(role.name)
         yield "revision", role.revision <= NUMBER_MAX
         yield "permissions", role.permissions <= ALL_PERMISSIONS
-    elif transaction.set_principal is not None:
-        principal = transaction.set_principal
+        yield "inherits", len(role.inherits) <= INHERITS_MAX and ascending(role.inherits)
+        yield "inherits", all(map(is_short_name, role.inherits))
+    for principal in principals:
         yield "name", is_principal(principal.name)
         yield "revision", principal.revision <= NUMBER_MAX
         yield "grants", len(principal.grants) <= GRANTS_MAX
@@ -196,10 +205,6 @@ def _access_rules(transaction):
         yield "api_keys", len(principal.api_keys) <= API_KEYS_MAX
         yield "api_keys", all(len(one) == 32 for one in principal.api_keys)
         yield "api_keys", api_keys_are_valid(principal.name, principal.api_keys)
-    elif transaction.revoke_principal is not None:
-        yield "name", is_principal(transaction.revoke_principal.name)
-    else:
-        yield "action", False
 
 
 def _types_are_valid(types) -> bool:

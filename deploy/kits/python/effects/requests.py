@@ -30,7 +30,7 @@ def request(state, event, key, name, now: int):
     if asked is None:
         return "rule.request"
     scope = asked.scope or key.tenant
-    if scope != key.tenant and not key.denies_alone:
+    if scope != key.tenant and not key.all_tenants:
         return "rule.scope"
     if name[0] not in RULED:
         return "rule.subject"

@@ -1,8 +1,10 @@
 """Roles and principals (`docs/governance.md`, section 11). Each action returns its refusal, or None."""
 
 from dataclasses import dataclass, replace
+from graphlib import CycleError, TopologicalSorter
 
 from cybermesh.access import ADMINISTRATOR, FIRST_ROLES
+from cybermesh.limits import ROLES_MAX
 
 
 @dataclass(frozen=True)
@@ -11,6 +13,7 @@ class Role:
 
     revision: int = 0
     permissions: int = 0
+    inherits: tuple = ()
 
 
 @dataclass(frozen=True)
@@ -33,6 +36,7 @@ class Principal:
     grants: tuple = ()
     api_keys: tuple = ()
     issued_after_ms: int = 0
+    suspended: bool = False
 
 
 class Rights:
@@ -52,30 +56,43 @@ class Rights:
         """Returns a principal's row, which may be missing."""
         return self.principals.get(name, Principal())
 
-    def set_role(self, name: str, revision: int, permissions: int):
-        """Creates or replaces a role."""
-        if name == ADMINISTRATOR:
-            return "governance.role_fixed"
-        if revision != self.role(name).revision:
-            return "governance.stale_revision"
-        self.roles[name] = Role(revision + 1, permissions)
+    def set_rights(self, roles: dict, principals: dict):
+        """Creates or replaces all given rows, or none. Each row carries the revision that it replaces."""
+        after = self.roles | {name: replace(role, revision=role.revision + 1) for name, role in roles.items()}
+        if refusal := next(self._refusals(roles, principals, after), None):
+            return refusal
+        self.roles = after
+        for name, new in principals.items():
+            revoked_ms = self.principal(name).issued_after_ms
+            self.principals[name] = replace(new, revision=new.revision + 1, issued_after_ms=revoked_ms)
         self.revision += 1
         return None
 
-    def set_principal(self, name: str, revision: int, grants: tuple, api_keys: tuple):
-        """Creates a principal, or replaces its grants and API keys."""
-        if revision != self.principal(name).revision:
-            return "governance.stale_revision"
-        if any(grant.role not in self.roles for grant in grants):
-            return "governance.role_unknown"
-        self._change_principal(name, grants=grants, api_keys=api_keys)
-        return None
+    def _refusals(self, roles: dict, principals: dict, after: dict):
+        for name, role in sorted(roles.items()):
+            if name == ADMINISTRATOR:
+                yield "governance.role_fixed"
+            if role.revision != self.role(name).revision:
+                yield "governance.stale_revision"
+        if len(after) > ROLES_MAX:
+            yield "governance.role_limit"
+        if any(parent not in after for role in roles.values() for parent in role.inherits):
+            yield "governance.role_unknown"
+        try:
+            TopologicalSorter({name: role.inherits for name, role in after.items()}).prepare()
+        except CycleError:
+            yield "governance.role_cycle"
+        for name, principal in sorted(principals.items()):
+            if principal.revision != self.principal(name).revision:
+                yield "governance.stale_revision"
+            if any(grant.role not in after for grant in principal.grants):
+                yield "governance.role_unknown"
 
     def revoke_principal(self, name: str, now: int) -> None:
-        """Revokes the credentials of a principal. The grants stay."""
-        self._change_principal(name, api_keys=(), issued_after_ms=now)
-
-    def _change_principal(self, name: str, **changed) -> None:
+        """Revokes the credentials of a principal. The grants and API keys stay."""
         old = self.principal(name)
+        has_keys = name.startswith("key:")
+        revoked_ms = old.issued_after_ms if has_keys and old.suspended else now
+        changed = {"issued_after_ms": revoked_ms, "suspended": old.suspended or has_keys}
         self.principals[name] = replace(old, revision=old.revision + 1, **changed)
         self.revision += 1

@@ -34,6 +34,7 @@ class Key:
     demand: str
     standing_bp: int
     denies_alone: bool
+    all_tenants: bool
     ended: bool = False
 
     def demands(self) -> set:

@@ -9,7 +9,7 @@ from cybermesh.access import ALL_TENANTS
 
 from .errors import TraceError
 from .parameters import check, check_all
-from .rights import Grant
+from .rights import Grant, Principal, Role
 from .rules import AUTOMATIC, REQUESTED, automatic_key, requested_key
 from .state import Event, Key
 from .subjects import normalize
@@ -17,7 +17,7 @@ from .subjects import normalize
 # The limit covers a block of 16 MiB with its changed rows.
 LINE_MAX = 256 * 1024 * 1024
 TABLES = ("subjects", "rules", "conduct", "streams", "roles", "principals", "audit")
-RIGHTS_ACTIONS = ("set_role", "set_principal", "revoke_principal")
+RIGHTS_ACTIONS = ("set_rights", "revoke_principal")
 
 
 def lines(file):
@@ -104,6 +104,7 @@ def read_key(plain) -> Key:
         demand=take(plain, "demand", str),
         standing_bp=take(plain, "standing_bp", int),
         denies_alone=take(plain, "denies_alone", bool),
+        all_tenants=take(plain, "all_tenants", bool),
     )
     _check_key(key)
     return key
@@ -132,12 +133,21 @@ def read_event(plain) -> Event:
 
 def change_rights(rights, plain, now: int):
     """Applies one of `RIGHTS_ACTIONS`, and returns its refusal, or None."""
-    action, name = take(plain, "action", str), take(plain, "name", str)
-    if action == "set_role":
-        return rights.set_role(name, take(plain, "revision", int), take(plain, "permissions", int))
-    if action == "set_principal":
-        return rights.set_principal(name, take(plain, "revision", int), *_grants_and_keys(plain))
-    return rights.revoke_principal(name, now)
+    if take(plain, "action", str) == "revoke_principal":
+        return rights.revoke_principal(take(plain, "name", str), now)
+    roles = {take(one, "name", str): _role(one) for one in take_list(plain, "roles", dict)}
+    principals = {take(one, "name", str): _principal(one) for one in take_list(plain, "principals", dict)}
+    return rights.set_rights(roles, principals)
+
+
+def _role(plain) -> Role:
+    inherits = tuple(take_list(plain, "inherits", str))
+    return Role(take(plain, "revision", int), take(plain, "permissions", int), inherits)
+
+
+def _principal(plain) -> Principal:
+    suspended = take(plain, "suspended", bool)
+    return Principal(take(plain, "revision", int), *_grants_and_keys(plain), suspended=suspended)
 
 
 def govern(state, plain) -> None:
@@ -162,6 +172,7 @@ def govern(state, plain) -> None:
 def _amend(key: Key, plain) -> None:
     key.types, key.demand = take_list(plain, "types", str), take(plain, "demand", str)
     key.standing_bp, key.denies_alone = take(plain, "standing_bp", int), take(plain, "denies_alone", bool)
+    key.all_tenants = take(plain, "all_tenants", bool)
     _check_key(key)
 
 

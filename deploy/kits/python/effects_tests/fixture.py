@@ -9,6 +9,7 @@ MINUTE, HOUR, DAY = 60_000, 3_600_000, 86_400_000
 IP = ("ip", "203.0.113.9")
 
 # Each account is (tenant, denies alone). The tests use `ops` as operator and `ana` as analyst.
+# Only `root` may request the rules of all tenants.
 ACCOUNTS = {
     "a1": ("acme", False),
     "a2": ("acme", False),
@@ -17,7 +18,7 @@ ACCOUNTS = {
     "b2": ("bolt", False),
     "solo": ("acme", True),
     "ops": ("acme", False),
-    "root": ("acme", True),
+    "root": ("acme", False),
     "ana": ("acme", False),
     "bob": ("bolt", False),
 }
@@ -38,7 +39,8 @@ def key(name: str, **changed) -> Key:
     """Returns an account's key."""
     tenant, alone = ACCOUNTS[name]
     values = {"types": list(LISTED), "algorithms": [1, 3], "demand": "whole", "standing_bp": 10_000}
-    return Key(kid(name), **values | {"tenant": tenant, "denies_alone": alone} | changed)
+    rights = {"denies_alone": alone, "all_tenants": name == "root"}
+    return Key(kid(name), **values | {"tenant": tenant} | rights | changed)
 
 
 def event_id(number: int) -> bytes:

@@ -62,7 +62,7 @@ def a_key_of_lower_demand_needs_its_ed25519_half_alone():
     fixture = Fixture(keys=[key("a1", demand="ed25519")])
     assert_equal(fixture.submit("a1", algorithms=[1]), "event.applied")
     assert_equal(fixture.submit("a1", algorithms=[3]), "authn.deny.demand_raised")
-    alone = Key(kid("a2"), "acme", ["*"], [1], "whole", 5_000, False)
+    alone = Key(kid("a2"), "acme", ["*"], [1], "whole", 5_000, False, False)
     assert_equal(Fixture(keys=[alone]).submit("a2", algorithms=[1]), "event.applied")
 
 

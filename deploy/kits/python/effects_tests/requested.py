@@ -106,10 +106,11 @@ def a_lift_names_an_action_and_no_time():
     assert_equal(lift(fixture, "ops", 1), "rule.unknown")
 
 
-def another_scope_requires_denies_alone():
+def another_scope_requires_all_tenants():
     fixture = Fixture()
     for scope in ("*", "bolt", "acm"):
         assert_equal(request_rule(fixture, "ops", scope=scope), "rule.scope")
+        assert_equal(request_rule(fixture, "solo", scope=scope), "rule.scope")
         assert_equal(request_rule(fixture, "root", scope=scope), "event.applied")
         assert_equal(lift(fixture, "ops", 1, scope=scope), "rule.scope")
         assert_equal(lift(fixture, "root", 1, scope=scope), "event.applied")

@@ -21,34 +21,35 @@ def the_genesis_has_the_revision_1():
 
 def a_role_is_replaced_only_at_its_revision():
     rights = Rights()
-    assert_equal([rights.set_role("hunter", revision, 3) for revision in (1, 0, 0, 2)], [STALE, None, STALE, STALE])
-    assert_equal(rights.set_role("hunter", 1, 0), None)
+    found = [rights.set_rights({"hunter": Role(revision, 3)}, {}) for revision in (1, 0, 0, 2)]
+    assert_equal(found, [STALE, None, STALE, STALE])
+    assert_equal(rights.set_rights({"hunter": Role(1, 0)}, {}), None)
     assert_equal((rights.role("hunter"), rights.revision), (Role(2, 0), 2))
 
 
 def the_administrator_is_fixed_at_any_revision():
     rights = Rights()
     for revision in (0, 1):
-        assert_equal(rights.set_role("administrator", revision, 63), "governance.role_fixed")
+        assert_equal(rights.set_rights({"administrator": Role(revision, 63)}, {}), "governance.role_fixed")
     assert_equal(rights.revision, 0)
 
 
 def the_revision_is_checked_before_the_roles():
     rights, wanted = Rights(), grants("reader", "hunter")
-    assert_equal(rights.set_principal("cert:a", 1, wanted, ()), STALE)
-    assert_equal(rights.set_principal("cert:a", 0, wanted, ()), "governance.role_unknown")
+    assert_equal(rights.set_rights({}, {"cert:a": Principal(1, wanted, ())}), STALE)
+    assert_equal(rights.set_rights({}, {"cert:a": Principal(0, wanted, ())}), "governance.role_unknown")
     assert_equal((rights.principals, rights.revision), ({}, 0))
-    rights.set_role("hunter", 0, 0)
-    assert_equal(rights.set_principal("cert:a", 0, wanted, ()), None)
+    rights.set_rights({"hunter": Role(0, 0)}, {})
+    assert_equal(rights.set_rights({}, {"cert:a": Principal(0, wanted, ())}), None)
     assert_equal(rights.principal("cert:a"), Principal(1, wanted, (), 0))
 
 
 def a_revocation_keeps_the_grants_and_outlasts_later_changes():
     rights = Rights([("key:ci", grants("reader"), API_KEYS)])
     rights.revoke_principal("key:ci", T0)
-    assert_equal(rights.principal("key:ci"), Principal(2, grants("reader"), (), T0))
-    assert_equal(rights.set_principal("key:ci", 1, (), API_KEYS), STALE)
-    assert_equal(rights.set_principal("key:ci", 2, (), API_KEYS), None)
+    assert_equal(rights.principal("key:ci"), Principal(2, grants("reader"), API_KEYS, T0, suspended=True))
+    assert_equal(rights.set_rights({}, {"key:ci": Principal(1, (), API_KEYS)}), STALE)
+    assert_equal(rights.set_rights({}, {"key:ci": Principal(2, (), API_KEYS)}), None)
     assert_equal((rights.principal("key:ci"), rights.revision), (Principal(3, (), API_KEYS, T0), 2))
 
 
@@ -57,3 +58,12 @@ def a_revocation_creates_the_row_and_always_counts():
     for count in (1, 2):
         rights.revoke_principal("user:sso/ann", T0)
         assert_equal((rights.principal("user:sso/ann"), rights.revision), (Principal(count, (), (), T0), count))
+
+
+def inheritance_has_no_cycle_and_the_roles_have_a_limit():
+    rights = Rights()
+    assert_equal(rights.set_rights({"a": Role(0, 0, ("b",))}, {}), "governance.role_unknown")
+    assert_equal(rights.set_rights({"a": Role(0, 0, ("b",)), "b": Role(0, 0, ("reader",))}, {}), None)
+    assert_equal(rights.set_rights({"reader": Role(1, 0, ("a",))}, {}), "governance.role_cycle")
+    assert_equal(rights.set_rights({f"r{number}": Role() for number in range(248)}, {}), "governance.role_limit")
+    assert_equal(rights.set_rights({f"r{number}": Role() for number in range(247)}, {}), None)

@@ -19,7 +19,7 @@ def key_row(name: str, **changed) -> dict:
     """A key as a trace writes it."""
     tenant, alone = ACCOUNTS[name]
     row = {"kid": kid(name).hex(), "tenant": tenant, "types": LISTED, "algorithms": [1, 3]}
-    rest = {"demand": "whole", "standing_bp": 10_000, "denies_alone": alone, "validator": False}
+    rest = {"demand": "whole", "standing_bp": 10_000, "denies_alone": alone, "all_tenants": False, "validator": False}
     return row | rest | changed
 
 
@@ -71,7 +71,9 @@ def items() -> list:
     """The items of three blocks, with every table and every governance action in them."""
     verdict = {"type": "Verdict.Refute.v1", "resource": urn(1)}
     own = {"kid": kid("b2").hex()}
-    amended = {"types": ["*"], "demand": "ed25519", "standing_bp": 2_500, "denies_alone": False}
+    amended = {"types": ["*"], "demand": "ed25519", "standing_bp": 2_500, "denies_alone": False, "all_tenants": True}
+    role = {"name": "hunter", "revision": 0, "permissions": 3, "inherits": ["reader"]}
+    principal = {"name": "key:ci", "revision": 0, "grants": [GRANT], "api_keys": ["ab" * 32], "suspended": True}
     unregistered = item(7, "a1", "authn.deny.revoked", producer=OTHER_KID.hex())
     first = [item(1, "a1"), item(2, "a2"), item(3, "b1"), asked(4), item(5, "a1"), unregistered]
     second = [
@@ -86,9 +88,8 @@ def items() -> list:
         govern("change_parameters", parameters={"max_age_ms": 1_000, "conduct_loss": 1_000}),
         item(11, "ana", "event.applied_late", **verdict),
         item(12, "a2", "event.applied_late"),
-        govern("set_role", name="hunter", revision=0, permissions=3),
-        govern("set_role", "governance.stale_revision", name="hunter", revision=0, permissions=1),
-        govern("set_principal", name="key:ci", revision=0, grants=[GRANT], api_keys=["ab" * 32]),
+        govern("set_rights", roles=[role], principals=[principal]),
+        govern("set_rights", "governance.stale_revision", roles=[role], principals=[]),
         govern("revoke_principal", "governance.expired", name="key:ci"),
         govern("revoke_principal", name="cert:client"),
     ]

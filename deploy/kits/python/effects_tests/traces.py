@@ -25,7 +25,7 @@ def result_of(lines) -> str:
 
 def correct_trace_agrees():
     outcomes = "2 authn.deny.revoked, 8 event.applied, 3 event.applied_late"
-    outcomes += ", 3 governance.applied, 1 governance.stale_revision"
+    outcomes += ", 2 governance.applied, 1 governance.stale_revision"
     rows = "1 conduct, 1 gap, 2 principals, 1 roles, 6 rules, 9 streams, 5 subjects"
     assert_equal(result_of(sample_trace()), f"agree: 13 events, 3 blocks; rows: {rows}; outcomes: {outcomes}")
 
@@ -47,7 +47,7 @@ def every_changed_value_is_compared():
     assert_equal(wanted - columns, set())
     assert_equal({"bp", "quarantined", "low", "used", "bitmap", "first", "last"} - columns, set())
     rights = {"revision", "permissions", "layer", "device", "api_keys", "issued_after_ms", "rights_revision"}
-    assert_equal(rights - columns, set())
+    assert_equal((rights | {"inherits", "suspended"}) - columns, set())
 
 
 def paths(plain, path=()):

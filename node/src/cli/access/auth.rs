@@ -1,23 +1,26 @@
-//! `cybermesh auth`: registers, lists, renews, revokes and verifies credentials.
+//! `cybermesh auth`: registers, lists, renews, revokes and verifies credentials, and suspends principals.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
 use cybermesh_executor::rows::{PrincipalRow, Space, keys};
 use cybermesh_proto::Digest;
-use cybermesh_proto::access::API_KEYS_MAX;
-use cybermesh_proto::message::pb::control::v1::RevokePrincipal;
+use cybermesh_proto::access::{API_KEYS_MAX, uses_api_keys};
 use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
+use cybermesh_proto::message::pb::control::v1::{RevokePrincipal, SetRights};
 
 use super::credential::CredentialArgs;
 use super::grant::{GrantArgs, describe};
-use super::rights::{ProvenRights, parse_principal, set_principal, unknown_principal};
+use super::rights::{
+    ProvenRights, limited, parse_principal, principal_change, set_principal, unknown_principal,
+};
 use crate::access::{Credential, Identity};
 use crate::api::pb;
 use crate::api::pb::node_client::NodeClient;
 use crate::cli::failure::Failure;
 use crate::cli::gov::Signing;
-use crate::cli::nodes::{Cluster, NodeArgs, block_on, read_token};
+use crate::cli::nodes::{Cluster, NodeArgs, as_of, block_on, read_token};
 use crate::cli::output::{Answer, plural};
 use crate::client::{ClientError, Endpoint};
 use crate::time::utc_from_ms;
@@ -31,12 +34,21 @@ pub(in crate::cli) enum Command {
     /// Replace a principal's API keys with a new key, or issue a new certificate.
     ///
     /// A new certificate needs no signature of an administrator. Earlier certificates stay valid until they expire,
-    /// so run `auth revoke` first if a key was stolen.
+    /// so run `auth revoke` first if a key was stolen. A new API key ends a suspension, and needs a quorum.
     Renew(Box<Renew>),
     /// Refuse all current credentials of a principal. One administrator suffices.
     ///
-    /// The grants stay, and apply to later credentials, such as the token of a user's next login.
+    /// The grants stay, and apply to later credentials, such as the token of a user's next login. API keys are suspended
+    /// until `auth renew` replaces them or `auth resume` restores them.
     Revoke(Box<Revoke>),
+    /// Refuse all present and future credentials of principals, whatever their groups may do.
+    ///
+    /// A suspended group gives its members no grants.
+    Suspend(Box<Suspension>),
+    /// End the suspension of principals, and restore their revoked API keys.
+    ///
+    /// Replace a stolen API key with `auth renew` instead. Revoked certificates and tokens stay revoked.
+    Resume(Box<Suspension>),
     /// Ask a node for the principal and the grants of this client's credential.
     Verify(Box<NodeArgs>),
 }
@@ -74,12 +86,23 @@ pub(in crate::cli) struct Revoke {
     signing: Signing,
 }
 
+#[derive(Args)]
+pub(in crate::cli) struct Suspension {
+    /// The principals, such as key:ci, cert:alice or user:corp/bob.
+    #[arg(required = true, value_parser = parse_principal)]
+    principals: Vec<String>,
+    #[command(flatten)]
+    signing: Signing,
+}
+
 pub(in crate::cli) fn run(command: &Command) -> Result<Answer, Failure> {
     match command {
         Command::Register(arguments) => block_on(register(arguments)),
         Command::List(nodes) => block_on(list(nodes)),
         Command::Renew(arguments) => block_on(renew(arguments)),
         Command::Revoke(arguments) => block_on(revoke(arguments)),
+        Command::Suspend(arguments) => block_on(set_suspended(arguments, true)),
+        Command::Resume(arguments) => block_on(set_suspended(arguments, false)),
         Command::Verify(nodes) => block_on(verify(nodes)),
     }
 }
@@ -96,8 +119,12 @@ async fn register(arguments: &Register) -> Result<Answer, Failure> {
             "`cybermesh auth renew` makes a new credential, and `cybermesh authz grant` adds a grant";
         return Err(Failure::usage(format!("{principal} is already registered"), remedy));
     }
+    let mut row = PrincipalRow { grants: limited(&principal, "grants", vec![grant])?, ..row };
     let new = credential.make(row.issued_after_ms, &signing.passphrase)?;
-    let action = set_principal(&principal, row.revision, &[grant], new.hash().as_slice());
+    if let Some(hash) = new.hash() {
+        row = with_api_keys(&principal, row, vec![hash])?;
+    }
+    let action = set_principal(&principal, &row);
     new.finish(signing.approve(&cluster, &mut rights.client, action).await)
 }
 
@@ -108,9 +135,10 @@ async fn list(nodes: &NodeArgs) -> Result<Answer, Failure> {
         let revoked =
             if row.issued_after_ms == 0 { "never".into() } else { utc_from_ms(row.issued_after_ms) };
         let grants: Vec<_> = row.grants.iter().map(describe).collect();
-        vec![name.clone(), row.api_keys.len().to_string(), revoked, grants.join("; ")]
+        let state = if row.suspended { "suspended" } else { "active" };
+        vec![name.clone(), state.into(), row.api_keys.len().to_string(), revoked, grants.join("; ")]
     };
-    let columns = ["principal", "API keys", "last revoked", "grants"];
+    let columns = ["principal", "state", "API keys", "last revoked", "grants"];
     let lines = principals.iter().map(line).collect();
     Ok(rights.list_answer(plural(principals.len(), "principal")).table("principals", &columns, lines))
 }
@@ -121,8 +149,14 @@ async fn renew(arguments: &Renew) -> Result<Answer, Failure> {
     let cluster = signing.nodes.find()?;
     let mut rights = ProvenRights::open(&cluster).await?;
     let row = rights.existing_principal(&principal).await?;
+    // An old credential must not return by the way, because it may be stolen. A certificate would not work at all.
+    if row.suspended && (*overlap || keep_only.is_some() || credential.ca.is_some()) {
+        let remedy = "`cybermesh auth resume` ends the suspension; a stolen API key needs `auth renew` without an overlap";
+        return Err(Failure::usage(format!("{principal} is suspended"), remedy));
+    }
     if let Some(file) = keep_only {
-        let action = set_principal(&principal, row.revision, &row.grants, &[current_key(file, &row)?]);
+        let kept = current_key(file, &row)?;
+        let action = set_principal(&principal, &with_api_keys(&principal, row, vec![kept])?);
         return signing.approve(&cluster, &mut rights.client, action).await;
     }
     let mut api_keys = if *overlap { row.api_keys.to_vec() } else { Vec::new() };
@@ -135,11 +169,16 @@ async fn renew(arguments: &Renew) -> Result<Answer, Failure> {
         return new.finish(Ok(Answer::new(format!("issued a new certificate for {principal}"))));
     };
     api_keys.push(hash);
-    let action = set_principal(&principal, row.revision, &row.grants, &api_keys);
+    let action = set_principal(&principal, &with_api_keys(&principal, row, api_keys)?);
     new.finish(signing.approve(&cluster, &mut rights.client, action).await)
 }
 
-/// Returns the hash of the API key in `file`. The row must have the key, so that a revoked key never returns.
+/// Replaces the API keys, which also ends a suspension.
+fn with_api_keys(principal: &str, row: PrincipalRow, hashes: Vec<Digest>) -> Result<PrincipalRow, Failure> {
+    Ok(PrincipalRow { api_keys: limited(principal, "API keys", hashes)?, suspended: false, ..row })
+}
+
+/// Returns the hash of the API key in `file`. The row must have the key, so that a replaced key never returns.
 fn current_key(file: &Path, row: &PrincipalRow) -> Result<Digest, Failure> {
     match Identity::of_api_key(&read_token(file)?).map(|identity| identity.credential) {
         Some(Credential::ApiKey(hash)) if row.api_keys.contains(&hash) => Ok(hash),
@@ -160,16 +199,44 @@ async fn revoke(arguments: &Revoke) -> Result<Answer, Failure> {
         Err(error) if error.is_denial() => false,
         Err(error) => return Err(error.into()),
     };
-    // A user may have rights through groups alone, and thus no row.
-    if is_unknown && !principal.starts_with("user:") {
+    // A member of a group, or a certificate that only opens connections for tokens, has no row.
+    if is_unknown && uses_api_keys(principal) {
         return Err(unknown_principal(principal));
     }
     let action = Action::RevokePrincipal(RevokePrincipal { name: principal.clone() });
     let answer = signing.approve(&cluster, &mut client, action).await?;
     if is_unknown {
-        return Ok(
-            answer.field("note", "the chain did not know this user; compare the name with the audit log")
-        );
+        return Ok(answer.field("note", "the chain did not know this name; compare it with the audit log"));
+    }
+    Ok(answer)
+}
+
+async fn set_suspended(arguments: &Suspension, suspended: bool) -> Result<Answer, Failure> {
+    let Suspension { principals, signing } = arguments;
+    let cluster = signing.nodes.find()?;
+    let mut rights = ProvenRights::open(&cluster).await?;
+    let mut changes = SetRights::default();
+    for name in principals.iter().collect::<BTreeSet<_>>() {
+        let row = match rights.principal(name).await? {
+            Some(row) => row,
+            // A user may have rights through groups alone, and a certificate may only open connections for tokens.
+            None if suspended && !uses_api_keys(name) => PrincipalRow::default(),
+            None => return Err(unknown_principal(name)),
+        };
+        if row.suspended != suspended {
+            changes.principals.push(principal_change(name, &PrincipalRow { suspended, ..row }));
+        }
+    }
+    if changes.principals.is_empty() {
+        return Ok(Answer::new("nothing to change").field("proven", as_of(&rights.decision)));
+    }
+    let has_unknown = changes.principals.iter().any(|principal| principal.revision == 0);
+    let answer = signing.approve(&cluster, &mut rights.client, Action::SetRights(changes)).await?;
+    if has_unknown {
+        return Ok(answer.field(
+            "note",
+            "the chain did not know a name that replaces nothing; compare it with the audit log",
+        ));
     }
     Ok(answer)
 }

@@ -1,14 +1,13 @@
 //! `cybermesh authz`: roles and grants.
 
 use clap::{Args, Subcommand};
-use cybermesh_executor::rows::{RoleRow, Space};
-use cybermesh_proto::access::{GRANTS_MAX, Grant, Permission, Permissions};
-use cybermesh_proto::message::pb::control::v1::SetRole;
-use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
+use cybermesh_executor::rows::{PrincipalRow, RoleRow, Space, effective_permissions};
+use cybermesh_proto::access::{Grant, Permission, Permissions};
 
+use super::apply::{Apply, Wanted, role_row};
 use super::check::Check;
 use super::grant::{GrantArgs, parse_name, parse_permission, parse_tenant};
-use super::rights::{ProvenRights, parse_principal, set_principal};
+use super::rights::{ProvenRights, limited, parents, parse_principal, set_principal};
 use crate::cli::failure::Failure;
 use crate::cli::gov::Signing;
 use crate::cli::nodes::{NodeArgs, block_on};
@@ -26,6 +25,11 @@ pub(in crate::cli) enum Command {
     Grant(Box<AddGrant>),
     /// Take a role from a principal.
     Revoke(Box<RemoveGrant>),
+    /// Set roles and grants from a YAML file, in one transaction.
+    ///
+    /// Each role and principal of the file gets exactly the file's permissions or grants. Other roles and principals,
+    /// API keys and suspensions stay as they are. Without --key, the command shows the changes and writes a proposal.
+    Apply(Box<Apply>),
     /// Name the grant that allows a request, or the missing grant. The exit code is 4 if nodes deny the request.
     ///
     /// The command assumes a valid credential that is newer than any revocation.
@@ -34,7 +38,7 @@ pub(in crate::cli) enum Command {
 
 #[derive(Subcommand)]
 pub(in crate::cli) enum RoleCommand {
-    /// Create a role from a list of permissions.
+    /// Create a role from permissions and other roles.
     Create(Box<CreateRole>),
     /// List the roles with their permissions.
     List(Box<NodeArgs>),
@@ -47,8 +51,11 @@ pub(in crate::cli) struct CreateRole {
     name: String,
     /// Permissions, separated by commas: chain, events, rules, submit, node, audit. Nearly every command needs
     /// `chain`.
-    #[arg(long, required = true, value_delimiter = ',', value_parser = parse_permission)]
+    #[arg(long, required_unless_present = "inherits", value_delimiter = ',', value_parser = parse_permission)]
     permissions: Vec<Permission>,
+    /// Roles whose permissions this role also has, now and after their changes, separated by commas.
+    #[arg(long, value_name = "ROLES", value_delimiter = ',', value_parser = parse_name)]
+    inherits: Vec<String>,
     /// Change the role if it exists, for all its principals.
     #[arg(long)]
     replace: bool,
@@ -93,38 +100,39 @@ pub(in crate::cli) fn run(command: &Command) -> Result<Answer, Failure> {
         },
         Command::Grant(arguments) => block_on(add_grant(arguments)),
         Command::Revoke(arguments) => block_on(remove_grant(arguments)),
+        Command::Apply(apply) => apply.run(),
         Command::Check(check) => check.run(),
     }
 }
 
 async fn create_role(arguments: &CreateRole) -> Result<Answer, Failure> {
-    let CreateRole { name, permissions, replace, signing } = arguments;
+    let CreateRole { name, permissions, inherits, replace, signing } = arguments;
     let cluster = signing.nodes.find()?;
     let mut rights = ProvenRights::open(&cluster).await?;
-    let existing = rights.role(name).await?;
-    if existing.is_some() && !replace {
+    if rights.role(name).await?.is_some() && !replace {
         return Err(Failure::usage(
             format!("the role {name} exists"),
             "choose another name, or pass --replace",
         ));
     }
-    let action = Action::SetRole(SetRole {
-        name: name.clone(),
-        revision: existing.unwrap_or_default().revision,
-        permissions: u8::from(Permissions::of(permissions)).into(),
-    });
-    signing.approve(&cluster, &mut rights.client, action).await
+    let roles = [(name.clone(), role_row(name, permissions, inherits)?)].into();
+    Wanted { roles, ..Wanted::default() }.submit(&cluster, &mut rights, signing).await
 }
 
 async fn list_roles(nodes: &NodeArgs) -> Result<Answer, Failure> {
     let mut rights = ProvenRights::open(&nodes.find()?).await?;
-    let roles: Vec<(String, RoleRow)> = rights.list(Space::Roles).await?;
-    let line = |(name, role): &(String, RoleRow)| {
-        let permissions: Vec<_> = role.permissions.iter().map(Permission::name).collect();
-        vec![name.clone(), permissions.join(", ")]
+    let mut roles = rights.list::<RoleRow>(Space::Roles).await?.into_iter().collect();
+    // A node could leave a role out of the list, and thereby hide the permissions of its heirs.
+    rights.add_roles(&mut roles, Vec::new()).await?;
+    let effective = effective_permissions(&roles);
+    let line = |(name, role): (&String, &RoleRow)| {
+        let permissions = effective.get(name).copied().into_iter().flat_map(Permissions::iter);
+        let permissions: Vec<_> = permissions.map(Permission::name).collect();
+        vec![name.clone(), permissions.join(", "), parents(role).join(", ")]
     };
     let lines = roles.iter().map(line).collect();
-    Ok(rights.list_answer(plural(roles.len(), "role")).table("roles", &["role", "permissions"], lines))
+    let columns = ["role", "permissions", "inherits"];
+    Ok(rights.list_answer(plural(roles.len(), "role")).table("roles", &columns, lines))
 }
 
 async fn add_grant(arguments: &AddGrant) -> Result<Answer, Failure> {
@@ -132,20 +140,12 @@ async fn add_grant(arguments: &AddGrant) -> Result<Answer, Failure> {
     let cluster = signing.nodes.find()?;
     let mut rights = ProvenRights::open(&cluster).await?;
     let new = grant.read(&mut rights).await?;
-    // Only `auth register` makes the first API key, so an unknown name of this kind is a mistake.
-    let row = if principal.starts_with("key:") {
-        rights.existing_principal(principal).await?
-    } else {
-        rights.principal(principal).await?.unwrap_or_default()
-    };
-    let mut grants = row.grants.into_vec();
+    let row = rights.principal_to_change(principal).await?;
+    let mut grants = row.grants.to_vec();
     grants.retain(|old| old.role != new.role || old.tenant != new.tenant || old.device != new.device);
-    if grants.len() >= GRANTS_MAX {
-        let what = format!("{principal} has {GRANTS_MAX} grants, which is the limit");
-        return Err(Failure::usage(what, "remove a grant with `cybermesh authz revoke`"));
-    }
     grants.push(new);
-    let action = set_principal(principal, row.revision, &grants, &row.api_keys);
+    let action =
+        set_principal(principal, &PrincipalRow { grants: limited(principal, "grants", grants)?, ..row });
     signing.approve(&cluster, &mut rights.client, action).await
 }
 
@@ -153,13 +153,15 @@ async fn remove_grant(arguments: &RemoveGrant) -> Result<Answer, Failure> {
     let RemoveGrant { principal, role, signing, .. } = arguments;
     let cluster = signing.nodes.find()?;
     let mut rights = ProvenRights::open(&cluster).await?;
-    let row = rights.existing_principal(principal).await?;
+    let row = rights.principal(principal).await?.unwrap_or_default();
     let kept: Vec<_> = row.grants.iter().filter(|grant| !arguments.names(grant)).cloned().collect();
     if kept.len() == row.grants.len() {
         let failure = Failure::not_found(format!("{principal} has no such grant of the role {role}"));
-        return Err(failure.with_remedy("see `cybermesh auth list`"));
+        let remedy = "see `cybermesh auth list`; `cybermesh auth suspend` excludes one member of a group";
+        return Err(failure.with_remedy(remedy));
     }
-    let action = set_principal(principal, row.revision, &kept, &row.api_keys);
+    let action =
+        set_principal(principal, &PrincipalRow { grants: limited(principal, "grants", kept)?, ..row });
     signing.approve(&cluster, &mut rights.client, action).await
 }
 

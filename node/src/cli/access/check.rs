@@ -1,8 +1,10 @@
 //! `cybermesh authz check`: decides a request like a node, from proven rows.
 
+use std::collections::BTreeMap;
+
 use clap::Args;
 use cybermesh_proto::Digest;
-use cybermesh_proto::access::{Label, Permission};
+use cybermesh_proto::access::{Label, Permission, uses_api_keys};
 
 use super::grant::{describe, parse_permission, parse_tenant};
 use super::rights::{ProvenRights, parse_principal};
@@ -52,21 +54,19 @@ impl Check {
 
     /// Reads each needed row by its name, so that a node cannot hide a row.
     async fn table(&self, rights: &mut ProvenRights) -> Result<Table, Failure> {
-        let mut table = Table::default();
+        let (mut roles, mut principals) = (BTreeMap::new(), BTreeMap::new());
         for name in std::iter::once(&self.principal).chain(&self.group) {
             let Some(row) = rights.principal(name).await? else { continue };
-            for grant in row.grants.iter() {
-                let role = grant.role.as_str();
-                table.roles.extend(rights.role(role).await?.map(|row| (role.to_owned(), row)));
-            }
-            table.principals.insert(name.clone(), row);
+            let granted = row.grants.iter().map(|grant| grant.role.as_str().to_owned()).collect();
+            rights.add_roles(&mut roles, granted).await?;
+            principals.insert(name.clone(), row);
         }
-        Ok(table)
+        Ok(Table::new(&roles, principals))
     }
 
     fn decide(&self, table: &Table) -> Answer {
         let own = table.principals.get(&self.principal);
-        let credential = if self.principal.starts_with("key:") {
+        let credential = if uses_api_keys(&self.principal) {
             Credential::ApiKey(own.and_then(|row| row.api_keys.first().copied()).unwrap_or(Digest::ZERO))
         } else {
             Credential::Issued { at_ms: u64::MAX, expires_ms: u64::MAX }
@@ -84,7 +84,7 @@ impl Check {
                 .with_exit(Exit::Access),
         };
         match own {
-            Some(row) if row.issued_after_ms != 0 => {
+            Some(row) if row.issued_after_ms != 0 && !uses_api_keys(&self.principal) => {
                 let time = utc_from_ms(row.issued_after_ms);
                 answer
                     .field("revoked", format!("nodes refuse every credential that was issued before {time}"))

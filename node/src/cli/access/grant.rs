@@ -5,7 +5,7 @@ use cybermesh_proto::access::{Grant, Permission, is_short_name};
 use cybermesh_proto::limits::NAME_BYTES_MAX;
 use cybermesh_proto::wire::Text;
 
-use super::rights::ProvenRights;
+use super::rights::{ProvenRights, unknown_role};
 use crate::cli::failure::Failure;
 use crate::time::{duration_ms, now_ms, utc_from_ms};
 
@@ -35,8 +35,7 @@ impl GrantArgs {
     /// Builds the grant. The function refuses a role that the chain does not have.
     pub(super) async fn read(&self, rights: &mut ProvenRights) -> Result<Grant, Failure> {
         if rights.role(&self.role).await?.is_none() {
-            let failure = Failure::not_found(format!("the chain has no role {}", self.role));
-            return Err(failure.with_remedy("see `cybermesh authz role list`"));
+            return Err(unknown_role(&self.role));
         }
         Ok(Grant {
             role: text("--role", &self.role)?,
@@ -50,7 +49,7 @@ impl GrantArgs {
 }
 
 /// Refuses an empty text, because a transaction reads an empty device as all devices.
-fn text<const MAX: usize>(option: &str, value: &str) -> Result<Text<MAX>, Failure> {
+pub(super) fn text<const MAX: usize>(option: &str, value: &str) -> Result<Text<MAX>, Failure> {
     match Text::new(value) {
         Some(text) if !value.is_empty() => Ok(text),
         _ => Err(Failure::usage(
@@ -84,7 +83,7 @@ pub(super) fn parse_tenant(text: &str) -> Result<String, &'static str> {
     Ok(text.to_owned())
 }
 
-fn parse_clearance(text: &str) -> Result<u32, &'static str> {
+pub(super) fn parse_clearance(text: &str) -> Result<u32, &'static str> {
     if text == "any" { Ok(u32::MAX) } else { text.parse().map_err(|_| "write a whole number, or `any`") }
 }
 

@@ -3,6 +3,7 @@
 //! The commands read proven rows, which needs the permission `audit`. A change is a governance transaction that
 //! names the revision of the row that the command has read, so two concurrent changes never overwrite each other.
 
+mod apply;
 pub(super) mod auth;
 pub(super) mod authz;
 mod check;

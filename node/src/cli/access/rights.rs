@@ -1,11 +1,14 @@
 //! Reads the proven roles and principals of one height.
 
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
+
 use cybermesh_executor::rows::{PrincipalRow, RoleRow, Row, Space, keys};
-use cybermesh_proto::Digest;
-use cybermesh_proto::access::{ADMINISTRATOR, Grant, is_principal};
+use cybermesh_proto::access::{ADMINISTRATOR, is_principal, uses_api_keys};
 use cybermesh_proto::consensus::Decision;
-use cybermesh_proto::message::pb::control::v1::SetPrincipal;
 use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
+use cybermesh_proto::message::pb::control::v1::{SetPrincipal, SetRights};
+use cybermesh_proto::wire::List;
 
 use crate::cli::failure::Failure;
 use crate::cli::nodes::{Cluster, as_of};
@@ -33,6 +36,23 @@ impl ProvenRights {
         self.row(Space::Roles, name).await
     }
 
+    /// Adds the `wanted` roles to `roles`, with every role from which any of them inherits. The function refuses a
+    /// role that neither `roles` nor the chain has.
+    pub(super) async fn add_roles(
+        &mut self,
+        roles: &mut BTreeMap<String, RoleRow>,
+        mut wanted: Vec<String>,
+    ) -> Result<(), Failure> {
+        wanted.extend(roles.values().flat_map(parents));
+        while let Some(name) = wanted.pop() {
+            let Entry::Vacant(missing) = roles.entry(name) else { continue };
+            let role = self.role(missing.key()).await?.ok_or_else(|| unknown_role(missing.key()))?;
+            wanted.extend(parents(&role));
+            missing.insert(role);
+        }
+        Ok(())
+    }
+
     /// Returns a principal. The absence of a principal is proven, too.
     pub(super) async fn principal(&mut self, name: &str) -> Result<Option<PrincipalRow>, Failure> {
         self.row(Space::Principals, name).await
@@ -41,6 +61,15 @@ impl ProvenRights {
     /// Returns a principal that must exist.
     pub(super) async fn existing_principal(&mut self, name: &str) -> Result<PrincipalRow, Failure> {
         self.principal(name).await?.ok_or_else(|| unknown_principal(name))
+    }
+
+    /// Returns the row that a change replaces. Only `auth register` makes the first API key, so an unknown name of
+    /// that kind is a mistake.
+    pub(super) async fn principal_to_change(&mut self, name: &str) -> Result<PrincipalRow, Failure> {
+        if uses_api_keys(name) {
+            return self.existing_principal(name).await;
+        }
+        Ok(self.principal(name).await?.unwrap_or_default())
     }
 
     async fn row<R: Row>(&mut self, space: Space, name: &str) -> Result<Option<R>, Failure> {
@@ -73,12 +102,36 @@ pub(super) fn unknown_principal(name: &str) -> Failure {
     Failure::not_found(format!("the chain has no principal {name}")).with_remedy("see `cybermesh auth list`")
 }
 
-/// Builds the change that replaces the row of this revision.
-pub(super) fn set_principal(name: &str, revision: u64, grants: &[Grant], api_keys: &[Digest]) -> Action {
-    let mut api_keys: Vec<_> = api_keys.iter().map(|hash| hash.as_bytes().to_vec()).collect();
+pub(super) fn unknown_role(name: &str) -> Failure {
+    Failure::not_found(format!("the chain has no role {name}")).with_remedy("see `cybermesh authz role list`")
+}
+
+/// Returns the names of the roles from which a role inherits directly.
+pub(super) fn parents(role: &RoleRow) -> Vec<String> {
+    role.inherits.iter().map(|name| name.as_str().to_owned()).collect()
+}
+
+/// Builds the change that stores an edited row, whose revision is still the one that was read.
+pub(super) fn principal_change(name: &str, row: &PrincipalRow) -> SetPrincipal {
+    let mut api_keys: Vec<_> = row.api_keys.iter().map(|hash| hash.as_bytes().to_vec()).collect();
     api_keys.sort();
-    let grants = grants.iter().map(Into::into).collect();
-    Action::SetPrincipal(SetPrincipal { name: name.to_owned(), revision, grants, api_keys })
+    let grants = row.grants.iter().map(Into::into).collect();
+    SetPrincipal { name: name.to_owned(), revision: row.revision, grants, api_keys, suspended: row.suspended }
+}
+
+/// Builds the action that stores one edited row.
+pub(super) fn set_principal(name: &str, row: &PrincipalRow) -> Action {
+    Action::SetRights(SetRights { roles: Vec::new(), principals: vec![principal_change(name, row)] })
+}
+
+/// Builds a list of a row, or says which limit `owner` would exceed.
+pub(super) fn limited<T, const MAX: usize>(
+    owner: &str,
+    what: &str,
+    list: Vec<T>,
+) -> Result<List<T, MAX>, Failure> {
+    let too_many = format!("{owner} would have {} {what}, and the limit is {MAX}", list.len());
+    List::new(list).ok_or_else(|| Failure::usage(too_many, "remove one of them first"))
 }
 
 /// Parses the name of a principal on the command line.

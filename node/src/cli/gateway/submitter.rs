@@ -357,7 +357,7 @@ mod tests {
             types: List::new(vec![Text::new("Scan.*").unwrap()]).unwrap(),
             demand: Demand::WholeBundle,
             standing_bp: 0,
-            reach: Reach::Alone,
+            reach: Reach::default(),
         };
         StreamState { height: 9, stream: Stream::default(), terms, event_bytes_max: 1024 }
     }

@@ -50,10 +50,12 @@ struct KeyTerms {
     /// Weight of the key's findings, in basis points.
     #[arg(long, default_value_t = 10_000)]
     standing_bp: u32,
-    /// Let the key's findings create a rule without corroboration, and let its requested rules apply to all
-    /// tenants.
+    /// Let the key's findings create a rule without corroboration.
     #[arg(long)]
     alone: bool,
+    /// Let the key request and lift the rules of other tenants, and rules for all tenants.
+    #[arg(long)]
+    all_tenants: bool,
 }
 
 /// Arguments to replace a key.
@@ -137,6 +139,7 @@ impl Change for RegisterKey {
             ed25519_only: self.terms.ed25519_only,
             standing_bp: self.terms.standing_bp,
             denies_alone: self.terms.alone,
+            all_tenants: self.terms.all_tenants,
         }))
     }
 }
@@ -196,6 +199,7 @@ impl Change for AmendKey {
             ed25519_only: self.terms.ed25519_only,
             standing_bp: self.terms.standing_bp,
             denies_alone: self.terms.alone,
+            all_tenants: self.terms.all_tenants,
         }))
     }
 }

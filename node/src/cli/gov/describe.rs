@@ -3,15 +3,16 @@
 use cybermesh_proto::Digest;
 use cybermesh_proto::access::{Grant, Permission, Permissions};
 use cybermesh_proto::consensus::Validator;
+use cybermesh_proto::genesis::Reach;
 use cybermesh_proto::keys::KeyBundle;
 use cybermesh_proto::message::SignedGovernance;
 use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
 use cybermesh_proto::message::pb::control::v1::{
-    AmendKey, ChangeParameters, ChangeValidators, RegisterKey, Role, SetPrincipal, SetRole,
+    AmendKey, ChangeParameters, ChangeValidators, RegisterKey, Role, SetPrincipal, SetRights, SetRole,
 };
 use cybermesh_proto::wire::decode_canonical;
 
-use crate::cli::output::Answer;
+use crate::cli::output::{Answer, plural};
 use crate::time::utc_from_ms;
 
 /// Summarizes the change in one line.
@@ -28,8 +29,13 @@ pub(super) fn headline(proposal: &SignedGovernance) -> String {
             format!("replace the administrators: {} of {} must sign", change.threshold, change.bundles.len())
         }
         Some(Action::ChangeParameters(change)) => format!("set {}", parameters(change).join(", ")),
-        Some(Action::SetRole(role)) => format!("set the permissions of the role {}", role.name),
-        Some(Action::SetPrincipal(principal)) => format!("set the grants and API keys of {}", principal.name),
+        Some(Action::SetRights(rights)) => match (rights.roles.as_slice(), rights.principals.as_slice()) {
+            ([role], []) => format!("set the role {}", role.name),
+            ([], [principal]) => format!("set the rights of {}", principal.name),
+            (roles, principals) => {
+                format!("set {} and {}", plural(roles.len(), "role"), plural(principals.len(), "principal"))
+            }
+        },
         Some(Action::RevokePrincipal(principal)) => format!("revoke all credentials of {}", principal.name),
         None => "nothing".to_owned(),
     }
@@ -55,8 +61,7 @@ pub(super) fn details(answer: Answer, proposal: &SignedGovernance) -> Answer {
             let parameters = parameters(change);
             answer.field_as("parameters", parameters.join(", "), parameters)
         }
-        Some(Action::SetRole(change)) => role(answer, change),
-        Some(Action::SetPrincipal(change)) => principal(answer, change),
+        Some(Action::SetRights(change)) => rights(answer, change),
         Some(Action::RevokeKey(_) | Action::RevokePrincipal(_)) | None => answer,
     };
     answer
@@ -82,25 +87,25 @@ fn register(answer: Answer, key: &RegisterKey) -> Answer {
         Ok(Role::Unspecified) | Err(_) => "unknown",
     };
     let answer = answer.field("key", kid_of(&key.bundle)).field("role", role);
-    terms(answer, &key.types, key.ed25519_only, key.standing_bp, key.denies_alone)
+    let reach = Reach { denies_alone: key.denies_alone, all_tenants: key.all_tenants };
+    terms(answer, &key.types, key.ed25519_only, key.standing_bp, reach)
 }
 
 fn amend(answer: Answer, key: &AmendKey) -> Answer {
-    terms(answer, &key.types, key.ed25519_only, key.standing_bp, key.denies_alone)
+    let reach = Reach { denies_alone: key.denies_alone, all_tenants: key.all_tenants };
+    terms(answer, &key.types, key.ed25519_only, key.standing_bp, reach)
 }
 
-fn terms(answer: Answer, types: &[String], ed25519_only: bool, standing_bp: u32, alone: bool) -> Answer {
+fn terms(answer: Answer, types: &[String], ed25519_only: bool, standing_bp: u32, reach: Reach) -> Answer {
     let signatures = if ed25519_only { "Ed25519 alone is enough" } else { "all" };
-    let reach = if alone {
-        "alone: this key can create a rule for all tenants"
-    } else {
-        "findings need corroboration"
-    };
+    let findings = if reach.denies_alone { "can create a rule alone" } else { "need corroboration" };
+    let scope = if reach.all_tenants { "for any tenant, and for all tenants" } else { "for its own tenant" };
     answer
         .field_as("may sign", types.join(", "), types.to_vec())
         .field("signatures", signatures)
         .field_as("standing", format!("{standing_bp} of 10000"), standing_bp)
-        .field("reach", reach)
+        .field("findings", findings)
+        .field("requested rules", scope)
 }
 
 fn validators(answer: Answer, change: &ChangeValidators) -> Answer {
@@ -114,30 +119,37 @@ fn validators(answer: Answer, change: &ChangeValidators) -> Answer {
     if leave.is_empty() { answer } else { answer.field_as("leave", leave.join(", "), leave.clone()) }
 }
 
-fn role(answer: Answer, change: &SetRole) -> Answer {
-    let permissions = Permissions::from_number(change.permissions).unwrap_or_default();
-    let names = permissions.iter().map(Permission::name).map(str::to_owned).collect();
-    list(replaced(answer, change.revision), "permissions", names)
+/// Shows every field of every new row, because the signers approve whole rows.
+fn rights(answer: Answer, change: &SetRights) -> Answer {
+    let lines = change.roles.iter().map(role).chain(change.principals.iter().map(principal)).collect();
+    answer.table("changes", &["name", "replaces", "becomes"], lines)
 }
 
-fn principal(answer: Answer, change: &SetPrincipal) -> Answer {
+fn role(change: &SetRole) -> Vec<String> {
+    let permissions = Permissions::from_number(change.permissions).unwrap_or_default();
+    let names: Vec<_> = permissions.iter().map(Permission::name).collect();
+    let mut parts =
+        vec![format!("permissions {}", if names.is_empty() { "none".into() } else { names.join(", ") })];
+    parts.extend(change.inherits.iter().map(|parent| format!("inherits {parent}")));
+    vec![format!("role {}", change.name), replaced(change.revision), parts.join("; ")]
+}
+
+fn principal(change: &SetPrincipal) -> Vec<String> {
     let describe = |grant: Grant| match grant.expires_ms {
         Some(end) => format!("{grant}, until {}", utc_from_ms(end)),
         None => grant.to_string(),
     };
-    let grants = change.grants.iter().filter_map(Grant::from_message).map(describe).collect();
-    let answer = list(replaced(answer, change.revision), "grants", grants);
-    list(answer, "API key hashes", change.api_keys.iter().map(|hash| hex(hash)).collect())
+    let mut parts = vec![if change.suspended { "suspended" } else { "active" }.to_owned()];
+    if change.grants.is_empty() {
+        parts.push("no grant".into());
+    }
+    parts.extend(change.grants.iter().filter_map(Grant::from_message).map(describe));
+    parts.extend(change.api_keys.iter().map(|hash| format!("API key hash {}", hex(hash))));
+    vec![change.name.clone(), replaced(change.revision), parts.join("; ")]
 }
 
-fn replaced(answer: Answer, revision: u64) -> Answer {
-    let text = if revision == 0 { "nothing".to_owned() } else { format!("revision {revision}") };
-    answer.field_as("replaces", text, revision)
-}
-
-fn list(answer: Answer, name: &'static str, entries: Vec<String>) -> Answer {
-    let text = if entries.is_empty() { "none".to_owned() } else { entries.join("; ") };
-    answer.field_as(name, text, entries)
+fn replaced(revision: u64) -> String {
+    if revision == 0 { "nothing".to_owned() } else { format!("revision {revision}") }
 }
 
 fn kid_of(bundle: &[u8]) -> String {
