@@ -22,7 +22,7 @@ struct Signer {
     process: Child,
     socket: PathBuf,
     /// The pipe stays open, because the program ends when its output closes.
-    _stderr: BufReader<ChildStderr>,
+    stderr: BufReader<ChildStderr>,
 }
 
 impl Signer {
@@ -34,7 +34,7 @@ impl Signer {
         let mut stderr = BufReader::new(process.stderr.take().unwrap());
         let mut line = String::new();
         stderr.read_line(&mut line).unwrap();
-        let signer = Self { process, socket: folder.join("signer.sock"), _stderr: stderr };
+        let signer = Self { process, socket: folder.join("signer.sock"), stderr };
         assert!(line.starts_with("signing on"), "{line}");
         signer
     }
@@ -103,6 +103,26 @@ fn signed_event_verifies_and_refused_requests_use_no_number() {
     }
     assert_eq!(signer.request(&" ".repeat(6 * 64 * 1024 + 1)).0, 413);
     assert_eq!(signer.sign(), (0, 2));
+}
+
+#[test]
+fn signer_signs_only_the_listed_types_and_logs_each_signature() {
+    let workspace = workspace();
+    let statuses = |signer: &Signer| {
+        ["Rule.Deny.v1", "Verdict.Confirm.v1", "Anomaly.Found.v1"]
+            .map(|name| signer.request(&finding(json!({ "type": name }))).0)
+    };
+    assert_eq!(statuses(&Signer::start(&workspace, &["--first-seq", "1"])), [400, 400, 200]);
+    let mut signer = Signer::start(&workspace, &["--type", "Rule.Deny.v1", "--type", "Scan.*"]);
+    assert_eq!(statuses(&signer), [200, 400, 400]);
+    let mut line = String::new();
+    signer.process.kill().unwrap();
+    signer.stderr.read_to_string(&mut line).unwrap();
+    let line: Value = serde_json::from_str(&line).unwrap();
+    assert!(
+        line["type"] == "Rule.Deny.v1" && line["subject"] == "ip 203.0.113.7" && line["seq"] == 2,
+        "{line}"
+    );
 }
 
 #[test]

@@ -1,7 +1,8 @@
 //! `cybermesh signer`: numbers and signs events for programs without ML-DSA. See `docs/signer.md`.
 //!
-//! **Guarantees**: the signer signs only well-formed events of its own key. Two events never get the same sequence
-//! number, because each number is on disk before its event leaves. A refused request uses no number.
+//! **Guarantees**: the signer signs only well-formed events of its own key and of the listed types, and logs each of
+//! them before it leaves. Two events never get the same sequence number, because each number is on disk before its
+//! event leaves. A refused request uses no number.
 //!
 //! **Crashes**: a crash between that write and the response leaves a hole in the stream, which the chain reports.
 //! A signer without its counter file asks the chain, and never begins at 1 by itself.
@@ -15,7 +16,8 @@ use clap::Args;
 use cybermesh_executor::rows::keys::stream;
 use cybermesh_keys::{KeyRole, KeySet, Signer as _};
 use cybermesh_proto::event::SignedEvent;
-use serde_json::{Map, Value};
+use cybermesh_proto::event_type::{is_covered, is_type_pattern};
+use serde_json::{Map, Value, json};
 
 use super::draft::Draft;
 use super::failure::{Exit, Failure};
@@ -23,7 +25,7 @@ use super::nodes::{NodeArgs, block_on};
 use super::output::Answer;
 use super::passphrase::PassphraseFile;
 use super::rows::next_seq_after;
-use crate::time::{format_duration, now_ms};
+use crate::time::{format_duration, now_ms, utc_from_ms};
 pub(super) use counter::Counter;
 
 /// The decision that proves the highest used number is at most 60 s old. An idle chain decides every 10 s, and a
@@ -41,6 +43,9 @@ pub(super) struct Signer {
     /// Give the socket mode 0660 instead of 0600, so that its group can sign.
     #[arg(long)]
     group_access: bool,
+    /// A type to sign: Entity.Action.v1, Entity.*, or * for all types but rules and verdicts. Repeat for more types.
+    #[arg(long = "type", value_name = "PATTERN", default_value = "*", value_parser = parse_pattern)]
+    types: Vec<String>,
     /// The stream of the events. No other program may use this stream with the same key.
     #[arg(long, default_value_t = 0)]
     stream: u32,
@@ -59,6 +64,8 @@ pub(super) struct Signer {
 /// A key with the counter of its stream.
 struct StreamSigner {
     keys: KeySet,
+    /// The patterns of the types that the signer signs.
+    types: Vec<String>,
     counter: Counter,
 }
 
@@ -69,7 +76,8 @@ pub(super) fn run(arguments: &Signer) -> Result<Answer, Failure> {
         return Err(Failure::usage(what, "use the key file of a registered producer"));
     }
     let counter = arguments.open_counter(&keys)?;
-    block_on(serve::serve(StreamSigner { keys, counter }, &arguments.listen, arguments.group_access))?;
+    let signer = StreamSigner { keys, types: arguments.types.clone(), counter };
+    block_on(serve::serve(signer, &arguments.listen, arguments.group_access))?;
     Ok(Answer::new("stopped"))
 }
 
@@ -116,8 +124,25 @@ impl StreamSigner {
                 return Err(Failure::usage(format!("the signer assigns {name}"), "leave the field out"));
             }
         }
+        if let Some(event_type) = fields.get("type").and_then(Value::as_str)
+            && !is_covered(self.types.iter().map(String::as_str), event_type)
+        {
+            let what = format!("this signer does not sign the type {event_type}");
+            return Err(Failure::usage(what, "start the signer with --type for this type"));
+        }
         let signed = Draft::from_value(Value::Object(fields))?.sign(&self.keys)?;
+        let event = signed.event();
         self.counter.advance()?;
+        let line = json!({
+            "at": utc_from_ms(now_ms()),
+            "signed": signed.id().to_string(),
+            "type": event.r#type,
+            "tenant": event.tenant,
+            "subject": format!("{} {}", event.entity_kind, event.entity_value),
+            "stream": event.stream,
+            "seq": event.seq,
+        });
+        eprintln!("{line}");
         Ok(signed)
     }
 }
@@ -128,6 +153,10 @@ fn check_age(node: &str, age_ms: u64) -> Result<(), Failure> {
     }
     let what = format!("the newest decision of {node} is {} old", format_duration(age_ms));
     Err(Failure { exit: Exit::Unhealthy, what, because: None, remedy: None })
+}
+
+fn parse_pattern(text: &str) -> Result<String, &'static str> {
+    if is_type_pattern(text) { Ok(text.to_owned()) } else { Err("write Entity.Action.v1, Entity.* or *") }
 }
 
 fn parse_socket(text: &str) -> Result<PathBuf, &'static str> {
