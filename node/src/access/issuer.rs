@@ -148,8 +148,7 @@ impl Issuer {
     fn fetch(&self) -> Result<Keys, String> {
         let discovery =
             self.get(&format!("{}/.well-known/openid-configuration", self.url.trim_end_matches('/')))?;
-        let address = discovery.get("jwks_uri").and_then(Value::as_str).filter(|url| is_protected(url));
-        let document = self.get(address.ok_or("the issuer names no https address of its keys")?)?;
+        let document = self.get(address_of_keys(&self.url, &discovery)?)?;
         let listed = document.get("keys").and_then(Value::as_array).ok_or("the issuer lists no keys")?;
         Ok(listed.iter().filter_map(signing_key).collect())
     }
@@ -160,6 +159,20 @@ impl Issuer {
         let body = response.body_mut().with_config().limit(DOCUMENT_BYTES_MAX).read_to_vec();
         serde_json::from_slice(&body.map_err(|cause| failed(&cause))?).map_err(|cause| failed(&cause))
     }
+}
+
+/// Returns the address of the keys, if the discovery document is that of `issuer`. An HTTPS issuer may not name plain
+/// loopback, where any local user could answer.
+fn address_of_keys<'a>(issuer: &str, discovery: &'a Value) -> Result<&'a str, String> {
+    let field = |name: &str| discovery.get(name).and_then(Value::as_str).unwrap_or_default();
+    let (named, address) = (field("issuer"), field("jwks_uri"));
+    if named != issuer {
+        return Err(format!("the discovery document names the issuer `{named:.200}`, and not {issuer}"));
+    }
+    if !is_protected(address) || (issuer.starts_with("https:") && !address.starts_with("https:")) {
+        return Err(format!("the discovery document names keys at `{address:.200}`, which is not https"));
+    }
+    Ok(address)
 }
 
 /// Returns `None` for a key of an unknown type or for encryption, which must not hide the issuer's other keys.
@@ -214,5 +227,20 @@ mod tests {
         let urls =
             ["https://id.example", "http://[::1]:80/a", "http://id.example", "http://localhost@id.example"];
         assert_eq!(urls.map(is_protected), [true, true, false, false]);
+    }
+
+    #[test]
+    fn discovery_must_name_its_issuer_and_keys_that_are_as_protected() {
+        let (remote, local) = ("https://id.example", "http://127.0.0.1:8080");
+        for (issuer, named, keys, is_accepted) in [
+            (remote, remote, "https://keys.example/jwks", true),
+            (local, local, "http://127.0.0.1:8080/jwks", true),
+            (remote, "https://id.example/other", "https://id.example/jwks", false),
+            (remote, remote, "http://127.0.0.1:8080/jwks", false),
+            (local, local, "http://id.example/jwks", false),
+        ] {
+            let discovery = serde_json::json!({ "issuer": named, "jwks_uri": keys });
+            assert_eq!(address_of_keys(issuer, &discovery).is_ok(), is_accepted, "{issuer}: {discovery}");
+        }
     }
 }
