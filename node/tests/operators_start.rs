@@ -5,6 +5,7 @@ mod common;
 
 use std::fs;
 use std::io::{BufRead as _, BufReader};
+use std::os::unix::fs::PermissionsExt as _;
 use std::process::{Command, Stdio};
 
 use common::Workspace;
@@ -57,6 +58,17 @@ fn store_loss_is_logged_but_not_on_first_start() {
     assert!(!lost());
     fs::remove_dir_all(workspace.home(1).join("data")).unwrap();
     assert!(lost());
+}
+
+#[test]
+fn home_and_the_files_of_a_node_are_closed_to_other_users() {
+    rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o022));
+    let workspace = Workspace::new();
+    start(&workspace, &[]);
+    for path in [".", "keys", "data", "data/audit", "data/payload", "data/state"] {
+        let mode = fs::metadata(workspace.home(1).join(path)).unwrap().permissions().mode();
+        assert_eq!(mode & 0o077, 0, "{path} has mode {mode:o}");
+    }
 }
 
 #[test]

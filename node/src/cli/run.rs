@@ -71,6 +71,8 @@ pub(super) struct Dev {
 
 /// Runs `cybermesh start`.
 pub(super) fn node(arguments: &Start) -> Result<Answer, Failure> {
+    // The stores and the audit log stay private even in a folder that others may enter, such as a mounted volume.
+    rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o077));
     let flags = arguments.settings.iter().map(|setting| {
         let pair = setting.split_once('=').map(|(key, value)| (key.to_owned(), value.to_owned()));
         pair.ok_or_else(|| {

@@ -2,7 +2,7 @@
 
 use std::fs;
 use std::io::{Read as _, Write as _};
-use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _};
+use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
 use cybermesh_proto::{Code, Refusal};
@@ -93,9 +93,13 @@ pub(super) fn check_private(path: &Path) -> Result<(), SetupError> {
     Err(SetupError::key(path, refusal.into()))
 }
 
-/// Creates a directory and its parents.
-pub(super) fn make_folder(path: &Path) -> Result<(), SetupError> {
-    fs::create_dir_all(path).map_err(|error| SetupError::file(path, &error))
+/// Creates a directory and its parents with mode 0700, because keys, events and audit logs are confidential.
+pub(crate) fn make_folder(path: &Path) -> Result<(), SetupError> {
+    fs::DirBuilder::new()
+        .recursive(true)
+        .mode(0o700)
+        .create(path)
+        .map_err(|error| SetupError::file(path, &error))
 }
 
 pub(super) fn sync_folder_of(path: &Path) -> std::io::Result<()> {

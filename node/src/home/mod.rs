@@ -47,7 +47,7 @@ pub use authority::Authority;
 pub(crate) use cluster::OPERATOR_KEY;
 pub use cluster::make_cluster;
 pub(crate) use connections::redacted;
-pub(crate) use layout::AUDIT;
+pub(crate) use layout::{AUDIT, make_folder};
 pub use make::{JoinPlan, make_joining, new_keys};
 pub use open::Home;
 pub use open_keys::open_keys;

@@ -102,8 +102,8 @@ pub(super) fn save(arguments: &Save) -> Result<Answer, Failure> {
 
 /// Creates the folder, and excludes other runs until the returned handle is dropped.
 fn lock(folder: &Path) -> Result<File, Failure> {
-    let failed = |error| Failure::file(folder, &error);
-    let handle = fs::create_dir_all(folder).and_then(|()| File::open(folder)).map_err(failed)?;
+    crate::home::make_folder(folder)?;
+    let handle = File::open(folder).map_err(|error| Failure::file(folder, &error))?;
     let remedy = "wait until the other `records save` in this folder has ended";
     handle.try_lock().map_err(|error| Failure::lock(folder, &error, remedy))?;
     Ok(handle)
