@@ -137,8 +137,7 @@ async fn compare_throughput() {
     let EngineHandle { genesis, state, payload, certified, status, .. } = node.engine.clone();
     let engine = EngineHandle::new(genesis, state, payload, certified, status, queue.clone());
 
-    let log =
-        Log::open(&folder.path().join("audit"), Rotation { file_bytes: u64::MAX, files_kept: 1 }).unwrap();
+    let log = Log::open(&folder.path().join("audit"), Rotation::NEVER).unwrap();
     let (with_log, (_stop, stopped)) = (Recorder::default(), watch::channel(false));
     tokio::spawn(run_writer(log, with_log.clone(), Registry::new(), stopped));
     let channels = Channels::default().with_token(&key).unwrap();

@@ -90,7 +90,9 @@ async fn pruned_data_gives_410_with_the_oldest_height_and_its_time() {
         // The genesis has a full minute as its time, and each height takes a second.
         let named =
             answer.contains(&format!("kept height is {oldest} (")) && answer.contains(&format!(":0{oldest}"));
-        assert!(named && answer.contains("api.pruned"), "{path}: {answer}");
+        let code =
+            if path.contains("/stream") { "last_event_id_outside_replay_window" } else { "api.pruned" };
+        assert!(named && answer.contains(&format!(r#""code":"{code}""#)), "{path}: {answer}");
     }
     for path in [&format!("{}?receipt=true", event(4)), "/v1/blocks/4", "/v1/rules?height=6", search] {
         assert_eq!(get(address, path).0, 200, "{path}");

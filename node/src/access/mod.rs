@@ -114,6 +114,11 @@ impl Access {
         }
     }
 
+    /// Returns the user that a JWT of a known issuer names, without verifying the token. The name is only for the log.
+    pub(crate) fn claimed_user(&self, token: &str) -> Option<String> {
+        self.0.tokens.claimed_user(token)
+    }
+
     /// Returns the identity of a loopback client without a credential.
     pub(crate) fn local_identity(&self) -> Result<Identity, Refusal> {
         let refused = || Refusal::new(Code::AuthnDenyNoCredential, "this node gives `local` no role");

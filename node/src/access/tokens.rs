@@ -53,6 +53,18 @@ impl Tokens {
         Ok(Self(issuers))
     }
 
+    /// Returns the principal that an unverified token names.
+    pub(super) fn claimed_user(&self, token: &str) -> Option<String> {
+        #[derive(Deserialize)]
+        struct Claimed {
+            iss: String,
+            sub: String,
+        }
+        let Claimed { iss, sub } = insecure_decode(token).ok()?.claims;
+        let (issuer, _) = self.0.get(&iss)?;
+        Some(format!("user:{issuer}/{sub}"))
+    }
+
     /// Returns the identity of a valid token.
     pub(super) async fn verify(&self, token: &str, settings: &AccessSettings) -> Result<Identity, Refusal> {
         let (url, algorithm, kid) = select_key(token)?;

@@ -20,7 +20,7 @@ use futures::future::BoxFuture;
 use hyper::body::Frame;
 
 use super::connection::{ConnectionInfo, WITHOUT_GRANT};
-use super::host::check_host;
+use super::host::{check_host, check_site};
 use super::metered::Protocol;
 use super::problem::Problem;
 use super::{needs, status};
@@ -64,6 +64,10 @@ impl Authorizer {
         if route.is_some_and(|route| needs::is_open(request.method().as_str(), route.as_str())) {
             return self.run_open(connection, request, next).await;
         }
+        let has_route = route.is_some();
+        check_site(request.headers()).inspect_err(|refusal| {
+            self.access.recorder().refused(connection.listener, connection.from, refusal.clone());
+        })?;
         let (entry, object) = self.target(&request);
         let method = entry.map_or(UNKNOWN, |(name, _)| name);
         let Self { protocol, access, table } = self;
@@ -76,7 +80,11 @@ impl Authorizer {
             certificate: connection.certificate.clone(),
         };
         let login = authenticate(&caller.access, connection, request.headers()).await;
-        let (identity, is_login) = login.map_err(|refusal| caller.refuse_login("", refusal))?;
+        let (identity, is_login) = login.map_err(|refusal| {
+            let token = bearer_token(request.headers()).unwrap_or_default();
+            let claimed = token.and_then(|token| caller.access.claimed_user(token));
+            caller.refuse_login(&claimed.unwrap_or_default(), refusal)
+        })?;
         let client = match identity.credential {
             Credential::Local(_) => Submitter::Connection(connection.registration.id),
             _ => Submitter::Principal(sha256(&[identity.principal.as_bytes()])),
@@ -91,7 +99,9 @@ impl Authorizer {
             connection.set_login(bearer_token(request.headers())?, identity);
         }
         if entry.is_none() {
-            let refusal = Refusal::new(Code::ApiNotFound, "no such method or path: see /openapi.json");
+            // The router adds the header `Allow` to the answer for a known route.
+            let code = if has_route { Code::ApiMethod } else { Code::ApiNotFound };
+            let refusal = Refusal::new(code, "no such method or path: see /openapi.json");
             return Err(rights.refuse(checked.height, refusal));
         }
         request.extensions_mut().insert(connection.registration.account(client));

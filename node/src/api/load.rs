@@ -16,6 +16,7 @@ use std::time::Duration;
 use cybermesh_engine::{Admitted, BlockOutcomes, Dropped, SUBMISSION_BYTES};
 use cybermesh_proto::access::{Label, Permission};
 use cybermesh_proto::consensus::ItemKind;
+use cybermesh_proto::event::SignedEvent;
 use cybermesh_proto::{Code, Height, ItemId, Refusal};
 use cybermesh_state::is_final;
 use futures::stream::FuturesUnordered;
@@ -28,7 +29,7 @@ use super::budget::Account;
 use super::reads::{Cost, ReadPool};
 use super::visibility::Audience;
 use super::{pb, status};
-use crate::access::Rights;
+use crate::access::{ActiveGrant, Checked, Rights};
 use crate::chain::{CertifiedView, ReadError};
 
 /// One call has at most 32,768 events in flight, which is about 1.5 s at 20,000 events per second.
@@ -173,19 +174,10 @@ async fn submit(
         ));
     }
     let checked = rights.check().await?;
-    rights.set_object("events".into());
-    // A grant without limits covers every event, so one decision serves the whole message.
-    let is_unlimited = checked.grants.allow(Permission::Submit, Label::Everything);
-    if is_unlimited {
-        rights.decide(&checked, Permission::Submit, Label::Everything)?;
-    }
-    let decide = |event: &[u8]| {
-        rights.decide(&checked, Permission::Submit, Audience::of_submission(ItemKind::Event, event).label())
-    };
-    let enqueue = |event: Vec<u8>| {
+    let decisions = decide_all(rights, &checked, &events)?;
+    let enqueue = |(event, allowed): (Vec<u8>, Result<(), Refusal>)| {
         let bytes = event.len().saturating_add(SUBMISSION_BYTES);
         let number = load.register(bytes);
-        let allowed = if is_unlimited { Ok(()) } else { decide(&event) };
         // The event stays in the queue even if this call ends.
         let pending = allowed.and_then(|()| reads.engine.enqueue(rights.client(), ItemKind::Event, event));
         async move {
@@ -196,7 +188,46 @@ async fn submit(
             (number, bytes, admitted)
         }
     };
-    Ok(events.into_iter().map(enqueue).collect())
+    Ok(events.into_iter().zip(decisions).map(enqueue).collect())
+}
+
+/// Decides about each event of a message. The audit log gets one line for each deciding grant, and one for all refused
+/// events. A line has the number of its events, the IDs of the first and the last one, and the tenant of the first.
+fn decide_all(
+    rights: &Rights,
+    checked: &Checked,
+    events: &[Vec<u8>],
+) -> Result<Vec<Result<(), Refusal>>, Refusal> {
+    // A grant without limits covers every event, so the node need not decode them here.
+    let is_unlimited = checked.grants.allow(Permission::Submit, Label::Everything);
+    let audience = |event: &[u8]| {
+        if is_unlimited { Audience::ANY_SUBMISSION } else { Audience::of_submission(ItemKind::Event, event) }
+    };
+    let mut decisions = Vec::new();
+    let mut lines: Vec<(Option<&ActiveGrant>, Vec<&[u8]>)> = Vec::new();
+    for event in events.iter().map(Vec::as_slice) {
+        let decision = checked.grants.decide(Permission::Submit, audience(event).label());
+        let grant = decision.as_ref().ok().copied();
+        match lines.iter_mut().find(|(known, _)| *known == grant) {
+            Some((_, events)) => events.push(event),
+            None => lines.push((grant, vec![event])),
+        }
+        decisions.push(decision.map(drop));
+    }
+    for (grant, events) in lines {
+        let (Some(first), Some(last)) = (events.first(), events.last()) else { continue };
+        rights.set_object(format!("events: {}, first {}, last {}", events.len(), id_of(first), id_of(last)));
+        let recorded = rights.decide(checked, Permission::Submit, audience(first).label());
+        // A refused event reports its own refusal, and does not end the call.
+        if grant.is_some() {
+            recorded?;
+        }
+    }
+    Ok(decisions)
+}
+
+fn id_of(event: &[u8]) -> String {
+    SignedEvent::decode(event).map_or_else(|_| "invalid".to_owned(), |event| event.id().to_string())
 }
 
 impl LoadState {

@@ -61,6 +61,7 @@ const PAGES: [&str; 3] = ["/", "/console/{name}", "/verify.html"];
 
 const ROUTES: &[(&str, Needs)] = &[
     ("GET /openapi.json", ANY),
+    ("GET /v1/identity", ANY),
     ("GET /v1/status", CHAIN),
     ("GET /v1/genesis", CHAIN),
     ("GET /v1/validators", CHAIN),

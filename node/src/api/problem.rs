@@ -25,6 +25,7 @@ impl Problem {
             _ if matches!(self.0.code, Code::WireTooLarge | Code::EventTooLarge) => {
                 StatusCode::PAYLOAD_TOO_LARGE
             }
+            _ if self.0.code == Code::ApiMethod => StatusCode::METHOD_NOT_ALLOWED,
             tonic::Code::Unavailable => StatusCode::SERVICE_UNAVAILABLE,
             tonic::Code::ResourceExhausted => StatusCode::TOO_MANY_REQUESTS,
             tonic::Code::Unimplemented => StatusCode::NOT_IMPLEMENTED,

@@ -5,6 +5,7 @@ use std::time::UNIX_EPOCH;
 
 use cybermesh_engine::NodeState;
 use cybermesh_net::{LinkError, LinkState, PeerState};
+use cybermesh_proto::Refusal;
 use cybermesh_proto::access::{Label, Permission};
 use tokio::sync::{mpsc, watch};
 use tokio_stream::wrappers::ReceiverStream;
@@ -37,6 +38,24 @@ fn open<T>(request: Request<T>, object: impl FnOnce(&T) -> String) -> Result<(Ri
     let rights: Rights = extension(&request)?;
     rights.set_object(object(request.get_ref()));
     Ok((rights, request.into_inner()))
+}
+
+/// Returns the client's principal and its present grants.
+pub(super) async fn identity(rights: &Rights) -> Result<pb::IdentityReply, Refusal> {
+    let checked = rights.check().await?;
+    let identity = rights.identity();
+    let permissions = Permission::ALL.into_iter().filter(|one| checked.grants.allow(*one, Label::Common));
+    Ok(pb::IdentityReply {
+        principal: identity.principal.clone(),
+        groups: identity.groups.clone(),
+        grants: checked.grants.0.iter().map(ToString::to_string).collect(),
+        permissions: permissions.map(|one| one.name().to_owned()).collect(),
+        expires_at_ms: match identity.credential {
+            Credential::Issued { expires_ms, .. } => expires_ms,
+            Credential::ApiKey(_) | Credential::Local(_) => 0,
+        },
+        height: checked.height.get(),
+    })
 }
 
 impl Service {
@@ -115,7 +134,7 @@ impl pb::node_server::Node for Service {
         let reads = Arc::clone(&self.reads);
         let shutdown = self.shutdown.clone();
         let unread = extension::<Arc<Account>>(&request)?.charge(0);
-        let (rights, wanted) = open(request, |_| "whole heights".to_owned())?;
+        let (rights, wanted) = open(request, |wanted| format!("from height {}", wanted.from_height))?;
         // The task ends when the client disconnects or the server shuts down.
         tokio::spawn(async move {
             tokio::select! {
@@ -140,21 +159,8 @@ impl pb::node_server::Node for Service {
     }
 
     async fn identity(&self, request: Request<pb::IdentityRequest>) -> RpcResult<pb::IdentityReply> {
-        let rights: Rights = extension(&request)?;
-        let checked = rights.check().await.map_err(|refusal| status::from_refusal(&refusal))?;
-        let identity = rights.identity();
-        let permissions = Permission::ALL.into_iter().filter(|one| checked.grants.allow(*one, Label::Common));
-        Ok(Response::new(pb::IdentityReply {
-            principal: identity.principal.clone(),
-            groups: identity.groups.clone(),
-            grants: checked.grants.0.iter().map(ToString::to_string).collect(),
-            permissions: permissions.map(|one| one.name().to_owned()).collect(),
-            expires_at_ms: match identity.credential {
-                Credential::Issued { expires_ms, .. } => expires_ms,
-                Credential::ApiKey(_) | Credential::Local(_) => 0,
-            },
-            height: checked.height.get(),
-        }))
+        let reply = identity(&extension(&request)?).await;
+        reply.map(Response::new).map_err(|refusal| status::from_refusal(&refusal))
     }
 
     async fn row(&self, request: Request<pb::RowRequest>) -> RpcResult<pb::RowReply> {
@@ -213,10 +219,14 @@ impl pb::node_server::Node for Service {
         let (answers, stream) = mpsc::channel(UNREAD_MAX);
         let reads = Arc::clone(&self.reads);
         let shutdown = self.shutdown.clone();
+        // The call gets its line first, because the task changes the object with each message.
+        let rights: Rights = extension(&request)?;
+        let recorded = rights.check().await.and_then(|checked| rights.record_call(&checked));
+        recorded.map_err(|refusal| status::from_refusal(&refusal))?;
         // The task ends when the client disconnects or the server shuts down.
         tokio::spawn(load::run(
             reads,
-            (extension(&request)?, extension(&request)?),
+            (rights, extension(&request)?),
             request.into_inner(),
             answers,
             shutdown,

@@ -83,7 +83,7 @@ pub(super) fn kind(code: Code) -> tonic::Code {
         | Code::AuthnDenyExpired
         | Code::AuthnDenyPrincipalRevoked => tonic::Code::Unauthenticated,
         Code::ApiNotFound => tonic::Code::NotFound,
-        Code::ApiPruned => tonic::Code::OutOfRange,
+        Code::ApiPruned | Code::LastEventIdOutsideReplayWindow => tonic::Code::OutOfRange,
         // A wrong signature of an item counts here, because a new login would not help.
         _ if is_denial(code) => tonic::Code::PermissionDenied,
         _ => tonic::Code::InvalidArgument,

@@ -46,6 +46,8 @@ const UNKNOWN: Audience = Audience::fixed(&[Permission::Events], Label::Everythi
 impl Audience {
     /// The audience of decisions.
     pub(super) const CHAIN: Self = CHAIN;
+    /// The clients that may submit every event.
+    pub(super) const ANY_SUBMISSION: Self = Self::fixed(&[Permission::Submit], Label::Everything);
 
     const fn fixed(permissions: &'static [Permission], label: Label<'static>) -> Self {
         Self { permissions, owner: Owner::Fixed(label) }

@@ -232,7 +232,7 @@ mod tests {
     fn write(principal: &str, files: u64, files_kept: u64) -> (Lines, Vec<LogReport>) {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("audit");
-        let mut log = Log::open(&path, Rotation { file_bytes: 1, files_kept }).unwrap();
+        let mut log = Log::open(&path, Rotation { file_bytes: 1, files_kept, keep_hours: 0 }).unwrap();
         let record = |index: u64| Record {
             principal: principal.into(),
             at: utc_from_ms(10 * index),

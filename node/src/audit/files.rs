@@ -217,7 +217,7 @@ mod tests {
     /// Writes 4,000 lines in four files, each longer than a page. The first file is deleted.
     fn reader(folder: &Path) -> Reader {
         let path = folder.join("audit");
-        let mut log = Log::open(&path, Rotation { file_bytes: 1, files_kept: 2 }).unwrap();
+        let mut log = Log::open(&path, Rotation { file_bytes: 1, files_kept: 2, keep_hours: 0 }).unwrap();
         for _ in 0..4 {
             log.add(&vec![Record { reason: "r".repeat(100), ..Record::default() }; 1000]).unwrap();
             log.delete_expired().unwrap();

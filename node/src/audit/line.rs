@@ -12,6 +12,8 @@ pub(super) const VERSION: u16 = 2;
 const TEXT_BYTES_MAX: usize = cybermesh_proto::access::PRINCIPAL_BYTES_MAX;
 /// A line is shorter than 8 KiB: four texts that escaping can double, 64 peaks, and the fixed fields.
 pub(super) const LINE_BYTES_MAX: u64 = 8 * 1024;
+/// A line has at most 400 bytes beside its method, principal, object, tenant and reason, unless it begins a file.
+const FIXED_BYTES_MAX: u64 = 400;
 /// The `previous` hash of line 0.
 pub(super) const INITIAL_HASH: Digest = Digest::ZERO;
 
@@ -46,6 +48,13 @@ pub(crate) struct Record {
 impl Record {
     /// The result of a login or request that the node has accepted.
     pub(crate) const OK: &str = "ok";
+    /// The reason of a line that counts the entries beyond a principal's budget.
+    pub(super) const SUMMARY: &str = "summary beyond the budget";
+
+    /// Returns an upper bound of the size of this record's line.
+    pub(super) fn bytes(&self) -> u64 {
+        line_bytes([&self.method, &self.principal, &self.object, &self.tenant, &self.reason])
+    }
 
     pub(crate) fn is_ok(&self) -> bool {
         self.result == Self::OK
@@ -76,6 +85,8 @@ pub(super) struct FileStart {
     pub(super) peaks: Vec<String>,
     /// The index of the oldest line that the node still keeps. A rotation has deleted the lines before it.
     pub(super) oldest: u64,
+    /// The Unix time in ms at which the file began. All lines of earlier files are older.
+    pub(super) began_ms: u64,
 }
 
 impl Line {
@@ -107,6 +118,12 @@ impl Filter {
         self.principal.as_ref().is_none_or(|principal| *principal == record.principal)
             && record.at_ms().is_none_or(|at_ms| times.contains(&at_ms))
     }
+}
+
+/// Returns an upper bound of the size of a line with these printable texts. JSON escapes two of their characters.
+pub(super) fn line_bytes(texts: [&str; 5]) -> u64 {
+    let escaped = |text: &str| (text.len() + text.matches(['"', '\\']).count()) as u64;
+    FIXED_BYTES_MAX + texts.into_iter().map(escaped).sum::<u64>()
 }
 
 /// Cuts a text to its limit, and replaces every character that is not printable ASCII.
@@ -144,11 +161,30 @@ mod tests {
             count: u64::MAX,
         };
         let hash = INITIAL_HASH.to_string();
-        let file = Some(FileStart { peaks: vec![hash.clone(); 64], oldest: u64::MAX });
+        let file = Some(FileStart { peaks: vec![hash.clone(); 64], oldest: u64::MAX, began_ms: u64::MAX });
         let line = Line { version: VERSION, record, previous: hash, file };
         let bytes = serde_json::to_vec(&line).unwrap();
         assert!((bytes.len() as u64) < LINE_BYTES_MAX, "{}", bytes.len());
         assert_eq!(Line::parse(&bytes).unwrap(), line);
+    }
+
+    #[test]
+    fn estimate_covers_a_line_with_escapes() {
+        let record = Record {
+            index: 1 << 36,
+            at: utc_from_ms(1 << 41),
+            kind: "connection".into(),
+            listener: "admin.listen".into(),
+            from: ["ffff"; 8].join(":"),
+            object: "\"\\".repeat(128),
+            result: "last_event_id_outside_replay_window".into(),
+            height: 1 << 36,
+            count: 1 << 30,
+            ..Record::default()
+        };
+        let estimate = record.bytes();
+        let line = Line { version: VERSION, record, previous: INITIAL_HASH.to_string(), file: None };
+        assert!((serde_json::to_vec(&line).unwrap().len() as u64) < estimate);
     }
 
     #[test]

@@ -2,6 +2,8 @@
 //!
 //! A rotation is a single rename. The first line of the new file continues the hash chain and the tree, even after a
 //! crash. That line also announces the deletion of the oldest file, so a check can tell a rotation from a removal.
+//!
+//! A rotation never deletes young lines. If the limit of files would demand that, the write fails instead.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write as _};
@@ -14,9 +16,11 @@ use rustix::fs::{FallocateFlags, fallocate};
 
 use super::files::{FileLines, first_line, rotated_files};
 use super::line::{FileStart, INITIAL_HASH, Line, Record, VERSION};
+use crate::time::now_ms;
 
 /// The log keeps 4 MiB allocated beyond its end, so that a node with a full disk can answer some 10,000 requests.
 const SPARE_BYTES: u64 = 4 * 1024 * 1024;
+const HOUR_MS: u64 = 3_600_000;
 
 /// The limits on the disk space of a log.
 #[derive(Clone, Copy, Debug)]
@@ -26,6 +30,18 @@ pub struct Rotation {
     /// The number of rotated files to keep. The minimum is one, because the hash chain continues from the
     /// newest rotated file.
     pub files_kept: u64,
+    /// The hours for which every line stays.
+    pub keep_hours: u64,
+}
+
+impl Rotation {
+    /// The limits of a log that has a single, endless file.
+    pub const NEVER: Self = Self { file_bytes: u64::MAX, files_kept: 1, keep_hours: 0 };
+
+    /// Returns the bytes that an hour may add. The young lines can belong to one more hour than `keep_hours`.
+    pub(super) const fn hourly_bytes(self) -> u64 {
+        self.file_bytes.saturating_mul(self.files_kept) / self.keep_hours.saturating_add(1)
+    }
 }
 
 /// The state that the next line continues: the tree, the hash of the last line, and the oldest kept line.
@@ -46,7 +62,8 @@ impl Head {
     /// Appends a line for each record, and returns the text. The first line may begin a file.
     fn append_all(&mut self, records: &[Record], begins_file: bool) -> io::Result<Vec<u8>> {
         let peaks = self.tree.peaks().iter().map(ToString::to_string).collect();
-        let mut file = if begins_file { Some(FileStart { peaks, oldest: self.oldest }) } else { None };
+        let start = FileStart { peaks, oldest: self.oldest, began_ms: now_ms() };
+        let mut file = if begins_file { Some(start) } else { None };
         let mut text = Vec::new();
         for record in records {
             let record = Record { index: self.tree.size(), ..record.clone() };
@@ -91,6 +108,10 @@ impl Log {
 
     pub(super) fn path(&self) -> &Path {
         &self.path
+    }
+
+    pub(super) const fn rotation(&self) -> Rotation {
+        self.rotation
     }
 
     /// Returns the size and the root of the tree over all synced lines.
@@ -140,23 +161,44 @@ impl Log {
         if length < self.rotation.file_bytes {
             return Ok(file);
         }
+        let rotated = rotated_files(&self.path)?;
+        let second = rotated.get(1).map_or(&self.path, |(_, file)| file);
+        if rotated.len() as u64 >= self.rotation.files_kept && self.is_young(first_line(second)?.as_ref()) {
+            let hours = self.rotation.keep_hours;
+            return Err(io::Error::other(format!(
+                "all files have lines of the last {hours} h; raise audit.files_kept, or lower audit.keep_hours"
+            )));
+        }
         // Truncation releases the space beyond the end, so that the next file can take it.
         file.set_len(length)?;
-        let next = rotated_files(&self.path)?.last().map_or(1, |(number, _)| number.saturating_add(1));
+        let next = rotated.last().map_or(1, |(number, _)| number.saturating_add(1));
         fs::rename(&self.path, self.path.with_extension(next.to_string()))?;
         open_for_append(&self.path)
     }
 
-    /// Returns the rotated files beyond the limit, and the index of the oldest line that remains without them.
+    /// Returns whether the file that begins with this line is so new that the file before it must stay.
+    fn is_young(&self, first: Option<&Line>) -> bool {
+        let keep_ms = self.rotation.keep_hours.saturating_mul(HOUR_MS);
+        let start = first.and_then(|line| line.file.as_ref());
+        // A date far ahead comes from a wrong clock, and must not block the log until that date.
+        start.is_some_and(|start| now_ms().abs_diff(start.began_ms) < keep_ms)
+    }
+
+    /// Returns the old files beyond the limit, and the index of the oldest line that remains without them.
     fn surplus(&self) -> io::Result<(Vec<PathBuf>, u64)> {
-        let mut surplus: Vec<_> = rotated_files(&self.path)?.into_iter().map(|(_, file)| file).collect();
+        let rotated = rotated_files(&self.path)?;
         let files_kept = usize::try_from(self.rotation.files_kept).unwrap_or(usize::MAX);
-        let kept = surplus.split_off(surplus.len().saturating_sub(files_kept));
-        let first = match kept.first() {
-            Some(file) if !surplus.is_empty() => first_line(file)?,
-            _ => None,
-        };
-        Ok((surplus, first.map_or(self.head.oldest, |line| line.record.index)))
+        let pairs = rotated.iter().zip(rotated.iter().skip(1));
+        let (mut surplus, mut oldest) = (Vec::new(), self.head.oldest);
+        for ((_, file), (_, next)) in pairs.take(rotated.len().saturating_sub(files_kept)) {
+            let first = first_line(next)?;
+            if self.is_young(first.as_ref()) {
+                break;
+            }
+            surplus.push(file.clone());
+            oldest = first.map_or(oldest, |line| line.record.index);
+        }
+        Ok((surplus, oldest))
     }
 }
 
@@ -205,8 +247,6 @@ mod tests {
     use super::*;
     use crate::audit::files::AllLines;
 
-    const NEVER: Rotation = Rotation { file_bytes: u64::MAX, files_kept: 1 };
-
     fn lines(path: &Path) -> Vec<Vec<u8>> {
         let mut all = AllLines::open(path).unwrap();
         std::iter::from_fn(|| all.next_line().unwrap()).collect()
@@ -226,7 +266,7 @@ mod tests {
         let path = folder.path().join("audit");
         append(&path, b"{\"version\":2");
         for torn in [0, 1, 300, 8191, 8192, 50_000] {
-            Log::open(&path, NEVER).unwrap().add(&[Record::default()]).unwrap();
+            Log::open(&path, Rotation::NEVER).unwrap().add(&[Record::default()]).unwrap();
             append(&path, &vec![0; torn]);
         }
         assert_eq!(indices(&path), [0, 1, 2, 3, 4, 5]);
@@ -236,7 +276,7 @@ mod tests {
     fn one_tree_covers_all_lines_across_rotations_deletions_and_crashes() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("audit");
-        let rotation = Rotation { file_bytes: 1, files_kept: 3 };
+        let rotation = Rotation { file_bytes: 1, files_kept: 3, keep_hours: 0 };
         let mut tree = Frontier::default();
         let mut previous = INITIAL_HASH;
         for round in 1..=11 {
@@ -261,7 +301,7 @@ mod tests {
     fn repeated_write_replaces_the_remains_of_a_failed_one() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("audit");
-        let mut log = Log::open(&path, NEVER).unwrap();
+        let mut log = Log::open(&path, Rotation::NEVER).unwrap();
         log.add(&[Record::default()]).unwrap();
         let (written, state) = (fs::read(&path).unwrap(), log.state());
         fs::remove_file(&path).unwrap();
@@ -275,5 +315,35 @@ mod tests {
         log.failed_at = Some(written.len() as u64);
         log.add(&[Record::default()]).unwrap();
         assert_eq!(indices(&path), [0, 1]);
+    }
+
+    #[test]
+    fn log_that_is_full_of_young_lines_neither_grows_nor_deletes_until_they_age() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("audit");
+        let add = |files_kept| {
+            let mut log = Log::open(&path, Rotation { file_bytes: 1, files_kept, keep_hours: 1 }).unwrap();
+            log.add(&[Record::default()]).and_then(|()| log.delete_expired())
+        };
+        (0..4).for_each(|_| add(3).unwrap());
+        assert!(add(3).unwrap_err().to_string().contains("raise audit.files_kept"));
+        assert_eq!(indices(&path), [0, 1, 2, 3]);
+
+        let redate = |number: &str, began_ms: u64| {
+            let file = path.with_extension(number);
+            let mut line = first_line(&file).unwrap().unwrap();
+            line.file.as_mut().unwrap().began_ms = began_ms;
+            fs::write(&file, serde_json::to_string(&line).unwrap() + "\n").unwrap();
+        };
+        // The second file began an hour ago, so only the first file is old, whatever the new limit says.
+        redate("2", now_ms() - HOUR_MS);
+        add(1).unwrap();
+        assert!(add(1).is_err());
+        assert_eq!(indices(&path), [1, 2, 3, 4]);
+
+        // A clock that was a year ahead does not block the log for a year.
+        redate("3", now_ms() + 8760 * HOUR_MS);
+        add(3).unwrap();
+        assert_eq!(indices(&path), [2, 3, 4, 5]);
     }
 }

@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::time::{Duration, Instant};
 
 use cybermesh_proto::consensus::LogState;
 use cybermesh_proto::merkle::empty_root;
@@ -13,19 +14,14 @@ use cybermesh_proto::{Code, Count, Height, Refusal};
 use tokio::sync::{Semaphore, watch};
 use tokio::task::spawn_blocking;
 
+use super::budget::Budget;
 use super::files::Reader;
-use super::line::{Record, printable};
+use super::line::{Record, line_bytes, printable};
 use crate::access::LOCAL;
 use crate::time::{now_ms, utc_from_ms};
 
-/// A principal has at most 4,096 unwritten lines, so that one client cannot use up the memory of the others.
-const PRINCIPAL_LINES_MAX: usize = 4096;
-/// From 32,768 unwritten lines of all principals on, each principal has only a small share.
-const CROWDED_LINES: usize = 8 * PRINCIPAL_LINES_MAX;
-/// That share is 64 lines, so that a few flooding principals cannot lock out the ordinary clients.
-const CROWDED_PRINCIPAL_LINES_MAX: usize = 64;
-/// All principals together have at most 65,536 unwritten lines, which take less than 128 MiB.
-const LINES_MAX: usize = 2 * CROWDED_LINES;
+/// At most 65,536 detailed lines are unwritten, which take less than 128 MiB.
+const LINES_MAX: usize = 1 << 16;
 /// At most 64 unwritten refusals name an address. Further addresses share one line for each listener and code.
 const ADDRESSES_MAX: usize = 64;
 /// Only the first 32 unwritten refusals keep their details, so that invented names cannot hide other addresses.
@@ -70,7 +66,7 @@ pub struct Entry {
 struct Action {
     kind: &'static str,
     listener: &'static str,
-    /// The client's address, or `None` for the rest of a flood.
+    /// The client's address, or `None` for a summary and for the rest of a flood.
     from: Option<IpAddr>,
     principal: String,
     method: &'static str,
@@ -93,8 +89,9 @@ struct Tally {
 struct Unwritten {
     /// The entries of principals, by action and reason.
     entries: HashMap<(Action, String), Tally>,
-    /// The number of elements of `entries` for each principal.
-    shares: HashMap<String, usize>,
+    /// The entries of principals beyond their budget, without address, object and tenant.
+    summaries: HashMap<Action, Tally>,
+    budget: Budget,
     /// The refusals that any client can cause at will, each with its newest reason.
     refusals: HashMap<Action, (String, Tally)>,
     order: u64,
@@ -106,32 +103,35 @@ impl Unwritten {
         Tally { count: 1, order: self.order, at_ms: now_ms(), height }
     }
 
-    /// Counts an entry of a principal. If the entry needs a line beyond the limits, the function counts a refusal.
-    /// `local` is never refused, and its entry loses object and tenant instead.
+    /// Counts an entry of a principal: in a detailed line if the budget allows it, and otherwise in a summary.
     fn add_entry(&mut self, action: Action, reason: String, height: Height) -> Result<(), Refusal> {
-        let mut line = (action, reason);
-        if !self.entries.contains_key(&line) {
-            let action = &mut line.0;
-            let share = self.shares.entry(action.principal.clone()).or_default();
-            let limit = if self.entries.len() < CROWDED_LINES {
-                PRINCIPAL_LINES_MAX
-            } else {
-                CROWDED_PRINCIPAL_LINES_MAX
-            };
-            if self.entries.len() < LINES_MAX && *share < limit {
-                *share += 1;
-            } else if action.principal == LOCAL {
-                action.object.clear();
-                action.tenant.clear();
-            } else {
-                let refusal =
-                    Refusal::new(Code::ApiRate, "too many different requests wait for the audit log");
-                self.add_refusal(line.0, refusal.clone(), height);
-                return Err(refusal);
-            }
+        let line = (action, reason);
+        let (Action { method, principal, object, tenant, refused, .. }, reason) = &line;
+        let bytes = line_bytes([method, principal, object, tenant, reason]);
+        let is_detailed = self.entries.contains_key(&line)
+            || (self.entries.len() < LINES_MAX
+                && self.budget.spend(principal, refused.is_some(), bytes, Instant::now()));
+        if !is_detailed {
+            return self.add_to_summary(line.0, height);
         }
         let tally = self.next_tally(height);
         let known = self.entries.entry(line).or_default();
+        *known = Tally { count: known.count + 1, ..tally };
+        Ok(())
+    }
+
+    /// Counts an entry in a summary. If too many summaries wait, the function counts a refusal, so that the node
+    /// answers no request without naming its principal. `local` is never refused.
+    fn add_to_summary(&mut self, action: Action, height: Height) -> Result<(), Refusal> {
+        let action = Action { from: None, object: String::new(), tenant: String::new(), ..action };
+        let fits = self.summaries.len() < self.budget.summaries_max() || self.summaries.contains_key(&action);
+        if !fits && action.principal != LOCAL {
+            let refusal = Refusal::new(Code::ApiRate, "too many different requests wait for the audit log");
+            self.add_refusal(action, refusal.clone(), height);
+            return Err(refusal);
+        }
+        let tally = self.next_tally(height);
+        let known = self.summaries.entry(action).or_default();
         *known = Tally { count: known.count + 1, ..tally };
         Ok(())
     }
@@ -279,7 +279,8 @@ impl Recorder {
         self.0.synced.subscribe()
     }
 
-    pub(super) fn attach(&self, path: PathBuf, synced: LogState) {
+    pub(super) fn attach(&self, path: PathBuf, synced: LogState, hourly_bytes: u64) {
+        self.unwritten().budget = Budget::new(hourly_bytes);
         self.set_synced(synced);
         self.0.path.get_or_init(|| path);
     }
@@ -298,16 +299,25 @@ impl Recorder {
     }
 
     pub(super) fn take_entries(&self) -> Vec<Record> {
-        let mut unwritten = self.unwritten();
-        unwritten.shares.clear();
-        let entries = std::mem::take(&mut unwritten.entries);
-        drop(unwritten);
+        let entries = std::mem::take(&mut self.unwritten().entries);
         records(entries.into_iter().map(|((action, reason), tally)| (action, reason, tally)).collect())
     }
 
-    pub(super) fn take_refusals(&self) -> Vec<Record> {
-        let refusals = std::mem::take(&mut self.unwritten().refusals);
-        records(refusals.into_iter().map(|(action, (reason, tally))| (action, reason, tally)).collect())
+    /// Takes the summaries, and the refusals of clients without a principal.
+    pub(super) fn take_summaries(&self) -> Vec<Record> {
+        let mut unwritten = self.unwritten();
+        let refusals = std::mem::take(&mut unwritten.refusals);
+        let summaries = std::mem::take(&mut unwritten.summaries);
+        drop(unwritten);
+        let refusals = refusals.into_iter().map(|(action, (reason, tally))| (action, reason, tally));
+        let summaries = summaries.into_iter().map(|(action, tally)| (action, Record::SUMMARY.into(), tally));
+        records(refusals.chain(summaries).collect())
+    }
+
+    /// Returns the time for which these summaries and refusals use up their part of the budget.
+    pub(super) fn pause_after(&self, summaries: &[Record]) -> Duration {
+        let bytes = summaries.iter().map(Record::bytes).sum();
+        self.unwritten().budget.pause_after(bytes)
     }
 
     fn unwritten(&self) -> MutexGuard<'_, Unwritten> {
@@ -321,7 +331,8 @@ mod tests {
 
     fn recorder() -> Recorder {
         let recorder = Recorder::default();
-        recorder.0.path.set("audit".into()).unwrap();
+        let empty = *recorder.synced().borrow();
+        recorder.attach("audit".into(), empty, 200_000);
         recorder
     }
 
@@ -363,39 +374,32 @@ mod tests {
     }
 
     #[test]
-    fn principal_beyond_its_share_is_refused_and_others_are_not() {
+    fn principal_beyond_its_budget_is_summarized_and_others_keep_their_details() {
         let recorder = recorder();
-        (0..PRINCIPAL_LINES_MAX).for_each(|object| recorder.record(allowed("key:a", object)).unwrap());
-        assert_eq!(recorder.record(allowed("key:a", usize::MAX)).unwrap_err().code, Code::ApiRate);
-        recorder.record(allowed("key:a", 0)).unwrap();
-        recorder.record(allowed("key:b", usize::MAX)).unwrap();
-        assert_eq!(total(&recorder.take_entries()), PRINCIPAL_LINES_MAX as u64 + 2);
-        assert_eq!(recorder.take_refusals()[0].result, "api.rate");
-        recorder.record(allowed("key:a", usize::MAX)).unwrap();
+        (0..5000).for_each(|object| recorder.record(allowed("key:a", object)).unwrap());
+        let detailed = total(&recorder.take_entries());
+        assert_eq!(detailed, 34);
+
+        let denied = Entry { result: Err(Refusal::new(Code::AuthzDenyLimits, "no")), ..allowed("key:a", 1) };
+        for entry in [allowed("key:a", 0), denied, allowed("key:b", 2)] {
+            recorder.record(entry).unwrap();
+        }
+        let objects: Vec<_> = recorder.take_entries().into_iter().map(|line| line.object).collect();
+        assert_eq!(objects, ["1", "2"]);
+        let [summary] = <[Record; 1]>::try_from(recorder.take_summaries()).unwrap();
+        assert_eq!((&*summary.principal, &*summary.method, &*summary.object), ("key:a", "Item", ""));
+        assert_eq!((&*summary.result, summary.count), ("ok", 5001 - detailed));
     }
 
     #[test]
-    fn flooding_principals_leave_a_small_share_to_others_up_to_the_limit() {
+    fn principal_without_a_line_is_refused_unless_it_is_local() {
         let recorder = recorder();
-        let accepted = |principal: usize| {
-            let name = format!("key:{principal}");
-            (0..LINES_MAX).take_while(|object| recorder.record(allowed(&name, *object)).is_ok()).count()
-        };
-        assert_eq!((0..8).map(accepted).sum::<usize>(), CROWDED_LINES);
-        assert_eq!(accepted(8), CROWDED_PRINCIPAL_LINES_MAX);
-        assert!((9..1000).map(accepted).any(|count| count == 0));
-        assert_eq!(recorder.unwritten().entries.len(), LINES_MAX);
-    }
-
-    #[test]
-    fn local_beyond_its_share_loses_object_and_tenant() {
-        let recorder = recorder();
-        (0..PRINCIPAL_LINES_MAX + 3).for_each(|object| recorder.record(allowed(LOCAL, object)).unwrap());
-        let records = recorder.take_entries();
-        let last = records.last().unwrap();
-        assert_eq!(records.len(), PRINCIPAL_LINES_MAX + 1);
-        assert_eq!((&*last.object, &*last.tenant, &*last.result, last.count), ("", "", "ok", 3));
-        assert!(recorder.take_refusals().is_empty());
+        let record = |number: usize| recorder.record(allowed(&format!("key:{number}"), 0));
+        let refused = (0..1000).find(|number| record(*number).is_err()).unwrap();
+        assert_eq!(record(refused).unwrap_err().code, Code::ApiRate);
+        assert_eq!(recorder.unwritten().summaries.len(), 256);
+        record(refused - 1).unwrap();
+        recorder.record(allowed(LOCAL, 0)).unwrap();
     }
 
     #[test]
@@ -408,7 +412,7 @@ mod tests {
         recorder.record(Entry { from: [10, 0, 0, 1].into(), ..failed_login("key:b") }).unwrap();
         recorder.record(allowed("key:a", 0)).unwrap();
         assert_eq!(recorder.take_entries().len(), 1);
-        let refusals = recorder.take_refusals();
+        let refusals = recorder.take_summaries();
         assert_eq!((refusals.len(), total(&refusals)), (DETAILS_MAX + 2, 10_001));
         assert_eq!(refusals.last().unwrap().from, "10.0.0.1");
     }
@@ -423,9 +427,9 @@ mod tests {
                 Refusal::new(Code::AuthnDenyTls, ""),
             );
         }
-        let refusals = recorder.take_refusals();
+        let refusals = recorder.take_summaries();
         assert_eq!((refusals.len(), total(&refusals)), (ADDRESSES_MAX + 1, 3000));
-        assert!(recorder.take_refusals().is_empty());
+        assert!(recorder.take_summaries().is_empty());
     }
 
     #[test]
@@ -434,6 +438,6 @@ mod tests {
         recorder.set_writable(false);
         assert_eq!(recorder.record(allowed("key:a", 0)).unwrap_err().code, Code::NodeAuditLog);
         assert!(recorder.take_entries().is_empty());
-        assert_eq!(recorder.take_refusals()[0].result, "node.audit_log");
+        assert_eq!(recorder.take_summaries()[0].result, "node.audit_log");
     }
 }

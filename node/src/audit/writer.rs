@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use prometheus::{IntCounterVec, IntGauge, Opts, Registry};
+use prometheus::{IntCounter, IntCounterVec, IntGauge, Opts, Registry};
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, interval, timeout};
@@ -13,9 +13,9 @@ use super::recorder::Recorder;
 
 /// The writer runs every second, which costs one sync.
 const WRITE_INTERVAL: Duration = Duration::from_secs(1);
-/// During a flood of unauthenticated clients, the interval between refusal lines doubles, up to 60 s.
+/// During a flood, the interval between writes of summaries and refusals doubles, up to 60 s.
 const REFUSAL_INTERVAL_MAX: Duration = Duration::from_secs(60);
-/// A write with 8 refusal lines counts as a flood. A few misconfigured clients cause fewer lines, and delay none.
+/// A write with 8 such lines counts as a flood. A few misconfigured clients cause fewer lines, and delay none.
 const FLOOD_LINES_MIN: usize = 8;
 /// During shutdown, the writer checks every 20 ms whether all listeners have stopped.
 const SHUTDOWN_POLL: Duration = Duration::from_millis(20);
@@ -45,7 +45,8 @@ pub fn run_writer(
             poll.tick().await;
         }
         writer.recorder.set_writable(false);
-        writer.take(true);
+        writer.queue(writer.recorder.take_summaries());
+        writer.queue(writer.recorder.take_entries());
         writer.write().await?.recorder.set_writable(false);
         Ok(())
     }
@@ -57,9 +58,10 @@ struct Writer {
     /// The lines of the next write, or of a failed one.
     unwritten: Vec<Record>,
     refusal_interval: Duration,
-    /// The time of the last write of a flood, or `None` without a flood.
+    /// The time of the last write of summaries and refusals.
     refusals_taken: Option<Instant>,
     refused: IntCounterVec,
+    summarized: IntCounter,
     failing: IntGauge,
 }
 
@@ -69,9 +71,14 @@ impl Writer {
         let refused = IntCounterVec::new(about, &["listener", "code"])?;
         let failing =
             IntGauge::new("cybermesh_audit_log_failing", "1 while the audit log cannot be written.")?;
+        let summarized = IntCounter::new(
+            "cybermesh_audit_summarized_total",
+            "Entries that the audit log has counted without details, because they exceeded the budget.",
+        )?;
         registry.register(Box::new(refused.clone()))?;
+        registry.register(Box::new(summarized.clone()))?;
         registry.register(Box::new(failing.clone()))?;
-        recorder.attach(log.path().to_owned(), log.state());
+        recorder.attach(log.path().to_owned(), log.state(), log.rotation().hourly_bytes());
         let refusal_interval = WRITE_INTERVAL;
         Ok(Self {
             log,
@@ -80,33 +87,35 @@ impl Writer {
             refusal_interval,
             refusals_taken: None,
             refused,
+            summarized,
             failing,
         })
     }
 
-    /// Takes the entries of principals, and the other refusals if their interval has passed.
+    /// Takes the detailed lines, and the summaries and refusals if their interval has passed.
     fn take_due(&mut self) {
-        let is_due = self.refusals_taken.is_none_or(|taken| taken.elapsed() >= self.refusal_interval);
-        let is_flood = self.take(is_due) >= FLOOD_LINES_MIN;
-        if is_due {
+        if self.refusals_taken.is_none_or(|taken| taken.elapsed() >= self.refusal_interval) {
+            let summaries = self.recorder.take_summaries();
             let longer = REFUSAL_INTERVAL_MAX.min(2 * self.refusal_interval);
-            self.refusal_interval = if is_flood { longer } else { WRITE_INTERVAL };
-            self.refusals_taken = is_flood.then(Instant::now);
+            let interval = if summaries.len() >= FLOOD_LINES_MIN { longer } else { WRITE_INTERVAL };
+            self.refusal_interval = interval.max(self.recorder.pause_after(&summaries));
+            self.refusals_taken = Some(Instant::now());
+            self.queue(summaries);
         }
+        self.queue(self.recorder.take_entries());
     }
 
-    /// Takes lines from the recorder, and returns the number of lines of clients without a principal.
-    fn take(&mut self, with_refusals: bool) -> usize {
-        let mut records = if with_refusals { self.recorder.take_refusals() } else { Vec::new() };
-        let refusals = records.len();
-        records.extend(self.recorder.take_entries());
-        for record in records.iter().filter(|record| !record.is_ok()) {
-            self.refused
-                .with_label_values(&[record.listener.as_str(), record.result.as_str()])
-                .inc_by(record.count);
+    fn queue(&mut self, records: Vec<Record>) {
+        for record in &records {
+            if !record.is_ok() {
+                let labels = [record.listener.as_str(), record.result.as_str()];
+                self.refused.with_label_values(&labels).inc_by(record.count);
+            }
+            if record.reason == Record::SUMMARY {
+                self.summarized.inc_by(record.count);
+            }
         }
         self.unwritten.extend(records);
-        refusals
     }
 
     async fn write(mut self) -> Result<Self, String> {
@@ -126,7 +135,7 @@ impl Writer {
             self.recorder.set_writable(false);
             self.failing.set(1);
             if !was_failing {
-                let remedy = "repair or free the disk of data/audit; the node answers no request until then";
+                let remedy = "see the runbook AuditLogFailing; the node answers no request until then";
                 tracing::error!(event = "audit_log_failed", %error, remedy);
             }
             return;
@@ -155,7 +164,7 @@ mod tests {
     use crate::audit::log::Rotation;
 
     fn writer(path: &std::path::Path) -> Writer {
-        let log = Log::open(path, Rotation { file_bytes: u64::MAX, files_kept: 1 }).unwrap();
+        let log = Log::open(path, Rotation::NEVER).unwrap();
         Writer::new(log, Recorder::default(), &Registry::new()).unwrap()
     }
 
@@ -218,5 +227,17 @@ mod tests {
         .into_iter()
         .unzip();
         assert_eq!(steps.into_iter().map(refuse_after).collect::<Vec<_>>(), expected);
+    }
+
+    #[test]
+    fn slow_flood_of_refusals_waits_for_its_half_of_the_budget() {
+        let folder = tempfile::tempdir().unwrap();
+        // Half of an hour's bytes are 10 bytes a second, and each of these lines counts as 400 bytes.
+        let rotation = Rotation { file_bytes: 72_000, files_kept: 2, keep_hours: 1 };
+        let log = Log::open(&folder.path().join("audit"), rotation).unwrap();
+        let mut writer = Writer::new(log, Recorder::default(), &Registry::new()).unwrap();
+        refuse(&writer, 7);
+        writer.take_due();
+        assert_eq!((writer.unwritten.len(), writer.refusal_interval.as_secs()), (7, 280));
     }
 }

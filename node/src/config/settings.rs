@@ -164,8 +164,10 @@ settings! {
     audit: Audit {
         /// The size at which the audit log is rotated, in MiB.
         file_mib: Bounded<1, 4_096> = "16";
-        /// The number of rotated audit files to keep. Older files are deleted.
-        files_kept: Bounded<1, 256> = "8";
+        /// The number of rotated audit files to keep. More files also raise the hourly budget of lines.
+        files_kept: Bounded<1, 256> = "64";
+        /// The hours for which no line is deleted. The hourly budget of lines makes the files last that long.
+        keep_hours: Bounded<1, 8_760> = "24";
     }
     /// Memory and disk space of the stores.
     storage: Storage {

@@ -137,8 +137,11 @@ impl Home {
     pub fn audit(&self) -> Result<Log, SetupError> {
         let path = self.folder.join(AUDIT);
         let audit = &self.config.audit;
-        let rotation =
-            Rotation { file_bytes: audit.file_mib.get() * MIB, files_kept: audit.files_kept.get() };
+        let rotation = Rotation {
+            file_bytes: audit.file_mib.get() * MIB,
+            files_kept: audit.files_kept.get(),
+            keep_hours: audit.keep_hours.get(),
+        };
         Log::open(&path, rotation).map_err(|error| SetupError::file(&path, &error))
     }
 

@@ -1,24 +1,17 @@
 //! The principal of a request with a certificate, an API key, both or neither, and the limit on its rate.
 
 use std::num::NonZeroU32;
-use std::path::Path;
-use std::time::Duration;
 
 use cybermesh::access::{AccessSettings, api_key};
+use cybermesh::api::pb;
 use cybermesh::api::pb::node_client::NodeClient;
-use cybermesh::api::{Shared, pb};
-use cybermesh::audit::{Log, Recorder, Rotation, run_writer};
 use cybermesh_engine::NodeState;
 use cybermesh_proto::wire::Text;
-use prometheus::Registry;
-use serde_json::{Value, json};
-use tokio::sync::watch;
-use tokio::time::{interval, timeout};
+use serde_json::json;
 
-use crate::client::{
-    BAD_KEY, BAD_TOKEN, Client, NO_CONNECTION, NO_CREDENTIAL, NO_PERMISSION, OK, REVOKED, TIMEOUT, answer,
-};
-use crate::server::{AFTER_BLOCKS_S, Authority, now_s, serve, serve_with, settings};
+use crate::client::{BAD_KEY, BAD_TOKEN, NO_CONNECTION, NO_CREDENTIAL, NO_PERMISSION, OK, REVOKED, answer};
+use crate::log::{expect_line, serve_with_log};
+use crate::server::{AFTER_BLOCKS_S, Authority, now_s, serve, settings};
 use crate::test_node::Node;
 use crate::test_node::rights::{grant, key_principal, principal, revoke, unlimited};
 
@@ -38,6 +31,7 @@ async fn bad_credential_never_falls_back_to_local() {
     let local = serve(node.engine.clone(), settings()).await;
     assert_eq!(local.status().await, OK);
     assert_eq!(local.with_token(&key).identity().await.principal, "key:reader");
+    assert_eq!(local.with_token(&key).get("/v1/identity").await.json().await["principal"], "key:reader");
     for (client, expected) in [
         (local.with_token(&api_key("reader", [9; 32]).0), BAD_KEY),
         (local.with_token(&key.replace("_reader", "_other")), BAD_KEY),
@@ -173,30 +167,6 @@ async fn rate_limits_each_principal_alone_and_never_local() {
     assert!(!is_limited(async || local.status().await).await);
     assert_eq!(forger.status().await, BAD_KEY);
     assert_eq!(local.with_token(&other).http_status().await, OK, "a forged key uses no rate of its victim");
-}
-
-/// Waits until the node's log has a line with these fields.
-async fn expect_line(local: &Client, fields: Value) {
-    let has_fields =
-        |line: &Value| fields.as_object().unwrap().iter().all(|(name, value)| line[name] == *value);
-    let mut poll = interval(Duration::from_millis(100));
-    let found = async {
-        loop {
-            poll.tick().await;
-            if local.get("/v1/audit").await.json().await["lines"].as_array().unwrap().iter().any(has_fields) {
-                return;
-            }
-        }
-    };
-    timeout(TIMEOUT, found).await.unwrap_or_else(|_| panic!("the log has no line with {fields}"));
-}
-
-/// Serves the node with an audit log in `folder`. The writer runs until the returned sender is dropped.
-async fn serve_with_log(node: &Node, access: AccessSettings, folder: &Path) -> (Client, watch::Sender<bool>) {
-    let log = Log::open(&folder.join("audit"), Rotation { file_bytes: u64::MAX, files_kept: 1 }).unwrap();
-    let (recorder, (stop, stopped)) = (Recorder::default(), watch::channel(false));
-    tokio::spawn(run_writer(log, recorder.clone(), Registry::new(), stopped));
-    (serve_with(node.engine.clone(), &Shared::new(access, recorder).unwrap(), None).await, stop)
 }
 
 #[tokio::test(flavor = "multi_thread")]

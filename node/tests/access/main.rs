@@ -7,6 +7,7 @@ mod common;
 mod console;
 mod credentials;
 mod issuer;
+mod log;
 mod logins;
 mod memory;
 mod model;

@@ -77,6 +77,7 @@ const TABLE: &[(&str, &str)] = &[
     ("x x x x x x x x .", "grpc.health.v1.Health/Check"),
     ("x x x x x x x x .", "grpc.health.v1.Health/Watch"),
     ("x x x x x x x x .", "grpc.reflection.v1.ServerReflection/ServerReflectionInfo"),
+    ("x x x x x x x x .", "GET /v1/identity"),
     ("x x x x x x x x .", "GET /openapi.json"),
     ("x x x x x x x x x", "GET /"),
     ("x x x x x x x x x", "GET /console/{name}"),
@@ -248,8 +249,13 @@ async fn call_without_an_entry_is_refused_even_to_an_administrator() {
     let node = Node::new();
     let (local, event) = (serve(frozen(&node), settings()).await, node.event(1));
     let proxied = local.with_header("via", "1.1 proxy");
-    for unknown in ["Shutdown", "other.Service/Status", "GET /v1/secrets", "DELETE /v1/rules", "POST /"] {
-        for (client, expected) in [(&local, "404 api.not_found"), (&proxied, NO_CREDENTIAL)] {
+    let paths =
+        ["Shutdown", "other.Service/Status", "GET /v1/secrets"].map(|call| (call, "404 api.not_found"));
+    let methods = ["DELETE /v1/rules", "POST /"].map(|call| (call, "405 api.method"));
+    let head = local.request("PUT", "/v1/events", &[]).await.head;
+    assert!(head.contains("allow: POST,GET,HEAD"), "{head}");
+    for (unknown, refusal) in paths.into_iter().chain(methods) {
+        for (client, expected) in [(&local, refusal), (&proxied, NO_CREDENTIAL)] {
             let connection = client.over(client.channel().await.unwrap());
             assert_eq!(call(client, connection, unknown, &event).await, expected, "{unknown}");
         }

@@ -1,4 +1,4 @@
-//! The HTTP handler for the node's own audit log.
+//! The HTTP handlers for the node's own audit log, and for the name that a client has there.
 
 use std::io;
 
@@ -12,6 +12,7 @@ use serde_json::{Value, json};
 use super::views::Json;
 use crate::access::Rights;
 use crate::api::problem::Problem;
+use crate::api::{pb, service};
 use crate::audit::{Filter, Line, Reader};
 use crate::time::parse_time;
 
@@ -27,6 +28,19 @@ pub(super) struct LinesQuery {
     until: Option<String>,
     #[serde(default)]
     from: u64,
+}
+
+pub(super) async fn identity(Extension(rights): Extension<Rights>) -> Result<Json, Problem> {
+    let pb::IdentityReply { principal, groups, grants, permissions, expires_at_ms, height } =
+        service::identity(&rights).await?;
+    Ok(Json(json!({
+        "principal": principal,
+        "groups": groups,
+        "grants": grants,
+        "permissions": permissions,
+        "expires_at_ms": if expires_at_ms == 0 { None } else { Some(expires_at_ms) },
+        "height": height,
+    })))
 }
 
 pub(super) async fn lines(

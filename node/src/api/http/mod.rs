@@ -120,6 +120,7 @@ fn routes(app: Arc<AppState>, authorizer: Authorizer) -> Router {
         .route("/v1/events", post(events::submit).get(events::search))
         .route("/v1/events/{id}", get(events::find))
         .route("/events/{correlation}", get(events::case))
+        .route("/v1/identity", get(audit::identity))
         .route("/v1/audit", get(audit::lines))
         .route("/v1/health", get(health::checks))
         .route("/v1/history", get(health::history))

@@ -230,7 +230,11 @@ pub(super) async fn rules(
         }
         (None, None) => {
             let (first, below) = keys::below(Space::Rules, None);
-            let from = from.unwrap_or(first);
+            let from = from.unwrap_or_else(|| first.clone());
+            rights.set_object(format!("from {}", rows::describe(&from)));
+            if !(first..below.clone()).contains(&from) {
+                return Err(Problem::argument("from: expected the `next` value of a page of rules"));
+            }
             let request = pb::RowsRequest { from, below, height, limit: 0 };
             app.reads.run(&rights, Cost::Rows, move |view| view.rows(&request)).await?
         }

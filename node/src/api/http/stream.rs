@@ -159,8 +159,10 @@ pub(super) async fn records(
     };
     rights.set_object(outbound::name(topic as u16).into());
     let rights = rights.with_needs(needs::of_topic(topic));
-    rights.record_call(&rights.check().await?)?;
-    open(app.0, (rights, account), &headers, params, "record")
+    let checked = rights.check().await?;
+    let opened = open(app.0, (rights.clone(), account), &headers, params, "record");
+    rights.record_call(&checked)?;
+    opened
 }
 
 fn open(
@@ -185,7 +187,8 @@ fn open(
     });
     let params = StreamQuery { entity: entity.transpose()?, ..params };
     let filters = [&params.topic, &params.entity, &params.correlation, &params.r#type];
-    rights.set_object(filters.into_iter().flatten().cloned().collect::<Vec<_>>().join(" "));
+    let filters = filters.into_iter().flatten().cloned().collect::<Vec<_>>().join(" ");
+    rights.set_object(filters.clone());
     let principal = &rights.identity().principal;
     let share = if principal == LOCAL { None } else { Some(app.stream_shares.acquire(principal)?) };
     let full = || Refusal::new(Code::ApiFull, "the node has reached its limit of open streams");
@@ -198,6 +201,8 @@ fn open(
         last.or(params.after.clone()),
         params.from.as_deref(),
     )?;
+    // The position comes first, because the log cuts off the end of a long filter.
+    rights.set_object(format!("from {}-{} {filters}", next.height, next.index).trim_end().to_owned());
     let shutdown = app.shutdown.clone();
     let cursor = FeedCursor { account, pinned: None };
     let subscription = Subscription {
@@ -245,7 +250,8 @@ fn start_position(
         None => ItemPosition { height: after.height.next(), index: 0 },
     };
     if next.height < oldest {
-        return Err(app.reads.pruned("last_event_id_outside_replay_window", oldest).into());
+        let Refusal { note, .. } = app.reads.pruned("the position to resume from was pruned", oldest);
+        return Err(Refusal::new(Code::LastEventIdOutsideReplayWindow, note).into());
     }
     Ok(next)
 }
