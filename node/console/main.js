@@ -75,8 +75,9 @@ const state = {
   /** @type {Trust | null} */ trust: null,
   /** @type {Status | null} */ status: null,
   /** The hash in a start URL, if it differs from the pinned one. @type {string | null} */ linked: null,
+  /** The token in a start URL, if it differs from the token of this tab. @type {string | null} */ offered: null,
   /** True on the first page after a start URL has pinned its hash. */ pinnedByLink: false,
-  /** True once the node's name has been requested. */ named: false,
+  /** True once the names of the node and of the client have been requested. */ named: false,
   /** The failure of the last load. @type {ApiError | null} */ error: null,
   /** @type {{view: View, fragment: string, leave: AbortController} | null} */ open: null,
 };
@@ -107,11 +108,16 @@ function refuseNode() {
   report(null);
 }
 
-async function showNodeName() {
+async function showNames() {
   const opening = state.chain;
   state.named = true;
-  const name = await opening?.then((one) => one.nodeName()).catch(() => null);
-  if (state.chain === opening) replace(select('#node', HTMLElement), name && isolated(name));
+  const [name, identity] = await Promise.all([
+    opening?.then((one) => one.nodeName()).catch(() => null),
+    api.json('/v1/identity').catch(() => null),
+  ]);
+  if (state.chain !== opening) return;
+  replace(select('#node', HTMLElement), name && isolated(name));
+  replace(select('#principal', HTMLElement), identity && ['logged in as ', isolated(String(identity.principal))]);
 }
 
 /** Forgets the chain and every value that was checked against it. */
@@ -119,6 +125,7 @@ function restart() {
   state.open?.leave.abort();
   Object.assign(state, { chain: null, trust: null, open: null, named: false });
   replace(select('#node', HTMLElement));
+  replace(select('#principal', HTMLElement));
   togglePinForm(!pinned());
   showNotices();
   navigate();
@@ -165,7 +172,7 @@ function foreignNode({ pinned: hash, node_genesis }, failure) {
 }
 
 function showNotices() {
-  const { trust, status, linked, error } = state;
+  const { trust, status, linked, offered, error } = state;
   const shownAt = state.open?.view.shownAt ?? null;
   showTrust();
   const foreign = select('#foreign', HTMLElement);
@@ -181,6 +188,9 @@ function showNotices() {
     linked && notice('warning', 'The link names a different genesis hash.',
       h('p', {}, 'The console keeps the pinned hash. The link names ', h('code', {}, linked), '. Change the hash only if you trust the link.'),
       h('button', { type: 'button', 'data-action': 'adopt' }, "Use the link's hash")),
+    offered && notice('warning', 'The link contains a different token.',
+      h('p', {}, 'The console keeps the token of this tab. Change the token only if you trust the link.'),
+      h('button', { type: 'button', 'data-action': 'login' }, "Use the link's token")),
     trust?.reason === 'no-verifier' && notice('warning', 'This console cannot verify.',
       h('p', {}, 'The node was built without the verifier, or this browser has WebAssembly switched off. All values are reported by the node, without proof. ',
         'A build with ', h('code', {}, 'make'), ' includes the verifier.')),
@@ -206,7 +216,7 @@ function report(error) {
   if (document.title !== title) document.title = title;
   showNotices();
   if (recovered) checkNode();
-  if (!error && !state.named && state.trust && !state.trust.failure) showNodeName();
+  if ((!error || error.status === 403) && !state.named && !state.trust?.failure) showNames();
 }
 
 /** Takes the hash and the token of a start URL, and removes both from the address bar and the history. */
@@ -219,7 +229,10 @@ function takeStartUrl() {
   if (hash && state.pinnedByLink) genesis.set(hash);
   state.linked = hash === pinned() ? null : hash;
   const secret = given.get('token');
-  if (secret && /^[!-~]+$/.test(secret)) token.set(secret);
+  if (secret && /^[!-~]+$/.test(secret)) {
+    if (!token.get()) token.set(secret);
+    state.offered = secret === token.get() ? null : secret;
+  }
   return true;
 }
 
@@ -280,18 +293,22 @@ function pin(hash) {
   restart();
 }
 
+/** @param {string} secret */
+function logIn(secret) {
+  token.set(secret);
+  state.offered = null;
+  loginForm.reset();
+  main.focus();
+  restart();
+}
+
 onSubmit(pinForm, () => {
   // A hash that the user enters by hand starts without remembered epochs. That is the way out of a damaged memory.
   const hash = parseHash(hashField.value);
   if (hash) epochsOf(hash).set('');
   pin(hash);
 });
-onSubmit(loginForm, () => {
-  token.set(select('#token', HTMLInputElement).value.trim());
-  loginForm.reset();
-  main.focus();
-  restart();
-});
+onSubmit(loginForm, () => logIn(select('#token', HTMLInputElement).value.trim()));
 onSubmit(select('#search', HTMLFormElement), async () => {
   const text = select('#query', HTMLInputElement).value.trim();
   if (text) go(await search(api, text));
@@ -305,6 +322,7 @@ document.addEventListener('click', ({ target }) => {
   if (target.matches('nav a') && target.getAttribute('href') === location.hash) navigate();
   if (target.dataset.action === 'copy') copyCommand(target);
   if (target.dataset.action === 'adopt') pin(state.linked);
+  if (target.dataset.action === 'login' && state.offered) logIn(state.offered);
 });
 
 const themeField = select('#theme', HTMLSelectElement);

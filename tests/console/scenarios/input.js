@@ -157,6 +157,31 @@ export const tests = {
     assert.ok(!(await tab.page.evaluate(() => JSON.stringify(localStorage))).includes(token));
   },
 
+  async 'the header names the principal, and the token of a link replaces no other token unasked'() {
+    const token = await readerToken();
+    const { proxy, tab } = await throughProxy(FORWARDED);
+    const usedOther = () => proxy.requests.some(({ headers }) => headers.authorization === 'Bearer other');
+    await tab.load(`#token=${token}`);
+    await tab.shows('logged in as key:viewer');
+    await tab.load('#token=other');
+    await tab.shows('The link contains a different token.', 'logged in as key:viewer');
+    assert.ok(!usedOther());
+    await tab.button("Use the link's token").click();
+    await tab.page.getByLabel('Token').waitFor();
+    assert.ok(usedOther() && !(await tab.text()).includes('key:viewer'));
+  },
+
+  async 'a foreign page can link to the console, but its requests are refused'() {
+    const { proxy, tab } = await throughProxy();
+    const foreign = await tab.page.context().browser().newPage();
+    const statuses = new Map();
+    proxy.rewrite = ({ path, status }) => statuses.set(path, status);
+    await foreign.setContent(`<img src="${proxy.origin}/v1/status?foreign"><a href="${proxy.origin}/">console</a>`);
+    await foreign.getByRole('link').click();
+    await foreign.getByText('logged in as local').waitFor().finally(() => foreign.close());
+    assert.equal(statuses.get('/v1/status?foreign'), 403);
+  },
+
   async '403 names the missing permission'() {
     const token = await readerToken();
     const { cluster, tab } = await throughProxy(FORWARDED);
