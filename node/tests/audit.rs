@@ -6,6 +6,7 @@ mod common;
 use std::fs;
 use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
@@ -254,6 +255,9 @@ async fn queries_and_exports_cover_the_chain_and_all_nodes() {
         0,
         "no line matches",
     );
+    assert_answer(cluster.audit(&format!("query --agent mallory --from {at}")), 0, "of 1 line");
+    assert_eq!(cluster.export(&format!("--agent mallory --from 1h --to {at}")), "");
+    assert_answer(cluster.audit("verify --home node-3 --from 1h"), 0, "no defect");
     assert_answer(cluster.audit("stats --principal key:mallory"), 0, "\"refused\":\"1\"");
     let over_http = |query: &str| cluster.get(2, &format!("/v1/audit?principal=key:mallory&{query}")).1;
     assert_eq!(over_http(&format!("since={at}"))["lines"][0]["index"], login["index"]);
@@ -261,8 +265,9 @@ async fn queries_and_exports_cover_the_chain_and_all_nodes() {
     assert_eq!(over_http("since=yesterday")["code"], "api.argument");
     assert_eq!(cluster.export("--format csv --principal key:mallory").lines().count(), 2);
 
-    assert_answer(cluster.audit("export --format ocsf --to events.json"), 0, "wrote");
+    assert_answer(cluster.audit("export --format ocsf --out events.json"), 0, "wrote");
     let file = cluster.local.folder.join("events.json");
+    assert_eq!(fs::metadata(&file).unwrap().permissions().mode() & 0o777, 0o600);
     let events = json_lines(&fs::read_to_string(&file).unwrap());
     assert!([0, 3002, 6003].iter().all(|class| events.iter().any(|event| event["class_uid"] == *class)));
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../scripts/check-ocsf.sh");

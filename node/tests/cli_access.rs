@@ -185,7 +185,7 @@ fn api_key_is_renewed_and_revoked(cluster: &Cluster) {
     cluster.exits(2, &format!("auth renew det --keep-only det.token {TWO_KEYS}"));
     cluster.change("auth renew key:det --out third.token");
     assert!(!accepted("second") && accepted("third"));
-    assert_eq!(cluster.ok(&format!("auth revoke key:det {ONE_KEY}"))["outcome"], "governance.applied");
+    assert_eq!(cluster.ok(&format!("auth revoke det {ONE_KEY}"))["outcome"], "governance.applied");
     cluster.denied("validators --token-file third.token", "authn.deny.api_key");
     cluster.exits(4, "status --token-file third.token");
     cluster.denied("authz check key:det --permission chain", "authn.deny.api_key");

@@ -39,14 +39,15 @@ pub(super) fn create(path: &Path, bytes: &[u8]) -> Result<(), Failure> {
 /// Writes a new file that only its owner can read, and syncs the file and its folder. The function fails if the
 /// file exists.
 pub(super) fn create_private(path: &Path, bytes: &[u8]) -> Result<(), Failure> {
-    let written = fs::File::options()
-        .write(true)
-        .create_new(true)
-        .mode(0o600)
-        .open(path)
+    let written = open_private(path)
         .and_then(|mut file| file.write_all(bytes).and_then(|()| file.sync_all()))
         .and_then(|()| fs::File::open(parent(path))?.sync_all());
     written.map_err(|error| Failure::file(path, &error))
+}
+
+/// Opens a new file that only its owner can read. The function fails if the file exists.
+pub(super) fn open_private(path: &Path) -> std::io::Result<fs::File> {
+    fs::File::options().write(true).create_new(true).mode(0o600).open(path)
 }
 
 /// Replaces a file atomically: after a crash, the file has either the old or the new content.

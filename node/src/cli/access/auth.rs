@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use clap::{Args, Subcommand};
 use cybermesh_executor::rows::{PrincipalRow, Space, keys};
 use cybermesh_proto::Digest;
-use cybermesh_proto::access::{API_KEYS_MAX, uses_api_keys};
+use cybermesh_proto::access::{API_KEYS_MAX, is_short_name, uses_api_keys};
 use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
 use cybermesh_proto::message::pb::control::v1::{RevokePrincipal, SetRights};
 
@@ -79,8 +79,8 @@ pub(in crate::cli) struct Renew {
 
 #[derive(Args)]
 pub(in crate::cli) struct Revoke {
-    /// The principal, such as key:ci, cert:alice or user:corp/bob.
-    #[arg(value_parser = parse_principal)]
+    /// The principal, such as key:ci, cert:alice or user:corp/bob. A bare NAME means key:NAME.
+    #[arg(value_parser = parse_key_name)]
     principal: String,
     #[command(flatten)]
     signing: Signing,
@@ -89,10 +89,15 @@ pub(in crate::cli) struct Revoke {
 #[derive(Args)]
 pub(in crate::cli) struct Suspension {
     /// The principals, such as key:ci, cert:alice or user:corp/bob.
-    #[arg(required = true, value_parser = parse_principal)]
+    #[arg(required = true, value_parser = parse_key_name)]
     principals: Vec<String>,
     #[command(flatten)]
     signing: Signing,
+}
+
+/// Parses a principal, or the bare name of an API key as `auth register` takes it.
+pub(in crate::cli) fn parse_key_name(text: &str) -> Result<String, &'static str> {
+    if is_short_name(text) { Ok(format!("key:{text}")) } else { parse_principal(text) }
 }
 
 pub(in crate::cli) fn run(command: &Command) -> Result<Answer, Failure> {

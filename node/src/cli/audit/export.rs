@@ -1,6 +1,5 @@
 //! `cybermesh audit export`: writes the selected records one by one, so a log of any size needs little memory.
 
-use std::fs::File;
 use std::io::{self, BufWriter, Write};
 use std::path::{Path, PathBuf};
 
@@ -11,6 +10,7 @@ use super::ocsf;
 use super::sources::Selection;
 use crate::audit::Record;
 use crate::cli::failure::Failure;
+use crate::cli::files;
 use crate::cli::output::{Answer, plural};
 
 /// The columns of a CSV file, which are also the fields of a JSON line.
@@ -46,20 +46,20 @@ pub(in crate::cli) struct Export {
     /// The format of the export.
     #[arg(long, value_enum, default_value_t = Format::Json)]
     format: Format,
-    /// The new file, or - for standard output.
+    /// The new file (mode 0600), or - for standard output.
     #[arg(long, value_name = "FILE", default_value = "-")]
-    to: PathBuf,
+    out: PathBuf,
     #[command(flatten)]
     selection: Selection,
 }
 
-pub(super) fn run(Export { format, to, selection }: &Export) -> Result<Answer, Failure> {
-    let failed = |error: io::Error| Failure::file(to, &error);
-    let is_stdout = to == Path::new("-");
+pub(super) fn run(Export { format, out, selection }: &Export) -> Result<Answer, Failure> {
+    let failed = |error: io::Error| Failure::file(out, &error);
+    let is_stdout = out == Path::new("-");
     let target: Box<dyn Write> = if is_stdout {
         Box::new(io::stdout().lock())
     } else {
-        Box::new(File::create_new(to).map_err(failed)?)
+        Box::new(files::open_private(out).map_err(failed)?)
     };
     let mut target = BufWriter::new(target);
     if *format == Format::Csv {
@@ -72,7 +72,11 @@ pub(super) fn run(Export { format, to, selection }: &Export) -> Result<Answer, F
     })?;
     target.flush().map_err(failed)?;
     if !is_stdout {
-        return Ok(notes.attach(Answer::new(format!("wrote {} to {}", plural(lines, "line"), to.display()))));
+        return Ok(notes.attach(Answer::new(format!(
+            "wrote {} to {}",
+            plural(lines, "line"),
+            out.display()
+        ))));
     }
     for note in notes.lines() {
         eprintln!("note: {note}");

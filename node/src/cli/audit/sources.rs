@@ -16,6 +16,7 @@ use super::leaves::{self, CHAIN};
 use super::notes::Notes;
 use crate::access::LOCAL;
 use crate::audit::{AllLines, Checker, Filter, Line, Record, Summary};
+use crate::cli::access::auth::parse_key_name;
 use crate::cli::failure::{Exit, Failure};
 use crate::cli::node_home::NodeHome;
 use crate::cli::nodes::{NodeArgs, block_on};
@@ -37,11 +38,14 @@ pub(in crate::cli) struct Selection {
     /// Only the lines of this principal, such as key:grafana, and the changes of its rights.
     #[arg(long, value_parser = parse_principal)]
     principal: Option<String>,
-    /// Only the lines from this time on: 2026-11-21T12:00:00Z, or an age such as 2h.
-    #[arg(long, value_name = "TIME", value_parser = parse_time)]
+    /// Only the lines of the client with the API key of this name. Short for --principal key:NAME.
+    #[arg(long, value_name = "NAME", value_parser = parse_key_name, conflicts_with = "principal")]
+    agent: Option<String>,
+    /// Only the lines from this time on: 2026-11-21T12:00:00Z, or an age such as 2h. Also --from.
+    #[arg(long, alias = "from", value_name = "TIME", value_parser = parse_time)]
     since: Option<u64>,
-    /// Only the lines before this time.
-    #[arg(long, value_name = "TIME", value_parser = parse_time)]
+    /// Only the lines before this time. Also --to.
+    #[arg(long, alias = "to", value_name = "TIME", value_parser = parse_time)]
     until: Option<u64>,
     /// Read only the files in this home, such as net/node-1. The node need not run.
     #[arg(long)]
@@ -63,7 +67,8 @@ impl Selection {
         &self,
         mut visit: impl FnMut(&str, Record) -> Result<(), Failure>,
     ) -> Result<Notes, Failure> {
-        let filter = Filter { principal: self.principal.clone(), since_ms: self.since, until_ms: self.until };
+        let principal = self.principal.as_ref().or(self.agent.as_ref()).cloned();
+        let filter = Filter { principal, since_ms: self.since, until_ms: self.until };
         let mut visit =
             |log: &str, record: Record| if filter.matches(&record) { visit(log, record) } else { Ok(()) };
         block_on(async {
