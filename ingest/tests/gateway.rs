@@ -2,12 +2,15 @@
 //! gateway`.
 #![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, missing_docs)]
 
+#[path = "common/transaction.rs"]
+mod transaction;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use cybermesh_effects::Account;
 use cybermesh_effects::items::signed;
-use cybermesh_ingest::gateway::Settings;
+use cybermesh_ingest::gateway::{Settings, StartAt, StreamProgress};
 use cybermesh_ingest::kafka::{
     Connection, Gateway, GatewayError, GatewaySigner, Polled, Reader, Sender, TopicPartition, TopicSpec,
     ensure_topics,
@@ -16,6 +19,10 @@ use cybermesh_ingest::source::{Record, event_meta, parse_dead_letter};
 use cybermesh_proto::message::pb::event::v1::Event;
 use cybermesh_proto::{ItemId, Kid};
 use prost::Message as _;
+use rdkafka::ClientConfig;
+use rdkafka::admin::{AdminClient, AdminOptions};
+use rdkafka::client::DefaultClientContext;
+use rdkafka::producer::Producer as _;
 
 /// The timeout for every wait, long enough for a heavily loaded machine.
 const TIMEOUT: Duration = Duration::from_secs(120);
@@ -27,8 +34,10 @@ struct TestSigner<'a> {
     signed: u32,
     interrupt_at: u32,
     interrupt: Box<dyn FnMut() -> Result<(), String> + 'a>,
-    /// The number of calls to `highest_seq`.
-    chain_queries: u32,
+    /// The number of questions about each stream. The chain's time advances by 10 s with each.
+    chain_queries: BTreeMap<u32, u64>,
+    /// The highest number that the gateway has sent in each stream. The chain decides 150 numbers between two questions.
+    sent: BTreeMap<u32, u64>,
 }
 
 impl<'a> TestSigner<'a> {
@@ -37,7 +46,14 @@ impl<'a> TestSigner<'a> {
         interrupt_at: u32,
         interrupt: impl FnMut() -> Result<(), String> + 'a,
     ) -> Self {
-        Self { account, signed: 0, interrupt_at, interrupt: Box::new(interrupt), chain_queries: 0 }
+        Self {
+            account,
+            signed: 0,
+            interrupt_at,
+            interrupt: Box::new(interrupt),
+            chain_queries: BTreeMap::new(),
+            sent: BTreeMap::new(),
+        }
     }
 }
 
@@ -54,9 +70,11 @@ impl GatewaySigner for TestSigner<'_> {
         Ok(signed(self.account, &Event::decode(event.as_slice()).unwrap()).bytes().to_vec())
     }
 
-    fn highest_seq(&mut self, _stream: u32) -> Result<u64, String> {
-        self.chain_queries += 1;
-        Ok(0)
+    fn progress(&mut self, stream: u32) -> Result<StreamProgress, String> {
+        let queries = self.chain_queries.entry(stream).or_default();
+        *queries += 1;
+        let highest_seq = self.sent.get(&stream).map_or(0, |sent| *sent.min(&(*queries * 150)));
+        Ok(StreamProgress { highest_seq, decided_at_ms: *queries * 10_000, read_at_ms: *queries * 10_000 })
     }
 }
 
@@ -79,20 +97,51 @@ impl Fixture {
             severity_id = 4\nconfidence_bp = 8000"
         );
         let dead_letters = format!("{topic}.dlq");
-        let specs = [(topic, PARTITIONS), (&dead_letters, 1), ("ai.anomalies.v1", 2)];
+        let settings = Settings::parse(&text).unwrap();
+        let fixture = Self { connection, settings, account: Account::producer(topic, "acme"), dead_letters };
+        fixture.create_topics();
+        fixture
+    }
+
+    fn create_topics(&self) {
+        let source = self.settings.sources[0].topic.as_str();
+        let specs = [(source, PARTITIONS), (&self.dead_letters, 1), ("ai.anomalies.v1", 2)];
         let specs = specs.map(|(name, partitions)| TopicSpec {
             name: name.into(),
             partitions,
             exact_partitions: true,
             retain_forever: false,
         });
-        let problems = futures::executor::block_on(ensure_topics(&connection, &specs)).unwrap();
+        let problems = futures::executor::block_on(ensure_topics(&self.connection, &specs)).unwrap();
         assert!(problems.is_empty(), "{problems:?}");
-        Self {
-            connection,
-            settings: Settings::parse(&text).unwrap(),
-            account: Account::producer(topic, "acme"),
-            dead_letters,
+    }
+
+    /// Deletes and creates the source topic. Kafka deletes the group's offsets with it.
+    fn recreate_source(&self) {
+        let topic = self.settings.sources[0].topic.as_str();
+        let admin: AdminClient<DefaultClientContext> =
+            ClientConfig::new().set("bootstrap.servers", &self.connection.bootstrap).create().unwrap();
+        futures::executor::block_on(admin.delete_topics(&[topic], &AdminOptions::new())).unwrap();
+        let reader = Reader::new(&self.connection, "check", false).unwrap();
+        let started = Instant::now();
+        while !reader.partitions(topic).unwrap_or_default().is_empty() {
+            assert!(started.elapsed() < TIMEOUT, "the topic was not deleted");
+        }
+        self.create_topics();
+    }
+
+    /// Polls until `count` events are committed. A failed member is replaced, as in the program.
+    fn run<'a>(&'a self, member: &mut Option<Gateway<'a>>, signer: &mut TestSigner<'_>, count: usize) {
+        let started = Instant::now();
+        let mut committed = 0;
+        while committed < count {
+            assert!(started.elapsed() < TIMEOUT, "only {committed} of {count} events are committed");
+            let round = Instant::now();
+            while round.elapsed() < Duration::from_secs(1) {
+                let current = member.take().map_or_else(|| self.member("only"), Ok);
+                *member = current.and_then(|current| current.poll(signer)).ok();
+            }
+            committed = self.events(true).1;
         }
     }
 
@@ -195,8 +244,6 @@ fn failing_gateways_produce_one_event_or_dead_letter_per_record() {
         assert!(started.elapsed() < TIMEOUT, "{failures} failures");
     }
     fixture.check(1500);
-    let chain_queries: u32 = signers.iter().map(|signer| signer.chain_queries).sum();
-    assert_eq!(chain_queries, PARTITIONS, "the chain must be queried only once for each partition");
 }
 
 #[test]
@@ -215,6 +262,7 @@ fn gateway_paused_through_rebalance_commits_nothing() {
             member = member.poll(&mut signer).unwrap();
             assert!(started.elapsed() < TIMEOUT, "the second gateway did not get the partitions");
         }
+        assert!(signer.chain_queries.is_empty(), "a gateway with checkpoints must not need the chain");
         Ok(())
     };
     let mut paused = TestSigner::new(&fixture.account, 5, others);
@@ -229,4 +277,57 @@ fn gateway_paused_through_rebalance_commits_nothing() {
     };
     assert!(matches!(error, GatewayError::Kafka(_)), "{error}");
     assert!(fixture.check(300) > 0, "the paused gateway must have sent events that were aborted");
+}
+
+#[test]
+fn recreated_source_is_read_from_its_start_and_waiting_events_keep_their_numbers() {
+    let first_run = Fixture::new("recreated");
+    first_run.write(1200);
+    let mut signer = TestSigner::new(&first_run.account, 0, || Ok(()));
+    first_run.run(&mut None, &mut signer, 1080);
+
+    let mut fixture = Fixture::new("recreated");
+    fixture.settings.sources[0].begin = StartAt::Newest;
+    let mut member = None;
+    let mut expected = 1080;
+    // The gateway is down during the first change. During the second, it runs, and the new log outgrows its offsets.
+    for records in [30, 300] {
+        // The chain has decided only the first of these events when the gateway asks.
+        signer.sent = fixture.events(true).0.into_keys().collect();
+        signer.chain_queries.clear();
+        fixture.recreate_source();
+        fixture.write(records);
+        expected += records - records / 10;
+        fixture.run(&mut member, &mut signer, expected);
+        let (events, copies) = fixture.events(true);
+        assert_eq!((events.len(), copies), (expected, expected), "each record must have a number of its own");
+    }
+}
+
+#[test]
+fn aborted_source_record_gets_no_event() {
+    let fixture = Fixture::new("aborts");
+    let producer = transaction::begin(&fixture.connection, "aborts", br#"{"ip":"192.0.2.1"}"#);
+    producer.abort_transaction(TIMEOUT).unwrap();
+    fixture.write(30);
+    fixture.run(&mut None, &mut TestSigner::new(&fixture.account, 0, || Ok(())), 27);
+    fixture.check(30);
+}
+
+#[test]
+fn new_source_keeps_its_start_when_the_gateway_restarts_during_the_wait() {
+    let mut fixture = Fixture::new("new");
+    fixture.settings.sources[0].begin = StartAt::Newest;
+    fixture.write(10);
+    let mut signer = TestSigner::new(&fixture.account, 0, || Ok(()));
+    let mut member = fixture.member("first").unwrap();
+    let started = Instant::now();
+    while signer.chain_queries.is_empty() {
+        member = member.poll(&mut signer).unwrap();
+        assert!(started.elapsed() < TIMEOUT, "the gateway got no partition");
+    }
+    drop(member);
+    fixture.write(30);
+    fixture.run(&mut None, &mut signer, 27);
+    fixture.check(30);
 }

@@ -6,7 +6,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 
 use cybermesh_ingest::gateway::{
-    Checkpoint, Origin, Settings, Source, StartAt, Stream, TRANSACTION_RECORDS_MAX, Watermarks, resume_point,
+    BacklogWatch, Checkpoint, Origin, Settings, Source, StartAt, Stream, StreamProgress,
+    TRANSACTION_RECORDS_MAX, Watermarks, resume_point,
 };
 use cybermesh_ingest::source::Record;
 use cybermesh_proto::event::SignedEvent;
@@ -70,8 +71,8 @@ impl Model {
         let author = Origin { producer: Kid(Digest::ZERO), mapping: mapping.fingerprint() };
         let log = Watermarks { low: self.low, high: self.records.len() as u64 };
         let committed = self.committed.as_ref().map(|(offset, text)| (*offset, Checkpoint::parse(text)));
-        let top = || Ok::<_, Infallible>(self.sent.keys().next_back().copied().unwrap_or(0));
-        let resume = resume_point(committed, log, StartAt::Oldest, &author, top).unwrap();
+        let top = || Ok::<_, Infallible>(Some(self.sent.keys().next_back().copied().unwrap_or(0)));
+        let resume = resume_point(committed, log, StartAt::Oldest, &author, top).unwrap().unwrap();
         let mut stream = Stream::new(0, author, resume.next_seq);
         if !resume.is_committed {
             self.committed = Some((resume.offset, stream.checkpoint().to_string()));
@@ -113,6 +114,33 @@ impl Model {
 fn run() -> impl Strategy<Value = Step> {
     let most = usize::try_from(TRANSACTION_RECORDS_MAX).unwrap();
     (1..4_usize, 1..=most, 0..=most).prop_map(|(batches, records, sent)| Step::Run { batches, records, sent })
+}
+
+#[test]
+fn begin_applies_only_to_a_stream_that_the_chain_has_never_seen() {
+    let origin = Origin { producer: Kid(Digest::ZERO), mapping: String::new() };
+    let resume = |highest_seq| {
+        let log = Watermarks { low: 3, high: 9 };
+        let point = resume_point(None, log, StartAt::Newest, &origin, || Ok::<_, Infallible>(highest_seq));
+        point.unwrap().map(|point| (point.offset, point.next_seq))
+    };
+    assert_eq!([resume(None), resume(Some(0)), resume(Some(50))], [None, Some((9, 1)), Some((3, 179))]);
+}
+
+#[test]
+fn number_of_a_lagging_node_or_of_a_moving_stream_is_not_taken() {
+    let mut watch = BacklogWatch::default();
+    let mut observe = |highest_seq, decided_at_s: u64, read_at_s: u64| {
+        watch.observe(StreamProgress {
+            highest_seq,
+            decided_at_ms: decided_at_s * 1000,
+            read_at_ms: read_at_s * 1000,
+        })
+    };
+    assert_eq!([observe(7, 50, 100), observe(7, 80, 110)], [None, None], "the node lags");
+    assert_eq!([observe(500, 111, 111), observe(1000, 120, 120)], [None, None], "events are being decided");
+    assert_eq!(observe(1000, 121, 140), None, "the chain stalls");
+    assert_eq!(observe(1000, 141, 141), Some(1000));
 }
 
 proptest! {

@@ -13,7 +13,7 @@ use common::instant_node::{InstantNode, TIMEOUT};
 use cybermesh_effects::Account;
 use cybermesh_effects::items::{event, signed};
 use cybermesh_executor::chain::SOURCES_FROM;
-use cybermesh_ingest::gateway::Settings;
+use cybermesh_ingest::gateway::{Settings, StreamProgress};
 use cybermesh_ingest::kafka::{
     Connection, EmbeddedBroker, Gateway, GatewaySigner, InboundConsumer, Reader, Sender, TopicPartition,
     TopicSpec, ensure_topics,
@@ -92,9 +92,9 @@ impl GatewaySigner for QueryRecorder {
         Ok(event)
     }
 
-    fn highest_seq(&mut self, _stream: u32) -> Result<u64, String> {
+    fn progress(&mut self, _stream: u32) -> Result<StreamProgress, String> {
         self.0 = true;
-        Ok(0)
+        Ok(StreamProgress { highest_seq: 0, decided_at_ms: 0, read_at_ms: 0 })
     }
 }
 

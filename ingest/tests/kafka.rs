@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use common::chain::Chain;
 use common::instant_node::{InstantNode, TIMEOUT};
-use common::raw;
+use common::{raw, transaction};
 use cybermesh_effects::Account;
 use cybermesh_effects::items::{event, signed};
 use cybermesh_fixtures::fake::AcceptAll;
@@ -23,6 +23,7 @@ use cybermesh_proto::{Count, Height};
 use cybermesh_verify::{LightClient, RecordVerifier};
 use rdkafka::admin::{AdminClient, AdminOptions, NewTopic, TopicReplication};
 use rdkafka::client::DefaultClientContext;
+use rdkafka::producer::Producer as _;
 use rdkafka::{ClientConfig, Offset, TopicPartitionList};
 
 fn connection() -> Connection {
@@ -338,4 +339,24 @@ fn record_with_non_utf8_header_name_is_read_without_headers() {
         InboundConsumer::new(&connection(), "cybermesh-1", &[&tp.topic], Limits::default()).unwrap();
     node.read_until(&mut sources, &BTreeMap::new(), &BTreeMap::from([(tp, 1)]));
     assert_eq!(node.submitted.len(), 1);
+}
+
+#[test]
+fn events_of_open_and_aborted_transactions_are_submitted() {
+    let tp = TopicPartition { topic: "aborted".into(), partition: 0 };
+    create(&[(tp.topic.clone(), 1), ("aborted.dlq".into(), 1)]);
+    let det = Account::producer("det-1", "acme");
+    let finding = signed(&det, &event(&det, 0, 1, 1, "mailbox", "x@y"));
+    let id = finding.identity().unwrap();
+    let submitted_by_new_node = || {
+        let mut node = InstantNode::default();
+        let mut sources =
+            InboundConsumer::new(&connection(), "cybermesh-1", &[&tp.topic], Limits::default()).unwrap();
+        node.read_until(&mut sources, &BTreeMap::new(), &BTreeMap::from([(tp.clone(), 1)]));
+        node.submitted
+    };
+    let producer = transaction::begin(&connection(), &tp.topic, finding.bytes());
+    assert_eq!(submitted_by_new_node(), [id], "an open transaction must not hold back its events");
+    producer.abort_transaction(TIMEOUT).unwrap();
+    assert_eq!(submitted_by_new_node(), [id], "an abort must not withdraw an event");
 }

@@ -134,7 +134,7 @@ impl fmt::Display for Checkpoint {
     }
 }
 
-/// The starting point for a partition without a committed offset.
+/// The starting point for a partition that the gateway has never read.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum StartAt {
@@ -169,18 +169,17 @@ pub struct ResumePoint {
 /// Computes the resume point from the committed offset and its checkpoint.
 ///
 /// `highest_seq` asks the chain for the stream's highest used sequence number, and is called only if this key
-/// has no checkpoint.
+/// has no checkpoint. While that number is unknown, there is no resume point.
 pub fn resume_point<E>(
     committed: Option<(u64, Option<Checkpoint>)>,
     log: Watermarks,
     start_at: StartAt,
     origin: &Origin,
-    highest_seq: impl FnOnce() -> Result<u64, E>,
-) -> Result<ResumePoint, E> {
+    highest_seq: impl FnOnce() -> Result<Option<u64>, E>,
+) -> Result<Option<ResumePoint>, E> {
     let (committed, checkpoint) = committed.unzip();
-    let offset = match (committed, start_at) {
-        (Some(offset), _) if (log.low..=log.high).contains(&offset) => offset,
-        (None, StartAt::Newest) => log.high,
+    let mut offset = match committed {
+        Some(offset) if (log.low..=log.high).contains(&offset) => offset,
         // The partition was never read, its records have expired, or its log was replaced.
         _ => log.low,
     };
@@ -188,15 +187,57 @@ pub fn resume_point<E>(
     let checkpoint = checkpoint.flatten().filter(|checkpoint| checkpoint.origin.producer == origin.producer);
     let next_seq = match checkpoint {
         Some(checkpoint) if committed == Some(offset) && checkpoint.origin == *origin => {
-            return Ok(ResumePoint { offset, next_seq: checkpoint.next_seq, is_committed: true });
+            return Ok(Some(ResumePoint { offset, next_seq: checkpoint.next_seq, is_committed: true }));
         }
         // Events sent after the checkpoint cannot be reproduced, so their numbers are skipped.
         Some(checkpoint) => checkpoint.next_seq.saturating_add(TRANSACTION_RECORDS_MAX),
         None => match highest_seq()? {
-            0 => 1,
+            None => return Ok(None),
+            Some(0) => {
+                // Kafka deletes a group's offsets with their topic, so only the chain can tell that a source is new.
+                if committed.is_none() && start_at == StartAt::Newest {
+                    offset = log.high;
+                }
+                1
+            }
             // The most recently sent events may not be decided yet.
-            highest_seq => highest_seq.saturating_add(TRANSACTION_RECORDS_MAX).saturating_add(1),
+            Some(highest_seq) => highest_seq.saturating_add(TRANSACTION_RECORDS_MAX).saturating_add(1),
         },
     };
-    Ok(ResumePoint { offset, next_seq, is_committed: false })
+    Ok(Some(ResumePoint { offset, next_seq, is_committed: false }))
+}
+
+/// A stream has no waiting events once the chain has decided none of them for 5 s. In that time, a third node takes
+/// over a partition from two failed ones.
+const QUIET_MS: u64 = 5000;
+
+/// A node's proven answer about a stream. Times are in ms since 1970.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct StreamProgress {
+    /// The highest used sequence number, or 0 for a new stream.
+    pub highest_seq: u64,
+    /// The time of the decision that proves the number.
+    pub decided_at_ms: u64,
+    /// The gateway's clock at the arrival of the answer.
+    pub read_at_ms: u64,
+}
+
+/// Waits until the chain has decided the events that an earlier gateway has left in the event topic.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct BacklogWatch {
+    /// The highest number so far, and the time since which the gateway knows it.
+    highest: Option<(u64, u64)>,
+}
+
+impl BacklogWatch {
+    /// Returns the stream's highest number once a late enough decision still shows it. A lagging node and a stalled
+    /// chain have no such decision.
+    pub fn observe(&mut self, progress: StreamProgress) -> Option<u64> {
+        let (seq, since_ms) = match self.highest {
+            Some((seq, since_ms)) if progress.highest_seq <= seq => (seq, since_ms),
+            _ => (progress.highest_seq, progress.read_at_ms.max(progress.decided_at_ms)),
+        };
+        self.highest = Some((seq, since_ms));
+        (progress.decided_at_ms >= since_ms.saturating_add(QUIET_MS)).then_some(seq)
+    }
 }

@@ -16,7 +16,7 @@ use super::{KafkaError, REQUEST_TIMEOUT};
 const TRANSACTION_MS: &str = "60000";
 const DELIVERY_MS: &str = "50000";
 /// The retry backoff. The broker briefly refuses a new transaction while it completes the previous one.
-const RETRY_BACKOFF_MS: &str = "10";
+pub(super) const RETRY_BACKOFF_MS: &str = "10";
 /// The size of a consumer's prefetch queue. All partitions share the queue, so a larger one would delay the
 /// records of quiet partitions.
 const PREFETCH_KIB: &str = "1024";

@@ -2,10 +2,12 @@
 //!
 //! A gateway reads as a member of a consumer group. Each batch of events, dead letters, offsets and
 //! checkpoints is written in one transaction, so a crashed gateway's successor resumes at the last commit.
+//!
+//! If a partition has no checkpoint, the gateway reads nothing until the chain has decided the stream's waiting events.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use cybermesh_proto::Kid;
 use rdkafka::consumer::{BaseConsumer, Consumer as _, ConsumerContext, ConsumerGroupMetadata};
@@ -14,18 +16,18 @@ use rdkafka::producer::{BaseProducer, BaseRecord, Producer as _};
 use rdkafka::types::RDKafkaRespErr;
 use rdkafka::{ClientContext, Offset, TopicPartitionList};
 
+use super::connection::RETRY_BACKOFF_MS;
 use super::producer::{await_deliveries, headers};
-use super::reader::{Polled, is_out_of_range, kafka_offset, kafka_partition, list, record};
+use super::reader::{Polled, is_out_of_range, kafka_offset, kafka_partition, record, truncate_to_ms};
 use super::{Connection, KafkaError, REQUEST_TIMEOUT, TopicPartition, text};
 use crate::gateway::{
-    Checkpoint, Origin, STREAMS_MAX, Settings, Stream, TRANSACTION_RECORDS_MAX, Watermarks, resume_point,
+    BacklogWatch, Batch, Checkpoint, Origin, STREAMS_MAX, Settings, StartAt, Stream, StreamProgress,
+    Watermarks, resume_point,
 };
 use crate::source::{Record, dead_letter};
 
-/// A batch ends when no record arrives for this long.
-const POLL_TIMEOUT: Duration = Duration::from_millis(20);
-/// The size at which a batch ends. The last record may exceed the limit.
-const BATCH_BYTES: usize = 8 * 1024 * 1024;
+/// The interval at which a waiting gateway asks the chain again, and an idle gateway checks its offsets.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The delivery timeout of a batch, and the session timeout of a group member.
 const TIMEOUT_MS: &str = "10000";
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -42,8 +44,8 @@ pub trait GatewaySigner {
     /// Signs an encoded event and returns the encoded signed event.
     fn sign(&mut self, event: Vec<u8>) -> Result<Vec<u8>, String>;
 
-    /// Returns the highest sequence number that the chain has seen in `stream`, or 0 for a new stream.
-    fn highest_seq(&mut self, stream: u32) -> Result<u64, String>;
+    /// Asks a node for the highest sequence number that the chain has seen in `stream`.
+    fn progress(&mut self, stream: u32) -> Result<StreamProgress, String>;
 }
 
 /// An error that ends a [`Gateway`]. A new instance resumes at the last commit.
@@ -58,6 +60,11 @@ pub enum GatewayError {
     /// The source topics have more partitions than a key has streams. A restart does not help.
     #[error("the sources have {0} partitions, and a key has {STREAMS_MAX} streams")]
     TooManyPartitions(usize),
+    /// The group has lost the offset of an assigned partition, so the client's position may belong to another log.
+    #[error(
+        "the group has lost its offset in {0}, which was probably deleted; the gateway starts the topic anew"
+    )]
+    OffsetLost(String),
 }
 
 impl From<Error> for GatewayError {
@@ -95,12 +102,30 @@ impl ConsumerContext for RebalanceListener {
     }
 }
 
+/// A committed offset, and the checkpoint in its metadata.
+type Committed = (u64, Option<Checkpoint>);
+
+/// An assigned partition that the gateway does not read yet.
+struct Assigned {
+    tp: TopicPartition,
+    committed: Option<Committed>,
+    /// The ends of the log at the assignment, so that a new source skips no record that arrives during the wait.
+    log: Watermarks,
+    backlog: BacklogWatch,
+}
+
 /// One gateway instance, which is a member of the consumer group.
 pub struct Gateway<'a> {
     settings: &'a Settings,
     consumer: BaseConsumer<RebalanceListener>,
     producer: BaseProducer,
-    /// The streams of the currently assigned partitions.
+    /// Whether the broker stores the offsets of a transaction. The embedded broker does not.
+    stores_offsets: bool,
+    /// The assigned partitions, until all of them have a resume point.
+    waiting: Vec<Assigned>,
+    /// The time of the last question to the chain, or of the last check of the offsets.
+    last_check: Option<Instant>,
+    /// The streams of the assigned partitions, after the wait.
     streams: BTreeMap<TopicPartition, Stream>,
     /// The group metadata at the time of the assignment. The broker refuses commits once the metadata is
     /// stale.
@@ -119,19 +144,40 @@ impl<'a> Gateway<'a> {
         let mut consumer = connection.consumer(&settings.group, true);
         consumer
             .set("partition.assignment.strategy", "range")
+            .set("retry.backoff.ms", RETRY_BACKOFF_MS)
             .set("session.timeout.ms", TIMEOUT_MS)
             .set("heartbeat.interval.ms", HEARTBEAT_MS);
         let consumer: BaseConsumer<RebalanceListener> =
             consumer.create_with_context(RebalanceListener::default())?;
         let topics: Vec<_> = settings.sources.iter().map(|source| source.topic.as_str()).collect();
         consumer.subscribe(&topics)?;
-        Ok(Self { settings, consumer, producer, streams: BTreeMap::new(), member: None })
+        Ok(Self {
+            settings,
+            consumer,
+            producer,
+            stores_offsets: !connection.embedded,
+            waiting: Vec::new(),
+            last_check: None,
+            streams: BTreeMap::new(),
+            member: None,
+        })
     }
 
     /// Processes one batch. An error consumes the gateway, and the next instance rereads the batch.
     pub fn poll(mut self, signer: &mut dyn GatewaySigner) -> Result<Self, GatewayError> {
-        let batch = self.read_batch(signer)?;
+        let batch = self.read_batch()?;
+        let is_check_due = self.last_check.is_none_or(|last| last.elapsed() >= CHECK_INTERVAL);
+        if !self.waiting.is_empty() {
+            // The batch was read from the end of the log, and is read again after the wait.
+            if is_check_due {
+                self.resume(signer)?;
+            }
+            return Ok(self);
+        }
         if batch.is_empty() {
+            if is_check_due {
+                self.check_offsets()?;
+            }
             return Ok(self);
         }
         let mut records = Vec::with_capacity(batch.len());
@@ -152,8 +198,9 @@ impl<'a> Gateway<'a> {
                     (source.dead_letter_topic(), dead_letter)
                 }
             });
-            checkpoints.insert(tp, (record.offset.saturating_add(1), stream.checkpoint().clone()));
+            checkpoints.insert(tp, (record.offset.saturating_add(1), Some(stream.checkpoint().clone())));
         }
+        self.check_offsets()?;
         self.transact(&records, &checkpoints)?;
         if let Some((tp, offset, refusal)) = dead_letters.first() {
             let topic = &tp.topic;
@@ -167,26 +214,19 @@ impl<'a> Gateway<'a> {
 
     /// Reads the next batch. A rebalance discards the records read so far, because their partitions may have
     /// moved.
-    fn read_batch(
-        &mut self,
-        signer: &mut dyn GatewaySigner,
-    ) -> Result<Vec<(TopicPartition, Record)>, GatewayError> {
-        let mut batch = Vec::new();
-        let mut bytes = 0;
-        while (batch.len() as u64) < TRANSACTION_RECORDS_MAX && bytes < BATCH_BYTES {
-            let polled = self.consumer.poll(POLL_TIMEOUT).transpose();
+    fn read_batch(&mut self) -> Result<Vec<(TopicPartition, Record)>, GatewayError> {
+        let mut batch = Batch::new();
+        while let Some(wait) = batch.wait(Instant::now()) {
+            let polled = self.consumer.poll(truncate_to_ms(wait)).transpose();
             let rebalance = self.consumer.context().0.lock().unwrap_or_else(PoisonError::into_inner).take();
             if let Some(tps) = rebalance {
-                batch = Vec::new();
-                bytes = 0;
-                self.resume(&tps, signer)?;
-                continue;
+                self.on_assigned(tps)?;
+                return Ok(Vec::new());
             }
             match polled {
                 Ok(Some(message)) => {
                     let Polled::Record(tp, record) = record(&message) else { continue };
-                    bytes = record.memory_size().saturating_add(bytes);
-                    batch.push((tp, record));
+                    batch.push(Instant::now(), tp, record);
                 }
                 Ok(None) => break,
                 Err(error) if is_fatal(&error) => return Err(error.into()),
@@ -194,26 +234,67 @@ impl<'a> Gateway<'a> {
                 Err(error) => tracing::warn!(event = "gateway_read", %error),
             }
         }
-        Ok(batch)
+        Ok(batch.records)
     }
 
-    /// Computes the resume point of each assigned partition, and commits it before any event is sent.
-    fn resume(&mut self, tps: &[TopicPartition], signer: &mut dyn GatewaySigner) -> Result<(), GatewayError> {
+    /// Gives up the previous partitions, and looks up the offsets of the new ones.
+    fn on_assigned(&mut self, tps: Vec<TopicPartition>) -> Result<(), GatewayError> {
         self.streams.clear();
+        self.waiting.clear();
+        self.last_check = None;
         self.member = self.consumer.group_metadata();
         if tps.is_empty() {
             return Ok(());
         }
         self.check_partition_count()?;
+        let mut offsets = self.committed(tps.iter())?;
+        for tp in tps {
+            let committed = offsets.remove(&tp);
+            let log = self.watermarks(&tp)?;
+            self.waiting.push(Assigned { tp, committed, log, backlog: BacklogWatch::default() });
+        }
+        Ok(())
+    }
+
+    /// Starts reading if each assigned partition has a resume point, and commits these before any event is sent.
+    fn resume(&mut self, signer: &mut dyn GatewaySigner) -> Result<(), GatewayError> {
+        let count = self.waiting.len();
+        let is_first_attempt = self.last_check.is_none();
+        let mut ready = Vec::new();
+        let mut starts = BTreeMap::new();
+        for Assigned { tp, committed, log, backlog } in &mut self.waiting {
+            let Some(source) = self.settings.source(&tp.topic) else { continue };
+            let number = source.stream(tp.partition).ok_or(GatewayError::TooManyPartitions(count))?;
+            let origin = Origin { producer: signer.producer(), mapping: source.mapping.fingerprint() };
+            let highest_seq = || {
+                let progress = signer.progress(number)?;
+                if progress.highest_seq == 0 && committed.is_none() && source.begin == StartAt::Newest {
+                    starts.insert(tp.clone(), (log.high, None));
+                }
+                Ok(backlog.observe(progress))
+            };
+            let resume = resume_point(committed.clone(), *log, source.begin, &origin, highest_seq);
+            if let Some(resume) = resume.map_err(GatewayError::Signer)? {
+                ready.push((tp.clone(), number, origin, resume));
+            }
+        }
+        self.last_check = Some(Instant::now());
+        if ready.len() < count {
+            if is_first_attempt {
+                let note =
+                    "a stream has no checkpoint, so the gateway waits until the chain has decided its events";
+                tracing::info!(event = "gateway_waiting", note);
+                // A restart or a rebalance during the wait must not move the start of a new source.
+                if !starts.is_empty() {
+                    self.transact(&[], &starts)?;
+                }
+            }
+            return Ok(());
+        }
+        self.waiting.clear();
         let mut list = TopicPartitionList::new();
         let mut checkpoints = BTreeMap::new();
-        for tp in tps {
-            let Some(source) = self.settings.source(&tp.topic) else { continue };
-            let number = source.stream(tp.partition).ok_or(GatewayError::TooManyPartitions(tps.len()))?;
-            let origin = Origin { producer: signer.producer(), mapping: source.mapping.fingerprint() };
-            let highest_seq = || signer.highest_seq(number).map_err(GatewayError::Signer);
-            let resume =
-                resume_point(self.committed(tp)?, self.watermarks(tp)?, source.begin, &origin, highest_seq)?;
+        for (tp, number, origin, resume) in ready {
             let topic = tp.topic.as_str();
             let partition = tp.partition;
             let offset = resume.offset;
@@ -222,14 +303,28 @@ impl<'a> Gateway<'a> {
             list.add_partition_offset(topic, kafka_partition(partition), kafka_offset(offset))?;
             let stream = Stream::new(number, origin, seq);
             if !resume.is_committed {
-                checkpoints.insert(tp.clone(), (offset, stream.checkpoint().clone()));
+                checkpoints.insert(tp.clone(), (offset, Some(stream.checkpoint().clone())));
             }
-            self.streams.insert(tp.clone(), stream);
+            self.streams.insert(tp, stream);
         }
         if !checkpoints.is_empty() {
             self.transact(&[], &checkpoints)?;
         }
         Ok(self.consumer.assign(&list)?)
+    }
+
+    /// Fails if a source topic was recreated. The client may continue at its old offset without an error, but Kafka
+    /// deletes a group's offsets with their topic.
+    fn check_offsets(&mut self) -> Result<(), GatewayError> {
+        self.last_check = Some(Instant::now());
+        if !self.stores_offsets || self.streams.is_empty() {
+            return Ok(());
+        }
+        let committed = self.committed(self.streams.keys())?;
+        match self.streams.keys().find(|tp| !committed.contains_key(tp)) {
+            Some(tp) => Err(GatewayError::OffsetLost(tp.topic.clone())),
+            None => Ok(()),
+        }
     }
 
     /// Fails if the source topics have more partitions than a key has streams.
@@ -245,14 +340,27 @@ impl<'a> Gateway<'a> {
         if fits { Ok(()) } else { Err(GatewayError::TooManyPartitions(count)) }
     }
 
-    /// Fetches the group's committed offset and checkpoint for a partition.
-    fn committed(&self, tp: &TopicPartition) -> Result<Option<(u64, Option<Checkpoint>)>, GatewayError> {
-        let committed = self.consumer.committed_offsets(list(tp), REQUEST_TIMEOUT)?;
-        let Some(entry) = committed.elements().into_iter().next() else { return Ok(None) };
-        entry.error()?;
-        let Offset::Offset(offset) = entry.offset() else { return Ok(None) };
-        let checkpoint = || text::metadata_of(&entry).and_then(Checkpoint::parse);
-        Ok(u64::try_from(offset).ok().map(|offset| (offset, checkpoint())))
+    /// Fetches the group's offsets and checkpoints. A partition without an offset is omitted.
+    fn committed<'t>(
+        &self,
+        tps: impl Iterator<Item = &'t TopicPartition>,
+    ) -> Result<BTreeMap<TopicPartition, Committed>, GatewayError> {
+        let mut list = TopicPartitionList::new();
+        for tp in tps {
+            list.add_partition(&tp.topic, kafka_partition(tp.partition));
+        }
+        let mut committed = BTreeMap::new();
+        let answer = self.consumer.committed_offsets(list, REQUEST_TIMEOUT)?;
+        for entry in answer.elements() {
+            entry.error()?;
+            if let Some(tp) = text::partition_of(&entry)
+                && let Offset::Offset(offset) = entry.offset()
+                && let Ok(offset) = u64::try_from(offset)
+            {
+                committed.insert(tp, (offset, text::metadata_of(&entry).and_then(Checkpoint::parse)));
+            }
+        }
+        Ok(committed)
     }
 
     fn watermarks(&self, tp: &TopicPartition) -> Result<Watermarks, GatewayError> {
@@ -265,7 +373,7 @@ impl<'a> Gateway<'a> {
     fn transact(
         &self,
         records: &[(String, Record)],
-        checkpoints: &BTreeMap<TopicPartition, (u64, Checkpoint)>,
+        checkpoints: &BTreeMap<TopicPartition, Committed>,
     ) -> Result<(), GatewayError> {
         self.producer.begin_transaction()?;
         let written = self.write(records, checkpoints);
@@ -281,7 +389,7 @@ impl<'a> Gateway<'a> {
     fn write(
         &self,
         records: &[(String, Record)],
-        checkpoints: &BTreeMap<TopicPartition, (u64, Checkpoint)>,
+        checkpoints: &BTreeMap<TopicPartition, Committed>,
     ) -> Result<(), Error> {
         for (topic, record) in records {
             let mut message = BaseRecord::<[u8], [u8]>::to(topic).headers(headers(record));
@@ -292,10 +400,12 @@ impl<'a> Gateway<'a> {
         // A commit with outstanding deliveries would wait a fixed 100 ms.
         await_deliveries(&self.producer, TIMEOUT);
         let mut list = TopicPartitionList::new();
-        for (tp, (next, mark)) in checkpoints {
+        for (tp, (next, checkpoint)) in checkpoints {
             let mut entry = list.add_partition(&tp.topic, kafka_partition(tp.partition));
             entry.set_offset(kafka_offset(*next))?;
-            entry.set_metadata(mark.to_string());
+            if let Some(checkpoint) = checkpoint {
+                entry.set_metadata(checkpoint.to_string());
+            }
         }
         let no_member = Error::Subscription("the gateway is not a member of the consumer group".to_owned());
         let member = self.member.as_ref().ok_or(no_member)?;

@@ -142,6 +142,7 @@ impl InboundConsumer {
         Ok(Self {
             limits,
             topics: topics.iter().map(|&topic| topic.to_owned()).collect(),
+            // Aborted events count, because any writer could otherwise block a partition with an open transaction.
             reader: Reader::new(connection, group, false)?,
             is_reader_stale: false,
             sources: BTreeMap::new(),

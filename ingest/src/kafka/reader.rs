@@ -151,7 +151,7 @@ impl Reader {
 }
 
 /// Rounds down to whole milliseconds, because the client would busy-wait for the remainder.
-fn truncate_to_ms(wait: Duration) -> Duration {
+pub(super) fn truncate_to_ms(wait: Duration) -> Duration {
     wait.saturating_sub(Duration::from_nanos((wait.subsec_nanos() % 1_000_000).into()))
 }
 
@@ -165,7 +165,7 @@ const fn is_topic_deleted(code: RDKafkaErrorCode) -> bool {
     matches!(code, Is::UnknownTopicOrPartition | Is::UnknownTopic | Is::UnknownPartition)
 }
 
-pub(super) fn list(tp: &TopicPartition) -> TopicPartitionList {
+fn list(tp: &TopicPartition) -> TopicPartitionList {
     let mut list = TopicPartitionList::new();
     list.add_partition(&tp.topic, kafka_partition(tp.partition));
     list

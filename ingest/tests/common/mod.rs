@@ -13,3 +13,4 @@ pub mod chain;
 pub mod instant_node;
 pub mod node;
 pub mod raw;
+pub mod transaction;

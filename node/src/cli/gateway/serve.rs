@@ -6,20 +6,24 @@ use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, TryRecvError, sync_channel};
 use std::time::Duration;
 
-use cybermesh_ingest::gateway::{Settings, Source};
+use cybermesh_ingest::gateway::{Settings, Source, StreamProgress};
 use cybermesh_ingest::kafka::{
-    Connection, Gateway as Member, GatewayError, TopicSpec, ensure_topics, is_embedded,
+    Connection, Gateway as Member, GatewayError, GatewaySigner, TopicSpec, ensure_topics, is_embedded,
 };
 use cybermesh_keys::KeyRole;
+use cybermesh_proto::Kid;
 use tokio::runtime::Runtime;
 use tokio::sync::oneshot;
 
 use super::signer::KeySigner;
+use super::submitter::first_recent_state;
 use super::{Gateway, direct};
 use crate::cli::failure::Failure;
+use crate::cli::nodes::block_on;
 use crate::cli::output::Answer;
 use crate::cli::run::{runtime, shutdown_signal};
 use crate::config::{Levels, Log, LogFormat, Setting as _};
+use crate::time::now_ms;
 
 /// Delay between a failure and the next session.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -121,7 +125,8 @@ impl Service<'_> {
 
     /// Runs one session in the consumer group, until shutdown or an error.
     fn run_session(&self, mut signer: &KeySigner, shutdown: &Receiver<()>) -> Result<(), GatewayError> {
-        if is_embedded(&self.connection)? {
+        let embedded = is_embedded(&self.connection)?;
+        if embedded {
             // The embedded broker creates topics automatically, and does not store offsets that are sent in a
             // transaction.
             tracing::warn!(
@@ -131,7 +136,8 @@ impl Service<'_> {
         } else {
             self.create_dlq_topics();
         }
-        let mut member = Member::new(&self.connection, self.settings, &self.id)?;
+        let connection = Connection { embedded, ..self.connection.clone() };
+        let mut member = Member::new(&connection, self.settings, &self.id)?;
         while shutdown.try_recv() == Err(TryRecvError::Empty) {
             member = member.poll(&mut signer)?;
         }
@@ -152,5 +158,25 @@ impl Service<'_> {
             }
             Err(error) => tracing::warn!(event = "gateway_topics", %error),
         }
+    }
+}
+
+impl GatewaySigner for &KeySigner {
+    fn producer(&self) -> Kid {
+        self.kid()
+    }
+
+    fn sign(&mut self, event: Vec<u8>) -> Result<Vec<u8>, String> {
+        self.signed(event).map_err(|error| error.to_string())
+    }
+
+    fn progress(&mut self, stream: u32) -> Result<StreamProgress, String> {
+        let asked = block_on(async { Ok(first_recent_state(self, stream).await) });
+        let state = asked.map_err(|failure| failure.to_string())??;
+        Ok(StreamProgress {
+            highest_seq: state.stream.top,
+            decided_at_ms: state.decided_at_ms,
+            read_at_ms: now_ms(),
+        })
     }
 }

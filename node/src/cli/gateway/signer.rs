@@ -1,10 +1,9 @@
-//! Signs the gateway's events, and reads its registration and sequence numbers from the chain.
+//! Signs the gateway's events, and reads its registration from the chain.
 
 use std::path::Path;
 
-use cybermesh_executor::rows::{KeyRow, Stream, decode};
+use cybermesh_executor::rows::{KeyRow, decode};
 use cybermesh_ingest::gateway::Settings;
-use cybermesh_ingest::kafka::GatewaySigner;
 use cybermesh_keys::{KeySet, SignError, Signer as _};
 use cybermesh_proto::Kid;
 use cybermesh_proto::event::{SignedEvent, event_signing_bytes};
@@ -73,25 +72,5 @@ impl KeySigner {
             }
         }
         Ok(true)
-    }
-}
-
-impl GatewaySigner for &KeySigner {
-    fn producer(&self) -> Kid {
-        self.kid()
-    }
-
-    fn sign(&mut self, event: Vec<u8>) -> Result<Vec<u8>, String> {
-        self.signed(event).map_err(|error| error.to_string())
-    }
-
-    fn highest_seq(&mut self, stream: u32) -> Result<u64, String> {
-        let row = RowName::Stream(self.kid(), stream).key();
-        let proven_row = block_on(async { Ok(self.cluster.client().await?.row(row, 0).await?) });
-        let Some(value) = proven_row.map_err(|failure| failure.to_string())?.proof.value else {
-            return Ok(0);
-        };
-        let stream: Stream = decode(&[], value.as_slice()).map_err(|error| error.to_string())?;
-        Ok(stream.top)
     }
 }

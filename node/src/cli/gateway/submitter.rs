@@ -51,6 +51,8 @@ pub(super) enum Fate {
 /// The proven state of a stream and its key at a recent height.
 pub(super) struct StreamState {
     height: u64,
+    /// The time of that height's decision, in ms since 1970.
+    pub(super) decided_at_ms: u64,
     pub(super) stream: Stream,
     terms: Terms,
     /// The chain's limit for an event, which may be below the protocol's.
@@ -268,9 +270,27 @@ async fn read_row<R: Row>(client: &mut Client, key: Vec<u8>, height: u64) -> Att
     Ok((proven.decision, row.map_err(|error| error.to_string())?))
 }
 
+/// Asks each node once, until one shows a recent state of the stream.
+pub(super) async fn first_recent_state(signer: &KeySigner, stream: u32) -> Result<StreamState, String> {
+    let cluster = &signer.cluster;
+    let mut last_error = "no node is configured".to_owned();
+    for node in &cluster.nodes {
+        let state = within_timeout(async {
+            let mut client = Client::connect(&cluster.channels, node, cluster.chain).await?;
+            read_state(&mut client, signer.kid(), stream).await
+        });
+        match state.await {
+            Ok(state) => return Ok(state),
+            Err(error) => last_error = format!("{}: {error}", node.name),
+        }
+    }
+    Err(format!("no node shows a recent state of stream {stream}; {last_error}"))
+}
+
 async fn read_state(client: &mut Client, kid: Kid, stream: u32) -> Attempt<StreamState> {
     let (decision, key) = read_row::<KeyRow>(client, RowName::Key(kid).key(), 0).await?;
-    let age_ms = now_ms().saturating_sub(decision.time_us.get() / 1000);
+    let decided_at_ms = decision.time_us.get() / 1000;
+    let age_ms = now_ms().saturating_sub(decided_at_ms);
     if age_ms > DECISION_AGE_MS_MAX {
         let age = format_duration(age_ms);
         return Err(
@@ -283,7 +303,7 @@ async fn read_state(client: &mut Client, kid: Kid, stream: u32) -> Attempt<Strea
     let (_, stream) = read_row::<Stream>(client, keys::stream(&kid, stream), height).await?;
     let limit = client.light_client().genesis().genesis().limits.event_bytes;
     let event_bytes_max = usize::try_from(limit).unwrap_or(usize::MAX);
-    Ok(StreamState { height, stream: stream.unwrap_or_default(), terms, event_bytes_max })
+    Ok(StreamState { height, decided_at_ms, stream: stream.unwrap_or_default(), terms, event_bytes_max })
 }
 
 /// Proves which event has used the number of `event` (docs/effects.md, §3). `groups` caches the rows of marks.
@@ -359,7 +379,7 @@ mod tests {
             standing_bp: 0,
             reach: Reach::default(),
         };
-        StreamState { height: 9, stream: Stream::default(), terms, event_bytes_max: 1024 }
+        StreamState { height: 9, decided_at_ms: 0, stream: Stream::default(), terms, event_bytes_max: 1024 }
     }
 
     /// Returns the fate of an event that a node has reported as applied, among four nodes.
