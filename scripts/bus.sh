@@ -7,7 +7,7 @@
 begin kafka broker
 . scripts/scenario.sh
 all='kafka ingest paused-publisher broker-outage censoring-validator event-flood long-outage byzantine-publisher topic-changes drill
-    missing-records gateway-kills go-detector kafka-secure wrong-password missing-acls commits-only consumer-acls idle retention'
+    retired-keys missing-records gateway-kills go-detector kafka-secure wrong-password missing-acls commits-only consumer-acls idle retention'
 
 for one in ${SCENARIOS:-$all}; do
     if [ "$one" = go-detector ]; then

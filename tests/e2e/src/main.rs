@@ -17,7 +17,8 @@ use cybermesh_e2e::scenarios::{
     alerts, broker_outage, byzantine_publisher, censoring_validator, clock_skew, commits_only,
     connection_flood, consumer_acls, drill, event_flood, full, gateway_kills, go_detector, governance, idle,
     join, kafka, kills, latency, leader_kills, long_outage, missing_acls, missing_records, paused_publisher,
-    retention, scrub, steady_load, stream_failover, stream_fanout, topic_changes, wrong_password,
+    retention, retired_keys, scrub, steady_load, stream_failover, stream_fanout, topic_changes,
+    wrong_password,
 };
 use cybermesh_e2e::{Plan, TestError, broker};
 
@@ -153,6 +154,8 @@ enum Scenario {
     },
     /// Writes forged records to Kafka with a publisher's credentials.
     ByzantinePublisher,
+    /// Attacks the successors of all validators with the retired keys. The scenario needs `scripts/kafka.sh run`.
+    RetiredKeys,
     /// Makes each validator in turn submit no events and write false dead letters.
     CensoringValidator,
     /// Floods one partition with events that have irregular sequence numbers.
@@ -305,6 +308,7 @@ fn arguments(scenario: Scenario) -> String {
         Scenario::Kafka { kills, events } => format!("kafka --kills {kills} --events {events}"),
         Scenario::PausedPublisher { rounds } => format!("paused-publisher --rounds {rounds}"),
         Scenario::ByzantinePublisher => "byzantine-publisher".into(),
+        Scenario::RetiredKeys => "retired-keys".into(),
         Scenario::CensoringValidator => "censoring-validator".into(),
         Scenario::EventFlood { events } => format!("event-flood --events {events}"),
         Scenario::Drill { events } => format!("drill --events {events}"),
@@ -363,6 +367,7 @@ async fn run_scenario(plan: &Plan, scenario: Scenario) -> Result<tables::Table, 
             tables::paused_publisher(&paused_publisher::run(plan, rounds).await?)
         }
         Scenario::ByzantinePublisher => tables::byzantine_publisher(&byzantine_publisher::run(plan).await?),
+        Scenario::RetiredKeys => vec![("height of the fork", retired_keys::run(plan).await?.to_string())],
         Scenario::CensoringValidator => tables::censoring_validator(&censoring_validator::run(plan).await?),
         Scenario::EventFlood { events } => tables::event_flood(&event_flood::run(plan, events).await?),
         Scenario::Drill { events } => drill::run(plan, events).await?,

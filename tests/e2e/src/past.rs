@@ -30,6 +30,7 @@ use prost::Message as _;
 use crate::TestError;
 use crate::cluster::producer;
 use crate::load::finding;
+use crate::stolen_key::sign_by_quorum;
 
 /// One block has 10,000 findings, which nearly fill a batch.
 const FINDINGS_PER_BLOCK: u32 = 10_000;
@@ -161,8 +162,8 @@ impl<'a> Past<'a> {
         let header = required(state.header(height).map_err(Error::other)?)?;
         let batches = required(List::new(state.batches(height).map_err(Error::other)?))?;
         let mut qc = unsigned_qc(header.anchor_height, header.parent);
-        qc.votes = self.quorum(&qc.statement(self.chain.id))?;
-        let attestations = self.quorum(&AttestationStatement::of(&decision))?;
+        qc.votes = sign_by_quorum(self.founders, &qc.statement(self.chain.id))?;
+        let attestations = sign_by_quorum(self.founders, &AttestationStatement::of(&decision))?;
         let certificate = DecisionCertificate {
             epoch: Epoch::ZERO,
             view: decision.view,
@@ -175,12 +176,6 @@ impl<'a> Past<'a> {
             Payload::Certificate(height, &encode_canonical(&certificate)),
         ])?;
         Ok(certificate)
-    }
-
-    fn quorum<S: Statement + Clone>(&self, statement: &S) -> Result<QuorumSignatures, TestError> {
-        let signed = |index| self.sign(statement.clone(), index).map(|one| (one.author, one.signature));
-        let signatures = (0..self.home.genesis.committee().quorum()).map(signed).collect::<Result<_, _>>()?;
-        Ok(required(QuorumSignatures::new(signatures))?)
     }
 
     fn sign<S: Statement>(&self, statement: S, index: usize) -> Result<Signed<S>, TestError> {

@@ -1,4 +1,4 @@
-//! An attacker that equivocates with a validator's stolen keys.
+//! An attacker that equivocates with a validator's stolen keys, or signs with those of a quorum.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,7 +7,7 @@ use cybermesh::client::{Channels, Client};
 use cybermesh::home::Home;
 use cybermesh_keys::sign_statement;
 use cybermesh_net::NetworkHandle;
-use cybermesh_proto::consensus::VoteStatement;
+use cybermesh_proto::consensus::{QuorumSignatures, Statement, VoteStatement};
 use cybermesh_proto::network::{Destination, Network as _};
 use cybermesh_proto::peer::Kind;
 use cybermesh_proto::wire::encode_canonical;
@@ -66,4 +66,19 @@ fn equivocate(links: &NetworkHandle, home: &Home, author: ValidatorIndex, view: 
         let Ok(vote) = signed else { return };
         links.send(Destination::All, Kind::Vote, Arc::from(encode_canonical(&vote)));
     }
+}
+
+/// Signs a statement with the keys of a quorum. `founders` are the homes of the validators of epoch 0, in order.
+pub(crate) fn sign_by_quorum<S: Statement + Clone>(
+    founders: &[Home],
+    statement: &S,
+) -> Result<QuorumSignatures, TestError> {
+    let quorum = founders.first().map_or(0, |home| home.genesis.committee().quorum());
+    let mut signatures = Vec::new();
+    for (author, home) in (0..quorum).filter_map(ValidatorIndex::new).zip(founders) {
+        let signed = sign_statement(statement.clone(), author, home.genesis.genesis().scheme, &*home.keys);
+        signatures.push((author, signed.map_err(std::io::Error::other)?.signature));
+    }
+    Ok(QuorumSignatures::new(signatures)
+        .ok_or_else(|| std::io::Error::other("the founders are no quorum"))?)
 }

@@ -27,6 +27,7 @@ pub mod missing_records;
 pub mod node_outage;
 pub mod paused_publisher;
 pub mod retention;
+pub mod retired_keys;
 pub mod scrub;
 pub mod steady_load;
 pub mod stream_failover;

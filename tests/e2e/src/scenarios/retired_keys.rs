@@ -1,0 +1,204 @@
+//! An attacker with the keys and old data of all retired validators attacks their successors.
+//!
+//! The attacker writes commits records with valid certificates of epoch 0. Then the attacker restarts the retired
+//! nodes from backups, so that they decide a second history of that epoch, at addresses that the successors know.
+//!
+//! **Checks**: running and restarted nodes refuse each forged record for the right reason. The nodes keep their
+//! history and go on deciding, and a verifying consumer gets each event once.
+
+use std::fs;
+use std::path::PathBuf;
+use std::process::Stdio;
+
+use cybermesh::client::{Channels, Client, Endpoint};
+use cybermesh::home::Home;
+use cybermesh_ingest::kafka::{Connection, TopicPartition, scan};
+use cybermesh_proto::commits::CommitsRecord;
+use cybermesh_proto::consensus::{AttestationStatement, Decision, DecisionCertificate, EpochChange};
+use cybermesh_proto::receipt::DecisionProof;
+use cybermesh_proto::wire::{List, Wire, decode_canonical, encode_canonical};
+use cybermesh_proto::{Code, Count, Epoch, Height};
+use tokio::process::{Child, Command};
+
+use super::disk_faults::copy_folder;
+use crate::error::ensure;
+use crate::producers::KafkaProducers;
+use crate::saved::await_bus;
+use crate::stolen_key::sign_by_quorum;
+use crate::{Plan, TestCluster, TestError, broker};
+
+const COMMITS: &str = "control.commits.v1";
+/// The number of honest records between two steps.
+const RECORDS: u64 = 50;
+/// A distance in heights and record numbers that the true chain does not cover during the scenario.
+const FAR: u64 = 100_000;
+
+/// The retired validators, as the attacker has them.
+struct Founders {
+    homes: Vec<Home>,
+    folders: Vec<PathBuf>,
+    endpoints: Vec<Endpoint>,
+}
+
+/// Runs the attacks, and returns the height that the second history has reached.
+pub async fn run(plan: &Plan) -> Result<u64, TestError> {
+    TestCluster::run(plan, async |cluster| scenario(cluster).await).await
+}
+
+async fn scenario(cluster: &mut TestCluster) -> Result<u64, TestError> {
+    let connection = cluster.brokers.clone().ok_or_else(broker::missing)?;
+    let (mut producers, mut control) = KafkaProducers::start(cluster).await?;
+    control.dropped = Some(0);
+    let founders = Founders::back_up(cluster).await?;
+    producers.write_and_wait(cluster, &mut control, RECORDS).await?;
+    cluster.replace_validators("second").await?;
+    await_bus(cluster, 0).await?;
+    cluster.retire(founders.homes.len())?;
+    producers.write_and_wait(cluster, &mut control, RECORDS).await?;
+    await_bus(cluster, 0).await?;
+    let end = newest::<EpochChange>(&connection, "control.epochs.v1")?.decision;
+    let before = cluster.check_agreement().await?;
+
+    let forgeries = founders.write_forgeries(&connection, &end, 0)?;
+    await_refusals(cluster, &forgeries).await?;
+    // A restarted node has only its stores to tell it where the epoch ended.
+    cluster.kill_all()?;
+    let forgeries = founders.write_forgeries(&connection, &end, 1)?;
+    let (_processes, fork_height) = founders.fork(cluster, &end).await?;
+    cluster.start_all()?;
+    await_refusals(cluster, &forgeries).await?;
+
+    producers.write_and_wait(cluster, &mut control, RECORDS).await?;
+    producers.check_outcomes(cluster, &mut control).await?;
+    cluster.ready().await?;
+    let after = cluster.check_agreement().await?;
+    let kept = cluster.client().await?.block(before.height.get(), 0, 0).await?.decision;
+    ensure(after.epoch == before.epoch && kept == before, || {
+        "the successors have left their history".into()
+    })?;
+    Ok(fork_height)
+}
+
+impl Founders {
+    /// Restarts the cluster to copy the data of each node.
+    async fn back_up(cluster: &mut TestCluster) -> Result<Self, TestError> {
+        cluster.kill_all()?;
+        let folders: Vec<_> = cluster.local.nodes.iter().map(|node| node.home.clone()).collect();
+        let mut homes = Vec::new();
+        for folder in &folders {
+            copy_folder(&folder.join("data"), &folder.join("backup"))?;
+            homes.push(Home::open(folder, &[])?);
+        }
+        cluster.start_all()?;
+        cluster.ready().await?;
+        Ok(Self { homes, folders, endpoints: cluster.local.endpoints().nodes })
+    }
+
+    /// Forges one decision within epoch 0 and one beyond its `end`. Returns each record's offset with the code that
+    /// must refuse it.
+    fn write_forgeries(
+        &self,
+        connection: &Connection,
+        end: &Decision,
+        round: u64,
+    ) -> Result<Vec<(u64, Code)>, TestError> {
+        let genuine = newest::<CommitsRecord>(connection, COMMITS)?;
+        let attacks =
+            [(end.height.get() - 1, Code::RecordOrder), (end.height.get() + FAR, Code::ReceiptEpochEnded)];
+        let mut written = Vec::new();
+        for (height, code) in attacks {
+            let value = self.forge(genuine.clone(), end, Height::new(height), FAR + round)?;
+            let tp = TopicPartition { topic: COMMITS.into(), partition: 0 };
+            broker::write(connection, vec![(tp, value.clone())])?;
+            let found = read(connection, COMMITS)?.into_iter().rfind(|(_, other)| *other == value);
+            written.push((found.ok_or_else(|| std::io::Error::other("a forgery was not stored"))?.0, code));
+        }
+        Ok(written)
+    }
+
+    /// Moves a commits record to a height of epoch 0, raises its numbers by `ahead`, and certifies it.
+    fn forge(
+        &self,
+        mut record: CommitsRecord,
+        end: &Decision,
+        height: Height,
+        ahead: u64,
+    ) -> Result<Vec<u8>, TestError> {
+        let mut topics = record.heads.0.to_vec();
+        for topic in &mut topics {
+            let seqs = topic.seqs.iter().map(|seq| Count::new(seq.get() + ahead)).collect();
+            topic.seqs = List::new(seqs).unwrap_or_default();
+        }
+        record.heads.0 = List::new(topics).unwrap_or_default();
+        let decision = &mut record.decision;
+        decision.epoch = Epoch::ZERO;
+        decision.height = height;
+        decision.validator_set_hash = end.validator_set_hash;
+        decision.next_validator_set_hash = end.validator_set_hash;
+        decision.outbox.heads_hash = record.heads.hash();
+        record.decision_proof = DecisionProof::Certificate(DecisionCertificate {
+            epoch: decision.epoch,
+            view: decision.view,
+            height,
+            decision: decision.hash(),
+            attestations: sign_by_quorum(&self.homes, &AttestationStatement::of(decision))?,
+        });
+        Ok(encode_canonical(&record))
+    }
+
+    /// Starts the nodes from their backups, and waits until they have certified a height of epoch 0 above its `end`.
+    /// The nodes run until the returned processes are dropped.
+    async fn fork(&self, cluster: &mut TestCluster, end: &Decision) -> Result<(Vec<Child>, u64), TestError> {
+        let mut processes = Vec::new();
+        for folder in &self.folders {
+            fs::remove_dir_all(folder.join("data"))?;
+            fs::rename(folder.join("backup"), folder.join("data"))?;
+            let log = fs::File::create(folder.join("fork.log"))?;
+            let mut command = Command::new(&cluster.program);
+            command.args(["start", "--with-parent", "--home"]).arg(folder).kill_on_drop(true);
+            processes.push(command.stdin(Stdio::piped()).stdout(log.try_clone()?).stderr(log).spawn()?);
+        }
+        let mut height = 0;
+        let is_beyond_end = async |cluster: &TestCluster| {
+            let Some(endpoint) = self.endpoints.first() else { return false };
+            let client = Client::connect(&Channels::default(), endpoint, cluster.local.chain).await;
+            let Ok(mut client) = client else { return false };
+            let Ok(newest) = client.block(0, 0, 0).await else { return false };
+            height = newest.decision.height.get();
+            newest.decision.epoch == Epoch::ZERO && newest.decision.height > end.height
+        };
+        cluster.until("the retired nodes decide beyond the end of their epoch", is_beyond_end).await?;
+        Ok((processes, height))
+    }
+}
+
+/// Waits until each node has logged the refusal of each forgery.
+async fn await_refusals(cluster: &mut TestCluster, forgeries: &[(u64, Code)]) -> Result<(), TestError> {
+    for (offset, code) in forgeries {
+        let parts = [COMMITS.to_owned(), format!("\"offset\":{offset},"), format!("{code:?}")];
+        let is_refused = async |cluster: &TestCluster| {
+            (0..cluster.n()).all(|index| {
+                let lines = cluster.log_lines(index, "suspicious_record");
+                lines.iter().any(|line| parts.iter().all(|part| line.contains(part)))
+            })
+        };
+        cluster.until(&format!("all nodes refuse offset {offset} with {}", code.name()), is_refused).await?;
+    }
+    Ok(())
+}
+
+/// Returns the offsets and values of a topic with one partition.
+fn read(connection: &Connection, topic: &str) -> Result<Vec<(u64, Vec<u8>)>, TestError> {
+    let mut records = Vec::new();
+    scan(connection, &[topic.to_owned()], |_, record| {
+        records.push((record.offset, record.value.unwrap_or_default()));
+    })
+    .map_err(std::io::Error::other)?;
+    Ok(records)
+}
+
+/// Decodes the last record of a topic with one partition.
+fn newest<T: Wire>(connection: &Connection, topic: &str) -> Result<T, TestError> {
+    let (_, value) = read(connection, topic)?.pop().unwrap_or_default();
+    Ok(decode_canonical(&value).map_err(std::io::Error::other)?)
+}
