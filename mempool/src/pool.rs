@@ -80,6 +80,8 @@ pub struct Pool {
     pub(crate) disk: DiskSpace,
     pub(crate) own: OwnItems,
     index: BatchIndex,
+    /// The batches of the blocks that are decided but not applied. Consensus bounds the number of these blocks.
+    pub(crate) decided: BTreeSet<BatchId>,
     finals: RecentIds<ItemId>,
     ordered: RecentIds<BatchId>,
     refused: BTreeMap<Code, u64>,
@@ -100,6 +102,7 @@ impl Pool {
             disk: DiskSpace::Ample,
             own: OwnItems::default(),
             index: BatchIndex::default(),
+            decided: BTreeSet::new(),
             finals: RecentIds::new(DECIDED_MAX),
             ordered: RecentIds::new(DECIDED_MAX),
             refused: BTreeMap::new(),
@@ -317,6 +320,7 @@ impl Pool {
             }
         }
         for batch in batches {
+            self.decided.remove(&batch.id);
             if planted(Fault::OrderedForgotten) {
                 continue;
             }
@@ -340,16 +344,20 @@ impl Pool {
     pub fn enter_epoch(&mut self, epoch: Epoch, me: Option<ValidatorIndex>, n: usize) {
         (self.epoch, self.me, self.n) = (epoch, me, n.max(1));
         self.index.enter(epoch);
+        // The remaining blocks of the previous epoch are void.
+        self.decided.clear();
         self.requeue_closed();
     }
 
     /// Returns whether a block with these parameters could order anything, now or after the next certificates
-    /// (R13 b).
+    /// (R13 b). A decided batch does not count, or a slow write of its result would cause empty blocks and timeouts.
     #[must_use]
     pub fn has_payload(&self, params: &BlockParams) -> bool {
         self.own.has_waiting(true)
             || (params.policy == PayloadPolicy::Any && self.own.has_waiting(false))
-            || self.index.open().any(|(_, entry)| may_order(&self.settings.limits, params, entry))
+            || self.index.open().any(|(id, entry)| {
+                !self.decided.contains(&id) && may_order(&self.settings.limits, params, entry)
+            })
     }
 
     /// Records items that got their final outcome before a restart.

@@ -461,3 +461,12 @@ fn headers_return_to_their_limit_after_a_block_has_pinned_them() {
         assert_eq!(contains!(node.push(&same_number), Effect::CheckEvidence(_)), is_kept);
     }
 }
+
+#[test]
+fn decided_batch_is_no_payload_while_its_result_is_written() {
+    let mut node = Driver::new();
+    let batch = flood(&mut node, 1, 1000, 1).remove(0);
+    assert!(contains!(node.wait(0), Effect::PayloadAvailable(true)));
+    node.run(Input::Decided(node.block(1001, &[&batch])));
+    assert!(contains!(node.wait(0), Effect::PayloadAvailable(false)));
+}

@@ -215,7 +215,10 @@ impl BatchMachine {
                 let batches = self.pool.choose(&BlockParams { epoch, height, anchor, policy }, &exclude);
                 self.effects.push(Effect::Built(epoch, view, batches));
             }
-            Input::Decided(block) => self.on_decided(&block),
+            Input::Decided(block) => {
+                self.pool.decided.extend(block.batches.iter().map(|batch| batch.id));
+                self.on_decided(&block);
+            }
             Input::Void(blocks) => self.on_void(&blocks),
             Input::Certified(height) => self.pool.certified(height),
             Input::EpochStarted(committee) => self.on_epoch_started(&committee),

@@ -203,8 +203,7 @@ impl ConsensusTask {
             Effect::Build(Build { epoch, view, height, anchor, exclude }) => {
                 shared.mempool.send(BatchInput::Build { epoch, view, height, anchor, exclude }.into());
             }
-            // The executor wakes the mempool, with missing batches or with the outcomes.
-            Effect::Decide(block) => shared.mempool.send_quietly(BatchInput::Decided(block).into()),
+            Effect::Decide(block) => shared.mempool.send(BatchInput::Decided(block).into()),
             Effect::Execute(block) => {
                 self.executing = Some(block.header.id());
                 shared.apply.send(ApplyMsg::Execute(block));

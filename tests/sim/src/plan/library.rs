@@ -45,6 +45,7 @@ plans!(
     "disk-low",
     "disk-full",
     "slow-executor",
+    "slow-state-writes",
     "slow-straggler",
     "drift",
     "clocks-leap",
