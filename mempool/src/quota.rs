@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use cybermesh_proto::consensus::BatchHeader;
+use cybermesh_proto::consensus::{BatchHeader, BatchRef};
 use cybermesh_proto::genesis::Limits;
 use cybermesh_proto::planted::{Fault, planted};
 use cybermesh_proto::{BatchId, Code, Epoch, Height, Refusal, ValidatorIndex};
@@ -234,6 +234,14 @@ impl UnorderedBatches {
         let used = self.by_author.get(&usage.author).copied().unwrap_or_default();
         let quota = u64::from(self.limits.block_bytes).saturating_mul(DISK_QUOTA_BLOCKS);
         used.saturating_add(usage.bytes) <= quota || planted(Fault::DiskQuotaIgnored)
+    }
+
+    /// Returns whether the counted batches of a block already exceed the size of a block.
+    pub(crate) fn exceed_a_block(&self, batches: &[BatchRef]) -> bool {
+        let counted = batches.iter().filter_map(|batch| self.batches.get(&batch.id));
+        let bytes =
+            counted.map(|usage| usage.bytes.saturating_sub(BATCH_OVERHEAD)).fold(0, u64::saturating_add);
+        bytes > u64::from(self.limits.block_bytes)
     }
 
     pub(crate) fn contains(&self, id: &BatchId) -> bool {

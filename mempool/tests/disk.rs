@@ -90,3 +90,27 @@ fn full_disk_stores_no_batch_until_it_has_space() {
     node.run(Input::Disk(Low));
     assert!(node.pack().is_some());
 }
+
+#[test]
+fn leader_gets_one_block_and_one_batch_beyond_the_quota_until_they_expire() {
+    for (named, stored, is_valid) in [(3, 3, true), (32, 4, false)] {
+        let mut node = Driver::new();
+        let batches: Vec<_> = (1..=named).map(|number| node.batch(1, number, 1000)).collect();
+        // Three batches fill a block. With its overhead, a second batch already exceeds the quota of four blocks.
+        let bytes: u64 = batches.iter().take(3).map(|batch| batch.batch().header.bytes.get()).sum();
+        node.start.settings.limits.block_bytes = bytes.try_into().unwrap();
+        node.restart();
+        batches.iter().for_each(|batch| drop(node.push(batch)));
+        assert!(node.disk.len() < 3, "the quota must refuse pushes");
+
+        node.run(Input::Fetch(node.block(1001, &batches.iter().collect::<Vec<_>>()), None));
+        // All batches arrive before the first check ends.
+        let checks: Vec<_> =
+            batches.iter().flat_map(|batch| node.machine.step(node.received(batch))).collect();
+        let effects = node.perform(checks);
+        let is_refused = effects.iter().any(|effect| matches!(effect, Effect::BlockRefused(..)));
+        assert_eq!((node.disk.len(), votes(&effects) > 0, is_refused), (stored, is_valid, !is_valid));
+        node.apply(1256, &[]);
+        assert!(node.disk.is_empty());
+    }
+}

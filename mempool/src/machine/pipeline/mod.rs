@@ -118,9 +118,22 @@ impl BatchMachine {
         if self.is_decided(&id) && !planted(Fault::DecidedBatchesChecked) {
             return self.write_unchecked(id, batch);
         }
+        if !self.unordered.has_quota(&batch.get().header) && self.is_only_in_oversized_blocks(&id) {
+            return self.discard(id);
+        }
         self.track_disk_usage(&id, &batch.get().header);
         self.set_stage(id, Stage::Checking);
         self.effects.push(Effect::Check(batch));
+    }
+
+    /// Returns whether blocks need the batch, but none of them can be valid.
+    ///
+    /// A needed batch may exceed its author's quota, or an author could fill the quotas of the voters and then fail
+    /// the views of honest leaders. A lying leader thus gets one block's bytes and one batch onto the disk in a view.
+    fn is_only_in_oversized_blocks(&self, id: &BatchId) -> bool {
+        let Some(Pending { need: Some(need), .. }) = self.pending.get(id) else { return false };
+        !need.by_executor
+            && need.blocks.values().all(|(block, _)| self.unordered.exceed_a_block(&block.batches))
     }
 
     /// Starts the check of a stored batch that the pool does not know.
