@@ -14,12 +14,12 @@ use cybermesh_proto::consensus::{
     Vote,
 };
 use cybermesh_proto::keys::SignatureCheck;
-use cybermesh_proto::peer::Kind;
+use cybermesh_proto::peer::{Kind, RELAY_HEADER_BYTES};
 use cybermesh_proto::wire::{Checked, Decoded, Received, Verified, Wire, encode_canonical};
-use cybermesh_proto::{BatchId, Code, Epoch, Height, Refusal, View};
+use cybermesh_proto::{BatchId, Code, Epoch, Height, Refusal, TimeUs, ValidatorIndex, View};
 
 use crate::effect::Outbound;
-use crate::input::Message;
+use crate::input::{Input, Message, Peer};
 
 /// The committees that a node can verify with.
 pub trait Committees {
@@ -35,6 +35,8 @@ pub trait Committees {
 pub enum Inbound {
     /// A message for the core.
     Message(Message),
+    /// A message for the core that its author has gossiped, because a link is missing.
+    Relayed(Message),
     /// A request for blocks, which the driver serves from its store.
     BlocksRequest(Branch),
     /// A request for a batch, which the driver serves from its store.
@@ -80,6 +82,28 @@ pub fn encode(outbound: &Outbound) -> (Kind, Vec<u8>) {
         Outbound::OwnStatements(one) => (Kind::OwnStatements, encode_canonical(&**one)),
         Outbound::RecoveryRequest(one) => (Kind::RecoveryRequest, encode_canonical(one)),
         Outbound::RecoveryReport(one) => (Kind::RecoveryReport, encode_canonical(&**one)),
+    }
+}
+
+/// Returns the gossiped kind and the bytes with which a message crosses a missing link.
+#[must_use]
+pub fn encode_relayed(outbound: &Outbound, now: TimeUs) -> Option<(Kind, Vec<u8>)> {
+    let (kind, bytes) = encode(outbound);
+    Some((kind.relayed()?, [&[kind as u8][..], &now.get().to_be_bytes(), &bytes].concat()))
+}
+
+/// Returns the core's input for an [`Inbound::Message`]. `sender` gives the index that the delivering peer has in an
+/// epoch.
+pub fn input(from: Peer, message: Message, sender: impl Fn(Epoch) -> Option<ValidatorIndex>) -> Input {
+    let (epoch, author) = match &message {
+        Message::Heartbeat(heartbeat) => (heartbeat.get().statement.epoch, heartbeat.get().author),
+        Message::Timeout(timeout) => (timeout.get().timeout.statement.epoch, timeout.get().timeout.author),
+        _ => return Input::Message { from, message },
+    };
+    if sender(epoch) == Some(author) {
+        Input::Message { from, message }
+    } else {
+        Input::Relayed { from, message }
     }
 }
 
@@ -130,6 +154,7 @@ pub fn decode_and_verify(
         }
         Kind::TimeoutAck => acknowledgement(bytes),
         Kind::Pruned => floor(bytes),
+        Kind::RelayedProposal | Kind::RelayedVote | Kind::RelayedNewView => decoder.relayed(kind),
     };
     inbound.unwrap_or_else(Inbound::Refused)
 }
@@ -180,6 +205,26 @@ impl Decoder<'_> {
         let verify = |block: &Block| Decoded::from_local(block)?.verify(&committee, self.check);
         let blocks = blocks.iter().map(verify).collect::<Result<Vec<_>, _>>()?;
         Ok(Inbound::Message(Message::BlocksResponse(blocks)))
+    }
+
+    fn relayed(&self, topic: Kind) -> Result<Inbound, Refusal> {
+        let kind = self.bytes.first().copied().and_then(Kind::from_number);
+        let (Some(kind), Some(bytes)) = (kind, self.bytes.get(RELAY_HEADER_BYTES..)) else {
+            return Err(Refusal::new(
+                Code::WireMalformed,
+                "a relayed message must begin with its kind and time",
+            ));
+        };
+        if kind.relayed() != Some(topic) {
+            return Err(Refusal::new(
+                Code::WireMalformed,
+                "a relayed message is on the topic of another kind",
+            ));
+        }
+        Ok(match decode_and_verify(kind, bytes, self.committees, self.check) {
+            Inbound::Message(message) => Inbound::Relayed(message),
+            other => other,
+        })
     }
 
     fn request(&self) -> Result<Inbound, Refusal> {

@@ -6,7 +6,7 @@ use core::time::Duration;
 
 use cybermesh_proto::consensus::{
     Attestation, AttestationStatement, Block, Branch, CatchUpResponse, Committee, Decision,
-    DecisionCertificate, EpochChange, Evidence, Heartbeat, HeartbeatStatement, OwnStatements,
+    DecisionCertificate, EpochChange, Evidence, Heartbeat, HeartbeatStatement, IndexSet, OwnStatements,
     OwnStatementsRequest, Position, Proposal, ProposalStatement, RecoveryReport, RecoveryReportStatement,
     RecoveryRequest, Timeout, TimeoutStatement, Vote, VoteStatement,
 };
@@ -35,7 +35,7 @@ pub enum ToSign {
 /// The recipient of a message.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum Recipient {
-    /// All other validators of the current epoch, and for a short time those of the previous epoch.
+    /// All other validators of the current epoch.
     All,
     /// One validator of this node's epoch.
     Validator(ValidatorIndex),
@@ -101,7 +101,7 @@ pub struct Build {
 pub enum Alarm {
     /// This node lost its safety record and starts signer recovery.
     SafetyRecordLost,
-    /// This validator's clock differs from the local clock by more than the allowed drift.
+    /// This validator's clock keeps differing from the local clock by more than the allowed drift.
     Clock(ValidatorIndex),
     /// Certification lags at least K heights behind this height.
     Uncertified(Height),
@@ -172,6 +172,11 @@ pub enum Effect {
     Persist(Box<SafetyRecord>),
     /// Send a message. The state on which the message depends is already on disk.
     Send(Recipient, Outbound),
+    /// Gossip a message as [`crate::codec::encode_relayed`] encodes it, because a validator has no link to this node.
+    Gossip(Outbound),
+    /// Stop waiting for pushed batches of these validators, whose own links have fallen silent. The set replaces the
+    /// previous one.
+    Unlinked(IndexSet),
     /// Start a timer, and reply with [`crate::Input::Timer`] when it fires.
     Schedule(Timer, Duration),
     /// Write and sync a block to the payload store, then reply with [`crate::Input::Stored`].

@@ -155,6 +155,13 @@ pub enum Input {
         /// The message.
         message: Message,
     },
+    /// A peer delivered a verified message by gossip, or delivered the heartbeat or timeout of another validator.
+    Relayed {
+        /// The peer that delivered the message.
+        from: Peer,
+        /// The message.
+        message: Message,
+    },
     /// A peer delivered a message of a later epoch, which this node cannot verify yet.
     FutureEpoch(Peer),
     /// A validator acknowledged this node's timeout of this view.

@@ -99,7 +99,8 @@
 //!
 //! `invariants.rs` proves the safety of R2 to R7 and R17, and the time bound of R9. `core/signer_recovery.rs` proves
 //! that the fence of R15 is high enough. `core/start.rs` shows that a start from a snapshot is safe, and
-//! `core/pruned.rs` that f peers can neither force nor prevent one.
+//! `core/pruned.rs` that f peers can neither force nor prevent one. `core/gossip.rs` carries the messages of these
+//! rules across missing links.
 //!
 //! # Driving the core
 //!
@@ -236,7 +237,7 @@ mod tally;
 mod tree;
 
 pub use config::{Config, Growth};
-pub use core::{CollectionSizes, Core, Start, StoredRecord};
+pub use core::{CollectionSizes, Core, GossipLimiter, Start, StoredRecord};
 pub use effect::{Alarm, Build, Effect, Halt, Misbehaviour, Outbound, Recipient, ToSign};
 pub use input::{Execution, Failure, Input, Message, Peer, SignedStatement, Timer};
 pub use record::{Generation, RecordState, SafetyRecord};

@@ -4,7 +4,7 @@
 //! the last decision, not counting the two views that a decision by QCs needs.
 
 use core::time::Duration;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use cybermesh_proto::planted::{Fault, planted, reached};
 use cybermesh_proto::{Epoch, ValidatorIndex, View};
@@ -15,8 +15,6 @@ use crate::input::Timer;
 
 /// The number of growth steps after which every timeout has reached its cap.
 const GROWTH_STEPS_MAX: u64 = 64;
-/// The number of missed heartbeat periods after which a validator counts as silent. Jitter alone can cause 2.
-const SILENT_AFTER: u8 = 3;
 
 /// A need for a new block, which shortens the view timeout.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -39,38 +37,11 @@ pub(crate) struct Pacemaker {
     /// The view has expired, so this node must sign a timeout as soon as it may.
     expired: bool,
     acknowledged: BTreeSet<ValidatorIndex>,
-    /// The heartbeat periods since the last heartbeat of each other validator.
-    missed_heartbeats: BTreeMap<ValidatorIndex, u8>,
 }
 
 impl Pacemaker {
     pub(crate) fn new(epoch: Epoch, view: View, decided: View) -> Self {
-        Self {
-            epoch,
-            view,
-            decided,
-            demand: None,
-            expired: false,
-            acknowledged: BTreeSet::new(),
-            missed_heartbeats: BTreeMap::new(),
-        }
-    }
-
-    /// Counts one period of heartbeats for each of the other validators.
-    pub(crate) fn heartbeat_due(&mut self, others: impl Iterator<Item = ValidatorIndex>) {
-        for validator in others {
-            let periods = self.missed_heartbeats.entry(validator).or_default();
-            *periods = periods.saturating_add(1).min(SILENT_AFTER);
-        }
-    }
-
-    pub(crate) fn heartbeat_received(&mut self, author: ValidatorIndex) {
-        self.missed_heartbeats.remove(&author);
-    }
-
-    /// Whether the heartbeats of a validator have stopped.
-    pub(crate) fn is_silent(&self, validator: ValidatorIndex) -> bool {
-        self.missed_heartbeats.get(&validator) == Some(&SILENT_AFTER)
+        Self { epoch, view, decided, demand: None, expired: false, acknowledged: BTreeSet::new() }
     }
 
     pub(crate) fn view(&self) -> View {

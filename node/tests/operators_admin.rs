@@ -12,7 +12,7 @@ use cybermesh::health::Monitor;
 use cybermesh_engine::{NodeState, Status};
 use cybermesh_net::{LinkError, PeerState};
 use cybermesh_proto::wire::Fixed;
-use cybermesh_proto::{Code, Epoch, Height, View};
+use cybermesh_proto::{Code, Height, View};
 use prometheus::{IntCounter, Registry};
 use serde_json::Value;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -21,13 +21,11 @@ use tokio::sync::{oneshot, watch};
 
 fn status(node_state: NodeState) -> Status {
     Status {
-        state: node_state,
-        epoch: Epoch::ZERO,
         view: View::new(9),
         applied: Height::new(7),
         certified: Height::new(6),
-        waiting: 0,
         linked: vec![[1; 32]; 3],
+        ..Status::new(node_state)
     }
 }
 

@@ -18,7 +18,7 @@ pub struct Peer(pub u32);
 /// The peers to which the network sends a message.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Destination {
-    /// All members. Gossip also reaches members without a direct link.
+    /// All validators of the current epoch. Gossip also reaches validators without a direct link.
     All,
     /// The peer with this network key.
     Member(Fixed<32>),
@@ -65,6 +65,15 @@ pub enum NetworkEvent {
     Disconnected(Peer),
 }
 
+/// A former validator. The network sends it no broadcast and no gossip, whatever the settings say about its key.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Removed {
+    /// The network key.
+    pub key: Fixed<32>,
+    /// Whether the validator has just left, and may still link to finish its last epoch.
+    pub may_link: bool,
+}
+
 /// The operations that the engine needs from a network.
 ///
 /// No call blocks. A message for a full queue is dropped and counted, because consensus resends the messages
@@ -76,7 +85,7 @@ pub trait Network: Send + Sync {
     /// Reports the result of validating a gossiped message. A message without a report is not forwarded.
     fn report_validation(&self, id: MessageId, acceptance: MessageAcceptance);
     /// Replaces the validators that the network dials and accepts. A peer loses its link if it was removed or its keys changed.
-    fn set_members(&self, members: Vec<Validator>);
+    fn set_members(&self, members: Vec<Validator>, removed: Vec<Removed>);
     /// Penalizes a peer for a message that no honest peer sends, even if its link has closed since.
     fn penalize(&self, peer: Peer);
 }

@@ -35,7 +35,7 @@ macro_rules! kinds {
             /// All kinds, ascending by number.
             pub const ALL: &'static [Self] = &[$(Self::$kind,)+];
 
-            /// The name in metrics and logs; gossip topics are `consensus/<name>`.
+            /// The name in metrics and logs.
             #[must_use]
             pub const fn name(self) -> &'static str {
                 match self { $(Self::$kind => $name,)+ }
@@ -99,4 +99,33 @@ kinds! {
     SnapshotRequest = 17, "snapshot-request", Direct, SnapshotRequest::BYTES_MAX;
     /// A requested piece of a snapshot.
     SnapshotResponse = 18, "snapshot-response", Payload, SnapshotResponse::BYTES_MAX;
+    /// A proposal for validators that have no link to its author, after a header of [`RELAY_HEADER_BYTES`].
+    RelayedProposal = 19, "relayed-proposal", Gossip, RELAY_HEADER_BYTES + Proposal::BYTES_MAX;
+    /// A vote or an attestation for such validators.
+    RelayedVote = 20, "relayed-vote", Gossip, RELAY_HEADER_BYTES + Vote::BYTES_MAX;
+    /// A timeout, a QC or a TC for such validators.
+    RelayedNewView = 21, "relayed-newview", Gossip, RELAY_HEADER_BYTES + Timeout::BYTES_MAX;
+}
+
+/// A relayed message begins with the number of its own kind, and with the time of sending in 8 bytes. Gossip carries
+/// equal bytes only once, so the time lets a resend pass.
+pub const RELAY_HEADER_BYTES: usize = 9;
+
+impl Kind {
+    /// Returns the name of a gossiped kind's topic, which follows `consensus/`.
+    #[must_use]
+    pub fn topic(self) -> &'static str {
+        self.name().trim_start_matches("relayed-")
+    }
+
+    /// Returns the gossiped kind that carries this kind across a missing link.
+    #[must_use]
+    pub const fn relayed(self) -> Option<Self> {
+        match self {
+            Self::Proposal => Some(Self::RelayedProposal),
+            Self::Vote | Self::Attestation => Some(Self::RelayedVote),
+            Self::Timeout | Self::CatchUpResponse => Some(Self::RelayedNewView),
+            _ => None,
+        }
+    }
 }

@@ -25,7 +25,7 @@ use cybermesh_proto::planted::{Fault, planted};
 use cybermesh_proto::{Height, ValidatorIndex, View};
 
 use super::Core;
-use crate::effect::{Alarm, Effect, Halt, Outbound, Recipient};
+use crate::effect::{Alarm, Effect, Halt, Outbound};
 use crate::input::Peer;
 use crate::invariants::{equivocates, may_attest};
 
@@ -45,7 +45,7 @@ pub(super) struct Attestations {
     /// The newest view with q equal attestations.
     attested: View,
     /// The newest height at which more than f validators attested a different result.
-    contradicted: Height,
+    pub(super) contradicted: Height,
 }
 
 impl Attestations {
@@ -182,7 +182,7 @@ impl Core {
 
     /// Broadcasts and counts this node's persisted attestation.
     pub(super) fn release_attestation(&mut self, attestation: Attestation) {
-        self.push(Effect::Send(Recipient::All, Outbound::Attestation(attestation.clone())));
+        self.broadcast(Outbound::Attestation(attestation.clone()));
         if attestation.statement.height > self.ledger.certified() {
             self.attestations.own.insert(attestation.statement.view, attestation.clone());
             self.resend_later();

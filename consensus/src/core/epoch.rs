@@ -90,6 +90,7 @@ impl Core {
         let root =
             BlockInfo { id: last.block, height: last.height, view: View::ZERO, time: last.time_us, anchor };
         self.tree = Tree::new(root, last.height, &[]);
+        self.links.enter_epoch(&self.committee.set, &committee.set);
         self.committee = committee.clone();
         if !planted(Fault::EpochlessStatements) {
             self.tally = Tally::default();
@@ -102,6 +103,7 @@ impl Core {
         self.catch_up.enter_epoch();
         self.fetch = Fetch::default();
         self.push(Effect::EnteredEpoch(Box::new((*committee).clone())));
+        self.announce_unlinked();
         let view = view_of(self.safety.record(), &committee);
         self.pacemaker = Pacemaker::new(committee.epoch, view, View::ZERO);
         self.arm_view();

@@ -11,6 +11,8 @@ mod decide;
 mod epoch;
 mod execute;
 mod fetch;
+mod gossip;
+mod links;
 mod propose;
 mod pruned;
 mod signer_recovery;
@@ -26,7 +28,7 @@ use std::sync::Arc;
 use cybermesh_proto::consensus::{AttestationStatement, Block, Committee, Evidence, Proposal, VoteStatement};
 use cybermesh_proto::planted::reached;
 use cybermesh_proto::wire::Fixed;
-use cybermesh_proto::{Epoch, Height, TimeUs, ValidatorIndex, View};
+use cybermesh_proto::{BlockId, Epoch, Height, TimeUs, ValidatorIndex, View};
 
 use self::attest::Attestations;
 use self::catch_up::CatchUp;
@@ -35,6 +37,7 @@ use self::decide::OwnDecisions;
 use self::epoch::EpochEnd;
 use self::execute::Executor;
 use self::fetch::Fetch;
+use self::links::Links;
 use self::propose::Proposing;
 use self::pruned::Floors;
 use self::signer_recovery::SignerRecovery;
@@ -49,6 +52,7 @@ use crate::safety::{Released, Safety};
 use crate::tally::{ReportedEvidence, Tally};
 use crate::tree::Tree;
 
+pub use self::gossip::GossipLimiter;
 pub use self::start::{Start, StoredRecord};
 
 /// The consensus state machine of one validator or observer. The [crate documentation](crate) shows how to
@@ -93,6 +97,7 @@ pub struct Core {
     catch_up: CatchUp,
     fetch: Fetch,
     floors: Floors,
+    links: Links,
     evidence: ReportedEvidence,
     halted: bool,
     out: Vec<Effect>,
@@ -140,9 +145,13 @@ impl Core {
             Input::Clock(reading) => self.clock = reading,
             Input::Timer(timer) => self.on_timer(timer),
             Input::Message { from, message } => self.on_message(from, message),
+            Input::Relayed { from, message } => self.on_relayed(from, message),
             Input::FutureEpoch(peer) => self.request_catch_up(peer),
             Input::TimeoutAck(by, epoch, view) => self.pacemaker.acknowledge(by, epoch, view),
-            Input::Reconnected(validator) => self.pacemaker.reconnected(validator),
+            Input::Reconnected(validator) => {
+                self.pacemaker.reconnected(validator);
+                self.links.reconnected(validator);
+            }
             Input::Pruned(floor) => self.floors.own = floor,
             Input::PeerPruned(key, floor) => self.on_peer_pruned(key, floor),
             Input::Stored(block) => self.on_stored(block),
@@ -163,7 +172,11 @@ impl Core {
         match message {
             Message::Proposal(proposal) => self.on_proposal(from, proposal.into_inner()),
             Message::Vote(vote) => self.on_vote(from, vote.into_inner()),
-            Message::Timeout(timeout) => self.on_timeout(from, timeout.into_inner()),
+            Message::Timeout(timeout) => {
+                if let Some(acknowledgement) = self.on_timeout(from, timeout.into_inner()) {
+                    self.push(Effect::Send(Recipient::Peer(from), acknowledgement));
+                }
+            }
             Message::Attestation(attestation) => self.on_attestation(from, attestation.into_inner()),
             Message::Heartbeat(heartbeat) => self.on_heartbeat(from, heartbeat.get()),
             Message::Evidence(evidence) => self.on_evidence(evidence.into_inner()),
@@ -254,6 +267,26 @@ impl Core {
     #[must_use]
     pub fn certified(&self) -> Height {
         self.certificates.announced()
+    }
+
+    /// Returns the view, height and block of the newest QC.
+    #[must_use]
+    pub fn highest_qc(&self) -> (View, Height, BlockId) {
+        let qc = &self.safety.record().high_qc;
+        (qc.view, qc.height, qc.block)
+    }
+
+    /// Returns the view, height and block of the newest decided block's QC.
+    #[must_use]
+    pub fn decided_qc(&self) -> (View, Height, BlockId) {
+        let root = self.tree.root();
+        (root.view, root.height, root.id)
+    }
+
+    /// Returns the uncertified height at which more than f validators have attested another result than this node.
+    #[must_use]
+    pub fn contradicted(&self) -> Option<Height> {
+        Some(self.attestations.contradicted).filter(|height| *height > self.ledger.certified())
     }
 
     /// Returns whether a vote is surplus: its view has just ended with a QC.

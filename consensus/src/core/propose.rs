@@ -294,7 +294,7 @@ impl Core {
 
     /// Broadcasts this node's persisted proposal and makes it a local candidate.
     pub(super) fn release_proposal(&mut self, proposal: Arc<Proposal>) {
-        self.push(Effect::Send(Recipient::All, Outbound::Proposal(proposal.clone())));
+        self.broadcast(Outbound::Proposal(proposal.clone()));
         // R8: after a slow write this node may lead a later view, whose proposal is not on disk yet.
         if proposal.header.view == self.view() {
             self.schedule_proposal_resend();
@@ -324,6 +324,7 @@ impl Core {
                 self.push(Effect::Send(Recipient::Validator(member), Outbound::Proposal(proposal.clone())));
             }
         }
+        self.gossip(Outbound::Proposal(proposal));
         self.proposing.repeats = self.proposing.repeats.saturating_add(1);
         self.schedule_proposal_resend();
     }

@@ -38,6 +38,7 @@ use super::decide::OwnDecisions;
 use super::epoch::{EpochEnd, index_of};
 use super::execute::Executor;
 use super::fetch::Fetch;
+use super::links::Links;
 use super::propose::Proposing;
 use super::pruned::Floors;
 use super::signer_recovery::SignerRecovery;
@@ -216,6 +217,7 @@ impl Core {
             fetch: Fetch::default(),
             catch_up: CatchUp::default(),
             floors: Floors::default(),
+            links: Links::default(),
             evidence: ReportedEvidence::default(),
             halted: false,
             out: Vec::new(),

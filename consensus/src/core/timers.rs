@@ -1,7 +1,6 @@
 //! Timer-driven work: the short view timer (R13), due times, resends and heartbeats.
 //!
-//! Heartbeats are advisory. A heartbeat can trigger catch-up or the clock alarm, and missing heartbeats
-//! shorten a leader's view.
+//! Heartbeats are advisory. A heartbeat can trigger catch-up, and shows the state of a [link](super::links).
 
 use core::time::Duration;
 
@@ -12,7 +11,7 @@ use cybermesh_proto::planted::{Fault, planted};
 
 use super::Core;
 use crate::config::micros;
-use crate::effect::{Alarm, Effect, ToSign};
+use crate::effect::{Effect, ToSign};
 use crate::input::{Peer, Timer};
 use crate::pacemaker::BlockDemand;
 use crate::rotation;
@@ -52,11 +51,10 @@ impl Core {
         }
         let tip = self.safety.record().high_qc.block;
         let Some(left_out) = self.left_out_on(tip, self.view()) else { return false };
-        rotation::leader(self.n(), self.view(), left_out)
-            .is_some_and(|leader| self.pacemaker.is_silent(leader))
+        rotation::leader(self.n(), self.view(), left_out).is_some_and(|leader| self.silent().contains(leader))
     }
 
-    fn payload_is_undecided(&self) -> bool {
+    pub(super) fn payload_is_undecided(&self) -> bool {
         if self.epoch_end.is_some() {
             return false;
         }
@@ -118,7 +116,7 @@ impl Core {
             // Validators do not push messages to observers, so an observer polls.
             return self.poll_next_validator();
         }
-        self.pacemaker.heartbeat_due(self.others());
+        self.count_period();
         let newest = self.ledger.anchor(self.ledger.certified());
         let statement = HeartbeatStatement {
             chain: self.committee.chain,
@@ -131,17 +129,24 @@ impl Core {
         self.push(Effect::Sign(Box::new(ToSign::Heartbeat(statement))));
     }
 
-    /// Compares a peer's clock and position with this node's.
+    /// Handles a heartbeat that its author has delivered.
     pub(super) fn on_heartbeat(&mut self, from: Peer, heartbeat: &Heartbeat) {
-        let statement = &heartbeat.statement;
-        if self.handle_other_epoch(statement.epoch, from) {
-            return;
+        if !self.handle_other_epoch(heartbeat.statement.epoch, from) {
+            self.heard_directly(heartbeat.author, &heartbeat.statement);
+            self.compare_position(from, &heartbeat.statement);
         }
-        self.pacemaker.heartbeat_received(heartbeat.author);
-        let apart = statement.time_us.get().abs_diff(self.clock.get());
-        if apart > micros(self.config.drift) {
-            self.push(Effect::Alarm(Alarm::Clock(heartbeat.author)));
+    }
+
+    /// Handles a heartbeat that another peer has delivered. That peer may be as far ahead as the author.
+    pub(super) fn on_relayed_heartbeat(&mut self, from: Peer, heartbeat: &Heartbeat) {
+        if !self.handle_other_epoch(heartbeat.statement.epoch, from) {
+            self.heard_through_others(heartbeat.author, &heartbeat.statement);
+            self.compare_position(from, &heartbeat.statement);
         }
+    }
+
+    /// Catches up with a peer that is ahead, or helps a peer that is behind.
+    fn compare_position(&mut self, from: Peer, statement: &HeartbeatStatement) {
         // Message latency explains a difference of one view.
         if statement.view > self.view().next() || statement.certified_height > self.tree.root().height {
             self.request_catch_up(from);

@@ -40,6 +40,7 @@ impl Core {
         // for.
         self.tree.prune(oldest, self.safety.record().high_qc.block);
         self.arm_view();
+        self.gossip_new_view();
     }
 
     pub(super) fn arm_view(&mut self) {
@@ -63,11 +64,11 @@ impl Core {
         }
     }
 
-    /// Handles a peer's timeout and the certificates that it carries.
-    pub(super) fn on_timeout(&mut self, from: Peer, message: Timeout) {
+    /// Handles a peer's timeout and the certificates that it carries, and returns the acknowledgement for its author.
+    pub(super) fn on_timeout(&mut self, from: Peer, message: Timeout) -> Option<Outbound> {
         let Timeout { timeout, high_qc, entry } = message;
         if self.handle_other_epoch(timeout.statement.epoch, from) {
-            return;
+            return None;
         }
         self.check_own_timeout(&timeout);
         self.adopt_qc(&high_qc, Some(from));
@@ -80,15 +81,17 @@ impl Core {
             if view.next() == self.view() {
                 self.count_timeout(timeout);
             }
-            return self.answer_old_view(from, view);
+            self.answer_old_view(from, view);
+            return None;
         }
         if self.is_too_far_ahead(timeout.statement.view) {
-            return self.request_catch_up(from);
+            self.request_catch_up(from);
+            return None;
         }
         let epoch = timeout.statement.epoch;
         self.count_timeout(timeout);
         // Only a counted timeout is acknowledged, so that the sender resends a dropped timeout.
-        self.push(Effect::Send(Recipient::Peer(from), Outbound::TimeoutAck(epoch, view)));
+        Some(Outbound::TimeoutAck(epoch, view))
     }
 
     /// R5: counts a timeout. This node times out too after f + 1 timeouts, and q timeouts form a TC.
@@ -116,7 +119,9 @@ impl Core {
         if timeout.statement.view < self.view() {
             return;
         }
-        self.send_timeout(&timeout, Recipient::All);
+        if let Some(message) = self.timeout_message(&timeout) {
+            self.broadcast(message);
+        }
         self.count_timeout(timeout);
         self.resend_later();
     }
@@ -128,12 +133,15 @@ impl Core {
         if !self.may_sign() || planted(Fault::TimeoutSentOnce) {
             return false;
         }
+        let Some(message) = self.timeout_message(&timeout) else { return true };
         // R4
         for member in self.others() {
             if !self.pacemaker.has_acknowledged(member) {
-                self.send_timeout(&timeout, Recipient::Validator(member));
+                self.push(Effect::Send(Recipient::Validator(member), message.clone()));
             }
         }
+        // No acknowledgement comes back across a missing link.
+        self.gossip(message);
         true
     }
 
@@ -144,17 +152,16 @@ impl Core {
         ((statement.epoch, statement.view) == (self.epoch(), self.view())).then(|| stored.clone())
     }
 
-    /// R4: sends a timeout with the newest QC, and with the previous view's TC if that QC is older.
-    fn send_timeout(&mut self, timeout: &Signed<TimeoutStatement>, to: Recipient) {
+    /// R4: returns a timeout with the newest QC, and with the previous view's TC if that QC is older.
+    fn timeout_message(&self, timeout: &Signed<TimeoutStatement>) -> Option<Outbound> {
         let record = self.safety.record();
         let high_qc = (*record.high_qc).clone();
         let needs_tc = high_qc.view.next() < timeout.statement.view;
         let entry = if needs_tc { record.high_tc.as_deref().cloned() } else { None };
         if needs_tc && entry.as_ref().is_none_or(|tc| tc.view.next() != timeout.statement.view) {
-            return;
+            return None;
         }
-        let message = Timeout { timeout: timeout.clone(), high_qc, entry };
-        self.push(Effect::Send(to, Outbound::Timeout(Box::new(message))));
+        Some(Outbound::Timeout(Box::new(Timeout { timeout: timeout.clone(), high_qc, entry })))
     }
 
     /// Returns whether a view is beyond the window for which statements are kept.

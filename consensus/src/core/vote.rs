@@ -264,7 +264,7 @@ impl Core {
     }
 
     /// R11: sends this node's proposal to a validator that has voted for another block of the same view. Proposals
-    /// are not relayed, so no honest node would otherwise see both proposals of an equivocating leader.
+    /// normally travel only on direct links, so no honest node would otherwise see both proposals of an equivocating leader.
     fn show_conflict(&mut self, voter: ValidatorIndex, vote: &VoteStatement) {
         if let Some(proposal) = &self.voted_for
             && (proposal.header.epoch, proposal.header.view) == (vote.epoch, vote.view)
@@ -278,7 +278,7 @@ impl Core {
 
     /// Broadcasts and counts this node's persisted vote.
     pub(super) fn release_vote(&mut self, vote: Vote) {
-        self.push(Effect::Send(Recipient::All, Outbound::Vote(vote.clone())));
+        self.broadcast(Outbound::Vote(vote.clone()));
         self.count_vote(vote);
     }
 

@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use cybermesh_proto::consensus::{Batch, BatchHeader, BatchRef, Block, Committee, Evidence};
+use cybermesh_proto::consensus::{Batch, BatchHeader, BatchRef, Block, Committee, Evidence, IndexSet};
 use cybermesh_proto::network::Peer;
 use cybermesh_proto::wire::{Fixed, Verified};
 use cybermesh_proto::{
@@ -86,6 +86,10 @@ pub enum Input {
         /// Whether the payload store contains the batch.
         stored: bool,
     },
+    /// A peer has requested a batch that this node lacks. The answer is [`Effect::Serve`] if the batch arrives soon.
+    Requested(BatchId, Peer),
+    /// These validators have no live link to this node, so their pushes do not arrive.
+    Unlinked(IndexSet),
 
     /// Consensus needs the batches of a block, which this peer has delivered.
     Fetch(Arc<Block>, Option<Peer>),
@@ -183,6 +187,8 @@ pub enum Effect {
     Resend(BatchId),
     /// Request a missing batch.
     Request(BatchId, Source),
+    /// Send a peer the batch of the preceding [`Effect::Write`].
+    Serve(BatchId, Peer),
 
     /// Tell consensus that all batches of this block are available, so that the node may vote (R2).
     BatchesAvailable(BlockId),

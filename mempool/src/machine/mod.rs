@@ -32,7 +32,7 @@ use crate::pool::{ItemOutcome, Pool, PoolLoad};
 use crate::quota::UnorderedBatches;
 use crate::rules::readable_until;
 pub use io::{BatchData, BlockSummary, Effect, Input, Source, Start};
-use pipeline::Pending;
+use pipeline::{Pending, Pushes};
 
 /// The machine looks for overdue requests and resends every 100 ms.
 const TICK_US: u64 = 100_000;
@@ -92,6 +92,8 @@ pub struct BatchMachine {
     pending: BTreeMap<BatchId, Pending>,
     /// The live blocks whose votes wait only for disk space, or for the backlog at their anchor. Consensus bounds their number.
     withheld: BTreeMap<BlockId, Arc<Block>>,
+    /// The validators whose pushes are worth a wait, and the peers that wait for this node.
+    pushes: Pushes,
     /// The submitted items, and the checked batches.
     pool: Pool,
     /// The disk usage of other validators' unordered batches.
@@ -140,6 +142,7 @@ impl BatchMachine {
         let mut machine = Self {
             pending: BTreeMap::new(),
             withheld: BTreeMap::new(),
+            pushes: Pushes::default(),
             pool: Pool::new(start.settings),
             unordered: UnorderedBatches::new(limits),
             own_unordered: UnorderedBatches::new(limits),
@@ -201,6 +204,8 @@ impl BatchMachine {
             Input::Submit(items) => self.on_submit(items),
             Input::Received { .. } if self.pool.disk == DiskSpace::Full => {}
             Input::Received { batch, stored } => self.on_received(batch, stored),
+            Input::Requested(id, peer) => self.pushes.hold_request(self.now, id, peer),
+            Input::Unlinked(validators) => self.pushes.unlinked = validators,
             Input::Fetch(block, peer) => {
                 self.pool.last_block = self.now;
                 self.validate_block(block, peer);
@@ -305,6 +310,7 @@ impl BatchMachine {
         if self.now >= self.next_tick {
             self.next_tick = later(self.now, TICK_US);
             self.accused.clear();
+            self.pushes.expire_requests(self.now);
             if self.pool.disk != DiskSpace::Full {
                 self.retry_requests();
             }

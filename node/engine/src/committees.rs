@@ -1,11 +1,14 @@
 //! The committees of recent epochs, and the mapping between links and validators.
+//!
+//! A validator may read the data of the epochs up to its last one. Administrators remove a validator to expel it, so
+//! its key gets no later data, even if the settings still list it as a peer or an observer.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, PoisonError, RwLock};
 
 use cybermesh_consensus::codec;
-use cybermesh_proto::consensus::{Committee, Validator};
-use cybermesh_proto::network::{Destination, Peer};
+use cybermesh_proto::consensus::Committee;
+use cybermesh_proto::network::{Destination, Peer, Removed};
 use cybermesh_proto::wire::Fixed;
 use cybermesh_proto::{Epoch, Height, ValidatorIndex};
 
@@ -16,14 +19,17 @@ const EPOCHS_KEPT: usize = 64;
 /// epoch.
 pub(crate) struct Committees {
     epochs: RwLock<BTreeMap<Epoch, Arc<Committee>>>,
+    /// The newest epoch of every network key that has ever belonged to a validator.
+    last_epochs: RwLock<BTreeMap<Fixed<32>, Epoch>>,
     links: RwLock<BTreeMap<Peer, Fixed<32>>>,
 }
 
 impl Committees {
     /// Creates the table from the recovered committees.
     pub(crate) fn new(known: Vec<Arc<Committee>>) -> Self {
+        let last_epochs = known.iter().flat_map(|committee| network_keys(committee)).collect();
         let epochs = known.into_iter().map(|one| (one.epoch, one)).collect();
-        Self { epochs: RwLock::new(epochs), links: RwLock::default() }
+        Self { epochs: RwLock::new(epochs), last_epochs: RwLock::new(last_epochs), links: RwLock::default() }
     }
 
     fn read(&self) -> std::sync::RwLockReadGuard<'_, BTreeMap<Epoch, Arc<Committee>>> {
@@ -32,6 +38,7 @@ impl Committees {
 
     /// Adds the committee of a new epoch.
     pub(crate) fn insert(&self, committee: Arc<Committee>) {
+        self.last_epochs.write().unwrap_or_else(PoisonError::into_inner).extend(network_keys(&committee));
         let mut epochs = self.epochs.write().unwrap_or_else(PoisonError::into_inner);
         epochs.insert(committee.epoch, committee);
         while epochs.len() > EPOCHS_KEPT {
@@ -59,12 +66,30 @@ impl Committees {
         self.read().get(&epoch.next()).map(|next| next.root.height)
     }
 
-    /// Returns the validators of the current and the previous epoch. The node keeps links to both sets.
-    pub(crate) fn members(&self) -> Vec<Validator> {
-        let epochs = self.read();
-        let members = epochs.values().rev().take(2).flat_map(|committee| committee.set.iter());
-        let by_key: BTreeMap<_, _> = members.map(|member| (member.libp2p, member.clone())).collect();
-        by_key.into_values().collect()
+    /// Returns the former validators. With `grace`, those of the previous epoch may link.
+    pub(crate) fn removed(&self, grace: bool) -> Vec<Removed> {
+        let newest = codec::Committees::newest(self);
+        let last_epochs = self.last_epochs.read().unwrap_or_else(PoisonError::into_inner);
+        let former = last_epochs.iter().filter(|(_, last)| **last < newest);
+        former.map(|(key, last)| Removed { key: *key, may_link: grace && last.next() == newest }).collect()
+    }
+
+    /// Returns the height at which the validator with this Ed25519 key was removed, unless it has returned.
+    pub(crate) fn removal_of(&self, key: &Fixed<32>) -> Option<Height> {
+        let last = self.read().values().rfind(|committee| validator_index(committee, key).is_some())?.epoch;
+        self.end_of(last)
+    }
+
+    /// Returns whether a connected peer may read the data of an epoch. An observer may read all epochs.
+    pub(crate) fn may_read(&self, peer: Peer, epoch: Epoch) -> bool {
+        let Some(key) = self.key_of(peer) else { return false };
+        let last_epochs = self.last_epochs.read().unwrap_or_else(PoisonError::into_inner);
+        last_epochs.get(&key).is_none_or(|last| epoch <= *last)
+    }
+
+    /// Returns whether a connected peer may read the newest data.
+    pub(crate) fn may_follow(&self, peer: Peer) -> bool {
+        self.may_read(peer, codec::Committees::newest(self))
     }
 
     /// Records a new link with the network key of its peer.
@@ -124,6 +149,10 @@ impl codec::Committees for Committees {
     fn newest(&self) -> Epoch {
         self.read().last_key_value().map_or(Epoch::ZERO, |(epoch, _)| *epoch)
     }
+}
+
+fn network_keys(committee: &Committee) -> impl Iterator<Item = (Fixed<32>, Epoch)> {
+    committee.set.iter().map(|member| (member.libp2p, committee.epoch))
 }
 
 /// Returns the index of the validator with this Ed25519 key.

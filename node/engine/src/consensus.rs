@@ -15,14 +15,12 @@ use std::time::{Duration, Instant};
 
 use cybermesh_consensus::record::Writer;
 use cybermesh_consensus::{
-    Alarm, Build, Core, Effect, Failure, Halt, Input, Outbound, Recipient, SafetyRecord, SignedStatement,
-    Timer, ToSign, codec,
+    Build, Core, Effect, Failure, GossipLimiter, Halt, Input, Outbound, Recipient, SafetyRecord,
+    SignedStatement, Timer, ToSign, codec,
 };
 use cybermesh_keys::sign_statement;
 use cybermesh_mempool::Input as BatchInput;
-use cybermesh_proto::consensus::{
-    Committee, Decision, DecisionCertificate, EpochChange, Signed, Statement, Validator,
-};
+use cybermesh_proto::consensus::{Committee, Decision, DecisionCertificate, EpochChange, Signed, Statement};
 use cybermesh_proto::domain::Domain;
 use cybermesh_proto::network::Destination;
 use cybermesh_proto::wire::encode_canonical;
@@ -30,12 +28,11 @@ use cybermesh_proto::{BlockId, Height, TimeUs};
 use cybermesh_state::{RecordFile, StateError};
 
 use crate::committees::validator_index;
-use crate::gossip_limiter::GossipLimiter;
 use crate::handle::{CertifiedHead, NodeState, Rebuild};
 use crate::mailbox::Taken;
 use crate::messages::{ApplyMsg, ConsensusMsg, PayloadWrite, WorkerTask};
+use crate::readiness::Readiness;
 use crate::shared::Shared;
-use crate::skew::Skews;
 use crate::surplus::Surplus;
 use crate::verifier::verify_small;
 use crate::{clock, disk};
@@ -45,8 +42,8 @@ use crate::{clock, disk};
 const BURST: Duration = Duration::from_millis(1);
 /// The status is updated at most every 50 ms.
 const STATUS_EVERY: Duration = Duration::from_millis(50);
-/// A ready node may be behind for 1 s before it stops being ready, because blocks often arrive out of order.
-const BEHIND_GRACE: Duration = Duration::from_secs(1);
+/// A removed validator may link for 60 s, so that it learns of its removal and can publish its last records.
+const REMOVAL_GRACE: Duration = Duration::from_secs(60);
 
 /// The state of the `consensus` thread.
 pub(crate) struct ConsensusTask {
@@ -65,11 +62,11 @@ pub(crate) struct ConsensusTask {
     local_inputs: VecDeque<Input>,
     timers: Timers,
     clock: TimeUs,
-    skewed: Skews,
     gossip_limiter: GossipLimiter,
     surplus: Surplus,
-    /// The time since which the node has been behind the chain.
-    behind_since: Option<Instant>,
+    readiness: Readiness,
+    /// The time at which the validators of the previous epoch lose their links.
+    grace_ends: Option<Instant>,
     /// The number of sync requests so far, which rotates their destination.
     requests: usize,
     status_updated: Option<Instant>,
@@ -82,7 +79,6 @@ impl ConsensusTask {
         file: RecordFile,
         writer: Writer,
         on_recovered: Box<dyn FnMut() -> Result<(), String> + Send>,
-        heartbeat: Duration,
     ) -> Self {
         Self {
             shared,
@@ -96,10 +92,10 @@ impl ConsensusTask {
             local_inputs: VecDeque::new(),
             timers: Timers::default(),
             clock: clock::now(),
-            skewed: Skews::new(heartbeat),
             gossip_limiter: GossipLimiter::default(),
             surplus: Surplus::default(),
-            behind_since: None,
+            readiness: Readiness::default(),
+            grace_ends: None,
             requests: 0,
             status_updated: None,
         }
@@ -118,7 +114,7 @@ impl ConsensusTask {
             let paused = self.shared.disk.is_full();
             if !paused && let Some(timer) = self.timers.take_expired() {
                 if timer == Timer::Heartbeat {
-                    self.step(Input::Pruned(self.shared.state.oldest()));
+                    self.before_heartbeat();
                 }
                 self.step(Input::Timer(timer));
                 continue;
@@ -146,13 +142,27 @@ impl ConsensusTask {
         }
     }
 
+    /// Does the work that is due once per heartbeat.
+    fn before_heartbeat(&mut self) {
+        self.step(Input::Pruned(self.shared.state.oldest()));
+        if self.grace_ends.take_if(|end| *end <= Instant::now()).is_some() {
+            self.shared.update_members(false);
+        }
+        // The heartbeat may reveal silent validators, and no other event may follow for a second.
+        self.status_updated = None;
+    }
+
     fn handle(&mut self, message: ConsensusMsg) {
         match message {
             ConsensusMsg::Input(input) => self.step(input),
             ConsensusMsg::Unverified(raw) => {
                 let sender = self.shared.committees.key_of(raw.from);
                 for raw in self.surplus.filter(&self.core, sender, raw) {
-                    let input = verify_small(&self.shared, &mut self.gossip_limiter, Instant::now(), &raw);
+                    if raw.gossip_id.is_some() {
+                        self.read_clock();
+                    }
+                    let forwards = |message: &_| self.gossip_limiter.forwards(&self.core, raw.kind, message);
+                    let input = verify_small(&self.shared, &raw, forwards);
                     // A node with a full disk still serves requests, and catches up later.
                     if let Some(input) = input.filter(|_| !self.shared.disk.is_full()) {
                         self.step(input);
@@ -162,13 +172,17 @@ impl ConsensusTask {
         }
     }
 
-    fn step(&mut self, input: Input) {
+    fn read_clock(&mut self) {
         let reading = clock::now();
         if reading != self.clock {
             self.clock = reading;
             let effects = self.core.step(Input::Clock(reading));
             self.perform_all(effects);
         }
+    }
+
+    fn step(&mut self, input: Input) {
+        self.read_clock();
         if matches!(input, Input::Stored(block) if Some(block) == self.executing) {
             self.shared.apply.send(ApplyMsg::PayloadStored);
         }
@@ -186,16 +200,13 @@ impl ConsensusTask {
             Effect::Sign(statement) => self.sign(*statement),
             // The new record replaces an unwritten record, because only the newest has to be on disk.
             Effect::Persist(record) => self.record = Some(record),
-            Effect::Send(to, outbound) => {
-                let (kind, bytes) = codec::encode(&outbound);
-                let to = match outbound {
-                    Outbound::CatchUpRequest(_) | Outbound::BlocksRequest(_) => self.request_destination(to),
-                    _ => self.destination(to),
-                };
-                if let Some(to) = to {
-                    shared.network.send(to, kind, bytes.into());
+            Effect::Send(to, outbound) => self.send(to, &outbound),
+            Effect::Gossip(outbound) => {
+                if let Some((kind, bytes)) = codec::encode_relayed(&outbound, self.clock) {
+                    shared.network.send(Destination::All, kind, bytes.into());
                 }
             }
+            Effect::Unlinked(validators) => shared.mempool.send(BatchInput::Unlinked(validators).into()),
             Effect::Schedule(timer, after) => self.timers.start(timer, after),
             Effect::Store(block) => shared.payload_writer.send(PayloadWrite::Block(block)),
             Effect::Fetch(block, peer) => shared.mempool.send(BatchInput::Fetch(block, peer).into()),
@@ -233,15 +244,22 @@ impl ConsensusTask {
                 tracing::warn!(event = "misbehaved", validator = %validator, what = ?what);
             }
             Effect::Alarm(alarm) => {
-                if let Alarm::Clock(author) = alarm
-                    && !self.skewed.observe(author, Instant::now())
-                {
-                    return;
-                }
                 shared.metrics.alarms.inc();
                 tracing::error!(event = "alarm", what = ?alarm);
             }
             Effect::Halt(halt) => shared.halt(halt_reason(&halt)),
+        }
+    }
+
+    fn send(&mut self, to: Recipient, outbound: &Outbound) {
+        let to = match (to, outbound) {
+            (_, Outbound::CatchUpRequest(_) | Outbound::BlocksRequest(_)) => self.request_destination(to),
+            (Recipient::Peer(peer), _) if !self.shared.committees.may_follow(peer) => None,
+            _ => self.destination(to),
+        };
+        if let Some(to) = to {
+            let (kind, bytes) = codec::encode(outbound);
+            self.shared.network.send(to, kind, bytes.into());
         }
     }
 
@@ -343,7 +361,8 @@ impl ConsensusTask {
         tracing::info!(event = "epoch", epoch = %committee.epoch, validators = committee.set.n());
         self.shared.committees.insert(Arc::clone(&committee));
         self.shared.heartbeats.retain(&committee.set);
-        self.shared.network.set_members(self.shared.committees.members());
+        self.shared.update_members(true);
+        self.grace_ends = Some(Instant::now() + REMOVAL_GRACE);
         self.shared.mempool.send(BatchInput::EpochStarted(committee).into());
     }
 
@@ -356,66 +375,21 @@ impl ConsensusTask {
         let epoch = self.core.committee().epoch;
         let view = self.core.view();
         let linked = self.shared.committees.links();
-        self.skewed.expire(Instant::now());
-        let not_ready_reason = self.not_ready_reason(&linked);
+        let obstacle = self.readiness.obstacle(&self.shared, &self.core, &linked);
         self.shared.status.send_if_modified(|status| {
             let state = match &status.state {
                 NodeState::Halted(reason) => NodeState::Halted(reason.clone()),
-                _ => not_ready_reason.map_or(NodeState::Ready, NodeState::Waiting),
+                _ => obstacle.map_or(NodeState::Ready, NodeState::Waiting),
             };
             let certified = self.core.certified();
             let changed = (status.epoch, status.view, status.certified, &status.state, &status.linked)
                 != (epoch, view, certified, &state, &linked);
             (status.epoch, status.view, status.certified) = (epoch, view, certified);
             (status.state, status.linked) = (state, linked);
+            (status.highest_qc, status.decided_qc) =
+                (Some(self.core.highest_qc()), Some(self.core.decided_qc()));
             changed
         });
-    }
-
-    /// Returns the reason why the node cannot take part in consensus, if there is one.
-    fn not_ready_reason(&mut self, linked: &[[u8; 32]]) -> Option<String> {
-        if let Some(restriction) = self.shared.disk.space().restriction() {
-            return Some(restriction.into());
-        }
-        let set = &self.core.committee().set;
-        // Any f + 1 validators include an honest validator with a correct clock. The local clock is therefore
-        // wrong, and the node cannot vote.
-        if self.skewed.len() > set.f() {
-            return Some("the node's clock is far from the clocks of the other validators".into());
-        }
-        let is_reachable =
-            |one: &&Validator| one.ed25519 == self.shared.key || linked.contains(&one.libp2p.0);
-        let reachable = set.iter().filter(is_reachable).count();
-        let needed = set.q();
-        if reachable < needed {
-            return Some(format!(
-                "the node reaches {reachable} of the {needed} validators that a quorum needs, counting itself"
-            ));
-        }
-        if let Some(height) = self.core.missing_blocks_above() {
-            return Some(format!(
-                "no peer sends the blocks above height {height}; the peers may have pruned them, so connect the node \
-                 to a peer that keeps all blocks, or to more validators for a snapshot"
-            ));
-        }
-        if validator_index(self.core.committee(), &self.shared.key).is_none() {
-            return Some("the node is not a validator in this epoch".into());
-        }
-        if !self.core.is_ready() {
-            return Some("the node is asking its peers for the statements that it signed earlier".into());
-        }
-        self.is_behind().then(|| "the node is catching up and cannot validate new blocks yet".into())
-    }
-
-    /// Returns whether the node is behind the chain. A starting node gets no grace period, because a rolling
-    /// restart relies on its readiness.
-    fn is_behind(&mut self) -> bool {
-        if self.core.is_caught_up() {
-            self.behind_since = None;
-            return false;
-        }
-        let since = *self.behind_since.get_or_insert_with(Instant::now);
-        self.shared.status.borrow().state != NodeState::Ready || since.elapsed() >= BEHIND_GRACE
     }
 }
 

@@ -72,7 +72,6 @@ impl Engine {
         let key = Fixed(key.ok_or_else(|| EngineError::Start("the signer has no Ed25519 key".into()))?);
         let metrics = Metrics::new(&parts.metrics)?;
         let reader = parts.state.reader().clone();
-        let heartbeat = parts.core.heartbeat;
         let recovery = Recovery {
             genesis: &parts.genesis,
             key: Some(key),
@@ -101,16 +100,10 @@ impl Engine {
             metrics,
             certified,
         }));
-        shared.network.set_members(shared.committees.members());
+        shared.update_members(false);
         let (core, effects) = Core::start(start);
-        let consensus = ConsensusTask::new(
-            Arc::clone(&shared),
-            core,
-            parts.record.0,
-            writer,
-            parts.on_recovered,
-            heartbeat,
-        );
+        let consensus =
+            ConsensusTask::new(Arc::clone(&shared), core, parts.record.0, writer, parts.on_recovered);
         let handle = shared.handle();
         let mempool = MempoolTask::new(Arc::clone(&shared), handle.clone());
         parts.state.on_full_disk(shared.disk.wait_for_space());

@@ -17,7 +17,7 @@ use cybermesh_keys::Fast;
 use cybermesh_proto::consensus::ItemKind;
 use cybermesh_proto::genesis::TrustedGenesis;
 use cybermesh_proto::keys::SignatureCheck;
-use cybermesh_proto::{Code, DecisionHash, Digest, Epoch, Height, ItemId, Refusal, TimeUs, View};
+use cybermesh_proto::{BlockId, Code, DecisionHash, Digest, Epoch, Height, ItemId, Refusal, TimeUs, View};
 use cybermesh_state::{PayloadStore, StateError, StateReader};
 use prometheus::IntCounter;
 use tokio::sync::{broadcast, oneshot, watch};
@@ -48,6 +48,9 @@ pub enum NodeState {
     Halted(String),
 }
 
+/// The view, the height and the block that a QC certifies.
+pub type QcSummary = (View, Height, BlockId);
+
 /// The progress and readiness of the engine.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Status {
@@ -65,6 +68,28 @@ pub struct Status {
     pub waiting: u64,
     /// The network keys of the connected peers.
     pub linked: Vec<[u8; 32]>,
+    /// The newest QC, once consensus runs.
+    pub highest_qc: Option<QcSummary>,
+    /// The QC of the newest decided block, once consensus runs.
+    pub decided_qc: Option<QcSummary>,
+}
+
+impl Status {
+    /// Returns the status of a node that has no links and knows no block.
+    #[must_use]
+    pub const fn new(state: NodeState) -> Self {
+        Self {
+            state,
+            epoch: Epoch::ZERO,
+            view: View::ZERO,
+            applied: Height::ZERO,
+            certified: Height::ZERO,
+            waiting: 0,
+            linked: Vec::new(),
+            highest_qc: None,
+            decided_qc: None,
+        }
+    }
 }
 
 /// A reason to replace the state store by a snapshot. The remedy for a later variant includes the remedies

@@ -49,7 +49,6 @@ mod disk;
 mod engine;
 mod error;
 mod finality;
-mod gossip_limiter;
 mod handle;
 mod heartbeats;
 mod mailbox;
@@ -58,12 +57,12 @@ mod messages;
 mod metrics;
 mod payload_writer;
 mod published;
+mod readiness;
 mod recovery;
 mod registry;
 mod retention;
 mod serve;
 mod shared;
-mod skew;
 mod spent;
 mod surplus;
 #[cfg(test)]
@@ -76,8 +75,8 @@ pub use disk::{DiskProbe, DiskReading, report_full_disk};
 pub use engine::{Engine, EngineParts};
 pub use error::EngineError;
 pub use handle::{
-    Admitted, BlockOutcomes, CertifiedHead, Dropped, EngineHandle, NodeState, PendingAdmission, Rebuild,
-    SUBMISSION_BYTES, Status, Submission, Submissions, Submitter, answer,
+    Admitted, BlockOutcomes, CertifiedHead, Dropped, EngineHandle, NodeState, PendingAdmission, QcSummary,
+    Rebuild, SUBMISSION_BYTES, Status, Submission, Submissions, Submitter, answer,
 };
 pub use heartbeats::Heartbeats;
 pub use verifier::InboundSink;

@@ -36,6 +36,8 @@ pub(crate) enum MempoolMsg {
     Admit(Vec<(CheckedItem, AdmissionReply)>, oneshot::Sender<()>),
     /// A batch from a peer, with a verified author's signature.
     Received(Arc<Verified<Batch>>),
+    /// A peer's request for a batch that a worker did not find.
+    Requested(BatchId, Peer),
     /// An applied block with the outcomes of its items.
     Applied(Arc<Block>, Vec<DecidedItem>),
 }

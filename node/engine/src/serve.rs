@@ -1,10 +1,11 @@
 //! Answers the sync requests of peers from the stores. The `worker` and `snapshots` threads run these functions.
 //!
 //! A response has at most 64 blocks, all of one epoch, and stays within the size limit of its kind. If a peer
-//! requests faster than its link carries responses, the network drops the excess.
+//! requests faster than its link carries responses, the network drops the excess. A removed validator gets no snapshot,
+//! and nothing of an epoch after its last one.
 
 use cybermesh_consensus::{Outbound, codec};
-use cybermesh_proto::consensus::{Block, BlocksResponse, Branch, CatchUpResponse, EpochChange};
+use cybermesh_proto::consensus::{Batch, Block, BlocksResponse, Branch, CatchUpResponse, EpochChange};
 use cybermesh_proto::limits::RESPONSE_BLOCKS_MAX;
 use cybermesh_proto::network::{Destination, Peer};
 use cybermesh_proto::peer::Kind;
@@ -15,6 +16,7 @@ use cybermesh_state::StateError;
 use cybermesh_state::snapshot::{read_head, read_piece};
 
 use crate::handle::Rebuild;
+use crate::messages::MempoolMsg;
 use crate::published::offered_height;
 use crate::shared::Shared;
 
@@ -24,12 +26,15 @@ const BLOCKS_BYTES: usize = 3 * 1024 * 1024;
 /// A request walks through at most 1,024 unapplied blocks, which is more than consensus allows.
 const UNDECIDED_MAX: usize = 1024;
 
-/// Sends a batch if it is stored or waits for the disk.
+/// Sends a batch if it is stored or waits for the disk. The mempool holds the request for any other batch.
 pub(crate) fn batch(shared: &Shared, to: Peer, id: BatchId) {
-    let unwritten = shared.unwritten.lock().get(&id).cloned();
-    if let Some(batch) = unwritten {
-        shared.network.send(Destination::Peer(to), Kind::Batch, batch.bytes().into());
-    } else if let Some(Some(bytes)) = shared.or_halt(shared.payload.batch(&id)) {
+    let unwritten = shared.unwritten.lock().get(&id).map(|batch| batch.bytes().to_vec());
+    let Some(bytes) = unwritten.or_else(|| shared.or_halt(shared.payload.batch(&id))?) else {
+        shared.mempool.offer(shared.committees.key_of(to), 0, MempoolMsg::Requested(id, to));
+        return;
+    };
+    let is_old_enough = |batch: Batch| shared.committees.may_read(to, batch.header.epoch);
+    if shared.committees.may_follow(to) || decode_canonical(&bytes).is_ok_and(is_old_enough) {
         shared.network.send(Destination::Peer(to), Kind::Batch, bytes.into());
     }
 }
@@ -38,7 +43,8 @@ pub(crate) fn batch(shared: &Shared, to: Peer, id: BatchId) {
 /// the lowest block is pruned.
 pub(crate) fn blocks(shared: &Shared, to: Peer, branch: &Branch) {
     let path = path(shared, branch).unwrap_or_default();
-    let epoch = path.first().map(|block| block.header.epoch);
+    let epoch =
+        path.first().map(|block| block.header.epoch).filter(|epoch| shared.committees.may_read(to, *epoch));
     let mut bytes = 0;
     let of_epoch = path.into_iter().take_while(|block| Some(block.header.epoch) == epoch);
     let fitting = of_epoch.take_while(|block| {
@@ -86,6 +92,9 @@ fn path(shared: &Shared, branch: &Branch) -> Option<Vec<Block>> {
 /// Sends a piece of a snapshot, or the answer that this node lacks it. A failed read never stops the engine,
 /// because the peer chose the rows.
 pub(crate) fn snapshot_piece(shared: &Shared, to: Peer, request: SnapshotRequest) {
+    if !shared.committees.may_follow(to) {
+        return;
+    }
     let Shared { state, payload, .. } = shared;
     let piece = match request {
         SnapshotRequest::Head(_) => {
@@ -107,6 +116,9 @@ pub(crate) fn snapshot_piece(shared: &Shared, to: Peer, request: SnapshotRequest
 
 /// Sends the epoch change that ended `epoch`, if it is stored.
 pub(crate) fn epoch_change(shared: &Shared, to: Peer, epoch: Epoch) {
+    if !shared.committees.may_read(to, epoch) {
+        return;
+    }
     let Some(Some(bytes)) = shared.or_halt(shared.payload.epoch_change(epoch)) else { return };
     match decode_canonical::<EpochChange>(&bytes) {
         Ok(epoch_change) => {
@@ -115,5 +127,41 @@ pub(crate) fn epoch_change(shared: &Shared, to: Peer, epoch: Epoch) {
             shared.network.send(Destination::Peer(to), kind, bytes.into());
         }
         Err(refusal) => shared.halt(format!("a stored epoch change is invalid: {refusal}")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use cybermesh_fixtures::cluster;
+    use cybermesh_mempool::BatchData;
+    use cybermesh_proto::consensus::Committee;
+
+    use super::*;
+    use crate::test_node::TestNode;
+
+    #[test]
+    fn removed_validator_gets_only_the_data_of_its_own_epochs() {
+        let mut node = TestNode::new();
+        let old = node.batch(1, 1, &node.producer);
+        node.members[3] = cluster::members("successor", 1).remove(0);
+        let current = node.shared.committees.current().unwrap();
+        let set = cluster::set_of(&node.members);
+        let next = Committee::new(current.chain, Epoch::new(1), current.scheme, set, current.root);
+        node.shared.committees.insert(Arc::new(next));
+        let new = node.batch(1, 2, &node.producer);
+        let ids = [old, new].map(|batch| {
+            let id = batch.get().header.id();
+            node.shared.unwritten.lock().insert(id, BatchData::Decided(batch));
+            id
+        });
+        let answers = |peer| {
+            ids.into_iter().for_each(|id| batch(&node.shared, peer, id));
+            snapshot_piece(&node.shared, peer, SnapshotRequest::EpochChange(Epoch::ZERO));
+            std::mem::take(&mut *node.network.sent.lock().unwrap())
+        };
+        assert_eq!(answers(Peer(2)), [Kind::Batch, Kind::Batch, Kind::SnapshotResponse]);
+        assert_eq!(answers(Peer(3)), [Kind::Batch]);
     }
 }

@@ -12,7 +12,7 @@ use cybermesh_proto::consensus::Heartbeat;
 use cybermesh_proto::genesis::TrustedGenesis;
 use cybermesh_proto::network::{Network, Peer, RawMessage};
 use cybermesh_proto::wire::Fixed;
-use cybermesh_proto::{BlockId, DecisionHash, Height, TimeUs, View};
+use cybermesh_proto::{BlockId, DecisionHash, Height, TimeUs};
 use cybermesh_state::{PayloadStore, StateError, StateReader, end_process};
 use tokio::sync::watch;
 
@@ -88,13 +88,9 @@ impl Shared {
             time_us: TimeUs::ZERO,
         });
         let status = Status {
-            state: NodeState::Waiting("the node is starting".into()),
             epoch: parts.committees.newest(),
-            view: View::ZERO,
             applied: parts.state.newest().height,
-            certified: Height::ZERO,
-            waiting: 0,
-            linked: Vec::new(),
+            ..Status::new(NodeState::Waiting("the node is starting".into()))
         };
         // The gauge starts at the recovered height, so monitoring does not see a drop to zero.
         parts.metrics.certified.set(i64::try_from(head.height.get()).unwrap_or(i64::MAX));
@@ -161,6 +157,13 @@ impl Shared {
         if !self.disk.is_full() {
             self.consensus.offer(self.committees.key_of(from), bytes, input.into());
         }
+    }
+
+    /// Tells the network the current validators and the removed ones. With `grace`, the validators that have just left
+    /// may still link.
+    pub(crate) fn update_members(&self, grace: bool) {
+        let members = self.committees.current().map(|committee| committee.set.iter().cloned().collect());
+        self.network.set_members(members.unwrap_or_default(), self.committees.removed(grace));
     }
 
     /// Keeps a verified heartbeat for the API.

@@ -14,7 +14,7 @@ use cybermesh_proto::consensus::{
 };
 use cybermesh_proto::genesis::{Role, TrustedGenesis};
 use cybermesh_proto::keys::{Algorithm, Scheme};
-use cybermesh_proto::network::{Destination, MessageAcceptance, MessageId, Network, Peer};
+use cybermesh_proto::network::{Destination, MessageAcceptance, MessageId, Network, Peer, Removed};
 use cybermesh_proto::peer::Kind;
 use cybermesh_proto::wire::{List, Received, Verified, encode_canonical};
 use cybermesh_proto::{BatchSeq, Count, Epoch, Height, TimeUs, ValidatorIndex, View};
@@ -46,7 +46,7 @@ impl Network for RecordingNetwork {
         self.validations.lock().unwrap().push((gossip_id, acceptance));
     }
 
-    fn set_members(&self, _: Vec<Validator>) {}
+    fn set_members(&self, _: Vec<Validator>, _: Vec<Removed>) {}
 
     fn penalize(&self, peer: Peer) {
         self.penalized.lock().unwrap().push(peer);

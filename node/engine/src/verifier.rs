@@ -12,7 +12,7 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use cybermesh_consensus::codec::{Committees as _, Inbound, decode_and_verify};
+use cybermesh_consensus::codec::{self, Committees as _, Inbound, decode_and_verify};
 use cybermesh_consensus::{Input, Message};
 use cybermesh_keys::Fast;
 use cybermesh_mempool::{CheckError, Input as BatchInput};
@@ -20,9 +20,8 @@ use cybermesh_proto::consensus::{Batch, BatchHeader};
 use cybermesh_proto::network::{MessageAcceptance, NetworkEvent, RawMessage};
 use cybermesh_proto::peer::{Kind, Transport};
 use cybermesh_proto::wire::{Verified, decode_canonical};
-use cybermesh_proto::{BatchId, Code, Epoch, Refusal, ValidatorIndex};
+use cybermesh_proto::{BatchId, Code, Refusal};
 
-use crate::gossip_limiter::GossipLimiter;
 use crate::mailbox::Taken;
 use crate::messages::{ConsensusMsg, MempoolMsg, WorkerTask};
 use crate::registry::StateRegistry;
@@ -69,24 +68,25 @@ impl InboundSink {
     }
 }
 
-/// Verifies a small message, reports the result for gossip, and returns the input for the core, if any.
+/// Verifies a small message, reports the result for gossip, and returns the input for the core, if any. `forwards`
+/// decides whether valid gossip is passed on.
 pub(crate) fn verify_small(
     shared: &Shared,
-    limiter: &mut GossipLimiter,
-    now: Instant,
     raw: &RawMessage,
+    forwards: impl FnOnce(&Message) -> bool,
 ) -> Option<Input> {
-    let input = decode_small(shared, limiter, raw);
+    let input = decode_small(shared, raw);
     let acceptance = match &input {
         Err(refusal) => reject(shared, raw, refusal),
-        Ok(Some(Input::Message { message, .. })) if raw.gossip_id.is_some() => match author_of(message) {
-            Some((author, epoch))
-                if epoch == shared.committees.newest() && limiter.may_forward(now, raw.kind, author) =>
-            {
+        Ok(Some(Input::Message { message, .. } | Input::Relayed { message, .. }))
+            if raw.gossip_id.is_some() =>
+        {
+            if forwards(message) {
                 MessageAcceptance::Accept
+            } else {
+                MessageAcceptance::Ignore
             }
-            _ => MessageAcceptance::Ignore,
-        },
+        }
         Ok(_) => MessageAcceptance::Ignore,
     };
     if let Some(gossip_id) = raw.gossip_id {
@@ -96,22 +96,19 @@ pub(crate) fn verify_small(
 }
 
 /// Returns the input for the core, or passes a request on to the workers.
-fn decode_small(
-    shared: &Shared,
-    limiter: &mut GossipLimiter,
-    raw: &RawMessage,
-) -> Result<Option<Input>, Refusal> {
+fn decode_small(shared: &Shared, raw: &RawMessage) -> Result<Option<Input>, Refusal> {
     let from = raw.from;
     let sender = |epoch| shared.committees.index_of(from, epoch);
     let current_sender = || sender(shared.committees.newest());
-    let input = |message| Input::Message { from, message };
+    let input = |message| codec::input(from, message, sender);
     Ok(match decode_and_verify(raw.kind, &raw.bytes, &shared.committees, &*shared.signatures) {
         Inbound::Message(Message::Heartbeat(one)) => {
             let sender = sender(one.get().statement.epoch);
             shared.keep_heartbeat(one.get(), sender == Some(one.get().author));
-            limiter.accepts_heartbeat(one.get(), sender).then(|| input(Message::Heartbeat(one)))
+            Some(input(Message::Heartbeat(one)))
         }
         Inbound::Message(message) => Some(input(message)),
+        Inbound::Relayed(message) => Some(Input::Relayed { from, message }),
         Inbound::OwnStatements(own) => current_sender().map(|by| input(Message::OwnStatements(by, own))),
         Inbound::RecoveryRequest(request) => {
             current_sender().map(|by| input(Message::RecoveryRequest(by, request)))
@@ -131,16 +128,6 @@ fn decode_small(
         Inbound::Refused(refusal) => return Err(refusal),
         Inbound::Batch(_) => return Err(Refusal::new(Code::WireMalformed, "a batch is not a small message")),
     })
-}
-
-/// Returns the author and epoch of a gossiped message. For evidence, the offender counts as the author.
-fn author_of(message: &Message) -> Option<(ValidatorIndex, Epoch)> {
-    match message {
-        Message::Timeout(one) => Some((one.get().timeout.author, one.get().timeout.statement.epoch)),
-        Message::Heartbeat(one) => Some((one.get().author, one.get().statement.epoch)),
-        Message::Evidence(one) => Some(one.get().offender()),
-        _ => None,
-    }
 }
 
 /// Counts and logs an invalid message, and has its sender penalized.
@@ -235,7 +222,7 @@ mod tests {
     use cybermesh_proto::keys::Algorithm;
     use cybermesh_proto::network::{MessageId, Peer};
     use cybermesh_proto::wire::encode_canonical;
-    use cybermesh_proto::{DecisionHash, Height, TimeUs, View};
+    use cybermesh_proto::{DecisionHash, Height, TimeUs, ValidatorIndex, View};
 
     use super::*;
     use crate::test_node::TestNode;
@@ -258,42 +245,31 @@ mod tests {
     }
 
     #[test]
-    fn validly_signed_flood_is_not_forwarded() {
-        let (node, mut limiter, now) = (TestNode::new(), GossipLimiter::default(), Instant::now());
-        let mut verify = |time_us| {
-            verify_small(&node.shared, &mut limiter, now, &heartbeat(&node, time_us));
-            node.network.validations.lock().unwrap().pop().unwrap().1
-        };
-        let first: Vec<_> = (0..3).map(&mut verify).collect();
-        assert_eq!(first, [MessageAcceptance::Accept; 3]);
-        assert!((3..100).map(&mut verify).any(|acceptance| acceptance == MessageAcceptance::Ignore));
+    fn valid_gossip_beyond_the_limit_is_used_but_neither_forwarded_nor_penalized() {
+        let node = TestNode::new();
+        assert!(verify_small(&node.shared, &heartbeat(&node, 1), |_| true).is_some());
+        assert!(verify_small(&node.shared, &heartbeat(&node, 2), |_| false).is_some());
+        let expected = [(MessageId(1), MessageAcceptance::Accept), (MessageId(2), MessageAcceptance::Ignore)];
+        assert_eq!(*node.network.validations.lock().unwrap(), expected);
     }
 
     #[test]
-    fn an_old_heartbeat_reaches_the_core_only_from_its_author() {
-        let (node, mut limiter, now) = (TestNode::new(), GossipLimiter::default(), Instant::now());
-        let mut reaches = |from, time_us| {
-            verify_small(
-                &node.shared,
-                &mut limiter,
-                now,
-                &RawMessage { from: Peer(from), ..heartbeat(&node, time_us) },
-            )
-            .is_some()
+    fn heartbeat_counts_for_a_link_only_if_its_author_delivers_it() {
+        let node = TestNode::new();
+        let input = |from| {
+            verify_small(&node.shared, &RawMessage { from: Peer(from), ..heartbeat(&node, 1) }, |_| true)
         };
-        assert!(reaches(2, 9));
-        assert!(!reaches(2, 9) && !reaches(2, 1), "replayed");
-        assert!(reaches(1, 1), "the author's clock was set back");
-        assert!(reaches(2, 2));
+        assert!(matches!(input(1), Some(Input::Message { .. })));
+        assert!(matches!(input(2), Some(Input::Relayed { .. })));
     }
 
     #[test]
     fn kept_heartbeat_ignores_replays_and_follows_a_corrected_clock() {
-        let (node, mut limiter, now) = (TestNode::new(), GossipLimiter::default(), Instant::now());
+        let node = TestNode::new();
         let author = &node.members[1].entry;
-        let mut kept_after = |from, time_us| {
+        let kept_after = |from, time_us| {
             let raw = RawMessage { from: Peer(from), ..heartbeat(&node, time_us) };
-            verify_small(&node.shared, &mut limiter, now, &raw);
+            verify_small(&node.shared, &raw, |_| true);
             node.shared.heartbeats.of(author).unwrap().statement.time_us.get()
         };
         let next_day = crate::clock::now().get() + 86_400_000_000;
@@ -308,14 +284,14 @@ mod tests {
 
     #[test]
     fn invalid_message_is_penalized_once_whether_gossiped_or_direct() {
-        let (node, mut limiter, now) = (TestNode::new(), GossipLimiter::default(), Instant::now());
+        let node = TestNode::new();
         let mut raw = heartbeat(&node, 1);
         raw.bytes.pop();
-        assert!(verify_small(&node.shared, &mut limiter, now, &raw).is_none());
+        assert!(verify_small(&node.shared, &raw, |_| true).is_none());
         assert_eq!(*node.network.validations.lock().unwrap(), [(MessageId(1), MessageAcceptance::Reject)]);
         assert_eq!(*node.network.penalized.lock().unwrap(), [], "rejecting gossip is the penalty");
         raw.gossip_id = None;
-        assert!(verify_small(&node.shared, &mut limiter, now, &raw).is_none());
+        assert!(verify_small(&node.shared, &raw, |_| true).is_none());
         assert_eq!(*node.network.penalized.lock().unwrap(), [Peer(2)]);
     }
 

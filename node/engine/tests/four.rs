@@ -147,6 +147,7 @@ fn skewed_clock_makes_a_node_not_ready_until_corrected() {
         let then = TimeUs::new(now().get() + 600_000_000);
         // The test needs more than f skewed clocks, because f validators may be Byzantine.
         let others = [1, 2].map(|author| (author, cluster.heartbeat(author, then)));
+        [1, 2].into_iter().for_each(|author| cluster.stop_node(author));
         let deliver = || {
             for (author, (kind, bytes)) in &others {
                 cluster.send_raw(*author, 0, *kind, bytes);
@@ -158,6 +159,7 @@ fn skewed_clock_makes_a_node_not_ready_until_corrected() {
                 matches!(&status.borrow().state, NodeState::Waiting(why) if why.contains("clock"))
             })
             .await;
+        [1, 2].into_iter().for_each(|author| cluster.start_node(author));
         cluster.poll_until(|| status.borrow().state == NodeState::Ready).await;
     });
 }
@@ -182,6 +184,22 @@ fn node_without_links_to_a_quorum_is_not_ready() {
         cluster.poll_until(|| alone(state())).await;
         cluster.link(0, 1, true);
         cluster.poll_until(|| state() == NodeState::Ready).await;
+    });
+}
+
+#[test]
+fn node_whose_open_links_carry_nothing_is_not_ready() {
+    run(async |cluster| {
+        let status = || cluster.node(0).handle().status.borrow().clone();
+        cluster.poll_until(|| status().decided_qc.is_some_and(|(_, height, _)| height > Height::ZERO)).await;
+        let qcs = status();
+        assert!(qcs.highest_qc >= qcs.decided_qc);
+        cluster.set_isolated(0, true);
+        let alone = |state| matches!(state, NodeState::Waiting(why) if why.contains("reaches 1 of the 3"));
+        cluster.poll_until(|| alone(status().state)).await;
+        assert_eq!(status().linked.len(), 3);
+        cluster.set_isolated(0, false);
+        cluster.poll_until(|| status().state == NodeState::Ready).await;
     });
 }
 

@@ -5,6 +5,7 @@
 mod common;
 
 use common::Cluster;
+use cybermesh_engine::NodeState;
 use cybermesh_proto::message::pb::control::v1::ChangeValidators;
 use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
 use cybermesh_proto::{Epoch, Height};
@@ -115,5 +116,29 @@ async fn node_restored_from_a_snapshot_restarts_and_completes_a_quorum() {
     let state = cluster.node(3).handle().state.clone();
     cluster.poll_until(|| state.has_final_outcome(&event).unwrap()).await;
     assert!(state.oldest() > left && !cluster.penalized());
+    cluster.stop();
+}
+
+#[tokio::test]
+async fn removed_validator_learns_of_its_removal_and_follows_no_further() {
+    let mut cluster = Cluster::start_of(5);
+    cluster.stop_node(4);
+    let remove = vec!["engine-5".into()];
+    cluster.govern(Action::ChangeValidators(ChangeValidators { remove, add: Vec::new() })).await;
+    let status = cluster.node(0).handle().status.clone();
+    cluster.poll_until(|| status.borrow().epoch == Epoch::new(1)).await;
+    let id = cluster.submit(0, 1).await;
+    let state = cluster.node(0).handle().state.clone();
+    cluster.until(0, |_| state.has_final_outcome(&id).unwrap()).await;
+
+    cluster.start_node(4);
+    let removed = cluster.node(4).handle().clone();
+    let knows = |state: &NodeState| matches!(state, NodeState::Waiting(why) if why.contains("was removed"));
+    cluster.poll_until(|| knows(&removed.status.borrow().state)).await;
+    // An observer asks every second, and a block is decided every second.
+    let goal = Height::new(state.newest().height.get() + 4);
+    cluster.until(0, |certified| certified.height >= goal).await;
+    let last = removed.state.decision(removed.state.newest().height).unwrap().unwrap();
+    assert!(last.ends_epoch(), "the removed validator has applied height {}", last.height);
     cluster.stop();
 }

@@ -3,6 +3,8 @@
 //! Other configured peers are accepted only as a fallback, while this node reaches too few members or
 //! fetches a snapshot. All validators that the node knows may have been replaced.
 //!
+//! A removed validator is never an observer. It links only just after its removal, or as such a fallback.
+//!
 //! The handshake checks each connection against the allowlist, and the swarm task updates it. Only listed
 //! peers have state here, so unknown peers use no memory.
 
@@ -14,6 +16,7 @@ use cybermesh_proto::Code;
 use cybermesh_proto::wire::Fixed;
 use libp2p::PeerId;
 
+use crate::handle::Membership;
 use crate::peer::peer_id;
 use crate::{KeyExchange, LinkError, Member, PeerRole};
 
@@ -24,6 +27,8 @@ pub(crate) enum AllowedPeer {
     Member(Arc<Member>),
     /// An observer proves only its network key.
     Observer,
+    /// A former validator proves only its network key.
+    Removed,
 }
 
 impl AllowedPeer {
@@ -31,6 +36,7 @@ impl AllowedPeer {
         match self {
             Self::Member(_) => PeerRole::Member,
             Self::Observer => PeerRole::Observer,
+            Self::Removed => PeerRole::Removed,
         }
     }
 }
@@ -42,6 +48,8 @@ pub(crate) struct PeerAllowlist(Mutex<Lists>);
 #[derive(Debug, Default)]
 struct Lists {
     members: BTreeMap<PeerId, Arc<Member>>,
+    /// The former validators, and whether each may still link.
+    removed: BTreeMap<PeerId, bool>,
     observers: BTreeSet<PeerId>,
     /// Peers with an address in the settings.
     known: BTreeSet<PeerId>,
@@ -62,9 +70,14 @@ struct LastError {
 
 impl Lists {
     fn entry(&self, peer: &PeerId) -> Option<AllowedPeer> {
-        let member = self.members.get(peer).cloned().map(AllowedPeer::Member);
-        let other = self.observers.contains(peer) || (self.fallback && self.known.contains(peer));
-        member.or_else(|| other.then_some(AllowedPeer::Observer))
+        if let Some(member) = self.members.get(peer) {
+            return Some(AllowedPeer::Member(member.clone()));
+        }
+        let is_fallback = self.fallback && self.known.contains(peer);
+        match self.removed.get(peer) {
+            Some(may_link) => (*may_link || is_fallback).then_some(AllowedPeer::Removed),
+            None => (self.observers.contains(peer) || is_fallback).then_some(AllowedPeer::Observer),
+        }
     }
 }
 
@@ -82,10 +95,11 @@ impl PeerAllowlist {
 
     /// Replaces the members, and returns the peers whose links must close, because they were removed or their
     /// role or keys changed.
-    pub(crate) fn replace(&self, members: &[Member]) -> Vec<PeerId> {
+    pub(crate) fn replace(&self, Membership { members, removed }: &Membership) -> Vec<PeerId> {
         let named =
             members.iter().filter_map(|member| Some((peer_id(&member.network)?, Arc::new(member.clone()))));
-        self.change(|lists| lists.members = named.collect())
+        let removed = removed.iter().filter_map(|former| Some((peer_id(&former.key)?, former.may_link)));
+        self.change(|lists| (lists.members, lists.removed) = (named.collect(), removed.collect()))
     }
 
     /// Enables or disables the fallback. The function returns the peers whose links must close, or `None` if
@@ -174,9 +188,7 @@ impl PeerAllowlist {
 
 impl Lists {
     fn all(&self) -> BTreeMap<PeerId, AllowedPeer> {
-        let known = self.known.iter().filter(|_| self.fallback);
-        let observers = self.observers.iter().chain(known).map(|peer| (*peer, AllowedPeer::Observer));
-        let members = self.members.iter().map(|(peer, member)| (*peer, AllowedPeer::Member(member.clone())));
-        observers.chain(members).collect()
+        let listed = self.members.keys().chain(self.removed.keys()).chain(&self.observers).chain(&self.known);
+        listed.filter_map(|peer| Some((*peer, self.entry(peer)?))).collect()
     }
 }

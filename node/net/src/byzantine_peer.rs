@@ -118,7 +118,7 @@ async fn host(registry: &Registry) -> (NetworkHandle, EventReceiver, PeerId, Mul
 /// Builds a Byzantine peer with the keys of the second member.
 fn byzantine_peer(protocol: &'static str) -> Swarm<RawWriter> {
     let allowlist = Arc::new(PeerAllowlist::new(&[], std::iter::empty()));
-    allowlist.replace(&members());
+    allowlist.replace(&crate::handle::Membership { members: members(), removed: Vec::new() });
     let identity = Keypair::ed25519_from_bytes(keys(2).network_seed().unwrap()).unwrap();
     let config = HandshakeConfig {
         chain: ChainId(Digest::new([1; 32])),

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::sync::{Arc, PoisonError, RwLock};
 
 use cybermesh_proto::consensus::Validator;
-use cybermesh_proto::network::{Destination, MessageAcceptance, MessageId, Network, Peer};
+use cybermesh_proto::network::{Destination, MessageAcceptance, MessageId, Network, Peer, Removed};
 use cybermesh_proto::peer::{Kind, Transport};
 use cybermesh_proto::wire::Fixed;
 use tokio::sync::{mpsc, oneshot, watch};
@@ -32,6 +32,13 @@ pub(crate) enum Command {
 pub(crate) struct PeerTable {
     pub peers: Vec<PeerState>,
     pub listening: Vec<SocketAddr>,
+}
+
+/// The current and the former validators.
+#[derive(Clone)]
+pub(crate) struct Membership {
+    pub members: Vec<Member>,
+    pub removed: Vec<Removed>,
 }
 
 /// The send queues of all links. Only the swarm task adds and removes entries.
@@ -77,7 +84,7 @@ impl Directory {
 #[derive(Clone)]
 pub struct NetworkHandle {
     pub(crate) commands: mpsc::Sender<Command>,
-    pub(crate) members: Arc<watch::Sender<Vec<Member>>>,
+    pub(crate) members: Arc<watch::Sender<Membership>>,
     pub(crate) peer_table: watch::Receiver<PeerTable>,
     pub(crate) directory: Arc<Directory>,
     pub(crate) metrics: Metrics,
@@ -92,8 +99,14 @@ impl Network for NetworkHandle {
         let sent = match to {
             Destination::All => {
                 let gossip = kind.transport() == Transport::Gossip;
+                // The swarm task may not have closed the link of a removed validator yet.
+                let membership = self.members.borrow();
+                let is_member = |entry: &Entry| {
+                    entry.role == PeerRole::Member
+                        && membership.members.iter().any(|member| member.network == entry.key)
+                };
                 (gossip && self.commands.try_send(Command::Publish(kind, bytes.clone())).is_ok())
-                    || self.directory.enqueue(kind, &bytes, |_, entry| entry.role == PeerRole::Member)
+                    || self.directory.enqueue(kind, &bytes, |_, entry| is_member(entry))
             }
             Destination::Member(key) => self.directory.enqueue(kind, &bytes, |_, entry| entry.key == key),
             Destination::Peer(peer) => self.directory.enqueue(kind, &bytes, |number, _| number == peer),
@@ -107,8 +120,9 @@ impl Network for NetworkHandle {
         self.command(Command::ReportValidation(gossip_id, acceptance));
     }
 
-    fn set_members(&self, members: Vec<Validator>) {
-        self.members.send_replace(members.iter().map(Member::from).collect());
+    fn set_members(&self, members: Vec<Validator>, removed: Vec<Removed>) {
+        self.members
+            .send_replace(Membership { members: members.iter().map(Member::from).collect(), removed });
     }
 
     fn penalize(&self, peer: Peer) {

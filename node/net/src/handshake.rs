@@ -179,7 +179,7 @@ impl HandshakeConfig {
 
         let result = match (&entry, other) {
             (AllowedPeer::Member(member), Some(claim)) => claim.verify(member, &signature),
-            (AllowedPeer::Observer, _) => Ok(()),
+            (AllowedPeer::Observer | AllowedPeer::Removed, _) => Ok(()),
             (AllowedPeer::Member(_), None) => Err(Code::PeerHandshake),
         };
         send(stream, &result.err().map_or(0, Code::number).to_be_bytes()).await?;

@@ -20,7 +20,7 @@
 //!
 //! Broadcasts of [gossiped kinds](cybermesh_proto::peer) use gossipsub, and each node forwards them after
 //! validation. Gossipsub carries the same bytes only once, so a resent message goes directly to each member.
-//! Members that gossip does not reach also get a direct copy.
+//! Members that gossip does not reach also get a direct copy. The relayed kinds go to all links at once.
 //!
 //! All other messages go directly, on one of the two streams (*lanes*) of a link. One lane carries small
 //! messages, and the other carries batches and blocks.

@@ -16,6 +16,8 @@ pub enum PeerRole {
     Member,
     /// A configured peer that proves only its network key.
     Observer,
+    /// A former validator, which gets no broadcast and no gossip.
+    Removed,
 }
 
 impl PeerRole {
@@ -25,6 +27,7 @@ impl PeerRole {
         match self {
             Self::Member => "member",
             Self::Observer => "observer",
+            Self::Removed => "removed",
         }
     }
 }

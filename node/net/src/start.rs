@@ -20,7 +20,7 @@ use tokio::task::JoinSet;
 use crate::allowlist::PeerAllowlist;
 use crate::dialer::{Dialer, multiaddr};
 use crate::events::event_channel;
-use crate::handle::{COMMANDS_MAX, Directory, PeerTable};
+use crate::handle::{COMMANDS_MAX, Directory, Membership, PeerTable};
 use crate::handshake::{Handshake, HandshakeConfig, SOCKET_BUFFER};
 use crate::link::CloseTimeout;
 use crate::metrics::Metrics;
@@ -84,7 +84,7 @@ pub fn start(
 
     let (sender, events) = event_channel();
     let (commands, commands_rx) = mpsc::channel(COMMANDS_MAX);
-    let (members, mut members_rx) = watch::channel(members);
+    let (members, mut members_rx) = watch::channel(Membership { members, removed: Vec::new() });
     // The swarm task handles the initial members like any later change.
     members_rx.mark_changed();
     let (peer_table, peer_table_rx) = watch::channel(PeerTable::default());
@@ -126,7 +126,7 @@ pub(crate) fn swarm<B: NetworkBehaviour>(identity: &Keypair, handshake: Handshak
     streams.set_max_num_streams(STREAMS_MAX);
     let transport = tcp::tokio::Transport::new(tcp::Config::default().nodelay(true))
         // TLS reads only 4 KiB at a time.
-        .map(|socket, _| BufReader::with_capacity(SOCKET_BUFFER, socket))
+        .map(|socket, _| BufReader::with_capacity(SOCKET_BUFFER, with_user_timeout(socket)))
         .upgrade(Version::V1Lazy)
         .authenticate(handshake)
         .multiplex(streams)
@@ -136,6 +136,16 @@ pub(crate) fn swarm<B: NetworkBehaviour>(identity: &Keypair, handshake: Handshak
     let transport = ConnectionLimiter::new(transport, metrics).boxed();
     let own = identity.public().to_peer_id();
     Swarm::new(transport, behaviour, own, swarm::Config::with_tokio_executor())
+}
+
+/// Makes the kernel close a connection whose data stays unacknowledged for 4 s, which heartbeats reveal on an idle link.
+/// TCP doubles its pauses, so a connection that outlives an outage would stay mute for as long again.
+fn with_user_timeout(socket: tcp::tokio::TcpStream) -> tcp::tokio::TcpStream {
+    #[cfg(target_os = "linux")]
+    if let Err(error) = socket2::SockRef::from(&socket.0).set_tcp_user_timeout(Some(Duration::from_secs(4))) {
+        tracing::warn!(event = "user_timeout_unset", %error);
+    }
+    socket
 }
 
 fn own_key() -> NetError {

@@ -24,13 +24,13 @@ use tokio::time::{MissedTickBehavior, interval};
 use crate::allowlist::{AllowedPeer, PeerAllowlist};
 use crate::dialer::{Dialer, resolve};
 use crate::events::EventSender;
-use crate::handle::{Command, Directory, PeerTable};
+use crate::handle::{Command, Directory, Membership, PeerTable};
 use crate::link::{Link, StreamEnd, Streams};
 use crate::metrics::Metrics;
 use crate::peer::network_key;
 use crate::score::PeerScore;
 use crate::settings::HostPort;
-use crate::{LinkState, Member, NetError, PeerRole, PeerState};
+use crate::{LinkState, NetError, PeerRole, PeerState};
 use gossip::Gossip;
 
 pub(crate) use connections::PastPeers;
@@ -61,7 +61,7 @@ pub(crate) struct SwarmTask {
     pub sender: EventSender,
     pub directory: Arc<Directory>,
     pub commands: mpsc::Receiver<Command>,
-    pub members: watch::Receiver<Vec<Member>>,
+    pub members: watch::Receiver<Membership>,
     /// The time since which the node has had links to at most f members.
     pub isolated_since: Option<Instant>,
     /// Whether a handle has enabled the fallback to all configured peers.
@@ -200,7 +200,7 @@ impl SwarmTask {
         for connection in surplus {
             self.swarm.close_connection(connection);
         }
-        self.decay_penalties(now);
+        self.renew_gossip_scores(now);
         self.publish_peer_table();
     }
 
@@ -218,7 +218,7 @@ impl SwarmTask {
         let key = network_key(peer)?;
         let name = match entry {
             AllowedPeer::Member(member) => member.name.clone(),
-            AllowedPeer::Observer => key.to_string().chars().take(12).collect(),
+            AllowedPeer::Observer | AllowedPeer::Removed => key.to_string().chars().take(12).collect(),
         };
         let link = self.links.get(peer).map(|link| LinkState {
             number: link.number,

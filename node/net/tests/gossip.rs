@@ -103,3 +103,21 @@ async fn graylisted_peer_is_ignored_in_gossip_but_not_directly() {
     let (_, _, arrived, gossip_id) = middle.message().await;
     assert_eq!((arrived, gossip_id), (bytes, None));
 }
+
+#[tokio::test]
+async fn peer_that_floods_gossip_is_ignored_for_a_while_without_a_penalty() {
+    // One member makes the limit low enough for a slow machine.
+    let host = Plan { members: vec![1], observers: vec![0], ..Plan::new(1) }.start().await;
+    let flooder = Plan::new(0).knows([&host]).start().await;
+    flooder.linked(1).await;
+    let mut number = 0_u32;
+    while host.count("dropped_total", &["relayed-vote", "gossip_flood"]) == 0.0 {
+        while f64::from(number) < host.count("messages_total", &["relayed-vote"]) + 200.0 {
+            number += 1;
+            flooder.network.send(Destination::All, Kind::RelayedVote, number.to_be_bytes().into());
+        }
+        tokio::task::yield_now().await;
+        assert!(number < 500_000, "the flood meets no limit");
+    }
+    assert!(host.peer(0).penalty == 0.0);
+}

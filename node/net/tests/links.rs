@@ -180,7 +180,7 @@ async fn isolated_node_falls_back_to_configured_peers() {
     late.linked(1).await;
     assert_eq!(late.peer(4).role, PeerRole::Observer);
     // The node learns the current members through that link.
-    late.network.set_members([4, 5, 6, 7].map(validator).into());
+    late.network.set_members([4, 5, 6, 7].map(validator).into(), Vec::new());
     late.until(|peers| peers.iter().any(|peer| peer.role == PeerRole::Member && peer.link.is_some())).await;
 }
 

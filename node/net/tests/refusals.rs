@@ -27,10 +27,10 @@ async fn member_of_the_next_epoch_is_refused_until_it_begins() {
     let host = Plan { members: vec![0, 1], ..Plan::new(0) }.start().await;
     let client = expect_refusal(&host, Plan::new(2), LinkError::RefusedByPeer(Code::PeerUnknown)).await;
     until(|| host.count("refused_total", &["peer.unknown", "us"]) >= 1.0).await;
-    host.network.set_members(vec![validator(0), validator(2)]);
+    host.network.set_members(vec![validator(0), validator(2)], Vec::new());
     client.linked(1).await;
     host.linked(1).await;
-    host.network.set_members(vec![validator(0), validator(1)]);
+    host.network.set_members(vec![validator(0), validator(1)], Vec::new());
     client.until(|peers| peers.iter().any(|peer| peer.last_error.is_some())).await;
 }
 
@@ -53,7 +53,7 @@ async fn a_member_whose_validator_keys_change_has_to_prove_the_new_ones() {
     host.linked(1).await;
     let mut renewed = validator(1);
     (renewed.ed25519, renewed.ml_dsa_65) = (validator(2).ed25519, validator(2).ml_dsa_65);
-    host.network.set_members(vec![validator(0), renewed]);
+    host.network.set_members(vec![validator(0), renewed], Vec::new());
     let refused = Some(LinkError::RefusedByPeer(Code::PeerHandshake));
     client.until(|peers| peers.iter().any(|peer| peer.last_error == refused)).await;
 }
@@ -265,4 +265,35 @@ async fn idle_connections_time_out_and_do_not_block_members() {
     let mut answer = [0; 20];
     within(next.read_exact(&mut answer)).await.unwrap();
     assert_eq!(answer, greeting);
+}
+
+#[tokio::test]
+async fn removed_validator_gets_no_broadcast_and_is_no_observer() {
+    let host = Plan { members: vec![0, 1, 2], observers: vec![1], ..Plan::new(0) }.start().await;
+    let mut removed = Plan::new(1).knows([&host]).start().await;
+    let mut member_node = Plan::new(2).knows([&host]).start().await;
+    host.linked(2).await;
+    let remove = |may_link| {
+        let former = cybermesh_proto::network::Removed { key: member(1).network, may_link };
+        host.network.set_members(vec![validator(0), validator(2)], vec![former]);
+    };
+    remove(true);
+    host.network.send(Destination::All, Kind::Batch, vec![1].into());
+    host.until(|peers| {
+        let is_linked =
+            |peer: &cybermesh_net::PeerState| peer.role == PeerRole::Removed && peer.link.is_some();
+        peers.iter().any(is_linked) && host.count("links", &["X25519MLKEM768", "removed"]) == 1.0
+    })
+    .await;
+    assert_eq!(member_node.message().await.2, [1]);
+    for number in 2..100 {
+        host.network.send(Destination::All, Kind::RelayedVote, vec![number].into());
+        assert_eq!(member_node.message().await.2, [number]);
+    }
+    host.network.send(Destination::Member(removed.key()), Kind::Batch, vec![0].into());
+    assert_eq!(removed.message().await.2, [0], "only the direct message arrives");
+
+    remove(false);
+    let refused = Some(LinkError::RefusedByPeer(Code::PeerUnknown));
+    removed.until(|peers| peers.iter().any(|peer| peer.last_error == refused)).await;
 }

@@ -73,6 +73,8 @@ impl CertifiedView {
             linked: status.linked.iter().map(|key| key.to_vec()).collect(),
             oldest_state: self.engine.state.oldest().get(),
             oldest_items: self.engine.state.oldest_journal().get(),
+            highest_qc: status.highest_qc.map(qc_summary),
+            decided_qc: status.decided_qc.map(qc_summary),
         }
     }
 
@@ -201,4 +203,8 @@ pub(super) async fn stream_decisions(
             _ = shutdown.wait_for(|shutdown| *shutdown) => return,
         }
     }
+}
+
+fn qc_summary((view, height, block): cybermesh_engine::QcSummary) -> pb::QcSummary {
+    pb::QcSummary { view: view.get(), height: height.get(), block: block.0.as_bytes().to_vec() }
 }

@@ -114,7 +114,6 @@ mod tests {
     use cybermesh_keys::Fast;
     use cybermesh_proto::genesis::TrustedGenesis;
     use cybermesh_proto::keys::Scheme;
-    use cybermesh_proto::{Height, View};
 
     use super::*;
 
@@ -125,16 +124,7 @@ mod tests {
         let key = |index: usize| committee.set.iter().nth(index).unwrap();
         let is_substitute = |own: usize, state, linked: &[usize]| {
             let linked = linked.iter().map(|index| key(*index).libp2p.0).collect();
-            let (applied, certified) = (Height::ZERO, Height::ZERO);
-            let status = Status {
-                state,
-                epoch: Epoch::ZERO,
-                view: View::ZERO,
-                applied,
-                certified,
-                waiting: 0,
-                linked,
-            };
+            let status = Status { linked, ..Status::new(state) };
             let key = key(own).ed25519.0.to_vec();
             let membership = Membership { committee: committee.clone(), retirement: None, key };
             membership.is_substitute(ValidatorIndex::new(3).unwrap(), &status)

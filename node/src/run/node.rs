@@ -19,9 +19,9 @@ use cybermesh_engine::{
 };
 use cybermesh_keys::Signer as _;
 use cybermesh_net::{EventReceiver, NetworkHandle};
+use cybermesh_proto::Code;
 use cybermesh_proto::keys::Algorithm;
 use cybermesh_proto::network::NetworkEvent;
-use cybermesh_proto::{Code, Epoch, Height, View};
 use cybermesh_state::StateError;
 use futures::{FutureExt as _, TryFutureExt as _};
 use prometheus::Registry;
@@ -203,15 +203,7 @@ fn status_without_engine(unusable: &Unusable) -> watch::Receiver<Status> {
         "the node waits for a snapshot, which has no past events"
     };
     tracing::error!(event = "store_unusable", %error, remedy);
-    let status = Status {
-        state: NodeState::Waiting(format!("{}, so {remedy}", error.what)),
-        epoch: Epoch::ZERO,
-        view: View::ZERO,
-        applied: Height::ZERO,
-        certified: Height::ZERO,
-        waiting: 0,
-        linked: Vec::new(),
-    };
+    let status = Status::new(NodeState::Waiting(format!("{}, so {remedy}", error.what)));
     watch::channel(status).1
 }
 

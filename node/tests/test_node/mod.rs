@@ -28,7 +28,7 @@ use cybermesh_proto::message::pb::event::v1::Event;
 use cybermesh_proto::message::signature_list;
 use cybermesh_proto::pae::pae;
 use cybermesh_proto::wire::{List, Text, encode_canonical};
-use cybermesh_proto::{BatchSeq, ChainId, Count, DecisionHash, Epoch, Height, TimeUs, ValidatorIndex, View};
+use cybermesh_proto::{BatchSeq, ChainId, Count, DecisionHash, Height, TimeUs, ValidatorIndex};
 use cybermesh_state::{
     Commit, Horizon, InitialState, InstanceId, MemoryBudget, Owner, Payload, PayloadStore, StateStore,
 };
@@ -97,13 +97,8 @@ impl Node {
         };
         let (certified, newest) = watch::channel(anchor);
         let (status, status_rx) = watch::channel(Status {
-            state: NodeState::Ready,
-            epoch: Epoch::ZERO,
-            view: View::ZERO,
-            applied: Height::ZERO,
-            certified: Height::ZERO,
-            waiting: 0,
             linked: vec![members[1].entry.libp2p.0],
+            ..Status::new(NodeState::Ready)
         });
         let queue = Submissions::new(IntCounter::new("refused", "Refused items").unwrap());
         let (reader, store_of_payload) = (store.reader().clone(), Arc::clone(&payload));

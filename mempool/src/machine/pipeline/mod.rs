@@ -24,6 +24,7 @@
 //! needs it.
 
 mod needs;
+mod pushes;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -34,6 +35,7 @@ use cybermesh_proto::planted::{Fault, planted};
 use cybermesh_proto::wire::Verified;
 use cybermesh_proto::{BatchId, BlockId, Height, TimeUs, ValidatorIndex};
 
+pub(super) use self::pushes::Pushes;
 use super::BatchMachine;
 use super::io::{BatchData, Effect};
 use crate::checked::CheckedBatch;
@@ -79,6 +81,8 @@ pub(super) struct Need {
     decided_at: Option<Height>,
     batch: BatchRef,
     first_peer: Option<Peer>,
+    /// The start of a wait for the push, if the wait counts against the author.
+    waiting_since: Option<TimeUs>,
     attempts: usize,
     retry_at: TimeUs,
     retry_us: u64,
@@ -109,6 +113,7 @@ impl BatchMachine {
                 return;
             }
         }
+        self.end_wait(&id);
         self.pending.entry(id).or_default().stored = stored;
         self.check(id, batch);
     }
@@ -216,6 +221,7 @@ impl BatchMachine {
         if self.is_needed(&id) {
             self.effects.push(Effect::Flush(id));
         }
+        self.effects.extend(self.pushes.take_requests(id).map(|peer| Effect::Serve(id, peer)));
         let header = &data.batch().header;
         let is_own = self.is_own(header.epoch, header.author);
         if is_own {

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use cybermesh_proto::consensus::{BatchRef, Block};
 use cybermesh_proto::network::Peer;
 use cybermesh_proto::planted::{Fault, planted};
-use cybermesh_proto::{BatchId, BlockId};
+use cybermesh_proto::{BatchId, BlockId, TimeUs};
 
 use super::{Need, Pending, Stage};
 use crate::block::{Availability, BlockParams, PayloadPolicy};
@@ -14,9 +14,11 @@ use crate::machine::BatchMachine;
 use crate::machine::io::{BlockSummary, Effect, Source};
 use crate::own::later;
 
-/// The machine waits 200 ms for the push of a young batch. With one tick added, the request must still be answered
-/// within a view of 400 ms, or every lost push would cost a view.
-const PUSH_WAIT_US: u64 = 200_000;
+/// The machine waits 200 ms for the push of a leader's own batch, which the proposal overtakes. With one tick added,
+/// the request must still be answered within a view of 400 ms, or every lost push would cost a view.
+const LEADER_WAIT_US: u64 = 200_000;
+/// The machine waits 100 ms for the push of another author, which has already reached the leader.
+const PUSH_WAIT_US: u64 = 100_000;
 /// The first retry of a request comes after 300 ms.
 const RETRY_US: u64 = 300_000;
 /// The delay doubles up to 4.8 s, because the answer may already wait in a queue of this node.
@@ -92,8 +94,9 @@ impl BatchMachine {
             decided_at: None,
             batch,
             first_peer,
+            waiting_since: None,
             attempts: 0,
-            retry_at: later(self.now, PUSH_WAIT_US),
+            retry_at: later(self.now, LEADER_WAIT_US),
             retry_us: RETRY_US,
         })
     }
@@ -106,14 +109,42 @@ impl BatchMachine {
         let Some(Pending { stage: Stage::Missing, need: Some(need), .. }) = self.pending.get(&id) else {
             return;
         };
-        // An honest author uses its clock as the batch number.
-        let is_young = self.now.get() < need.batch.batch_seq.get().saturating_add(YOUNG_US);
         if stored && need.by_executor {
             self.complete(id);
         } else if stored {
             self.reload(id);
-        } else if !is_young {
-            self.request(id);
+        } else {
+            self.wait_or_request(id);
+        }
+    }
+
+    /// Requests a missing batch, unless its push is probably on the way.
+    fn wait_or_request(&mut self, id: BatchId) {
+        let Some(Pending { need: Some(need), .. }) = self.pending.get_mut(&id) else { return };
+        let author = need.batch.author;
+        // An honest author uses its clock as the batch number.
+        let is_young = self.now.get() < need.batch.batch_seq.get().saturating_add(YOUNG_US);
+        if !is_young || self.pushes.unlinked.contains(author) {
+            return self.request(id);
+        }
+        // A leader that holds back its own batch delays only its own view.
+        if need.blocks.values().any(|(block, _)| block.header.proposer == author) {
+            return;
+        }
+        if !self.pushes.is_worth_a_wait(self.now, author) {
+            return self.request(id);
+        }
+        need.waiting_since = Some(self.now);
+        need.retry_at = later(self.now, PUSH_WAIT_US);
+    }
+
+    /// Charges the author of a batch with the time for which this node has waited for the push.
+    pub(super) fn end_wait(&mut self, id: &BatchId) {
+        if let Some(Pending { need: Some(need), .. }) = self.pending.get_mut(id)
+            && let Some(since) = need.waiting_since.take()
+        {
+            let waited_us = self.now.get().saturating_sub(since.get()).min(PUSH_WAIT_US);
+            self.pushes.charge(self.now, need.batch.author, waited_us);
         }
     }
 
@@ -128,10 +159,14 @@ impl BatchMachine {
         for id in overdue {
             self.request(id);
         }
+        let waits = self.pending.values().filter_map(|pending| pending.need.as_ref());
+        let ends = waits.filter(|need| need.waiting_since.is_some()).map(|need| need.retry_at);
+        self.next_tick = ends.filter(|end| *end > self.now).fold(self.next_tick, TimeUs::min);
     }
 
     fn request(&mut self, id: BatchId) {
         let now = self.now;
+        self.end_wait(&id);
         let Some(need) = self.need_mut(&id) else { return };
         need.retry_at = later(now, need.retry_us);
         if let Some(peer) = need.first_peer.take() {

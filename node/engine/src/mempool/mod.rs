@@ -112,6 +112,15 @@ impl MempoolTask {
                     self.step(Input::Received { batch, stored });
                 }
             }
+            MempoolMsg::Requested(id, peer) => {
+                // The batch may have arrived since the worker looked for it.
+                let is_unwritten = self.shared.unwritten.lock().contains_key(&id);
+                if is_unwritten || self.is_stored(&id) == Some(true) {
+                    self.shared.offer_task(peer, WorkerTask::SendBatch(peer, id));
+                } else {
+                    self.step(Input::Requested(id, peer));
+                }
+            }
             MempoolMsg::Applied(block, items) => self.on_applied(&block, items),
         }
     }
@@ -189,6 +198,7 @@ impl MempoolTask {
                 let request = encode_canonical(&SyncRequest::Batch(id));
                 shared.network.send(self.destination(source)?, Kind::SyncRequest, request.into());
             }
+            Effect::Serve(id, peer) => shared.offer_task(peer, WorkerTask::SendBatch(peer, id)),
             Effect::BatchesAvailable(block) => {
                 shared.consensus.send(ConsensusInput::BatchesAvailable(block).into())
             }

@@ -24,7 +24,7 @@ use cybermesh_proto::keys::{Algorithm, Scheme};
 use cybermesh_proto::message::pb::control::v1::GovernanceTransaction;
 use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
 use cybermesh_proto::network::{
-    Destination, MessageAcceptance, MessageId, Network, NetworkEvent, Peer, RawMessage,
+    Destination, MessageAcceptance, MessageId, Network, NetworkEvent, Peer, RawMessage, Removed,
 };
 use cybermesh_proto::peer::Kind;
 use cybermesh_proto::snapshot::{PartRequest, SnapshotPiece, SnapshotRequest};
@@ -55,6 +55,8 @@ pub struct Switch {
 struct SwitchPort {
     switch: Arc<Switch>,
     me: usize,
+    /// The network keys of the node's validators, which receive its broadcasts.
+    members: RwLock<Vec<Fixed<32>>>,
 }
 
 impl Switch {
@@ -79,9 +81,13 @@ impl Switch {
 
 impl Network for SwitchPort {
     fn send(&self, to: Destination, kind: Kind, bytes: Arc<[u8]>) {
-        let n = self.switch.keys.len();
         match to {
-            Destination::All => (0..n).for_each(|to| self.switch.deliver(self.me, to, kind, &bytes)),
+            Destination::All => {
+                let members = self.members.read().unwrap().clone();
+                members
+                    .into_iter()
+                    .for_each(|key| self.send(Destination::Member(key), kind, Arc::clone(&bytes)));
+            }
             Destination::Peer(peer) => self.switch.deliver(self.me, peer.0 as usize, kind, &bytes),
             Destination::Member(key) => {
                 let found = self.switch.keys.iter().position(|one| *one == key);
@@ -92,7 +98,9 @@ impl Network for SwitchPort {
 
     fn report_validation(&self, _: MessageId, _: MessageAcceptance) {}
 
-    fn set_members(&self, _: Vec<Validator>) {}
+    fn set_members(&self, members: Vec<Validator>, _: Vec<Removed>) {
+        *self.members.write().unwrap() = members.iter().map(|member| member.libp2p).collect();
+    }
 
     fn penalize(&self, peer: Peer) {
         self.switch.penalized.store(true, Ordering::Release);
@@ -261,7 +269,11 @@ impl Cluster {
             }),
             payload: PayloadStore::open(&open("payload"), &owner, &memory()).unwrap(),
             state: StateStore::open(&open("state"), &owner, &memory(), &[]).unwrap(),
-            network: Arc::new(SwitchPort { switch: Arc::clone(&self.switch), me: index }),
+            network: Arc::new(SwitchPort {
+                switch: Arc::clone(&self.switch),
+                me: index,
+                members: RwLock::default(),
+            }),
             workers: 1,
             disk: Box::new(|| Ok(DiskReading { free: u64::MAX, reserve: 0 })),
             metrics: prometheus::Registry::new(),

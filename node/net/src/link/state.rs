@@ -38,6 +38,8 @@ pub(crate) struct Link {
     pub send_queue: Arc<SendQueue>,
     /// The kinds whose gossip topics the peer subscribes to.
     pub subscriptions: BTreeSet<Kind>,
+    /// The number of new gossip messages that the peer has delivered since the last tick.
+    pub gossiped: usize,
     /// The connections, oldest first.
     connections: Vec<Connection>,
 }
@@ -97,6 +99,7 @@ impl Link {
             round_trip: None,
             send_queue,
             subscriptions,
+            gossiped: 0,
             connections,
         }
     }

@@ -13,12 +13,12 @@ use libp2p::swarm::{ConnectionId, DialError, ListenError, SwarmEvent};
 use libp2p::{Multiaddr, PeerId, ping};
 
 use super::{BehaviourEvent, SwarmTask, TaskResult};
-use crate::LinkError;
 use crate::handle::Entry;
 use crate::link::{Connection, HandlerEvent, Link, Reader, StreamEnd, StreamEvent};
 use crate::peer::network_key;
 use crate::score::{BAD_MESSAGE, BAD_STREAM, PeerScore};
 use crate::send_queue::SendQueue;
+use crate::{LinkError, PeerRole};
 
 impl SwarmTask {
     pub(super) fn on_connection(&mut self, event: SwarmEvent<BehaviourEvent>) {
@@ -79,6 +79,7 @@ impl SwarmTask {
         if let Some(link) = self.links.get_mut(&peer) {
             link.add(Connection::new(id, by_lower, now, remote));
         }
+        self.update_gossip_score(&peer, now);
         self.dialer.linked(&peer, now);
         self.assign_writers(&peer);
         self.publish_peer_table();
@@ -266,18 +267,19 @@ impl SwarmTask {
         self.publish_peer_table();
     }
 
-    /// Updates the gossipsub score of each peer whose penalty is decaying.
-    pub(super) fn decay_penalties(&mut self, now: Instant) {
-        let penalized: Vec<_> =
-            self.scores.iter().filter(|(_, score)| score.penalty(now) > 0.0).map(|(peer, _)| *peer).collect();
-        for peer in penalized {
+    /// Begins a new second of the gossip limit, and lets the penalties decay.
+    pub(super) fn renew_gossip_scores(&mut self, now: Instant) {
+        self.links.values_mut().for_each(|link| link.gossiped = 0);
+        for peer in self.links.keys().copied().collect::<Vec<_>>() {
             self.update_gossip_score(&peer, now);
         }
     }
 
-    /// Sets the gossipsub score of a peer. Gossipsub ignores the messages of a graylisted peer.
-    fn update_gossip_score(&mut self, peer: &PeerId, now: Instant) {
-        let graylisted = self.is_graylisted(peer, now);
+    /// Sets the gossipsub score of a peer. Gossipsub ignores the messages of a graylisted peer, and sends it none.
+    pub(super) fn update_gossip_score(&mut self, peer: &PeerId, now: Instant) {
+        let is_shut_out =
+            self.links.get(peer).is_some_and(|link| link.role == PeerRole::Removed || self.floods(link));
+        let graylisted = is_shut_out || self.is_graylisted(peer, now);
         let score = if graylisted { super::gossip::GRAYLISTED } else { 0.0 };
         self.swarm.behaviour_mut().gossip.set_application_score(peer, score);
     }

@@ -20,6 +20,7 @@ use libp2p::gossipsub::{
 
 use super::SwarmTask;
 use super::topics::{TopicFilter, gossiped, kind_of, topic};
+use crate::link::Link;
 use crate::score::BAD_MESSAGE;
 use crate::{NetError, PeerRole};
 
@@ -44,6 +45,14 @@ const PUBLISHED_MAX: usize = 1024;
 /// At most 1,024 messages (typically 16 MiB) wait for a slow peer, for up to 5 s. Only that peer misses
 /// further messages.
 const PEER_QUEUE_MAX: usize = 1024;
+
+/// The mesh of a relayed kind has up to 256 peers, which are all. A vote cannot wait for the mesh's repair.
+const RELAY_MESH: usize = 256;
+/// A peer may deliver 512 new messages a second for each member, more than an honest forwarder passes on. Gossipsub
+/// remembers every id, so the node ignores the peer's gossip for the rest of that second.
+const PER_MEMBER_MAX: usize = 512;
+/// A peer that has left a mesh may return after 1 s.
+const PRUNE_BACKOFF: Duration = Duration::from_secs(1);
 
 /// A score below every threshold, at which gossipsub ignores the peer.
 pub(super) const GRAYLISTED: f64 = -2.0;
@@ -105,7 +114,12 @@ pub(super) fn behaviour(members: usize) -> Result<Gossip, NetError> {
         .validate_messages()
         .message_id_fn(message_id)
         .connection_handler_queue_len(PEER_QUEUE_MAX)
+        .prune_backoff(PRUNE_BACKOFF)
         .flood_publish(members <= FLOOD_MAX);
+    for topic in Kind::ALL.iter().filter_map(|kind| kind.relayed()).map(|kind| topic(kind).hash()) {
+        config.mesh_n_low_for_topic(RELAY_MESH, topic.clone()).mesh_n_for_topic(RELAY_MESH, topic.clone());
+        config.mesh_n_high_for_topic(RELAY_MESH, topic.clone()).mesh_outbound_min_for_topic(0, topic);
+    }
     if members <= FLOOD_MAX {
         // Three peers never reach the default low watermark of five, so gossipsub would keep repairing the
         // mesh.
@@ -200,13 +214,24 @@ impl SwarmTask {
         }
     }
 
+    /// Returns whether a peer has exceeded its gossip limit in this second.
+    pub(super) fn floods(&self, link: &Link) -> bool {
+        link.gossiped > PER_MEMBER_MAX * self.allowlist.members()
+    }
+
     fn on_message(&mut self, source: PeerId, id: gossipsub::MessageId, message: Message) {
+        self.links.entry(source).and_modify(|link| link.gossiped += 1);
         let (Some(kind), Some(link)) = (kind_of(&message.topic), self.links.get(&source)) else {
             self.report(&id, &source, gossipsub::MessageAcceptance::Ignore);
             return;
         };
         let number = link.number;
         self.metrics.received(kind, message.data.len());
+        if self.floods(link) {
+            self.metrics.dropped(kind, "gossip_flood");
+            self.report(&id, &source, gossipsub::MessageAcceptance::Ignore);
+            return self.update_gossip_score(&source, Instant::now());
+        }
         if message.data.len() > kind.bytes_max() {
             self.report(&id, &source, gossipsub::MessageAcceptance::Reject);
             self.penalize(source, BAD_MESSAGE);

@@ -14,12 +14,12 @@ use libp2p::gossipsub::{
 pub(crate) struct TopicFilter;
 
 pub(super) fn topic(kind: Kind) -> IdentTopic {
-    IdentTopic::new(format!("consensus/{}", kind.name()))
+    IdentTopic::new(format!("consensus/{}", kind.topic()))
 }
 
 pub(super) fn kind_of(topic: &TopicHash) -> Option<Kind> {
     let name = topic.as_str().strip_prefix("consensus/")?;
-    gossiped().find(|kind| kind.name() == name)
+    gossiped().find(|kind| kind.topic() == name)
 }
 
 pub(super) fn gossiped() -> impl Iterator<Item = Kind> {
@@ -62,6 +62,29 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn mesh_of_relayed_votes_contains_every_peer() {
+        let mut host = swarm(behaviour(31).unwrap());
+        host.listen_on("/ip4/127.0.0.1/tcp/0".parse().unwrap()).unwrap();
+        let votes = TopicHash::from_raw("consensus/vote");
+        let mut ticks = tokio::time::interval(std::time::Duration::from_millis(50));
+        for _ in 0..1200 {
+            while let Some(event) = tokio::select! { event = host.next() => event, _ = ticks.tick() => None }
+            {
+                let SwarmEvent::NewListenAddr { address, .. } = event else { continue };
+                for _ in 0..14 {
+                    let mut peer = swarm(behaviour(31).unwrap());
+                    peer.dial(address.clone()).unwrap();
+                    tokio::spawn(async move { while peer.next().await.is_some() {} });
+                }
+            }
+            if host.behaviour().mesh_peers(&votes).count() == 14 {
+                return;
+            }
+        }
+        panic!("the mesh stops at gossipsub's default of 12 peers");
+    }
+
+    #[tokio::test]
     async fn unknown_topic_and_its_messages_are_not_kept() {
         let mut host = swarm(behaviour(4).unwrap());
         host.listen_on("/ip4/127.0.0.1/tcp/0".parse().unwrap()).unwrap();
@@ -70,7 +93,7 @@ mod tests {
                 break address;
             }
         };
-        let (ours, other) = (topic(Kind::Heartbeat).hash(), TopicHash::from_raw("consensus/vote"));
+        let (ours, other) = (topic(Kind::Heartbeat).hash(), TopicHash::from_raw("consensus/batch"));
         let bytes = [gossiped(other.as_str(), b"junk"), gossiped(ours.as_str(), b"beat")].concat();
         let mut flooder = swarm(raw_writer("/meshsub/1.1.0"));
         flooder.behaviour_mut().send_request_with_addresses(host.local_peer_id(), bytes, vec![address]);

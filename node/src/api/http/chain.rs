@@ -38,6 +38,11 @@ pub(super) async fn status(State(app): State<Arc<AppState>>) -> Result<Json, Pro
         pb::NodeState::Halted => "halted",
         pb::NodeState::Unspecified => "unknown",
     };
+    let qc = |qc: &pb::QcSummary| {
+        let block =
+            qc.block.as_slice().try_into().ok().map(|id| cybermesh_proto::Digest::new(id).to_string());
+        json!({"view": qc.view, "height": qc.height, "block": block})
+    };
     Ok(Json(json!({
         "version": status.version,
         "chain": app.reads.engine.genesis.chain().to_string(),
@@ -51,6 +56,8 @@ pub(super) async fn status(State(app): State<Arc<AppState>>) -> Result<Json, Pro
         "links": status.linked.len(),
         "oldest_state": status.oldest_state,
         "oldest_items": status.oldest_items,
+        "highest_qc": status.highest_qc.as_ref().map(qc),
+        "decided_qc": status.decided_qc.as_ref().map(qc),
     })))
 }
 

@@ -15,6 +15,7 @@ mod equivocating_voter;
 mod foreign_parent;
 mod forger;
 mod last_moment;
+mod leader_pusher;
 mod lying_sync;
 mod number_jumper;
 mod observed;
@@ -55,6 +56,7 @@ pub const BEHAVIOURS: &[(&str, Constructor)] = &[
     ("spammer", || Box::<spammer::Spammer>::default()),
     ("last-moment", || Box::<last_moment::LastMoment>::default()),
     ("batch-withholder", || Box::<batch_withholder::BatchWithholder>::default()),
+    ("leader-pusher", || Box::<leader_pusher::LeaderPusher>::default()),
     ("batch-refiller", || Box::<batch_refiller::BatchRefiller>::default()),
     ("lying-sync", || Box::<lying_sync::LyingSync>::default()),
     ("clock-cheat", || Box::<clock_cheat::ClockCheat>::default()),

@@ -7,6 +7,7 @@ use cybermesh_proto::BlockId;
 pub(super) fn input(input: &Input) -> String {
     match input {
         Input::Message { from, message } => format!("<- n{} {}", from.0, describe_message(message)),
+        Input::Relayed { from, message } => format!("<- through n{} {}", from.0, describe_message(message)),
         Input::Signed(statement) => format!("<- signed {}", signed(statement)),
         Input::Executed(execution, _) => format!(
             "<- executed h{} of {}{}",
@@ -136,6 +137,7 @@ pub(super) fn effect(effect: &Effect) -> String {
             record.state
         ),
         Effect::Send(to, outbound) => format!("-> {to:?} {}", describe_outbound(outbound)),
+        Effect::Gossip(outbound) => format!("-> gossip {}", describe_outbound(outbound)),
         Effect::Store(block) => format!("-> store h{} {}", block.header.height, short(&block.header.id())),
         Effect::Fetch(block, peer) => {
             format!("-> fetch {} batches of {} from {peer:?}", block.batches.len(), short(&block.header.id()))
@@ -161,6 +163,7 @@ pub(super) fn effect(effect: &Effect) -> String {
         Effect::Schedule(..)
         | Effect::Certified(_)
         | Effect::Recovered
+        | Effect::Unlinked(_)
         | Effect::NeedSnapshot(_)
         | Effect::ServeEpochChange(..)
         | Effect::Misbehaved(..)

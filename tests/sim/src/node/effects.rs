@@ -1,6 +1,5 @@
 //! Performs the effects of the consensus core in order, with a possible power cut after each.
 
-use std::rc::Rc;
 use std::sync::Arc;
 
 use cybermesh_consensus::{Build, Effect, Failure, Halt, Input, SignedStatement, Timer, ToSign};
@@ -59,6 +58,8 @@ impl Node {
                 }
             }
             Effect::Send(to, outbound) => self.release(env, to, &outbound),
+            Effect::Gossip(outbound) => self.gossip(env, &outbound),
+            Effect::Unlinked(validators) => self.feed_mempool(env, BatchInput::Unlinked(validators)),
             Effect::Schedule(timer, pause) => self.schedule(env, timer, micros(pause)),
             Effect::Store(block) => self.store(env, &block),
             Effect::Fetch(block, peer) => {
@@ -235,7 +236,6 @@ impl Node {
         self.process.decided = committee.root.height;
         let interned = env.interner.intern(committee);
         env.checker.entered_epoch(self.number, &interned);
-        self.process.previous_committee = Some(Rc::clone(self.process.committees.current()));
         self.process.committees.learn(interned);
         self.feed_mempool(env, BatchInput::EpochStarted(Arc::new(committee.clone())));
     }

@@ -178,6 +178,7 @@ impl Node {
                     Source::Validator { index, .. } => self.send_to_validator(env, index, &packet),
                 }
             }
+            Effect::Serve(id, peer) => self.serve_batch(env, peer.0, id),
             Effect::BatchesAvailable(block) => self.notify_core(env, ConsensusInput::BatchesAvailable(block)),
             Effect::Built(epoch, view, batches) => {
                 self.notify_core(env, ConsensusInput::Built(epoch, view, batches))

@@ -19,7 +19,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::sync::Arc;
 
-use cybermesh_consensus::{Core, Input};
+use cybermesh_consensus::{Core, GossipLimiter, Input};
 use cybermesh_mempool::DiskSpace;
 use cybermesh_proto::consensus::{BatchRef, Block};
 use cybermesh_proto::{BatchId, Epoch, Height, ItemId, TimeUs, View};
@@ -29,7 +29,7 @@ use crate::disk::Disks;
 use crate::keys::Signer;
 use crate::ledger::{Executed, State};
 use crate::setup::START_US;
-use crate::world::{Committees, Env, Interned};
+use crate::world::{Committees, Env};
 
 use mempool::Mempool;
 use snapshot::Joining;
@@ -83,8 +83,9 @@ pub struct Node {
 #[derive(Default)]
 pub struct Process {
     pub(crate) committees: Committees,
-    /// The committee of the previous epoch, while the node still sends to its validators.
-    pub(crate) previous_committee: Option<Rc<Interned>>,
+    /// The fingerprints of the gossip that the node has seen, as in gossipsub's cache of duplicates.
+    pub(crate) seen: BTreeSet<u64>,
+    pub(crate) gossip_limiter: GossipLimiter,
     pub(crate) timers: BTreeMap<usize, u64>,
     pub(crate) timer_number: u64,
     /// The newest view entered.
@@ -168,12 +169,16 @@ impl Node {
 
     /// Gives the core the current time and an input, and performs the effects.
     pub fn feed(&mut self, env: &mut Env, input: Input) {
+        self.read_clock(env);
+        self.step(env, input);
+    }
+
+    fn read_clock(&mut self, env: &mut Env) {
         let clock = self.clock(env.now);
         if self.process.clock != Some(clock) {
             self.process.clock = Some(clock);
             self.step(env, Input::Clock(clock));
         }
-        self.step(env, input);
     }
 
     fn step(&mut self, env: &mut Env, input: Input) {

@@ -4,12 +4,13 @@
 use std::collections::BTreeSet;
 use std::rc::Rc;
 
-use cybermesh_consensus::codec::{Inbound, encode};
+use cybermesh_consensus::codec::{self, Inbound, encode};
 use cybermesh_consensus::{Input, Message, Outbound, Peer, Recipient, Timer};
 use cybermesh_join::Input as JoinInput;
 use cybermesh_mempool::Input as BatchInput;
 use cybermesh_proto::consensus::{Block, BlocksResponse, Branch, CatchUpResponse, Item, VoteStatement};
 use cybermesh_proto::limits::RESPONSE_BLOCKS_MAX;
+use cybermesh_proto::peer::Transport;
 use cybermesh_proto::wire::{List, encode_canonical};
 use cybermesh_proto::{BatchId, BlockId, Digest, Epoch, ValidatorIndex, View};
 
@@ -43,22 +44,31 @@ impl Node {
         }
     }
 
-    fn verify(&mut self, env: &mut Env, from: u32, packet: &Packet) {
+    fn verify(&mut self, env: &mut Env, from: u32, packet: &Rc<Packet>) {
         let setup = Rc::clone(&env.setup);
         let context = VerifyContext { committees: &self.process.committees, check: setup.scheme.check() };
         match packet.decode_and_verify(&context) {
-            Inbound::Message(message) => self.message(env, from, message),
+            Inbound::Message(message) => {
+                let sender = |epoch| self.process.committees.get(epoch)?.index(&env.key_of(from));
+                let input = codec::input(Peer(from), message, sender);
+                self.deliver(env, packet, input);
+            }
+            Inbound::Relayed(message) => {
+                self.deliver(env, packet, Input::Relayed { from: Peer(from), message })
+            }
             Inbound::OwnStatements(own) => {
                 let key = env.key_of(from);
                 let index = self.process.committees.current().index(&key);
                 if let Some(index) = index {
-                    self.message(env, from, Message::OwnStatements(index, own));
+                    let message = Message::OwnStatements(index, own);
+                    self.deliver(env, packet, Input::Message { from: Peer(from), message });
                 }
             }
             Inbound::RecoveryRequest(ask) => {
                 let key = env.key_of(from);
                 if let Some(index) = self.process.committees.current().index(&key) {
-                    self.message(env, from, Message::RecoveryRequest(index, ask));
+                    let message = Message::RecoveryRequest(index, ask);
+                    self.deliver(env, packet, Input::Message { from: Peer(from), message });
                 }
             }
             Inbound::BlocksRequest(branch) => self.serve_blocks(env, from, &branch),
@@ -85,15 +95,29 @@ impl Node {
         }
     }
 
-    fn message(&mut self, env: &mut Env, from: u32, message: Message) {
+    /// Gives the core a verified message. If the plan has gossip, the node first forwards the message as gossipsub does.
+    fn deliver(&mut self, env: &mut Env, packet: &Rc<Packet>, input: Input) {
+        let (Input::Message { message, .. } | Input::Relayed { message, .. }) = &input else { return };
+        if env.plan.links.gossip && packet.kind.transport() == Transport::Gossip {
+            if self.process.seen.insert(packet.fingerprint) {
+                self.read_clock(env);
+                let Some(core) = &self.core else { return };
+                if self.process.gossip_limiter.forwards(core, packet.kind, message) {
+                    env.inject(packet.kind.name());
+                    self.broadcast(env, packet);
+                }
+            } else if matches!(input, Input::Relayed { .. }) {
+                return;
+            }
+        }
         env.checker.delivered(
             self.number,
             self.incarnation,
             self.process.view,
-            &message,
+            message,
             &self.process.committees,
         );
-        self.feed(env, Input::Message { from: Peer(from), message });
+        self.feed(env, input);
     }
 
     /// Delivers an expired timer to the core, unless a newer timer has replaced it.
@@ -115,11 +139,22 @@ impl Node {
 }
 
 impl Node {
+    fn may_read(&self, env: &Env, peer: u32, epoch: Epoch) -> bool {
+        self.process.committees.may_read(&env.key_of(peer), epoch)
+    }
+
+    pub(super) fn may_follow(&self, env: &Env, peer: u32) -> bool {
+        self.may_read(env, peer, self.process.committees.newest())
+    }
+
     pub(crate) fn serve_batch(&mut self, env: &mut Env, to: u32, id: BatchId) {
-        if let Some(packet) = self.process.unwritten.get(&id).cloned() {
-            env.inject("unwritten-batch-served");
-            self.transmit(env, to, &packet);
-        } else if let Some(packet) = self.disks.payload.batch(&id).cloned() {
+        let unwritten = self.process.unwritten.get(&id).inspect(|_| env.inject("unwritten-batch-served"));
+        let Some(packet) = unwritten.or(self.disks.payload.batch(&id)).cloned() else {
+            return self.feed_mempool(env, BatchInput::Requested(id, Peer(to)));
+        };
+        if self.may_follow(env, to)
+            || packet.batch().is_some_and(|batch| self.may_read(env, to, batch.header.epoch))
+        {
             self.transmit(env, to, &packet);
         }
     }
@@ -138,7 +173,8 @@ impl Node {
             chain.clear();
         }
         chain.truncate(RESPONSE_BLOCKS_MAX);
-        let epoch = chain.first().map(|block| block.header.epoch);
+        let epoch =
+            chain.first().map(|block| block.header.epoch).filter(|epoch| self.may_read(env, to, *epoch));
         chain.retain(|block| Some(block.header.epoch) == epoch);
         let name = chain.last().map_or(Digest::ZERO, |tip| tip.header.id().0);
         let answer = BlocksResponse(List::new(chain).unwrap_or_default());
@@ -148,25 +184,40 @@ impl Node {
 
     pub(crate) fn serve_epoch_change(&mut self, env: &mut Env, to: Peer, epoch: Epoch) {
         let epoch_change = self.disks.state.epoch_change(epoch).cloned();
-        if epoch_change.is_some() {
+        if epoch_change.is_some() && self.may_read(env, to.0, epoch) {
             let newer = CatchUpResponse { epoch_change, ..CatchUpResponse::default() };
-            self.release(
-                env,
-                cybermesh_consensus::Recipient::Peer(to),
-                &Outbound::CatchUpResponse(Box::new(newer)),
-            );
+            self.transmit(env, to.0, &packet(&Outbound::CatchUpResponse(Box::new(newer))));
         }
     }
 }
 
 impl Node {
-    /// Shows a message of the core to the property checker, and sends it.
-    pub(crate) fn release(&mut self, env: &mut Env, to: Recipient, outbound: &Outbound) {
+    /// Shows a message of the core to the property checker.
+    fn check_released(&self, env: &mut Env, outbound: &Outbound) {
         let clock = ClockReading {
             clock: self.clock(env.now),
             patience_us: self.process.view_timeouts_us.into_iter().max().unwrap_or_default(),
         };
         env.checker.released(self.number, outbound, &self.disks, &self.process.committees, clock);
+    }
+
+    /// Gossips a message of the core.
+    pub(crate) fn gossip(&mut self, env: &mut Env, outbound: &Outbound) {
+        self.check_released(env, outbound);
+        env.checker.gossiped(self.number);
+        let (kind, bytes) = codec::encode_relayed(outbound, self.clock(env.now)).expect("a relayed kind");
+        self.broadcast(env, &Packet::new(kind, bytes, epoch_and_view(outbound)));
+    }
+
+    /// Sends a message of the core.
+    pub(crate) fn release(&mut self, env: &mut Env, to: Recipient, outbound: &Outbound) {
+        if let Recipient::Peer(peer) = to
+            && !matches!(outbound, Outbound::CatchUpRequest(_) | Outbound::BlocksRequest(_))
+            && !self.may_follow(env, peer.0)
+        {
+            return;
+        }
+        self.check_released(env, outbound);
         match (outbound, to) {
             (Outbound::Vote(vote), _) => self.hide_qc(env, &vote.statement),
             (Outbound::OwnStatements(own), Recipient::Peer(peer)) => {
@@ -216,16 +267,9 @@ impl Node {
         }
     }
 
-    /// Sends a packet to the other validators. The validators of the previous epoch get the packet until a
-    /// height of the new epoch is certified.
+    /// Sends a packet to the other validators of the current epoch.
     pub(crate) fn broadcast(&mut self, env: &mut Env, packet: &Rc<Packet>) {
-        let current = Rc::clone(self.process.committees.current());
-        if self.process.certified > current.committee.root.height {
-            self.process.previous_committee = None;
-        }
-        let previous = self.process.previous_committee.clone();
-        let keys = current.keys().chain(previous.iter().flat_map(|old| old.keys()));
-        let others = keys.filter(|key| *key != self.key);
+        let others = self.process.committees.current().keys().filter(|key| *key != self.key);
         let nodes: BTreeSet<u32> =
             others.filter_map(|key| env.running.get(&key)).flatten().copied().collect();
         nodes.into_iter().for_each(|node| self.transmit(env, node, packet));

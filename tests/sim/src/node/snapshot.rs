@@ -123,7 +123,7 @@ impl Node {
     }
 
     pub(super) fn serve_snapshot(&mut self, env: &mut Env, to: u32, packet: &Packet) {
-        let Some(request) = packet.decode() else { return };
+        let Some(request) = packet.decode().filter(|_| self.may_follow(env, to)) else { return };
         let response = SnapshotResponse { request, piece: self.read_piece(request) };
         self.transmit(env, to, &Packet::new(Kind::SnapshotResponse, encode_canonical(&response), None));
     }

@@ -43,6 +43,30 @@ pub enum Change {
     Cancel,
 }
 
+/// The links that remain, among nodes in a random order.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Topology {
+    /// All links but one.
+    OneCut,
+    /// The links within two halves, and those of one node between the halves.
+    Bridge,
+    /// The links between neighbours.
+    Line,
+}
+
+impl Topology {
+    /// Returns whether the link between the positions `low` < `high` of `n` is missing.
+    #[must_use]
+    pub const fn cuts(self, low: usize, high: usize, n: usize) -> bool {
+        match self {
+            Self::OneCut => high == 1,
+            Self::Bridge => low < n / 2 && n / 2 < high,
+            Self::Line => low + 1 < high,
+        }
+    }
+}
+
 /// A fault or an administrative action.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(tag = "kind", rename_all = "snake_case", deny_unknown_fields)]
@@ -95,6 +119,13 @@ pub enum Fault {
         at_ms: [u64; 2],
         /// The duration of the fault.
         for_ms: [u64; 2],
+    },
+    /// Links fail in both directions until healing, but a path between all nodes remains.
+    MissingLinks {
+        /// The links that remain.
+        topology: Topology,
+        /// The start time.
+        at_ms: [u64; 2],
     },
     /// The network splits into two random groups.
     Partition {

@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 
 use serde::Deserialize;
 
-pub use fault::{Change, Fault, Storage, Target};
+pub use fault::{Change, Fault, Storage, Target, Topology};
 pub use library::{all, named};
 
 /// The description of a run.
@@ -95,6 +95,8 @@ pub struct Links {
     pub duplicate: f64,
     /// Bytes per second of a link.
     pub bytes_per_s: u64,
+    /// Whether nodes forward gossip. Forwarding multiplies the events of a run by the number of nodes.
+    pub gossip: bool,
 }
 
 impl Default for Links {
@@ -108,6 +110,7 @@ impl Default for Links {
             attestation_loss: 0.0,
             duplicate: 0.0,
             bytes_per_s: 125_000_000,
+            gossip: false,
         }
     }
 }
@@ -238,6 +241,10 @@ pub struct Bounds {
     pub heights_most: Option<u64>,
     /// The number of timeouts that honest nodes may sign. `None` disables the check.
     pub timeouts_most: Option<u64>,
+    /// A time in ms, and the percentage of the views after it that may end without a decided block.
+    pub failed_views_most: Option<[u64; 2]>,
+    /// Whether honest nodes may gossip statements.
+    pub gossip: bool,
     /// Whether each validator must have led its share of the decided blocks.
     pub fair: bool,
     /// Whether every equivocation that an honest node saw must end as evidence.
@@ -254,6 +261,8 @@ impl Default for Bounds {
             uncertified_most: None,
             heights_most: None,
             timeouts_most: None,
+            failed_views_most: None,
+            gossip: true,
             fair: false,
             evidence: true,
             live: true,

@@ -8,6 +8,7 @@ use cybermesh_proto::{BatchId, Class, Code, Epoch, Height, ItemId, View};
 
 use super::{Checker, RunStatus};
 use crate::ledger::Executed;
+use crate::setup::START_US;
 
 /// The progress of the honest nodes.
 #[derive(Debug)]
@@ -19,6 +20,8 @@ pub(super) struct Progress {
     /// Whether a block was decided after healing.
     decided_since: bool,
     decided: Height,
+    /// The views of the blocks that were decided after the time of the bound on failed views.
+    counted_views: Vec<View>,
     certified: Height,
     /// The cluster's certified height at the time when each node last stored a certificate or started.
     certifies: BTreeMap<u32, Height>,
@@ -37,6 +40,7 @@ impl Progress {
             healed: None,
             decided_since: false,
             decided: Height::ZERO,
+            counted_views: Vec::new(),
             certified: Height::ZERO,
             certifies: BTreeMap::new(),
             finals: BTreeMap::new(),
@@ -64,6 +68,14 @@ impl Checker {
             return;
         }
         progress.decided = header.height;
+        if self
+            .bounds
+            .failed_views_most
+            .is_some_and(|[from_ms, _]| header.time_us.get() >= START_US + from_ms * 1_000)
+            && progress.healed.is_none()
+        {
+            progress.counted_views.push(header.view);
+        }
         let Some(((epoch, view), height)) = progress.healed else {
             return;
         };
@@ -166,8 +178,30 @@ impl Checker {
         self.progress.decided_since
     }
 
+    /// Records that a node gossips a statement.
+    pub fn gossiped(&mut self, node: u32) {
+        if !self.bounds.gossip {
+            self.violation(node, "gossip-has-a-reason", "the node gossips although no link is missing");
+        }
+    }
+
+    /// Checks the share of failed views before healing. A chain that stands still fails the check, too.
+    fn check_failed_views(&mut self, percent: u64) {
+        let decided = self.progress.counted_views.len() as u64;
+        let first = self.progress.counted_views.first().map(|view| view.get());
+        let last = self.progress.counted_views.last().map(|view| view.get());
+        let all = last.zip(first).map_or(0, |(last, first)| last - first + 1);
+        if decided == 0 || (all - decided) * 100 > all * percent {
+            let what = format!("{decided} blocks in {all} views, where {percent} % may fail");
+            self.report(RunStatus::NoProgress, "views-succeed", None, what);
+        }
+    }
+
     /// Checks the properties that apply at the end of a run.
     pub fn finish(&mut self) {
+        if let Some([_, percent]) = self.bounds.failed_views_most {
+            self.check_failed_views(percent);
+        }
         if self.bounds.fair {
             self.check_fairness();
         }

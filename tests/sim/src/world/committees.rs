@@ -78,6 +78,13 @@ impl Committees {
         self.0.values().any(|one| one.id == id)
     }
 
+    /// Returns whether a key may read the data of an epoch, as in a real node. A validator may read up to its last epoch.
+    #[must_use]
+    pub fn may_read(&self, key: &[u8; 32], epoch: Epoch) -> bool {
+        let last = self.0.values().rfind(|known| known.index(key).is_some());
+        last.is_none_or(|last| epoch <= last.committee.epoch)
+    }
+
     /// The newest epoch.
     #[must_use]
     pub fn newest(&self) -> Epoch {

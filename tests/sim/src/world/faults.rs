@@ -9,7 +9,7 @@ use super::env::{Event, Injection};
 use crate::byzantine::behaviour;
 use crate::net::QcHider;
 use crate::node::Node;
-use crate::plan::{Fault, Storage, Target};
+use crate::plan::{Fault, Storage, Target, Topology};
 use crate::properties::Honesty;
 
 /// A node keeps a restored store for up to 3 s, so the snapshot comes before, during or after its replay.
@@ -81,6 +81,7 @@ impl World {
             Fault::OneWay { links, at_ms, for_ms } => {
                 (0..links).for_each(|_| self.plan_one_way(at_ms, for_ms));
             }
+            Fault::MissingLinks { topology, at_ms } => self.plan_missing_links(topology, at_ms),
             Fault::Partition { apart, at_ms, for_ms } => {
                 let part = self.draw_part(apart);
                 self.plan_partition(part, at_ms, for_ms);
@@ -202,6 +203,16 @@ impl World {
         let end = at + self.us(for_ms);
         self.env.after(at, Event::Injection(Injection::Kill(from, to)));
         self.env.after(end, Event::Injection(Injection::Revive(from, to)));
+    }
+
+    fn plan_missing_links(&mut self, topology: Topology, at_ms: [u64; 2]) {
+        let (nodes, at) = (self.draw_part(self.env.n), self.us(at_ms).max(1));
+        for high in 0..nodes.len() {
+            for low in (0..high).filter(|low| topology.cuts(*low, high, nodes.len())) {
+                self.env.after(at, Event::Injection(Injection::Kill(nodes[low], nodes[high])));
+                self.env.after(at, Event::Injection(Injection::Kill(nodes[high], nodes[low])));
+            }
+        }
     }
 
     fn plan_drift(&mut self, offset_us: i64, rate_us: i64) {

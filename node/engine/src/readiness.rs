@@ -1,0 +1,97 @@
+//! Decides whether the node can take part in consensus, and gives the reason if it cannot.
+//!
+//! An open socket proves nothing, so a validator counts as reached only while its heartbeats arrive.
+
+use std::time::{Duration, Instant};
+
+use cybermesh_consensus::Core;
+use cybermesh_proto::ValidatorIndex;
+use cybermesh_proto::consensus::Validator;
+
+use crate::committees::validator_index;
+use crate::handle::NodeState;
+use crate::shared::Shared;
+
+/// A ready node may be behind for 1 s before it stops being ready, because blocks often arrive out of order.
+const BEHIND_GRACE: Duration = Duration::from_secs(1);
+
+/// The time since which the node has been behind the chain.
+#[derive(Default)]
+pub(crate) struct Readiness {
+    behind_since: Option<Instant>,
+}
+
+impl Readiness {
+    /// Returns the reason why the node is not ready, if there is one. `linked` lists the keys of the open links.
+    pub(crate) fn obstacle(&mut self, shared: &Shared, core: &Core, linked: &[[u8; 32]]) -> Option<String> {
+        if let Some(restriction) = shared.disk.space().restriction() {
+            return Some(restriction.into());
+        }
+        if let Some(height) = shared.committees.removal_of(&shared.key) {
+            return Some(format!(
+                "the node was removed from the validators at height {height}, and receives no later block; stop it"
+            ));
+        }
+        if core.has_wrong_clock() {
+            return Some("the node's clock is far from the clocks of the other validators".into());
+        }
+        let (reached, needed) = (reached(shared, core, linked), core.committee().set.q());
+        if reached < needed {
+            return Some(format!(
+                "the node reaches {reached} of the {needed} validators that a quorum needs, counting itself"
+            ));
+        }
+        if let Some(height) = core.contradicted() {
+            return Some(format!(
+                "too many validators attest another result than this node at height {height}; check that all nodes run \
+                 the same version"
+            ));
+        }
+        if let Some(height) = core.missing_blocks_above() {
+            return Some(format!(
+                "no peer sends the blocks above height {height}; the peers may have pruned them, so connect the node \
+                 to a peer that keeps all blocks, or to more validators for a snapshot"
+            ));
+        }
+        if validator_index(core.committee(), &shared.key).is_none() {
+            return Some("the node is not a validator in this epoch".into());
+        }
+        if !core.is_ready() {
+            return Some("the node is asking its peers for the statements that it signed earlier".into());
+        }
+        if self.is_behind(shared, core) {
+            return Some("the node is catching up and cannot validate new blocks yet".into());
+        }
+        let certified = core.certified();
+        core.is_stalled().then(|| {
+            format!(
+                "events wait, but no height above {certified} gets a certificate; check the other validators"
+            )
+        })
+    }
+
+    /// Returns whether the node is behind the chain. A starting node gets no grace period, because a rolling
+    /// restart relies on its readiness.
+    fn is_behind(&mut self, shared: &Shared, core: &Core) -> bool {
+        if core.is_caught_up() {
+            self.behind_since = None;
+            return false;
+        }
+        let since = *self.behind_since.get_or_insert_with(Instant::now);
+        shared.status.borrow().state != NodeState::Ready || since.elapsed() >= BEHIND_GRACE
+    }
+}
+
+/// Counts this node and the validators that it hears, on an open link or through others.
+fn reached(shared: &Shared, core: &Core, linked: &[[u8; 32]]) -> usize {
+    let (silent, relayed) = (core.silent(), core.relayed());
+    let is_reached = |index: ValidatorIndex, validator: &Validator| {
+        let is_heard_directly = linked.contains(&validator.libp2p.0) && !silent.contains(index);
+        validator.ed25519 == shared.key || is_heard_directly || relayed.contains(index)
+    };
+    let indexes = (0..).map_while(ValidatorIndex::new);
+    indexes
+        .zip(core.committee().set.iter())
+        .filter(|(index, validator)| is_reached(*index, validator))
+        .count()
+}
