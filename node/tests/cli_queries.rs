@@ -14,6 +14,7 @@ use cybermesh_proto::ChainId;
 use cybermesh_proto::keys::Algorithm;
 use serde_json::Value;
 use tempfile::TempDir;
+use test_node::rights::{grant, principal};
 use test_node::{Node, endpoint_at, serve_grpc};
 
 /// A folder with the endpoints of one node.
@@ -128,6 +129,22 @@ async fn a_transaction_of_administrators_changes_the_validators() {
     assert_eq!(validators["not_proven"], "node-1 claims that no other validator is quarantined");
     let epoch = answer(here, &["state", "get", "epoch", "1"]).await;
     assert_eq!(epoch["validators"].as_array().unwrap().len(), 5);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn lists_of_rules_and_transactions_go_beyond_one_page() {
+    const COUNT: u64 = 210;
+    let mut node = Node::new();
+    let finding = |seq| node.event_with(seq, |event| event.entity_value = format!("11.0.0.{seq}"));
+    node.decide((1..=COUNT).map(finding).collect());
+    let reader = |number| principal(&format!("cert:reader-{number}"), vec![grant("reader", "acme")]);
+    node.govern((0..COUNT).map(reader).collect());
+    let (endpoint, _stop) = serve_grpc(node.engine.clone()).await;
+    let folder = folder(&endpoint.grpc, node.chain_id());
+    for (command, table) in [("rule", "rules"), ("gov", "transactions")] {
+        let list = answer(folder.path(), &[command, "list"]).await;
+        assert_eq!(list[table].as_array().unwrap().len() as u64, COUNT, "{command} list");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -181,7 +181,7 @@ pub(super) fn validators(nodes: &NodeArgs) -> Result<Answer, Failure> {
     let cluster = nodes.find()?;
     block_on(async {
         let mut client = cluster.client().await?;
-        let (decision, rows, _) = client.rows(keys::below(Space::Quarantines, None), 0).await?;
+        let (decision, rows) = client.all_rows(keys::below(Space::Quarantines, None), 0).await?;
         client.follow_past(&decision).await?;
         let committee = client.light_client().committee();
         let quarantines = rows.iter().filter_map(|row| {

@@ -19,9 +19,6 @@ use super::rule_rows::{Target, creator, line, reason, rule, scope_label, subject
 use crate::client::{Client, ClientError};
 use crate::time::utc_from_ms;
 
-/// `rule list` stops fetching pages at this many rules. Programs that need more can page through the API.
-const RULES_MAX: usize = 10_000;
-
 #[derive(Subcommand)]
 pub(super) enum Command {
     /// List the active rules.
@@ -75,26 +72,11 @@ fn list_rules(list: &List) -> Result<Answer, Failure> {
     block_on(async {
         let mut client = cluster.client().await?;
         require_rules(&mut client).await?;
-        let (mut from, below) = keys::below(Space::Rules, None);
-        let mut rules = Vec::new();
-        let mut height = 0;
-        let mut decision = None;
-        while rules.len() < RULES_MAX {
-            let (at, rows, next) = client.rows((from, below.clone()), height).await?;
-            rules.extend(rows.iter().map(rule).collect::<Result<Vec<_>, _>>()?);
-            // All pages are read at the height of the first page.
-            height = at.height.get();
-            decision.get_or_insert(at);
-            let Some(next) = next else { break };
-            from = next;
-        }
-        let lines = rules.iter().map(line).collect();
-        let mut answer = Answer::new(plural(rules.len(), "active rule"));
-        if let Some(decision) = &decision {
-            answer = answer.field("proven", as_of(decision));
-        }
-        let answer =
-            answer.field("not proven", format!("{} claims that the list is complete", client.name()));
+        let (decision, rows) = client.all_rows(keys::below(Space::Rules, None), 0).await?;
+        let lines = rows.iter().map(|row| Ok(line(&rule(row)?))).collect::<Result<_, Failure>>()?;
+        let answer = Answer::new(plural(rows.len(), "active rule"))
+            .field("proven", as_of(&decision))
+            .field("not proven", format!("{} claims that the list is complete", client.name()));
         Ok(answer.table(
             "rules",
             &["subject", "action", "for", "priority", "made by", "until", "reason"],

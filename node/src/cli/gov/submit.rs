@@ -62,7 +62,7 @@ fn list(arguments: &List) -> Result<Answer, Failure> {
     block_on(async {
         let mut client = cluster.client().await?;
         require_audit(&mut client).await?;
-        let (decision, rows, _) = client.rows(keys::below(Space::Administrators, None), 0).await?;
+        let (decision, rows) = client.all_rows(keys::below(Space::Administrators, None), 0).await?;
         let newest = rows.last().and_then(|row| row.value.as_ref());
         let newest = newest.map(|value| decode::<Administrators>(&[], value.as_slice())).transpose();
         let later = |error: cybermesh_executor::view::ViewError| {
@@ -72,7 +72,7 @@ fn list(arguments: &List) -> Result<Answer, Failure> {
             )
         };
         let administrators = newest.map_err(later)?;
-        let (_, seen, _) = client.rows(keys::below(Space::Seen, None), decision.height.get()).await?;
+        let (_, seen) = client.all_rows(keys::below(Space::Seen, None), decision.height.get()).await?;
         let mut lines = Vec::new();
         for row in &seen {
             // The key has 2 bytes for the key space, 8 bytes for the last valid height, and then the id.
