@@ -66,14 +66,19 @@ impl Dev {
 
     /// Runs a command and returns its JSON result or error.
     fn ask(&self, arguments: &[&str]) -> Value {
+        self.ask_with_exit(arguments).1
+    }
+
+    fn ask_with_exit(&self, arguments: &[&str]) -> (Option<i32>, Value) {
         let home = self.path("");
         let arguments = [&["--output", "json"], arguments].concat();
         let genesis = self.endpoints.genesis.0.to_string();
         let variables = [("CYBERMESH_HOME", home.to_str().unwrap()), ("CYBERMESH_GENESIS", &genesis)];
         let output = run(&home, &arguments, &variables);
         let printed = if output.stdout.is_empty() { output.stderr } else { output.stdout };
-        serde_json::from_slice(&printed)
-            .unwrap_or_else(|_| panic!("{arguments:?}: {}", String::from_utf8_lossy(&printed)))
+        let answer = serde_json::from_slice(&printed)
+            .unwrap_or_else(|_| panic!("{arguments:?}: {}", String::from_utf8_lossy(&printed)));
+        (output.status.code(), answer)
     }
 
     /// Fetches JSON from the HTTP API of the first node.
@@ -188,12 +193,7 @@ fn dead_letters_are_listed_inspected_and_retried() {
     // A rejected event has used its sequence number. A redrive succeeds only after the cause is removed.
     dev.ask(&["keys", "new", "ops.key", "--role", "service", "--open-keys"]);
     dev.govern(&["keys", "register", "ops.key.pub", "--tenant", "acme", "--subject", "ops"]);
-    let redrive = ["dlq", "retry", &text(&with("event.dated_ahead")["name"]), "--key", "ops.key"];
-    let rejected = &dev.ask(&redrive)["redrives"][0];
-    assert_eq!(rejected["outcome"], "redrive.rejected");
-    assert!(text(&rejected["because"]).contains("event.dated_ahead"), "{rejected}");
-    dev.govern(&["gov", "propose", "change-parameters", "ahead_ms=3600000"]);
-    assert_eq!(dev.ask(&redrive)["redrives"][0]["outcome"], "redrive.applied");
+    analyst_redrives_after_the_cause_is_removed(&dev, &text(&with("event.dated_ahead")["name"]));
 
     // Every query now reports the redrive as the event's outcome.
     let event = text(&with("event.dated_ahead")["event"]);
@@ -219,6 +219,22 @@ fn dead_letters_are_listed_inspected_and_retried() {
     event_in_a_closed_gap_is_redriven(&dev, &sender, &mut producer);
     misconfigured_gateway_exits_and_logs_the_reason(&dev);
     a_rejected_redrive_names_the_revoked_key(&dev, &sender, &mut producer);
+}
+
+fn analyst_redrives_after_the_cause_is_removed(dev: &Dev, dead_letter: &str) {
+    let register = "auth register analyst --role analyst --tenant acme --out analyst.token --node node-1 \
+        --key administrators/admin-1.key --key administrators/admin-2.key";
+    assert_eq!(dev.ask_with_exit(&register.split(' ').collect::<Vec<_>>()).0, Some(0));
+    assert_eq!(dev.ask_with_exit(&["dlq", "retry", dead_letter]).0, Some(1), "a redrive needs a key");
+    let redrive = ["dlq", "retry", dead_letter, "--key", "ops.key", "--token-file", "analyst.token"];
+    let (exit, rejected) = dev.ask_with_exit(&redrive);
+    assert!(exit == Some(1) && rejected["redrives"][0]["outcome"] == "redrive.rejected", "{rejected}");
+    assert!(rejected["redrives"][0]["because"].to_string().contains("event.dated_ahead"), "{rejected}");
+    dev.govern(&["gov", "propose", "change-parameters", "ahead_ms=3600000"]);
+    for outcome in ["redrive.applied", "not needed"] {
+        let (exit, answer) = dev.ask_with_exit(&redrive);
+        assert!(exit == Some(0) && answer["redrives"][0]["outcome"] == outcome, "{answer}");
+    }
 }
 
 fn a_rejected_redrive_names_the_revoked_key(dev: &Dev, sender: &Sender, producer: &mut Producer) {
@@ -253,7 +269,10 @@ fn event_in_a_closed_gap_is_redriven(dev: &Dev, sender: &Sender, producer: &mut 
     dev.until(&["dlq", "list", "--code", "event.seq_used"], |answer| {
         ["198.51.100.4", "198.51.100.5"].iter().all(|subject| answer.to_string().contains(subject))
     });
-    let tried = dev.ask(&["dlq", "retry", "--all", "--code", "event.seq_used", "--key", "ops.key"]);
+    let redrive = ["dlq", "retry", "--all", "--code", "event.seq_used", "--key", "ops.key"];
+    let (exit, denied) = dev.ask_with_exit(&[&redrive[..], &["--token-file", "analyst.token"]].concat());
+    assert!(exit == Some(1) && denied["redrives"][0]["because"].to_string().contains("`audit`"), "{denied}");
+    let tried = dev.ask(&redrive);
     assert!(tried["redrives"][0]["because"].to_string().contains("its sequence number was used"), "{tried}");
     assert_eq!(tried["redrives"][1]["outcome"], "redrive.applied", "{tried}");
 }

@@ -38,13 +38,18 @@ pub(super) struct Candidate {
 impl Candidate {
     /// Returns whether a gap proof is still missing. Nodes report the same code for a used and for a skipped
     /// sequence number.
-    fn needs_gap(&self) -> bool {
+    pub(super) fn needs_gap(&self) -> bool {
         self.gap.is_none() && self.code == Code::EventSeqUsed.name()
     }
 }
 
 /// Searches the kept audit log, in one pass, for the leaves that closed the gaps of the candidates.
+///
+/// The search needs the permission `audit` for all tenants, so it runs only if a candidate needs it.
 pub(super) async fn find_gaps(client: &mut Client, candidates: &mut [Candidate]) -> Result<(), Failure> {
+    if !candidates.iter().any(Candidate::needs_gap) {
+        return Ok(());
+    }
     let size = client.status().await?.1.map_or(0, |newest| newest.audit_log.size.get());
     let mut index = client.first_audit_leaf(size, 0).await?.index;
     while candidates.iter().any(Candidate::needs_gap) {
@@ -64,8 +69,7 @@ pub(super) async fn find_gaps(client: &mut Client, candidates: &mut [Candidate])
     Ok(())
 }
 
-/// Builds the signed redrive. The function returns `None` if an earlier redrive was applied or no attempts
-/// are left.
+/// Builds the signed redrive. The function returns `None` if an earlier redrive was applied.
 pub(super) async fn build(
     client: &mut Client,
     operator: &KeySet,
@@ -78,8 +82,12 @@ pub(super) async fn build(
     let tried = client.row(keys::redriven(&event.producer(), stream, seq), 0).await?.proof.value;
     let tried = tried.map_or_else(|| Ok(Redriven::default()), |row| decode::<Redriven>(&[], row.as_slice()));
     let tried = tried.map_err(|error| refused(Refusal::new(Code::WireVersion, error.to_string())))?;
-    if tried.applied != 0 || tried.attempts >= ATTEMPTS_MAX {
+    if tried.applied != 0 {
         return Ok(None);
+    }
+    if tried.attempts >= ATTEMPTS_MAX {
+        let note = format!("all {ATTEMPTS_MAX} attempts are used: sign the event again with a new seq");
+        return Err(refused(Refusal::new(Code::RedriveAttempt, note)));
     }
     let proof = match candidate.gap {
         Some(index) => Proof::Gap(gap(client, index).await?),

@@ -18,7 +18,7 @@ use super::entry::{Filter, outcomes};
 use super::redrive::Candidate;
 use super::{inspect, redrive};
 use crate::bus::dlq_entry::{DlqEntry, Source};
-use crate::cli::failure::Failure;
+use crate::cli::failure::{Exit, Failure};
 use crate::cli::nodes::{Cluster, NodeArgs, block_on};
 use crate::cli::output::Answer;
 use crate::cli::passphrase::PassphraseFile;
@@ -30,6 +30,10 @@ const ATTEMPT_HEADER: &str = "cybermesh.attempt";
 const ATTEMPTS_MAX: u32 = 5;
 /// Maximum number of concurrent redrives.
 const REDRIVES_MAX: usize = 32;
+/// The outcome of an event that an earlier redrive has applied.
+const NOT_NEEDED: &str = "not needed";
+/// The outcome of an event whose redrive could not be built or sent.
+const NOT_REDRIVEN: &str = "not redriven";
 /// Time to wait for the outcome of a redrive, and for the broker's last acknowledgements.
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// Interval between polls for the broker's acknowledgements.
@@ -82,10 +86,16 @@ pub(super) fn retry(arguments: &Retry) -> Result<Answer, Failure> {
     let written = retries.written()?;
     let rejected = std::mem::take(&mut retries.rejected);
     let answer = Answer::new(format!("records written again: {written}"));
+    let answer = match retries.sent.saturating_sub(written) {
+        0 => answer,
+        late => answer
+            .with_exit(Exit::Error)
+            .field("not confirmed", format!("{late}: the broker did not answer in time")),
+    };
     let answer = match keys {
         _ if rejected.is_empty() => answer,
         Some(keys) => redrive_all(answer, &cluster, &keys, rejected)?,
-        None => answer.field(
+        None => answer.with_exit(Exit::Error).field(
             "not retried",
             format!("{}: the sequence number is already used or skipped; pass --key with a service key to attempt a redrive", rejected.len()),
         ),
@@ -227,7 +237,7 @@ fn open_service_keys(file: &Path, passphrase: &PassphraseFile) -> Result<KeySet,
     Err(Failure::usage(what, "use the key file of a registered service"))
 }
 
-/// Redrives each event, and adds a table that counts the outcomes.
+/// Redrives each event, and adds a table that counts the outcomes. The command fails unless every event is applied.
 fn redrive_all(
     answer: Answer,
     cluster: &Cluster,
@@ -235,12 +245,20 @@ fn redrive_all(
     mut events: Vec<Candidate>,
 ) -> Result<Answer, Failure> {
     let outcomes = block_on(async {
-        redrive::find_gaps(&mut cluster.client().await?, &mut events).await?;
+        let search = redrive::find_gaps(&mut cluster.client().await?, &mut events).await;
         let redrive_one = async |candidate: Candidate| {
+            if let Err(failure) = &search
+                && candidate.needs_gap()
+            {
+                return Ok((
+                    NOT_REDRIVEN,
+                    format!("cannot search the audit log for a closed gap: {failure}"),
+                ));
+            }
             let item =
                 cluster.query(async |mut client| redrive::build(&mut client, keys, &candidate).await).await?;
             let Some(item) = item else {
-                return Ok(("not needed", "the event was already applied, or retried 5 times".to_owned()));
+                return Ok((NOT_NEEDED, "the event was already applied".to_owned()));
             };
             let sent = send(&cluster.channels, &cluster.nodes, cluster.chain, &item, TIMEOUT).await?;
             let outcome = sent.proven.verified.outcome;
@@ -256,10 +274,12 @@ fn redrive_all(
     let mut counts: BTreeMap<_, u64> = BTreeMap::new();
     for outcome in outcomes {
         // One failed redrive must not stop the others: any client of the broker can write a dead letter.
-        let count =
-            counts.entry(outcome.unwrap_or_else(|why| ("not redriven", why.to_string()))).or_default();
+        let count = counts.entry(outcome.unwrap_or_else(|why| (NOT_REDRIVEN, why.to_string()))).or_default();
         *count = count.saturating_add(1);
     }
+    let applied = [Code::RedriveApplied.name(), Code::RedriveRepeated.name(), NOT_NEEDED];
+    let are_all_applied = counts.keys().all(|(outcome, _)| applied.contains(outcome));
+    let answer = if are_all_applied { answer } else { answer.with_exit(Exit::Error) };
     let rows = counts.into_iter().map(|((code, why), count)| vec![code.to_owned(), count.to_string(), why]);
     Ok(answer.table("redrives", &["outcome", "events", "because"], rows.collect()))
 }
