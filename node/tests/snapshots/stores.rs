@@ -20,7 +20,7 @@ use crate::test_node::Node;
 const GENERATION: u64 = 7;
 
 /// The data folder of a second node.
-struct Target {
+pub struct Target {
     folder: TempDir,
     chain: Chain,
     owner: Owner,
@@ -28,7 +28,7 @@ struct Target {
 }
 
 impl Target {
-    fn new(node: &Node) -> Self {
+    pub fn new(node: &Node) -> Self {
         Self {
             folder: TempDir::new().unwrap(),
             chain: Chain::new(&node.genesis),
@@ -41,14 +41,14 @@ impl Target {
         self.folder.path().join(name)
     }
 
-    fn import(&self, head: &VerifiedHead, parts: &[VerifiedPart]) -> Result<(), StateError> {
+    pub fn import(&self, head: &VerifiedHead, parts: &[VerifiedPart]) -> Result<(), StateError> {
         let mut import = SnapshotImport::begin(&self.path("state"), &self.owner, &self.memory, head.clone())?;
         parts.iter().rev().try_for_each(|part| import.add(part))?;
         import.finish(&self.chain, GENERATION, |_| Ok(()))
     }
 
     /// Opens the stores as a starting node does.
-    fn start(&self) -> (StateStore, PayloadStore) {
+    pub fn start(&self) -> (StateStore, PayloadStore) {
         install(&self.path("state"), &self.path("payload"), &self.owner, &self.memory).unwrap();
         assert_eq!(std::fs::read_dir(self.folder.path()).unwrap().count(), 2, "only the stores remain");
         let state = StateStore::open(&self.path("state"), &self.owner, &self.memory, &[]).unwrap();

@@ -209,7 +209,7 @@ impl Node {
             applied: &applied,
             header: &block.header,
             batches,
-            synced_generation: 0,
+            synced_generation: self.store.reader().synced_generation(),
             positions: &[],
         };
         self.store.commit(&commit).unwrap();
@@ -220,6 +220,13 @@ impl Node {
             self.change_epoch(&applied.decision, next);
         }
         applied.decision
+    }
+
+    /// Goes on with other stores of the same height, as a node does after a join.
+    pub fn replace_stores(&mut self, (store, payload): (StateStore, PayloadStore)) {
+        (self.store, self.payload) = (store, Arc::new(payload));
+        self.engine.state = self.store.reader().clone();
+        self.engine.payload = Arc::clone(&self.payload);
     }
 
     /// Prunes the states and the events below these heights.
