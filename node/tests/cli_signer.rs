@@ -141,6 +141,22 @@ fn numbers_are_unique_across_clients_and_a_kill() {
 }
 
 #[test]
+fn client_with_every_connection_loses_one_after_a_response() {
+    let workspace = workspace();
+    let signer = Signer::start(&workspace, &["--first-seq", "1"]);
+    let mut flood = Vec::new();
+    for count in 1..=64 {
+        let mut socket = UnixStream::connect(&signer.socket).unwrap();
+        socket.write_all(b"GET /v1/sign HTTP/1.1\r\n\r\n").unwrap();
+        let lines = BufReader::new(&socket).lines().map(Result::unwrap);
+        let is_closed = lines.take_while(|line| !line.is_empty()).any(|line| line == "connection: close");
+        assert_eq!(is_closed, count == 64, "connection {count}");
+        flood.push(socket);
+    }
+    assert_eq!(signer.sign(), (0, 1));
+}
+
+#[test]
 fn signer_does_not_start_where_it_could_reuse_a_number() {
     let workspace = workspace();
     let refusal = |options: &[&str]| workspace.fails(&[SIGNER.as_slice(), options].concat(), &[]).1;

@@ -1,17 +1,33 @@
 //! Limits the number of connection tasks. When the limiter is full, it aborts the oldest task of the busiest
 //! address range, so a flood evicts only itself.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, VecDeque};
 use std::net::IpAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use cybermesh_net::address_range;
 use tokio::task::{AbortHandle, JoinSet};
+
+/// Returns the first entry of the group with the most entries. The entries come oldest first, and age breaks a tie
+/// between groups, so no name or address has an advantage.
+pub(super) fn oldest_of_busiest<K: Ord, T>(entries: impl Iterator<Item = (K, T)>) -> Option<T> {
+    let mut groups = BTreeMap::new();
+    for (position, (group, entry)) in entries.enumerate() {
+        groups.entry(group).or_insert((0_usize, Reverse(position), entry)).0 += 1;
+    }
+    groups.into_values().max_by_key(|(count, age, _)| (*count, *age)).map(|(.., entry)| entry)
+}
+
+/// A flag that a connection's task sets after its client has shown a valid credential.
+pub(crate) type LoggedIn = Arc<AtomicBool>;
 
 /// The running connection tasks, oldest first. Dropping the limiter aborts all tasks.
 pub(crate) struct ConnectionTasks {
     capacity: usize,
     tasks: JoinSet<()>,
-    order: VecDeque<(AbortHandle, IpAddr)>,
+    order: VecDeque<(AbortHandle, IpAddr, LoggedIn)>,
 }
 
 impl ConnectionTasks {
@@ -25,24 +41,33 @@ impl ConnectionTasks {
         from: IpAddr,
         task: impl Future<Output = ()> + Send + 'static,
     ) -> Option<IpAddr> {
+        self.spawn_with_login(from, LoggedIn::default(), task)
+    }
+
+    /// Works like [`Self::spawn`], but after a login the task is evicted only if all other tasks have one, too.
+    pub(crate) fn spawn_with_login(
+        &mut self,
+        from: IpAddr,
+        logged_in: LoggedIn,
+        task: impl Future<Output = ()> + Send + 'static,
+    ) -> Option<IpAddr> {
         while self.tasks.try_join_next().is_some() {}
         if self.order.len() >= self.capacity {
-            self.order.retain(|(task, _)| !task.is_finished());
+            self.order.retain(|(task, ..)| !task.is_finished());
         }
         let evicted = if self.order.len() < self.capacity { None } else { self.evict() };
-        self.order.push_back((self.tasks.spawn(task), address_range(from)));
+        self.order.push_back((self.tasks.spawn(task), address_range(from), logged_in));
         evicted
     }
 
     fn evict(&mut self) -> Option<IpAddr> {
-        let mut counts = BTreeMap::new();
-        for (_, range) in &self.order {
-            *counts.entry(*range).or_insert(0) += 1;
-        }
-        // Age breaks a tie between equally busy ranges, so no address has an advantage.
-        let highest = counts.values().copied().max()?;
-        let oldest = self.order.iter().position(|(_, range)| counts.get(range) == Some(&highest))?;
-        let (task, range) = self.order.remove(oldest)?;
+        let oldest = |has_login: bool| {
+            let tasks = self.order.iter().enumerate();
+            let tasks = tasks.filter(|(_, (.., logged_in))| logged_in.load(Ordering::Relaxed) == has_login);
+            oldest_of_busiest(tasks.map(|(position, (_, range, _))| (range, position)))
+        };
+        let position = oldest(false).or_else(|| oldest(true))?;
+        let (task, range, _) = self.order.remove(position)?;
         task.abort();
         Some(range)
     }
@@ -71,7 +96,7 @@ mod tests {
         let (done, ended) = oneshot::channel();
         assert_eq!(limiter.spawn(one, async { done.send(()).unwrap() }), None);
         ended.await.unwrap();
-        while limiter.order.iter().all(|(task, _)| !task.is_finished()) {
+        while limiter.order.iter().all(|(task, ..)| !task.is_finished()) {
             tokio::task::yield_now().await;
         }
         assert_eq!(limiter.spawn(one, pending()), None);

@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use axum::Router;
 use axum::body::Body;
-use axum::extract::{Request, State};
+use axum::extract::{Extension, Request, State};
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, Uri, header};
 use axum::response::{IntoResponse as _, Response};
@@ -32,11 +32,12 @@ use tokio::time::{MissedTickBehavior, interval, timeout};
 use super::pages::{is_page, page};
 use crate::api::authorize::bearer_token;
 use crate::api::host::check_host;
-use crate::api::limiter::ConnectionTasks;
+use crate::api::limiter::{ConnectionTasks, LoggedIn};
 use crate::api::problem::Problem;
 use crate::client::{Channels, Endpoint};
 
-/// The server keeps 128 connections, enough for 20 browsers. A further connection replaces the oldest.
+/// The server keeps 128 connections, enough for 20 browsers. A further connection replaces the oldest one
+/// that has not shown the token.
 const CONNECTIONS_MAX: usize = 128;
 /// A browser has 10 s to send the headers of its next request.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(10);
@@ -118,7 +119,9 @@ impl Proxy {
         loop {
             match self.listener.accept().await {
                 Ok((socket, from)) => {
-                    connections.spawn(from.ip(), serve_connection(socket, router.clone()));
+                    let logged_in = LoggedIn::default();
+                    let router = router.clone().layer(Extension(Arc::clone(&logged_in)));
+                    connections.spawn_with_login(from.ip(), logged_in, serve_connection(socket, router));
                 }
                 Err(_) => {
                     pause.tick().await;
@@ -139,13 +142,20 @@ async fn serve_connection(socket: TcpStream, router: Router) {
     drop(builder.serve_connection(TokioIo::new(socket), TowerToHyperService::new(router)).await);
 }
 
-async fn answer(State(upstream): State<Arc<Upstream>>, request: Request) -> Response {
+async fn answer(
+    State(upstream): State<Arc<Upstream>>,
+    Extension(logged_in): Extension<LoggedIn>,
+    request: Request,
+) -> Response {
     let (request, _) = request.into_parts();
-    upstream.answer(request).await.unwrap_or_else(|refusal| Problem::from(refusal).into_response())
+    upstream
+        .answer(request, &logged_in)
+        .await
+        .unwrap_or_else(|refusal| Problem::from(refusal).into_response())
 }
 
 impl Upstream {
-    async fn answer(&self, request: Parts) -> Result<Response, Refusal> {
+    async fn answer(&self, request: Parts, logged_in: &LoggedIn) -> Result<Response, Refusal> {
         check_host(&request.headers)?;
         if request.method != Method::GET && request.method != Method::HEAD {
             return Err(Refusal::new(Code::ApiArgument, "`cybermesh console` forwards only GET and HEAD"));
@@ -154,6 +164,7 @@ impl Upstream {
             return Ok(page(request.uri, request.headers).await);
         }
         self.check_token(&request.headers)?;
+        logged_in.store(true, Ordering::Relaxed);
         Ok(self.forward(&request).await.and_then(as_data).unwrap_or_else(Problem::bad_gateway))
     }
 

@@ -12,7 +12,7 @@ use cybermesh::console::verify_page;
 use cybermesh_proto::hash::sha256;
 use tempfile::TempDir;
 use tokio::io::{AsyncBufReadExt as _, BufReader};
-use tokio::net::TcpListener;
+use tokio::net::{TcpListener, TcpStream};
 use tokio::process::{Child, Command};
 use tokio::time::timeout;
 
@@ -114,6 +114,21 @@ async fn command_reads_with_its_certificate_only_for_a_browser_with_its_token() 
     assert!(refused["detail"].as_str().unwrap().contains("only GET"), "{refused}");
 
     let mut stream = browser.get("/v1/events/stream").await;
+    node.decide(vec![node.event(1)]);
+    assert_eq!(stream.message().await.unwrap().data["event"]["seq"], 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn flood_without_the_token_closes_no_stream_of_the_browser() {
+    let mut node = Node::new();
+    let console = Console::start(serve(node.engine.clone(), settings()).await.http, &[]).await;
+    let mut stream = console.browser.get("/v1/events/stream").await;
+    let mut flood = Vec::new();
+    for _ in 0..128 {
+        flood.push(TcpStream::connect(console.anonymous.http).await.unwrap());
+    }
+    // The server accepts connections in order, so this answer follows the whole flood.
+    assert_eq!(console.browser.http_status().await, OK);
     node.decide(vec![node.event(1)]);
     assert_eq!(stream.message().await.unwrap().data["event"]["seq"], 1);
 }

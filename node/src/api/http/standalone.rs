@@ -1,16 +1,19 @@
 //! An HTTP server for programs other than a node, with the API's rules for addresses, TLS and connections.
 //!
-//! The server has no table of rights, so it admits every client with a certificate of the CA.
+//! The server has no table of rights, so it admits every client with a certificate of the CA. One certificate gets at
+//! most half of the slots, and its further connections wait. Without TLS, the server cannot tell its clients apart.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use axum::Router;
-use cybermesh_proto::{Code, Refusal};
+use cybermesh_proto::hash::sha256;
+use cybermesh_proto::{Code, Digest, Refusal};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::{MissedTickBehavior, interval, timeout};
 use tokio_rustls::TlsAcceptor;
@@ -25,10 +28,27 @@ use crate::config::KeyExchange;
 
 /// The server serves 256 connections. As many again may wait for their handshake or for a slot.
 const CONNECTIONS_MAX: usize = 256;
+/// One certificate may use 128 of these connections.
+const SHARE: usize = CONNECTIONS_MAX / 2;
 /// A client has 5 s for its handshake, or for its first byte without TLS.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The server waits 100 ms after a failed accept, so that it does not spin when file descriptors run out.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
+
+/// A connection, with its part of its certificate's share.
+type Accepted = (Socket, Option<OwnedSemaphorePermit>);
+
+/// The shares of the certificates that have connections, by the hash of the certificate.
+#[derive(Default)]
+struct Shares(Mutex<BTreeMap<Digest, Arc<Semaphore>>>);
+
+impl Shares {
+    fn of(&self, certificate: Digest) -> Arc<Semaphore> {
+        let mut shares = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        shares.retain(|_, share| Arc::strong_count(share) > 1);
+        Arc::clone(shares.entry(certificate).or_insert_with(|| Arc::new(Semaphore::new(SHARE))))
+    }
+}
 
 /// A bound socket that does not accept connections yet.
 pub(crate) struct StandaloneServer {
@@ -61,9 +81,12 @@ impl StandaloneServer {
         tokio::pin!(stop);
         loop {
             tokio::select! {
-                Some(socket) = connections.recv(), if served.len() < CONNECTIONS_MAX => {
+                Some((socket, permit)) = connections.recv(), if served.len() < CONNECTIONS_MAX => {
                     let (router, shutdown) = (router.clone(), shutdown.clone());
-                    served.spawn(serve_connection(socket, router, shutdown, CONNECTION_AGE_MAX, CALL_TIMEOUT));
+                    served.spawn(async move {
+                        serve_connection(socket, router, shutdown, CONNECTION_AGE_MAX, CALL_TIMEOUT).await;
+                        drop(permit);
+                    });
                 }
                 Some(_) = served.join_next() => {}
                 () = &mut stop => break,
@@ -74,7 +97,8 @@ impl StandaloneServer {
         timeout(SHUTDOWN_GRACE, served.join_all()).await.map(drop).unwrap_or_default();
     }
 
-    async fn accept(self, accepted: mpsc::Sender<Socket>) {
+    async fn accept(self, accepted: mpsc::Sender<Accepted>) {
+        let shares = Arc::new(Shares::default());
         let mut pending = ConnectionTasks::new(CONNECTIONS_MAX);
         let mut pause = interval(ACCEPT_RETRY_DELAY);
         pause.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -87,10 +111,16 @@ impl StandaloneServer {
                     continue;
                 }
             };
-            let (tls, accepted) = (self.tls.clone(), accepted.clone());
+            let (tls, accepted, shares) = (self.tls.clone(), accepted.clone(), Arc::clone(&shares));
             pending.spawn(from.ip(), async move {
                 match timeout(HANDSHAKE_TIMEOUT, handshake(tcp, tls)).await {
-                    Ok(Ok(Some(socket))) => drop(accepted.send(socket).await),
+                    Ok(Ok(Some((socket, certificate)))) => {
+                        let permit = match certificate {
+                            Some(certificate) => shares.of(certificate).acquire_owned().await.ok(),
+                            None => None,
+                        };
+                        drop(accepted.send((socket, permit)).await);
+                    }
                     Ok(Err(cause)) => tracing::warn!(event = "http_handshake_failed", %from, %cause),
                     Ok(Ok(None)) | Err(_) => {}
                 }
@@ -99,17 +129,18 @@ impl StandaloneServer {
     }
 }
 
-/// Returns `None` if the client closes without sending data, as a port probe does.
-async fn handshake(tcp: TcpStream, tls: Option<TlsAcceptor>) -> io::Result<Option<Socket>> {
+/// Returns the socket and the hash of the client's certificate, or `None` if the client closes without sending data, as
+/// a port probe does.
+async fn handshake(tcp: TcpStream, tls: Option<TlsAcceptor>) -> io::Result<Option<(Socket, Option<Digest>)>> {
     tcp.set_nodelay(true)?;
     if tcp.peek(&mut [0]).await? == 0 {
         return Ok(None);
     }
-    let socket: Socket = match tls {
-        Some(tls) => Box::new(tls.accept(tcp).await?),
-        None => Box::new(tcp),
-    };
-    Ok(Some(socket))
+    let Some(tls) = tls else { return Ok(Some((Box::new(tcp), None))) };
+    let connection = tls.accept(tcp).await?;
+    let certificate = connection.get_ref().1.peer_certificates().and_then(|chain| chain.first());
+    let certificate = certificate.map(|certificate| sha256(&[certificate.as_ref()]));
+    Ok(Some((Box::new(connection), certificate)))
 }
 
 #[cfg(test)]
@@ -124,46 +155,73 @@ mod tests {
 
     use super::*;
 
-    /// Writes a new CA and a certificate for `127.0.0.1`, which serves the server and the client.
-    fn write_identity(folder: &Path) -> TlsSettings {
-        let mut authority = CertificateParams::new(Vec::new()).unwrap();
-        authority.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-        let (issuer_key, key) = (KeyPair::generate().unwrap(), KeyPair::generate().unwrap());
-        let root = authority.self_signed(&issuer_key).unwrap();
-        let mut leaf = CertificateParams::new(vec!["127.0.0.1".to_owned()]).unwrap();
-        leaf.distinguished_name.push(DnType::CommonName, "detector");
-        let leaf = leaf.signed_by(&key, &Issuer::new(authority, issuer_key)).unwrap();
-        let tls = TlsSettings::in_directory(folder);
-        std::fs::write(&tls.certificate, leaf.pem()).unwrap();
-        std::fs::write(&tls.key, key.serialize_pem()).unwrap();
-        std::fs::write(&tls.authority, root.pem()).unwrap();
-        tls
+    /// Writes a new CA and two certificates for `127.0.0.1`, which serve the server and the clients.
+    fn write_identities(folder: &Path) -> [TlsSettings; 2] {
+        let mut params = CertificateParams::new(Vec::new()).unwrap();
+        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        let (issuer_key, authority) = (KeyPair::generate().unwrap(), folder.join("ca.crt"));
+        std::fs::write(&authority, params.self_signed(&issuer_key).unwrap().pem()).unwrap();
+        let issuer = Issuer::new(params, issuer_key);
+        ["first", "second"].map(|name| {
+            let mut leaf = CertificateParams::new(vec!["127.0.0.1".to_owned()]).unwrap();
+            leaf.distinguished_name.push(DnType::CommonName, name);
+            let pair = KeyPair::generate().unwrap();
+            let [certificate, key] = ["crt", "key"].map(|ending| folder.join(format!("{name}.{ending}")));
+            std::fs::write(&certificate, leaf.signed_by(&pair, &issuer).unwrap().pem()).unwrap();
+            std::fs::write(&key, pair.serialize_pem()).unwrap();
+            TlsSettings { certificate, key, authority: authority.clone() }
+        })
     }
 
-    /// Returns what the server sends before the connection ends or fails.
-    async fn response(address: SocketAddr, config: rustls::ClientConfig) -> String {
+    fn start(tls: &TlsSettings, router: Router) -> SocketAddr {
+        let settings = ApiSettings { listen: "127.0.0.1:0".parse().unwrap(), tls: Some(tls.clone()) };
+        let server = StandaloneServer::bind(&settings).unwrap();
+        let address = server.address;
+        tokio::spawn(server.serve(router, std::future::pending()));
+        address
+    }
+
+    fn client(tls: &TlsSettings) -> rustls::ClientConfig {
+        client_config(Some(&tls.authority), Some((&tls.certificate, &tls.key))).unwrap()
+    }
+
+    async fn request(address: SocketAddr, config: rustls::ClientConfig, path: &str) -> Socket {
         let tcp = TcpStream::connect(address).await.unwrap();
         let connector = TlsConnector::from(Arc::new(config));
         // In TLS 1.3 the client finishes its handshake before the server checks the certificate.
         let mut socket = connector.connect(ServerName::from(address.ip()), tcp).await.unwrap();
+        drop(socket.write_all(format!("GET {path} HTTP/1.0\r\n\r\n").as_bytes()).await);
+        Box::new(socket)
+    }
+
+    /// Returns what the server sends before the connection ends or fails.
+    async fn response(address: SocketAddr, config: rustls::ClientConfig) -> String {
         let mut bytes = Vec::new();
-        drop(socket.write_all(b"GET / HTTP/1.0\r\n\r\n").await);
-        drop(socket.read_to_end(&mut bytes).await);
+        drop(request(address, config, "/").await.read_to_end(&mut bytes).await);
         String::from_utf8(bytes).unwrap()
     }
 
     #[tokio::test]
     async fn only_a_client_with_a_certificate_is_served() {
         let folder = tempfile::tempdir().unwrap();
-        let tls = write_identity(folder.path());
-        let settings = ApiSettings { listen: "127.0.0.1:0".parse().unwrap(), tls: Some(tls.clone()) };
-        let server = StandaloneServer::bind(&settings).unwrap();
-        let address = server.address;
-        tokio::spawn(server.serve(Router::new().fallback(|| async { "served" }), std::future::pending()));
-        let ca = Some(tls.authority.as_path());
-        let identity = Some((tls.certificate.as_path(), tls.key.as_path()));
-        let answer = response(address, client_config(ca, identity).unwrap()).await;
+        let [tls, _] = write_identities(folder.path());
+        let address = start(&tls, Router::new().fallback(|| async { "served" }));
+        let answer = response(address, client(&tls)).await;
         assert!(answer.ends_with("served"), "{answer}");
-        assert_eq!(response(address, client_config(ca, None).unwrap()).await, "");
+        assert_eq!(response(address, client_config(Some(&tls.authority), None).unwrap()).await, "");
+    }
+
+    #[tokio::test]
+    async fn second_certificate_is_served_while_the_first_floods() {
+        let folder = tempfile::tempdir().unwrap();
+        let [flooder, other] = write_identities(folder.path());
+        let router = Router::new().route("/endless", axum::routing::get(std::future::pending::<()>));
+        let address = start(&flooder, router.fallback(|| async { "served" }));
+        let (config, mut flood) = (client(&flooder), Vec::new());
+        for _ in 0..CONNECTIONS_MAX + 8 {
+            flood.push(request(address, config.clone(), "/endless").await);
+        }
+        let answer = timeout(CALL_TIMEOUT, response(address, client(&other))).await.unwrap();
+        assert!(answer.ends_with("served"), "{answer}");
     }
 }

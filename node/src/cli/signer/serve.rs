@@ -3,13 +3,15 @@
 use std::io::ErrorKind;
 use std::os::unix::fs::FileTypeExt as _;
 use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use axum::Router;
 use axum::body::{Body, to_bytes};
 use axum::extract::State;
-use axum::http::StatusCode;
+use axum::http::{HeaderValue, StatusCode, header};
+use axum::middleware::map_response_with_state;
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::post;
 use hyper::server::conn::http1::Builder;
@@ -45,9 +47,12 @@ pub(super) async fn serve(signer: StreamSigner, path: &Path, group_access: bool)
     let counter = &signer.counter;
     eprintln!("signing on {}: stream {}, next seq {}", path.display(), counter.stream, counter.next_seq);
     let router = Router::new().route("/v1/sign", post(sign)).with_state(Arc::new(Mutex::new(signer)));
+    let is_full = Arc::new(AtomicBool::new(false));
+    let router = router.layer(map_response_with_state(Arc::clone(&is_full), close_if_full));
     let (shutdown_tx, shutdown) = watch::channel(false);
     let mut open = JoinSet::new();
     loop {
+        is_full.store(open.len() >= CONNECTIONS_MAX, Ordering::Relaxed);
         tokio::select! {
             accepted = listener.accept(), if open.len() < CONNECTIONS_MAX => {
                 let (connection, _) = accepted.map_err(failed)?;
@@ -62,6 +67,14 @@ pub(super) async fn serve(signer: StreamSigner, path: &Path, group_access: bool)
     shutdown_tx.send_replace(true);
     timeout(SHUTDOWN_GRACE, open.join_all()).await.map(drop).unwrap_or_default();
     removed.map_err(failed)
+}
+
+/// Ends a connection after its response while all slots are in use, so that the waiting clients get their turn.
+async fn close_if_full(State(is_full): State<Arc<AtomicBool>>, mut response: Response) -> Response {
+    if is_full.load(Ordering::Relaxed) {
+        response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
+    }
+    response
 }
 
 /// Creates the socket. The function replaces the socket of a killed signer, but no other file.
