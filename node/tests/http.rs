@@ -305,16 +305,15 @@ async fn posted_events_are_applied_and_appear_in_the_timeline_of_their_case() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn one_stream_too_many_is_refused_with_api_full() {
+async fn new_client_is_served_while_streams_use_every_slot() {
     let files = getrlimit(Resource::Nofile);
     setrlimit(Resource::Nofile, Rlimit { current: files.maximum, ..files }).unwrap();
     let node = Node::new();
     let (address, _stop) = open(node.engine.clone()).await;
     let mut readers = Vec::new();
-    for _ in 0..2000 {
+    for _ in 0..2048 {
         readers.push(Reader::open(address, "/v1/events/stream").await);
     }
-    let (status, problem) = get(address, "/v1/events/stream").await;
-    assert_eq!((status, problem["code"].as_str()), (429, Some("api.full")));
+    readers.push(Reader::open(address, "/v1/events/stream").await);
     assert_eq!(get(address, "/v1/status").await.0, 200);
 }

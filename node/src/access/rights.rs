@@ -84,10 +84,10 @@ impl TableCache {
         }
     }
 
-    /// Returns whether the identity is valid and has any grant.
-    pub(crate) async fn has_grant(self: &Arc<Self>, identity: &Identity) -> bool {
-        let grants = self.current().await.and_then(|loaded| loaded.table.grants(identity, now_ms()));
-        grants.is_ok_and(|grants| !grants.0.is_empty())
+    /// Returns whether the identity is valid and has any grant. An error says that the node cannot read the rights.
+    pub(crate) async fn has_grant(self: &Arc<Self>, identity: &Identity) -> Result<bool, Refusal> {
+        let grants = self.current().await?.table.grants(identity, now_ms());
+        Ok(grants.is_ok_and(|grants| !grants.0.is_empty()))
     }
 
     fn on_error(&self, error: StateError) -> Result<Loaded, Refusal> {

@@ -1,8 +1,8 @@
 //! Accepts API connections, and verifies their certificates. [`super::authorize`] then decides about each request.
 //!
 //! A plaintext listener on loopback accepts any local client that sends data. A TLS listener requires a
-//! certificate from the configured CA, unless a token may replace it. A pending (unauthenticated) connection gets
-//! one time-limited handshake and occupies no connection slot.
+//! certificate from the configured CA, unless a token may replace it. A connection gets one time-limited handshake,
+//! and then stays [pending](super::slots) until it shows a grant.
 
 use std::io;
 use std::net::IpAddr;
@@ -11,71 +11,46 @@ use std::time::Duration;
 
 use cybermesh_proto::{Code, Refusal};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::{Semaphore, mpsc};
+use tokio::sync::mpsc;
 use tokio::time::{MissedTickBehavior, interval, timeout};
 use tokio_rustls::TlsAcceptor;
 
 use super::budget::Budget;
-use super::connection::{Connection, ConnectionInfo, Share, Socket, WITHOUT_GRANT};
+use super::connection::{Connection, ConnectionInfo, Socket};
 use super::limiter::ConnectionTasks;
-use super::shares::Shares;
+use super::metrics::Metrics;
+use super::slots::Slots;
 use crate::access::{Identity, TableCache, identity_of_certificate};
 use crate::audit::Recorder;
 
-/// At most 256 connections are pending. During a flood, a handshake must finish before newer connections
+/// At most 256 handshakes run at once. During a flood, a handshake must finish before newer connections
 /// evict it.
-const PENDING_MAX: usize = 256;
+const HANDSHAKES_MAX: usize = 256;
 /// The acceptor lets the handshakes run after every 32 connections, so that a burst does not evict clients whose
 /// handshake has had no turn. Yielding after each connection would let a flood fill the kernel's queue.
 const ACCEPTS_IN_A_ROW: usize = 32;
 /// A handshake may take 5 s, which is ample even on a slow network.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
-/// An authenticated client waits up to 5 s for a free connection slot.
-const SLOT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The acceptor waits 100 ms after a failed accept, so that it does not spin when file descriptors run out.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// The connection limits and protocols of one service.
-#[derive(Clone, Copy)]
-pub(crate) struct ServiceLimits {
-    /// The name of the setting that configures the listen address.
-    pub(crate) setting: &'static str,
-    /// The maximum number of concurrent connections.
-    pub(crate) connections: usize,
-    /// The maximum number of concurrent connections per principal, and of all clients without a grant together.
-    pub(crate) share: usize,
-    /// The ALPN protocols that the service offers.
-    pub(crate) protocols: &'static [&'static [u8]],
-}
-
-/// Turns incoming TCP sockets into authenticated connections.
+/// Turns incoming TCP sockets into connections.
 pub(super) struct Acceptor {
-    service: ServiceLimits,
-    tls: Option<TlsAcceptor>,
-    slots: Arc<Semaphore>,
-    shares: Arc<Shares>,
-    table: Arc<TableCache>,
-    budget: Arc<Budget>,
-    recorder: Recorder,
+    /// The name of the listener's address setting.
+    pub(super) listener: &'static str,
+    pub(super) tls: Option<TlsAcceptor>,
+    pub(super) slots: Arc<Slots>,
+    pub(super) table: Arc<TableCache>,
+    pub(super) budget: Arc<Budget>,
+    pub(super) recorder: Recorder,
+    pub(super) metrics: Metrics,
 }
 
 impl Acceptor {
-    pub(super) fn new(
-        service: ServiceLimits,
-        tls: Option<TlsAcceptor>,
-        table: Arc<TableCache>,
-        budget: Arc<Budget>,
-        recorder: Recorder,
-    ) -> Self {
-        let slots = Arc::new(Semaphore::new(service.connections));
-        let shares = Arc::new(Shares::new("connection", service.share));
-        Self { service, tls, slots, shares, table, budget, recorder }
-    }
-
     /// Accepts connections and sends them to `accepted` until the task is aborted.
     pub(super) async fn run(self, tcp: TcpListener, accepted: mpsc::Sender<Connection>) {
         let acceptor = Arc::new(self);
-        let mut pending = ConnectionTasks::new(PENDING_MAX);
+        let mut handshakes = ConnectionTasks::new(HANDSHAKES_MAX);
         let mut pause = interval(ACCEPT_RETRY_DELAY);
         pause.set_missed_tick_behavior(MissedTickBehavior::Delay);
         for turn in (0..ACCEPTS_IN_A_ROW).cycle() {
@@ -92,7 +67,7 @@ impl Acceptor {
             };
             let inner = Arc::clone(&acceptor);
             let accepted = accepted.clone();
-            let evicted = pending.spawn(from, async move { inner.accept(socket, from, &accepted).await });
+            let evicted = handshakes.spawn(from, async move { inner.accept(socket, from, &accepted).await });
             if let Some(evicted) = evicted {
                 acceptor.refuse(
                     evicted,
@@ -120,26 +95,39 @@ impl Acceptor {
         }
     }
 
+    /// Registers a connection, and gives it a slot at once if its certificate has a grant.
     async fn open(
         &self,
         socket: Socket,
         from: IpAddr,
         certificate: Option<Identity>,
     ) -> Result<Connection, Refusal> {
-        let share =
-            if self.tls.is_some() { Some(Mutex::new(self.share(certificate.as_ref()).await?)) } else { None };
-        let full = || Refusal::new(Code::ApiFull, "no connection slot became free in time");
-        let slot = timeout(SLOT_TIMEOUT, Arc::clone(&self.slots).acquire_owned()).await;
-        let slot = slot.map_err(|_| full())?.map_err(|_| full())?;
-        let (listener, certificate, login) =
-            (self.service.setting, certificate.map(Arc::new), Mutex::default());
-        let (registration, evicted) = self.budget.open(listener, from);
-        let info = ConnectionInfo { listener, from, share, certificate, registration, login };
-        Ok(Connection::new(socket, info, evicted, slot))
+        let certificate = certificate.map(Arc::new);
+        let granted = match &certificate {
+            Some(identity) if self.table.has_grant(identity).await.unwrap_or(false) => {
+                Some(Arc::clone(identity))
+            }
+            _ => None,
+        };
+        let (registration, evicted) = self.budget.open(self.listener, from);
+        let info = ConnectionInfo {
+            listener: self.listener,
+            from,
+            has_tls: self.tls.is_some(),
+            slots: Arc::clone(&self.slots),
+            certificate,
+            registration,
+            login: Mutex::default(),
+        };
+        let connection = Connection::new(socket, info, evicted);
+        if let Some(identity) = granted {
+            connection.info.count_for(&identity)?;
+        }
+        Ok(connection)
     }
 
     fn refuse(&self, from: IpAddr, refusal: Refusal) {
-        self.recorder.refused(self.service.setting, from, refusal);
+        self.recorder.refused(self.listener, from, refusal);
     }
 
     /// Returns the socket and, under TLS, the identity of the client certificate. The function returns `None` if
@@ -152,22 +140,13 @@ impl Acceptor {
         let Some(tls) = &self.tls else { return Ok(Some((Box::new(socket), None))) };
         let connection = tls.accept(socket).await.map_err(|cause| handshake_refusal(&cause))?;
         let session = connection.get_ref().1;
-        let group = session.negotiated_key_exchange_group().map(|group| group.name());
-        tracing::debug!(event = "api_link", key_exchange = ?group);
+        if let Some(group) = session.negotiated_key_exchange_group() {
+            let name = format!("{:?}", group.name());
+            self.metrics.handshakes.with_label_values(&[self.listener, &name]).inc();
+        }
         let client = session.peer_certificates().and_then(|chain| chain.first());
         let client = client.map(|certificate| identity_of_certificate(certificate)).transpose()?;
         Ok(Some((Box::new(connection), client)))
-    }
-
-    /// Takes a permit of the certificate's principal. All other TLS clients have one share together, so revoked
-    /// certificates and unknown clients cannot take the slots of clients with rights.
-    async fn share(&self, certificate: Option<&Identity>) -> Result<Share, Refusal> {
-        let client = match certificate {
-            Some(identity) if self.table.has_grant(identity).await => identity.principal.as_str(),
-            _ => WITHOUT_GRANT,
-        };
-        let permit = self.shares.acquire(client)?;
-        Ok(Share { shares: Arc::clone(&self.shares), has_grant: client != WITHOUT_GRANT, permit })
     }
 }
 

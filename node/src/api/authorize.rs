@@ -19,7 +19,7 @@ use cybermesh_proto::{Code, Refusal};
 use futures::future::BoxFuture;
 use hyper::body::Frame;
 
-use super::connection::{ConnectionInfo, WITHOUT_GRANT};
+use super::connection::ConnectionInfo;
 use super::host::{check_host, check_site};
 use super::metered::Protocol;
 use super::problem::Problem;
@@ -93,7 +93,7 @@ impl Authorizer {
         let (rights, checked) =
             caller.authorize((Arc::clone(&identity), is_login), client, needs, object).await?;
         if !checked.grants.0.is_empty() {
-            connection.count_for(&identity.principal).map_err(|full| rights.refuse(checked.height, full))?;
+            connection.count_for(&identity).map_err(|full| rights.refuse(checked.height, full))?;
         }
         if is_login {
             connection.set_login(bearer_token(request.headers())?, identity);
@@ -124,7 +124,7 @@ impl Authorizer {
         mut request: Request,
         next: Next,
     ) -> Result<Response, Refusal> {
-        if connection.share.is_none()
+        if !connection.has_tls
             && !is_proxied(request.headers())
             && let Err(refusal) = check_host(request.headers())
         {
@@ -132,7 +132,7 @@ impl Authorizer {
             return Err(refusal);
         }
         // All unread pages count as one client, so a flood of requests for them evicts only itself.
-        let client = Submitter::Principal(sha256(&[WITHOUT_GRANT.as_bytes()]));
+        let client = Submitter::Principal(sha256(&[]));
         request.extensions_mut().insert(connection.registration.account(client));
         Ok(next.run(request).await)
     }
@@ -198,7 +198,7 @@ async fn authenticate(
     let token = bearer_token(headers)?;
     let missing = |note: &'static str| Err(Refusal::new(Code::AuthnDenyNoCredential, note));
     if token.is_none() && connection.certificate.is_none() {
-        if connection.share.is_some() {
+        if connection.has_tls {
             return missing("the connection has no certificate, so each request needs a token");
         }
         if is_proxied(headers) {

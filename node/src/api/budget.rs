@@ -116,7 +116,11 @@ impl Ledger {
             return None;
         };
         let (&largest, _) = self.connections.iter().max_by_key(|(_, usage)| usage.bytes.get(&client))?;
-        let usage = self.connections.remove(&largest)?;
+        self.remove(largest)
+    }
+
+    fn remove(&mut self, id: u64) -> Option<Usage> {
+        let usage = self.connections.remove(&id)?;
         for (client, bytes) in &usage.bytes {
             adjust(&mut self.clients, *client, *bytes, 0);
             self.total = self.total.saturating_sub(*bytes);
@@ -128,6 +132,11 @@ impl Ledger {
 impl Registration {
     pub(super) fn account(self: &Arc<Self>, client: Submitter) -> Arc<Account> {
         Arc::new(Account { connection: Arc::clone(self), client })
+    }
+
+    /// Makes the connection fail at its next read or write.
+    pub(super) fn close(&self) {
+        self.budget.lock().remove(self.id);
     }
 }
 

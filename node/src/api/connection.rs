@@ -1,5 +1,5 @@
-//! An accepted connection. The connection fails when the budget evicts it, or when the client stops reading
-//! for a minute. A TLS connection also fails unless its certificate, or soon a token, has a grant.
+//! An accepted connection. The connection fails when the budget or the [slots](super::slots) evict it, or when the
+//! client stops reading for a minute.
 
 use std::future::{Pending, pending};
 use std::io;
@@ -12,14 +12,14 @@ use std::time::Duration;
 use cybermesh_proto::hash::sha256;
 use cybermesh_proto::{Digest, Refusal};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::sync::{OwnedSemaphorePermit, mpsc};
+use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{Timeout, timeout};
 use tokio_stream::Stream;
 use tonic::transport::server::Connected;
 
 use super::budget::{Evicted, Registration};
-use super::shares::Shares;
+use super::slots::Slots;
 use crate::access::Identity;
 
 pub(super) type Socket = Box<dyn Duplex>;
@@ -28,14 +28,8 @@ pub(super) trait Duplex: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Duplex for T {}
 
-/// The name of the one share of all TLS connections without a grant. No principal has this name.
-pub(super) const WITHOUT_GRANT: &str = "";
-
 /// A write fails after 60 s if the client does not read from its socket.
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
-
-/// A TLS connection without a grant lasts 10 s, enough to show a token or to read a refusal.
-const LOGIN_TIMEOUT: Duration = Duration::from_secs(10);
 
 type Deadline = Pin<Box<Timeout<Pending<()>>>>;
 /// The hash of a token, or `None` for the certificate, with the identity that it has proven.
@@ -46,37 +40,19 @@ pub(super) struct ConnectionInfo {
     /// The name of the listener's address setting.
     pub(super) listener: &'static str,
     pub(super) from: IpAddr,
-    /// The field is `None` without TLS, which only a listener on loopback allows.
-    pub(super) share: Option<Mutex<Share>>,
+    /// Only a listener on loopback may lack TLS.
+    pub(super) has_tls: bool,
+    pub(super) slots: Arc<Slots>,
     pub(super) certificate: Option<Arc<Identity>>,
     pub(super) registration: Arc<Registration>,
     /// The newest login. Further requests with the same credential need no signature check and no line about a login.
     pub(super) login: Mutex<Option<Login>>,
 }
 
-/// The permit by which a TLS connection counts for one client.
-pub(super) struct Share {
-    pub(super) shares: Arc<Shares>,
-    pub(super) has_grant: bool,
-    pub(super) permit: OwnedSemaphorePermit,
-}
-
 impl ConnectionInfo {
-    /// Moves a connection without a grant to the share of a principal that has one.
-    pub(super) fn count_for(&self, principal: &str) -> Result<(), Refusal> {
-        let Some(share) = &self.share else { return Ok(()) };
-        let mut share = share.lock().unwrap_or_else(PoisonError::into_inner);
-        if !share.has_grant {
-            share.permit = share.shares.acquire(principal)?;
-            share.has_grant = true;
-        }
-        Ok(())
-    }
-
-    fn lacks_grant(&self) -> bool {
-        self.share
-            .as_ref()
-            .is_some_and(|share| !share.lock().unwrap_or_else(PoisonError::into_inner).has_grant)
+    /// Counts the connection for a principal that has a grant.
+    pub(super) fn count_for(&self, identity: &Arc<Identity>) -> Result<(), Refusal> {
+        self.slots.count_for(self.registration.id, identity)
     }
 
     /// Returns the identity of a token, or of the certificate, if the newest login has used it.
@@ -104,30 +80,24 @@ pub(super) struct Connection {
     pub(super) info: Arc<ConnectionInfo>,
     evicted: Evicted,
     stalled: Option<Deadline>,
-    login: Option<Deadline>,
-    _slot: OwnedSemaphorePermit,
+}
+
+impl Drop for Connection {
+    fn drop(&mut self) {
+        self.info.slots.release(self.info.registration.id);
+    }
 }
 
 impl Connection {
-    pub(super) fn new(
-        socket: Socket,
-        info: ConnectionInfo,
-        evicted: Evicted,
-        slot: OwnedSemaphorePermit,
-    ) -> Self {
-        let login = info.lacks_grant().then(|| Box::pin(timeout(LOGIN_TIMEOUT, pending())));
-        Self { socket, info: Arc::new(info), evicted, stalled: None, login, _slot: slot }
+    /// Returns a pending connection.
+    pub(super) fn new(socket: Socket, info: ConnectionInfo, evicted: Evicted) -> Self {
+        info.slots.open(info.from, Arc::clone(&info.registration));
+        Self { socket, info: Arc::new(info), evicted, stalled: None }
     }
 
     fn check_open(&mut self, context: &mut Context<'_>) -> io::Result<()> {
-        if self.login.as_mut().is_some_and(|deadline| deadline.as_mut().poll(context).is_ready()) {
-            if self.info.lacks_grant() {
-                return Err(io::ErrorKind::TimedOut.into());
-            }
-            self.login = None;
-        }
         match Pin::new(&mut self.evicted).poll(context) {
-            Poll::Ready(_) => Err(io::ErrorKind::OutOfMemory.into()),
+            Poll::Ready(_) => Err(io::ErrorKind::ConnectionAborted.into()),
             Poll::Pending => Ok(()),
         }
     }

@@ -6,15 +6,18 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use cybermesh_proto::{Code, Refusal};
+use prometheus::Registry;
 use tokio::net::{TcpListener, TcpSocket};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio_rustls::TlsAcceptor;
 
 use super::TlsSettings;
-use super::acceptor::{Acceptor, ServiceLimits};
+use super::acceptor::Acceptor;
 use super::budget::Budget;
 use super::connection::Incoming;
+use super::metrics::Metrics;
+use super::slots::{ServiceLimits, Slots};
 use super::tls::PROTOCOL;
 use crate::access::{Access, AccessSettings, TableCache};
 use crate::audit::Recorder;
@@ -22,7 +25,7 @@ use crate::config::KeyExchange;
 
 /// The limit of 256 connections allows one for every client process of a large site.
 pub(super) const GRPC: ServiceLimits =
-    ServiceLimits { setting: "api.listen", connections: 256, share: 64, protocols: &[PROTOCOL] };
+    ServiceLimits { setting: "api.listen", slots: 256, pending: 256, protocols: &[PROTOCOL] };
 
 /// The kernel buffers 256 KiB of unread data per connection, instead of its default of up to 4 MiB.
 const SEND_BUFFER_BYTES: u32 = 256 * 1024;
@@ -62,19 +65,27 @@ pub struct Listener {
     shared: Shared,
 }
 
-/// The access control, memory budget and key exchange that the gRPC and HTTP servers of a node have in common.
+/// The access control, memory budget, key exchange and metrics that the gRPC and HTTP servers of a node have in common.
 #[derive(Clone)]
 pub struct Shared {
     access: Access,
     budget: Arc<Budget>,
     key_exchange: KeyExchange,
+    metrics: Metrics,
 }
 
 impl Shared {
     /// Checks the settings. The servers write their logins, decisions and refusals to `recorder`.
     pub fn new(settings: AccessSettings, recorder: Recorder) -> Result<Self, Refusal> {
         let budget = Budget::new(recorder.clone());
-        Ok(Self { budget, access: Access::new(settings, recorder)?, key_exchange: KeyExchange::default() })
+        let metrics = Metrics::new().map_err(|error| Refusal::new(Code::ConfigHome, error.to_string()))?;
+        let access = Access::new(settings, recorder)?;
+        Ok(Self { budget, access, key_exchange: KeyExchange::default(), metrics })
+    }
+
+    /// Publishes the metrics of the listeners.
+    pub fn register(&self, registry: &Registry) -> prometheus::Result<()> {
+        self.metrics.register(registry)
     }
 
     /// Replaces the default key exchange of TLS.
@@ -131,11 +142,14 @@ impl Listener {
 
     /// Starts the acceptor and returns its connections. Dropping the stream closes the listening socket.
     pub(super) fn accept(self, table: Arc<TableCache>) -> Incoming {
-        // The queue has a place for every slot, because a connection that waited for the queue could be evicted.
-        let (accepted, connections) = mpsc::channel(self.service.connections.max(1));
+        let Self { service, tls, shared: Shared { access, budget, metrics, .. }, .. } = self;
+        // The queue fits every connection, because a connection that waited for the queue could be evicted.
+        let (accepted, connections) = mpsc::channel(service.slots + service.pending);
+        let recorder = access.recorder().clone();
+        let slots = Arc::new(Slots::new(service, recorder.clone(), &metrics));
         let mut tasks = JoinSet::new();
-        let Shared { access, budget, .. } = self.shared;
-        let acceptor = Acceptor::new(self.service, self.tls, table, budget, access.recorder().clone());
+        tasks.spawn(Arc::clone(&slots).watch(Arc::clone(&table)));
+        let acceptor = Acceptor { listener: service.setting, tls, slots, table, budget, recorder, metrics };
         tasks.spawn(acceptor.run(self.tcp, accepted));
         Incoming { connections, _acceptor: tasks }
     }

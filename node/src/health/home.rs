@@ -10,8 +10,8 @@ use crate::api::Certificate;
 use crate::home::Home;
 use crate::time::{now_ms, utc_from_ms};
 
-/// A node should be allowed 4,096 open files: 512 for each of the two stores, and the rest for connections.
-pub(crate) const OPEN_FILES_MIN: u64 = 4096;
+/// A node should be allowed 8,192 open files: 512 for each of the two stores, and the rest for connections.
+pub(crate) const OPEN_FILES_MIN: u64 = 8192;
 const MIB: u64 = 1024 * 1024;
 const GIB: u64 = 1024 * MIB;
 /// Free space that lasts less than three days at 100 events per second causes a warning.

@@ -75,8 +75,8 @@ pub struct RunningNode {
     data: Arc<LockedData>,
 }
 
-/// Starts the node of a home on the current runtime. `embedded` selects the settings for the broker inside
-/// `cybermesh dev`.
+/// Starts the node of a home on the current runtime. `embedded` selects the settings for
+/// the broker inside `cybermesh dev`.
 pub async fn start(
     folder: &Path,
     flags: &[(String, String)],
@@ -85,11 +85,11 @@ pub async fn start(
     let home = Home::open(folder, flags)?;
     crate::logs::start(&home.config.log)?;
     let recorder = Recorder::default();
-    let listeners = bind_apis(&home, &recorder).await?;
+    let registry = Registry::new();
+    let listeners = bind_apis(&home, &recorder, &registry).await?;
     let admin_listener = admin::bind(home.config.admin.listen).await?;
     raise_open_file_limit();
     let capture = capture(&home)?;
-    let registry = Registry::new();
     // Process metrics (memory, CPU, open files) are optional.
     drop(registry.register(Box::new(prometheus::process_collector::ProcessCollector::for_self())));
     let data = home.lock_data()?;
@@ -139,11 +139,16 @@ pub async fn start(
 }
 
 /// Binds the addresses of gRPC and HTTP.
-async fn bind_apis(home: &Home, recorder: &Recorder) -> Result<[Listener; 2], SetupError> {
+async fn bind_apis(
+    home: &Home,
+    recorder: &Recorder,
+    registry: &Registry,
+) -> Result<[Listener; 2], SetupError> {
     let refused = |what: &'static str| move |refusal| SetupError { what: what.into(), refusal };
     let shared = api::Shared::new(home.config.access.settings(&home.folder), recorder.clone());
     let shared =
         shared.map_err(refused("the API cannot start"))?.with_key_exchange(home.config.pqc.key_exchange());
+    shared.register(registry).map_err(|error| unregistered(&error))?;
     let settings = ApiSettings { listen: home.config.api.listen, tls: home.tls()? };
     let grpc = api::bind(&settings, &shared).await.map_err(refused("the gRPC API cannot start"))?;
     let settings = ApiSettings { listen: home.config.http.listen, ..settings };
@@ -244,10 +249,11 @@ impl RunningNode {
         memory.map_err(|error| unregistered(&error))?;
         let handle = engine.clone();
         let served = api::serve(engine.clone(), self.peers(), grpc, self.stopped());
-        self.tasks.spawn(served.map_err(move |error| match error {
+        let served = served.map_err(move |error| match error {
             ServeError::Store(error) => failed_read(&handle, &error),
             other => other.to_string(),
-        }));
+        });
+        self.tasks.spawn(served);
         let handle = engine.clone();
         let key = home.keys.bundle().key(Algorithm::Ed25519).unwrap_or_default().to_vec();
         let local = AnsweringNode { name: home.name(), key, peers: self.peers(), monitor: monitor.clone() };

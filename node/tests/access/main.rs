@@ -4,6 +4,7 @@
 mod client;
 #[path = "../common/mod.rs"]
 mod common;
+mod connections;
 mod console;
 mod credentials;
 mod issuer;

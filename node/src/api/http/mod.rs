@@ -8,8 +8,8 @@
 //! **Refusals.** The server authorizes requests as the gRPC API does, and only the console's pages are open. The
 //! server refuses oversized or compressed bodies, and all store reads after the node has halted.
 //!
-//! **Limits.** The server allows 2,048 connections and 2,000 streams, and shares the memory budget of gRPC.
-//! A client has 10 s to send its headers and may stop reading for at most 60 s. A connection lasts at most an
+//! **Limits.** The server allows 2,048 connections, each with one request or stream, and shares the memory budget of
+//! gRPC. A client has 10 s to send its headers and may stop reading for at most 60 s. A connection lasts at most an
 //! hour.
 //!
 //! `openapi.json` lists every path, and a test compares it with the routes below.
@@ -37,7 +37,7 @@ use axum::response::{IntoResponse as _, Response};
 use axum::routing::{get, post};
 use cybermesh_proto::limits::ITEM_BYTES_MAX;
 use cybermesh_proto::{Code, Refusal};
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::watch;
 use tokio::time::timeout;
 
 use super::authorize::{Authorizer, authorize};
@@ -45,7 +45,6 @@ use super::metered::{Protocol, meter};
 use super::problem::Problem;
 use super::reads::ReadPool;
 use super::service::PeerList;
-use super::shares::Shares;
 use crate::console;
 use crate::health::Monitor;
 use feed::Feed;
@@ -56,8 +55,6 @@ pub(crate) use standalone::StandaloneServer;
 pub const OPENAPI: &str = include_str!("openapi.json");
 /// The body limit fits the largest event in base64 plus its JSON wrapper.
 const BODY_MAX: usize = ITEM_BYTES_MAX / 3 * 4 + 1024;
-/// At most 2,000 streams are open, because each stream costs a task and a buffered chunk.
-const STREAMS_MAX: usize = 2000;
 
 /// The facts about the answering node that its engine does not know.
 pub struct AnsweringNode {
@@ -88,9 +85,6 @@ pub(super) struct AppState {
     monitor: Monitor,
     reads: Arc<ReadPool>,
     feed: Feed,
-    streams: Arc<Semaphore>,
-    /// A principal may open half of the streams.
-    stream_shares: Shares,
     /// A flag that becomes true when the server shuts down.
     shutdown: watch::Receiver<bool>,
 }
@@ -99,9 +93,7 @@ impl AppState {
     fn new(reads: Arc<ReadPool>, node: AnsweringNode, shutdown: watch::Receiver<bool>) -> Self {
         let AnsweringNode { name, key, peers, monitor } = node;
         let feed = Feed::new(Arc::clone(&reads));
-        let stream_shares = Shares::new("stream", STREAMS_MAX / 2);
-        let streams = Arc::new(Semaphore::new(STREAMS_MAX));
-        Self { name, key, peers, monitor, reads, feed, streams, stream_shares, shutdown }
+        Self { name, key, peers, monitor, reads, feed, shutdown }
     }
 }
 

@@ -18,18 +18,18 @@ use tokio_stream::StreamExt as _;
 
 use super::{AnsweringNode, AppState, routes};
 use crate::access::TableCache;
-use crate::api::acceptor::ServiceLimits;
 use crate::api::authorize::Authorizer;
 use crate::api::items::WAIT_MS_MAX;
 use crate::api::listener::{ApiSettings, Listener, Shared, bind_service};
 use crate::api::metered::Protocol;
 use crate::api::reads::ReadPool;
 use crate::api::serve::CONNECTION_AGE_MAX;
+use crate::api::slots::ServiceLimits;
 
 /// The limit of 2,048 connections covers the streams and ordinary requests. The server speaks only HTTP/1.1,
 /// because an HTTP/2 client could stall a hundred responses per connection without stalling the socket.
 const HTTP: ServiceLimits =
-    ServiceLimits { setting: "http.listen", connections: 2048, share: 1024, protocols: &[b"http/1.1"] };
+    ServiceLimits { setting: "http.listen", slots: 2048, pending: 512, protocols: &[b"http/1.1"] };
 /// A request may take the longest wait for an outcome plus 10 s.
 pub(super) const CALL_TIMEOUT: Duration = Duration::from_millis(WAIT_MS_MAX as u64 + 10_000);
 /// A client has 10 s to send the headers of a request.

@@ -27,13 +27,13 @@ use cybermesh_proto::{Code, Height, Refusal};
 use cybermesh_state::ItemPosition;
 use futures::stream::unfold;
 use serde::Deserialize;
-use tokio::sync::{OwnedSemaphorePermit, watch};
+use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 
 use super::AppState;
 use super::events::{normalize_subject, parse_position};
 use super::feed::{EVENTS, FeedCursor, FeedEntry};
-use crate::access::{Grants, LOCAL, Rights};
+use crate::access::{Grants, Rights};
 use crate::api::budget::Account;
 use crate::api::needs;
 use crate::api::problem::Problem;
@@ -189,10 +189,6 @@ fn open(
     let filters = [&params.topic, &params.entity, &params.correlation, &params.r#type];
     let filters = filters.into_iter().flatten().cloned().collect::<Vec<_>>().join(" ");
     rights.set_object(filters.clone());
-    let principal = &rights.identity().principal;
-    let share = if principal == LOCAL { None } else { Some(app.stream_shares.acquire(principal)?) };
-    let full = || Refusal::new(Code::ApiFull, "the node has reached its limit of open streams");
-    let permit = Arc::clone(&app.streams).try_acquire_owned().map_err(|_| full())?;
     let certified = app.reads.engine.certified.clone();
     let last = headers.get("last-event-id").map(|id| id.to_str().unwrap_or("-").to_owned());
     let next = start_position(
@@ -216,7 +212,6 @@ fn open(
         shutdown,
         sent: None,
         finished: false,
-        _permits: (permit, share),
     };
     let body = Body::from_stream(unfold(subscription, Subscription::step));
     let head = [
@@ -273,7 +268,6 @@ struct Subscription {
     /// The time at which the previous chunk was passed to the connection.
     sent: Option<Instant>,
     finished: bool,
-    _permits: (OwnedSemaphorePermit, Option<OwnedSemaphorePermit>),
 }
 
 type Chunk = Result<Bytes, Infallible>;
