@@ -19,7 +19,7 @@ use super::output::Answer;
 use crate::SetupError;
 use crate::local::{LocalCluster, demo};
 use crate::produce::SignatureMode;
-use crate::run::{ExitReason, start};
+use crate::run::{ExitReason, runtime_threads, start};
 
 /// Time to wait for new nodes to become ready.
 const READY_TIMEOUT: Duration = Duration::from_secs(60);
@@ -298,8 +298,7 @@ pub(super) fn shutdown_signal(with_parent: bool) -> impl Future<Output = ()> {
 }
 
 pub(super) fn runtime() -> Result<tokio::runtime::Runtime, Failure> {
-    // On two cores, a second thread mostly wakes up in vain, and takes the core that the engine needs.
-    let threads = if std::thread::available_parallelism().is_ok_and(|cores| cores.get() > 2) { 2 } else { 1 };
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(threads).enable_all().build();
+    let runtime =
+        tokio::runtime::Builder::new_multi_thread().worker_threads(runtime_threads()).enable_all().build();
     runtime.map_err(|error| Failure::file(std::path::Path::new("cannot start the async runtime"), &error))
 }

@@ -4,6 +4,7 @@
 //!   home ─▶ listeners ─▶ stores ─▶ network ─▶ engine ─▶ API, bus ─▶ join, admin port
 //! ```
 
+mod api_runtime;
 mod capture;
 mod inbox;
 mod join;
@@ -11,4 +12,5 @@ mod memory;
 mod node;
 mod scrub;
 
+pub(crate) use api_runtime::runtime_threads;
 pub use node::{ExitReason, RunningNode, start};

@@ -29,6 +29,7 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
+use super::api_runtime::ApiRuntime;
 use super::capture::Capture;
 use super::inbox::Inbox;
 use super::join::{Joiner, Metrics};
@@ -66,6 +67,7 @@ pub struct RunningNode {
     engine: Option<Engine>,
     network: NetworkHandle,
     tasks: JoinSet<Result<(), String>>,
+    api: ApiRuntime,
     /// The task after which the node restarts. The task fetches a snapshot, or waits for disk space.
     join: JoinSet<Result<(), SetupError>>,
     /// Whether a snapshot may delete the past events.
@@ -75,7 +77,7 @@ pub struct RunningNode {
     data: Arc<LockedData>,
 }
 
-/// Starts the node of a home on the current runtime. `embedded` selects the settings for
+/// Starts the node of a home on the current runtime, and its API on a second one. `embedded` selects the settings for
 /// the broker inside `cybermesh dev`.
 pub async fn start(
     folder: &Path,
@@ -113,6 +115,7 @@ pub async fn start(
         engine,
         network,
         tasks: JoinSet::new(),
+        api: ApiRuntime::start()?,
         join: JoinSet::new(),
         events_expire: home.config.storage.events_expire(),
         rebuild,
@@ -253,12 +256,12 @@ impl RunningNode {
             ServeError::Store(error) => failed_read(&handle, &error),
             other => other.to_string(),
         });
-        self.tasks.spawn(served);
+        self.tasks.spawn_on(served, &self.api.handle);
         let handle = engine.clone();
         let key = home.keys.bundle().key(Algorithm::Ed25519).unwrap_or_default().to_vec();
         let local = AnsweringNode { name: home.name(), key, peers: self.peers(), monitor: monitor.clone() };
         let served = api::http::serve(engine.clone(), local, http, self.stopped());
-        self.tasks.spawn(served.map_err(move |error| failed_read(&handle, &error)));
+        self.tasks.spawn_on(served.map_err(move |error| failed_read(&handle, &error)), &self.api.handle);
         self.tasks.spawn(Reporter::new(engine, Arc::clone(&home.keys), recorder).run(self.stop.subscribe()));
         if let Some(scrubber) = Scrubber::new(home, engine, registry).map_err(|error| unregistered(&error))? {
             self.tasks.spawn(scrubber.run(self.stop.subscribe()));

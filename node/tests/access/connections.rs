@@ -1,5 +1,7 @@
 //! No client can take the connections or the thread of the others.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use cybermesh::access::AccessSettings;
@@ -9,10 +11,11 @@ use cybermesh::audit::Recorder;
 use cybermesh::config::{KeyExchange, PqcMode};
 use prometheus::{Registry, TextEncoder};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use tokio::task::yield_now;
 use tokio::time::{interval, timeout};
 
 use crate::client::{Client, Grpc, NO_CREDENTIAL, OK, TIMEOUT, answer};
-use crate::server::{Authority, serve, serve_with, settings};
+use crate::server::{Authority, frozen, serve, serve_with, settings};
 use crate::test_node::Node;
 use crate::test_node::rights::{grant, principal, revoke};
 
@@ -122,4 +125,28 @@ async fn metric_counts_the_negotiated_key_exchange() {
         let labels = format!(r#"key_exchange="{group}",listener="http.listen""#);
         expect_metric(&registry, &format!("cybermesh_api_handshakes_total{{{labels}}} 1")).await;
     }
+}
+
+/// The server shares the test's one thread with a task that counts its own turns.
+#[tokio::test(flavor = "current_thread")]
+async fn replay_of_cached_heights_yields_to_other_tasks() {
+    const HEIGHTS: u64 = 100;
+    let mut node = Node::new();
+    while node.decide(Vec::new()).height.get() < HEIGHTS {}
+    let local = serve(frozen(&node), settings()).await;
+    let replay =
+        async || assert!(local.get("/v1/events/stream?from=start").await.messages().await.is_empty());
+    replay().await;
+    let turns = Arc::new(AtomicU64::new(0));
+    let counted = Arc::clone(&turns);
+    tokio::spawn(async move {
+        loop {
+            counted.fetch_add(1, Ordering::Relaxed);
+            yield_now().await;
+        }
+    });
+    replay().await;
+    let turns = turns.load(Ordering::Relaxed);
+    // The server polls a body twice in each of its turns.
+    assert!(turns >= HEIGHTS / 2 - 1, "{turns} turns");
 }

@@ -1,4 +1,5 @@
-//! One principal floods a real node process, which must stay small and go on deciding the events of others.
+//! One principal floods a real node process, which must stay small and go on deciding the events of others. The
+//! node serves its clients on threads of their own.
 #![cfg(target_os = "linux")]
 
 use std::convert::Infallible;
@@ -24,7 +25,7 @@ use tokio::time::{interval, timeout};
 use tonic::codegen::Service as _;
 use tonic::transport::{Channel, Endpoint};
 
-use crate::client::TIMEOUT;
+use crate::client::{Client, OK, TIMEOUT};
 use crate::common::run;
 use crate::server::now_s;
 
@@ -46,8 +47,8 @@ fn memory_kib(pid: u32, name: &str) -> u64 {
     line.split_whitespace().nth(1).unwrap().parse().unwrap()
 }
 
-async fn start_cluster(folder: &Path) -> LocalCluster {
-    let mut plan = ClusterPlan::local(4, free_ports(24_200, 4).unwrap());
+async fn start_cluster(folder: &Path, first_port: u16) -> LocalCluster {
+    let mut plan = ClusterPlan::local(4, free_ports(first_port, 4).unwrap());
     plan.producers.push(ProducerPlan::detector("edge-1", "acme"));
     plan.settings.push(("storage.reserve_mib".into(), "256".into()));
     let mut cluster = LocalCluster::make(folder, Path::new(env!("CARGO_BIN_EXE_cybermesh")), &plan).unwrap();
@@ -145,7 +146,7 @@ impl Flooder {
 #[tokio::test(flavor = "multi_thread")]
 async fn flood_of_one_principal_costs_less_than_100_mib_and_stops_no_other_client() {
     let folder = tempfile::tempdir().unwrap();
-    let cluster = start_cluster(&folder.path().join("cluster")).await;
+    let cluster = start_cluster(&folder.path().join("cluster"), 24_200).await;
     let keys = open_keys::<SetupError>(&cluster.producers[0], || panic!("the key is not encrypted")).unwrap();
     let mut producer = Producer::new(keys, "cybermesh", "acme");
     let address = format!("http://{}", cluster.nodes[0].plan.grpc);
@@ -172,4 +173,34 @@ async fn flood_of_one_principal_costs_less_than_100_mib_and_stops_no_other_clien
     expect_decided(&cluster, &mut producer).await;
     let growth = memory_kib(pid, "VmHWM").saturating_sub(before);
     assert!(growth < GROWTH_MAX_KIB, "the node grew by {} MiB", growth / 1024);
+}
+
+/// Returns how often the threads named `api` of a process have waited for work.
+fn waits_of_api_threads(pid: u32) -> u64 {
+    let threads = std::fs::read_dir(format!("/proc/{pid}/task")).unwrap();
+    let states =
+        threads.filter_map(|thread| std::fs::read_to_string(thread.ok()?.path().join("status")).ok());
+    let waits = |status: String| {
+        let count = status.lines().find_map(|line| line.strip_prefix("voluntary_ctxt_switches:"));
+        count.unwrap().trim().parse::<u64>().unwrap()
+    };
+    states.filter(|status| status.starts_with("Name:\tapi\n")).map(waits).sum()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn grpc_and_http_run_on_the_threads_of_the_api() {
+    const REQUESTS: u64 = 200;
+    let folder = tempfile::tempdir().unwrap();
+    let cluster = start_cluster(&folder.path().join("cluster"), 24_600).await;
+    let (node, pid) = (&cluster.nodes[0].plan, cluster.nodes[0].pid().unwrap());
+    let local = Client::new(node.grpc, node.http, None);
+    for is_grpc in [true, false] {
+        let before = waits_of_api_threads(pid);
+        for _ in 0..REQUESTS {
+            assert_eq!(if is_grpc { local.grpc_status().await } else { local.http_status().await }, OK);
+        }
+        // A thread waits between two requests, unless a busy machine lets the client run first.
+        let waits = waits_of_api_threads(pid).saturating_sub(before);
+        assert!(waits >= REQUESTS / 8, "gRPC: {is_grpc}, {waits} waits");
+    }
 }

@@ -300,6 +300,10 @@ impl Subscription {
                     Err(problem) => return Some(text + &self.fail(&problem)),
                 }
                 self.next = ItemPosition { height: self.next.height.next(), index: 0 };
+                // A cached height needs no wait, so a replay would otherwise keep the thread until its end.
+                if self.next.height <= newest {
+                    tokio::task::yield_now().await;
+                }
             }
             if !text.is_empty() {
                 return Some(text);
