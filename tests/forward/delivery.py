@@ -7,7 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 from secrets import token_hex
 
 from forwarder import Forwarder, Setup, assert_delivered
-from support import SHORT, assert_equal, assert_in, assert_same_list, run, until
+from support import SHORT, assert_equal, assert_in, assert_same_list, position_of, run, until
 from validators import EVENTS
 
 
@@ -92,7 +92,7 @@ def two_processes(setup: Setup) -> str:
 def dead_letters(setup: Setup) -> str:
     """An endpoint refuses one record. The others pass, and `forward retry` sends that record later."""
     cluster, http, poison = setup.cluster, setup.http, token_hex(8)
-    http.refused.add(poison)
+    http.refused[poison] = 422
     events = [cluster.sign(), cluster.sign(data={"text": poison}), cluster.sign()]
     height, refused = cluster.apply(events), cluster.record_of(events[1][0])
     with Forwarder(setup, "dead", [http.sink("dead")]) as forwarder:
@@ -109,6 +109,46 @@ def dead_letters(setup: Setup) -> str:
     assert_equal(http.entries("dead")[-1][1]["event"]["data"], {"text": poison}, "the record after the retry")
     assert_equal(forwarder.dead_letters("dead"), [], "dead letters after the retry")
     return f"record {refused} became a dead letter, and `forward retry` delivered it"
+
+
+def rejections(setup: Setup) -> str:
+    """One event, with a blocked payload and an unknown destination, stops no sink. A missing destination in the file does."""
+    cluster, marker, kind = setup.cluster, token_hex(8), "Anomaly.Routed.v1"
+    systems = {f"known_{name}": getattr(setup, name) for name in ("redis", "kafka", "aws", "http")}
+    setup.http.refused[marker] = 403
+    rights = ["~known_*", "~cybermesh:forward:*", "+@all"]
+    setup.redis.client.execute_command("ACL", "SETUSER", "limited", "on", ">secret", *rights)
+    sinks = {name: one.sink(name) | {"types": [kind]} for name, one in systems.items()}
+    sinks["known_redis"]["redis"] = setup.redis.url.replace("//", "//limited:secret@")
+    missing = {f"missing_{name}": sinks[f"known_{name}"] | {"to": "missing"} for name in ("redis", "kafka", "aws")}
+    for name in ("known_redis", "known_kafka", "known_aws"):
+        sinks[name]["to"] = {"at": f"/event/data/{name}"}
+    sinks = [sink | {"name": name} for name, sink in (sinks | missing).items()]
+
+    def send(data: dict) -> str:
+        event = cluster.sign(type=kind, data=data)
+        cluster.apply([event])
+        return cluster.record_of(event[0])
+
+    bad = send(dict.fromkeys(systems, marker))
+    with Forwarder(setup, "rejections", sinks) as forwarder:
+        # The later record is decided only now, so each sink must look beyond its batch.
+        for name in systems:
+            assert_in(f"record {bad} is rejected", forwarder.wait_for_log("sink_unavailable", name)["error"], name)
+        good = send({name: name for name in systems})
+        forwarder.reach(position_of(good)[0], *systems)
+        for name, one in systems.items():
+            assert_equal([letter["id"] for letter in forwarder.dead_letters(name)], [bad], f"dead letters of {name}")
+            assert_equal(list(dict(one.entries(name))), [good], f"records of {name}")
+        assert_equal(len(setup.redis.entries("known_redis")), 1, "copies in Redis")
+        for name in missing:
+            forwarder.wait_for_log("sink_unavailable", name)
+            assert_equal(forwarder.dead_letters(name), [], f"dead letters of {name}")
+        run([setup.program, "forward", "skip", "missing_redis", bad, good, *forwarder.files])
+        forwarder.reach(position_of(good)[0], "missing_redis")
+    setup.http.refused.clear()
+    assert_equal([one["id"] for one in forwarder.dead_letters("missing_redis")], [bad, good], "the skipped records")
+    return f"four sinks passed record {bad}; three waited for a missing destination, and `forward skip` freed one"
 
 
 def credentials(setup: Setup) -> str:

@@ -39,6 +39,7 @@ SCENARIOS = (
     archive_validators.equivocation,
     archive_validators.epochs,
     delivery.dead_letters,
+    delivery.rejections,
     delivery.credentials,
     delivery.redis_full,
     delivery.rights,

@@ -231,10 +231,10 @@ class Aws(Proxy):
 
 
 class Http(Proxy):
-    """An endpoint that stores the lines of each path. A request that contains a text of `refused` gets 422."""
+    """An endpoint that stores the lines of each path. A request that contains a text of `refused` gets that text's status."""
 
     def __init__(self, _folder: Path, _logs: Path, _tls: Path, stack: ExitStack):
-        self.lines, self.refused, self.authorization = defaultdict(list), set(), {}
+        self.lines, self.refused, self.authorization = defaultdict(list), {}, {}
         endpoint = self
 
         class Handler(BaseHTTPRequestHandler):
@@ -264,8 +264,9 @@ class Http(Proxy):
             return 415
         if headers["authorization"] != self.authorization.get(path):
             return 401
-        if any(text.encode() in body for text in self.refused):
-            return 422
+        for text, status in list(self.refused.items()):
+            if text.encode() in body:
+                return status
         self.lines[path] += body.splitlines()
         return 200
 

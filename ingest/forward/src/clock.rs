@@ -16,6 +16,8 @@ pub struct Timing {
     pub call_max: Duration,
     /// The longest wait for a new height, after which the nodes must show that they are idle and not away.
     pub silence_max: Duration,
+    /// The time for which a rejection counts as an outage before a trial begins. A trial repeats a record.
+    pub trial_after: Duration,
 }
 
 impl Timing {
@@ -26,6 +28,7 @@ impl Timing {
         pause_max: Duration::from_secs(15),
         call_max: Duration::from_secs(240),
         silence_max: Duration::from_secs(15),
+        trial_after: Duration::from_secs(2),
     };
     /// The timing of the archive, which may load all rules and scores within one delivery.
     pub const ARCHIVE: Self = Self { call_max: Duration::from_secs(6 * 3600), ..Self::RECORDS };

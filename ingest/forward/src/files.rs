@@ -5,9 +5,10 @@
 //! | `NAME.position` | the position, if the system does not store it |
 //! | `NAME.begin` | the newest height at the first start of a sink with `begin = "newest"` |
 //! | `NAME.dead` | the dead letters |
+//! | `NAME.skip` | the IDs that `forward skip` has named |
 //! | `NAME.lock` | locked by the process that moves `NAME.position` |
 //! | `NAME.retry.lock` | locked by `forward retry` |
-//! | `NAME.write.lock` | locked during each change of `NAME.begin` and `NAME.dead` |
+//! | `NAME.write.lock` | locked during each change of `NAME.begin`, `NAME.dead` and `NAME.skip` |
 
 use std::fs::{self, File, OpenOptions, TryLockError};
 use std::io::{self, Write as _};

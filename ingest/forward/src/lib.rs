@@ -9,11 +9,13 @@
 //!
 //! # Guarantees
 //!
-//! - A sink receives only records that a quorum certified, in order and without a gap.
+//! - A sink receives only records that a quorum certified, in order and without a gap. The witness of a trial
+//!   also arrives before its place.
 //! - A position passes a record only after the system has accepted it, or after it is stored as a dead letter.
 //!   A record that does not fit its envelope may only be logged, so that no producer can stop a sink with such records.
+//! - One record does not stop a sink if the system answers, and an outage makes no dead letters.
 //! - Redis and PostgreSQL store the position together with the records, so they receive each record once. The other
-//!   systems may receive a record again after a crash, with the same ID.
+//!   systems may receive a record again after a crash or in a trial, with the same ID.
 
 mod archive;
 mod clock;
@@ -27,12 +29,14 @@ pub mod qsl;
 mod read_ahead;
 mod reader;
 mod reason;
+mod render;
 mod retry;
 mod route;
 pub mod rows;
 mod settings;
 mod sink;
 pub mod sinks;
+mod skip;
 mod source;
 mod task;
 pub mod tls;
@@ -44,6 +48,7 @@ pub use read_ahead::{ReadAhead, WithChanges};
 pub use retry::{Retried, retry_dead_letters};
 pub use route::{Format, Route, Routed, Selection};
 pub use settings::{Begin, EnvelopeSetting, SinkSettings, parse_settings};
-pub use sink::{Batch, Position, Record, Sink, SinkError};
+pub use sink::{Batch, Cause, Position, Record, RecordId, Rejection, Sink, SinkError};
+pub use skip::skip_records;
 pub use source::{Contents, ProvenHeight, Source, SourceError};
 pub use task::{Task, TaskOptions};

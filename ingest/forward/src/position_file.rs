@@ -62,6 +62,11 @@ impl PositionFile {
         self.accepted.contains(id)
     }
 
+    /// Exchanges the accepted IDs, so that a probe neither reads nor changes them.
+    pub(crate) const fn replace_accepted(&mut self, ids: BTreeSet<String>) -> BTreeSet<String> {
+        std::mem::replace(&mut self.accepted, ids)
+    }
+
     /// Stores the position after the batch. A batch without heights leaves the file as it is.
     pub async fn advance(&mut self, batch: &Batch<'_>) -> Result<(), SinkError> {
         if let Some(end) = batch.end() {
@@ -126,6 +131,12 @@ pub(crate) mod tests {
     pub(crate) fn refused(result: Result<(), SinkError>) -> Vec<usize> {
         let Err(SinkError::Refused(refused)) = result else { panic!("no record is refused: {result:?}") };
         refused.into_iter().map(|(index, _)| index).collect()
+    }
+
+    /// Returns the indexes of the rejected records.
+    pub(crate) fn rejected(result: Result<(), SinkError>) -> Vec<usize> {
+        let Err(SinkError::Rejected(list)) = result else { panic!("no record is rejected: {result:?}") };
+        list.into_iter().map(|rejection| rejection.index).collect()
     }
 
     #[tokio::test]

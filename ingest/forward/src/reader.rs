@@ -134,6 +134,11 @@ impl<S: Source> Reader<S> {
         &self.pending[..count]
     }
 
+    /// Waits for heights beyond the batch, which stays as it is. Returns no height if the nodes fail.
+    pub(crate) async fn look_ahead(&mut self, from: Height) -> Vec<ProvenHeight> {
+        self.source.read(from).await.unwrap_or_default()
+    }
+
     fn next_height(&mut self, after: Option<Position>) -> Height {
         let Some(after) = after else { return self.first };
         if let Gap::Until(oldest) = self.gap {

@@ -5,14 +5,12 @@
 
 use std::collections::{HashMap, HashSet};
 
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
-
-use crate::clock::{Timing, now_ms, pause};
+use crate::clock::{Timing, pause};
 use crate::dead::{DeadLetter, DeadLetterFile};
 use crate::files::SinkFiles;
-use crate::route::{Route, Routed};
-use crate::sink::{Batch, Record, Sink, SinkError};
+use crate::render::render_again;
+use crate::route::Route;
+use crate::sink::{Batch, Sink, SinkError};
 
 /// The number of dead letters in one delivery. The file is rewritten after each.
 const BATCH_RECORDS_MAX: usize = 500;
@@ -64,7 +62,7 @@ async fn send(
     let mut moves = 0;
     loop {
         let mut records = Vec::new();
-        dead_letters.retain(|dead_letter| match render(route, dead_letter) {
+        dead_letters.retain(|dead_letter| match render_again(route, dead_letter) {
             _ if changes.contains_key(&dead_letter.id) => false,
             Ok(record) => {
                 records.push(record);
@@ -79,7 +77,15 @@ async fn send(
             return Ok(changes);
         }
         let after = timing.limit(sink.position()).await?;
-        match timing.limit(sink.deliver(Batch { after, heights: &[], records: &records })).await {
+        let result = match timing.limit(sink.deliver(Batch { after, heights: &[], records: &records })).await
+        {
+            // A dead letter needs no trial to stay one, and must not hold up the others.
+            Err(SinkError::Rejected(list)) => Err(SinkError::Refused(
+                list.into_iter().map(|rejection| (rejection.index, rejection.reason)).collect(),
+            )),
+            result => result,
+        };
+        match result {
             Ok(()) => {
                 changes.extend(records.into_iter().map(|record| (record.id, None)));
                 return Ok(changes);
@@ -98,17 +104,5 @@ async fn send(
             }
             Err(error) => return Err(error),
         }
-    }
-}
-
-fn render(route: &Route, dead_letter: &DeadLetter) -> Result<Record, String> {
-    let key = STANDARD.decode(&dead_letter.key).map_err(|_| "the line's `key` is not base64".to_owned())?;
-    let record = serde_json::from_str(&dead_letter.record).map_err(|error| error.to_string())?;
-    match route.apply(record, now_ms()) {
-        Routed::Deliver { to, body } => {
-            Ok(Record { id: dead_letter.id.clone(), to, key, body: body.to_string() })
-        }
-        Routed::DeadLetter { reason, .. } => Err(reason),
-        Routed::Skip(reason) => Err(format!("the settings now skip the record: {reason}")),
     }
 }

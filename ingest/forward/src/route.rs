@@ -64,6 +64,11 @@ impl Route {
         self.selection.topics.as_ref().is_none_or(|topics| topics.iter().any(|one| one == topic))
     }
 
+    /// Returns whether the settings name a destination. Any other destination is a value from a record.
+    pub(crate) fn lists(&self, to: &str) -> bool {
+        to.is_empty() || self.selection.to.as_ref().is_none_or(|rule| rule.lists(to))
+    }
+
     /// Routes the JSON of a record. `now_ms` is the time of sending.
     #[must_use]
     pub fn apply(&self, mut record: Value, now_ms: u64) -> Routed {

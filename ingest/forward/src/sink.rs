@@ -1,5 +1,8 @@
 //! The interface between the delivery loop and a receiving system.
 
+use std::fmt;
+use std::str::FromStr;
+
 use cybermesh_proto::consensus::Decision;
 use cybermesh_proto::{Digest, Height};
 
@@ -19,6 +22,30 @@ impl Position {
     #[must_use]
     pub fn after(decision: &Decision) -> Self {
         Self { height: decision.height, block: decision.block.0 }
+    }
+}
+
+/// The ID of an outbound record, written as `<height>-<index>`.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub struct RecordId {
+    pub(crate) height: Height,
+    pub(crate) index: u32,
+}
+
+impl fmt::Display for RecordId {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(out, "{}-{}", self.height, self.index)
+    }
+}
+
+impl FromStr for RecordId {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        match text.split_once('-').map(|(height, index)| (height.parse::<u64>(), index.parse())) {
+            Some((Ok(height @ 1..), Ok(index))) => Ok(Self { height: Height::new(height), index }),
+            _ => Err("write a record's ID as HEIGHT-INDEX, such as 120-3"),
+        }
     }
 }
 
@@ -64,12 +91,58 @@ pub enum SinkError {
     /// as dead letters, and delivers the batch again without them.
     #[error("{} records are refused", .0.len())]
     Refused(Vec<(usize, String)>),
+    /// The system has answered no to these records, as it might also during an outage or with wrong credentials. The
+    /// loop treats the error as an outage, unless a trial shows that the system accepts other records meanwhile.
+    #[error("{}", .0.first().map_or("", |first| first.reason.as_str()))]
+    Rejected(Vec<Rejection>),
     /// Another process has moved the position.
     #[error("another process has moved the position")]
     Moved,
     /// The system's data contradicts the chain. The sink stops.
     #[error("{0}")]
     Conflict(String),
+}
+
+/// A record that a system has rejected.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Rejection {
+    /// The record's index in the batch.
+    pub index: usize,
+    /// The part of the record that may be at fault.
+    pub cause: Cause,
+    /// The system's answer.
+    pub reason: String,
+}
+
+/// The part of a record that may have caused a rejection.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Cause {
+    /// The envelope.
+    Content,
+    /// The destination, which is missing or forbidden. The system does not give this answer by chance.
+    Destination,
+    /// The envelope or the destination.
+    Either,
+}
+
+/// The records that a system did not accept in one call.
+#[derive(Debug, Default)]
+pub(crate) struct Failures {
+    pub(crate) refused: Vec<(usize, String)>,
+    pub(crate) rejected: Vec<Rejection>,
+}
+
+impl Failures {
+    /// Reports refusals first, because they need no trial. The next attempt finds the rejections again.
+    pub(crate) fn into_result(mut self) -> Result<(), SinkError> {
+        self.refused.sort();
+        self.rejected.sort_by_key(|rejection| rejection.index);
+        match (self.refused.is_empty(), self.rejected.is_empty()) {
+            (false, _) => Err(SinkError::Refused(self.refused)),
+            (true, false) => Err(SinkError::Rejected(self.rejected)),
+            (true, true) => Ok(()),
+        }
+    }
 }
 
 /// A receiving system. A sink connects when it is first used, and again after an error.
@@ -79,4 +152,8 @@ pub trait Sink: Send {
 
     /// Delivers the records, and then or atomically with them stores the position [`Batch::end`].
     fn deliver(&mut self, batch: Batch<'_>) -> impl Future<Output = Result<(), SinkError>> + Send;
+
+    /// Asks whether the system accepts these records now, even if it has them already. The call changes no later
+    /// delivery. A sink that may repeat records sends them, and any other sink stores nothing.
+    fn probe(&mut self, records: &[Record]) -> impl Future<Output = Result<(), SinkError>> + Send;
 }

@@ -74,6 +74,13 @@ impl Rule {
         }
     }
 
+    /// Returns whether a result of the rule stands in the rule itself, so that no document can have made it up.
+    #[must_use]
+    pub fn lists(&self, result: &str) -> bool {
+        let Self::Lookup(Lookup { table: None, otherwise, .. }) = self else { return true };
+        otherwise.as_ref().is_some_and(|otherwise| otherwise.text() == result)
+    }
+
     /// Lists the rule's pointers for an error message.
     pub(super) fn pointers(&self) -> String {
         match self {

@@ -62,6 +62,17 @@ impl KafkaError {
         let Self::Client(error) = self else { return false };
         matches!(error.rdkafka_error_code(), Some(InvalidTopic | MessageBatchTooLarge | MessageSizeTooLarge))
     }
+
+    /// Returns whether a broker has answered that the topic is missing, or that the client may not use it.
+    #[must_use]
+    pub fn rejects_topic(&self) -> bool {
+        use rdkafka::error::RDKafkaErrorCode::{
+            TopicAuthorizationFailed, UnknownTopic, UnknownTopicOrPartition,
+        };
+        let Self::Client(error) = self else { return false };
+        let code = error.rdkafka_error_code();
+        matches!(code, Some(TopicAuthorizationFailed | UnknownTopic | UnknownTopicOrPartition))
+    }
 }
 
 /// Formats a client error. The value of a refused setting is omitted, because it may be a secret.

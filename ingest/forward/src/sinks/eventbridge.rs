@@ -3,7 +3,7 @@
 //! EventBridge keeps no order, so several calls run at once. The position is a file, which moves after EventBridge
 //! has accepted the whole batch. A record arrives again after a crash or a lost answer.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use aws_config::timeout::TimeoutConfig;
@@ -16,7 +16,7 @@ use serde_json::Value;
 
 use crate::position_file::PositionFile;
 use crate::reason::{shortened, with_causes};
-use crate::sink::{Batch, Position, Record, Sink, SinkError};
+use crate::sink::{Batch, Cause, Failures, Position, Record, Rejection, Sink, SinkError};
 
 /// `PutEvents` takes at most 10 entries.
 const CALL_ENTRIES_MAX: usize = 10;
@@ -28,8 +28,11 @@ const CALLS_MAX: usize = 8;
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The time for one call with all its attempts.
 const CALL_TIMEOUT: Duration = Duration::from_secs(30);
-/// The codes that name a fault of the record. All other codes, such as those of permissions, are tried again.
+/// The codes that name a fault of the record.
 const REFUSALS: [&str; 3] = ["InvalidArgument", "MalformedDetail", "ValidationException"];
+/// The codes of permissions, which may depend on an event's source, type and bus. All other codes are outages.
+const REJECTIONS: [&str; 3] =
+    ["AccessDeniedException", "NotAuthorizedForDetailTypeException", "NotAuthorizedForSourceException"];
 
 /// The sink `eventbridge`. A record's destination is the name or the ARN of an event bus.
 pub struct EventBridgeSink {
@@ -51,6 +54,7 @@ struct Entry {
 #[derive(Clone, PartialEq, Eq, Debug)]
 enum EntryError {
     Refused(String),
+    Rejected(Cause, String),
     Unavailable(String),
 }
 
@@ -92,47 +96,54 @@ impl EventBridgeSink {
     }
 
     /// Checks that a bus exists, because `PutEvents` reports success for a missing bus and drops the events.
-    async fn check_bus(&mut self, client: &Client, bus: &str, records: &[Record]) -> Result<(), SinkError> {
-        if self.buses.contains(bus) {
-            return Ok(());
+    async fn check_bus(&mut self, client: &Client, bus: &str) -> Result<(), EntryError> {
+        if !self.buses.contains(bus) {
+            let described = Box::pin(client.describe_event_bus().name(bus).send()).await;
+            described.map_err(|error| bus_error(bus, error.code(), &describe(&error)))?;
+            self.buses.insert(bus.to_owned());
         }
-        if let Err(error) = Box::pin(client.describe_event_bus().name(bus).send()).await {
-            return Err(bus_error(bus, classify(error.code(), describe(&error)), records));
-        }
-        self.buses.insert(bus.to_owned());
         Ok(())
     }
 
+    /// Sends the records that EventBridge still lacks.
     async fn send(&mut self, records: &[Record]) -> Result<(), SinkError> {
         let client = self.connect().await;
-        let mut entries = Vec::new();
+        let mut failures = Failures::default();
+        let (mut entries, mut checked) = (Vec::new(), BTreeMap::new());
         for (index, record) in records.iter().enumerate() {
-            if !self.position.is_accepted(&record.id) {
-                self.check_bus(&client, &record.to, records).await?;
-                entries.push(Entry { index, request: request(record) });
+            if self.position.is_accepted(&record.id) {
+                continue;
+            }
+            let bus = match checked.remove(&record.to) {
+                Some(bus) => bus,
+                None => self.check_bus(&client, &record.to).await,
+            };
+            checked.insert(&record.to, bus.clone());
+            match bus {
+                Ok(()) => entries.push(Entry { index, request: request(record) }),
+                Err(error) => error.add_to(&mut failures, index, records)?,
             }
         }
-        let calls = calls(entries);
-        let mut refused = Vec::new();
-        for round in calls.chunks(CALLS_MAX) {
+        for round in calls(entries).chunks(CALLS_MAX) {
             let mut running = Vec::new();
             for call in round {
                 running.push(put_or_split(&client, call));
             }
-            let mut failure = None;
+            let mut outage = Ok(());
             let results = join_all(running).await;
             for (entry, result) in round.iter().flatten().zip(results.into_iter().flatten()) {
                 match result {
                     Ok(()) => self.position.accept(records.get(entry.index).map(|record| record.id.clone())),
-                    Err(EntryError::Refused(reason)) => refused.push((entry.index, reason)),
-                    Err(EntryError::Unavailable(reason)) => failure = Some(reason),
+                    Err(error) => outage = outage.and(error.add_to(&mut failures, entry.index, records)),
                 }
             }
-            if let Some(reason) = failure {
-                return Err(SinkError::Unavailable(format!("EventBridge did not take the events: {reason}")));
+            outage?;
+            // A role without the permission would otherwise cost one call for each record of the batch.
+            if failures.rejected.iter().any(|rejection| rejection.cause != Cause::Destination) {
+                break;
             }
         }
-        if refused.is_empty() { Ok(()) } else { Err(SinkError::Refused(refused)) }
+        failures.into_result()
     }
 }
 
@@ -144,7 +155,7 @@ impl Sink for EventBridgeSink {
     async fn deliver(&mut self, batch: Batch<'_>) -> Result<(), SinkError> {
         self.position.check(&batch).await?;
         let sent = self.send(batch.records).await;
-        if matches!(sent, Err(SinkError::Unavailable(_))) {
+        if matches!(sent, Err(SinkError::Unavailable(_) | SinkError::Rejected(_))) {
             // A new client reads the files of credentials again.
             self.connection = None;
             self.buses.clear();
@@ -152,19 +163,43 @@ impl Sink for EventBridgeSink {
         sent?;
         self.position.advance(&batch).await
     }
+
+    async fn probe(&mut self, records: &[Record]) -> Result<(), SinkError> {
+        let accepted = self.position.replace_accepted(BTreeSet::new());
+        let result = self.send(records).await;
+        self.position.replace_accepted(accepted);
+        result
+    }
 }
 
-/// An invalid name refuses all records for that bus, because nobody can create the bus. A missing bus is an outage.
-fn bus_error(bus: &str, error: EntryError, records: &[Record]) -> SinkError {
-    match error {
-        EntryError::Refused(reason) => {
-            let for_bus = records.iter().enumerate().filter(|(_, record)| record.to == bus);
-            SinkError::Refused(for_bus.map(|(index, _)| (index, reason.clone())).collect())
+impl EntryError {
+    /// Adds the error of the record at `index` to the failures, or returns it as an outage.
+    fn add_to(self, failures: &mut Failures, index: usize, records: &[Record]) -> Result<(), SinkError> {
+        match self {
+            Self::Refused(reason) => failures.refused.push((index, reason)),
+            Self::Rejected(cause, reason) => failures.rejected.push(Rejection { index, cause, reason }),
+            Self::Unavailable(reason) => {
+                let id = records.get(index).map_or("", |record| record.id.as_str());
+                return Err(SinkError::Unavailable(format!(
+                    "EventBridge did not take record {id}: {reason}"
+                )));
+            }
         }
-        EntryError::Unavailable(reason) => SinkError::Unavailable(format!(
-            "cannot find the event bus {bus:?}; the bus must exist, and the role needs \
-             events:DescribeEventBus: {reason}"
-        )),
+        Ok(())
+    }
+}
+
+/// An invalid name refuses the records for a bus, because no such bus can exist. A missing or forbidden bus rejects them.
+fn bus_error(bus: &str, code: Option<&str>, answer: &str) -> EntryError {
+    let reason = format!(
+        "cannot find the event bus {:?}; the bus must exist, and the role needs events:DescribeEventBus: {answer}",
+        shortened(&bus)
+    );
+    match code {
+        Some("ResourceNotFoundException" | "AccessDeniedException") => {
+            EntryError::Rejected(Cause::Destination, reason)
+        }
+        code => classify(code, reason),
     }
 }
 
@@ -220,7 +255,7 @@ fn calls(entries: Vec<Entry>) -> Vec<Vec<Entry>> {
 async fn put_or_split(client: &Client, call: &[Entry]) -> Vec<Result<(), EntryError>> {
     match put(client, call).await {
         Ok(results) => results,
-        Err(EntryError::Refused(_)) if call.len() > 1 => {
+        Err(EntryError::Refused(_) | EntryError::Rejected(..)) if call.len() > 1 => {
             let mut results = Vec::new();
             for single in call.chunks(1) {
                 results.extend(put(client, single).await.unwrap_or_else(|error| vec![Err(error)]));
@@ -256,6 +291,8 @@ async fn put(client: &Client, call: &[Entry]) -> Result<Vec<Result<(), EntryErro
 fn classify(code: Option<&str>, reason: String) -> EntryError {
     if code.is_some_and(|code| REFUSALS.contains(&code)) {
         EntryError::Refused(reason)
+    } else if code.is_some_and(|code| REJECTIONS.contains(&code)) {
+        EntryError::Rejected(Cause::Either, reason)
     } else {
         EntryError::Unavailable(reason)
     }
@@ -276,7 +313,6 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::position_file::tests::{records, refused};
 
     fn request_of(body: Value) -> PutEventsRequestEntry {
         request(&Record {
@@ -326,17 +362,19 @@ mod tests {
     }
 
     #[test]
-    fn invalid_name_of_a_bus_refuses_its_records_and_a_missing_bus_is_an_outage() {
-        let records = records(&[("a b", ""), ("core", ""), ("a b", "")]);
-        let error = |code| bus_error("a b", classify(Some(code), String::new()), &records);
-        assert_eq!(refused(Err(error("ValidationException"))), [0, 2]);
-        assert!(matches!(error("ResourceNotFoundException"), SinkError::Unavailable(_)));
+    fn invalid_name_of_a_bus_refuses_its_records_and_a_missing_bus_only_rejects_them() {
+        let error = |code| bus_error("a b", Some(code), "");
+        assert!(matches!(error("ValidationException"), EntryError::Refused(_)));
+        assert!(matches!(error("ResourceNotFoundException"), EntryError::Rejected(Cause::Destination, _)));
+        assert!(matches!(error("ExpiredTokenException"), EntryError::Unavailable(_)));
     }
 
     #[test]
     fn only_a_fault_of_the_record_makes_a_dead_letter() {
         assert_eq!(classify(Some("MalformedDetail"), String::new()), EntryError::Refused(String::new()));
-        for code in ["ThrottlingException", "InternalFailure", "NotAuthorizedForSourceException", "Unknown"] {
+        let denied = classify(Some("AccessDeniedException"), String::new());
+        assert_eq!(denied, EntryError::Rejected(Cause::Either, String::new()));
+        for code in ["ThrottlingException", "InternalFailure", "UnrecognizedClientException", "Unknown"] {
             assert_eq!(classify(Some(code), String::new()), EntryError::Unavailable(String::new()));
         }
     }

@@ -1,9 +1,11 @@
 //! An HTTP endpoint: POST requests with one envelope on each line, one request at a time and in order.
 //!
-//! Status 2xx accepts all lines of a request. After 400, 413, 415 or 422, the sink halves the request until it has
-//! found the single refused records. Any other status counts as an outage, and the sink follows no redirect. The
-//! position file moves after the whole batch, so a crash can repeat records.
+//! Status 2xx accepts all lines of a request. After a status that a record can cause, the sink halves the request until
+//! it has found the single records. 413 and 422 refuse a record. The other statuses only reject it, because an outage
+//! or wrong credentials can cause them too. The sink follows no redirect. The position file moves after the whole
+//! batch, so a crash can repeat records.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -20,7 +22,7 @@ use tokio::time::timeout;
 use super::Access;
 use crate::position_file::{PositionFile, blocking};
 use crate::reason::{shortened, with_causes};
-use crate::sink::{Batch, Position, Sink, SinkError};
+use crate::sink::{Batch, Cause, Failures, Position, Record, Rejection, Sink, SinkError};
 use crate::tls::read_file;
 
 /// The largest body of a request with several records, well below the 1 MiB that servers commonly allow.
@@ -29,7 +31,7 @@ const REQUEST_BYTES_MAX: usize = 256 * 1024;
 const RESPONSE_BYTES_MAX: usize = 64 * 1024;
 /// The longest path from a record, in bytes.
 const PATH_BYTES_MAX: usize = 1024;
-/// The number of refused records at which an attempt ends, so that they are stored before the search continues.
+/// The number of failed records at which an attempt ends, so that they are stored before the search continues.
 const REFUSALS_MAX: usize = 32;
 /// The time for connecting.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -44,8 +46,13 @@ pub struct HttpSink {
     access: Access,
     authorization_file: Option<PathBuf>,
     position: PositionFile,
-    /// The client. An outage drops it, so that the next attempt reads the credentials again.
+    /// The client. An outage or a rejected delivery drops it, so that the next request reads the credentials again.
     endpoint: Option<Endpoint>,
+    /// The ID of the first rejected record of the unfinished batch.
+    rejected: Option<String>,
+    /// The number of lines in the request that met an outage. The next attempt begins with half as many, so that the
+    /// error comes to name a record that breaks every request.
+    unanswered: Option<usize>,
 }
 
 /// A record as a line of a request.
@@ -60,6 +67,7 @@ struct Line {
 enum Answer {
     Accepted,
     Refused(String),
+    Rejected(Cause, String),
 }
 
 impl HttpSink {
@@ -82,7 +90,15 @@ impl HttpSink {
             return Err("ca, certificate and key need a URL that begins with https://".to_owned());
         }
         Endpoint::new(&access, authorization_file.as_deref())?;
-        Ok(Self { url, access, authorization_file, position, endpoint: None })
+        Ok(Self {
+            url,
+            access,
+            authorization_file,
+            position,
+            endpoint: None,
+            rejected: None,
+            unanswered: None,
+        })
     }
 
     /// Sends lines that have the same URL in one request.
@@ -98,42 +114,79 @@ impl HttpSink {
             }
         };
         let body: String = lines.iter().map(|line| line.text.as_str()).collect();
-        let answer = endpoint.send(last.url.clone(), body).await.map_err(|why| self.unavailable(&why))?;
+        let answer =
+            endpoint.send(last.url.clone(), body).await.map_err(|why| self.unavailable(lines, &why))?;
         self.endpoint = Some(endpoint);
         Ok(answer)
     }
 
-    /// Sends the lines in order. Returns no refused record only if the endpoint has accepted all lines.
-    async fn send_all(&mut self, lines: &[Line]) -> Result<Vec<(usize, String)>, SinkError> {
+    /// Sends the records in order. The first rejected record ends the call, unless the sink `passes_rejections`.
+    async fn send_all(&mut self, records: &[Record], passes_rejections: bool) -> Result<(), SinkError> {
         let started_at = Instant::now();
-        let mut refused = Vec::new();
-        let mut stack = requests(lines);
+        let mut failures = Failures::default();
+        let lines = self.lines(records, &mut failures);
+        let mut stack = requests(&lines);
         stack.reverse();
+        let mut lines_max = self.unanswered.take().map_or(usize::MAX, |lines| lines.div_ceil(2));
         while let Some(request) = stack.pop() {
+            let (first, second) = request.split_at(request.len() / 2);
+            if request.len() > lines_max {
+                stack.extend([second, first]);
+                continue;
+            }
+            lines_max = usize::MAX;
             match (self.send(request).await, request) {
                 (Ok(Answer::Accepted), _) => self.position.accept(request.iter().map(|line| line.id.clone())),
-                (Ok(Answer::Refused(reason)), [line]) => refused.push((line.index, reason)),
-                (Ok(Answer::Refused(_)), _) => {
-                    let (first, second) = request.split_at(request.len() / 2);
-                    stack.extend([second, first]);
+                (Ok(Answer::Refused(reason)), [line]) => failures.refused.push((line.index, reason)),
+                (Ok(Answer::Rejected(cause, reason)), [line]) => {
+                    failures.rejected.push(Rejection { index: line.index, cause, reason });
                 }
-                (Err(error), _) if refused.is_empty() => return Err(error),
+                (Ok(_), _) => stack.extend([second, first]),
+                (Err(error), _) if failures.refused.is_empty() && failures.rejected.is_empty() => {
+                    self.unanswered = Some(request.len());
+                    return Err(error);
+                }
                 // The next attempt reports the outage, if it lasts.
                 (Err(_), _) => break,
             }
-            // A slow endpoint must not let the time limit of the whole call discard the refusals.
-            if refused.len() >= REFUSALS_MAX
-                || (!refused.is_empty() && started_at.elapsed() >= REQUEST_TIMEOUT)
+            // A slow endpoint must not let the time limit of the whole call discard the failures.
+            let count = failures.refused.len() + failures.rejected.len();
+            if count >= REFUSALS_MAX
+                || (count > 0 && started_at.elapsed() >= REQUEST_TIMEOUT)
+                || !(passes_rejections || failures.rejected.is_empty())
             {
                 break;
             }
         }
-        Ok(refused)
+        failures.into_result()
     }
 
-    fn unavailable(&self, why: &str) -> SinkError {
+    /// Returns the lines that the endpoint still lacks, and refuses the records with an invalid path.
+    fn lines(&self, records: &[Record], failures: &mut Failures) -> Vec<Line> {
+        let mut lines = Vec::new();
+        for (index, record) in records.iter().enumerate() {
+            match with_path(&self.url, &record.to) {
+                Some(_) if self.position.is_accepted(&record.id) => {}
+                Some(url) => {
+                    lines.push(Line { index, id: record.id.clone(), url, text: format!("{}\n", record.body) })
+                }
+                None => failures.refused.push((
+                    index,
+                    "the path is invalid; use letters, digits and -._~ between slashes".to_owned(),
+                )),
+            }
+        }
+        lines
+    }
+
+    fn unavailable(&self, lines: &[Line], why: &str) -> SinkError {
         let host = self.url.authority().map_or("", |authority| authority.as_str());
-        SinkError::Unavailable(format!("cannot deliver to the endpoint at {host}: {why}"))
+        let records = match lines {
+            [first, .., last] => format!("records {} to {}", first.id, last.id),
+            [line] => format!("record {}", line.id),
+            [] => "records".to_owned(),
+        };
+        SinkError::Unavailable(format!("cannot deliver {records} to the endpoint at {host}: {why}"))
     }
 }
 
@@ -144,26 +197,28 @@ impl Sink for HttpSink {
 
     async fn deliver(&mut self, batch: Batch<'_>) -> Result<(), SinkError> {
         self.position.check(&batch).await?;
-        let mut refused = Vec::new();
-        let mut lines = Vec::new();
-        for (index, record) in batch.records.iter().enumerate() {
-            match with_path(&self.url, &record.to) {
-                Some(_) if self.position.is_accepted(&record.id) => {}
-                Some(url) => {
-                    lines.push(Line { index, id: record.id.clone(), url, text: format!("{}\n", record.body) })
-                }
-                None => refused.push((
-                    index,
-                    "the path is invalid; use letters, digits and -._~ between slashes".to_owned(),
-                )),
+        // Stopping at a rejection keeps the order through an outage. After a rejected record has become a dead letter,
+        // the sink collects the other rejections of the batch, so that they share one trial.
+        let passes_rejections =
+            self.rejected.as_ref().is_some_and(|id| batch.records.iter().all(|record| record.id != *id));
+        let result = self.send_all(batch.records, passes_rejections).await;
+        if let Err(SinkError::Rejected(rejections)) = &result {
+            self.endpoint = None;
+            if !passes_rejections {
+                let record = rejections.first().and_then(|first| batch.records.get(first.index));
+                self.rejected = record.map(|record| record.id.clone());
             }
         }
-        refused.extend(self.send_all(&lines).await?);
-        if !refused.is_empty() {
-            refused.sort();
-            return Err(SinkError::Refused(refused));
-        }
+        result?;
+        self.rejected = None;
         self.position.advance(&batch).await
+    }
+
+    async fn probe(&mut self, records: &[Record]) -> Result<(), SinkError> {
+        let accepted = self.position.replace_accepted(BTreeSet::new());
+        let result = self.send_all(records, true).await;
+        self.position.replace_accepted(accepted);
+        result
     }
 }
 
@@ -223,7 +278,7 @@ impl Endpoint {
     async fn send(&self, url: Uri, body: String) -> Result<Answer, String> {
         let mut request = Request::new(Full::new(Bytes::from(body)));
         *request.method_mut() = Method::POST;
-        *request.uri_mut() = url;
+        *request.uri_mut() = url.clone();
         request.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/x-ndjson"));
         if let Some(value) = &self.authorization {
             request.headers_mut().insert(AUTHORIZATION, value.clone());
@@ -238,16 +293,23 @@ impl Endpoint {
             Ok(Ok(body)) => body.to_bytes(),
             _ => Bytes::new(),
         };
+        let reason = || format!("HTTP {status}: {}", self.excerpt(&url, &body));
         match status.as_u16() {
             200..=299 => Ok(Answer::Accepted),
-            400 | 413 | 415 | 422 => Ok(Answer::Refused(format!("HTTP {status}: {}", self.excerpt(&body)))),
-            _ => Err(format!("the answer is HTTP {status}")),
+            401 | 407 | 408 | 429 | 503 | 504 => Err(format!("the answer is HTTP {status}")),
+            413 | 422 => Ok(Answer::Refused(reason())),
+            500.. => Ok(Answer::Rejected(Cause::Content, reason())),
+            _ => Ok(Answer::Rejected(Cause::Either, reason())),
         }
     }
 
-    /// Returns the start of a response, without the token, which a server may echo.
-    fn excerpt(&self, body: &[u8]) -> String {
+    /// Returns the start of a response, without the URL's path and query and the token, which a server may echo.
+    fn excerpt(&self, url: &Uri, body: &[u8]) -> String {
         let mut text = String::from_utf8_lossy(body).into_owned();
+        let parameters = url.query().unwrap_or_default().split('&');
+        for secret in parameters.chain([url.path()]).filter(|secret| secret.len() > 1) {
+            text = text.replace(secret, "…");
+        }
         if let Some(Ok(value)) = self.authorization.as_ref().map(HeaderValue::to_str)
             && let Some(token) = value.split_whitespace().next_back()
         {
@@ -268,4 +330,4 @@ fn authorization(path: &Path) -> Result<HeaderValue, String> {
 }
 
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;

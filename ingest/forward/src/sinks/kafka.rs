@@ -3,14 +3,14 @@
 //! The producer is idempotent, and the position file moves after all in-sync replicas have the batch. A crash or a lost
 //! acknowledgement can repeat records. The sink never writes to the chain's own topics.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use cybermesh_ingest::kafka::{Connection, KafkaError, Sender};
 use cybermesh_ingest::source::Record as KafkaRecord;
 
 use crate::position_file::{PositionFile, blocking};
-use crate::sink::{Batch, Position, Record, Sink, SinkError};
+use crate::sink::{Batch, Cause, Failures, Position, Record, Rejection, Sink, SinkError};
 use crate::tls::read_file;
 
 /// The prefixes of the topics that nodes read and write.
@@ -58,25 +58,56 @@ impl KafkaSink {
         blocking(connect).await?.map_err(SinkError::Unavailable)
     }
 
-    /// Writes the records, each with its index in the batch, and returns the refused records.
-    async fn write(&mut self, records: &[(usize, &Record)]) -> Result<Vec<(usize, String)>, SinkError> {
+    /// Writes the records that the brokers still lack. A chunk with a rejected record is the last, to keep the order.
+    async fn send(&mut self, records: &[Record]) -> Result<(), SinkError> {
+        let mut failures = Failures::default();
+        let mut pending = Vec::new();
+        for (index, record) in records.iter().enumerate() {
+            if let Some(reason) = topic_error(&record.to) {
+                failures.refused.push((index, reason.to_owned()));
+            } else if !self.position.is_accepted(&record.id) {
+                pending.push((index, record));
+            }
+        }
+        for chunk in pending.chunks(IN_FLIGHT_MAX) {
+            self.write(chunk, &mut failures).await?;
+            if !failures.rejected.is_empty() {
+                break;
+            }
+        }
+        failures.into_result()
+    }
+
+    /// Writes the records, each with its index in the batch.
+    async fn write(
+        &mut self,
+        records: &[(usize, &Record)],
+        failures: &mut Failures,
+    ) -> Result<(), SinkError> {
         let sender = self.take_sender().await?;
         let messages: Vec<_> = records.iter().map(|(_, record)| message(record)).collect();
         let (sender, results) = blocking(move || produce(sender, &messages)).await?;
         self.sender = sender;
-        let mut refused = Vec::new();
-        let mut failure = None;
-        for ((index, record), result) in records.iter().zip(results) {
-            match result {
-                Ok(()) => self.position.accept([record.id.clone()]),
-                Err(error) if error.refuses_record() => refused.push((*index, error.to_string())),
-                Err(error) => failure = failure.or(Some((&record.to, error))),
+        let mut outage = None;
+        for (&(index, record), result) in records.iter().zip(results) {
+            let Err(error) = result else {
+                self.position.accept([record.id.clone()]);
+                continue;
+            };
+            if error.refuses_record() {
+                failures.refused.push((index, error.to_string()));
+            } else if error.rejects_topic() {
+                let reason =
+                    format!("cannot write to the topic {}: {error}; check the topic and its ACLs", record.to);
+                failures.rejected.push(Rejection { index, cause: Cause::Destination, reason });
+            } else if outage.is_none() {
+                outage = Some(format!(
+                    "cannot write record {} to the topic {}: {error}; check the brokers",
+                    record.id, record.to
+                ));
             }
         }
-        let Some((topic, error)) = failure else { return Ok(refused) };
-        Err(SinkError::Unavailable(format!(
-            "cannot write to the topic {topic}: {error}; check the brokers, and the topic and its ACLs"
-        )))
+        outage.map_or(Ok(()), |error| Err(SinkError::Unavailable(error)))
     }
 }
 
@@ -87,23 +118,15 @@ impl Sink for KafkaSink {
 
     async fn deliver(&mut self, batch: Batch<'_>) -> Result<(), SinkError> {
         self.position.check(&batch).await?;
-        let mut refused = Vec::new();
-        let mut pending = Vec::new();
-        for (index, record) in batch.records.iter().enumerate() {
-            if let Some(reason) = topic_error(&record.to) {
-                refused.push((index, reason.to_owned()));
-            } else if !self.position.is_accepted(&record.id) {
-                pending.push((index, record));
-            }
-        }
-        for chunk in pending.chunks(IN_FLIGHT_MAX) {
-            refused.extend(self.write(chunk).await?);
-        }
-        if !refused.is_empty() {
-            refused.sort();
-            return Err(SinkError::Refused(refused));
-        }
+        self.send(batch.records).await?;
         self.position.advance(&batch).await
+    }
+
+    async fn probe(&mut self, records: &[Record]) -> Result<(), SinkError> {
+        let accepted = self.position.replace_accepted(BTreeSet::new());
+        let result = self.send(records).await;
+        self.position.replace_accepted(accepted);
+        result
     }
 }
 
@@ -150,20 +173,23 @@ fn produce(
     sender: Sender,
     messages: &[(String, KafkaRecord)],
 ) -> (Option<Sender>, Vec<Result<(), KafkaError>>) {
-    let failed =
-        |result: &Result<(), KafkaError>| result.as_ref().is_err_and(|error| !error.refuses_record());
+    let is_outage = |result: &Result<(), KafkaError>| {
+        result.as_ref().is_err_and(|error| !error.refuses_record() && !error.rejects_topic())
+    };
     let mut results = sender.deliver(messages);
-    let mut usable = !results.iter().any(failed);
+    let mut usable = !results.iter().any(is_outage);
     // A broker refuses a whole producer batch for its size, so only a refusal of the message alone counts.
     for (result, message) in results.iter_mut().zip(messages) {
         if usable
-            && result.is_err()
+            && result.as_ref().is_err_and(KafkaError::refuses_record)
             && let Some(alone) = sender.deliver(std::slice::from_ref(message)).pop()
         {
-            usable = !failed(&alone);
+            usable = !is_outage(&alone);
             *result = alone;
         }
     }
+    // A sender remembers a missing topic for minutes.
+    usable &= !results.iter().any(|result| result.as_ref().is_err_and(KafkaError::rejects_topic));
     (usable.then_some(sender), results)
 }
 

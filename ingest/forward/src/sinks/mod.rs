@@ -11,7 +11,7 @@ use std::path::PathBuf;
 
 use crate::position_file::PositionFile;
 use crate::rows::RowSource;
-use crate::sink::{Batch, Position, Sink, SinkError};
+use crate::sink::{Batch, Position, Record, Sink, SinkError};
 use crate::tls::read_file;
 
 /// The files with which a sink authenticates. They are read at each connect, so an operator can rotate them.
@@ -182,6 +182,17 @@ impl<R: RowSource> Sink for AnySink<R> {
             Self::Http(sink) => sink.deliver(batch).await,
             #[cfg(feature = "aws")]
             Self::EventBridge(sink) => sink.deliver(batch).await,
+        }
+    }
+
+    async fn probe(&mut self, records: &[Record]) -> Result<(), SinkError> {
+        match self {
+            Self::Redis(sink) => sink.probe(records).await,
+            Self::Postgres(sink) => sink.probe(records).await,
+            Self::Kafka(sink) => sink.probe(records).await,
+            Self::Http(sink) => sink.probe(records).await,
+            #[cfg(feature = "aws")]
+            Self::EventBridge(sink) => sink.probe(records).await,
         }
     }
 }

@@ -16,7 +16,7 @@ use crate::archive::head::Head;
 use crate::archive::mapping::{height_rows, snapshot_row, state_row, validator_rows};
 use crate::archive::row_reader::{RowPlan, RowReader};
 use crate::rows::RowSource;
-use crate::sink::{Batch, Position, Sink, SinkError};
+use crate::sink::{Batch, Position, Record, Sink, SinkError};
 use crate::source::ProvenHeight;
 
 /// The longest wait for a TCP connection, unless the URL has `connect_timeout`.
@@ -147,6 +147,10 @@ impl<R: RowSource> Sink for PostgresSink<R> {
             self.database = Some(database);
         }
         result
+    }
+
+    async fn probe(&mut self, _records: &[Record]) -> Result<(), SinkError> {
+        Err(SinkError::Unavailable("the archive takes only whole heights".to_owned()))
     }
 }
 

@@ -22,7 +22,7 @@ use redis::{
 use super::Access;
 use crate::position_file::blocking;
 use crate::reason::shortened;
-use crate::sink::{Batch, Position, Record, Sink, SinkError};
+use crate::sink::{Batch, Cause, Failures, Position, Record, Rejection, Sink, SinkError};
 use crate::tls::read_file;
 
 /// The prefix of the sinks' position keys.
@@ -116,36 +116,41 @@ impl RedisSink {
 
     /// Decides from the replies to [`Self::opening`] whether the batch may be written.
     fn check(&self, batch: &Batch<'_>, replies: &[Value]) -> Result<(), SinkError> {
-        first_error(replies)?;
-        let mut replies = replies.iter();
-        if batch.end().is_some() && self.parse_position(replies.nth(1))? != batch.after {
+        let position_replies = if batch.end().is_some() { 2 } else { 0 };
+        let (position, replies) = replies.split_at_checked(position_replies).ok_or_else(unexpected_reply)?;
+        first_error(position)?;
+        if batch.end().is_some() && self.parse_position(position.get(1))? != batch.after {
             return Err(SinkError::Moved);
         }
+        let (multi, replies) = replies.split_last().ok_or_else(unexpected_reply)?;
+        first_error([multi])?;
+        first_error(replies.iter().filter(|reply| denial(reply).is_none()))?;
         let types: BTreeMap<&str, &Value> = streams(batch.records).into_iter().zip(replies).collect();
-        let mut refused = Vec::new();
+        let mut failures = Failures::default();
         for (index, record) in batch.records.iter().enumerate() {
             match types.get(record.to.as_str()) {
                 Some(Value::SimpleString(kind)) if kind == "stream" || kind == "none" => {}
                 Some(Value::SimpleString(kind)) => {
-                    refused
-                        .push((index, format!("WRONGTYPE: the key is a {}, not a stream", shortened(kind))));
+                    let reason = format!("WRONGTYPE: the key is a {}, not a stream", shortened(kind));
+                    failures.refused.push((index, reason));
                 }
-                Some(_) => return Err(unexpected_reply()),
+                Some(reply) => {
+                    let reason = denial(reply).ok_or_else(unexpected_reply)?;
+                    failures.rejected.push(Rejection { index, cause: Cause::Destination, reason });
+                }
                 None => {
-                    refused.push((index, "the stream's name is empty or reserved for positions".to_owned()))
+                    let reason = "the stream's name is empty or reserved for positions".to_owned();
+                    failures.refused.push((index, reason));
                 }
             }
         }
-        if refused.is_empty() { Ok(()) } else { Err(SinkError::Refused(refused)) }
+        failures.into_result()
     }
 
     /// Returns the commands that write the batch and close the transaction.
     fn closing(&self, batch: &Batch<'_>) -> Pipeline {
-        let mut commands = redis::pipe();
-        for record in batch.records.iter().filter(|record| !self.written.contains(&record.id)) {
-            commands.cmd("XADD").arg(&record.to).arg("*").arg("id").arg(&record.id);
-            commands.arg("json").arg(&record.body);
-        }
+        let mut commands =
+            additions(batch.records.iter().filter(|record| !self.written.contains(&record.id)));
         if let Some(end) = batch.end() {
             commands.cmd("SET").arg(&self.position_key).arg(format!("{} {}", end.height.get(), end.block));
         }
@@ -156,6 +161,9 @@ impl RedisSink {
     /// Evaluates the replies to [`Self::closing`].
     fn conclude(&mut self, batch: &Batch<'_>, replies: &[Value]) -> Result<(), SinkError> {
         // An error while commands are queued, such as OOM or READONLY, discards the whole transaction.
+        let queued =
+            batch.records.iter().enumerate().filter(|(_, record)| !self.written.contains(&record.id));
+        check_permissions(queued.map(|(index, _)| index), replies)?;
         first_error(replies)?;
         let results = match replies.last() {
             Some(Value::Array(results)) if results.len() + 1 == replies.len() => results,
@@ -230,6 +238,48 @@ impl Sink for RedisSink {
         self.connection = Some(connection);
         Ok(())
     }
+
+    /// Redis checks the permissions when it queues a command. The probe then closes its connection, which discards the
+    /// transaction.
+    async fn probe(&mut self, records: &[Record]) -> Result<(), SinkError> {
+        let batch = Batch { after: None, heights: &[], records };
+        let mut connection = self.take_connection().await?;
+        let replies = query(&mut connection, self.opening(&batch)).await?;
+        self.check(&batch, &replies)?;
+        let replies = query(&mut connection, additions(records)).await?;
+        check_permissions(0..records.len(), &replies)?;
+        first_error(&replies)
+    }
+}
+
+fn additions<'a>(records: impl IntoIterator<Item = &'a Record>) -> Pipeline {
+    let mut commands = redis::pipe();
+    for record in records {
+        commands.cmd("XADD").arg(&record.to).arg("*").arg("id").arg(&record.id);
+        commands.arg("json").arg(&record.body);
+    }
+    commands
+}
+
+/// Rejects the records, given by their indexes, for whose XADD the user lacks the permission.
+fn check_permissions(indexes: impl Iterator<Item = usize>, replies: &[Value]) -> Result<(), SinkError> {
+    let mut failures = Failures::default();
+    for (index, reply) in indexes.zip(replies) {
+        if let Some(reason) = denial(reply) {
+            failures.rejected.push(Rejection { index, cause: Cause::Destination, reason });
+        }
+    }
+    failures.into_result()
+}
+
+/// Returns the reason if a reply says that the user lacks a permission.
+fn denial(reply: &Value) -> Option<String> {
+    match reply {
+        Value::ServerError(error) if error.code() == "NOPERM" => {
+            Some(format!("Redis refuses a command: {}", shortened(error)))
+        }
+        _ => None,
+    }
 }
 
 /// Returns the distinct destinations whose names are allowed.
@@ -250,7 +300,7 @@ async fn query(
     })
 }
 
-fn first_error(replies: &[Value]) -> Result<(), SinkError> {
+fn first_error<'a>(replies: impl IntoIterator<Item = &'a Value>) -> Result<(), SinkError> {
     for reply in replies {
         if let Value::ServerError(error) = reply {
             return Err(SinkError::Unavailable(format!("Redis refuses a command: {}", shortened(error))));
@@ -268,7 +318,7 @@ fn unexpected_reply() -> SinkError {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::position_file::tests::{one_height, records, refused};
+    use crate::position_file::tests::{one_height, records, refused, rejected};
 
     fn sink() -> RedisSink {
         RedisSink::new("a", "redis://127.0.0.1", Access::default()).unwrap()
@@ -296,6 +346,19 @@ mod tests {
         assert_eq!(names(&sink().opening(&batch)), ["WATCH", "GET", "TYPE", "TYPE", "TYPE", "MULTI"]);
         let replies = replies(&["+OK", "$-1", "+none", "+hash", "+stream", "+OK"]);
         assert_eq!(refused(sink().check(&batch, &replies)), [0, 1, 4]);
+    }
+
+    #[test]
+    fn forbidden_stream_rejects_its_records_and_a_forbidden_position_is_an_outage() {
+        let (heights, records) = (one_height(), records(&[("a", ""), ("b", ""), ("a", "")]));
+        let batch = Batch { after: None, heights: &heights, records: &records };
+        let denied = "-NOPERM no permissions to access a key";
+        assert_eq!(rejected(sink().check(&batch, &replies(&["+OK", "$-1", denied, "+none", "+OK"]))), [0, 2]);
+        let read_only = replies(&["+QUEUED", denied, "+QUEUED", "+QUEUED", "-EXECABORT discarded"]);
+        assert_eq!(rejected(sink().conclude(&batch, &read_only)), [1]);
+        for list in [[denied, denied, denied, "+none", "+OK"], ["+OK", "$-1", "+none", "+none", denied]] {
+            assert!(matches!(sink().check(&batch, &replies(&list)), Err(SinkError::Unavailable(_))));
+        }
     }
 
     #[test]

@@ -3,7 +3,9 @@
 //! ```text
 //!   ask for the position ─▶ read heights ─▶ render ─▶ deliver ─┐
 //!        ▲                       ▲─────────────── accepted ────┤
-//!        ├─ store dead letters ◀───────────────── refused ─────┤
+//!        ├─ store dead letters ◀──────── refused, skipped ─────┤
+//!        │          ▲ confirmed                                │
+//!        ├─ pause ◀─┴─ trial ◀────────────────── rejected ─────┤
 //!        └─ pause ◀────────────────────── unavailable, moved ──┘
 //! ```
 //!
@@ -14,26 +16,23 @@ use std::collections::BTreeSet;
 use std::pin::pin;
 use std::time::{Duration, Instant};
 
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
-use cybermesh_proto::Height;
-use cybermesh_proto::consensus::Decision;
-use cybermesh_proto::message::pb::control::v1::Leaf;
-use serde_json::Value;
-
-use crate::clock::{Timing, now_ms, pause};
+use crate::clock::{Timing, pause};
 use crate::dead::{Appended, DEAD_BYTES_MAX, DeadLetter, DeadLetterFile, UNFIT_BYTES_MAX};
 use crate::files::SinkFiles;
 use crate::metrics::SinkMetrics;
 use crate::position_file::PositionFile;
-use crate::reader::{Reader, time_ms};
-use crate::route::{Route, Routed};
+use crate::reader::Reader;
+use crate::render::{Refusal, Rendered, render};
+use crate::route::Route;
 use crate::settings::Begin;
-use crate::sink::{Batch, Position, Record, Sink, SinkError};
-use crate::source::{ProvenHeight, Source};
+use crate::sink::{Batch, Position, RecordId, Sink, SinkError};
+use crate::skip::skipped_records;
+use crate::source::Source;
+use trial::Trial;
 
 #[cfg(test)]
 pub(crate) mod tests;
+mod trial;
 
 /// At shutdown a running delivery gets 5 s to finish, so that a restart rarely repeats records.
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(5);
@@ -62,6 +61,7 @@ pub struct Task<S, K> {
     reader: Reader<S>,
     sink: K,
     refused: RefusedRecords,
+    trial: Trial,
     /// The content of `NAME.begin`, which stands in for a missing position.
     begin: Option<Position>,
     position: Option<Position>,
@@ -69,6 +69,8 @@ pub struct Task<S, K> {
     knows_position: bool,
     /// The number of failures in a row.
     failures: u32,
+    /// The start of the first of these failed attempts.
+    failing_since: Option<Instant>,
     /// The start of the current attempt.
     started_at: Instant,
     /// The time at which the current outage was last logged.
@@ -87,10 +89,12 @@ impl<S: Source, K: Sink> Task<S, K> {
                 ids: BTreeSet::new(),
                 unsaved: Vec::new(),
             },
+            trial: Trial::default(),
             begin: None,
             position: None,
             knows_position: false,
             failures: 0,
+            failing_since: None,
             started_at: Instant::now(),
             logged_at: None,
             options,
@@ -125,7 +129,9 @@ impl<S: Source, K: Sink> Task<S, K> {
                 }
                 Err(SinkError::Refused(_)) => Duration::ZERO,
                 Err(SinkError::Moved) => self.options.timing.pause_min,
-                Err(SinkError::Unavailable(error)) => self.count_failure(&error),
+                Err(error @ (SinkError::Unavailable(_) | SinkError::Rejected(_))) => {
+                    self.count_failure(&error.to_string())
+                }
                 Err(SinkError::Conflict(error)) => {
                     tracing::error!(event = "sink_stopped", sink = self.name(), error = error.as_str());
                     self.options.metrics.delay.start();
@@ -142,7 +148,14 @@ impl<S: Source, K: Sink> Task<S, K> {
 
     /// Waits until the position and the heights that follow it are known.
     async fn prepare(&mut self, wait: Duration) -> Result<(), SinkError> {
-        if !wait.is_zero() {
+        if self.failures > 0
+            && let Some(route) = &self.options.route
+        {
+            let search = self.trial.look_ahead(route, &mut self.reader);
+            let limit = wait.max(self.options.timing.trial_after);
+            // The search continues in the next pause if its time runs out.
+            let (_in_time, ()) = tokio::join!(tokio::time::timeout(limit, search), pause(wait));
+        } else if !wait.is_zero() {
             pause(wait).await;
         }
         self.started_at = Instant::now();
@@ -178,47 +191,67 @@ impl<S: Source, K: Sink> Task<S, K> {
 
     /// Makes one attempt. The envelopes are rendered anew, because `qsl` signs the time of sending.
     async fn deliver(&mut self) -> Result<(), SinkError> {
-        let heights = self.reader.batch();
-        let Rendered { records, origins, unfit } = match &self.options.route {
+        let (heights, timing) = (self.reader.batch(), self.options.timing);
+        let mut rendered = match &self.options.route {
             Some(route) => render(route, heights, &self.refused.ids),
             None => Rendered::default(),
         };
-        self.refused.store_unfit(unfit, &self.options);
-        let batch = Batch { after: self.position, heights, records: &records };
-        let result = self.options.timing.limit(self.sink.deliver(batch)).await;
-        match &result {
-            Ok(()) => {
-                let count = match self.options.route {
-                    Some(_) => records.len(),
-                    None => heights.iter().map(|height| height.leaves.len()).sum(),
-                };
-                self.options.metrics.records.inc_by(count as u64);
-                self.position = batch.end();
+        self.refused.store_unfit(std::mem::take(&mut rendered.unfit), &self.options);
+        let batch = Batch { after: self.position, heights, records: &rendered.records };
+        let mut result = timing.limit(self.sink.deliver(batch)).await;
+        let failing_for = self.failing_since.unwrap_or(self.started_at).elapsed();
+        let mut refused = match &result {
+            Err(SinkError::Refused(reasons)) => reasons.clone(),
+            Err(SinkError::Rejected(_) | SinkError::Unavailable(_)) => {
+                skipped(&self.options.files, &rendered)?
             }
-            Err(SinkError::Refused(reasons)) => {
-                let refusal = |(index, reason): &(usize, String)| {
-                    Some((*origins.get(*index)?, records.get(*index)?.to.clone(), reason.clone()))
-                };
-                let refusals: Vec<_> = reasons.iter().filter_map(refusal).collect();
-                if refusals.is_empty() {
-                    return Err(SinkError::Unavailable(
-                        "the system refused a batch, but named no record".into(),
-                    ));
-                }
-                let dead_letters = self.refused.leave_out(refusals);
-                self.refused.unsaved.extend(dead_letters);
-                self.refused.store_unsaved(&self.options)?;
-            }
-            Err(_) => {}
+            _ => Vec::new(),
+        };
+        if let (Err(SinkError::Rejected(rejections)), Some(route), Some(end)) =
+            (&result, &self.options.route, batch.end())
+            && refused.is_empty()
+            && failing_for >= timing.trial_after
+        {
+            let system = (&mut self.sink, route, timing);
+            refused = self.trial.run(system, &rendered, end.height.next(), rejections).await;
+        } else if !refused.is_empty() || !matches!(result, Err(SinkError::Unavailable(_))) {
+            // An outage in between, such as a rate limit, does not restart the search for a witness.
+            self.trial.end();
+        }
+        let refusals: Vec<_> =
+            refused.iter().filter_map(|(index, reason)| rendered.refusal(*index, reason)).collect();
+        if !refusals.is_empty() {
+            let dead_letters = self.refused.leave_out(refusals);
+            self.refused.unsaved.extend(dead_letters);
+            self.refused.store_unsaved(&self.options)?;
+            result = Err(SinkError::Refused(refused));
+        } else if matches!(result, Err(SinkError::Refused(_))) {
+            return Err(SinkError::Unavailable("the system refused a batch, but named no record".into()));
+        }
+        if result.is_ok() {
+            let count = match self.options.route {
+                Some(_) => rendered.records.len(),
+                None => heights.iter().map(|height| height.leaves.len()).sum(),
+            };
+            self.options.metrics.records.inc_by(count as u64);
+            self.position = batch.end();
+        }
+        if let Err(SinkError::Rejected(rejections)) = &result
+            && let Some(first) = rejections.first()
+            && let Some(record) = rendered.records.get(first.index)
+        {
+            result =
+                Err(SinkError::Unavailable(format!("record {} is rejected: {}", record.id, first.reason)));
         }
         if let Some(first) = heights.first() {
-            self.refused.ids.retain(|(height, _)| *height >= first.decision.height);
+            self.refused.ids.retain(|id| id.height >= first.decision.height);
         }
         result
     }
 
     /// Counts and logs a failure, and returns the pause before the next attempt.
     fn count_failure(&mut self, error: &str) -> Duration {
+        self.failing_since.get_or_insert(self.started_at);
         self.options.metrics.failures.inc();
         self.options.metrics.delay.start();
         if self.logged_at.is_none_or(|at| at.elapsed() >= LOG_INTERVAL) {
@@ -231,71 +264,29 @@ impl<S: Source, K: Sink> Task<S, K> {
     }
 
     fn end_outage(&mut self) {
-        self.failures = 0;
+        (self.failures, self.failing_since) = (0, None);
         if self.logged_at.take().is_some() {
             tracing::info!(event = "sink_recovered", sink = self.name());
         }
     }
 }
 
-/// An outbound record within its height.
-#[derive(Clone, Copy)]
-struct Origin<'a> {
-    decision: &'a Decision,
-    index: u32,
-    leaf: &'a Leaf,
-}
-
-impl Origin<'_> {
-    fn id(self) -> String {
-        format!("{}-{}", self.decision.height, self.index)
-    }
-
-    fn json(self) -> Value {
-        crate::json::record(self.decision.height, time_ms(self.decision), self.index, self.leaf)
-    }
-}
-
-/// A record that becomes a dead letter, with its destination and the reason.
-type Refusal<'a> = (Origin<'a>, String, String);
-
-/// The records of one attempt.
-#[derive(Default)]
-struct Rendered<'a> {
-    records: Vec<Record>,
-    /// The origin of each record.
-    origins: Vec<Origin<'a>>,
-    /// The records that do not fit the envelope.
-    unfit: Vec<Refusal<'a>>,
-}
-
-fn render<'a>(route: &Route, heights: &'a [ProvenHeight], refused: &BTreeSet<(Height, u32)>) -> Rendered<'a> {
-    let mut rendered = Rendered::default();
-    for ProvenHeight { decision, leaves, .. } in heights {
-        for (index, leaf) in (0_u32..).zip(leaves) {
-            if !route.has_topic(&leaf.topic) || refused.contains(&(decision.height, index)) {
-                continue;
-            }
-            let origin = Origin { decision, index, leaf };
-            match route.apply(origin.json(), now_ms()) {
-                Routed::Deliver { to, body } => {
-                    let body = body.to_string();
-                    rendered.records.push(Record { id: origin.id(), to, key: leaf.key.clone(), body });
-                    rendered.origins.push(origin);
-                }
-                Routed::DeadLetter { to, reason } => rendered.unfit.push((origin, to, reason)),
-                Routed::Skip(_) => {}
-            }
-        }
-    }
-    rendered
+/// Returns the records of a failed attempt that the operator has named with `forward skip`.
+fn skipped(files: &SinkFiles, rendered: &Rendered<'_>) -> Result<Vec<(usize, String)>, SinkError> {
+    let ids = skipped_records(files).map_err(|error| {
+        let path = files.path("skip");
+        SinkError::Unavailable(format!("cannot read {}: {error}; correct or delete the file", path.display()))
+    })?;
+    let ids = BTreeSet::from_iter(ids);
+    let named = rendered.origins.iter().enumerate().filter(|(_, origin)| ids.contains(&origin.id()));
+    Ok(named.map(|(index, _)| (index, "an operator has skipped the record".to_owned())).collect())
 }
 
 /// The dead letters of a task.
 struct RefusedRecords {
     file: DeadLetterFile,
-    /// The heights and indexes of the recent dead letters, which the next attempt leaves out.
-    ids: BTreeSet<(Height, u32)>,
+    /// The IDs of the recent dead letters, which the next attempt leaves out.
+    ids: BTreeSet<RecordId>,
     /// The system's refusals that the file still lacks. The task makes no attempt before they are stored, because the
     /// position in Redis may already have passed them.
     unsaved: Vec<DeadLetter>,
@@ -306,9 +297,8 @@ impl RefusedRecords {
     fn leave_out(&mut self, refusals: Vec<Refusal<'_>>) -> Vec<DeadLetter> {
         let mut dead_letters = Vec::new();
         for (origin, to, reason) in refusals {
-            self.ids.insert((origin.decision.height, origin.index));
-            let (key, record) = (STANDARD.encode(&origin.leaf.key), origin.json().to_string());
-            dead_letters.push(DeadLetter { id: origin.id(), to, reason, key, record });
+            self.ids.insert(origin.id());
+            dead_letters.push(origin.dead_letter(to, reason));
         }
         dead_letters
     }

@@ -1,21 +1,27 @@
 //! Runs the delivery loop and the retry between a chain and a system in memory.
 
+mod trials;
+
 use std::collections::VecDeque;
 use std::sync::LazyLock;
 
 use cybermesh_fixtures::chain::Chain;
 use cybermesh_fixtures::cluster::{genesis, members};
+use cybermesh_proto::consensus::Decision;
 use cybermesh_proto::keys::Scheme;
-use cybermesh_proto::{Digest, TimeUs};
+use cybermesh_proto::message::pb::control::v1::Leaf;
+use cybermesh_proto::{Digest, Height, TimeUs};
 use prometheus::Registry;
 use tempfile::TempDir;
 use tokio::sync::Notify;
 
 use super::*;
 use crate::envelope::Envelope;
+use crate::render::Origin;
 use crate::retry::{Retried, retry_dead_letters};
 use crate::route::{Format, Selection};
-use crate::source::SourceError;
+use crate::sink::Record;
+use crate::source::{ProvenHeight, SourceError};
 
 const TIMING: Timing =
     Timing { pause_min: Duration::from_millis(1), pause_max: Duration::from_millis(2), ..Timing::RECORDS };
@@ -134,6 +140,10 @@ impl Sink for &mut System<'_> {
                 Ok(())
             }
         }
+    }
+
+    async fn probe(&mut self, _records: &[Record]) -> Result<(), SinkError> {
+        panic!("this system rejects no record")
     }
 }
 

@@ -7,13 +7,13 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
-use cybermesh_forward::{Routed, SinkFiles, Timing, retry_dead_letters};
+use cybermesh_forward::{RecordId, Routed, SinkFiles, Timing, retry_dead_letters, skip_records};
 use serde_json::{Map, Value, json};
 
 use super::failure::{Exit, Failure};
 use super::files;
 use super::nodes::{NodeArgs, block_on};
-use super::output::Answer;
+use super::output::{Answer, plural};
 use super::passphrase::PassphraseFile;
 use crate::time::now_ms;
 
@@ -55,6 +55,8 @@ enum Command {
     Check(Check),
     /// Send the dead letters of a sink again. The forwarder may keep running.
     Retry(Retry),
+    /// Store records that block a sink as dead letters, so that the sink continues. The forwarder may keep running.
+    Skip(Skip),
 }
 
 #[derive(Args)]
@@ -82,10 +84,26 @@ struct Retry {
     passphrase: PassphraseFile,
 }
 
+#[derive(Args)]
+struct Skip {
+    /// Name of the sink.
+    name: String,
+    /// IDs of the records, such as 120-3. The log line `sink_unavailable` names a record that blocks the sink.
+    #[arg(required = true, value_name = "ID")]
+    ids: Vec<RecordId>,
+    /// Configuration file with the sinks.
+    #[arg(long, value_name = "FILE")]
+    config: PathBuf,
+    /// The forwarder's folder for positions and dead letters.
+    #[arg(long, value_name = "DIR")]
+    data: PathBuf,
+}
+
 pub(super) fn run(forward: &Forward) -> Result<Answer, Failure> {
     match (&forward.command, &forward.config, &forward.data) {
         (Some(Command::Check(arguments)), ..) => check(arguments),
         (Some(Command::Retry(arguments)), ..) => retry(arguments),
+        (Some(Command::Skip(arguments)), ..) => skip(arguments),
         (None, Some(config), Some(data)) => serve::serve(forward, config, data),
         (None, ..) => {
             Err(Failure::usage("--config and --data are required", "see `cybermesh forward --help`"))
@@ -133,18 +151,38 @@ fn read_record(file: &Path) -> Result<Value, Failure> {
     Ok(Value::Object(record))
 }
 
+fn is_archive(name: &str) -> Failure {
+    Failure::usage(
+        format!("the sink {name} is an archive, which takes only whole heights"),
+        "name another sink",
+    )
+}
+
+/// Names the files of a sink in the forwarder's folder, which must exist.
+fn existing_files(data: &Path, name: &str) -> Result<SinkFiles, Failure> {
+    if matches!(data.try_exists(), Ok(false)) {
+        let what = format!("the folder {} does not exist", data.display());
+        return Err(Failure::not_found(what).with_remedy("pass the forwarder's folder as --data"));
+    }
+    Ok(SinkFiles::new(data, name))
+}
+
+fn skip(Skip { name, ids, config, data }: &Skip) -> Result<Answer, Failure> {
+    if setup::find(&setup::settings(config)?, name)?.system.is_archive() {
+        return Err(is_archive(name));
+    }
+    let files = existing_files(data, name)?;
+    skip_records(&files, ids).map_err(|error| Failure::file(&files.path("skip"), &error))?;
+    let records = plural(ids.len(), "record");
+    let answer = Answer::new(format!("the sink {name} skips {records} at its next failed attempt"));
+    Ok(answer.field("dead letters", files.path("dead").display().to_string()))
+}
+
 fn retry(arguments: &Retry) -> Result<Answer, Failure> {
     let sinks = setup::settings(&arguments.config)?;
     let settings = setup::find(&sinks, &arguments.name)?;
-    let (Some(route), _) = setup::route(settings, &arguments.passphrase)? else {
-        let what = format!("the sink {} is an archive, which has no dead letters", settings.name);
-        return Err(Failure::usage(what, "name another sink"));
-    };
-    if matches!(arguments.data.try_exists(), Ok(false)) {
-        let what = format!("the folder {} does not exist", arguments.data.display());
-        return Err(Failure::not_found(what).with_remedy("pass the forwarder's folder as --data"));
-    }
-    let files = SinkFiles::new(&arguments.data, &settings.name);
+    let route = setup::route(settings, &arguments.passphrase)?.0.ok_or_else(|| is_archive(&settings.name))?;
+    let files = existing_files(&arguments.data, &settings.name)?;
     let mut sink = setup::sink(settings, &files, None)?;
     let _lock = files.try_lock("retry.lock").map_err(|error| {
         Failure::lock(&files.path("retry.lock"), &error, "wait until the other retry ends")

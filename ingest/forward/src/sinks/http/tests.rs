@@ -15,27 +15,27 @@ use tokio::net::TcpListener;
 
 use super::{HttpSink, REFUSALS_MAX, REQUEST_BYTES_MAX, with_path};
 use crate::position_file::PositionFile;
-use crate::position_file::tests::{one_height, records, refused};
+use crate::position_file::tests::{one_height, records, refused, rejected};
 use crate::sink::{Batch, Sink as _, SinkError};
 use crate::sinks::Access;
 
-/// A server that answers 422 to the word `bad`, else 429 to `busy`, and echoes the `Authorization` header.
-#[derive(Default)]
-struct Server {
-    /// The status of all answers, if set.
-    status: Option<u16>,
+/// A server that answers 422 to the word `bad`, else 429 to `busy`, and echoes the target and the token.
+pub(crate) struct Server {
+    /// Chooses another status, by the target and the body of a request.
+    pub(crate) status: Status,
     authorization: &'static str,
     /// The target and the body of each accepted request.
-    accepted: Vec<(String, String)>,
+    pub(crate) accepted: Vec<(String, String)>,
 }
 
-type Shared = Arc<Mutex<Server>>;
+type Status = Box<dyn FnMut(&str, &str) -> Option<u16> + Send>;
+pub(crate) type Shared = Arc<Mutex<Server>>;
 
 async fn answer(server: Shared, request: Request<Incoming>) -> Result<Response<Full<Bytes>>, Infallible> {
     let (head, body) = request.into_parts();
     let body = String::from_utf8(body.collect().await.unwrap().to_bytes().to_vec()).unwrap();
     let mut server = server.lock().unwrap();
-    let status = match server.status {
+    let status = match (server.status)(head.uri.path(), &body) {
         Some(status) => status,
         None if head.headers[AUTHORIZATION] != server.authorization => 401,
         None if head.headers[CONTENT_TYPE] != "application/x-ndjson" => 415,
@@ -46,14 +46,17 @@ async fn answer(server: Shared, request: Request<Incoming>) -> Result<Response<F
             202
         }
     };
-    let echo = Full::new(Bytes::copy_from_slice(head.headers[AUTHORIZATION].as_bytes()));
+    let echo =
+        Full::new(Bytes::from(format!("{} {}", head.uri, head.headers[AUTHORIZATION].to_str().unwrap())));
     Ok(Response::builder().status(status).body(echo).unwrap())
 }
 
-async fn start() -> (HttpSink, Shared, TempDir) {
+pub(crate) async fn start() -> (HttpSink, Shared, TempDir) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}/in?key=hidden", listener.local_addr().unwrap());
-    let server = Arc::new(Mutex::new(Server { authorization: "Bearer secret", ..Server::default() }));
+    let server =
+        Server { status: Box::new(|_, _| None), authorization: "Bearer secret", accepted: Vec::new() };
+    let server = Arc::new(Mutex::new(server));
     let shared = server.clone();
     tokio::spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {
@@ -106,17 +109,20 @@ async fn single_refused_records_are_found_and_no_other_is_repeated() {
 }
 
 #[tokio::test]
-async fn other_statuses_are_outages_and_a_rotated_token_is_used() {
+async fn other_statuses_refuse_no_record_and_a_rotated_token_is_used() {
     let (mut sink, server, folder) = start().await;
     let (heights, records) = (one_height(), records(&[("", "a")]));
     let batch = Batch { after: None, heights: &heights, records: &records };
     server.lock().unwrap().authorization = "Bearer new";
-    for status in [Some(302), Some(403), Some(404), Some(429), Some(500), None] {
-        server.lock().unwrap().status = status;
-        let Err(SinkError::Unavailable(text)) = sink.deliver(batch).await else { panic!("{status:?}") };
+    for status in [None, Some(302), Some(400), Some(404), Some(429), Some(500), Some(403)] {
+        server.lock().unwrap().status = Box::new(move |_, _| status);
+        let error = sink.deliver(batch).await.unwrap_err();
+        assert!(matches!(error, SinkError::Unavailable(_) | SinkError::Rejected(_)), "{status:?}");
+        let text = error.to_string();
         assert!(!text.contains("secret") && !text.contains("hidden"), "{text}");
     }
     assert_eq!(sink.position().await, Ok(None));
+    server.lock().unwrap().status = Box::new(|_, _| None);
     std::fs::write(folder.path().join("token"), "Bearer new").unwrap();
     sink.deliver(batch).await.unwrap();
     assert_eq!(texts(&server), ["a"]);
@@ -134,6 +140,34 @@ async fn refusals_are_reported_at_their_limit_and_at_an_outage() {
     assert_eq!(refused(sink.deliver(from(REFUSALS_MAX)).await), [0, 1]);
     assert!(matches!(sink.deliver(from(REFUSALS_MAX + 2)).await, Err(SinkError::Unavailable(_))));
     assert_eq!(sink.position().await, Ok(None));
+}
+
+#[tokio::test]
+async fn first_rejection_stops_the_batch_until_that_record_is_left_out() {
+    let (mut sink, server, _folder) = start().await;
+    server.lock().unwrap().status = Box::new(|_, body| body.contains("attack").then_some(403));
+    let heights = one_height();
+    let records = records(&[("", "attack"), ("", "a"), ("", "attack"), ("", "b"), ("", "attack")]);
+    let from = |first: usize| Batch { after: None, heights: &heights, records: &records[first..] };
+    for _ in 0..2 {
+        assert_eq!(rejected(sink.deliver(from(0)).await), [0]);
+    }
+    assert_eq!(rejected(sink.deliver(from(1)).await), [1, 3]);
+    assert_eq!(texts(&server), ["a", "b"]);
+}
+
+#[tokio::test]
+async fn outage_that_one_record_causes_comes_to_name_that_record() {
+    let (mut sink, server, _folder) = start().await;
+    let heights = one_height();
+    let records = records(&[("", "a"), ("", "b"), ("", "c"), ("", "busy"), ("", "d")]);
+    let mut error = String::new();
+    for _ in 0..5 {
+        let batch = Batch { after: None, heights: &heights, records: &records };
+        error = sink.deliver(batch).await.unwrap_err().to_string();
+    }
+    assert!(error.starts_with("cannot deliver record 1-3 to"), "{error}");
+    assert_eq!(texts(&server), ["a", "b", "c"]);
 }
 
 #[tokio::test]

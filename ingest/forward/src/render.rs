@@ -1,0 +1,102 @@
+//! Turns verified heights and dead letters into the records that a sink receives.
+
+use std::collections::BTreeSet;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use cybermesh_proto::consensus::Decision;
+use cybermesh_proto::message::pb::control::v1::Leaf;
+use serde_json::Value;
+
+use crate::clock::now_ms;
+use crate::dead::DeadLetter;
+use crate::reader::time_ms;
+use crate::route::{Route, Routed};
+use crate::sink::{Record, RecordId};
+use crate::source::ProvenHeight;
+
+/// An outbound record within its height.
+#[derive(Clone)]
+pub(crate) struct Origin<'a> {
+    pub(crate) decision: &'a Decision,
+    pub(crate) index: u32,
+    pub(crate) leaf: &'a Leaf,
+}
+
+impl Origin<'_> {
+    pub(crate) const fn id(&self) -> RecordId {
+        RecordId { height: self.decision.height, index: self.index }
+    }
+
+    fn json(&self) -> Value {
+        crate::json::record(self.decision.height, time_ms(self.decision), self.index, self.leaf)
+    }
+
+    /// Returns the form in which a record outlasts its height, and from which [`render_again`] makes an envelope.
+    pub(crate) fn dead_letter(&self, to: String, reason: String) -> DeadLetter {
+        let (key, record) = (STANDARD.encode(&self.leaf.key), self.json().to_string());
+        DeadLetter { id: self.id().to_string(), to, reason, key, record }
+    }
+}
+
+/// A record that becomes a dead letter, with its destination and the reason.
+pub(crate) type Refusal<'a> = (Origin<'a>, String, String);
+
+/// The records of one attempt.
+#[derive(Default)]
+pub(crate) struct Rendered<'a> {
+    pub(crate) records: Vec<Record>,
+    /// The origin of each record.
+    pub(crate) origins: Vec<Origin<'a>>,
+    /// The records that do not fit the envelope.
+    pub(crate) unfit: Vec<Refusal<'a>>,
+}
+
+impl<'a> Rendered<'a> {
+    /// Returns the refusal of the record at an index.
+    pub(crate) fn refusal(&self, index: usize, reason: &str) -> Option<Refusal<'a>> {
+        Some((self.origins.get(index)?.clone(), self.records.get(index)?.to.clone(), reason.to_owned()))
+    }
+}
+
+/// Routes the records of some heights, except those in `left_out`.
+pub(crate) fn render<'a>(
+    route: &Route,
+    heights: &'a [ProvenHeight],
+    left_out: &BTreeSet<RecordId>,
+) -> Rendered<'a> {
+    let mut rendered = Rendered::default();
+    for ProvenHeight { decision, leaves, .. } in heights {
+        for (index, leaf) in (0_u32..).zip(leaves) {
+            if !route.has_topic(&leaf.topic)
+                || left_out.contains(&RecordId { height: decision.height, index })
+            {
+                continue;
+            }
+            let origin = Origin { decision, index, leaf };
+            match route.apply(origin.json(), now_ms()) {
+                Routed::Deliver { to, body } => {
+                    let (id, body) = (origin.id().to_string(), body.to_string());
+                    rendered.records.push(Record { id, to, key: leaf.key.clone(), body });
+                    rendered.origins.push(origin);
+                }
+                Routed::DeadLetter { to, reason } => rendered.unfit.push((origin, to, reason)),
+                Routed::Skip(_) => {}
+            }
+        }
+    }
+    rendered
+}
+
+/// Routes a kept record by the current settings and at the current time, or returns the reason against sending it.
+pub(crate) fn render_again(route: &Route, dead_letter: &DeadLetter) -> Result<Record, String> {
+    let key = STANDARD.decode(&dead_letter.key).map_err(|_| "the line's `key` is not base64".to_owned())?;
+    let record = serde_json::from_str(&dead_letter.record).map_err(|error| error.to_string())?;
+    match route.apply(record, now_ms()) {
+        Routed::Deliver { to, body } => {
+            Ok(Record { id: dead_letter.id.clone(), to, key, body: body.to_string() })
+        }
+        Routed::DeadLetter { reason, .. } => Err(reason),
+        Routed::Skip(reason) => Err(format!("the settings now skip the record: {reason}")),
+    }
+}
