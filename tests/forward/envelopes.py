@@ -4,8 +4,11 @@ import json
 import os
 import shutil
 import sys
+from base64 import b64decode
 from secrets import token_hex
 
+from cybermesh.refusal import Refusal
+from cybermesh.transactions import check_in_outbox, record_from_bytes
 from forwarder import Forwarder, Logged, Setup
 from support import KIT, ROOT, Process, assert_equal, assert_in, assert_same_list, run
 from systems import REGION
@@ -36,6 +39,27 @@ def check(setup: Setup) -> str:
 def _contains(tree, part) -> bool:
     inner = tree.values() if isinstance(tree, dict) else tree if isinstance(tree, list) else ()
     return tree == part or any(_contains(one, part) for one in inner)
+
+
+def proof(setup: Setup) -> str:
+    """A receiver verifies each line of a sink with `proof = true` from the genesis hash, and notices a changed one."""
+    cluster = setup.cluster
+    height = cluster.load(10)
+    with Forwarder(setup, "proof", [setup.http.sink("proof") | {"proof": True}]) as forwarder:
+        forwarder.reach(height, "proof")
+    lines = [line for line in setup.http.bodies("proof") if line["height"] <= height]
+    assert_same_list([line["record_id"] for line in lines], list(cluster.records(height)), "the lines")
+    for line in lines:
+        record = record_from_bytes(b64decode(line["record"]))
+        assert_equal(f"{record.height}-{record.index}", line["record_id"], "the proven position")
+        outbox = cluster.proven_decision(record.height).outbox
+        check_in_outbox(record, outbox)
+    record.leaf.value += b"\0"
+    try:
+        check_in_outbox(record, outbox)
+    except Refusal as refusal:
+        return f"{len(lines)} lines verified; a changed one gave {refusal.code}"
+    raise AssertionError("a changed record was verified")
 
 
 def dsmil(setup: Setup) -> str:

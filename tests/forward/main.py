@@ -28,6 +28,7 @@ from support import SHORT
 # Large loads therefore come late.
 SCENARIOS = (
     envelopes.check,
+    envelopes.proof,
     envelopes.dsmil,
     envelopes.ocsf,
     envelopes.cef,

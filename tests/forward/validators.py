@@ -165,6 +165,11 @@ class Cluster:
         changes = self.get("/v1/epoch-changes", from_epoch=0)["epoch_changes"]
         return KnownEpochs(open_genesis(*self.trust), [decode_canonical(EpochChange, b64decode(one)) for one in changes], None)
 
+    def proven_decision(self, height: int) -> Decision:
+        """Returns a decision, as the kit verifies it from the genesis hash."""
+        verifier = SimpleNamespace(chain=self.trust[1], known=self.epochs())
+        return _decision(verifier, self.get(f"/v1/decisions/{height}")["proof"])
+
     def proven_rows(self, height: int, subjects) -> dict:
         """Returns all rules, and the scores of these subjects, as the kit verifies them from the genesis hash."""
         verifier = SimpleNamespace(chain=self.trust[1], known=self.epochs())

@@ -4,8 +4,12 @@ use std::collections::BTreeSet;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use cybermesh_proto::Digest;
 use cybermesh_proto::consensus::Decision;
-use cybermesh_proto::message::pb::control::v1::Leaf;
+use cybermesh_proto::merkle::{BlockTree, leaf_hash};
+use cybermesh_proto::message::leaf_bytes;
+use cybermesh_proto::message::pb::control::v1::{ControlRecord, Leaf};
+use prost::Message as _;
 use serde_json::Value;
 
 use crate::clock::now_ms;
@@ -21,6 +25,8 @@ pub(crate) struct Origin<'a> {
     pub(crate) decision: &'a Decision,
     pub(crate) index: u32,
     pub(crate) leaf: &'a Leaf,
+    /// The path to the outbox root, if the sink sends proofs.
+    pub(crate) path: Option<Vec<Digest>>,
 }
 
 impl Origin<'_> {
@@ -29,7 +35,18 @@ impl Origin<'_> {
     }
 
     fn json(&self) -> Value {
-        crate::json::record(self.decision.height, time_ms(self.decision), self.index, self.leaf)
+        let mut json =
+            crate::json::record(self.decision.height, time_ms(self.decision), self.index, self.leaf);
+        if let Some(path) = &self.path {
+            let record = ControlRecord {
+                leaf: Some(self.leaf.clone()),
+                height: self.decision.height.get(),
+                index: self.index.into(),
+                path: path.iter().map(|step| step.as_bytes().to_vec()).collect(),
+            };
+            json["record"] = STANDARD.encode(record.encode_to_vec()).into();
+        }
+        json
     }
 
     /// Returns the form in which a record outlasts its height, and from which [`render_again`] makes an envelope.
@@ -67,13 +84,15 @@ pub(crate) fn render<'a>(
 ) -> Rendered<'a> {
     let mut rendered = Rendered::default();
     for ProvenHeight { decision, leaves, .. } in heights {
+        let tree = route.proof.then(|| outbox_tree(leaves));
         for (index, leaf) in (0_u32..).zip(leaves) {
             if !route.has_topic(&leaf.topic)
                 || left_out.contains(&RecordId { height: decision.height, index })
             {
                 continue;
             }
-            let origin = Origin { decision, index, leaf };
+            let path = tree.as_ref().and_then(|tree| tree.path(index as usize));
+            let origin = Origin { decision, index, leaf, path };
             match route.apply(origin.json(), now_ms()) {
                 Routed::Deliver { to, body } => {
                     let (id, body) = (origin.id().to_string(), body.to_string());
@@ -86,6 +105,10 @@ pub(crate) fn render<'a>(
         }
     }
     rendered
+}
+
+fn outbox_tree(leaves: &[Leaf]) -> BlockTree {
+    BlockTree::of_hashes(&leaves.iter().map(|leaf| leaf_hash(&leaf_bytes(leaf))).collect::<Vec<_>>())
 }
 
 /// Routes a kept record by the current settings and at the current time, or returns the reason against sending it.

@@ -34,6 +34,8 @@ pub struct Route {
     pub selection: Selection,
     /// The envelope.
     pub format: Format,
+    /// The JSON of a record gets the field `record`, with the proof.
+    pub proof: bool,
 }
 
 /// The result of routing one record.
@@ -127,7 +129,11 @@ mod tests {
             to: Some(serde_json::from_value(to).unwrap()),
             has_default_destination: false,
         };
-        Route { selection, format: Format::Template(Envelope::parse(r#"{"s": {"at": "/to"}}"#).unwrap()) }
+        Route {
+            selection,
+            proof: false,
+            format: Format::Template(Envelope::parse(r#"{"s": {"at": "/to"}}"#).unwrap()),
+        }
     }
 
     fn event(event_type: &str, layer: u8) -> Value {

@@ -32,6 +32,8 @@ pub struct SinkSettings {
     pub selection: Selection,
     /// The envelope.
     pub envelope: EnvelopeSetting,
+    /// Each record carries its proof.
+    pub proof: bool,
 }
 
 /// The starting point of a sink without a position.
@@ -75,6 +77,8 @@ struct SinkTable {
     topics: Option<Vec<String>>,
     types: Option<Vec<String>>,
     envelope: Option<String>,
+    #[serde(default)]
+    proof: bool,
     to: Option<Rule>,
     #[serde(default)]
     begin: Begin,
@@ -131,6 +135,7 @@ impl SinkTable {
             begin: self.begin,
             selection: self.selection(&system)?,
             envelope: self.envelope(folder)?,
+            proof: self.proof,
             system,
         })
     }
@@ -171,10 +176,11 @@ impl SinkTable {
     fn check_keys(&self, kind: &str) -> Result<(), String> {
         const RECORDS: &[&str] = &["redis", "kafka", "http", "eventbridge"];
         const TLS: &[&str] = &["redis", "postgres", "http"];
-        let keys: [(&str, bool, &[&str]); 12] = [
+        let keys: [(&str, bool, &[&str]); 13] = [
             ("topics", self.topics.is_some(), RECORDS),
             ("types", self.types.is_some(), RECORDS),
             ("envelope", self.envelope.is_some(), RECORDS),
+            ("proof", self.proof, RECORDS),
             ("to", self.to.is_some(), RECORDS),
             ("signing_key", self.signing_key.is_some(), RECORDS),
             ("ca", self.ca.is_some(), TLS),
@@ -240,6 +246,9 @@ impl SinkTable {
 
     fn envelope(&self, folder: &Path) -> Result<EnvelopeSetting, String> {
         match (self.envelope.as_deref().unwrap_or("plain"), &self.signing_key) {
+            (name @ ("qsl" | "dsmil"), _) if self.proof => Err(format!(
+                "the envelope {name} has no field for a proof; remove `proof`, or choose another envelope"
+            )),
             ("qsl", Some(key)) => Ok(EnvelopeSetting::Qsl(folder.join(key))),
             ("qsl", None) => Err("the envelope qsl needs a `signing_key`".into()),
             (_, Some(_)) => Err("`signing_key` applies only to the envelope qsl".into()),
@@ -287,6 +296,7 @@ mod tests {
             ("types = ['Anom*']", "Entity.*"),
             ("topics = ['control.dlq.v1']\ntypes = ['*']", "control.dlq.v1 has none; remove `types`"),
             ("envelope = 'qsl'", "needs a `signing_key`"),
+            ("envelope = 'dsmil'\nproof = true", "no field for a proof"),
             ("signing_key = 'k'", "only to the envelope qsl"),
             ("[[sink]]\nname = 'a'\nhttp = 'http://h'", "two sinks"),
             ("[[sink]]\nname = '../a'\nhttp = 'http://h'", "sink 2"),

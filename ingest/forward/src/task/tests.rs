@@ -158,7 +158,7 @@ struct Scenario<'a> {
 
 fn route() -> Route {
     let selection = Selection { topics: None, types: None, to: None, has_default_destination: true };
-    Route { selection, format: Format::Template(Envelope::named("plain").unwrap()) }
+    Route { selection, proof: false, format: Format::Template(Envelope::named("plain").unwrap()) }
 }
 
 impl<'a> Scenario<'a> {
@@ -334,7 +334,8 @@ fn half_full_file_takes_refusals_but_unfit_records_are_only_counted() {
     let (files, options) = (scenario.files(), scenario.options());
     files.open("dead").unwrap().set_len(UNFIT_BYTES_MAX).unwrap();
     let refusal = |index| {
-        let origin = Origin { decision: &HEIGHTS[0].decision, index, leaf: &HEIGHTS[0].leaves[0] };
+        let origin =
+            Origin { decision: &HEIGHTS[0].decision, index, leaf: &HEIGHTS[0].leaves[0], path: None };
         vec![(origin, String::new(), String::new())]
     };
     let mut refused =

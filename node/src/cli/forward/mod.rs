@@ -119,7 +119,13 @@ fn check(arguments: &Check) -> Result<Answer, Failure> {
     for settings in &sinks {
         let (route, _) = setup::route(settings, &arguments.passphrase)?;
         setup::sink(settings, &SinkFiles::new(Path::new("."), &settings.name), None)?;
-        let routed = record.as_ref().map(|record| route.map(|route| route.apply(record.clone(), now_ms())));
+        let mut record = record.clone();
+        if !settings.proof
+            && let Some(fields) = &mut record
+        {
+            fields.remove("record");
+        }
+        let routed = record.map(|fields| route.map(|route| route.apply(fields.into(), now_ms())));
         let (text, result) = match routed {
             None => (settings.system.kind().to_owned(), json!({"system": settings.system.kind()})),
             Some(None) => ("archived with its height".to_owned(), json!({"archived": true})),
@@ -139,16 +145,14 @@ fn check(arguments: &Check) -> Result<Answer, Failure> {
     Ok(answer.field_as("sinks", rows.join("\n         "), results))
 }
 
-/// Reads the JSON of a record, alone or as a server-sent event, without the proof in `record`, which no sink receives.
-fn read_record(file: &Path) -> Result<Value, Failure> {
+/// Reads the JSON of a record, alone or as a server-sent event.
+fn read_record(file: &Path) -> Result<Map<String, Value>, Failure> {
     let text = String::from_utf8_lossy(&files::read(file, RECORD_BYTES_MAX)?).into_owned();
     let json = text.lines().find_map(|line| line.strip_prefix("data:")).unwrap_or(&text);
-    let mut record: Map<String, Value> = serde_json::from_str(json).map_err(|error| {
+    serde_json::from_str(json).map_err(|error| {
         let what = format!("{} contains no JSON object: {error}", file.display());
         Failure::usage(what, "give one `data:` line of /v1/records/stream")
-    })?;
-    record.remove("record");
-    Ok(Value::Object(record))
+    })
 }
 
 fn is_archive(name: &str) -> Failure {

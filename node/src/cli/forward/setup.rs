@@ -64,7 +64,7 @@ pub(super) fn route(
         }
     };
     let format = format.map_err(|why| invalid(settings, &why))?;
-    Ok((Some(Route { selection: settings.selection.clone(), format }), kid))
+    Ok((Some(Route { selection: settings.selection.clone(), format, proof: settings.proof }), kid))
 }
 
 /// Creates a sink. Only an archive that delivers needs the cluster.
