@@ -4,9 +4,12 @@ import json
 import os
 import shutil
 import sys
+import time
 from base64 import b64decode
 from secrets import token_hex
 
+from cybermesh.key_file import open_key_file
+from cybermesh.qsl import envelope
 from cybermesh.refusal import Refusal
 from cybermesh.transactions import check_in_outbox, record_from_bytes
 from forwarder import Forwarder, Logged, Setup
@@ -126,7 +129,10 @@ def cef(setup: Setup) -> str:
 
 
 def qsl(setup: Setup) -> str:
-    """A payment passes the template's bus into three queues. `inbox.py` accepts it, and refuses a changed copy."""
+    """A payment passes the template's bus into three queues. `inbox.py` accepts it, and refuses a changed copy.
+
+    The consumer also refuses a copy that is ten minutes old, and accepts the record after `forward resend`.
+    """
     cluster, aws, key = setup.cluster, setup.aws, setup.root / "qsl.key"
     _register(setup, key)
     template = (ROOT / "deploy/aws/qsl-eventbridge.template.json").read_text()
@@ -158,14 +164,23 @@ def qsl(setup: Setup) -> str:
     command = [sys.executable, "examples/inbox.py", "--queue", "qsl-treasury-inbox", "--keys", keys]
     env = os.environ | {"PYTHONPATH": ".", "AWS_ENDPOINT_URL": aws.url, "AWS_DEFAULT_REGION": REGION}
     with Logged(setup.logs / "inbox.log", command, cwd=KIT, env=env) as inbox:
-        inbox.until("both results", lambda: len(inbox.lines()) >= 2)
-    results = sorted((one["result"], one["id"], one["reason"]) for one in inbox.lines())
-    assert_equal(results, [("accepted", record, None), ("refused", record, "qsl.payload_mismatch")], "results")
-    (dead,) = peek(sqs.get_queue_url(QueueName="qsl-treasury-inbox-dlq")["QueueUrl"])
-    reason = dead["MessageAttributes"]["reason"]["StringValue"]
-    assert_equal((json.loads(dead["Body"]), reason), (changed, "qsl.payload_mismatch"), "the dead letter")
+
+        def results(first: int, count: int) -> list:
+            inbox.until("the results", lambda: len(inbox.lines()) >= first + count)
+            return [(one["result"], one["id"], one["reason"]) for one in inbox.lines()[first:]]
+
+        assert_equal(sorted(results(0, 2)), [("accepted", record, None), ("refused", record, "qsl.payload_mismatch")], "results")
+        (dead,) = peek(sqs.get_queue_url(QueueName="qsl-treasury-inbox-dlq")["QueueUrl"])
+        reason = dead["MessageAttributes"]["reason"]["StringValue"]
+        assert_equal((json.loads(dead["Body"]), reason), (changed, "qsl.payload_mismatch"), "the dead letter")
+        # A redrive puts a message with an old signature into the queue.
+        old = envelope(open_key_file(str(key)), cluster.decided[record], time.time_ns() // 10**6 - 600_000)
+        sqs.send_message(QueueUrl=urls["treasury"], MessageBody=json.dumps(old))
+        assert_equal(results(2, 1), [("refused", record, "qsl.time_skew")], "the result of the redrive")
+        cluster.cli("forward", "resend", "qsl", old["detail"]["id"], "--config", forwarder.config)
+        assert_equal(results(3, 1), [("accepted", record, None)], "the result of `forward resend`")
     assert_equal(peek(urls["treasury"]), [], "messages left in the queue")
-    return f"the payment is in {', '.join(messages)}; inbox.py accepted it, and moved a changed copy with {reason}"
+    return f"the payment is in {', '.join(messages)}; inbox.py accepted it and its resend, and refused a changed and an old copy"
 
 
 def _register(setup: Setup, key) -> None:

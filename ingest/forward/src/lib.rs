@@ -45,7 +45,7 @@ pub use clock::Timing;
 pub use files::SinkFiles;
 pub use metrics::SinkMetrics;
 pub use read_ahead::{ReadAhead, WithChanges};
-pub use retry::{Retried, retry_dead_letters};
+pub use retry::{ResendError, Retried, resend_record, retry_dead_letters};
 pub use route::{Format, Route, Routed, Selection};
 pub use settings::{Begin, EnvelopeSetting, SinkSettings, parse_settings};
 pub use sink::{Batch, Cause, Position, Record, RecordId, Rejection, Sink, SinkError};

@@ -1,16 +1,17 @@
-//! Sends a sink's dead letters again, also while the forwarder runs.
+//! Sends a sink's dead letters or delivered records again, also while the forwarder runs.
 //!
 //! The current settings choose the destination and the envelope, so an operator can correct both first. A line leaves
 //! the file only after the system has accepted its record. A crash between these two steps sends the record twice.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 
 use crate::clock::{Timing, pause};
 use crate::dead::{DeadLetter, DeadLetterFile};
 use crate::files::SinkFiles;
-use crate::render::render_again;
+use crate::render::{render, render_again};
 use crate::route::Route;
-use crate::sink::{Batch, Sink, SinkError};
+use crate::sink::{Batch, RecordId, Sink, SinkError};
+use crate::source::{Source, SourceError};
 
 /// The number of dead letters in one delivery. The file is rewritten after each.
 const BATCH_RECORDS_MAX: usize = 500;
@@ -50,6 +51,52 @@ pub async fn retry_dead_letters(
         delivered += changes.values().filter(|change| change.is_none()).count();
     }
     Ok(Retried { delivered, kept: file.read().map_err(describe)?.len() })
+}
+
+/// The reason why a record was not sent again.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+pub enum ResendError {
+    /// The nodes do not have the record, or the record is not meant for the sink.
+    #[error("{0}")]
+    NotFound(String),
+    /// The nodes or the system failed.
+    #[error("{0}")]
+    Failed(String),
+}
+
+/// Reads a record from the nodes, and sends it in a new envelope. The sink's position and dead letters stay as they are.
+pub async fn resend_record(
+    id: RecordId,
+    source: &mut impl Source,
+    route: &Route,
+    sink: &mut impl Sink,
+    timing: Timing,
+) -> Result<(), ResendError> {
+    let unreadable = |error: SourceError| match error {
+        SourceError::Pruned { oldest } => {
+            ResendError::NotFound(format!("the nodes have pruned its height; the oldest is {oldest}"))
+        }
+        SourceError::Unavailable(error) => ResendError::Failed(error),
+    };
+    // A read would wait for a future height.
+    let newest = source.newest().await.map_err(unreadable)?.height;
+    if id.height > newest {
+        return Err(ResendError::NotFound(format!("the newest height is {newest}")));
+    }
+    let mut heights = source.read(id.height).await.map_err(unreadable)?;
+    heights.truncate(1);
+    let rendered = render(route, &heights, &BTreeSet::new());
+    let mut origins = rendered.origins.iter().chain(rendered.unfit.iter().map(|(origin, ..)| origin));
+    let Some(origin) = origins.find(|origin| origin.id() == id) else {
+        return Err(ResendError::NotFound(
+            "the record does not exist, or the sink's settings skip it".to_owned(),
+        ));
+    };
+    let changes = send(vec![origin.dead_letter(String::new(), String::new())], route, sink, timing).await;
+    match changes.map_err(|error| ResendError::Failed(error.to_string()))?.into_values().flatten().next() {
+        Some(refused) => Err(ResendError::Failed(refused.reason)),
+        None => Ok(()),
+    }
 }
 
 async fn send(

@@ -18,7 +18,7 @@ use tokio::sync::Notify;
 use super::*;
 use crate::envelope::Envelope;
 use crate::render::Origin;
-use crate::retry::{Retried, retry_dead_letters};
+use crate::retry::{ResendError, Retried, resend_record, retry_dead_letters};
 use crate::route::{Format, Selection};
 use crate::sink::Record;
 use crate::source::{ProvenHeight, SourceError};
@@ -368,4 +368,23 @@ async fn retry_removes_delivered_dead_letters_and_keeps_refused_and_new_ones() {
     assert_eq!(scenario.delivered(), "1-0 2-0 5-0 6-0 4-0");
     assert_eq!(scenario.system.records[4].key, HEIGHTS[3].leaves[0].key);
     assert_eq!(scenario.dead_letters(), [stored[0].clone(), new]);
+}
+
+#[tokio::test]
+async fn resend_delivers_one_kept_record_again_and_leaves_the_position() {
+    let end = Notify::new();
+    let Scenario { mut nodes, mut system, .. } = Scenario::new(&end);
+    (nodes.oldest, system.position, system.refuses) = ([2].into(), Some(at(6)), vec!["4-0"]);
+    let mut resend = async |id: &str| {
+        resend_record(id.parse().unwrap(), &mut &mut nodes, &route(), &mut &mut system, TIMING).await
+    };
+    assert_eq!(resend("3-0").await, Ok(()));
+    assert_eq!(resend("4-0").await, Err(ResendError::Failed("too large".into())));
+    for id in ["1-0", "3-1", "7-0"] {
+        assert!(matches!(resend(id).await, Err(ResendError::NotFound(_))), "{id}");
+    }
+    assert_eq!(
+        (system.records.len(), system.records[0].id.as_str(), system.position),
+        (1, "3-0", Some(at(6)))
+    );
 }

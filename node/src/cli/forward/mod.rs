@@ -7,7 +7,9 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
-use cybermesh_forward::{RecordId, Routed, SinkFiles, Timing, retry_dead_letters, skip_records};
+use cybermesh_forward::{
+    RecordId, ResendError, Routed, SinkFiles, Timing, resend_record, retry_dead_letters, skip_records,
+};
 use serde_json::{Map, Value, json};
 
 use super::failure::{Exit, Failure};
@@ -15,6 +17,7 @@ use super::files;
 use super::nodes::{NodeArgs, block_on};
 use super::output::{Answer, plural};
 use super::passphrase::PassphraseFile;
+use crate::client::HeightSource;
 use crate::time::now_ms;
 
 /// Maximum size of a record's JSON, which has the payload twice and may have a proof.
@@ -57,6 +60,8 @@ enum Command {
     Retry(Retry),
     /// Store records that block a sink as dead letters, so that the sink continues. The forwarder may keep running.
     Skip(Skip),
+    /// Read records from the nodes, and send them to a sink again. The envelope qsl gets a new signature.
+    Resend(Box<Resend>),
 }
 
 #[derive(Args)]
@@ -99,11 +104,28 @@ struct Skip {
     data: PathBuf,
 }
 
+#[derive(Args)]
+struct Resend {
+    /// Name of the sink.
+    name: String,
+    /// IDs of the records, such as 120-3. A qsl message has its ID in `detail.id`.
+    #[arg(required = true, value_name = "ID")]
+    ids: Vec<RecordId>,
+    /// Configuration file with the sinks.
+    #[arg(long, value_name = "FILE")]
+    config: PathBuf,
+    #[command(flatten)]
+    passphrase: PassphraseFile,
+    #[command(flatten)]
+    nodes: NodeArgs,
+}
+
 pub(super) fn run(forward: &Forward) -> Result<Answer, Failure> {
     match (&forward.command, &forward.config, &forward.data) {
         (Some(Command::Check(arguments)), ..) => check(arguments),
         (Some(Command::Retry(arguments)), ..) => retry(arguments),
         (Some(Command::Skip(arguments)), ..) => skip(arguments),
+        (Some(Command::Resend(arguments)), ..) => resend(arguments),
         (None, Some(config), Some(data)) => serve::serve(forward, config, data),
         (None, ..) => {
             Err(Failure::usage("--config and --data are required", "see `cybermesh forward --help`"))
@@ -180,6 +202,37 @@ fn skip(Skip { name, ids, config, data }: &Skip) -> Result<Answer, Failure> {
     let records = plural(ids.len(), "record");
     let answer = Answer::new(format!("the sink {name} skips {records} at its next failed attempt"));
     Ok(answer.field("dead letters", files.path("dead").display().to_string()))
+}
+
+fn resend(Resend { name, ids, config, passphrase, nodes }: &Resend) -> Result<Answer, Failure> {
+    let sinks = setup::settings(config)?;
+    let settings = setup::find(&sinks, name)?;
+    let route = setup::route(settings, passphrase)?.0.ok_or_else(|| is_archive(name))?;
+    // The command writes no file of the sink.
+    let mut sink = setup::sink(settings, &SinkFiles::new(Path::new("."), name), None)?;
+    let cluster = nodes.find()?;
+    block_on(async {
+        let mut source = HeightSource::new(name, cluster.channels, cluster.nodes, cluster.chain, false);
+        for (delivered, id) in ids.iter().enumerate() {
+            let sent = Box::pin(resend_record(*id, &mut source, &route, &mut sink, Timing::RECORDS)).await;
+            sent.map_err(|error| {
+                let (exit, remedy) = match error {
+                    ResendError::NotFound(_) => {
+                        (Exit::NotFound, "check the ID, or ask an archive node with --node")
+                    }
+                    ResendError::Failed(_) => {
+                        (Exit::Unhealthy, "remove the cause, and continue with this ID")
+                    }
+                };
+                let what = format!(
+                    "cannot send record {id} again: {error} ({delivered} records were delivered before)"
+                );
+                Failure { exit, what, because: None, remedy: Some(remedy.to_owned()) }
+            })?;
+        }
+        Ok(())
+    })?;
+    Ok(Answer::new(format!("records delivered: {}", ids.len())).json_field("delivered", ids.len()))
 }
 
 fn retry(arguments: &Retry) -> Result<Answer, Failure> {
