@@ -7,7 +7,7 @@ from hashlib import sha256
 
 from cybermesh.genesis import open_genesis
 from forwarder import Forwarder, Setup, assert_archived
-from support import ROOT, assert_equal, assert_same_list, until
+from support import ROOT, assert_equal, assert_in, assert_same_list, until
 from systems import Postgres
 from validators import EVENTS, Cluster
 
@@ -74,7 +74,7 @@ def state(setup: Setup) -> str:
 
 
 def tables(setup: Setup) -> str:
-    """Items, evidence, snapshots and validators equal the chain's, in tables that the owner has created."""
+    """Items, evidence, snapshots and validators equal the chain's, in a database of the first version, which the sink upgrades."""
     cluster, postgres, name = setup.cluster, setup.postgres, "tables"
     sink, kind = postgres.sink(name), "Evidence.Captured.v1"
     evidence, repeated, rejected = cluster.sign(type=kind), cluster.sign(), cluster.sign(entity_value="no address")
@@ -84,7 +84,7 @@ def tables(setup: Setup) -> str:
     height = max(height, cluster.load(1))
     members = [one.ed25519 for one in open_genesis(*cluster.trust).validators.content]
 
-    postgres.query(name, (ROOT / "ingest/forward/src/archive/schema.sql").read_text())
+    postgres.query(name, (ROOT / "ingest/forward/src/archive/migrations/001-tables.sql").read_text())
     # The archive seems to know a validator that has left, one that stays, and a first copy of an event.
     validator = "INSERT INTO validators (validator_id, pubkey, active) VALUES (%s, '', %s)"
     postgres.query(name, validator, b"foreign", True)
@@ -93,6 +93,13 @@ def tables(setup: Setup) -> str:
     postgres.query(name, item, bytes.fromhex(repeated[0]))
     with Forwarder(setup, name, [sink]) as forwarder:
         forwarder.reach(height, name)
+        _stop(forwarder, postgres, name)
+        assert_equal(postgres.query(name, "SELECT version FROM schema_versions"), [(2,)], "the versions")
+        postgres.query(name, "INSERT INTO schema_versions VALUES (1000)")
+        assert_in("use a newer program", forwarder.start().wait_for_log("sink_stopped", name)["error"], "a later version")
+    indexes = str(postgres.query(name, "SELECT tablename, indexdef FROM pg_indexes WHERE schemaname = 'public'"))
+    for index in ("evidence USING btree (view, height)", "validators USING btree (active)"):
+        assert_in(index, indexes, "the indexes")
 
     query = "SELECT encode(tx_id, 'hex'), block_height, type, outcome, content_hash FROM transactions"
     items = {row[0]: row[1:] for row in postgres.query(name, query)}

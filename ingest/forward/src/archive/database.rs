@@ -24,7 +24,10 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(90);
 /// The most rows in one INSERT. The connection keeps one prepared statement for each table and number of rows.
 const INSERT_ROWS_MAX: usize = 32;
 
-const SCHEMA: &str = include_str!("schema.sql");
+/// The migrations in order. The version of a database is the number of those that it has run.
+const MIGRATIONS: [&str; 2] =
+    [include_str!("migrations/001-tables.sql"), include_str!("migrations/002-versions-and-indexes.sql")];
+const VERSION: &str = "SELECT COALESCE(MAX(version), 0) FROM schema_versions";
 const PROBE: &str =
     "SELECT 1 FROM blocks, transactions, evidence, state_snapshots, state_kv, validators WHERE 1 = 0";
 
@@ -89,7 +92,7 @@ impl Drop for Database {
 }
 
 impl Database {
-    /// Connects, and creates the tables if they are missing.
+    /// Connects, and brings the tables to the newest version.
     pub(crate) async fn open(config: &Config, tls: Option<rustls::ClientConfig>) -> Result<Self, SinkError> {
         let (client, socket) = if let Some(tls) = tls {
             let (client, connection) = answer(config.connect(MakeRustlsConnect::new(tls))).await?;
@@ -106,7 +109,7 @@ impl Database {
             }
         }
         let can_defer_flush = in_time(client.batch_execute("SHOW synchronous_commit")).await?.is_ok();
-        create_tables(client).await?;
+        migrate(client).await?;
         database.can_defer_flush = can_defer_flush;
         Ok(database)
     }
@@ -143,21 +146,46 @@ impl Database {
     }
 }
 
-/// Creates the tables only if one is missing, so that a role without the right CREATE can use existing tables.
-async fn create_tables(client: &Client) -> Result<(), SinkError> {
-    match in_time(client.batch_execute(PROBE)).await? {
-        Err(error) if error.code() == Some(&SqlState::UNDEFINED_TABLE) => {}
-        probed => return probed.map_err(failure),
+/// Runs only the missing migrations, so that a role without the right CREATE can use a database that is up to date.
+async fn migrate(client: &Client) -> Result<(), SinkError> {
+    let found = version(client).await?;
+    if found > MIGRATIONS.len() {
+        return Err(SinkError::Conflict(format!(
+            "the archive has version {found}, and this program knows only {}; use a newer program",
+            MIGRATIONS.len()
+        )));
     }
-    // The statements of one message are one transaction.
-    let Err(error) = in_time(client.batch_execute(SCHEMA)).await? else { return Ok(()) };
-    // Another process may have created the tables at the same time.
-    in_time(client.batch_execute(PROBE)).await?.map_err(|_| {
-        SinkError::Unavailable(format!(
-            "the tables of the archive cannot be created: {}; run schema.sql in an empty schema as its owner",
-            describe(&error)
-        ))
-    })
+    for (number, migration) in (1..).zip(MIGRATIONS).skip(found) {
+        // The statements of one message are one transaction. Another process may have run them at the same time.
+        if let Err(error) = in_time(client.batch_execute(migration)).await?
+            && version(client).await? < number
+        {
+            return Err(SinkError::Unavailable(format!(
+                "the archive cannot be brought to version {number}: {}; run the files of \
+                 ingest/forward/src/archive/migrations from {number:03} on as the schema's owner",
+                describe(&error)
+            )));
+        }
+    }
+    Ok(())
+}
+
+async fn version(client: &Client) -> Result<usize, SinkError> {
+    let is_missing = |error: &Error| error.code() == Some(&SqlState::UNDEFINED_TABLE);
+    match in_time(client.query_one(VERSION, &[])).await? {
+        Err(error) if is_missing(&error) => {}
+        row => {
+            let version: i64 = row.and_then(|row| row.try_get(0)).map_err(failure)?;
+            return usize::try_from(version).map_err(|_| {
+                SinkError::Conflict(format!("the table `schema_versions` has the version {version}"))
+            });
+        }
+    }
+    // The second migration creates the table of versions.
+    match in_time(client.batch_execute(PROBE)).await? {
+        Err(error) if is_missing(&error) => Ok(0),
+        probed => probed.map(|()| 1).map_err(failure),
+    }
 }
 
 /// The transaction of one height. Dropping it rolls it back.

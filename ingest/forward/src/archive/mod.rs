@@ -2,7 +2,7 @@
 //!
 //! | module | purpose |
 //! |---|---|
-//! | `tables`, `schema.sql` | the tables, their row types and their INSERT statements |
+//! | `tables`, `migrations/` | the tables, their row types and their INSERT statements |
 //! | `mapping`, `head` | pure logic: the rows of a height, and whether a height continues the archive |
 //! | `row_reader` | the choice between changes, a full load and no rows for `state_kv` |
 //! | `database` | the connection and the transaction of one height |

@@ -1,4 +1,4 @@
-//! One row type for each table of `schema.sql`. A row type leaves out the columns that are always NULL.
+//! One row type for each table of the archive. A row type leaves out the columns that are always NULL.
 
 use std::time::SystemTime;
 

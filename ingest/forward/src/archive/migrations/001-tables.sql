@@ -1,5 +1,5 @@
 -- The tables of the archive. docs/postgres.md explains each column.
--- The forwarder runs this file in one transaction if the tables are missing.
+-- The forwarder runs each file of this folder once, in order and in one transaction. A change needs a new file.
 
 CREATE TABLE blocks (
     height       BIGINT NOT NULL PRIMARY KEY,
