@@ -17,6 +17,7 @@ from support import KIT, ROOT, Process, assert_equal, assert_in, assert_same_lis
 from systems import REGION
 
 QUEUES = ("treasury", "compliance", "notification", "journal", "clientupdates")
+TEMPLATE = ROOT / "deploy/aws/qsl-eventbridge.template.json"
 
 
 def check(setup: Setup) -> str:
@@ -129,14 +130,13 @@ def cef(setup: Setup) -> str:
 
 
 def qsl(setup: Setup) -> str:
-    """A payment passes the template's bus into three queues. `inbox.py` accepts it, and refuses a changed copy.
+    """A payment passes the template's bus into four queues. `inbox.py` accepts it, and refuses a changed copy.
 
     The consumer also refuses a copy that is ten minutes old, and accepts the record after `forward resend`.
     """
     cluster, aws, key = setup.cluster, setup.aws, setup.root / "qsl.key"
     _register(setup, key)
-    template = (ROOT / "deploy/aws/qsl-eventbridge.template.json").read_text()
-    aws.client("cloudformation").create_stack(StackName="qsl", TemplateBody=template, Capabilities=["CAPABILITY_IAM"])
+    _create_stack(aws, "qsl")
     sqs, core = aws.client("sqs"), {"paymentId": "pay-1", "amount": 125.5, "note": "Grüße"}
     urls = {name: sqs.get_queue_url(QueueName=f"qsl-{name}-inbox")["QueueUrl"] for name in QUEUES}
 
@@ -150,7 +150,7 @@ def qsl(setup: Setup) -> str:
     with Forwarder(setup, "qsl", setup.example("qsl.toml", changes)) as forwarder:
         forwarder.reach(height, "qsl")
     messages = {name: json.loads(found[0]["Body"]) for name, url in urls.items() if (found := peek(url))}
-    assert_equal(list(messages), list(QUEUES[:3]), "queues with the payment")
+    assert_equal(list(messages), list(QUEUES[:4]), "queues with the payment")
     for message in messages.values():
         labels = [message[name] for name in ("source", "detail-type", "resources")]
         assert_equal(labels, ["qsl.payment", payment["type"], [payment["resource"]]], "the labels")
@@ -160,10 +160,7 @@ def qsl(setup: Setup) -> str:
     changed["detail"]["detailCore"]["amount"] = 9125.5
     sqs.send_message(QueueUrl=urls["treasury"], MessageBody=json.dumps(changed))
 
-    keys = f"http://{cluster.addresses[0]}/keys/jwks-pqc"
-    command = [sys.executable, "examples/inbox.py", "--queue", "qsl-treasury-inbox", "--keys", keys]
-    env = os.environ | {"PYTHONPATH": ".", "AWS_ENDPOINT_URL": aws.url, "AWS_DEFAULT_REGION": REGION}
-    with Logged(setup.logs / "inbox.log", command, cwd=KIT, env=env) as inbox:
+    with _inbox(setup, "qsl-treasury-inbox") as inbox:
 
         def results(first: int, count: int) -> list:
             inbox.until("the results", lambda: len(inbox.lines()) >= first + count)
@@ -181,6 +178,44 @@ def qsl(setup: Setup) -> str:
         assert_equal(results(3, 1), [("accepted", record, None)], "the result of `forward resend`")
     assert_equal(peek(urls["treasury"]), [], "messages left in the queue")
     return f"the payment is in {', '.join(messages)}; inbox.py accepted it and its resend, and refused a changed and an old copy"
+
+
+def fifo(setup: Setup) -> str:
+    """The template's FIFO queues have their tags and alarms, get an event, and serve `inbox.py`."""
+    aws, region = setup.aws, "eu-north-1"
+    _create_stack(aws, "fifo", region, QueueType="fifo", Team="payments")
+    sqs, resources = aws.client("sqs", region), json.loads(TEMPLATE.read_text())["Resources"]
+    urls = {url.rsplit("/", 1)[1]: url for url in sqs.list_queues()["QueueUrls"]}
+    names = [f"qsl-{name}-inbox{suffix}.fifo" for name in QUEUES for suffix in ("", "-dlq")]
+    assert_equal(sorted(urls), sorted([*names, "qsl-undelivered"]), "the queues")
+    for name, url in urls.items():
+        tags = sqs.list_queue_tags(QueueUrl=url)["Tags"]
+        assert_equal((tags["Team"], {"CostCenter", "Project", "EventSource", "Priority"} - set(tags)), ("payments", set()), name)
+    # moto creates no alarms, so the scenario reads them in the template.
+    alarms = [one["Properties"] for one in resources.values() if one["Type"] == "AWS::CloudWatch::Alarm"]
+    watched = [one["Value"]["Fn::GetAtt"][0] for alarm in alarms for one in alarm.get("Dimensions", [])]
+    queues = [name for name, one in resources.items() if one["Type"] == "AWS::SQS::Queue"]
+    assert_same_list(sorted(watched), sorted(queues), "queues with an alarm")
+
+    unsigned = {"EventBusName": "qsl-core", "Source": "qsl.payment", "DetailType": "Payment.Initiated.v1", "Detail": "{}"}
+    aws.client("events", region).put_events(Entries=[unsigned])
+    with _inbox(setup, "qsl-treasury-inbox.fifo", region) as inbox:
+        assert_equal(inbox.until("the result", inbox.lines)[0]["reason"], "qsl.malformed", "the result")
+    assert_equal(len(sqs.receive_message(QueueUrl=urls["qsl-treasury-inbox-dlq.fifo"])["Messages"]), 1, "dead letters")
+    return f"{len(urls)} queues, {len(alarms)} alarms; inbox.py moved an unsigned event to the FIFO dead-letter queue"
+
+
+def _create_stack(aws, name: str, region: str = REGION, **parameters) -> None:
+    values = [{"ParameterKey": key, "ParameterValue": value} for key, value in parameters.items()]
+    stack = {"StackName": name, "TemplateBody": TEMPLATE.read_text(), "Parameters": values}
+    aws.client("cloudformation", region).create_stack(**stack, Capabilities=["CAPABILITY_IAM"])
+
+
+def _inbox(setup: Setup, queue: str, region: str = REGION) -> Logged:
+    keys = f"http://{setup.cluster.addresses[0]}/keys/jwks-pqc"
+    command = [sys.executable, "examples/inbox.py", "--queue", queue, "--keys", keys]
+    env = os.environ | {"PYTHONPATH": ".", "AWS_ENDPOINT_URL": setup.aws.url, "AWS_DEFAULT_REGION": region}
+    return Logged(setup.logs / f"{queue}.log", command, cwd=KIT, env=env)
 
 
 def _register(setup: Setup, key) -> None:

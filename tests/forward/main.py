@@ -33,6 +33,7 @@ SCENARIOS = (
     envelopes.ocsf,
     envelopes.cef,
     envelopes.qsl,
+    envelopes.fifo,
     archive.state,
     archive.tables,
     archive.reload,

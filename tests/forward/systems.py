@@ -213,8 +213,8 @@ class Aws(Proxy):
         super().__init__(port, stack)
         self.events, self.logs = self.client("events"), self.client("logs")
 
-    def client(self, service: str):
-        return boto3.client(service, REGION, endpoint_url=f"http://127.0.0.1:{self.target}")
+    def client(self, service: str, region: str = REGION):
+        return boto3.client(service, region, endpoint_url=f"http://127.0.0.1:{self.target}")
 
     def sink(self, name: str) -> dict:
         self.events.create_event_bus(Name=name)

@@ -101,6 +101,7 @@ class Inbox:
             raise SystemExit(f"the queue {name} has no dead-letter queue; give it a RedrivePolicy")
         dead = json.loads(policy)["deadLetterTargetArn"].rsplit(":", 1)[1]
         self.dead_url = self.sqs.get_queue_url(QueueName=dead)["QueueUrl"]
+        self.is_fifo = name.endswith(".fifo")
 
     def poll(self) -> None:
         """Waits up to 20 s for messages, and handles them."""
@@ -109,9 +110,12 @@ class Inbox:
         )
         self.keys.batch_at = time.monotonic()
         for received in answer.get("Messages", []):
-            self._handle(received)
+            # In a FIFO queue, no message may overtake a message that stays.
+            if not self._handle(received) and self.is_fifo:
+                break
 
-    def _handle(self, received: dict) -> None:
+    def _handle(self, received: dict) -> bool:
+        """Returns whether the message has left the queue."""
         body, reason = received["Body"], None
         record_id, source, detail_type = labels(body)
         try:
@@ -120,16 +124,18 @@ class Inbox:
         except Refusal as refusal:
             reason = refusal.code
             attributes = {"reason": {"DataType": "String", "StringValue": reason}}
-            self.sqs.send_message(QueueUrl=self.dead_url, MessageBody=body, MessageAttributes=attributes)
+            fifo = {"MessageGroupId": "qsl", "MessageDeduplicationId": received["MessageId"]} if self.is_fifo else {}
+            self.sqs.send_message(QueueUrl=self.dead_url, MessageBody=body, MessageAttributes=attributes, **fifo)
         else:
             try:
                 HANDLERS[source, detail_type](message)
             except Exception:
                 logging.exception("the handler failed, and the message %r stays in the queue", record_id)
-                return
+                return False
         self.sqs.delete_message(QueueUrl=self.url, ReceiptHandle=received["ReceiptHandle"])
         result = "refused" if reason else "accepted"
         print(json.dumps({"result": result, "id": record_id, "detail-type": detail_type, "reason": reason}), flush=True)
+        return True
 
 
 def labels(body: str) -> list:
