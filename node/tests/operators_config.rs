@@ -103,6 +103,7 @@ fn out_of_range_and_malformed_values_are_refused() {
         ("log.level", "loud"),
         ("log.level", "info,cybermesh=loud"),
         ("network.require_post_quantum", "yes"),
+        ("network.allowed_ips", "10.0.0.1/8"),
         ("network.peers", "node-1"),
         ("network.peers", "node-1=host:99999"),
     ] {

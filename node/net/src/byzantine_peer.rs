@@ -23,7 +23,7 @@ use crate::handshake::{Handshake, HandshakeConfig};
 use crate::metrics::Metrics;
 use crate::peer::peer_id;
 use crate::start::swarm;
-use crate::{EventReceiver, Member, NetworkHandle, Settings, start};
+use crate::{AllowedIps, EventReceiver, Member, NetworkHandle, Settings, start};
 
 /// The protocols that a peer must support to stay connected.
 const PROTOCOLS: [&str; 4] =
@@ -107,6 +107,7 @@ async fn host(registry: &Registry) -> (NetworkHandle, EventReceiver, PeerId, Mul
         signer: Arc::new(keys(1)),
         known: Vec::new(),
         observers: Vec::new(),
+        allowed_ips: AllowedIps::default(),
         require_post_quantum: true,
     };
     let (network, events) = start(settings, registry, members()).unwrap();
@@ -129,7 +130,7 @@ fn byzantine_peer(protocol: &'static str) -> Swarm<RawWriter> {
         metrics: Metrics::new(&Registry::new()).unwrap(),
     };
     let handshake = Handshake::new(&identity, Arc::new(config)).unwrap();
-    swarm(&identity, handshake, raw_writer(protocol))
+    swarm(&identity, handshake, AllowedIps::default(), raw_writer(protocol))
 }
 
 /// Awaits a future, and fails the test if the future hangs.

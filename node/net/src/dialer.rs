@@ -5,6 +5,7 @@
 //! link resets the backoff, because a flapping link costs both sides a handshake each time.
 
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use libp2p::{Multiaddr, PeerId};
@@ -136,11 +137,11 @@ async fn wait_until(at: Instant) {
 }
 
 /// Resolves the host names of a peer. Names that do not resolve are skipped.
-pub(crate) async fn resolve(endpoints: Vec<HostPort>) -> Vec<Multiaddr> {
+pub(crate) async fn resolve(endpoints: Vec<HostPort>) -> Vec<SocketAddr> {
     let mut found = Vec::new();
     for HostPort { host, port } in endpoints {
         match tokio::net::lookup_host((host.as_str(), port)).await {
-            Ok(addresses) => found.extend(addresses.map(multiaddr)),
+            Ok(addresses) => found.extend(addresses),
             Err(error) => tracing::debug!(event = "address_unknown", host, %error),
         }
     }
@@ -149,7 +150,7 @@ pub(crate) async fn resolve(endpoints: Vec<HostPort>) -> Vec<Multiaddr> {
 }
 
 /// Converts a socket address to a libp2p multiaddr.
-pub(crate) fn multiaddr(address: std::net::SocketAddr) -> Multiaddr {
+pub(crate) fn multiaddr(address: SocketAddr) -> Multiaddr {
     Multiaddr::from(address.ip()).with(libp2p::multiaddr::Protocol::Tcp(address.port()))
 }
 

@@ -11,7 +11,8 @@
 //!
 //! **Refusals**: the network refuses unknown peers, peers of other chains and, if configured, classical key
 //! exchange. The refused peer receives a stable code, which [`NetworkHandle::peers`] shows. A frame that
-//! exceeds the limit of its kind is refused before it is read.
+//! exceeds the limit of its kind is refused before it is read. An address outside [`AllowedIps`] is never
+//! dialled, and its connections are closed before the handshake.
 //!
 //! **Delivery is not guaranteed.** A message that meets a full queue is dropped and counted, and consensus
 //! resends the messages it needs. No state survives a restart, not even bans.
@@ -49,6 +50,7 @@
 //! In addition, libp2p buffers one flow-control window per stream and `PEER_QUEUE_MAX` gossip messages per
 //! peer.
 
+mod allowed_ips;
 mod allowlist;
 #[cfg(test)]
 mod byzantine_peer;
@@ -66,6 +68,7 @@ mod settings;
 mod start;
 mod swarm_task;
 
+pub use allowed_ips::AllowedIps;
 pub use error::NetError;
 pub use events::EventReceiver;
 pub use handle::NetworkHandle;

@@ -37,6 +37,8 @@ impl PeerRole {
 pub enum LinkError {
     /// The peer did not respond, or does not support the protocol.
     Unreachable,
+    /// All addresses of the peer are outside the allowed addresses.
+    AddressNotAllowed,
     /// This node refused the peer.
     Refused(Code),
     /// The peer refused this node.

@@ -13,7 +13,7 @@ use libp2p::Multiaddr;
 use libp2p::multiaddr::Protocol;
 use zeroize::Zeroizing;
 
-use crate::NetError;
+use crate::{AllowedIps, NetError};
 
 /// The settings with which a network starts.
 pub struct Settings {
@@ -29,6 +29,8 @@ pub struct Settings {
     pub known: Vec<PeerAddress>,
     /// The network keys of peers that may connect without being members.
     pub observers: Vec<Fixed<32>>,
+    /// The addresses that this node dials, and from which it accepts connections.
+    pub allowed_ips: AllowedIps,
     /// Whether links without a post-quantum key exchange are refused.
     pub require_post_quantum: bool,
 }

@@ -27,7 +27,7 @@ use crate::metrics::Metrics;
 use crate::peer::{network_key, peer_id};
 use crate::swarm_task::connection_limiter::ConnectionLimiter;
 use crate::swarm_task::{Behaviour, PastPeers, PendingValidations, PublishedIds, SwarmTask};
-use crate::{EventReceiver, Member, NetError, NetworkHandle, Settings};
+use crate::{AllowedIps, EventReceiver, Member, NetError, NetworkHandle, Settings};
 
 /// Connecting may take 10 s. The handshake times out a little earlier, because its error is more specific.
 const CONNECT_MAX: Duration = Duration::from_secs(10);
@@ -73,7 +73,7 @@ pub fn start(
         metrics: metrics.clone(),
     };
     let handshake = Handshake::new(&identity, Arc::new(config))?;
-    let mut swarm = swarm(&identity, handshake, Behaviour::new(members.len())?);
+    let mut swarm = swarm(&identity, handshake, settings.allowed_ips.clone(), Behaviour::new(members.len())?);
     for address in settings.listen {
         let failed = |reason| NetError::Listen { address, reason };
         // A plain bind detects a port in use. libp2p sets `SO_REUSEPORT`, so two nodes would silently share
@@ -93,6 +93,7 @@ pub fn start(
         own,
         swarm,
         allowlist,
+        allowed_ips: settings.allowed_ips,
         dialer: Dialer::new(own, known),
         links: BTreeMap::new(),
         next: 1,
@@ -120,7 +121,12 @@ pub fn start(
 }
 
 /// Builds a swarm over TCP, the handshake and yamux.
-pub(crate) fn swarm<B: NetworkBehaviour>(identity: &Keypair, handshake: Handshake, behaviour: B) -> Swarm<B> {
+pub(crate) fn swarm<B: NetworkBehaviour>(
+    identity: &Keypair,
+    handshake: Handshake,
+    allowed_ips: AllowedIps,
+    behaviour: B,
+) -> Swarm<B> {
     let metrics = handshake.metrics();
     let mut streams = yamux::Config::default();
     streams.set_max_num_streams(STREAMS_MAX);
@@ -133,7 +139,7 @@ pub(crate) fn swarm<B: NetworkBehaviour>(identity: &Keypair, handshake: Handshak
         .timeout(CONNECT_MAX)
         .map(|(peer, muxer), _| (peer, StreamMuxerBox::new(CloseTimeout::new(muxer))))
         .boxed();
-    let transport = ConnectionLimiter::new(transport, metrics).boxed();
+    let transport = ConnectionLimiter::new(transport, allowed_ips, metrics).boxed();
     let own = identity.public().to_peer_id();
     Swarm::new(transport, behaviour, own, swarm::Config::with_tokio_executor())
 }

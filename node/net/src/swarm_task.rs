@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 use futures::StreamExt as _;
 use libp2p::connection_limits::{self, ConnectionLimits};
 use libp2p::swarm::{NetworkBehaviour, SwarmEvent};
-use libp2p::{Multiaddr, PeerId, Swarm, memory_connection_limits, ping};
+use libp2p::{PeerId, Swarm, memory_connection_limits, ping};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::{JoinError, JoinSet};
 use tokio::time::{MissedTickBehavior, interval};
@@ -30,7 +30,7 @@ use crate::metrics::Metrics;
 use crate::peer::network_key;
 use crate::score::PeerScore;
 use crate::settings::HostPort;
-use crate::{LinkState, NetError, PeerRole, PeerState};
+use crate::{AllowedIps, LinkState, NetError, PeerRole, PeerState};
 use gossip::Gossip;
 
 pub(crate) use connections::PastPeers;
@@ -47,6 +47,7 @@ pub(crate) struct SwarmTask {
     pub own: PeerId,
     pub swarm: Swarm<Behaviour>,
     pub allowlist: Arc<PeerAllowlist>,
+    pub allowed_ips: AllowedIps,
     pub dialer: Dialer,
     pub links: BTreeMap<PeerId, Link>,
     /// The number of the next link.
@@ -75,7 +76,7 @@ pub(crate) enum TaskResult {
     /// A reader or writer has ended.
     Stream(StreamEnd),
     /// The addresses of a peer were resolved.
-    Resolved(PeerId, Vec<Multiaddr>),
+    Resolved(PeerId, Vec<SocketAddr>),
 }
 
 /// The reason why the swarm task stops.

@@ -24,6 +24,7 @@ fn attempt() -> NetError {
         signer: Arc::new(keys(0)),
         known: Vec::new(),
         observers: Vec::new(),
+        allowed_ips: Default::default(),
         require_post_quantum: true,
     };
     start(settings, &Registry::new(), Vec::new()).err().unwrap()

@@ -297,3 +297,24 @@ async fn removed_validator_gets_no_broadcast_and_is_no_observer() {
     let refused = Some(LinkError::RefusedByPeer(Code::PeerUnknown));
     removed.until(|peers| peers.iter().any(|peer| peer.last_error == refused)).await;
 }
+
+#[tokio::test]
+async fn connection_from_outside_the_allowed_ips_is_closed_before_the_handshake() {
+    let host = Plan { allowed_ips: "127.0.0.1", ..Plan::new(0) }.start().await;
+    let mut outside = idle_connection(&host, 0).await;
+    // The host would answer this greeting. The write fails if the host has already closed the connection.
+    outside.write_all(b"\x13/multistream/1.0.0\n").await.ok();
+    assert_eq!(within(outside.read(&mut [0])).await.unwrap_or(0), 0);
+    assert_eq!(host.count("refused_total", &["allowed_ips", "us"]), 1.0);
+    let _inside = Plan::new(1).knows([&host]).start().await;
+    host.linked(1).await;
+}
+
+#[tokio::test]
+async fn address_outside_the_allowed_ips_is_not_dialled() {
+    let host = Plan::new(0).start().await;
+    let by_name = vec![(0, host.address().replace("127.0.0.1", "localhost"))];
+    let plan = Plan { allowed_ips: "10.0.0.0/8", known: by_name, ..Plan::new(1) };
+    let client = expect_refusal(&host, plan, LinkError::AddressNotAllowed).await;
+    assert!(client.count("refused_total", &["allowed_ips", "us"]) >= 1.0);
+}

@@ -267,6 +267,7 @@ impl From<LinkState> for pb::Link {
 fn describe(error: LinkError) -> String {
     match error {
         LinkError::Unreachable => "does not answer".into(),
+        LinkError::AddressNotAllowed => "its address is outside network.allowed_ips".into(),
         LinkError::Refused(code) => format!("refused: {code}"),
         LinkError::RefusedByPeer(code) => format!("refused by the peer: {code}"),
     }

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use cybermesh_consensus::retention::{HEIGHTS_MIN, Retention};
+use cybermesh_net::AllowedIps;
 use cybermesh_proto::ChainId;
 use cybermesh_proto::wire::Text;
 use jsonwebtoken::Algorithm;
@@ -79,6 +80,9 @@ settings! {
         peers: Peers = "";
         /// The network keys of peers that may connect without being validators.
         observers: Vec<Hex32> = "";
+        /// The IP addresses and prefixes, such as `10.0.0.0/8`, that the node dials and accepts peers from.
+        /// Without a list, all addresses are allowed.
+        allowed_ips: AllowedIps = "";
         /// Refuse links whose key exchange is not post-quantum.
         require_post_quantum: bool = "true";
     }

@@ -8,6 +8,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use cybermesh_net::AllowedIps;
 use cybermesh_proto::{ChainId, Code, Digest};
 use serde_json::{Value, json};
 use tracing_subscriber::filter::LevelFilter;
@@ -273,6 +274,24 @@ impl Setting for Host {
     fn parse(text: &str) -> Option<Self> {
         let (host, port) = text.rsplit_once(':')?;
         (!host.is_empty() && port.parse::<u16>().is_ok()).then(|| Self(text.to_owned()))
+    }
+}
+
+impl Setting for AllowedIps {
+    fn form() -> String {
+        "a list, each an IP address or a prefix without host bits, such as 10.0.0.0/8".into()
+    }
+
+    fn parse(text: &str) -> Option<Self> {
+        text.parse().ok()
+    }
+
+    fn toml(text: &str) -> String {
+        Vec::<String>::toml(text)
+    }
+
+    fn schema() -> Value {
+        Vec::<String>::schema()
     }
 }
 

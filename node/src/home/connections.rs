@@ -34,6 +34,7 @@ impl Home {
             signer: self.keys.clone(),
             known: self.peers()?.into_iter().map(|(key, address)| PeerAddress { key, address }).collect(),
             observers: network.observers.iter().map(|key| Fixed(key.0)).collect(),
+            allowed_ips: network.allowed_ips.clone(),
             require_post_quantum: network.require_post_quantum,
         })
     }

@@ -1,4 +1,5 @@
-//! Limits the number of inbound connections that have not finished their handshake.
+//! Limits the number of inbound connections that have not finished their handshake. A connection from outside
+//! the allowed addresses is closed unread, and takes no slot.
 //!
 //! At the limit, the oldest connection from the busiest address range is closed, so a flood evicts only
 //! itself. A reconnecting validator gets in even if it shares its address with the flood.
@@ -9,13 +10,14 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
-use futures::future::BoxFuture;
+use futures::future::{self, BoxFuture};
 use libp2p::core::muxing::StreamMuxerBox;
 use libp2p::core::transport::{Boxed, DialOpts, ListenerId, Transport, TransportError, TransportEvent};
 use libp2p::{Multiaddr, PeerId};
 use tokio::sync::oneshot;
 
 use super::connections::socket_address;
+use crate::AllowedIps;
 use crate::metrics::Metrics;
 
 /// At most 256 handshakes are pending, eight times the largest hybrid validator set. A much higher limit
@@ -28,6 +30,7 @@ type Authenticated = (PeerId, StreamMuxerBox);
 /// A transport that limits the number of pending handshakes.
 pub(crate) struct ConnectionLimiter {
     inner: Boxed<Authenticated>,
+    allowed_ips: AllowedIps,
     pending: PendingConnections,
     metrics: Metrics,
 }
@@ -74,8 +77,8 @@ pub fn address_range(address: IpAddr) -> IpAddr {
 }
 
 impl ConnectionLimiter {
-    pub(crate) fn new(inner: Boxed<Authenticated>, metrics: Metrics) -> Self {
-        Self { inner, pending: PendingConnections::default(), metrics }
+    pub(crate) fn new(inner: Boxed<Authenticated>, allowed_ips: AllowedIps, metrics: Metrics) -> Self {
+        Self { inner, allowed_ips, pending: PendingConnections::default(), metrics }
     }
 }
 
@@ -105,6 +108,12 @@ impl Transport for ConnectionLimiter {
             TransportEvent::Incoming { listener_id, upgrade, local_addr, send_back_addr } => {
                 let from =
                     socket_address(&send_back_addr).map_or(Ipv4Addr::UNSPECIFIED.into(), |one| one.ip());
+                if !self.allowed_ips.allows(from) {
+                    self.metrics.refused("allowed_ips", "us");
+                    let upgrade: Self::ListenerUpgrade =
+                        Box::pin(future::err(io::Error::other("the address is not allowed")));
+                    return TransportEvent::Incoming { listener_id, upgrade, local_addr, send_back_addr };
+                }
                 let (stopped, evicted) = self.pending.insert(from);
                 if evicted {
                     self.metrics.refused("connection_limit", "us");

@@ -13,6 +13,7 @@ use libp2p::swarm::{ConnectionId, DialError, ListenError, SwarmEvent};
 use libp2p::{Multiaddr, PeerId, ping};
 
 use super::{BehaviourEvent, SwarmTask, TaskResult};
+use crate::dialer::multiaddr;
 use crate::handle::Entry;
 use crate::link::{Connection, HandlerEvent, Link, Reader, StreamEnd, StreamEvent};
 use crate::peer::network_key;
@@ -178,18 +179,26 @@ impl SwarmTask {
         }
     }
 
-    pub(super) fn dial(&mut self, peer: PeerId, addresses: Vec<Multiaddr>) {
+    pub(super) fn dial(&mut self, peer: PeerId, addresses: Vec<SocketAddr>) {
         if self.links.contains_key(&peer) {
             return;
+        }
+        let (addresses, refused): (Vec<_>, Vec<_>) =
+            addresses.into_iter().partition(|address| self.allowed_ips.allows(address.ip()));
+        self.allowlist.dialled(&peer);
+        if !refused.is_empty() {
+            self.metrics.refused("allowed_ips", "us");
+            if addresses.is_empty() {
+                self.allowlist.record_failure(peer, LinkError::AddressNotAllowed);
+            }
         }
         // Each dial uses a new port. Two peers that dial each other from their listen ports could cause a TCP
         // simultaneous open, in which neither side is the listener.
         let dial = DialOpts::peer_id(peer)
-            .addresses(addresses)
+            .addresses(addresses.into_iter().map(multiaddr).collect())
             .condition(PeerCondition::DisconnectedAndNotDialing)
             .allocate_new_port()
             .build();
-        self.allowlist.dialled(&peer);
         if let Err(error) = self.swarm.dial(dial) {
             self.on_dial_failed(peer, &error);
         }

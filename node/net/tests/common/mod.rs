@@ -38,6 +38,7 @@ pub struct Plan {
     pub observers: Vec<u8>,
     pub known: Vec<(u8, String)>,
     pub port: u16,
+    pub allowed_ips: &'static str,
     pub require_post_quantum: bool,
 }
 
@@ -52,6 +53,7 @@ impl Plan {
             observers,
             known,
             port: 0,
+            allowed_ips: "",
             require_post_quantum: true,
         }
     }
@@ -76,6 +78,7 @@ impl Plan {
                 .map(|(name, at)| PeerAddress { key: key(name), address: at.clone() })
                 .collect(),
             observers: self.observers.iter().map(key).collect(),
+            allowed_ips: self.allowed_ips.parse().unwrap(),
             require_post_quantum: self.require_post_quantum,
         };
         let members = self.members.iter().map(|name| member(*name)).collect();
