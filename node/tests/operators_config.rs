@@ -51,6 +51,29 @@ fn legacy_variables_are_accepted_with_lower_precedence() {
 }
 
 #[test]
+fn customary_variable_changes_a_setting_or_is_refused_with_its_replacement() {
+    let config = read("", &[("ALLOWED_IPS", "10.9.9.9")], &[]).unwrap();
+    assert_eq!(config.network.allowed_ips, "10.9.9.9/32".parse().unwrap());
+    for (variable, replacement) in [
+        ("P2P_LISTEN_PORT", "network.listen"),
+        ("P2P_TOPICS", "chain.genesis"),
+        ("P2P_MAX_MESSAGE_SIZE", "`limits` of the genesis"),
+        ("TRUSTED_P2P_PEERS", "network.peers"),
+        ("CONSENSUS_BASE_TIMEOUT", "[core]"),
+        ("CONSENSUS_ENABLE_AIMD", "[core]"),
+        ("NODE_TYPE", "network.observers"),
+        ("NODE_ID", "keys.file"),
+        ("CLUSTER_TOPOLOGY", "network.peers"),
+        ("AUDIT_LOG_PATH", "CYBERMESH_NODE_HOME"),
+        ("AUDIT_SIGNING_KEY", "keys.file"),
+    ] {
+        let line = read("", &[(variable, "hunter2")], &[]).unwrap_err();
+        assert!(line.contains(variable) && line.contains(replacement) && !line.contains("hunter2"), "{line}");
+    }
+    assert!(read("", &[("KAFKA_NODE_ID", "1"), ("NODE_IDLE", "1")], &[]).is_ok());
+}
+
+#[test]
 fn an_unknown_setting_is_refused_with_the_nearest_known_one() {
     let unknown = |file: &str, variables: &[_], flags: &[_]| read(file, variables, flags).unwrap_err();
     let line = unknown("[network]\nlistne = \"127.0.0.1:1\"\n", &[], &[]);

@@ -15,7 +15,8 @@ use crate::setup::SetupError;
 /// The prefix of environment variables, which have the form `CYBERMESH_<SECTION>__<KEY>`.
 const PREFIX: &str = "CYBERMESH_";
 /// Alternative environment variables for some settings. The regular variable overrides its alias.
-const ALIASES: &[(&str, &str)] = &[("QUORUM_SIZE", "chain.quorum"), ("LOG_LEVEL", "log.level")];
+const ALIASES: &[(&str, &str)] =
+    &[("ALLOWED_IPS", "network.allowed_ips"), ("QUORUM_SIZE", "chain.quorum"), ("LOG_LEVEL", "log.level")];
 /// The file may have 1 MiB, ten times more than hundreds of peers need.
 const FILE_BYTES_MAX: u64 = 1024 * 1024;
 /// The size limit must hold 16 write buffers, so that the five buffers of running compactions fit into its margin.
@@ -72,7 +73,9 @@ impl Config {
         flags: &[(String, String)],
     ) -> Result<Self, SetupError> {
         let mut assignments = file_assignments(file)?;
-        assignments.extend(environment_assignments(variables.into_iter().collect()));
+        let variables: BTreeMap<_, _> = variables.into_iter().collect();
+        renamed::check_variables(variables.keys())?;
+        assignments.extend(environment_assignments(variables));
         assignments.extend(flags.iter().map(|(name, text)| Assignment {
             name: name.clone(),
             text: text.clone(),
