@@ -42,6 +42,14 @@ fn a_view_timeout_below_the_idle_pause_is_refused() {
 }
 
 #[test]
+fn advertised_address_that_no_peer_would_dial_is_refused() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let load = |address| Config::load(file.path(), &pairs(&[("network.advertise", address)]));
+    assert!(load("0.0.0.0:7400").unwrap_err().to_string().contains("network.advertise"));
+    assert!(load("192.0.2.1:7400").is_ok());
+}
+
+#[test]
 fn legacy_variables_are_accepted_with_lower_precedence() {
     let config = read("", &[("QUORUM_SIZE", "3"), ("LOG_LEVEL", "WARN")], &[]).unwrap();
     assert_eq!(config.chain.quorum.unwrap().get(), 3);

@@ -18,6 +18,7 @@ use libp2p::{Multiaddr, PeerId, Swarm};
 use prometheus::Registry;
 
 use crate::allowlist::PeerAllowlist;
+use crate::announcement::Announcement;
 use crate::dialer::multiaddr;
 use crate::handshake::{Handshake, HandshakeConfig};
 use crate::metrics::Metrics;
@@ -106,6 +107,9 @@ async fn host(registry: &Registry) -> (NetworkHandle, EventReceiver, PeerId, Mul
         network_key: keys(1).network_seed().unwrap(),
         signer: Arc::new(keys(1)),
         known: Vec::new(),
+        advertise: None,
+        address_file: None,
+        announce_loopback: false,
         observers: Vec::new(),
         allowed_ips: AllowedIps::default(),
         require_post_quantum: true,
@@ -151,6 +155,16 @@ async fn assert_penalized_for(protocol: &'static str, bytes: Vec<u8>) {
 async fn oversized_gossip_is_penalized() {
     let bytes = vec![0; Kind::Heartbeat.bytes_max() + 1];
     assert_penalized_for("/meshsub/1.1.0", gossiped("consensus/heartbeat", &bytes)).await;
+}
+
+#[tokio::test]
+async fn unsigned_announcement_is_penalized() {
+    let now_ms = u64::try_from(std::time::UNIX_EPOCH.elapsed().unwrap().as_millis()).unwrap();
+    let forger = libp2p::identity::ed25519::Keypair::generate();
+    let address = ([192, 0, 2, 1], 7400).into();
+    let mut forged = Announcement::sign(&forger, ChainId(Digest::new([1; 32])), now_ms, &[address]);
+    forged.author = members()[0].network;
+    assert_penalized_for("/cybermesh/addresses/1", forged.encode()).await;
 }
 
 #[tokio::test]

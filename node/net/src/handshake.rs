@@ -57,6 +57,7 @@ pub(crate) struct HandshakeConfig {
 pub(crate) struct Handshake {
     tls: tls::Config,
     config: Arc<HandshakeConfig>,
+    expected: Option<PeerId>,
 }
 
 /// The reason why a handshake failed.
@@ -101,11 +102,19 @@ impl Handshake {
     ) -> Result<Self, NetError> {
         let refused =
             |error: tls::certificate::GenError| NetError::Libp2p { part: "TLS", reason: error.to_string() };
-        Ok(Self { tls: tls::Config::new(identity).map_err(refused)?, config })
+        Ok(Self { tls: tls::Config::new(identity).map_err(refused)?, config, expected: None })
     }
 
     pub(crate) fn metrics(&self) -> Metrics {
         self.config.metrics.clone()
+    }
+
+    /// Returns the handshake of a dial, which fails right after TLS if another peer than `expected` answers.
+    ///
+    /// libp2p checks the peer only after the fastest address of a dial has won. An address that leads to another
+    /// validator would then hide the right address, and its connection would replace that validator's healthy one.
+    pub(crate) fn expecting(&self, expected: Option<PeerId>) -> Self {
+        Self { expected, ..self.clone() }
     }
 
     async fn run<C, H>(self, side: Side, tls: H) -> Result<(PeerId, Secured<C>), HandshakeError>
@@ -116,7 +125,11 @@ impl Handshake {
         let mut known = None;
         let handshake = async {
             let (peer, mut stream) = tls.await?;
-            known = Some(peer);
+            known = self.expected.or(Some(peer));
+            if let Some(expected) = self.expected.filter(|expected| *expected != peer) {
+                tracing::warn!(event = "other_peer_at_address", peer = %expected, found = %peer);
+                return Err(HandshakeError::Refused(Code::PeerHandshake));
+            }
             self.config.authenticate(&mut stream, peer, side).await?;
             self.config.allowlist.record_success(peer, KeyExchange::of(stream.get_ref().1));
             Ok((peer, BufWriter::with_capacity(SOCKET_BUFFER, stream)))

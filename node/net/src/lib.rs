@@ -15,7 +15,10 @@
 //! dialled, and its connections are closed before the handshake.
 //!
 //! **Delivery is not guaranteed.** A message that meets a full queue is dropped and counted, and consensus
-//! resends the messages it needs. No state survives a restart, not even bans.
+//! resends the messages it needs. Only announced addresses survive a restart; bans do not.
+//!
+//! **Addresses**: members announce their own addresses (`address_book.rs`), so a node needs the address of only
+//! one peer.
 //!
 //! # Gossip and direct messages
 //!
@@ -33,7 +36,7 @@
 //! | swarm task: connections, gossip, dialling | [`start`] | [`NetworkHandle::stop`], or the last handle |
 //! | writer, one for each outbound stream | swarm task | its connection, or a switch to another connection |
 //! | reader, one for each inbound stream | swarm task | its connection |
-//! | DNS lookup | swarm task | the result |
+//! | DNS lookup, write of the address file | swarm task | the result |
 //! | connection: TLS, multiplexing, gossip, ping | libp2p | its connection |
 //!
 //! | channel | from → to | capacity | when full |
@@ -50,8 +53,10 @@
 //! In addition, libp2p buffers one flow-control window per stream and `PEER_QUEUE_MAX` gossip messages per
 //! peer.
 
+mod address_book;
 mod allowed_ips;
 mod allowlist;
+mod announcement;
 #[cfg(test)]
 mod byzantine_peer;
 mod dialer;
@@ -69,6 +74,7 @@ mod start;
 mod swarm_task;
 
 pub use allowed_ips::AllowedIps;
+pub use announcement::is_announceable;
 pub use error::NetError;
 pub use events::EventReceiver;
 pub use handle::NetworkHandle;

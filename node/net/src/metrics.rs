@@ -18,6 +18,7 @@ pub(crate) struct Metrics {
     commands_dropped: IntCounter,
     penalties: IntCounter,
     bans: IntCounter,
+    announcements: IntCounterVec,
 }
 
 impl Metrics {
@@ -59,6 +60,11 @@ impl Metrics {
             )?,
             penalties: counter("penalties_total", "Penalties for invalid messages and frames.")?,
             bans: counter("bans_total", "Temporary bans of peers.")?,
+            announcements: counters(
+                "announcements_total",
+                "Received address announcements, accepted or ignored.",
+                &["result"],
+            )?,
         })
     }
 
@@ -91,6 +97,10 @@ impl Metrics {
 
     pub(crate) fn waiting(&self, lane: Lane, change: i64) {
         self.waiting.with_label_values(&[lane.name()]).add(change);
+    }
+
+    pub(crate) fn announcement(&self, result: &str) {
+        self.announcements.with_label_values(&[result]).inc();
     }
 
     pub(crate) fn command_dropped(&self) {

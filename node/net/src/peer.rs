@@ -54,7 +54,7 @@ pub struct PeerState {
     pub key: Fixed<32>,
     /// The role of the peer.
     pub role: PeerRole,
-    /// The configured address of the peer, if any.
+    /// The first address that the peer has announced, or else its configured address.
     pub address: Option<String>,
     /// The link, if there is one.
     pub link: Option<LinkState>,

@@ -2,6 +2,7 @@
 
 use std::fmt;
 use std::net::SocketAddr;
+use std::path::PathBuf;
 use std::str::FromStr;
 use std::sync::Arc;
 
@@ -25,8 +26,14 @@ pub struct Settings {
     pub network_key: Zeroizing<[u8; 32]>,
     /// Signs handshakes with the validator keys. The signer runs on a blocking thread.
     pub signer: Arc<dyn Signer>,
-    /// The addresses of peers. A peer without an address here has to dial this node.
+    /// The addresses of peers. The node also dials the addresses that members announce.
     pub known: Vec<PeerAddress>,
+    /// The address that this node announces instead of its listen addresses.
+    pub advertise: Option<SocketAddr>,
+    /// The file that keeps the announced addresses across restarts.
+    pub address_file: Option<PathBuf>,
+    /// Whether loopback addresses are announced and dialled, so that a test needs no second machine.
+    pub announce_loopback: bool,
     /// The network keys of peers that may connect without being members.
     pub observers: Vec<Fixed<32>>,
     /// The addresses that this node dials, and from which it accepts connections.
@@ -73,6 +80,13 @@ impl From<&Validator> for Member {
 pub(crate) struct HostPort {
     pub host: String,
     pub port: u16,
+}
+
+impl HostPort {
+    /// Returns the address, or `None` if the host is a name.
+    pub(crate) fn socket_address(&self) -> Option<SocketAddr> {
+        Some(SocketAddr::new(self.host.parse().ok()?, self.port))
+    }
 }
 
 impl fmt::Display for HostPort {

@@ -1,33 +1,37 @@
 //! Builds the libp2p transport and spawns the swarm task.
 
 use std::collections::BTreeMap;
-use std::net::TcpListener;
+use std::net::{SocketAddr, TcpListener};
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::io::BufReader;
 use libp2p::core::Transport as _;
 use libp2p::core::muxing::StreamMuxerBox;
+use libp2p::core::transport::Boxed;
+use libp2p::core::transport::timeout::TransportTimeout;
 use libp2p::core::upgrade::Version;
 use libp2p::identity::Keypair;
 use libp2p::swarm::NetworkBehaviour;
-use libp2p::{Swarm, swarm, tcp, yamux};
+use libp2p::{PeerId, Swarm, swarm, tcp, yamux};
 use prometheus::Registry;
 use rustls::crypto::CryptoProvider;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 
+use crate::address_book::AddressBook;
 use crate::allowlist::PeerAllowlist;
-use crate::dialer::{Dialer, multiaddr};
+use crate::dialer::{Dialer, TCP_CONNECT_MAX, multiaddr};
 use crate::events::event_channel;
 use crate::handle::{COMMANDS_MAX, Directory, Membership, PeerTable};
 use crate::handshake::{Handshake, HandshakeConfig, SOCKET_BUFFER};
 use crate::link::CloseTimeout;
 use crate::metrics::Metrics;
 use crate::peer::{network_key, peer_id};
+use crate::settings::HostPort;
 use crate::swarm_task::connection_limiter::ConnectionLimiter;
-use crate::swarm_task::{Behaviour, PastPeers, PendingValidations, PublishedIds, SwarmTask};
-use crate::{AllowedIps, EventReceiver, Member, NetError, NetworkHandle, Settings};
+use crate::swarm_task::{AddressExchange, Behaviour, PastPeers, PendingValidations, PublishedIds, SwarmTask};
+use crate::{AllowedIps, EventReceiver, Member, NetError, NetworkHandle, PeerAddress, Settings};
 
 /// Connecting may take 10 s. The handshake times out a little earlier, because its error is more specific.
 const CONNECT_MAX: Duration = Duration::from_secs(10);
@@ -53,11 +57,7 @@ pub fn start(
     }
     let identity = Keypair::ed25519_from_bytes(settings.network_key).map_err(|_| own_key())?;
     let own = identity.public().to_peer_id();
-    let known = settings.known.iter().map(|known| {
-        let peer = peer_id(&known.key).ok_or_else(|| NetError::Key(known.address.clone()))?;
-        Ok((peer, known.address.parse()?))
-    });
-    let known = known.collect::<Result<Vec<_>, NetError>>()?;
+    let known = settings.known.iter().map(parse_peer).collect::<Result<Vec<_>, NetError>>()?;
     if let Some(wrong) = members.iter().find(|member| peer_id(&member.network).is_none()) {
         return Err(NetError::Key(wrong.name.clone()));
     }
@@ -75,12 +75,11 @@ pub fn start(
     let handshake = Handshake::new(&identity, Arc::new(config))?;
     let mut swarm = swarm(&identity, handshake, settings.allowed_ips.clone(), Behaviour::new(members.len())?);
     for address in settings.listen {
-        let failed = |reason| NetError::Listen { address, reason };
-        // A plain bind detects a port in use. libp2p sets `SO_REUSEPORT`, so two nodes would silently share
-        // the connections.
-        drop(TcpListener::bind(address).map_err(|error| failed(error.to_string()))?);
-        swarm.listen_on(multiaddr(address)).map_err(|error| failed(reason(error)))?;
+        listen(&mut swarm, address)?;
     }
+    let key = identity.try_into_ed25519().map_err(|_| own_key())?;
+    let book =
+        AddressBook::new(settings.chain, key, settings.allowed_ips.clone(), settings.announce_loopback);
 
     let (sender, events) = event_channel();
     let (commands, commands_rx) = mpsc::channel(COMMANDS_MAX);
@@ -89,11 +88,12 @@ pub fn start(
     members_rx.mark_changed();
     let (peer_table, peer_table_rx) = watch::channel(PeerTable::default());
     let directory = Arc::new(Directory::default());
-    let swarm_task = SwarmTask {
+    let mut swarm_task = SwarmTask {
         own,
         swarm,
         allowlist,
         allowed_ips: settings.allowed_ips,
+        addresses: AddressExchange::new(book, settings.advertise, settings.address_file),
         dialer: Dialer::new(own, known),
         links: BTreeMap::new(),
         next: 1,
@@ -112,6 +112,7 @@ pub fn start(
         peer_table,
         metrics: metrics.clone(),
     };
+    swarm_task.restore_addresses();
     // The task needs no join handle, because its end closes the event channels.
     tokio::spawn(swarm_task.run());
     Ok((
@@ -128,9 +129,17 @@ pub(crate) fn swarm<B: NetworkBehaviour>(
     behaviour: B,
 ) -> Swarm<B> {
     let metrics = handshake.metrics();
+    let build = Box::new(move |expected| transport(handshake.expecting(expected)));
+    let transport = ConnectionLimiter::new(build, allowed_ips, metrics).boxed();
+    let own = identity.public().to_peer_id();
+    Swarm::new(transport, behaviour, own, swarm::Config::with_tokio_executor())
+}
+
+fn transport(handshake: Handshake) -> Boxed<(PeerId, StreamMuxerBox)> {
     let mut streams = yamux::Config::default();
     streams.set_max_num_streams(STREAMS_MAX);
-    let transport = tcp::tokio::Transport::new(tcp::Config::default().nodelay(true))
+    let tcp = tcp::tokio::Transport::new(tcp::Config::default().nodelay(true));
+    TransportTimeout::with_outgoing_timeout(tcp, TCP_CONNECT_MAX)
         // TLS reads only 4 KiB at a time.
         .map(|socket, _| BufReader::with_capacity(SOCKET_BUFFER, with_user_timeout(socket)))
         .upgrade(Version::V1Lazy)
@@ -138,10 +147,7 @@ pub(crate) fn swarm<B: NetworkBehaviour>(
         .multiplex(streams)
         .timeout(CONNECT_MAX)
         .map(|(peer, muxer), _| (peer, StreamMuxerBox::new(CloseTimeout::new(muxer))))
-        .boxed();
-    let transport = ConnectionLimiter::new(transport, allowed_ips, metrics).boxed();
-    let own = identity.public().to_peer_id();
-    Swarm::new(transport, behaviour, own, swarm::Config::with_tokio_executor())
+        .boxed()
 }
 
 /// Makes the kernel close a connection whose data stays unacknowledged for 4 s, which heartbeats reveal on an idle link.
@@ -152,6 +158,19 @@ fn with_user_timeout(socket: tcp::tokio::TcpStream) -> tcp::tokio::TcpStream {
         tracing::warn!(event = "user_timeout_unset", %error);
     }
     socket
+}
+
+fn parse_peer(known: &PeerAddress) -> Result<(PeerId, HostPort), NetError> {
+    let peer = peer_id(&known.key).ok_or_else(|| NetError::Key(known.address.clone()))?;
+    Ok((peer, known.address.parse()?))
+}
+
+fn listen(swarm: &mut Swarm<Behaviour>, address: SocketAddr) -> Result<(), NetError> {
+    let failed = |reason| NetError::Listen { address, reason };
+    // A plain bind detects a port in use. libp2p sets `SO_REUSEPORT`, so two nodes would silently share
+    // the connections.
+    drop(TcpListener::bind(address).map_err(|error| failed(error.to_string()))?);
+    swarm.listen_on(multiaddr(address)).map(drop).map_err(|error| failed(reason(error)))
 }
 
 fn own_key() -> NetError {

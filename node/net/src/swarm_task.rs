@@ -3,6 +3,7 @@
 //! The task never waits for a peer or for the engine. Direct messages bypass it: [`crate::NetworkHandle`]
 //! writes to the send queues, and the readers write to the event channels.
 
+mod addresses;
 pub(crate) mod connection_limiter;
 mod connections;
 mod gossip;
@@ -22,7 +23,7 @@ use tokio::task::{JoinError, JoinSet};
 use tokio::time::{MissedTickBehavior, interval};
 
 use crate::allowlist::{AllowedPeer, PeerAllowlist};
-use crate::dialer::{Dialer, resolve};
+use crate::dialer::Dialer;
 use crate::events::EventSender;
 use crate::handle::{Command, Directory, Membership, PeerTable};
 use crate::link::{Link, StreamEnd, Streams};
@@ -33,6 +34,7 @@ use crate::settings::HostPort;
 use crate::{AllowedIps, LinkState, NetError, PeerRole, PeerState};
 use gossip::Gossip;
 
+pub(crate) use addresses::AddressExchange;
 pub(crate) use connections::PastPeers;
 pub(crate) use gossip::{PendingValidations, PublishedIds};
 
@@ -48,6 +50,7 @@ pub(crate) struct SwarmTask {
     pub swarm: Swarm<Behaviour>,
     pub allowlist: Arc<PeerAllowlist>,
     pub allowed_ips: AllowedIps,
+    pub addresses: AddressExchange,
     pub dialer: Dialer,
     pub links: BTreeMap<PeerId, Link>,
     /// The number of the next link.
@@ -108,7 +111,7 @@ impl SwarmTask {
                 command = self.commands.recv() => Wakeup::Command(command),
                 Ok(()) = self.members.changed() => Wakeup::Members,
                 Some(done) = self.tasks.join_next() => Wakeup::TaskResult(done),
-                (peer, addresses) = self.dialer.due() => Wakeup::Dial(peer, addresses),
+                (peer, names) = self.dialer.due() => Wakeup::Dial(peer, names),
                 _ = ticks.tick() => Wakeup::Tick,
             };
             if let Err(reason) = self.handle(wakeup) {
@@ -135,10 +138,10 @@ impl SwarmTask {
             Wakeup::Members => self.on_members(),
             Wakeup::TaskResult(Err(error)) => return Err(StopReason::TaskPanicked(error)),
             Wakeup::TaskResult(Ok(TaskResult::Stream(result))) => self.on_stream_end(result),
-            Wakeup::TaskResult(Ok(TaskResult::Resolved(peer, addresses))) => self.dial(peer, addresses),
-            Wakeup::Dial(peer, addresses) => {
-                self.tasks.spawn(async move { TaskResult::Resolved(peer, resolve(addresses).await) });
+            Wakeup::TaskResult(Ok(TaskResult::Resolved(peer, addresses))) => {
+                self.dialer.resolved(&peer, addresses)
             }
+            Wakeup::Dial(peer, names) => self.dial(peer, names),
             Wakeup::Tick => self.on_tick(),
         }
         Ok(())
@@ -149,12 +152,14 @@ impl SwarmTask {
             SwarmEvent::Behaviour(BehaviourEvent::Streams(event)) => self.on_stream(event),
             SwarmEvent::Behaviour(BehaviourEvent::Gossip(event)) => self.on_gossip(event),
             SwarmEvent::Behaviour(BehaviourEvent::Ping(event)) => self.on_ping(event),
+            SwarmEvent::Behaviour(BehaviourEvent::Announcements(event)) => self.on_announcements(event),
             other => self.on_connection(other),
         }
     }
 
     fn on_members(&mut self) {
         let members = self.members.borrow_and_update().clone();
+        self.addresses.book.set_members(members.members.iter().map(|member| member.network));
         let changed = self.allowlist.replace(&members);
         self.on_allowlist_changed(changed);
     }
@@ -202,6 +207,7 @@ impl SwarmTask {
             self.swarm.close_connection(connection);
         }
         self.renew_gossip_scores(now);
+        self.spread_addresses();
         self.publish_peer_table();
     }
 
@@ -273,6 +279,7 @@ pub(crate) struct Behaviour {
     ping: ping::Behaviour,
     gossip: Gossip,
     streams: Streams,
+    announcements: addresses::Announcements,
 }
 
 impl Behaviour {
@@ -285,6 +292,7 @@ impl Behaviour {
             ping: ping::Behaviour::new(ping::Config::new().with_interval(PING_EVERY).with_timeout(PING_MAX)),
             gossip: gossip::behaviour(members)?,
             streams: Streams::default(),
+            announcements: addresses::behaviour(),
         })
     }
 }

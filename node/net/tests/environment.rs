@@ -24,6 +24,9 @@ fn attempt() -> NetError {
         signer: Arc::new(keys(0)),
         known: Vec::new(),
         observers: Vec::new(),
+        advertise: None,
+        address_file: None,
+        announce_loopback: false,
         allowed_ips: Default::default(),
         require_post_quantum: true,
     };

@@ -195,3 +195,87 @@ async fn joining_node_links_to_configured_peers_although_retired_members_answer(
     late.network.accept_configured(false).await;
     late.until(|peers| peers.len() == 1).await;
 }
+
+fn announcing(name: u8) -> Plan {
+    Plan { announce_loopback: true, ..Plan::new(name) }
+}
+
+/// Plans a node that learns addresses but announces none, so each of its links is its own dial.
+fn silent(name: u8) -> Plan {
+    Plan { advertise: Some(([0, 0, 0, 0], 1).into()), ..announcing(name) }
+}
+
+/// Waits until `node` has learned the current address of `other`.
+async fn learns(node: &Node, other: &Node) {
+    let (key, address) = (other.key(), Some(other.address()));
+    node.until(|peers| peers.iter().any(|peer| peer.key == key && peer.address == address)).await;
+}
+
+#[tokio::test]
+async fn one_known_peer_links_a_new_validator_to_all() {
+    let first = announcing(0).start().await;
+    let second = announcing(1).knows([&first]).start().await;
+    learns(&first, &second).await;
+    let third = silent(2).knows([&first]).start().await;
+    third.linked(2).await;
+    assert!(third.count("announcements_total", &["accepted"]) >= 1.0);
+    assert_eq!(second.peer(2).address, None);
+}
+
+#[tokio::test]
+async fn announcement_from_before_an_epoch_arrives_after_it() {
+    let relay = announcing(0).start().await;
+    let late = Plan { members: vec![0, 1], ..announcing(1) }.knows([&relay]).start().await;
+    let new = announcing(2).knows([&relay]).start().await;
+    until(|| late.count("announcements_total", &["non_member"]) >= 1.0).await;
+    late.network.set_members((0..3).map(validator).collect(), Vec::new());
+    learns(&late, &new).await;
+}
+
+#[tokio::test]
+async fn dial_goes_on_after_one_address_has_led_to_another_validator() {
+    let (other, wanted) = (Plan::new(0).start().await, Plan::new(1).start().await);
+    let proxy = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let known = vec![(1, other.address()), (1, proxy.local_addr().unwrap().to_string())];
+    let client = Plan { known, ..Plan::new(2) }.start().await;
+    // The proxy forwards only the first dial, after that dial has reached the other validator.
+    let (mut inbound, _) = within(proxy.accept()).await.unwrap();
+    client.until(|peers| peers.iter().any(|peer| peer.last_error.is_some())).await;
+    // The other validator sees a broken handshake, and never a connection that could replace a healthy one.
+    until(|| other.count("refused_total", &[]) >= 1.0).await;
+    let mut outbound = tokio::net::TcpStream::connect(wanted.address()).await.unwrap();
+    tokio::spawn(async move { tokio::io::copy_bidirectional(&mut inbound, &mut outbound).await });
+    client.linked(1).await;
+}
+
+#[tokio::test]
+async fn restarted_node_dials_the_addresses_that_it_remembers() {
+    let folder = tempfile::tempdir().unwrap();
+    let file = folder.path().join("addresses");
+    let plan = Plan { address_file: Some(file.clone()), ..silent(1) };
+    let host = announcing(0).start().await;
+    let client = plan.clone().knows([&host]).start().await;
+    until(|| file.exists()).await;
+    within(client.network.stop()).await;
+    plan.start().await.linked(1).await;
+}
+
+#[tokio::test]
+async fn announced_loopback_address_is_ignored_and_counted() {
+    let host = Plan::new(0).start().await;
+    let _client = announcing(1).knows([&host]).start().await;
+    until(|| host.count("announcements_total", &["local_address"]) >= 1.0).await;
+    assert_eq!(host.peer(1).address, None);
+}
+
+#[tokio::test]
+async fn moved_validator_announces_its_new_address_through_one_peer() {
+    let relay = announcing(0).start().await;
+    let client = silent(2).knows([&relay]).start().await;
+    for _ in 0..2 {
+        let moved = announcing(1).knows([&relay]).start().await;
+        learns(&client, &moved).await;
+        moved.linked(2).await;
+        within(moved.network.stop()).await;
+    }
+}

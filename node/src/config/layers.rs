@@ -38,7 +38,16 @@ impl Config {
         let config = Self::layered(&text, variables, flags)?;
         config.check_idle_pause()?;
         config.check_size_limit()?;
+        config.check_advertised()?;
         Ok(config)
+    }
+
+    fn check_advertised(&self) -> Result<(), SetupError> {
+        if self.network.advertise.is_none_or(cybermesh_net::is_announceable) {
+            return Ok(());
+        }
+        let note = "peers dial no loopback, link-local, unspecified or multicast address; set the address that they reach";
+        Err(SetupError::new(Code::ConfigField, "network.advertise cannot be announced", note))
     }
 
     /// The size limit counts the write buffers, which no pruning shrinks. Large buffers would erase the history.

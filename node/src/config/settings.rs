@@ -76,7 +76,11 @@ settings! {
     network: Network {
         /// The listen address for peers.
         listen: SocketAddr = "127.0.0.1:7400";
+        /// The IP address and port at which peers reach this node, if they differ from the listen address, as behind NAT.
+        /// The node announces this address instead of its own. Also set it on a machine with more than four addresses.
+        advertise: Option<SocketAddr> = "";
         /// The `host:port` of each peer, by its name in the genesis or by its network key.
+        /// One reachable peer is enough, because validators announce their addresses, except on loopback.
         peers: Peers = "";
         /// The network keys of peers that may connect without being validators.
         observers: Vec<Hex32> = "";

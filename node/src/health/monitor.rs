@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use cybermesh_engine::{NodeState, Status};
-use cybermesh_net::PeerState;
+use cybermesh_net::{PeerRole, PeerState};
 use prometheus::proto::MetricFamily;
 use serde_json::{Value, json};
 
@@ -75,9 +75,12 @@ impl Monitor {
         let mut results = vec![checks::node(status)];
         // A halted node has closed its links itself.
         if !matches!(status.state, NodeState::Halted(_)) {
-            // The list also has retired validators, which the operator no longer names in `network.peers`.
-            let mut links: Vec<_> =
-                peers.into_iter().filter(|peer| peer.address.is_some()).map(checks::link).collect();
+            // A peer without an address, such as an observer, has to dial this node. A removed validator is not missed.
+            let mut links: Vec<_> = peers
+                .into_iter()
+                .filter(|peer| peer.address.is_some() && peer.role != PeerRole::Removed)
+                .map(checks::link)
+                .collect();
             links.sort_by(|a, b| a.name.cmp(&b.name));
             results.extend(links);
         }

@@ -7,6 +7,7 @@ use cybermesh_proto::genesis::Bus;
 use cybermesh_proto::wire::Fixed;
 
 use super::Home;
+use super::layout::ADDRESSES;
 use super::open::first_line;
 use crate::api::{ApiSettings, Certificate, TlsSettings};
 use crate::config::Pairs;
@@ -33,6 +34,9 @@ impl Home {
             network_key: seed,
             signer: self.keys.clone(),
             known: self.peers()?.into_iter().map(|(key, address)| PeerAddress { key, address }).collect(),
+            advertise: network.advertise,
+            address_file: Some(self.folder.join(ADDRESSES)),
+            announce_loopback: false,
             observers: network.observers.iter().map(|key| Fixed(key.0)).collect(),
             allowed_ips: network.allowed_ips.clone(),
             require_post_quantum: network.require_post_quantum,

@@ -15,6 +15,8 @@ pub(super) const KEY: &str = "keys/validator.key";
 /// The folder of the API's certificate.
 pub(super) const TLS: &str = "tls";
 
+/// The addresses that validators have announced.
+pub(super) const ADDRESSES: &str = "data/addresses";
 /// The node's audit log.
 pub(crate) const AUDIT: &str = "data/audit";
 

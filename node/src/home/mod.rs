@@ -10,6 +10,7 @@
 //!   data/payload/          batches, blocks, certificates
 //!   data/state/            the results of all applied blocks
 //!   data/audit             the audit log; older lines are in audit.1, audit.2, …
+//!   data/addresses         the addresses that validators have announced
 //!   data/lost              the lost-store marker, present until recovery has finished
 //!   data/lock              locked by the process that uses this home
 //! ```

@@ -13,6 +13,7 @@ use std::task::{Context, Poll};
 use futures::future::{self, BoxFuture};
 use libp2p::core::muxing::StreamMuxerBox;
 use libp2p::core::transport::{Boxed, DialOpts, ListenerId, Transport, TransportError, TransportEvent};
+use libp2p::multiaddr::Protocol;
 use libp2p::{Multiaddr, PeerId};
 use tokio::sync::oneshot;
 
@@ -27,9 +28,13 @@ const PENDING_MAX: usize = 256;
 /// A connection that has completed the handshake.
 type Authenticated = (PeerId, StreamMuxerBox);
 
+/// Builds a transport whose handshake accepts only the given peer, or any peer.
+type Build = Box<dyn Fn(Option<PeerId>) -> Boxed<Authenticated> + Send>;
+
 /// A transport that limits the number of pending handshakes.
 pub(crate) struct ConnectionLimiter {
     inner: Boxed<Authenticated>,
+    build: Build,
     allowed_ips: AllowedIps,
     pending: PendingConnections,
     metrics: Metrics,
@@ -77,8 +82,8 @@ pub fn address_range(address: IpAddr) -> IpAddr {
 }
 
 impl ConnectionLimiter {
-    pub(crate) fn new(inner: Boxed<Authenticated>, allowed_ips: AllowedIps, metrics: Metrics) -> Self {
-        Self { inner, allowed_ips, pending: PendingConnections::default(), metrics }
+    pub(crate) fn new(build: Build, allowed_ips: AllowedIps, metrics: Metrics) -> Self {
+        Self { inner: build(None), build, allowed_ips, pending: PendingConnections::default(), metrics }
     }
 }
 
@@ -97,7 +102,12 @@ impl Transport for ConnectionLimiter {
     }
 
     fn dial(&mut self, address: Multiaddr, how: DialOpts) -> Result<Self::Dial, TransportError<io::Error>> {
-        self.inner.dial(address, how)
+        // libp2p tells a handshake nothing about its dial, so each dial gets a transport of its own.
+        let expected = match address.iter().last() {
+            Some(Protocol::P2p(peer)) => Some(peer),
+            _ => None,
+        };
+        (self.build)(expected).dial(address, how)
     }
 
     fn poll(

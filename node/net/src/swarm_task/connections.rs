@@ -13,12 +13,13 @@ use libp2p::swarm::{ConnectionId, DialError, ListenError, SwarmEvent};
 use libp2p::{Multiaddr, PeerId, ping};
 
 use super::{BehaviourEvent, SwarmTask, TaskResult};
-use crate::dialer::multiaddr;
+use crate::dialer::{multiaddr, resolve};
 use crate::handle::Entry;
 use crate::link::{Connection, HandlerEvent, Link, Reader, StreamEnd, StreamEvent};
 use crate::peer::network_key;
 use crate::score::{BAD_MESSAGE, BAD_STREAM, PeerScore};
 use crate::send_queue::SendQueue;
+use crate::settings::HostPort;
 use crate::{LinkError, PeerRole};
 
 impl SwarmTask {
@@ -44,6 +45,10 @@ impl SwarmTask {
             }
             SwarmEvent::NewListenAddr { address, .. } => {
                 self.listening.extend(socket_address(&address));
+                self.publish_peer_table();
+            }
+            SwarmEvent::ExpiredListenAddr { address, .. } => {
+                self.listening.retain(|listening| Some(*listening) != socket_address(&address));
                 self.publish_peer_table();
             }
             SwarmEvent::ListenerClosed { reason, .. } => {
@@ -82,6 +87,7 @@ impl SwarmTask {
         }
         self.update_gossip_score(&peer, now);
         self.dialer.linked(&peer, now);
+        self.send_addresses(&peer);
         self.assign_writers(&peer);
         self.publish_peer_table();
     }
@@ -179,10 +185,15 @@ impl SwarmTask {
         }
     }
 
-    pub(super) fn dial(&mut self, peer: PeerId, addresses: Vec<SocketAddr>) {
+    /// Dials the known addresses of a peer, and resolves `names` for the next dial.
+    pub(super) fn dial(&mut self, peer: PeerId, names: Vec<HostPort>) {
+        if !names.is_empty() {
+            self.tasks.spawn(async move { TaskResult::Resolved(peer, resolve(names).await) });
+        }
         if self.links.contains_key(&peer) {
             return;
         }
+        let addresses = self.dialer.addresses(&peer, &self.listening);
         let (addresses, refused): (Vec<_>, Vec<_>) =
             addresses.into_iter().partition(|address| self.allowed_ips.allows(address.ip()));
         self.allowlist.dialled(&peer);
@@ -209,15 +220,10 @@ impl SwarmTask {
             return;
         }
         tracing::debug!(event = "dial_failed", %peer, %error);
-        match error {
-            DialError::WrongPeerId { obtained, .. } => {
-                tracing::warn!(event = "other_peer_at_address", %peer, found = %obtained);
-                self.allowlist.record_failure(peer, LinkError::Refused(cybermesh_proto::Code::PeerHandshake));
-            }
-            // The handshake has recorded a more specific error if the dial got that far.
-            _ => self.allowlist.unreachable(peer),
-        }
-        self.dialer.retry(&peer, Instant::now());
+        // The handshake has recorded a more specific error if the dial got that far.
+        self.allowlist.unreachable(peer);
+        let is_refused = matches!(self.allowlist.last_error(&peer), Some(LinkError::RefusedByPeer(_)));
+        self.dialer.failed(&peer, is_refused);
         self.publish_peer_table();
     }
 }

@@ -3,6 +3,8 @@
 #![allow(dead_code, missing_docs, reason = "each test file uses its part")]
 
 use std::future::Future;
+use std::net::SocketAddr;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -38,6 +40,9 @@ pub struct Plan {
     pub observers: Vec<u8>,
     pub known: Vec<(u8, String)>,
     pub port: u16,
+    pub advertise: Option<SocketAddr>,
+    pub address_file: Option<PathBuf>,
+    pub announce_loopback: bool,
     pub allowed_ips: &'static str,
     pub require_post_quantum: bool,
 }
@@ -53,6 +58,9 @@ impl Plan {
             observers,
             known,
             port: 0,
+            advertise: None,
+            address_file: None,
+            announce_loopback: false,
             allowed_ips: "",
             require_post_quantum: true,
         }
@@ -77,6 +85,9 @@ impl Plan {
                 .iter()
                 .map(|(name, at)| PeerAddress { key: key(name), address: at.clone() })
                 .collect(),
+            advertise: self.advertise,
+            address_file: self.address_file,
+            announce_loopback: self.announce_loopback,
             observers: self.observers.iter().map(key).collect(),
             allowed_ips: self.allowed_ips.parse().unwrap(),
             require_post_quantum: self.require_post_quantum,
