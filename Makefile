@@ -12,7 +12,7 @@ MAKEFLAGS += --no-print-directory
 .DEFAULT_GOAL := help
 .NOTPARALLEL:
 .PHONY: help setup warm test check demo bless sim faults model crash costs speed bench mutate mutants fuzz sizes differential effects \
-    cluster kafka keycloak console forward up up-local down logs image
+    cluster hosts kafka keycloak console forward up up-local down logs image
 
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-13s %s\n", $$1, $$2 }' Makefile
@@ -64,6 +64,9 @@ crash: ## test the stores with kills and power cuts (KILLS=60, CUTS=20)
 
 cluster: ## test four real validators with kills under load, lost disks and governance (KILLS=60 EVENTS=100000 ROUNDS=20 SCENARIOS=join)
 	@bash scripts/cluster.sh
+
+hosts: ## test four to seven validators in network namespaces, with splits, loss, delay and moves (SCENARIOS=bridge SHORT=1; Linux)
+	@bash scripts/hosts.sh
 
 kafka: ## test four validators and Apache Kafka with kills under load (KILLS=100 EVENTS=100000; Java 17, Maven)
 	@bash scripts/bus.sh

@@ -9,7 +9,7 @@ begin cluster
 kills=${KILLS:-8} events=${EVENTS:-5000}
 rounds=${ROUNDS:-$((kills / 10 + 2))}
 all='kills cluster-crash power quorum-loss leader-kills steady-load clock-skew wiped-disk wiped-archive lost-payload stale-backup
-    corrupt-state scrub full governance stream-fanout connection-flood idle join retention'
+    corrupt-state scrub full governance removal stream-fanout connection-flood idle join retention'
 
 for one in ${SCENARIOS:-$all}; do
     command_for "${one/#power/cluster-crash}"

@@ -6,6 +6,7 @@
 #   setup.sh broker    everything, and Maven with Java, which fetch and run Apache Kafka
 #   setup.sh browser   everything, and Chromium, a font, Node.js and the npm packages that test the console
 #   setup.sh forward   as `broker`, and Redis, PostgreSQL, rsyslog and the Python packages that test the forwarder
+#   setup.sh hosts     everything, and on Linux iproute2, nftables and VDE, which break the network between test machines
 #
 # The script probes for each tool and not for a package name, so a compiler or Python from another source counts. If
 # nothing is missing, the script needs no network and no root.
@@ -68,6 +69,12 @@ missing_packages() {
         have redis-server || echo redis-server
         have initdb || any_file /usr/lib/postgresql/*/bin/initdb || echo postgresql
         any_file /usr/lib/*/rsyslog/imkafka.so /usr/lib*/rsyslog/imkafka.so || echo rsyslog-kafka
+    fi
+    if [ "$need" = hosts ] && [ "$(uname)" = Linux ]; then
+        have ip || any_file /usr/sbin/ip /sbin/ip || echo iproute2
+        have nft || any_file /usr/sbin/nft /sbin/nft || echo nftables
+        have vde_switch || echo vde-switch
+        have wirefilter || echo vde-wirefilter
     fi
     [ "$need" = browser ] || return 0
     have "${CHROMIUM:-chromium}" || echo chromium

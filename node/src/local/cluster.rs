@@ -12,7 +12,7 @@ use cybermesh_proto::genesis::{Reach, TrustedGenesis};
 use cybermesh_proto::{ChainId, Code};
 
 use crate::SetupError;
-use crate::api::pb;
+use crate::api::{TlsSettings, pb};
 use crate::bus::{inbound_topics, outbound_topics};
 use crate::client::{Channels, Client, Endpoint, Endpoints};
 use crate::home::{Cluster, ClusterPlan, NodePlan, ProducerPlan, make_cluster};
@@ -54,6 +54,10 @@ pub struct LocalCluster {
     pub administrators: Vec<PathBuf>,
     /// Key files of the producers.
     pub producers: Vec<PathBuf>,
+    /// The settings for connections to the nodes, with the client certificate if the nodes use TLS.
+    pub channels: Channels,
+    /// The folder of the client certificate, relative to the cluster's folder.
+    tls: Option<PathBuf>,
     /// The connection settings of the embedded broker, if the cluster uses that broker.
     pub(super) embedded: Option<Connection>,
     program: PathBuf,
@@ -63,7 +67,12 @@ impl LocalCluster {
     /// Creates the homes of a cluster without starting the nodes. `program` is the path of the `cybermesh`
     /// binary.
     pub fn make(folder: &Path, program: &Path, plan: &ClusterPlan) -> Result<Self, SetupError> {
-        let Cluster { genesis, nodes, administrators, producers, client: _ } = make_cluster(folder, plan)?;
+        let Cluster { genesis, nodes, administrators, producers, client } = make_cluster(folder, plan)?;
+        let certificate = client.as_ref().map(|client| TlsSettings::in_directory(&folder.join(client)));
+        let channels = Channels::new(certificate.as_ref()).map_err(|refusal| SetupError {
+            what: "the client certificate cannot be used".into(),
+            refusal,
+        })?;
         let node = |created: crate::home::CreatedNode| LocalNode {
             plan: created.node,
             home: created.home,
@@ -77,6 +86,8 @@ impl LocalCluster {
             nodes: nodes.into_iter().map(node).collect(),
             administrators,
             producers,
+            channels,
+            tls: client,
             embedded: None,
             program: program.to_owned(),
         })
@@ -196,13 +207,13 @@ impl LocalCluster {
     pub fn endpoints(&self) -> Endpoints {
         let nodes = self.nodes.iter().map(LocalNode::endpoint).collect();
         let brokers = self.broker().map(str::to_owned).into_iter().collect();
-        Endpoints { genesis: self.chain, nodes, brokers, tls: None }
+        Endpoints { genesis: self.chain, nodes, brokers, tls: self.tls.clone() }
     }
 
     /// Connects to a node. The function returns `None` if the connection fails.
     pub async fn client(&self, index: usize) -> Option<Client> {
         let endpoint = self.nodes.get(index)?.endpoint();
-        Client::connect(&Channels::default(), &endpoint, self.chain).await.ok()
+        Client::connect(&self.channels, &endpoint, self.chain).await.ok()
     }
 }
 

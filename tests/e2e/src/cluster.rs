@@ -2,13 +2,14 @@
 //!
 //! Every wait has a timeout, and fails as soon as a node exits unexpectedly.
 
+use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use cybermesh::SetupError;
 use cybermesh::api::pb;
-use cybermesh::client::{Channels, Client};
-use cybermesh::home::{ClusterPlan, ProducerPlan, open_keys};
+use cybermesh::client::Client;
+use cybermesh::home::{ClusterPlan, NodePlan, ProducerPlan, open_keys};
 use cybermesh::local::{LocalCluster, LocalNode};
 use cybermesh::produce::{Producer, SignatureMode};
 use cybermesh_fixtures::rng::Rng;
@@ -62,6 +63,8 @@ pub struct Plan {
     pub producers: u16,
     /// The first port that is tried.
     pub port: u16,
+    /// The address of each node's machine. If the list is empty, all nodes listen on loopback.
+    pub hosts: Vec<IpAddr>,
     /// Whether each kill also simulates a power loss.
     pub power: bool,
     /// The Kafka connection, if the chain uses Kafka as its bus.
@@ -118,7 +121,7 @@ impl TestCluster {
             reach: Reach::default(),
             ..ProducerPlan::detector(&format!("det-{number}"), TENANT)
         };
-        let plan_of_cluster = ClusterPlan {
+        let mut plan_of_cluster = ClusterPlan {
             producers: (1..=plan.producers).map(producer).collect(),
             partitions: plan.brokers.as_ref().map(|_| 3),
             // Idle blocks are frequent, because scenarios wait for heights without any load.
@@ -131,6 +134,9 @@ impl TestCluster {
                 .collect(),
             ..ClusterPlan::local(plan.nodes, port)
         };
+        for (node, host) in plan_of_cluster.nodes.iter_mut().zip(&plan.hosts) {
+            *node = on_host(&node.name, *host, plan.port);
+        }
         let program = match plan.power {
             true => Power::program(folder.path(), &plan.program)?,
             false => plan.program.clone(),
@@ -250,7 +256,7 @@ impl TestCluster {
         let mut nodes = self.local.endpoints().nodes;
         nodes.sort_by_key(|node| self.damaged_node.is_some_and(|index| self.name(index) == node.name));
         for node in &nodes {
-            match Client::connect(&Channels::default(), node, self.local.chain).await {
+            match Client::connect(&self.local.channels, node, self.local.chain).await {
                 Ok(client) => return Ok(client),
                 Err(error) => failed = Some(error),
             }
@@ -359,6 +365,12 @@ impl TestCluster {
     pub fn count_log_lines(&self, index: usize, what: &str) -> usize {
         self.log_lines(index, what).len()
     }
+}
+
+/// Returns the addresses of a node that has a machine of its own.
+fn on_host(name: &str, host: IpAddr, port: u16) -> NodePlan {
+    let [p2p, grpc, http, admin] = [0, 1, 2, 3].map(|offset| SocketAddr::new(host, port + offset));
+    NodePlan { name: name.to_owned(), address: p2p.to_string(), p2p, grpc, http, admin }
 }
 
 /// Returns the Kafka settings for the nodes. The password goes into a separate file.

@@ -1,6 +1,6 @@
 //! The checks at the end of a scenario. Event outcomes are read from the chain with their proofs.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use cybermesh::client::Client;
@@ -12,7 +12,7 @@ use cybermesh_proto::{Class, Code, Digest};
 use crate::cluster::CAPTURE_FILE;
 use crate::control::ControlObserver;
 use crate::error::ensure;
-use crate::load::Sent;
+use crate::load::{Sent, Told};
 use crate::{TestCluster, TestError};
 
 /// The maximum number of items that a node returns in one response.
@@ -28,6 +28,10 @@ type EventKey = (Digest, u32, u64);
 pub struct ChainSummary {
     /// The final outcomes for each sequence number, except `event.seq_used`.
     outcomes: BTreeMap<EventKey, Vec<Code>>,
+    /// Every final outcome of an event, with its height.
+    leaves: BTreeSet<Told>,
+    /// The decision of each height, with the view of its block if the node still stores the block.
+    decisions: BTreeMap<u64, (Decision, Option<u64>)>,
     /// Events that were sent and applied, once each.
     pub applied: u64,
     /// Resent events that ended with `event.seq_used`.
@@ -56,7 +60,9 @@ impl ChainSummary {
                     format!("items of height {height} are missing")
                 })?;
                 let time = Duration::from_micros(facts.decision.time_us.get());
-                facts.items.iter().try_for_each(|leaf| summary.add_leaf(leaf, time))?;
+                facts.items.iter().try_for_each(|leaf| summary.add_leaf(leaf, height, time))?;
+                let view = facts.block.map(|block| block.header.view.get());
+                summary.decisions.insert(height, (facts.decision, view));
                 from += u32::try_from(facts.items.len()).unwrap_or(u32::MAX);
             }
             summary.blocks += 1;
@@ -72,7 +78,30 @@ impl ChainSummary {
         self.outcomes.values().map(Vec::len).sum()
     }
 
-    fn add_leaf(&mut self, leaf: &TxLeaf, time: Duration) -> Result<(), TestError> {
+    /// Returns whether the chain has the outcome that a client was told, at that height.
+    pub(crate) fn contains(&self, told: &Told) -> bool {
+        self.leaves.contains(told)
+    }
+
+    /// Returns whether the chain has this decision at its height.
+    pub(crate) fn has_decision(&self, decision: &Decision) -> bool {
+        self.decisions.get(&decision.height.get()).is_some_and(|(decided, _)| decided == decision)
+    }
+
+    /// Counts the blocks and the views from the last block before `start` to the first block after `end`. Both
+    /// times count from the Unix epoch.
+    pub(crate) fn blocks_and_views(&self, start: Duration, end: Duration) -> (usize, usize) {
+        let time = |decision: &Decision| Duration::from_micros(decision.time_us.get());
+        let first = self.decisions.values().rfind(|(decision, _)| time(decision) <= start);
+        let last = self.decisions.values().find(|(decision, _)| time(decision) >= end);
+        let (Some((first, Some(first_view))), Some((last, Some(last_view)))) = (first, last) else {
+            return (0, 0);
+        };
+        let distance = |from: u64, to: u64| usize::try_from(to.saturating_sub(from)).unwrap_or(usize::MAX);
+        (distance(first.height.get(), last.height.get()), distance(*first_view, *last_view))
+    }
+
+    fn add_leaf(&mut self, leaf: &TxLeaf, height: u64, time: Duration) -> Result<(), TestError> {
         let Some(code) = Code::from_number(leaf.outcome).filter(|code| code.class() == Class::Final) else {
             return Ok(());
         };
@@ -80,15 +109,16 @@ impl ChainSummary {
         if leaf.item.kind() != ItemKind::Event {
             return Ok(());
         }
-        if code == Code::EventSeqUsed {
-            self.duplicates += 1;
-            return Ok(());
-        }
         let event = SignedEvent::decode(leaf.item.bytes());
         let event = event
             .map_err(|refusal| TestError::Violation(format!("a decided event does not decode: {refusal}")))?;
         let producer = event.producer().0;
         let event = event.event();
+        self.leaves.insert(Told { producer, seq: event.seq, height, outcome: leaf.outcome.into() });
+        if code == Code::EventSeqUsed {
+            self.duplicates += 1;
+            return Ok(());
+        }
         self.latencies.push(time.saturating_sub(Duration::from_millis(event.created_at_ms)));
         self.outcomes.entry((producer, event.stream, event.seq)).or_default().push(code);
         Ok(())

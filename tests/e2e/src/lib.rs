@@ -20,6 +20,7 @@ pub mod error;
 mod faulty_machine;
 pub mod invariants;
 pub mod load;
+pub mod machines;
 mod operator;
 mod past;
 pub mod power;

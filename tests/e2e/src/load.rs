@@ -10,8 +10,10 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use cybermesh::api::pb;
 use cybermesh::client::{Backoff, Channels, Client, ClientError, Endpoint};
+use cybermesh::local::LocalCluster;
 use cybermesh::produce::Producer;
 use cybermesh_keys::Signer as _;
+use cybermesh_proto::event::SignedEvent;
 use cybermesh_proto::message::pb::event::v1::{Event, Trace};
 use cybermesh_proto::{ChainId, Class, Code, Digest};
 use tokio::sync::{mpsc, watch};
@@ -26,6 +28,15 @@ use crate::{TestCluster, TestError};
 /// The highest sequence number of each producer. The producer has sent all events from 1 up to that number.
 pub type Sent = BTreeMap<Digest, u64>;
 
+/// The certified outcome of an event, as a node reported it to the load.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(crate) struct Told {
+    pub(crate) producer: Digest,
+    pub(crate) seq: u64,
+    pub(crate) height: u64,
+    pub(crate) outcome: u32,
+}
+
 /// The counters that all sessions share.
 #[derive(Debug, Default)]
 pub struct Counters {
@@ -39,6 +50,8 @@ pub struct Counters {
 
 /// A running load.
 pub struct Load {
+    /// The outcomes that the nodes reported. [`Self::finish`] fills the list.
+    pub(crate) told: Vec<Told>,
     count: Arc<Counters>,
     sessions: JoinSet<Result<Session, TestError>>,
     end: watch::Sender<bool>,
@@ -68,10 +81,10 @@ impl Load {
             let mut nodes = nodes.clone();
             nodes.rotate_left(first);
             let pace = Pace { in_flight, rate, started: Instant::now() };
-            let session = Session::new(nodes, cluster.local.chain, producers, pace, Arc::clone(&count));
+            let session = Session::new(nodes, &cluster.local, producers, pace, Arc::clone(&count));
             sessions.spawn(session.run(ended.clone()));
         }
-        Ok(Self { count, sessions, end })
+        Ok(Self { told: Vec::new(), count, sessions, end })
     }
 
     /// Returns the counters.
@@ -107,7 +120,8 @@ impl Load {
         self.end.send_replace(true);
         let mut sent = Sent::new();
         while let Some(session) = self.sessions.join_next().await {
-            let producers = session.map_err(std::io::Error::other)??.producers;
+            let Session { producers, told, .. } = session.map_err(std::io::Error::other)??;
+            self.told.extend(told);
             sent.extend(
                 producers
                     .iter()
@@ -140,6 +154,7 @@ struct Pace {
 struct Session {
     producers: Vec<Producer>,
     nodes: Vec<Endpoint>,
+    channels: Channels,
     chain: ChainId,
     pace: Pace,
     count: Arc<Counters>,
@@ -147,6 +162,7 @@ struct Session {
     generated: u64,
     /// The events without a certified outcome, by their number in the session.
     waiting: BTreeMap<u64, Vec<u8>>,
+    told: Vec<Told>,
 }
 
 /// The state of one streaming gRPC call.
@@ -156,19 +172,29 @@ struct Call {
     numbers: Vec<u64>,
     /// The events still to be sent in this call.
     next: VecDeque<u64>,
-    /// The applied events of each height that is not certified yet.
-    applied: BTreeMap<u64, Vec<u64>>,
+    /// The applied events of each height that is not certified yet, with their outcomes.
+    applied: BTreeMap<u64, Vec<(u64, u32)>>,
 }
 
 impl Session {
     fn new(
         nodes: Vec<Endpoint>,
-        chain: ChainId,
+        cluster: &LocalCluster,
         producers: Vec<Producer>,
         pace: Pace,
         count: Arc<Counters>,
     ) -> Self {
-        Self { producers, nodes, chain, pace, count, generated: 0, waiting: BTreeMap::new() }
+        Self {
+            producers,
+            nodes,
+            channels: cluster.channels.clone(),
+            chain: cluster.chain,
+            pace,
+            count,
+            generated: 0,
+            waiting: BTreeMap::new(),
+            told: Vec::new(),
+        }
     }
 
     /// Sends until the load has ended and every event has an outcome.
@@ -208,7 +234,7 @@ impl Session {
 
     async fn call(&mut self, end: &watch::Receiver<bool>) -> Result<(), TestError> {
         let Some(node) = self.nodes.first() else { return Ok(()) };
-        let mut client = Client::connect(&Channels::default(), node, self.chain).await?;
+        let mut client = Client::connect(&self.channels, node, self.chain).await?;
         let (messages, stream) = mpsc::channel(MESSAGES);
         let broken = |status: tonic::Status| {
             TestError::Node(ClientError::Unreachable {
@@ -277,13 +303,28 @@ impl Session {
             call.next.extend(number);
         }
         for applied in &reply.applied {
-            let ended = applied.numbers.iter().filter_map(|number| call.numbers.get(index(*number)?));
+            let ended = applied.numbers.iter().zip(&applied.outcomes);
+            let ended =
+                ended.filter_map(|(number, outcome)| Some((*call.numbers.get(index(*number)?)?, *outcome)));
             call.applied.entry(applied.height).or_default().extend(ended);
         }
         let open = call.applied.split_off(&reply.certified.saturating_add(1));
         let certified = std::mem::replace(&mut call.applied, open);
-        let ended =
-            certified.into_values().flatten().filter(|number| self.waiting.remove(number).is_some()).count();
+        let before = self.told.len();
+        for (height, events) in certified {
+            for (number, outcome) in events {
+                let Some(bytes) = self.waiting.remove(&number) else { continue };
+                let event = SignedEvent::decode(&bytes)
+                    .map_err(|refusal| std::io::Error::other(refusal.to_string()))?;
+                self.told.push(Told {
+                    producer: event.producer().0,
+                    seq: event.event().seq,
+                    height,
+                    outcome,
+                });
+            }
+        }
+        let ended = self.told.len() - before;
         self.count.done.fetch_add(ended as u64, Ordering::Relaxed);
         Ok(ended > 0)
     }

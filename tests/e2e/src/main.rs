@@ -15,12 +15,12 @@ use cybermesh_e2e::scenarios::disk_faults::{self, DiskFault};
 use cybermesh_e2e::scenarios::node_outage::{self, Down};
 use cybermesh_e2e::scenarios::{
     alerts, broker_outage, byzantine_publisher, censoring_validator, clock_skew, commits_only,
-    connection_flood, consumer_acls, drill, event_flood, full, gateway_kills, go_detector, governance, idle,
-    join, kafka, kills, latency, leader_kills, long_outage, missing_acls, missing_records, paused_publisher,
-    retention, retired_keys, scrub, steady_load, stream_failover, stream_fanout, topic_changes,
-    wrong_password,
+    connection_flood, consumer_acls, drill, event_flood, full, gateway_kills, go_detector, governance, hosts,
+    idle, join, kafka, kills, latency, leader_kills, long_outage, missing_acls, missing_records,
+    paused_publisher, removal, retention, retired_keys, scrub, steady_load, stream_failover, stream_fanout,
+    topic_changes, wrong_password,
 };
-use cybermesh_e2e::{Plan, TestError, broker};
+use cybermesh_e2e::{Plan, TestError, broker, machines};
 
 /// Runs a fault scenario against four real validators on this machine.
 ///
@@ -51,7 +51,7 @@ struct Options {
     port: u16,
 }
 
-#[derive(Subcommand, Clone, Copy)]
+#[derive(Subcommand, Clone)]
 enum Scenario {
     /// Kills nodes at random moments under load, then checks every event.
     Kills {
@@ -233,6 +233,10 @@ enum Scenario {
     GoDetector,
     /// Registers, renews and revokes a key, and changes the validator set.
     Governance,
+    /// Removes a validator, which must lose its links and get no later data.
+    Removal,
+    /// Runs each node in a network namespace, and breaks the network. The scenario needs `unshare -Urn` and nftables.
+    Hosts(hosts::Options),
     /// Measures how long an empty node takes to join by snapshot, and restores nodes in every other way.
     Join {
         /// The number of subjects in the state.
@@ -250,13 +254,19 @@ fn main() -> ExitCode {
         return cybermesh::run();
     }
     let Arguments { scenario, options } = Arguments::parse();
+    if matches!(scenario, Scenario::Hosts(_))
+        && let Err(error) = machines::enter()
+    {
+        println!("{word}: FAIL: cannot run `unshare`: {error}");
+        return ExitCode::FAILURE;
+    }
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
     let seed = options.seed.unwrap_or(now);
     println!("seed {seed}");
     let started = Instant::now();
-    let result = plan(&options, scenario, seed).and_then(|plan| {
+    let result = plan(&options, &scenario, seed).and_then(|plan| {
         let runtime = tokio::runtime::Runtime::new()?;
-        runtime.block_on(run_scenario(&plan, scenario))
+        runtime.block_on(run_scenario(&plan, scenario.clone()))
     });
     let (status, code) = match result {
         Ok(lines) => {
@@ -270,7 +280,7 @@ fn main() -> ExitCode {
     code
 }
 
-fn plan(options: &Options, scenario: Scenario, seed: u64) -> Result<Plan, TestError> {
+fn plan(options: &Options, scenario: &Scenario, seed: u64) -> Result<Plan, TestError> {
     let program = options.program.clone().map_or_else(std::env::current_exe, Ok)?;
     let power = matches!(scenario, Scenario::ClusterCrash { power: true, .. });
     let brokers = broker::connection()?;
@@ -280,6 +290,7 @@ fn plan(options: &Options, scenario: Scenario, seed: u64) -> Result<Plan, TestEr
         nodes: 4,
         producers: options.producers,
         port: options.port,
+        hosts: Vec::new(),
         power,
         brokers,
         settings: Vec::new(),
@@ -336,6 +347,8 @@ fn arguments(scenario: Scenario) -> String {
         Scenario::Scrub { rate } => format!("scrub --rate {rate}"),
         Scenario::Join { rows, heights } => format!("join --rows {rows} --heights {heights}"),
         Scenario::Governance => "governance".into(),
+        Scenario::Removal => "removal".into(),
+        Scenario::Hosts(options) => options.arguments(),
     }
 }
 
@@ -403,6 +416,10 @@ async fn run_scenario(plan: &Plan, scenario: Scenario) -> Result<tables::Table, 
             scrub::run(plan, rate).await?.into_iter().map(|line| ("mended", line)).collect()
         }
         Scenario::Join { rows, heights } => join::run(plan, rows, heights).await?,
+        Scenario::Removal => {
+            vec![("last height of the old epoch", removal::run(plan, true).await?.to_string())]
+        }
+        Scenario::Hosts(options) => vec![("scenarios passed", hosts::run(plan, &options).await?.to_string())],
         Scenario::Governance => governance::run(plan).await?.into_iter().map(|line| ("done", line)).collect(),
     })
 }

@@ -86,16 +86,18 @@ pub(crate) async fn lag(cluster: &TestCluster) -> Result<u64, TestError> {
     Ok(most)
 }
 
+/// Runs a `cybermesh` command as a client of the cluster.
+pub(crate) async fn cli<S: AsRef<OsStr>>(cluster: &TestCluster, arguments: &[S]) -> std::io::Result<Output> {
+    let mut command = Command::new(&cluster.program);
+    command.args(arguments).env("CYBERMESH_HOME", &cluster.local.folder).kill_on_drop(true).output().await
+}
+
 /// Runs a `cybermesh` command, checks that it succeeds, and returns its output.
 pub(crate) async fn run_cli<S: AsRef<OsStr>>(
     cluster: &TestCluster,
     arguments: &[S],
 ) -> Result<String, TestError> {
-    let done: Output = Command::new(&cluster.program)
-        .args(arguments)
-        .env("CYBERMESH_HOME", &cluster.local.folder)
-        .output()
-        .await?;
+    let done = cli(cluster, arguments).await?;
     let output =
         [done.stdout, done.stderr].map(|output| String::from_utf8_lossy(&output).into_owned()).concat();
     let command_line =

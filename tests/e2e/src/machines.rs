@@ -1,0 +1,227 @@
+//! Machines on a network that a scenario can break: one network namespace with one address for each node.
+//!
+//! ```text
+//!   this process: clients, bridge, nftables      one namespace for each node
+//!   10.77.0.254 ── lan ──┬── veth ─────────────── 10.77.0.1
+//!                        └── veth ─────────────── 10.77.0.2 …
+//! ```
+//!
+//! **Guarantees**: the host's network is never touched, because [`enter`] first moves this process into
+//! namespaces of its own. That needs no privileges. Every helper process ends when its input closes, so all
+//! namespaces vanish with this process, even after SIGKILL.
+//!
+//! **Limits**: cuts and losses affect only packets between nodes. Clients can therefore ask every node for its
+//! status at any time.
+
+use std::fs;
+use std::io::{self, Read as _};
+use std::net::{IpAddr, Ipv4Addr};
+use std::os::unix::fs::PermissionsExt as _;
+use std::os::unix::process::CommandExt as _;
+use std::process::{Child, Command, Stdio};
+use std::time::{Duration, Instant};
+
+use tempfile::TempDir;
+use tokio::net::TcpStream;
+
+use crate::error::ensure;
+use crate::{Plan, TestCluster, TestError};
+
+/// The environment variable that names the process which has entered its namespaces.
+const ENTERED: &str = "HOSTS_ENTERED";
+/// The last byte of the clients' address.
+const CLIENTS: u8 = 254;
+/// The last byte of a moved machine's address grows by this amount.
+const MOVE_OFFSET: u8 = 100;
+
+/// Restarts this program in new user and network namespaces. The function returns if the program already runs there.
+pub fn enter() -> io::Result<()> {
+    let process = std::process::id().to_string();
+    if std::env::var(ENTERED).is_ok_and(|entered| entered == process) {
+        return Ok(());
+    }
+    // Debian keeps `nft` and `tc` outside the path of ordinary users.
+    let path = format!("{}:/usr/sbin:/sbin", std::env::var("PATH").unwrap_or_default());
+    Err(Command::new("unshare")
+        .arg("-Urn")
+        .arg(std::env::current_exe()?)
+        .args(std::env::args_os().skip(1))
+        .envs([(ENTERED, process), ("PATH", path)])
+        .exec())
+}
+
+/// The machines of one cluster. Machine N runs `node-N`, so numbers begin at 1.
+pub(crate) struct Machines {
+    /// The plan whose nodes start on these machines.
+    pub(crate) plan: Plan,
+    /// The id of the process that keeps each machine's namespace alive.
+    namespaces: Vec<u32>,
+    helpers: Vec<Child>,
+    folder: TempDir,
+}
+
+impl Machines {
+    /// Creates the bridge and `count` machines. The caller must have called [`enter`].
+    pub(crate) fn new(plan: &Plan, count: u8) -> Result<Self, TestError> {
+        ensure(std::env::var_os(ENTERED).is_some(), || "this process is in the host's network".into())?;
+        let folder = TempDir::new()?;
+        let program = folder.path().join("node.sh");
+        // The nodes listen on every address, so that a machine can change its address under a running node.
+        let listen = [("network.listen", plan.port), ("api.listen", plan.port + 1)]
+            .map(|(name, port)| (name.to_owned(), format!("0.0.0.0:{port}")));
+        let plan_on_machines = Plan {
+            program: program.clone(),
+            nodes: count.into(),
+            hosts: (1..=count).map(address).collect(),
+            settings: [&listen[..], &plan.settings].concat(),
+            ..plan.clone()
+        };
+        let mut machines =
+            Self { plan: plan_on_machines, namespaces: Vec::new(), helpers: Vec::new(), folder };
+        // Without a fixed hardware address, the bridge would take a new one whenever its ports change.
+        shell(&format!(
+            "ip link set lo up; ip link add name lan address 02:00:00:00:00:fe type bridge
+             ip address add {}/24 dev lan; ip link set lan up",
+            address(CLIENTS)
+        ))?;
+        // `$4` is the home directory in `start --with-parent --home HOME`. Other commands are clients.
+        let mut script = "#!/bin/sh\ncase $4 in\n".to_owned();
+        for number in 1..=count {
+            let namespace = machines.add(number)?;
+            script += &format!("*/node-{number}) enter='nsenter -n -t {namespace}' ;;\n");
+        }
+        script += &format!("*) enter= ;;\nesac\nexec $enter '{}' \"$@\"\n", plan.program.display());
+        fs::write(&program, script)?;
+        fs::set_permissions(&program, fs::Permissions::from_mode(0o755))?;
+        Ok(machines)
+    }
+
+    /// Creates a machine and returns its namespace. Interfaces are named after the namespace, because those of
+    /// an earlier cluster vanish only some time after their machines.
+    fn add(&mut self, number: u8) -> Result<u32, TestError> {
+        let helper = self.spawn("exec unshare -n sh -c 'echo && exec cat'")?;
+        let created = helper.stdout.as_mut().is_some_and(|output| output.read_exact(&mut [0]).is_ok());
+        ensure(created, || "`unshare -n` cannot create a network namespace".into())?;
+        let namespace = helper.id();
+        self.namespaces.push(namespace);
+        shell(&format!(
+            "ip link add name port{namespace} type veth peer name eth0 netns {namespace}
+             ip link set port{namespace} master lan up
+             nsenter -n -t {namespace} sh -ec 'ip link set lo up; ip address add {}/24 dev eth0; ip link set eth0 up'",
+            address(number)
+        ))?;
+        Ok(namespace)
+    }
+
+    fn spawn(&mut self, script: &str) -> io::Result<&mut Child> {
+        let mut command = Command::new("sh");
+        self.helpers.push(command.args(["-c", script]).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?);
+        self.helpers.last_mut().ok_or_else(|| io::Error::other("no helper"))
+    }
+
+    /// Silently drops every packet for which `drops(from, to)` is true.
+    pub(crate) fn cut(&self, drops: fn(u8, u8) -> bool) -> Result<(), TestError> {
+        let mut rules = String::new();
+        for (from, _) in (1..).zip(&self.namespaces) {
+            for (to, _) in (1..).zip(&self.namespaces).filter(|(to, _)| drops(from, *to)) {
+                rules += &format!("ip saddr {} ip daddr {} drop; ", address(from), address(to));
+            }
+        }
+        filter(&rules)
+    }
+
+    /// Drops a share of the packets, at random.
+    pub(crate) fn lose(&self, percent: u8) -> Result<(), TestError> {
+        filter(&format!("ether type ip numgen random mod 100 < {percent} drop;"))
+    }
+
+    /// Ends all cuts and losses.
+    pub(crate) fn repair(&self) -> Result<(), TestError> {
+        filter("")
+    }
+
+    /// Gives a machine a new address. Clients follow it as if by DNS, but the other nodes are not told.
+    pub(crate) fn change_address(&self, number: u8) -> Result<(), TestError> {
+        let namespace = self.namespaces.get(usize::from(number) - 1);
+        let namespace = namespace.ok_or_else(|| io::Error::other("no such machine"))?;
+        let old = address(number);
+        let new = address(number + MOVE_OFFSET);
+        shell(&format!(
+            "nsenter -n -t {namespace} sh -ec 'ip address del {old}/24 dev eth0; ip address add {new}/24 dev eth0'
+             nft 'table ip moves {{ chain output {{ type nat hook output priority -100; ip daddr {old} dnat to {new}; }}; }}'"
+        ))
+    }
+
+    /// Delays every packet between two nodes by `one_way`, from now on. Where the kernel lacks netem, each
+    /// machine's link runs through `wirefilter`.
+    pub(crate) async fn delay(
+        &mut self,
+        cluster: &mut TestCluster,
+        one_way: Duration,
+    ) -> Result<(), TestError> {
+        let ms = one_way.as_millis();
+        for id in self.namespaces.clone() {
+            if shell(&format!("tc qdisc add dev port{id} root netem delay {ms}ms")).is_ok() {
+                continue;
+            }
+            shell(&format!(
+                "ip link add name line{id} type bridge; ip link set line{id} up
+                 ip tuntap add name near{id} mode tap; ip link set near{id} master line{id} up
+                 ip tuntap add name far{id} mode tap; ip link set far{id} master lan up"
+            ))?;
+            let sockets = self.folder.path().join(id.to_string());
+            let path = sockets.display();
+            self.spawn(&format!("exec vde_switch -x --tap near{id} --sock '{path}' >'{path}.log' 2>&1"))?;
+            cluster.until("vde_switch listens", async |_| sockets.join("ctl").exists()).await?;
+            // A packet passes the filters of both machines.
+            self.spawn(&format!(
+                "exec wirefilter -v '{path}:tap://far{id}' -d {} >>'{path}.log' 2>&1",
+                ms / 2
+            ))?;
+            let attached = format!("ip link show far{id} | grep -q LOWER_UP");
+            cluster.until("wirefilter has opened its tap device", async |_| shell(&attached).is_ok()).await?;
+            shell(&format!("ip link set port{id} master line{id}"))?;
+        }
+        // A client's round trip passes one machine's delay, so a delay without effect fails the scenario.
+        for node in &cluster.local.nodes {
+            let started = Instant::now();
+            TcpStream::connect(node.plan.admin).await?;
+            ensure(started.elapsed() > one_way / 2, || {
+                format!("the link of {} has no delay", node.plan.name)
+            })?;
+        }
+        Ok(())
+    }
+}
+
+impl Drop for Machines {
+    fn drop(&mut self) {
+        for helper in self.helpers.iter_mut().rev() {
+            // Waiting closes the helper's input, which ends the helper.
+            drop(helper.wait());
+        }
+        // After a failure here, the next cluster reports that the bridge exists.
+        drop(shell("nft flush ruleset; ip link del lan"));
+    }
+}
+
+fn address(number: u8) -> IpAddr {
+    Ipv4Addr::new(10, 77, 0, number).into()
+}
+
+/// Replaces the rules for the packets between machines, in one transaction.
+fn filter(rules: &str) -> Result<(), TestError> {
+    shell(&format!(
+        "nft 'add table bridge faults; delete table bridge faults
+              table bridge faults {{ chain forward {{ type filter hook forward priority 0; {rules} }}; }}'"
+    ))
+}
+
+fn shell(script: &str) -> Result<(), TestError> {
+    let done = Command::new("sh").args(["-ec", script]).output()?;
+    if done.status.success() {
+        return Ok(());
+    }
+    Err(io::Error::other(format!("`{script}` failed: {}", String::from_utf8_lossy(&done.stderr).trim()))
+        .into())
+}

@@ -1,0 +1,204 @@
+//! Turns the observations of one scenario into figures, and compares each figure with its limit.
+
+use std::time::Duration;
+
+use super::timeline::{Sample, true_since};
+use super::{Fault, Scenario};
+use crate::TestError;
+use crate::error::ensure;
+use crate::invariants::ChainSummary;
+use crate::load::Told;
+
+/// The nodes have this time to notice a fault and adapt to it.
+const ADAPTATION: Duration = Duration::from_secs(5);
+/// The longest time from a repair to the next decision.
+const FIRST_DECISION_MAX: Duration = Duration::from_secs(3);
+/// The longest time from a repair or a move until every node works and has all its links.
+const RETURN_MAX: Duration = Duration::from_secs(10);
+/// The longest time without a decision on a node that has a quorum.
+const PAUSE_MAX: Duration = Duration::from_secs(5);
+/// The highest percentage of failed views, and of wrong statuses, once the nodes have adapted.
+const PERCENT_MAX: f64 = 5.0;
+
+/// The record of one scenario. All times count from the Unix epoch.
+pub(super) struct Observations {
+    pub(super) began: Duration,
+    pub(super) repaired: Duration,
+    /// The time at which `cybermesh status` first reported an unhealthy cluster.
+    pub(super) status_failed: Option<Duration>,
+    /// The exit code of `cybermesh status` after the recovery.
+    pub(super) final_status: Option<i32>,
+    /// The samples of each node.
+    pub(super) samples: Vec<Vec<Sample>>,
+    pub(super) told: Vec<Told>,
+    /// The chain, on which all nodes agree, and in which each sent event was applied exactly once.
+    pub(super) chain: ChainSummary,
+    /// The number of logged alarms about a clock.
+    pub(super) clock_alarms: usize,
+}
+
+/// A measured value with its upper limit.
+struct Figure {
+    name: String,
+    /// The value is infinite if the awaited event never came.
+    value: f64,
+    limit: f64,
+    unit: &'static str,
+}
+
+impl Figure {
+    /// A number of violations, of which none is allowed.
+    fn count(name: impl Into<String>, count: usize) -> Self {
+        Self { name: name.into(), value: count as f64, limit: 0.0, unit: "" }
+    }
+
+    fn time(name: &str, start: Duration, end: Option<Duration>, limit: Duration) -> Self {
+        let value = end.map_or(f64::INFINITY, |end| end.saturating_sub(start).as_secs_f64());
+        Self { name: name.into(), value, limit: limit.as_secs_f64(), unit: " s" }
+    }
+
+    fn share(name: &str, part: usize, whole: usize) -> Self {
+        let value = if whole == 0 { f64::INFINITY } else { 100.0 * part as f64 / whole as f64 };
+        Self { name: format!("{name} ({part} of {whole})"), value, limit: PERCENT_MAX, unit: " %" }
+    }
+}
+
+pub(super) fn print_heading() {
+    print_row("figure", "measured", "limit", "");
+}
+
+fn print_row(name: &str, value: &str, limit: &str, verdict: &str) {
+    println!("{}", format!("  {name:<62} {value:>8} {limit:>6}  {verdict}").trim_end());
+}
+
+/// Prints the figures of a scenario, and fails if one exceeds `slack` times its limit.
+pub(super) fn check(scenario: &Scenario, seen: &Observations, slack: u32) -> Result<(), TestError> {
+    let figures = [safety(seen), during_fault(scenario, seen), after_repair(scenario, seen)];
+    let mut exceeded = 0;
+    for Figure { name, value, limit, unit } in figures.into_iter().flatten() {
+        let limit = limit * f64::from(slack);
+        let decimals = usize::from(!unit.is_empty());
+        let shown = if value.is_finite() { format!("{value:.decimals$}{unit}") } else { "never".into() };
+        print_row(&name, &shown, &format!("{limit}{unit}"), if value <= limit { "ok" } else { "FAIL" });
+        exceeded += usize::from(value > limit);
+    }
+    ensure(exceeded == 0, || format!("{exceeded} figures exceed their limits"))
+}
+
+fn safety(seen: &Observations) -> Vec<Figure> {
+    let untrue = seen.told.iter().filter(|told| !seen.chain.contains(told)).count();
+    let samples = || seen.samples.iter().flatten();
+    let reported = samples().filter_map(|sample| sample.newest.as_ref());
+    let forked = reported.filter(|decision| !seen.chain.has_decision(decision)).count();
+    let complaints = samples().filter(|sample| sample.reason.contains("clock")).count();
+    vec![
+        Figure::count(
+            format!("outcomes that clients got, but the chain lacks (of {})", seen.told.len()),
+            untrue,
+        ),
+        Figure::count("decisions that nodes reported, but the chain lacks", forked),
+        Figure::count("complaints about a clock", complaints + seen.clock_alarms),
+    ]
+}
+
+/// Returns the samples of the nodes that the fault leaves without a quorum, or those of the other nodes.
+fn nodes<'a>(scenario: &Scenario, seen: &'a Observations, stranded: bool) -> Vec<&'a [Sample]> {
+    let numbered = (1..).zip(&seen.samples);
+    let chosen = numbered.filter(|(number, _)| scenario.stranded.contains(number) == stranded);
+    chosen.map(|(_, samples)| samples.as_slice()).collect()
+}
+
+fn between(samples: &[Sample], start: Duration, end: Duration) -> &[Sample] {
+    let position = |time| samples.partition_point(|sample| sample.at < time);
+    samples.get(position(start)..position(end)).unwrap_or_default()
+}
+
+/// Returns the latest of the nodes' times, or `None` if a node has no time.
+fn latest(times: impl Iterator<Item = Option<Duration>>) -> Option<Duration> {
+    times.collect::<Option<Vec<_>>>()?.into_iter().max()
+}
+
+fn during_fault(scenario: &Scenario, seen: &Observations) -> Vec<Figure> {
+    let Observations { began, repaired, .. } = *seen;
+    let adapted = began + ADAPTATION;
+    let mut figures = Vec::new();
+    if repaired <= adapted {
+        return figures;
+    }
+    let stranded = nodes(scenario, seen, true);
+    if !stranded.is_empty() {
+        let unready = |samples: &&[Sample]| {
+            true_since(between(samples, began, repaired), began, |sample| !sample.ready)
+        };
+        let admitted = latest(stranded.iter().map(unready));
+        figures.push(Figure::time("fault → `status` exits with 3", began, seen.status_failed, ADAPTATION));
+        figures.push(Figure::time(
+            "fault → no node without a quorum says ready",
+            began,
+            admitted,
+            ADAPTATION,
+        ));
+    }
+    let working: Vec<_> =
+        nodes(scenario, seen, false).into_iter().map(|all| between(all, adapted, repaired)).collect();
+    if !working.is_empty() {
+        let samples = working.iter().copied().flatten();
+        let unready = samples.clone().filter(|sample| !sample.ready).count();
+        let pause = working.iter().map(|samples| longest_pause(samples, adapted, repaired)).max();
+        figures.push(Figure::share("nodes with a quorum say not ready", unready, samples.count()));
+        figures.push(Figure::time("longest pause of a node with a quorum", Duration::ZERO, pause, PAUSE_MAX));
+    }
+    // The views of a stranded leader must fail, and lost packets wait for TCP longer than a view lasts.
+    if stranded.is_empty() && !matches!(scenario.fault, Fault::Loss(_)) {
+        let (blocks, views) = seen.chain.blocks_and_views(adapted, repaired);
+        figures.push(Figure::share(
+            "failed views, from 5 s after the fault",
+            views.saturating_sub(blocks),
+            views,
+        ));
+    }
+    figures
+}
+
+/// Returns the longest time in which a node reported no new decision.
+fn longest_pause(samples: &[Sample], start: Duration, end: Duration) -> Duration {
+    let mut longest = Duration::ZERO;
+    let mut since = start;
+    let mut newest = 0;
+    for sample in samples {
+        if height(sample) > newest {
+            longest = longest.max(sample.at.saturating_sub(since));
+            since = sample.at;
+            newest = height(sample);
+        }
+    }
+    longest.max(end.saturating_sub(since))
+}
+
+fn height(sample: &Sample) -> u64 {
+    sample.newest.as_ref().map_or(0, |newest| newest.height.get())
+}
+
+fn after_repair(scenario: &Scenario, seen: &Observations) -> Vec<Figure> {
+    let repaired = seen.repaired;
+    let event = if matches!(scenario.fault, Fault::Move(_)) { "move" } else { "repair" };
+    let figure = |name: &str, end, limit| Figure::time(&format!("{event} → {name}"), repaired, end, limit);
+    let mut figures = Vec::new();
+    let stranded = nodes(scenario, seen, true);
+    if !stranded.is_empty() {
+        let samples = stranded.iter().copied().flatten();
+        let stalled =
+            samples.clone().filter(|sample| sample.at < repaired).map(height).max().unwrap_or_default();
+        let first = samples.filter(|sample| height(sample) > stalled).map(|sample| sample.at).min();
+        figures.push(figure("first decision on a node that had no quorum", first, FIRST_DECISION_MAX));
+    }
+    let all_since = |condition: &dyn Fn(&Sample) -> bool| {
+        latest(seen.samples.iter().map(|samples| true_since(samples, repaired, condition)))
+    };
+    let working = all_since(&|sample| sample.works_since(repaired));
+    figures.push(figure("every node is ready, with a new block", working, RETURN_MAX));
+    figures.push(figure("every node has all its links", all_since(&|sample| sample.linked), RETURN_MAX));
+    let code = seen.final_status.and_then(|code| usize::try_from(code).ok());
+    figures.push(Figure::count("exit code of `status` at the end", code.unwrap_or(usize::from(u8::MAX))));
+    figures
+}
