@@ -11,8 +11,8 @@
 //! **Limits**: the port serves [`CONNECTIONS_MAX`] connections, each for one minute. At the limit an old
 //! connection is closed. A probe takes milliseconds, so idle connections cannot lock it out.
 //!
-//! **Access**: on loopback the port refuses every host name except `localhost`, to prevent DNS rebinding. The
-//! port has no other access control. The default address is loopback, and responses contain no secrets and no
+//! **Access**: on loopback the port refuses every host name except `localhost`, to prevent DNS rebinding. Only
+//! `admin.allowed_ips` limits its clients. The default address is loopback, and responses contain no secrets and no
 //! events.
 
 use std::collections::BTreeMap;
@@ -40,7 +40,7 @@ use tokio::time::{MissedTickBehavior, interval, timeout};
 
 use crate::api::host::{check_host, check_host_header};
 use crate::api::limiter::ConnectionTasks;
-use crate::api::{PeerList, pb};
+use crate::api::{AddressFilter, PeerList, pb};
 use crate::audit::Recorder;
 use crate::health::Monitor;
 use crate::setup::SetupError;
@@ -78,6 +78,7 @@ pub async fn bind(listen: SocketAddr) -> Result<TcpListener, SetupError> {
 /// Serves requests until `stop` completes.
 pub async fn serve(
     listener: TcpListener,
+    filter: AddressFilter,
     registry: Registry,
     readiness: Readiness,
     recorder: Recorder,
@@ -88,7 +89,7 @@ pub async fn serve(
         router = router.layer(from_fn_with_state(("admin.listen", recorder), check_host_header));
     }
     tokio::select! {
-        () = answer(listener, router) => {}
+        () = answer(listener, filter, router) => {}
         () = stop => {}
     }
 }
@@ -102,10 +103,15 @@ pub(crate) async fn serve_metrics(listener: TcpListener, registry: Registry) {
         }
         metrics(registry).await
     };
-    answer(listener, Router::new().route("/metrics", get(handler).with_state(registry))).await;
+    answer(
+        listener,
+        AddressFilter::default(),
+        Router::new().route("/metrics", get(handler).with_state(registry)),
+    )
+    .await;
 }
 
-async fn answer(listener: TcpListener, router: Router) {
+async fn answer(listener: TcpListener, filter: AddressFilter, router: Router) {
     let service = TowerToHyperService::new(router);
     let mut connections = ConnectionTasks::new(CONNECTIONS_MAX);
     let mut pause = interval(PAUSE);
@@ -115,6 +121,9 @@ async fn answer(listener: TcpListener, router: Router) {
             pause.tick().await;
             continue;
         };
+        if filter.blocks(from.ip()) {
+            continue;
+        }
         let served = Builder::new().serve_connection(TokioIo::new(stream), service.clone());
         // The result does not matter, because a client without a response retries.
         connections.spawn(from.ip(), async move { drop(timeout(CONNECTION_LIFETIME, served).await) });

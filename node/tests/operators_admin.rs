@@ -6,6 +6,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use cybermesh::admin;
+use cybermesh::api::AddressFilter;
 use cybermesh::api::PeerList;
 use cybermesh::audit::Recorder;
 use cybermesh::health::Monitor;
@@ -77,10 +78,16 @@ async fn metrics_health_and_readiness_are_answered_until_the_node_stops() {
     let listener = admin::bind("127.0.0.1:0".parse().unwrap()).await.unwrap();
     let at = listener.local_addr().unwrap();
     let (stop, stopped) = oneshot::channel::<()>();
-    let served =
-        tokio::spawn(admin::serve(listener, registry, readiness(status_now), Recorder::default(), async {
+    let served = tokio::spawn(admin::serve(
+        listener,
+        AddressFilter::default(),
+        registry,
+        readiness(status_now),
+        Recorder::default(),
+        async {
             stopped.await.ok();
-        }));
+        },
+    ));
     let (code, text) = get(at, "/metrics").await;
     assert_eq!(code, 200);
     assert!(text.contains("cybermesh_test_total 3"), "{text}");
@@ -108,7 +115,14 @@ async fn health_names_a_missing_peer_and_still_answers_after_a_halt() {
     let at = listener.local_addr().unwrap();
     let (node_state, status_now) = watch::channel(status(NodeState::Ready));
     let stop = std::future::pending();
-    tokio::spawn(admin::serve(listener, Registry::new(), readiness(status_now), Recorder::default(), stop));
+    tokio::spawn(admin::serve(
+        listener,
+        AddressFilter::default(),
+        Registry::new(),
+        readiness(status_now),
+        Recorder::default(),
+        stop,
+    ));
     let health = async || {
         let (code, text) = get(at, "/v1/health").await;
         assert_eq!(code, 200);
@@ -143,6 +157,7 @@ async fn idle_connections_do_not_block_new_clients() {
     let (_node_state, status) = watch::channel(status(NodeState::Ready));
     let served = tokio::spawn(admin::serve(
         listener,
+        AddressFilter::default(),
         Registry::new(),
         readiness(status),
         Recorder::default(),

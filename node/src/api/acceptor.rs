@@ -15,6 +15,7 @@ use tokio::sync::mpsc;
 use tokio::time::{MissedTickBehavior, interval, timeout};
 use tokio_rustls::TlsAcceptor;
 
+use super::AddressFilter;
 use super::budget::Budget;
 use super::connection::{Connection, ConnectionInfo, Socket};
 use super::limiter::ConnectionTasks;
@@ -38,6 +39,7 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 pub(super) struct Acceptor {
     /// The name of the listener's address setting.
     pub(super) listener: &'static str,
+    pub(super) filter: AddressFilter,
     pub(super) tls: Option<TlsAcceptor>,
     pub(super) slots: Arc<Slots>,
     pub(super) table: Arc<TableCache>,
@@ -58,6 +60,7 @@ impl Acceptor {
                 tokio::task::yield_now().await;
             }
             let (socket, from) = match tcp.accept().await {
+                Ok((_, from)) if acceptor.filter.blocks(from.ip()) => continue,
                 Ok((socket, from)) => (socket, from.ip()),
                 Err(cause) => {
                     tracing::warn!(event = "api_accept_failed", %cause);

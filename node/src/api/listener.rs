@@ -12,13 +12,13 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio_rustls::TlsAcceptor;
 
-use super::TlsSettings;
 use super::acceptor::Acceptor;
 use super::budget::Budget;
 use super::connection::Incoming;
 use super::metrics::Metrics;
 use super::slots::{ServiceLimits, Slots};
 use super::tls::PROTOCOL;
+use super::{AddressFilter, TlsSettings};
 use crate::access::{Access, AccessSettings, TableCache};
 use crate::audit::Recorder;
 use crate::config::KeyExchange;
@@ -61,6 +61,7 @@ pub struct Listener {
     tcp: TcpListener,
     address: SocketAddr,
     service: ServiceLimits,
+    filter: AddressFilter,
     tls: Option<TlsAcceptor>,
     shared: Shared,
 }
@@ -118,7 +119,14 @@ pub(crate) async fn bind_service(
     let tcp = open(listen).map_err(bind_error)?;
     let address = tcp.local_addr().map_err(bind_error)?;
     let tls = tls.map(|config| TlsAcceptor::from(Arc::new(config)));
-    Ok(Listener { tcp, address, service: *service, tls, shared: shared.clone() })
+    Ok(Listener {
+        tcp,
+        address,
+        service: *service,
+        filter: AddressFilter::default(),
+        tls,
+        shared: shared.clone(),
+    })
 }
 
 pub(super) fn open(listen: SocketAddr) -> io::Result<TcpListener> {
@@ -136,20 +144,27 @@ impl Listener {
         self.address
     }
 
+    /// Limits the addresses of the clients.
+    #[must_use]
+    pub fn with_filter(self, filter: AddressFilter) -> Self {
+        Self { filter, ..self }
+    }
+
     pub(super) const fn access(&self) -> &Access {
         &self.shared.access
     }
 
     /// Starts the acceptor and returns its connections. Dropping the stream closes the listening socket.
     pub(super) fn accept(self, table: Arc<TableCache>) -> Incoming {
-        let Self { service, tls, shared: Shared { access, budget, metrics, .. }, .. } = self;
+        let Self { service, filter, tls, shared: Shared { access, budget, metrics, .. }, .. } = self;
         // The queue fits every connection, because a connection that waited for the queue could be evicted.
         let (accepted, connections) = mpsc::channel(service.slots + service.pending);
         let recorder = access.recorder().clone();
         let slots = Arc::new(Slots::new(service, recorder.clone(), &metrics));
         let mut tasks = JoinSet::new();
         tasks.spawn(Arc::clone(&slots).watch(Arc::clone(&table)));
-        let acceptor = Acceptor { listener: service.setting, tls, slots, table, budget, recorder, metrics };
+        let acceptor =
+            Acceptor { listener: service.setting, filter, tls, slots, table, budget, recorder, metrics };
         tasks.spawn(acceptor.run(self.tcp, accepted));
         Incoming { connections, _acceptor: tasks }
     }

@@ -20,6 +20,7 @@
 //! ```
 
 mod acceptor;
+mod address_filter;
 mod admitted;
 pub(crate) mod authorize;
 mod budget;
@@ -48,6 +49,7 @@ pub(crate) mod status;
 pub(crate) mod tls;
 mod visibility;
 
+pub use address_filter::AddressFilter;
 pub(crate) use heights::HEIGHTS_REPLY_BYTES_MAX;
 pub use listener::{ApiSettings, Listener, Shared, bind};
 pub(crate) use serve::ANSWER_BYTES_MAX;

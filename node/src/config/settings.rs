@@ -94,6 +94,8 @@ settings! {
     api: Api {
         /// The listen address of the gRPC API.
         listen: SocketAddr = "127.0.0.1:7401";
+        /// The IP addresses and prefixes that may connect to the gRPC API. Without a list, all may.
+        allowed_ips: AllowedIps = "";
         /// Certificate chain of the API (PEM).
         tls_certificate: Option<PathBuf> = "";
         /// Private key of that certificate (PEM).
@@ -105,6 +107,8 @@ settings! {
     http: Http {
         /// The listen address of the HTTP API.
         listen: SocketAddr = "127.0.0.1:7402";
+        /// The IP addresses and prefixes that may connect to the HTTP API. Without a list, all may.
+        allowed_ips: AllowedIps = "";
     }
     /// Post-quantum cryptography in the TLS of gRPC and HTTP.
     pqc: Pqc {
@@ -157,6 +161,9 @@ settings! {
     admin: Admin {
         /// The listen address for `/metrics`, `/livez` and `/readyz`.
         listen: SocketAddr = "127.0.0.1:7403";
+        /// The IP addresses and prefixes that may connect to this port. Without a list, all may.
+        /// `cybermesh health` needs the node's own address.
+        allowed_ips: AllowedIps = "";
     }
     /// The log on standard error.
     log: Log {

@@ -38,7 +38,7 @@ use super::scrub::{Scrubber, report_damage};
 use crate::SetupError;
 use crate::admin::{self, Readiness};
 use crate::api::http::AnsweringNode;
-use crate::api::{self, ApiSettings, Listener, PeerList, ServeError};
+use crate::api::{self, AddressFilter, ApiSettings, Listener, PeerList, ServeError};
 use crate::audit::{self, Recorder, Reporter};
 use crate::bus::Bus;
 use crate::health::home::{HomeChecks, OPEN_FILES_MIN};
@@ -90,6 +90,8 @@ pub async fn start(
     let registry = Registry::new();
     let listeners = bind_apis(&home, &recorder, &registry).await?;
     let admin_listener = admin::bind(home.config.admin.listen).await?;
+    let admin_filter = AddressFilter::new("admin.listen", &home.config.admin.allowed_ips, &registry);
+    let admin_filter = admin_filter.map_err(|error| unregistered(&error))?;
     raise_open_file_limit();
     let capture = capture(&home)?;
     // Process metrics (memory, CPU, open files) are optional.
@@ -136,7 +138,9 @@ pub async fn start(
         node.start_join(&home, inbox, progress, &registry)?;
     }
     let readiness = Readiness { status, peers: node.peers(), join, monitor };
-    node.tasks.spawn(admin::serve(admin_listener, registry, readiness, recorder, node.stopped()).map(Ok));
+    node.tasks.spawn(
+        admin::serve(admin_listener, admin_filter, registry, readiness, recorder, node.stopped()).map(Ok),
+    );
     tracing::info!(event = "started", chain = %home.genesis.chain());
     Ok(node)
 }
@@ -156,7 +160,12 @@ async fn bind_apis(
     let grpc = api::bind(&settings, &shared).await.map_err(refused("the gRPC API cannot start"))?;
     let settings = ApiSettings { listen: home.config.http.listen, ..settings };
     let http = api::http::bind(&settings, &shared).await.map_err(refused("the HTTP API cannot start"))?;
-    Ok([grpc, http])
+    let filter =
+        |name, allowed| AddressFilter::new(name, allowed, registry).map_err(|error| unregistered(&error));
+    Ok([
+        grpc.with_filter(filter("api.listen", &home.config.api.allowed_ips)?),
+        http.with_filter(filter("http.listen", &home.config.http.allowed_ips)?),
+    ])
 }
 
 /// Fails the start unless the node can wait for disk space or for a snapshot. An archive node takes no snapshot,

@@ -1,6 +1,7 @@
 //! Tests access control through the sockets of a node with real stores, executor and keys.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::indexing_slicing, missing_docs)]
 
+mod allowed_ips;
 mod client;
 #[path = "../common/mod.rs"]
 mod common;
