@@ -1,6 +1,7 @@
 # The tasks of the project. `make help` lists them.
 #
 # Each target runs `setup` first and ends with one line, `result: pass …` or `result: fail …`, and a matching exit code.
+# The targets for containers only call `docker compose`.
 # The demo ends with `verified: …`. Compiler flags belong only in .cargo/config.toml, because a changed flag rebuilds
 # every C++ library.
 
@@ -32,20 +33,21 @@ check: ## check format, lints, documentation, repository rules and supply chain
 demo: ## run a local cluster and show it at work (DEMO_EXIT=1: without waiting for a key)
 	@bash scripts/demo.sh
 
-up: ## start four nodes, Apache Kafka, Prometheus and Grafana in containers (PROFILE=dev: quickly built)
-	@bash scripts/up.sh up
+up: ## start four nodes, Apache Kafka, Prometheus and Grafana in containers
+	docker compose up --wait
+	docker compose run --rm cli hello
 
 up-local: ## run that cluster without containers and Grafana, until Ctrl-C (Java 17, Maven)
 	@bash scripts/up-local.sh
 
 down: ## stop the containers and keep their data (ALL=1: removes it)
-	@bash scripts/up.sh down
+	docker compose down --remove-orphans $(if $(ALL),--volumes)
 
-image: ## build the container image of a node (BINARIES=folder: use a program that is already built)
-	@bash scripts/up.sh image
+image: ## build the container image
+	docker compose build
 
 logs: ## show the logs of the containers
-	@bash scripts/up.sh logs
+	docker compose logs --tail 20
 
 bless: ## regenerate vectors and golden roots after an intended change of bytes or rules
 	@bash scripts/bless.sh

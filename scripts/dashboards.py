@@ -2,7 +2,7 @@
 
     python scripts/dashboards.py [--prometheus http://127.0.0.1:9090] [--minutes 5] [--out docs/pictures]
 
-Run the script while `make up` or `make up-local` is under load. The exit code is 1 if a query fails or a panel has
+Run the script while `docker compose up` or `make up-local` is under load. The exit code is 1 if a query fails or a panel has
 no data.
 """
 

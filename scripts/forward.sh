@@ -7,7 +7,7 @@
 # as the program of `make test` does.
 . "$(dirname "$0")/steps.sh"
 begin forward forward
-. scripts/net.sh
+. scripts/program.sh
 
 step program build_program --features aws || finish
 step kafka scripts/kafka.sh fetch || finish

@@ -1,16 +1,16 @@
 #!/usr/bin/env bash
-# `make up-local` runs the cluster of deploy/compose.yaml without containers, until Ctrl-C. Programs, settings, ports
-# and homes are the same. Kafka needs Java 17 and Maven, and Prometheus comes from Debian's package. Logs go to
-# deploy/net/log.
+# `make up-local` runs the cluster of compose.yaml without containers, until Ctrl-C. Programs and published ports are
+# the same, and the APIs need a token but no TLS. Kafka needs Java 17 and Maven, and Prometheus comes from Debian's
+# package. Keys, homes and logs are in deploy/net.
 #
-# net.sh explains PROFILE and BINARIES.
+# program.sh explains PROFILE and BINARIES.
 cd "$(dirname "$0")/.." || exit 1
 . scripts/steps.sh
-. scripts/net.sh
+. scripts/program.sh
+net=$PWD/deploy/net
+kafka_version=$(sed -n 's|.*image: apache/kafka:||p' compose.yaml)
 
 health() { "$program" health --home "$net/$1"; }
-log() { cat "$net/log/$1"; }
-refuse() { echo "up-local: $*" >&2; exit 1; }
 
 start() { # start <name> <command…>
     local log=$net/log/$1
@@ -18,38 +18,87 @@ start() { # start <name> <command…>
     "$@" >"$log" 2>&1 &
 }
 
-# Starts the broker with the settings of its container.
-broker() {
-    local settings
-    settings=$(sed -n 's/^ *\(KAFKA_[A-Z_]*\): "*\([^"]*\)"*$/\1=\2/p' "$deploy/compose.yaml")
-    # shellcheck disable=SC2086 # a list of words
-    exec env $settings KAFKA_LOG_DIRS="$net/kafka" LIBS="$(KAFKA_VERSION=$kafka_version bash scripts/kafka.sh fetch)" bash "$deploy/image/kafka"
+# Creates keys, homes and genesis on the first run.
+begin_chain() {
+    [ -e "$net/endpoints.json" ] && return
+    chmod 700 "$net"
+    rm -rf "$net/new"
+    (umask 077 && for file in passphrase admin-passphrase; do head -c 24 /dev/urandom | base64 >"$net/$file"; done)
+    "$program" init --dir "$net/new" --bus kafka --partitions 4 --broker 127.0.0.1:9092 --producer det-1 --tenant acme --operator \
+        --passphrase-file "$net/passphrase" --admin-passphrase-file "$net/admin-passphrase" &&
+        mv "$net"/new/* "$net"/ && rmdir "$net/new"
 }
-kafka_version=$(sed -n 's|.*image: apache/kafka:||p' "$deploy/compose.yaml")
+
+# Starts the broker with the settings of its container, on loopback. KAFKA_LOG_DIRS stands for log.dirs, and so on.
+broker() {
+    local name value java
+    sed -n 's/^ *KAFKA_\([A-Z_]*\): "*\([^"]*\)"*$/\1 \2/p' compose.yaml | while read -r name value; do
+        name=${name//_/.}
+        echo "${name,,}=$value"
+    done | sed -E -e 's#://(kafka)?:#://127.0.0.1:#g' -e '/^(heap.opts|log.dirs)=/d' >"$net/kafka.properties"
+    echo "log.dirs=$net/kafka" >>"$net/kafka.properties"
+    java=(java -Xmx512m -Dorg.slf4j.simpleLogger.defaultLogLevel=warn -cp "$(KAFKA_VERSION=$kafka_version bash scripts/kafka.sh fetch)/*")
+    "${java[@]}" kafka.tools.StorageTool format --ignore-formatted -t 5L6g3nShT-eMCtK--X86sw -c "$net/kafka.properties" &&
+        exec "${java[@]}" kafka.Kafka "$net/kafka.properties"
+}
+
+# Starts Prometheus with the settings of its container, and with the nodes' ports on loopback.
+monitor() { # monitor <program>
+    sed -e 's/node-1:7403/127.0.0.1:7403/; s/node-2:7403/127.0.0.1:7413/; s/node-3:7403/127.0.0.1:7423/; s/node-4:7403/127.0.0.1:7433/' \
+        deploy/prometheus/prometheus.yml >"$net/prometheus.yml"
+    cp deploy/prometheus/rules.yml "$net"
+    exec "$1" --config.file="$net/prometheus.yml" --storage.tsdb.path="$net/prometheus" --web.listen-address=127.0.0.1:9090
+}
+
+# Waits until every node is ready and reads from Kafka. The topics exist by then.
+ready() {
+    local until=$((SECONDS + 300)) node
+    for node in node-1 node-2 node-3 node-4; do
+        until { health "$node" && grep '"event":"inbound_started"' "$net/log/$node"; } >/dev/null 2>&1; do
+            [ "$SECONDS" -lt "$until" ] || { tail -n 5 "$net/log/$node"; return 1; }
+            sleep 0.2
+        done
+    done
+}
+
+say_how() {
+    local genesis
+    genesis=$(sed -n 's/^ *"genesis": "\([0-9a-f]*\)".*/\1/p' "$net/endpoints.json")
+    cat <<WORDS
+
+Four validators, Apache Kafka and Prometheus run on this machine's loopback.
+  console: http://127.0.0.1:7402/#genesis=$genesis (the token is in $net/client.token)
+  export CYBERMESH_HOME=$net PATH=${program%/*}:\$PATH
+  cybermesh status
+  cybermesh rule deny 198.51.100.7 --reason test              block an address; \`rule lift\` ends that
+  cybermesh event sign --help                                 shows an event.json
+  cybermesh event sign event.json --key $net/producers/det-1.key --passphrase-file $net/passphrase --out event.bin
+  kcat -b 127.0.0.1:9092 -P -t ai.anomalies.v1 event.bin      produce it
+  curl -N -H "authorization: Bearer \$(cat $net/client.token)" http://127.0.0.1:7402/v1/events/stream
+  http://127.0.0.1:9090                                       Prometheus
+  Ctrl-C stops the cluster; its data stays in deploy/net
+WORDS
+}
 
 begin up-local
-[ ! -e "$net/endpoints.json" ] || [ -d "$net/kafka" ] ||
-    refuse "deploy/net belongs to \`make up\` and its Kafka container; \`make down ALL=1\` removes both"
 mkdir -p "$net"/{kafka,log}
 step program build_program || finish
 step kafka env KAFKA_VERSION="$kafka_version" bash scripts/kafka.sh fetch || finish
-step chain begin_chain true || finish
-! health node-1 >/dev/null 2>&1 || refuse "the cluster is already running"
+step chain begin_chain || finish
+! health node-1 >/dev/null 2>&1 || { echo "up-local: the cluster is already running" >&2; exit 1; }
 
 trap 'kill $(jobs -p) 2>/dev/null; wait' EXIT
 start kafka broker
-max_gib=$(sed -n 's/^ *CYBERMESH_STORAGE__MAX_GIB: //p' "$deploy/compose.yaml")
+max_gib=$(sed -n 's/^ *CYBERMESH_STORAGE__MAX_GIB: //p' compose.yaml)
 export CYBERMESH_STORAGE__MAX_GIB=$max_gib
 for node in node-1 node-2 node-3 node-4; do start "$node" "$program" start --home "$net/$node"; done
 if prometheus=$(command -v prometheus || echo "$(bash scripts/prometheus.sh)/usr/bin/prometheus") && [ -x "$prometheus" ]; then
-    start prometheus "$prometheus" --config.file="$deploy/prometheus/prometheus.yml" --storage.tsdb.path="$net/prometheus" \
-        --web.listen-address=127.0.0.1:9090
+    start prometheus monitor "$prometheus"
 else
     not_run prometheus "Debian's package could not be downloaded"
 fi
 step ready ready || finish
 say_how
-echo '  Ctrl-C stops the cluster; its data stays in deploy/net'
 trap finish INT TERM
 wait
 finish

@@ -5,7 +5,7 @@ rule_files: [rules.yml]
 scrape_configs:
   - job_name: cybermesh
     static_configs:
-      - {targets: ["127.0.0.1:7403"], labels: {node: node-1}}
-      - {targets: ["127.0.0.1:7413"], labels: {node: node-2}}
-      - {targets: ["127.0.0.1:7423"], labels: {node: node-3}}
-      - {targets: ["127.0.0.1:7433"], labels: {node: node-4}}
+      - {targets: ["node-1:7403"], labels: {node: node-1}}
+      - {targets: ["node-2:7403"], labels: {node: node-2}}
+      - {targets: ["node-3:7403"], labels: {node: node-3}}
+      - {targets: ["node-4:7403"], labels: {node: node-4}}

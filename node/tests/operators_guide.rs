@@ -16,6 +16,8 @@ cybermesh --output json status >five.json
 export CYBERMESH_HOME=four
 cybermesh status --node node-1
 cybermesh --output json status >four.json || echo $? >four.exit
+rm four/client.token
+cybermesh validators --node node-1 || echo $? >anonymous.exit
 "#;
 
 #[test]
@@ -29,7 +31,10 @@ fn the_guide_leads_from_init_to_a_fifth_validator() {
     let blocks = blocks
         .replace(":74", &format!(":{hundreds}"))
         .replace("--port 74", &format!("--port {hundreds}"))
-        .replace("cybermesh init --join", "mkdir four; cp net/endpoints.json four; cybermesh init --join")
+        .replace(
+            "cybermesh init --join",
+            "mkdir four; cp net/endpoints.json net/client.token four; cybermesh init --join",
+        )
         // The new epoch has usually certified nothing yet at this point.
         .replace(
             "gov submit node-5.gov",
@@ -58,6 +63,7 @@ fn the_guide_leads_from_init_to_a_fifth_validator() {
     assert!(four["result"].as_str().unwrap().starts_with("4 of 5 nodes ready"), "{four}");
     assert_eq!(four["nodes"][4]["node"], "node-5");
     assert_eq!(json("four.exit"), 3);
+    assert_eq!(json("anonymous.exit"), 4);
     let list = json("list.json");
     assert_eq!(list["transactions"][0]["reason"], "new detector", "{list}");
     assert_eq!(list["transactions"][1]["reason"], "fifth validator", "{list}");

@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)]
 
 mod common;
+mod volumes;
 
 use std::fs;
 use std::net::TcpListener;
@@ -299,6 +300,22 @@ fn doctor_reports_failed_checks_with_remedies() {
     fs::write(workspace.home(1).join("genesis.cbor"), "another").unwrap();
     let (exit, found) = doctor_output();
     assert_eq!((exit, found("home")["state"].as_str()), (Some(3), Some("FAILED")));
+}
+
+#[test]
+fn doctor_warns_if_clients_get_a_role_by_their_address_and_init_gives_them_none() {
+    let workspace = Workspace::new();
+    workspace.json(&["init", "--dir", "net", "--open-keys", "--port", "1"]);
+    let state = |variables: &[(&str, &str)]| {
+        let output = workspace.run(&["--output", "json", "doctor", "--home", "net/node-1"], variables);
+        let answer: Value = serde_json::from_slice(&output.stdout).unwrap();
+        answer["checks"].as_array().unwrap().iter().find(|row| row["check"] == "access").unwrap()["state"]
+            .clone()
+    };
+    assert_eq!(state(&[]), "ok");
+    assert_eq!(state(&[("CYBERMESH_ACCESS__LOCAL_ROLE", "reader")]), "warning");
+    let token = fs::metadata(workspace.folder.path().join("net/client.token")).unwrap();
+    assert_eq!(token.permissions().mode() & 0o777, 0o600);
 }
 
 #[test]

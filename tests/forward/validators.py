@@ -45,6 +45,8 @@ class Cluster:
         self.program, self.home = program, home
         # The harness is one principal, and asks more often than a client should.
         self.env = os.environ | {"CYBERMESH_HOME": str(home), "CYBERMESH_ACCESS__REQUESTS_PER_SECOND": "100000"}
+        # The harness reads over HTTP without a token.
+        self.env["CYBERMESH_ACCESS__LOCAL_ROLE"] = "administrator"
         producers = [word for name in PRODUCERS for word in ("--producer", name)]
         self.cli("init", "--dir", home, "--port", free_port(40), "--tenant", "acme", "--operator", "--open-keys", *producers)
         endpoints = json.loads((home / "endpoints.json").read_text())

@@ -30,7 +30,7 @@ pub(super) enum Command {
     /// to 6) and confidence_bp (1 to 10000). The payload is `payload_text` or `payload_hex`. Each event of a
     /// key needs the next seq.
     ///
-    /// This example works with `cybermesh dev` (producers/edge-1.key) and `make up` (producers/det-1.key):
+    /// This example works with `cybermesh dev` (producers/edge-1.key) and `docker compose up` (producers/det-1.key):
     /// `{"type": "Anomaly.Detected.v1", "network": "cybermesh", "tenant": "acme", "seq": 1, "entity_kind":
     /// "ip", "entity_value": "203.0.113.7", "severity_id": 5, "confidence_bp": 9000, "payload_text": "port
     /// scan"}`

@@ -16,8 +16,8 @@ use super::passphrase::{PassphraseFile, new_protection};
 use crate::client::{Endpoint, Endpoints};
 use crate::config::{Host, Setting as _};
 use crate::home::{
-    Administrators, Cluster, ClusterPlan, JoinPlan, KeyProtection, NodePlan, OPERATOR_KEY, ProducerPlan,
-    make_cluster, make_joining,
+    Administrators, CLIENT_TOKEN, Cluster, ClusterPlan, FirstClient, JoinPlan, KeyProtection, NodePlan,
+    OPERATOR_KEY, ProducerPlan, make_cluster, make_joining,
 };
 
 #[derive(Args)]
@@ -164,6 +164,7 @@ fn create(init: &Init, protection: KeyProtection) -> Result<Answer, Failure> {
         partitions: (init.bus == BusArg::Kafka).then_some(init.partitions),
         administrators_protection: administrators_protection(init, &protection)?,
         protection,
+        first_client: if init.address.is_empty() { FirstClient::Token } else { FirstClient::Certificate },
         settings: brokers(&init.broker)?,
         ..ClusterPlan::local(0, init.port)
     };
@@ -225,7 +226,7 @@ fn endpoints_with(folder: &Path, plan: &JoinPlan) -> Result<Endpoints, Failure> 
 }
 
 /// Writes `endpoints.json`, from which commands read the node addresses and the trusted genesis hash.
-fn write_endpoints(folder: &Path, cluster: &Cluster, brokers: &[String]) -> Result<(), Failure> {
+pub(super) fn write_endpoints(folder: &Path, cluster: &Cluster, brokers: &[String]) -> Result<(), Failure> {
     let nodes = cluster.nodes.iter().map(|created| endpoint(&created.node)).collect();
     let genesis = cluster.genesis.chain();
     let tls = cluster.client.clone();
@@ -266,7 +267,13 @@ fn answer(folder: &Path, cluster: &Cluster, plan: &ClusterPlan) -> Answer {
                 folder.join(client).display()
             ),
         ),
-        None => answer,
+        None => answer.field(
+            "clients",
+            format!(
+                "the API key in {} has all rights; `cybermesh auth register` makes others",
+                folder.join(CLIENT_TOKEN).display()
+            ),
+        ),
     };
     let first = homes.first().cloned().unwrap_or_default();
     let typed = matches!(plan.protection, KeyProtection::Passphrase { file: None, .. });

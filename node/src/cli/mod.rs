@@ -7,6 +7,7 @@ mod access;
 mod audit;
 mod bench;
 mod cluster;
+mod compose;
 mod config;
 mod console;
 mod debug;
@@ -76,6 +77,15 @@ enum Command {
     Start(run::Start),
     /// Create the homes of a new cluster, or the home of a joining node.
     Init(Box<init::Init>),
+    /// Create the cluster of compose.yaml in its volumes, unless it exists.
+    ///
+    /// The service `init` of `docker compose up` runs this command.
+    InitVolumes(compose::Volumes),
+    /// Print the addresses, credentials and first commands of the cluster of compose.yaml.
+    ///
+    /// Run `docker compose run --rm cli hello`.
+    #[command(name = "hello")]
+    Introduction(compose::Volumes),
     /// Continue a chain from a snapshot after the loss of a quorum.
     ///
     /// The first call writes the genesis of a new chain. A call with --install then moves each home to that
@@ -163,6 +173,8 @@ pub(crate) fn run(arguments: Arguments) -> ExitCode {
         Command::Dev(arguments) => run::cluster(&arguments),
         Command::Start(arguments) => run::node(&arguments),
         Command::Init(init) => init::run(&init),
+        Command::InitVolumes(volumes) => compose::init(&volumes),
+        Command::Introduction(volumes) => compose::introduce(&volumes),
         Command::Recover(arguments) => recover::run(&arguments),
         Command::Health(arguments) => health::run(&arguments),
         Command::Doctor(arguments) => doctor::run(&arguments),

@@ -13,6 +13,7 @@ use super::failure::Failure;
 use super::files;
 use crate::api::TlsSettings;
 use crate::client::{Channels, Client, ClientError, Endpoint, Endpoints};
+use crate::home::CLIENT_TOKEN;
 use crate::time::{format_duration, now_ms, utc_from_ms};
 
 /// Options that select nodes. The defaults come from `endpoints.json` in $CYBERMESH_HOME or in the working
@@ -35,7 +36,8 @@ pub(super) struct NodeArgs {
     /// a token.
     #[arg(long, env = "CYBERMESH_TLS_AUTHORITY")]
     tls_authority: Option<PathBuf>,
-    /// File with an API key or a JWT. Without this option, the token is the value of CYBERMESH_TOKEN.
+    /// File with an API key or a JWT. Without this option, the token is the value of CYBERMESH_TOKEN, or
+    /// else the content of client.token beside endpoints.json.
     #[arg(long, env = "CYBERMESH_TOKEN_FILE", value_name = "FILE")]
     token_file: Option<PathBuf>,
 }
@@ -74,6 +76,9 @@ impl NodeArgs {
                 "set CYBERMESH_HOME to the folder of endpoints.json, or give --genesis and --node",
             )
         })?;
+        // A command for another chain must not send this cluster's token.
+        let is_listed_chain = known.as_ref().is_some_and(|known| known.genesis == chain);
+        let token = self.token(is_listed_chain.then(|| folder.join(CLIENT_TOKEN)))?;
         let (known, brokers, tls) =
             known.map(|known| (known.nodes, known.brokers, known.tls)).unwrap_or_default();
         let listed_tls = tls.map(|tls| TlsSettings::in_directory(&folder.join(tls)));
@@ -94,7 +99,7 @@ impl NodeArgs {
                 "set CYBERMESH_HOME to the folder of endpoints.json, or give --node",
             ));
         }
-        Ok(Cluster { chain, folder, nodes, brokers, channels: self.channels(listed_tls)? })
+        Ok(Cluster { chain, folder, nodes, brokers, channels: self.channels(listed_tls, token)? })
     }
 
     /// Returns whether the user selected one node with `--node`.
@@ -103,8 +108,7 @@ impl NodeArgs {
     }
 
     /// Builds the channels from the options, or else from the TLS files that endpoints.json names.
-    fn channels(&self, listed: Option<TlsSettings>) -> Result<Channels, Failure> {
-        let token = self.token()?;
+    fn channels(&self, listed: Option<TlsSettings>, token: Option<String>) -> Result<Channels, Failure> {
         let channels = match (self.tls(), &self.tls_authority, listed) {
             (Some(tls), ..) => Channels::new(Some(&tls)),
             (None, Some(authority), _) => Channels::trusting(authority),
@@ -123,12 +127,17 @@ impl NodeArgs {
     }
 
     /// No option takes the token itself, because other users of the machine can read a command line.
-    fn token(&self) -> Result<Option<String>, Failure> {
-        match &self.token_file {
-            Some(file) => read_token(file).map(Some),
-            None => {
-                Ok(std::env::var_os("CYBERMESH_TOKEN").map(|token| token.to_string_lossy().trim().to_owned()))
-            }
+    fn token(&self, of_cluster: Option<PathBuf>) -> Result<Option<String>, Failure> {
+        if let Some(file) = &self.token_file {
+            return read_token(file).map(Some);
+        }
+        if let Some(token) = std::env::var_os("CYBERMESH_TOKEN") {
+            return Ok(Some(token.to_string_lossy().trim().to_owned()));
+        }
+        match of_cluster {
+            // A token would replace the principal of a certificate that the user has named.
+            Some(file) if self.tls_certificate.is_none() && file.exists() => read_token(&file).map(Some),
+            _ => Ok(None),
         }
     }
 

@@ -25,7 +25,7 @@ pub(super) struct PassphraseFile {
 }
 
 impl PassphraseFile {
-    /// Falls back on the file `passphrase` in a cluster's folder, which `make up` writes.
+    /// Falls back on the file `passphrase` in a cluster's folder, which `make up-local` writes.
     pub(super) fn or_of_cluster(&self, folder: &Path) -> Self {
         let file = folder.join("passphrase");
         if self.passphrase_file.is_none() && file.exists() {

@@ -135,8 +135,8 @@ settings! {
         groups_claim: String = "groups";
         /// Accept TLS clients that have a token but no certificate.
         token_replaces_certificate: bool = "false";
-        /// The role of loopback clients without a credential. With `none`, they need a token.
-        local_role: String = "administrator";
+        /// The role of loopback clients without a credential. With `none`, they need a token. Only `cybermesh dev` sets a role.
+        local_role: String = "none";
         /// The requests per second that each principal but `local` may send to this node.
         requests_per_second: Bounded<1, 1_000_000> = "1000";
     }

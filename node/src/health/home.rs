@@ -5,7 +5,7 @@ use std::time::Duration;
 use cybermesh_engine::{DiskProbe, DiskReading, DiskSpace};
 use rustix::process::{Resource, getrlimit};
 
-use super::checks::{CERTIFICATE_HELP, Check, FILE_LIMIT, FREE_SPACE};
+use super::checks::{CERTIFICATE_HELP, Check, FILE_LIMIT, FREE_SPACE, SETTINGS};
 use crate::api::Certificate;
 use crate::home::Home;
 use crate::time::{now_ms, utc_from_ms};
@@ -28,11 +28,16 @@ pub(crate) struct HomeChecks {
     disk: DiskProbe,
     /// The certificate is read once, because a node also uses the same certificate until it restarts.
     certificate: Option<Certificate>,
+    access: Check,
 }
 
 impl HomeChecks {
     pub(crate) fn new(home: &Home) -> Self {
-        Self { disk: home.disk_probe(), certificate: home.certificate().ok().flatten() }
+        Self {
+            disk: home.disk_probe(),
+            certificate: home.certificate().ok().flatten(),
+            access: check_access(home),
+        }
     }
 
     /// Runs the checks. The call waits for the disk.
@@ -44,6 +49,7 @@ impl HomeChecks {
         });
         results.extend(check_open_files());
         results.extend(self.certificate.as_ref().map(check_certificate));
+        results.push(self.access.clone());
         results
     }
 }
@@ -72,6 +78,23 @@ fn check_open_files() -> Option<Check> {
     let most = getrlimit(Resource::Nofile).maximum.filter(|most| *most < OPEN_FILES_MIN)?;
     let seen = format!("the limit is {most}, but a busy node needs {OPEN_FILES_MIN}");
     Some(Check::warning("open files", seen, "raise the hard limit, and restart the node", FILE_LIMIT))
+}
+
+/// Warns if a client gets rights by its address. A port with TLS has no such clients.
+fn check_access(home: &Home) -> Check {
+    let has_tls = home.config.api.tls_certificate.is_some();
+    match home.config.access.settings(&home.folder).local_role {
+        Some(role) if !has_tls => {
+            let seen = format!("every process on this machine has the role {}", role.as_str());
+            Check::warning(
+                "access",
+                seen,
+                "set access.local_role to `none`, and give clients a token",
+                SETTINGS,
+            )
+        }
+        _ => Check::passed("access", "every client needs a credential"),
+    }
 }
 
 fn check_certificate(certificate: &Certificate) -> Check {

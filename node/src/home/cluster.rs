@@ -6,11 +6,12 @@
 //!   FOLDER/administrators/ …        administrator keys; move them offline
 //!   FOLDER/producers/ …             keys of the initial producers
 //!   FOLDER/operator.key             signs rules and verdicts, if the plan has an operator
+//!   FOLDER/client.token             an API key with all rights, if the plan asks for one
 //!   FOLDER/client/ …                a client certificate with all rights, if nodes serve remote clients;
 //!                                   administrators/ca.key can issue more
 //! ```
 //!
-//! The genesis is validated before it is written to any home. A failure leaves no files behind.
+//! The genesis is validated before it is written to any home. A failure of [`make_cluster`] leaves no files behind.
 
 use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -25,12 +26,13 @@ use cybermesh_proto::genesis::{
 use cybermesh_proto::keys::Algorithm;
 use cybermesh_proto::limits::{BATCH_BYTES_MAX, BLOCK_BYTES_MAX, EVENT_BYTES_MAX};
 use cybermesh_proto::wire::{Fixed, List, Text, encode_canonical};
-use cybermesh_proto::{Code, TimeUs};
+use cybermesh_proto::{Code, Digest, TimeUs};
 
 use super::authority::Authority;
 use super::layout::{self, GENESIS, KEY, Readers, TLS};
 use super::make::{HomePlan, in_new_folder, new_keys, write_home};
-use super::plan::{Cluster, ClusterPlan, CreatedNode, NodePlan, ProducerPlan};
+use super::plan::{Cluster, ClusterPlan, CreatedNode, FirstClient, NodePlan, ProducerPlan};
+use crate::access::api_key;
 use crate::setup::SetupError;
 
 /// Above 64 validators the event size limit is halved, so that a block can contain one batch of each
@@ -40,15 +42,18 @@ const LARGE_SET: usize = 64;
 /// The CA key is stored with the administrator keys, because it also belongs offline.
 const AUTHORITY: &str = "administrators/ca.key";
 const CLIENT: &str = "client";
+/// The file in a cluster's folder with the API key of `key:client`. Commands use the key unless they name a credential.
+pub(crate) const CLIENT_TOKEN: &str = "client.token";
 /// The operator's key file in a cluster's folder.
 pub(crate) const OPERATOR_KEY: &str = "operator.key";
 
 /// Makes a cluster in a folder that is missing or empty.
 pub fn make_cluster(folder: &Path, plan: &ClusterPlan) -> Result<Cluster, SetupError> {
-    in_new_folder(folder, || make(folder, plan))
+    in_new_folder(folder, || write_cluster(folder, plan))
 }
 
-fn make(folder: &Path, plan: &ClusterPlan) -> Result<Cluster, SetupError> {
+/// Writes the files of a cluster into existing or new folders, and overwrites none. After a failure, the caller must remove them.
+pub(crate) fn write_cluster(folder: &Path, plan: &ClusterPlan) -> Result<Cluster, SetupError> {
     let mut validators = Vec::new();
     let home = |node: &NodePlan| folder.join(&node.name);
     for node in &plan.nodes {
@@ -66,19 +71,21 @@ fn make(folder: &Path, plan: &ClusterPlan) -> Result<Cluster, SetupError> {
     let producers = plan.producers.iter().map(producer).collect::<Result<Vec<_>, SetupError>>()?;
     let producers = keys_of(folder, plan, producers.into_iter())?;
     let validators = ValidatorSet::new(validators).ok_or_else(|| invalid_genesis("too many validators"))?;
-    let genesis = genesis(plan, validators, &administrators, &producers, operator(folder, plan)?)?;
+    let principals = first_principals(folder, plan)?;
+    let genesis =
+        genesis(plan, validators, &administrators, &producers, operator(folder, plan)?, principals)?;
     let refused = |refusal| SetupError { what: "the genesis would be invalid".into(), refusal };
     let genesis = TrustedGenesis::from_local(genesis, &Fast).map_err(refused)?;
     let bytes = encode_canonical(genesis.genesis());
     let peers: Vec<_> = plan.nodes.iter().map(|node| (node.name.clone(), node.address.clone())).collect();
+    let mut settings = Vec::new();
+    if plan.first_client == FirstClient::Local {
+        settings.push(("access.local_role".to_owned(), ADMINISTRATOR.to_owned()));
+    }
+    settings.extend_from_slice(&plan.settings);
     for node in &plan.nodes {
-        let home_plan = HomePlan {
-            genesis: &bytes,
-            chain: genesis.chain(),
-            node,
-            peers: &peers,
-            settings: &plan.settings,
-        };
+        let home_plan =
+            HomePlan { genesis: &bytes, chain: genesis.chain(), node, peers: &peers, settings: &settings };
         write_home(&home(node), &home_plan, &plan.protection)?;
     }
     layout::write_new(&folder.join(GENESIS), &bytes, Readers::All)?;
@@ -133,6 +140,7 @@ fn genesis(
     administrators: &[(PathBuf, KeySet)],
     producers: &[(PathBuf, KeySet)],
     operator: Option<RegisteredKey>,
+    principals: Vec<FirstPrincipal>,
 ) -> Result<Genesis, SetupError> {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_micros();
     let mut registry = producers
@@ -165,23 +173,33 @@ fn genesis(
         limits,
         topics: list(topics(plan.partitions)?, "topics")?,
         registry: list(registry, "producers")?,
-        principals: list(first_principals(plan)?, "principals")?,
+        principals: list(principals, "principals")?,
         protected: list(protected, "protected subjects")?,
         protocol_version: cybermesh_proto::PROTOCOL_VERSION,
         continues: None,
     })
 }
 
-/// Makes the client certificate of [`certify`] an administrator. A cluster on loopback needs no principal.
-fn first_principals(plan: &ClusterPlan) -> Result<Vec<FirstPrincipal>, SetupError> {
-    if !plan.nodes.iter().any(NodePlan::serves_others) {
-        return Ok(Vec::new());
+/// Writes the first API key, and makes that key and the client certificate of [`certify`] administrators.
+fn first_principals(folder: &Path, plan: &ClusterPlan) -> Result<Vec<FirstPrincipal>, SetupError> {
+    let mut principals = Vec::new();
+    if plan.nodes.iter().any(NodePlan::serves_others) {
+        principals.push(administrator_principal(&format!("cert:{CLIENT}"), Vec::new())?);
     }
-    Ok(vec![FirstPrincipal {
-        name: text(&format!("cert:{CLIENT}"), "a principal")?,
+    if plan.first_client == FirstClient::Token {
+        let (key, hash) = api_key(CLIENT, new_nonce()?);
+        layout::write_new(&folder.join(CLIENT_TOKEN), format!("{key}\n").as_bytes(), Readers::Owner)?;
+        principals.push(administrator_principal(&format!("key:{CLIENT}"), vec![hash])?);
+    }
+    Ok(principals)
+}
+
+fn administrator_principal(name: &str, api_keys: Vec<Digest>) -> Result<FirstPrincipal, SetupError> {
+    Ok(FirstPrincipal {
+        name: text(name, "a principal")?,
         grants: list(vec![Grant::unlimited(text(ADMINISTRATOR, "a role")?)], "grants")?,
-        api_keys: List::default(),
-    }])
+        api_keys: list(api_keys, "API keys")?,
+    })
 }
 
 /// Returns the outbound topics. Commits and epochs get one partition each, because they are totally ordered.

@@ -45,14 +45,16 @@ mod replace;
 mod stores;
 
 pub use authority::Authority;
-pub(crate) use cluster::OPERATOR_KEY;
 pub use cluster::make_cluster;
+pub(crate) use cluster::{CLIENT_TOKEN, OPERATOR_KEY, write_cluster};
 pub(crate) use connections::redacted;
 pub(crate) use layout::{AUDIT, make_folder};
 pub use make::{JoinPlan, make_joining, new_keys};
 pub use open::Home;
 pub use open_keys::open_keys;
-pub use plan::{Administrators, Cluster, ClusterPlan, CreatedNode, KeyProtection, NodePlan, ProducerPlan};
+pub use plan::{
+    Administrators, Cluster, ClusterPlan, CreatedNode, FirstClient, KeyProtection, NodePlan, ProducerPlan,
+};
 pub(crate) use recover::{continued_genesis, install_continued};
 pub use replace::LockedData;
 pub(crate) use replace::Unusable;

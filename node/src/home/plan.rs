@@ -36,8 +36,22 @@ pub struct ClusterPlan {
     pub protection: KeyProtection,
     /// The protection of the private keys in `administrators/`.
     pub administrators_protection: KeyProtection,
+    /// The way in which the first client gets its rights.
+    pub first_client: FirstClient,
     /// Further settings of every `config.toml`.
     pub settings: Vec<(String, String)>,
+}
+
+/// The way in which the first client of a cluster gets the role `administrator`. If the nodes serve remote clients,
+/// the cluster also has a client certificate with that role.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum FirstClient {
+    /// Every process on a node's machine has the role, without a credential.
+    Local,
+    /// The API key in `client.token` has the role.
+    Token,
+    /// Only the client certificate has the role.
+    Certificate,
 }
 
 /// The name and addresses of a node.
@@ -171,7 +185,7 @@ impl ProducerPlan {
 }
 
 impl ClusterPlan {
-    /// Returns the plan for a cluster on loopback, with unencrypted keys and no producers.
+    /// Returns the plan for a cluster on loopback, with unencrypted keys, no producers and no credentials.
     #[must_use]
     pub fn local(nodes: u16, first_port: u16) -> Self {
         Self {
@@ -186,6 +200,7 @@ impl ClusterPlan {
             limits: None,
             protection: KeyProtection::Unencrypted,
             administrators_protection: KeyProtection::Unencrypted,
+            first_client: FirstClient::Local,
             settings: Vec::new(),
         }
     }

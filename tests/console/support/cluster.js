@@ -8,8 +8,8 @@ import { join } from 'node:path';
 import { run, scratch, start } from './processes.js';
 import { eventually } from './wait.js';
 
-/** A node keeps 5 % of the disk free by default, which a test machine may lack. */
-const SMALL_RESERVE = { CYBERMESH_STORAGE__RESERVE_MIB: '256' };
+/** A node keeps 5 % of the disk free by default, which a test machine may lack. The browser has no token. */
+const SETTINGS = { CYBERMESH_STORAGE__RESERVE_MIB: '256', CYBERMESH_ACCESS__LOCAL_ROLE: 'administrator' };
 
 function isFree(port) {
   return new Promise((resolve) => {
@@ -69,7 +69,7 @@ class Cluster {
   /** Starts the named nodes of a cluster that `init` created. */
   start(...names) {
     for (const name of names) {
-      this.#nodes.set(name, start(name, this.folder, ['start', '--with-parent', '--home', name], SMALL_RESERVE));
+      this.#nodes.set(name, start(name, this.folder, ['start', '--with-parent', '--home', name], SETTINGS));
     }
   }
 

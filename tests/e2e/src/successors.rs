@@ -23,7 +23,7 @@ impl TestCluster {
             chain: self.local.chain,
             node: NodePlan { name: name.to_owned(), ..NodePlan::local(0, port) },
             peers,
-            settings: self.settings.clone(),
+            settings: [&self.settings[..], &[("access.local_role".into(), "administrator".into())]].concat(),
         };
         let home = self.local.folder.join(name);
         let (validator, _) = make_joining(&home, &plan, &KeyProtection::Unencrypted)?;

@@ -6,6 +6,7 @@
 
 #![cfg(test)]
 
+mod compose;
 mod cycles;
 mod dependencies;
 mod documents;

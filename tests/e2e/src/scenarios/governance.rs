@@ -144,7 +144,8 @@ async fn init_fifth_node(cluster: &mut TestCluster) -> Result<(usize, String), T
     run_cli(cluster, &arguments).await?;
     let home = PathBuf::from(home);
     let settings = std::fs::read_to_string(home.join("config.toml"))?;
-    std::fs::write(home.join("config.toml"), format!("{settings}\n[log]\ncapture = \"{CAPTURE_FILE}\"\n"))?;
+    let more = format!("[access]\nlocal_role = \"administrator\"\n[log]\ncapture = \"{CAPTURE_FILE}\"\n");
+    std::fs::write(home.join("config.toml"), format!("{settings}\n{more}"))?;
     let key = home.join("keys/validator.key.pub").display().to_string();
     let plan = NodePlan { name: "node-5".into(), ..NodePlan::local(0, port) };
     cluster.kills.push(0);

@@ -1,0 +1,162 @@
+# Four validators, Apache Kafka, Prometheus and Grafana on one machine. docs/containers.md is the guide.
+#
+#   docker compose up --wait             builds the image, creates a chain once, and starts everything
+#   docker compose run --rm cli hello    prints the addresses, the credentials and the first commands
+#   docker compose down                  stops everything; with -v, the command also removes the chain
+name: cybermesh
+
+x-logging: &logging
+  options: {max-size: 50m, max-file: "3"}
+
+x-patience: &patience {interval: 5s, start_period: 180s}
+
+x-program: &program
+  image: cybermesh:latest
+  pull_policy: never
+  read_only: true
+  cap_drop: [ALL]
+  security_opt: ["no-new-privileges:true"]
+  logging: *logging
+
+x-node: &node
+  <<: *program
+  restart: unless-stopped
+  stop_grace_period: 20s
+  mem_limit: 1g
+  environment:
+    CYBERMESH_STORAGE__MAX_GIB: 20
+  depends_on:
+    init: {condition: service_completed_successfully}
+    kafka: {condition: service_healthy}
+
+services:
+  # Only this service sees the keys of all nodes. It has no network, and changes nothing once the chain exists.
+  init:
+    <<: *program
+    build: {context: ., dockerfile: deploy/image/Dockerfile}
+    pull_policy: build
+    command: [init-volumes, /srv/cluster]
+    network_mode: none
+    healthcheck: {disable: true}
+    volumes:
+      - cli:/srv/cluster
+      - node-1:/srv/cluster/node-1
+      - node-2:/srv/cluster/node-2
+      - node-3:/srv/cluster/node-3
+      - node-4:/srv/cluster/node-4
+      - grafana-password:/srv/cluster/grafana
+
+  node-1:
+    <<: *node
+    volumes: ["node-1:/srv/node"]
+    ports: ["127.0.0.1:7401:7401", "127.0.0.1:7402:7402"]
+  node-2:
+    <<: *node
+    volumes: ["node-2:/srv/node"]
+    ports: ["127.0.0.1:7411:7401", "127.0.0.1:7412:7402"]
+  node-3:
+    <<: *node
+    volumes: ["node-3:/srv/node"]
+    ports: ["127.0.0.1:7421:7401", "127.0.0.1:7422:7402"]
+  node-4:
+    <<: *node
+    volumes: ["node-4:/srv/node"]
+    ports: ["127.0.0.1:7431:7401", "127.0.0.1:7432:7402"]
+
+  # `docker compose run --rm cli status` runs a command as the cluster's administrator. The profile keeps `up` from starting it.
+  cli:
+    <<: *program
+    profiles: [cli]
+    command: [hello]
+    init: true
+    working_dir: /srv/cluster
+    healthcheck: {disable: true}
+    tmpfs: [/tmp]
+    volumes: ["cli:/srv/cluster", "grafana-password:/srv/cluster/grafana:ro"]
+
+  kafka:
+    image: apache/kafka:4.1.0
+    restart: unless-stopped
+    mem_limit: 1g
+    environment:
+      KAFKA_PROCESS_ROLES: broker,controller
+      KAFKA_NODE_ID: 1
+      KAFKA_CONTROLLER_QUORUM_VOTERS: 1@127.0.0.1:9093
+      # A broker tells each client its own address, which differs between the containers and the host.
+      KAFKA_LISTENERS: CONTAINERS://:19092,HOST://:9092,CONTROLLER://127.0.0.1:9093
+      KAFKA_ADVERTISED_LISTENERS: CONTAINERS://kafka:19092,HOST://127.0.0.1:9092
+      KAFKA_LISTENER_SECURITY_PROTOCOL_MAP: CONTAINERS:PLAINTEXT,HOST:PLAINTEXT,CONTROLLER:PLAINTEXT
+      KAFKA_INTER_BROKER_LISTENER_NAME: CONTAINERS
+      KAFKA_CONTROLLER_LISTENER_NAMES: CONTROLLER
+      KAFKA_LOG_DIRS: /var/lib/kafka/data
+      KAFKA_AUTO_CREATE_TOPICS_ENABLE: "false"
+      KAFKA_OFFSETS_TOPIC_REPLICATION_FACTOR: 1
+      KAFKA_TRANSACTION_STATE_LOG_REPLICATION_FACTOR: 1
+      KAFKA_TRANSACTION_STATE_LOG_MIN_ISR: 1
+      KAFKA_TRANSACTION_MAX_TIMEOUT_MS: 60000
+      # Each partition keeps 256 MiB and one more segment. `control.epochs.v1` overrides the limit.
+      KAFKA_LOG_RETENTION_BYTES: 268435456
+      KAFKA_LOG_SEGMENT_BYTES: 67108864
+      KAFKA_LOG_RETENTION_CHECK_INTERVAL_MS: 30000
+      KAFKA_HEAP_OPTS: -Xmx512m
+    healthcheck:
+      test: [CMD, bash, -c, ": </dev/tcp/127.0.0.1/19092"]
+      <<: *patience
+    # The image declares all three volumes. Without a name, a volume would outlast `down` and then `down -v`.
+    volumes: ["kafka:/var/lib/kafka/data", "kafka-config:/mnt/shared/config", "kafka-secrets:/etc/kafka/secrets"]
+    ports: ["127.0.0.1:9092:9092"]
+    logging: *logging
+
+  prometheus:
+    image: prom/prometheus:v2.42.0
+    restart: unless-stopped
+    mem_limit: 512m
+    command:
+      - --config.file=/etc/prometheus/prometheus.yml
+      - --storage.tsdb.path=/prometheus
+      - --storage.tsdb.retention.time=15d
+    healthcheck:
+      test: [CMD, wget, -q, -O, /dev/null, "http://127.0.0.1:9090/-/ready"]
+      <<: *patience
+    volumes: ["./deploy/prometheus:/etc/prometheus:ro", "prometheus:/prometheus"]
+    ports: ["127.0.0.1:9090:9090"]
+    logging: *logging
+
+  grafana:
+    image: grafana/grafana-oss:12.1.0
+    restart: unless-stopped
+    mem_limit: 512m
+    environment:
+      GF_SECURITY_ADMIN_PASSWORD__FILE: /run/grafana/password
+      # Grafana redirects requests for any other host name, so a web page cannot reach it by DNS rebinding.
+      GF_SERVER_DOMAIN: 127.0.0.1
+      GF_SERVER_ENFORCE_DOMAIN: "true"
+      GF_ANALYTICS_REPORTING_ENABLED: "false"
+      GF_ANALYTICS_CHECK_FOR_UPDATES: "false"
+      GF_ANALYTICS_CHECK_FOR_PLUGIN_UPDATES: "false"
+      GF_PLUGINS_PREINSTALL_DISABLED: "true"
+    healthcheck:
+      test: [CMD, wget, -q, -O, /dev/null, "http://127.0.0.1:3000/api/health"]
+      <<: *patience
+    depends_on:
+      init: {condition: service_completed_successfully}
+    volumes:
+      - ./deploy/grafana/provisioning:/etc/grafana/provisioning:ro
+      - ./deploy/grafana/dashboards:/etc/grafana/dashboards:ro
+      - grafana-password:/run/grafana:ro
+      - grafana:/var/lib/grafana
+    ports: ["127.0.0.1:3000:3000"]
+    logging: *logging
+
+volumes:
+  node-1:
+  node-2:
+  node-3:
+  node-4:
+  cli:
+  kafka:
+  kafka-config:
+  kafka-secrets:
+  prometheus:
+  grafana:
+  grafana-password:

@@ -1,0 +1,190 @@
+//! The commands of `compose.yaml`, whose image has no shell: `init-volumes` creates the cluster, and `hello` describes it.
+//!
+//! The volumes are mounted in the layout of a cluster's folder, so each file is written straight into the volume of its user:
+//!
+//! | folder | volume | mounted by |
+//! |---|---|---|
+//! | `.` | `cli` | the service `cli`: token, certificates, and the keys of administrators and producers |
+//! | `node-1` to `node-4` | `node-1` to `node-4` | one node each |
+//! | `grafana` | `grafana-password` | Grafana and `cli` |
+//!
+//! **Crashes.** The file `init-volumes.unfinished` exists while the volumes are filled, and no node starts before it is gone.
+//! Files are deleted only if that file exists, or if all nodes have lost their volumes.
+
+use std::fs;
+use std::io;
+use std::net::{Ipv4Addr, SocketAddr};
+use std::path::{Path, PathBuf};
+
+use clap::Args;
+use cybermesh_proto::Digest;
+use cybermesh_proto::genesis::Reach;
+
+use super::failure::Failure;
+use super::files;
+use super::init::write_endpoints;
+use super::nodes::read_token;
+use super::output::Answer;
+use crate::client::Endpoints;
+use crate::home::{CLIENT_TOKEN, ClusterPlan, FirstClient, NodePlan, ProducerPlan, write_cluster};
+
+/// The names of the nodes, which are also their host names and their volumes.
+const NODES: [&str; 4] = ["node-1", "node-2", "node-3", "node-4"];
+const FIRST_PORT: u16 = 7400;
+const BROKER: &str = "kafka:19092";
+const TENANT: &str = "acme";
+const GRAFANA: &str = "grafana";
+const GRAFANA_PASSWORD: &str = "grafana/password";
+const UNFINISHED: &str = "init-volumes.unfinished";
+
+/// The file `event.json`, which the first commands sign.
+const EVENT: &str = r#"{"type": "Anomaly.Detected.v1", "network": "cybermesh", "tenant": "acme", "seq": 1,
+ "entity_kind": "ip", "entity_value": "203.0.113.7", "severity_id": 5, "confidence_bp": 9000,
+ "payload_text": "port scan"}
+"#;
+
+const FIRST_COMMANDS: [&str; 8] = [
+    "docker compose run --rm cli status",
+    "docker compose run --rm cli rule deny 198.51.100.7 --reason test",
+    "docker compose run --rm -T cli event sign event.json --key producers/det-1.key --out - >event.bin",
+    "kcat -b 127.0.0.1:9092 -P -t ai.anomalies.v1 event.bin",
+    "docker compose cp node-1:/srv/node/tls/ca.crt .",
+    "AUTH='authorization: Bearer {token}'",
+    "curl --cacert ca.crt -H \"$AUTH\" 'https://127.0.0.1:7402/v1/state/ip/203.0.113.7?tenant=acme'",
+    "grpcurl -cacert ca.crt -H \"$AUTH\" 127.0.0.1:7401 cybermesh.api.v1.Node/Status",
+];
+
+#[derive(Args)]
+pub(super) struct Volumes {
+    /// The folder on which the volume `cli` is mounted.
+    #[arg(default_value = ".")]
+    folder: PathBuf,
+}
+
+pub(super) fn init(Volumes { folder }: &Volumes) -> Result<Answer, Failure> {
+    let failed = |error: io::Error| Failure::file(folder, &error);
+    let marker = folder.join(UNFINISHED);
+    if !marker.try_exists().map_err(failed)? {
+        // A service whose volume is lost fails by itself, and must not keep the others from starting.
+        if has_a_home(folder).map_err(failed)? {
+            return Ok(Answer::new("kept the existing chain"));
+        }
+        if !contents(folder).map_err(failed)?.is_empty() {
+            claim_leftovers(folder)?;
+        }
+        files::create_private(&marker, b"")?;
+    }
+    for path in contents(folder).map_err(failed)? {
+        let removed = if path.is_dir() { fs::remove_dir_all(&path) } else { fs::remove_file(&path) };
+        removed.map_err(|error| Failure::file(&path, &error))?;
+    }
+    let cluster = write_cluster(folder, &plan())?;
+    write_endpoints(folder, &cluster, &[BROKER.to_owned()])?;
+    files::create(&folder.join("event.json"), EVENT.as_bytes())?;
+    write_grafana_password(folder)?;
+    // If a power cut brought the marker back, the next run would delete a running chain.
+    fs::remove_file(&marker).and_then(|()| fs::File::open(folder)?.sync_all()).map_err(failed)?;
+    let answer = Answer::new(format!("created a chain of {} validators", NODES.len()));
+    Ok(answer.field("genesis", cluster.genesis.chain().to_string()))
+}
+
+/// Lists the entries of all volumes, without the mount points and the marker.
+fn contents(folder: &Path) -> io::Result<Vec<PathBuf>> {
+    let mut paths = Vec::new();
+    for entry in fs::read_dir(folder)? {
+        let entry = entry?;
+        let name = entry.file_name();
+        if name == GRAFANA || NODES.iter().any(|node| name == *node) {
+            for inner in fs::read_dir(entry.path())? {
+                paths.push(inner?.path());
+            }
+        } else if name != UNFINISHED {
+            paths.push(entry.path());
+        }
+    }
+    Ok(paths)
+}
+
+fn has_a_home(folder: &Path) -> io::Result<bool> {
+    let homes = NODES.map(|node| folder.join(node));
+    Ok(contents(folder)?.iter().any(|path| homes.iter().any(|home| path.starts_with(home))))
+}
+
+/// Checks that the files without a home belong to a removed cluster. `docker compose down -v` leaves the volumes of
+/// `cli` if a `run` without `--rm` has left a container.
+///
+/// The removal of the password is the test. No other folder has that file, and the service `cli`, which sees no home
+/// either, cannot remove it.
+fn claim_leftovers(folder: &Path) -> Result<(), Failure> {
+    fs::remove_file(folder.join(GRAFANA_PASSWORD)).map_err(|error| {
+        let what =
+            format!("{} is not empty, and {GRAFANA_PASSWORD} cannot be removed: {error}", folder.display());
+        Failure::usage(
+            what,
+            "run `docker compose down -v --remove-orphans`, and then `docker compose up --wait`",
+        )
+    })
+}
+
+/// The keys are not encrypted, because their passphrase would have to lie in the same volume.
+fn plan() -> ClusterPlan {
+    let at = |offset: u16| SocketAddr::from((Ipv4Addr::UNSPECIFIED, FIRST_PORT + offset));
+    let node = |name: &str| NodePlan {
+        name: name.to_owned(),
+        address: format!("{name}:{FIRST_PORT}"),
+        p2p: at(0),
+        grpc: at(1),
+        http: at(2),
+        admin: at(3),
+    };
+    let settings = [("kafka.brokers", BROKER), ("access.token_replaces_certificate", "true")];
+    ClusterPlan {
+        nodes: NODES.map(node).into(),
+        producers: vec![ProducerPlan { reach: Reach::default(), ..ProducerPlan::detector("det-1", TENANT) }],
+        operator_tenant: Some(TENANT.to_owned()),
+        partitions: Some(4),
+        first_client: FirstClient::Token,
+        settings: settings.map(|(name, value)| (name.to_owned(), value.to_owned())).into(),
+        ..ClusterPlan::local(0, FIRST_PORT)
+    }
+}
+
+/// Grafana runs as another user, so all users may read the file. The volume keeps it from other containers.
+fn write_grafana_password(folder: &Path) -> Result<(), Failure> {
+    let file = folder.join(GRAFANA_PASSWORD);
+    let mut random = [0; 32];
+    getrandom::fill(&mut random).map_err(|error| Failure::file(&file, &error.into()))?;
+    fs::create_dir_all(folder.join(GRAFANA)).map_err(|error| Failure::file(&file, &error))?;
+    files::replace(&file, Digest::new(random).to_string().as_bytes())
+}
+
+pub(super) fn introduce(Volumes { folder }: &Volumes) -> Result<Answer, Failure> {
+    let remedy = "run `docker compose up --wait`, and then `docker compose run --rm cli hello`";
+    let password =
+        read_token(&folder.join(GRAFANA_PASSWORD)).map_err(|failure| failure.with_remedy(remedy))?;
+    let token = read_token(&folder.join(CLIENT_TOKEN))?;
+    let endpoints = Endpoints::from_json(&files::read(&folder.join(Endpoints::FILE), Endpoints::BYTES_MAX)?);
+    let genesis =
+        endpoints.map_err(|refusal| Failure::refused("endpoints.json is invalid", refusal))?.genesis;
+    // The host has the ports of a local cluster.
+    let published = || (0..).take(NODES.len()).map(|index| NodePlan::local(index, FIRST_PORT));
+    let grpc: Vec<_> = published().map(|node| node.grpc.to_string()).collect();
+    let http: Vec<_> = published().map(|node| format!("https://{}", node.http)).collect();
+    let commands = FIRST_COMMANDS.map(|command| vec![command.replace("{token}", &token)]);
+    Ok(Answer::new("four validators, Apache Kafka, Prometheus and Grafana, on this machine's loopback")
+        .field("genesis", genesis.to_string())
+        .field("token", token)
+        .field_as("gRPC", grpc.join("  "), grpc)
+        .field_as("HTTP", http.join("  "), http)
+        .field("console", format!("https://127.0.0.1:7402/#genesis={genesis}"))
+        .field(
+            "note",
+            "the browser warns, because it does not know the cluster's CA; the console asks for the token",
+        )
+        .field("Kafka", "127.0.0.1:9092")
+        .field("Prometheus", "http://127.0.0.1:9090")
+        .field("Grafana", "http://127.0.0.1:3000")
+        .field("Grafana user", "admin")
+        .field("Grafana password", password)
+        .table("commands", &["first commands"], commands.into()))
+}

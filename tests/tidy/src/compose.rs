@@ -1,0 +1,90 @@
+//! `compose.yaml` isolates its services from the network and from each other, and agrees with the Dockerfile.
+
+use std::collections::BTreeMap;
+use std::fs;
+
+use crate::tree::{assert_no_findings, root};
+
+fn read(path: &str) -> String {
+    fs::read_to_string(root().join(path)).unwrap()
+}
+
+/// Returns the entries of the list `key` for each service that has the list, in either notation of YAML.
+fn lists(key: &str) -> BTreeMap<String, Vec<String>> {
+    let text = read("compose.yaml");
+    let services = text.split_once("\nservices:\n").unwrap().1.split_once("\nvolumes:\n").unwrap().0;
+    let mut found: BTreeMap<String, Vec<String>> = BTreeMap::new();
+    let (mut service, mut in_list) = ("", false);
+    for line in services.lines().filter(|line| !line.trim_start().starts_with('#')) {
+        let content = line.trim_start();
+        let entries = match line.len() - content.len() {
+            2 => {
+                service = content.trim_end_matches(':');
+                continue;
+            }
+            4 => {
+                let (name, value) = content.split_once(':').unwrap();
+                in_list = name == key;
+                value
+            }
+            _ => content.trim_start_matches("- "),
+        };
+        if in_list {
+            let entries = entries.split(',').map(|entry| entry.trim_matches([' ', '[', ']', '"']));
+            let list = found.entry(service.to_owned()).or_default();
+            list.extend(entries.filter(|entry| !entry.is_empty()).map(str::to_owned));
+        }
+    }
+    assert!(!found.is_empty(), "no service has `{key}`");
+    found
+}
+
+#[test]
+fn only_the_apis_kafka_and_monitoring_are_published_and_only_on_loopback() {
+    let mut findings = Vec::new();
+    for (service, ports) in lists("ports") {
+        for port in ports {
+            let inner = port.rsplit(':').next().unwrap();
+            if !port.starts_with("127.0.0.1:") || !["7401", "7402", "9092", "9090", "3000"].contains(&inner) {
+                findings.push(format!("{service} publishes {port}"));
+            }
+        }
+    }
+    assert_no_findings(&findings, "Publish it on 127.0.0.1, or not at all.");
+}
+
+#[test]
+fn no_service_uses_the_network_of_the_host_or_of_another_service() {
+    let text = read("compose.yaml");
+    let modes = text.lines().map(str::trim).filter(|line| line.starts_with("network_mode:"));
+    let findings: Vec<_> = modes.filter(|line| *line != "network_mode: none").map(str::to_owned).collect();
+    assert_no_findings(&findings, "Use the private network of the services.");
+}
+
+#[test]
+fn the_volume_of_a_node_is_mounted_only_by_that_node_and_by_init() {
+    let mut findings = Vec::new();
+    for (service, mounts) in lists("volumes").into_iter().filter(|(service, _)| service != "init") {
+        for mount in mounts {
+            let volume = mount.split(':').next().unwrap();
+            let has_keys = |name: &str| name.starts_with("node-") || name == "cli";
+            if (has_keys(volume) || service.starts_with("node-")) && volume != service {
+                findings.push(format!("{service} mounts {mount}"));
+            }
+        }
+    }
+    assert_no_findings(&findings, "Keep the keys of a service in its own volume.");
+}
+
+#[test]
+fn the_image_is_built_with_the_rust_and_from_all_members_of_the_workspace() {
+    let manifest: toml::Table = read("Cargo.toml").parse().unwrap();
+    let workspace = &manifest["workspace"];
+    let version = workspace["package"]["rust-version"].as_str().unwrap();
+    assert!(read("deploy/image/Dockerfile").contains(&format!("FROM rust:{version}-")));
+    let context = read(".dockerignore");
+    let members = workspace["members"].as_array().unwrap().iter().map(|member| member.as_str().unwrap());
+    let lines = members.map(|member| format!("!{}", member.split('/').next().unwrap()));
+    let missing: Vec<_> = lines.filter(|wanted| context.lines().all(|line| line != wanted)).collect();
+    assert_no_findings(&missing, "Add this line to .dockerignore.");
+}
