@@ -37,11 +37,21 @@ pub(crate) struct Pacemaker {
     /// The view has expired, so this node must sign a timeout as soon as it may.
     expired: bool,
     acknowledged: BTreeSet<ValidatorIndex>,
+    /// The resends of this view's timeout while a link was missing.
+    gossip_resends: u32,
 }
 
 impl Pacemaker {
     pub(crate) fn new(epoch: Epoch, view: View, decided: View) -> Self {
-        Self { epoch, view, decided, demand: None, expired: false, acknowledged: BTreeSet::new() }
+        Self {
+            epoch,
+            view,
+            decided,
+            demand: None,
+            expired: false,
+            acknowledged: BTreeSet::new(),
+            gossip_resends: 0,
+        }
     }
 
     pub(crate) fn view(&self) -> View {
@@ -67,7 +77,7 @@ impl Pacemaker {
         }
         reached(6);
         self.view = view;
-        (self.demand, self.expired) = (None, false);
+        (self.demand, self.expired, self.gossip_resends) = (None, false, 0);
         self.acknowledged.clear();
         true
     }
@@ -139,6 +149,12 @@ impl Pacemaker {
     /// Drops the acknowledgement of a validator that may have restarted.
     pub(crate) fn reconnected(&mut self, validator: ValidatorIndex) {
         self.acknowledged.remove(&validator);
+    }
+
+    /// Counts a resend of the timeout while a link is missing, and returns its number.
+    pub(crate) fn count_gossip(&mut self) -> u32 {
+        self.gossip_resends = self.gossip_resends.saturating_add(1);
+        self.gossip_resends
     }
 
     pub(crate) fn has_acknowledged(&self, validator: ValidatorIndex) -> bool {

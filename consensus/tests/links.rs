@@ -58,7 +58,7 @@ fn gossiped(replica: &Replica) -> Vec<Kind> {
 }
 
 #[test]
-fn validator_gossips_only_while_it_hears_a_peer_through_others() {
+fn validator_gossips_only_while_heartbeats_come_through_others() {
     let mut replica = Replica::ready(4, 0);
     pass(&mut replica, 5, &[1, 2, 3], &[2, 3], 0);
     assert_eq!((replica.core.relayed(), replica.core.silent()), (set(&[]), set(&[])), "all links are alive");
@@ -66,21 +66,28 @@ fn validator_gossips_only_while_it_hears_a_peer_through_others() {
     assert_eq!((replica.core.relayed(), replica.core.silent()), (set(&[3]), set(&[])), "one link is cut");
     assert!(replica.other.contains(&Effect::Unlinked(set(&[3]))));
 
-    let forge = Forge::new(4);
     replica.expire();
-    replica.input(Input::Timer(Timer::Resend));
-    replica.receive_qc(&forge.qc(&forge.header(1, &forge.root_qc())));
-    assert_eq!(gossiped(&replica), [Kind::Timeout, Kind::Timeout, Kind::CatchUpResponse]);
+    (0..8).for_each(|_| replica.input(Input::Timer(Timer::Resend)));
+    assert_eq!(gossiped(&replica), [Kind::Timeout; 5], "the first copy, and the resends 1, 2, 4 and 8");
 
     pass(&mut replica, 3, &[1, 2], &[2], 0);
     assert_eq!((replica.core.relayed(), replica.core.silent()), (set(&[]), set(&[3])), "the peer is dead");
     replica.other.clear();
-    replica.expire();
+    (0..8).for_each(|_| replica.input(Input::Timer(Timer::Resend)));
     assert_eq!(gossiped(&replica), []);
 }
 
 #[test]
-fn replayed_heartbeats_neither_revive_their_authors_nor_blame_the_clock() {
+fn leader_gossips_its_proposal_its_vote_and_the_certificate_of_its_view() {
+    let (forge, mut replica) = (Forge::new(4), Replica::ready(4, 1));
+    pass(&mut replica, 3, &[0, 2], &[3], 0);
+    replica.input(Input::Timer(Timer::IdleBlock(Epoch::ZERO, View::new(1))));
+    replica.receive_qc(&forge.qc(&replica.proposals()[0].header));
+    assert_eq!(gossiped(&replica), [Kind::Proposal, Kind::Vote, Kind::CatchUpResponse]);
+}
+
+#[test]
+fn replayed_heartbeats_neither_revive_their_authors_nor_count_against_the_clock() {
     let mut replica = Replica::ready(4, 0);
     pass(&mut replica, 12, &[], &[2, 3], 60 * SECOND_US);
     assert_eq!((replica.core.relayed(), replica.core.silent()), (set(&[]), set(&[1, 2, 3])));
@@ -88,7 +95,7 @@ fn replayed_heartbeats_neither_revive_their_authors_nor_blame_the_clock() {
 }
 
 #[test]
-fn late_heartbeats_blame_the_clock_only_if_they_stay_late() {
+fn late_heartbeats_count_against_the_clock_only_if_they_stay_late() {
     let mut replica = Replica::ready(4, 0);
     let has_alarm = |replica: &Replica| replica.other.contains(&Effect::Alarm(Alarm::Clock(index(1))));
     for _ in 0..5 {
@@ -105,8 +112,10 @@ fn late_heartbeats_blame_the_clock_only_if_they_stay_late() {
 #[test]
 fn node_is_stalled_only_after_work_has_waited_without_a_certificate() {
     let mut replica = Replica::ready(4, 0);
-    pass(&mut replica, 9, &[1, 2, 3], &[], 0);
     replica.input(Input::PayloadAvailable(true));
+    pass(&mut replica, 9, &[1, 2, 3], &[], 0);
+    assert!(!replica.core.is_stalled(), "a liar may have pushed the batch to this node only");
+    replica.input(Input::Unsettled(true));
     pass(&mut replica, 4, &[1, 2, 3], &[], 0);
     assert!(!replica.core.is_stalled(), "idle time does not count");
     pass(&mut replica, 1, &[1, 2, 3], &[], 0);

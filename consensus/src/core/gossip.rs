@@ -12,8 +12,8 @@
 //! # Limits
 //!
 //! A node forwards one message for each *slot*: an author, a kind and one of five views around the node's own.
-//! The slot opens again after half a resend interval, so that resends cross. A replay takes the slot of the very
-//! message that it repeats, and therefore suppresses no other message.
+//! The slot opens again after half a resend interval, so that resends cross. A replayed proposal, vote or timeout
+//! takes the slot of the very message that it repeats, and therefore suppresses no other message.
 
 use std::collections::BTreeMap;
 
@@ -43,16 +43,24 @@ impl Core {
         }
     }
 
-    fn needs_gossip(&self) -> bool {
+    pub(super) fn needs_gossip(&self) -> bool {
         self.me.is_some() && !self.relayed().is_empty()
     }
 
-    /// Gossips the certificate with which this node has entered its view. The next leader may have missed a vote.
+    /// Returns whether batches may wait beyond a missing link. Their voters run the short timer, so a leader on this
+    /// side must not pause for long while the chain is in use.
+    pub(super) fn may_miss_payload(&self) -> bool {
+        let quiet_us = self.clock.get().saturating_sub(self.links.last_payload.get());
+        self.needs_gossip() && quiet_us < micros(self.config.idle_block)
+    }
+
+    /// Gossips the certificate of the view that this node has just led, because the next leader may have missed a vote or
+    /// a timeout. One sender is enough, and a certificate is as large as all votes together.
     pub(super) fn gossip_new_view(&mut self) {
-        if !self.needs_gossip() {
+        let record = self.safety.record();
+        if !self.needs_gossip() || record.last_proposal_view.next() != self.view() {
             return;
         }
-        let record = self.safety.record();
         let certificate = if record.high_qc.view.next() == self.view() {
             CatchUpResponse { qc: Some((*record.high_qc).clone()), ..CatchUpResponse::default() }
         } else {
@@ -66,7 +74,11 @@ impl Core {
         match message {
             Message::Heartbeat(heartbeat) => self.on_relayed_heartbeat(from, heartbeat.get()),
             Message::Timeout(timeout) => drop(self.on_timeout(from, timeout.into_inner())),
-            Message::Attestation(late) if self.is_surplus_attestation(&late.get().statement) => {}
+            Message::Attestation(late) if self.is_surplus_attestation(&late.get().statement) => {
+                // R15 needs the attestation. A second copy is normal here, and does not call for a certificate.
+                self.check_own_attestation(late.get());
+                self.tally.attestation(late.get());
+            }
             Message::CatchUpResponse(certificates) => {
                 let CatchUpResponse { qc, tc, .. } = certificates.get();
                 qc.iter().for_each(|qc| self.adopt_qc(qc, Some(from)));

@@ -8,7 +8,7 @@
 use std::collections::BTreeMap;
 
 use cybermesh_proto::consensus::{HeartbeatStatement, IndexSet, ValidatorSet};
-use cybermesh_proto::{Height, ValidatorIndex};
+use cybermesh_proto::{Height, TimeUs, ValidatorIndex};
 
 use super::Core;
 use super::epoch::index_of;
@@ -31,7 +31,7 @@ struct Hearing {
     missed: u8,
     /// The periods since the last heartbeat on the validator's own link.
     missed_directly: u8,
-    /// Whether a heartbeat came through others after the validator's own link had fallen silent.
+    /// Whether heartbeats keep coming through others, although the validator's own link has fallen silent.
     is_relayed: bool,
     /// The periods for which every direct heartbeat has been far from the local clock.
     skewed: Option<u8>,
@@ -45,6 +45,8 @@ pub(super) struct Links {
     unlinked: IndexSet,
     /// The certified height, and the periods for which work has waited at that height.
     stall: (Height, u8),
+    /// The time at which this node last got a block with payload while a link was missing.
+    pub(super) last_payload: TimeUs,
 }
 
 impl Links {
@@ -56,9 +58,9 @@ impl Links {
         self.validators = core::mem::take(&mut self.validators).into_iter().filter_map(renumber).collect();
     }
 
-    /// A completed handshake shows that the validator is alive.
+    /// A completed handshake shows that the validator's own link is alive.
     pub(super) fn reconnected(&mut self, validator: ValidatorIndex) {
-        self.validators.entry(validator).or_default().missed = 0;
+        self.validators.remove(&validator);
     }
 
     fn select(&self, condition: impl Fn(&Hearing) -> bool) -> IndexSet {
@@ -73,7 +75,8 @@ impl Core {
             let hearing = self.links.validators.entry(validator).or_default();
             hearing.missed = hearing.missed.saturating_add(1).min(SILENT_AFTER);
             hearing.missed_directly = hearing.missed_directly.saturating_add(1).min(SILENT_AFTER);
-            hearing.is_relayed &= hearing.missed < SILENT_AFTER;
+            let is_alive = hearing.missed == 1 || (hearing.is_relayed && hearing.missed < SILENT_AFTER);
+            hearing.is_relayed = is_alive && hearing.missed_directly >= SILENT_AFTER;
             hearing.skewed = match hearing.skewed {
                 Some(periods) if hearing.missed_directly < SILENT_AFTER => Some(periods.saturating_add(1)),
                 _ => None,
@@ -86,7 +89,7 @@ impl Core {
     }
 
     /// Records a heartbeat that its author has delivered.
-    pub(super) fn heard_directly(&mut self, author: ValidatorIndex, heartbeat: &HeartbeatStatement) {
+    pub(super) fn on_direct_heartbeat(&mut self, author: ValidatorIndex, heartbeat: &HeartbeatStatement) {
         let is_timely = self.is_timely(heartbeat);
         let hearing = self.links.validators.entry(author).or_default();
         let skewed = if is_timely { None } else { Some(hearing.skewed.unwrap_or(0)) };
@@ -99,7 +102,7 @@ impl Core {
 
     /// Records a heartbeat that another peer has delivered. An untimely heartbeat may be a replay, so it says
     /// nothing about its author or any clock.
-    pub(super) fn heard_through_others(&mut self, author: ValidatorIndex, heartbeat: &HeartbeatStatement) {
+    pub(super) fn on_indirect_heartbeat(&mut self, author: ValidatorIndex, heartbeat: &HeartbeatStatement) {
         if self.is_timely(heartbeat) && Some(author) != self.me {
             let hearing = self.links.validators.entry(author).or_default();
             hearing.missed = 0;
@@ -118,8 +121,10 @@ impl Core {
         }
     }
 
+    /// A batch or a proposal of another validator does not count alone, because a liar may send it to this node only.
     fn work_waits(&self) -> bool {
-        self.has_payload || self.payload_is_undecided() || self.ledger.certified() < self.tree.root().height
+        let is_uncertified = self.ledger.certified() < self.tree.root().height;
+        (self.has_payload && self.unsettled) || self.chain_has_undecided_payload() || is_uncertified
     }
 
     /// Returns the validators whose heartbeats have stopped on every path.

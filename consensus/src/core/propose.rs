@@ -139,6 +139,7 @@ impl Core {
         // R13
         let pause = match self.demand() {
             Some(_) => Some(self.config.busy_block),
+            None if self.may_miss_payload() => Some(self.config.busy_block),
             None if self.is_settled() => None,
             None => Some(self.config.settling_block),
         };

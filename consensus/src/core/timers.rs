@@ -54,14 +54,14 @@ impl Core {
         rotation::leader(self.n(), self.view(), left_out).is_some_and(|leader| self.silent().contains(leader))
     }
 
-    pub(super) fn payload_is_undecided(&self) -> bool {
-        if self.epoch_end.is_some() {
-            return false;
-        }
-        let tip = self.safety.record().high_qc.block;
-        let on_chain =
-            self.tree.branch(tip).is_some_and(|branch| branch.iter().any(|node| node.has_payload()));
-        on_chain || self.candidates.values().any(super::vote::Candidate::has_payload)
+    fn payload_is_undecided(&self) -> bool {
+        let is_proposed = self.candidates.values().any(super::vote::Candidate::has_payload);
+        self.chain_has_undecided_payload() || (is_proposed && self.epoch_end.is_none())
+    }
+
+    pub(super) fn chain_has_undecided_payload(&self) -> bool {
+        let branch = self.tree.branch(self.safety.record().high_qc.block);
+        self.epoch_end.is_none() && branch.is_some_and(|branch| branch.iter().any(|node| node.has_payload()))
     }
 
     fn has_orderable_payload(&self) -> bool {
@@ -132,7 +132,7 @@ impl Core {
     /// Handles a heartbeat that its author has delivered.
     pub(super) fn on_heartbeat(&mut self, from: Peer, heartbeat: &Heartbeat) {
         if !self.handle_other_epoch(heartbeat.statement.epoch, from) {
-            self.heard_directly(heartbeat.author, &heartbeat.statement);
+            self.on_direct_heartbeat(heartbeat.author, &heartbeat.statement);
             self.compare_position(from, &heartbeat.statement);
         }
     }
@@ -140,7 +140,7 @@ impl Core {
     /// Handles a heartbeat that another peer has delivered. That peer may be as far ahead as the author.
     pub(super) fn on_relayed_heartbeat(&mut self, from: Peer, heartbeat: &Heartbeat) {
         if !self.handle_other_epoch(heartbeat.statement.epoch, from) {
-            self.heard_through_others(heartbeat.author, &heartbeat.statement);
+            self.on_indirect_heartbeat(heartbeat.author, &heartbeat.statement);
             self.compare_position(from, &heartbeat.statement);
         }
     }

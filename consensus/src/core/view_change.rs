@@ -8,6 +8,7 @@ use cybermesh_proto::planted::{Fault, planted, reached};
 use cybermesh_proto::{Epoch, View};
 
 use super::Core;
+use super::catch_up::is_retry_tick;
 use crate::effect::{Effect, Outbound, Recipient};
 use crate::input::Peer;
 use crate::tally::Counted;
@@ -140,8 +141,10 @@ impl Core {
                 self.push(Effect::Send(Recipient::Validator(member), message.clone()));
             }
         }
-        // No acknowledgement comes back across a missing link.
-        self.gossip(message);
+        // No acknowledgement comes back across a missing link, and gossip multiplies each copy, so these resends slow down.
+        if self.needs_gossip() && is_retry_tick(self.pacemaker.count_gossip()) {
+            self.gossip(message);
+        }
         true
     }
 

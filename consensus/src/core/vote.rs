@@ -311,6 +311,9 @@ impl Core {
         self.push(Effect::Store(block.clone()));
         if !block.batches.is_empty() {
             self.push(Effect::Fetch(block.clone(), from));
+            if self.needs_gossip() {
+                self.links.last_payload = self.clock;
+            }
         }
         self.adopt_qc(&block.qc, from);
         if self.safety.record().high_qc.block == id {

@@ -204,7 +204,7 @@ impl BatchMachine {
             Input::Submit(items) => self.on_submit(items),
             Input::Received { .. } if self.pool.disk == DiskSpace::Full => {}
             Input::Received { batch, stored } => self.on_received(batch, stored),
-            Input::Requested(id, peer) => self.pushes.hold_request(self.now, id, peer),
+            Input::Requested(id, peer) => self.pushes.defer_request(self.now, id, peer),
             Input::Unlinked(validators) => self.pushes.unlinked = validators,
             Input::Fetch(block, peer) => {
                 self.pool.last_block = self.now;

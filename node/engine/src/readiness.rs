@@ -86,8 +86,8 @@ impl Readiness {
 fn reached(shared: &Shared, core: &Core, linked: &[[u8; 32]]) -> usize {
     let (silent, relayed) = (core.silent(), core.relayed());
     let is_reached = |index: ValidatorIndex, validator: &Validator| {
-        let is_heard_directly = linked.contains(&validator.libp2p.0) && !silent.contains(index);
-        validator.ed25519 == shared.key || is_heard_directly || relayed.contains(index)
+        let is_linked = linked.contains(&validator.libp2p.0) && !silent.contains(index);
+        validator.ed25519 == shared.key || is_linked || relayed.contains(index)
     };
     let indexes = (0..).map_while(ValidatorIndex::new);
     indexes

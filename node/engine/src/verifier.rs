@@ -216,13 +216,14 @@ fn reload(shared: &Shared, id: BatchId) {
 
 #[cfg(test)]
 mod tests {
+    use cybermesh_consensus::Outbound;
     use cybermesh_fixtures::keys::NamedSigner;
     use cybermesh_keys::sign_statement;
-    use cybermesh_proto::consensus::HeartbeatStatement;
+    use cybermesh_proto::consensus::{HeartbeatStatement, VoteStatement};
     use cybermesh_proto::keys::Algorithm;
     use cybermesh_proto::network::{MessageId, Peer};
     use cybermesh_proto::wire::encode_canonical;
-    use cybermesh_proto::{DecisionHash, Height, TimeUs, ValidatorIndex, View};
+    use cybermesh_proto::{BlockId, DecisionHash, Height, TimeUs, ValidatorIndex, View};
 
     use super::*;
     use crate::test_node::TestNode;
@@ -251,6 +252,28 @@ mod tests {
         assert!(verify_small(&node.shared, &heartbeat(&node, 2), |_| false).is_some());
         let expected = [(MessageId(1), MessageAcceptance::Accept), (MessageId(2), MessageAcceptance::Ignore)];
         assert_eq!(*node.network.validations.lock().unwrap(), expected);
+    }
+
+    #[test]
+    fn forwarder_is_penalized_for_a_false_signature_but_not_for_a_lying_author() {
+        let node = TestNode::new();
+        let committee = node.shared.committees.current().unwrap();
+        let statement = VoteStatement {
+            chain: committee.chain,
+            epoch: committee.epoch,
+            view: View::new(1),
+            height: Height::new(99),
+            block: BlockId(committee.chain.0),
+        };
+        let acceptance = |signer: usize| {
+            let (author, signer) = (ValidatorIndex::new(1).unwrap(), &*node.members[signer].signer);
+            let vote = sign_statement(statement.clone(), author, committee.scheme, signer).unwrap();
+            let (kind, bytes) = codec::encode_relayed(&Outbound::Vote(vote), TimeUs::ZERO).unwrap();
+            let raw = RawMessage { from: Peer(2), kind, bytes, gossip_id: Some(MessageId(0)) };
+            verify_small(&node.shared, &raw, |_| true);
+            node.network.validations.lock().unwrap().pop().unwrap().1
+        };
+        assert_eq!([1, 2].map(acceptance), [MessageAcceptance::Accept, MessageAcceptance::Reject]);
     }
 
     #[test]

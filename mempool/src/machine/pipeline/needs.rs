@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use cybermesh_proto::consensus::{BatchRef, Block};
+use cybermesh_proto::limits::VALIDATORS_MAX;
 use cybermesh_proto::network::Peer;
 use cybermesh_proto::planted::{Fault, planted};
 use cybermesh_proto::{BatchId, BlockId, TimeUs};
@@ -167,13 +168,21 @@ impl BatchMachine {
     fn request(&mut self, id: BatchId) {
         let now = self.now;
         self.end_wait(&id);
-        let Some(need) = self.need_mut(&id) else { return };
+        let Some(Pending { need: Some(need), .. }) = self.pending.get_mut(&id) else { return };
         need.retry_at = later(now, need.retry_us);
         if let Some(peer) = need.first_peer.take() {
             return self.effects.push(Effect::Request(id, Source::Peer(peer)));
         }
-        let rotation = need.batch.author.as_usize().saturating_add(need.attempts);
-        need.attempts = need.attempts.saturating_add(1);
+        let author = need.batch.author.as_usize();
+        // A vote cannot wait for the turns of validators without a link.
+        let is_linked = |attempts: &usize| {
+            let validator = self.pool.other_validator(author.saturating_add(*attempts));
+            need.blocks.is_empty()
+                || validator.is_some_and(|validator| !self.pushes.unlinked.contains(validator))
+        };
+        let attempts = (need.attempts..).take(VALIDATORS_MAX).find(is_linked).unwrap_or(need.attempts);
+        let rotation = author.saturating_add(attempts);
+        need.attempts = attempts.saturating_add(1);
         need.retry_us = need.retry_us.saturating_mul(2).min(RETRY_MAX_US);
         if let Some(index) = self.pool.other_validator(rotation) {
             self.effects.push(Effect::Request(id, Source::Validator { index, rotation }));

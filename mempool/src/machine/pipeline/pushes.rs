@@ -21,7 +21,7 @@ const EARNING_US: u64 = 100;
 /// An author may save the earnings of 5 s, which are 50 ms of waiting.
 const SAVINGS_US: u64 = 5_000_000;
 /// A request is held for 1 s. The peer has asked another validator by then.
-const HOLD_US: u64 = 1_000_000;
+const DEFER_US: u64 = 1_000_000;
 
 /// The budgets of the authors, and the held requests of peers.
 #[derive(Debug, Default)]
@@ -44,10 +44,10 @@ impl Pushes {
         *paid_at = later(now.max(*paid_at), waited_us.saturating_mul(EARNING_US));
     }
 
-    pub(in crate::machine) fn hold_request(&mut self, now: TimeUs, id: BatchId, peer: Peer) {
+    pub(in crate::machine) fn defer_request(&mut self, now: TimeUs, id: BatchId, peer: Peer) {
         let requests = self.requests.entry(peer).or_default();
         if requests.len() < BLOCK_BATCHES_MAX {
-            requests.insert(id, later(now, HOLD_US));
+            requests.insert(id, later(now, DEFER_US));
         }
     }
 

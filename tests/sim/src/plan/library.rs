@@ -20,6 +20,7 @@ plans!(
     "gossip-cut",
     "gossip-bridge",
     "gossip-line",
+    "gossip-one-sided",
     "gossip-lossy",
     "gossip-unneeded",
     "gossip-generic",

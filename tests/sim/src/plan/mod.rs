@@ -188,6 +188,8 @@ pub struct Load {
     pub pool_bytes: u64,
     /// The delay before a client tries another node.
     pub retry_ms: u64,
+    /// Whether all clients first try the same node.
+    pub one_node: bool,
 }
 
 impl Default for Load {
@@ -203,6 +205,7 @@ impl Default for Load {
             flood: 0,
             pool_bytes: 0,
             retry_ms: 4_000,
+            one_node: false,
         }
     }
 }

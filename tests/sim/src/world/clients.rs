@@ -190,7 +190,7 @@ impl World {
                 Change::Cancel => "cancel",
             });
         }
-        let drawn = self.env.rng.index(self.nodes.len());
+        let drawn = if self.env.plan.load.one_node { 0 } else { self.env.rng.index(self.nodes.len()) };
         let turn = submission.number.wrapping_add(attempt.into()) as usize % self.nodes.len();
         let node = if attempt < RANDOM_ATTEMPTS { drawn } else { turn };
         self.env.trace.note([5, self.env.now, submission.number, node as u64]);
