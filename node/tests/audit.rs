@@ -65,7 +65,10 @@ impl Cluster {
 
     async fn await_height(&self, node: usize, height: u64) -> u64 {
         until("a certified height", || {
-            self.get(node, "/v1/status").1["certified"].as_u64().filter(|at| *at >= height)
+            let (_, status) = self.get(node, "/v1/status");
+            let has_qcs =
+                ["highest_qc", "decided_qc"].iter().all(|qc| status[qc]["height"].as_u64() >= Some(height));
+            status["certified"].as_u64().filter(|at| *at >= height && has_qcs)
         })
         .await
     }

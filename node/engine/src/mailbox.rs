@@ -21,7 +21,7 @@ use prometheus::IntCounter;
 const QUEUE_BYTES_MAX: usize = 24 * 1024 * 1024;
 /// Each item of a peer counts 16 KiB beyond its length, because verifying a signature takes as long as
 /// reading 16 KiB.
-const ITEM_COST: usize = 16 * 1024;
+pub(crate) const ITEM_COST: usize = 16 * 1024;
 /// At 256 queues, twice the largest validator set, empty queues are removed even if they were served more
 /// than others.
 const QUEUES_KEPT: usize = 256;

@@ -137,6 +137,7 @@ mod tests {
     use cybermesh_fixtures::cluster;
     use cybermesh_mempool::BatchData;
     use cybermesh_proto::consensus::Committee;
+    use cybermesh_state::Payload;
 
     use super::*;
     use crate::test_node::TestNode;
@@ -163,5 +164,17 @@ mod tests {
         };
         assert_eq!(answers(Peer(2)), [Kind::Batch, Kind::Batch, Kind::SnapshotResponse]);
         assert_eq!(answers(Peer(3)), [Kind::Batch]);
+
+        let mut later = Block::clone(&node.chain(1)[0]);
+        (later.header.epoch, later.qc.epoch) = (Epoch::new(1), Epoch::new(1));
+        later.header.qc_hash = later.qc.hash(current.chain);
+        let branch = Branch { chain: current.chain, above: Height::ZERO, tip: later.header.id() };
+        let bytes = encode_canonical(&later);
+        node.shared.payload.put(&[Payload::Block(later.header.height, branch.tip, &bytes)]).unwrap();
+        let sent_blocks = |peer| {
+            blocks(&node.shared, peer, &branch);
+            decode_canonical::<BlocksResponse>(&node.network.last.lock().unwrap()).unwrap().0.len()
+        };
+        assert_eq!([Peer(2), Peer(3)].map(sent_blocks), [1, 0]);
     }
 }

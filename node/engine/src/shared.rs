@@ -22,7 +22,7 @@ use crate::committees::Committees;
 use crate::disk::Disk;
 use crate::handle::{CertifiedHead, EngineHandle, NodeState, Rebuild, Status, Submissions};
 use crate::heartbeats::Heartbeats;
-use crate::mailbox::Mailbox;
+use crate::mailbox::{ITEM_COST, Mailbox, Sender};
 use crate::messages::{ApplyMsg, ConsensusMsg, MempoolMsg, PayloadWrite, WorkerTask};
 use crate::metrics::Metrics;
 
@@ -48,7 +48,8 @@ pub(crate) struct Shared {
     pub(crate) metrics: Metrics,
 
     pub(crate) submissions: Submissions,
-    pub(crate) consensus: Mailbox<ConsensusMsg>,
+    /// Each peer has a second queue for its gossip, so that forwarded messages never delay its own votes.
+    pub(crate) consensus: Mailbox<ConsensusMsg, (Sender, bool)>,
     pub(crate) workers: Mailbox<WorkerTask>,
     pub(crate) snapshots: Mailbox<RawMessage>,
     pub(crate) mempool: Mailbox<MempoolMsg>,
@@ -115,7 +116,7 @@ impl Shared {
             heartbeats: Heartbeats::default(),
             metrics: parts.metrics,
             submissions: Submissions::new(dropped("admission")),
-            consensus: Mailbox::new(dropped("consensus")),
+            consensus: Mailbox::with_item_cost(ITEM_COST, dropped("consensus")),
             workers: Mailbox::new(dropped("workers")),
             snapshots: Mailbox::new(dropped("snapshots")),
             mempool: Mailbox::new(dropped("mempool")),
@@ -155,7 +156,7 @@ impl Shared {
     /// disk drops the input, and catches up later.
     pub(crate) fn offer_input(&self, from: Peer, bytes: usize, input: Input) {
         if !self.disk.is_full() {
-            self.consensus.offer(self.committees.key_of(from), bytes, input.into());
+            self.consensus.offer((self.committees.key_of(from), false), bytes, input.into());
         }
     }
 

@@ -33,12 +33,15 @@ use crate::shared::{Shared, SharedParts};
 #[derive(Default)]
 pub(crate) struct RecordingNetwork {
     pub(crate) sent: Mutex<Vec<Kind>>,
+    /// The bytes of the last sent message.
+    pub(crate) last: Mutex<Vec<u8>>,
     pub(crate) validations: Mutex<Vec<(MessageId, MessageAcceptance)>>,
     pub(crate) penalized: Mutex<Vec<Peer>>,
 }
 
 impl Network for RecordingNetwork {
-    fn send(&self, _: Destination, kind: Kind, _: Arc<[u8]>) {
+    fn send(&self, _: Destination, kind: Kind, bytes: Arc<[u8]>) {
+        *self.last.lock().unwrap() = bytes.to_vec();
         self.sent.lock().unwrap().push(kind);
     }
 

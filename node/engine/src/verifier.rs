@@ -60,8 +60,11 @@ impl InboundSink {
             return;
         }
         let gossip_id = raw.gossip_id;
-        if !shared.consensus.offer(from, raw.bytes.len(), ConsensusMsg::Unverified(raw))
-            && let Some(id) = gossip_id
+        if !shared.consensus.offer(
+            (from, gossip_id.is_some()),
+            raw.bytes.len(),
+            ConsensusMsg::Unverified(raw),
+        ) && let Some(id) = gossip_id
         {
             shared.network.report_validation(id, MessageAcceptance::Ignore);
         }
@@ -340,6 +343,21 @@ mod tests {
         );
         let mut tasks = std::iter::from_fn(|| node.shared.workers.try_take()).take(2);
         assert!(tasks.any(|task| matches!(task, WorkerTask::Verify(raw) if raw.from == Peer(2))));
+    }
+
+    #[test]
+    fn forwarded_gossip_does_not_delay_the_votes_of_its_forwarder() {
+        let node = TestNode::new();
+        let sink = InboundSink(Arc::clone(&node.shared));
+        let raw = |kind, gossip_id| RawMessage { from: Peer(1), kind, bytes: vec![0; 100], gossip_id };
+        (0..10_000)
+            .for_each(|id| sink.on_event(NetworkEvent::Message(raw(Kind::RelayedVote, Some(MessageId(id))))));
+        sink.on_event(NetworkEvent::Message(raw(Kind::Vote, None)));
+        let mut messages = std::iter::from_fn(|| node.shared.consensus.try_take()).take(2);
+        assert!(
+            messages
+                .any(|message| matches!(message, ConsensusMsg::Unverified(raw) if raw.kind == Kind::Vote))
+        );
     }
 
     #[test]

@@ -7,7 +7,7 @@ mod common;
 use common::{CLIENT, Cluster, now};
 use cybermesh_consensus::retention::Retention;
 use cybermesh_engine::{NodeState, Submitter};
-use cybermesh_proto::consensus::ItemKind;
+use cybermesh_proto::consensus::{AttestationStatement, Decision, ItemKind};
 use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
 use cybermesh_proto::message::pb::control::v1::{ChangeParameters, Parameter};
 use cybermesh_proto::peer::Kind;
@@ -200,6 +200,26 @@ fn node_whose_open_links_carry_nothing_is_not_ready() {
         assert_eq!(status().linked.len(), 3);
         cluster.set_isolated(0, false);
         cluster.poll_until(|| status().state == NodeState::Ready).await;
+    });
+}
+
+#[test]
+fn node_that_gets_no_certificate_is_not_ready_and_names_contradicting_results() {
+    run(async |cluster| {
+        let node = cluster.node(0).handle().clone();
+        let says =
+            |words| matches!(&node.status.borrow().state, NodeState::Waiting(why) if why.contains(words));
+        cluster.poll_until(|| node.status.borrow().state == NodeState::Ready).await;
+        cluster.lose(Some(Kind::Attestation));
+        cluster.submit(0, 1).await;
+        cluster.poll_until(|| says("gets a certificate")).await;
+
+        let newest = node.state.decision(node.state.newest().height).unwrap().unwrap();
+        let other = AttestationStatement::of(&Decision { time_us: newest.time_us.next(), ..newest });
+        [1, 2].into_iter().for_each(|author| cluster.attest(author, other.clone()));
+        cluster.poll_until(|| says("attest another result")).await;
+        cluster.lose(None);
+        cluster.poll_until(|| node.status.borrow().state == NodeState::Ready).await;
     });
 }
 

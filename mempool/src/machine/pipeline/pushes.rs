@@ -20,6 +20,8 @@ use crate::own::later;
 const EARNING_US: u64 = 100;
 /// An author may save the earnings of 5 s, which are 50 ms of waiting.
 const SAVINGS_US: u64 = 5_000_000;
+/// A debt ends after 15 s at the latest, because a leader can name invented batches of an honest author.
+const DEBT_US: u64 = 15_000_000;
 /// A request is held for 1 s. The peer has asked another validator by then.
 const DEFER_US: u64 = 1_000_000;
 
@@ -41,7 +43,7 @@ impl Pushes {
 
     pub(super) fn charge(&mut self, now: TimeUs, author: ValidatorIndex, waited_us: u64) {
         let paid_at = self.paid_at.entry(author).or_default();
-        *paid_at = later(now.max(*paid_at), waited_us.saturating_mul(EARNING_US));
+        *paid_at = later(now.max(*paid_at), waited_us.saturating_mul(EARNING_US)).min(later(now, DEBT_US));
     }
 
     pub(in crate::machine) fn defer_request(&mut self, now: TimeUs, id: BatchId, peer: Peer) {

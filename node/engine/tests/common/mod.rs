@@ -18,7 +18,7 @@ use cybermesh_fixtures::cluster::{self, Member};
 use cybermesh_fixtures::keys::NamedSigner;
 use cybermesh_fixtures::vectors::governed;
 use cybermesh_keys::{Fast, Signer, sign_statement};
-use cybermesh_proto::consensus::{HeartbeatStatement, ItemKind, Validator};
+use cybermesh_proto::consensus::{AttestationStatement, HeartbeatStatement, ItemKind, Validator};
 use cybermesh_proto::genesis::TrustedGenesis;
 use cybermesh_proto::keys::{Algorithm, Scheme};
 use cybermesh_proto::message::pb::control::v1::GovernanceTransaction;
@@ -47,6 +47,8 @@ pub struct Switch {
     sinks: RwLock<Vec<Option<InboundSink>>>,
     keys: Vec<Fixed<32>>,
     isolated: Mutex<BTreeSet<usize>>,
+    /// The kind of the messages that the nodes send in vain.
+    lost: Mutex<Option<Kind>>,
     /// Whether a node penalized a peer. The penalizing thread panics.
     penalized: AtomicBool,
 }
@@ -82,6 +84,7 @@ impl Switch {
 impl Network for SwitchPort {
     fn send(&self, to: Destination, kind: Kind, bytes: Arc<[u8]>) {
         match to {
+            _ if *self.switch.lost.lock().unwrap() == Some(kind) => {}
             Destination::All => {
                 let members = self.members.read().unwrap().clone();
                 members
@@ -305,6 +308,18 @@ impl Cluster {
         } else {
             isolated.remove(&index)
         };
+    }
+
+    /// Drops all messages of one kind, or of none.
+    pub fn lose(&self, kind: Option<Kind>) {
+        *self.switch.lost.lock().unwrap() = kind;
+    }
+
+    /// Delivers an attestation of `author` to node 0.
+    pub fn attest(&self, author: usize, statement: AttestationStatement) {
+        let (index, signer) = (ValidatorIndex::new(author).unwrap(), &*self.members[author].signer);
+        let signed = sign_statement(statement, index, Scheme::Hybrid, signer).unwrap();
+        self.send_raw(author, 0, Kind::Attestation, &encode_canonical(&signed));
     }
 
     /// The entry of a joining member in a change of validators.

@@ -65,6 +65,11 @@ impl SwarmTask {
             self.swarm.close_connection(id);
             return;
         };
+        // A link of another role is being closed. A new connection would keep that link and its role alive.
+        if self.links.get(&peer).is_some_and(|link| link.role != entry.role()) {
+            self.swarm.close_connection(id);
+            return;
+        }
         let now = Instant::now();
         let by_lower = endpoint.is_dialer() == (self.own < peer);
         let remote = endpoint.get_remote_address();

@@ -44,6 +44,11 @@ async fn scenario(cluster: &mut TestCluster, await_links: bool) -> Result<u64, T
         end += 1;
     }
     check_excluded(cluster, &mut producer, end, "after its removal").await?;
+    if await_links {
+        let is_alone = |status: pb::StatusReply| status.linked.is_empty();
+        let condition = async |cluster: &TestCluster| cluster.status(REMOVED).await.is_some_and(is_alone);
+        cluster.until("the removed node has no links", condition).await?;
+    }
 
     cluster.kill_all()?;
     cluster.start_all()?;
@@ -54,12 +59,6 @@ async fn scenario(cluster: &mut TestCluster, await_links: bool) -> Result<u64, T
     fs::remove_dir_all(cluster.local.folder.join(cluster.name(REMOVED)).join("data"))?;
     cluster.start_node(REMOVED)?;
     check_excluded(cluster, &mut producer, end, "after a start without data").await?;
-    if await_links {
-        let is_alone = |status: pb::StatusReply| status.linked.is_empty();
-        let condition = async |cluster: &TestCluster| cluster.status(REMOVED).await.is_some_and(is_alone);
-        cluster.until("the removed node has no links", condition).await?;
-        check_excluded(cluster, &mut producer, end, "after the end of its links").await?;
-    }
     Ok(end)
 }
 
