@@ -314,6 +314,12 @@ async fn halted_node_serves_only_status() {
     assert!(newest.is_none());
     assert_eq!(refused(client.row(b"any".to_vec(), 0).await), Code::NodeHalted);
     assert_eq!(refused(client.block(1, 0, 0).await), Code::NodeHalted);
+
+    node.status.send_modify(|status| {
+        (status.state, status.is_removed) = (NodeState::Waiting("removed".into()), true)
+    });
+    assert_eq!(client.status().await.unwrap().0.reason, "removed");
+    assert_eq!(refused(client.row(b"any".to_vec(), 0).await), Code::NodeHalted);
 }
 
 #[tokio::test(flavor = "multi_thread")]

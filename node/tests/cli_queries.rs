@@ -132,6 +132,22 @@ async fn a_transaction_of_administrators_changes_the_validators() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn status_does_not_wait_for_a_frozen_node() {
+    let node = Node::new();
+    let (endpoint, _stop) = serve_grpc(node.engine.clone()).await;
+    let folder = folder(&endpoint.grpc, node.chain_id());
+    let frozen = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let file = folder.path().join("endpoints.json");
+    let mut endpoints: Value = serde_json::from_slice(&std::fs::read(&file).unwrap()).unwrap();
+    let entry = serde_json::json!({"name": "node-2", "grpc": frozen.local_addr().unwrap().to_string()});
+    endpoints["nodes"].as_array_mut().unwrap().push(entry);
+    std::fs::write(&file, endpoints.to_string()).unwrap();
+    let output = run(folder.path(), &["status"]).await;
+    assert_eq!(output.status.code(), Some(3));
+    assert!(String::from_utf8_lossy(&output.stdout).contains("no answer came in time"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn lists_of_rules_and_transactions_go_beyond_one_page() {
     const COUNT: u64 = 210;
     let mut node = Node::new();

@@ -375,6 +375,8 @@ impl ConsensusTask {
         let epoch = self.core.committee().epoch;
         let view = self.core.view();
         let linked = self.shared.committees.links();
+        let is_removed =
+            self.grace_ends.is_none() && self.shared.committees.removal_of(&self.shared.key).is_some();
         let obstacle = self.readiness.obstacle(&self.shared, &self.core, &linked);
         self.shared.status.send_if_modified(|status| {
             let state = match &status.state {
@@ -385,7 +387,7 @@ impl ConsensusTask {
             let changed = (status.epoch, status.view, status.certified, &status.state, &status.linked)
                 != (epoch, view, certified, &state, &linked);
             (status.epoch, status.view, status.certified) = (epoch, view, certified);
-            (status.state, status.linked) = (state, linked);
+            (status.state, status.linked, status.is_removed) = (state, linked, is_removed);
             (status.highest_qc, status.decided_qc) =
                 (Some(self.core.highest_qc()), Some(self.core.decided_qc()));
             changed

@@ -72,6 +72,8 @@ pub struct Status {
     pub highest_qc: Option<QcSummary>,
     /// The QC of the newest decided block, once consensus runs.
     pub decided_qc: Option<QcSummary>,
+    /// Whether the node was removed from the validators more than a minute ago, or before it started.
+    pub is_removed: bool,
 }
 
 impl Status {
@@ -88,6 +90,20 @@ impl Status {
             linked: Vec::new(),
             highest_qc: None,
             decided_qc: None,
+            is_removed: false,
+        }
+    }
+
+    /// Returns the reason why the node serves nothing but its status. A removed node learns no new rule and no
+    /// revocation, so its answers would be wrong for good.
+    #[must_use]
+    pub fn refusal(&self) -> Option<Refusal> {
+        match &self.state {
+            NodeState::Halted(reason) => Some(Refusal::new(Code::NodeHalted, reason.clone())),
+            NodeState::Waiting(reason) if self.is_removed => {
+                Some(Refusal::new(Code::NodeHalted, reason.clone()))
+            }
+            _ => None,
         }
     }
 }

@@ -29,7 +29,8 @@ impl Readiness {
         }
         if let Some(height) = shared.committees.removal_of(&shared.key) {
             return Some(format!(
-                "the node was removed from the validators at height {height}, and receives no later block; stop it"
+                "the node was removed from the validators at height {height}, and receives no later block; stop it, \
+                 and delete it from endpoints.json"
             ));
         }
         if core.has_wrong_clock() {

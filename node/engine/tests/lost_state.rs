@@ -140,5 +140,11 @@ async fn removed_validator_learns_of_its_removal_and_follows_no_further() {
     cluster.until(0, |certified| certified.height >= goal).await;
     let last = removed.state.decision(removed.state.newest().height).unwrap().unwrap();
     assert!(last.ends_epoch(), "the removed validator has applied height {}", last.height);
+
+    drop(removed);
+    cluster.stop_node(4);
+    cluster.start_node(4);
+    let status = cluster.node(4).handle().status.clone();
+    cluster.poll_until(|| status.borrow().refusal().is_some()).await;
     cluster.stop();
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::ops::Deref;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 
-use cybermesh_engine::{EngineHandle, NodeState, Submitter};
+use cybermesh_engine::{EngineHandle, Submitter};
 use cybermesh_proto::{Code, Height, Refusal};
 use cybermesh_state::StateError;
 use tokio::sync::{Semaphore, watch};
@@ -114,8 +114,8 @@ impl ReadPool {
             Cost::Block => &self.trees,
         };
         let permit = Arc::clone(semaphore).acquire_owned().await.map_err(|_| stopping())?;
-        if let NodeState::Halted(why) = &self.engine.status.borrow().state {
-            return Err(status::from_refusal(&Refusal::new(Code::NodeHalted, why.clone())));
+        if let Some(refusal) = self.engine.status.borrow().refusal() {
+            return Err(status::from_refusal(&refusal));
         }
         // The check follows the view, so the rights are never older than the data.
         let chain = self.view();

@@ -3,7 +3,6 @@
 use std::sync::Arc;
 use std::time::UNIX_EPOCH;
 
-use cybermesh_engine::NodeState;
 use cybermesh_net::{LinkError, LinkState, PeerState};
 use cybermesh_proto::Refusal;
 use cybermesh_proto::access::{Label, Permission};
@@ -81,8 +80,8 @@ impl pb::node_server::Node for Service {
     type SnapshotStream = ReplyStream<pb::SnapshotReply>;
 
     async fn status(&self, request: Request<pb::StatusRequest>) -> RpcResult<pb::StatusReply> {
-        let halted = matches!(self.reads.engine.status.borrow().state, NodeState::Halted(_));
-        // A halted node reports its status without reading the stores.
+        let halted = self.reads.engine.status.borrow().refusal().is_some();
+        // A halted or removed node reports its status without reading the stores.
         let status = if halted {
             self.reads.local_status()
         } else {

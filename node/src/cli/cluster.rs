@@ -1,6 +1,7 @@
 //! `cybermesh status`, `peers`, `validators` and `block`: queries about the cluster and its decided blocks.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use clap::Args;
 use cybermesh_executor::rows::{Space, ValidatorQuarantine, decode, keys};
@@ -8,7 +9,10 @@ use cybermesh_proto::consensus::{Decision, ItemKind};
 use cybermesh_proto::event::SignedEvent;
 use cybermesh_proto::receipt::TxLeaf;
 use cybermesh_proto::{Code, Height, ValidatorIndex};
+use futures::StreamExt as _;
 use futures::future::join_all;
+use futures::stream::FuturesUnordered;
+use tokio::time::{Instant, timeout_at};
 
 use super::failure::{Exit, Failure};
 use super::nodes::{Cluster, NodeArgs, as_of, block_on};
@@ -31,6 +35,11 @@ pub(super) struct Block {
     #[command(flatten)]
     nodes: NodeArgs,
 }
+
+/// `status` waits 20 s for the first node's answer.
+const FIRST_ANSWER_MAX: Duration = Duration::from_secs(20);
+/// The other nodes then have 3 s. A frozen node accepts connections, and would hold back the whole report.
+const LATER_ANSWERS_MAX: Duration = Duration::from_secs(3);
 
 /// A node's own status, its newest proven decision, and each validator's name with a flag for an open link.
 type NodeStatus = (pb::StatusReply, Option<Decision>, Vec<(String, bool)>);
@@ -55,11 +64,25 @@ async fn query_all(cluster: &Cluster) -> Vec<NodeReport> {
             .collect();
         Ok((status, newest, links))
     };
-    let asked = cluster
-        .nodes
-        .iter()
-        .map(async |node| NodeReport { node: node.name.clone(), answer: ask(node).await });
-    join_all(asked).await
+    let mut reports: Vec<_> = cluster.nodes.iter().map(without_answer).collect();
+    let mut asked: FuturesUnordered<_> =
+        cluster.nodes.iter().enumerate().map(async |(index, node)| (index, ask(node).await)).collect();
+    let mut deadline = Instant::now() + FIRST_ANSWER_MAX;
+    while let Ok(Some((index, answer))) = timeout_at(deadline, asked.next()).await {
+        if answer.is_ok() {
+            deadline = deadline.min(Instant::now() + LATER_ANSWERS_MAX);
+        }
+        if let Some(report) = reports.get_mut(index) {
+            report.answer = answer;
+        }
+    }
+    reports
+}
+
+fn without_answer(node: &Endpoint) -> NodeReport {
+    let silence =
+        ClientError::Unreachable { node: node.name.clone(), cause: "no answer came in time".into() };
+    NodeReport { node: node.name.clone(), answer: Err(silence) }
 }
 
 /// Runs `cybermesh status`.

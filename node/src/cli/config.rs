@@ -1,5 +1,6 @@
 //! `cybermesh config`: shows the effective settings of a node and validates its home.
 
+use std::net::SocketAddr;
 use std::path::Path;
 
 use clap::{Args, Subcommand};
@@ -94,6 +95,15 @@ fn check(flags: &HomeFlags) -> Result<Answer, Failure> {
     let peers: Map<String, Value> =
         home.config.network.peers.0.iter().map(|(name, at)| (name.clone(), at.clone().into())).collect();
     let names: Vec<_> = peers.keys().cloned().collect();
+    let network = &home.config.network;
+    let is_excluded = |at: &str| at.parse().is_ok_and(|at: SocketAddr| !network.allowed_ips.allows(at.ip()));
+    if let Some((name, at)) = network.peers.0.iter().find(|(_, at)| is_excluded(at)) {
+        let what = format!("network.allowed_ips excludes the peer {name} at {at}");
+        return Err(Failure::usage(
+            what,
+            "add the peer's prefix to the list, or delete the peer from network.peers",
+        ));
+    }
     Ok(Answer::new(format!("{} is a valid home", home.folder.display()))
         .field("node", name)
         .field("kid", home.keys.bundle().kid().to_string())

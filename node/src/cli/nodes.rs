@@ -154,7 +154,7 @@ impl Cluster {
         self.query(async |client| Ok(client)).await
     }
 
-    /// Runs `query` on the first reachable node that has not pruned the data.
+    /// Runs `query` on the first reachable node that has neither halted nor pruned the data.
     pub(super) async fn query<T>(
         &self,
         query: impl AsyncFn(Client) -> Result<T, Failure>,
@@ -166,6 +166,9 @@ impl Cluster {
                 Err(error) if error.is_outage() => unreachable = Some(error),
                 client => match query(client?).await {
                     Err(failure) if failure.refusal_code() == Some(Code::ApiPruned) => pruned = Some(failure),
+                    Err(failure) if failure.refusal_code() == Some(Code::NodeHalted) => {
+                        pruned = pruned.or(Some(failure))
+                    }
                     result => return result,
                 },
             }

@@ -20,7 +20,7 @@ use axum::extract::rejection::QueryRejection;
 use axum::extract::{Extension, Query, State};
 use axum::http::{HeaderMap, header};
 use axum::response::{IntoResponse, Response};
-use cybermesh_engine::{CertifiedHead, NodeState};
+use cybermesh_engine::CertifiedHead;
 use cybermesh_executor::chain::Topic;
 use cybermesh_executor::outbound;
 use cybermesh_proto::{Code, Height, Refusal};
@@ -173,7 +173,9 @@ fn open(
     name: &'static str,
 ) -> Result<Response, Problem> {
     if has_halted(&app) {
-        return Err(Refusal::new(Code::NodeHalted, "this node has halted; use another node").into());
+        return Err(
+            Refusal::new(Code::NodeHalted, "this node has halted or was removed; use another node").into()
+        );
     }
     if params.has_filter() && params.topic.as_deref() != Some(EVENTS) {
         let note = "the filters correlationId, entity, type and severity apply only to events; remove them";
@@ -252,7 +254,7 @@ fn start_position(
 }
 
 fn has_halted(app: &AppState) -> bool {
-    matches!(app.reads.engine.status.borrow().state, NodeState::Halted(_))
+    app.reads.engine.status.borrow().refusal().is_some()
 }
 
 /// The state of one client's stream.
