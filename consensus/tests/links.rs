@@ -103,6 +103,10 @@ fn late_heartbeats_count_against_the_clock_only_if_they_stay_late() {
         assert!(!replica.core.has_wrong_clock(), "the heartbeats only waited in a queue");
         pass(&mut replica, 1, &[1, 2, 3], &[], 0);
     }
+    for second in 0..20 {
+        pass(&mut replica, 1, &[1, 2, 3], &[], (4 + second % 3) * SECOND_US);
+        assert!(!replica.core.has_wrong_clock() && !has_alarm(&replica), "the queues are overloaded");
+    }
     pass(&mut replica, 5, &[1, 2], &[], 3 * SECOND_US);
     assert!(replica.core.has_wrong_clock() && !has_alarm(&replica));
     pass(&mut replica, 6, &[1], &[], 3 * SECOND_US);

@@ -19,6 +19,8 @@ use crate::effect::{Alarm, Effect};
 const SILENT_AFTER: u8 = 3;
 /// A skew counts after 4 periods. Delayed heartbeats look like a wrong clock, but they end with a timely one.
 const SKEWED_AFTER: u8 = 4;
+/// A skew counts only while it stays within 500 ms of its first value. The delay in an overloaded queue varies more.
+const STEADY_US: u64 = 500_000;
 /// A skew raises an alarm after 10 periods.
 const ALARM_AFTER: u8 = 10;
 /// The node is stalled after work has waited for 5 periods without a new certificate.
@@ -35,6 +37,8 @@ struct Hearing {
     is_relayed: bool,
     /// The periods for which every direct heartbeat has been far from the local clock.
     skewed: Option<u8>,
+    /// The distance between the clocks when the skew began, in µs.
+    skew_us: u64,
 }
 
 /// The heartbeats of the other validators, and the progress of certification.
@@ -91,9 +95,16 @@ impl Core {
     /// Records a heartbeat that its author has delivered.
     pub(super) fn on_direct_heartbeat(&mut self, author: ValidatorIndex, heartbeat: &HeartbeatStatement) {
         let is_timely = self.is_timely(heartbeat);
+        let apart_us = heartbeat.time_us.get().abs_diff(self.clock.get());
         let hearing = self.links.validators.entry(author).or_default();
-        let skewed = if is_timely { None } else { Some(hearing.skewed.unwrap_or(0)) };
-        *hearing = Hearing { skewed, ..Hearing::default() };
+        let (skewed, skew_us) = match hearing.skewed {
+            _ if is_timely => (None, 0),
+            Some(periods) if apart_us.abs_diff(hearing.skew_us) <= STEADY_US => {
+                (Some(periods), hearing.skew_us)
+            }
+            _ => (Some(0), apart_us),
+        };
+        *hearing = Hearing { skewed, skew_us, ..Hearing::default() };
         if skewed >= Some(ALARM_AFTER) {
             self.push(Effect::Alarm(Alarm::Clock(author)));
         }

@@ -144,13 +144,17 @@ fn skewed_clock_makes_a_node_not_ready_until_corrected() {
     run(async |cluster| {
         let status = cluster.node(0).handle().status.clone();
         cluster.poll_until(|| status.borrow().state == NodeState::Ready).await;
-        let then = TimeUs::new(now().get() + 600_000_000);
         // The test needs more than f skewed clocks, because f validators may be Byzantine.
-        let others = [1, 2].map(|author| (author, cluster.heartbeat(author, then)));
         [1, 2].into_iter().for_each(|author| cluster.stop_node(author));
-        let deliver = || {
-            for (author, (kind, bytes)) in &others {
-                cluster.send_raw(*author, 0, *kind, bytes);
+        let mut last_us = 0;
+        let mut deliver = || {
+            if now().get() < last_us + 200_000 {
+                return;
+            }
+            last_us = now().get();
+            for author in [1, 2] {
+                let (kind, bytes) = cluster.heartbeat(author, TimeUs::new(last_us + 600_000_000));
+                cluster.send_raw(author, 0, kind, &bytes);
             }
         };
         cluster
