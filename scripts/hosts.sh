@@ -12,7 +12,14 @@ if ! refusal=$(PATH=$PATH:/usr/sbin:/sbin unshare -Urn sh -ec "$probe" 2>&1); th
     not_run hosts "no network namespaces with nftables: ${refusal%%$'\n'*}"
     finish
 fi
-command_for hosts
+if [ -n "${BINARIES:-}${SHORT:-}" ]; then
+    command_for hosts
+else
+    # Seven debug builds that forward gossip need more than two cores.
+    build_once build -p cybermesh-e2e
+    build_once program --release -p cybermesh
+    command=("$CARGO_TARGET_DIR/debug/cybermesh-cluster" hosts --program "$CARGO_TARGET_DIR/release/cybermesh" ${SEED:+--seed "$SEED"})
+fi
 # The nodes' homes lie beside the logs, so that those of an interrupted run are deleted with them.
 # shellcheck disable=SC2086 # a list of words
 step hosts env TMPDIR="$log_dir" "${command[@]}" --slack "${SLACK:-1}" ${SCENARIOS:-}
