@@ -205,7 +205,7 @@ impl BatchMachine {
             Input::Received { .. } if self.pool.disk == DiskSpace::Full => {}
             Input::Received { batch, stored } => self.on_received(batch, stored),
             Input::Requested(id, peer) => self.pushes.defer_request(self.now, id, peer),
-            Input::Unlinked(validators) => self.pushes.unlinked = validators,
+            Input::Unlinked(validators) => self.on_unlinked(validators),
             Input::Fetch(block, peer) => {
                 self.pool.last_block = self.now;
                 self.validate_block(block, peer);

@@ -41,3 +41,15 @@ fn early_request_is_answered_when_the_batch_arrives_in_time() {
         assert_eq!(contains!(node.push(&batch), Effect::Serve(_, Peer(5))), is_served);
     }
 }
+
+#[test]
+fn returning_link_ends_the_backoff_of_requests() {
+    let mut node = Driver::new();
+    let batch = node.batch(1, 1, 1000);
+    node.run(Input::Unlinked([batch.reference().author].into_iter().collect()));
+    node.run(Input::ExecutorNeeds(vec![batch.reference()]));
+    (0..3).for_each(|_| assert_eq!(requests(&node.wait(5000)).len(), 1));
+    assert_eq!(requests(&node.wait(100)), []);
+    node.run(Input::Unlinked(Default::default()));
+    assert_eq!(requests(&node.wait(100)).len(), 1);
+}

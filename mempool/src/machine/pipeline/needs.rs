@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use cybermesh_proto::consensus::{BatchRef, Block};
+use cybermesh_proto::consensus::{BatchRef, Block, IndexSet};
 use cybermesh_proto::limits::VALIDATORS_MAX;
 use cybermesh_proto::network::Peer;
 use cybermesh_proto::planted::{Fault, planted};
@@ -146,6 +146,17 @@ impl BatchMachine {
         {
             let waited_us = self.now.get().saturating_sub(since.get()).min(PUSH_WAIT_US);
             self.pushes.charge(self.now, need.batch.author, waited_us);
+        }
+    }
+
+    /// Ends the backoff of all requests when a link returns, or the node would stay behind for up to 4.8 s.
+    pub(in crate::machine) fn on_unlinked(&mut self, unlinked: IndexSet) {
+        let before = std::mem::replace(&mut self.pushes.unlinked, unlinked);
+        if before.iter().all(|validator| unlinked.contains(validator)) {
+            return;
+        }
+        for need in self.pending.values_mut().filter_map(|pending| pending.need.as_mut()) {
+            (need.retry_at, need.retry_us) = (self.now, RETRY_US);
         }
     }
 
