@@ -9,5 +9,5 @@ commands() {
 step vectors cargo run -q -p cybermesh-fixtures --bin bless $LOCKED
 step golden cargo run -q -p cybermesh-effects --bin golden $LOCKED -- tests/effects/tests/golden.txt
 step commands commands
-step access env BLESS=1 cargo test -q -p cybermesh --test access $LOCKED -- table::page
+step access env BLESS=1 cargo test -q -p cybermesh --test node $LOCKED -- access::table::page
 finish

@@ -1,9 +1,6 @@
 //! Tests when a follower takes the root of a height from its node's store.
-#![allow(clippy::unwrap_used, clippy::indexing_slicing, missing_docs)]
 
-mod common;
-
-use common::chain::{Chain, certificate};
+use crate::common::chain::{Chain, certificate};
 use cybermesh_fixtures::fake::AcceptAll;
 use cybermesh_ingest::relay::{Follower, OutboundRecord, OutboxReader, StoreReadError};
 use cybermesh_proto::commits::CommitsRecord;

@@ -1,22 +1,18 @@
 //! Tests against a broker that sends extreme offsets and invalid strings. A proxy alters the embedded
 //! broker's responses.
-#![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, missing_docs)]
-
-mod common;
-mod proxy;
 
 use std::collections::BTreeMap;
 use std::time::Instant;
 
-use common::chain::Chain;
-use common::instant_node::{InstantNode, TIMEOUT};
+use crate::common::chain::Chain;
+use crate::common::instant_node::{InstantNode, TIMEOUT};
+use crate::proxy;
 use cybermesh_effects::Account;
 use cybermesh_effects::items::{event, signed};
 use cybermesh_executor::chain::SOURCES_FROM;
-use cybermesh_ingest::gateway::{Settings, StreamProgress};
+use cybermesh_gateway::{Gateway, GatewaySigner, Settings, StreamProgress};
 use cybermesh_ingest::kafka::{
-    Connection, EmbeddedBroker, Gateway, GatewaySigner, InboundConsumer, Reader, Sender, TopicPartition,
-    TopicSpec, ensure_topics,
+    Connection, EmbeddedBroker, InboundConsumer, Reader, Sender, TopicPartition, TopicSpec, ensure_topics,
 };
 use cybermesh_ingest::relay::Follower;
 use cybermesh_ingest::source::Limits;

@@ -1,12 +1,9 @@
 //! Tests a partition without a leader. The test uses the mock broker, because Apache Kafka would need a
 //! second broker that fails.
-#![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, missing_docs)]
-
-mod common;
 
 use std::collections::BTreeMap;
 
-use common::instant_node::InstantNode;
+use crate::common::instant_node::InstantNode;
 use cybermesh_effects::Account;
 use cybermesh_effects::items::{event, signed};
 use cybermesh_ingest::kafka::{Connection, InboundConsumer, Sender, TopicPartition};

@@ -1,5 +1,4 @@
 //! Tests the partition state machine, directly and against a simple reference model.
-#![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, missing_docs)]
 
 use std::collections::BTreeMap;
 

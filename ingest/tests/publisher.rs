@@ -1,7 +1,4 @@
 //! Tests where the publisher starts, what it sends at once, and how much it loads.
-#![allow(clippy::unwrap_used, missing_docs)]
-
-mod common;
 
 use std::cell::RefCell;
 
@@ -9,6 +6,8 @@ use cybermesh_ingest::relay::{Effect, Input, OutboundRecord, OutboxReader, Publi
 use cybermesh_proto::Height;
 use cybermesh_proto::consensus::Decision;
 use cybermesh_verify::{Partition, Topics};
+
+use crate::common;
 
 const EVENTS: Partition = Partition { topic: 4, number: 0 };
 const KIB: usize = 1024;

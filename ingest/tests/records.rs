@@ -1,10 +1,7 @@
 //! Verifies saved topics from the genesis alone. The verifier must report removed, altered, moved, repeated
 //! and forged records.
-#![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, missing_docs)]
 
-mod common;
-
-use common::chain::{Chain, certificate};
+use crate::common::chain::{Chain, certificate};
 use cybermesh_fixtures::fake::AcceptAll;
 use cybermesh_proto::commits::CommitsRecord;
 use cybermesh_proto::consensus::{EpochChange, OutboxHeads};

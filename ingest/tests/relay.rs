@@ -1,13 +1,10 @@
 //! A seeded simulation of four nodes that publish to one broker, with crashes, pauses and forged records.
-#![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, missing_docs)]
-
-mod common;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use common::bus::{ModelBroker, Producer};
-use common::chain::Chain;
-use common::node::Node;
+use crate::common::bus::{ModelBroker, Producer};
+use crate::common::chain::Chain;
+use crate::common::node::Node;
 use cybermesh_effects::system_items::report;
 use cybermesh_executor::publisher::backlog;
 use cybermesh_fixtures::fake::AcceptAll;

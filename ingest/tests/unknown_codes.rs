@@ -1,8 +1,5 @@
 //! A broker answers each kind of request with error codes that the Rust binding has no variant for (ADR 0022).
 #![cfg(target_os = "linux")]
-#![allow(clippy::unwrap_used, clippy::indexing_slicing, missing_docs)]
-
-mod proxy;
 
 use std::thread::scope;
 use std::time::{Duration, Instant};
@@ -20,6 +17,8 @@ use rdkafka::mocking::MockCluster;
 use rdkafka::producer::{BaseProducer, BaseRecord, DefaultProducerContext, Producer as _};
 use rdkafka::types::{RDKafkaApiKey as Kind, RDKafkaRespErr};
 use rdkafka::{ClientConfig, Offset, TopicPartitionList};
+
+use crate::proxy;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 const POLL: Duration = Duration::from_millis(10);

@@ -1,6 +1,5 @@
 //! Tests the extraction of events from every supported record format, and the dead letters of invalid
 //! records.
-#![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, missing_docs)]
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;

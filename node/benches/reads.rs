@@ -16,9 +16,8 @@ mod test_node;
 
 use std::time::{Duration, Instant};
 
-use cybermesh::api::http::{AnsweringNode, bind, serve};
-use cybermesh::api::{ApiSettings, pb};
-use cybermesh::client::{Channels, Client};
+use cybermesh_api::pb;
+use cybermesh_client::{Channels, Client};
 use cybermesh_executor::rows::keys;
 use cybermesh_executor::subject::Subject;
 use cybermesh_fixtures::events::anomaly;
@@ -27,6 +26,8 @@ use cybermesh_proto::consensus::ItemKind;
 use cybermesh_proto::event::SignedEvent;
 use cybermesh_proto::message::pb::event::v1::Trace;
 use cybermesh_proto::message::signature_list;
+use cybermesh_server::api::http::{AnsweringNode, bind, serve};
+use cybermesh_service::listen::ApiSettings;
 use cybermesh_state::MemoryBudget;
 use prost::Message as _;
 use test_node::Node;

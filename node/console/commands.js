@@ -2,7 +2,7 @@
 
 import { command, note } from './parts.js';
 
-/** The commands of `node/src/health`. Its tests compare them with this list. */
+/** The commands of `node/server/src/health`. Its tests compare them with this list. */
 const TEMPLATES = [
   'cybermesh config show --home {home}',
   'cybermesh debug bundle --home {home}',

@@ -7,45 +7,18 @@
 //!
 //! | modules | content |
 //! |---|---|
-//! | `run`, `config`, `home` | the start of a node, its settings and its directory |
-//! | `api`, `bus`, `chain` | gRPC and HTTP, the Kafka threads, and the proven reads that both use |
-//! | `console` | the pages for a browser, and the server of `cybermesh console` |
-//! | `access` | principals, and the rights of a request |
-//! | `health`, `admin` | the node's checks and history, and the port for metrics and probes |
-//! | `logs`, `audit` | logging, and the node's audit log |
-//! | `reports` | a validator's reports to the chain |
-//! | `cli`, `client` | the commands, and their verifying gRPC client |
-//! | `snapshot` | snapshot files |
+//! | `cli` | parses the command line, calls a library crate, and prints the result |
 //! | `local`, `bench`, `produce` | local clusters, the load generator, and an in-process producer |
 
-pub mod access;
-pub mod admin;
-pub mod api;
-pub mod audit;
 mod bench;
-mod bus;
-mod chain;
 mod cli;
-pub mod client;
-pub mod config;
-pub mod console;
-pub mod health;
-pub mod home;
 pub mod local;
-pub mod logs;
 pub mod produce;
-mod reports;
-pub mod run;
-mod setup;
-pub mod snapshot;
-mod time;
 
 use std::io::Write as _;
 use std::process::ExitCode;
 
 use clap::Parser as _;
-
-pub use setup::SetupError;
 
 /// The allocator is set here, and not in `main.rs`, so that tests that link this library use it, too.
 #[global_allocator]
@@ -56,14 +29,8 @@ static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 pub fn run() -> ExitCode {
     cybermesh_keys::install_fast_hasher();
     exit_on_panic();
-    choose_tls();
+    cybermesh_service::tls::choose_tls();
     cli::run(cli::Arguments::parse())
-}
-
-/// Installs aws-lc-rs as the TLS provider of the process. Call this function before any use of TLS; further
-/// calls have no effect.
-pub fn choose_tls() {
-    drop(rustls::crypto::aws_lc_rs::default_provider().install_default());
 }
 
 /// Makes a panic exit the process at once, so that no half-finished work continues.
@@ -79,7 +46,7 @@ fn exit_on_panic() {
         // a bug.
         let message = panic.payload_as_str().unwrap_or_default();
         if message.starts_with("failed printing to") && message.contains("Broken pipe") {
-            std::process::exit(cli::EXIT_CLOSED_PIPE.into());
+            std::process::exit(cybermesh_service::EXIT_CLOSED_PIPE.into());
         }
         let location = panic.location().map(ToString::to_string).unwrap_or_default();
         // A second panic would abort the process, so a failed write is ignored.

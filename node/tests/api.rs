@@ -1,13 +1,11 @@
 //! Tests the gRPC API over a socket with real stores: submissions return verifiable outcomes, and the limits
 //! are enforced.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::indexing_slicing, missing_docs)]
-
-mod test_node;
 
 use std::time::Duration;
 
-use cybermesh::api::pb;
-use cybermesh::client::{Channels, Client, ClientError, Endpoint, send};
+use crate::test_node::{Node, endpoint_at, serve_grpc};
+use cybermesh_api::pb;
+use cybermesh_client::{Channels, Client, ClientError, Endpoint, send};
 use cybermesh_engine::{NodeState, Submitter};
 use cybermesh_executor::rows::{RuleAction, RuleRow, Space, decode, keys};
 use cybermesh_executor::subject::Subject;
@@ -19,7 +17,6 @@ use cybermesh_proto::wire::decode_canonical;
 use cybermesh_proto::{ChainId, Code, DecisionHash, Epoch, Height, ItemId};
 use cybermesh_verify::Assurance;
 use prost::Message as _;
-use test_node::{Node, endpoint_at, serve_grpc};
 use tokio::time::timeout;
 use tokio_stream::StreamExt as _;
 

@@ -1,20 +1,20 @@
 //! A client that exceeds its 64 MiB of the memory budget loses a connection, while the node keeps serving other
 //! clients. The unit tests of the budget cover the 256 MiB of all clients.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::indexing_slicing, missing_docs)]
-
-mod test_node;
 
 use std::convert::Infallible;
 use std::future::{pending, poll_fn};
 use std::time::Duration;
 
+use crate::test_node;
+use crate::test_node::rights::grant;
+use crate::test_node::{Node, serve_grpc};
 use axum::body::{Body, Bytes, to_bytes};
 use axum::http::Request;
-use cybermesh::api::{ApiSettings, http, pb};
-use cybermesh::client::{Channels, Client};
+use cybermesh_api::pb;
+use cybermesh_client::{Channels, Client};
+use cybermesh_server::api::http;
+use cybermesh_service::listen::ApiSettings;
 use futures::{StreamExt as _, stream};
-use test_node::rights::grant;
-use test_node::{Node, serve_grpc};
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;

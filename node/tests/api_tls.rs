@@ -1,19 +1,19 @@
 //! Tests the TLS requirement for listen addresses, and client authentication.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)]
-
-mod test_node;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use cybermesh::api::{ApiSettings, TlsSettings, bind, serve};
-use cybermesh::client::{Channels, Client};
+use crate::test_node;
+use crate::test_node::{Node, endpoint_at};
+use cybermesh_client::{Channels, Client};
 use cybermesh_proto::Code;
 use cybermesh_proto::access::Grant;
 use cybermesh_proto::message::pb::control::v1::SetPrincipal;
 use cybermesh_proto::wire::Text;
+use cybermesh_server::api::{bind, serve};
+use cybermesh_service::listen::ApiSettings;
+use cybermesh_service::tls::TlsSettings;
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair};
-use test_node::{Node, endpoint_at};
 
 /// Writes a new CA and a certificate for `127.0.0.1` and `cert:NAME` to files.
 fn identity(folder: &Path, name: &str) -> TlsSettings {

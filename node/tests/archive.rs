@@ -1,16 +1,13 @@
 //! Tests the access to old data: the answers of a pruned node, and the archive of saved records.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::indexing_slicing, missing_docs)]
-
-mod common;
-mod test_node;
 
 use std::fs;
 use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
 use std::path::{Path, PathBuf};
 
-use cybermesh::api::{ApiSettings, http};
-use cybermesh::client::Endpoints;
+use crate::test_node::{Node, endpoint_at, serve_grpc};
+use crate::{common, test_node};
+use cybermesh_client::Endpoints;
 use cybermesh_executor::view::View as _;
 use cybermesh_fixtures::bus::{Bus, TopicRecord};
 use cybermesh_ingest::kafka::{Connection, EmbeddedBroker, Sender, TopicPartition, TopicSpec};
@@ -18,10 +15,11 @@ use cybermesh_proto::Height;
 use cybermesh_proto::commits::CommitsRecord;
 use cybermesh_proto::consensus::Item;
 use cybermesh_proto::wire::{decode_canonical, encode_canonical};
+use cybermesh_server::api::http;
+use cybermesh_service::listen::ApiSettings;
 use cybermesh_state::StateError;
 use serde_json::Value;
 use tempfile::TempDir;
-use test_node::{Node, endpoint_at, serve_grpc};
 
 /// Runs a command, and returns its exit code with its answer or error.
 fn cli(folder: &Path, arguments: &[&str]) -> (i32, Value) {

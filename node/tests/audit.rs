@@ -1,7 +1,4 @@
 //! Tests the audit log of real nodes: tampering, an unwritable log, queries and exports.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)]
-
-mod common;
 
 use std::fs;
 use std::io::{Read as _, Write as _};
@@ -11,14 +8,16 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use cybermesh::audit::{Log, Recorder, Rotation, run_writer};
-use cybermesh::client::Backoff;
-use cybermesh::home::ClusterPlan;
 use cybermesh::local::{LocalCluster, free_ports};
+use cybermesh_client::Backoff;
 use cybermesh_proto::merkle::leaf_hash;
 use cybermesh_proto::{Code, Digest, Refusal};
+use cybermesh_server::audit::{Log, Recorder, Rotation, run_writer};
+use cybermesh_server::home::ClusterPlan;
 use serde_json::Value;
 use tempfile::TempDir;
+
+use crate::common;
 
 /// The timeout for every wait is generous, so that only a stall fails a test on a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(120);
@@ -234,7 +233,8 @@ async fn queries_and_exports_cover_the_chain_and_all_nodes() {
     for node in 0..4 {
         cluster.await_height(node, 1).await;
     }
-    let key = format!("Authorization: Bearer {}\r\n", cybermesh::access::api_key("mallory", [7; 32]).0);
+    let key =
+        format!("Authorization: Bearer {}\r\n", cybermesh_server::access::api_key("mallory", [7; 32]).0);
     assert_eq!(get(cluster.local.nodes[2].plan.http, "/v1/rules", &key).unwrap().0, 401);
     let all = until("lines of every log", || {
         let all = cluster.export("--format json");

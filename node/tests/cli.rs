@@ -1,5 +1,4 @@
 //! Tests the offline commands: their output, the files they write, and their exit codes.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)]
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;

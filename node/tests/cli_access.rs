@@ -1,7 +1,4 @@
 //! Tests `auth`, `authz` and tokens on one real cluster with TLS.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)]
-
-mod common;
 
 use std::fs;
 use std::io::{BufRead as _, BufReader};
@@ -10,7 +7,7 @@ use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use common::{Workspace, run};
+use crate::common::{Workspace, run};
 use cybermesh::local::free_ports;
 use serde_json::{Value, json};
 use tempfile::TempDir;

@@ -1,12 +1,11 @@
 //! Tests the commands that query a node, against an in-process API server.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::indexing_slicing, missing_docs)]
-
-mod test_node;
 
 use std::path::Path;
 use std::process::{Command, Output};
 
-use cybermesh::client::{Endpoint, Endpoints};
+use crate::test_node::rights::{grant, principal};
+use crate::test_node::{Node, endpoint_at, serve_grpc};
+use cybermesh_client::{Endpoint, Endpoints};
 use cybermesh_engine::NodeState;
 use cybermesh_fixtures::keys::seed;
 use cybermesh_keys::{KeyRole, KeySet, write_key_file};
@@ -14,8 +13,6 @@ use cybermesh_proto::ChainId;
 use cybermesh_proto::keys::Algorithm;
 use serde_json::Value;
 use tempfile::TempDir;
-use test_node::rights::{grant, principal};
-use test_node::{Node, endpoint_at, serve_grpc};
 
 /// A folder with the endpoints of one node.
 fn folder(address: &str, genesis: ChainId) -> TempDir {

@@ -1,7 +1,4 @@
 //! Tests `cybermesh signer` through its socket, without a cluster.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)]
-
-mod common;
 
 use std::fs;
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
@@ -11,7 +8,7 @@ use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
 use std::process::{Child, ChildStderr, Command, Stdio};
 
-use common::Workspace;
+use crate::common::Workspace;
 use cybermesh_proto::event::SignedEvent;
 use serde_json::{Value, json};
 

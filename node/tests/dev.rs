@@ -1,7 +1,5 @@
 //! Tests commands against a real `cybermesh dev` cluster with its embedded broker.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)]
 
-mod common;
 mod gateway_http;
 mod monitoring;
 mod walkthrough;
@@ -12,11 +10,9 @@ use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use common::run;
-use cybermesh::SetupError;
-use cybermesh::client::Endpoints;
-use cybermesh::home::open_keys;
+use crate::common::run;
 use cybermesh::produce::Producer;
+use cybermesh_client::Endpoints;
 use cybermesh_executor::rows::CHUNK_SEQS;
 use cybermesh_executor::window::SPAN;
 use cybermesh_ingest::kafka::{Connection, Sender};
@@ -24,6 +20,8 @@ use cybermesh_ingest::source::{Record, dead_letter};
 use cybermesh_keys::Signer as _;
 use cybermesh_proto::message::pb::event::v1::{Event, Trace};
 use cybermesh_proto::{Code, Refusal};
+use cybermesh_server::home::open_keys;
+use cybermesh_service::SetupError;
 use serde_json::Value;
 use tempfile::TempDir;
 

@@ -1,18 +1,17 @@
 //! A proxy between node and client forges replies. The client must return the decided data or an error.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::indexing_slicing, missing_docs)]
 
 mod forged_heights;
 mod node_rows;
-mod test_node;
 
 use std::process::Command;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 
-use cybermesh::api::pb;
-use cybermesh::api::pb::node_client::NodeClient;
-use cybermesh::api::pb::node_server::{Node as Service, NodeServer};
-use cybermesh::client::{Channels, Client, ClientError};
+use crate::test_node::{Node, endpoint_at, serve_grpc};
+use cybermesh_api::pb;
+use cybermesh_api::pb::node_client::NodeClient;
+use cybermesh_api::pb::node_server::{Node as Service, NodeServer};
+use cybermesh_client::{Channels, Client, ClientError};
 use cybermesh_executor::rows::{Space, keys};
 use cybermesh_executor::subject::Subject;
 use cybermesh_proto::ChainId;
@@ -20,7 +19,6 @@ use cybermesh_proto::state_proof::StateProof;
 use cybermesh_proto::wire::decode_canonical;
 use forged_heights::{Pages, StreamForgery};
 use prost::Message;
-use test_node::{Node, endpoint_at, serve_grpc};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::server::TcpIncoming;
 use tonic::transport::{Channel, Server};

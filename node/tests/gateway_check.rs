@@ -1,5 +1,4 @@
 //! Tests `cybermesh gateway check` with the example from docs/gateway.md.
-#![allow(clippy::unwrap_used, missing_docs)]
 
 use std::fs;
 use std::path::Path;

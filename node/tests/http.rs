@@ -1,21 +1,19 @@
 //! Tests the HTTP API with real stores: the OpenAPI paths, problem documents and resumable streams.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::indexing_slicing, missing_docs)]
-
-mod test_node;
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use cybermesh::api::ApiSettings;
-use cybermesh::api::http::{AnsweringNode, OPENAPI, bind, serve};
+use crate::test_node;
+use crate::test_node::Node;
 use cybermesh_engine::{EngineHandle, NodeState};
 use cybermesh_proto::consensus::Decision;
 use cybermesh_proto::message::{check_in_outbox, record_from_bytes};
 use cybermesh_proto::wire::decode_canonical;
+use cybermesh_server::api::http::{AnsweringNode, OPENAPI, bind, serve};
+use cybermesh_service::listen::ApiSettings;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serde_json::Value;
-use test_node::Node;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::TcpStream;
 use tokio::sync::oneshot;
@@ -87,7 +85,7 @@ async fn openapi_paths_equal_routes() {
     let (address, _stop) = open(node.engine.clone()).await;
     let document: Value = serde_json::from_str(OPENAPI).unwrap();
     let documented: BTreeSet<_> = document["paths"].as_object().unwrap().keys().cloned().collect();
-    let source = include_str!("../src/api/http/mod.rs");
+    let source = include_str!("../server/src/api/http/mod.rs");
     let routes =
         source.split(".route(\"").skip(1).map(|rest| rest.split('"').next().unwrap().replace("{*", "{"));
     let routes: BTreeSet<_> = routes.filter(|path| !DOCUMENTS.contains(&path.as_str())).collect();

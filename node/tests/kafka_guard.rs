@@ -1,6 +1,5 @@
 //! The program is linked with the guard against a broker's unknown error codes (ADR 0022).
 #![cfg(target_os = "linux")]
-#![allow(clippy::unwrap_used, clippy::indexing_slicing, missing_docs)]
 
 #[path = "../../ingest/tests/proxy/mod.rs"]
 mod proxy;

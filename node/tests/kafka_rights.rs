@@ -1,5 +1,4 @@
 //! Tests the ACLs that `deploy/kafka-rights.sh` requests. The scenario `consumer-acls` tests them on a real broker.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)]
 
 use std::fs;
 use std::process::Command;

@@ -1,19 +1,17 @@
 //! Tests the admin port: metrics, health probes and the connection limit.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::indexing_slicing, missing_docs)]
 
 use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
 
-use cybermesh::admin;
-use cybermesh::api::AddressFilter;
-use cybermesh::api::PeerList;
-use cybermesh::audit::Recorder;
-use cybermesh::health::Monitor;
 use cybermesh_engine::{NodeState, Status};
 use cybermesh_net::{LinkError, PeerState};
 use cybermesh_proto::wire::Fixed;
 use cybermesh_proto::{Code, Height, View};
+use cybermesh_server::admin;
+use cybermesh_server::api::{AddressFilter, PeerList};
+use cybermesh_server::audit::Recorder;
+use cybermesh_server::health::Monitor;
 use prometheus::{IntCounter, Registry};
 use serde_json::Value;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -164,7 +162,7 @@ async fn idle_connections_do_not_block_new_clients() {
         std::future::pending(),
     ));
     let mut idle = Vec::new();
-    for _ in 0..4 * admin::CONNECTIONS_MAX {
+    for _ in 0..4 * cybermesh_service::metrics::CONNECTIONS_MAX {
         let mut link = TcpStream::connect(at).await.unwrap();
         link.write_all(b"GET /metrics HTTP/1.1\r\nx-slowly: ").await.unwrap();
         idle.push(link);

@@ -1,11 +1,8 @@
 //! Tests the Kafka settings of a home. Missing or unsafe settings are refused before the node starts.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)]
 
-mod common;
-
-use common::{Workspace, run};
-use cybermesh::home::{ClusterPlan, Home};
+use crate::common::{Workspace, run};
 use cybermesh_ingest::kafka::EmbeddedBroker;
+use cybermesh_server::home::{ClusterPlan, Home};
 
 const CHECK: [&str; 4] = ["config", "check", "--home", "cluster/node-1"];
 

@@ -1,7 +1,7 @@
 //! Tests the precedence, validation and documentation of settings.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)]
 
-use cybermesh::config::{Config, KEYS, LogFormat, Origin};
+use cybermesh_server::config::{Config, KEYS, Origin};
+use cybermesh_service::logs::LogFormat;
 
 fn pairs(list: &[(&str, &str)]) -> Vec<(String, String)> {
     list.iter().map(|(name, text)| ((*name).to_owned(), (*text).to_owned())).collect()

@@ -1,16 +1,13 @@
 //! Tests the shutdown of a node, on SIGTERM and when its parent exits.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)]
-
-mod common;
 
 use std::fs::File;
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
 use std::process::{Child, Command, Stdio};
 
-use common::Workspace;
-use cybermesh::home::ClusterPlan;
+use crate::common::Workspace;
 use cybermesh::local::free_ports;
+use cybermesh_server::home::ClusterPlan;
 use rustix::process::{Pid, Signal, kill_process};
 
 /// Starts the first of four nodes as `cybermesh dev` does, and waits for its admin port.

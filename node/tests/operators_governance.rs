@@ -1,11 +1,8 @@
 //! Tests how administrators write, review and sign proposals offline.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)]
-
-mod common;
 
 use std::fs;
 
-use common::Workspace;
+use crate::common::Workspace;
 use cybermesh_keys::Fast;
 use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
 use cybermesh_proto::message::{Administrators, SignedGovernance};

@@ -1,5 +1,4 @@
 //! Runs the commands of `docs/cluster.md` as a reader would copy them, from `init` to a fifth validator.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)]
 
 use std::fs;
 use std::path::Path;

@@ -1,22 +1,20 @@
 //! Tests `init` and invalid homes. Each mistake gives one clear message and an exit code, before any file
 //! changes.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)]
 
-mod common;
 mod volumes;
 
 use std::fs;
 use std::net::TcpListener;
 use std::os::unix::fs::PermissionsExt as _;
 
-use common::{Workspace, run};
-use cybermesh::home::{ClusterPlan, Home, ProducerPlan, make_cluster};
+use crate::common::{Workspace, run};
 use cybermesh_keys::{KeyRole, KeySet, write_key_file};
 use cybermesh_proto::genesis::Role;
 use cybermesh_proto::hash::sha256;
 use cybermesh_proto::keys::Algorithm;
 use cybermesh_proto::wire::encode_canonical;
 use cybermesh_proto::{Digest, PROTOCOL_VERSION};
+use cybermesh_server::home::{ClusterPlan, Home, ProducerPlan, make_cluster};
 use serde_json::Value;
 
 /// Applies `change` to a new cluster and returns the failure of `config check` on node 1. `start` and
@@ -269,7 +267,7 @@ fn clients_find_each_machine_of_a_cluster() {
         run(folder.path(), &[&["init", "--dir", "net", "--open-keys"][..], &addresses].concat(), &[]);
     assert!(created.status.success(), "{}", String::from_utf8_lossy(&created.stderr));
     let file = fs::read(folder.path().join("net/endpoints.json")).unwrap();
-    let endpoints = cybermesh::client::Endpoints::from_json(&file).unwrap();
+    let endpoints = cybermesh_client::Endpoints::from_json(&file).unwrap();
     let found: Vec<_> = endpoints.nodes.iter().map(|node| node.grpc.as_str()).collect();
     assert_eq!(found, hosts.map(|host| format!("{host}:7401")));
 }

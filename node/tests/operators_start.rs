@@ -1,14 +1,11 @@
 //! Tests the messages of a node that fails to start or to join.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)]
-
-mod common;
 
 use std::fs;
 use std::io::{BufRead as _, BufReader};
 use std::os::unix::fs::PermissionsExt as _;
 use std::process::{Command, Stdio};
 
-use common::Workspace;
+use crate::common::Workspace;
 use tokio::net::TcpSocket;
 
 /// The settings for all listen addresses of a node.

@@ -1,19 +1,16 @@
 //! Tests how a node classifies `data/` at startup: a first boot, lost stores, or foreign files.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)]
-
-mod common;
 
 use std::fs;
 use std::path::PathBuf;
 
-use common::{Workspace, copy};
-use cybermesh::home::{Home, Stores};
+use crate::common::{Workspace, copy};
 use cybermesh_consensus::record::Writer;
 use cybermesh_consensus::{Generation, SafetyRecord};
 use cybermesh_engine::Rebuild;
 use cybermesh_proto::consensus::{Signed, VoteStatement};
 use cybermesh_proto::keys::ValidatorSignature;
 use cybermesh_proto::{BlockId, Digest, Epoch, Height, ValidatorIndex, View};
+use cybermesh_server::home::{Home, Stores};
 
 struct Node {
     workspace: Workspace,

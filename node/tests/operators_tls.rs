@@ -1,8 +1,5 @@
 //! Tests mutual TLS on a cluster from `cybermesh init`. Only clients with a certificate from the cluster's CA
 //! are accepted.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)]
-
-mod common;
 
 use std::error::Error as _;
 use std::fs;
@@ -11,11 +8,11 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::sync::Arc;
 
-use common::run;
-use cybermesh::api::TlsSettings;
-use cybermesh::api::http::OPENAPI;
-use cybermesh::client::{Channels, Client, Endpoint, Endpoints, connect};
+use crate::common::run;
 use cybermesh::local::free_ports;
+use cybermesh_client::{Channels, Client, Endpoint, Endpoints, connect};
+use cybermesh_server::api::http::OPENAPI;
+use cybermesh_service::tls::TlsSettings;
 use rcgen::{CertificateParams, ExtendedKeyUsagePurpose, Issuer, KeyPair, date_time_ymd};
 use rustls::crypto::aws_lc_rs::kx_group::{SECP384R1MLKEM1024, X25519, X25519MLKEM768};
 use rustls::crypto::{CryptoProvider, SupportedKxGroup, aws_lc_rs};
@@ -116,7 +113,7 @@ fn all_endpoints() -> (Vec<String>, Vec<String>) {
     let methods = paths.flat_map(|(path, methods)| {
         methods.as_object().unwrap().keys().map(move |method| format!("{} {path}", method.to_uppercase()))
     });
-    let calls = include_str!("../proto/cybermesh/api/v1/node.proto").split("\n  rpc ").skip(1);
+    let calls = include_str!("../../proto/api/proto/cybermesh/api/v1/node.proto").split("\n  rpc ").skip(1);
     let calls =
         calls.map(|call| format!("/cybermesh.api.v1.Node/{}", call.split('(').next().unwrap().trim()));
     let others =
@@ -141,14 +138,14 @@ fn expired_certificate(net: &Path, folder: &Path) -> TlsSettings {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn client_without_valid_certificate_is_refused_and_audited() {
-    cybermesh::choose_tls();
+    cybermesh_service::tls::choose_tls();
     let port = free_ports(11_400, 4).unwrap();
     let (ours, theirs) = (
         cluster(["127.0.0.1"; 4], port, &["--open-keys"]),
         cluster(["127.0.0.1"; 4], port, &["--open-keys"]),
     );
     let net = ours.path().join("net");
-    let node = cybermesh::run::start(&net.join("node-1"), &[], false).await.unwrap();
+    let node = cybermesh_server::run::start(&net.join("node-1"), &[], false).await.unwrap();
     let (stop, stopped) = oneshot::channel::<()>();
     let running = tokio::spawn(node.run_until(async { drop(stopped.await) }));
 
@@ -214,7 +211,7 @@ async fn client_without_valid_certificate_is_refused_and_audited() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn pqc_settings_select_the_key_exchange() {
-    cybermesh::choose_tls();
+    cybermesh_service::tls::choose_tls();
     let workspace = cluster(["127.0.0.1"; 4], free_ports(11_700, 4).unwrap(), &["--open-keys"]);
     let net = workspace.path().join("net");
     let endpoints = Endpoints::from_json(&fs::read(net.join("endpoints.json")).unwrap()).unwrap();

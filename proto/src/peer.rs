@@ -3,6 +3,8 @@
 //! Gossip reaches peers without a direct connection, but may lose, delay or reorder messages. A message that
 //! must arrive is sent directly. Payload has its own stream, so that a vote never waits behind a batch.
 
+use std::net::{IpAddr, Ipv6Addr};
+
 use crate::consensus::{
     Attestation, Batch, BlocksResponse, CatchUpResponse, Evidence, Heartbeat, OwnStatements,
     OwnStatementsRequest, Proposal, RecoveryReport, RecoveryRequest, SyncRequest, Timeout, Vote,
@@ -127,5 +129,15 @@ impl Kind {
             Self::Timeout | Self::CatchUpResponse => Some(Self::RelayedNewView),
             _ => None,
         }
+    }
+}
+
+/// Returns the range that counts as one source: the IPv4 address itself, or the /64 of an IPv6 address, which
+/// one host can control.
+#[must_use]
+pub fn address_range(address: IpAddr) -> IpAddr {
+    match address.to_canonical() {
+        IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).into(),
+        address => address,
     }
 }

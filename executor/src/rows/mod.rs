@@ -6,6 +6,7 @@
 mod access;
 pub mod keys;
 mod log;
+mod name;
 mod publisher;
 mod registry;
 mod rule;
@@ -14,6 +15,7 @@ mod stream;
 pub use access::{PrincipalRow, RightsRevision, RoleRow, effective_permissions};
 pub use keys::Key;
 pub use log::{Heads, LogRow, Logs, RecentRoots};
+pub use name::RowName;
 pub use publisher::{Confirmed, ConfirmedEnd, Publisher, Reported, Runs};
 pub use registry::{
     Administrators, Bundle, Conduct, EpochRow, KeyPart, KeyRow, Offense, Redriven, SeenTransaction, Terms,

@@ -1,7 +1,7 @@
-//! The wall clock, and the pauses and time limits of attempts.
+//! The pauses and time limits of attempts.
 
 use std::hash::{BuildHasher as _, RandomState};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use crate::sink::SinkError;
 
@@ -55,12 +55,6 @@ impl Timing {
 pub(crate) async fn pause(longest: Duration) {
     let [random, ..] = RandomState::new().hash_one(0_u8).to_le_bytes();
     tokio::time::sleep(longest / 2 + longest / 510 * u32::from(random)).await;
-}
-
-/// Returns the milliseconds since 1970.
-pub(crate) fn now_ms() -> u64 {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
 }
 
 #[cfg(test)]

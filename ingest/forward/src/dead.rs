@@ -8,9 +8,10 @@ use std::fs;
 use std::io::{self, Read as _, Write as _};
 use std::os::unix::fs::MetadataExt as _;
 
+use cybermesh_service::files::{PRIVATE, replace_with_mode, sync_folder_of};
 use serde::{Deserialize, Serialize};
 
-use crate::files::{SinkFiles, replace, sync_folder_of};
+use crate::files::SinkFiles;
 
 /// A file of 64 MiB takes no further line, because a system that refuses every record needs an operator. The limit
 /// also bounds the memory for reading the file.
@@ -138,7 +139,7 @@ impl DeadLetterFile {
                 }
             }
         }
-        replace(&self.files.path("dead"), &text)
+        replace_with_mode(&self.files.path("dead"), &text, PRIVATE)
     }
 
     /// Describes an error of this file.

@@ -4,7 +4,7 @@
 //! JSON type. A missing value leaves out its key or its array element.
 //!
 //! ```
-//! use cybermesh_forward::envelope::Envelope;
+//! use crate::envelope::Envelope;
 //! use serde_json::json;
 //!
 //! let envelope = Envelope::parse(r#"{"v": 1, "h": {"at": "/height"}, "type": {"at": "/event/type"}}"#)?;
@@ -12,7 +12,7 @@
 //! # Ok::<(), String>(())
 //! ```
 
-use cybermesh_ingest::gateway::Rule;
+use cybermesh_service::mapping::Rule;
 use serde::Deserialize as _;
 use serde_json::Value;
 

@@ -10,8 +10,8 @@
 //! | `NAME.retry.lock` | locked by `forward retry` |
 //! | `NAME.write.lock` | locked during each change of `NAME.begin`, `NAME.dead` and `NAME.skip` |
 
-use std::fs::{self, File, OpenOptions, TryLockError};
-use std::io::{self, Write as _};
+use std::fs::{File, OpenOptions, TryLockError};
+use std::io::{self};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
@@ -58,20 +58,4 @@ impl SinkFiles {
 /// Only the owner can read a new file, because records may be confidential.
 fn open(path: &Path) -> io::Result<File> {
     OpenOptions::new().read(true).append(true).create(true).mode(0o600).open(path)
-}
-
-/// Replaces a file atomically, and syncs it. The caller has the lock that guards the file.
-pub(crate) fn replace(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    let temporary = path.with_added_extension("new");
-    let mut file = open(&temporary)?;
-    file.set_len(0)?;
-    file.write_all(bytes)?;
-    file.sync_all()?;
-    fs::rename(&temporary, path)?;
-    sync_folder_of(path)
-}
-
-pub(crate) fn sync_folder_of(path: &Path) -> io::Result<()> {
-    // The parent of a bare file name is the empty path.
-    File::open(path.with_file_name("."))?.sync_all()
 }

@@ -4,11 +4,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use cybermesh_service::time::now_ms;
 use prometheus::core::{Collector, Desc};
 use prometheus::proto::MetricFamily;
 use prometheus::{Gauge, IntCounter, IntGauge, Opts, Registry};
-
-use crate::clock::now_ms;
 
 /// The value of [`Delay::since_ms`] while the sink is up to date.
 const UP_TO_DATE: u64 = u64::MAX;

@@ -9,9 +9,9 @@ use std::io::ErrorKind;
 use std::path::PathBuf;
 
 use cybermesh_proto::{Digest, Height};
+use cybermesh_service::files::{PRIVATE, replace_with_mode};
 use serde_json::{Value, json};
 
-use crate::files::replace;
 use crate::sink::{Batch, Position, SinkError};
 
 /// The file that stores one sink's position.
@@ -79,7 +79,7 @@ impl PositionFile {
     pub(crate) async fn write(&self, end: Position) -> Result<(), SinkError> {
         let text = format!("{}\n", json!({ "height": end.height.get(), "block": end.block.to_string() }));
         let path = self.path.clone();
-        let written = blocking(move || replace(&path, text.as_bytes())).await?;
+        let written = blocking(move || replace_with_mode(&path, text.as_bytes(), PRIVATE)).await?;
         written
             .map_err(|error| SinkError::Unavailable(format!("cannot write {}: {error}", self.path.display())))
     }
@@ -101,12 +101,12 @@ fn parse(bytes: &[u8]) -> Option<Position> {
 
 #[cfg(test)]
 pub(crate) mod tests {
+    use cybermesh_client::ProvenHeight;
     use cybermesh_effects::{BEGIN_MS, Setup, TestChain};
     use cybermesh_fixtures::fake;
 
     use super::*;
     use crate::sink::Record;
-    use crate::source::ProvenHeight;
 
     /// Returns a list with one height, for a batch that moves the position.
     pub(crate) fn one_height() -> [ProvenHeight; 1] {

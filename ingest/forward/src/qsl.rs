@@ -17,9 +17,8 @@ use base64::Engine as _;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
 use cybermesh_keys::{KeyRole, KeySet, Signer as _};
 use cybermesh_proto::keys::Algorithm;
+use cybermesh_service::time::utc_from_ms;
 use serde_json::{Value, json};
-
-use crate::json::utc_from_ms;
 
 pub use strict::{DEPTH_MAX, QslError, canonical, parse};
 

@@ -3,14 +3,12 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use cybermesh_client::{ProvenHeight, RowSource, Source, SourceError};
 use cybermesh_proto::Height;
 use cybermesh_proto::consensus::Decision;
 use tokio::sync::Mutex;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
-
-use crate::rows::RowSource;
-use crate::source::{ProvenHeight, Source, SourceError};
 
 /// The longest delay of a read by its changes.
 const CHANGES_TIMEOUT: Duration = Duration::from_secs(1);
@@ -102,12 +100,11 @@ impl<S: Source, R: RowSource> Source for WithChanges<S, R> {
 
 #[cfg(test)]
 mod tests {
+    use cybermesh_client::{Contents, RowChange, RowCursor, RowPage};
     use cybermesh_fixtures::fake;
     use tokio::sync::mpsc::{Receiver, Sender, channel};
 
     use super::*;
-    use crate::rows::{RowChange, RowCursor, RowPage};
-    use crate::source::Contents;
     use crate::task::tests::HEIGHTS;
 
     const TIMEOUT: Duration = Duration::from_secs(60);

@@ -5,14 +5,14 @@
 use std::cmp::Ordering;
 use std::time::Duration;
 
+use cybermesh_client::{ProvenHeight, Source, SourceError};
 use cybermesh_proto::Height;
 use cybermesh_proto::consensus::Decision;
+use cybermesh_service::time::now_ms;
 use tokio::time::timeout;
 
-use crate::clock::now_ms;
 use crate::metrics::Delay;
 use crate::sink::{Position, SinkError};
-use crate::source::{ProvenHeight, Source, SourceError};
 
 /// A batch ends before it exceeds one of these limits, which bound the work that a failure repeats. A height is never
 /// divided, so the limits of a block bound a batch of one height.

@@ -4,20 +4,20 @@ use std::collections::BTreeSet;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use cybermesh_client::ProvenHeight;
 use cybermesh_proto::Digest;
 use cybermesh_proto::consensus::Decision;
 use cybermesh_proto::merkle::{BlockTree, leaf_hash};
 use cybermesh_proto::message::leaf_bytes;
 use cybermesh_proto::message::pb::control::v1::{ControlRecord, Leaf};
+use cybermesh_service::time::now_ms;
 use prost::Message as _;
 use serde_json::Value;
 
-use crate::clock::now_ms;
 use crate::dead::DeadLetter;
 use crate::reader::time_ms;
 use crate::route::{Route, Routed};
 use crate::sink::{Record, RecordId};
-use crate::source::ProvenHeight;
 
 /// An outbound record within its height.
 #[derive(Clone)]
@@ -36,7 +36,7 @@ impl Origin<'_> {
 
     fn json(&self) -> Value {
         let mut json =
-            crate::json::record(self.decision.height, time_ms(self.decision), self.index, self.leaf);
+            cybermesh_api::json::record(self.decision.height, time_ms(self.decision), self.index, self.leaf);
         if let Some(path) = &self.path {
             let record = ControlRecord {
                 leaf: Some(self.leaf.clone()),

@@ -5,13 +5,14 @@
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 
+use cybermesh_client::{Source, SourceError};
+
 use crate::clock::{Timing, pause};
 use crate::dead::{DeadLetter, DeadLetterFile};
 use crate::files::SinkFiles;
 use crate::render::{render, render_again};
 use crate::route::Route;
 use crate::sink::{Batch, RecordId, Sink, SinkError};
-use crate::source::{Source, SourceError};
 
 /// The number of dead letters in one delivery. The file is rewritten after each.
 const BATCH_RECORDS_MAX: usize = 500;

@@ -1,7 +1,7 @@
 //! Decides whether a sink receives a record, at which destination and in which envelope. The module does no I/O.
 
-use cybermesh_ingest::gateway::Rule;
 use cybermesh_proto::event_type::is_covered;
+use cybermesh_service::mapping::Rule;
 use serde_json::Value;
 
 use crate::envelope::Envelope;

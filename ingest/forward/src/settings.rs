@@ -8,12 +8,13 @@ use std::path::{Path, PathBuf};
 
 use cybermesh_executor::chain::Topic;
 use cybermesh_executor::outbound;
-use cybermesh_ingest::gateway::Rule;
 use cybermesh_proto::event_type::is_type_pattern;
+use cybermesh_service::credentials::Access;
+use cybermesh_service::mapping::Rule;
 use serde::Deserialize;
 
 use crate::route::Selection;
-use crate::sinks::{Access, System};
+use crate::sinks::System;
 
 /// The limit on sinks, each of which takes a thread and a stream from a node.
 const SINKS_MAX: usize = 64;

@@ -3,10 +3,9 @@
 use std::fmt;
 use std::str::FromStr;
 
+use cybermesh_client::ProvenHeight;
 use cybermesh_proto::consensus::Decision;
 use cybermesh_proto::{Digest, Height};
-
-use crate::source::ProvenHeight;
 
 /// The newest height that a sink has delivered completely.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

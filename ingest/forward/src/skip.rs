@@ -5,7 +5,9 @@
 
 use std::{fs, io};
 
-use crate::files::{SinkFiles, replace};
+use cybermesh_service::files::{PRIVATE, replace_with_mode};
+
+use crate::files::SinkFiles;
 use crate::sink::RecordId;
 
 /// The file keeps the 10,000 IDs that were named last, which are several batches.
@@ -17,7 +19,7 @@ pub fn skip_records(files: &SinkFiles, ids: &[RecordId]) -> io::Result<()> {
     let mut listed = skipped_records(files)?;
     listed.extend(ids);
     let lines = listed.iter().skip(listed.len().saturating_sub(IDS_MAX)).map(|id| format!("{id}\n"));
-    replace(&files.path("skip"), lines.collect::<String>().as_bytes())
+    replace_with_mode(&files.path("skip"), lines.collect::<String>().as_bytes(), PRIVATE)
 }
 
 /// Returns the listed IDs. A missing file has none.

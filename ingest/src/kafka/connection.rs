@@ -16,7 +16,7 @@ use super::{KafkaError, REQUEST_TIMEOUT};
 const TRANSACTION_MS: &str = "60000";
 const DELIVERY_MS: &str = "50000";
 /// The retry backoff. The broker briefly refuses a new transaction while it completes the previous one.
-pub(super) const RETRY_BACKOFF_MS: &str = "10";
+pub const RETRY_BACKOFF_MS: &str = "10";
 /// The size of a consumer's prefetch queue. All partitions share the queue, so a larger one would delay the
 /// records of quiet partitions.
 const PREFETCH_KIB: &str = "1024";
@@ -56,7 +56,7 @@ impl Connection {
     }
 
     /// Returns a consumer configuration that never stores, commits or resets offsets automatically.
-    pub(super) fn consumer(&self, group: &str, committed_only: bool) -> ClientConfig {
+    pub fn consumer(&self, group: &str, committed_only: bool) -> ClientConfig {
         let mut config = self.client();
         config
             .set("group.id", group)
@@ -73,7 +73,7 @@ impl Connection {
 
     /// Returns a producer configuration. Among producers that share a `transactional_id`, only the most
     /// recently initialized producer can write.
-    pub(super) fn producer(&self, transactional_id: Option<&str>) -> ClientConfig {
+    pub fn producer(&self, transactional_id: Option<&str>) -> ClientConfig {
         let mut config = self.client();
         config
             .set("acks", "all")

@@ -14,34 +14,34 @@ mod anchors;
 mod connection;
 mod control;
 mod embedded;
-mod gateway;
 mod inbound;
 mod outbound;
 mod producer;
 mod reader;
 mod scan;
-mod text;
+pub mod text;
 mod topics;
 
 pub use acls::missing_acls;
-pub use connection::Connection;
+pub use connection::{Connection, RETRY_BACKOFF_MS};
 pub use control::{VerifyingConsumer, outcome};
 pub use embedded::{EmbeddedBroker, is_embedded};
-pub use gateway::{Gateway, GatewayError, GatewaySigner};
 pub use inbound::{InboundConsumer, InboundStats, Notification, SourceHandler};
 pub use outbound::Relay;
-pub use producer::Sender;
-pub use reader::{Polled, Reader};
+pub use producer::{Sender, await_deliveries, headers};
+pub use reader::{Polled, Reader, is_out_of_range, kafka_offset, kafka_partition, record, truncate_to_ms};
 pub use scan::{PartitionScan, purge, read_at, scan};
 pub use text::is_decoding_broker_text;
 pub use topics::{TopicSpec, ensure_topics};
 
 use std::time::Duration;
 
+use cybermesh_service::Failure;
+
 use crate::relay::StoreReadError;
 
 /// The timeout of one broker request. Retrying is up to the caller.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A failed broker request.
 #[derive(Clone, Debug, thiserror::Error)]
@@ -72,6 +72,15 @@ impl KafkaError {
         let Self::Client(error) = self else { return false };
         let code = error.rdkafka_error_code();
         matches!(code, Some(TopicAuthorizationFailed | UnknownTopic | UnknownTopicOrPartition))
+    }
+}
+
+impl From<KafkaError> for Failure {
+    fn from(error: KafkaError) -> Self {
+        Self::unhealthy(
+            error.to_string(),
+            "check --broker, --kafka-settings and the ACLs of the Kafka principal",
+        )
     }
 }
 

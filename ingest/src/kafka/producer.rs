@@ -153,7 +153,8 @@ impl<T: Send + Sync> Sender<T> {
     }
 }
 
-pub(super) fn headers(record: &Record) -> OwnedHeaders {
+/// Returns the headers of a record in the client's form.
+pub fn headers(record: &Record) -> OwnedHeaders {
     let headers = record.headers.iter();
     headers.fold(OwnedHeaders::new(), |all, (key, value)| all.insert(Header { key, value: value.as_ref() }))
 }
@@ -162,7 +163,7 @@ pub(super) fn headers(record: &Record) -> OwnedHeaders {
 const DELIVERY_POLL: Duration = Duration::from_millis(1);
 
 /// Waits until every sent record has a delivery report, or until `timeout` has passed.
-pub(super) fn await_deliveries<C: ProducerContext>(producer: &BaseProducer<C>, timeout: Duration) {
+pub fn await_deliveries<C: ProducerContext>(producer: &BaseProducer<C>, timeout: Duration) {
     let started = Instant::now();
     let mut open = producer.in_flight_count();
     while open > 0 && started.elapsed() < timeout {

@@ -151,11 +151,12 @@ impl Reader {
 }
 
 /// Rounds down to whole milliseconds, because the client would busy-wait for the remainder.
-pub(super) fn truncate_to_ms(wait: Duration) -> Duration {
+pub fn truncate_to_ms(wait: Duration) -> Duration {
     wait.saturating_sub(Duration::from_nanos((wait.subsec_nanos() % 1_000_000).into()))
 }
 
-pub(super) const fn is_out_of_range(code: RDKafkaErrorCode) -> bool {
+/// Returns whether the code reports an offset that the partition does not have.
+pub const fn is_out_of_range(code: RDKafkaErrorCode) -> bool {
     matches!(code, RDKafkaErrorCode::AutoOffsetReset | RDKafkaErrorCode::OffsetOutOfRange)
 }
 
@@ -177,15 +178,18 @@ fn list_at(tp: &TopicPartition, offset: u64) -> Result<TopicPartitionList, Error
     Ok(list)
 }
 
-pub(super) fn kafka_offset(offset: u64) -> Offset {
+/// Converts an offset to the client's type.
+pub fn kafka_offset(offset: u64) -> Offset {
     Offset::Offset(offset.try_into().unwrap_or(i64::MAX))
 }
 
-pub(super) fn kafka_partition(partition: u32) -> i32 {
+/// Converts a partition number to the client's type.
+pub fn kafka_partition(partition: u32) -> i32 {
     partition.try_into().unwrap_or(i32::MAX)
 }
 
-pub(super) fn record(message: &BorrowedMessage<'_>) -> Polled {
+/// Copies a polled message.
+pub fn record(message: &BorrowedMessage<'_>) -> Polled {
     let Some(topic) = text::topic_of(message) else { return Polled::Empty };
     let tp = TopicPartition { topic, partition: message.partition().try_into().unwrap_or(0) };
     let record = Record {

@@ -40,19 +40,23 @@ pub(super) fn headers(message: &BorrowedMessage<'_>) -> Vec<(String, Option<Vec<
     guarded(all).unwrap_or_default()
 }
 
-pub(super) fn topic_name(topic: &MetadataTopic) -> Option<&str> {
+/// Returns the name of a topic.
+pub fn topic_name(topic: &MetadataTopic) -> Option<&str> {
     guarded(|| topic.name())
 }
 
-pub(super) fn topic_of(message: &BorrowedMessage<'_>) -> Option<String> {
+/// Returns the topic of a record.
+pub fn topic_of(message: &BorrowedMessage<'_>) -> Option<String> {
     guarded(|| message.topic().to_owned())
 }
 
-pub(super) fn partition_of(entry: &TopicPartitionListElem<'_>) -> Option<TopicPartition> {
+/// Returns the partition of a list's entry.
+pub fn partition_of(entry: &TopicPartitionListElem<'_>) -> Option<TopicPartition> {
     let topic = guarded(|| entry.topic().to_owned())?;
     Some(TopicPartition { topic, partition: entry.partition().try_into().ok()? })
 }
 
-pub(super) fn metadata_of<'a>(entry: &'a TopicPartitionListElem<'_>) -> Option<&'a str> {
+/// Returns the metadata that was committed with an offset.
+pub fn metadata_of<'a>(entry: &'a TopicPartitionListElem<'_>) -> Option<&'a str> {
     guarded(|| entry.metadata())
 }

@@ -81,4 +81,3 @@ pub use handle::NetworkHandle;
 pub use peer::{KeyExchange, LinkError, LinkState, PeerRole, PeerState};
 pub use settings::{Member, PeerAddress, Settings};
 pub use start::start;
-pub use swarm_task::connection_limiter::address_range;

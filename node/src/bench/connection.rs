@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
+use cybermesh_api::pb;
+use cybermesh_client::{Client, ClientError};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, MissedTickBehavior, interval_at, timeout_at};
 use tokio_stream::wrappers::ReceiverStream;
 
 use super::Stats;
-use crate::api::pb;
-use crate::client::{Client, ClientError};
 
 /// Interval between checks for due events. The interval is small compared with any latency, yet costs little
 /// CPU.

@@ -3,16 +3,16 @@
 use std::thread::available_parallelism;
 use std::time::Duration;
 
+use cybermesh_client::{Backoff, Client};
 use cybermesh_proto::message::pb::event::v1::Event;
+use cybermesh_service::Failure;
+use cybermesh_service::time::now_ms;
 use futures::future::try_join_all;
 use tokio::time::Instant;
 
 use super::connection::{self, ScheduledEvent};
 use super::{CpuMeter, CpuTime, Process, Stats, cpu};
-use crate::cli::Failure;
-use crate::client::{Backoff, Client};
 use crate::produce::{BENCH_STREAM, Producer, SignatureMode};
-use crate::time::now_ms;
 
 /// Delay between signing and the first event, so that all connections are open.
 const START_DELAY: Duration = Duration::from_millis(500);

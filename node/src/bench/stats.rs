@@ -3,10 +3,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use cybermesh_api::pb;
 use cybermesh_proto::Code;
 use hdrhistogram::Histogram;
-
-use crate::api::pb;
 
 /// Latencies are capped at 10 minutes.
 const LATENCY_US_MAX: u64 = 600_000_000;

@@ -4,15 +4,16 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use clap::Args;
+use cybermesh_client::{Client, Cluster, Endpoint};
+use cybermesh_service::process::block_on;
+use cybermesh_service::{Exit, Failure};
 use hdrhistogram::Histogram;
 
-use super::failure::{Exit, Failure};
-use super::nodes::{Cluster, NodeArgs, block_on};
+use super::nodes::NodeArgs;
 use super::output::Answer;
 use super::passphrase::PassphraseFile;
 use super::rows::registered;
 use crate::bench::{Load, Process, Round, highest, round};
-use crate::client::{Client, Endpoint};
 use crate::produce::{BENCH_STREAM, Producer, SignatureMode};
 
 #[derive(Args)]

@@ -4,22 +4,23 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use clap::Args;
+use cybermesh_api::pb;
+use cybermesh_client::{Client, ClientError, Cluster, Endpoint};
 use cybermesh_executor::rows::{Space, ValidatorQuarantine, decode, keys};
 use cybermesh_proto::consensus::{Decision, ItemKind};
 use cybermesh_proto::event::SignedEvent;
 use cybermesh_proto::receipt::TxLeaf;
 use cybermesh_proto::{Code, Height, ValidatorIndex};
+use cybermesh_service::process::block_on;
+use cybermesh_service::time::{format_duration, now_ms, utc_from_ms};
+use cybermesh_service::{Exit, Failure};
 use futures::StreamExt as _;
 use futures::future::join_all;
 use futures::stream::FuturesUnordered;
 use tokio::time::{Instant, timeout_at};
 
-use super::failure::{Exit, Failure};
-use super::nodes::{Cluster, NodeArgs, as_of, block_on};
+use super::nodes::{NodeArgs, as_of};
 use super::output::{Answer, plural};
-use crate::api::pb;
-use crate::client::{Client, ClientError, Endpoint};
-use crate::time::{format_duration, now_ms, utc_from_ms};
 
 #[derive(Args)]
 pub(super) struct Block {

@@ -17,16 +17,15 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 
 use clap::Args;
+use cybermesh_client::Endpoints;
 use cybermesh_proto::Digest;
 use cybermesh_proto::genesis::Reach;
+use cybermesh_server::home::{CLIENT_TOKEN, ClusterPlan, FirstClient, NodePlan, ProducerPlan, write_cluster};
+use cybermesh_service::{Failure, files};
 
-use super::failure::Failure;
-use super::files;
 use super::init::write_endpoints;
 use super::nodes::read_token;
 use super::output::Answer;
-use crate::client::Endpoints;
-use crate::home::{CLIENT_TOKEN, ClusterPlan, FirstClient, NodePlan, ProducerPlan, write_cluster};
 
 /// The names of the nodes, which are also their host names and their volumes.
 const NODES: [&str; 4] = ["node-1", "node-2", "node-3", "node-4"];

@@ -5,13 +5,13 @@ use std::path::Path;
 
 use clap::{Args, Subcommand};
 use cybermesh_keys::Signer as _;
+use cybermesh_server::config::{Config, KEYS, Origin};
+use cybermesh_server::home::{Home, redacted};
+use cybermesh_service::Failure;
 use serde_json::{Map, Value, json};
 
-use super::failure::Failure;
 use super::node_home::NodeHome;
 use super::output::Answer;
-use crate::config::{Config, KEYS, Origin};
-use crate::home::{Home, redacted};
 
 #[derive(Subcommand)]
 pub(super) enum Command {

@@ -3,12 +3,12 @@
 use std::net::SocketAddr;
 
 use clap::Args;
+use cybermesh_server::console::Proxy;
+use cybermesh_service::Failure;
+use cybermesh_service::process::{block_on, shutdown_signal};
 
-use super::failure::Failure;
-use super::nodes::{NodeArgs, block_on};
+use super::nodes::NodeArgs;
 use super::output::{Answer, Format};
-use super::run::shutdown_signal;
-use crate::console::Proxy;
 
 #[derive(Args)]
 pub(super) struct Console {

@@ -6,14 +6,14 @@
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
+use cybermesh_server::config::Config;
+use cybermesh_service::time::{now_ms, utc_from_ms};
+use cybermesh_service::{Failure, files};
 use serde_json::{Value, json};
 
-use super::failure::Failure;
 use super::node_home::NodeHome;
 use super::output::Answer;
-use super::{config, doctor, files, health};
-use crate::config::Config;
-use crate::time::{now_ms, utc_from_ms};
+use super::{config, doctor, health};
 
 #[derive(Subcommand)]
 pub(super) enum Command {

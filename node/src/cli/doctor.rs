@@ -10,15 +10,16 @@ use std::time::Duration;
 
 use clap::Args;
 use cybermesh_ingest::kafka::is_embedded;
+use cybermesh_server::health::checks;
+use cybermesh_server::health::checks::{Check, SETTINGS, Severity};
+use cybermesh_server::health::home::HomeChecks;
+use cybermesh_server::home::Home;
+use cybermesh_service::{Exit, Failure};
 use serde::Deserialize;
 
-use super::failure::{Exit, Failure};
 use super::health;
 use super::node_home::NodeHome;
 use super::output::{Answer, plural};
-use crate::health::checks::{self, Check, SETTINGS, Severity};
-use crate::health::home::HomeChecks;
-use crate::home::Home;
 
 /// Timeout for a TCP connection to a peer.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);

@@ -3,20 +3,19 @@
 use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
+use cybermesh_client::{DRAFT_BYTES_MAX, Draft};
 use cybermesh_keys::{Fast, read_public_file};
 use cybermesh_proto::event::{Demand, SignedEvent, Signer};
 use cybermesh_proto::keys::Algorithm;
 use cybermesh_proto::limits::{EVENT_BYTES_MAX, SIGNED_EVENT_OVERHEAD_MAX};
 use cybermesh_proto::message::pb::event::v1::{Event, Tlp};
+use cybermesh_service::time::utc_from_ms;
+use cybermesh_service::{Failure, files};
 
-use super::draft::{DRAFT_BYTES_MAX, Draft};
-use super::failure::Failure;
-use super::files;
 use super::operator;
 use super::outcome;
 use super::output::{Answer, plural};
 use super::passphrase::PassphraseFile;
-use crate::time::utc_from_ms;
 
 /// Maximum size of a record on `ai.*`.
 const RECORD_BYTES_MAX: usize = EVENT_BYTES_MAX + SIGNED_EVENT_OVERHEAD_MAX;

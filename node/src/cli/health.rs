@@ -5,12 +5,12 @@ use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
 
 use clap::Args;
+use cybermesh_server::config::Config;
+use cybermesh_service::{Exit, Failure};
 use serde_json::Value;
 
-use super::failure::{Exit, Failure};
 use super::node_home::NodeHome;
 use super::output::Answer;
-use crate::config::Config;
 
 /// Timeout for the admin port, which answers without disk access.
 const TIMEOUT: Duration = Duration::from_secs(3);

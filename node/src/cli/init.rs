@@ -4,21 +4,20 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use clap::{Args, ValueEnum};
+use cybermesh_client::{Endpoint, Endpoints};
 use cybermesh_proto::genesis::Reach;
 use cybermesh_proto::keys::Scheme;
 use cybermesh_proto::limits::GENESIS_BYTES_MAX;
-
-use super::failure::Failure;
-use super::files;
-use super::nodes::parse_genesis;
-use super::output::Answer;
-use super::passphrase::{PassphraseFile, new_protection};
-use crate::client::{Endpoint, Endpoints};
-use crate::config::{Host, Setting as _};
-use crate::home::{
+use cybermesh_server::config::{Host, Setting as _};
+use cybermesh_server::home::{
     Administrators, CLIENT_TOKEN, Cluster, ClusterPlan, FirstClient, JoinPlan, KeyProtection, NodePlan,
     OPERATOR_KEY, ProducerPlan, make_cluster, make_joining,
 };
+use cybermesh_service::{Failure, files};
+
+use super::nodes::parse_genesis;
+use super::output::Answer;
+use super::passphrase::{PassphraseFile, new_protection};
 
 #[derive(Args)]
 pub(super) struct Init {

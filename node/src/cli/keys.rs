@@ -6,13 +6,13 @@ use std::path::PathBuf;
 use clap::{Args, Subcommand, ValueEnum};
 use cybermesh_keys::{KeyRole, PublicKeys, read_public_file};
 use cybermesh_proto::keys::Algorithm;
+use cybermesh_server::home::{Authority, KeyProtection, new_keys};
+use cybermesh_service::Failure;
 use serde_json::Value;
 
-use super::failure::Failure;
 use super::gov::{self, Proposed};
 use super::output::Answer;
 use super::passphrase::PassphraseFile;
-use crate::home::{Authority, KeyProtection, new_keys};
 
 #[derive(Subcommand)]
 pub(super) enum Command {

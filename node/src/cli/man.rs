@@ -3,8 +3,8 @@
 use std::path::PathBuf;
 
 use clap::{Arg, Args, Command};
+use cybermesh_service::Failure;
 
-use super::failure::Failure;
 use super::output::Answer;
 
 #[derive(Args)]

@@ -13,10 +13,7 @@ mod console;
 mod debug;
 mod dlq;
 mod doctor;
-mod draft;
 mod event;
-mod failure;
-mod files;
 mod forward;
 mod gateway;
 mod gov;
@@ -41,11 +38,10 @@ mod snapshot;
 mod state;
 mod verify;
 
-pub(crate) use failure::{EXIT_CLOSED_PIPE, Failure};
-
 use std::process::ExitCode;
 
 use clap::{CommandFactory as _, Parser, Subcommand};
+use cybermesh_service::files;
 
 use output::Format;
 

@@ -5,8 +5,7 @@
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-
-use super::failure::Failure;
+use cybermesh_service::Failure;
 
 /// Maximum number of folder entries searched for homes, eight times the size of the largest cluster.
 const ENTRIES_MAX: usize = 1024;

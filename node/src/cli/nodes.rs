@@ -5,16 +5,14 @@
 use std::path::{Path, PathBuf};
 
 use clap::Args;
+use cybermesh_client::{Channels, Cluster, Endpoint, Endpoints};
 use cybermesh_ingest::kafka::Connection;
 use cybermesh_proto::consensus::Decision;
-use cybermesh_proto::{ChainId, Code, Digest};
-
-use super::failure::Failure;
-use super::files;
-use crate::api::TlsSettings;
-use crate::client::{Channels, Client, ClientError, Endpoint, Endpoints};
-use crate::home::CLIENT_TOKEN;
-use crate::time::{format_duration, now_ms, utc_from_ms};
+use cybermesh_proto::{ChainId, Digest};
+use cybermesh_server::home::CLIENT_TOKEN;
+use cybermesh_service::time::{format_duration, now_ms, utc_from_ms};
+use cybermesh_service::tls::TlsSettings;
+use cybermesh_service::{Failure, files};
 
 /// Options that select nodes. The defaults come from `endpoints.json` in $CYBERMESH_HOME or in the working
 /// directory.
@@ -48,19 +46,6 @@ const TOKEN_BYTES_MAX: usize = 16 * 1024;
 /// Reads the token in a file, without the surrounding white space.
 pub(super) fn read_token(file: &Path) -> Result<String, Failure> {
     Ok(String::from_utf8_lossy(&files::read(file, TOKEN_BYTES_MAX)?).trim().to_owned())
-}
-
-/// The addresses and connection settings of a cluster.
-pub(crate) struct Cluster {
-    /// The genesis hash.
-    pub(crate) chain: ChainId,
-    /// The folder of endpoints.json, or the working directory if no such file exists.
-    pub(crate) folder: PathBuf,
-    /// The nodes to query. The list is never empty.
-    pub(crate) nodes: Vec<Endpoint>,
-    /// The Kafka brokers listed in endpoints.json.
-    pub(crate) brokers: Vec<String>,
-    pub(crate) channels: Channels,
 }
 
 impl NodeArgs {
@@ -145,46 +130,6 @@ impl NodeArgs {
         let files = self.tls_certificate.clone().zip(self.tls_key.clone()).zip(self.tls_authority.clone());
         files.map(|((certificate, key), authority)| TlsSettings { certificate, key, authority })
     }
-}
-
-impl Cluster {
-    /// Connects to the first reachable node. An invalid reply is reported as an error, and is not hidden by
-    /// trying the next node.
-    pub(crate) async fn client(&self) -> Result<Client, Failure> {
-        self.query(async |client| Ok(client)).await
-    }
-
-    /// Runs `query` on the first reachable node that has neither halted nor pruned the data.
-    pub(super) async fn query<T>(
-        &self,
-        query: impl AsyncFn(Client) -> Result<T, Failure>,
-    ) -> Result<T, Failure> {
-        let mut unreachable = None;
-        let mut pruned = None;
-        for node in &self.nodes {
-            match Client::connect(&self.channels, node, self.chain).await {
-                Err(error) if error.is_outage() => unreachable = Some(error),
-                client => match query(client?).await {
-                    Err(failure) if failure.refusal_code() == Some(Code::ApiPruned) => pruned = Some(failure),
-                    Err(failure) if failure.refusal_code() == Some(Code::NodeHalted) => {
-                        pruned = pruned.or(Some(failure))
-                    }
-                    result => return result,
-                },
-            }
-        }
-        let no_nodes =
-            || ClientError::Unreachable { node: "the cluster".into(), cause: "no node is configured".into() };
-        Err(pruned.unwrap_or_else(|| unreachable.unwrap_or_else(no_nodes).into()))
-    }
-}
-
-/// Runs a future to completion on a new single-threaded runtime.
-pub(super) fn block_on<T>(work: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    runtime
-        .map_err(|error| Failure::file(Path::new("cannot start the async runtime"), &error))?
-        .block_on(work)
 }
 
 /// Formats the height, time and age of a decision. The age matters because no proof excludes a newer

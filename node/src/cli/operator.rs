@@ -6,25 +6,26 @@
 use std::path::PathBuf;
 
 use clap::{Args, ValueEnum};
+use cybermesh_client::{Client, Cluster};
 use cybermesh_executor::rows::{Origin, RuleAction, keys};
 use cybermesh_executor::subject::Subject;
 use cybermesh_proto::Code;
 use cybermesh_proto::consensus::ItemKind;
 use cybermesh_proto::message::pb::event::v1::{Event, RuleRequest};
 use cybermesh_proto::message::{RULE_REQUEST_TYPE, rule_request};
+use cybermesh_server::home::OPERATOR_KEY;
+use cybermesh_service::Failure;
+use cybermesh_service::process::block_on;
+use cybermesh_service::time::{format_duration, now_ms};
 use prost::Message as _;
 
-use super::failure::Failure;
-use super::nodes::{Cluster, NodeArgs, block_on};
+use super::nodes::NodeArgs;
 use super::outcome;
 use super::output::Answer;
 use super::passphrase::PassphraseFile;
 use super::rows::{next_seq, parameters, registered};
 use super::rule_rows::{Target, strongest};
-use crate::client::Client;
-use crate::home::OPERATOR_KEY;
 use crate::produce::{OPERATOR_STREAM, Producer};
-use crate::time::{format_duration, now_ms};
 
 /// Maximum number of sequence numbers tried for one event. Up to 8 commands can therefore use one key
 /// concurrently.
@@ -35,7 +36,7 @@ pub(super) struct Create {
     #[command(flatten)]
     request: Request,
     /// Lifetime of the rule, such as 90s, 30m, 12h or 7d.
-    #[arg(long, default_value = "1h", value_parser = crate::time::duration_ms)]
+    #[arg(long, default_value = "1h", value_parser = cybermesh_service::time::duration_ms)]
     ttl: u64,
     /// Priority from 0 to 1000. The higher priority wins, and deny wins a tie. Automatic rules have priority
     /// 100 by default.

@@ -5,22 +5,22 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
+use cybermesh_client::{Client, Cluster, ProvenItem, Sent, send};
 use cybermesh_executor::score::{ReviewStatus as FindingVerdict, decayed};
 use cybermesh_executor::subject::Subject;
 use cybermesh_proto::consensus::{Item, ItemKind};
 use cybermesh_proto::event::SignedEvent;
 use cybermesh_proto::limits::ITEM_BYTES_MAX;
 use cybermesh_proto::{Class, Code, Digest, ItemId, Refusal};
+use cybermesh_service::process::block_on;
+use cybermesh_service::time::utc_from_ms;
+use cybermesh_service::{Exit, Failure, files};
 use cybermesh_verify::Assurance;
 
 use super::dlq;
-use super::failure::{Exit, Failure};
-use super::files;
-use super::nodes::{BrokerArgs, Cluster, NodeArgs, block_on};
+use super::nodes::{BrokerArgs, NodeArgs};
 use super::output::Answer;
 use super::rows::{Score, format_bp, scores};
-use crate::client::{Client, ProvenItem, Sent, send};
-use crate::time::utc_from_ms;
 
 /// `--within` is capped at one year, so that the deadline cannot overflow the clock.
 const WITHIN_S_MAX: u64 = 365 * 86_400;
@@ -216,7 +216,7 @@ pub(super) async fn find(client: &mut Client, id: ItemId) -> Result<ProvenItem, 
 fn no_outcome(client: &Client, id: ItemId) -> Failure {
     let note = format!("{} has no certified outcome for {id}", client.name());
     let refusal = Refusal::new(Code::ApiNotFound, note);
-    crate::client::ClientError::Refused { node: client.name().to_owned(), refusal }.into()
+    cybermesh_client::ClientError::Refused { node: client.name().to_owned(), refusal }.into()
 }
 
 pub(super) fn identity(text: &str) -> Result<ItemId, Failure> {

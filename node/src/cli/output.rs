@@ -5,9 +5,9 @@ use std::process::ExitCode;
 
 use clap::ValueEnum;
 use cybermesh_proto::Code;
+use cybermesh_service::logs::{self, Levels, LogFormat};
+use cybermesh_service::{Exit, Failure};
 use serde_json::{Map, Value, json};
-
-use super::failure::{Exit, Failure};
 
 /// Output format.
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -198,6 +198,26 @@ pub(super) fn plural(count: impl std::fmt::Display, noun: &str) -> String {
     let count = count.to_string();
     let suffix = if count == "1" { "" } else { "s" };
     format!("{count} {noun}{suffix}")
+}
+
+/// The option of the programs that write a log instead of an answer.
+#[derive(clap::Args)]
+pub(super) struct LogArgs {
+    /// Log level: `error`, `warn`, `info` or `debug`.
+    #[arg(long, default_value = "info", value_name = "LEVEL")]
+    log: String,
+}
+
+impl LogArgs {
+    pub(super) fn start(&self) -> Result<(), Failure> {
+        let Some(levels) = Levels::from_text(&self.log) else {
+            return Err(Failure::usage(
+                format!("invalid log level {}", self.log),
+                "use error, warn, info or debug",
+            ));
+        };
+        Ok(logs::start(&levels, LogFormat::Json)?)
+    }
 }
 
 #[cfg(test)]

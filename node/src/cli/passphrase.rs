@@ -4,10 +4,8 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use cybermesh_keys::{KeySet, Signer as _};
-
-use super::failure::Failure;
-use super::files;
-use crate::home::{KeyProtection, open_keys};
+use cybermesh_server::home::{KeyProtection, open_keys};
+use cybermesh_service::{Failure, files};
 
 /// Minimum passphrase length in characters. No key derivation makes a shorter passphrase safe.
 const PASSPHRASE_MIN: usize = 12;

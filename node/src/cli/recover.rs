@@ -9,15 +9,14 @@ use cybermesh_proto::consensus::ValidatorSet;
 use cybermesh_proto::genesis::TrustedGenesis;
 use cybermesh_proto::limits::GENESIS_BYTES_MAX;
 use cybermesh_proto::wire::encode_canonical;
+use cybermesh_server::home::{continued_genesis, install_continued};
+use cybermesh_service::{Failure, files};
 
-use super::failure::Failure;
-use super::files;
 use super::init::pairs;
 use super::node_home::NodeHome;
 use super::nodes::{as_of, parse_genesis};
 use super::output::Answer;
 use super::snapshot::Progress;
-use crate::home::{continued_genesis, install_continued};
 
 #[derive(Args)]
 pub(super) struct Recover {

@@ -4,6 +4,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::path::Path;
 
+use cybermesh_client::{Client, ClientError, ProvenRow};
 use cybermesh_executor::parameters::Parameters;
 use cybermesh_executor::rows::{KeyRow, Row, Space, Stream, decode, keys};
 use cybermesh_executor::score::{ReviewStatus as FindingVerdict, ScoreRow};
@@ -12,10 +13,9 @@ use cybermesh_keys::{KeySet, Signer as _};
 use cybermesh_proto::access::{ADMINISTRATOR, ALL_TENANTS};
 use cybermesh_proto::consensus::Decision;
 use cybermesh_proto::{Code, Refusal};
+use cybermesh_service::Failure;
 
-use super::failure::Failure;
 use super::nodes::as_of;
-use crate::client::{Client, ClientError, ProvenRow};
 use crate::produce::Producer;
 
 pub(super) fn read<R: Row>(value: &[u8]) -> Result<R, Failure> {

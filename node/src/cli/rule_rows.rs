@@ -1,14 +1,13 @@
 //! Parses the subject of a `rule` command, and decodes, ranks and formats rules.
 
 use clap::Args;
+use cybermesh_client::Client;
 use cybermesh_executor::rows::{Origin, RuleRow, decode};
 use cybermesh_executor::subject::Subject;
 use cybermesh_proto::state_proof::StateProof;
 use cybermesh_proto::{Code, Refusal};
-
-use super::failure::Failure;
-use crate::client::Client;
-use crate::time::{format_duration, utc_from_ms};
+use cybermesh_service::Failure;
+use cybermesh_service::time::{format_duration, utc_from_ms};
 
 #[derive(Args)]
 pub(super) struct Target {

@@ -1,6 +1,7 @@
 //! `cybermesh rule`: lists the active rules, and explains why a subject is blocked.
 
 use clap::{Args, Subcommand};
+use cybermesh_client::{Client, ClientError};
 use cybermesh_executor::protected::Protected;
 use cybermesh_executor::rows::{Origin, RuleAction, RuleRow, Space, keys};
 use cybermesh_executor::score::Corroboration;
@@ -8,16 +9,16 @@ use cybermesh_executor::subject::Subject;
 use cybermesh_proto::access::ALL_TENANTS;
 use cybermesh_proto::consensus::Decision;
 use cybermesh_proto::{Code, ItemId, Refusal};
+use cybermesh_service::Failure;
+use cybermesh_service::process::block_on;
+use cybermesh_service::time::utc_from_ms;
 
-use super::failure::Failure;
-use super::nodes::{NodeArgs, as_of, block_on};
+use super::nodes::{NodeArgs, as_of};
 use super::operator;
 use super::outcome::event_of;
 use super::output::{Answer, plural};
 use super::rows::{Score, format_bp, require_rules, scores, verdict_label};
 use super::rule_rows::{Target, creator, line, reason, rule, scope_label, subject_label, until};
-use crate::client::{Client, ClientError};
-use crate::time::utc_from_ms;
 
 #[derive(Subcommand)]
 pub(super) enum Command {

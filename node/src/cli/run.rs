@@ -1,6 +1,5 @@
 //! `cybermesh start` and `cybermesh dev`: runs a node or a local cluster until a shutdown signal arrives.
 
-use std::io::Read as _;
 use std::os::unix::process::CommandExt as _;
 use std::path::PathBuf;
 use std::process::Command;
@@ -9,17 +8,16 @@ use std::time::{Duration, Instant};
 use clap::Args;
 use cybermesh_ingest::kafka::{EmbeddedBroker, KafkaError};
 use cybermesh_proto::Code;
-use tokio::signal::unix::{SignalKind, signal};
+use cybermesh_server::run::{ExitReason, start};
+use cybermesh_service::process::{runtime, shutdown_signal};
+use cybermesh_service::{Failure, SetupError};
 use tokio::time::interval;
 
-use super::failure::Failure;
 use super::init::BusArg;
 use super::node_home::NodeHome;
 use super::output::Answer;
-use crate::SetupError;
 use crate::local::{LocalCluster, demo};
 use crate::produce::SignatureMode;
-use crate::run::{ExitReason, runtime_threads, start};
 
 /// Time to wait for new nodes to become ready.
 const READY_TIMEOUT: Duration = Duration::from_secs(60);
@@ -265,40 +263,4 @@ fn check_alive(cluster: &mut LocalCluster) -> Result<(), SetupError> {
     let last = log_file.lines().rev().take(4).collect::<Vec<_>>();
     let last = last.into_iter().rev().collect::<Vec<_>>().join("\n");
     Err(SetupError::new(Code::NodeHalted, format!("node {} exited ({status})", index + 1), last))
-}
-
-/// Waits for Ctrl-C, SIGTERM or, if `with_parent` is set, the end of standard input.
-///
-/// The call itself installs the SIGTERM handler, so the future also sees a signal from before its first poll.
-pub(super) fn shutdown_signal(with_parent: bool) -> impl Future<Output = ()> {
-    let mut sigterm = signal(SignalKind::terminate()).ok();
-    let sigterm = async move {
-        match &mut sigterm {
-            Some(signal) => drop(signal.recv().await),
-            None => std::future::pending().await,
-        }
-    };
-    let parent = async move {
-        if !with_parent {
-            return std::future::pending().await;
-        }
-        let ended = tokio::task::spawn_blocking(|| {
-            // The parent never writes, so a byte or an error also counts as the end.
-            std::io::stdin().read(&mut [0]).unwrap_or_default()
-        });
-        ended.await.map(drop).unwrap_or_default();
-    };
-    async {
-        tokio::select! {
-            _ = tokio::signal::ctrl_c() => {}
-            () = sigterm => {}
-            () = parent => {}
-        }
-    }
-}
-
-pub(super) fn runtime() -> Result<tokio::runtime::Runtime, Failure> {
-    let runtime =
-        tokio::runtime::Builder::new_multi_thread().worker_threads(runtime_threads()).enable_all().build();
-    runtime.map_err(|error| Failure::file(std::path::Path::new("cannot start the async runtime"), &error))
 }

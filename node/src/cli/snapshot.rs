@@ -5,21 +5,22 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use clap::Subcommand;
+use cybermesh_api::pb;
+use cybermesh_client::ClientError;
 use cybermesh_proto::snapshot::{PartRequest, SnapshotPiece};
 use cybermesh_proto::wire::{Wire as _, decode_canonical};
 use cybermesh_proto::{ChainId, Refusal};
+use cybermesh_server::home::Home;
+use cybermesh_server::snapshot::{SnapshotFile, SnapshotWriter, check_part};
+use cybermesh_service::Failure;
+use cybermesh_service::process::block_on;
 use cybermesh_verify::{HeadVerifier, PureRust, VerifiedHead, VerifiedPart};
 use tokio::time::timeout;
 use tonic::Streaming;
 
-use super::failure::Failure;
 use super::node_home::NodeHome;
-use super::nodes::{NodeArgs, as_of, block_on, parse_genesis};
+use super::nodes::{NodeArgs, as_of, parse_genesis};
 use super::output::Answer;
-use crate::api::pb;
-use crate::client::ClientError;
-use crate::home::Home;
-use crate::snapshot::{SnapshotFile, SnapshotWriter, check_part};
 
 /// The command gives up when a node sends no piece for 60 s.
 const PIECE_TIMEOUT: Duration = Duration::from_secs(60);

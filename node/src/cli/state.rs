@@ -1,19 +1,19 @@
 //! `cybermesh state get`: verifies and prints one row of the state.
 
 use clap::{Args, Subcommand};
+use cybermesh_client::{Client, ProvenRow};
 use cybermesh_executor::parameters::Parameters;
-use cybermesh_executor::rows::{Conduct, EpochRow, KeyRow, Stream, keys};
+use cybermesh_executor::rows::{Conduct, EpochRow, KeyRow, RowName, Stream, keys};
 use cybermesh_executor::score::ScoreRow;
 use cybermesh_executor::subject::Subject;
 use cybermesh_proto::wire::encode_canonical;
+use cybermesh_service::process::block_on;
+use cybermesh_service::time::format_duration;
+use cybermesh_service::{Exit, Failure};
 
-use super::failure::{Exit, Failure};
-use super::nodes::{NodeArgs, as_of, block_on};
+use super::nodes::{NodeArgs, as_of};
 use super::output::Answer;
 use super::rows::{Score, format_bp, parameters, read, scores, verdict_label};
-use crate::chain::RowName;
-use crate::client::{Client, ProvenRow};
-use crate::time::format_duration;
 
 #[derive(Subcommand)]
 pub(super) enum Command {

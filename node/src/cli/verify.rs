@@ -9,17 +9,16 @@ use cybermesh_proto::ChainId;
 use cybermesh_proto::hash::sha256;
 use cybermesh_proto::limits::RECEIPT_BYTES_MAX;
 use cybermesh_proto::wire::Wire as _;
+use cybermesh_server::console::verify_page;
+use cybermesh_service::time::utc_from_ms;
+use cybermesh_service::{Exit, Failure, files};
 use cybermesh_verify::{
     Assurance, EpochMemory, ProducerCheck, PureRust, Trust, VerifiedReceipt, verify_receipt,
 };
 
-use super::failure::{Exit, Failure};
-use super::files;
 use super::nodes::parse_genesis;
 use super::output::Answer;
 use super::records::{self, Records};
-use crate::console::verify_page;
-use crate::time::utc_from_ms;
 
 #[derive(Subcommand)]
 pub(super) enum Command {

@@ -6,16 +6,17 @@ use std::net::{Ipv4Addr, TcpListener};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 
+use cybermesh_api::pb;
+use cybermesh_client::{Channels, Client, Endpoint, Endpoints};
 use cybermesh_ingest::kafka::{Connection, EmbeddedBroker};
 use cybermesh_proto::event::Demand;
 use cybermesh_proto::genesis::{Reach, TrustedGenesis};
 use cybermesh_proto::{ChainId, Code};
+use cybermesh_server::bus::{inbound_topics, outbound_topics};
+use cybermesh_server::home::{Cluster, ClusterPlan, NodePlan, ProducerPlan, make_cluster};
+use cybermesh_service::SetupError;
+use cybermesh_service::tls::TlsSettings;
 
-use crate::SetupError;
-use crate::api::{TlsSettings, pb};
-use crate::bus::{inbound_topics, outbound_topics};
-use crate::client::{Channels, Client, Endpoint, Endpoints};
-use crate::home::{Cluster, ClusterPlan, NodePlan, ProducerPlan, make_cluster};
 use crate::produce::SignatureMode;
 
 /// The file in a node's home that receives the node's output.
@@ -73,7 +74,7 @@ impl LocalCluster {
             what: "the client certificate cannot be used".into(),
             refusal,
         })?;
-        let node = |created: crate::home::CreatedNode| LocalNode {
+        let node = |created: cybermesh_server::home::CreatedNode| LocalNode {
             plan: created.node,
             home: created.home,
             starts: 0,

@@ -8,18 +8,18 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
+use cybermesh_client::Client;
 use cybermesh_executor::rows::{Stream, decode, keys};
 use cybermesh_keys::Signer as _;
 use cybermesh_proto::{Code, ItemId, Kid, Refusal};
+use cybermesh_server::home::open_keys;
+use cybermesh_service::SetupError;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::interval;
 
 use super::LocalCluster;
 use super::demo_load::{Counters, stream};
-use crate::SetupError;
-use crate::client::Client;
-use crate::home::open_keys;
 use crate::produce::{DEMO_STREAM, Producer};
 
 /// The attacker's address, from a range reserved for documentation.

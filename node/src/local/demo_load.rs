@@ -12,12 +12,12 @@ use cybermesh_proto::consensus::ItemKind;
 use cybermesh_proto::genesis::TrustedGenesis;
 use cybermesh_proto::message::pb::event::v1::Event;
 use cybermesh_proto::{Code, ItemId};
+use cybermesh_service::SetupError;
+use cybermesh_service::time::now_ms;
 use cybermesh_verify::{RecordStatus, Topics};
 use tokio::sync::watch;
 
-use crate::SetupError;
 use crate::produce::{DEMO_STREAM, Producer};
-use crate::time::now_ms;
 
 /// The topic that receives the findings.
 const TOPIC: &str = "ai.anomalies.v1";

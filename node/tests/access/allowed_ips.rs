@@ -5,13 +5,13 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::time::Duration;
 
-use cybermesh::home::ClusterPlan;
 use cybermesh::local::{LocalCluster, free_ports};
+use cybermesh_server::home::ClusterPlan;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpSocket;
 use tokio::time::{interval, timeout};
 
-use crate::client::{Client, TIMEOUT};
+use crate::access::client::{Client, TIMEOUT};
 
 /// Sends a request from `127.0.0.HOST`, and returns whether the port sends anything.
 async fn is_answered(host: u8, port: SocketAddr, request: &[u8]) -> bool {

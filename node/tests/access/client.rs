@@ -8,9 +8,10 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use cybermesh::api::pb::node_client::NodeClient;
-use cybermesh::api::{TlsSettings, pb};
-use cybermesh::client::{Channels, connect};
+use cybermesh_api::pb;
+use cybermesh_api::pb::node_client::NodeClient;
+use cybermesh_client::{Channels, connect};
+use cybermesh_service::tls::TlsSettings;
 use prost::Message as _;
 use rustls::crypto::aws_lc_rs;
 use rustls::pki_types::pem::PemObject as _;

@@ -4,18 +4,19 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use cybermesh::access::AccessSettings;
-use cybermesh::api::pb::node_client::NodeClient;
-use cybermesh::api::{Shared, pb};
-use cybermesh::audit::Recorder;
-use cybermesh::config::{KeyExchange, PqcMode};
+use cybermesh_api::pb;
+use cybermesh_api::pb::node_client::NodeClient;
+use cybermesh_server::access::AccessSettings;
+use cybermesh_server::api::Shared;
+use cybermesh_server::audit::Recorder;
+use cybermesh_service::tls::{KeyExchange, PqcMode};
 use prometheus::{Registry, TextEncoder};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::task::yield_now;
 use tokio::time::{interval, timeout};
 
-use crate::client::{Client, Grpc, NO_CREDENTIAL, OK, TIMEOUT, answer};
-use crate::server::{Authority, frozen, serve, serve_with, settings};
+use crate::access::client::{Client, Grpc, NO_CREDENTIAL, OK, TIMEOUT, answer};
+use crate::access::server::{Authority, frozen, serve, serve_with, settings};
 use crate::test_node::Node;
 use crate::test_node::rights::{grant, principal, revoke};
 

@@ -7,18 +7,18 @@ use axum::Router;
 use axum::http::{HeaderMap, header};
 use axum::response::Html;
 use axum::routing::get;
-use cybermesh::access::AccessSettings;
-use cybermesh::console::verify_page;
 use cybermesh_proto::hash::sha256;
+use cybermesh_server::access::AccessSettings;
+use cybermesh_server::console::verify_page;
 use tempfile::TempDir;
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::process::{Child, Command};
 use tokio::time::timeout;
 
-use crate::client::{BAD_TOKEN, Client, NO_CREDENTIAL, NO_PERMISSION, OK, TIMEOUT};
+use crate::access::client::{BAD_TOKEN, Client, NO_CREDENTIAL, NO_PERMISSION, OK, TIMEOUT};
+use crate::access::server::{Authority, frozen, serve, settings};
 use crate::common::run;
-use crate::server::{Authority, frozen, serve, settings};
 use crate::test_node::Node;
 use crate::test_node::rights::{principal, unlimited};
 

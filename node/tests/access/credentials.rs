@@ -2,16 +2,18 @@
 
 use std::num::NonZeroU32;
 
-use cybermesh::access::{AccessSettings, api_key};
-use cybermesh::api::pb;
-use cybermesh::api::pb::node_client::NodeClient;
+use cybermesh_api::pb;
+use cybermesh_api::pb::node_client::NodeClient;
 use cybermesh_engine::NodeState;
 use cybermesh_proto::wire::Text;
+use cybermesh_server::access::{AccessSettings, api_key};
 use serde_json::json;
 
-use crate::client::{BAD_KEY, BAD_TOKEN, NO_CONNECTION, NO_CREDENTIAL, NO_PERMISSION, OK, REVOKED, answer};
-use crate::log::{expect_line, serve_with_log};
-use crate::server::{AFTER_BLOCKS_S, Authority, now_s, serve, settings};
+use crate::access::client::{
+    BAD_KEY, BAD_TOKEN, NO_CONNECTION, NO_CREDENTIAL, NO_PERMISSION, OK, REVOKED, answer,
+};
+use crate::access::log::{expect_line, serve_with_log};
+use crate::access::server::{AFTER_BLOCKS_S, Authority, now_s, serve, settings};
 use crate::test_node::Node;
 use crate::test_node::rights::{grant, key_principal, principal, revoke, unlimited};
 

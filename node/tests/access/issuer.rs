@@ -6,14 +6,14 @@ use axum::Router;
 use axum::routing::get;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use cybermesh::access::AccessSettings;
+use cybermesh_server::access::AccessSettings;
 use jsonwebtoken::{Algorithm, EncodingKey, crypto};
 use rcgen::KeyPair;
 use serde_json::{Value, json};
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 
-use crate::server::{BEFORE_BLOCKS_S, now_s, settings};
+use crate::access::server::{BEFORE_BLOCKS_S, now_s, settings};
 
 pub struct Issuer {
     pub url: String,

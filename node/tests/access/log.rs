@@ -2,17 +2,18 @@
 
 use std::path::Path;
 
-use cybermesh::access::AccessSettings;
-use cybermesh::api::{Shared, pb};
-use cybermesh::audit::{Log, Recorder, Rotation, run_writer};
+use cybermesh_api::pb;
+use cybermesh_server::access::AccessSettings;
+use cybermesh_server::api::Shared;
+use cybermesh_server::audit::{Log, Recorder, Rotation, run_writer};
 use prometheus::Registry;
 use serde_json::{Value, json};
 use tokio::sync::watch;
 use tokio::time::{interval, timeout};
 
-use crate::client::{BAD_TOKEN, Client, EXPIRED, NO_PERMISSION, OK, TIMEOUT};
-use crate::issuer::Issuer;
-use crate::server::{now_s, serve_with, settings};
+use crate::access::client::{BAD_TOKEN, Client, EXPIRED, NO_PERMISSION, OK, TIMEOUT};
+use crate::access::issuer::Issuer;
+use crate::access::server::{now_s, serve_with, settings};
 use crate::test_node::Node;
 use crate::test_node::rights::grant;
 

@@ -1,14 +1,14 @@
 //! Logins with JWTs: groups, forged tokens, revocation and an unreachable issuer. `make keycloak` repeats the main
 //! cases with a real issuer, and adds the rotation of its keys.
 
-use cybermesh::access::AccessSettings;
 use cybermesh_proto::message::pb::control::v1::SetPrincipal;
+use cybermesh_server::access::AccessSettings;
 use jsonwebtoken::{Algorithm, EncodingKey};
 use serde_json::json;
 
-use crate::client::{BAD_TOKEN, EXPIRED, NO_PERMISSION, OK, REVOKED};
-use crate::issuer::{Issuer, signed, unsigned};
-use crate::server::{AFTER_BLOCKS_S, now_s, serve};
+use crate::access::client::{BAD_TOKEN, EXPIRED, NO_PERMISSION, OK, REVOKED};
+use crate::access::issuer::{Issuer, signed, unsigned};
+use crate::access::server::{AFTER_BLOCKS_S, now_s, serve};
 use crate::test_node::Node;
 use crate::test_node::rights::{grant, principal, revoke, set_principal};
 

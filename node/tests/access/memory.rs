@@ -9,15 +9,15 @@ use std::time::Duration;
 
 use axum::body::{Body, Bytes, to_bytes};
 use axum::http::{Request, Response};
-use cybermesh::SetupError;
-use cybermesh::api::pb;
-use cybermesh::client::{Channels, send};
-use cybermesh::home::{ClusterPlan, ProducerPlan, open_keys};
 use cybermesh::local::{LocalCluster, free_ports};
 use cybermesh::produce::Producer;
+use cybermesh_api::pb;
+use cybermesh_client::{Channels, send};
 use cybermesh_proto::Code;
 use cybermesh_proto::consensus::ItemKind;
 use cybermesh_proto::message::pb::event::v1::Event;
+use cybermesh_server::home::{ClusterPlan, ProducerPlan, open_keys};
+use cybermesh_service::SetupError;
 use futures::{StreamExt as _, stream};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -25,9 +25,9 @@ use tokio::time::{interval, timeout};
 use tonic::codegen::Service as _;
 use tonic::transport::{Channel, Endpoint};
 
-use crate::client::{Client, OK, TIMEOUT};
+use crate::access::client::{Client, OK, TIMEOUT};
+use crate::access::server::now_s;
 use crate::common::run;
-use crate::server::now_s;
 
 /// The 128 calls of each kind use two connections.
 const CONNECTIONS: usize = 2;

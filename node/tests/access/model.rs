@@ -21,8 +21,8 @@ use cybermesh_proto::message::pb::event::v1::{Event, RuleRequest, Trace};
 use cybermesh_proto::wire::encode_canonical;
 use cybermesh_proto::{BlockId, Digest, Epoch, Height, ValidatorIndex, View};
 
-use crate::client::Client;
-use crate::server::{frozen, serve, settings};
+use crate::access::client::Client;
+use crate::access::server::{frozen, serve, settings};
 use crate::test_node::Node;
 use crate::test_node::rights::{grant, key_principal, unlimited};
 

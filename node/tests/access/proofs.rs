@@ -11,8 +11,8 @@ use cybermesh_proto::wire::{decode_canonical, encode_canonical};
 use cybermesh_proto::{Epoch, ValidatorIndex};
 use serde_json::{Value, json};
 
-use crate::client::Client;
-use crate::server::{frozen, serve, settings};
+use crate::access::client::Client;
+use crate::access::server::{frozen, serve, settings};
 use crate::test_node::Node;
 use crate::test_node::rights::{grant, unlimited};
 

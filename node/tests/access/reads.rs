@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use cybermesh::api::pb;
+use cybermesh_api::pb;
 use cybermesh_effects::items;
 use cybermesh_executor::chain::Topic;
 use cybermesh_executor::outbound;
@@ -24,9 +24,9 @@ use prost::Message as _;
 use serde_json::Value;
 use tonic::Status;
 
-use crate::client::{Client, Grpc, NO_PERMISSION, OK, OUTSIDE_LIMITS, StreamMessage, answer};
-use crate::model::{ADDRESSES, CASES, Member, Model, PREFIX, SCOPES, TENANTS, redrive};
-use crate::server::{serve, settings};
+use crate::access::client::{Client, Grpc, NO_PERMISSION, OK, OUTSIDE_LIMITS, StreamMessage, answer};
+use crate::access::model::{ADDRESSES, CASES, Member, Model, PREFIX, SCOPES, TENANTS, redrive};
+use crate::access::server::{serve, settings};
 use crate::test_node::rights::grant;
 
 /// Pages are small, so that most pages begin or end beside an element that the client may not see.

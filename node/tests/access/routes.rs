@@ -8,9 +8,9 @@ use cybermesh_proto::genesis::Role;
 use cybermesh_proto::keys::Algorithm;
 use serde_json::{Value, json};
 
-use crate::client::{Client, NO_PERMISSION, OK};
-use crate::issuer::Issuer;
-use crate::server::{frozen, serve, settings};
+use crate::access::client::{Client, NO_PERMISSION, OK};
+use crate::access::issuer::Issuer;
+use crate::access::server::{frozen, serve, settings};
 use crate::test_node::Node;
 use crate::test_node::rights::{grant, principal};
 

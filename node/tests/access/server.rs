@@ -6,16 +6,19 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use cybermesh::access::AccessSettings;
-use cybermesh::api::{self, ApiSettings, Shared, TlsSettings};
-use cybermesh::audit::Recorder;
 use cybermesh_engine::EngineHandle;
 use cybermesh_fixtures::cluster::GENESIS_TIME_US;
+use cybermesh_server::access::AccessSettings;
+use cybermesh_server::api;
+use cybermesh_server::api::Shared;
+use cybermesh_server::audit::Recorder;
+use cybermesh_service::listen::ApiSettings;
+use cybermesh_service::tls::TlsSettings;
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair, date_time_ymd};
 use tempfile::TempDir;
 use tokio::sync::watch;
 
-use crate::client::Client;
+use crate::access::client::Client;
 use crate::test_node::Node;
 
 /// The test node's blocks follow the genesis by a second each, so a credential of this time precedes every revocation.

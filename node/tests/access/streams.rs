@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use cybermesh::access::AccessSettings;
-use cybermesh::api::pb;
-use cybermesh::api::pb::node_client::NodeClient;
+use cybermesh_api::pb;
+use cybermesh_api::pb::node_client::NodeClient;
 use cybermesh_proto::message::pb::control::v1::Grant;
 use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
+use cybermesh_server::access::AccessSettings;
 use serde_json::json;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
@@ -15,9 +15,9 @@ use tonic::Streaming;
 use tonic_health::pb::health_client::HealthClient;
 use tonic_health::pb::{HealthCheckRequest, HealthCheckResponse};
 
-use crate::client::{BAD_KEY, Client, EXPIRED, NO_PERMISSION, REVOKED, Reply, TIMEOUT, answer};
-use crate::issuer::Issuer;
-use crate::server::{Authority, BEFORE_BLOCKS_S, now_s, serve, settings};
+use crate::access::client::{BAD_KEY, Client, EXPIRED, NO_PERMISSION, REVOKED, Reply, TIMEOUT, answer};
+use crate::access::issuer::Issuer;
+use crate::access::server::{Authority, BEFORE_BLOCKS_S, now_s, serve, settings};
 use crate::test_node::Node;
 use crate::test_node::rights::{grant, key_principal, principal, revoke, role};
 

@@ -3,12 +3,12 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use cybermesh::access::AccessSettings;
-use cybermesh::api::pb;
+use cybermesh_api::pb;
 use cybermesh_executor::chain::Topic;
 use cybermesh_executor::outbound;
 use cybermesh_executor::rows::{Space, keys};
 use cybermesh_proto::consensus::Item;
+use cybermesh_server::access::AccessSettings;
 use prost::Message;
 use tonic::client::Grpc;
 use tonic::{Request, Status};
@@ -16,9 +16,9 @@ use tonic_prost::ProstCodec;
 use tonic_reflection::pb::v1::ServerReflectionRequest;
 use tonic_reflection::pb::v1::server_reflection_request::MessageRequest;
 
-use crate::client::{Client, Connection, NO_CREDENTIAL, NO_PERMISSION, OK, answer};
-use crate::issuer::Issuer;
-use crate::server::{frozen, serve, settings};
+use crate::access::client::{Client, Connection, NO_CREDENTIAL, NO_PERMISSION, OK, answer};
+use crate::access::issuer::Issuer;
+use crate::access::server::{frozen, serve, settings};
 use crate::test_node::Node;
 use crate::test_node::rights::{principal, unlimited};
 
@@ -137,7 +137,7 @@ fn methods() -> Vec<String> {
 /// Returns the routes in the router's source, with one entry for each topic of the stream of records.
 fn routes() -> Vec<String> {
     let mut routes = Vec::new();
-    for call in include_str!("../../src/api/http/mod.rs").split(".route(").skip(1) {
+    for call in include_str!("../../server/src/api/http/mod.rs").split(".route(").skip(1) {
         let call = call.split(';').next().unwrap();
         let path = call.split('"').nth(1).unwrap().replace("{*", "{");
         if path == "/v1/records/stream" {
@@ -233,7 +233,7 @@ async fn each_role_may_make_exactly_the_calls_of_the_table() {
         let channel = client.channel().await.unwrap();
         for (cells, row) in TABLE {
             let expected = if cells.split(' ').nth(column).unwrap() == "x" { OK } else { *refusal };
-            let is_missing = *row == "GET /verify.html" && cybermesh::console::verify_page().is_none();
+            let is_missing = *row == "GET /verify.html" && cybermesh_server::console::verify_page().is_none();
             let expected = if is_missing { "404 api.not_found" } else { expected };
             let found = call(client, client.over(channel.clone()), row, &event).await;
             if found != expected {

@@ -1,10 +1,9 @@
 //! Creates the homes of a cluster in a temporary folder, and runs the binary there.
-#![allow(dead_code, clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
-use cybermesh::home::{Cluster, ClusterPlan, make_cluster};
+use cybermesh_server::home::{Cluster, ClusterPlan, make_cluster};
 use serde_json::Value;
 use tempfile::TempDir;
 

@@ -5,19 +5,19 @@ use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
-use cybermesh::SetupError;
-use cybermesh::api::pb::SnapshotRequest;
-use cybermesh::api::pb::node_client::NodeClient;
-use cybermesh::home::Home;
-use cybermesh::snapshot::SnapshotFile;
+use cybermesh_api::pb::SnapshotRequest;
+use cybermesh_api::pb::node_client::NodeClient;
 use cybermesh_fixtures::vectors::hex;
 use cybermesh_proto::Code;
 use cybermesh_proto::wire::encode_canonical;
+use cybermesh_server::home::Home;
+use cybermesh_server::snapshot::SnapshotFile;
+use cybermesh_service::SetupError;
 use serde_json::Value;
 use tonic::transport::Channel;
 
 use crate::common::Workspace;
-use crate::source::{findings, node_in_second_epoch};
+use crate::snapshots::source::{findings, node_in_second_epoch};
 use crate::test_node::{Node, serve_grpc};
 
 /// Saves a snapshot as `backup`, and creates the home `new` for the node's chain.

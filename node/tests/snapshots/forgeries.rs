@@ -6,7 +6,7 @@ use cybermesh_proto::state_proof::{StateValue, value_hash};
 use cybermesh_proto::wire::List;
 use cybermesh_proto::{ChainId, Code, Digest, Height, View};
 
-use crate::source::{Source, findings, node_in_second_epoch};
+use crate::snapshots::source::{Source, findings, node_in_second_epoch};
 use crate::test_node::Node;
 
 fn edit<T: Clone, const MAX: usize, R>(list: &mut List<T, MAX>, change: impl FnOnce(&mut Vec<T>) -> R) {

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use cybermesh::api::pb;
+use cybermesh_api::pb;
 use cybermesh_engine::EngineHandle;
 use cybermesh_executor::rows::Space;
 use cybermesh_executor::view::{LAST_HASH, View as _};
@@ -12,10 +12,10 @@ use cybermesh_proto::{Digest, ItemId};
 use cybermesh_state::store::Log;
 use tonic::{Code, Response, Status, Streaming};
 
-use crate::client::{Client, Grpc, OK, answer};
-use crate::server::{serve, settings};
-use crate::source::{Source, findings};
-use crate::stores::Target;
+use crate::access::client::{Client, Grpc, OK, answer};
+use crate::access::server::{serve, settings};
+use crate::snapshots::source::{Source, findings};
+use crate::snapshots::stores::Target;
 use crate::test_node::Node;
 use crate::test_node::rights::grant;
 

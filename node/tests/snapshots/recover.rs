@@ -2,14 +2,14 @@
 
 use std::fs;
 
-use cybermesh::home::Home;
 use cybermesh_executor::window::is_used;
 use cybermesh_keys::Signer as _;
+use cybermesh_server::home::Home;
 use serde_json::json;
 
-use crate::commands::save;
 use crate::common::Workspace;
-use crate::source::node_in_second_epoch;
+use crate::snapshots::commands::save;
+use crate::snapshots::source::node_in_second_epoch;
 use crate::test_node::Node;
 
 /// Writes the genesis `out`, and returns its hash.

@@ -3,16 +3,16 @@
 use std::fs;
 use std::path::Path;
 
-use cybermesh::home::Home;
 use cybermesh_crash::disk::{Disk, Survival};
 use cybermesh_crash::power_cut;
 use cybermesh_crash::trace::{self, Step};
 use cybermesh_executor::chain::Chain;
 use cybermesh_fixtures::rng::Rng;
+use cybermesh_server::home::Home;
 
-use crate::commands::save;
 use crate::common::Workspace;
-use crate::source::{Source, node_in_second_epoch};
+use crate::snapshots::commands::save;
+use crate::snapshots::source::{Source, node_in_second_epoch};
 use crate::test_node::Node;
 
 /// Gives the home a damaged payload store, and a finished snapshot of `node`.

@@ -14,7 +14,7 @@ use cybermesh_state::{Commit, InstanceId, MemoryBudget, Owner, PayloadStore, Sta
 use cybermesh_verify::{VerifiedHead, VerifiedPart};
 use tempfile::TempDir;
 
-use crate::source::{Source, findings, node_in_second_epoch};
+use crate::snapshots::source::{Source, findings, node_in_second_epoch};
 use crate::test_node::Node;
 
 const GENERATION: u64 = 7;

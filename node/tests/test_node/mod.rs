@@ -6,10 +6,7 @@ pub mod rights;
 
 use std::sync::Arc;
 
-use cybermesh::access::AccessSettings;
-use cybermesh::api::{ApiSettings, Shared, bind, serve};
-use cybermesh::audit::Recorder;
-use cybermesh::client::Endpoint;
+use cybermesh_client::Endpoint;
 use cybermesh_engine::{Admitted, CertifiedHead, EngineHandle, NodeState, Status, Submission, Submissions};
 use cybermesh_executor::block::{DecodedBatch, Parent, apply};
 use cybermesh_executor::chain::Chain;
@@ -29,6 +26,10 @@ use cybermesh_proto::message::signature_list;
 use cybermesh_proto::pae::pae;
 use cybermesh_proto::wire::{List, Text, encode_canonical};
 use cybermesh_proto::{BatchSeq, ChainId, Count, DecisionHash, Height, TimeUs, ValidatorIndex};
+use cybermesh_server::access::AccessSettings;
+use cybermesh_server::api::{Shared, bind, serve};
+use cybermesh_server::audit::Recorder;
+use cybermesh_service::listen::ApiSettings;
 use cybermesh_state::{
     Commit, Horizon, InitialState, InstanceId, MemoryBudget, Owner, Payload, PayloadStore, StateStore,
 };

@@ -6,17 +6,17 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use cybermesh::SetupError;
-use cybermesh::api::pb;
-use cybermesh::client::Client;
-use cybermesh::home::{ClusterPlan, NodePlan, ProducerPlan, open_keys};
 use cybermesh::local::{LocalCluster, LocalNode};
 use cybermesh::produce::{Producer, SignatureMode};
+use cybermesh_api::pb;
+use cybermesh_client::Client;
 use cybermesh_fixtures::rng::Rng;
 use cybermesh_ingest::kafka::Connection;
 use cybermesh_proto::Code;
 use cybermesh_proto::event::Demand;
 use cybermesh_proto::genesis::Reach;
+use cybermesh_server::home::{ClusterPlan, NodePlan, ProducerPlan, open_keys};
+use cybermesh_service::SetupError;
 use tempfile::TempDir;
 use tokio::time::interval;
 
@@ -31,7 +31,7 @@ const NETWORK: &str = "cybermesh";
 /// The log filter under which nodes log their publisher steps and certified heights.
 const LOG_LEVEL: (&str, &str) = (
     "log.level",
-    "info,cybermesh::bus=debug,cybermesh_ingest::kafka=debug,cybermesh_engine::consensus=debug",
+    "info,cybermesh_server::bus=debug,cybermesh_ingest::kafka=debug,cybermesh_engine::consensus=debug",
 );
 /// The disk reserve of the nodes in MiB, which is small enough for a test machine.
 pub(crate) const RESERVE_MIB: u64 = 256;

@@ -1,7 +1,7 @@
 //! The error type of all scenarios.
 
-use cybermesh::SetupError;
-use cybermesh::client::ClientError;
+use cybermesh_client::ClientError;
+use cybermesh_service::SetupError;
 use thiserror::Error;
 
 /// The reason why a scenario failed.

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use cybermesh::client::Client;
+use cybermesh_client::Client;
 use cybermesh_proto::consensus::{Decision, ItemKind};
 use cybermesh_proto::event::SignedEvent;
 use cybermesh_proto::receipt::TxLeaf;

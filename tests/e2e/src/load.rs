@@ -8,10 +8,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use cybermesh::api::pb;
-use cybermesh::client::{Backoff, Channels, Client, ClientError, Endpoint};
 use cybermesh::local::LocalCluster;
 use cybermesh::produce::Producer;
+use cybermesh_api::pb;
+use cybermesh_client::{Backoff, Channels, Client, ClientError, Endpoint};
 use cybermesh_keys::Signer as _;
 use cybermesh_proto::event::SignedEvent;
 use cybermesh_proto::message::pb::event::v1::{Event, Trace};

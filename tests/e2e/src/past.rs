@@ -7,7 +7,6 @@ use std::io::Error;
 use std::path::{Path, PathBuf};
 use std::time::UNIX_EPOCH;
 
-use cybermesh::home::{Home, Stores};
 use cybermesh::produce::Producer;
 use cybermesh_executor::applied::Applied;
 use cybermesh_executor::block::{DecodedBatch, Parent, apply};
@@ -24,6 +23,7 @@ use cybermesh_proto::message::signature_list;
 use cybermesh_proto::pae::pae;
 use cybermesh_proto::wire::{List, encode_canonical};
 use cybermesh_proto::{BatchSeq, BlockId, Count, Epoch, Height, TimeUs, ValidatorIndex, View};
+use cybermesh_server::home::{Home, Stores};
 use cybermesh_state::{Commit, Horizon, Payload};
 use prost::Message as _;
 

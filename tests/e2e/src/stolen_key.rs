@@ -3,8 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use cybermesh::client::{Channels, Client};
-use cybermesh::home::Home;
+use cybermesh_client::{Channels, Client};
 use cybermesh_keys::sign_statement;
 use cybermesh_net::NetworkHandle;
 use cybermesh_proto::consensus::{QuorumSignatures, Statement, VoteStatement};
@@ -12,6 +11,7 @@ use cybermesh_proto::network::{Destination, Network as _};
 use cybermesh_proto::peer::Kind;
 use cybermesh_proto::wire::encode_canonical;
 use cybermesh_proto::{BlockId, Digest, Epoch, Height, ValidatorIndex, View};
+use cybermesh_server::home::Home;
 use tokio::task::JoinHandle;
 use tokio::time::interval;
 
@@ -22,7 +22,7 @@ const PAUSE: Duration = Duration::from_millis(100);
 
 /// Impersonates a stopped node until the returned task is aborted.
 pub(crate) fn impersonate(cluster: &TestCluster, index: usize) -> Result<JoinHandle<()>, TestError> {
-    cybermesh::choose_tls();
+    cybermesh_service::tls::choose_tls();
     let missing = || std::io::Error::other("no such node");
     let home = Home::open(&cluster.local.nodes.get(index).ok_or_else(missing)?.home, &[])?;
     let started =

@@ -1,7 +1,7 @@
 //! New nodes that take the place of all validators.
 
-use cybermesh::home::{Home, JoinPlan, KeyProtection, NodePlan, make_joining};
 use cybermesh_proto::consensus::Validator;
+use cybermesh_server::home::{Home, JoinPlan, KeyProtection, NodePlan, make_joining};
 
 use crate::operator::govern;
 use crate::{TestCluster, TestError};

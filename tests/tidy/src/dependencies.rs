@@ -16,11 +16,44 @@ const ALLOWED: &[(&str, &[&str])] = &[
     // The executor defines the trait for reading state, and the mempool the trait for admission.
     // The stores use the fixtures only under their test feature `fixtures`.
     ("cybermesh-state", &["cybermesh-fixtures", "cybermesh-proto", "cybermesh-verify", "cybermesh-executor"]),
-    ("cybermesh-ingest", &["cybermesh-proto", "cybermesh-verify", "cybermesh-mempool"]),
-    // The forwarder reaches nodes through a trait.
+    ("cybermesh-api", &["cybermesh-proto", "cybermesh-executor"]),
+    ("cybermesh-service", &["cybermesh-proto", "cybermesh-keys", "cybermesh-api"]),
+    (
+        "cybermesh-client",
+        &[
+            "cybermesh-proto",
+            "cybermesh-verify",
+            "cybermesh-keys",
+            "cybermesh-executor",
+            "cybermesh-api",
+            "cybermesh-service",
+        ],
+    ),
+    ("cybermesh-ingest", &["cybermesh-proto", "cybermesh-verify", "cybermesh-service"]),
+    // The gateway and the forwarder are clients of the nodes.
+    (
+        "cybermesh-gateway",
+        &[
+            "cybermesh-proto",
+            "cybermesh-keys",
+            "cybermesh-executor",
+            "cybermesh-service",
+            "cybermesh-client",
+            "cybermesh-ingest",
+        ],
+    ),
     (
         "cybermesh-forward",
-        &["cybermesh-proto", "cybermesh-verify", "cybermesh-keys", "cybermesh-executor", "cybermesh-ingest"],
+        &[
+            "cybermesh-proto",
+            "cybermesh-verify",
+            "cybermesh-keys",
+            "cybermesh-executor",
+            "cybermesh-api",
+            "cybermesh-service",
+            "cybermesh-client",
+            "cybermesh-ingest",
+        ],
     ),
     ("cybermesh-join", &["cybermesh-proto", "cybermesh-verify"]),
     ("cybermesh-wasm", &["cybermesh-proto", "cybermesh-verify", "cybermesh-executor"]),
@@ -38,9 +71,34 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "cybermesh-state",
         ],
     ),
+    // The proxy of the console is the server's only use of the client.
+    (
+        "cybermesh-server",
+        &[
+            "cybermesh-proto",
+            "cybermesh-verify",
+            "cybermesh-keys",
+            "cybermesh-consensus",
+            "cybermesh-mempool",
+            "cybermesh-executor",
+            "cybermesh-state",
+            "cybermesh-api",
+            "cybermesh-service",
+            "cybermesh-client",
+            "cybermesh-ingest",
+            "cybermesh-join",
+            "cybermesh-net",
+            "cybermesh-engine",
+        ],
+    ),
     (
         "cybermesh",
         &[
+            "cybermesh-api",
+            "cybermesh-service",
+            "cybermesh-client",
+            "cybermesh-gateway",
+            "cybermesh-server",
             "cybermesh-net",
             "cybermesh-engine",
             "cybermesh-join",
@@ -99,6 +157,10 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "cybermesh-consensus",
             "cybermesh-executor",
             "cybermesh-state",
+            "cybermesh-api",
+            "cybermesh-service",
+            "cybermesh-client",
+            "cybermesh-server",
             "cybermesh",
             "cybermesh-crash",
         ],
@@ -162,4 +224,20 @@ fn every_dependency_is_allowed() {
 fn binary_does_not_link_the_fixtures() {
     let packages = crate::shipped::packages("cybermesh", &["normal"]);
     assert!(packages.iter().all(|package| package.name != "cybermesh-fixtures"));
+}
+
+#[test]
+fn client_and_server_link_only_the_libraries_of_their_job() {
+    let mut findings = Vec::new();
+    for (name, forbidden) in [
+        ("cybermesh-client", ["rocksdb", "libp2p", "kafka"]),
+        ("cybermesh-server", ["redis", "postgres", "aws-sdk"]),
+    ] {
+        for package in crate::shipped::packages(name, &["normal"]) {
+            if forbidden.iter().any(|part| package.name.contains(part)) {
+                findings.push(format!("{name} links {}", package.name));
+            }
+        }
+    }
+    assert_no_findings(&findings, "Find the path with `cargo tree -p CRATE -i LIBRARY`, and cut it.");
 }

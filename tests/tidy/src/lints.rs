@@ -9,7 +9,7 @@ use toml::{Table, Value};
 const DETERMINISTIC: &[&str] = &["proto", "consensus", "mempool", "executor", "node/join"];
 /// The folders that get the list without its deterministic part. Clippy uses the nearest file upwards, so
 /// `proto/keys`, which does I/O, needs a copy of its own below `proto`.
-const COMMON: &[&str] = &["", "proto/keys"];
+const COMMON: &[&str] = &["", "proto/keys", "proto/api"];
 /// The only file that may contain unsafe code, and its crate, which therefore has a copy of the workspace's lints.
 const EXPORTS: &str = "node/wasm/src/exports.rs";
 const WASM: &str = "node/wasm";

@@ -6,8 +6,13 @@ use crate::tree::{File, assert_no_findings, files};
 use std::collections::BTreeSet;
 
 /// Files that have to name the old words, and files that the project does not write.
-const EXEMPT: &[&str] =
-    &["tests/tidy/src/names.rs", "node/src/config/renamed.rs", "CHANGELOG.md", "Cargo.lock", "LICENSE"];
+const EXEMPT: &[&str] = &[
+    "tests/tidy/src/names.rs",
+    "node/server/src/config/renamed.rs",
+    "CHANGELOG.md",
+    "Cargo.lock",
+    "LICENSE",
+];
 
 /// Words that are refused everywhere, also in the plural and as a part of a name, with their replacements.
 const WORDS: &[(&str, &str)] = &[

@@ -1,10 +1,10 @@
 //! The newest archived height, and the rules by which another height may follow it.
 
+use cybermesh_client::ProvenHeight;
 use cybermesh_proto::consensus::Decision;
 use serde::{Deserialize, Serialize};
 
 use crate::sink::{Position, SinkError};
-use crate::source::ProvenHeight;
 
 /// The JSON in `state_snapshots.meta`.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]

@@ -6,6 +6,7 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, SystemTime};
 
+use cybermesh_client::{Contents, ProvenHeight};
 use cybermesh_executor::chain::Topic;
 use cybermesh_executor::outbound;
 use cybermesh_executor::rows::Space;
@@ -22,7 +23,6 @@ use prost::Message as _;
 
 use super::head::Meta;
 use super::tables::{BlockRow, EvidenceRow, SnapshotRow, StateRow, TransactionRow, ValidatorRow};
-use crate::source::{Contents, ProvenHeight};
 
 /// The namespaces of `state_kv`.
 pub(crate) const NAMESPACES: [(Space, &str); 2] = [(Space::Rules, "rules"), (Space::Subjects, "scores")];

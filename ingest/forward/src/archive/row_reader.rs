@@ -5,12 +5,11 @@
 
 use std::collections::VecDeque;
 
+use cybermesh_client::{RowChange, RowCursor, RowPage, RowSource, SourceError};
 use cybermesh_proto::Height;
 use cybermesh_proto::consensus::Decision;
 
-use crate::rows::{RowChange, RowCursor, RowPage, RowSource};
 use crate::sink::SinkError;
-use crate::source::SourceError;
 
 /// The first distance in heights between the oldest state and a repeated load. The distance doubles whenever pruning
 /// overtakes a load, so a load of any duration below the retention ends at last.

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use cybermesh_client::{Contents, ProvenHeight, RowChange, RowCursor, RowPage, RowSource, SourceError};
 use cybermesh_effects::items::{event, id, signed, with_payload};
 use cybermesh_effects::system_items::{report, two_votes};
 use cybermesh_effects::{Account, BEGIN_MS, Setup, TestChain};
@@ -22,9 +23,7 @@ use super::head::Head;
 use super::mapping::{HeightRows, height_rows, snapshot_row, state_row};
 use super::row_reader::{RowPlan, RowReader};
 use super::tables::{SnapshotRow, TransactionRow, insert_statement};
-use crate::rows::{RowChange, RowCursor, RowPage, RowSource};
 use crate::sink::{Position, SinkError};
-use crate::source::{Contents, ProvenHeight, SourceError};
 
 const NOW_MS: u64 = BEGIN_MS + 1000;
 

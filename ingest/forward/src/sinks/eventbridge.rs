@@ -11,11 +11,12 @@ use aws_config::{BehaviorVersion, Region};
 use aws_sdk_eventbridge::Client;
 use aws_sdk_eventbridge::error::ProvideErrorMetadata;
 use aws_sdk_eventbridge::types::PutEventsRequestEntry;
+use cybermesh_service::logs::shortened;
 use futures::future::join_all;
 use serde_json::Value;
 
 use crate::position_file::PositionFile;
-use crate::reason::{shortened, with_causes};
+use crate::reason::with_causes;
 use crate::sink::{Batch, Cause, Failures, Position, Record, Rejection, Sink, SinkError};
 
 /// `PutEvents` takes at most 10 entries.

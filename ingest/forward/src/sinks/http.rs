@@ -9,6 +9,8 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use cybermesh_service::credentials::{Access, read_file};
+use cybermesh_service::logs::shortened;
 use http_body_util::{BodyExt as _, Full, Limited};
 use hyper::body::Bytes;
 use hyper::header::{AUTHORIZATION, CONTENT_TYPE, HeaderValue};
@@ -19,11 +21,9 @@ use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::TokioExecutor;
 use tokio::time::timeout;
 
-use super::Access;
 use crate::position_file::{PositionFile, blocking};
-use crate::reason::{shortened, with_causes};
+use crate::reason::with_causes;
 use crate::sink::{Batch, Cause, Failures, Position, Record, Rejection, Sink, SinkError};
-use crate::tls::read_file;
 
 /// The largest body of a request with several records, well below the 1 MiB that servers commonly allow.
 const REQUEST_BYTES_MAX: usize = 256 * 1024;

@@ -8,10 +8,10 @@ use std::path::{Path, PathBuf};
 
 use cybermesh_ingest::kafka::{Connection, KafkaError, Sender};
 use cybermesh_ingest::source::Record as KafkaRecord;
+use cybermesh_service::credentials::read_file;
 
 use crate::position_file::{PositionFile, blocking};
 use crate::sink::{Batch, Cause, Failures, Position, Record, Rejection, Sink, SinkError};
-use crate::tls::read_file;
 
 /// The prefixes of the topics that nodes read and write.
 const RESERVED: [&str; 2] = ["ai.", "control."];

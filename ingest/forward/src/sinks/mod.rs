@@ -1,4 +1,4 @@
-//! The five receiving systems, and the credentials with which a sink connects to one.
+//! The five receiving systems.
 
 #[cfg(feature = "aws")]
 pub mod eventbridge;
@@ -9,41 +9,11 @@ pub mod redis;
 
 use std::path::PathBuf;
 
+use cybermesh_client::RowSource;
+use cybermesh_service::credentials::Access;
+
 use crate::position_file::PositionFile;
-use crate::rows::RowSource;
 use crate::sink::{Batch, Position, Record, Sink, SinkError};
-use crate::tls::read_file;
-
-/// The files with which a sink authenticates. They are read at each connect, so an operator can rotate them.
-#[derive(Clone, Debug, Default)]
-pub struct Access {
-    /// The CA certificates (PEM) that replace the roots of the operating system.
-    pub ca: Option<PathBuf>,
-    /// The client certificate (PEM).
-    pub certificate: Option<PathBuf>,
-    /// The private key of the client certificate (PEM).
-    pub key: Option<PathBuf>,
-    /// The file with the password on its first line.
-    pub password_file: Option<PathBuf>,
-}
-
-impl Access {
-    /// Reads the password, or returns `None` without a password file. The function blocks.
-    pub fn password(&self) -> Result<Option<String>, String> {
-        let Some(path) = &self.password_file else { return Ok(None) };
-        let text = String::from_utf8(read_file(path)?)
-            .map_err(|_| format!("{} is not UTF-8; put the password on the first line", path.display()))?;
-        match text.lines().next() {
-            Some(line) if !line.is_empty() => Ok(Some(line.to_owned())),
-            _ => Err(format!("{} contains no password; put it on the first line", path.display())),
-        }
-    }
-
-    /// Reads the TLS files. The function blocks.
-    pub fn tls(&self) -> Result<rustls::ClientConfig, String> {
-        crate::tls::client_config(self.ca.as_deref(), self.certificate.as_deref().zip(self.key.as_deref()))
-    }
-}
 
 /// A receiving system with its settings. The type has no `Debug`, because a URL may contain a password.
 #[derive(Clone)]

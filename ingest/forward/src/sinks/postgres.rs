@@ -6,18 +6,17 @@
 
 use std::time::Duration;
 
+use cybermesh_client::{ProvenHeight, RowSource};
 use cybermesh_proto::consensus::Decision;
+use cybermesh_service::credentials::Access;
 use tokio_postgres::Config;
 use tokio_postgres::config::SslMode;
 
-use super::Access;
 use crate::archive::database::Database;
 use crate::archive::head::Head;
 use crate::archive::mapping::{height_rows, snapshot_row, state_row, validator_rows};
 use crate::archive::row_reader::{RowPlan, RowReader};
-use crate::rows::RowSource;
 use crate::sink::{Batch, Position, Record, Sink, SinkError};
-use crate::source::ProvenHeight;
 
 /// The longest wait for a TCP connection, unless the URL has `connect_timeout`.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);

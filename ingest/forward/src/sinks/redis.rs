@@ -8,71 +8,20 @@
 //! the sink logs the record and reports it as refused, and never repeats the other entries.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::Path;
-use std::time::Duration;
 
 use cybermesh_proto::{Digest, Height};
+use cybermesh_service::credentials::Access;
+use cybermesh_service::logs::shortened;
+use cybermesh_service::redis::{client, connect};
 use redis::aio::MultiplexedConnection;
-use redis::io::tcp::TcpSettings;
-use redis::{
-    AsyncConnectionConfig, Client, ClientTlsConfig, ConnectionAddr, IntoConnectionInfo as _, Pipeline,
-    TlsCertificates, Value,
-};
+use redis::{Pipeline, Value};
 
-use super::Access;
-use crate::position_file::blocking;
-use crate::reason::shortened;
 use crate::sink::{Batch, Cause, Failures, Position, Record, Rejection, Sink, SinkError};
-use crate::tls::read_file;
 
 /// The prefix of the sinks' position keys.
 const POSITION_PREFIX: &str = "cybermesh:forward:";
 /// The prefixes of all keys that store positions. A stream with such a name would block a sink or a gateway.
 const RESERVED: [&str; 2] = [POSITION_PREFIX, "cybermesh:gateway:"];
-/// The time for connecting, with the TLS handshake and the login.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// The time for one round trip. The library's default of 500 ms is too short for a large batch.
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
-
-/// Reads the credentials and connects. A request on the connection fails after 30 s without a reply.
-pub async fn connect(url: &str, access: &Access) -> Result<MultiplexedConnection, String> {
-    let (url, access) = (url.to_owned(), access.clone());
-    let client = blocking(move || client(&url, &access)).await.map_err(|error| error.to_string())??;
-    let config = AsyncConnectionConfig::new()
-        .set_connection_timeout(Some(CONNECT_TIMEOUT))
-        .set_response_timeout(Some(RESPONSE_TIMEOUT));
-    let connected = client.get_multiplexed_async_connection_with_config(&config).await;
-    connected.map_err(|error| {
-        format!("cannot connect to Redis at {}: {}", client.get_connection_info().addr(), shortened(&error))
-    })
-}
-
-/// Validates the URL and reads the credentials. No error repeats the URL, which may contain a password.
-fn client(url: &str, access: &Access) -> Result<Client, String> {
-    let invalid = |error: redis::RedisError| format!("invalid Redis settings: {error}");
-    let mut info = url.into_connection_info().map_err(|_| "`redis` needs a URL such as redis://HOST:6379")?;
-    info = info.set_tcp_settings(TcpSettings::default().set_nodelay(true));
-    if let Some(password) = access.password()? {
-        let settings = info.redis_settings().clone().set_password(password);
-        info = info.set_redis_settings(settings);
-    }
-    if access.ca.is_none() && access.certificate.is_none() && access.key.is_none() {
-        return Client::open(info).map_err(invalid);
-    }
-    if !matches!(info.addr(), ConnectionAddr::TcpTls { .. }) {
-        return Err("ca, certificate and key need a URL that begins with rediss://".to_owned());
-    }
-    // The library's own errors name no file, and may quote a key.
-    access.tls()?;
-    let read = |path: Option<&Path>| path.map(read_file).transpose();
-    let client_tls = match (read(access.certificate.as_deref())?, read(access.key.as_deref())?) {
-        (Some(client_cert), Some(client_key)) => Some(ClientTlsConfig { client_cert, client_key }),
-        (None, None) => None,
-        _ => return Err("certificate and key must be set together".to_owned()),
-    };
-    let root_cert = read(access.ca.as_deref())?;
-    Client::build_with_tls(info, TlsCertificates { client_tls, root_cert }).map_err(invalid)
-}
 
 /// The sink for Redis Streams.
 pub struct RedisSink {

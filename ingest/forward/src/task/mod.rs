@@ -27,7 +27,7 @@ use crate::route::Route;
 use crate::settings::Begin;
 use crate::sink::{Batch, Position, RecordId, Sink, SinkError};
 use crate::skip::skipped_records;
-use crate::source::Source;
+use cybermesh_client::Source;
 use trial::Trial;
 
 #[cfg(test)]

@@ -5,6 +5,7 @@ mod trials;
 use std::collections::VecDeque;
 use std::sync::LazyLock;
 
+use cybermesh_client::{ProvenHeight, SourceError};
 use cybermesh_fixtures::chain::Chain;
 use cybermesh_fixtures::cluster::{genesis, members};
 use cybermesh_proto::consensus::Decision;
@@ -21,7 +22,6 @@ use crate::render::Origin;
 use crate::retry::{ResendError, Retried, resend_record, retry_dead_letters};
 use crate::route::{Format, Selection};
 use crate::sink::Record;
-use crate::source::{ProvenHeight, SourceError};
 
 const TIMING: Timing =
     Timing { pause_min: Duration::from_millis(1), pause_max: Duration::from_millis(2), ..Timing::RECORDS };

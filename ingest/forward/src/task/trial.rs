@@ -12,6 +12,7 @@
 use std::collections::{BTreeSet, VecDeque};
 use std::slice;
 
+use cybermesh_client::Source;
 use cybermesh_proto::Height;
 
 use crate::clock::Timing;
@@ -20,7 +21,6 @@ use crate::reader::Reader;
 use crate::render::{Rendered, render, render_again};
 use crate::route::Route;
 use crate::sink::{Cause, Record, RecordId, Rejection, Sink, SinkError};
-use crate::source::Source;
 
 /// The number of rejections that must follow each pass of the witness. The numbers differ, so that no rotation among
 /// good and broken servers fits them. Random failures of any rate fit them in less than 1 of 250,000 trials.

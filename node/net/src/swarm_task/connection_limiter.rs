@@ -6,10 +6,11 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::{IpAddr, Ipv4Addr};
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
+use cybermesh_proto::peer::address_range;
 use futures::future::{self, BoxFuture};
 use libp2p::core::muxing::StreamMuxerBox;
 use libp2p::core::transport::{Boxed, DialOpts, ListenerId, Transport, TransportError, TransportEvent};
@@ -68,16 +69,6 @@ impl PendingConnections {
         // Among equally busy ranges, the oldest connection is evicted.
         let oldest = self.0.iter().position(|(_, range)| ranges.get(range).copied() == most);
         drop(oldest.and_then(|oldest| self.0.remove(oldest)));
-    }
-}
-
-/// Returns the range that counts as one source: the IPv4 address itself, or the /64 of an IPv6 address, which
-/// one host can control.
-#[must_use]
-pub fn address_range(address: IpAddr) -> IpAddr {
-    match address.to_canonical() {
-        IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).into(),
-        address => address,
     }
 }
 

@@ -8,21 +8,22 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
 use clap::Args;
+use cybermesh_client::Cluster;
 use cybermesh_executor::rows::{PrincipalRow, RoleRow, effective_permissions};
 use cybermesh_proto::access::{GRANTS_MAX, Grant, Permission, Permissions, RIGHTS_CHANGES_MAX};
 use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
 use cybermesh_proto::message::pb::control::v1::{SetRights, SetRole};
 use cybermesh_proto::wire::List;
+use cybermesh_service::process::block_on;
+use cybermesh_service::time::ms_from_rfc3339;
+use cybermesh_service::{Failure, files};
 use serde::{Deserialize, Deserializer};
 
 use super::grant::{parse_clearance, parse_name, parse_permission, parse_tenant, text};
 use super::rights::{ProvenRights, limited, parents, parse_principal, principal_change};
-use crate::cli::failure::Failure;
-use crate::cli::files;
 use crate::cli::gov::Signing;
-use crate::cli::nodes::{Cluster, as_of, block_on};
+use crate::cli::nodes::as_of;
 use crate::cli::output::Answer;
-use crate::time::ms_from_rfc3339;
 
 /// A file has at most 1 MiB, which holds thousands of grants.
 const FILE_BYTES_MAX: usize = 1 << 20;

@@ -4,26 +4,27 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
+use cybermesh_api::pb;
+use cybermesh_api::pb::node_client::NodeClient;
+use cybermesh_client::{ClientError, Cluster, Endpoint};
 use cybermesh_executor::rows::{PrincipalRow, Space, keys};
 use cybermesh_proto::Digest;
 use cybermesh_proto::access::{API_KEYS_MAX, is_short_name, uses_api_keys};
 use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
 use cybermesh_proto::message::pb::control::v1::{RevokePrincipal, SetRights};
+use cybermesh_server::access::{Credential, Identity};
+use cybermesh_service::Failure;
+use cybermesh_service::process::block_on;
+use cybermesh_service::time::utc_from_ms;
 
 use super::credential::CredentialArgs;
 use super::grant::{GrantArgs, describe};
 use super::rights::{
     ProvenRights, limited, parse_principal, principal_change, set_principal, unknown_principal,
 };
-use crate::access::{Credential, Identity};
-use crate::api::pb;
-use crate::api::pb::node_client::NodeClient;
-use crate::cli::failure::Failure;
 use crate::cli::gov::Signing;
-use crate::cli::nodes::{Cluster, NodeArgs, as_of, block_on, read_token};
+use crate::cli::nodes::{NodeArgs, as_of, read_token};
 use crate::cli::output::{Answer, plural};
-use crate::client::{ClientError, Endpoint};
-use crate::time::utc_from_ms;
 
 #[derive(Subcommand)]
 pub(in crate::cli) enum Command {

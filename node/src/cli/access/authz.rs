@@ -3,14 +3,15 @@
 use clap::{Args, Subcommand};
 use cybermesh_executor::rows::{PrincipalRow, RoleRow, Space, effective_permissions};
 use cybermesh_proto::access::{Grant, Permission, Permissions};
+use cybermesh_service::Failure;
+use cybermesh_service::process::block_on;
 
 use super::apply::{Apply, Wanted, role_row};
 use super::check::Check;
 use super::grant::{GrantArgs, parse_name, parse_permission, parse_tenant};
 use super::rights::{ProvenRights, limited, parents, parse_principal, set_principal};
-use crate::cli::failure::Failure;
 use crate::cli::gov::Signing;
-use crate::cli::nodes::{NodeArgs, block_on};
+use crate::cli::nodes::NodeArgs;
 use crate::cli::output::{Answer, plural};
 
 #[derive(Subcommand)]

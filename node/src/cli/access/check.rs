@@ -5,14 +5,15 @@ use std::collections::BTreeMap;
 use clap::Args;
 use cybermesh_proto::Digest;
 use cybermesh_proto::access::{Label, Permission, uses_api_keys};
+use cybermesh_server::access::{Credential, Identity, Table};
+use cybermesh_service::process::block_on;
+use cybermesh_service::time::{now_ms, utc_from_ms};
+use cybermesh_service::{Exit, Failure};
 
 use super::grant::{describe, parse_permission, parse_tenant};
 use super::rights::{ProvenRights, parse_principal};
-use crate::access::{Credential, Identity, Table};
-use crate::cli::failure::{Exit, Failure};
-use crate::cli::nodes::{NodeArgs, as_of, block_on};
+use crate::cli::nodes::{NodeArgs, as_of};
 use crate::cli::output::Answer;
-use crate::time::{now_ms, utc_from_ms};
 
 #[derive(Args)]
 pub(in crate::cli) struct Check {

@@ -5,14 +5,13 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 use cybermesh_proto::Digest;
 use cybermesh_proto::access::is_short_name;
+use cybermesh_server::access::api_key;
+use cybermesh_server::home::Authority;
+use cybermesh_service::tls::TlsSettings;
+use cybermesh_service::{Failure, files};
 
-use crate::access::api_key;
-use crate::api::TlsSettings;
-use crate::cli::failure::Failure;
-use crate::cli::files;
 use crate::cli::output::Answer;
 use crate::cli::passphrase::PassphraseFile;
-use crate::home::Authority;
 
 #[derive(Args)]
 pub(super) struct CredentialArgs {

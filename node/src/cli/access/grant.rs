@@ -4,10 +4,10 @@ use clap::Args;
 use cybermesh_proto::access::{Grant, Permission, is_short_name};
 use cybermesh_proto::limits::NAME_BYTES_MAX;
 use cybermesh_proto::wire::Text;
+use cybermesh_service::Failure;
+use cybermesh_service::time::{duration_ms, now_ms, utc_from_ms};
 
 use super::rights::{ProvenRights, unknown_role};
-use crate::cli::failure::Failure;
-use crate::time::{duration_ms, now_ms, utc_from_ms};
 
 #[derive(Args)]
 pub(super) struct GrantArgs {

@@ -3,18 +3,18 @@
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 
+use cybermesh_client::{Client, Cluster};
 use cybermesh_executor::rows::{PrincipalRow, RoleRow, Row, Space, keys};
 use cybermesh_proto::access::{ADMINISTRATOR, is_principal, uses_api_keys};
 use cybermesh_proto::consensus::Decision;
 use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
 use cybermesh_proto::message::pb::control::v1::{SetPrincipal, SetRights};
 use cybermesh_proto::wire::List;
+use cybermesh_service::Failure;
 
-use crate::cli::failure::Failure;
-use crate::cli::nodes::{Cluster, as_of};
+use crate::cli::nodes::as_of;
 use crate::cli::output::Answer;
 use crate::cli::rows::read;
-use crate::client::Client;
 
 /// A connection to a node, and the decision at which all rows are read.
 pub(super) struct ProvenRights {

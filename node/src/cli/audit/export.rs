@@ -4,13 +4,12 @@ use std::io::{self, BufWriter, Write};
 use std::path::{Path, PathBuf};
 
 use clap::{Args, ValueEnum};
+use cybermesh_server::audit::Record;
+use cybermesh_service::{Failure, files};
 use serde_json::{Value, json};
 
 use super::ocsf;
 use super::sources::Selection;
-use crate::audit::Record;
-use crate::cli::failure::Failure;
-use crate::cli::files;
 use crate::cli::output::{Answer, plural};
 
 /// The columns of a CSV file, which are also the fields of a JSON line.

@@ -1,10 +1,9 @@
 //! Describes the leaves of the chain's audit log in the fields of a node's lines.
 
-use cybermesh_forward::json::AuditFields;
+use cybermesh_api::json::AuditFields;
 use cybermesh_proto::audit::AuditLeaf;
-
-use crate::audit::Record;
-use crate::time::utc_from_ms;
+use cybermesh_server::audit::Record;
+use cybermesh_service::time::utc_from_ms;
 
 /// The name of the chain's audit log among the logs of the nodes.
 pub(super) const CHAIN: &str = "(chain)";

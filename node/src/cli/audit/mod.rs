@@ -12,10 +12,10 @@ mod verify;
 use std::collections::BTreeMap;
 
 use clap::{Args, Subcommand};
+use cybermesh_server::audit::Record;
+use cybermesh_service::Failure;
 
-use super::failure::Failure;
 use super::output::{Answer, plural};
-use crate::audit::Record;
 use leaves::CHAIN;
 use notes::plain;
 use sources::Selection;

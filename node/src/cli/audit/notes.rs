@@ -1,6 +1,7 @@
 //! Collects the facts that limit an answer: unreachable nodes, deleted lines, and defects.
 
-use crate::cli::failure::{Exit, Failure};
+use cybermesh_service::{Exit, Failure};
+
 use crate::cli::output::Answer;
 
 /// The notes of one command, each with the name of its log.

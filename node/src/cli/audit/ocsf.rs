@@ -2,9 +2,8 @@
 
 use std::net::IpAddr;
 
+use cybermesh_server::audit::Record;
 use serde_json::{Value, json};
-
-use crate::audit::Record;
 
 /// The version of the schema.
 const VERSION: &str = "1.8.0";
@@ -106,8 +105,9 @@ mod tests {
     use std::io::Write as _;
     use std::process::{Command, Stdio};
 
+    use cybermesh_service::time::utc_from_ms;
+
     use super::*;
-    use crate::time::utc_from_ms;
 
     /// Returns whether the events pass the schemas of PyPI's `ocsf-json-schema`.
     fn is_valid(events: &[Value]) -> bool {

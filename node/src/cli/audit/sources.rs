@@ -6,24 +6,25 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use clap::Args;
+use cybermesh_client::{Client, ClientError};
 use cybermesh_proto::access::is_principal;
 use cybermesh_proto::audit::AuditLeaf;
 use cybermesh_proto::consensus::Decision;
+use cybermesh_server::access::LOCAL;
+use cybermesh_server::audit::{AllLines, Checker, Filter, Line, Record, Summary};
+use cybermesh_server::home::AUDIT;
+use cybermesh_service::process::block_on;
+use cybermesh_service::time::parse_time;
+use cybermesh_service::{Exit, Failure};
 use futures::future::join_all;
 use tokio::time::timeout;
 
 use super::leaves::{self, CHAIN};
 use super::notes::Notes;
-use crate::access::LOCAL;
-use crate::audit::{AllLines, Checker, Filter, Line, Record, Summary};
 use crate::cli::access::auth::parse_key_name;
-use crate::cli::failure::{Exit, Failure};
 use crate::cli::node_home::NodeHome;
-use crate::cli::nodes::{NodeArgs, block_on};
+use crate::cli::nodes::NodeArgs;
 use crate::cli::rows::require_audit;
-use crate::client::{Client, ClientError};
-use crate::home::AUDIT;
-use crate::time::parse_time;
 
 /// A command waits 10 minutes in all for the pages of one node, because a lying node can invent lines without end.
 const WAIT_MAX: Duration = Duration::from_secs(600);

@@ -7,14 +7,15 @@ use clap::Args;
 use cybermesh_proto::Code;
 use cybermesh_proto::audit::{AuditEntry, AuditLeaf};
 use cybermesh_proto::consensus::{Decision, LogState};
+use cybermesh_server::audit::{Checker, LogReport, Summary};
+use cybermesh_service::process::block_on;
+use cybermesh_service::time::{parse_time, utc_from_ms};
+use cybermesh_service::{Exit, Failure};
 
 use super::notes::{Notes, plain};
 use super::sources::{Extent, Node, NodeLog, connect, read_chain};
-use crate::audit::{Checker, LogReport, Summary};
-use crate::cli::failure::{Exit, Failure};
-use crate::cli::nodes::{NodeArgs, as_of, block_on};
+use crate::cli::nodes::{NodeArgs, as_of};
 use crate::cli::output::{Answer, plural};
-use crate::time::{parse_time, utc_from_ms};
 
 #[derive(Args)]
 pub(in crate::cli) struct Verify {

@@ -3,14 +3,16 @@
 use std::collections::BTreeMap;
 
 use clap::Args;
+use cybermesh_api::pb;
+use cybermesh_client::Cluster;
 use cybermesh_ingest::kafka::{Connection, KafkaError, scan};
 use cybermesh_proto::{Code, ItemId};
+use cybermesh_server::bus::dlq_entry::{DlqEntry, INBOUND_DLQ_TOPICS, REJECTED_TOPIC};
+use cybermesh_service::Failure;
+use cybermesh_service::process::block_on;
 use futures::{StreamExt as _, stream};
 
-use crate::api::pb;
-use crate::bus::dlq_entry::{DlqEntry, INBOUND_DLQ_TOPICS, REJECTED_TOPIC};
-use crate::cli::failure::Failure;
-use crate::cli::nodes::{BrokerArgs, Cluster, block_on};
+use crate::cli::nodes::BrokerArgs;
 
 /// Maximum number of concurrent requests to a node.
 const REQUESTS_MAX: usize = 32;

@@ -3,15 +3,16 @@
 use std::path::PathBuf;
 
 use clap::Args;
+use cybermesh_client::Cluster;
 use cybermesh_ingest::kafka::{TopicPartition, read_at};
 use cybermesh_proto::Code;
+use cybermesh_server::bus::dlq_entry::{DlqEntry, Source};
+use cybermesh_service::process::block_on;
+use cybermesh_service::time::utc_from_ms;
+use cybermesh_service::{Failure, files};
 
-use crate::bus::dlq_entry::{DlqEntry, Source};
-use crate::cli::failure::Failure;
-use crate::cli::files;
-use crate::cli::nodes::{BrokerArgs, Cluster, NodeArgs, block_on};
+use crate::cli::nodes::{BrokerArgs, NodeArgs};
 use crate::cli::output::Answer;
-use crate::time::utc_from_ms;
 
 #[derive(Args)]
 pub(in crate::cli) struct Inspect {

@@ -17,15 +17,16 @@ use std::collections::BTreeMap;
 
 use clap::{Args, Subcommand};
 use cybermesh_ingest::kafka::{is_embedded, purge};
+use cybermesh_server::bus::dlq_entry::{DlqEntry, INBOUND_DLQ_TOPICS};
+use cybermesh_service::Failure;
+use cybermesh_service::process::block_on;
+use cybermesh_service::time::{now_ms, utc_from_ms};
 
 pub(super) use entry::find_by_event;
 pub(super) use inspect::describe;
 
-use super::failure::Failure;
-use super::nodes::{BrokerArgs, NodeArgs, block_on};
+use super::nodes::{BrokerArgs, NodeArgs};
 use super::output::{Answer, plural};
-use crate::bus::dlq_entry::{DlqEntry, INBOUND_DLQ_TOPICS};
-use crate::time::{now_ms, utc_from_ms};
 use entry::{Filter, outcomes};
 
 #[derive(Subcommand)]

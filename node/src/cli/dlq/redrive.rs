@@ -3,6 +3,7 @@
 //! A redrive contains a proof that a block rejected the event, or that the stream skipped the event's
 //! sequence number (a closed gap).
 
+use cybermesh_client::{Backoff, Client, Cluster};
 use cybermesh_executor::redrive::{ATTEMPTS_MAX, was_unused};
 use cybermesh_executor::rows::{KeyRow, Redriven, Space, decode, keys};
 use cybermesh_keys::{KeySet, Signer as _};
@@ -16,11 +17,8 @@ use cybermesh_proto::message::{redrive_signing_bytes, signature_list};
 use cybermesh_proto::receipt::{DecisionProof, Receipt};
 use cybermesh_proto::wire::{decode_canonical, encode_canonical};
 use cybermesh_proto::{Code, Digest, Refusal};
+use cybermesh_service::Failure;
 use prost::Message as _;
-
-use crate::cli::failure::Failure;
-use crate::cli::nodes::Cluster;
-use crate::client::{Backoff, Client};
 
 /// Number of polls for a certified height above the rejection. The polls take at least 20 s, and an idle
 /// chain makes a block every 10 s.

@@ -6,23 +6,24 @@ use std::thread::park_timeout;
 use std::time::{Duration, Instant};
 
 use clap::Args;
+use cybermesh_client::{Cluster, send};
 use cybermesh_ingest::kafka::{KafkaError, Sender};
 use cybermesh_ingest::source::Record;
 use cybermesh_keys::{KeyRole, KeySet};
 use cybermesh_proto::event::SignedEvent;
 use cybermesh_proto::hash::sha256;
 use cybermesh_proto::{Code, Digest, ItemId};
+use cybermesh_server::bus::dlq_entry::{DlqEntry, Source};
+use cybermesh_service::process::block_on;
+use cybermesh_service::{Exit, Failure};
 use futures::{StreamExt as _, stream};
 
 use super::entry::{Filter, outcomes};
 use super::redrive::Candidate;
 use super::{inspect, redrive};
-use crate::bus::dlq_entry::{DlqEntry, Source};
-use crate::cli::failure::{Exit, Failure};
-use crate::cli::nodes::{Cluster, NodeArgs, block_on};
+use crate::cli::nodes::NodeArgs;
 use crate::cli::output::Answer;
 use crate::cli::passphrase::PassphraseFile;
-use crate::client::send;
 
 /// The Kafka header that counts the retries of a record.
 const ATTEMPT_HEADER: &str = "cybermesh.attempt";

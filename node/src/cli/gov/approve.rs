@@ -4,24 +4,23 @@
 use std::path::PathBuf;
 
 use clap::Args;
+use cybermesh_client::{Client, Cluster};
 use cybermesh_executor::rows::{Administrators, Space, keys};
 use cybermesh_keys::Signer as _;
 use cybermesh_proto::consensus::ItemKind;
 use cybermesh_proto::message::SignedGovernance;
 use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
 use cybermesh_proto::{Code, Height, Refusal};
+use cybermesh_service::{Exit, Failure, files};
 
 use super::describe;
 use super::propose::unsigned;
 use super::sign::{add_signature, open_administrator};
-use crate::cli::failure::{Exit, Failure};
-use crate::cli::files;
-use crate::cli::nodes::{Cluster, NodeArgs};
+use crate::cli::nodes::NodeArgs;
 use crate::cli::outcome::deliver;
 use crate::cli::output::Answer;
 use crate::cli::passphrase::PassphraseFile;
 use crate::cli::rows::read;
-use crate::client::Client;
 
 /// A transaction is valid for 500,000 heights, half of the chain's limit. Even a busy chain needs hours for these.
 const VALID_HEIGHTS: u64 = 500_000;

@@ -12,9 +12,8 @@ use cybermesh_proto::keys::KeyBundle;
 use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
 use cybermesh_proto::message::pb::control::v1::{self as pb, Parameter, Role};
 use cybermesh_proto::wire::encode_canonical;
-
-use crate::cli::failure::Failure;
-use crate::config::nearest;
+use cybermesh_server::config::nearest;
+use cybermesh_service::Failure;
 
 /// A change that administrators can propose.
 pub(in crate::cli) trait Change {

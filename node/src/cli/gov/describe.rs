@@ -11,9 +11,9 @@ use cybermesh_proto::message::pb::control::v1::{
     AmendKey, ChangeParameters, ChangeValidators, RegisterKey, Role, SetPrincipal, SetRights, SetRole,
 };
 use cybermesh_proto::wire::decode_canonical;
+use cybermesh_service::time::utc_from_ms;
 
 use crate::cli::output::{Answer, plural};
-use crate::time::utc_from_ms;
 
 /// Summarizes the change in one line.
 pub(super) fn headline(proposal: &SignedGovernance) -> String {

@@ -11,8 +11,8 @@ mod sign;
 mod submit;
 
 use clap::Subcommand;
+use cybermesh_service::Failure;
 
-use super::failure::Failure;
 use super::output::Answer;
 
 pub(super) use approve::Signing;

@@ -7,6 +7,7 @@ use cybermesh_proto::ChainId;
 use cybermesh_proto::message::SignedGovernance;
 use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
 use cybermesh_proto::message::pb::control::v1::{GovernanceTransaction, SignedGovernance as Message};
+use cybermesh_service::{Failure, files};
 use prost::Message as _;
 
 use super::change::{
@@ -14,8 +15,6 @@ use super::change::{
     RevokeKey,
 };
 use super::describe;
-use crate::cli::failure::Failure;
-use crate::cli::files;
 use crate::cli::nodes::parse_genesis;
 use crate::cli::output::Answer;
 

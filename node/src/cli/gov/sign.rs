@@ -8,10 +8,9 @@ use cybermesh_proto::genesis::TrustedGenesis;
 use cybermesh_proto::limits::{GENESIS_BYTES_MAX, GOVERNANCE_BYTES_MAX};
 use cybermesh_proto::message::{Administrators, SignedGovernance};
 use cybermesh_proto::{ChainId, Code, Digest};
+use cybermesh_service::{Failure, files};
 
 use super::describe;
-use crate::cli::failure::Failure;
-use crate::cli::files;
 use crate::cli::output::Answer;
 use crate::cli::passphrase::PassphraseFile;
 

@@ -3,20 +3,20 @@
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
+use cybermesh_client::Client;
 use cybermesh_executor::rows::{Administrators, Space, decode, keys};
 use cybermesh_proto::consensus::ItemKind;
 use cybermesh_proto::limits::GOVERNANCE_BYTES_MAX;
 use cybermesh_proto::message::SignedGovernance;
 use cybermesh_proto::{Code, Digest, ItemId, Refusal};
+use cybermesh_service::process::block_on;
+use cybermesh_service::{Failure, files};
 
 use super::describe::headline;
-use crate::cli::failure::Failure;
-use crate::cli::files;
-use crate::cli::nodes::{NodeArgs, as_of, block_on};
+use crate::cli::nodes::{NodeArgs, as_of};
 use crate::cli::outcome::submit_item;
 use crate::cli::output::Answer;
 use crate::cli::rows::require_audit;
-use crate::client::Client;
 
 #[derive(Subcommand)]
 pub(in crate::cli) enum Command {

@@ -18,12 +18,11 @@ use cybermesh_proto::limits::RECEIPT_BYTES_MAX;
 use cybermesh_proto::receipt::Receipt;
 use cybermesh_proto::wire::decode_canonical;
 use cybermesh_proto::{ChainId, Code, Refusal};
+use cybermesh_service::{Failure, files};
 use cybermesh_verify::{SavedRecord, Topics};
 
 pub(super) use verify::{Records, check};
 
-use super::failure::Failure;
-use super::files;
 use super::output::Answer;
 
 const GENESIS_FILE: &str = "genesis.cbor";

@@ -20,15 +20,15 @@ use cybermesh_keys::Fast;
 use cybermesh_proto::commits::CommitsRecord;
 use cybermesh_proto::wire::{decode_canonical, encode_canonical};
 use cybermesh_proto::{Code, Refusal};
+use cybermesh_service::process::block_on;
+use cybermesh_service::{Failure, files};
 use cybermesh_verify::{
     CheckedRecord, LightClient, Partition, RecordStatus, RecordVerifier, SavedRecord, Topics,
 };
 use serde::{Deserialize, Serialize};
 
 use super::{GENESIS_FILE, SEGMENT_EXTENSION, for_each_record, open_genesis, segments, show_progress};
-use crate::cli::failure::Failure;
-use crate::cli::files;
-use crate::cli::nodes::{BrokerArgs, NodeArgs, block_on};
+use crate::cli::nodes::{BrokerArgs, NodeArgs};
 use crate::cli::output::{Answer, plural};
 
 const CURSORS_FILE: &str = ".cursors.json";
@@ -102,7 +102,7 @@ pub(super) fn save(arguments: &Save) -> Result<Answer, Failure> {
 
 /// Creates the folder, and excludes other runs until the returned handle is dropped.
 fn lock(folder: &Path) -> Result<File, Failure> {
-    crate::home::make_folder(folder)?;
+    cybermesh_server::home::make_folder(folder)?;
     let handle = File::open(folder).map_err(|error| Failure::file(folder, &error))?;
     let remedy = "wait until the other `records save` in this folder has ended";
     handle.try_lock().map_err(|error| Failure::lock(folder, &error, remedy))?;

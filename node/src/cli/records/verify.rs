@@ -9,10 +9,10 @@ use clap::Args;
 use cybermesh_ingest::kafka::outcome;
 use cybermesh_keys::Fast;
 use cybermesh_proto::{ChainId, Code, Height, ItemId};
+use cybermesh_service::{Exit, Failure};
 use cybermesh_verify::{Audit, Defect, Pass, Report, Scope};
 
 use super::{GENESIS_FILE, for_each_record, open_genesis, segments, show_progress};
-use crate::cli::failure::{Exit, Failure};
 use crate::cli::outcome::identity;
 use crate::cli::output::{Answer, plural};
 

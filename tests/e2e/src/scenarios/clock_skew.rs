@@ -3,7 +3,7 @@
 //! **Checks**: the node reports the skew and is not ready, while the other nodes keep deciding. With a
 //! correct clock, the node becomes ready again.
 
-use cybermesh::api::pb;
+use cybermesh_api::pb;
 
 use crate::faulty_machine::{self, FaultyMachines};
 use crate::load::Load;

@@ -141,12 +141,12 @@ async fn expect_exit(cluster: &mut TestCluster, index: usize, word: &str) -> Res
         let served = cluster
             .status(index)
             .await
-            .is_some_and(|status| status.state() == cybermesh::api::pb::NodeState::Ready);
+            .is_some_and(|status| status.state() == cybermesh_api::pb::NodeState::Ready);
         ensure(!served, || format!("{} became ready with a damaged store", cluster.name(index)))?;
         ensure(started.elapsed() < TIMEOUT, || {
             format!("{} neither became ready nor exited", cluster.name(index))
         })?;
-        cybermesh::client::Backoff::default().wait().await;
+        cybermesh_client::Backoff::default().wait().await;
     }
     let log = cluster.log_tail(index);
     let line = log.lines().rfind(|line| line.contains(word)).map(str::to_owned);

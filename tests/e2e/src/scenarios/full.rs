@@ -9,7 +9,7 @@ use std::io;
 use std::sync::mpsc::sync_channel;
 use std::time::{Duration, Instant};
 
-use cybermesh::client::ClientError;
+use cybermesh_client::ClientError;
 use cybermesh_proto::consensus::ItemKind;
 use cybermesh_proto::{ChainId, Code, Digest, Epoch};
 use cybermesh_state::{InstanceId, MemoryBudget, Owner, Payload, PayloadStore, RecordFile, StateError};

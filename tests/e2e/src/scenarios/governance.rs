@@ -10,12 +10,12 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use cybermesh::client::{Channels, ClientError, send};
-use cybermesh::home::NodePlan;
 use cybermesh::produce::Producer;
+use cybermesh_client::{Channels, ClientError, send};
 use cybermesh_proto::consensus::ItemKind;
 use cybermesh_proto::message::pb::event::v1::Event;
 use cybermesh_proto::{Code, ItemId};
+use cybermesh_server::home::NodePlan;
 
 use crate::cluster::{self, CAPTURE_FILE, TENANT};
 use crate::error::ensure;
@@ -90,7 +90,7 @@ async fn validators(cluster: &mut TestCluster) -> Result<Vec<String>, TestError>
     cluster
         .until("five nodes are ready in epoch 1", async |cluster| {
             cluster
-                .all(|status| status.state() == cybermesh::api::pb::NodeState::Ready && status.epoch == 1)
+                .all(|status| status.state() == cybermesh_api::pb::NodeState::Ready && status.epoch == 1)
                 .await
         })
         .await?;

@@ -12,7 +12,7 @@ use std::fs;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use cybermesh::home::Home;
+use cybermesh_server::home::Home;
 use serde_json::Value;
 
 use super::disk_faults::copy_folder;

@@ -6,7 +6,7 @@
 
 use std::time::{Duration, Instant};
 
-use cybermesh::home::Home;
+use cybermesh_server::home::Home;
 use tokio::time::timeout;
 
 use crate::cluster::TIMEOUT;
@@ -68,7 +68,7 @@ async fn measure(cluster: &mut TestCluster, kills: u64) -> Result<Pauses, TestEr
 async fn longest_pause(cluster: &TestCluster, witness: usize) -> Result<Duration, TestError> {
     let gone = || TestError::Violation(format!("{} does not stream decisions", cluster.name(witness)));
     let mut client = cluster.local.client(witness).await.ok_or_else(gone)?;
-    let request = cybermesh::api::pb::DecisionsRequest { from_height: 0 };
+    let request = cybermesh_api::pb::DecisionsRequest { from_height: 0 };
     let mut decisions = client.raw().decisions(request).await.map_err(|_| gone())?.into_inner();
     let mut last = Instant::now();
     let mut longest = Duration::ZERO;

@@ -10,14 +10,14 @@ use std::fs;
 use std::path::PathBuf;
 use std::process::Stdio;
 
-use cybermesh::client::{Channels, Client, Endpoint};
-use cybermesh::home::Home;
+use cybermesh_client::{Channels, Client, Endpoint};
 use cybermesh_ingest::kafka::{Connection, TopicPartition, scan};
 use cybermesh_proto::commits::CommitsRecord;
 use cybermesh_proto::consensus::{AttestationStatement, Decision, DecisionCertificate, EpochChange};
 use cybermesh_proto::receipt::DecisionProof;
 use cybermesh_proto::wire::{List, Wire, decode_canonical, encode_canonical};
 use cybermesh_proto::{Code, Count, Epoch, Height};
+use cybermesh_server::home::Home;
 use tokio::process::{Child, Command};
 
 use super::disk_faults::copy_folder;

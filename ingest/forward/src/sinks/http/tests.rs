@@ -3,6 +3,7 @@
 use std::convert::Infallible;
 use std::sync::{Arc, Mutex};
 
+use cybermesh_service::credentials::Access;
 use http_body_util::{BodyExt as _, Full};
 use hyper::body::{Bytes, Incoming};
 use hyper::header::{AUTHORIZATION, CONTENT_TYPE};
@@ -17,7 +18,6 @@ use super::{HttpSink, REFUSALS_MAX, REQUEST_BYTES_MAX, with_path};
 use crate::position_file::PositionFile;
 use crate::position_file::tests::{one_height, records, refused, rejected};
 use crate::sink::{Batch, Sink as _, SinkError};
-use crate::sinks::Access;
 
 /// A server that answers 422 to the word `bad`, else 429 to `busy`, and echoes the target and the token.
 pub(crate) struct Server {

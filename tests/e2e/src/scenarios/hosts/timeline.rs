@@ -3,8 +3,8 @@
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use cybermesh::api::pb;
-use cybermesh::client::{Channels, Client, Endpoint};
+use cybermesh_api::pb;
+use cybermesh_client::{Channels, Client, Endpoint};
 use cybermesh_proto::ChainId;
 use cybermesh_proto::consensus::Decision;
 use tokio::task::JoinSet;

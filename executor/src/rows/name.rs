@@ -1,0 +1,62 @@
+//! Maps human-readable row names to state keys.
+
+use cybermesh_proto::access::ALL_TENANTS;
+use cybermesh_proto::limits::NAME_BYTES_MAX;
+use cybermesh_proto::wire::Text;
+use cybermesh_proto::{Digest, Epoch, Kid};
+
+use crate::rows::{Space, keys};
+use crate::subject::Subject;
+
+/// A state row that users can query by name.
+pub enum RowName {
+    /// The score of a subject in a scope, written `ip 10.0.0.5`.
+    Subject(String, Subject),
+    /// The owner and permissions of a key, written `key KID`.
+    Key(Kid),
+    /// The conduct score of a key's owner, written `conduct KID`.
+    Conduct(Kid),
+    /// The sequence numbers used in a producer's stream, written `stream KID/N`.
+    Stream(Kid, u32),
+    /// The validator set of an epoch, written `epoch N`.
+    Epoch(Epoch),
+    /// The execution parameters, written `parameters`.
+    Parameters,
+}
+
+impl RowName {
+    /// Parses a row name, or returns `None` if the name is invalid. Only a subject uses `tenant`, and a subject
+    /// without a tenant means the joint score.
+    pub fn parse(kind: &str, value: &str, tenant: Option<&str>) -> Option<Self> {
+        let kid = || Digest::from_hex(value).map(Kid);
+        match kind {
+            "key" => kid().map(Self::Key),
+            "conduct" => kid().map(Self::Conduct),
+            "stream" => {
+                let (kid, stream) = value.split_once('/')?;
+                Some(Self::Stream(Kid(Digest::from_hex(kid)?), stream.parse().ok()?))
+            }
+            "epoch" => value.parse().ok().map(|number: u64| Self::Epoch(Epoch::new(number))),
+            "parameters" => value.is_empty().then_some(Self::Parameters),
+            _ => {
+                let scope = tenant.unwrap_or(ALL_TENANTS);
+                if scope.is_empty() || Text::<NAME_BYTES_MAX>::new(scope).is_none() {
+                    return None;
+                }
+                Some(Self::Subject(scope.to_owned(), Subject::parse(kind, value)?))
+            }
+        }
+    }
+
+    /// Returns the state key of the row.
+    pub fn key(&self) -> Vec<u8> {
+        match self {
+            Self::Subject(scope, subject) => keys::score(scope, subject),
+            Self::Key(kid) => keys::by_kid(Space::Keys, kid),
+            Self::Conduct(kid) => keys::by_kid(Space::Conduct, kid),
+            Self::Stream(kid, stream) => keys::stream(kid, *stream),
+            Self::Epoch(epoch) => keys::epoch(*epoch),
+            Self::Parameters => keys::single(Space::Parameters),
+        }
+    }
+}

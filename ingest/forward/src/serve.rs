@@ -1,0 +1,174 @@
+//! Runs the sinks until a shutdown signal arrives. A sink that stops leaves the process and the other sinks running.
+//!
+//! Each sink has a thread, on which it renders, signs and syncs. The runtime's own threads only move bytes, so a sink
+//! with a long backlog cannot starve another.
+
+use std::fs::File;
+use std::net::SocketAddr;
+use std::path::Path;
+use std::time::Duration;
+
+use cybermesh_client::{Cluster, HeightSource, NodeRows};
+use cybermesh_executor::rows::{KeyRow, RowName, decode};
+use cybermesh_proto::Kid;
+use cybermesh_proto::genesis::Role;
+use cybermesh_service::Failure;
+use cybermesh_service::metrics::serve_alone;
+use cybermesh_service::process::{runtime, shutdown_signal};
+use prometheus::Registry;
+use tokio::net::TcpListener;
+use tokio::runtime::Runtime;
+use tokio::sync::watch;
+
+use super::setup;
+use crate::setup::OpenKeys;
+use crate::sinks::AnySink;
+use crate::{ReadAhead, SinkFiles, SinkMetrics, SinkSettings, Task, TaskOptions, Timing, WithChanges};
+
+/// The check of a signing key delays the start by at most 10 s.
+const KEY_CHECK_MAX: Duration = Duration::from_secs(10);
+/// A sink's thread has the stack of a main thread, because unoptimised client libraries have large frames.
+const STACK_BYTES: usize = 8 * 1024 * 1024;
+
+/// A sink that is ready to run.
+struct Prepared {
+    name: String,
+    task: Task<ReadAhead<WithChanges<HeightSource, NodeRows>>, AnySink<NodeRows>>,
+    /// The lock on the position file, which lasts until the process ends.
+    lock: Option<File>,
+}
+
+/// A forwarder with all its sinks.
+pub struct Forwarder<'a> {
+    /// The nodes.
+    pub cluster: Cluster,
+    /// The folder for positions and dead letters, which the forwarder creates.
+    pub data: &'a Path,
+    /// The address for `/metrics`.
+    pub metrics: Option<SocketAddr>,
+    /// The sinks that may skip one range of heights that no node keeps.
+    pub accept_gap: &'a [String],
+    /// Opens the signing key of a sink.
+    pub open_keys: OpenKeys<'a>,
+}
+
+impl Forwarder<'_> {
+    /// Runs the sinks until a shutdown signal arrives.
+    pub fn serve(mut self, sinks: &[SinkSettings]) -> Result<(), Failure> {
+        std::fs::create_dir_all(self.data).map_err(|error| Failure::file(self.data, &error))?;
+        let runtime = runtime()?;
+        let ended = self.run(sinks, &runtime);
+        // A name lookup or a sync that hangs must not keep the process alive.
+        runtime.shutdown_background();
+        match &ended {
+            Ok(()) => tracing::info!(event = "forward_stopped"),
+            Err(error) => tracing::error!(event = "forward_stopped", %error),
+        }
+        ended
+    }
+
+    fn run(&mut self, sinks: &[SinkSettings], runtime: &Runtime) -> Result<(), Failure> {
+        let registry = Registry::new();
+        let mut prepared = Vec::new();
+        for settings in sinks {
+            prepared.push(self.prepare(settings, runtime, &registry)?);
+            // Each sink starts at another node, which spreads the load.
+            self.cluster.nodes.rotate_left(1);
+        }
+        let metrics = self.metrics.map(|address| serve_metrics(address, runtime, registry)).transpose()?;
+        let signal = {
+            let _context = runtime.enter();
+            shutdown_signal(false)
+        };
+        tracing::info!(event = "forward_started", sinks = sinks.len(), metrics = metrics.as_deref());
+        let mut locks = Vec::new();
+        std::thread::scope(|scope| {
+            // The sender is dropped at the end of this closure, which stops the sinks.
+            let (_running, running) = watch::channel(());
+            for Prepared { name, task, lock } in prepared {
+                locks.push(lock);
+                let mut running = running.clone();
+                let shutdown = async move { while running.changed().await.is_ok() {} };
+                std::thread::Builder::new()
+                    .name(format!("sink-{name}"))
+                    .stack_size(STACK_BYTES)
+                    .spawn_scoped(scope, move || runtime.block_on(task.run(shutdown)))
+                    .map_err(|error| Failure::file(Path::new("cannot start the thread of a sink"), &error))?;
+            }
+            runtime.block_on(signal);
+            Ok(())
+        })
+    }
+
+    fn prepare(
+        &self,
+        settings: &SinkSettings,
+        runtime: &Runtime,
+        registry: &Registry,
+    ) -> Result<Prepared, Failure> {
+        let SinkSettings { name, system, .. } = settings;
+        let files = SinkFiles::new(self.data, name);
+        let mut lock = None;
+        if !system.stores_position() {
+            let remedy = "stop the other forwarder; only sinks for Redis and PostgreSQL may run twice";
+            let locked = files.try_lock("lock");
+            lock = Some(locked.map_err(|error| Failure::lock(&files.path("lock"), &error, remedy))?);
+        }
+        let (route, kid) = setup::route(settings, self.open_keys)?;
+        if let Some(kid) = kid {
+            runtime.block_on(check_registration(&self.cluster, name, kid))?;
+        }
+        let _context = runtime.enter();
+        let sink = setup::sink(settings, &files, Some(&self.cluster))?;
+        let Cluster { channels, nodes, chain, .. } = &self.cluster;
+        let source = HeightSource::new(name, channels.clone(), nodes.clone(), *chain, system.is_archive());
+        let rows = system.is_archive().then(|| NodeRows::new(name, channels.clone(), nodes.clone(), *chain));
+        let source = WithChanges::new(source, rows);
+        let metrics = SinkMetrics::register(registry, name).map_err(|error| {
+            Failure::usage(format!("cannot register the metrics of {name}: {error}"), "rename the sink")
+        })?;
+        let options = TaskOptions {
+            files,
+            route,
+            begin: settings.begin,
+            accept_gap: self.accept_gap.contains(name),
+            timing: if system.is_archive() { Timing::ARCHIVE } else { Timing::RECORDS },
+            metrics,
+        };
+        Ok(Prepared { name: name.clone(), task: Task::new(ReadAhead::new(source), sink, options), lock })
+    }
+}
+
+/// Returns the bound address, which differs from `address` for port 0.
+fn serve_metrics(address: SocketAddr, runtime: &Runtime, registry: Registry) -> Result<String, Failure> {
+    let taken = |error: std::io::Error| {
+        Failure::usage(format!("cannot bind {address}: {error}"), "give --metrics a free port")
+    };
+    let listener = runtime.block_on(TcpListener::bind(address)).map_err(taken)?;
+    let bound = listener.local_addr().map_err(taken)?;
+    runtime.spawn(serve_alone(listener, registry));
+    Ok(bound.to_string())
+}
+
+/// Refuses a key with which consumers would reject every envelope. Without an answer from a node, the sink starts.
+async fn check_registration(cluster: &Cluster, sink: &str, kid: Kid) -> Result<(), Failure> {
+    let ask = async { Ok::<_, Failure>(cluster.client().await?.row(RowName::Key(kid).key(), 0).await?) };
+    let answer = match tokio::time::timeout(KEY_CHECK_MAX, ask).await {
+        Ok(answer) => answer.map_err(|failure| failure.to_string()),
+        Err(_) => Err("no node answered in time".to_owned()),
+    };
+    let proven_row = match answer {
+        Ok(proven_row) => proven_row,
+        Err(error) => {
+            tracing::warn!(event = "signing_key_unchecked", sink, error = error.as_str());
+            return Ok(());
+        }
+    };
+    let row = proven_row.proof.value.and_then(|value| decode::<KeyRow>(&[], value.as_slice()).ok());
+    if row.is_some_and(|row| row.role == Role::Service && row.at(proven_row.decision.height).is_some()) {
+        return Ok(());
+    }
+    let what =
+        format!("sink {sink}: the signing key {kid} is not registered as a service key, or was revoked");
+    Err(Failure::usage(what, "register the key with `cybermesh keys register`"))
+}

@@ -1,0 +1,88 @@
+//! Builds routes and sinks from the configuration file and from the files that it names. No function connects.
+
+use std::path::Path;
+
+use cybermesh_client::{Channels, Cluster, NodeRows};
+use cybermesh_keys::{KeySet, Signer as _};
+use cybermesh_proto::{ChainId, Digest, Kid};
+use cybermesh_service::{Failure, files};
+
+use crate::envelope::Envelope;
+use crate::qsl::Qsl;
+use crate::sinks::AnySink;
+use crate::{EnvelopeSetting, Format, Route, SinkFiles, SinkSettings, parse_settings};
+
+/// Maximum size of the configuration file and of a template, enough for thousands of rules.
+const CONFIG_BYTES_MAX: usize = 1024 * 1024;
+const REMEDY: &str = "correct the file of --config; docs/forward.md lists its keys";
+
+/// Opens a key file, and may ask a person for its passphrase.
+pub type OpenKeys<'a> = &'a dyn Fn(&Path) -> Result<KeySet, Failure>;
+
+/// Reads the configuration file.
+pub fn settings(file: &Path) -> Result<Vec<SinkSettings>, Failure> {
+    let text = files::read(file, CONFIG_BYTES_MAX)?;
+    parse_settings(&String::from_utf8_lossy(&text), file.parent().unwrap_or(Path::new(".")))
+        .map_err(|why| Failure::usage(format!("{} is invalid: {why}", file.display()), REMEDY))
+}
+
+/// Returns the sink with this name.
+pub fn find<'a>(sinks: &'a [SinkSettings], name: &str) -> Result<&'a SinkSettings, Failure> {
+    sinks.iter().find(|sink| sink.name == name).ok_or_else(|| {
+        let names: Vec<_> = sinks.iter().map(|sink| sink.name.as_str()).collect();
+        Failure::usage(format!("no sink has the name {name}"), format!("use one of: {}", names.join(", ")))
+    })
+}
+
+/// Returns the route of a sink, which the archive lacks, and the ID of its signing key.
+pub fn route(
+    settings: &SinkSettings,
+    open_keys: OpenKeys<'_>,
+) -> Result<(Option<Route>, Option<Kid>), Failure> {
+    if settings.system.is_archive() {
+        return Ok((None, None));
+    }
+    let mut kid = None;
+    let format = match &settings.envelope {
+        EnvelopeSetting::Named(name) => Envelope::named(name).map(Format::Template).ok_or_else(|| {
+            format!(
+                "the envelope {name} is not plain, cloudevents, ocsf, dsmil, qsl or a file ending in .json"
+            )
+        }),
+        EnvelopeSetting::File(file) => {
+            let template = Envelope::parse(&String::from_utf8_lossy(&files::read(file, CONFIG_BYTES_MAX)?));
+            template.map(Format::Template).map_err(|why| format!("{}: {why}", file.display()))
+        }
+        EnvelopeSetting::Qsl(file) => {
+            if matches!(file.try_exists(), Ok(false)) {
+                let path = file.display();
+                let what = format!("sink {}: the `signing_key` {path} does not exist", settings.name);
+                let remedy = format!("run `cybermesh keys new {path} --role forwarder`; see docs/qsl.md");
+                return Err(Failure::not_found(what).with_remedy(remedy));
+            }
+            let keys = open_keys(file)?;
+            kid = Some(keys.bundle().kid());
+            Qsl::new(keys).map(Format::Qsl)
+        }
+    };
+    let format = format.map_err(|why| invalid(settings, &why))?;
+    Ok((Some(Route { selection: settings.selection.clone(), format, proof: settings.proof }), kid))
+}
+
+/// Creates a sink. Only an archive that delivers needs the cluster.
+pub fn sink(
+    settings: &SinkSettings,
+    files: &SinkFiles,
+    cluster: Option<&Cluster>,
+) -> Result<AnySink<NodeRows>, Failure> {
+    let name = &settings.name;
+    let rows = match cluster {
+        Some(cluster) => NodeRows::new(name, cluster.channels.clone(), cluster.nodes.clone(), cluster.chain),
+        None => NodeRows::new(name, Channels::default(), Vec::new(), ChainId(Digest::ZERO)),
+    };
+    AnySink::new(name, &settings.system, files.path("position"), rows).map_err(|why| invalid(settings, &why))
+}
+
+fn invalid(settings: &SinkSettings, why: &str) -> Failure {
+    Failure::usage(format!("sink {}: {why}", settings.name), REMEDY)
+}

@@ -1,0 +1,149 @@
+//! Serves `POST /v1/sign` as HTTP/1.1 on a Unix socket, until a shutdown signal arrives.
+
+use std::io::ErrorKind;
+use std::os::unix::fs::FileTypeExt as _;
+use std::path::Path;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use axum::Router;
+use axum::body::{Body, to_bytes};
+use axum::extract::State;
+use axum::http::StatusCode;
+use axum::response::{IntoResponse as _, Response};
+use axum::routing::post;
+use cybermesh_client::{Counter, DRAFT_BYTES_MAX, Draft};
+use cybermesh_keys::KeySet;
+use cybermesh_proto::event::SignedEvent;
+use cybermesh_proto::event_type::is_covered;
+use cybermesh_service::http::{self, Accepted, Limits, WhenFull};
+use cybermesh_service::listen::accept;
+use cybermesh_service::process::shutdown_signal;
+use cybermesh_service::time::{now_ms, utc_from_ms};
+use cybermesh_service::{Exit, Failure};
+use futures::stream;
+use rustix::fs::Mode;
+use rustix::process::umask;
+use serde_json::{Map, Value, json};
+use tokio::net::{UnixListener, UnixStream};
+use tokio::task::spawn_blocking;
+use tokio::time::timeout;
+
+/// The signer serves 64 connections, whose requests take 24 MiB at most. Further clients wait in the socket's queue.
+const CONNECTIONS_MAX: usize = 64;
+/// A client has 10 s for the body of a request.
+const READ_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// A key with the counter of its stream.
+pub struct StreamSigner {
+    /// The signing keys.
+    pub keys: KeySet,
+    /// The patterns of the types that the signer signs.
+    pub types: Vec<String>,
+    /// The next sequence number.
+    pub counter: Counter,
+}
+
+impl StreamSigner {
+    /// Signs an event file that has no stream and no sequence number.
+    fn sign(&mut self, json: &[u8]) -> Result<SignedEvent, Failure> {
+        let mut fields: Map<String, Value> = serde_json::from_slice(json).map_err(|error| {
+            Failure::usage(format!("invalid event JSON: {error}"), "send one JSON object")
+        })?;
+        for (name, number) in [("stream", u64::from(self.counter.stream)), ("seq", self.counter.next_seq)] {
+            if fields.insert(name.to_owned(), number.into()).is_some() {
+                return Err(Failure::usage(format!("the signer assigns {name}"), "leave the field out"));
+            }
+        }
+        if let Some(event_type) = fields.get("type").and_then(Value::as_str)
+            && !is_covered(self.types.iter().map(String::as_str), event_type)
+        {
+            let what = format!("this signer does not sign the type {event_type}");
+            return Err(Failure::usage(what, "start the signer with --type for this type"));
+        }
+        let signed = Draft::from_value(Value::Object(fields))?.sign(&self.keys)?;
+        let event = signed.event();
+        self.counter.advance()?;
+        let line = json!({
+            "at": utc_from_ms(now_ms()),
+            "signed": signed.id().to_string(),
+            "type": event.r#type,
+            "tenant": event.tenant,
+            "subject": format!("{} {}", event.entity_kind, event.entity_value),
+            "stream": event.stream,
+            "seq": event.seq,
+        });
+        eprintln!("{line}");
+        Ok(signed)
+    }
+}
+
+/// Serves the socket at `path` until a shutdown signal arrives.
+pub async fn serve(signer: StreamSigner, path: &Path, group_access: bool) -> Result<(), Failure> {
+    let failed = |error: std::io::Error| Failure::file(path, &error);
+    let stop = shutdown_signal(false);
+    let listener = bind(path, group_access).await.map_err(failed)?;
+    let counter = &signer.counter;
+    eprintln!("signing on {}: stream {}, next seq {}", path.display(), counter.stream, counter.next_seq);
+    let router = Router::new().route("/v1/sign", post(sign)).with_state(Arc::new(Mutex::new(signer)));
+    let connections = stream::unfold(listener, |listener| async {
+        let (socket, _) = accept(|| listener.accept()).await;
+        Some((Accepted::new(socket, router.clone()), listener))
+    });
+    let mut removed = Ok(());
+    let stop = async {
+        stop.await;
+        removed = std::fs::remove_file(path);
+    };
+    let limits = Limits { half_close: true, ..Limits::new(CONNECTIONS_MAX, WhenFull::Wait) };
+    http::serve(connections, limits, stop).await;
+    removed.map_err(failed)
+}
+
+/// Creates the socket. The function replaces the socket of a killed signer, but no other file.
+async fn bind(path: &Path, group_access: bool) -> std::io::Result<UnixListener> {
+    let is_socket = std::fs::symlink_metadata(path).is_ok_and(|file| file.file_type().is_socket());
+    if is_socket
+        && UnixStream::connect(path).await.is_err_and(|error| error.kind() == ErrorKind::ConnectionRefused)
+    {
+        std::fs::remove_file(path)?;
+    }
+    // A change of the mode after the bind would leave a moment in which any user can connect.
+    let before = umask(Mode::from_raw_mode(if group_access { 0o117 } else { 0o177 }));
+    let listener = UnixListener::bind(path);
+    umask(before);
+    listener
+}
+
+async fn sign(State(signer): State<Arc<Mutex<StreamSigner>>>, body: Body) -> Response {
+    let Ok(read) = timeout(READ_TIMEOUT, to_bytes(body, DRAFT_BYTES_MAX)).await else {
+        return error(StatusCode::REQUEST_TIMEOUT, "the body did not arrive in time", None);
+    };
+    let Ok(json) = read else {
+        let what = format!("the body is incomplete, or larger than {DRAFT_BYTES_MAX} bytes");
+        return error(StatusCode::PAYLOAD_TOO_LARGE, &what, None);
+    };
+    match spawn_blocking(move || signer.lock().unwrap_or_else(PoisonError::into_inner).sign(&json)).await {
+        Ok(Ok(signed)) => {
+            let headers = [
+                ("content-type", "application/x-protobuf".to_owned()),
+                ("cybermesh-event-id", signed.id().to_string()),
+                ("cybermesh-seq", signed.event().seq.to_string()),
+            ];
+            (headers, signed.received().to_vec()).into_response()
+        }
+        Ok(Err(failure)) if matches!(failure.exit, Exit::Usage | Exit::VerificationFailed) => {
+            error(StatusCode::BAD_REQUEST, &failure.to_string(), failure.remedy.as_deref())
+        }
+        Ok(Err(failure)) => {
+            eprintln!("error: {failure}");
+            error(StatusCode::INTERNAL_SERVER_ERROR, &failure.to_string(), failure.remedy.as_deref())
+        }
+        Err(_) => error(StatusCode::SERVICE_UNAVAILABLE, "the signer is stopping", None),
+    }
+}
+
+fn error(status: StatusCode, what: &str, remedy: Option<&str>) -> Response {
+    let body = json!({ "error": what, "do": remedy }).to_string();
+    (status, [("content-type", "application/json")], body).into_response()
+}

@@ -1,0 +1,6 @@
+//! The tests of the gateway. The module `broker` needs Apache Kafka, which `make kafka` starts.
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::indexing_slicing, missing_docs)]
+
+mod broker;
+mod numbers;
+mod records;

@@ -1,0 +1,15 @@
+//! The tests of the bus. The module `broker` needs Apache Kafka, which `make kafka` starts.
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::indexing_slicing, missing_docs)]
+
+mod broker;
+mod common;
+mod follower;
+mod hostile_broker;
+mod leaderless;
+mod partition;
+mod proxy;
+mod publisher;
+mod records;
+mod relay;
+mod unknown_codes;
+mod values;

@@ -1,0 +1,126 @@
+//! The channel of a [`super::Client`]: adds the client's token to every call, and repeats a call that exceeds the
+//! node's rate limit.
+
+use std::future::poll_fn;
+use std::task::{Context, Poll};
+
+use cybermesh_api::status;
+use cybermesh_proto::Code;
+use futures::future::BoxFuture;
+use tonic::Status;
+use tonic::body::Body;
+use tonic::codegen::Service;
+use tonic::codegen::http::header::AUTHORIZATION;
+use tonic::codegen::http::{HeaderValue, Request, Response};
+use tonic::transport::Channel;
+
+use super::backoff::Backoff;
+
+/// A call is sent at most 8 times. The pauses add up to more than 2 s, and the node's limit counts by the second.
+const ATTEMPTS_MAX: u32 = 8;
+/// The only call whose request is a stream, which cannot be repeated.
+const LOAD: &str = "/cybermesh.api.v1.Node/Load";
+
+/// A connection to one node, with the client's token.
+#[derive(Clone, Debug)]
+pub struct NodeChannel {
+    pub(super) channel: Channel,
+    pub(super) authorization: Option<HeaderValue>,
+}
+
+impl Service<Request<Body>> for NodeChannel {
+    type Response = Response<Body>;
+    type Error = Status;
+    type Future = BoxFuture<'static, Result<Response<Body>, Status>>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Status>> {
+        // Each attempt waits for the channel itself.
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, mut request: Request<Body>) -> Self::Future {
+        if let Some(authorization) = &self.authorization {
+            request.headers_mut().insert(AUTHORIZATION, authorization.clone());
+        }
+        let channel = self.channel.clone();
+        if request.uri().path() == LOAD {
+            return Box::pin(send_once(channel, request));
+        }
+        Box::pin(send_within_rate(channel, request))
+    }
+}
+
+async fn send_once(mut channel: Channel, request: Request<Body>) -> Result<Response<Body>, Status> {
+    poll_fn(|context| channel.poll_ready(context)).await.map_err(to_status)?;
+    channel.call(request).await.map_err(to_status)
+}
+
+async fn send_within_rate(channel: Channel, request: Request<Body>) -> Result<Response<Body>, Status> {
+    let (head, body) = request.into_parts();
+    // The body is one message that this program has encoded, so the copy needs no limit.
+    let message = axum::body::to_bytes(axum::body::Body::new(body), usize::MAX).await.map_err(to_status)?;
+    let mut backoff = Backoff::default();
+    let mut attempts = 1;
+    loop {
+        let body = Body::new(axum::body::Body::from(message.clone()));
+        let response = send_once(channel.clone(), Request::from_parts(head.clone(), body)).await?;
+        if attempts == ATTEMPTS_MAX || !exceeds_rate(&response) {
+            return Ok(response);
+        }
+        attempts += 1;
+        backoff.wait().await;
+    }
+}
+
+/// A node that refuses a call before its first reply puts the status into the headers.
+fn exceeds_rate(response: &Response<Body>) -> bool {
+    let refusal = Status::from_header_map(response.headers()).as_ref().and_then(status::to_refusal);
+    refusal.is_some_and(|refusal| refusal.code == Code::ApiRate)
+}
+
+fn to_status(error: impl std::error::Error + Send + Sync + 'static) -> Status {
+    Status::from_error(Box::new(error))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::{Arc, Mutex};
+
+    use axum::Router;
+    use axum::body::Bytes;
+    use axum::http::HeaderMap;
+    use cybermesh_api::pb;
+    use cybermesh_proto::Refusal;
+    use tokio::net::TcpListener;
+    use tokio_stream::wrappers::TcpListenerStream;
+    use tonic::service::Routes;
+    use tonic::transport::Server;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn call_above_the_rate_is_repeated_with_the_same_token_and_message() {
+        let seen = Arc::new(Mutex::new(Vec::new()));
+        let calls = Arc::clone(&seen);
+        let refuse = move |headers: HeaderMap, message: Bytes| {
+            let mut calls = calls.lock().unwrap();
+            calls.push((headers.get(AUTHORIZATION).cloned(), message));
+            let code = if calls.len() < 3 { Code::ApiRate } else { Code::ApiNotFound };
+            let refusal = status::from_refusal(&Refusal::new(code, "a test"));
+            std::future::ready(refusal.into_http::<axum::body::Body>())
+        };
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = format!("http://{}", listener.local_addr().unwrap());
+        let server = Server::builder().add_routes(Routes::from(Router::new().fallback(refuse)));
+        tokio::spawn(server.serve_with_incoming(TcpListenerStream::new(listener)));
+
+        let channel = Channel::from_shared(address).unwrap().connect().await.unwrap();
+        let authorization = Some(HeaderValue::from_static("Bearer secret"));
+        let channel = NodeChannel { channel, authorization: authorization.clone() };
+        let request = pb::RowRequest { key: vec![7], height: 0 };
+        let refused = pb::node_client::NodeClient::new(channel).row(request).await.unwrap_err();
+        assert_eq!(status::to_refusal(&refused).unwrap().code, Code::ApiNotFound);
+        let message = Bytes::from_static(&[0, 0, 0, 0, 3, 10, 1, 7]);
+        assert_eq!(*seen.lock().unwrap(), vec![(authorization, message); 3]);
+    }
+}

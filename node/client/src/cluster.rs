@@ -1,0 +1,51 @@
+//! The nodes of a cluster, and the failover between them for a single query.
+
+use std::path::PathBuf;
+
+use cybermesh_proto::{ChainId, Code};
+use cybermesh_service::Failure;
+
+use crate::{Channels, Client, ClientError, Endpoint};
+
+/// The addresses and connection settings of a cluster.
+pub struct Cluster {
+    /// The genesis hash.
+    pub chain: ChainId,
+    /// The folder of endpoints.json, or the working directory if no such file exists.
+    pub folder: PathBuf,
+    /// The nodes to query. The list is never empty.
+    pub nodes: Vec<Endpoint>,
+    /// The Kafka brokers listed in endpoints.json.
+    pub brokers: Vec<String>,
+    /// The TLS settings and the token.
+    pub channels: Channels,
+}
+
+impl Cluster {
+    /// Connects to the first reachable node. An invalid reply is reported as an error, and is not hidden by
+    /// trying the next node.
+    pub async fn client(&self) -> Result<Client, Failure> {
+        self.query(async |client| Ok(client)).await
+    }
+
+    /// Runs `query` on the first reachable node that has neither halted nor pruned the data.
+    pub async fn query<T>(&self, query: impl AsyncFn(Client) -> Result<T, Failure>) -> Result<T, Failure> {
+        let mut unreachable = None;
+        let mut pruned = None;
+        for node in &self.nodes {
+            match Client::connect(&self.channels, node, self.chain).await {
+                Err(error) if error.is_outage() => unreachable = Some(error),
+                client => match query(client?).await {
+                    Err(failure) if failure.refusal_code() == Some(Code::ApiPruned) => pruned = Some(failure),
+                    Err(failure) if failure.refusal_code() == Some(Code::NodeHalted) => {
+                        pruned = pruned.or(Some(failure))
+                    }
+                    result => return result,
+                },
+            }
+        }
+        let no_nodes =
+            || ClientError::Unreachable { node: "the cluster".into(), cause: "no node is configured".into() };
+        Err(pruned.unwrap_or_else(|| unreachable.unwrap_or_else(no_nodes).into()))
+    }
+}

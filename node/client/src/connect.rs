@@ -1,0 +1,242 @@
+//! Opens gRPC channels and HTTP connections to nodes: plaintext for loopback, or TLS for other hosts. A token never
+//! leaves the machine without TLS.
+
+use std::io;
+use std::net::IpAddr;
+use std::path::Path;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use axum::body::Body;
+use cybermesh_proto::{Code, Refusal};
+use cybermesh_service::tls;
+use cybermesh_service::tls::{KeyExchange, TlsSettings};
+use futures::future::BoxFuture;
+use hyper::body::Incoming;
+use hyper::client::conn::http1::{SendRequest, handshake};
+use hyper_util::rt::TokioIo;
+use rustls::pki_types::pem::PemObject as _;
+use rustls::pki_types::{CertificateDer, ServerName};
+use rustls::{ClientConfig, RootCertStore};
+use tokio::io::{AsyncBufReadExt as _, AsyncRead, AsyncWrite};
+use tokio::net::TcpStream;
+use tokio::time::timeout;
+use tokio_rustls::TlsConnector;
+use tokio_rustls::client::TlsStream;
+use tonic::codegen::Service;
+use tonic::codegen::http::{HeaderValue, Request, Response, Uri, header};
+use tonic::transport::{Channel, Endpoint};
+
+use super::{ClientError, NodeChannel};
+
+/// Timeout for opening a connection.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// Timeout for a call, above the 30 s that a node may wait for an outcome.
+const CALL_TIMEOUT: Duration = Duration::from_secs(45);
+/// HTTP/2 flow-control window, equal to the server's window.
+const WINDOW_BYTES: u32 = 4 * 1024 * 1024;
+
+/// The transport settings and the credentials for new channels.
+#[derive(Clone, Default)]
+pub struct Channels {
+    tls: Option<Arc<ClientConfig>>,
+    authorization: Option<HeaderValue>,
+}
+
+impl Channels {
+    /// Uses mutual TLS if `tls` is given, and plaintext otherwise.
+    pub fn new(tls: Option<&TlsSettings>) -> Result<Self, Refusal> {
+        Ok(Self { tls: tls.map(client_tls).transpose()?.map(Arc::new), authorization: None })
+    }
+
+    /// Uses TLS without a client certificate, and trusts the CA certificates in this PEM file.
+    pub fn trusting(authority: &Path) -> Result<Self, Refusal> {
+        let invalid = |cause: &dyn std::fmt::Display| tls::invalid_file(authority, cause);
+        let mut roots = RootCertStore::empty();
+        for certificate in CertificateDer::pem_file_iter(authority).map_err(|cause| invalid(&cause))? {
+            let certificate = certificate.map_err(|cause| invalid(&cause))?;
+            roots.add(certificate).map_err(|cause| invalid(&cause))?;
+        }
+        let config = ClientConfig::builder_with_provider(tls::provider(KeyExchange::client_groups()))
+            .with_protocol_versions(&[&rustls::version::TLS13])
+            .map_err(|cause| invalid(&cause))?;
+        let mut config = config.with_root_certificates(roots).with_no_client_auth();
+        config.alpn_protocols = vec![tls::PROTOCOL.to_vec()];
+        Ok(Self { tls: Some(Arc::new(config)), authorization: None })
+    }
+
+    /// Sends this API key or JWT with every call of a [`super::Client`].
+    pub fn with_token(self, token: &str) -> Result<Self, Refusal> {
+        // The note does not quote the token, which is a secret.
+        let invalid = || Refusal::new(Code::AuthnDenyToken, "a token is one word of printable ASCII");
+        if token.is_empty() || !token.bytes().all(|byte| byte.is_ascii_graphic()) {
+            return Err(invalid());
+        }
+        let mut authorization = HeaderValue::from_str(&format!("Bearer {token}")).map_err(|_| invalid())?;
+        authorization.set_sensitive(true);
+        Ok(Self { authorization: Some(authorization), ..self })
+    }
+
+    /// Opens a channel that sends the token with every call.
+    pub async fn open(&self, node: &super::Endpoint) -> Result<NodeChannel, ClientError> {
+        self.check_token_is_protected(&node.grpc)?;
+        let channel = connect(self, &node.name, &node.grpc).await?;
+        Ok(NodeChannel { channel, authorization: self.authorization.clone() })
+    }
+
+    /// Sends one request with the token to a node's HTTP port, over a new connection. The connection closes with the
+    /// body of the response.
+    pub async fn request(
+        &self,
+        node: &str,
+        address: &str,
+        mut request: Request<Body>,
+    ) -> Result<Response<Incoming>, ClientError> {
+        self.check_token_is_protected(address)?;
+        let unreachable = |cause: String| ClientError::Unreachable { node: node.to_owned(), cause };
+        let host = HeaderValue::from_str(address).map_err(|cause| unreachable(cause.to_string()))?;
+        request.headers_mut().insert(header::HOST, host);
+        if let Some(authorization) = &self.authorization {
+            request.headers_mut().insert(header::AUTHORIZATION, authorization.clone());
+        }
+        let connected = timeout(CONNECT_TIMEOUT, self.connect_http(address)).await;
+        let connected = connected.map_err(|_| unreachable("the connection timed out".into()))?;
+        let mut sender = connected.map_err(|error| unreachable(root_cause(&error)))?;
+        sender.send_request(request).await.map_err(|error| unreachable(root_cause(&error)))
+    }
+
+    async fn connect_http(&self, address: &str) -> io::Result<SendRequest<Body>> {
+        let uri: Uri = format!("http://{address}").parse().map_err(io::Error::other)?;
+        let (host, tcp) = connect_tcp(&uri).await?;
+        let Some(tls) = &self.tls else { return start_http(tcp).await };
+        let mut config = ClientConfig::clone(tls);
+        config.alpn_protocols = vec![b"http/1.1".to_vec()];
+        let name = ServerName::try_from(host).map_err(io::Error::other)?;
+        start_http(TlsConnector::from(Arc::new(config)).connect(name, tcp).await?).await
+    }
+
+    fn check_token_is_protected(&self, address: &str) -> Result<(), ClientError> {
+        if self.authorization.is_some() && self.tls.is_none() && !is_loopback(address) {
+            let note = format!("a token for {address} needs TLS: name the nodes' CA with --tls-authority");
+            let refusal = Refusal::new(Code::ConfigUnsafe, note);
+            return Err(ClientError::Refused { node: "this program".into(), refusal });
+        }
+        Ok(())
+    }
+}
+
+/// Returns the host of an address, and a connection to its port.
+async fn connect_tcp(address: &Uri) -> io::Result<(String, TcpStream)> {
+    let host = address.host().unwrap_or_default().trim_matches(['[', ']']).to_owned();
+    let port = address.port_u16().unwrap_or_default();
+    let tcp = TcpStream::connect((host.as_str(), port)).await?;
+    tcp.set_nodelay(true)?;
+    Ok((host, tcp))
+}
+
+async fn start_http<S>(socket: S) -> io::Result<SendRequest<Body>>
+where
+    S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
+{
+    let (sender, connection) = handshake::<_, Body>(TokioIo::new(socket)).await.map_err(io::Error::other)?;
+    // The task ends when the sender and the response are dropped. Its errors reach them, too.
+    tokio::spawn(connection);
+    Ok(sender)
+}
+
+/// Returns whether `host:port` names this machine. The function parses the address like [`connect`].
+fn is_loopback(address: &str) -> bool {
+    let Ok(uri) = format!("http://{address}").parse::<Uri>() else { return false };
+    let host = uri.host().unwrap_or_default().trim_matches(['[', ']']);
+    host == "localhost" || host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback())
+}
+
+/// Builds the client's TLS configuration: its certificate and the trusted CA.
+fn client_tls(files: &TlsSettings) -> Result<ClientConfig, Refusal> {
+    let identity = files.read()?;
+    let config = ClientConfig::builder_with_provider(tls::provider(KeyExchange::client_groups()))
+        .with_protocol_versions(&[&rustls::version::TLS13])
+        .map_err(|cause| tls::invalid_file(&files.certificate, &cause))?;
+    let config = config.with_root_certificates(identity.authority);
+    let config = config.with_client_auth_cert(identity.chain, identity.key);
+    let mut config = config.map_err(|cause| tls::invalid_file(&files.certificate, &cause))?;
+    config.alpn_protocols = vec![tls::PROTOCOL.to_vec()];
+    Ok(config)
+}
+
+/// Connects to a node's `host:port`. The channel sends no token.
+pub async fn connect(channels: &Channels, node: &str, address: &str) -> Result<Channel, ClientError> {
+    let malformed = |cause: String| ClientError::Refused {
+        node: node.to_owned(),
+        refusal: Refusal::new(Code::ApiArgument, format!("{address} is not a valid host:port: {cause}")),
+    };
+    let endpoint =
+        Endpoint::from_shared(format!("http://{address}")).map_err(|cause| malformed(cause.to_string()))?;
+    let endpoint = endpoint
+        .connect_timeout(CONNECT_TIMEOUT)
+        .timeout(CALL_TIMEOUT)
+        .tcp_nodelay(true)
+        .initial_stream_window_size(WINDOW_BYTES)
+        .initial_connection_window_size(WINDOW_BYTES);
+    let connected = match &channels.tls {
+        None => endpoint.connect().await,
+        Some(tls) => {
+            endpoint
+                .connect_with_connector(TlsChannelConnector { tls: TlsConnector::from(Arc::clone(tls)) })
+                .await
+        }
+    };
+    connected.map_err(|error| ClientError::Unreachable { node: node.to_owned(), cause: root_cause(&error) })
+}
+
+/// Returns the innermost cause, such as `Connection refused` instead of `transport error`.
+fn root_cause(error: &dyn std::error::Error) -> String {
+    error.source().map_or_else(|| error.to_string(), root_cause)
+}
+
+/// Opens TLS connections for tonic.
+#[derive(Clone)]
+struct TlsChannelConnector {
+    tls: TlsConnector,
+}
+
+impl Service<Uri> for TlsChannelConnector {
+    type Response = TokioIo<TlsStream<TcpStream>>;
+    type Error = io::Error;
+    type Future = BoxFuture<'static, Result<Self::Response, Self::Error>>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Self::Error>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, address: Uri) -> Self::Future {
+        let tls = self.tls.clone();
+        Box::pin(async move {
+            let (host, tcp) = connect_tcp(&address).await?;
+            let name = ServerName::try_from(host).map_err(io::Error::other)?;
+            let mut link = tls.connect(name, tcp).await?;
+            // In TLS 1.3, the node refuses a client certificate only after the handshake. This read sees
+            // either that refusal or the node's first HTTP/2 frame.
+            let refused =
+                |cause| io::Error::other(format!("the node needs a client certificate of its CA: {cause}"));
+            link.fill_buf().await.map_err(refused)?;
+            Ok(TokioIo::new(link))
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_addresses_of_this_machine_count_as_loopback() {
+        for address in ["127.0.0.1:7401", "127.0.0.2:7401", "[::1]:7401", "localhost:7401"] {
+            assert!(is_loopback(address), "{address}");
+        }
+        for address in ["192.0.2.1:7401", "localhost.example:7401", "127.0.0.1:1@example:7401", "[::]:7401"] {
+            assert!(!is_loopback(address), "{address}");
+        }
+    }
+}

@@ -1,0 +1,194 @@
+//! Parses and signs a hand-written event: JSON with the field names of `event.proto`.
+//!
+//! The producer is derived from the key and the content hash from the payload. The time defaults to now. The
+//! Python kit reads the same format, and its `event_files.json` tests both parsers.
+
+use cybermesh_keys::{KeySet, Signer as _};
+use cybermesh_proto::event::{SignedEvent, event_signing_bytes};
+use cybermesh_proto::hash::sha256;
+use cybermesh_proto::limits::EVENT_BYTES_MAX;
+use cybermesh_proto::message::pb::event::v1::{Event, Tlp, Trace};
+use cybermesh_proto::message::signature_list;
+use cybermesh_service::Failure;
+use cybermesh_service::time::now_ms;
+use prost::Message as _;
+use serde::Deserialize;
+use serde::de::IgnoredAny;
+
+/// JSON escapes can make an event six times as long as its bytes.
+pub const DRAFT_BYTES_MAX: usize = 6 * EVENT_BYTES_MAX;
+
+/// An event to be signed.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Draft {
+    r#type: String,
+    #[serde(default = "one")]
+    schema_version: u32,
+    network: String,
+    tenant: String,
+    #[serde(default)]
+    stream: u32,
+    seq: u64,
+    created_at_ms: Option<u64>,
+    entity_kind: String,
+    entity_value: String,
+    #[serde(default)]
+    resource: String,
+    #[serde(default)]
+    severity_id: u32,
+    #[serde(default)]
+    confidence_bp: u32,
+    #[serde(default)]
+    trace: Option<DraftTrace>,
+    #[serde(default)]
+    layer: u32,
+    #[serde(default)]
+    device_id: String,
+    #[serde(default)]
+    clearance: u32,
+    #[serde(default)]
+    tlp: Option<String>,
+    #[serde(default)]
+    content_type: Option<String>,
+    payload_text: Option<String>,
+    payload_hex: Option<String>,
+    /// This field is always refused, because "beef" could be text or hex.
+    payload: Option<IgnoredAny>,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct DraftTrace {
+    #[serde(default)]
+    correlation_id: String,
+    #[serde(default)]
+    user: String,
+    #[serde(default)]
+    tenant_user: String,
+    #[serde(default)]
+    device: String,
+    #[serde(default)]
+    traceparent: String,
+}
+
+fn one() -> u32 {
+    1
+}
+
+impl Draft {
+    /// Reads the JSON of an event file.
+    pub fn from_json(bytes: &[u8]) -> Result<Self, Failure> {
+        serde_json::from_slice(bytes).map_err(|error| Self::invalid(&error))
+    }
+
+    /// Reads JSON that is parsed already, so an error names no position.
+    pub fn from_value(value: serde_json::Value) -> Result<Self, Failure> {
+        serde_json::from_value(value).map_err(|error| Self::invalid(&error))
+    }
+
+    fn invalid(error: &serde_json::Error) -> Failure {
+        Failure::usage(format!("invalid event JSON: {error}"), "see `cybermesh event sign --help`")
+    }
+
+    /// Signs the event with all keys of its producer, unless the event is malformed.
+    pub fn sign(self, keys: &KeySet) -> Result<SignedEvent, Failure> {
+        let kid = keys.bundle().kid();
+        let event_bytes = self.into_event(kid.0.as_bytes())?.encode_to_vec();
+        let refused = |refusal| Failure::refused("the event is invalid and was not signed", refusal);
+        SignedEvent::decode_unsigned(&event_bytes).map_err(refused)?;
+        let signatures = keys.sign(&event_signing_bytes(&event_bytes))?;
+        let record = SignedEvent::assemble(event_bytes, signature_list(kid, signatures));
+        SignedEvent::decode(&record).map_err(refused)
+    }
+
+    fn into_event(self, producer: &[u8; 32]) -> Result<Event, Failure> {
+        let (payload, media_type) = payload(&self)?;
+        let tlp = self.tlp.as_deref().map_or(Ok(Tlp::Unspecified), marking)?;
+        Ok(Event {
+            r#type: self.r#type,
+            schema_version: self.schema_version,
+            network: self.network,
+            tenant: self.tenant,
+            producer: producer.to_vec(),
+            stream: self.stream,
+            seq: self.seq,
+            created_at_ms: self.created_at_ms.unwrap_or_else(now_ms),
+            entity_kind: self.entity_kind,
+            entity_value: self.entity_value,
+            resource: self.resource,
+            severity_id: self.severity_id,
+            confidence_bp: self.confidence_bp,
+            trace: self.trace.map(DraftTrace::into_trace),
+            layer: self.layer,
+            device_id: self.device_id,
+            clearance: self.clearance,
+            tlp: tlp.into(),
+            content_type: self.content_type.unwrap_or_else(|| media_type.to_owned()),
+            content_sha256: sha256(&[&payload]).as_bytes().to_vec(),
+            payload: payload.into(),
+            encryption: None,
+            custody: Vec::new(),
+        })
+    }
+}
+
+impl DraftTrace {
+    fn into_trace(self) -> Trace {
+        Trace {
+            correlation_id: self.correlation_id,
+            user: self.user,
+            tenant_user: self.tenant_user,
+            device: self.device,
+            traceparent: self.traceparent,
+        }
+    }
+}
+
+/// Returns the payload and its default media type.
+fn payload(draft: &Draft) -> Result<(Vec<u8>, &'static str), Failure> {
+    match (&draft.payload_text, &draft.payload_hex, draft.payload) {
+        (None, None, None) => Ok((Vec::new(), "")),
+        (Some(text), None, None) => Ok((text.clone().into_bytes(), "text/plain")),
+        (None, Some(hex), None) => {
+            let invalid = || Failure::usage("invalid payload_hex", "write two hex digits for each byte");
+            Ok((from_hex(hex).ok_or_else(invalid)?, "application/octet-stream"))
+        }
+        _ => Err(Failure::usage("the payload is ambiguous", "write either payload_text or payload_hex")),
+    }
+}
+
+fn from_hex(text: &str) -> Option<Vec<u8>> {
+    let digit = |character: &u8| char::from(*character).to_digit(16);
+    let byte = |pair: &[u8]| u8::try_from(digit(pair.first()?)? * 16 + digit(pair.get(1)?)?).ok();
+    text.as_bytes().chunks(2).map(byte).collect()
+}
+
+fn marking(word: &str) -> Result<Tlp, Failure> {
+    let name = word.to_uppercase().replace([' ', '+', '-', ':'], "_");
+    let name = format!("TLP_{}", name.strip_prefix("TLP_").unwrap_or(&name));
+    let unknown = || {
+        Failure::usage(format!("unknown TLP marking {word}"), "use clear, green, amber, amber_strict or red")
+    };
+    Tlp::from_str_name(&name).ok_or_else(unknown)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::Value;
+
+    #[test]
+    fn event_files_are_read_as_the_python_kit_reads_them() {
+        let fixture: Value =
+            serde_json::from_str(include_str!("../../../deploy/kits/python/event_files.json")).unwrap();
+        for case in fixture["cases"].as_array().unwrap() {
+            let mut fields = fixture["base"].as_object().unwrap().clone();
+            fields.extend(case["with"].as_object().unwrap().clone());
+            let draft = Draft::from_json(&serde_json::to_vec(&fields).unwrap());
+            let event = draft.and_then(|draft| draft.into_event(&[0; 32])).ok();
+            let hash = event.map(|event| sha256(&[&event.encode_to_vec()]).to_string());
+            assert_eq!(hash.as_deref(), case["sha256"].as_str(), "{case}");
+        }
+    }
+}

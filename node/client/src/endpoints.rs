@@ -1,0 +1,108 @@
+//! `endpoints.json`: the nodes of a cluster, and the genesis hash that all their answers are checked against.
+//!
+//! ```json
+//! {"genesis": "<64 hex digits>", "nodes": [{"name": "node-1", "grpc": "127.0.0.1:7401"}]}
+//! ```
+
+use std::path::{Path, PathBuf};
+
+use cybermesh_proto::{ChainId, Code, Digest, Refusal};
+use cybermesh_service::files::{SHARED, replace_with_mode};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+/// The nodes of a cluster.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Endpoints {
+    /// The genesis hash.
+    #[serde(serialize_with = "to_hex", deserialize_with = "from_hex")]
+    pub genesis: ChainId,
+    /// The nodes.
+    pub nodes: Vec<Endpoint>,
+    /// Host and port of each Kafka broker.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub brokers: Vec<String>,
+    /// The folder of the client certificate, relative to this file. The value is `None` if the nodes do not
+    /// use TLS.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tls: Option<PathBuf>,
+}
+
+/// The addresses of one node.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Endpoint {
+    /// The node's name. A validator must use its name from the validator set.
+    pub name: String,
+    /// Host and port of the gRPC API.
+    pub grpc: String,
+    /// Host and port of the HTTP API.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub http: Option<String>,
+    /// Host and port for metrics and health checks.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub admin: Option<String>,
+    /// Host and port for peer links.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub p2p: Option<String>,
+    /// The process id, if the node runs on this machine.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pid: Option<u32>,
+}
+
+impl Endpoints {
+    /// The file's name in a folder.
+    pub const FILE: &str = "endpoints.json";
+    /// Maximum file size, enough for thousands of nodes.
+    pub const BYTES_MAX: usize = 1024 * 1024;
+
+    /// Parses the content of `endpoints.json`.
+    pub fn from_json(bytes: &[u8]) -> Result<Self, Refusal> {
+        serde_json::from_slice(bytes).map_err(|error| Refusal::new(Code::ConfigField, error.to_string()))
+    }
+
+    /// Writes `endpoints.json` into `folder` atomically: a reader sees either the old or the new file.
+    pub fn write(&self, folder: &Path) -> std::io::Result<()> {
+        let text = serde_json::to_string_pretty(self).map_err(std::io::Error::other)?;
+        replace_with_mode(&folder.join(Self::FILE), (text + "\n").as_bytes(), SHARED)
+    }
+}
+
+fn to_hex<S: Serializer>(chain: &ChainId, serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.serialize_str(&chain.0.to_string())
+}
+
+fn from_hex<'de, D: Deserializer<'de>>(deserializer: D) -> Result<ChainId, D::Error> {
+    let text = String::deserialize(deserializer)?;
+    Digest::from_hex(&text).map(ChainId).ok_or_else(|| serde::de::Error::custom("genesis: not 64 hex digits"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn endpoints_round_trip_and_unknown_fields_are_refused() {
+        let node = |name: &str, pid| Endpoint {
+            name: name.into(),
+            grpc: "127.0.0.1:7401".into(),
+            http: None,
+            admin: None,
+            p2p: Some("127.0.0.1:7400".into()),
+            pid,
+        };
+        let nodes = vec![node("node-1", Some(7)), node("node-2", None)];
+        let endpoints = Endpoints {
+            genesis: ChainId(Digest::new([7; 32])),
+            nodes,
+            brokers: vec!["kafka-1:9092".into()],
+            tls: Some("client".into()),
+        };
+        let folder = tempfile::tempdir().unwrap();
+        endpoints.write(folder.path()).unwrap();
+        let bytes = std::fs::read(folder.path().join(Endpoints::FILE)).unwrap();
+        assert_eq!(Endpoints::from_json(&bytes).unwrap(), endpoints);
+        let misspelt = String::from_utf8(bytes).unwrap().replace("grpc", "gprc");
+        assert_eq!(Endpoints::from_json(misspelt.as_bytes()).unwrap_err().code, Code::ConfigField);
+    }
+}

@@ -1,0 +1,116 @@
+//! The errors of a request to a node.
+
+use cybermesh_api::status;
+use cybermesh_proto::{Code, ItemId, Refusal};
+use cybermesh_service::{Exit, Failure};
+use thiserror::Error;
+use tonic::Status;
+
+/// The reason why a request gave no usable reply.
+#[derive(Clone, PartialEq, Eq, Debug, Error)]
+pub enum ClientError {
+    /// The node does not answer.
+    #[error("{node} is unreachable: {cause}")]
+    Unreachable {
+        /// The node's name.
+        node: String,
+        /// The transport error.
+        cause: String,
+    },
+    /// A node has accepted an item, but no outcome came in time.
+    #[error("{node} has accepted {id}, but {cause}; it may still be applied")]
+    Undecided {
+        /// The node's name.
+        node: String,
+        /// The id of the item.
+        id: ItemId,
+        /// The reason for the delay, as far as the node reports it.
+        cause: String,
+    },
+    /// The node refused the request.
+    #[error("{node} refused the request: {refusal}")]
+    Refused {
+        /// The node's name.
+        node: String,
+        /// The code and reason that the node returned.
+        refusal: Refusal,
+    },
+    /// The reply failed verification: the node is faulty, or the reply was altered in transit.
+    #[error("the reply of {node} failed verification: {refusal}")]
+    InvalidReply {
+        /// The node's name.
+        node: String,
+        /// The check that failed.
+        refusal: Refusal,
+    },
+}
+
+impl ClientError {
+    /// Converts a gRPC status. A status without a refusal code counts as unreachable.
+    pub fn from_status(node: &str, status: &Status) -> Self {
+        let node = node.to_owned();
+        match status::to_refusal(status) {
+            Some(refusal) => Self::Refused { node, refusal },
+            None => Self::Unreachable { node, cause: status.message().to_owned() },
+        }
+    }
+
+    /// Returns whether the node has refused the client's credential, or the client lacks a right.
+    #[must_use]
+    pub fn is_denial(&self) -> bool {
+        matches!(self, Self::Refused { refusal, .. } if refusal.code.name().starts_with("auth"))
+    }
+
+    /// Returns whether the node serves no request of this client for now, so that the client asks the next node.
+    pub fn is_outage(&self) -> bool {
+        match self {
+            Self::Unreachable { .. } => true,
+            Self::Refused { refusal, .. } => {
+                matches!(refusal.code, Code::NodeAuditLog | Code::NodeIssuerKeys)
+            }
+            Self::Undecided { .. } | Self::InvalidReply { .. } => false,
+        }
+    }
+
+    pub(super) fn invalid_reply(node: &str, refusal: Refusal) -> Self {
+        Self::InvalidReply { node: node.to_owned(), refusal }
+    }
+}
+
+impl From<ClientError> for Failure {
+    fn from(error: ClientError) -> Self {
+        match error {
+            ClientError::Unreachable { .. } => Self {
+                exit: Exit::Unhealthy,
+                what: error.to_string(),
+                because: None,
+                remedy: Some(
+                    "start the node, or choose another with --node; `cybermesh status` lists all nodes"
+                        .into(),
+                ),
+            },
+            ClientError::Undecided { .. } => Self {
+                exit: Exit::Unhealthy,
+                what: error.to_string(),
+                because: None,
+                remedy: Some(
+                    "see `cybermesh status`; ask for the outcome later with `cybermesh event why ID`".into(),
+                ),
+            },
+            ClientError::Refused { node, refusal } => Self {
+                exit: Exit::of(refusal.code),
+                what: format!("{node} refused the request"),
+                because: Some(refusal),
+                remedy: None,
+            },
+            ClientError::InvalidReply { node, refusal } => Self {
+                exit: Exit::VerificationFailed,
+                what: format!("the reply of {node} failed verification and was discarded"),
+                because: Some(refusal),
+                remedy: Some(
+                    "query another node, and investigate this node and the network path to it".into(),
+                ),
+            },
+        }
+    }
+}

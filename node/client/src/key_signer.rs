@@ -1,0 +1,65 @@
+//! Signs a producer's events, and reads its registration from the chain.
+
+use cybermesh_executor::rows::{KeyRow, RowName, decode};
+use cybermesh_keys::{KeySet, SignError, Signer as _};
+use cybermesh_proto::Kid;
+use cybermesh_proto::event::{SignedEvent, event_signing_bytes};
+use cybermesh_proto::message::signature_list;
+use cybermesh_service::Failure;
+use cybermesh_service::process::block_on;
+
+use crate::Cluster;
+
+/// A producer's key and the cluster to query.
+pub struct KeySigner {
+    /// The signing keys.
+    pub keys: KeySet,
+    /// The nodes.
+    pub cluster: Cluster,
+}
+
+impl KeySigner {
+    /// Returns the ID of the key.
+    pub fn kid(&self) -> Kid {
+        self.keys.bundle().kid()
+    }
+
+    /// Signs an encoded event, and returns the encoded signed event.
+    pub fn signed(&self, event: Vec<u8>) -> Result<Vec<u8>, SignError> {
+        let signatures = self.keys.sign(&event_signing_bytes(&event))?;
+        Ok(SignedEvent::assemble(event, signature_list(self.kid(), signatures)))
+    }
+
+    /// Refuses a key, tenant or network with which every event would become a dead letter. The function
+    /// returns `false` if no node is reachable.
+    pub fn check_registration(&self, network: &str, tenant: &str) -> Result<bool, Failure> {
+        let kid = self.kid();
+        let asked = block_on(async {
+            let mut client = self.cluster.client().await?;
+            let network = client.light_client().genesis().genesis().network.as_str().to_owned();
+            Ok((network, client.row(RowName::Key(kid).key(), 0).await?))
+        });
+        let (chain_network, proven_row) = match asked {
+            Ok(answer) => answer,
+            Err(error) => {
+                tracing::warn!(event = "gateway_unchecked", %error);
+                return Ok(false);
+            }
+        };
+        let row = proven_row.proof.value.and_then(|value| decode::<KeyRow>(&[], value.as_slice()).ok());
+        let Some(row) = row.filter(|row| row.at(proven_row.decision.height).is_some()) else {
+            let what = format!("the key {kid} is not registered, or was revoked");
+            return Err(Failure::usage(what, "register a key with `cybermesh keys register`"));
+        };
+        let pairs = [("network", network, chain_network.as_str()), ("tenant", tenant, row.tenant.as_str())];
+        for (name, configured, registered) in pairs {
+            if configured != registered {
+                let what = format!(
+                    "--config names the {name} {configured}, but the key is registered for {registered}"
+                );
+                return Err(Failure::usage(what, format!("set {name} = \"{registered}\" in that file")));
+            }
+        }
+        Ok(true)
+    }
+}

@@ -1,0 +1,56 @@
+//! A verifying gRPC client that trusts no node.
+//!
+//! **Guarantees**: [`Client`] returns decided data only after verifying it against the genesis hash. The
+//! documentation of each method names the parts that cannot be proven, such as a node's status or the
+//! completeness of a list.
+//!
+//! **Refusals**: the client refuses replies without a proof, from another chain or a past epoch, or to
+//! another request ([`ClientError::InvalidReply`]).
+//!
+//! **Limits**: one node cannot prove that no newer decision exists, so every result includes its height and
+//! time.
+//!
+//! | to | use |
+//! |---|---|
+//! | ask one node, or the first node that answers | [`Client`], [`Cluster`] |
+//! | follow all decided records, across failing nodes | [`HeightSource`], [`NodeRows`] |
+//! | send one signed item | [`send()`] |
+//! | number, sign and resend events until each has a proven fate | [`Counter`], [`submitter::Submitter`] |
+
+mod audit;
+mod backoff;
+mod channel;
+mod cluster;
+mod connect;
+mod counter;
+mod draft;
+mod endpoints;
+mod error;
+mod heights;
+mod key_signer;
+mod numbering;
+mod pruning;
+mod row_changes;
+mod rows;
+mod rpc;
+mod send;
+mod source;
+pub mod submitter;
+
+pub use audit::FirstLeaf;
+pub use backoff::Backoff;
+pub use channel::NodeChannel;
+pub use cluster::Cluster;
+pub use connect::{Channels, connect};
+pub use counter::Counter;
+pub use draft::{DRAFT_BYTES_MAX, Draft};
+pub use endpoints::{Endpoint, Endpoints};
+pub use error::ClientError;
+pub use heights::HeightSource;
+pub use key_signer::KeySigner;
+pub use numbering::{BATCH_EVENTS_MAX, UnsignedEvent, unused_seq};
+pub use row_changes::NodeRows;
+pub use rows::{RowCursor, RowPage, RowSource};
+pub use rpc::{Client, ProvenBlock, ProvenItem, ProvenRow};
+pub use send::{Sent, send};
+pub use source::{Contents, ProvenHeight, RowChange, Source, SourceError};

@@ -1,0 +1,126 @@
+//! Decides when a height counts as pruned. Pruning has no proof, so the claims of several nodes are weighed.
+
+use std::collections::BTreeMap;
+
+use cybermesh_proto::Height;
+
+use super::Endpoint;
+use crate::SourceError;
+
+/// A node's claim that it no longer serves a height.
+pub(super) struct Claim {
+    pub(super) node: Endpoint,
+    /// The height that the node offers instead.
+    pub(super) oldest: Height,
+    /// The number of faulty validators that the node's proven epoch tolerates.
+    pub(super) faults: usize,
+}
+
+/// An honest node may prune the height that it has just offered, so a node's offers count until it has refused three.
+const REFUSALS_MAX: u32 = 3;
+
+/// The offers of each node since a node last served the sink, by address.
+#[derive(Default)]
+pub(super) struct Offers(BTreeMap<String, Offer>);
+
+struct Offer {
+    newest: Height,
+    /// The number of rounds in which the node refused a height that it had offered.
+    refusals: u32,
+}
+
+impl Offers {
+    pub(super) fn clear(&mut self) {
+        self.0.clear();
+    }
+
+    /// Weighs the claims after no node has served `wanted`. Returns [`SourceError::Pruned`] if more than f nodes, or all
+    /// `nodes`, claim to have pruned that height.
+    pub(super) fn weigh(
+        &mut self,
+        sink: &str,
+        wanted: Height,
+        mut claims: Vec<Claim>,
+        nodes: &[Endpoint],
+    ) -> Option<SourceError> {
+        // A liar may show an early epoch with few validators, so the number of configured nodes counts too.
+        let faults = claims.iter().map(|claim| claim.faults).max()?.max(nodes.len().saturating_sub(1) / 3);
+        if claims.len() <= faults && claims.len() < nodes.len() {
+            return None;
+        }
+        // One of the f + 1 highest claims is honest, so no liar can raise the result above the lowest of them.
+        claims.sort_by_key(|claim| claim.oldest);
+        let mut oldest = claims.get(claims.len().saturating_sub(faults + 1))?.oldest;
+        for claim in &claims {
+            let first = Offer { newest: claim.oldest, refusals: 0 };
+            let offer = self.0.entry(claim.node.grpc.clone()).or_insert(first);
+            offer.refusals = offer.refusals.saturating_add(u32::from(offer.newest <= wanted));
+            offer.newest = claim.oldest;
+            if offer.refusals < REFUSALS_MAX || claim.oldest == wanted {
+                oldest = oldest.min(claim.oldest);
+            }
+        }
+        if let [lowest, second, ..] = claims.as_slice()
+            && lowest.oldest == oldest
+            && oldest < second.oldest
+        {
+            tracing::info!(event = "oldest_offer", sink, node = %lowest.node.name, oldest = oldest.get());
+        }
+        let unheard = nodes.iter().filter(|node| claims.iter().all(|claim| claim.node.grpc != node.grpc));
+        let unheard: Vec<_> = unheard.map(|node| node.name.as_str()).collect();
+        if oldest > wanted && !unheard.is_empty() {
+            tracing::warn!(
+                event = "pruning_unconfirmed",
+                sink,
+                height = wanted.get(),
+                oldest = oldest.get(),
+                nodes = unheard.join(", ").as_str(),
+                note = "these nodes gave no usable answer, and may still keep the height"
+            );
+        }
+        Some(SourceError::Pruned { oldest })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn node(index: usize) -> Endpoint {
+        let name = index.to_string();
+        Endpoint { grpc: name.clone(), name, http: None, admin: None, p2p: None, pid: None }
+    }
+
+    /// Runs one round in which four nodes offer these heights.
+    fn round(offers: &mut Offers, wanted: u64, offered: [u64; 4]) -> u64 {
+        let claim = |(index, oldest)| Claim { node: node(index), oldest: Height::new(oldest), faults: 1 };
+        let claims = offered.into_iter().enumerate().map(claim).collect();
+        match offers.weigh("test", Height::new(wanted), claims, &[0, 1, 2, 3].map(node)) {
+            Some(SourceError::Pruned { oldest }) => oldest.get(),
+            other => panic!("{other:?}"),
+        }
+    }
+
+    #[test]
+    fn lone_node_that_shows_an_epoch_without_faults_declares_no_gap() {
+        let claims = vec![Claim { node: node(0), oldest: Height::new(9), faults: 0 }];
+        assert_eq!(Offers::default().weigh("test", Height::new(1), claims, &[0, 1, 2, 3].map(node)), None);
+    }
+
+    #[test]
+    fn node_that_prunes_its_offer_is_still_followed() {
+        let mut offers = Offers::default();
+        assert_eq!(round(&mut offers, 1, [500, 1000, 1000, 1000]), 500);
+        assert_eq!(round(&mut offers, 500, [510, 1000, 1000, 1000]), 510);
+    }
+
+    #[test]
+    fn liar_delays_a_sink_by_few_rounds() {
+        let mut offers = Offers::default();
+        let mut wanted = round(&mut offers, 1, [u64::MAX, 10, 10, 10]);
+        for _ in 0..=REFUSALS_MAX {
+            wanted = round(&mut offers, wanted, [wanted + 1, 1000, 1000, 1000]);
+        }
+        assert_eq!(wanted, 1000);
+    }
+}

@@ -1,0 +1,305 @@
+//! Sends requests to one node, and verifies the replies with [`cybermesh_verify::replies`].
+
+use cybermesh_api::pb::node_client::NodeClient;
+use cybermesh_api::{ANSWER_BYTES_MAX, pb};
+use cybermesh_executor::rows::keys::matching_rules;
+use cybermesh_executor::subject::Subject;
+use cybermesh_proto::audit::AuditLeaf;
+use cybermesh_proto::consensus::{Block, Decision, Item, ItemKind};
+use cybermesh_proto::event::SignedEvent;
+use cybermesh_proto::genesis::TrustedGenesis;
+use cybermesh_proto::receipt::TxLeaf;
+use cybermesh_proto::state_proof::StateProof;
+use cybermesh_proto::{ChainId, Code, Digest, ItemId, Refusal};
+use cybermesh_verify::replies::{self, CheckedItem, ClaimedDecision, MatchingRules};
+use cybermesh_verify::{LightClient, PureRust, Trust, VerifiedReceipt};
+
+use super::{Channels, ClientError, Endpoint, NodeChannel};
+
+/// A connection to one node, with the epochs that the client has verified so far.
+pub struct Client {
+    name: String,
+    node: NodeClient<NodeChannel>,
+    light_client: LightClient,
+}
+
+/// The proven value of one state key at one height.
+pub struct ProvenRow {
+    /// The decision whose state root the proof leads to.
+    pub decision: Decision,
+    /// The proof: key, value, path.
+    pub proof: StateProof,
+}
+
+/// A decided block, verified against its decision.
+pub struct ProvenBlock {
+    /// The block's decision.
+    pub decision: Decision,
+    /// The block, if the node still stores it.
+    pub block: Option<Block>,
+    /// The requested items that the client may read, with their outcomes. The indices ascend, and may have gaps.
+    pub items: Vec<TxLeaf>,
+}
+
+/// An item whose outcome is proven.
+pub struct ProvenItem {
+    /// The verified content of the receipt.
+    pub verified: VerifiedReceipt,
+    /// The item as it was received.
+    pub item: Item,
+    /// The requested event, if `item` is the redrive that applied this event.
+    pub redriven: Option<SignedEvent>,
+    /// The encoded receipt, for later offline verification.
+    pub receipt: Vec<u8>,
+}
+
+impl Client {
+    /// Connects to a node, fetches its genesis, and verifies the genesis against `chain`.
+    pub async fn connect(channels: &Channels, node: &Endpoint, chain: ChainId) -> Result<Self, ClientError> {
+        let channel = channels.open(node).await?;
+        let mut client = NodeClient::new(channel).max_decoding_message_size(ANSWER_BYTES_MAX);
+        let name = node.name.clone();
+        let answer = client.genesis(pb::GenesisRequest {}).await;
+        let genesis = answer.map_err(|status| ClientError::from_status(&name, &status))?.into_inner().genesis;
+        let genesis = TrustedGenesis::open(&genesis, chain, &PureRust);
+        let genesis = genesis.map_err(|refusal| ClientError::invalid_reply(&name, refusal))?;
+        Ok(Self { name, node: client, light_client: LightClient::new(genesis) })
+    }
+
+    /// The node's name.
+    #[must_use]
+    pub fn name(&self) -> &str {
+        &self.name
+    }
+
+    /// Returns the genesis and the epochs verified so far.
+    #[must_use]
+    pub const fn light_client(&self) -> &LightClient {
+        &self.light_client
+    }
+
+    /// Returns the raw gRPC client, which verifies nothing.
+    pub const fn raw(&mut self) -> &mut NodeClient<NodeChannel> {
+        &mut self.node
+    }
+
+    /// Returns the node's unproven status and its newest certified decision, which is verified.
+    pub async fn status(&mut self) -> Result<(pb::StatusReply, Option<Decision>), ClientError> {
+        let answer = self.node.status(pb::StatusRequest {}).await;
+        let status = self.reply_of(answer)?;
+        let newest = match &status.newest {
+            Some(newest) => Some(self.prove(Some(newest), 0).await?),
+            None => None,
+        };
+        Ok((status, newest))
+    }
+
+    /// Returns the node's unproven report about its peers.
+    pub async fn peers(&mut self) -> Result<Vec<pb::Peer>, ClientError> {
+        let answer = self.node.peers(pb::PeersRequest {}).await;
+        Ok(self.reply_of(answer)?.peers)
+    }
+
+    /// Reads a state key at `height`; 0 means the newest certified height.
+    pub async fn row(&mut self, key: Vec<u8>, height: u64) -> Result<ProvenRow, ClientError> {
+        let answer = self.node.row(pb::RowRequest { key: key.clone(), height }).await;
+        let reply = self.reply_of(answer)?;
+        let decision = self.prove(reply.decision.as_ref(), height).await?;
+        let proof = self.check(replies::check_row(&reply.proof, &key, &decision))?;
+        Ok(ProvenRow { decision, proof })
+    }
+
+    /// Reads one page of a half-open key range, and returns the start of the next page. Each row is proven,
+    /// but completeness is not.
+    pub async fn rows(
+        &mut self,
+        range: (Vec<u8>, Vec<u8>),
+        height: u64,
+    ) -> Result<(Decision, Vec<StateProof>, Option<Vec<u8>>), ClientError> {
+        let (from, below) = range.clone();
+        let request = pb::RowsRequest { from, below, height, limit: 0 };
+        let answer = self.node.rows(request).await;
+        let reply = self.reply_of(answer)?;
+        let decision = self.prove(reply.decision.as_ref(), height).await?;
+        let rows = self.check(replies::check_rows(&reply.proofs, &reply.next, &range, &decision))?;
+        let next = if reply.next.is_empty() { None } else { Some(reply.next) };
+        Ok((decision, rows, next))
+    }
+
+    /// Reads all pages of a key range at one height. Each row is proven, but completeness is not.
+    pub async fn all_rows(
+        &mut self,
+        (from, below): (Vec<u8>, Vec<u8>),
+        height: u64,
+    ) -> Result<(Decision, Vec<StateProof>), ClientError> {
+        let (decision, mut rows, mut next) = self.rows((from, below.clone()), height).await?;
+        // The loop terminates, because each page must add a proven row at the same height.
+        while let Some(from) = next {
+            let (_, page, after) = self.rows((from, below.clone()), decision.height.get()).await?;
+            if page.is_empty() && after.is_some() {
+                return Err(self.mismatch("a page of rows is empty but is not the last page"));
+            }
+            rows.extend(page);
+            next = after;
+        }
+        Ok((decision, rows))
+    }
+
+    /// Reads the rules that match a subject, most specific subject first. Each rule is proven, but
+    /// completeness is not.
+    pub async fn rules(&mut self, subject: &Subject) -> Result<(Decision, Vec<StateProof>), ClientError> {
+        let kind = subject.kind.as_str().to_owned();
+        let value = subject.value.as_str().to_owned();
+        let mut request = pb::RulesRequest { kind, value, ..pb::RulesRequest::default() };
+        let mut rules = MatchingRules::new(matching_rules(subject));
+        // The loop terminates, because all but a few pages must add a proven row at the same height.
+        loop {
+            let answer = self.node.rules(request.clone()).await;
+            let reply = self.reply_of(answer)?;
+            let decision = self.prove(reply.decision.as_ref(), request.height).await?;
+            self.check(rules.add(&reply.proofs, &reply.next, &decision))?;
+            if reply.next.is_empty() {
+                return Ok((decision, rules.into_rules()));
+            }
+            request.height = decision.height.get();
+            request.from = reply.next;
+        }
+    }
+
+    /// Reads a block and a range of its items; height 0 means the newest certified block.
+    pub async fn block(
+        &mut self,
+        height: u64,
+        from_item: u32,
+        items: u32,
+    ) -> Result<ProvenBlock, ClientError> {
+        let answer = self.node.block(pb::BlockRequest { height, from_item, items }).await;
+        let reply = self.reply_of(answer)?;
+        let decision = self.prove(reply.decision.as_ref(), height).await?;
+        let items = reply.items.iter().map(|item| (item.leaf.as_slice(), item.path.as_slice()));
+        let items = self.check(replies::check_leaves(items, from_item, &decision))?;
+        let block = self.check(replies::check_block(&reply.block, &decision))?;
+        Ok(ProvenBlock { decision, block, items })
+    }
+
+    /// Reads audit leaves from `from_index`, with the inclusion path of the last leaf. The list is empty past
+    /// the end of the log. A `limit` of 0 selects the node's limit.
+    pub async fn audit_leaves(
+        &mut self,
+        from_index: u64,
+        limit: u32,
+    ) -> Result<(Decision, Vec<AuditLeaf>, Vec<Digest>), ClientError> {
+        let answer = self.node.audit_leaves(pb::AuditLeavesRequest { from_index, limit, height: 0 }).await;
+        let reply = self.reply_of(answer)?;
+        let decision = self.prove(reply.decision.as_ref(), 0).await?;
+        let (leaves, path) =
+            self.check(replies::check_audit_leaves(&reply.leaves, &reply.path, from_index, &decision))?;
+        Ok((decision, leaves, path.to_vec()))
+    }
+
+    /// Returns the outcome and receipt of an item. For a redriven event, the outcome belongs to the redrive.
+    /// The function returns `None` if the node has no certified outcome within `wait_ms`, or has pruned it.
+    pub async fn item(&mut self, id: ItemId, wait_ms: u32) -> Result<Option<ProvenItem>, ClientError> {
+        match self.receipt(pb::ItemRequest { wait_ms, ..receipt_request(id) }, id).await {
+            Err(ClientError::Refused { refusal, .. }) if refusal.code == Code::ApiPruned => Ok(None),
+            result => result,
+        }
+    }
+
+    /// Works like [`Self::item`] without waiting, but fails with `api.pruned` if the outcome may be pruned.
+    pub async fn past_item(&mut self, id: ItemId) -> Result<Option<ProvenItem>, ClientError> {
+        self.receipt(receipt_request(id), id).await
+    }
+
+    /// Works like [`Self::past_item`], but requests a receipt under a newer decision if one exists.
+    pub async fn item_by_newest(&mut self, id: ItemId) -> Result<Option<ProvenItem>, ClientError> {
+        self.receipt(pb::ItemRequest { by_newest: true, ..receipt_request(id) }, id).await
+    }
+
+    async fn receipt(
+        &mut self,
+        request: pb::ItemRequest,
+        id: ItemId,
+    ) -> Result<Option<ProvenItem>, ClientError> {
+        let answer = self.node.item(request).await;
+        let Some(ended) = self.reply_of(answer)?.decided else {
+            return Ok(None);
+        };
+        let trust = Trust { chain: self.light_client.genesis().chain(), memory: None, producer: None };
+        let CheckedItem { verified, receipt, redriven } =
+            self.check(replies::check_item(&ended.receipt, id, trust, &PureRust))?;
+        Ok(Some(ProvenItem { verified, item: receipt.leaf.item, redriven, receipt: ended.receipt }))
+    }
+
+    /// Submits an item. Admission is not proven; [`Self::item`] proves the outcome.
+    pub async fn submit(&mut self, item: &Item) -> Result<ItemId, ClientError> {
+        use pb::submit_request::Item as Sent;
+        let refused = |refusal| ClientError::Refused { node: "this program".into(), refusal };
+        let id = item.identity().map_err(refused)?;
+        let bytes = item.bytes().to_vec();
+        let sent = match item.kind() {
+            ItemKind::Event => Sent::Event(bytes),
+            ItemKind::Governance => Sent::Governance(bytes),
+            ItemKind::Redrive => Sent::Redrive(bytes),
+            ItemKind::Evidence | ItemKind::Report => {
+                return Err(refused(Refusal::new(
+                    Code::ApiArgument,
+                    "only validators submit evidence and reports",
+                )));
+            }
+        };
+        let answer = self.node.submit(pb::SubmitRequest { item: Some(sent) }).await;
+        if self.reply_of(answer)?.id == id.0.as_bytes() {
+            Ok(id)
+        } else {
+            Err(self.mismatch("the reply has the id of another item"))
+        }
+    }
+
+    /// Verifies the decision in a reply, after fetching and verifying any missing epoch changes.
+    async fn prove(&mut self, proven: Option<&pb::Proven>, height: u64) -> Result<Decision, ClientError> {
+        let missing = || Refusal::new(Code::WireMalformed, "the reply contains no decision");
+        let pb::Proven { decision, certificate, newer, path } = self.check(proven.ok_or_else(missing))?;
+        let claimed = self.check(ClaimedDecision::decode(decision, certificate, newer, path))?;
+        while self.light_client.epoch() < claimed.epoch() {
+            self.follow().await?;
+        }
+        let decision = claimed.check(&mut self.light_client, height, &PureRust);
+        self.check(decision)
+    }
+
+    /// Enters the next epoch if the proven `decision` ends its epoch, so that the client knows the new
+    /// committee.
+    pub async fn follow_past(&mut self, decision: &Decision) -> Result<(), ClientError> {
+        if decision.ends_epoch() && self.light_client.epoch() == decision.epoch {
+            self.follow().await?;
+        }
+        Ok(())
+    }
+
+    async fn follow(&mut self) -> Result<(), ClientError> {
+        let from_epoch = self.light_client.epoch().get();
+        let answer = self.node.epoch_changes(pb::EpochChangesRequest { from_epoch }).await;
+        let epoch_changes = self.reply_of(answer)?.epoch_changes;
+        let followed = replies::follow_epochs(&mut self.light_client, &epoch_changes, &PureRust);
+        self.check(followed)
+    }
+
+    fn reply_of<T>(&self, answer: Result<tonic::Response<T>, tonic::Status>) -> Result<T, ClientError> {
+        answer
+            .map(tonic::Response::into_inner)
+            .map_err(|status| ClientError::from_status(&self.name, &status))
+    }
+
+    fn check<T>(&self, result: Result<T, Refusal>) -> Result<T, ClientError> {
+        result.map_err(|refusal| ClientError::invalid_reply(&self.name, refusal))
+    }
+
+    fn mismatch(&self, what: &'static str) -> ClientError {
+        ClientError::invalid_reply(&self.name, replies::mismatch(what))
+    }
+}
+
+fn receipt_request(id: ItemId) -> pb::ItemRequest {
+    pb::ItemRequest { id: id.0.as_bytes().to_vec(), receipt: true, ..pb::ItemRequest::default() }
+}

@@ -1,0 +1,355 @@
+//! The rights of one request.
+//!
+//! [`Rights`] exist only for an authenticated client that may call the method. They are not a copy of the client's
+//! grants: every read and every message of a stream [checks](Rights::check) them again, at the newest certified
+//! height. A stream therefore sends no data from the block that removes its right.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, PoisonError, RwLock};
+use std::time::Duration;
+
+use cybermesh_engine::{EngineHandle, NodeState, Submitter};
+use cybermesh_executor::rows::{RightsRevision, Row, Space, decode, keys, read};
+use cybermesh_executor::view::{LAST_HASH, View};
+use cybermesh_proto::access::{Label, Permission};
+use cybermesh_proto::{Code, Digest, Height, Refusal};
+use cybermesh_service::time::now_ms;
+use cybermesh_state::{StateError, StateReader};
+use tokio::sync::watch;
+use tokio::time::{Instant, MissedTickBehavior, interval_at};
+
+use super::Access;
+use super::table::{Credential, Grants, Identity, Table};
+use crate::audit::{Entry, EntryKind, Recorder};
+
+/// A silent stream notices within 1 s that its right has ended.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The permissions that a method needs, each for objects with the given label.
+pub(crate) type Needs = &'static [(Permission, Label<'static>)];
+
+/// Caches the roles and principals of the newest certified height. A request at a new height reads one row, and the whole table only if
+/// that row has changed.
+pub(crate) struct TableCache {
+    engine: EngineHandle,
+    newest: RwLock<Option<Loaded>>,
+    /// Only one request reads the store, and the others wait for its result.
+    loading: tokio::sync::Mutex<()>,
+    /// Publishes a fatal store error, which stops the server.
+    fatal_error: watch::Sender<Option<StateError>>,
+}
+
+#[derive(Clone)]
+struct Loaded {
+    height: Height,
+    revision: RightsRevision,
+    table: Arc<Table>,
+}
+
+impl TableCache {
+    pub(crate) fn new(engine: EngineHandle, fatal_error: watch::Sender<Option<StateError>>) -> Self {
+        Self { engine, newest: RwLock::default(), loading: tokio::sync::Mutex::default(), fatal_error }
+    }
+
+    fn cached(&self) -> Option<Loaded> {
+        self.newest.read().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// Returns a table that is at least as new as the height that was certified when the call began.
+    async fn current(self: &Arc<Self>) -> Result<Loaded, Refusal> {
+        let wanted = self.engine.certified.borrow().height;
+        if let Some(loaded) = self.cached().filter(|loaded| loaded.height >= wanted) {
+            return Ok(loaded);
+        }
+        // The lock belongs to a task of its own, so a request that is no longer polled cannot block the others.
+        tokio::spawn(Arc::clone(self).advance(wanted)).await.map_err(|_| stopping())?
+    }
+
+    async fn advance(self: Arc<Self>, wanted: Height) -> Result<Loaded, Refusal> {
+        let _loading = self.loading.lock().await;
+        if let Some(loaded) = self.cached().filter(|loaded| loaded.height >= wanted) {
+            return Ok(loaded);
+        }
+        let height = self.engine.certified.borrow().height;
+        let (state, before) = (self.engine.state.clone(), self.cached());
+        let loaded = tokio::task::spawn_blocking(move || load(&state, height, before)).await;
+        match loaded.map_err(|_| stopping())? {
+            Ok(loaded) => {
+                *self.newest.write().unwrap_or_else(PoisonError::into_inner) = Some(loaded.clone());
+                Ok(loaded)
+            }
+            Err(error) => self.on_error(error),
+        }
+    }
+
+    /// Returns whether the identity is valid and has any grant. An error says that the node cannot read the rights.
+    pub(crate) async fn has_grant(self: &Arc<Self>, identity: &Identity) -> Result<bool, Refusal> {
+        let grants = self.current().await?.table.grants(identity, now_ms());
+        Ok(grants.is_ok_and(|grants| !grants.0.is_empty()))
+    }
+
+    fn on_error(&self, error: StateError) -> Result<Loaded, Refusal> {
+        // A halted node answers only with its status, for which older rights suffice.
+        if matches!(self.engine.status.borrow().state, NodeState::Halted(_)) {
+            return self.cached().ok_or_else(|| Refusal::new(Code::NodeHalted, "the node has halted"));
+        }
+        if !matches!(error, StateError::Pruned { .. } | StateError::Ahead { .. }) {
+            self.fatal_error.send_replace(Some(error));
+        }
+        Err(Refusal::new(Code::NodeNotReady, "the node cannot read the rights of its certified height"))
+    }
+}
+
+fn stopping() -> Refusal {
+    Refusal::new(Code::NodeStopping, "the node is stopping")
+}
+
+fn load(state: &StateReader, height: Height, before: Option<Loaded>) -> Result<Loaded, StateError> {
+    let view = state.at(height)?;
+    let revision = read(&view, &keys::single(Space::RightsRevision))?.unwrap_or_default();
+    if let Some(before) = before.filter(|before| before.revision == revision) {
+        return Ok(Loaded { height, ..before });
+    }
+    let table = Table::new(&named_rows(&view, Space::Roles)?, named_rows(&view, Space::Principals)?);
+    Ok(Loaded { height, revision, table: Arc::new(table) })
+}
+
+fn named_rows<R: Row>(view: &impl View, space: Space) -> Result<BTreeMap<String, R>, StateError> {
+    let (prefix, mut rows) = (keys::single(space), BTreeMap::new());
+    for row in view.scan(space as u8, &Digest::ZERO, &LAST_HASH)? {
+        let row = row?;
+        if let Some(name) = row.key.strip_prefix(prefix.as_slice()) {
+            rows.insert(String::from_utf8_lossy(name).into_owned(), decode(&row.key, &row.value)?);
+        }
+    }
+    Ok(rows)
+}
+
+/// The origin and the target of a request, as the audit log names them.
+pub(crate) struct Caller {
+    pub(crate) access: Access,
+    pub(crate) table: Arc<TableCache>,
+    /// The name of the listener's address setting.
+    pub(crate) listener: &'static str,
+    pub(crate) from: IpAddr,
+    pub(crate) method: &'static str,
+    /// The connection's client certificate, if it has one.
+    pub(crate) certificate: Option<Arc<Identity>>,
+}
+
+/// The rights of a request.
+#[derive(Clone)]
+pub(crate) struct Rights {
+    request: Arc<Request>,
+    needs: Needs,
+}
+
+struct Request {
+    caller: Caller,
+    identity: Arc<Identity>,
+    client: Submitter,
+    /// The object of the request, for the audit log.
+    object: Mutex<String>,
+    /// Whether the audit log has a decision about the request.
+    is_recorded: AtomicBool,
+}
+
+/// The grants of a client at one certified height.
+pub(crate) struct Checked {
+    pub(crate) height: Height,
+    pub(crate) grants: Grants,
+}
+
+impl Caller {
+    /// Returns the client's grants. If the node requires a certificate, the certificate must be valid beside a token, too.
+    fn grants(&self, table: &Table, identity: &Identity) -> Result<Grants, Refusal> {
+        let now_ms = now_ms();
+        if let Some(certificate) = &self.certificate
+            && !self.access.settings().token_replaces_certificate
+        {
+            table.check_credential(certificate, now_ms)?;
+        }
+        table.grants(identity, now_ms)
+    }
+
+    fn entry(
+        &self,
+        kind: EntryKind,
+        principal: &str,
+        height: Height,
+        result: Result<String, Refusal>,
+    ) -> Entry {
+        let Self { listener, from, method, .. } = *self;
+        let (principal, object, tenant) = (principal.to_owned(), String::new(), String::new());
+        Entry { kind, listener, from, principal, method, object, tenant, height, result }
+    }
+
+    /// Records that a client has shown no valid credential, and returns the refusal.
+    pub(crate) fn refuse_login(&self, principal: &str, refusal: Refusal) -> Refusal {
+        let height = self.table.engine.certified.borrow().height;
+        let entry = self.entry(EntryKind::Login, principal, height, Err(refusal.clone()));
+        self.access.recorder().record(entry).err().unwrap_or(refusal)
+    }
+
+    /// Checks the identity, the rate and the method's needs. `is_login` says that the connection has not shown this
+    /// credential before.
+    pub(crate) async fn authorize(
+        self,
+        (identity, is_login): (Arc<Identity>, bool),
+        client: Submitter,
+        needs: Needs,
+        object: String,
+    ) -> Result<(Rights, Checked), Refusal> {
+        self.access.recorder().check_writable()?;
+        let Loaded { height, table, .. } = self.table.current().await?;
+        let principal = &identity.principal;
+        let grants =
+            self.grants(&table, &identity).map_err(|refusal| self.refuse_login(principal, refusal))?;
+        if let Err(refusal) = self.access.limit_rate(principal) {
+            self.access.recorder().record(self.entry(
+                EntryKind::Decision,
+                principal,
+                height,
+                Err(refusal.clone()),
+            ))?;
+            return Err(refusal);
+        }
+        if is_login && let Some(credential) = credential_name(&identity) {
+            self.access.recorder().record(self.entry(
+                EntryKind::Login,
+                principal,
+                height,
+                Ok(credential.into()),
+            ))?;
+        }
+        // A client without any right must not fill the log with objects of its choice.
+        let object = if grants.0.is_empty() { String::new() } else { object };
+        let (object, is_recorded) = (Mutex::new(object), AtomicBool::new(false));
+        let request = Arc::new(Request { caller: self, identity, client, object, is_recorded });
+        let (rights, checked) = (Rights { request, needs }, Checked { height, grants });
+        rights.check_needs(&checked)?;
+        Ok((rights, checked))
+    }
+}
+
+fn credential_name(identity: &Identity) -> Option<&'static str> {
+    match identity.credential {
+        Credential::Issued { .. } if identity.principal.starts_with("user:") => Some("token"),
+        Credential::Issued { .. } => Some("certificate"),
+        Credential::ApiKey(_) => Some("API key"),
+        Credential::Local(_) => None,
+    }
+}
+
+impl Rights {
+    pub(crate) fn identity(&self) -> &Identity {
+        &self.request.identity
+    }
+
+    /// Returns the name under which the request counts in queues and budgets.
+    pub(crate) fn client(&self) -> Submitter {
+        self.request.client
+    }
+
+    pub(crate) fn access(&self) -> &Access {
+        &self.request.caller.access
+    }
+
+    pub(crate) fn recorder(&self) -> &Recorder {
+        self.access().recorder()
+    }
+
+    /// Names the object of the request for the audit log.
+    pub(crate) fn set_object(&self, object: String) {
+        *self.request.object.lock().unwrap_or_else(PoisonError::into_inner) = object;
+    }
+
+    /// Returns the rights of the same request with other needs, which depend on an argument.
+    pub(crate) fn with_needs(&self, needs: Needs) -> Self {
+        Self { request: Arc::clone(&self.request), needs }
+    }
+
+    /// Returns the client's current grants, or records why the request may not go on.
+    pub(crate) async fn check(&self) -> Result<Checked, Refusal> {
+        let Request { caller, identity, .. } = &*self.request;
+        let Loaded { height, table, .. } = caller.table.current().await?;
+        match caller.grants(&table, identity) {
+            Ok(grants) => {
+                let checked = Checked { height, grants };
+                self.check_needs(&checked)?;
+                Ok(checked)
+            }
+            Err(refusal) => Err(self.refuse(height, refusal)),
+        }
+    }
+
+    /// Records a refusal that no grant has decided, and returns the refusal to answer with.
+    pub(crate) fn refuse(&self, height: Height, refusal: Refusal) -> Refusal {
+        self.record(height, "", Err(refusal.clone())).err().unwrap_or(refusal)
+    }
+
+    fn check_needs(&self, checked: &Checked) -> Result<(), Refusal> {
+        match self.needs.iter().find(|(permission, label)| !checked.grants.allow(*permission, *label)) {
+            Some((permission, label)) => self.decide(checked, *permission, *label),
+            None => Ok(()),
+        }
+    }
+
+    /// Waits until the request may not go on, and returns the reason.
+    pub(crate) async fn ended(&self) -> Refusal {
+        let mut ticks = interval_at(Instant::now() + RECHECK_INTERVAL, RECHECK_INTERVAL);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        loop {
+            ticks.tick().await;
+            if let Err(refusal) = self.check().await {
+                return refusal;
+            }
+        }
+    }
+
+    /// Checks the rights again, and decides about the named object.
+    pub(crate) async fn require(
+        &self,
+        permission: Permission,
+        label: Label<'_>,
+        object: &str,
+    ) -> Result<(), Refusal> {
+        self.set_object(object.to_owned());
+        self.decide(&self.check().await?, permission, label)
+    }
+
+    /// Decides about the object of the request, and records the decision.
+    pub(crate) fn decide(
+        &self,
+        checked: &Checked,
+        permission: Permission,
+        label: Label<'_>,
+    ) -> Result<(), Refusal> {
+        let decision = checked.grants.decide(permission, label);
+        let tenant = match &decision {
+            Ok(deciding) if label == Label::Common => deciding.grant.tenant.as_str(),
+            _ => label.tenant(),
+        };
+        self.record(checked.height, tenant, decision.clone().map(ToString::to_string))?;
+        decision.map(drop)
+    }
+
+    /// Records that the client may call the method, unless the handler has recorded a decision about its object.
+    pub(crate) fn record_call(&self, checked: &Checked) -> Result<(), Refusal> {
+        match self.needs.first() {
+            _ if self.request.is_recorded.load(Ordering::Relaxed) => Ok(()),
+            Some((permission, label)) => self.decide(checked, *permission, *label),
+            None => self.record(checked.height, "", Ok("the method needs no permission".into())),
+        }
+    }
+
+    fn record(&self, height: Height, tenant: &str, result: Result<String, Refusal>) -> Result<(), Refusal> {
+        let Request { caller, identity, object, is_recorded, .. } = &*self.request;
+        is_recorded.store(true, Ordering::Relaxed);
+        let object = object.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let entry = caller.entry(EntryKind::Decision, &identity.principal, height, result);
+        self.recorder().record(Entry { object, tenant: tenant.to_owned(), ..entry })
+    }
+}

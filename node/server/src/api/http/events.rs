@@ -1,0 +1,265 @@
+//! HTTP handlers that submit an event, return its outcome, and search events by case or subject.
+
+use std::sync::Arc;
+
+use axum::body::Bytes;
+use axum::extract::rejection::{BytesRejection, PathRejection, QueryRejection};
+use axum::extract::{Extension, Path, Query, State};
+use axum::http::{HeaderMap, StatusCode, header};
+use axum::response::{IntoResponse, Response};
+use cybermesh_api::pb;
+use cybermesh_executor::chain::Topic;
+use cybermesh_executor::subject::Subject;
+use cybermesh_proto::consensus::ItemKind;
+use cybermesh_proto::message::pb::control::v1::PolicyRule;
+use cybermesh_proto::{Digest, Height};
+use cybermesh_service::problem::Problem;
+use cybermesh_state::{ItemPosition, Page, StateError, is_final};
+use prost::Message as _;
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use super::AppState;
+use super::views::{self, Json, base64, from_base64, with_etag};
+use crate::access::Rights;
+use crate::api::reads::{ClientView, Cost};
+use crate::api::visibility::Audience;
+use crate::api::{items, needs};
+use crate::chain::ReadError;
+
+/// The maximum number of items per page.
+const PAGE_MAX: u32 = 100;
+/// A page ends early after 10,000 items that the client may not see, which bounds the work for one request.
+const HIDDEN_MAX: usize = 10_000;
+
+/// The query parameters of an outcome lookup.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct OutcomeQuery {
+    #[serde(default)]
+    wait_ms: u32,
+    #[serde(default)]
+    receipt: bool,
+    #[serde(default)]
+    records: bool,
+}
+
+/// A JSON request body with a base64-encoded signed event.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct SubmitBody {
+    signed_event: String,
+}
+
+pub(super) async fn submit(
+    State(app): State<Arc<AppState>>,
+    Extension(rights): Extension<Rights>,
+    headers: HeaderMap,
+    body: Result<Bytes, BytesRejection>,
+) -> Result<Response, Problem> {
+    let body = body?;
+    let kind = headers.get(header::CONTENT_TYPE).and_then(|kind| kind.to_str().ok()).unwrap_or_default();
+    let event = if kind.starts_with("application/json") {
+        let parsed: SubmitBody =
+            serde_json::from_slice(&body).map_err(|error| Problem::argument(error.to_string()))?;
+        from_base64(&parsed.signed_event).ok_or_else(|| Problem::argument("signed_event: invalid base64"))?
+    } else {
+        body.to_vec()
+    };
+    let received = items::admit(&app.reads, &rights, ItemKind::Event, event).await?;
+    // Without a wait, another pruned node would answer 410 until the event has its outcome.
+    let location = format!("/v1/events/{}?wait_ms=1000", received.id);
+    let body = Json(json!({ "id": received.id.to_string(), "known": received.known, "outcome": location }));
+    Ok((StatusCode::ACCEPTED, [(header::LOCATION, location)], body).into_response())
+}
+
+pub(super) async fn find(
+    State(app): State<Arc<AppState>>,
+    Extension(rights): Extension<Rights>,
+    path: Result<Path<String>, PathRejection>,
+    query: Result<Query<OutcomeQuery>, QueryRejection>,
+    headers: HeaderMap,
+) -> Result<Response, Problem> {
+    let (Path(text), Query(params)) = (path?, query?);
+    let id = Digest::from_hex(&text).ok_or_else(|| Problem::argument("an event ID must be 64 hex digits"))?;
+    let accepts = headers.get(header::ACCEPT).and_then(|kind| kind.to_str().ok()).unwrap_or_default();
+    let raw = accepts.starts_with("application/octet-stream");
+    let request = pb::ItemRequest {
+        id: id.as_bytes().to_vec(),
+        wait_ms: params.wait_ms,
+        receipt: params.receipt || raw,
+        by_newest: false,
+    };
+    let (reply, shows_item) = items::find(&app.reads, &rights, &request).await?;
+    let Some(decided) = reply.decided else {
+        let oldest = app.reads.engine.state.oldest_journal();
+        let note = format!("no certified outcome in the kept heights {oldest} to {}", reply.certified);
+        return Err(cybermesh_proto::Refusal::new(cybermesh_proto::Code::ApiNotFound, note).into());
+    };
+    if raw {
+        return Ok(([(header::CONTENT_TYPE, "application/octet-stream")], decided.receipt).into_response());
+    }
+    let outcome = u16::try_from(decided.outcome).unwrap_or_default();
+    let position = ItemPosition { height: Height::new(decided.height), index: decided.index };
+    let item = app.reads.run(&rights, Cost::Rows, move |view| view.item_at(position)).await?;
+    let mut body = views::item(&item);
+    body["height"] = decided.height.into();
+    if !shows_item {
+        body["event"] = Value::Null;
+    }
+    if params.receipt {
+        body["receipt"] = base64(&decided.receipt).into();
+    }
+    if params.records {
+        let read = move |view: &ClientView| records_of(view, position, &id);
+        body["records"] = app.reads.run(&rights, Cost::Block, read).await?.into();
+    }
+    // A non-final outcome may still change, so its response has no ETag.
+    Ok(if is_final(outcome) { with_etag(&headers, &body) } else { Json(body).into_response() })
+}
+
+/// Returns the records about an item, and the rules of its block that rest on it. The client gets only the records
+/// that its streams would carry.
+fn records_of(view: &ClientView, position: ItemPosition, id: &Digest) -> Result<Vec<Value>, ReadError> {
+    let time_ms = view.engine.state.time_of(position.height)?.get() / 1000;
+    let (records, items) = view.outbound_with_items(position.height, time_ms)?;
+    let rests_on_item =
+        |rule: PolicyRule| rule.rests_on.iter().any(|event| event.as_slice() == id.as_bytes());
+    let mut found = Vec::new();
+    for sent in records {
+        let Some(topic) = Topic::ALL.into_iter().find(|topic| *topic as u16 == sent.topic) else { continue };
+        let leaf = &sent.leaf;
+        let is_caused = match topic {
+            Topic::Policy => PolicyRule::decode(leaf.value.as_slice()).is_ok_and(rests_on_item),
+            _ => sent.item == Some(position.index),
+        };
+        let item = sent.item.and_then(|index| items.get(index as usize)).map(|leaf| &leaf.item);
+        if is_caused
+            && needs::of_topic(topic)
+                .iter()
+                .all(|(permission, label)| view.checked.grants.allow(*permission, *label))
+            && view.sees(&Audience::of_record(topic, &leaf.value, item))
+        {
+            let record = base64(&sent.record);
+            found.push(json!({ "topic": leaf.topic, "partition": leaf.partition, "seq": leaf.seq, "record": record }));
+        }
+    }
+    Ok(found)
+}
+
+/// The query parameters of an event search.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct SearchQuery {
+    correlation_id: Option<String>,
+    kind: Option<String>,
+    value: Option<String>,
+    /// The `next` value of the previous page.
+    from: Option<String>,
+    #[serde(default = "default_limit")]
+    limit: u32,
+}
+
+const fn default_limit() -> u32 {
+    PAGE_MAX
+}
+
+pub(super) async fn search(
+    State(app): State<Arc<AppState>>,
+    Extension(rights): Extension<Rights>,
+    query: Result<Query<SearchQuery>, QueryRejection>,
+) -> Result<Json, Problem> {
+    let Query(params) = query?;
+    page(&app, &rights, params).await
+}
+
+pub(super) async fn case(
+    State(app): State<Arc<AppState>>,
+    Extension(rights): Extension<Rights>,
+    path: Result<Path<String>, PathRejection>,
+    query: Result<Query<SearchQuery>, QueryRejection>,
+) -> Result<Json, Problem> {
+    let (Path(correlation), Query(params)) = (path?, query?);
+    page(&app, &rights, SearchQuery { correlation_id: Some(correlation), ..params }).await
+}
+
+async fn page(app: &AppState, rights: &Rights, params: SearchQuery) -> Result<Json, Problem> {
+    let bad_position =
+        || Problem::argument("from: expected <height>-<index>, as in `next` of the previous page");
+    let from =
+        params.from.as_deref().map(|text| parse_position(text).ok_or_else(bad_position)).transpose()?;
+    let limit = params.limit.clamp(1, PAGE_MAX) as usize;
+    let subject =
+        params.kind.as_ref().zip(params.value.as_ref()).map(|(kind, value)| normalize_subject(kind, value));
+    rights.set_object(match (&params.correlation_id, &subject) {
+        (Some(case), _) => format!("case {case}"),
+        (None, Some((kind, value))) => format!("{kind} {value}"),
+        (None, None) => String::new(),
+    });
+    let read = move |view: &ClientView| {
+        let state = &view.engine.state;
+        let step = PAGE_MAX as usize;
+        let (items, next) = match (&params.correlation_id, &subject) {
+            (Some(case), None) => {
+                collect(view, from, limit, |from| state.by_correlation_id(case, from, step))?
+            }
+            (None, Some((kind, value))) => {
+                collect(view, from, limit, |from| state.by_subject(kind, value, from, step))?
+            }
+            _ => return Ok(None),
+        };
+        let next = next.map(|position| format!("{}-{}", position.height, position.index));
+        let as_of = json!({ "height": view.certified.height.get() });
+        let oldest = state.oldest_journal().get();
+        Ok(Some(json!({ "as_of": as_of, "oldest_items": oldest, "events": items, "next": next })))
+    };
+    let found = app.reads.run(rights, Cost::Rows, read).await?;
+    found.map(Json).ok_or_else(|| Problem::argument("specify either correlation_id, or both kind and value"))
+}
+
+/// Returns up to `limit` certified items of an index that the client may see, and the position of the next one.
+fn collect(
+    view: &ClientView,
+    mut from: Option<ItemPosition>,
+    limit: usize,
+    index: impl Fn(Option<ItemPosition>) -> Result<Page, StateError>,
+) -> Result<(Vec<Value>, Option<ItemPosition>), ReadError> {
+    let mut items = Vec::new();
+    let mut hidden = 0;
+    loop {
+        let page = index(from)?;
+        for position in page.positions {
+            if position.height > view.certified.height {
+                return Ok((items, None));
+            }
+            let leaf = view.item_at(position)?;
+            let is_visible = view.sees(&Audience::of_item(&leaf.item));
+            if hidden == HIDDEN_MAX || (is_visible && items.len() == limit) {
+                return Ok((items, Some(position)));
+            }
+            if is_visible {
+                let mut item = views::item(&leaf);
+                item["height"] = position.height.get().into();
+                items.push(item);
+            } else {
+                hidden += 1;
+            }
+        }
+        let Some(next) = page.next else { return Ok((items, None)) };
+        from = Some(next);
+    }
+}
+
+/// Returns a subject in the canonical form that the journal indexes. An invalid subject is returned
+/// unchanged.
+pub(super) fn normalize_subject(kind: &str, value: &str) -> (String, String) {
+    let unchanged = || (kind.to_owned(), value.to_owned());
+    Subject::parse(kind, value)
+        .map_or_else(unchanged, |one| (one.kind.as_str().into(), one.value.as_str().into()))
+}
+
+/// Parses a position of the form `<height>-<index>`.
+pub(super) fn parse_position(text: &str) -> Option<ItemPosition> {
+    let (height, index) = text.split_once('-')?;
+    Some(ItemPosition { height: Height::new(height.parse().ok()?), index: index.parse().ok()? })
+}

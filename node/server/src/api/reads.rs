@@ -1,0 +1,200 @@
+//! Runs store reads on blocking threads with bounded concurrency. Each read sees one certified height,
+//! and runs only for a client whose rights are valid at that height.
+
+use std::collections::BTreeMap;
+use std::ops::Deref;
+use std::sync::{Arc, Mutex, PoisonError, Weak};
+
+use cybermesh_api::status;
+use cybermesh_engine::{EngineHandle, Submitter};
+use cybermesh_proto::{Code, Height, Refusal};
+use cybermesh_service::time::utc_from_ms;
+use cybermesh_state::StateError;
+use tokio::sync::{Semaphore, watch};
+use tonic::Status;
+
+use super::admitted::RecentlyAdmitted;
+use super::visibility::Audience;
+use crate::access::{Checked, Rights};
+use crate::chain::{CertifiedView, ReadError};
+
+/// At most 16 row reads run at once. Point reads are short, and more concurrency would not make the disk
+/// faster.
+pub(super) const READS_MAX: usize = 16;
+/// At most 2 reads rebuild a block's Merkle tree at once. Each rebuild takes tens of milliseconds and loads
+/// the whole block.
+const TREES_MAX: usize = 2;
+/// The pool forgets idle clients when it knows 4,096, which is more than the connections of a service.
+const CLIENTS_MAX: usize = 4096;
+
+/// The cost class of a read, which selects its concurrency limit.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(super) enum Cost {
+    /// The read fetches a few rows.
+    Rows,
+    /// The read loads all items of a block.
+    Block,
+}
+
+/// The chain at one certified height, with the rights of the client that reads it.
+pub(super) struct ClientView {
+    chain: CertifiedView,
+    pub(super) rights: Rights,
+    pub(super) checked: Checked,
+}
+
+impl Deref for ClientView {
+    type Target = CertifiedView;
+
+    fn deref(&self) -> &CertifiedView {
+        &self.chain
+    }
+}
+
+impl ClientView {
+    /// Returns whether the client may see an element of a list. The log has one line for the whole list.
+    pub(super) fn sees(&self, audience: &Audience) -> bool {
+        audience.includes(&self.checked.grants)
+    }
+
+    /// Decides whether the client may see the one object that it has named, and records the decision.
+    pub(super) fn decide(&self, audience: &Audience) -> Result<(), Refusal> {
+        self.rights.decide(&self.checked, audience.permission(&self.checked.grants), audience.label())
+    }
+}
+
+/// A service's concurrency-limited access to the stores.
+pub(super) struct ReadPool {
+    pub(super) engine: EngineHandle,
+    /// The canonical bytes of the genesis.
+    pub(super) genesis: Arc<[u8]>,
+    pub(super) admitted: RecentlyAdmitted,
+    rows: Arc<Semaphore>,
+    trees: Arc<Semaphore>,
+    /// Each client may use half of the permits of a class, and its further reads wait in its own queue.
+    shares: Mutex<BTreeMap<(Submitter, Cost), Weak<Semaphore>>>,
+    /// Publishes the first fatal store error, which stops the server.
+    fatal_error: watch::Sender<Option<StateError>>,
+}
+
+impl ReadPool {
+    pub(super) fn new(engine: EngineHandle, fatal_error: watch::Sender<Option<StateError>>) -> Self {
+        let genesis = cybermesh_proto::wire::encode_canonical(engine.genesis.genesis()).into();
+        let rows = Arc::new(Semaphore::new(READS_MAX));
+        let trees = Arc::new(Semaphore::new(TREES_MAX));
+        let (admitted, shares) = Default::default();
+        Self { engine, genesis, admitted, rows, trees, shares, fatal_error }
+    }
+
+    /// Runs `read` on a blocking thread. Dropping the future discards the result but does not cancel a
+    /// running read.
+    pub(super) async fn run<T: Send + 'static>(
+        &self,
+        rights: &Rights,
+        cost: Cost,
+        read: impl FnOnce(&ClientView) -> Result<T, ReadError> + Send + 'static,
+    ) -> Result<T, Status> {
+        let turn = self.share(rights.client(), cost).acquire_owned().await.map_err(|_| stopping())?;
+        self.run_for_all(rights, cost, move |view| {
+            let _turn = turn;
+            read(view)
+        })
+        .await
+    }
+
+    /// Runs a read whose result other clients may be waiting for, so it does not wait in this client's queue.
+    pub(super) async fn run_for_all<T: Send + 'static>(
+        &self,
+        rights: &Rights,
+        cost: Cost,
+        read: impl FnOnce(&ClientView) -> Result<T, ReadError> + Send + 'static,
+    ) -> Result<T, Status> {
+        let semaphore = match cost {
+            Cost::Rows => &self.rows,
+            Cost::Block => &self.trees,
+        };
+        let permit = Arc::clone(semaphore).acquire_owned().await.map_err(|_| stopping())?;
+        if let Some(refusal) = self.engine.status.borrow().refusal() {
+            return Err(status::from_refusal(&refusal));
+        }
+        // The check follows the view, so the rights are never older than the data.
+        let chain = self.view();
+        let checked = rights.check().await.map_err(|refusal| status::from_refusal(&refusal))?;
+        let view = ClientView { chain, rights: rights.clone(), checked };
+        let done = tokio::task::spawn_blocking(move || {
+            let _permit = permit;
+            read(&view)
+        });
+        done.await.map_err(|_| stopping())?.map_err(|error| self.error_status(error))
+    }
+
+    fn share(&self, client: Submitter, cost: Cost) -> Arc<Semaphore> {
+        let mut shares = self.shares.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(share) = shares.get(&(client, cost)).and_then(Weak::upgrade) {
+            return share;
+        }
+        if shares.len() >= CLIENTS_MAX {
+            shares.retain(|_, share| share.strong_count() > 0);
+        }
+        let share = Arc::new(Semaphore::new(if cost == Cost::Rows { READS_MAX / 2 } else { TREES_MAX / 2 }));
+        shares.insert((client, cost), Arc::downgrade(&share));
+        share
+    }
+
+    fn view(&self) -> CertifiedView {
+        let certified = *self.engine.certified.borrow();
+        CertifiedView { engine: self.engine.clone(), genesis: Arc::clone(&self.genesis), certified }
+    }
+
+    /// Returns the status without reading the stores, so the call also works on a halted node.
+    pub(super) fn local_status(&self) -> cybermesh_api::pb::StatusReply {
+        self.view().local_status()
+    }
+
+    /// Returns `api.pruned` with the oldest kept height and its time.
+    pub(super) fn pruned(&self, what: &str, oldest: Height) -> Refusal {
+        let time = match self.engine.state.time_of(oldest) {
+            Ok(time) => utc_from_ms(time.get() / 1000),
+            Err(_) => "time unreadable".to_owned(),
+        };
+        let note =
+            format!("{what}; the oldest kept height is {oldest} ({time}), and another node may keep more");
+        Refusal::new(Code::ApiPruned, note)
+    }
+
+    /// Maps a read error to a gRPC status. A damaged store also stops the node, while other errors affect
+    /// only the request.
+    fn error_status(&self, error: ReadError) -> Status {
+        let refusal = match error {
+            ReadError::Refused(refusal) => refusal,
+            ReadError::State(error) => match &error {
+                StateError::Pruned { oldest, .. } => self.pruned("the requested data was pruned", *oldest),
+                StateError::Missing { .. } => {
+                    self.pruned(&error.to_string(), self.engine.state.oldest_journal())
+                }
+                StateError::Ahead { .. } => Refusal::new(Code::ApiNotFound, error.to_string()),
+                StateError::TooLarge { .. } => Refusal::new(Code::ApiArgument, error.to_string()),
+                StateError::Full { .. } => Refusal::new(Code::NodeDiskFull, error.to_string()),
+                StateError::Poisoned { .. }
+                | StateError::Disk { .. }
+                | StateError::Damaged { .. }
+                | StateError::Mismatch { .. }
+                | StateError::Format { .. }
+                | StateError::Tree(_) => {
+                    let refusal = Refusal::new(Code::NodeHalted, "a store is damaged");
+                    self.fatal_error.send_if_modified(|fatal_error| {
+                        let first = fatal_error.is_none();
+                        fatal_error.get_or_insert(error);
+                        first
+                    });
+                    refusal
+                }
+            },
+        };
+        status::from_refusal(&refusal)
+    }
+}
+
+fn stopping() -> Status {
+    status::from_refusal(&Refusal::new(Code::NodeStopping, "the node is stopping"))
+}

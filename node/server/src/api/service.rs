@@ -1,0 +1,271 @@
+//! The `Node` gRPC service, which dispatches each call to the module that handles it.
+
+use std::sync::Arc;
+use std::time::UNIX_EPOCH;
+
+use cybermesh_api::{pb, status};
+use cybermesh_net::{LinkError, LinkState, PeerState};
+use cybermesh_proto::Refusal;
+use cybermesh_proto::access::{Label, Permission};
+use tokio::sync::{mpsc, watch};
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Request, Response, Status, Streaming};
+
+use super::budget::Account;
+use super::reads::{ClientView, Cost, ReadPool};
+use super::{chain, heights, items, load, log, rows, snapshot};
+use crate::access::{Credential, Rights};
+use crate::chain::ReadError;
+
+/// A stream buffers one unread reply and then waits for the client.
+const UNREAD_MAX: usize = 1;
+
+pub(super) struct Service {
+    pub(super) reads: Arc<ReadPool>,
+    pub(super) peers: PeerList,
+    pub(super) snapshots: snapshot::Streams,
+    /// A flag that becomes true when the server shuts down.
+    pub(super) shutdown: watch::Receiver<bool>,
+}
+
+/// Returns the rights or the memory account that the layer has given to a request.
+fn extension<E: Clone + Send + Sync + 'static>(request: &Request<impl Sized>) -> Result<E, Status> {
+    request.extensions().get().cloned().ok_or_else(|| Status::internal("the request was not authorized"))
+}
+
+/// Splits a request into its rights and its message, and names its object for the audit log.
+fn open<T>(request: Request<T>, object: impl FnOnce(&T) -> String) -> Result<(Rights, T), Status> {
+    let rights: Rights = extension(&request)?;
+    rights.set_object(object(request.get_ref()));
+    Ok((rights, request.into_inner()))
+}
+
+/// Returns the client's principal and its present grants.
+pub(super) async fn identity(rights: &Rights) -> Result<pb::IdentityReply, Refusal> {
+    let checked = rights.check().await?;
+    let identity = rights.identity();
+    let permissions = Permission::ALL.into_iter().filter(|one| checked.grants.allow(*one, Label::Common));
+    Ok(pb::IdentityReply {
+        principal: identity.principal.clone(),
+        groups: identity.groups.clone(),
+        grants: checked.grants.0.iter().map(ToString::to_string).collect(),
+        permissions: permissions.map(|one| one.name().to_owned()).collect(),
+        expires_at_ms: match identity.credential {
+            Credential::Issued { expires_ms, .. } => expires_ms,
+            Credential::ApiKey(_) | Credential::Local(_) => 0,
+        },
+        height: checked.height.get(),
+    })
+}
+
+impl Service {
+    /// Answers a request with one read.
+    async fn read<T: Send + 'static, R: Send + 'static>(
+        &self,
+        cost: Cost,
+        (rights, request): (Rights, T),
+        read: fn(&ClientView, &T) -> Result<R, ReadError>,
+    ) -> RpcResult<R> {
+        self.reads.run(&rights, cost, move |view| read(view, &request)).await.map(Response::new)
+    }
+}
+
+type RpcResult<T> = Result<Response<T>, Status>;
+type ReplyStream<T> = ReceiverStream<Result<T, Status>>;
+
+#[tonic::async_trait]
+impl pb::node_server::Node for Service {
+    type DecisionsStream = ReplyStream<pb::DecisionsReply>;
+    type HeightsStream = ReplyStream<pb::HeightsReply>;
+    type LoadStream = ReplyStream<pb::LoadReply>;
+    type SnapshotStream = ReplyStream<pb::SnapshotReply>;
+
+    async fn status(&self, request: Request<pb::StatusRequest>) -> RpcResult<pb::StatusReply> {
+        let halted = self.reads.engine.status.borrow().refusal().is_some();
+        // A halted or removed node reports its status without reading the stores.
+        let status = if halted {
+            self.reads.local_status()
+        } else {
+            self.reads.run(&extension(&request)?, Cost::Rows, |view| view.status()).await?
+        };
+        Ok(Response::new(status))
+    }
+
+    async fn peers(&self, _: Request<pb::PeersRequest>) -> RpcResult<pb::PeersReply> {
+        let peers = (self.peers)().into_iter().map(peer_reply).collect();
+        Ok(Response::new(pb::PeersReply { peers }))
+    }
+
+    async fn genesis(&self, _: Request<pb::GenesisRequest>) -> RpcResult<pb::GenesisReply> {
+        Ok(Response::new(pb::GenesisReply { genesis: self.reads.genesis.to_vec() }))
+    }
+
+    async fn epoch_changes(
+        &self,
+        request: Request<pb::EpochChangesRequest>,
+    ) -> RpcResult<pb::EpochChangesReply> {
+        let request = open(request, |wanted| format!("from epoch {}", wanted.from_epoch))?;
+        self.read(Cost::Rows, request, |view, request| view.epoch_changes(request)).await
+    }
+
+    async fn block(&self, request: Request<pb::BlockRequest>) -> RpcResult<pb::BlockReply> {
+        let cost = if request.get_ref().items == 0 { Cost::Rows } else { Cost::Block };
+        self.read(cost, open(request, |wanted| format!("height {}", wanted.height))?, ClientView::block).await
+    }
+
+    async fn decisions(&self, request: Request<pb::DecisionsRequest>) -> RpcResult<Self::DecisionsStream> {
+        let (answers, stream) = mpsc::channel(UNREAD_MAX);
+        let reads = Arc::clone(&self.reads);
+        let shutdown = self.shutdown.clone();
+        let unread = extension::<Arc<Account>>(&request)?.charge(0);
+        let (rights, wanted) = open(request, |wanted| format!("from height {}", wanted.from_height))?;
+        // The task ends when the client disconnects or the server shuts down.
+        tokio::spawn(async move {
+            tokio::select! {
+                () = chain::stream_decisions(&reads, &rights, wanted.from_height, &answers, unread, shutdown) => {}
+                () = answers.closed() => {}
+            }
+        });
+        Ok(Response::new(ReceiverStream::new(stream)))
+    }
+
+    async fn heights(&self, request: Request<pb::HeightsRequest>) -> RpcResult<Self::HeightsStream> {
+        let (answers, stream) = mpsc::channel(UNREAD_MAX);
+        let reads = Arc::clone(&self.reads);
+        let shutdown = self.shutdown.clone();
+        let unread = extension::<Arc<Account>>(&request)?.charge(0);
+        let (rights, wanted) = open(request, |wanted| format!("from height {}", wanted.from_height))?;
+        // The task ends when the client disconnects or the server shuts down.
+        tokio::spawn(async move {
+            tokio::select! {
+                () = heights::stream(&reads, &rights, wanted, &answers, unread, shutdown) => {}
+                () = answers.closed() => {}
+            }
+        });
+        Ok(Response::new(ReceiverStream::new(stream)))
+    }
+
+    async fn audit_leaves(
+        &self,
+        request: Request<pb::AuditLeavesRequest>,
+    ) -> RpcResult<pb::AuditLeavesReply> {
+        let request = open(request, |wanted| format!("from leaf {}", wanted.from_index))?;
+        self.read(Cost::Rows, request, ClientView::audit_leaves).await
+    }
+
+    async fn node_log(&self, request: Request<pb::NodeLogRequest>) -> RpcResult<pb::NodeLogReply> {
+        let page = log::page(&extension(&request)?, request.get_ref()).await;
+        page.map(Response::new).map_err(|refusal| status::from_refusal(&refusal))
+    }
+
+    async fn identity(&self, request: Request<pb::IdentityRequest>) -> RpcResult<pb::IdentityReply> {
+        let reply = identity(&extension(&request)?).await;
+        reply.map(Response::new).map_err(|refusal| status::from_refusal(&refusal))
+    }
+
+    async fn row(&self, request: Request<pb::RowRequest>) -> RpcResult<pb::RowReply> {
+        let request = open(request, |wanted| rows::describe(&wanted.key))?;
+        self.read(Cost::Rows, request, ClientView::row).await
+    }
+
+    async fn rows(&self, request: Request<pb::RowsRequest>) -> RpcResult<pb::RowsReply> {
+        let request = open(request, |wanted| format!("from {}", rows::describe(&wanted.from)))?;
+        self.read(Cost::Rows, request, ClientView::rows).await
+    }
+
+    async fn rules(&self, request: Request<pb::RulesRequest>) -> RpcResult<pb::RowsReply> {
+        let request = open(request, |wanted| format!("{} {}", wanted.kind, wanted.value))?;
+        self.read(Cost::Rows, request, ClientView::rules).await
+    }
+
+    async fn snapshot(&self, request: Request<pb::SnapshotRequest>) -> RpcResult<Self::SnapshotStream> {
+        let (answers, stream) = mpsc::channel(UNREAD_MAX);
+        let reads = Arc::clone(&self.reads);
+        let (rights, account): (Rights, Arc<Account>) = (extension(&request)?, extension(&request)?);
+        let permit = self.snapshots.admit(account.client)?;
+        let mut unread = account.charge(0);
+        tokio::spawn(async move {
+            if let Err(status) = snapshot::stream(&reads, &rights, permit, &answers, &mut unread).await {
+                // The client may have disconnected.
+                drop(answers.send(Err(status)).await);
+            }
+        });
+        Ok(Response::new(ReceiverStream::new(stream)))
+    }
+
+    async fn state_part(&self, request: Request<pb::StatePartRequest>) -> RpcResult<pb::SnapshotReply> {
+        let request = open(request, |_| "the whole state".to_owned())?;
+        self.read(Cost::Block, request, ClientView::state_part).await
+    }
+
+    async fn state_changes(
+        &self,
+        request: Request<pb::StateChangesRequest>,
+    ) -> RpcResult<pb::StateChangesReply> {
+        // The archive calls ten times a second, and the audit log merges only lines with the same object.
+        let request = open(request, |_| "state changes".to_owned())?;
+        self.read(Cost::Block, request, ClientView::state_changes).await
+    }
+
+    async fn item(&self, request: Request<pb::ItemRequest>) -> RpcResult<pb::ItemReply> {
+        Ok(Response::new(items::find(&self.reads, &extension(&request)?, request.get_ref()).await?.0))
+    }
+
+    async fn submit(&self, request: Request<pb::SubmitRequest>) -> RpcResult<pb::SubmitReply> {
+        items::submit(&self.reads, &extension(&request)?, request.into_inner()).await.map(Response::new)
+    }
+
+    async fn load(&self, request: Request<Streaming<pb::LoadRequest>>) -> RpcResult<Self::LoadStream> {
+        let (answers, stream) = mpsc::channel(UNREAD_MAX);
+        let reads = Arc::clone(&self.reads);
+        let shutdown = self.shutdown.clone();
+        // The call gets its line first, because the task changes the object with each message.
+        let rights: Rights = extension(&request)?;
+        let recorded = rights.check().await.and_then(|checked| rights.record_call(&checked));
+        recorded.map_err(|refusal| status::from_refusal(&refusal))?;
+        // The task ends when the client disconnects or the server shuts down.
+        tokio::spawn(load::run(
+            reads,
+            (rights, extension(&request)?),
+            request.into_inner(),
+            answers,
+            shutdown,
+        ));
+        Ok(Response::new(ReceiverStream::new(stream)))
+    }
+}
+
+/// A callback that returns the current state of all peers.
+pub type PeerList = Arc<dyn Fn() -> Vec<PeerState> + Send + Sync>;
+
+/// Describes a peer as the API shows it.
+pub(crate) fn peer_reply(peer: PeerState) -> pb::Peer {
+    pb::Peer {
+        name: peer.name,
+        key: peer.key.0.to_vec(),
+        role: peer.role.name().to_owned(),
+        address: peer.address.unwrap_or_default(),
+        link: peer.link.map(link_reply),
+        last_error: peer.last_error.map(describe).unwrap_or_default(),
+    }
+}
+
+fn link_reply(link: LinkState) -> pb::Link {
+    let since = link.since.duration_since(UNIX_EPOCH).unwrap_or_default();
+    let round_trip = link.round_trip.unwrap_or_default();
+    pb::Link {
+        key_exchange: link.key_exchange.name().to_owned(),
+        remote: link.remote,
+        since_ms: u64::try_from(since.as_millis()).unwrap_or(u64::MAX),
+        round_trip_us: u64::try_from(round_trip.as_micros()).unwrap_or(u64::MAX),
+    }
+}
+
+fn describe(error: LinkError) -> String {
+    match error {
+        LinkError::Unreachable => "does not answer".into(),
+        LinkError::AddressNotAllowed => "its address is outside network.allowed_ips".into(),
+        LinkError::Refused(code) => format!("refused: {code}"),
+        LinkError::RefusedByPeer(code) => format!("refused by the peer: {code}"),
+    }
+}

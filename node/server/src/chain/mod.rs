@@ -1,0 +1,98 @@
+//! Read access to the certified chain, shared by the API, the bus and the commands.
+//!
+//! A [`CertifiedView`] fixes the newest certified height when it is created, so all proofs in one response
+//! refer to the same height. The view's methods block on disk reads and never write. The methods return an
+//! error for pruned or corrupt data.
+//!
+//! - `proofs` builds proofs of decisions, and receipts.
+//! - `outbound` rebuilds the outbound records of a block.
+
+mod outbound;
+mod proofs;
+
+use std::sync::Arc;
+
+use cybermesh_engine::{CertifiedHead, EngineHandle};
+use cybermesh_proto::wire::{Wire, decode_canonical};
+use cybermesh_proto::{Code, Digest, Height, Refusal};
+use cybermesh_state::StateError;
+
+pub(crate) use outbound::ProvenRecord;
+
+/// A view of the stores at the height that was the newest certified height when the view was created.
+pub(crate) struct CertifiedView {
+    pub(crate) engine: EngineHandle,
+    pub(crate) genesis: Arc<[u8]>,
+    pub(crate) certified: CertifiedHead,
+}
+
+impl CertifiedView {
+    /// Creates a view at the newest certified height. This view lacks the genesis bytes, so it cannot build
+    /// receipts.
+    pub(crate) fn now(engine: &EngineHandle) -> Self {
+        let certified = *engine.certified.borrow();
+        Self { engine: engine.clone(), genesis: Arc::default(), certified }
+    }
+
+    /// Resolves a requested height, where 0 means the newest certified height. An uncertified height is an
+    /// error.
+    pub(crate) fn height(&self, requested: u64) -> Result<Height, ReadError> {
+        let newest = self.certified.height;
+        if newest == Height::ZERO {
+            return Err(Refusal::new(Code::NodeNotReady, "no decision is certified yet").into());
+        }
+        match Height::new(requested) {
+            Height::ZERO => Ok(newest),
+            height if height <= newest => Ok(height),
+            height => {
+                let note = format!("height {height} is above the newest certified one, {newest}");
+                Err(Refusal::new(Code::ApiNotFound, note).into())
+            }
+        }
+    }
+}
+
+/// The error of a chain read.
+#[derive(Debug)]
+pub(crate) enum ReadError {
+    /// A store returned an error.
+    State(StateError),
+    /// The request is invalid or refers to data that does not exist.
+    Refused(Refusal),
+}
+
+impl From<StateError> for ReadError {
+    fn from(error: StateError) -> Self {
+        Self::State(error)
+    }
+}
+
+impl From<Refusal> for ReadError {
+    fn from(refusal: Refusal) -> Self {
+        Self::Refused(refusal)
+    }
+}
+
+impl From<cybermesh_executor::view::ViewError> for ReadError {
+    fn from(error: cybermesh_executor::view::ViewError) -> Self {
+        Self::State(error.into())
+    }
+}
+
+/// Converts a Merkle path to its protobuf form.
+pub(crate) fn path_bytes(path: &[Digest]) -> Vec<Vec<u8>> {
+    path.iter().map(|step| step.as_bytes().to_vec()).collect()
+}
+
+pub(crate) fn missing_data(what: impl Into<String>) -> ReadError {
+    ReadError::State(StateError::Missing { store: "this node", location: what.into() })
+}
+
+/// Decodes bytes that this node stored. A decoding failure means that the store is damaged.
+pub(crate) fn decode_stored<T: Wire>(bytes: &[u8]) -> Result<T, ReadError> {
+    decode_canonical(bytes).map_err(|refusal| {
+        let expected = "readable".to_owned();
+        let found = refusal.to_string();
+        ReadError::State(StateError::Mismatch { what: T::NAME, expected, found })
+    })
+}

@@ -1,0 +1,128 @@
+//! The checks of a home and its machine. A running node and `cybermesh doctor` both use them.
+
+use std::time::Duration;
+
+use cybermesh_engine::{DiskProbe, DiskReading, DiskSpace};
+use cybermesh_service::time::{now_ms, utc_from_ms};
+use cybermesh_service::tls::Certificate;
+use rustix::process::{Resource, getrlimit};
+
+use super::checks::{CERTIFICATE_HELP, Check, FILE_LIMIT, FREE_SPACE, SETTINGS};
+use crate::home::Home;
+
+/// A node should be allowed 8,192 open files: 512 for each of the two stores, and the rest for connections.
+pub(crate) const OPEN_FILES_MIN: u64 = 8192;
+const MIB: u64 = 1024 * 1024;
+const GIB: u64 = 1024 * MIB;
+/// Free space that lasts less than three days at 100 events per second causes a warning.
+const HOURS_WARN: u64 = 72;
+/// Disk growth per hour at 100 events per second. An event needs 3.5 KB with hybrid signatures, plus 0.5 KB
+/// of state.
+const HOURLY_GROWTH: u64 = 4000 * 100 * 3600;
+/// A certificate that expires within 30 days causes a warning. Renewal takes time, because the CA key is
+/// offline.
+const RENEWAL_PERIOD: Duration = Duration::from_secs(30 * 24 * 60 * 60);
+
+/// The checks of a home that has opened.
+pub struct HomeChecks {
+    disk: DiskProbe,
+    /// The certificate is read once, because a node also uses the same certificate until it restarts.
+    certificate: Option<Certificate>,
+    access: Check,
+}
+
+impl HomeChecks {
+    /// Reads the parts of a home that the checks need.
+    pub fn new(home: &Home) -> Self {
+        Self {
+            disk: home.disk_probe(),
+            certificate: home.certificate().ok().flatten(),
+            access: check_access(home),
+        }
+    }
+
+    /// Runs the checks. The call waits for the disk.
+    pub fn run(&self) -> Vec<Check> {
+        let mut results = vec![Check::passed("home", "settings, genesis and keys are consistent")];
+        results.push(match (self.disk)() {
+            Ok(reading) => rate_free_space(reading),
+            Err(error) => Check::failed("disk", error, "check the disk and its permissions", FREE_SPACE),
+        });
+        results.extend(check_open_files());
+        results.extend(self.certificate.as_ref().map(check_certificate));
+        results.push(self.access.clone());
+        results
+    }
+}
+
+fn size(bytes: u64) -> String {
+    if bytes < 10 * GIB { format!("{} MiB", bytes / MIB) } else { format!("{} GiB", bytes / GIB) }
+}
+
+fn rate_free_space(DiskReading { free, reserve }: DiskReading) -> Check {
+    let remedy = "free disk space, lower storage.max_gib, or move the home to a larger disk";
+    if let Some(restriction) = DiskSpace::Ample.after(free, reserve).restriction() {
+        let seen = format!("{} are free, and the reserve is {}: {restriction}", size(free), size(reserve));
+        return Check::failed("disk", seen, remedy, FREE_SPACE);
+    }
+    let hours = free.saturating_sub(reserve) / HOURLY_GROWTH;
+    let seen = format!("{} are free, enough for {hours} h at 100 events/s", size(free));
+    if hours < HOURS_WARN {
+        Check::warning("disk", seen, remedy, FREE_SPACE)
+    } else {
+        Check::passed("disk", seen)
+    }
+}
+
+/// Checks the hard limit of open files. The node raises the soft limit itself.
+fn check_open_files() -> Option<Check> {
+    let most = getrlimit(Resource::Nofile).maximum.filter(|most| *most < OPEN_FILES_MIN)?;
+    let seen = format!("the limit is {most}, but a busy node needs {OPEN_FILES_MIN}");
+    Some(Check::warning("open files", seen, "raise the hard limit, and restart the node", FILE_LIMIT))
+}
+
+/// Warns if a client gets rights by its address. A port with TLS has no such clients.
+fn check_access(home: &Home) -> Check {
+    let has_tls = home.config.api.tls_certificate.is_some();
+    match home.config.access.settings(&home.folder).local_role {
+        Some(role) if !has_tls => {
+            let seen = format!("every process on this machine has the role {}", role.as_str());
+            Check::warning(
+                "access",
+                seen,
+                "set access.local_role to `none`, and give clients a token",
+                SETTINGS,
+            )
+        }
+        _ => Check::passed("access", "every client needs a credential"),
+    }
+}
+
+fn check_certificate(certificate: &Certificate) -> Check {
+    let end = Duration::from_millis(certificate.expires_ms);
+    let now = Duration::from_millis(now_ms());
+    let seen = format!("for {}, until {}", certificate.names.join(", "), utc_from_ms(certificate.expires_ms));
+    let (remedy, command) = ("replace the certificate, and restart the node", CERTIFICATE_HELP);
+    match end.checked_sub(now) {
+        None => Check::failed("certificate", seen, remedy, command),
+        Some(left) if left < RENEWAL_PERIOD => Check::warning("certificate", seen, remedy, command),
+        Some(_) => Check::passed("certificate", seen),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::health::checks::Severity;
+
+    #[test]
+    fn disk_below_the_reserve_fails_and_space_for_less_than_three_days_warns() {
+        let reserve = 10_240 * MIB;
+        let rate = |free| rate_free_space(DiskReading { free, reserve });
+        assert_eq!(rate(reserve - 1).state, Severity::Failed);
+        assert!(rate(GIB).seen.starts_with("1024 MiB are free, and the reserve is 10 GiB: "));
+        assert_eq!(rate(2 * reserve).seen, "20 GiB are free, enough for 7 h at 100 events/s");
+        assert_eq!(rate(reserve + 71 * HOURLY_GROWTH).state, Severity::Warning);
+        assert_eq!(rate(reserve + 72 * HOURLY_GROWTH).state, Severity::Ok);
+    }
+}

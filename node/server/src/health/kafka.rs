@@ -1,0 +1,122 @@
+//! The node's view of Kafka. The tasks of the bus write it, and `/v1/kafka` shows it.
+
+use std::collections::BTreeMap;
+
+use cybermesh_proto::Code;
+use serde::Serialize;
+use serde_json::{Value, json};
+
+use super::checks::{self, Check, DOCTOR};
+
+/// The progress in one partition.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize)]
+pub(crate) struct PartitionLag {
+    pub(crate) topic: String,
+    pub(crate) partition: u32,
+    pub(crate) offset: u64,
+    pub(crate) lag: Option<u64>,
+}
+
+/// The dead letters with one code.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub(crate) struct DeadLetterCount {
+    pub(crate) count: u64,
+    /// Whether `dlq retry --all` can retry any of them.
+    pub(crate) can_retry: bool,
+    /// Whether any of these retries is a redrive, which needs a key.
+    pub(crate) needs_key: bool,
+}
+
+impl DeadLetterCount {
+    pub(crate) fn include(&mut self, other: Self) {
+        self.count = self.count.saturating_add(other.count);
+        self.can_retry |= other.can_retry;
+        self.needs_key |= other.needs_key;
+    }
+
+    fn command(self, code: Code) -> Option<String> {
+        let key = if self.needs_key { " --key SERVICE_KEY_FILE" } else { "" };
+        self.can_retry.then(|| format!("cybermesh dlq retry --all --code {}{key}", code.name()))
+    }
+}
+
+/// The state of the bus.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct KafkaStatus {
+    pub(crate) enabled: bool,
+    pub(crate) is_embedded: bool,
+    /// Whether the brokers have answered the last request for the ends of the dead-letter topics.
+    pub(crate) is_reachable: bool,
+    pub(crate) publisher: Option<String>,
+    pub(crate) inbound: Vec<PartitionLag>,
+    pub(crate) outbound: Vec<PartitionLag>,
+    /// A code is a key only if this program knows it, so the writer of a dead letter cannot choose a command.
+    pub(crate) dead_letters: BTreeMap<Code, DeadLetterCount>,
+    /// Whether the node has read the dead-letter topics to their ends.
+    pub(crate) dead_letters_complete: bool,
+}
+
+impl KafkaStatus {
+    /// Returns the number of decided records that are not confirmed on Kafka.
+    pub(super) fn lag(&self) -> Option<u64> {
+        self.outbound.iter().filter_map(|partition| partition.lag).reduce(u64::saturating_add)
+    }
+
+    pub(super) fn check(&self) -> Option<Check> {
+        if !self.enabled {
+            return None;
+        }
+        if self.is_reachable {
+            return Some(checks::broker(self.is_embedded));
+        }
+        let (seen, remedy) =
+            ("Kafka does not answer, or refuses the node", "check kafka.brokers and the credentials");
+        Some(Check::warning("bus", seen, remedy, DOCTOR))
+    }
+
+    pub(super) fn to_json(&self) -> Value {
+        let mut inbound = self.inbound.clone();
+        if !self.is_reachable {
+            // The lag depends on the end of the log, which only a broker knows.
+            inbound.iter_mut().for_each(|partition| partition.lag = None);
+        }
+        let row = |(code, found): (&Code, &DeadLetterCount)| {
+            let command = found.command(*code);
+            json!({ "code": code.name(), "meaning": code.meaning(), "count": found.count, "command": command })
+        };
+        json!({
+            "enabled": self.enabled,
+            "publisher": self.publisher,
+            "inbound": inbound,
+            "outbound": self.outbound,
+            "dead_letters": self.dead_letters.iter().map(row).collect::<Vec<_>>(),
+            "dead_letters_complete": self.dead_letters_complete,
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn console_knows_both_commands_that_retry() {
+        let known = include_str!("../../../console/commands.js");
+        for needs_key in [false, true] {
+            let command = DeadLetterCount { count: 1, can_retry: true, needs_key }.command(Code::MempoolFull);
+            let template = command.unwrap().replace(Code::MempoolFull.name(), "{code}");
+            assert!(known.contains(&format!("  '{template}',\n")), "commands.js lacks {template}");
+        }
+    }
+
+    #[test]
+    fn inbound_lag_is_unknown_while_no_broker_answers() {
+        let lag = |is_reachable| {
+            let inbound =
+                vec![PartitionLag { topic: "ai.policy.v1".into(), partition: 0, offset: 7, lag: Some(0) }];
+            KafkaStatus { is_reachable, inbound, ..KafkaStatus::default() }.to_json()["inbound"][0]["lag"]
+                .as_u64()
+        };
+        assert_eq!((lag(true), lag(false)), (Some(0), None));
+    }
+}

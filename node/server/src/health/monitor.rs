@@ -1,0 +1,119 @@
+//! The shared memory between the tasks that measure and the handlers that answer.
+
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use cybermesh_engine::{NodeState, Status};
+use cybermesh_net::{PeerRole, PeerState};
+use cybermesh_service::time::now_ms;
+use prometheus::proto::MetricFamily;
+use serde_json::{Value, json};
+
+use super::checks::{self, Check, DEBUG_BUNDLE, merge};
+use super::kafka::KafkaStatus;
+use super::sample::Sample;
+use super::tracker::{Current, Tracker};
+
+/// The figures count as unknown after 10 s without a sample.
+const STALE_AFTER: Duration = Duration::from_secs(10);
+
+/// The newest results of all measurements of one node. Clones share them.
+#[derive(Clone)]
+pub struct Monitor(Arc<Mutex<Measured>>);
+
+struct Measured {
+    name: String,
+    folder: PathBuf,
+    started: Instant,
+    sampled: Instant,
+    tracker: Tracker,
+    home: Vec<Check>,
+    kafka: KafkaStatus,
+}
+
+impl Monitor {
+    /// Creates a monitor without measurements for the node with this name and home.
+    #[must_use]
+    pub fn new(name: &str, folder: &Path) -> Self {
+        Self(Arc::new(Mutex::new(Measured {
+            name: name.to_owned(),
+            // The commands must work in any working directory.
+            folder: std::path::absolute(folder).unwrap_or_else(|_| folder.to_owned()),
+            started: Instant::now(),
+            sampled: Instant::now(),
+            tracker: Tracker::default(),
+            home: Vec::new(),
+            kafka: KafkaStatus::default(),
+        })))
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Measured> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn on_metrics(&self, families: &[MetricFamily]) {
+        let mut measured = self.lock();
+        let at_ms = u64::try_from(measured.started.elapsed().as_millis()).unwrap_or(u64::MAX);
+        let sample = Sample::new(at_ms, families, measured.kafka.lag());
+        measured.tracker.step(sample, now_ms());
+        measured.sampled = Instant::now();
+    }
+
+    pub(super) fn on_home_checked(&self, results: Vec<Check>) {
+        self.lock().home = results;
+    }
+
+    /// Changes the state of the bus. `change` runs under the lock, so it must not wait.
+    pub(crate) fn update_kafka(&self, change: impl FnOnce(&mut KafkaStatus)) {
+        change(&mut self.lock().kafka);
+    }
+
+    /// Returns the answer to `/v1/health`.
+    pub(crate) fn health(&self, status: &Status, peers: Vec<PeerState>) -> Value {
+        let measured = self.lock();
+        let mut results = vec![checks::node(status)];
+        // A halted node has closed its links itself.
+        if !matches!(status.state, NodeState::Halted(_)) {
+            // A peer without an address, such as an observer, has to dial this node. A removed validator is not missed.
+            let mut links: Vec<_> = peers
+                .into_iter()
+                .filter(|peer| peer.address.is_some() && peer.role != PeerRole::Removed)
+                .map(checks::link)
+                .collect();
+            links.sort_by(|a, b| a.name.cmp(&b.name));
+            results.extend(links);
+        }
+        results.extend(measured.home.iter().cloned());
+        results.extend(measured.kafka.check());
+        results.extend(measured.tracker.checks.iter().cloned());
+        let age = measured.sampled.elapsed();
+        let current = if age < STALE_AFTER {
+            measured.tracker.current
+        } else {
+            let seen = format!("the node last read its metrics {} s ago", age.as_secs());
+            results.push(Check::warning("metrics", seen, "check the disk and the load", DEBUG_BUNDLE));
+            Current::default()
+        };
+        let results: Vec<_> =
+            merge(results).into_iter().map(|check| check.at_home(&measured.folder)).collect();
+        json!({
+            "node": measured.name,
+            "time_ms": now_ms(),
+            "state": results.iter().map(|check| check.state).max(),
+            "checks": results,
+            "current": current,
+        })
+    }
+
+    /// Returns the answer to `/v1/history`.
+    pub(crate) fn history(&self) -> Value {
+        let rows = self.lock().tracker.history.clone();
+        json!({ "rows": Vec::from(rows) })
+    }
+
+    /// Returns the answer to `/v1/kafka`.
+    pub(crate) fn kafka(&self) -> Value {
+        self.lock().kafka.to_json()
+    }
+}

@@ -1,0 +1,183 @@
+//! The certificate authority (CA) of a cluster's API. Nodes and clients accept every certificate that it
+//! issues. A client's rights come from the grants of its principal, `cert:NAME`.
+//!
+//! ```text
+//!   ca.key      the private key, mode 0600, encrypted if a passphrase is given; keep it offline
+//!   ca.crt      the public certificate
+//! ```
+//!
+//! Each issued certificate gets its own directory, in which [`TlsSettings::in_directory`] finds the
+//! certificate, its key and the CA certificate. A client certificate is not valid for a node, and vice versa.
+//! All files are PEM with ECDSA keys, which browsers and other tools support.
+
+use std::path::Path;
+use std::time::Duration;
+
+use cybermesh_keys::{decrypt_block, encrypt_block};
+use cybermesh_proto::{Code, Refusal};
+use cybermesh_service::SetupError;
+use cybermesh_service::time::now_ms;
+use cybermesh_service::tls::TlsSettings;
+use rcgen::{
+    BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer,
+    KeyPair, KeyUsagePurpose, PublicKeyData as _,
+};
+use rustls::pki_types::ServerName;
+use x509_parser::pem::parse_x509_pem;
+use zeroize::Zeroizing;
+
+use super::layout::{self, Readers};
+use super::make::in_new_folder;
+use super::plan::KeyProtection;
+
+const DAY: Duration = Duration::from_secs(24 * 60 * 60);
+/// A client certificate begins a minute before it is made, to tolerate clocks that are behind. The tolerance is
+/// short, because nodes refuse a certificate that begins before the revocation of its principal.
+const CLIENT_BACKDATING: Duration = Duration::from_secs(60);
+/// The CA is valid for 10 years. All certificates must then be reissued.
+const AUTHORITY_DAYS: u32 = 3650;
+/// An issued certificate is valid for 2 years, because some systems refuse more than 825 days.
+const ISSUED_DAYS: u32 = 730;
+/// A PEM file may have 64 KiB, enough for any key or certificate chain.
+const PEM_BYTES_MAX: usize = 64 * 1024;
+
+/// An authority that can issue certificates.
+pub struct Authority {
+    issuer: Issuer<'static, KeyPair>,
+    certificate: String,
+}
+
+impl Authority {
+    /// Creates a CA, and writes its certificate next to its key.
+    pub(super) fn make(
+        key_file: &Path,
+        network: &str,
+        protection: &KeyProtection,
+    ) -> Result<Self, SetupError> {
+        let key = KeyPair::generate().map_err(failed)?;
+        let mut params =
+            certificate_params(ago(DAY), AUTHORITY_DAYS, &format!("{network} authority"), Vec::new())?;
+        params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
+        params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
+        let certificate = params.self_signed(&key).map_err(failed)?.pem();
+        let private = match protection {
+            KeyProtection::Unencrypted => key.serialize_pem(),
+            KeyProtection::Passphrase { text, .. } => {
+                encrypt_block(key.serialized_der(), text).map_err(|error| SetupError::key(key_file, error))?
+            }
+        };
+        layout::write_new(key_file, Zeroizing::new(private).as_bytes(), Readers::Owner)?;
+        layout::write_new(&key_file.with_extension("crt"), certificate.as_bytes(), Readers::All)?;
+        Ok(Self { issuer: Issuer::new(params, key), certificate })
+    }
+
+    /// Opens a CA from its key file. The function calls `passphrase` only if the key is encrypted.
+    pub fn open<E: From<SetupError>>(
+        key_file: &Path,
+        passphrase: impl FnOnce() -> Result<String, E>,
+    ) -> Result<Self, E> {
+        layout::check_private(key_file)?;
+        let text = Zeroizing::new(read_text(key_file)?);
+        let key = if text.contains("ENCRYPTED") {
+            let opened =
+                decrypt_block(&text, &passphrase()?).map_err(|error| SetupError::key(key_file, error))?;
+            KeyPair::try_from(opened.as_slice())
+        } else {
+            KeyPair::from_pem(&text)
+        };
+        let malformed = |_| {
+            let refusal = Refusal::new(Code::KeyFileFormat, "the file is not the private key of a CA");
+            SetupError::key(key_file, refusal.into())
+        };
+        Ok(Self::of(key.map_err(malformed)?, &key_file.with_extension("crt"))?)
+    }
+
+    fn of(key: KeyPair, certificate_file: &Path) -> Result<Self, SetupError> {
+        let certificate = read_text(certificate_file)?;
+        let (_, pem) = parse_x509_pem(certificate.as_bytes()).map_err(failed)?;
+        let same_key = pem.parse_x509().map_err(failed)?.public_key().raw == key.subject_public_key_info();
+        if !same_key {
+            let what = format!("{} is the certificate of another key", certificate_file.display());
+            return Err(SetupError::new(
+                Code::ConfigHome,
+                what,
+                "the key and the certificate of a CA must match",
+            ));
+        }
+        Ok(Self { issuer: Issuer::from_ca_cert_pem(&certificate, key).map_err(failed)?, certificate })
+    }
+
+    /// Issues a certificate into a new directory: a node certificate for `hosts`, or a client certificate if
+    /// `hosts` is empty.
+    pub fn issue(&self, folder: &Path, name: &str, hosts: &[String]) -> Result<(), SetupError> {
+        self.issue_from(ago(if hosts.is_empty() { CLIENT_BACKDATING } else { DAY }), folder, name, hosts)
+    }
+
+    /// Issues a client certificate that begins after the revocation of its principal at `revoked_ms`.
+    pub fn issue_after(&self, revoked_ms: u64, folder: &Path, name: &str) -> Result<(), SetupError> {
+        // A certificate states its times in whole seconds.
+        let first_valid = Duration::from_secs(revoked_ms / 1000 + 1);
+        self.issue_from(ago(CLIENT_BACKDATING).max(first_valid), folder, name, &[])
+    }
+
+    fn issue_from(
+        &self,
+        start: Duration,
+        folder: &Path,
+        name: &str,
+        hosts: &[String],
+    ) -> Result<(), SetupError> {
+        let key = KeyPair::generate().map_err(failed)?;
+        let mut params = certificate_params(start, ISSUED_DAYS, name, hosts.to_vec())?;
+        params.is_ca = IsCa::ExplicitNoCa;
+        params.use_authority_key_identifier_extension = true;
+        params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
+        let client = ExtendedKeyUsagePurpose::ClientAuth;
+        let node = ExtendedKeyUsagePurpose::ServerAuth;
+        params.extended_key_usages = vec![if hosts.is_empty() { client } else { node }];
+        let certificate = params.signed_by(&key, &self.issuer).map_err(failed)?.pem();
+        let files = TlsSettings::in_directory(folder);
+        in_new_folder(folder, || {
+            layout::write_new(&files.key, Zeroizing::new(key.serialize_pem()).as_bytes(), Readers::Owner)?;
+            layout::write_new(&files.certificate, certificate.as_bytes(), Readers::All)?;
+            layout::write_new(&files.authority, self.certificate.as_bytes(), Readers::All)
+        })
+    }
+}
+
+/// Returns the Unix time that lies `duration` in the past. Certificates begin there, to tolerate clocks that are
+/// behind.
+fn ago(duration: Duration) -> Duration {
+    Duration::from_millis(now_ms()).saturating_sub(duration)
+}
+
+/// Returns the parameters of a certificate whose validity begins at the Unix time `start`.
+fn certificate_params(
+    start: Duration,
+    days: u32,
+    name: &str,
+    hosts: Vec<String>,
+) -> Result<CertificateParams, SetupError> {
+    if let Some(wrong) = hosts.iter().find(|host| ServerName::try_from(host.as_str()).is_err()) {
+        let note = "a host is a name or an IP address, without a port";
+        return Err(SetupError::new(Code::ConfigField, format!("{wrong} is not a valid host"), note));
+    }
+    let mut params = CertificateParams::new(hosts).map_err(failed)?;
+    params.distinguished_name = DistinguishedName::new();
+    params.distinguished_name.push(DnType::CommonName, name);
+    let start = rcgen::date_time_ymd(1970, 1, 1) + start;
+    params.not_before = start;
+    params.not_after = start + DAY * days;
+    Ok(params)
+}
+
+fn read_text(file: &Path) -> Result<String, SetupError> {
+    let text = String::from_utf8(layout::read(file, PEM_BYTES_MAX)?);
+    text.map_err(|_| {
+        SetupError::new(Code::ConfigHome, format!("{} is not a PEM file", file.display()), "invalid UTF-8")
+    })
+}
+
+fn failed(cause: impl std::fmt::Display) -> SetupError {
+    SetupError::new(Code::ConfigHome, "cannot create a certificate", cause.to_string())
+}

@@ -1,0 +1,266 @@
+//! Creates a cluster: all keys, the genesis, and a home for each validator.
+//!
+//! ```text
+//!   FOLDER/genesis.cbor
+//!   FOLDER/node-1/ …                the homes; copy each to its machine
+//!   FOLDER/administrators/ …        administrator keys; move them offline
+//!   FOLDER/producers/ …             keys of the initial producers
+//!   FOLDER/operator.key             signs rules and verdicts, if the plan has an operator
+//!   FOLDER/client.token             an API key with all rights, if the plan asks for one
+//!   FOLDER/client/ …                a client certificate with all rights, if nodes serve remote clients;
+//!                                   administrators/ca.key can issue more
+//! ```
+//!
+//! The genesis is validated before it is written to any home. A failure of [`make_cluster`] leaves no files behind.
+
+use std::path::{Path, PathBuf};
+
+use cybermesh_executor::chain::TOPICS;
+use cybermesh_keys::{Fast, KeyRole, KeySet, Signer as _};
+use cybermesh_proto::access::{ADMINISTRATOR, FirstPrincipal, Grant};
+use cybermesh_proto::consensus::ValidatorSet;
+use cybermesh_proto::genesis::{
+    AdministratorSet, Bus, Genesis, Limits, Protected, RegisteredKey, Role, TopicPartitions, TrustedGenesis,
+};
+use cybermesh_proto::keys::Algorithm;
+use cybermesh_proto::limits::{BATCH_BYTES_MAX, BLOCK_BYTES_MAX, EVENT_BYTES_MAX};
+use cybermesh_proto::wire::{Fixed, List, Text, encode_canonical};
+use cybermesh_proto::{Code, Digest, TimeUs};
+use cybermesh_service::SetupError;
+use cybermesh_service::time::now_us;
+
+use super::authority::Authority;
+use super::layout::{self, GENESIS, KEY, Readers, TLS};
+use super::make::{HomePlan, in_new_folder, new_keys, write_home};
+use super::plan::{Cluster, ClusterPlan, CreatedNode, FirstClient, NodePlan, ProducerPlan};
+use crate::access::api_key;
+
+/// Above 64 validators the event size limit is halved, so that a block can contain one batch of each
+/// validator.
+const LARGE_SET: usize = 64;
+
+/// The CA key is stored with the administrator keys, because it also belongs offline.
+const AUTHORITY: &str = "administrators/ca.key";
+const CLIENT: &str = "client";
+/// The file in a cluster's folder with the API key of `key:client`. Commands use the key unless they name a credential.
+pub const CLIENT_TOKEN: &str = "client.token";
+/// The operator's key file in a cluster's folder.
+pub const OPERATOR_KEY: &str = "operator.key";
+
+/// Makes a cluster in a folder that is missing or empty.
+pub fn make_cluster(folder: &Path, plan: &ClusterPlan) -> Result<Cluster, SetupError> {
+    in_new_folder(folder, || write_cluster(folder, plan))
+}
+
+/// Writes the files of a cluster into existing or new folders, and overwrites none. After a failure, the caller must remove them.
+pub fn write_cluster(folder: &Path, plan: &ClusterPlan) -> Result<Cluster, SetupError> {
+    let mut validators = Vec::new();
+    let home = |node: &NodePlan| folder.join(&node.name);
+    for node in &plan.nodes {
+        check_file_name(&node.name)?;
+        let file = home(node).join(KEY);
+        let (keys, _) = new_keys(&file, KeyRole::Validator, Algorithm::MlDsa44, &plan.protection)?;
+        validators.push(keys.validator(&node.name).map_err(|error| SetupError::key(&file, error))?);
+    }
+    let administrator = |number| (format!("administrators/admin-{number}.key"), KeyRole::Administrator);
+    let administrators = keys_of(folder, plan, (1..=plan.administrators.count).map(administrator))?;
+    let producer = |one: &ProducerPlan| {
+        check_file_name(&one.name)?;
+        Ok((format!("producers/{}.key", one.name), KeyRole::Producer))
+    };
+    let producers = plan.producers.iter().map(producer).collect::<Result<Vec<_>, SetupError>>()?;
+    let producers = keys_of(folder, plan, producers.into_iter())?;
+    let validators = ValidatorSet::new(validators).ok_or_else(|| invalid_genesis("too many validators"))?;
+    let principals = first_principals(folder, plan)?;
+    let genesis =
+        genesis(plan, validators, &administrators, &producers, operator(folder, plan)?, principals)?;
+    let refused = |refusal| SetupError { what: "the genesis would be invalid".into(), refusal };
+    let genesis = TrustedGenesis::from_local(genesis, &Fast).map_err(refused)?;
+    let bytes = encode_canonical(genesis.genesis());
+    let peers: Vec<_> = plan.nodes.iter().map(|node| (node.name.clone(), node.address.clone())).collect();
+    let mut settings = Vec::new();
+    if plan.first_client == FirstClient::Local {
+        settings.push(("access.local_role".to_owned(), ADMINISTRATOR.to_owned()));
+    }
+    settings.extend_from_slice(&plan.settings);
+    for node in &plan.nodes {
+        let home_plan =
+            HomePlan { genesis: &bytes, chain: genesis.chain(), node, peers: &peers, settings: &settings };
+        write_home(&home(node), &home_plan, &plan.protection)?;
+    }
+    layout::write_new(&folder.join(GENESIS), &bytes, Readers::All)?;
+    let client = certify(folder, plan)?;
+    let nodes = plan.nodes.iter().map(|node| CreatedNode { home: home(node), node: node.clone() }).collect();
+    let files = |keys: Vec<(PathBuf, KeySet)>| keys.into_iter().map(|(file, _)| file).collect();
+    let administrators = files(administrators);
+    let producers = files(producers);
+    Ok(Cluster { genesis, nodes, administrators, producers, client })
+}
+
+/// Issues certificates for the nodes that serve remote clients, and one client certificate.
+fn certify(folder: &Path, plan: &ClusterPlan) -> Result<Option<PathBuf>, SetupError> {
+    let serving: Vec<_> = plan.nodes.iter().filter(|node| node.serves_others()).collect();
+    if serving.is_empty() {
+        return Ok(None);
+    }
+    let authority = Authority::make(&folder.join(AUTHORITY), &plan.network, &plan.administrators_protection)?;
+    for node in serving {
+        authority.issue(&folder.join(&node.name).join(TLS), &node.name, &node.hosts())?;
+    }
+    authority.issue(&folder.join(CLIENT), CLIENT, &[])?;
+    Ok(Some(CLIENT.into()))
+}
+
+fn keys_of(
+    folder: &Path,
+    plan: &ClusterPlan,
+    wanted: impl Iterator<Item = (String, KeyRole)>,
+) -> Result<Vec<(PathBuf, KeySet)>, SetupError> {
+    let make = |(name, role)| {
+        let file = folder.join::<String>(name);
+        let protection =
+            if role == KeyRole::Administrator { &plan.administrators_protection } else { &plan.protection };
+        let (keys, _) = new_keys(&file, role, Algorithm::MlDsa44, protection)?;
+        Ok((file, keys))
+    };
+    wanted.map(make).collect()
+}
+
+/// Makes the operator's key, if the plan has an operator.
+fn operator(folder: &Path, plan: &ClusterPlan) -> Result<Option<RegisteredKey>, SetupError> {
+    let Some(tenant) = &plan.operator_tenant else { return Ok(None) };
+    let (keys, _) =
+        new_keys(&folder.join(OPERATOR_KEY), KeyRole::Producer, Algorithm::MlDsa44, &plan.protection)?;
+    registered(&keys, &ProducerPlan::operator(tenant)).map(Some)
+}
+
+fn genesis(
+    plan: &ClusterPlan,
+    validators: ValidatorSet,
+    administrators: &[(PathBuf, KeySet)],
+    producers: &[(PathBuf, KeySet)],
+    operator: Option<RegisteredKey>,
+    principals: Vec<FirstPrincipal>,
+) -> Result<Genesis, SetupError> {
+    let mut registry = producers
+        .iter()
+        .zip(&plan.producers)
+        .map(|((_, keys), producer)| registered(keys, producer))
+        .collect::<Result<Vec<_>, _>>()?;
+    registry.extend(operator);
+    registry.sort_by_key(|key| key.bundle.kid());
+    let protected = plan.protected.iter().map(|(kind, value)| {
+        Ok(Protected { kind: text(kind, "a protected kind")?, value: text(value, "a protected subject")? })
+    });
+    let mut protected = protected.collect::<Result<Vec<_>, SetupError>>()?;
+    protected.sort();
+    protected.dedup();
+    let keys = administrators.iter().map(|(_, keys)| keys.bundle().clone()).collect();
+    let limits = plan.limits.unwrap_or_else(|| default_limits(validators.n()));
+    Ok(Genesis {
+        version: Genesis::VERSION,
+        network: text(&plan.network, "the network's name")?,
+        nonce: Fixed(new_nonce()?),
+        time_us: TimeUs::new(now_us()),
+        scheme: plan.scheme,
+        bus: if plan.partitions.is_some() { Bus::Kafka } else { Bus::None },
+        validators,
+        administrators: AdministratorSet {
+            threshold: plan.administrators.threshold,
+            keys: list(keys, "administrators")?,
+        },
+        limits,
+        topics: list(topics(plan.partitions)?, "topics")?,
+        registry: list(registry, "producers")?,
+        principals: list(principals, "principals")?,
+        protected: list(protected, "protected subjects")?,
+        protocol_version: cybermesh_proto::PROTOCOL_VERSION,
+        continues: None,
+    })
+}
+
+/// Writes the first API key, and makes that key and the client certificate of [`certify`] administrators.
+fn first_principals(folder: &Path, plan: &ClusterPlan) -> Result<Vec<FirstPrincipal>, SetupError> {
+    let mut principals = Vec::new();
+    if plan.nodes.iter().any(NodePlan::serves_others) {
+        principals.push(administrator_principal(&format!("cert:{CLIENT}"), Vec::new())?);
+    }
+    if plan.first_client == FirstClient::Token {
+        let (key, hash) = api_key(CLIENT, new_nonce()?);
+        layout::write_new(&folder.join(CLIENT_TOKEN), format!("{key}\n").as_bytes(), Readers::Owner)?;
+        principals.push(administrator_principal(&format!("key:{CLIENT}"), vec![hash])?);
+    }
+    Ok(principals)
+}
+
+fn administrator_principal(name: &str, api_keys: Vec<Digest>) -> Result<FirstPrincipal, SetupError> {
+    Ok(FirstPrincipal {
+        name: text(name, "a principal")?,
+        grants: list(vec![Grant::unlimited(text(ADMINISTRATOR, "a role")?)], "grants")?,
+        api_keys: list(api_keys, "API keys")?,
+    })
+}
+
+/// Returns the outbound topics. Commits and epochs get one partition each, because they are totally ordered.
+fn topics(partitions: Option<u32>) -> Result<Vec<TopicPartitions>, SetupError> {
+    let topic = |(name, partitions): (&str, u32)| {
+        let single = ["control.commits.v1", "control.epochs.v1"].contains(&name);
+        Ok(TopicPartitions { topic: text(name, "a topic")?, partitions: if single { 1 } else { partitions } })
+    };
+    partitions.into_iter().flat_map(|count| TOPICS.map(|name| (name, count))).map(topic).collect()
+}
+
+fn registered(keys: &KeySet, plan: &ProducerPlan) -> Result<RegisteredKey, SetupError> {
+    let mut types = plan.types.iter().map(|one| text(one, "an event type")).collect::<Result<Vec<_>, _>>()?;
+    types.sort();
+    Ok(RegisteredKey {
+        role: Role::Producer,
+        bundle: keys.bundle().clone(),
+        tenant: text(&plan.tenant, "a tenant")?,
+        subject: text(&plan.name, "a producer's name")?,
+        types: list(types, "event types")?,
+        demand: plan.demand,
+        standing_bp: plan.standing_bp,
+        reach: plan.reach,
+    })
+}
+
+fn default_limits(n: usize) -> Limits {
+    let bytes = |size: usize| u32::try_from(size).unwrap_or(u32::MAX);
+    Limits {
+        event_bytes: bytes(if n > LARGE_SET { EVENT_BYTES_MAX / 2 } else { EVENT_BYTES_MAX }),
+        batch_bytes: bytes((BLOCK_BYTES_MAX / n.max(1)).min(BATCH_BYTES_MAX)),
+        block_bytes: bytes(BLOCK_BYTES_MAX),
+        anchor_lag: 32,
+        registry_lag: 128,
+    }
+}
+
+/// Checks that a name is safe as a file name. Files are created before the genesis, which also checks names,
+/// is validated.
+fn check_file_name(name: &str) -> Result<(), SetupError> {
+    let valid = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
+    if !name.is_empty() && !name.starts_with('.') && name.bytes().all(valid) {
+        return Ok(());
+    }
+    Err(invalid_genesis("names of nodes and producers may contain only A-Z, a-z, 0-9, `.`, `_` and `-`"))
+}
+
+fn text<const MAX: usize>(value: &str, what: &str) -> Result<Text<MAX>, SetupError> {
+    let valid = Text::new(value).filter(|_| !value.is_empty());
+    valid.ok_or_else(|| invalid_genesis(&format!("{what} is empty, too long or contains invalid characters")))
+}
+
+fn list<T, const MAX: usize>(items: Vec<T>, what: &str) -> Result<List<T, MAX>, SetupError> {
+    List::new(items).ok_or_else(|| invalid_genesis(&format!("more than {MAX} {what}")))
+}
+
+pub(super) fn new_nonce() -> Result<[u8; 32], SetupError> {
+    let mut nonce = [0; 32];
+    getrandom::fill(&mut nonce).map_err(|error| invalid_genesis(&format!("getrandom failed: {error}")))?;
+    Ok(nonce)
+}
+
+pub(super) fn invalid_genesis(note: &str) -> SetupError {
+    SetupError::new(Code::GenesisField, "the genesis would be invalid", note)
+}

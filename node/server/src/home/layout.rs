@@ -1,0 +1,109 @@
+//! The file names of a home, and helpers that write files durably.
+
+use std::fs;
+use std::io::{Read as _, Write as _};
+use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _, PermissionsExt as _};
+use std::path::{Path, PathBuf};
+
+use cybermesh_proto::{Code, Refusal};
+use cybermesh_service::SetupError;
+use cybermesh_service::files::{PRIVATE, replace_with_mode, sync_folder_of};
+
+pub(super) const CONFIG: &str = "config.toml";
+pub(super) const GENESIS: &str = "genesis.cbor";
+pub(super) const KEY: &str = "keys/validator.key";
+/// The folder of the API's certificate.
+pub(super) const TLS: &str = "tls";
+
+/// The addresses that validators have announced.
+pub(super) const ADDRESSES: &str = "data/addresses";
+/// The node's audit log.
+pub const AUDIT: &str = "data/audit";
+
+/// The paths below `data/`.
+pub(super) struct Data {
+    pub(super) folder: PathBuf,
+    pub(super) instance: PathBuf,
+    pub(super) safety: PathBuf,
+    pub(super) payload: PathBuf,
+    pub(super) state: PathBuf,
+    pub(super) lost: PathBuf,
+    pub(super) repaired: PathBuf,
+    pub(super) lock: PathBuf,
+}
+
+impl Data {
+    pub(super) fn of(home: &Path) -> Self {
+        let folder = home.join("data");
+        let path = |name| folder.join(name);
+        Self {
+            instance: path("instance"),
+            safety: path("safety"),
+            payload: path("payload"),
+            state: path("state"),
+            lost: path("lost"),
+            repaired: path("repaired"),
+            lock: path("lock"),
+            folder,
+        }
+    }
+}
+
+/// The users that may read a file.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Readers {
+    /// Only the owner (mode 0600).
+    Owner,
+    /// All users (mode 0644).
+    All,
+}
+
+/// Creates a file, and syncs the file and its directory. The function fails if the file exists.
+pub(super) fn write_new(path: &Path, bytes: &[u8], readers: Readers) -> Result<(), SetupError> {
+    let mode = if readers == Readers::Owner { 0o600 } else { 0o644 };
+    let written = fs::OpenOptions::new()
+        .write(true)
+        .create_new(true)
+        .mode(mode)
+        .open(path)
+        .and_then(|mut file| file.write_all(bytes).and_then(|()| file.sync_all()))
+        .and_then(|()| sync_folder_of(path));
+    written.map_err(|error| SetupError::file(path, &error))
+}
+
+/// Replaces an existing file atomically, and keeps its permissions.
+pub(super) fn replace(path: &Path, bytes: &[u8]) -> Result<(), SetupError> {
+    replace_with_mode(path, bytes, PRIVATE).map_err(|error| SetupError::file(path, &error))
+}
+
+/// Refuses a private file that is accessible to its group or to other users.
+pub(super) fn check_private(path: &Path) -> Result<(), SetupError> {
+    let mode = fs::metadata(path).map_err(|error| SetupError::file(path, &error))?.permissions().mode();
+    if mode & 0o077 == 0 {
+        return Ok(());
+    }
+    let refusal = Refusal::new(Code::KeyFileMode, format!("the file has mode {:o}", mode & 0o777));
+    Err(SetupError::key(path, refusal.into()))
+}
+
+/// Creates a directory and its parents with mode 0700, because keys, events and audit logs are confidential.
+pub fn make_folder(path: &Path) -> Result<(), SetupError> {
+    fs::DirBuilder::new()
+        .recursive(true)
+        .mode(0o700)
+        .create(path)
+        .map_err(|error| SetupError::file(path, &error))
+}
+
+/// Reads a file of at most `bytes_max` bytes.
+pub(super) fn read(path: &Path, bytes_max: usize) -> Result<Vec<u8>, SetupError> {
+    let limit = u64::try_from(bytes_max).unwrap_or(u64::MAX).saturating_add(1);
+    let mut bytes = Vec::new();
+    let read = fs::File::open(path).and_then(|file| file.take(limit).read_to_end(&mut bytes));
+    read.map_err(|error| SetupError::file(path, &error))?;
+    if bytes.len() > bytes_max {
+        let what = format!("{} is too large", path.display());
+        return Err(SetupError::new(Code::ConfigHome, what, format!("the limit is {bytes_max} bytes")));
+    }
+    Ok(bytes)
+}

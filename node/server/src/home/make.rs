@@ -1,0 +1,167 @@
+//! Creates one home with keys, settings, the genesis and an empty safety record. Existing files are never
+//! overwritten.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use cybermesh_keys::{Fast, KeyRole, KeySet, PublicKeys, write_key_file};
+use cybermesh_proto::consensus::Validator;
+use cybermesh_proto::genesis::{Bus, TrustedGenesis};
+use cybermesh_proto::keys::Algorithm;
+use cybermesh_proto::{ChainId, Code};
+use cybermesh_service::SetupError;
+use cybermesh_service::tls::TlsSettings;
+
+use super::layout::{self, CONFIG, GENESIS, KEY, Readers, TLS};
+use super::open::{check_protocol_version, peer_key};
+use super::plan::{KeyProtection, NodePlan};
+use super::{open_keys, stores};
+use crate::config::{Config, file_text};
+
+/// The plan for the home of a node that joins an existing chain.
+#[derive(Clone, Debug)]
+pub struct JoinPlan {
+    /// The bytes of the chain's genesis.
+    pub genesis: Vec<u8>,
+    /// The hash that these bytes must have.
+    pub chain: ChainId,
+    /// The name and addresses of the node.
+    pub node: NodePlan,
+    /// The name and address of each peer.
+    pub peers: Vec<(String, String)>,
+    /// Additional settings for `config.toml`.
+    pub settings: Vec<(String, String)>,
+}
+
+/// Creates the home of a joining node, with new keys. The function returns the validator entry and the public
+/// key file, which administrators need to add the validator.
+pub fn make_joining(
+    folder: &Path,
+    plan: &JoinPlan,
+    protection: &KeyProtection,
+) -> Result<(Validator, PathBuf), SetupError> {
+    let refused =
+        |refusal| SetupError { what: "the genesis is not valid for the chain to join".into(), refusal };
+    let genesis = TrustedGenesis::open(&plan.genesis, plan.chain, &Fast).map_err(refused)?;
+    check_protocol_version(&genesis)?;
+    if genesis.genesis().bus == Bus::Kafka && plan.settings.iter().all(|(name, _)| name != "kafka.brokers") {
+        let note = "this chain has Apache Kafka as its bus: give --broker host:port";
+        return Err(SetupError::new(Code::ConfigField, "--broker is missing", note));
+    }
+    for (name, _) in plan.peers.iter().filter(|(name, _)| *name != plan.node.name) {
+        peer_key(&genesis, name)?;
+    }
+    in_new_folder(folder, || {
+        let (keys, public) = new_keys(&folder.join(KEY), KeyRole::Validator, Algorithm::MlDsa44, protection)?;
+        let validator = keys.validator(&plan.node.name).map_err(|error| SetupError::key(&public, error))?;
+        let home = HomePlan {
+            genesis: &plan.genesis,
+            chain: plan.chain,
+            node: &plan.node,
+            peers: &plan.peers,
+            settings: &plan.settings,
+        };
+        write_home(folder, &home, protection)?;
+        Ok((validator, public))
+    })
+}
+
+/// The contents of a home other than its keys.
+pub(super) struct HomePlan<'a> {
+    pub(super) genesis: &'a [u8],
+    pub(super) chain: ChainId,
+    pub(super) node: &'a NodePlan,
+    pub(super) peers: &'a [(String, String)],
+    pub(super) settings: &'a [(String, String)],
+}
+
+/// Writes the settings, the genesis and the initial `data/` directory of a home.
+pub(super) fn write_home(
+    folder: &Path,
+    plan: &HomePlan<'_>,
+    protection: &KeyProtection,
+) -> Result<(), SetupError> {
+    let peers = plan.peers.iter().filter(|(name, _)| *name != plan.node.name);
+    let peers: Vec<_> = peers.map(|(name, address)| format!("{name}={address}")).collect();
+    let mut settings: Vec<(String, String)> = [
+        ("chain.genesis", plan.chain.to_string()),
+        ("network.listen", plan.node.p2p.to_string()),
+        ("network.peers", peers.join(",")),
+        ("api.listen", plan.node.grpc.to_string()),
+        ("http.listen", plan.node.http.to_string()),
+        ("admin.listen", plan.node.admin.to_string()),
+    ]
+    .map(|(name, text)| (name.to_owned(), text))
+    .into();
+    if let KeyProtection::Passphrase { file: Some(file), .. } = protection {
+        let file = std::path::absolute(file).map_err(|error| SetupError::file(file, &error))?;
+        settings.push(("keys.passphrase_file".into(), file.display().to_string()));
+    }
+    if plan.node.serves_others() {
+        let files = TlsSettings::in_directory(Path::new(TLS));
+        let names = ["api.tls_certificate", "api.tls_key", "api.client_ca"];
+        let files = [files.certificate, files.key, files.authority].map(|file| file.display().to_string());
+        settings.extend(names.map(str::to_owned).into_iter().zip(files));
+    }
+    settings.extend_from_slice(plan.settings);
+    let text = file_text(&settings)?;
+    // Parsing the file now reports invalid values before the first start.
+    Config::layered(&text, [], &[])?;
+    layout::write_new(&folder.join(CONFIG), text.as_bytes(), Readers::All)?;
+    layout::write_new(&folder.join(GENESIS), plan.genesis, Readers::All)?;
+    stores::init_data(folder, plan.chain)
+}
+
+/// Generates keys and writes their private and public files. The function returns the keys and the path of
+/// the public file.
+pub fn new_keys(
+    file: &Path,
+    role: KeyRole,
+    level: Algorithm,
+    protection: &KeyProtection,
+) -> Result<(KeySet, PathBuf), SetupError> {
+    let failed = |error| SetupError::key(file, error);
+    if let Some(folder) = file.parent() {
+        layout::make_folder(folder)?;
+    }
+    let keys = match protection {
+        KeyProtection::Unencrypted => open_keys::make(file, role, level)?,
+        KeyProtection::Passphrase { text, .. } => {
+            let keys = KeySet::generate(role, level).map_err(failed)?;
+            write_key_file(file, &keys, text).map_err(failed)?;
+            keys
+        }
+    };
+    let public = PublicKeys::of(&keys).map_err(failed)?;
+    let text = serde_json::to_string_pretty(&public).unwrap_or_default() + "\n";
+    // The suffix is appended to the whole name: `det-1.key` → `det-1.key.pub`.
+    let mut path = file.as_os_str().to_owned();
+    path.push(".pub");
+    let path = PathBuf::from(path);
+    layout::write_new(&path, text.as_bytes(), Readers::All)?;
+    Ok((keys, path))
+}
+
+/// Runs `make` in a directory that is missing or empty. A failure restores the previous state of the
+/// directory.
+pub(super) fn in_new_folder<T>(
+    folder: &Path,
+    make: impl FnOnce() -> Result<T, SetupError>,
+) -> Result<T, SetupError> {
+    let failed = |error| SetupError::file(folder, &error);
+    let was_there = folder.exists();
+    layout::make_folder(folder)?;
+    if fs::read_dir(folder).map_err(failed)?.next().is_some() {
+        let exists = std::io::Error::new(std::io::ErrorKind::AlreadyExists, "the folder is not empty");
+        return Err(SetupError::file(folder, &exists));
+    }
+    let result = make();
+    if result.is_err() {
+        // The directory was empty, so it contains only files that `make` created.
+        fs::remove_dir_all(folder).map_err(failed)?;
+        if was_there {
+            layout::make_folder(folder)?;
+        }
+    }
+    result
+}

@@ -1,0 +1,61 @@
+//! The home of a node: the directory with its settings, keys and data.
+//!
+//! ```text
+//!   config.toml            settings, including the trusted genesis hash
+//!   genesis.cbor           the genesis of the chain
+//!   keys/validator.key     private keys, mode 0600; the public keys are in validator.key.pub
+//!   tls/                   certificate, key and client CA of the API, if it serves remote clients
+//!   data/instance          the id of this installation, also recorded in the next three directories
+//!   data/safety/           the safety record and the first-boot marker
+//!   data/payload/          batches, blocks, certificates
+//!   data/state/            the results of all applied blocks
+//!   data/audit             the audit log; older lines are in audit.1, audit.2, …
+//!   data/addresses         the addresses that validators have announced
+//!   data/lost              the lost-store marker, present until recovery has finished
+//!   data/lock              locked by the process that uses this home
+//! ```
+//!
+//! [`make_cluster`] and [`make_joining`] create homes and never overwrite files. [`Home::open`] validates a
+//! home without changing it. [`Home::stores`] opens the stores for one process at a time, and handles missing
+//! data as follows:
+//!
+//! | missing | result |
+//! |---|---|
+//! | a store, at the first boot | the store is created; the node has not signed anything yet |
+//! | the state store or both stores, later | the lost-store marker is written *first*, and then the stores are recreated |
+//! | only the payload store | the start fails; the state store depends on it and must be moved away too |
+//! | the safety record | the node runs signer recovery: it asks its peers before it signs |
+//! | all of `data/` | the stores are recreated as lost, and the node runs signer recovery |
+//!
+//! A store of another chain, installation or format is refused. After an operator has moved the store away, the
+//! next start treats it as lost. A damaged store stays in place until a complete snapshot replaces it.
+
+mod authority;
+mod cluster;
+mod connections;
+mod disk;
+mod layout;
+mod load;
+mod make;
+mod open;
+mod open_keys;
+mod plan;
+mod recover;
+mod replace;
+mod stores;
+
+pub use authority::Authority;
+pub use cluster::make_cluster;
+pub use cluster::{CLIENT_TOKEN, OPERATOR_KEY, write_cluster};
+pub use connections::redacted;
+pub use layout::{AUDIT, make_folder};
+pub use make::{JoinPlan, make_joining, new_keys};
+pub use open::Home;
+pub use open_keys::open_keys;
+pub use plan::{
+    Administrators, Cluster, ClusterPlan, CreatedNode, FirstClient, KeyProtection, NodePlan, ProducerPlan,
+};
+pub use recover::{continued_genesis, install_continued};
+pub use replace::LockedData;
+pub(crate) use replace::Unusable;
+pub use stores::{LostStoreMarker, Stores};

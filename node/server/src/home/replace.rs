@@ -1,0 +1,131 @@
+//! The locked data folder, and the reasons for which a snapshot must replace its stores.
+//!
+//! The reason for a replacement is an empty file in the folder of the store itself. The reason therefore
+//! survives a crash, and disappears in the same rename as the store.
+
+use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+use cybermesh_engine::Rebuild;
+use cybermesh_proto::Code;
+use cybermesh_service::SetupError;
+use cybermesh_service::files::sync_folder_of;
+use cybermesh_state::snapshot::SnapshotImport;
+use cybermesh_state::{MemoryBudget, Owner, StateError};
+use cybermesh_verify::VerifiedHead;
+
+use super::layout::{self, Data, Readers};
+
+/// The folder `data/`, locked for this process. The operating system releases the lock when the process ends,
+/// even after a crash.
+pub struct LockedData {
+    pub(super) paths: Data,
+    pub(super) owner: Owner,
+    pub(super) memory: MemoryBudget,
+    pub(super) _lock: fs::File,
+}
+
+impl LockedData {
+    /// Begins a new state store beside the present one.
+    pub fn import(&self, head: VerifiedHead) -> Result<SnapshotImport, StateError> {
+        SnapshotImport::begin(&self.paths.state, &self.owner, &self.memory, head)
+    }
+
+    /// Returns the gravest remembered reason for a replacement.
+    #[must_use]
+    pub fn pending(&self) -> Option<Rebuild> {
+        let reasons = [Rebuild::DamagedPayload, Rebuild::DamagedState, Rebuild::Empty];
+        reasons.into_iter().find(|reason| self.marker(*reason).is_some_and(|marker| marker.exists()))
+    }
+
+    /// Remembers a reason durably. A missing store needs no marker.
+    pub fn remember(&self, reason: Rebuild) -> Result<(), SetupError> {
+        match self.marker(reason) {
+            Some(marker) if !marker.exists() && marker.parent().is_some_and(Path::exists) => {
+                layout::write_new(&marker, &[], Readers::All)
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Notes the time at which a snapshot replaces a damaged store, so that the alert outlasts the repair.
+    pub(super) fn note_repair(&self) -> Result<(), SetupError> {
+        if self.pending() < Some(Rebuild::DamagedState) {
+            return Ok(());
+        }
+        let note = "a snapshot replaced a damaged store; deleting this file ends the alert StoreDamaged\n";
+        fs::write(&self.paths.repaired, note).map_err(|error| SetupError::file(&self.paths.repaired, &error))
+    }
+
+    /// Returns the file whose modification time is the time of the last repair.
+    pub(crate) fn repair_note(&self) -> &Path {
+        &self.paths.repaired
+    }
+
+    /// Forgets that the state store began empty. If a crash undoes this call, the node asks its peers again.
+    pub fn forget_empty(&self) -> Result<(), SetupError> {
+        let Some(marker) = self.marker(Rebuild::Empty) else { return Ok(()) };
+        unless_missing(&marker, fs::remove_file(&marker))
+    }
+
+    fn marker(&self, reason: Rebuild) -> Option<PathBuf> {
+        match reason {
+            Rebuild::Empty => Some(self.paths.state.join("EMPTY")),
+            // The engine finds this reason again after a restart.
+            Rebuild::Behind => None,
+            Rebuild::DamagedState => Some(self.paths.state.join("DAMAGED")),
+            Rebuild::DamagedPayload => Some(self.paths.payload.join("DAMAGED")),
+        }
+    }
+
+    /// Deletes the payload store if it is marked as damaged, or finishes an interrupted deletion. The store
+    /// first loses its name, because a folder cannot be deleted atomically.
+    pub(super) fn delete_damaged_payload(&self) -> Result<(), SetupError> {
+        let payload = &self.paths.payload;
+        let old = payload.with_extension("old");
+        if self.pending() == Some(Rebuild::DamagedPayload) {
+            fs::rename(payload, &old).map_err(|error| SetupError::file(&old, &error))?;
+        }
+        unless_missing(&old, sync_folder_of(&old).and_then(|()| fs::remove_dir_all(&old)))
+    }
+}
+
+fn unless_missing(path: &Path, deleted: io::Result<()>) -> Result<(), SetupError> {
+    match deleted {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(SetupError::file(path, &error)),
+        Ok(()) | Err(_) => Ok(()),
+    }
+}
+
+/// The reason why a node cannot run on its stores.
+#[derive(Debug)]
+pub(crate) struct Unusable {
+    pub(crate) error: SetupError,
+    /// The replacement that helps, or `None` if an operator must act.
+    pub(crate) remedy: Option<Rebuild>,
+}
+
+impl Unusable {
+    pub(crate) fn lacks_space(&self) -> bool {
+        self.error.refusal.code == Code::NodeDiskFull
+    }
+}
+
+impl From<SetupError> for Unusable {
+    fn from(error: SetupError) -> Self {
+        Self { error, remedy: None }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn marker_that_finds_no_space_makes_the_start_wait() {
+        for (kind, waits) in [(io::ErrorKind::StorageFull, true), (io::ErrorKind::PermissionDenied, false)] {
+            let unusable = Unusable::from(SetupError::file(Path::new("marker"), &kind.into()));
+            assert_eq!(unusable.lacks_space(), waits);
+        }
+    }
+}

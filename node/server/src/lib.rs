@@ -1,0 +1,27 @@
+//! A node of CyberMesh: everything around the engine that makes a running validator or observer. [`run::start`] is
+//! the entry point. No client depends on this crate.
+//!
+//! | modules | content |
+//! |---|---|
+//! | [`run`], [`config`], [`home`] | the start of a node, its settings and its directory |
+//! | [`api`], [`bus`], `chain` | gRPC and HTTP, the Kafka threads, and the proven reads that both use |
+//! | [`console`] | the pages for a browser, and the server of `cybermesh console` |
+//! | [`access`] | principals, and the rights of a request |
+//! | [`health`], [`admin`] | the node's checks and history, and the port for metrics and probes |
+//! | [`audit`] | the node's audit log |
+//! | `reports` | a validator's reports to the chain |
+//! | [`snapshot`] | snapshot files |
+
+pub mod access;
+pub mod admin;
+pub mod api;
+pub mod audit;
+pub mod bus;
+mod chain;
+pub mod config;
+pub mod console;
+pub mod health;
+pub mod home;
+mod reports;
+pub mod run;
+pub mod snapshot;

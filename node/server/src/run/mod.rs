@@ -1,0 +1,15 @@
+//! Assembles a running node. The parts start in this order and stop in roughly the reverse order:
+//!
+//! ```text
+//!   home ─▶ listeners ─▶ stores ─▶ network ─▶ engine ─▶ API, bus ─▶ join, admin port
+//! ```
+
+mod api_runtime;
+mod capture;
+mod inbox;
+mod join;
+mod memory;
+mod node;
+mod scrub;
+
+pub use node::{ExitReason, RunningNode, start};

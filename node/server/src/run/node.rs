@@ -1,0 +1,451 @@
+//! Starts and stops a node.
+//!
+//! An error in the home, its addresses or its stores fails the start with a one-line message, before any peer
+//! is contacted.
+//!
+//! If the engine halts, the node leaves consensus, and the admin port reports the reason until the process is
+//! stopped. A failed store ends the process immediately.
+//!
+//! A node without a usable store runs only its network, its admin port and a [join](super::join). A node that has
+//! fetched a snapshot stops with [`ExitReason::Restart`], and its next start installs the snapshot. A node whose
+//! disk has no space to open the stores waits in the same way, and restarts once the disk has space.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use cybermesh_engine::{
+    Engine, EngineError, EngineHandle, EngineParts, InboundSink, NodeState, Rebuild, Status, report_full_disk,
+};
+use cybermesh_keys::Signer as _;
+use cybermesh_net::{EventReceiver, NetworkHandle};
+use cybermesh_proto::Code;
+use cybermesh_proto::keys::Algorithm;
+use cybermesh_proto::network::NetworkEvent;
+use cybermesh_service::SetupError;
+use cybermesh_service::listen::ApiSettings;
+use cybermesh_state::StateError;
+use futures::{FutureExt as _, TryFutureExt as _};
+use prometheus::Registry;
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+
+use super::api_runtime::ApiRuntime;
+use super::capture::Capture;
+use super::inbox::Inbox;
+use super::join::{Joiner, Metrics};
+use super::memory::StoresMemory;
+use super::scrub::{Scrubber, report_damage};
+use crate::admin::{self, Readiness};
+use crate::api::http::AnsweringNode;
+use crate::api::{self, AddressFilter, Listener, PeerList, ServeError};
+use crate::audit::{self, Recorder, Reporter};
+use crate::bus::Bus;
+use crate::health::home::{HomeChecks, OPEN_FILES_MIN};
+use crate::health::{Monitor, sampler};
+use crate::home::{Home, LockedData, Stores, Unusable};
+
+/// A node that cannot open its stores on a full disk tries again at most every 5 s.
+const REOPEN_AFTER: Duration = Duration::from_secs(5);
+
+/// The reason why a node stopped.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum ExitReason {
+    /// A shutdown was requested.
+    Requested,
+    /// The engine halted or a task failed, for the given reason.
+    Halted(String),
+    /// The stores are ready to be opened, and the caller must start the node again in a new process image.
+    Restart,
+    /// The node cannot join the chain.
+    JoinFailed(SetupError),
+}
+
+/// A running node.
+pub struct RunningNode {
+    /// The engine, unless the node has no usable store.
+    engine: Option<Engine>,
+    network: NetworkHandle,
+    tasks: JoinSet<Result<(), String>>,
+    api: ApiRuntime,
+    /// The task after which the node restarts. The task fetches a snapshot, or waits for disk space.
+    join: JoinSet<Result<(), SetupError>>,
+    /// Whether a snapshot may delete the past events.
+    events_expire: bool,
+    rebuild: watch::Sender<Option<Rebuild>>,
+    stop: watch::Sender<bool>,
+    data: Arc<LockedData>,
+}
+
+/// Starts the node of a home on the current runtime, and its API on a second one. `embedded` selects the settings for
+/// the broker inside `cybermesh dev`.
+pub async fn start(
+    folder: &Path,
+    flags: &[(String, String)],
+    embedded: bool,
+) -> Result<RunningNode, SetupError> {
+    let home = Home::open(folder, flags)?;
+    cybermesh_service::logs::start(&home.config.log.level, home.config.log.format)?;
+    let recorder = Recorder::default();
+    let registry = Registry::new();
+    let listeners = bind_apis(&home, &recorder, &registry).await?;
+    let admin_listener = admin::bind(home.config.admin.listen).await?;
+    let admin_filter = AddressFilter::new("admin.listen", &home.config.admin.allowed_ips, &registry);
+    let admin_filter = admin_filter.map_err(|error| unregistered(&error))?;
+    raise_open_file_limit();
+    let capture = capture(&home)?;
+    // Process metrics (memory, CPU, open files) are optional.
+    drop(registry.register(Box::new(prometheus::process_collector::ProcessCollector::for_self())));
+    let data = home.lock_data()?;
+    let stores = or_wait(&home, home.open_stores(&data))?;
+    let log = home.audit()?;
+    let (network, events) = cybermesh_net::start(home.network_settings()?, &registry, home.members())
+        .map_err(|error| SetupError::new(Code::ConfigField, "the network cannot start", error.to_string()))?;
+    let engine = stores.and_then(|stores| start_engine(&home, stores, &network, &registry));
+    let engine = or_wait(&home, engine)?;
+    let (status, rebuild) = match &engine {
+        Ok(engine) => (engine.handle().status.clone(), engine.handle().rebuild.clone()),
+        Err(unusable) => (status_without_engine(unusable), watch::Sender::new(unusable.remedy)),
+    };
+    rebuild.send_modify(|pending| *pending = data.pending().max(*pending));
+    report_damage(rebuild.subscribe(), data.repair_note().into(), &registry)
+        .map_err(|error| unregistered(&error))?;
+    let stop = watch::Sender::new(false);
+    let lacks_space = engine.as_ref().is_err_and(Unusable::lacks_space);
+    let engine = engine.ok();
+    let mut node = RunningNode {
+        engine,
+        network,
+        tasks: JoinSet::new(),
+        api: ApiRuntime::start()?,
+        join: JoinSet::new(),
+        events_expire: home.config.storage.events_expire(),
+        rebuild,
+        stop,
+        data,
+    };
+    let inbox = Arc::new(Inbox::default());
+    let sink = node.engine.as_ref().map(Engine::inbound_sink);
+    node.tasks.spawn(forward_events(events, Arc::clone(&inbox), sink, capture).map(Ok));
+    // The recorder gets its log before the first request can arrive.
+    node.tasks.spawn(audit::run_writer(log, recorder.clone(), registry.clone(), node.stop.subscribe()));
+    let monitor = node.start_monitor(&home, &registry);
+    node.start_services(&home, embedded, listeners, &recorder, &registry, &monitor)?;
+    let (progress, join) = watch::channel(None);
+    if lacks_space {
+        node.wait_for_space(&home, &registry)?;
+    } else {
+        node.start_join(&home, inbox, progress, &registry)?;
+    }
+    let readiness = Readiness { status, peers: node.peers(), join, monitor };
+    node.tasks.spawn(
+        admin::serve(admin_listener, admin_filter, registry, readiness, recorder, node.stopped()).map(Ok),
+    );
+    tracing::info!(event = "started", chain = %home.genesis.chain());
+    Ok(node)
+}
+
+/// Binds the addresses of gRPC and HTTP.
+async fn bind_apis(
+    home: &Home,
+    recorder: &Recorder,
+    registry: &Registry,
+) -> Result<[Listener; 2], SetupError> {
+    let refused = |what: &'static str| move |refusal| SetupError { what: what.into(), refusal };
+    let shared = api::Shared::new(home.config.access.settings(&home.folder), recorder.clone());
+    let shared =
+        shared.map_err(refused("the API cannot start"))?.with_key_exchange(home.config.pqc.key_exchange());
+    shared.register(registry).map_err(|error| unregistered(&error))?;
+    let settings = ApiSettings { listen: home.config.api.listen, tls: home.tls()? };
+    let grpc = api::bind(&settings, &shared).await.map_err(refused("the gRPC API cannot start"))?;
+    let settings = ApiSettings { listen: home.config.http.listen, ..settings };
+    let http = api::http::bind(&settings, &shared).await.map_err(refused("the HTTP API cannot start"))?;
+    let filter =
+        |name, allowed| AddressFilter::new(name, allowed, registry).map_err(|error| unregistered(&error));
+    Ok([
+        grpc.with_filter(filter("api.listen", &home.config.api.allowed_ips)?),
+        http.with_filter(filter("http.listen", &home.config.http.allowed_ips)?),
+    ])
+}
+
+/// Fails the start unless the node can wait for disk space or for a snapshot. An archive node takes no snapshot,
+/// and no snapshot deletes events that the node keeps forever.
+fn or_wait<T>(home: &Home, result: Result<T, Unusable>) -> Result<Result<T, Unusable>, SetupError> {
+    let Err(unusable) = result else { return Ok(result) };
+    let can_wait = match unusable.remedy {
+        None => unusable.lacks_space(),
+        Some(Rebuild::Empty) => !home.config.storage.retention().is_archive(),
+        Some(_) => home.config.storage.events_expire(),
+    };
+    if can_wait { Ok(Err(unusable)) } else { Err(unusable.error) }
+}
+
+fn start_engine(
+    home: &Home,
+    stores: Stores,
+    network: &NetworkHandle,
+    registry: &Registry,
+) -> Result<Engine, Unusable> {
+    let Stores { record, found, payload, state, lost, data } = stores;
+    Engine::start(EngineParts {
+        genesis: Arc::clone(&home.genesis),
+        signer: home.keys.clone(),
+        core: home.core_settings(),
+        retention: home.config.storage.retention(),
+        record: (record, found),
+        lost_store: lost.is_set(),
+        on_recovered: Box::new(move || lost.clear().map_err(|error| error.to_string())),
+        payload,
+        state,
+        network: Arc::new(network.clone()),
+        disk: home.disk_probe(),
+        workers: usize::try_from(home.config.core.workers.get()).unwrap_or(1),
+        metrics: registry.clone(),
+    })
+    .map_err(|error| Unusable {
+        remedy: match &error {
+            EngineError::State(error) => Rebuild::after(error).max(data.pending()),
+            _ => None,
+        },
+        error: SetupError::new(Code::ConfigHome, "the node cannot start", error.to_string()),
+    })
+}
+
+/// Logs why the node has no engine, and returns a status that gives the reason.
+fn status_without_engine(unusable: &Unusable) -> watch::Receiver<Status> {
+    let error = &unusable.error;
+    let remedy = if unusable.lacks_space() {
+        "the node waits for disk space"
+    } else {
+        "the node waits for a snapshot, which has no past events"
+    };
+    tracing::error!(event = "store_unusable", %error, remedy);
+    let status = Status::new(NodeState::Waiting(format!("{}, so {remedy}", error.what)));
+    watch::channel(status).1
+}
+
+fn unregistered(error: &prometheus::Error) -> SetupError {
+    SetupError::new(Code::ConfigHome, "cannot register the metrics", error.to_string())
+}
+
+/// Requests a snapshot if the API has read a damaged row, and returns the text of the error.
+fn failed_read(engine: &EngineHandle, error: &StateError) -> String {
+    if let Some(reason) = Rebuild::after(error) {
+        engine.request_rebuild(reason);
+    }
+    error.to_string()
+}
+
+impl RunningNode {
+    /// Starts the tasks that measure the node's health. They also run without an engine.
+    fn start_monitor(&mut self, home: &Home, registry: &Registry) -> Monitor {
+        let monitor = Monitor::new(&home.name(), &home.folder);
+        self.tasks.spawn(sampler::sample_metrics(monitor.clone(), registry.clone(), self.stop.subscribe()));
+        self.tasks.spawn(sampler::check_home(monitor.clone(), HomeChecks::new(home), self.stop.subscribe()));
+        monitor
+    }
+
+    /// Starts the tasks that need the engine. Without an engine the listeners close, so clients try another
+    /// node.
+    fn start_services(
+        &mut self,
+        home: &Home,
+        embedded: bool,
+        [grpc, http]: [Listener; 2],
+        recorder: &Recorder,
+        registry: &Registry,
+        monitor: &Monitor,
+    ) -> Result<(), SetupError> {
+        let Some(engine) = self.engine.as_ref().map(Engine::handle) else { return Ok(()) };
+        let memory = StoresMemory::new(engine).and_then(|memory| registry.register(Box::new(memory)));
+        memory.map_err(|error| unregistered(&error))?;
+        let handle = engine.clone();
+        let served = api::serve(engine.clone(), self.peers(), grpc, self.stopped());
+        let served = served.map_err(move |error| match error {
+            ServeError::Store(error) => failed_read(&handle, &error),
+            other => other.to_string(),
+        });
+        self.tasks.spawn_on(served, &self.api.handle);
+        let handle = engine.clone();
+        let key = home.keys.bundle().key(Algorithm::Ed25519).unwrap_or_default().to_vec();
+        let local = AnsweringNode { name: home.name(), key, peers: self.peers(), monitor: monitor.clone() };
+        let served = api::http::serve(engine.clone(), local, http, self.stopped());
+        self.tasks.spawn_on(served.map_err(move |error| failed_read(&handle, &error)), &self.api.handle);
+        self.tasks.spawn(Reporter::new(engine, Arc::clone(&home.keys), recorder).run(self.stop.subscribe()));
+        if let Some(scrubber) = Scrubber::new(home, engine, registry).map_err(|error| unregistered(&error))? {
+            self.tasks.spawn(scrubber.run(self.stop.subscribe()));
+        }
+        if let Some(bus) = Bus::new(home, embedded, engine, registry, monitor, self.stop.subscribe())? {
+            self.tasks.spawn(bus.clone().count_dead_letters());
+            self.tasks.spawn(bus.clone().sample_progress());
+            self.tasks.spawn(bus.clone().run_inbound());
+            self.tasks.spawn(bus.run_outbound());
+        }
+        Ok(())
+    }
+
+    /// Starts the task that ends when the disk has space for the write buffers, which opening the stores flushes.
+    fn wait_for_space(&mut self, home: &Home, registry: &Registry) -> Result<(), SetupError> {
+        report_full_disk(registry).map_err(|error| unregistered(&error))?;
+        let probe = home.disk_probe();
+        let needed = 2 * (home.config.storage.buffer_mib.get() << 20);
+        let mut stopped = Box::pin(self.stopped());
+        self.join.spawn(async move {
+            while tokio::time::timeout(REOPEN_AFTER, &mut stopped).await.is_err() {
+                if probe().is_ok_and(|disk| disk.free >= needed) {
+                    break;
+                }
+            }
+            Ok(())
+        });
+        Ok(())
+    }
+
+    /// Starts the task that fetches snapshots.
+    fn start_join(
+        &mut self,
+        home: &Home,
+        inbox: Arc<Inbox>,
+        progress: watch::Sender<Option<String>>,
+        registry: &Registry,
+    ) -> Result<(), SetupError> {
+        let joiner = Joiner {
+            genesis: Arc::clone(&home.genesis),
+            data: Arc::clone(&self.data),
+            engine: self.engine.as_ref().map(|engine| engine.handle().clone()),
+            disk: home.disk_probe(),
+            network: self.network.clone(),
+            peers: home.config.network.peers.0.len(),
+            events_expire: self.events_expire,
+            inbox,
+            pending: self.rebuild.clone(),
+            progress,
+            metrics: Metrics::new(registry).map_err(|error| unregistered(&error))?,
+            stopped: self.stop.subscribe(),
+        };
+        if home.config.storage.retention().is_archive() {
+            // The replayed history must survive a later change of the settings.
+            self.data.forget_empty()?;
+        } else {
+            self.join.spawn(joiner.run());
+        }
+        Ok(())
+    }
+
+    fn peers(&self) -> PeerList {
+        let network = self.network.clone();
+        Arc::new(move || network.peers())
+    }
+
+    fn stopped(&self) -> impl Future<Output = ()> + use<> {
+        let mut stopped = self.stop.subscribe();
+        // An error means that the node was dropped, which also stops the task.
+        async move { stopped.wait_for(|stop| *stop).await.map(drop).unwrap_or_default() }
+    }
+
+    /// Runs until `shutdown` completes, a task fails or a join ends. After a halt of the engine, the node still
+    /// waits for `shutdown`.
+    pub async fn run_until(mut self, shutdown: impl Future<Output = ()>) -> ExitReason {
+        let halted = halted(self.engine.as_ref().map(|engine| engine.handle().status.clone())).fuse();
+        tokio::pin!(shutdown, halted);
+        let exit_reason = loop {
+            tokio::select! {
+                () = &mut shutdown => break ExitReason::Requested,
+                reason = &mut halted => if !self.is_repairing() {
+                    // The node neither votes nor serves, but the admin port keeps reporting the reason.
+                    self.network.clone().stop().await;
+                    tracing::error!(event = "halted", reason, remedy = "see /readyz, then stop the process");
+                    shutdown.as_mut().await;
+                    break ExitReason::Halted(reason);
+                },
+                Some(task) = self.tasks.join_next() => {
+                    let reason = task.map_err(|error| error.to_string()).flatten().err();
+                    let reason = reason.unwrap_or_else(|| "a task of the node ended unexpectedly".into());
+                    if !self.is_repairing() {
+                        break ExitReason::Halted(reason);
+                    }
+                    tracing::error!(event = "task_failed", reason, remedy = "none: the node fetches a snapshot");
+                }
+                Some(join) = self.join.join_next() => break match join {
+                    Ok(Ok(())) => ExitReason::Restart,
+                    Ok(Err(error)) => ExitReason::JoinFailed(error),
+                    Err(error) => ExitReason::Halted(error.to_string()),
+                },
+            }
+        };
+        self.end().await;
+        // A signal that arrived during the stop must not be lost in the restart.
+        if exit_reason == ExitReason::Restart && shutdown.now_or_never().is_some() {
+            return ExitReason::Requested;
+        }
+        exit_reason
+    }
+
+    /// Returns whether a join replaces a damaged store. The readers of that store may fail meanwhile.
+    fn is_repairing(&self) -> bool {
+        self.events_expire && *self.rebuild.borrow() >= Some(Rebuild::DamagedState)
+    }
+
+    /// Stops the listeners, then the network, and then the engine.
+    async fn end(mut self) {
+        self.stop.send_replace(true);
+        self.network.stop().await;
+        while self.tasks.join_next().await.is_some() {}
+        while self.join.join_next().await.is_some() {}
+        let Some(engine) = self.engine else { return };
+        if tokio::task::spawn_blocking(move || engine.stop()).await.is_err() {
+            tracing::error!(event = "engine_panicked");
+        }
+    }
+}
+
+/// Waits until the engine halts, and returns the reason.
+async fn halted(status: Option<watch::Receiver<Status>>) -> String {
+    let Some(mut status) = status else { return std::future::pending().await };
+    loop {
+        if let NodeState::Halted(reason) = &status.borrow_and_update().state {
+            return reason.clone();
+        }
+        if status.changed().await.is_err() {
+            return "the engine has stopped".to_owned();
+        }
+    }
+}
+
+/// Raises the soft limit of open files to the hard limit, because store tables and connections each need a
+/// descriptor.
+fn raise_open_file_limit() {
+    let files = getrlimit(Resource::Nofile);
+    let raised = setrlimit(Resource::Nofile, Rlimit { current: files.maximum, ..files });
+    if raised.is_err() || files.maximum.is_some_and(|limit| limit < OPEN_FILES_MIN) {
+        tracing::warn!(
+            event = "few_open_files",
+            limit = files.maximum,
+            wanted = OPEN_FILES_MIN,
+            remedy = "raise the hard limit: ulimit -Hn"
+        );
+    }
+}
+
+fn capture(home: &Home) -> Result<Option<Capture>, SetupError> {
+    let path = home.config.log.capture.as_ref().map(|file| home.folder.join(file));
+    path.map(|path| Capture::open(&path).map_err(|error| SetupError::file(&path, &error))).transpose()
+}
+
+/// Forwards the events of the network to the join and the engine until the network stops.
+async fn forward_events(
+    mut events: EventReceiver,
+    inbox: Arc<Inbox>,
+    sink: Option<InboundSink>,
+    mut capture: Option<Capture>,
+) {
+    while let Some(event) = events.next().await {
+        if let (Some(capture), NetworkEvent::Message(message)) = (&mut capture, &event) {
+            capture.append(message.kind, &message.bytes);
+        }
+        if let (Some(event), Some(sink)) = (inbox.divert(event), &sink) {
+            sink.on_event(event);
+        }
+    }
+}

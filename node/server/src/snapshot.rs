@@ -1,0 +1,189 @@
+//! Snapshot files, which contain a genesis and the pieces of one snapshot.
+//!
+//! ```text
+//! "cybermesh snapshot 1\n" ‖ genesis ‖ head ‖ epoch changes ‖ blocks ‖ parts
+//! ```
+//!
+//! Each element after the first line has a big-endian length of four bytes. The file needs no checksum and no
+//! end mark: the reader verifies every piece against the trusted genesis hash, and the last part ends at the
+//! highest hashed key. The reader keeps one part in memory.
+
+use std::fs::File;
+use std::io::{self, BufReader, Read as _, Write as _};
+use std::path::{Path, PathBuf};
+
+use cybermesh_proto::domain::Domain;
+use cybermesh_proto::genesis::{Genesis, TrustedGenesis};
+use cybermesh_proto::hash::tagged;
+use cybermesh_proto::snapshot::{PartRequest, SnapshotPiece};
+use cybermesh_proto::wire::{Wire as _, decode_canonical, encode_canonical};
+use cybermesh_proto::{ChainId, Code, Refusal};
+use cybermesh_service::SetupError;
+use cybermesh_verify::{HeadVerifier, PureRust, VerifiedHead, VerifiedPart};
+use tempfile::NamedTempFile;
+
+/// The first line of a file, with the version of the file format.
+const MAGIC: &[u8; 21] = b"cybermesh snapshot 1\n";
+
+/// A snapshot file whose head is verified. The parts are verified as they are read.
+pub struct SnapshotFile {
+    frames: Frames,
+    genesis: TrustedGenesis,
+    head: VerifiedHead,
+    rest: Option<PartRequest>,
+}
+
+impl SnapshotFile {
+    /// Opens a file, and verifies its genesis and its head against the trusted hash.
+    pub fn open(path: &Path, trusted: ChainId) -> Result<Self, SetupError> {
+        let mut frames = Frames::open(path)?;
+        let genesis = frames.genesis(trusted)?;
+        let mut verifier = HeadVerifier::new(&genesis);
+        while verifier.wanted().is_some() {
+            verifier.accept(frames.piece()?, &PureRust).map_err(|refusal| frames.damaged(refusal.note))?;
+        }
+        let head = verifier.finish().ok_or_else(|| frames.damaged("the head is incomplete"))?;
+        let rest = Some(PartRequest::all(head.decision().height));
+        Ok(Self { frames, genesis, head, rest })
+    }
+
+    /// Returns the genesis of the snapshot's chain.
+    #[must_use]
+    pub const fn genesis(&self) -> &TrustedGenesis {
+        &self.genesis
+    }
+
+    /// Returns the verified head.
+    #[must_use]
+    pub const fn head(&self) -> &VerifiedHead {
+        &self.head
+    }
+
+    /// Returns the next part, in the order of hashed keys. `None` means that the whole file is verified.
+    pub fn next_part(&mut self) -> Result<Option<VerifiedPart>, SetupError> {
+        let Some(request) = self.rest else {
+            let ends = self.frames.read_up_to(1)?.is_empty();
+            return if ends { Ok(None) } else { Err(self.frames.damaged("bytes follow the last part")) };
+        };
+        let part = check_part(&self.head, &request, self.frames.piece()?);
+        let part = part.map_err(|refusal| self.frames.damaged(refusal.note))?;
+        self.rest = part.rest();
+        Ok(Some(part))
+    }
+}
+
+/// Verifies a piece that must be the requested part.
+pub fn check_part(
+    head: &VerifiedHead,
+    request: &PartRequest,
+    piece: SnapshotPiece,
+) -> Result<VerifiedPart, Refusal> {
+    match piece {
+        SnapshotPiece::Part(part) => head.check_part(request, part),
+        _ => Err(Refusal::new(Code::SnapshotFalse, "the piece is not a part")),
+    }
+}
+
+/// Reads the length-prefixed elements of a file.
+struct Frames {
+    path: PathBuf,
+    file: BufReader<File>,
+}
+
+impl Frames {
+    fn open(path: &Path) -> Result<Self, SetupError> {
+        let file = File::open(path).map_err(|error| SetupError::file(path, &error))?;
+        let mut frames = Self { path: path.to_owned(), file: BufReader::new(file) };
+        // A file that ends within the first line fails at the next read, as a cut file.
+        if !MAGIC.starts_with(&frames.read_up_to(MAGIC.len())?) {
+            let note = "the first line is not `cybermesh snapshot 1`";
+            return Err(frames.refused(Code::SnapshotFormat, "is not a snapshot of this version", note));
+        }
+        Ok(frames)
+    }
+
+    fn genesis(&mut self, trusted: ChainId) -> Result<TrustedGenesis, SetupError> {
+        let bytes = self.frame(Genesis::BYTES_MAX)?;
+        let found = ChainId(tagged(Domain::GENESIS, &bytes));
+        if found == trusted {
+            return TrustedGenesis::open(&bytes, trusted, &PureRust).map_err(|refusal| {
+                self.refused(Code::SnapshotFormat, "is not a snapshot of this version", refusal.note)
+            });
+        }
+        // An altered genesis has another hash too, but the head does not name that hash.
+        if !matches!(self.piece()?, SnapshotPiece::Head(head) if head.decision.chain == found) {
+            return Err(self.damaged("the genesis does not match the head"));
+        }
+        let note = format!("the genesis hash of the file is {found}, but the trusted hash is {trusted}");
+        Err(self.refused(Code::SnapshotOtherChain, "is of another chain", note))
+    }
+
+    fn piece(&mut self) -> Result<SnapshotPiece, SetupError> {
+        decode_canonical(&self.frame(SnapshotPiece::BYTES_MAX)?).map_err(|refusal| self.damaged(refusal.note))
+    }
+
+    fn frame(&mut self, bytes_max: usize) -> Result<Vec<u8>, SetupError> {
+        let length = self.read_exactly(4)?.iter().fold(0, |length, byte| length << 8 | usize::from(*byte));
+        if length > bytes_max {
+            return Err(self.damaged(format!("an element claims {length} bytes, above its limit")));
+        }
+        self.read_exactly(length)
+    }
+
+    fn read_exactly(&mut self, length: usize) -> Result<Vec<u8>, SetupError> {
+        let bytes = self.read_up_to(length)?;
+        if bytes.len() < length {
+            return Err(self.refused(Code::SnapshotDamaged, "is cut", "the file ends before its last part"));
+        }
+        Ok(bytes)
+    }
+
+    fn read_up_to(&mut self, length: usize) -> Result<Vec<u8>, SetupError> {
+        let mut bytes = Vec::with_capacity(length);
+        let read = self.file.by_ref().take(length as u64).read_to_end(&mut bytes);
+        read.map_err(|error| SetupError::file(&self.path, &error))?;
+        Ok(bytes)
+    }
+
+    fn damaged(&self, note: impl Into<String>) -> SetupError {
+        self.refused(Code::SnapshotDamaged, "is altered", note)
+    }
+
+    fn refused(&self, code: Code, fault: &str, note: impl Into<String>) -> SetupError {
+        SetupError::new(code, format!("{} {fault}", self.path.display()), note)
+    }
+}
+
+/// Writes a snapshot file, which gets its name only when it is complete and on disk.
+pub struct SnapshotWriter {
+    path: PathBuf,
+    file: NamedTempFile,
+}
+
+impl SnapshotWriter {
+    /// Begins a file that only its owner can read. The call fails if the file exists.
+    pub fn create(path: &Path, genesis: &TrustedGenesis) -> io::Result<Self> {
+        if path.try_exists()? {
+            return Err(io::ErrorKind::AlreadyExists.into());
+        }
+        let file = NamedTempFile::with_prefix_in("unfinished-snapshot-", path.with_file_name("."))?;
+        let mut writer = Self { path: path.to_owned(), file };
+        writer.file.write_all(MAGIC)?;
+        writer.append(&encode_canonical(genesis.genesis()))?;
+        Ok(writer)
+    }
+
+    /// Appends one encoded piece.
+    pub fn append(&mut self, bytes: &[u8]) -> io::Result<()> {
+        let length = u32::try_from(bytes.len()).map_err(io::Error::other)?;
+        self.file.write_all(&length.to_be_bytes())?;
+        self.file.write_all(bytes)
+    }
+
+    /// Gives the file its name.
+    pub fn finish(self) -> io::Result<()> {
+        self.file.as_file().sync_all()?;
+        self.file.persist_noclobber(&self.path)?;
+        File::open(self.path.with_file_name("."))?.sync_all()
+    }
+}

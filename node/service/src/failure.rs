@@ -1,0 +1,173 @@
+//! The error with which a command or a program ends: a message, its cause, a remedy and an exit code.
+
+use cybermesh_keys::{KeyError, SignError};
+use cybermesh_proto::{Code, Refusal};
+
+use crate::SetupError;
+
+/// The exit code after the reader has closed the output pipe. Shells report the same number for SIGPIPE.
+pub const EXIT_CLOSED_PIPE: u8 = 141;
+
+/// The exit codes of every command.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[repr(u8)]
+pub enum Exit {
+    /// Any other error.
+    Error = 1,
+    /// An argument or a setting is invalid.
+    Usage = 2,
+    /// A node or another system is unreachable or not ready.
+    Unhealthy = 3,
+    /// A credential or a right is missing.
+    Access = 4,
+    /// The object does not exist, or was pruned.
+    NotFound = 5,
+    /// A proof, a signature or a format is invalid.
+    VerificationFailed = 6,
+    /// The reader has closed the output pipe.
+    ClosedPipe = EXIT_CLOSED_PIPE,
+}
+
+impl Exit {
+    /// Returns the exit code of a refusal.
+    pub fn of(code: Code) -> Self {
+        match code {
+            Code::ApiNotFound | Code::ApiPruned => Self::NotFound,
+            Code::NodeHalted | Code::NodeNotReady | Code::NodeStopping | Code::NodeDiskFull => {
+                Self::Unhealthy
+            }
+            Code::NodeAuditLog | Code::NodeIssuerKeys => Self::Unhealthy,
+            Code::SnapshotDamaged | Code::SnapshotFormat | Code::SnapshotOtherChain => {
+                Self::VerificationFailed
+            }
+            // The prefix covers authentication (`authn`) and authorization (`authz`).
+            _ if code.name().starts_with("auth") => Self::Access,
+            _ => Self::Error,
+        }
+    }
+}
+
+/// The error of a failed command.
+#[derive(Debug)]
+pub struct Failure {
+    /// The kind of the error.
+    pub exit: Exit,
+    /// The summary, which names the object.
+    pub what: String,
+    /// The refusal behind the error, with its stable code.
+    pub because: Option<Refusal>,
+    /// The next step. Without it, the remedy of the code applies.
+    pub remedy: Option<String>,
+}
+
+impl Failure {
+    /// Creates an error for invalid arguments.
+    pub fn usage(what: impl Into<String>, remedy: impl Into<String>) -> Self {
+        Self { exit: Exit::Usage, what: what.into(), because: None, remedy: Some(remedy.into()) }
+    }
+
+    /// Creates an error for a failed verification.
+    pub fn refused(what: impl Into<String>, refusal: Refusal) -> Self {
+        Self { exit: Exit::VerificationFailed, what: what.into(), because: Some(refusal), remedy: None }
+    }
+
+    /// Creates an error for a missing object.
+    pub fn not_found(what: impl Into<String>) -> Self {
+        Self { exit: Exit::NotFound, what: what.into(), because: None, remedy: None }
+    }
+
+    /// Creates an error for a node or another system that does not serve.
+    pub fn unhealthy(what: impl Into<String>, remedy: impl Into<String>) -> Self {
+        Self { exit: Exit::Unhealthy, ..Self::usage(what, remedy) }
+    }
+
+    /// The code of the refusal behind this failure.
+    pub fn refusal_code(&self) -> Option<Code> {
+        self.because.as_ref().map(|refusal| refusal.code)
+    }
+
+    /// Sets the remedy.
+    pub fn with_remedy(self, remedy: impl Into<String>) -> Self {
+        Self { remedy: Some(remedy.into()), ..self }
+    }
+
+    /// Creates an error for a file or folder that cannot be locked. `remedy` applies if another process has the lock.
+    pub fn lock(path: &std::path::Path, error: &std::fs::TryLockError, remedy: &str) -> Self {
+        match error {
+            std::fs::TryLockError::Error(error) => Self::file(path, error),
+            std::fs::TryLockError::WouldBlock => {
+                let what = format!("another process has locked {}", path.display());
+                Self { exit: Exit::Error, what, because: None, remedy: Some(remedy.into()) }
+            }
+        }
+    }
+
+    /// Creates an error for a file that cannot be read or written.
+    pub fn file(path: &std::path::Path, error: &std::io::Error) -> Self {
+        let missing = error.kind() == std::io::ErrorKind::NotFound;
+        let exists = error.kind() == std::io::ErrorKind::AlreadyExists;
+        let remedy = match (missing, exists) {
+            (true, _) => "check the path",
+            (_, true) => {
+                "the command never overwrites a file; choose another name, or move the existing file"
+            }
+            _ => "check the permissions and the disk",
+        };
+        let exit = match error.kind() {
+            std::io::ErrorKind::NotFound => Exit::NotFound,
+            std::io::ErrorKind::BrokenPipe => Exit::ClosedPipe,
+            _ => Exit::Error,
+        };
+        Self {
+            exit,
+            what: format!("{}: {error}", path.display()),
+            because: None,
+            remedy: Some(remedy.into()),
+        }
+    }
+}
+
+/// Formats the failure as one line for a log.
+impl std::fmt::Display for Failure {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match &self.because {
+            Some(refusal) => write!(formatter, "{}: {refusal}", self.what),
+            None => formatter.write_str(&self.what),
+        }
+    }
+}
+
+impl From<KeyError> for Failure {
+    fn from(error: KeyError) -> Self {
+        match error {
+            KeyError::Refused(refusal) => Self {
+                exit: Exit::Error,
+                what: "the key file was not accepted".into(),
+                because: Some(refusal),
+                remedy: None,
+            },
+            KeyError::Io { path, source } => Self::file(&path, &source),
+            other => Self { exit: Exit::Error, what: other.to_string(), because: None, remedy: None },
+        }
+    }
+}
+
+impl From<SignError> for Failure {
+    fn from(error: SignError) -> Self {
+        match error {
+            SignError::Key(error) => error.into(),
+            missing @ SignError::Missing(_) => {
+                Self { exit: Exit::Error, what: missing.to_string(), because: None, remedy: None }
+            }
+        }
+    }
+}
+
+impl From<SetupError> for Failure {
+    fn from(error: SetupError) -> Self {
+        // Only an invalid setting counts as a usage error.
+        let code = error.refusal.code;
+        let exit = if code == Code::ConfigField { Exit::Usage } else { Exit::of(code) };
+        Self { exit, what: error.what, because: Some(error.refusal), remedy: None }
+    }
+}

@@ -1,0 +1,59 @@
+//! The port for Prometheus and for probes, in plain HTTP.
+
+use std::net::IpAddr;
+use std::time::Duration;
+
+use axum::Router;
+use axum::extract::{Request, State};
+use axum::http::{StatusCode, header};
+use axum::middleware::{Next, from_fn};
+use axum::response::{IntoResponse as _, Response};
+use axum::routing::get;
+use prometheus::{Encoder as _, Registry, TextEncoder};
+use tokio::net::TcpListener;
+
+use crate::host::check_host;
+use crate::http::{self, Limits, WhenFull};
+
+/// The limit of 32 connections covers two scrapers, a supervisor and operators. A probe takes milliseconds, so idle
+/// connections cannot lock it out.
+pub const CONNECTIONS_MAX: usize = 32;
+/// A connection is closed after 60 s, which allows several scrapes.
+const CONNECTION_AGE_MAX: Duration = Duration::from_secs(60);
+
+/// Serves the clients whose address `allows` accepts, until the future is dropped.
+pub async fn serve(listener: TcpListener, router: Router, allows: impl Fn(IpAddr) -> bool) {
+    let connections = http::plain(listener, |from, _| allows(from).then(|| router.clone()));
+    let limits = Limits { age: CONNECTION_AGE_MAX, ..Limits::new(CONNECTIONS_MAX, WhenFull::Evict) };
+    http::serve(connections, limits, std::future::pending()).await;
+}
+
+/// Serves only `/metrics`, for a process that is no node. On loopback, the port refuses foreign host names.
+pub async fn serve_alone(listener: TcpListener, registry: Registry) {
+    let mut router = routes(registry);
+    if listener.local_addr().is_ok_and(|address| address.ip().is_loopback()) {
+        router = router.layer(from_fn(refuse_foreign_host));
+    }
+    serve(listener, router, |_| true).await;
+}
+
+/// Returns the route `/metrics`.
+pub fn routes(registry: Registry) -> Router {
+    Router::new().route("/metrics", get(metrics).with_state(registry))
+}
+
+async fn refuse_foreign_host(request: Request, next: Next) -> Response {
+    match check_host(request.headers()) {
+        Ok(()) => next.run(request).await,
+        Err(_) => StatusCode::FORBIDDEN.into_response(),
+    }
+}
+
+async fn metrics(State(registry): State<Registry>) -> Response {
+    let encoder = TextEncoder::new();
+    let mut text = Vec::new();
+    match encoder.encode(&registry.gather(), &mut text) {
+        Ok(()) => ([(header::CONTENT_TYPE, encoder.format_type().to_owned())], text).into_response(),
+        Err(error) => (StatusCode::INTERNAL_SERVER_ERROR, format!("{error}\n")).into_response(),
+    }
+}

@@ -1,0 +1,125 @@
+//! Converts refusals to problem documents (RFC 9457).
+
+use axum::extract::rejection::{BytesRejection, PathRejection, QueryRejection};
+use axum::http::{StatusCode, header};
+use axum::response::{IntoResponse, Response};
+use cybermesh_api::status;
+use cybermesh_proto::{Code, Refusal};
+use serde_json::json;
+use tonic::Status;
+
+/// A refusal that is returned as an HTTP error response.
+#[derive(Debug)]
+pub struct Problem(Refusal);
+
+impl Problem {
+    /// Creates an `api.argument` problem for an invalid request.
+    pub fn argument(note: impl Into<String>) -> Self {
+        Self(Refusal::new(Code::ApiArgument, note.into()))
+    }
+
+    fn status(&self) -> StatusCode {
+        match status::kind(self.0.code) {
+            _ if matches!(self.0.code, Code::WireTooLarge | Code::EventTooLarge) => {
+                StatusCode::PAYLOAD_TOO_LARGE
+            }
+            _ if self.0.code == Code::ApiMethod => StatusCode::METHOD_NOT_ALLOWED,
+            tonic::Code::Unavailable => StatusCode::SERVICE_UNAVAILABLE,
+            tonic::Code::ResourceExhausted => StatusCode::TOO_MANY_REQUESTS,
+            tonic::Code::Unimplemented => StatusCode::NOT_IMPLEMENTED,
+            tonic::Code::NotFound => StatusCode::NOT_FOUND,
+            tonic::Code::OutOfRange => StatusCode::GONE,
+            tonic::Code::Unauthenticated => StatusCode::UNAUTHORIZED,
+            tonic::Code::PermissionDenied => StatusCode::FORBIDDEN,
+            _ => StatusCode::BAD_REQUEST,
+        }
+    }
+
+    /// Returns the response of a proxy that got no usable answer from a node.
+    pub fn bad_gateway(note: String) -> Response {
+        let mut body = Self(Refusal::new(Code::NodeNotReady, note)).document();
+        body["status"] = StatusCode::BAD_GATEWAY.as_u16().into();
+        let head = [(header::CONTENT_TYPE, "application/problem+json"), (header::CACHE_CONTROL, "no-store")];
+        (StatusCode::BAD_GATEWAY, head, format!("{body}\n")).into_response()
+    }
+
+    /// Returns the problem document.
+    pub fn document(&self) -> serde_json::Value {
+        let (status, Refusal { code, note }) = (self.status(), &self.0);
+        json!({
+            "type": format!("urn:cybermesh:code:{}", code.name()),
+            "title": code.meaning(),
+            "status": status.as_u16(),
+            "detail": note,
+            "code": code.name(),
+            "number": code.number(),
+            "remedy": code.remedy(),
+        })
+    }
+}
+
+impl IntoResponse for Problem {
+    fn into_response(self) -> Response {
+        let status = self.status();
+        let body = self.document();
+        let kind = (header::CONTENT_TYPE, "application/problem+json");
+        let again = status == StatusCode::SERVICE_UNAVAILABLE || status == StatusCode::TOO_MANY_REQUESTS;
+        let wait = again.then_some([(header::RETRY_AFTER, "1")]);
+        let login = (status == StatusCode::UNAUTHORIZED).then_some([(header::WWW_AUTHENTICATE, "Bearer")]);
+        // A proxy may cache 404 and 410 by default, but an event can still get its outcome.
+        (status, [kind, (header::CACHE_CONTROL, "no-store")], wait, login, format!("{body}\n"))
+            .into_response()
+    }
+}
+
+impl From<Refusal> for Problem {
+    fn from(refusal: Refusal) -> Self {
+        Self(refusal)
+    }
+}
+
+impl From<Status> for Problem {
+    fn from(status: Status) -> Self {
+        let unknown = || Refusal::new(Code::NodeStopping, status.message().to_owned());
+        Self(status::to_refusal(&status).unwrap_or_else(unknown))
+    }
+}
+
+impl From<PathRejection> for Problem {
+    fn from(rejection: PathRejection) -> Self {
+        Self::argument(rejection.body_text())
+    }
+}
+
+impl From<QueryRejection> for Problem {
+    fn from(rejection: QueryRejection) -> Self {
+        Self::argument(rejection.body_text())
+    }
+}
+
+impl From<BytesRejection> for Problem {
+    fn from(rejection: BytesRejection) -> Self {
+        let too_large = rejection.status() == StatusCode::PAYLOAD_TOO_LARGE;
+        let code = if too_large { Code::WireTooLarge } else { Code::ApiArgument };
+        Self(Refusal::new(code, rejection.body_text()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn denials_and_a_full_api_have_their_own_status_in_both_protocols() {
+        let statuses = |code| {
+            let refusal = Refusal::new(code, "");
+            (status::from_refusal(&refusal).code(), Problem(refusal).status().as_u16())
+        };
+        for code in [Code::AuthzDenyPermission, Code::AuthzDenyLimits, Code::AuthnDenySignature] {
+            assert_eq!(statuses(code), (tonic::Code::PermissionDenied, 403), "{code:?}");
+        }
+        assert_eq!(statuses(Code::AuthnDenyToken), (tonic::Code::Unauthenticated, 401));
+        assert_eq!(statuses(Code::NodeAuditLog), (tonic::Code::Unavailable, 503));
+        assert_eq!(statuses(Code::ApiFull), (tonic::Code::ResourceExhausted, 429));
+    }
+}

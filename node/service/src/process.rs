@@ -1,0 +1,65 @@
+//! The runtimes of a process, and the signals that end it.
+
+use std::io::Read as _;
+use std::path::Path;
+
+use tokio::signal::unix::{SignalKind, signal};
+
+use crate::Failure;
+
+/// Returns the number of threads of a runtime. On two cores, a second thread mostly wakes up in vain, and takes the
+/// core that the engine needs.
+pub fn runtime_threads() -> usize {
+    if std::thread::available_parallelism().is_ok_and(|cores| cores.get() > 2) { 2 } else { 1 }
+}
+
+/// Creates the runtime of a program that runs until it is stopped.
+pub fn runtime() -> Result<tokio::runtime::Runtime, Failure> {
+    let runtime =
+        tokio::runtime::Builder::new_multi_thread().worker_threads(runtime_threads()).enable_all().build();
+    runtime.map_err(|error| Failure::file(Path::new("cannot start the async runtime"), &error))
+}
+
+/// Runs a future to completion on a new single-threaded runtime.
+pub fn block_on<T>(work: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    runtime
+        .map_err(|error| Failure::file(Path::new("cannot start the async runtime"), &error))?
+        .block_on(work)
+}
+
+/// Runs work that computes or writes a file on a thread of its own.
+pub async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, Failure> {
+    let ended = tokio::task::spawn_blocking(work).await;
+    ended.map_err(|error| Failure::file(Path::new("a worker thread"), &error.into()))
+}
+
+/// Waits for Ctrl-C, SIGTERM or, if `with_parent` is set, the end of standard input.
+///
+/// The call itself installs the SIGTERM handler, so the future also sees a signal from before its first poll.
+pub fn shutdown_signal(with_parent: bool) -> impl Future<Output = ()> {
+    let mut sigterm = signal(SignalKind::terminate()).ok();
+    let sigterm = async move {
+        match &mut sigterm {
+            Some(signal) => drop(signal.recv().await),
+            None => std::future::pending().await,
+        }
+    };
+    let parent = async move {
+        if !with_parent {
+            return std::future::pending().await;
+        }
+        let ended = tokio::task::spawn_blocking(|| {
+            // The parent never writes, so a byte or an error also counts as the end.
+            std::io::stdin().read(&mut [0]).unwrap_or_default()
+        });
+        ended.await.map(drop).unwrap_or_default();
+    };
+    async {
+        tokio::select! {
+            _ = tokio::signal::ctrl_c() => {}
+            () = sigterm => {}
+            () = parent => {}
+        }
+    }
+}

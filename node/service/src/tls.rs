@@ -1,0 +1,194 @@
+//! Mutual TLS for the API. The section `[pqc]` selects the key exchange.
+
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use cybermesh_proto::{Code, Refusal};
+use rustls::crypto::aws_lc_rs::kx_group::{SECP256R1, SECP384R1, SECP384R1MLKEM1024, X25519, X25519MLKEM768};
+use rustls::crypto::{CryptoProvider, SupportedKxGroup, aws_lc_rs};
+use rustls::pki_types::pem::{self, PemObject as _};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
+use rustls::{RootCertStore, ServerConfig};
+use x509_parser::extensions::GeneralName;
+use x509_parser::parse_x509_certificate;
+
+/// The PEM files with the identity and the trusted CA of a server or client.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct TlsSettings {
+    /// The certificate chain: the leaf certificate, followed by any intermediates.
+    pub certificate: PathBuf,
+    /// The private key of the leaf certificate.
+    pub key: PathBuf,
+    /// The CA to which the other side's certificate must chain.
+    pub authority: PathBuf,
+}
+
+/// The parsed content of the TLS files.
+pub struct Identity {
+    /// The leaf certificate, followed by any intermediates.
+    pub chain: Vec<CertificateDer<'static>>,
+    /// The key of the leaf certificate.
+    pub key: PrivateKeyDer<'static>,
+    /// The trusted CA.
+    pub authority: RootCertStore,
+}
+
+/// The ALPN name of HTTP/2, which gRPC requires.
+pub const PROTOCOL: &[u8] = b"h2";
+
+impl TlsSettings {
+    /// Returns the paths of the three files that `cybermesh` writes to a directory. The names match those of
+    /// a Kubernetes TLS secret.
+    #[must_use]
+    pub fn in_directory(folder: &Path) -> Self {
+        let file = |name| folder.join(name);
+        Self { certificate: file("tls.crt"), key: file("tls.key"), authority: file("ca.crt") }
+    }
+
+    /// Checks that a server can use these files, and returns the details of its certificate.
+    pub fn check(&self) -> Result<Certificate, Refusal> {
+        self.server(&[], true, KeyExchange::default())?;
+        Certificate::read(&self.read()?.chain).map_err(|cause| invalid_file(&self.certificate, &cause))
+    }
+
+    /// Reads all three files.
+    pub fn read(&self) -> Result<Identity, Refusal> {
+        let certificates = |path: &Path| {
+            let list = CertificateDer::pem_file_iter(path).and_then(Iterator::collect::<Result<Vec<_>, _>>);
+            list.map_err(|cause| unreadable(path, &cause))
+        };
+        let key = PrivateKeyDer::from_pem_file(&self.key).map_err(|cause| unreadable(&self.key, &cause))?;
+        let mut authority = RootCertStore::empty();
+        for certificate in certificates(&self.authority)? {
+            authority.add(certificate).map_err(|cause| invalid_file(&self.authority, &cause))?;
+        }
+        Ok(Identity { chain: certificates(&self.certificate)?, key, authority })
+    }
+
+    /// Builds a TLS 1.3 server configuration that verifies client certificates.
+    pub fn server(
+        &self,
+        protocols: &[&[u8]],
+        needs_certificate: bool,
+        key_exchange: KeyExchange,
+    ) -> Result<ServerConfig, Refusal> {
+        let Identity { chain, key, authority } = self.read()?;
+        let provider = provider(key_exchange.server_groups());
+        let clients = WebPkiClientVerifier::builder_with_provider(authority.into(), Arc::clone(&provider));
+        let clients = if needs_certificate { clients } else { clients.allow_unauthenticated() };
+        let clients = clients.build().map_err(|cause| invalid_file(&self.authority, &cause))?;
+        let config = ServerConfig::builder_with_provider(provider)
+            .with_protocol_versions(&[&rustls::version::TLS13])
+            .map_err(|cause| invalid_file(&self.certificate, &cause))?;
+        let config = config.with_client_cert_verifier(clients).with_single_cert(chain, key);
+        let mut config = config.map_err(|cause| invalid_file(&self.certificate, &cause))?;
+        config.alpn_protocols = protocols.iter().map(|one| one.to_vec()).collect();
+        // Session resumption is disabled, because a resuming client presents no certificate and could connect
+        // after it has expired.
+        (config.send_tls13_tickets, config.session_storage) = (0, Arc::new(NoServerSessionStorage {}));
+        Ok(config)
+    }
+}
+
+/// Returns the TLS provider with these key exchange groups.
+pub fn provider(kx_groups: Vec<&'static dyn SupportedKxGroup>) -> Arc<CryptoProvider> {
+    Arc::new(CryptoProvider { kx_groups, ..aws_lc_rs::default_provider() })
+}
+
+fn unreadable(path: &Path, cause: &pem::Error) -> Refusal {
+    Refusal::new(Code::ConfigField, format!("{}: cannot read the PEM file: {cause}", path.display()))
+}
+
+/// Returns the refusal for a PEM file that cannot be used.
+pub fn invalid_file(path: &Path, cause: &dyn std::fmt::Display) -> Refusal {
+    Refusal::new(Code::ConfigField, format!("{}: {cause}", path.display()))
+}
+
+/// The names and expiry time of a certificate, parsed for display without verification.
+pub struct Certificate {
+    /// The host names and IP addresses among the subject alternative names.
+    pub names: Vec<String>,
+    /// The expiry time in ms since the Unix epoch.
+    pub expires_ms: u64,
+}
+
+impl Certificate {
+    /// Parses the first (leaf) certificate of a chain.
+    fn read(chain: &[CertificateDer<'_>]) -> Result<Self, String> {
+        let der = chain.first().ok_or("the file contains no certificate")?;
+        let (_, certificate) = parse_x509_certificate(der).map_err(|cause| cause.to_string())?;
+        let names = certificate.subject_alternative_name().map_err(|cause| cause.to_string())?;
+        let names = names.iter().flat_map(|names| &names.value.general_names).filter_map(host).collect();
+        let end_s = u64::try_from(certificate.validity().not_after.timestamp()).unwrap_or_default();
+        Ok(Self { names, expires_ms: end_s.saturating_mul(1000) })
+    }
+}
+
+fn host(name: &GeneralName<'_>) -> Option<String> {
+    match name {
+        GeneralName::DNSName(name) => Some((*name).to_owned()),
+        GeneralName::IPAddress(bytes) => {
+            let four = <[u8; 4]>::try_from(*bytes).map(IpAddr::from);
+            four.or_else(|_| <[u8; 16]>::try_from(*bytes).map(IpAddr::from)).ok().map(|ip| ip.to_string())
+        }
+        _ => None,
+    }
+}
+
+const CLASSICAL: [&dyn SupportedKxGroup; 3] = [SECP384R1, X25519, SECP256R1];
+
+/// Whether the API offers a post-quantum key exchange.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub enum PqcMode {
+    /// The API offers only classical groups.
+    Off,
+    /// The API offers the hybrid group and the classical groups.
+    #[default]
+    On,
+    /// The API offers only the hybrid group.
+    Require,
+}
+
+/// The post-quantum half of the hybrid key exchange.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub enum Kem {
+    /// ML-KEM-768 with X25519.
+    #[default]
+    MlKem768,
+    /// ML-KEM-1024 with P-384.
+    MlKem1024,
+}
+
+/// The key exchange of a TLS server.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct KeyExchange {
+    /// Whether the hybrid group is offered or required.
+    pub mode: PqcMode,
+    /// The hybrid group.
+    pub kem: Kem,
+}
+
+impl KeyExchange {
+    /// Returns the groups that a server accepts.
+    pub fn server_groups(self) -> Vec<&'static dyn SupportedKxGroup> {
+        let hybrid = match self.kem {
+            Kem::MlKem768 => X25519MLKEM768,
+            Kem::MlKem1024 => SECP384R1MLKEM1024,
+        };
+        let hybrid = (self.mode != PqcMode::Off).then_some(hybrid);
+        hybrid.into_iter().chain(CLASSICAL.into_iter().filter(|_| self.mode != PqcMode::Require)).collect()
+    }
+
+    /// Returns the groups that our clients offer. A server takes the first that it accepts, so the hybrid groups lead.
+    pub fn client_groups() -> Vec<&'static dyn SupportedKxGroup> {
+        [X25519MLKEM768, SECP384R1MLKEM1024].into_iter().chain(CLASSICAL).collect()
+    }
+}
+
+/// Installs aws-lc-rs as the TLS provider of the process. Call this function before any use of TLS; further
+/// calls have no effect.
+pub fn choose_tls() {
+    drop(rustls::crypto::aws_lc_rs::default_provider().install_default());
+}

@@ -1,0 +1,18 @@
+//! Tests access control through the sockets of a node with real stores, executor and keys.
+
+mod allowed_ips;
+pub mod client;
+mod connections;
+mod console;
+mod credentials;
+mod issuer;
+mod log;
+mod logins;
+mod memory;
+mod model;
+mod proofs;
+mod reads;
+mod routes;
+pub mod server;
+mod streams;
+mod table;

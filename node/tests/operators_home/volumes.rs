@@ -1,0 +1,104 @@
+//! Runs the commands of `compose.yaml` on folders that stand for its volumes.
+
+use std::fs;
+
+use cybermesh_proto::hash::sha256;
+use cybermesh_server::home::Home;
+use serde_json::Value;
+use tempfile::TempDir;
+
+use crate::common::run;
+
+const COMPOSE: &str = include_str!("../../../compose.yaml");
+
+struct Volumes(TempDir);
+
+impl Volumes {
+    fn empty() -> Self {
+        let folder = TempDir::new().unwrap();
+        for name in ["node-1", "node-2", "node-3", "node-4", "grafana"] {
+            fs::create_dir(folder.path().join(name)).unwrap();
+        }
+        Self(folder)
+    }
+
+    fn ask(&self, command: &str) -> Value {
+        let output = run(self.0.path(), &["--output", "json", command], &[]);
+        serde_json::from_slice(if output.status.success() { &output.stdout } else { &output.stderr }).unwrap()
+    }
+
+    fn home(&self, name: &str) -> Home {
+        Home::open(&self.0.path().join(name), &[]).unwrap()
+    }
+
+    fn clear(&self, name: &str) {
+        fs::remove_dir_all(self.0.path().join(name)).unwrap();
+        fs::create_dir(self.0.path().join(name)).unwrap();
+    }
+}
+
+#[test]
+fn introduction_has_the_token_of_the_genesis_and_the_published_ports() {
+    let volumes = Volumes::empty();
+    assert!(volumes.ask("hello")["do"].as_str().unwrap().contains("docker compose up"));
+    volumes.ask("init-volumes");
+    let (printed, home) = (volumes.ask("hello"), volumes.home("node-3"));
+    assert_eq!(printed["genesis"], home.genesis.chain().to_string());
+    let hash = sha256(&[printed["token"].as_str().unwrap().as_bytes()]);
+    assert!(home.genesis.genesis().principals.iter().any(|principal| principal.api_keys.contains(&hash)));
+    assert_eq!(home.config.access.local_role, "none");
+    assert!(home.tls().unwrap().is_some());
+    assert!(COMPOSE.contains(&format!("CONTAINERS://{},", home.brokers().unwrap().unwrap().bootstrap)));
+    for rest in printed.to_string().split("127.0.0.1:").skip(1) {
+        assert!(COMPOSE.contains(&format!("\"127.0.0.1:{}:", &rest[..4])), "{rest}");
+    }
+
+    let other = Volumes::empty();
+    other.ask("init-volumes");
+    for secret in ["token", "grafana_password"] {
+        assert_ne!(other.ask("hello")[secret], printed[secret]);
+    }
+}
+
+#[test]
+fn second_init_keeps_the_chain_even_if_a_node_and_cli_have_lost_their_files() {
+    let volumes = Volumes::empty();
+    let created = volumes.ask("init-volumes");
+    volumes.clear("node-1");
+    fs::remove_file(volumes.0.path().join("endpoints.json")).unwrap();
+    assert_eq!(volumes.ask("init-volumes")["result"], "kept the existing chain");
+    assert_eq!(created["genesis"], volumes.home("node-2").genesis.chain().to_string());
+}
+
+#[test]
+fn interrupted_init_begins_again() {
+    let volumes = Volumes::empty();
+    let first = volumes.ask("init-volumes");
+    let marker = volumes.0.path().join("init-volumes.unfinished");
+    fs::write(&marker, "").unwrap();
+    let second = volumes.ask("init-volumes");
+    assert_ne!(second["genesis"], first["genesis"]);
+    assert_eq!(second["genesis"], volumes.home("node-4").genesis.chain().to_string());
+    assert!(!marker.exists());
+}
+
+#[test]
+fn init_begins_a_new_chain_if_only_the_volumes_of_cli_are_left() {
+    let volumes = Volumes::empty();
+    let first = volumes.ask("init-volumes");
+    for name in ["node-1", "node-2", "node-3", "node-4"] {
+        volumes.clear(name);
+    }
+    let second = volumes.ask("init-volumes");
+    assert_ne!(second["genesis"], first["genesis"]);
+    assert_eq!(second["genesis"], volumes.home("node-1").genesis.chain().to_string());
+}
+
+#[test]
+fn init_refuses_a_folder_with_other_files_and_deletes_none() {
+    let volumes = Volumes::empty();
+    let notes = volumes.0.path().join("notes");
+    fs::write(&notes, "").unwrap();
+    assert!(volumes.ask("init-volumes")["error"].as_str().unwrap().contains("is not empty"));
+    assert!(notes.exists());
+}
