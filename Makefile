@@ -82,7 +82,7 @@ console: ## test the console in Chromium against four real validators (MINUTES=1
 forward: ## test the forwarder and the gateway against Redis, PostgreSQL, Kafka, rsyslog and moto (SCENARIOS=kills SHORT=1; Java 17, Maven)
 	@bash scripts/forward.sh
 
-costs: ## writes docs/consensus-costs.md: messages, bytes, signatures and delays of a decision
+costs: ## writes docs/internals/consensus-costs.md: messages, bytes, signatures and delays of a decision
 	@bash scripts/run.sh costs cargo run -q -p cybermesh-sim $(LOCKED) -- costs --write
 
 effects: ## compare the Rust and Python implementations of the effects (SEEDS=8 EVENTS=3000)

@@ -1,4 +1,4 @@
-# Four validators, Apache Kafka, Prometheus and Grafana on one machine. docs/containers.md is the guide.
+# Four validators, Apache Kafka, Prometheus and Grafana on one machine. docs/operating/containers.md is the guide.
 #
 #   docker compose up --wait             builds the image, creates a chain once, and starts everything
 #   docker compose run --rm cli hello    prints the addresses, the credentials and the first commands

@@ -4,7 +4,7 @@
 begin bless
 commands() {
     local page
-    page=$(cargo run -q -p cybermesh $LOCKED -- man) && printf '%s\n' "$page" >docs/reference.md
+    page=$(cargo run -q -p cybermesh $LOCKED -- man) && printf '%s\n' "$page" >docs/reference/commands.md
 }
 step vectors cargo run -q -p cybermesh-fixtures --bin bless $LOCKED
 step golden cargo run -q -p cybermesh-effects --bin golden $LOCKED -- tests/effects/tests/golden.txt

@@ -131,7 +131,7 @@ start() {
     mkdir -p "$folder"
     read -r port controller < <(ports)
     [ -z "${KAFKA_SECURE:-}" ] || protocol=SASL_SSL
-    # Transactions time out after a minute, as docs/bus.md recommends. Auto-creation is off, because it would give topics the wrong
+    # Transactions time out after a minute, as docs/concepts/bus.md recommends. Auto-creation is off, because it would give topics the wrong
     # partition count.
     cat >"$folder/broker.properties" <<PROPERTIES
 process.roles=broker,controller

@@ -15,7 +15,7 @@ tests:
           - exp_labels: {severity: critical}
             exp_annotations:
               summary: no block was decided for more than a minute, or no node answers
-              runbook: docs/runbooks.md#nothingdecided
+              runbook: docs/operating/runbooks.md#nothingdecided
       - {eval_time: 30m, alertname: NothingDecided, exp_alerts: *critical}
   - name: a disk that reaches its reserve after 75 hours raises a warning three days before
     interval: 1m
@@ -28,7 +28,7 @@ tests:
         alertname: DiskFillsSoon
         exp_alerts:
           - exp_labels: {severity: warning, node: node-1}
-            exp_annotations: {summary: "node-1 will use up its disk within three days", runbook: docs/runbooks.md#diskfillssoon}
+            exp_annotations: {summary: "node-1 will use up its disk within three days", runbook: docs/operating/runbooks.md#diskfillssoon}
   - name: each limit of the disk has its alert
     interval: 1m
     input_series:
@@ -40,12 +40,12 @@ tests:
         alertname: DiskLow
         exp_alerts:
           - exp_labels: {severity: critical, node: node-1}
-            exp_annotations: {summary: "node-1 refuses events, because its disk is nearly full", runbook: docs/runbooks.md#disklow}
+            exp_annotations: {summary: "node-1 refuses events, because its disk is nearly full", runbook: docs/operating/runbooks.md#disklow}
       - eval_time: 2m
         alertname: DiskFull
         exp_alerts:
           - exp_labels: {severity: critical, node: node-1}
-            exp_annotations: {summary: "node-1 neither votes nor writes, because its disk is full", runbook: docs/runbooks.md#diskfull}
+            exp_annotations: {summary: "node-1 neither votes nor writes, because its disk is full", runbook: docs/operating/runbooks.md#diskfull}
   - name: an unwritable audit log raises an alert
     interval: 1m
     input_series:
@@ -56,7 +56,7 @@ tests:
         alertname: AuditLogFailing
         exp_alerts:
           - exp_labels: {severity: critical, node: node-1}
-            exp_annotations: {summary: "node-1 answers no request, because it cannot write its audit log", runbook: docs/runbooks.md#auditlogfailing}
+            exp_annotations: {summary: "node-1 answers no request, because it cannot write its audit log", runbook: docs/operating/runbooks.md#auditlogfailing}
   - name: only a long join raises an alert
     interval: 1m
     input_series:
@@ -67,7 +67,7 @@ tests:
         alertname: JoinStuck
         exp_alerts:
           - exp_labels: {severity: critical, node: node-1}
-            exp_annotations: {summary: "node-1 has needed a snapshot for ten minutes", runbook: docs/runbooks.md#joinstuck}
+            exp_annotations: {summary: "node-1 has needed a snapshot for ten minutes", runbook: docs/operating/runbooks.md#joinstuck}
   - name: only records that stay missing after a join raise an alert
     interval: 1m
     input_series:
@@ -78,7 +78,7 @@ tests:
         alertname: RecordsMissing
         exp_alerts:
           - exp_labels: {severity: critical, node: node-1}
-            exp_annotations: {summary: "node-1 lacks records that Kafka has not confirmed", runbook: docs/runbooks.md#recordsmissing}
+            exp_annotations: {summary: "node-1 lacks records that Kafka has not confirmed", runbook: docs/operating/runbooks.md#recordsmissing}
   - name: slow rolling maintenance warns after the first node and is critical after the second
     interval: 1m
     input_series:
@@ -92,13 +92,13 @@ tests:
         alertname: EventsDropped
         exp_alerts:
           - exp_labels: {severity: warning, node: node-1}
-            exp_annotations: {summary: "node-1 has lost its older events; pause the maintenance of other nodes", runbook: docs/runbooks.md#eventsdropped}
+            exp_annotations: {summary: "node-1 has lost its older events; pause the maintenance of other nodes", runbook: docs/operating/runbooks.md#eventsdropped}
       - {eval_time: 150m, alertname: EventHistoryAtRisk, exp_alerts: []}
       - eval_time: 165m
         alertname: EventHistoryAtRisk
         exp_alerts: &history
           - exp_labels: {severity: critical}
-            exp_annotations: {summary: "more than a third of the nodes lack the older events; stop all maintenance", runbook: docs/runbooks.md#eventhistoryatrisk}
+            exp_annotations: {summary: "more than a third of the nodes lack the older events; stop all maintenance", runbook: docs/operating/runbooks.md#eventhistoryatrisk}
   - name: new nodes in the place of two old nodes put the history at risk
     interval: 1m
     input_series:
@@ -126,7 +126,7 @@ tests:
         alertname: StoresAboveLimit
         exp_alerts:
           - exp_labels: {severity: warning, node: node-1}
-            exp_annotations: {summary: "node-1 cannot prune its stores down to storage.max_gib", runbook: docs/runbooks.md#storesabovelimit}
+            exp_annotations: {summary: "node-1 cannot prune its stores down to storage.max_gib", runbook: docs/operating/runbooks.md#storesabovelimit}
   - name: a delayed sink warns, and a stopped sink raises only the critical alert
     interval: 1m
     input_series:
@@ -141,17 +141,17 @@ tests:
         alertname: ForwardDelayed
         exp_alerts:
           - exp_labels: {severity: warning, sink: away}
-            exp_annotations: {summary: "the sink away is more than a minute behind", runbook: docs/runbooks.md#forwarddelayed}
+            exp_annotations: {summary: "the sink away is more than a minute behind", runbook: docs/operating/runbooks.md#forwarddelayed}
       - eval_time: 4m
         alertname: ForwardStopped
         exp_alerts:
           - exp_labels: {severity: critical, sink: gap}
-            exp_annotations: {summary: "the sink gap has stopped; see the forwarder's log", runbook: docs/runbooks.md#forwardstopped}
+            exp_annotations: {summary: "the sink gap has stopped; see the forwarder's log", runbook: docs/operating/runbooks.md#forwardstopped}
       - eval_time: 4m
         alertname: ForwardDown
         exp_alerts:
           - exp_labels: {severity: warning, job: cybermesh-forward, instance: "host:7450"}
-            exp_annotations: {summary: "the forwarder host:7450 does not answer", runbook: docs/runbooks.md#forwarddown}
+            exp_annotations: {summary: "the forwarder host:7450 does not answer", runbook: docs/operating/runbooks.md#forwarddown}
   - name: a dead letter of a sink warns for 15 minutes, also if it precedes the first scrape
     interval: 1m
     input_series:
@@ -161,7 +161,7 @@ tests:
         alertname: ForwardDeadLetters
         exp_alerts: &refused
           - exp_labels: {severity: warning, sink: siem}
-            exp_annotations: {summary: "records of the sink siem became dead letters", runbook: docs/runbooks.md#forwarddeadletters}
+            exp_annotations: {summary: "records of the sink siem became dead letters", runbook: docs/operating/runbooks.md#forwarddeadletters}
       - {eval_time: 20m, alertname: ForwardDeadLetters, exp_alerts: []}
       - {eval_time: 31m, alertname: ForwardDeadLetters, exp_alerts: *refused}
       - {eval_time: 50m, alertname: ForwardDeadLetters, exp_alerts: []}

@@ -1,4 +1,4 @@
-# The alerts for operators. Each alert has a runbook in docs/runbooks.md.
+# The alerts for operators. Each alert has a runbook in docs/operating/runbooks.md.
 groups:
   - name: cybermesh
     rules:
@@ -10,84 +10,84 @@ groups:
         expr: up{job="cybermesh"} == 0
         for: 30s
         labels: {severity: warning}
-        annotations: {summary: "{{ $labels.node }} does not answer", runbook: docs/runbooks.md#nodedown}
+        annotations: {summary: "{{ $labels.node }} does not answer", runbook: docs/operating/runbooks.md#nodedown}
       - alert: NothingDecided
         # An idle cluster decides a block every 10 s, or a little later if a leader is down. One minute covers several blocks.
         expr: max(cybermesh_engine_certified_height) - max(cybermesh_engine_certified_height offset 1m) == 0 or absent(cybermesh_engine_certified_height)
         for: 30s
         labels: {severity: critical}
-        annotations: {summary: "no block was decided for more than a minute, or no node answers", runbook: docs/runbooks.md#nothingdecided}
+        annotations: {summary: "no block was decided for more than a minute, or no node answers", runbook: docs/operating/runbooks.md#nothingdecided}
       - alert: NodeBehind
         # Nodes are scraped seconds apart, so each node is compared with the highest height of 15 s ago.
         expr: max without (node, instance) (cybermesh_engine_certified_height offset 15s) - on (job) group_right cybermesh_engine_certified_height > 100
         for: 1m
         labels: {severity: warning}
-        annotations: {summary: "{{ $labels.node }} is {{ $value }} heights behind", runbook: docs/runbooks.md#nodebehind}
+        annotations: {summary: "{{ $labels.node }} is {{ $value }} heights behind", runbook: docs/operating/runbooks.md#nodebehind}
       - alert: NodeAlarm
         expr: increase(cybermesh_engine_alarms_total[5m]) > 0
         labels: {severity: critical}
-        annotations: {summary: "{{ $labels.node }} raised an alarm; see its log", runbook: docs/runbooks.md#nodealarm}
+        annotations: {summary: "{{ $labels.node }} raised an alarm; see its log", runbook: docs/operating/runbooks.md#nodealarm}
       - alert: ValidatorMisbehaves
         expr: increase(cybermesh_engine_misbehaved_total[5m]) > 0
         labels: {severity: critical}
-        annotations: {summary: "{{ $labels.node }} saw a validator violate the protocol", runbook: docs/runbooks.md#validatormisbehaves}
+        annotations: {summary: "{{ $labels.node }} saw a validator violate the protocol", runbook: docs/operating/runbooks.md#validatormisbehaves}
       - alert: SlowDisk
         expr: histogram_quantile(0.99, rate(cybermesh_engine_record_sync_seconds_bucket[5m])) > 0.1
         for: 2m
         labels: {severity: warning}
-        annotations: {summary: "{{ $labels.node }} waits {{ $value }} s for its disk before it may vote", runbook: docs/runbooks.md#slowdisk}
+        annotations: {summary: "{{ $labels.node }} waits {{ $value }} s for its disk before it may vote", runbook: docs/operating/runbooks.md#slowdisk}
       - alert: DiskFillsSoon
         # Six hours smooth out compactions, and the growth of the first hour before pruning begins.
         expr: predict_linear(cybermesh_disk_free_bytes[6h], 3 * 86400) < cybermesh_disk_reserve_bytes
         for: 1h
         labels: {severity: warning}
-        annotations: {summary: "{{ $labels.node }} will use up its disk within three days", runbook: docs/runbooks.md#diskfillssoon}
+        annotations: {summary: "{{ $labels.node }} will use up its disk within three days", runbook: docs/operating/runbooks.md#diskfillssoon}
       - alert: StoresAboveLimit
         expr: cybermesh_storage_bytes > (cybermesh_storage_max_bytes > 0)
         for: 15m
         labels: {severity: warning}
-        annotations: {summary: "{{ $labels.node }} cannot prune its stores down to storage.max_gib", runbook: docs/runbooks.md#storesabovelimit}
+        annotations: {summary: "{{ $labels.node }} cannot prune its stores down to storage.max_gib", runbook: docs/operating/runbooks.md#storesabovelimit}
       - alert: DiskLow
         expr: cybermesh_disk_state >= 1
         labels: {severity: critical}
-        annotations: {summary: "{{ $labels.node }} refuses events, because its disk is nearly full", runbook: docs/runbooks.md#disklow}
+        annotations: {summary: "{{ $labels.node }} refuses events, because its disk is nearly full", runbook: docs/operating/runbooks.md#disklow}
       - alert: DiskFull
         expr: cybermesh_disk_state == 2
         labels: {severity: critical}
-        annotations: {summary: "{{ $labels.node }} neither votes nor writes, because its disk is full", runbook: docs/runbooks.md#diskfull}
+        annotations: {summary: "{{ $labels.node }} neither votes nor writes, because its disk is full", runbook: docs/operating/runbooks.md#diskfull}
       - alert: AuditLogFailing
         expr: cybermesh_audit_log_failing == 1
         labels: {severity: critical}
-        annotations: {summary: "{{ $labels.node }} answers no request, because it cannot write its audit log", runbook: docs/runbooks.md#auditlogfailing}
+        annotations: {summary: "{{ $labels.node }} answers no request, because it cannot write its audit log", runbook: docs/operating/runbooks.md#auditlogfailing}
       - alert: StoreDamaged
         expr: cybermesh_store_damaged == 1
         labels: {severity: critical}
-        annotations: {summary: "{{ $labels.node }} found damage in a store; check its disk", runbook: docs/runbooks.md#storedamaged}
+        annotations: {summary: "{{ $labels.node }} found damage in a store; check its disk", runbook: docs/operating/runbooks.md#storedamaged}
       - alert: JoinStuck
         expr: cybermesh_join_active == 1
         for: 10m
         labels: {severity: critical}
-        annotations: {summary: "{{ $labels.node }} has needed a snapshot for ten minutes", runbook: docs/runbooks.md#joinstuck}
+        annotations: {summary: "{{ $labels.node }} has needed a snapshot for ten minutes", runbook: docs/operating/runbooks.md#joinstuck}
       - alert: TopicsUnusable
         expr: cybermesh_bus_topic_problems > 0
         for: 30s
         labels: {severity: critical}
-        annotations: {summary: "topics would lose records and are not used", runbook: docs/runbooks.md#topicsunusable}
+        annotations: {summary: "topics would lose records and are not used", runbook: docs/operating/runbooks.md#topicsunusable}
       - alert: PublishingBacklog
         # The median ignores a restarted node, whose count is still zero or stale.
         expr: quantile(0.5, cybermesh_bus_unpublished_records) > 1000
         for: 2m
         labels: {severity: warning}
-        annotations: {summary: "{{ $value }} decided records are not on Kafka yet", runbook: docs/runbooks.md#publishingbacklog}
+        annotations: {summary: "{{ $value }} decided records are not on Kafka yet", runbook: docs/operating/runbooks.md#publishingbacklog}
       - alert: RecordsMissing
         expr: cybermesh_storage_missing_records > 0
         for: 5m
         labels: {severity: critical}
-        annotations: {summary: "{{ $labels.node }} lacks records that Kafka has not confirmed", runbook: docs/runbooks.md#recordsmissing}
+        annotations: {summary: "{{ $labels.node }} lacks records that Kafka has not confirmed", runbook: docs/operating/runbooks.md#recordsmissing}
       - alert: DeadLetters
         expr: sum(increase(cybermesh_bus_dead_letters[5m])) > 100
         labels: {severity: warning}
-        annotations: {summary: "{{ $value }} records became dead letters in five minutes", runbook: docs/runbooks.md#deadletters}
+        annotations: {summary: "{{ $value }} records became dead letters in five minutes", runbook: docs/operating/runbooks.md#deadletters}
   # A snapshot deletes a node's past events. After 15 days, the node has half of the default window again.
   - name: cybermesh-history
     interval: 1m
@@ -97,13 +97,13 @@ groups:
       - alert: EventsDropped
         expr: max by (node) (cybermesh_storage_kept_seconds{window="events"}) < cybermesh:events_kept_seconds:max15d / 2
         labels: {severity: warning}
-        annotations: {summary: "{{ $labels.node }} has lost its older events; pause the maintenance of other nodes", runbook: docs/runbooks.md#eventsdropped}
+        annotations: {summary: "{{ $labels.node }} has lost its older events; pause the maintenance of other nodes", runbook: docs/operating/runbooks.md#eventsdropped}
       - alert: EventHistoryAtRisk
         # The quantiles ignore a single archive node, and also cover new nodes that replace old ones.
         expr: quantile(1 / 3, cybermesh_storage_kept_seconds{window="events"}) < quantile(0.5, cybermesh:events_kept_seconds:max15d) / 2
         for: 2m
         labels: {severity: critical}
-        annotations: {summary: "more than a third of the nodes lack the older events; stop all maintenance", runbook: docs/runbooks.md#eventhistoryatrisk}
+        annotations: {summary: "more than a third of the nodes lack the older events; stop all maintenance", runbook: docs/operating/runbooks.md#eventhistoryatrisk}
   # These alerts need a scrape job `cybermesh-forward` for the address of `cybermesh forward --metrics`.
   - name: cybermesh-forward
     rules:
@@ -111,18 +111,18 @@ groups:
         expr: up{job="cybermesh-forward"} == 0
         for: 1m
         labels: {severity: warning}
-        annotations: {summary: "the forwarder {{ $labels.instance }} does not answer", runbook: docs/runbooks.md#forwarddown}
+        annotations: {summary: "the forwarder {{ $labels.instance }} does not answer", runbook: docs/operating/runbooks.md#forwarddown}
       - alert: ForwardDelayed
         expr: cybermesh_forward_delay_seconds > 60 unless cybermesh_forward_stopped == 1
         for: 1m
         labels: {severity: warning}
-        annotations: {summary: "the sink {{ $labels.sink }} is more than a minute behind", runbook: docs/runbooks.md#forwarddelayed}
+        annotations: {summary: "the sink {{ $labels.sink }} is more than a minute behind", runbook: docs/operating/runbooks.md#forwarddelayed}
       - alert: ForwardStopped
         expr: cybermesh_forward_stopped == 1
         labels: {severity: critical}
-        annotations: {summary: "the sink {{ $labels.sink }} has stopped; see the forwarder's log", runbook: docs/runbooks.md#forwardstopped}
+        annotations: {summary: "the sink {{ $labels.sink }} has stopped; see the forwarder's log", runbook: docs/operating/runbooks.md#forwardstopped}
       - alert: ForwardDeadLetters
         # The second part covers dead letters from before the first scrape, which `increase` does not count.
         expr: increase(cybermesh_forward_dead_letters_total[15m]) > 0 or (cybermesh_forward_dead_letters_total > 0 unless cybermesh_forward_dead_letters_total offset 15m)
         labels: {severity: warning}
-        annotations: {summary: "records of the sink {{ $labels.sink }} became dead letters", runbook: docs/runbooks.md#forwarddeadletters}
+        annotations: {summary: "records of the sink {{ $labels.sink }} became dead letters", runbook: docs/operating/runbooks.md#forwarddeadletters}

@@ -1,6 +1,6 @@
 //! Executes one event: authorizes the producer, claims the sequence number and dispatches on the event type.
 //!
-//! The order of the checks determines the outcome code. See `docs/effects.md`, sections 1 and 2.
+//! The order of the checks determines the outcome code. See `docs/reference/effects.md`, sections 1 and 2.
 
 use cybermesh_proto::event::{Demand, SignedEvent};
 use cybermesh_proto::event_type::is_reserved;

@@ -2,7 +2,7 @@
 //!
 //! Both kinds of events change a subject's score and can create or lift its automatic rule. A verdict also
 //! changes the conduct of the finding's producer. Each tenant has its own scores and automatic rules, unless the
-//! parameter `shared_findings` is 1. See `docs/effects.md`, sections 4, 6 and 7.
+//! parameter `shared_findings` is 1. See `docs/reference/effects.md`, sections 4, 6 and 7.
 
 use cybermesh_proto::access::ALL_TENANTS;
 use cybermesh_proto::audit::{AnalystVerdict, AuditEntry};

@@ -1,7 +1,7 @@
 //! Applies the transactions of administrators.
 //!
 //! A transaction takes effect at most once, and only if enough current administrators signed it. See
-//! `docs/governance.md`.
+//! `docs/reference/governance.md`.
 
 use cybermesh_proto::audit::{AuditEntry, GovernanceChange};
 use cybermesh_proto::event::Demand;

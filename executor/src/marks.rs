@@ -2,7 +2,7 @@
 //!
 //! A mark is the first four bytes of an event id. A stream stores the marks of its newest 65,536 sequence
 //! numbers. Any event with an older used number counts as a duplicate, so that rereading a topic from its
-//! start does not flood the dead letters. See `docs/effects.md`, section 3.
+//! start does not flood the dead letters. See `docs/reference/effects.md`, section 3.
 
 use cybermesh_proto::wire::List;
 use cybermesh_proto::{ItemId, Kid};

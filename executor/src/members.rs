@@ -1,6 +1,6 @@
 //! Changes the validators and administrators, and quarantines validators that misbehave.
 //!
-//! See `docs/governance.md`, sections 3 to 5.
+//! See `docs/reference/governance.md`, sections 3 to 5.
 
 use cybermesh_proto::audit::{AuditEntry, Isolation};
 use cybermesh_proto::consensus::{Evidence, Validator, ValidatorSet};

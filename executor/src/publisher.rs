@@ -2,7 +2,7 @@
 //!
 //! Validators report how far they have verified each partition. The confirmed cursor is the highest sequence
 //! number that f+1 validators have reached. A chain without a bus has no publisher, and accepts only the reports
-//! of validators about their own audit logs. See `docs/governance.md`, sections 7 and 12.
+//! of validators about their own audit logs. See `docs/reference/governance.md`, sections 7 and 12.
 
 use cybermesh_proto::audit::{AuditEntry, NodeLog, SourceGap, Term};
 use cybermesh_proto::consensus::{LogState, OutboxHeads, RunEnd, RunReport, Validator, ValidatorSet};

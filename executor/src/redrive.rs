@@ -3,7 +3,7 @@
 //!
 //! Voters verified the operator's signature before the block was decided. This module verifies the proof and
 //! the embedded event, because no validator has checked the size or signatures of an event from a closed gap.
-//! See `docs/governance.md`, section 6.
+//! See `docs/reference/governance.md`, section 6.
 
 use cybermesh_proto::audit::{AuditEntry, AuditLeaf, SeqRange};
 use cybermesh_proto::consensus::{Decision, Item};

@@ -1,7 +1,7 @@
 //! Creates, lifts and expires rules, and applies operators' rule requests.
 //!
 //! Every change updates the rule's row and expiry, and produces an outbound record and an audit entry. See
-//! `docs/effects.md`, section 7.
+//! `docs/reference/effects.md`, section 7.
 
 use cybermesh_proto::access::ALL_TENANTS;
 use cybermesh_proto::audit::{AuditEntry, RuleChange};

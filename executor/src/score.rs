@@ -9,7 +9,7 @@
 //! weight remains as the *residue*.
 //!
 //! The caller passes the block time. Arithmetic saturates if parameters exceed the bounds in
-//! `docs/effects.md`, section 9.
+//! `docs/reference/effects.md`, section 9.
 
 use std::sync::Arc;
 

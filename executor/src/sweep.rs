@@ -3,7 +3,7 @@
 //!
 //! A cursor circles through the subjects in the order of their key hashes. A finding creates at most one
 //! subject and moves the cursor past two, so deletion outruns creation. A block makes one scan for all its
-//! findings, and looks at no subject twice. See `docs/effects.md`, section 4.
+//! findings, and looks at no subject twice. See `docs/reference/effects.md`, section 4.
 
 use cybermesh_proto::Digest;
 use cybermesh_proto::access::ALL_TENANTS;

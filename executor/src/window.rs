@@ -2,7 +2,7 @@
 //!
 //! Events may arrive out of order within [`SPAN`] numbers. Bitmaps exist only while the window has holes. The
 //! audit log records old holes, and the unused numbers that an advancing window closes. See
-//! `docs/effects.md`, section 3.
+//! `docs/reference/effects.md`, section 3.
 
 use cybermesh_proto::audit::{AuditEntry, SeqRange};
 use cybermesh_proto::{Count, ItemId, Kid};

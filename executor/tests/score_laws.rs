@@ -71,7 +71,7 @@ fn replay(history: &[Finding]) -> (ScoreRow, u64) {
     (record, now_ms)
 }
 
-/// A direct, unoptimized implementation of `docs/effects.md`, section 4.
+/// A direct, unoptimized implementation of `docs/reference/effects.md`, section 4.
 #[derive(Default)]
 struct Model {
     findings: Vec<(u8, usize, u16, u64, ReviewStatus)>,

@@ -2,7 +2,7 @@
 //!
 //! [`source`] (inbound) and [`relay`] (outbound) are pure state machines, and [`kafka`] drives them against a
 //! broker.
-//! `docs/bus.md` describes the threads and limits.
+//! `docs/concepts/bus.md` describes the threads and limits.
 //!
 //! # Guarantees
 //!

@@ -22,7 +22,7 @@
 //! `mempool.full` or `mempool.share`. A block with too many bytes, or with stale batches or batches of
 //! another epoch, gets `block.share`.
 //!
-//! **Limits** are declared beside the data that they bound. `docs/mempool.md` lists them.
+//! **Limits** are declared beside the data that they bound. `docs/internals/mempool.md` lists them.
 //!
 //! **After a crash** the machine reloads the stored batches, and tracks the items of its own batches
 //! again. Items that were in no stored batch, or only in an expired batch, are lost. Their submitters get no

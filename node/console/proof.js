@@ -15,7 +15,7 @@ const STAGE_TITLES = {
   validators: 'Validators',
   genesis: 'Genesis',
 };
-/** The step of `docs/wire.md` that decodes the receipt. */
+/** The step of `docs/reference/wire.md` that decodes the receipt. */
 const DECODE_STEP = 2;
 /** The step that checks the signatures of the producer, if the verifier has the producer's keys. */
 const PRODUCER_STEP = 13;

@@ -5,7 +5,7 @@
 
 /**
  * @typedef {object} Failure
- * @property {string} code A code of `docs/codes.md`, or `console.unreachable`, `console.reply`, `console.verifier`.
+ * @property {string} code A code of `docs/reference/codes.md`, or `console.unreachable`, `console.reply`, `console.verifier`.
  * @property {string} meaning
  * @property {string} remedy
  * @property {string} detail
@@ -132,7 +132,7 @@
  */
 
 /** @typedef {'passed'|'failed'|'not_reached'} StepState */
-/** @typedef {{step: number, name: string, state: StepState, code: string|null}} Step A step of `docs/wire.md`, 1 to 14. */
+/** @typedef {{step: number, name: string, state: StepState, code: string|null}} Step A step of `docs/reference/wire.md`, 1 to 14. */
 /** @typedef {'outcome'|'block'|'decision'|'certificate'|'validators'|'genesis'} StageName */
 /** @typedef {{stage: StageName, state: StepState, code: string|null}} Stage A group of steps. */
 /**

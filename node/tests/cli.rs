@@ -298,8 +298,11 @@ fn completions_are_printed_for_each_shell() {
 fn reference_is_current_and_man_pages_are_written() {
     let home = Home::new();
     let shown = String::from_utf8(home.run(&["man"]).stdout).unwrap();
-    let document = include_str!("../../docs/reference.md");
-    assert!(shown == document, "docs/reference.md is out of date: `make bless`, or `cybermesh man` into it");
+    let document = include_str!("../../docs/reference/commands.md");
+    assert!(
+        shown == document,
+        "docs/reference/commands.md is out of date: `make bless`, or `cybermesh man` into it"
+    );
     home.json(&["man", "--dir", "pages"]);
     let page = fs::read_to_string(home.path("pages/cybermesh-event-why.1")).unwrap();
     assert!(page.contains("CYBERMESH_NODE"), "{page}");

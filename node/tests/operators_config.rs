@@ -146,12 +146,12 @@ fn out_of_range_and_malformed_values_are_refused() {
 
 #[test]
 fn the_document_shows_every_setting_with_its_default() {
-    let document = include_str!("../../docs/configuration.md");
+    let document = include_str!("../../docs/reference/configuration.md");
     let shown = document.split("```toml\n").nth(1).and_then(|rest| rest.split("```").next()).unwrap();
     let example = Config::example();
     assert!(
         shown == example,
-        "docs/configuration.md is out of date; `cybermesh config example` prints:\n{example}"
+        "docs/reference/configuration.md is out of date; `cybermesh config example` prints:\n{example}"
     );
     // The example parses, and sets exactly the settings that have a default.
     let config = read(&example, &[], &[]).unwrap();

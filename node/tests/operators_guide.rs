@@ -1,4 +1,4 @@
-//! Runs the commands of `docs/cluster.md` as a reader would copy them, from `init` to a fifth validator.
+//! Runs the commands of `docs/operating/cluster.md` as a reader would copy them, from `init` to a fifth validator.
 
 use std::fs;
 use std::path::Path;
@@ -21,7 +21,7 @@ cybermesh validators --node node-1 || echo $? >anonymous.exit
 
 #[test]
 fn the_guide_leads_from_init_to_a_fifth_validator() {
-    let guide = include_str!("../../docs/cluster.md");
+    let guide = include_str!("../../docs/operating/cluster.md");
     let steps = &guide[guide.find("## 2. ").unwrap()..guide.find("## 6. ").unwrap()];
     let blocks: String =
         steps.split("```sh\n").skip(1).map(|rest| rest.split("```").next().unwrap()).collect();

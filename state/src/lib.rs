@@ -17,7 +17,7 @@
 //! **Dependencies.** This crate uses `cybermesh-proto`, `cybermesh-verify` and the executor's types. No other crate links
 //! RocksDB.
 //!
-//! `docs/storage.md` states the assumptions about the disk and lists every column family and key.
+//! `docs/internals/storage.md` states the assumptions about the disk and lists every column family and key.
 
 mod bytes;
 mod checksum;

@@ -27,7 +27,7 @@ def proven_rows(cluster: Cluster, height: int) -> dict:
 
 def _archived_rows(postgres: Postgres, name: str, height: int) -> list:
     """Runs the query that the documentation gives for height 5000."""
-    [query] = re.findall(r"```sql\n([^`]*5000[^`]*)```", (ROOT / "docs/postgres.md").read_text())
+    [query] = re.findall(r"```sql\n([^`]*5000[^`]*)```", (ROOT / "docs/reference/postgres.md").read_text())
     return sorted(postgres.query(name, query.replace("5000", str(height))))
 
 

@@ -245,7 +245,7 @@ def log(case) -> dict:
 
 
 def example(case) -> dict:
-    """Computes each hash by the formula that `docs/verify.md` gives for it."""
+    """Computes each hash by the formula that `docs/guides/verify.md` gives for it."""
     chain, data, row = hexes([case["chain"], case["receipt"], case["state_proof"]])
     verified = verify_receipt(data, chain)
     decoded, proof = decode_canonical(Receipt, data), decode_canonical(StateProof, row)

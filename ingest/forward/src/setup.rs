@@ -14,7 +14,7 @@ use crate::{EnvelopeSetting, Format, Route, SinkFiles, SinkSettings, parse_setti
 
 /// Maximum size of the configuration file and of a template, enough for thousands of rules.
 const CONFIG_BYTES_MAX: usize = 1024 * 1024;
-const REMEDY: &str = "correct the file of --config; docs/forward.md lists its keys";
+const REMEDY: &str = "correct the file of --config; docs/reference/forward.md lists its keys";
 
 /// Opens a key file, and may ask a person for its passphrase.
 pub type OpenKeys<'a> = &'a dyn Fn(&Path) -> Result<KeySet, Failure>;
@@ -57,7 +57,8 @@ pub fn route(
             if matches!(file.try_exists(), Ok(false)) {
                 let path = file.display();
                 let what = format!("sink {}: the `signing_key` {path} does not exist", settings.name);
-                let remedy = format!("run `cybermesh keys new {path} --role forwarder`; see docs/qsl.md");
+                let remedy =
+                    format!("run `cybermesh keys new {path} --role forwarder`; see docs/guides/qsl.md");
                 return Err(Failure::not_found(what).with_remedy(remedy));
             }
             let keys = open_keys(file)?;

@@ -38,4 +38,4 @@ pub use stream::{
 };
 
 /// The remedy for an invalid file. The remedy of the code applies to a node's settings.
-pub const CONFIG_REMEDY: &str = "correct the file of --config; docs/gateway.md lists its keys";
+pub const CONFIG_REMEDY: &str = "correct the file of --config; docs/reference/gateway.md lists its keys";

@@ -52,7 +52,7 @@ impl Stream {
 
 /// The maximum number of records in one transaction, and thus the most sequence numbers in use beyond the
 /// last checkpoint. The chain's window still advances immediately with four gaps of this size in one chunk
-/// (docs/effects.md, §3).
+/// (docs/reference/effects.md, §3).
 pub const TRANSACTION_RECORDS_MAX: u64 = 128;
 /// The prefix that identifies a checkpoint in the metadata of a committed offset.
 const PREFIX: &str = "cybermesh-gateway/1";

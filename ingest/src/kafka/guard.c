@@ -1,4 +1,4 @@
-/* Keeps a broker's numbers out of Rust enums that have no variant for them (docs/adr/0022).
+/* Keeps a broker's numbers out of Rust enums that have no variant for them (docs/internals/adr/0022).
  *
  * librdkafka passes any error code on. rdkafka-sys declares the code as an enum, so an unknown one is undefined behaviour.
  * The linker sends the calls below through this file, which replaces such a code by RD_KAFKA_RESP_ERR_UNKNOWN.

@@ -1,5 +1,5 @@
 //! `cybermesh gateway`: turns unsigned records from Kafka, Redis or HTTP into signed events, for detectors that
-//! cannot sign. See `docs/gateway.md`.
+//! cannot sign. See `docs/reference/gateway.md`.
 
 use std::path::{Path, PathBuf};
 
@@ -126,7 +126,7 @@ fn check(arguments: &Check) -> Result<Answer, Failure> {
     let record = Record { value: Some(value), time_ms: now_ms(), ..Record::default() };
     show(mapping, to, &record).map_err(|refusal| {
         Failure::refused(format!("the record maps to no event and would {refused}"), refusal)
-            .with_remedy("correct the record or the source's mapping; see docs/gateway.md")
+            .with_remedy("correct the record or the source's mapping; see docs/reference/gateway.md")
     })
 }
 

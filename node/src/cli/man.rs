@@ -80,7 +80,7 @@ impl SharedArguments {
     }
 }
 
-/// The text of `docs/reference.md`.
+/// The text of `docs/reference/commands.md`.
 fn document(program: &Command) -> String {
     let commands = with_names(program, "");
     let row = |(name, command): &(String, &Command)| {

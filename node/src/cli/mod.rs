@@ -85,7 +85,7 @@ enum Command {
     /// Continue a chain from a snapshot after the loss of a quorum.
     ///
     /// The first call writes the genesis of a new chain. A call with --install then moves each home to that
-    /// chain. docs/recovery.md lists all steps.
+    /// chain. docs/operating/recovery.md lists all steps.
     Recover(recover::Recover),
     /// Check whether a local node is ready.
     Health(health::Health),
@@ -146,7 +146,7 @@ enum Command {
     /// Number and sign events for programs without ML-DSA, on a Unix socket.
     ///
     /// A program posts an event file without `stream` and `seq` to /v1/sign, and receives the signed event.
-    /// docs/signer.md has an example.
+    /// docs/guides/signer.md has an example.
     Signer(Box<signer::Signer>),
     /// Measure the throughput and latency of the cluster.
     Bench(bench::Bench),

@@ -1,4 +1,4 @@
-//! `cybermesh signer`: numbers and signs events for programs without ML-DSA. See `docs/signer.md`.
+//! `cybermesh signer`: numbers and signs events for programs without ML-DSA. See `docs/guides/signer.md`.
 //!
 //! **Guarantees**: the signer signs only well-formed events of its own key and of the listed types, and logs each of
 //! them before it leaves. Two events never get the same sequence number, because each number is on disk before its

@@ -1,4 +1,4 @@
-//! The steps in which a receipt is verified, numbered as in `docs/wire.md`.
+//! The steps in which a receipt is verified, numbered as in `docs/reference/wire.md`.
 
 use cybermesh_proto::Code;
 

@@ -13,7 +13,7 @@
 //! can read. The data of a height never changes. A read that races with pruning returns
 //! [`StateError::Pruned`].
 //!
-//! `docs/storage.md` lists all column families and keys.
+//! `docs/internals/storage.md` lists all column families and keys.
 
 mod cache;
 mod changes;

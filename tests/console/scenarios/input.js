@@ -28,9 +28,9 @@ const readerToken = lazy(async () => {
   return readFileSync(join(cluster.folder, 'viewer.token'), 'utf8').trim();
 });
 
-/** Returns the problem document that a node sends for `code`, with the texts of docs/codes.md. */
+/** Returns the problem document that a node sends for `code`, with the texts of docs/reference/codes.md. */
 function problem(code, status) {
-  const table = readFileSync(new URL('../../../docs/codes.md', import.meta.url), 'utf8');
+  const table = readFileSync(new URL('../../../docs/reference/codes.md', import.meta.url), 'utf8');
   const [, , , , title, remedy] = table.split('\n').find((line) => line.includes(`| \`${code}\` |`)).split('|').map((cell) => cell.trim());
   return { code, status, title, remedy, detail: `a detail of ${code}` };
 }

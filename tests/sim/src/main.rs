@@ -113,7 +113,7 @@ enum Command {
     },
     /// Measure the messages, bytes, signatures and delays per decision.
     Costs {
-        /// Write docs/consensus-costs.md instead of printing the page.
+        /// Write docs/internals/consensus-costs.md instead of printing the page.
         #[arg(long)]
         write: bool,
     },

@@ -5,7 +5,7 @@ use std::fs;
 use crate::lexer::lex;
 use crate::tree::{assert_no_findings, files, root};
 
-/// Pairs of a `proto` type and the text that precedes its table or tuple in `docs/wire.md`.
+/// Pairs of a `proto` type and the text that precedes its table or tuple in `docs/reference/wire.md`.
 const LAYOUTS: &[(&str, &str)] = &[
     ("AdministratorSet", "| administrators |"),
     ("RecoveryRequest", "**recovery request**"),
@@ -97,7 +97,7 @@ fn documented_fields(text: &str) -> usize {
 
 #[test]
 fn the_wire_page_gives_each_message_as_many_fields_as_its_type() {
-    let (page, sources) = (read("docs/wire.md"), sources());
+    let (page, sources) = (read("docs/reference/wire.md"), sources());
     let mut findings = Vec::new();
     for (name, words) in LAYOUTS {
         let fields =
@@ -107,38 +107,38 @@ fn the_wire_page_gives_each_message_as_many_fields_as_its_type() {
             findings.push(format!("{name} has {fields} fields, the text behind {words} has {documented}"));
         }
     }
-    assert_no_findings(&findings, "Describe every field in docs/wire.md.");
+    assert_no_findings(&findings, "Describe every field in docs/reference/wire.md.");
 }
 
 #[test]
 fn the_wire_page_names_every_domain_and_message() {
     let (page, sources, domains) =
-        (read("docs/wire.md").to_lowercase(), sources(), read("proto/src/domain.rs"));
+        (read("docs/reference/wire.md").to_lowercase(), sources(), read("proto/src/domain.rs"));
     let domains =
         between(&domains, "= \"cybermesh/", "\"").into_iter().map(|name| format!("| `cybermesh/{name}` |"));
     let names = between(&sources, "const NAME: &'static str = \"", "\"");
     // The page defines a statement together with the message that signs it.
     let messages = names.iter().map(|name| format!("**{}**", name.trim_end_matches(" statement")));
     let missing: Vec<_> = domains.chain(messages).filter(|words| !page.contains(words)).collect();
-    assert_no_findings(&missing, "Define it in docs/wire.md.");
+    assert_no_findings(&missing, "Define it in docs/reference/wire.md.");
 }
 
 #[test]
 fn the_verifier_page_names_every_suite() {
-    let page = read("docs/verify.md");
+    let page = read("docs/guides/verify.md");
     let suite = |path: &str| format!("`{}`", between(path, "vectors/", ".json")[0]);
     let paths = files("proto/vectors", ".json").into_iter().map(|file| file.path);
     let missing: Vec<_> = paths.filter(|path| !page.contains(&suite(path))).collect();
-    assert_no_findings(&missing, "Give it a step in docs/verify.md.");
+    assert_no_findings(&missing, "Give it a step in docs/guides/verify.md.");
 }
 
 #[test]
 fn the_worked_example_has_the_hashes_of_its_vector() {
-    let (page, vector) = (read("docs/verify.md"), read("proto/vectors/example.json"));
+    let (page, vector) = (read("docs/guides/verify.md"), read("proto/vectors/example.json"));
     let steps = between(&vector, "[\"", "\"]").into_iter().map(|step| step.split_once("\",\"").unwrap());
     let lines = steps.map(|(name, hash)| format!("{name:15} {hash}"));
     let missing: Vec<_> = lines.filter(|line| !page.contains(line)).collect();
-    assert_no_findings(&missing, "Copy these lines into docs/verify.md.");
+    assert_no_findings(&missing, "Copy these lines into docs/guides/verify.md.");
 }
 
 #[test]
@@ -153,9 +153,9 @@ fn the_index_lists_every_document_and_decision() {
 /// A link to a Rust file may be followed by names in backticks, up to the next link or table cell.
 #[test]
 fn the_architecture_page_names_items_that_their_files_define() {
-    let page = read("docs/architecture.md");
+    let page = read("docs/internals/architecture.md");
     let mut findings = Vec::new();
-    for link in page.split("](../").skip(1) {
+    for link in page.split("](../../").skip(1) {
         let (path, after) = link.split_once(')').unwrap();
         let names = after.split(['[', '|', '\n']).next().unwrap();
         for name in names.split('`').skip(1).step_by(2) {
@@ -169,5 +169,5 @@ fn the_architecture_page_names_items_that_their_files_define() {
             }
         }
     }
-    assert_no_findings(&findings, "Update docs/architecture.md.");
+    assert_no_findings(&findings, "Update docs/internals/architecture.md.");
 }

@@ -189,7 +189,7 @@ fn findings(file: &File) -> Vec<String> {
     // Line 0 stands for the name of the file.
     for (number, line) in [(0, file.path.as_str())].into_iter().chain(file.lines()) {
         // The last section of this document lists the old names of settings.
-        if file.path == "docs/configuration.md" && line == "## Renamed settings" {
+        if file.path == "docs/reference/configuration.md" && line == "## Renamed settings" {
             break;
         }
         for word in words(line) {
@@ -211,7 +211,7 @@ fn no_replaced_name_is_left() {
     let files = files("", "");
     let findings: Vec<_> =
         files.iter().filter(|file| !EXEMPT.contains(&file.path.as_str())).flat_map(findings).collect();
-    assert_no_findings(&findings, "Use the words of the glossary in docs/architecture.md.");
+    assert_no_findings(&findings, "Use the words of the glossary in docs/internals/architecture.md.");
 }
 
 #[test]

@@ -131,7 +131,7 @@ fn every_sentence_names_its_subject() {
     let findings: Vec<_> = files("", "").iter().flat_map(findings).collect();
     assert_no_findings(
         &findings,
-        "Start the sentence with a noun, for example from the glossary in docs/architecture.md.",
+        "Start the sentence with a noun, for example from the glossary in docs/internals/architecture.md.",
     );
 }
 

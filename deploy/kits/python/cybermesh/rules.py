@@ -34,7 +34,7 @@ from .state import StateProof, check_state
 from .tokens import token_headers
 
 POLICY = "control.policy.v1"
-# Keys of the state (docs/state.md): the prefix of all rules, and the newest numbers of the topic of rules.
+# Keys of the state (docs/reference/state.md): the prefix of all rules, and the newest numbers of the topic of rules.
 RULES_PREFIX, HEADS_KEY = bytes([11, 1]), bytes([17, 1, 0, 6])
 AUTOMATIC = 1
 # The number of old offsets to read. These offsets include a commits record, which reveals a lagging node.

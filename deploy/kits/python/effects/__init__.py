@@ -1,5 +1,5 @@
-"""A simple, slow reference implementation of `docs/effects.md`, written from that page alone.
+"""A simple, slow reference implementation of `docs/reference/effects.md`, written from that page alone.
 
 `State` applies events, and `compare` finds differences from an executor trace. Section numbers refer to that page.
-`rights` implements the roles and principals of `docs/governance.md`.
+`rights` implements the roles and principals of `docs/reference/governance.md`.
 """

@@ -1,4 +1,4 @@
-//! The two threads that connect the engine to Apache Kafka. `docs/bus.md` describes the protocol.
+//! The two threads that connect the engine to Apache Kafka. `docs/concepts/bus.md` describes the protocol.
 //!
 //! ```text
 //!   ai.*      ─▶ inbound thread  ─▶ engine: events, and positions to store with the next block

@@ -8,11 +8,11 @@ use cybermesh_service::SetupError;
 
 use super::value::Origin;
 
-/// Pairs of old and new names. `docs/configuration.md` has the same table.
+/// Pairs of old and new names. `docs/reference/configuration.md` has the same table.
 const RENAMED: &[(&str, &str)] = &[("core.clerks", "core.workers")];
 
 /// Variables that look like settings but have no direct counterpart, with their replacements. A final `*` stands
-/// for any ending. `docs/configuration.md` has the same table.
+/// for any ending. `docs/reference/configuration.md` has the same table.
 const REPLACED: &[(&str, &str)] = &[
     ("P2P_LISTEN_PORT", "set `network.listen`"),
     ("P2P_TOPICS", "the protocol fixes the topics, and `chain.genesis` separates the chains"),
@@ -90,7 +90,7 @@ mod tests {
 
     #[test]
     fn every_new_name_is_a_setting_and_is_documented() {
-        let document = include_str!("../../../../docs/configuration.md");
+        let document = include_str!("../../../../docs/reference/configuration.md");
         let exists = |name| KEYS.iter().any(|key| key.name == name);
         for &(old, new) in RENAMED {
             assert!(exists(new) && !exists(old), "{old}, {new}");

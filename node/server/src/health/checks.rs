@@ -107,7 +107,7 @@ pub(super) fn node(status: &Status) -> Check {
             Check::failed("node", format!("waiting: {reason}"), remedy, STATUS)
         }
         NodeState::Halted(reason) => {
-            let remedy = "see docs/node.md for the causes of a halt";
+            let remedy = "see docs/operating/node.md for the causes of a halt";
             Check::failed("node", format!("halted: {reason}"), remedy, DEBUG_BUNDLE)
         }
     }
@@ -121,8 +121,10 @@ pub(super) fn link(peer: PeerState) -> Check {
         return Check::passed(&name, "linked");
     }
     let seen = if peer.last_error.is_empty() { "no link yet" } else { peer.last_error.as_str() };
-    let remedy =
-        format!("start {}, or run `cybermesh doctor` there; docs/codes.md explains codes", peer.name);
+    let remedy = format!(
+        "start {}, or run `cybermesh doctor` there; docs/reference/codes.md explains codes",
+        peer.name
+    );
     Check::warning(&name, seen, &remedy, PEERS)
 }
 

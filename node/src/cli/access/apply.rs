@@ -92,7 +92,7 @@ impl Wanted {
     fn from_yaml(bytes: &[u8]) -> Result<Self, Failure> {
         let file: RightsFile = serde_saphyr::from_slice(bytes).map_err(|error| {
             let what = format!("invalid file of rights: {}", error.without_snippet());
-            Failure::usage(what, "see the example in docs/access.md")
+            Failure::usage(what, "see the example in docs/operating/access.md")
         })?;
         let mut wanted = Self::default();
         for (name, role) in &file.roles {
@@ -231,7 +231,7 @@ mod tests {
 
     #[test]
     fn example_of_the_guide_is_read_with_all_limits() {
-        let guide = include_str!("../../../../docs/access.md");
+        let guide = include_str!("../../../../docs/operating/access.md");
         let example = guide.split("```yaml").nth(1).unwrap().split("```").next().unwrap();
         let wanted = Wanted::from_yaml(example.as_bytes()).unwrap();
         assert_eq!(parents(&wanted.roles["hunter"]), ["watcher"]);

@@ -1,4 +1,4 @@
-//! `cybermesh auth` and `cybermesh authz`: credentials, roles and grants. See `docs/access.md`.
+//! `cybermesh auth` and `cybermesh authz`: credentials, roles and grants. See `docs/operating/access.md`.
 //!
 //! The commands read proven rows, which needs the permission `audit`. A change is a governance transaction that
 //! names the revision of the row that the command has read, so two concurrent changes never overwrite each other.

@@ -132,7 +132,7 @@ async fn refuse_repair(cluster: &mut TestCluster) -> Result<(), TestError> {
 pub(crate) fn damage(cluster: &TestCluster, index: usize, families: &[Family]) -> Result<(), TestError> {
     let data = data(cluster, index);
     for (store, family) in families {
-        // No later block reads or overwrites the chosen rows. docs/storage.md explains the keys.
+        // No later block reads or overwrites the chosen rows. docs/internals/storage.md explains the keys.
         let from: &[u8] = match *family {
             // Space 6 lists the public keys that were ever used.
             "rows" => &[1, 6],

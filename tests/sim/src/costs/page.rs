@@ -5,7 +5,7 @@ use cybermesh_proto::limits::HYBRID_VALIDATORS_MAX;
 use super::{DELAY_US, Measured, Situation, Times};
 
 /// The path of the page, relative to the repository root.
-pub const PATH: &str = "docs/consensus-costs.md";
+pub const PATH: &str = "docs/internals/consensus-costs.md";
 
 const HEAD: &str = "\
 <!-- `make costs` generates this page and overwrites manual changes. -->

@@ -1,4 +1,4 @@
--- The tables of the archive. docs/postgres.md explains each column.
+-- The tables of the archive. docs/reference/postgres.md explains each column.
 -- The forwarder runs each file of this folder once, in order and in one transaction. A change needs a new file.
 
 CREATE TABLE blocks (

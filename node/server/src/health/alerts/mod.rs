@@ -303,7 +303,8 @@ impl Alerts {
         } else {
             return Some(Check::passed(alert.check, seen));
         };
-        let remedy = format!("{}; see docs/runbooks.md#{}", alert.remedy, alert.name.to_lowercase());
+        let remedy =
+            format!("{}; see docs/operating/runbooks.md#{}", alert.remedy, alert.name.to_lowercase());
         Some(Check { state, ..Check::warning(alert.check, seen, &remedy, alert.command) })
     }
 }
