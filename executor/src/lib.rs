@@ -57,7 +57,7 @@
 //! | [`block`], `decoded`, `context`, [`applied`] | the entry point, with its input, working state and result |
 //! | `event`, [`window`], `marks` | the checks of an event, and replay protection |
 //! | `finding`, [`score`], [`subject`], `sweep` | findings, verdicts and scores, and the deletion of old subjects |
-//! | `rule`, [`protected`] | rules, and the subjects that no rule may deny |
+//! | `rule`, [`winner`], [`protected`] | rules, which of them wins, and the subjects that no rule may deny |
 //! | `governance`, [`registry`], `members`, `access` | changes of keys, administrators, validators and rights |
 //! | [`redrive`] | retries of rejected events |
 //! | [`outbound`], [`publisher`] | outbound records, and the validator that publishes them |
@@ -107,6 +107,7 @@ mod sweep;
 pub mod tree;
 pub mod view;
 pub mod window;
+pub mod winner;
 
 pub use context::{administrators_at, is_executing_item};
 pub use marks::is_used_by;

@@ -72,5 +72,6 @@ export function reportedSubject({ kind, value, scope, score, parameters, rules }
     rules: rules.flatMap(reportedRules),
     effective: null,
     exceptions: [],
+    agreeing: [],
   };
 }

@@ -11,23 +11,13 @@ import { eventLink, href } from './routes.js';
 
 /** @import { Point } from './charts.js' */
 /** @import { Content } from './dom.js' */
-/** @import { Finding, Rule, Subject } from './types.js' */
+/** @import { Finding, Subject } from './types.js' */
 /** @import { View } from './view.js' */
 
 const CAVEAT = 'That no other rule applies is reported by the node, without proof.';
 const FINDING_COLUMNS = ['Time', 'Finding', 'Severity', 'Producer', 'Tenant', 'Weight now'];
 const STATES = { deny: 'blocked', quarantine: 'in quarantine', allow: 'allowed' };
 const VERDICTS = { none: null, confirmed: 'confirmed', refuted: 'refuted', false_positive: 'false positive' };
-
-/**
- * Returns the tenants for which a rule of their own wins with the action of `effective`.
- * @param {Subject} subject @param {Rule} effective
- */
-function agreeingTenants({ rules, exceptions, now_ms }, effective) {
-  const agrees = (/** @type {Rule} */ rule) =>
-    rule.action === effective.action && rule.expires_at_ms > now_ms && exceptions.every((one) => one.scope !== rule.scope);
-  return [...new Set(rules.filter(agrees).map((rule) => rule.scope))].sort();
-}
 
 /** Returns the conclusion and the sentences below it. @param {Subject} subject @param {string | null} tenant @returns {[Content, Content]} */
 function conclusion(subject, tenant) {
@@ -40,7 +30,7 @@ function conclusion(subject, tenant) {
   if (!effective) return [[name, ' is not blocked', oneTenant && [' for tenant ', quoted(oneTenant)], '.'], null];
   const wider = effective.kind !== kind || effective.value !== value;
   const others = exceptions.map((rule) => `The subject is ${STATES[rule.action]} for ${scopeName(rule.scope)}. `);
-  const tenants = oneTenant || effective.scope === '*' ? [] : agreeingTenants(subject, effective);
+  const tenants = effective.scope === '*' ? [] : subject.agreeing;
   if (tenants.length > 1) {
     return [[name, ` is ${STATES[effective.action]} for tenants ${listed(tenants)}.`], [others, 'Each tenant has its own rule, with its own end.']];
   }

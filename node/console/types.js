@@ -250,6 +250,7 @@
  * @property {Rule|null} effective The winning rule for the requested tenant. Without a tenant, the winning rule for all
  *   tenants, or else the strongest rule of any tenant. Without a verifier, null means unknown if there are rules.
  * @property {Rule[]} exceptions The rules with another action that beat `effective` for their own tenant.
+ * @property {string[]} agreeing The tenants for which a rule of their own wins with the action of `effective`.
  */
 
 // The answers below are reported by the node, without proof.

@@ -14,11 +14,12 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey,
 from cybermesh import ed25519, hashes, mldsa, trees
 from cybermesh.event_json import event_from_fields
 from cybermesh.keyring import from_seeds
-from cybermesh.messages import EVENT
+from cybermesh.messages import EVENT, POLICY_RULE, SUBJECT
 from cybermesh.protobuf import encode
 from cybermesh.refusal import Refusal
 from cybermesh.streams import follow_stream
 from cybermesh.tokens import token_headers
+from cybermesh.winner import ranked
 
 # RFC 8032, section 7.1: secret key, public key, message, signature.
 RFC_8032 = [
@@ -49,6 +50,7 @@ RFC_8032 = [
 def failures():
     """Yields the name of each check with its failure, or None."""
     yield from _event_files()
+    yield from _winners()
     for number, vector in enumerate(RFC_8032, 1):
         yield f"RFC 8032 test {number}", _rfc_8032(*(bytes.fromhex(part) for part in vector))
     for number in range(8):
@@ -229,6 +231,20 @@ def _key_set():
         mldsa.is_valid(3, keys.bundle.key(3), b"message", second),
     ]
     return None if all(both) else "a signature of the hybrid key set is invalid"
+
+
+def _winners():
+    """Runs the cases that also test the executor's ranking of rules."""
+    root = next(folder for folder in Path(__file__).resolve().parents if (folder / "Cargo.lock").exists())
+    vectors = json.loads((root / "executor/tests/winner.json").read_text(encoding="utf-8"))
+    for case in vectors["cases"]:
+        rules = [_rule(**vectors["base"] | changes) for changes in case["rules"]]
+        found = [rules.index(rule) for rule in ranked(rules, case["tenant"], vectors["now_ms"])]
+        yield case["name"], None if found == case["ranked"] else f"found {found}"
+
+
+def _rule(kind: str, value: str, **fields):
+    return POLICY_RULE.new(subject=SUBJECT.new(kind=kind, value=value), **fields)
 
 
 def _event_files():

@@ -62,16 +62,6 @@ numbered! {
 }
 
 impl RuleAction {
-    /// Ranks the actions of rules with equal priority. The highest rank wins.
-    #[must_use]
-    pub const fn precedence(self) -> u8 {
-        match self {
-            Self::Deny => 3,
-            Self::Quarantine => 2,
-            Self::Allow => 1,
-        }
-    }
-
     /// Returns the action's display name.
     #[must_use]
     pub const fn name(self) -> &'static str {
@@ -94,7 +84,7 @@ pub struct RuleRow {
     pub action: RuleAction,
     /// The tenant for which the rule applies, or `*` for all tenants.
     pub scope: Text<NAME_BYTES_MAX>,
-    /// The priority. The rule with the higher priority wins.
+    /// The priority, by which [`crate::winner::ranked`] orders rules first.
     pub priority: u16,
     /// The creation time, in ms.
     pub made_ms: u64,

@@ -9,6 +9,7 @@ use clap::{Args, ValueEnum};
 use cybermesh_client::{Client, Cluster};
 use cybermesh_executor::rows::{Origin, RuleAction, keys};
 use cybermesh_executor::subject::Subject;
+use cybermesh_executor::winner::overrides;
 use cybermesh_proto::Code;
 use cybermesh_proto::consensus::ItemKind;
 use cybermesh_proto::message::pb::event::v1::{Event, RuleRequest};
@@ -135,8 +136,7 @@ pub(super) fn create(arguments: &Create, action: RuleAction) -> Result<Answer, F
             format_duration(*ttl)
         );
         let stronger = strongest(&mut sender.client, &subject, &payload.scope, |rule| {
-            rule.action != action
-                && (u32::from(rule.priority), rule.action.precedence()) > (*priority, action.precedence())
+            overrides(rule, *priority, action)
         })
         .await;
         let answer = sender.send(rule_event(event_type, &subject, &payload)?, done).await?;

@@ -1,9 +1,11 @@
-//! Parses the subject of a `rule` command, and decodes, ranks and formats rules.
+//! Parses the subject of a `rule` command, and decodes and formats rules.
 
 use clap::Args;
 use cybermesh_client::Client;
 use cybermesh_executor::rows::{Origin, RuleRow, decode};
 use cybermesh_executor::subject::Subject;
+use cybermesh_executor::winner::ranked;
+use cybermesh_proto::access::ALL_TENANTS;
 use cybermesh_proto::state_proof::StateProof;
 use cybermesh_proto::{Code, Refusal};
 use cybermesh_service::Failure;
@@ -52,16 +54,16 @@ pub(super) async fn strongest(
     scope: &str,
     wanted: impl Fn(&RuleRow) -> bool,
 ) -> Option<String> {
-    let (_, rows) = client.rules(subject).await.ok()?;
-    let rules = rows.iter().filter_map(|row| rule(row).ok());
-    let rules =
-        rules.filter(|rule| (scope == "*" || ["*", scope].contains(&rule.scope.as_str())) && wanted(rule));
-    let rule = rules.max_by_key(|rule| (rule.priority, rule.action.precedence()))?;
+    let (decision, rows) = client.rules(subject).await.ok()?;
+    let rules: Vec<_> = rows.iter().filter_map(|row| rule(row).ok()).filter(wanted).collect();
+    // The scope `*` meets the rules of every tenant.
+    let tenant = if scope == ALL_TENANTS { None } else { Some(scope) };
+    let rule = *ranked(&rules, tenant, decision.time_us.get() / 1000).first()?;
     let scope_label = scope_label(rule.scope.as_str());
     Some(format!(
         "{} {}, for {scope_label}, priority {}",
         rule.action.name(),
-        subject_label(&rule),
+        subject_label(rule),
         rule.priority
     ))
 }

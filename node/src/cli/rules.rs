@@ -6,6 +6,7 @@ use cybermesh_executor::protected::Protected;
 use cybermesh_executor::rows::{Origin, RuleAction, RuleRow, Space, keys};
 use cybermesh_executor::score::Corroboration;
 use cybermesh_executor::subject::Subject;
+use cybermesh_executor::winner::ranked;
 use cybermesh_proto::access::ALL_TENANTS;
 use cybermesh_proto::consensus::Decision;
 use cybermesh_proto::{Code, ItemId, Refusal};
@@ -94,13 +95,13 @@ fn explain_subject(explain: &Explain) -> Result<Answer, Failure> {
     block_on(async {
         let mut client = cluster.client().await?;
         let (decision, rows) = client.rules(&subject).await?;
-        let mut rules = rows.iter().map(rule).collect::<Result<Vec<_>, _>>()?;
-        rules.retain(|rule| binds(rule, explain));
-        rules.sort_by_key(|rule| std::cmp::Reverse((rule.priority, rule.action.precedence())));
+        let matching = rows.iter().map(rule).collect::<Result<Vec<_>, _>>()?;
+        let now_ms = decision.time_us.get() / 1000;
+        let rules = ranked(&matching, explain.tenant.as_deref(), now_ms);
         // The scores are read at the same height as the rules.
         let scores = scores(&mut client, &subject, explain.tenant.as_deref(), decision.height.get()).await?;
         let named = format!("{kind} {value}");
-        let Some(first) = rules.first() else {
+        let Some(&first) = rules.first() else {
             return explain_no_rule(&mut client, explain, &subject, &decision, &scores).await;
         };
         let effect = match first.action {
@@ -109,7 +110,7 @@ fn explain_subject(explain: &Explain) -> Result<Answer, Failure> {
             RuleAction::Quarantine => "is in quarantine",
         };
         let mut result = format!("{named} {effect}");
-        let differs = |rule: &RuleRow| rule.scope != first.scope && rule.action != first.action;
+        let differs = |rule: &&RuleRow| rule.scope != first.scope && rule.action != first.action;
         if explain.tenant.is_none() && first.scope.as_str() != "*" && rules.iter().any(differs) {
             let tenant = first.scope.as_str();
             result = format!("{result} for tenant {tenant}; ask about another tenant with --tenant");
@@ -127,7 +128,7 @@ fn explain_subject(explain: &Explain) -> Result<Answer, Failure> {
             .field("made by", creator(first))
             .field("reason", reason(first))
             .field_as("since", utc_from_ms(first.made_ms), first.made_ms)
-            .field_as("until", until(first, decision.time_us.get() / 1000), first.expires_ms);
+            .field_as("until", until(first, now_ms), first.expires_ms);
         let score = score_behind(first, &scores);
         if let Some(score) = score {
             answer = with_score(answer, score);
@@ -139,7 +140,7 @@ fn explain_subject(explain: &Explain) -> Result<Answer, Failure> {
         let events = events(&mut client, first, score).await?;
         let columns = ["event", "type", "severity", "producer", "decided at", "verdict"];
         let answer = answer.field("proven", as_of(&decision)).table("rests on", &columns, events);
-        let others = rules.iter().skip(1).map(line).collect();
+        let others = rules.into_iter().skip(1).map(line).collect();
         Ok(answer.table(
             "weaker rules",
             &["subject", "action", "for", "priority", "made by", "until", "reason"],
@@ -171,17 +172,22 @@ async fn explain_no_rule(
 ) -> Result<Answer, Failure> {
     // An automatic rule keeps its score in the state, so a tenant without a score has no such rule.
     let tenants = scores.iter().filter(|score| score.exists() && score.scope != ALL_TENANTS);
+    let now_ms = decision.time_us.get() / 1000;
     let mut binds_another = false;
     for scope in tenants.map(|score| score.scope.as_str()).chain([ALL_TENANTS]) {
         let proof = match client.row(keys::automatic_rule(subject, scope), decision.height.get()).await {
             Err(error) if error.is_denial() => continue,
             row => row?.proof,
         };
-        if proof.value.is_some() && binds(&rule(&proof)?, explain) {
+        if proof.value.is_none() {
+            continue;
+        }
+        let automatic = rule(&proof)?;
+        if !ranked([&automatic], explain.tenant.as_deref(), now_ms).is_empty() {
             let refusal = Refusal::new(Code::ApiArgument, "the list of rules omits the automatic rule");
             return Err(ClientError::InvalidReply { node: client.name().to_owned(), refusal }.into());
         }
-        binds_another |= proof.value.is_some();
+        binds_another |= !ranked([&automatic], None, now_ms).is_empty();
     }
     let score = scores.iter().find(|score| score.is_in_use());
     let because = if binds_another {
@@ -238,12 +244,6 @@ fn support(score: &Score) -> String {
     } else {
         producers
     }
-}
-
-/// Returns whether a rule applies to the tenant of `--tenant`. Without that option, every rule applies.
-fn binds(rule: &RuleRow, explain: &Explain) -> bool {
-    let scope = rule.scope.as_str();
-    scope == "*" || explain.tenant.as_ref().is_none_or(|tenant| tenant == scope)
 }
 
 /// Returns a table row for each supporting event of a rule, after verifying the event's receipt.

@@ -1,7 +1,10 @@
 //! Verifies lists of rules, and finds the rule that wins.
 
+use std::collections::BTreeSet;
+
 use cybermesh_executor::rows::{Origin, RuleAction, RuleRow, Space, keys};
 use cybermesh_executor::subject::Subject;
+use cybermesh_executor::winner::ranked;
 use cybermesh_proto::Refusal;
 use cybermesh_proto::access::ALL_TENANTS;
 use cybermesh_proto::message::pb::control::v1::PolicyRule;
@@ -52,28 +55,36 @@ fn decode(rows: &[StateProof]) -> Result<Vec<RuleRow>, Refusal> {
     rows.iter().filter_map(|row| decode_row(row).transpose()).collect()
 }
 
-/// Returns the rule that wins for `tenant`. Without a tenant, the function returns the rule that wins for all
-/// tenants or else the strongest rule, and also the rules that override it for one tenant.
-pub(crate) fn effective<'a>(
-    rules: &'a [RuleRow],
-    tenant: Option<&str>,
-    now_ms: u64,
-) -> (Option<&'a RuleRow>, Vec<&'a RuleRow>) {
-    let rank = |rule: &&RuleRow| (rule.priority, rule.action.precedence(), rule.expires_ms);
-    // The executor removes a limited number of expired rules in each block.
-    let active = || rules.iter().filter(move |rule| rule.expires_ms > now_ms);
-    let winner = |tenant: &str| {
-        active().filter(|rule| [ALL_TENANTS, tenant].contains(&rule.scope.as_str())).max_by_key(rank)
-    };
-    if let Some(tenant) = tenant.filter(|tenant| *tenant != ALL_TENANTS) {
-        return (winner(tenant), Vec::new());
+/// The winners among the rules that match a subject.
+#[derive(Default, PartialEq, Debug)]
+pub(crate) struct Winners<'a> {
+    /// The winner for the requested tenant. Without a tenant, the winner for all tenants, or else the strongest rule.
+    pub(crate) effective: Option<&'a RuleRow>,
+    /// The tenants' own winners with another action. The list is empty if a tenant was requested.
+    pub(crate) exceptions: Vec<&'a RuleRow>,
+    /// The tenants whose own winner has the action of `effective`, sorted. The list is empty if a tenant was requested.
+    pub(crate) agreeing: Vec<&'a str>,
+}
+
+/// Finds the winner for `tenant`, or the winners for all tenants.
+pub(crate) fn winners<'a>(rules: &'a [RuleRow], tenant: Option<&str>, now_ms: u64) -> Winners<'a> {
+    let winner = |tenant: Option<&str>| ranked(rules, tenant, now_ms).first().copied();
+    if tenant.is_some_and(|tenant| tenant != ALL_TENANTS) {
+        return Winners { effective: winner(tenant), ..Winners::default() };
     }
-    let Some(general) = winner(ALL_TENANTS).or_else(|| active().max_by_key(rank)) else {
-        return (None, Vec::new());
+    let Some(general) = winner(Some(ALL_TENANTS)).or_else(|| winner(None)) else {
+        return Winners::default();
     };
-    let overrides =
-        |rule: &&RuleRow| rule.action != general.action && winner(rule.scope.as_str()) == Some(rule);
-    (Some(general), active().filter(overrides).collect())
+    let mut winners = Winners { effective: Some(general), ..Winners::default() };
+    let scopes: BTreeSet<_> = rules.iter().map(|rule| rule.scope.as_str()).collect();
+    for scope in scopes.into_iter().filter(|scope| *scope != ALL_TENANTS) {
+        match winner(Some(scope)) {
+            Some(own) if own.action != general.action => winners.exceptions.push(own),
+            Some(own) if own.scope.as_str() == scope => winners.agreeing.push(scope),
+            _ => {}
+        }
+    }
+    winners
 }
 
 pub(crate) fn view(rule: &RuleRow) -> Value {
@@ -144,10 +155,13 @@ mod tests {
             rule(RuleAction::Allow, "globex", 99, 20),
             rule(RuleAction::Allow, "*", 999, 10),
         ];
-        assert_eq!(effective(&rules, None, 10), (Some(&rules[0]), vec![&rules[2]]));
-        assert_eq!(effective(&rules, Some("acme"), 10).0, Some(&rules[2]));
-        assert_eq!(effective(&rules, Some("globex"), 10).0, Some(&rules[0]));
-        assert_eq!(effective(&rules[2..4], Some("initech"), 10).0, None);
-        assert_eq!(effective(&rules[2..4], None, 10).0, Some(&rules[2]));
+        let all = Winners { effective: Some(&rules[0]), exceptions: vec![&rules[2]], agreeing: Vec::new() };
+        assert_eq!(winners(&rules, None, 10), all);
+        assert_eq!(winners(&rules, Some("acme"), 10).effective, Some(&rules[2]));
+        assert_eq!(winners(&rules, Some("globex"), 10).effective, Some(&rules[0]));
+        assert_eq!(winners(&rules[2..4], Some("initech"), 10).effective, None);
+        let own =
+            Winners { effective: Some(&rules[2]), exceptions: Vec::new(), agreeing: vec!["acme", "globex"] };
+        assert_eq!(winners(&rules[2..4], None, 10), own);
     }
 }

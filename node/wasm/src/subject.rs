@@ -40,7 +40,7 @@ pub(crate) fn subject(follower: &mut Follower, request: Fields<'_>) -> Result<Va
 
     let now_ms = views::time_ms(&decision);
     let half_life_ms = parameters.half_life_ms;
-    let (effective, exceptions) = rules::effective(&rules, request.optional_text("tenant"), now_ms);
+    let winners = rules::winners(&rules, request.optional_text("tenant"), now_ms);
     let corroboration = row.corroboration(now_ms, half_life_ms, parameters.corroboration_floor);
     let point = |(time_ms, score_bp)| object!({ "time_ms": time_ms, "score_bp": score_bp });
     let value = object!({
@@ -67,8 +67,9 @@ pub(crate) fn subject(follower: &mut Follower, request: Fields<'_>) -> Result<Va
         "findings": findings(&row, now_ms, half_life_ms),
         "folded": row.folded,
         "rules": rules.iter().map(rules::view).collect::<Value>(),
-        "effective": effective.map(rules::view),
-        "exceptions": exceptions.into_iter().map(rules::view).collect::<Value>(),
+        "effective": winners.effective.map(rules::view),
+        "exceptions": winners.exceptions.into_iter().map(rules::view).collect::<Value>(),
+        "agreeing": winners.agreeing,
     });
     Ok(views::proven(&decision, value))
 }

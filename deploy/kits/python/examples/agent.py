@@ -13,8 +13,8 @@ from ipaddress import ip_network
 from pathlib import Path
 
 from cybermesh.rules import follow_rules
+from cybermesh.winner import DENY, ranked
 
-DENY, STRENGTH = 1, {1: 3, 3: 2, 2: 1}  # At equal priority, deny beats quarantine, which beats allow.
 parser = argparse.ArgumentParser(description=__doc__)
 for name in ("broker", "genesis", "genesis_hash", "tenant", "out"):
     parser.add_argument(name)
@@ -35,9 +35,8 @@ if options.tls:
 trust = Path(options.genesis).read_bytes(), bytes.fromhex(options.genesis_hash)
 out, written = options.out, None
 for rules in follow_rules({"bootstrap.servers": options.broker}, *trust, options.nodes, tls, token):
-    mine = [one for one in rules if one.subject.kind in ("ip", "cidr") and one.scope in (options.tenant, "*")]
-    mine = [one for one in mine if one.expires_at_ms > time.time() * 1000]
-    mine.sort(key=lambda one: (one.priority, STRENGTH[one.action]))
+    addresses = [rule for rule in rules if rule.subject.kind in ("ip", "cidr")]
+    mine = reversed(ranked(addresses, options.tenant, time.time() * 1000))
     networks = set()
     for one in mine:  # Rules apply weakest first, so a stronger rule of another action removes its addresses.
         subject = ip_network(one.subject.value)

@@ -1,0 +1,53 @@
+//! Tests which rule wins, with the cases that also test the Python kit.
+#![allow(clippy::unwrap_used, missing_docs)]
+
+use cybermesh_executor::rows::{Origin, RuleAction, RuleRow};
+use cybermesh_executor::subject::Subject;
+use cybermesh_executor::winner::{overrides, ranked};
+use cybermesh_proto::wire::{Blob, List, Text};
+use serde_json::Value;
+
+fn rule(base: &Value, changes: &Value) -> RuleRow {
+    let field = |name: &str| changes.get(name).unwrap_or(&base[name]);
+    let text = |name| field(name).as_str().unwrap();
+    let number = |name| field(name).as_u64().unwrap();
+    RuleRow {
+        subject: Subject::parse(text("kind"), text("value")).unwrap(),
+        origin: if field("automatic") == true { Origin::Automatic } else { Origin::Requested },
+        action: RuleAction::try_from(u8::try_from(number("action")).unwrap()).unwrap(),
+        scope: Text::new(text("scope")).unwrap(),
+        priority: number("priority").try_into().unwrap(),
+        made_ms: 0,
+        expires_ms: number("expires_at_ms"),
+        reason: Blob::default(),
+        rests_on: List::default(),
+        by: None,
+    }
+}
+
+fn vectors() -> Value {
+    serde_json::from_str(include_str!("winner.json")).unwrap()
+}
+
+#[test]
+fn rules_are_ranked_as_in_the_vectors_whatever_their_order() {
+    let vectors = vectors();
+    let now_ms = vectors["now_ms"].as_u64().unwrap();
+    for case in vectors["cases"].as_array().unwrap() {
+        let rules = case["rules"].as_array().unwrap();
+        let rules: Vec<_> = rules.iter().map(|changes| rule(&vectors["base"], changes)).collect();
+        let positions: Vec<usize> = serde_json::from_value(case["ranked"].clone()).unwrap();
+        let expected: Vec<_> = positions.into_iter().map(|position| &rules[position]).collect();
+        let tenant = case["tenant"].as_str();
+        assert_eq!(ranked(&rules, tenant, now_ms), expected, "{}", case["name"]);
+        assert_eq!(ranked(rules.iter().rev(), tenant, now_ms), expected, "reversed: {}", case["name"]);
+    }
+}
+
+#[test]
+fn only_a_stronger_rule_with_another_action_overrides_a_planned_rule() {
+    let deny_100 = rule(&vectors()["base"], &Value::Null);
+    assert!(overrides(&deny_100, 100, RuleAction::Allow));
+    assert!(!overrides(&deny_100, 101, RuleAction::Allow));
+    assert!(!overrides(&deny_100, 99, RuleAction::Deny));
+}
