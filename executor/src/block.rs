@@ -233,7 +233,7 @@ fn execute_item(ctx: &mut BlockContext<'_>, item: &DecodedItem) -> Result<Code, 
     }
 }
 
-/// Records that an item panicked. An event still consumes its sequence number, because otherwise every
+/// Records that an item panicked or broke a bound. An event still consumes its sequence number, because otherwise every
 /// redelivery would panic again.
 fn record_fault(ctx: &mut BlockContext<'_>, item: &DecodedItem) -> Result<Code, ViewError> {
     ctx.run_atomically(|ctx| {
@@ -308,8 +308,8 @@ fn finish(
         settled_ms: ctx.settled_ms,
     };
     ctx.state.put(keys::recent(ctx.height), recent)?;
-    logs.history = LogRow::of(&history, parent.decision.0);
-    logs.audit = LogRow::of(&audit, logs.audit.last);
+    logs.history = LogRow::of(&history, parent.decision.0)?;
+    logs.audit = LogRow::of(&audit, logs.audit.last)?;
     ctx.state.put(keys::single(Space::Logs), logs)?;
 
     let records = std::mem::take(&mut ctx.records);

@@ -21,7 +21,7 @@ use crate::state::State;
 use crate::subject::Subject;
 use crate::view::{View, ViewError};
 
-/// The outcome of an item. An error is a failure of the local store and aborts the block.
+/// The outcome of an item. An error aborts the block, unless it is a [`ViewError::Bound`].
 pub(crate) type ItemResult = Result<Code, ViewError>;
 
 /// The result of a governance action: `Ok(None)` if it was applied, `Ok(Some(code))` if it was refused.
@@ -118,7 +118,8 @@ impl<'a> BlockContext<'a> {
         })
     }
 
-    /// Runs `work` for one item. If `work` panics, its changes are rolled back and the result is `None`.
+    /// Runs `work` for one item. If `work` panics or breaks a bound, its changes are rolled back and the result
+    /// is `None`.
     pub(crate) fn run_atomically<T>(
         &mut self,
         work: impl FnOnce(&mut Self) -> Result<T, ViewError>,
@@ -130,8 +131,9 @@ impl<'a> BlockContext<'a> {
         EXECUTING_ITEM.set(true);
         let done = catch_unwind(AssertUnwindSafe(|| work(self)));
         EXECUTING_ITEM.set(false);
-        if let Ok(done) = done {
-            return done.map(Some);
+        match done {
+            Ok(Err(ViewError::Bound(_))) | Err(_) => {}
+            Ok(done) => return done.map(Some),
         }
         self.state.roll_back();
         self.records.truncate(records);

@@ -4,7 +4,7 @@
 //! changes the conduct of the finding's producer. Each tenant has its own scores and automatic rules, unless the
 //! parameter `shared_findings` is 1. See `docs/reference/effects.md`, sections 4, 6 and 7.
 
-use cybermesh_proto::access::ALL_TENANTS;
+use cybermesh_proto::access::{ALL_TENANTS, all_tenants};
 use cybermesh_proto::audit::{AnalystVerdict, AuditEntry};
 use cybermesh_proto::wire::{Blob, List, Text};
 use cybermesh_proto::{Code, Digest, ItemId, Kid};
@@ -31,7 +31,7 @@ pub(crate) fn apply(ctx: &mut BlockContext<'_>, input: &EventContext<'_>, produc
     if ignored {
         return Ok(Code::EventApplied);
     }
-    let scope = score_scope(ctx, producer);
+    let scope = score_scope(ctx, producer)?;
     let key = keys::score(scope.as_str(), input.subject);
     let mut record: ScoreRow = ctx.state.get_or_default(&key)?;
     let contributor = Contributor {
@@ -48,8 +48,8 @@ pub(crate) fn apply(ctx: &mut BlockContext<'_>, input: &EventContext<'_>, produc
 }
 
 /// Returns the scope of the scores that a producer's events change.
-fn score_scope(ctx: &BlockContext<'_>, producer: &Producer) -> Text<64> {
-    Text::new(ctx.parameters.score_scope(producer.tenant.as_str())).unwrap_or_default()
+fn score_scope(ctx: &BlockContext<'_>, producer: &Producer) -> Result<Text<64>, ViewError> {
+    Text::new(ctx.parameters.score_scope(producer.tenant.as_str())).ok_or(ViewError::Bound("a score's scope"))
 }
 
 /// Creates, renews or lifts the automatic rule of a score whose row has changed.
@@ -94,7 +94,7 @@ fn put_automatic(
     found: &Corroboration,
     score: u64,
 ) -> Result<(), ViewError> {
-    let row = automatic(ctx, subject, found, score);
+    let row = automatic(ctx, subject, found, score)?;
     // After a switch of `shared_findings`, the joint score and a tenant's score may both have a rule for that
     // tenant. Consumers could not tell the two rules apart, so the new rule replaces the other one.
     let other_scope = if scope == ALL_TENANTS { row.scope.as_str() } else { ALL_TENANTS };
@@ -109,7 +109,12 @@ fn put_automatic(
     rule::put(ctx, keys::automatic_rule(subject, scope), row)
 }
 
-fn automatic(ctx: &BlockContext<'_>, subject: &Subject, found: &Corroboration, score: u64) -> RuleRow {
+fn automatic(
+    ctx: &BlockContext<'_>,
+    subject: &Subject,
+    found: &Corroboration,
+    score: u64,
+) -> Result<RuleRow, ViewError> {
     let denies = matches!(subject.kind(), Kind::Ip | Kind::Cidr);
     let reason = match (found.counting.len(), found.tenants.len()) {
         (1, _) => format!("score {score} of 10000, by 1 producer"),
@@ -118,7 +123,7 @@ fn automatic(ctx: &BlockContext<'_>, subject: &Subject, found: &Corroboration, s
             format!("score {score} of 10000, by {producers} producers of {tenants} tenants")
         }
     };
-    RuleRow {
+    Ok(RuleRow {
         subject: subject.clone(),
         origin: Origin::Automatic,
         action: if denies { RuleAction::Deny } else { RuleAction::Quarantine },
@@ -126,17 +131,17 @@ fn automatic(ctx: &BlockContext<'_>, subject: &Subject, found: &Corroboration, s
         priority: u16::try_from(ctx.parameters.automatic_priority).unwrap_or(u16::MAX),
         made_ms: ctx.now_ms,
         expires_ms: ctx.now_ms.saturating_add(ctx.parameters.rule_ttl_ms),
-        reason: Blob::new(reason.into_bytes()).unwrap_or_default(),
-        rests_on: List::new(found.reasons().collect()).unwrap_or_default(),
+        reason: Blob::new(reason.into_bytes()).ok_or(ViewError::Bound("a rule's reason"))?,
+        rests_on: List::truncated(found.reasons()),
         by: None,
-    }
+    })
 }
 
 /// Returns the tenant that all counting producers share, or `*` if they belong to several tenants.
 fn rule_scope(found: &Corroboration) -> Text<64> {
     match found.tenants.as_slice() {
         [one] => one.clone(),
-        _ => Text::new(ALL_TENANTS).unwrap_or_default(),
+        _ => all_tenants(),
     }
 }
 
@@ -169,7 +174,7 @@ pub(crate) fn apply_verdict(
     let Some(event) = event_of_resource(&input.signed.event().resource) else {
         return Ok(Code::VerdictResource);
     };
-    let scope = score_scope(ctx, analyst);
+    let scope = score_scope(ctx, analyst)?;
     let key = keys::score(scope.as_str(), input.subject);
     let mut record: ScoreRow = ctx.state.get_or_default(&key)?;
     let Some(position) = record.find(event) else {

@@ -135,7 +135,7 @@ pub fn carry_over(height: Height, (key, value): Row) -> Result<Option<Row>, View
 /// overlap.
 fn rebase(row: KeyRow, height: Height) -> KeyRow {
     let terms = row.terms.last().map(|terms| Terms { from: Height::ZERO, ..terms.clone() });
-    let terms = List::new(terms.into_iter().collect()).unwrap_or_default();
+    let terms = List::truncated(terms);
     let end = row.end.map(|end| Height::new(end.get().saturating_sub(height.get())));
     KeyRow { terms, end, ..row }
 }

@@ -57,9 +57,10 @@ pub(crate) fn apply(ctx: &mut BlockContext<'_>, signed: &SignedGovernance) -> It
     for (action, name) in audited_changes(action, transaction) {
         ctx.audit.push(AuditEntry::GovernanceChange(GovernanceChange {
             id: signed.id(),
-            action: Text::new(action).unwrap_or_default(),
-            reason: Blob::new(transaction.reason.clone().into_bytes()).unwrap_or_default(),
-            name: Text::new(name).unwrap_or_default(),
+            action: Text::new(action).ok_or(ViewError::Bound("an action's name"))?,
+            reason: Blob::new(transaction.reason.clone().into_bytes())
+                .ok_or(ViewError::Bound("a transaction's reason"))?,
+            name: Text::new(name).ok_or(ViewError::Bound("a role's or principal's name"))?,
         }));
     }
     Ok(Code::GovernanceApplied)

@@ -2,9 +2,10 @@
 //! decision.
 //!
 //! - The same state and block give the same bytes on every machine.
-//! - Every item ends with an outcome code. An item that panics is rolled back and affects no other item.
-//! - No item can abort a block. Only a failing store, or a block that does not follow the state, causes an
-//!   error.
+//! - Every item ends with an outcome code. An item that panics, or that would overfill a field, is rolled back
+//!   and affects no other item.
+//! - No item can abort a block. Only a failing store, a block that does not follow the state, or a bug that
+//!   overfills a field outside of any item causes an error.
 //!
 //! The crate uses no disk, clock, thread, randomness or floating point. The only time is the time in the
 //! block header. Voters verified the items' signatures before the block was decided.

@@ -83,7 +83,7 @@ impl StreamMarks<'_> {
         if let Some(user) = users.get_mut(offset) {
             *user = mark(event);
         }
-        marks.users = List::new(users).unwrap_or_default();
+        marks.users = List::new(users).ok_or(ViewError::Bound("a group's marks"))?;
         self.write(ctx, group, marks)
     }
 

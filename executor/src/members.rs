@@ -175,7 +175,7 @@ pub(crate) fn change_administrators(
     }
     obsolete.iter().try_for_each(|key| ctx.state.delete::<Administrators>(key.clone()))?;
     reserve_parts(&mut ctx.state, ctx.height, &parts)?;
-    let keys = List::new(bundles).unwrap_or_default();
+    let keys = List::new(bundles).ok_or(ViewError::Bound("the administrators"))?;
     ctx.state.put(keys::administrators(ctx.height), Administrators { threshold, keys })?;
     Ok(None)
 }

@@ -199,7 +199,7 @@ pub(crate) fn number_leaves(
     let (commits, previous) = advance_commits(state, parent, !rows.is_empty())?;
     let hashes: Vec<_> = rows.iter().map(|row| row.leaf_hash).collect();
     let count = Count::new(u64::try_from(rows.len()).unwrap_or(u64::MAX));
-    let heads = all_heads(&heads, commits, epoch);
+    let heads = all_heads(&heads, commits, epoch)?;
     let outbox = Outbox { count, root: root_of(&hashes), heads_hash: heads.hash(), previous };
     Ok(NumberedLeaves { rows, outbox, heads })
 }
@@ -209,7 +209,7 @@ pub fn heads(chain: &Chain, view: &dyn View, epoch: Epoch) -> Result<OutboxHeads
     let mut state = State::new(view);
     let heads = read_heads(chain, &mut state)?;
     let commits = state.get_required::<Logs>(&keys::single(Space::Logs))?.commits;
-    Ok(all_heads(&heads, commits, epoch))
+    all_heads(&heads, commits, epoch)
 }
 
 type TopicSeqs = Vec<(u16, Vec<u64>)>;
@@ -234,7 +234,7 @@ fn next_seq(heads: &mut TopicSeqs, topic: u16, partition: u32) -> Option<u64> {
 
 fn write_heads(state: &mut State<'_>, heads: &TopicSeqs) -> Result<(), ViewError> {
     for (topic, seqs) in heads {
-        let seqs = List::new(seqs.clone()).unwrap_or_default();
+        let seqs = by_partition(seqs.clone())?;
         state.put(keys::by_topic(Space::Heads, *topic), Heads { seqs })?;
     }
     Ok(())
@@ -257,13 +257,20 @@ fn advance_commits(
     Ok((commits, previous))
 }
 
-fn all_heads(heads: &TopicSeqs, commits: u64, epoch: Epoch) -> OutboxHeads {
-    let listed = |topic: u16, seqs: &[u64]| TopicHeads {
-        topic,
-        seqs: List::new(seqs.iter().map(|seq| Count::new(*seq)).collect()).unwrap_or_default(),
-    };
-    let mut all: Vec<_> = heads.iter().map(|(topic, seqs)| listed(*topic, seqs)).collect();
-    all.extend([listed(COMMITS, &[commits]), listed(EPOCHS, &[epoch.get()])]);
-    all.sort_by_key(|one| one.topic);
-    OutboxHeads(List::new(all).unwrap_or_default())
+fn all_heads(heads: &TopicSeqs, commits: u64, epoch: Epoch) -> Result<OutboxHeads, ViewError> {
+    let mut all = vec![
+        TopicHeads { topic: COMMITS, seqs: List::from([Count::new(commits)]) },
+        TopicHeads { topic: EPOCHS, seqs: List::from([Count::new(epoch.get())]) },
+    ];
+    for (topic, seqs) in heads {
+        let seqs = by_partition(seqs.iter().copied().map(Count::new).collect())?;
+        all.push(TopicHeads { topic: *topic, seqs });
+    }
+    all.sort_by_key(|heads| heads.topic);
+    List::new(all).map(OutboxHeads).ok_or(ViewError::Bound("the outbound topics"))
+}
+
+/// Wraps a topic's values, one for each partition.
+pub(crate) fn by_partition<T, const MAX: usize>(values: Vec<T>) -> Result<List<T, MAX>, ViewError> {
+    List::new(values).ok_or(ViewError::Bound("a topic's partitions"))
 }

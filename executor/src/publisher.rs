@@ -7,13 +7,13 @@
 use cybermesh_proto::audit::{AuditEntry, NodeLog, SourceGap, Term};
 use cybermesh_proto::consensus::{LogState, OutboxHeads, RunEnd, RunReport, Validator, ValidatorSet};
 use cybermesh_proto::genesis::Bus;
-use cybermesh_proto::wire::{List, Text};
+use cybermesh_proto::wire::Text;
 use cybermesh_proto::{Code, Count, ValidatorIndex};
 
 use crate::chain::{COMMITS, Chain, EPOCHS, TOPICS, source};
 use crate::context::{BlockContext, ItemResult};
 use crate::members::{is_quarantined, member, newest_set, set_of};
-use crate::outbound;
+use crate::outbound::{self, by_partition};
 use crate::rows::{Confirmed, ConfirmedEnd, Heads, Logs, Publisher, Reported, Runs, Space, keys};
 use crate::view::{View, ViewError};
 
@@ -112,7 +112,7 @@ fn store_ends(
             moved.push(end.partition);
         }
     }
-    ctx.state.put(key, Runs { ends: List::new(ends).unwrap_or_default() })?;
+    ctx.state.put(key, Runs { ends: by_partition(ends)? })?;
     Ok(moved)
 }
 
@@ -121,7 +121,7 @@ fn store_ends(
 fn find_gaps(ctx: &mut BlockContext<'_>, topic: u16, name: &str, moved: &[u32]) -> Result<(), ViewError> {
     let set = newest_set(ctx)?;
     for (partition, until) in advance(ctx, &set, topic, moved)? {
-        let topic = Text::new(name).unwrap_or_default();
+        let topic = Text::new(name).ok_or(ViewError::Bound("a topic's name"))?;
         ctx.audit.push(AuditEntry::SourceGap(SourceGap { topic, partition, until: Count::new(until) }));
     }
     Ok(())
@@ -167,7 +167,7 @@ fn advance(
         }
     }
     if !advanced.is_empty() {
-        ctx.state.put(key, Confirmed { ends: List::new(ends).unwrap_or_default() })?;
+        ctx.state.put(key, Confirmed { ends: by_partition(ends)? })?;
     }
     Ok(advanced)
 }
@@ -239,8 +239,8 @@ fn begin_term(ctx: &mut BlockContext<'_>, term: u64, stall_ms: u64) -> Result<()
     }
     let count = u64::try_from(eligible.len()).unwrap_or(1);
     let index = term.checked_rem(count).and_then(|at| usize::try_from(at).ok()).unwrap_or(0);
-    let holder = eligible.get(index).copied().and_then(ValidatorIndex::new).unwrap_or_default();
-    let name = set.get(holder).map(|one| one.name.clone()).unwrap_or_default();
+    let holder = eligible.get(index).copied().and_then(ValidatorIndex::new).ok_or_else(missing)?;
+    let name = set.get(holder).map_err(|_| missing())?.name.clone();
     let began_ms = ctx.now_ms;
     let row = Publisher { term, epoch, holder, began_ms, stall_ms, progressed: 0 };
     ctx.state.put(keys::single(Space::Publisher), row)?;
@@ -291,7 +291,7 @@ pub(crate) fn update_cursors(
             }
         }
         if moved {
-            ctx.state.put(key, Confirmed { ends: List::new(ends).unwrap_or_default() })?;
+            ctx.state.put(key, Confirmed { ends: by_partition(ends)? })?;
         }
     }
     Ok(())
@@ -341,4 +341,42 @@ pub(crate) fn to_seqs(heads: &OutboxHeads) -> Seqs {
         (one.topic, one.seqs.iter().map(|seq| seq.get()).collect())
     };
     heads.0.iter().map(to_seqs).collect()
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use cybermesh_fixtures::fake::{AcceptAll, validator};
+    use cybermesh_fixtures::scenario::Scenario;
+    use cybermesh_proto::Height;
+    use cybermesh_proto::keys::Scheme;
+    use cybermesh_proto::limits::PARTITIONS_MAX;
+
+    use super::*;
+    use crate::genesis::GenesisState;
+    use crate::memory::MemoryStore;
+
+    /// No decoded report has such a partition, so the test calls `store_ends` directly.
+    #[test]
+    fn overfilled_list_is_a_fault_that_rolls_back_only_its_item() {
+        let fixture = Scenario::new(Scheme::Hybrid, 4, 0).chain;
+        let initial = GenesisState::new(&fixture.genesis).unwrap();
+        let mut store = MemoryStore::default();
+        store.apply(Height::ZERO, &initial.writes, &initial.tree).unwrap();
+        let chain = Chain::new(&fixture.genesis);
+        let mut ctx = BlockContext::new(&chain, &AcceptAll, &store, &fixture.header()).unwrap();
+        let author = validator("node-1");
+        let report = |ctx: &mut BlockContext<'_>, partition| {
+            store_ends(ctx, &author, &[RunEnd { topic: 0, partition, seq: Count::new(7) }])
+        };
+
+        assert_eq!(report(&mut ctx, PARTITIONS_MAX), Err(ViewError::Bound("a topic's partitions")));
+        assert_eq!(ctx.run_atomically(|ctx| report(ctx, 0)), Ok(Some(vec![0])));
+        let overfilling = ctx.run_atomically(|ctx| {
+            report(ctx, PARTITIONS_MAX - 1)?;
+            report(ctx, PARTITIONS_MAX)
+        });
+        assert_eq!(overfilling, Ok(None));
+        assert_eq!(*ctx.state.get_required::<Runs>(&keys::runs(&author, 0)).unwrap().ends, [7]);
+    }
 }

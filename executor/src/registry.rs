@@ -75,7 +75,7 @@ pub(crate) fn put(state: &mut State<'_>, height: Height, key: Candidate) -> Resu
         standing_bp: key.standing_bp,
         reach: key.reach,
     };
-    let terms = List::new(vec![terms]).unwrap_or_default();
+    let terms = List::from([terms]);
     let row = KeyRow { role: key.role, tenant: key.tenant, subject: key.subject, terms, end: None };
     reserve_parts(state, height, &parts_of(&key.bundle))?;
     state.put(keys::by_kid(Space::Keys, &kid), row)?;

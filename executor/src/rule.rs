@@ -28,7 +28,8 @@ pub(crate) fn put(ctx: &mut BlockContext<'_>, key: Key, row: RuleRow) -> Result<
             record_change(ctx, &before, Some("its scope changed"));
         }
     }
-    let due = Due { at_ms: row.expires_ms, rule: Blob::new(key.clone()).unwrap_or_default() };
+    let due =
+        Due { at_ms: row.expires_ms, rule: Blob::new(key.clone()).ok_or(ViewError::Bound("a rule's key"))? };
     ctx.state.put(keys::due(row.expires_ms, &key), due)?;
     update_quarantine(ctx, &key, &row, true)?;
     record_change(ctx, &row, None);
@@ -134,8 +135,8 @@ pub(crate) fn apply_request(
         priority: u16::try_from(request.priority).unwrap_or(u16::MAX),
         made_ms: ctx.now_ms,
         expires_ms: ctx.now_ms.saturating_add(request.ttl_ms),
-        reason: Blob::new(request.reason.into_bytes()).unwrap_or_default(),
-        rests_on: List::new(vec![input.id]).unwrap_or_default(),
+        reason: Blob::new(request.reason.into_bytes()).ok_or(ViewError::Bound("a rule's reason"))?,
+        rests_on: List::from([input.id]),
         by: Some(operator.kid),
     };
     put(ctx, keys::requested_rule(input.subject, scope.as_str(), action.into()), row)?;

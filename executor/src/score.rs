@@ -340,9 +340,8 @@ impl PublishedScore {
     #[must_use]
     pub fn new(now_ms: u64, half_life_ms: u64, score_at: impl Fn(u64) -> u16) -> Self {
         let after = |halvings: u64| now_ms.saturating_add(half_life_ms.saturating_mul(halvings));
-        let scores = (0..).take(SCORES_MAX).map(|halvings| score_at(after(halvings)));
-        let scores = scores.take_while(|score| *score >= BAND).collect();
-        Self { at_ms: now_ms, scores: List::new(scores).unwrap_or_default() }
+        let scores = (0..).map(|halvings| score_at(after(halvings)));
+        Self { at_ms: now_ms, scores: List::truncated(scores.take_while(|score| *score >= BAND)) }
     }
 
     /// Returns the score that consumers compute by linear interpolation between half-lives.

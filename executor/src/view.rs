@@ -7,12 +7,16 @@
 use cybermesh_proto::{Digest, Height};
 use thiserror::Error;
 
-/// A failed read of the state.
+/// A failed read of the state, or a value that the state cannot hold.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 pub enum ViewError {
     /// The store has failed or is damaged, so execution cannot continue.
     #[error("the state cannot be read: {0}")]
     Fault(String),
+    /// The executor computed a value beyond the limit of its field, which is a bug. Inside an item, the item ends
+    /// as `executor_fault`. Elsewhere the error aborts the block.
+    #[error("the executor exceeded the limit of {0}")]
+    Bound(&'static str),
     /// The store has pruned the height, possibly during the read. The store is sound.
     #[error("height {height} was pruned; the oldest kept one is {oldest}")]
     Pruned {

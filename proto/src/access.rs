@@ -35,6 +35,12 @@ pub const RIGHTS_CHANGES_MAX: usize = 256;
 /// The name of a principal. [`is_principal`] tells which names are valid.
 pub type PrincipalName = Text<PRINCIPAL_BYTES_MAX>;
 
+/// Returns [`ALL_TENANTS`] as the name of a tenant.
+#[must_use]
+pub fn all_tenants() -> Text<NAME_BYTES_MAX> {
+    Text::of_char::<'*'>()
+}
+
 /// The right to use one group of calls and data.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 #[repr(u8)]
@@ -147,7 +153,7 @@ impl Grant {
     /// Returns a grant of `role` without any limit.
     #[must_use]
     pub fn unlimited(role: Text<NAME_BYTES_MAX>) -> Self {
-        let tenant = Text::new(ALL_TENANTS).unwrap_or_default();
+        let tenant = all_tenants();
         Self { role, tenant, clearance: u32::MAX, layer: None, device: None, expires_ms: None }
     }
 

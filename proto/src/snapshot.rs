@@ -218,11 +218,12 @@ impl SnapshotHead {
         mut read: impl FnMut(TiledLog, TileSpan) -> Result<Vec<Digest>, E>,
     ) -> Result<Self, E> {
         let mut tiles = |log: TiledLog| -> Result<Tiles, E> {
+            // A log has at most eight spans of at most 255 hashes, so the lists lose no hash of a span.
             let mut tiles = Vec::new();
             for span in log.spans(&decision) {
-                tiles.extend(List::new(read(log, span)?));
+                tiles.push(List::truncated(read(log, span)?));
             }
-            Ok(List::new(tiles).unwrap_or_default())
+            Ok(List::truncated(tiles))
         };
         let history = tiles(TiledLog::History)?;
         let audit = tiles(TiledLog::Audit)?;

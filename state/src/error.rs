@@ -179,6 +179,7 @@ impl From<ViewError> for StateError {
         match error {
             ViewError::Pruned { height, oldest } => Self::Pruned { height, oldest },
             ViewError::Fault(cause) => Self::Tree(cause),
+            ViewError::Bound(_) => Self::Tree(error.to_string()),
         }
     }
 }

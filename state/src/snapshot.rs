@@ -59,7 +59,8 @@ pub fn read_piece(
         }
         SnapshotRequest::Blocks(request) => {
             let blocks = request.heights().map(|height| read_block(state, height));
-            SnapshotPiece::Blocks(List::new(blocks.collect::<Result<_, _>>()?).unwrap_or_default())
+            let blocks = List::new(blocks.collect::<Result<_, _>>()?);
+            SnapshotPiece::Blocks(blocks.ok_or_else(|| missing("blocks within the size limits"))?)
         }
         SnapshotRequest::Part(PartRequest { height, from, to }) => {
             let query = RangeQuery { height, from, to, rows_max: PART_ROWS_MAX, bytes_max: PART_BYTES };
@@ -88,7 +89,8 @@ fn read_block(state: &StateReader, height: Height) -> Result<PastBlock, StateErr
     Ok(PastBlock {
         decision: read_decision(state, height)?,
         header: state.header(height)?.ok_or_else(|| missing(format!("the header of height {height}")))?,
-        batches: List::new(state.batches(height)?).unwrap_or_default(),
+        batches: List::new(state.batches(height)?)
+            .ok_or_else(|| missing("batches within the size limits"))?,
     })
 }
 

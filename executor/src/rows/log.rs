@@ -7,6 +7,7 @@ use cybermesh_proto::{DecisionHash, Digest, Height};
 use serde_tuple::{Deserialize_tuple, Serialize_tuple};
 
 use super::row;
+use crate::view::ViewError;
 
 /// The frontier (right edge) of an append-only Merkle log.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize_tuple, Deserialize_tuple)]
@@ -33,10 +34,9 @@ impl LogRow {
     }
 
     /// Creates the row for a frontier.
-    #[must_use]
-    pub fn of(frontier: &Frontier, last: Digest) -> Self {
-        let peaks = List::new(frontier.peaks().to_vec()).unwrap_or_default();
-        Self { size: frontier.size(), peaks, last }
+    pub fn of(frontier: &Frontier, last: Digest) -> Result<Self, ViewError> {
+        let peaks = List::new(frontier.peaks().to_vec()).ok_or(ViewError::Bound("a log's peaks"))?;
+        Ok(Self { size: frontier.size(), peaks, last })
     }
 }
 

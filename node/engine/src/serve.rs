@@ -51,7 +51,7 @@ pub(crate) fn blocks(shared: &Shared, to: Peer, branch: &Branch) {
         bytes += encode_canonical(block).len();
         bytes <= BLOCKS_BYTES
     });
-    let answer = BlocksResponse(List::new(fitting.collect()).unwrap_or_default());
+    let answer = BlocksResponse(List::truncated(fitting));
     shared.network.send(Destination::Peer(to), Kind::BlocksResponse, encode_canonical(&answer).into());
 }
 

@@ -49,6 +49,13 @@ impl<const MAX: usize> Text<MAX> {
         (text.len() <= MAX && printable).then(|| Self(text.into()))
     }
 
+    /// Returns the text of one character. The compiler checks that the character is printable ASCII.
+    #[must_use]
+    pub fn of_char<const CHARACTER: char>() -> Self {
+        const { assert!(MAX >= 1 && matches!(CHARACTER, ' '..='~')) };
+        Self(CHARACTER.to_string().into())
+    }
+
     /// The text.
     #[must_use]
     pub fn as_str(&self) -> &str {

@@ -18,10 +18,22 @@ impl<T, const MAX: usize> List<T, MAX> {
         (elements.len() <= MAX).then_some(Self(elements))
     }
 
+    /// Takes the first `MAX` elements, for a list whose meaning is "the first few".
+    pub fn truncated(elements: impl IntoIterator<Item = T>) -> Self {
+        Self(elements.into_iter().take(MAX).collect())
+    }
+
     /// Returns the elements.
     #[must_use]
     pub fn into_vec(self) -> Vec<T> {
         self.0
+    }
+}
+
+impl<T, const N: usize, const MAX: usize> From<[T; N]> for List<T, MAX> {
+    fn from(elements: [T; N]) -> Self {
+        const { assert!(N <= MAX, "the array is longer than the list's limit") };
+        Self(elements.into())
     }
 }
 

@@ -261,9 +261,10 @@ impl KnownEpochs {
         index(epoch).is_some_and(|index| self.ends.get(index).is_some())
     }
 
-    /// Returns the state that the verifier should persist.
+    /// Returns the state that the verifier should persist: the first [`EPOCH_CHANGES_MAX`] ends, which are
+    /// all that a receipt can contradict.
     pub(crate) fn memory(&self, chain: ChainId) -> EpochMemory {
-        EpochMemory { version: 1, chain, ends: List::new(self.ends.clone()).unwrap_or_default() }
+        EpochMemory { version: 1, chain, ends: List::truncated(self.ends.iter().copied()) }
     }
 }
 

@@ -1,5 +1,7 @@
-//! Simple rules for every file: text only, a limited length, no ignored test, no path of one machine.
+//! Simple rules for every file: text only, a limited length, no ignored test, no path of one machine, and no
+//! empty value in place of a broken bound.
 
+use crate::lexer::lex;
 use crate::tree::{assert_no_findings, binaries, files};
 
 #[test]
@@ -100,4 +102,24 @@ fn relative_paths_variables_and_longer_names_are_no_machine_paths() {
             assert!(machine_path(&bad).is_some(), "{bad}");
         }
     }
+}
+
+#[test]
+fn a_broken_bound_that_becomes_an_empty_value_is_refused() {
+    let mut findings = Vec::new();
+    for file in files("", ".rs") {
+        let tokens = lex(&file.text).tokens;
+        for start in 0..tokens.len() {
+            let ["List" | "Text" | "Blob", "::", "new", "(", rest @ ..] = &tokens[start..] else { continue };
+            let mut depth = 1;
+            let closing = rest.iter().position(|token| {
+                depth += i32::from(*token == "(") - i32::from(*token == ")");
+                depth == 0
+            });
+            if closing.is_some_and(|at| rest[at..].starts_with(&[")", ".", "unwrap_or_default"])) {
+                findings.push(format!("{}: {}::new(…).unwrap_or_default()", file.path, tokens[start]));
+            }
+        }
+    }
+    assert_no_findings(&findings, "Return an error, or use a constructor that cannot fail.");
 }

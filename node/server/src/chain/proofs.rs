@@ -122,7 +122,8 @@ impl CertifiedView {
         };
         let receipt = Receipt {
             version: Receipt::VERSION,
-            genesis: Blob::new(self.genesis.to_vec()).unwrap_or_default(),
+            genesis: Blob::new(self.genesis.to_vec())
+                .ok_or_else(|| missing_data("a genesis within the size limit"))?,
             epoch_changes: self.epoch_changes_below(top)?,
             leaf: proof.leaf,
             path: proof.path,
