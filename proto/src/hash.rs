@@ -33,15 +33,7 @@ impl Digest {
     /// Reads 64 lower- or upper-case hex digits.
     #[must_use]
     pub fn from_hex(text: &str) -> Option<Self> {
-        if text.len() != 64 || !text.bytes().all(|byte| byte.is_ascii_hexdigit()) {
-            return None;
-        }
-        let mut bytes = [0; 32];
-        for (position, byte) in bytes.iter_mut().enumerate() {
-            let from = position.checked_mul(2)?;
-            *byte = u8::from_str_radix(text.get(from..from.checked_add(2)?)?, 16).ok()?;
-        }
-        Some(Self::new(bytes))
+        hex::FromHex::from_hex(text).ok().map(Self::new)
     }
 
     /// The value.

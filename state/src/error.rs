@@ -147,17 +147,13 @@ impl StateError {
     }
 
     pub(crate) fn damaged(family: &'static str, key: &[u8], cause: &'static str) -> Self {
-        Self::Damaged { family, key: hex(key), cause }
+        Self::Damaged { family, key: hex::encode(key), cause }
     }
 
     pub(crate) fn disk(store: &'static str, operation: &'static str, cause: impl Display) -> Self {
         let cause = cause.to_string();
         if is_out_of_space(&cause) { Self::Full { store } } else { Self::Disk { store, operation, cause } }
     }
-}
-
-pub(crate) fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 /// Recognizes `ENOSPC`. The bindings of RocksDB expose this cause only in the text of an error.

@@ -5,7 +5,7 @@
 
 use cybermesh_proto::ChainId;
 
-use crate::error::{StateError, ensure_equal, hex};
+use crate::error::{StateError, ensure_equal};
 
 /// The random ID of an installation, chosen once by `init`.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
@@ -28,6 +28,6 @@ impl Owner {
 
     /// Returns an error unless `found` encodes this owner.
     pub(crate) fn check(self, what: &'static str, found: &[u8]) -> Result<(), StateError> {
-        ensure_equal(what, &hex(&self.to_bytes()), &hex(found))
+        ensure_equal(what, &hex::encode(self.to_bytes()), &hex::encode(found))
     }
 }

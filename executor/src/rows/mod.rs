@@ -159,5 +159,5 @@ pub fn decode<R: Row>(key: &[u8], bytes: &[u8]) -> Result<R, ViewError> {
 
 /// Formats the start of a key as hex, for error messages.
 fn hex_prefix(key: &[u8]) -> String {
-    key.iter().take(40).map(|byte| format!("{byte:02x}")).collect()
+    hex::encode(key.get(..40).unwrap_or(key))
 }

@@ -150,18 +150,12 @@ fn payload(draft: &Draft) -> Result<(Vec<u8>, &'static str), Failure> {
     match (&draft.payload_text, &draft.payload_hex, draft.payload) {
         (None, None, None) => Ok((Vec::new(), "")),
         (Some(text), None, None) => Ok((text.clone().into_bytes(), "text/plain")),
-        (None, Some(hex), None) => {
-            let invalid = || Failure::usage("invalid payload_hex", "write two hex digits for each byte");
-            Ok((from_hex(hex).ok_or_else(invalid)?, "application/octet-stream"))
+        (None, Some(digits), None) => {
+            let invalid = |_| Failure::usage("invalid payload_hex", "write two hex digits for each byte");
+            Ok((hex::decode(digits).map_err(invalid)?, "application/octet-stream"))
         }
         _ => Err(Failure::usage("the payload is ambiguous", "write either payload_text or payload_hex")),
     }
-}
-
-fn from_hex(text: &str) -> Option<Vec<u8>> {
-    let digit = |character: &u8| char::from(*character).to_digit(16);
-    let byte = |pair: &[u8]| u8::try_from(digit(pair.first()?)? * 16 + digit(pair.get(1)?)?).ok();
-    text.as_bytes().chunks(2).map(byte).collect()
 }
 
 fn marking(word: &str) -> Result<Tlp, Failure> {

@@ -65,12 +65,12 @@ pub(super) fn run(command: &Command) -> Result<Answer, Failure> {
     let proven = as_of(&proven_row.decision);
     if get.raw {
         let proof = &proven_row.proof;
-        let value = proof.value.as_ref().map_or_else(|| "none".into(), |value| hex(value.as_slice()));
+        let value = proof.value.as_ref().map_or_else(|| "none".into(), |value| hex::encode(value.as_slice()));
         return Ok(Answer::new(format!("the row of {}", name.trim_end()))
-            .field("key", hex(proof.key.as_slice()))
+            .field("key", hex::encode(proof.key.as_slice()))
             .field("value", value)
             .field("state root", proven_row.decision.state_root.to_string())
-            .field("proof", hex(&encode_canonical(proof)))
+            .field("proof", hex::encode(encode_canonical(proof)))
             .field("proven", proven));
     }
     let Some(value) = &proven_row.proof.value else {
@@ -190,8 +190,4 @@ fn key(answer: Answer, row: &KeyRow) -> Answer {
         &["from height", "may sign", "standing", "signatures", "denies alone", "all tenants"],
         row.terms.iter().map(line).collect(),
     )
-}
-
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }

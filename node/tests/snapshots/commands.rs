@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use cybermesh_api::pb::SnapshotRequest;
 use cybermesh_api::pb::node_client::NodeClient;
-use cybermesh_fixtures::vectors::hex;
 use cybermesh_proto::Code;
 use cybermesh_proto::wire::encode_canonical;
 use cybermesh_server::home::Home;
@@ -73,7 +72,7 @@ async fn saved_file_equals_the_frozen_vector_and_loads() {
     let workspace = Workspace::new();
     save(&workspace, &node_in_second_epoch()).await;
     let saved = fs::read(workspace.folder.path().join("backup")).unwrap();
-    let saved: String = saved.chunks(256).map(|line| hex(line) + "\n").collect();
+    let saved: String = saved.chunks(256).map(|line| hex::encode(line) + "\n").collect();
     let frozen = Path::new(env!("CARGO_MANIFEST_DIR")).join("../proto/vectors/snapshot.hex");
     if saved != fs::read_to_string(frozen).unwrap() {
         let changed = Path::new(env!("CARGO_TARGET_TMPDIR")).join("snapshot.hex");

@@ -88,7 +88,7 @@ fn run_on_chain(follower: &mut Follower, operation: &str, request: Fields<'_>) -
     let reply = request.get("reply");
     match operation {
         "epoch" => Ok(follower.light_client.epoch().get().into()),
-        "memory" => Ok(views::hex(&follower.memory(request.hex("remembered")?)?.to_bytes()).into()),
+        "memory" => Ok(hex::encode(follower.memory(request.hex("remembered")?)?.to_bytes()).into()),
         "follow" => {
             follow_epochs(&mut follower.light_client, &reply.byte_list("epoch_changes")?, &PureRust)?;
             Ok(Value::Null)

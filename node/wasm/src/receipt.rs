@@ -127,7 +127,7 @@ fn facts(bytes: &[u8], verified: &VerifiedReceipt, memory: &EpochMemory) -> Resu
         "scheme": scheme,
         "genesis": memory.chain.to_string(),
         "producer_check": producer_check,
-        "memory_after": views::hex(&memory.to_bytes()),
+        "memory_after": hex::encode(memory.to_bytes()),
     }))
 }
 

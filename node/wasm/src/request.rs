@@ -47,10 +47,7 @@ impl<'a> Fields<'a> {
 
     /// Decodes an optional field in hexadecimal.
     pub(crate) fn hex(self, name: &str) -> Result<Option<Vec<u8>>, Refusal> {
-        let Some(text) = self.optional_text(name) else { return Ok(None) };
-        let byte = |at: usize| u8::from_str_radix(text.get(at..at + 2)?, 16).ok();
-        let bytes: Option<Vec<u8>> = (0..text.len()).step_by(2).map(byte).collect();
-        bytes.map(Some).ok_or_else(|| invalid(name))
+        self.optional_text(name).map(hex::decode).transpose().map_err(|_| invalid(name))
     }
 }
 

@@ -117,7 +117,7 @@ pub(crate) fn record_view(rule: PolicyRule) -> Value {
         "made_at_ms": rule.made_at_ms,
         "expires_at_ms": rule.expires_at_ms,
         "reason": rule.reason,
-        "rests_on": rule.rests_on.iter().map(|id| views::hex(id)).collect::<Value>(),
+        "rests_on": rule.rests_on.iter().map(hex::encode).collect::<Value>(),
         "automatic": rule.automatic,
         "lifted": rule.lifted,
         "by": Value::Null,

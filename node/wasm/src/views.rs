@@ -19,10 +19,6 @@ pub(crate) fn time_ms(decision: &Decision) -> u64 {
     decision.time_us.get() / 1000
 }
 
-pub(crate) fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
-}
-
 pub(crate) fn name(set: &ValidatorSet, index: ValidatorIndex) -> Option<&str> {
     set.get(index).ok().map(|validator| validator.name.as_str())
 }
@@ -74,7 +70,7 @@ pub(crate) fn event(signed: &SignedEvent) -> Value {
     let custody = event
         .custody
         .iter()
-        .map(|hop| object!({ "kid": hex(&hop.kid), "at_ms": hop.at_ms, "note": hop.note.as_str() }));
+        .map(|hop| object!({ "kid": hex::encode(&hop.kid), "at_ms": hop.at_ms, "note": hop.note.as_str() }));
     object!({
         "id": signed.id().to_string(),
         "type": event.r#type.as_str(),

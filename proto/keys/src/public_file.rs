@@ -46,7 +46,7 @@ impl PublicKeys {
         let entry = |(purpose, algorithm, key): (Use, Algorithm, Vec<u8>)| PublicKey {
             purpose,
             algorithm: algorithm.name().to_owned(),
-            key: key.iter().map(|byte| format!("{byte:02x}")).collect(),
+            key: hex::encode(key),
         };
         let public = keys.public_keys()?.into_iter().map(entry).collect();
         Ok(Self { version: 1, role: keys.role(), kid: keys.bundle().kid().to_string(), keys: public })
@@ -74,7 +74,8 @@ impl PublicKeys {
             let algorithm = Algorithm::ALL.into_iter().find(|algorithm| algorithm.name() == key.algorithm);
             let algorithm =
                 algorithm.ok_or_else(|| KeyError::format(format!("unknown algorithm {}", key.algorithm)))?;
-            Ok((key.purpose, algorithm, hex(&key.key)?))
+            let bytes = hex::decode(&key.key).map_err(|_| KeyError::format("a key is not valid hex"))?;
+            Ok((key.purpose, algorithm, bytes))
         };
         self.keys.iter().map(key).collect()
     }
@@ -98,15 +99,4 @@ pub fn public_from_json(bytes: &[u8]) -> Result<PublicKeys, KeyError> {
     } else {
         Err(KeyError::format(format!("unsupported unsupported version {}", keys.version)))
     }
-}
-
-fn hex(text: &str) -> Result<Vec<u8>, KeyError> {
-    let bad = || KeyError::format("a key is not valid hex");
-    if !text.bytes().all(|byte| byte.is_ascii_hexdigit()) || !text.len().is_multiple_of(2) {
-        return Err(bad());
-    }
-    let digits = text.as_bytes().chunks(2);
-    digits
-        .map(|pair| u8::from_str_radix(std::str::from_utf8(pair).map_err(|_| bad())?, 16).map_err(|_| bad()))
-        .collect()
 }

@@ -141,7 +141,7 @@ impl<const N: usize> fmt::Debug for Fixed<N> {
 
 impl<const N: usize> fmt::Display for Fixed<N> {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.iter().try_for_each(|byte| write!(formatter, "{byte:02x}"))
+        formatter.write_str(&hex::encode(self.0))
     }
 }
 
@@ -165,6 +165,6 @@ impl<const MAX: usize> fmt::Display for Text<MAX> {
 
 /// Prints only the first bytes and the length, because keys and signatures are long.
 fn write_hex(formatter: &mut fmt::Formatter<'_>, bytes: &[u8]) -> fmt::Result {
-    bytes.iter().take(8).try_for_each(|byte| write!(formatter, "{byte:02x}"))?;
+    formatter.write_str(&hex::encode(bytes.get(..8).unwrap_or(bytes)))?;
     if bytes.len() > 8 { write!(formatter, "…({})", bytes.len()) } else { Ok(()) }
 }

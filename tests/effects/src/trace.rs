@@ -64,7 +64,7 @@ fn hashes(hashes: &[Digest]) -> Vec<String> {
 
 fn key(key: &RegisteredKey) -> Value {
     json!({
-        "kid": hex(key.bundle.kid().0.as_bytes()),
+        "kid": hex::encode(key.bundle.kid().0.as_bytes()),
         "tenant": key.tenant.as_str(),
         "types": key.types.iter().map(|one| one.as_str()).collect::<Vec<_>>(),
         "algorithms": key.bundle.keys().iter().map(|one| u8::from(one.algorithm)).collect::<Vec<_>>(),
@@ -108,7 +108,7 @@ fn event(signed: &SignedEvent) -> Value {
         "id": signed.id().0.to_string(),
         "type": event.r#type,
         "tenant": event.tenant,
-        "producer": hex(&event.producer),
+        "producer": hex::encode(&event.producer),
         "stream": event.stream,
         "seq": event.seq,
         "created_at_ms": event.created_at_ms,
@@ -119,7 +119,7 @@ fn event(signed: &SignedEvent) -> Value {
         "confidence_bp": event.confidence_bp,
         "content_type": event.content_type,
         "encrypted": event.encryption.is_some(),
-        "payload": hex(&event.payload),
+        "payload": hex::encode(&event.payload),
         "algorithms": signed.algorithms().map(u8::from).collect::<Vec<_>>(),
     })
 }
@@ -127,16 +127,16 @@ fn event(signed: &SignedEvent) -> Value {
 fn action(action: &Action) -> Value {
     let word = |only: bool| if only { "ed25519" } else { "whole" };
     match action {
-        Action::RevokeKey(key) => json!({"action": "revoke_key", "kid": hex(&key.kid)}),
+        Action::RevokeKey(key) => json!({"action": "revoke_key", "kid": hex::encode(&key.kid)}),
         Action::AmendKey(key) => json!({
-            "action": "amend_key", "kid": hex(&key.kid), "types": key.types, "demand": word(key.ed25519_only),
+            "action": "amend_key", "kid": hex::encode(&key.kid), "types": key.types, "demand": word(key.ed25519_only),
             "standing_bp": key.standing_bp, "denies_alone": key.denies_alone, "all_tenants": key.all_tenants,
         }),
         Action::RegisterKey(key) => {
             let bundle: cybermesh_proto::keys::KeyBundle = decode_canonical(&key.bundle).unwrap();
             let algorithms: Vec<_> = bundle.keys().iter().map(|one| u8::from(one.algorithm)).collect();
             json!({
-                "action": "register_key", "kid": hex(bundle.kid().0.as_bytes()), "tenant": key.tenant,
+                "action": "register_key", "kid": hex::encode(bundle.kid().0.as_bytes()), "tenant": key.tenant,
                 "types": key.types, "algorithms": algorithms, "demand": word(key.ed25519_only),
                 "standing_bp": key.standing_bp, "denies_alone": key.denies_alone, "all_tenants": key.all_tenants,
             })
@@ -161,7 +161,7 @@ fn role_change(role: &SetRole) -> Value {
 
 fn principal_change(principal: &SetPrincipal) -> Value {
     let grants: Vec<_> = principal.grants.iter().map(|grant| Grant::from_message(grant).unwrap()).collect();
-    let api_keys: Vec<_> = principal.api_keys.iter().map(|hash| hex(hash)).collect();
+    let api_keys: Vec<_> = principal.api_keys.iter().map(hex::encode).collect();
     json!({
         "name": principal.name, "revision": principal.revision, "grants": grant_list(&grants), "api_keys": api_keys,
         "suspended": principal.suspended,
@@ -186,8 +186,9 @@ fn after(fixture: &TestChain, now_ms: u64, applied: &Applied) -> Value {
             }
             space if space == Space::Conduct as u8 => {
                 let row: Conduct = decode(key, value.unwrap()).unwrap();
-                conduct
-                    .push(json!({"kid": hex(&key[2..]), "bp": row.bp, "quarantined": row.quarantined != 0}));
+                conduct.push(
+                    json!({"kid": hex::encode(&key[2..]), "bp": row.bp, "quarantined": row.quarantined != 0}),
+                );
             }
             space if space == Space::Roles as u8 => roles.push(role(key, value.unwrap())),
             space if space == Space::Principals as u8 => principals.push(principal(key, value.unwrap())),
@@ -235,7 +236,7 @@ fn subject(key: &[u8], record: &ScoreRow, now_ms: u64, parameters: &Parameters) 
             ReviewStatus::FalsePositive => "false_positive",
         };
         json!({
-            "event": one.event.0.to_string(), "producer": hex(backer.kid.0.as_bytes()), "weight": one.weight,
+            "event": one.event.0.to_string(), "producer": hex::encode(backer.kid.0.as_bytes()), "weight": one.weight,
             "at_ms": one.at_ms, "verdict": verdict,
         })
     });
@@ -291,7 +292,7 @@ fn stream(fixture: &TestChain, name: &[u8]) -> Value {
     }
     let above: u64 = used.iter().map(|[first, last]| last - first + 1).sum();
     assert_eq!(row.above, above, "the count of used sequence numbers of stream {number}");
-    json!({"kid": hex(kid.0.as_bytes()), "stream": number, "low": row.low, "used": used})
+    json!({"kid": hex::encode(kid.0.as_bytes()), "stream": number, "low": row.low, "used": used})
 }
 
 fn gap(leaf: &[u8]) -> Option<Value> {
@@ -302,8 +303,8 @@ fn gap(leaf: &[u8]) -> Option<Value> {
         _ => return None,
     };
     Some(json!({
-        "kind": word, "kid": hex(range.kid.0.as_bytes()), "stream": range.stream, "first": range.first.get(),
-        "last": range.last.get(), "bitmap": range.bitmap.map(|bitmap| hex(&bitmap.0)),
+        "kind": word, "kid": hex::encode(range.kid.0.as_bytes()), "stream": range.stream, "first": range.first.get(),
+        "last": range.last.get(), "bitmap": range.bitmap.map(|bitmap| hex::encode(bitmap.0)),
     }))
 }
 
@@ -313,8 +314,4 @@ fn named(rest: &[u8]) -> (String, String, &[u8]) {
     let (kind, rest) = (String::from_utf8(rest[..end].to_vec()).unwrap(), &rest[end + 1..]);
     let end = rest.iter().position(|byte| *byte == 0).unwrap_or(rest.len());
     (kind, String::from_utf8(rest[..end].to_vec()).unwrap(), rest.get(end + 1..).unwrap_or_default())
-}
-
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }

@@ -68,9 +68,8 @@ fn text(value: &Value) -> &str {
     value.as_str().unwrap()
 }
 
-fn bytes(hex: &Value) -> Vec<u8> {
-    let hex = text(hex);
-    (0..hex.len()).step_by(2).map(|at| u8::from_str_radix(&hex[at..at + 2], 16).unwrap()).collect()
+fn bytes(value: &Value) -> Vec<u8> {
+    hex::decode(text(value)).unwrap()
 }
 
 fn keys(role: KeyRole) -> KeySet {

@@ -134,7 +134,7 @@ pub(super) fn describe(key: &[u8]) -> String {
         if matches!(space, Some(Space::Subjects | Space::Rules | Space::Roles | Space::Principals)) {
             name.map(|byte| if byte.is_ascii_graphic() { char::from(*byte) } else { ' ' }).collect()
         } else {
-            name.map(|byte| format!("{byte:02x}")).collect()
+            hex::encode(name.copied().collect::<Vec<_>>())
         };
     space.map_or_else(|| "no space".into(), |space| format!("{space:?} {name}"))
 }

@@ -9,36 +9,13 @@ pub fn nearest<'a>(written: &str, known: impl Iterator<Item = &'a str>) -> Optio
     if written.len() > LENGTH_MAX {
         return None;
     }
-    let candidates = known.map(|name| (edit_distance(written, name), name));
+    let candidates = known.map(|name| (strsim::levenshtein(written, name), name));
     candidates.min().filter(|(edit_distance, name)| *edit_distance <= name.len() / 3).map(|(_, name)| name)
-}
-
-/// Returns the Levenshtein distance between two strings.
-fn edit_distance(from: &str, to: &str) -> usize {
-    let to: Vec<char> = to.chars().collect();
-    let mut row: Vec<usize> = (0..=to.len()).collect();
-    for (number, character) in (1..).zip(from.chars()) {
-        let mut next = vec![number];
-        for ((other, pair), deleted) in to.iter().zip(row.windows(2)).zip(row.iter().skip(1)) {
-            let replaced = pair.first().copied().unwrap_or_default() + usize::from(*other != character);
-            let inserted = next.last().copied().unwrap_or_default() + 1;
-            next.push(replaced.min(inserted).min(deleted + 1));
-        }
-        row = next;
-    }
-    row.last().copied().unwrap_or_default()
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{edit_distance, nearest};
-
-    #[test]
-    fn edit_distance_counts_insertions_deletions_and_replacements() {
-        for (from, to, expected) in [("", "", 0), ("a", "", 1), ("", "ab", 2), ("kitten", "sitting", 3)] {
-            assert_eq!(edit_distance(from, to), expected, "{from} → {to}");
-        }
-    }
+    use super::nearest;
 
     #[test]
     fn typo_gets_a_suggestion_and_unrelated_name_gets_none() {
