@@ -190,7 +190,7 @@ fn dead_letters_are_listed_inspected_and_retried() {
 
     // A rejected event has used its sequence number. A redrive succeeds only after the cause is removed.
     dev.ask(&["keys", "new", "ops.key", "--role", "service", "--open-keys"]);
-    dev.govern(&["keys", "register", "ops.key.pub", "--tenant", "acme", "--subject", "ops"]);
+    dev.govern(&["gov", "propose", "register-key", "ops.key.pub", "--tenant", "acme", "--subject", "ops"]);
     analyst_redrives_after_the_cause_is_removed(&dev, &text(&with("event.dated_ahead")["name"]));
 
     // Every query now reports the redrive as the event's outcome.

@@ -38,8 +38,9 @@ fn two_of_three_signatures_are_valid_in_any_order() {
     let workspace = Workspace::new();
     workspace.json(&["keys", "new", "det-9.key", "--open-keys"]);
     let register = [
-        "keys",
-        "register",
+        "gov",
+        "propose",
+        "register-key",
         "det-9.key.pub",
         "--tenant",
         "acme",
@@ -126,8 +127,11 @@ fn every_other_change_can_be_proposed() {
         fs::remove_file(workspace.folder.path().join("x.gov")).unwrap();
         action
     };
-    assert!(matches!(change(&["keys", "renew", "old.key.pub", "new.key.pub"]), Action::RenewKey(_)));
-    assert!(matches!(change(&["keys", "revoke", "old.key.pub"]), Action::RevokeKey(_)));
+    assert!(matches!(
+        change(&["gov", "propose", "renew-key", "old.key.pub", "new.key.pub"]),
+        Action::RenewKey(_)
+    ));
+    assert!(matches!(change(&["gov", "propose", "revoke-key", "old.key.pub"]), Action::RevokeKey(_)));
     let amend = ["gov", "propose", "amend-key", "old.key.pub", "--type", "Anomaly.*", "--standing-bp", "1"];
     assert!(matches!(change(&amend), Action::AmendKey(key) if key.standing_bp == 1));
     let members =

@@ -223,7 +223,7 @@ def _register(setup: Setup, key) -> None:
     cluster.cli("keys", "new", key, "--role", "forwarder", "--open-keys")
     terms = ["--tenant", "qsl", "--subject", "forwarder", "--reason", "test", "--until", 100000]
     terms += ["--genesis", cluster.trust[1].hex()]
-    cluster.cli("keys", "register", f"{key}.pub", *terms, "--out", proposal)
+    cluster.cli("gov", "propose", "register-key", f"{key}.pub", *terms, "--out", proposal)
     for administrator in cluster.administrators[1::2]:
         cluster.cli("gov", "sign", proposal, "--key", administrator)
     cluster.cli("gov", "submit", proposal)

@@ -170,5 +170,5 @@ async fn check_registration(cluster: &Cluster, sink: &str, kid: Kid) -> Result<(
     }
     let what =
         format!("sink {sink}: the signing key {kid} is not registered as a service key, or was revoked");
-    Err(Failure::usage(what, "register the key with `cybermesh keys register`"))
+    Err(Failure::usage(what, "register the key with `cybermesh gov propose register-key`"))
 }

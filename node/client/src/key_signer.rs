@@ -49,7 +49,7 @@ impl KeySigner {
         let row = proven_row.proof.value.and_then(|value| decode::<KeyRow>(&[], value.as_slice()).ok());
         let Some(row) = row.filter(|row| row.at(proven_row.decision.height).is_some()) else {
             let what = format!("the key {kid} is not registered, or was revoked");
-            return Err(Failure::usage(what, "register a key with `cybermesh keys register`"));
+            return Err(Failure::usage(what, "register a key with `cybermesh gov propose register-key`"));
         };
         let pairs = [("network", network, chain_network.as_str()), ("tenant", tenant, row.tenant.as_str())];
         for (name, configured, registered) in pairs {

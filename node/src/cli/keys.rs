@@ -1,5 +1,4 @@
-//! `cybermesh keys`: creates and shows keys, issues TLS certificates, and proposes changes to the key
-//! registry.
+//! `cybermesh keys`: creates and shows keys, and issues TLS certificates.
 
 use std::path::PathBuf;
 
@@ -10,7 +9,6 @@ use cybermesh_server::home::{Authority, KeyProtection, new_keys};
 use cybermesh_service::Failure;
 use serde_json::Value;
 
-use super::gov::{self, Proposed};
 use super::output::Answer;
 use super::passphrase::PassphraseFile;
 
@@ -22,13 +20,6 @@ pub(super) enum Command {
     Show(Show),
     /// Issue a TLS certificate for a client or a node.
     Certificate(Certificate),
-    /// Write a proposal to register a key, for the administrators to sign. A producer needs at least one
-    /// --type.
-    Register(Proposed<gov::RegisterKey>),
-    /// Write a proposal to replace a key, with an overlap period.
-    Renew(Proposed<gov::RenewKey>),
-    /// Write a proposal to revoke a key immediately.
-    Revoke(Proposed<gov::RevokeKey>),
 }
 
 #[derive(Args)]
@@ -81,9 +72,6 @@ pub(super) fn run(command: Command) -> Result<Answer, Failure> {
         Command::New(new) => make(&new),
         Command::Show(show) => show_keys(&show),
         Command::Certificate(certificate) => certificate.make(),
-        Command::Register(proposed) => proposed.write(),
-        Command::Renew(proposed) => proposed.write(),
-        Command::Revoke(proposed) => proposed.write(),
     }
 }
 

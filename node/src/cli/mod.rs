@@ -58,7 +58,7 @@ pub(crate) struct Arguments {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Manage keys and TLS certificates.
+    /// Create keys and TLS certificates. `gov propose` registers, renews and revokes keys.
     #[command(subcommand)]
     Keys(keys::Command),
     /// Sign, send, verify and inspect events.

@@ -147,7 +147,7 @@ pub(super) async fn registered(
     let row = client.row(keys::by_kid(Space::Keys, &key_set.bundle().kid()), 0).await?;
     let Some(row) = row.proof.value else {
         let what = format!("the key in {} is not registered", file.display());
-        return Err(Failure::usage(what, "register the key with `cybermesh keys register`"));
+        return Err(Failure::usage(what, "register the key with `cybermesh gov propose register-key`"));
     };
     let row: KeyRow = read(row.as_slice())?;
     let seq = next_seq(client, &key_set, stream).await?;

@@ -16,8 +16,6 @@ use cybermesh_service::Failure;
 use super::output::Answer;
 
 pub(super) use approve::Signing;
-pub(super) use change::{RegisterKey, RenewKey, RevokeKey};
-pub(super) use propose::Proposed;
 
 #[derive(Subcommand)]
 pub(super) enum Command {

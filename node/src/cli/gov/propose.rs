@@ -80,7 +80,7 @@ impl Propose {
 
 impl<T: Args + Change> Proposed<T> {
     /// Writes the proposal, without any signature.
-    pub(in crate::cli) fn write(&self) -> Result<Answer, Failure> {
+    fn write(&self) -> Result<Answer, Failure> {
         let chain = parse_genesis(&self.terms.genesis)?;
         let (bytes, proposal) = unsigned(chain, self.terms.until, &self.terms.reason, self.change.action()?)?;
         files::create(&self.terms.out, &bytes)?;

@@ -53,14 +53,25 @@ async fn keys(cluster: &mut TestCluster) -> Result<Vec<String>, TestError> {
     let next_file = public(cluster, "next");
     govern(
         cluster,
-        &["keys", "register", &first_file, "--tenant", TENANT, "--subject", "new", "--type", "*"],
+        &[
+            "gov",
+            "propose",
+            "register-key",
+            &first_file,
+            "--tenant",
+            TENANT,
+            "--subject",
+            "new",
+            "--type",
+            "*",
+        ],
     )
     .await?;
     expect_applied(send_event(cluster, &mut first).await?, "registered")?;
 
     let mut next = new_producer(cluster, "next").await?;
     let overlap = OVERLAP.to_string();
-    govern(cluster, &["keys", "renew", &first_file, &next_file, "--overlap", &overlap]).await?;
+    govern(cluster, &["gov", "propose", "renew-key", &first_file, &next_file, "--overlap", &overlap]).await?;
     let renewed = cluster.height().await;
     expect_applied(send_event(cluster, &mut first).await?, "renewed, within its overlap,")?;
     expect_applied(send_event(cluster, &mut next).await?, "new")?;
@@ -68,7 +79,7 @@ async fn keys(cluster: &mut TestCluster) -> Result<Vec<String>, TestError> {
     expect_refused(send_event(cluster, &mut first).await?, "renewed, after its overlap,")?;
     expect_applied(send_event(cluster, &mut next).await?, "new")?;
 
-    govern(cluster, &["keys", "revoke", &next_file]).await?;
+    govern(cluster, &["gov", "propose", "revoke-key", &next_file]).await?;
     expect_refused(send_event(cluster, &mut next).await?, "revoked")?;
     Ok(vec![
         "a key registered by 2 of 3 administrators is accepted".into(),
@@ -80,8 +91,11 @@ async fn keys(cluster: &mut TestCluster) -> Result<Vec<String>, TestError> {
 async fn validators(cluster: &mut TestCluster) -> Result<Vec<String>, TestError> {
     let mut producer = new_producer(cluster, "witness").await?;
     let file = public(cluster, "witness");
-    govern(cluster, &["keys", "register", &file, "--tenant", TENANT, "--subject", "witness", "--type", "*"])
-        .await?;
+    govern(
+        cluster,
+        &["gov", "propose", "register-key", &file, "--tenant", TENANT, "--subject", "witness", "--type", "*"],
+    )
+    .await?;
     let mut seen = vec![expect_applied(send_event(cluster, &mut producer).await?, "registered")?];
 
     let (index, key) = init_fifth_node(cluster).await?;
