@@ -8,7 +8,7 @@ use cybermesh_service::SetupError;
 use toml::{Table, Value};
 
 use super::nearest::nearest;
-use super::renamed;
+use super::replaced;
 use super::settings::{Config, KEYS};
 use super::value::{Origin, Values};
 
@@ -83,14 +83,13 @@ impl Config {
     ) -> Result<Self, SetupError> {
         let mut assignments = file_assignments(file)?;
         let variables: BTreeMap<_, _> = variables.into_iter().collect();
-        renamed::check_variables(variables.keys())?;
+        replaced::check_variables(variables.keys())?;
         assignments.extend(environment_assignments(variables));
         assignments.extend(flags.iter().map(|(name, text)| Assignment {
             name: name.clone(),
             text: text.clone(),
             origin: Origin::Flag,
         }));
-        renamed::check(assignments.iter().map(|one| (one.name.as_str(), &one.origin)))?;
 
         let mut values = Values::default();
         for Assignment { name, text, origin } in assignments {
@@ -197,7 +196,6 @@ fn as_text(value: &Value) -> Option<String> {
 
 /// A `config.toml` with these settings, by section.
 pub(crate) fn file_text(settings: &[(String, String)]) -> Result<String, SetupError> {
-    renamed::check(settings.iter().map(|(name, _)| (name.as_str(), &Origin::Flag)))?;
     for (name, _) in settings {
         if !KEYS.iter().any(|key| key.name == name) {
             return Err(unknown(name, name));

@@ -4,8 +4,8 @@
 //! (`CYBERMESH_NETWORK__LISTEN`), `config.toml`, defaults. [`Config::origin`] returns the layer that set a
 //! value.
 //!
-//! **Errors**: loading fails on invalid TOML, an invalid value, a renamed key or an unknown key. For an
-//! unknown key, the error suggests the most similar known key. An error names the key and never repeats the
+//! **Errors**: loading fails on invalid TOML, an invalid value, a replaced variable or an unknown key. For
+//! an unknown key, the error suggests the most similar known key. An error names the key and never repeats the
 //! value.
 //!
 //! **Secrets** are not part of the configuration. A key that ends in `_file` names the file that contains the
@@ -16,7 +16,7 @@
 mod layers;
 mod nearest;
 mod pqc;
-mod renamed;
+mod replaced;
 mod schema;
 mod settings;
 mod value;
