@@ -19,7 +19,7 @@ pub use crate::decoded::{DecodedBatch, DecodedItem};
 use crate::rows::{LogRow, Logs, RecentRoots, Space, keys};
 use crate::tree::{TreeStore, next_version};
 use crate::view::{View, ViewError};
-use crate::{event, finding, governance, members, outbound, publisher, redrive, rule, sweep};
+use crate::{event, finding, governance, members, outbound, publisher, redrive, rule, subject_expiry};
 
 /// The result of the previous block, on which the next block builds.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -189,7 +189,7 @@ fn execute(
     governance::prune(&mut ctx)?;
     let (items, tx) = execute_items(&mut ctx, batches)?;
     publish_scores(&mut ctx)?;
-    sweep::run(&mut ctx)?;
+    subject_expiry::run(&mut ctx)?;
     finish(ctx, parent, batches, items, tx)
 }
 

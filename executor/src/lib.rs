@@ -57,7 +57,7 @@
 //! |---|---|
 //! | [`block`], `decoded`, `context`, [`applied`] | the entry point, with its input, working state and result |
 //! | `event`, [`window`], `marks` | the checks of an event, and replay protection |
-//! | `finding`, [`score`], [`subject`], `sweep` | findings, verdicts and scores, and the deletion of old subjects |
+//! | `finding`, [`score`], [`subject`], `subject_expiry` | findings, verdicts and scores, and the expiry of subjects |
 //! | `rule`, [`winner`], [`protected`] | rules, which of them wins, and the subjects that no rule may deny |
 //! | `governance`, [`registry`], `members`, `access` | changes of keys, administrators, validators and rights |
 //! | [`redrive`] | retries of rejected events |
@@ -102,9 +102,9 @@ mod rule;
 pub mod score;
 mod state;
 pub mod subject;
+mod subject_expiry;
 #[cfg(any(test, feature = "suite"))]
 pub mod suite;
-mod sweep;
 pub mod tree;
 pub mod view;
 pub mod window;

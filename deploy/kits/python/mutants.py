@@ -35,7 +35,7 @@ MISTAKES = {
     "receipt._check_producer": [("ED25519_ALONE", "1")],
     "epochs.KnownEpochs.__init__": [("one.encoded() == other.encoded()", "one.decision == other.decision")],
     "protobuf._in_range": [("1 << 32", "U64"), ("2", "U64")],
-    "saved._Audit.note_link": [("outbox.previous", "previous")],
+    "saved._SavedCheck.note_link": [("outbox.previous", "previous")],
     "peers.Pair.check_shape": [("one.statement.chain", "0"), ("one.statement.epoch", "0")],
 }
 

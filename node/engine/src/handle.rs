@@ -5,7 +5,7 @@
 //! stops reading its answers delays no other client.
 //!
 //! **Limits**: each submitter may queue 24 MiB ([`Mailbox`]), and further items are refused with
-//! `mempool.full`. Above [`SWEEP_ABOVE`] in total, the queues drop items whose submitter no longer waits for
+//! `mempool.full`. Above [`PURGE_ABOVE`] in total, the queues drop items whose submitter no longer waits for
 //! the answer. All other items count against the memory budget of the API. The total is therefore bounded,
 //! even if a flooding client keeps reconnecting.
 
@@ -288,9 +288,9 @@ impl EngineHandle {
 pub const SUBMISSION_BYTES: usize = 1024;
 /// Abandoned items are dropped when all queues together exceed 32 MiB, which is more than one submitter can
 /// queue.
-const SWEEP_ABOVE: usize = 32 * 1024 * 1024;
-/// A sweep runs only once per 8 MiB of submissions, because it visits every item.
-const SWEEP_EVERY: usize = 8 * 1024 * 1024;
+const PURGE_ABOVE: usize = 32 * 1024 * 1024;
+/// A purge runs only once per 8 MiB of submissions, because it visits every item.
+const PURGE_EVERY: usize = 8 * 1024 * 1024;
 
 /// The sender of a submitted item.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -322,23 +322,26 @@ pub struct Submission {
 #[derive(Clone)]
 pub struct Submissions {
     queues: Arc<Mailbox<Submission, Submitter>>,
-    /// The number of bytes submitted since the last sweep.
-    unswept: Arc<AtomicUsize>,
+    /// The number of bytes submitted since the last purge.
+    unpurged: Arc<AtomicUsize>,
 }
 
 impl Submissions {
     /// Creates empty queues that count their refusals in `refused`.
     #[must_use]
     pub fn new(refused: IntCounter) -> Self {
-        Self { queues: Arc::new(Mailbox::with_item_cost(SUBMISSION_BYTES, refused)), unswept: Arc::default() }
+        Self {
+            queues: Arc::new(Mailbox::with_item_cost(SUBMISSION_BYTES, refused)),
+            unpurged: Arc::default(),
+        }
     }
 
     /// Puts an item at the end of its submitter's queue.
     pub(crate) fn put(&self, from: Submitter, submission: Submission) -> Result<(), Refusal> {
         let bytes = submission.bytes.len() + SUBMISSION_BYTES;
-        if self.unswept.fetch_add(bytes, Ordering::Relaxed) + bytes > SWEEP_EVERY {
-            self.unswept.store(bytes, Ordering::Relaxed);
-            self.queues.sweep(SWEEP_ABOVE, |one| !one.answer.is_closed());
+        if self.unpurged.fetch_add(bytes, Ordering::Relaxed) + bytes > PURGE_EVERY {
+            self.unpurged.store(bytes, Ordering::Relaxed);
+            self.queues.purge(PURGE_ABOVE, |one| !one.answer.is_closed());
         }
         if self.queues.offer(from, submission.bytes.len(), submission) {
             Ok(())
@@ -381,7 +384,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reconnecting_flooder_is_swept_without_displacing_others() {
+    fn reconnecting_flooder_is_purged_without_displacing_others() {
         const MIB: usize = 1024 * 1024;
         let submissions = Submissions::new(IntCounter::new("refused", "Refused items").unwrap());
         let put = |from| {

@@ -214,7 +214,7 @@ impl<T, S: Ord> Mailbox<T, S> {
 
     /// Drops the unwanted offered items if all queues together exceed `tolerated` bytes. The function also
     /// frees the spare capacity of the queues.
-    pub(crate) fn sweep(&self, tolerated: usize, is_wanted: impl Fn(&T) -> bool) {
+    pub(crate) fn purge(&self, tolerated: usize, is_wanted: impl Fn(&T) -> bool) {
         let mut inner = self.lock();
         let total: usize = inner.queues.values().map(|queue| queue.bytes).sum();
         for queue in inner.queues.values_mut() {

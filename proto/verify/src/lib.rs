@@ -19,7 +19,7 @@
 //! | a snapshot | [`HeadVerifier`] |
 //! | the writes of blocks | [`changes`] |
 //! | live `control.*` topics | [`RecordVerifier`] |
-//! | saved `control.*` topics | [`Audit`] |
+//! | saved `control.*` topics | [`SavedCheck`] |
 //!
 //! # Example
 //!
@@ -52,7 +52,6 @@
     clippy::float_arithmetic
 )]
 
-mod audit;
 pub mod changes;
 mod epochs;
 pub mod heights;
@@ -62,18 +61,19 @@ mod receipt;
 mod records;
 pub mod replies;
 mod saved;
+mod saved_check;
 mod snapshot;
 mod state;
 mod steps;
 mod topics;
 
-pub use audit::{Audit, Defect, Pass, Report, Scope};
 pub use epochs::{Assurance, EpochEnd, EpochMemory};
 pub use light_client::LightClient;
 pub use pure::PureRust;
 pub use receipt::{ProducerCheck, Trust, VerifiedReceipt, verify_receipt, verify_receipt_with_steps};
 pub use records::{CheckedRecord, RecordStatus, RecordVerifier, STARTS_ANYWHERE};
 pub use saved::SavedRecord;
+pub use saved_check::{Defect, Pass, Report, SavedCheck, Scope};
 pub use snapshot::{HeadVerifier, VerifiedHead, VerifiedPart};
 pub use state::{check_range, check_state, check_state_proof, check_state_range};
 pub use steps::{Step, StepState, Steps};

@@ -1,7 +1,7 @@
 //! Verifies the records of `control.*`: **a consumer applies a record only if the record is proven and has
 //! the next sequence number**.
 //!
-//! Nodes, the offline audit and agents share this code. The verifier does no I/O. The caller pushes the
+//! Nodes, the offline check and agents share this code. The verifier does no I/O. The caller pushes the
 //! records of each partition in offset order, and polls for results.
 //!
 //! ```text
@@ -141,7 +141,7 @@ impl RecordVerifier {
         Self { topics, client, heights, heights_max, heads, streams, any_order: false, trusted_heads: None }
     }
 
-    /// Accepts commits records out of order, for an audit of saved topics. A live consumer must not use this
+    /// Accepts commits records out of order, for a check of saved topics. A live consumer must not use this
     /// mode, because retired and stolen keys could have signed an old height.
     #[must_use]
     pub fn in_any_order(self) -> Self {

@@ -202,7 +202,7 @@ fn tenant_never_has_two_automatic_rules_about_one_subject() {
 }
 
 #[test]
-fn rule_keeps_the_joint_score_and_that_of_its_own_tenant_from_the_sweep() {
+fn rule_keeps_the_joint_score_and_that_of_its_own_tenant_from_expiring() {
     let mut tenants = Tenants::new();
     tenants.set("shared_findings", 1);
     tenants.report(&["c-1"], &user("eve"));
@@ -217,7 +217,7 @@ fn rule_keeps_the_joint_score_and_that_of_its_own_tenant_from_the_sweep() {
 }
 
 #[test]
-fn automatic_rule_keeps_only_its_own_score_from_the_sweep() {
+fn automatic_rule_keeps_only_its_own_score_from_expiring() {
     let mut tenants = Tenants::new();
     tenants.set("rule_ttl_ms", 15 * DAY);
     tenants.report(&["a-1", "a-2", "b-1"], &user("eve"));

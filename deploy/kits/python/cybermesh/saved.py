@@ -94,16 +94,16 @@ def check_saved(genesis: bytes, chain: bytes, files, topics=(), part: bool = Fal
 
 def check_segments(genesis: bytes, chain: bytes, segments, topics=(), part: bool = False) -> Report:
     """Works like `check_saved` in bounded memory. Each segment is a list of files with all records of its heights."""
-    audit = _Audit(RecordVerifier(genesis, chain, begin=ANYWHERE if part else 0, any_order=True), part)
+    saved_check = _SavedCheck(RecordVerifier(genesis, chain, begin=ANYWHERE if part else 0, any_order=True), part)
     for files in segments:
         for own, file in product((EPOCHS, COMMITS, None), files):
             file.seek(0)
             for partition_id, offset, value in read_saved(file):
                 belongs = (partition_id if partition_id in (EPOCHS, COMMITS) else None) == own
-                if belongs and len(audit.findings) < FINDINGS_MAX:
-                    audit.push(partition_id, offset, value)
-        audit.records.outboxes.clear()
-    return audit.end(
+                if belongs and len(saved_check.findings) < FINDINGS_MAX:
+                    saved_check.push(partition_id, offset, value)
+        saved_check.records.outboxes.clear()
+    return saved_check.end(
         lambda partition_id: not part and (not topics or partition_id in (EPOCHS, COMMITS) or partition_id[0] in topics)
     )
 
@@ -117,7 +117,7 @@ def _decoded(partition_id: tuple, value: bytes):
         return None
 
 
-class _Audit:
+class _SavedCheck:
     def __init__(self, records: RecordVerifier, part: bool):
         self.records, self.findings, self.proven, self.height = records, [], 0, 0
         # The missing number ranges of each partition, as {first: last}.

@@ -84,7 +84,7 @@ class State:
         self.conduct = {}
         # The audit leaves of the current block: (kind, kid, stream, first, last, bitmap).
         self.audit = []
-        # The key hash of the last score that the sweep looked at.
+        # The key hash of the last score that the expiry of subjects looked at.
         self.cursor = b""
         # The scores before the current block, and the number of contributions that the block has added.
         self.earlier, self.findings = [], 0

@@ -81,7 +81,7 @@ def a_rule_from_before_the_registration_quarantines_at_its_renewal():
     assert_equal(fixture.state.rules.quarantined, {kid("a3")})
 
 
-def scopes_after_a_sweep(fixture) -> set:
+def scopes_after_expiry(fixture) -> set:
     """Adds findings after 14 half-lives, and returns the scopes that still have a score of the first subject."""
     report(fixture.at(14 * DAY), "a1", "b1", about=("user", "jo"))
     fixture.state.end_block(T0 + 14 * DAY)
@@ -98,4 +98,4 @@ def only_the_rules_of_a_tenant_keep_its_score_and_any_rule_keeps_the_joint_score
             report(fixture, "b2")
         else:
             request_rule(fixture, "root", "Allow", scope=scope, ttl_ms=20 * DAY)
-        assert_equal((scope, scopes_after_a_sweep(fixture)), (scope, kept))
+        assert_equal((scope, scopes_after_expiry(fixture)), (scope, kept))

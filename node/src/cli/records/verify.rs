@@ -10,7 +10,7 @@ use cybermesh_ingest::kafka::outcome;
 use cybermesh_keys::Fast;
 use cybermesh_proto::{ChainId, Code, Height, ItemId};
 use cybermesh_service::{Exit, Failure};
-use cybermesh_verify::{Audit, Defect, Pass, Report, Scope};
+use cybermesh_verify::{Defect, Pass, Report, SavedCheck, Scope};
 
 use super::{GENESIS_FILE, for_each_record, open_genesis, segments, show_progress};
 use crate::cli::outcome::identity;
@@ -71,13 +71,13 @@ pub(in crate::cli) fn check(arguments: &Records, chain: ChainId) -> Result<Answe
         topics.index_of(name).ok_or_else(unknown)
     };
     let named = arguments.topics.iter().map(index).collect::<Result<_, _>>()?;
-    let mut audit = Audit::new(trusted, topics, Scope { topics: named, partial: arguments.part });
+    let mut check = SavedCheck::new(trusted, topics, Scope { topics: named, partial: arguments.part });
     let mut found = None;
     for files in groups {
         // A redrive follows the rejection in the same partition, so the last outcome counts.
-        found = audit_segment(&mut audit, &files, event)?.or(found);
+        found = check_segment(&mut check, &files, event)?.or(found);
     }
-    let report = audit.finish();
+    let report = check.finish();
     let answer = answer(&report, arguments);
     Ok(match event {
         Some(id) if report.defects.is_empty() => with_outcome(answer, id, found),
@@ -86,8 +86,8 @@ pub(in crate::cli) fn check(arguments: &Records, chain: ChainId) -> Result<Answe
 }
 
 /// Runs all passes over the files of one segment, and returns the last proven outcome of `event` in them.
-fn audit_segment(
-    audit: &mut Audit,
+fn check_segment(
+    check: &mut SavedCheck,
     files: &[PathBuf],
     event: Option<ItemId>,
 ) -> Result<Option<(Code, Height)>, Failure> {
@@ -97,7 +97,7 @@ fn audit_segment(
         for path in files {
             for_each_record(path, |record| {
                 let is_searched = event.is_some() && record.topic == "control.events.v1";
-                if let Some(proven) = audit.push(pass, record, &Fast)
+                if let Some(proven) = check.push(pass, record, &Fast)
                     && is_searched
                     && let Some((id, code)) = outcome(&proven.value)
                     && event == Some(id)
@@ -107,7 +107,7 @@ fn audit_segment(
             })?;
         }
     }
-    audit.end_segment();
+    check.end_segment();
     Ok(found)
 }
 

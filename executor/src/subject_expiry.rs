@@ -1,5 +1,5 @@
-//! Deletes old subjects, so that the state grows with the subjects of the last 14 half-lives and not with the
-//! age of the chain.
+//! The expiry of subjects deletes old scores, so that the state grows with the subjects of the last 14 half-lives
+//! and not with the age of the chain.
 //!
 //! A cursor circles through the subjects in the order of their key hashes. A finding creates at most one
 //! subject and moves the cursor past two, so deletion outruns creation. A block makes one scan for all its
@@ -26,7 +26,7 @@ pub(crate) fn run(ctx: &mut BlockContext<'_>) -> Result<(), ViewError> {
     }
     let key = keys::single(Space::Logs);
     let mut logs = ctx.state.get_required::<Logs>(&key)?.clone();
-    let start = logs.sweep_from.unwrap_or(Digest::ZERO);
+    let start = logs.expiry_from.unwrap_or(Digest::ZERO);
     let view = ctx.state.view;
     for (from, below) in [(start, None), (Digest::ZERO, Some(start))] {
         if left == 0 {
@@ -38,7 +38,7 @@ pub(crate) fn run(ctx: &mut BlockContext<'_>) -> Result<(), ViewError> {
                 break;
             }
             left = left.saturating_sub(1);
-            logs.sweep_from = next_hash(&row.hash);
+            logs.expiry_from = next_hash(&row.hash);
             delete_if_old(ctx, row)?;
         }
     }

@@ -1,4 +1,4 @@
-//! Audits saved topics offline, and reports each defect once with its position and code.
+//! Checks saved topics offline, and reports each defect once with its position and code.
 //!
 //! | manipulation of a record | code |
 //! |---|---|
@@ -11,16 +11,16 @@
 //! the repeats. A repeated commits record or epoch change must have the decision of its first copy. Its certificate
 //! is not verified again.
 //!
-//! The audit reads the records in three passes, so every proof is known before the record that needs it.
-//! Memory use is about 150 bytes for each height since the last [`Audit::end_segment`]. The newest commits
-//! record determines how many records must exist. An offline audit cannot detect that the newest heights were
+//! The check reads the records in three passes, so every proof is known before the record that needs it.
+//! Memory use is about 150 bytes for each height since the last [`SavedCheck::end_segment`]. The newest commits
+//! record determines how many records must exist. An offline check cannot detect that the newest heights were
 //! removed completely.
 //!
 //! Each commits record names its predecessor by hash. A report without defects therefore depends only on the
 //! keys of the newest certificate.
 //!
-//! In a [`Scope::partial`] audit, the first records of a partition can be older than every saved commits
-//! record. The audit counts them in [`Report::unchecked`]. Such records can be forged, so a caller must not
+//! In a [`Scope::partial`] check, the first records of a partition can be older than every saved commits
+//! record. The check counts them in [`Report::unchecked`]. Such records can be forged, so a caller must not
 //! call that report verified.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -38,7 +38,7 @@ use crate::{
     CheckedRecord, LightClient, Partition, RecordStatus, RecordVerifier, STARTS_ANYWHERE, SavedRecord, Topics,
 };
 
-/// The audit stops after this many defects, because further defects add no information.
+/// The check stops after this many defects, because further defects add no information.
 const DEFECTS_MAX: usize = 1000;
 
 /// A pass over all files.
@@ -57,7 +57,7 @@ impl Pass {
     pub const ALL: [Self; 3] = [Self::Epochs, Self::Commits, Self::Others];
 }
 
-/// The records that the audit expects.
+/// The records that the check expects.
 #[derive(Clone, Default, Debug)]
 pub struct Scope {
     /// The indexes of the expected topics, or empty for all topics. Commits and epochs are always expected.
@@ -81,12 +81,12 @@ pub struct Defect {
     pub refusal: Refusal,
 }
 
-/// The result of an audit.
+/// The result of a check.
 #[derive(Clone, Debug)]
 pub struct Report {
     /// The first 1,000 defects.
     pub defects: Vec<Defect>,
-    /// The number of leading records in each partition that are older than every commits record. The audit
+    /// The number of leading records in each partition that are older than every commits record. The check
     /// can neither prove nor refute these records.
     pub unchecked: BTreeMap<(String, u32), u64>,
     /// The number of records that are proven and in order.
@@ -99,7 +99,7 @@ pub struct Report {
     pub retired: Option<Epoch>,
 }
 
-/// The audit's state for one partition.
+/// The check's state for one partition.
 #[derive(Default)]
 struct PartitionState {
     /// The missing ranges of sequence numbers, as a map from the first number to the last.
@@ -112,8 +112,8 @@ struct PartitionState {
     begun: bool,
 }
 
-/// An offline audit of saved topics.
-pub struct Audit {
+/// An offline check of saved topics.
+pub struct SavedCheck {
     records: RecordVerifier,
     scope: Scope,
     partitions: BTreeMap<Partition, PartitionState>,
@@ -130,8 +130,8 @@ pub struct Audit {
     height: Height,
 }
 
-impl Audit {
-    /// Starts an audit.
+impl SavedCheck {
+    /// Starts a check.
     #[must_use]
     pub fn new(genesis: TrustedGenesis, topics: Topics, scope: Scope) -> Self {
         let begin = if scope.partial { STARTS_ANYWHERE } else { Some(0) };
@@ -200,7 +200,7 @@ impl Audit {
         self.note(read, is_new_decision)
     }
 
-    /// Returns whether a partial audit began after the commits record `seq`. A new publisher may repeat that record.
+    /// Returns whether a partial check began after the commits record `seq`. A new publisher may repeat that record.
     fn precedes_first_commit(&self, seq: u64) -> bool {
         self.scope.partial && self.first_commit.is_some_and(|(first, _)| seq < first)
     }
@@ -293,7 +293,7 @@ impl Audit {
     }
 
     /// Records a gap between two proven sequence numbers. If the refused records fill the gap exactly, the
-    /// audit reports them as modified and reports no missing records.
+    /// check reports them as modified and reports no missing records.
     fn record_gap(&mut self, partition: Partition, after: u64, next: u64) {
         let Some(state) = self.partitions.get_mut(&partition) else { return };
         let (first, last) = (after.saturating_add(1), next.saturating_sub(1));
