@@ -10,12 +10,12 @@ tell() {
 }
 
 compare_effects() {
-    local kit=deploy/kits/python trace events=0 seed line
-    "$PY" "$kit/effects_test.py" || return 1
+    local trace events=0 seed line
+    "$PY" tests/oracle/effects_test.py || return 1
     trace=$(mktemp)
     for seed in $(seq "${FIRST:-1}" $((${FIRST:-1} + ${SEEDS:-8} - 1))); do
         tell --seed "$seed" --events "${EVENTS:-3000}" >"$trace" || return 1
-        line=$("$PY" "$kit/effects_reference.py" "$trace") || { echo "seed $seed: $line"; rm -f "$trace"; return 1; }
+        line=$("$PY" tests/oracle/effects_reference.py "$trace") || { echo "seed $seed: $line"; rm -f "$trace"; return 1; }
         echo "seed $seed: $line"
         events=$((events + $(sed -n 's/^agree: \([0-9]*\) events.*/\1/p' <<<"$line")))
     done

@@ -12,7 +12,7 @@ begin forward forward
 step program build_program --features aws || finish
 step kafka scripts/kafka.sh fetch || finish
 # shellcheck disable=SC2086 # a list of words
-step scenarios env PYTHONPATH=deploy/kits/python "$FORWARD_VENV/bin/python" -u tests/forward/main.py "$program" "$log_dir" ${SCENARIOS:-}
+step scenarios "$FORWARD_VENV/bin/python" -u tests/forward/main.py "$program" "$log_dir" ${SCENARIOS:-}
 printf '\n== closing lines\n'
 grep -E '^(ok|FAILED): ' "$log_dir/scenarios.log"
 finish "scenarios: $(tail -n 1 "$log_dir/scenarios.log")"

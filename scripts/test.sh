@@ -16,11 +16,11 @@ export BINARIES=$CARGO_TARGET_DIR/debug
 # This step runs only a few seeds. `make sim` runs more.
 step plans "$BINARIES/cybermesh-sim" sweep --seeds 5
 
-step python "$PY" deploy/kits/python/run_vectors.py proto/vectors
-step kit-qsl "$PY" deploy/kits/python/qsl_test.py
-step mutants "$PY" deploy/kits/python/run_mutants.py
-step kit-kafka "$PY" deploy/kits/python/kafka_test.py
-step kit-cluster "$PY" deploy/kits/python/cluster_test.py "$BINARIES"
+step python "$PY" tests/conformance/run_vectors.py proto/vectors
+step kit-qsl "$PY" tests/conformance/qsl_test.py
+step mutants "$PY" tests/conformance/run_mutants.py
+step kit-kafka "$PY" tests/kit/kafka_test.py
+step kit-cluster "$PY" tests/kit/cluster_test.py "$BINARIES"
 step effects compare_effects
 step interop bash scripts/interop.sh "$PY"
 

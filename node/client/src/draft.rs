@@ -1,7 +1,7 @@
 //! Parses and signs a hand-written event: JSON with the field names of `event.proto`.
 //!
 //! The producer is derived from the key and the content hash from the payload. The time defaults to now. The
-//! Python kit reads the same format, and its `event_files.json` tests both parsers.
+//! Python kit reads the same format, and `tests/conformance/event_files.json` tests both parsers.
 
 use cybermesh_keys::{KeySet, Signer as _};
 use cybermesh_proto::event::{SignedEvent, event_signing_bytes};
@@ -175,7 +175,7 @@ mod tests {
     #[test]
     fn event_files_are_read_as_the_python_kit_reads_them() {
         let fixture: Value =
-            serde_json::from_str(include_str!("../../../deploy/kits/python/event_files.json")).unwrap();
+            serde_json::from_str(include_str!("../../../tests/conformance/event_files.json")).unwrap();
         for case in fixture["cases"].as_array().unwrap() {
             let mut fields = fixture["base"].as_object().unwrap().clone();
             fields.extend(case["with"].as_object().unwrap().clone());

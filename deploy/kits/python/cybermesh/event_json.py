@@ -2,7 +2,7 @@
 
 The payload is `payload_text` or `payload_hex`, and other byte fields are hex. `tlp` is a name such as `amber` or
 `TLP_AMBER`. `producer`, `content_sha256`, `schema_version`, `created_at_ms` and `content_type` have defaults.
-`cybermesh event sign` reads the same files, and `event_files.json` tests both readers.
+`cybermesh event sign` reads the same files, and `tests/conformance/event_files.json` tests both readers.
 
 Unknown fields and wrong types raise `ValueError`. `event_rules` validates the values.
 """

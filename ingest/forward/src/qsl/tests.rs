@@ -1,4 +1,4 @@
-//! Runs the vectors that `deploy/kits/python/qsl_test.py` generates and also runs.
+//! Runs the vectors that `tests/conformance/qsl_test.py` generates and also runs.
 
 use cybermesh_keys::Fast;
 use cybermesh_proto::domain::Domain;
@@ -55,7 +55,7 @@ fn verify(
 }
 
 fn vectors() -> Value {
-    serde_json::from_str(include_str!("../../../../deploy/kits/python/qsl_vectors.json")).unwrap()
+    serde_json::from_str(include_str!("../../../../tests/conformance/qsl_vectors.json")).unwrap()
 }
 
 fn cases(vectors: &Value, list: &str) -> Vec<Value> {

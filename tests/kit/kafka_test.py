@@ -25,8 +25,9 @@ from cybermesh.saved import read_saved
 from cybermesh.schema import decode_canonical
 from cybermesh.seqs import Seqs
 
-HERE = Path(__file__).resolve().parent
-VECTORS = HERE.parents[2] / "proto" / "vectors" / "saved.json"
+ROOT = Path(__file__).resolve().parents[2]
+KIT = ROOT / "deploy/kits/python"
+VECTORS = ROOT / "proto" / "vectors" / "saved.json"
 EVENTS, POLICY = ("control.events.v1", 3), ("control.policy.v1", 0)
 TOPICS = [("ai.anomalies.v1", 4), (COMMITS[0], 1), (EPOCHS[0], 1), (EVENTS[0], 4), (POLICY[0], 4)]
 KEYS = from_seeds("producer", [bytes([1]) * 32, bytes([2]) * 32])
@@ -242,8 +243,8 @@ def the_agent_denies(settings: dict, folder: Path) -> None:
         "acme",
         folder / "denied",
     ]
-    command = [sys.executable, HERE / "examples" / "agent.py", *arguments]
-    agent = subprocess.Popen(command, env={**os.environ, "PYTHONPATH": str(HERE)})
+    command = [sys.executable, KIT / "examples" / "agent.py", *arguments]
+    agent = subprocess.Popen(command, env={**os.environ, "PYTHONPATH": str(KIT)})
     try:
         until = time.monotonic() + 60
         while not (folder / "denied").exists() and agent.poll() is None and time.monotonic() < until:

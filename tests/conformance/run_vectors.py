@@ -16,12 +16,13 @@ import sys
 import tomllib
 from pathlib import Path
 
+import cybermesh
 import self_test
 from cybermesh.outcomes import OUTCOMES
 from vector_suites import SUITES
 
 HERE = Path(__file__).resolve().parent
-PROTO = HERE.parents[2] / "proto"
+PROTO = HERE.parents[1] / "proto"
 VECTORS = PROTO / "vectors"
 PROTOCOL_VERSION = 8
 SPLICE = {"base", "at", "remove", "insert"}
@@ -121,7 +122,7 @@ def code_failures(table: Path):
     codes = tomllib.loads(table.read_text(encoding="utf-8"))["code"]
     names = {code["name"] for code in codes}
     groups = {name.split(".")[0] for name in names}
-    for file in sorted((HERE / "cybermesh").glob("*.py")):
+    for file in sorted(Path(cybermesh.__file__).parent.glob("*.py")):
         for name in sorted(set(CODE.findall(file.read_text(encoding="utf-8")))):
             # A literal counts as a code only if its prefix is a code group, which excludes `custody.kid`.
             if name in names:

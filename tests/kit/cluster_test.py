@@ -25,7 +25,7 @@ from cybermesh.records import COMMITS, GAP, NEXT, RecordVerifier
 from cybermesh.rules import POLICY, load_rules
 from cybermesh.schema import decode_canonical
 from cybermesh.state import StateProof
-from kafka_test import HERE, _publish, assert_equal
+from kafka_test import KIT, _publish, assert_equal
 
 # The timeout is generous, so that a hang fails the test but a loaded machine does not.
 TIMEOUT_S = 120
@@ -34,7 +34,7 @@ TIMEOUT_S = 120
 @contextmanager
 def running(line: str, **options):
     """Runs a shell command in the kit's folder until the `with` block ends."""
-    with subprocess.Popen(line, shell=True, cwd=HERE, start_new_session=True, **options) as process:
+    with subprocess.Popen(line, shell=True, cwd=KIT, start_new_session=True, **options) as process:
         try:
             yield process
         finally:
@@ -51,8 +51,8 @@ def until(what: str, condition) -> None:
 
 def shown(example: str) -> str:
     """Returns the command in an example's docstring, which the README must also contain."""
-    line = (HERE / "examples" / example).read_text(encoding="utf-8").splitlines()[2]
-    assert_equal(line in (HERE / "README.md").read_text(encoding="utf-8"), True)
+    line = (KIT / "examples" / example).read_text(encoding="utf-8").splitlines()[2]
+    assert_equal(line in (KIT / "README.md").read_text(encoding="utf-8"), True)
     return line
 
 
@@ -81,15 +81,15 @@ class Cluster:
 
 
 def the_detector_runs_as_shown_with_a_key_of_dev(cluster: Cluster) -> None:
-    assert_equal(subprocess.run(shown("detector.py"), shell=True, cwd=HERE, check=False).returncode, 0)
+    assert_equal(subprocess.run(shown("detector.py"), shell=True, cwd=KIT, check=False).returncode, 0)
     until("the detector's finding", lambda: cluster.get("/v1/state/ip/198.51.100.7?tenant=acme")["content"])
     # An empty line consumes no sequence number and does not affect the other lines.
     seqs = cluster.home / "producers" / "edge-1.key.seqs"
     before = seqs.read_bytes()
-    subprocess.run(shown("detector.py").replace("198.51.100.7", ""), shell=True, cwd=HERE, check=False)
+    subprocess.run(shown("detector.py").replace("198.51.100.7", ""), shell=True, cwd=KIT, check=False)
     assert_equal(seqs.read_bytes(), before)
     line = shown("detector.py").replace("echo 198.51.100.7", "(echo 198.51.100.8; echo)")
-    assert_equal(subprocess.run(line, shell=True, cwd=HERE, check=False).returncode, 0)
+    assert_equal(subprocess.run(line, shell=True, cwd=KIT, check=False).returncode, 0)
     until("the finding before the empty line", lambda: cluster.get("/v1/state/ip/198.51.100.8?tenant=acme")["content"])
 
 

@@ -8,7 +8,7 @@ from effects.parameters import PARAMETERS
 
 from .fixture import assert_equal
 
-PAGE = Path(__file__).resolve().parents[4] / "docs" / "reference" / "effects.md"
+PAGE = Path(__file__).resolve().parents[3] / "docs" / "reference" / "effects.md"
 # A table row is: | `name` (note) | default (note) | minimum | maximum |
 ROW = re.compile(r"\| `(\w+)`[^|]*\| ([0-9,]+)[^|]*\| ([0-9,]+) \| ([0-9,]+) \|")
 
