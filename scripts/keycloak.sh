@@ -25,5 +25,6 @@ fi
 begin keycloak broker
 step fetch fetch || finish
 [ -n "${BINARIES:-}" ] || step program cargo build -q -p cybermesh $LOCKED || finish
-step logins "$PY" tests/e2e/keycloak.py "${BINARIES:-$CARGO_TARGET_DIR/debug}/cybermesh" "$archive"
+# Keycloak builds itself at its first start, which takes minutes on a loaded machine.
+step logins env TIMEOUT_S=600 "$PY" tests/e2e/keycloak.py "${BINARIES:-$CARGO_TARGET_DIR/debug}/cybermesh" "$archive"
 finish "$(tail -n 1 "$log_dir/logins.log")"

@@ -1,22 +1,21 @@
 """Measures latency, blocks, syncs, CPU time and the highest rate of four replicas on this machine.
 
-    python3 speed.py [--runs 5] [--seconds 10] PROGRAM [PROGRAM ...]
+    python speed.py [--runs 5] [--seconds 10] PROGRAM [PROGRAM ...]
 
 Each run starts a new cluster without a bus, and sends Ed25519 events with `cybermesh bench`. The runs of several
 programs alternate, so that a change in the machine's load affects all programs alike. The table shows medians.
+`make speed` runs this script, with tests/support on PYTHONPATH.
 """
 
 import argparse
 import json
-import signal
 import subprocess
 import sys
-import tempfile
-import urllib.request
 from collections import defaultdict
-from contextlib import contextmanager
-from pathlib import Path
 from statistics import median
+
+from clusters import Cluster, dev
+from support import open_url
 
 RATES = (100, 1000)
 # The search for the highest rate starts here, because the lower rates have rounds of their own.
@@ -25,54 +24,38 @@ SYNCS = [f"cybermesh_engine_{store}_sync_seconds_count" for store in ("record", 
 HEIGHT = "cybermesh_engine_certified_height"
 
 
-@contextmanager
-def cluster(program: str):
-    """Runs `cybermesh dev`, and yields its folder once the validators are ready."""
-    with tempfile.TemporaryDirectory() as parent:
-        folder = Path(parent) / "net"
-        command = [program, "dev", "--dir", folder, "--bus", "none", "--signatures", "ed25519"]
-        with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as dev:
-            try:
-                if not any("CYBERMESH_HOME" in line for line in dev.stdout):
-                    sys.exit(f"{program} dev ended before its validators were ready")
-                yield folder
-            finally:
-                dev.send_signal(signal.SIGINT)
-                dev.communicate()
-
-
-def counters(folder: Path) -> tuple[float, float]:
+def counters(cluster: Cluster) -> tuple[float, float]:
     """Returns the certified height and the number of syncs of the first node."""
-    admin = json.loads((folder / "endpoints.json").read_text())["nodes"][0]["admin"]
-    with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(f"http://{admin}/metrics") as answer:
+    admin = cluster.endpoints["nodes"][0]["admin"]
+    with open_url(f"http://{admin}/metrics") as answer:
         metrics = dict(line.rsplit(" ", 1) for line in answer.read().decode().splitlines() if line)
     return float(metrics[HEIGHT]), sum(float(metrics[name]) for name in SYNCS)
 
 
-def bench(program: str, folder: Path, *arguments) -> dict:
+def bench(cluster: Cluster, *arguments) -> dict:
     """Returns the answer of `cybermesh bench`, also if the cluster did not keep up."""
-    command = [program, "bench", "--output", "json", "--signatures", "ed25519", *map(str, arguments)]
-    done = subprocess.run(command, env={"CYBERMESH_HOME": str(folder)}, capture_output=True, text=True, check=False)
+    command = [cluster.program, "bench", "--output", "json", "--signatures", "ed25519", *map(str, arguments)]
+    done = subprocess.run(command, env={"CYBERMESH_HOME": str(cluster.home)}, capture_output=True, text=True, check=False)
     if '"rounds"' not in done.stdout:
-        sys.exit(f"{program} bench failed: {done.stdout}{done.stderr}")
+        sys.exit(f"{cluster.program} bench failed: {done.stdout}{done.stderr}")
     return json.loads(done.stdout)
 
 
 def measure(program: str, seconds: int) -> dict[str, float]:
     """Returns the figures of one run, by their row in the table."""
     figures = {}
-    with cluster(program) as folder:
+    with dev(program, "--bus", "none", "--signatures", "ed25519") as cluster:
         for rate in RATES:
-            before = counters(folder)
-            (result,) = bench(program, folder, "--rate", rate, "--seconds", seconds)["rounds"]
-            blocks, syncs = (new - old for new, old in zip(counters(folder), before))
+            before = counters(cluster)
+            (result,) = bench(cluster, "--rate", rate, "--seconds", seconds)["rounds"]
+            blocks, syncs = (new - old for new, old in zip(counters(cluster), before))
             at = f"at {rate:,} events/s"
             figures[f"p50 to the certified decision {at}, ms"] = float(result["certified_p50_ms"])
             figures[f"p99 to the certified decision {at}, ms"] = float(result["certified_p99"])
             figures[f"blocks/s {at}"] = blocks / seconds
             figures[f"syncs per block and replica {at}"] = syncs / blocks
             figures[f"CPU per event and replica {at}, µs"] = float(result["us_per_event_and_node"])
-        search = bench(program, folder, "--highest", "--rate", SEARCH_FROM, "--seconds", seconds)
+        search = bench(cluster, "--highest", "--rate", SEARCH_FROM, "--seconds", seconds)
         kept = [one for one in search["rounds"] if one["of_ceiling"].endswith("%")]
         best = max(kept, key=lambda one: int(one["events_per_s"]), default=defaultdict(int))
         figures["highest rate kept, events/s"] = int(best["events_per_s"])

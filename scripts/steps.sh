@@ -22,7 +22,7 @@ begin() {
     cd "$(dirname "${BASH_SOURCE[0]}")/.." || exit 1
     . scripts/env.sh
     . scripts/target.sh
-    export PYTHONPATH=$PWD/deploy/kits/python
+    export PYTHONPATH=$PWD/deploy/kits/python:$PWD/tests/support
     target=$1 rows=() failed=0 passed=0 skipped='' began=$SECONDS
     sh scripts/setup.sh "${2:-}" || { echo "result: fail $target: setup did not finish"; exit 1; }
     claim || { echo "result: fail $target: the target directory is taken"; exit 1; }

@@ -8,9 +8,6 @@ The script prints one line for each check, then `N passed, M failed`.
 import hmac
 import json
 import os
-import signal
-import socket
-import subprocess
 import sys
 import tempfile
 import time
@@ -21,38 +18,16 @@ from secrets import token_hex
 from textwrap import fill
 from urllib.error import HTTPError
 from urllib.parse import urlencode
-from urllib.request import ProxyHandler, Request, build_opener
+from urllib.request import Request
 from zipfile import ZipFile
 
-# The timeout is generous, because Keycloak builds itself at its first start.
-TIMEOUT_S = 600
+from clusters import Cluster, dev
+from support import TIMEOUT_S, Process, assert_equal, free_port, open_url, run_checks, until
+
 PASSWORD = token_hex(16)
 OK, BAD_TOKEN, NO_PERMISSION = "ok", "401 authn.deny.token", "403 authz.deny.permission"
-open_url = build_opener(ProxyHandler({})).open
-
-
-@contextmanager
-def running(command: list, variables: dict, **options):
-    """Runs a command and its children until the `with` block ends."""
-    with subprocess.Popen(command, env=os.environ | variables, start_new_session=True, **options) as process:
-        try:
-            yield process
-        finally:
-            with suppress(ProcessLookupError):
-                os.killpg(process.pid, signal.SIGKILL)
-
-
-def until(what: str, condition) -> None:
-    deadline = time.monotonic() + TIMEOUT_S
-    while not condition():
-        if time.monotonic() > deadline:
-            raise AssertionError(f"timed out waiting for {what}")
-        time.sleep(0.2)
-
-
-def assert_equal(found, expected, case: str = "") -> None:
-    if found != expected:
-        raise AssertionError(f"{case} {found!r} instead of {expected!r}".strip())
+# Commands ask the same node as `answer`, so that the next answer shows their effect.
+FIRST = ("--node", "node-1")
 
 
 def fetch(url: str, data: bytes | None = None, headers: dict | None = None, method: str | None = None):
@@ -110,8 +85,8 @@ def realm(name: str) -> dict:
 class Keycloak:
     """A running Keycloak."""
 
-    def __init__(self, process: subprocess.Popen, port: int, log: Path):
-        self.process, self.url, self.log = process, f"http://127.0.0.1:{port}", log
+    def __init__(self, process: Process, port: int):
+        self.process, self.url = process, f"http://127.0.0.1:{port}"
 
     def token(self, user: str, client: str = "cli", realm_name: str = "corp") -> str:
         form = urlencode({"grant_type": "password", "client_id": client, "username": user, "password": PASSWORD})
@@ -123,8 +98,6 @@ class Keycloak:
         return fetch(f"{self.url}/admin/realms{path}", body and json.dumps(body).encode(), headers, method)
 
     def is_ready(self) -> bool:
-        if self.process.poll() is not None:
-            raise AssertionError(f"Keycloak exited: {self.log.read_text(encoding='utf-8')[-2000:]}")
         with suppress(OSError):
             return bool(self.token("admin", "admin-cli", "master"))
         return False
@@ -136,60 +109,34 @@ def start_keycloak(archive: str, folder: Path):
         files.extractall(folder)
     script = next(folder.glob("keycloak-*/bin/kc.sh"))
     script.chmod(0o755)
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        port = free.getsockname()[1]
+    port = free_port()
     command = [script, "start-dev", "--http-host=127.0.0.1", f"--http-port={port}"]
     variables = {"KC_BOOTSTRAP_ADMIN_USERNAME": "admin", "KC_BOOTSTRAP_ADMIN_PASSWORD": PASSWORD}
-    log = folder / "keycloak.log"
-    with log.open("wb") as output, running(command, variables, stdout=output, stderr=output) as process:
-        keycloak = Keycloak(process, port, log)
-        until("Keycloak", keycloak.is_ready)
+    with Process(folder / "keycloak.log", command, env=os.environ | variables) as process:
+        keycloak = Keycloak(process, port)
+        process.until("Keycloak answers", keycloak.is_ready)
         for name in ("corp", "other"):
             keycloak.admin("POST", "", realm(name))
         yield keycloak
 
 
-class Cluster:
-    """A running cluster. All requests go to its first node."""
-
-    def __init__(self, program: str, home: Path):
-        endpoints = json.loads((home / "endpoints.json").read_text(encoding="utf-8"))
-        self.program, self.home = program, home
-        self.url = "http://" + endpoints["nodes"][0]["http"].removeprefix("http://")
-
-    def run(self, line: str, **variables) -> dict:
-        command = [self.program, "--output", "json", *line.split(), "--node", "node-1"]
-        variables = os.environ | variables | {"CYBERMESH_HOME": str(self.home)}
-        done = subprocess.run(command, cwd=self.home, env=variables, capture_output=True, text=True, check=False)
-        assert_equal(done.returncode, 0, f"{line}: {done.stderr}")
-        return json.loads(done.stdout)
-
-    def answer(self, token: str, path: str = "/v1/rules") -> str:
-        """Returns `ok`, or the status and the code of the refusal."""
-        try:
-            fetch(self.url + path, headers={"Authorization": f"Bearer {token}"})
-        except HTTPError as error:
-            return f"{error.code} {json.load(error)['code']}"
-        return OK
-
-
-@contextmanager
-def start_cluster(program: str, home: Path, issuer: str):
-    command = [program, "dev", "--port", "24600", "--bus", "none", "--dir", home]
-    with running(command, {"CYBERMESH_ACCESS__ISSUERS": f"corp={issuer}"}, stdout=subprocess.PIPE, text=True) as dev:
-        assert_equal(any("CYBERMESH_HOME" in line for line in dev.stdout), True, "the cluster has started:")
-        yield Cluster(program, home)
+def answer(cluster: Cluster, token: str, path: str = "/v1/rules") -> str:
+    """Asks the first node, and returns `ok`, or the status and the code of the refusal."""
+    try:
+        fetch(cluster.urls[0] + path, headers={"Authorization": f"Bearer {token}"})
+    except HTTPError as error:
+        return f"{error.code} {json.load(error)['code']}"
+    return OK
 
 
 def user_logs_in_by_group(keycloak: Keycloak, cluster: Cluster) -> None:
     alice = keycloak.token("alice")
-    assert_equal(cluster.answer(alice), NO_PERMISSION)
-    keys = "--key administrators/admin-1.key --key administrators/admin-2.key"
-    cluster.run(f"authz grant group:corp/soc --role reader --tenant acme {keys}")
-    assert_equal(cluster.answer(alice), OK)
-    assert_equal(cluster.answer(alice, "/v1/audit"), NO_PERMISSION)
-    assert_equal(cluster.answer(keycloak.token("bob")), NO_PERMISSION)
-    identity = cluster.run("auth verify", CYBERMESH_TOKEN=alice)
+    assert_equal(answer(cluster, alice), NO_PERMISSION)
+    cluster.cli("authz", "grant", "group:corp/soc", "--role", "reader", "--tenant", "acme", *cluster.administrators, *FIRST)
+    assert_equal(answer(cluster, alice), OK)
+    assert_equal(answer(cluster, alice, "/v1/audit"), NO_PERMISSION)
+    assert_equal(answer(cluster, keycloak.token("bob")), NO_PERMISSION)
+    identity = cluster.cli("auth", "verify", *FIRST, env=cluster.env | {"CYBERMESH_TOKEN": alice})
     assert_equal(identity["principal"], f"user:corp/{part(alice, 1)['sub']}")
     assert_equal(identity["groups"], ["group:corp/soc"])
 
@@ -211,12 +158,12 @@ def forged_foreign_and_expired_tokens_are_refused(keycloak: Keycloak, cluster: C
         "wrong aud": keycloak.token("alice", client="wiki"),
         "wrong iss": keycloak.token("alice", realm_name="other"),
     }
-    assert_equal(cluster.answer(alice), OK)
+    assert_equal(answer(cluster, alice), OK)
     for case, token in tokens.items():
-        assert_equal(cluster.answer(token), BAD_TOKEN, f"{case}:")
+        assert_equal(answer(cluster, token), BAD_TOKEN, case)
     brief = keycloak.token("alice", client="brief")
     until("the end of the token", lambda: time.time() >= part(brief, 1)["exp"])
-    assert_equal(cluster.answer(brief), "401 authn.deny.expired")
+    assert_equal(answer(cluster, brief), "401 authn.deny.expired")
 
 
 def new_key_is_learned_and_a_withdrawn_key_is_forgotten(keycloak: Keycloak, cluster: Cluster) -> None:
@@ -230,40 +177,39 @@ def new_key_is_learned_and_a_withdrawn_key_is_forgotten(keycloak: Keycloak, clus
     }
     keycloak.admin("POST", "/corp/components", provider)
     new = keycloak.token("alice")
-    assert_equal(part(new, 0)["kid"] == part(old, 0)["kid"], False, "the key is unchanged:")
-    until("the new key", lambda: cluster.answer(new) == OK)
-    assert_equal(cluster.answer(old), OK)
+    assert_equal(part(new, 0)["kid"] == part(old, 0)["kid"], False, "the key is unchanged")
+    until("the new key", lambda: answer(cluster, new) == OK)
+    assert_equal(answer(cluster, old), OK)
 
     listed = keycloak.admin("GET", "/corp/keys")["keys"]
     first = next(key["providerId"] for key in listed if key["kid"] == part(old, 0)["kid"])
     keycloak.admin("DELETE", f"/corp/components/{first}")
     # An unknown key makes the node fetch the keys before they are five minutes old.
     unknown = with_header(new, kid="unknown") + "." + new.rpartition(".")[2]
-    until("the end of the old key", lambda: cluster.answer(unknown) == cluster.answer(old) == BAD_TOKEN)
-    assert_equal(cluster.answer(new), OK)
+    until("the end of the old key", lambda: answer(cluster, unknown) == answer(cluster, old) == BAD_TOKEN)
+    assert_equal(answer(cluster, new), OK)
 
 
 def revoked_user_has_no_rights_through_its_group(keycloak: Keycloak, cluster: Cluster) -> None:
     carol = keycloak.token("carol")
-    assert_equal(cluster.answer(carol), OK)
-    cluster.run(f"auth revoke user:corp/{part(carol, 1)['sub']} --key administrators/admin-1.key")
-    assert_equal(cluster.answer(carol), "401 authn.deny.principal_revoked")
-    assert_equal(cluster.answer(keycloak.token("alice")), OK)
+    assert_equal(answer(cluster, carol), OK)
+    cluster.cli("auth", "revoke", f"user:corp/{part(carol, 1)['sub']}", *cluster.administrators[:2], *FIRST)
+    assert_equal(answer(cluster, carol), "401 authn.deny.principal_revoked")
+    assert_equal(answer(cluster, keycloak.token("alice")), OK)
 
 
 def known_keys_serve_while_the_issuer_is_down(keycloak: Keycloak, cluster: Cluster) -> None:
     alice = keycloak.token("alice")
-    os.killpg(keycloak.process.pid, signal.SIGKILL)
-    keycloak.process.wait()
+    keycloak.process.stop()
     unknown = with_header(alice, kid="unknown") + "." + alice.rpartition(".")[2]
     log = cluster.home / "node-1" / "node.log"
 
     def fetch_has_failed() -> bool:
-        assert_equal(cluster.answer(unknown), BAD_TOKEN)
+        assert_equal(answer(cluster, unknown), BAD_TOKEN)
         return "issuer_unreachable" in log.read_text(encoding="utf-8")
 
     until("a failed fetch of the keys", fetch_has_failed)
-    assert_equal(cluster.answer(alice), OK)
+    assert_equal(answer(cluster, alice), OK)
 
 
 def main() -> int:
@@ -276,21 +222,9 @@ def main() -> int:
         revoked_user_has_no_rights_through_its_group,
         known_keys_serve_while_the_issuer_is_down,
     )
-    failed = 0
-    with (
-        tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as folder,
-        start_keycloak(archive, Path(folder)) as keycloak,
-        start_cluster(program, Path(folder) / "cluster", f"{keycloak.url}/realms/corp") as cluster,
-    ):
-        for check in checks:
-            try:
-                check(keycloak, cluster)
-                print(f"ok: {check.__name__}", flush=True)
-            except (AssertionError, OSError) as error:
-                failed += 1
-                print(f"FAILED: {check.__name__}: {error}", flush=True)
-    print(f"{len(checks) - failed} passed, {failed} failed")
-    return 1 if failed else 0
+    with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as folder, start_keycloak(archive, Path(folder)) as keycloak:
+        with dev(program, "--bus", "none", CYBERMESH_ACCESS__ISSUERS=f"corp={keycloak.url}/realms/corp") as cluster:
+            return run_checks(checks, keycloak, cluster)
 
 
 if __name__ == "__main__":

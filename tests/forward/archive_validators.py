@@ -15,8 +15,8 @@ from cybermesh.peers import Evidence
 from cybermesh.receipt import Receipt
 from cybermesh.schema import decode_canonical
 from forwarder import Forwarder, Setup, assert_archived
-from support import Process, assert_equal, assert_same_list, free_port, until
-from validators import Cluster, open_url
+from support import Process, assert_equal, assert_same_list, free_port, open_url, until
+from validators import Cluster
 
 # The second validator leads view 1.
 WITNESS, LEADER, THIRD, FOURTH = range(4)

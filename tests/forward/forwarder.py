@@ -6,9 +6,9 @@ from contextlib import ExitStack, suppress
 from functools import cached_property
 from pathlib import Path
 
-from support import ROOT, Process, assert_equal, assert_in, assert_same_list, free_port, position_of, run
+from support import ROOT, Process, assert_equal, assert_in, assert_same_list, free_port, open_url, position_of, run
 from systems import Aws, Http, Kafka, Postgres, Redis
-from validators import EVENTS, Cluster, open_url
+from validators import EVENTS, Cluster
 
 
 class Setup:

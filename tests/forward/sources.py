@@ -10,8 +10,8 @@ from urllib.error import HTTPError
 from urllib.request import Request
 
 from forwarder import Logged, Setup
-from support import SHORT, TIMEOUT_S, assert_equal, assert_in, assert_same_list, free_port
-from validators import EVENTS, open_url
+from support import SHORT, TIMEOUT_S, assert_equal, assert_in, assert_same_list, free_port, open_url
+from validators import EVENTS
 
 SETTINGS = """
 network = "cybermesh"

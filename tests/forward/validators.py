@@ -12,9 +12,9 @@ from itertools import count
 from pathlib import Path
 from threading import Thread
 from types import SimpleNamespace
-from urllib.parse import quote, urlencode
-from urllib.request import ProxyHandler, build_opener
+from urllib.parse import quote
 
+import clusters
 from cybermesh import hashes
 from cybermesh.consensus import Decision, EpochChange
 from cybermesh.epochs import KnownEpochs
@@ -35,41 +35,32 @@ EVENTS = "control.events.v1"
 TOPICS = [f"control.{name}.v1" for name in ("audit", "dlq", "events", "evidence", "policy", "reputation")]
 PRODUCERS = ("det-1", "det-2", "gateway-1", "gateway-2", "gateway-3")
 SENDERS = 16
-open_url = build_opener(ProxyHandler({})).open
 
 
-class Cluster:
-    """A chain without a bus, because the forwarder needs none."""
+class Cluster(clusters.Cluster):
+    """A chain without a bus, because the forwarder needs none.
+
+    The scenarios stop nodes and change their files, so `cybermesh dev`, which restarts nodes, cannot run this chain.
+    """
 
     def __init__(self, program: str, home: Path, logs: Path, stack: ExitStack, start: bool = True):
-        self.program, self.home = program, home
+        producers = [word for name in PRODUCERS for word in ("--producer", name)]
+        run([program, "init", "--dir", home, "--port", free_port(40), "--tenant", "acme", "--operator", "--open-keys", *producers])
+        super().__init__(program, home)
         # The harness is one principal, and asks more often than a client should.
-        self.env = os.environ | {"CYBERMESH_HOME": str(home), "CYBERMESH_ACCESS__REQUESTS_PER_SECOND": "100000"}
+        self.env["CYBERMESH_ACCESS__REQUESTS_PER_SECOND"] = "100000"
         # The harness reads over HTTP without a token.
         self.env["CYBERMESH_ACCESS__LOCAL_ROLE"] = "administrator"
-        producers = [word for name in PRODUCERS for word in ("--producer", name)]
-        self.cli("init", "--dir", home, "--port", free_port(40), "--tenant", "acme", "--operator", "--open-keys", *producers)
-        endpoints = json.loads((home / "endpoints.json").read_text())
-        self.addresses = [node["http"] for node in endpoints["nodes"]]
-        self.trust = (home / "genesis.cbor").read_bytes(), bytes.fromhex(endpoints["genesis"])
         self.keys = {name: open_key_file(str(home / f"producers/{name}.key")) for name in PRODUCERS[:2]}
-        self.administrators = [word for n in (1, 2) for word in ("--key", home / f"administrators/admin-{n}.key")]
         self.seqs, self.sent = {name: count(1) for name in self.keys}, 0
         self.decisions, self.decided, self.outcomes, self.following = [], {}, {}, False
-        self.names, self.nodes = [node["name"] for node in endpoints["nodes"]], []
+        self.nodes = []
         for name in self.names:
             node = Process(logs / f"{home.name}-{name}.log", [program, "start", "--home", home / name], env=self.env)
             stack.callback(node.stop)
             self.nodes.append(node.start() if start else node)
         if start:
             self.wait_until_ready()
-
-    def cli(self, *arguments, **options) -> dict:
-        return json.loads(run([self.program, "--output", "json", *arguments], env=self.env, **options) or "{}")
-
-    def get(self, path: str, node: int = 0, **query) -> dict:
-        with open_url(f"http://{self.addresses[node]}{path}?{urlencode(query)}", timeout=TIMEOUT_S) as answer:
-            return json.load(answer)
 
     def wait_until_ready(self) -> None:
         def is_ready(index: int) -> bool:
@@ -191,7 +182,7 @@ class Cluster:
         """Starts to read the node's streams. A cluster that never needs them, as in the benchmark, has no such load."""
         if self.following:
             return
-        self.following, nodes = True, [f"http://{self.addresses[0]}"]
+        self.following, nodes = True, self.urls[:1]
 
         def read_decisions() -> None:
             for message in follow_stream(nodes, "/v1/decisions/stream", last="0-4294967295"):

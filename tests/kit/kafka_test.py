@@ -8,10 +8,8 @@ The script prints one line for each check, then `N passed, M failed`.
 import io
 import json
 import os
-import subprocess
 import sys
 import tempfile
-import time
 from pathlib import Path
 
 import confluent_kafka as client
@@ -24,9 +22,8 @@ from cybermesh.records import COMMITS, EPOCHS, GAP, NEXT, REFUSED, CommitsRecord
 from cybermesh.saved import read_saved
 from cybermesh.schema import decode_canonical
 from cybermesh.seqs import Seqs
+from support import KIT, ROOT, Process, assert_equal, run_checks
 
-ROOT = Path(__file__).resolve().parents[2]
-KIT = ROOT / "deploy/kits/python"
 VECTORS = ROOT / "proto" / "vectors" / "saved.json"
 EVENTS, POLICY = ("control.events.v1", 3), ("control.policy.v1", 0)
 TOPICS = [("ai.anomalies.v1", 4), (COMMITS[0], 1), (EPOCHS[0], 1), (EVENTS[0], 4), (POLICY[0], 4)]
@@ -58,7 +55,7 @@ def main() -> int:
         admin = AdminClient({"bootstrap.servers": broker})
         for topic in admin.create_topics([NewTopic(*one, 1) for one in TOPICS]).values():
             topic.result()
-    settings, failed = {"bootstrap.servers": broker, "log_level": 0}, 0
+    settings = {"bootstrap.servers": broker, "log_level": 0}
     checks = (
         numbers_are_spent_once,
         lost_seq_file_resumes_above_used_numbers,
@@ -68,23 +65,10 @@ def main() -> int:
         records_after_their_commits_record_are_no_gap,
         the_agent_denies,
     )
-    for check in checks:
-        with tempfile.TemporaryDirectory() as folder:
-            try:
-                check(settings, Path(folder))
-                print(f"ok: {check.__name__}")
-            except AssertionError as error:
-                failed += 1
-                print(f"FAILED: {check.__name__}: {error}")
-    print(f"{len(checks) - failed} passed, {failed} failed")
+    with tempfile.TemporaryDirectory() as folder:
+        code = run_checks(checks, settings, Path(folder))
     inner.flush()
-    return 1 if failed else 0
-
-
-def assert_equal(found, expected) -> None:
-    """Checks equality even under `python -O`, which removes `assert` statements."""
-    if found != expected:
-        raise AssertionError(f"expected {expected}, found {found}")
+    return code
 
 
 def numbers_are_spent_once(settings: dict, folder: Path) -> None:
@@ -244,14 +228,8 @@ def the_agent_denies(settings: dict, folder: Path) -> None:
         folder / "denied",
     ]
     command = [sys.executable, KIT / "examples" / "agent.py", *arguments]
-    agent = subprocess.Popen(command, env={**os.environ, "PYTHONPATH": str(KIT)})
-    try:
-        until = time.monotonic() + 60
-        while not (folder / "denied").exists() and agent.poll() is None and time.monotonic() < until:
-            time.sleep(0.1)
-    finally:
-        agent.kill()
-        agent.wait()
+    with Process(folder / "agent.log", command) as agent:
+        agent.until("the agent's file", (folder / "denied").exists)
     assert_equal((folder / "denied").read_text(encoding="utf-8"), "203.0.113.1\n203.0.113.4\n")
 
 

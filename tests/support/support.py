@@ -1,4 +1,4 @@
-"""Child processes, ports, waiting and comparing, for all scenarios."""
+"""Child processes, ports, waiting, comparing and reporting, for all Python tests."""
 
 import os
 import random
@@ -6,9 +6,11 @@ import signal
 import socket
 import subprocess
 import time
+import traceback
 from collections import Counter
 from contextlib import suppress
 from pathlib import Path
+from urllib.request import ProxyHandler, build_opener
 
 ROOT = Path(__file__).resolve().parents[2]
 KIT = ROOT / "deploy/kits/python"
@@ -18,6 +20,7 @@ TIMEOUT_S = int(os.environ.get("TIMEOUT_S", 240))
 # Ports lie below the kernel's range for outgoing connections, so a stopped server finds its port free again.
 PORTS = range(12000, 23000)
 _taken = set()
+open_url = build_opener(ProxyHandler({})).open
 
 
 class Process:
@@ -100,7 +103,22 @@ def listens(port: int) -> bool:
         return probe.connect_ex(("127.0.0.1", port)) == 0
 
 
-def assert_equal(found, expected, case: str) -> None:
+def run_checks(checks, *arguments) -> int:
+    """Calls each check in order, prints a line for each and then `N passed, M failed`, and returns the exit code."""
+    failed = 0
+    for check in checks:
+        try:
+            check(*arguments)
+            print(f"ok: {check.__name__}", flush=True)
+        except Exception as error:
+            failed += 1
+            traceback.print_exc()
+            print(f"FAILED: {check.__name__}: {error}", flush=True)
+    print(f"{len(checks) - failed} passed, {failed} failed")
+    return 1 if failed else 0
+
+
+def assert_equal(found, expected, case: str = "found") -> None:
     if found != expected:
         raise AssertionError(f"{case}: {found!r:.600} instead of {expected!r:.600}")
 
