@@ -18,7 +18,7 @@ need=${1:-} all=true
 [ "$need" != program ] || all=false
 
 log=$CYBERMESH_CACHE/setup.log
-kit_pins=deploy/kits/python/requirements.txt test_pins=scripts/requirements.txt
+kit_pins=deploy/kits/python/pyproject.toml test_pins=scripts/requirements.txt
 forward_pins=tests/forward/requirements.txt
 node_min=20 npm_dir=$CYBERMESH_CACHE/console
 rust_min=$(sed -n 's/^rust-version = "\(.*\)"$/\1/p' Cargo.toml)
@@ -178,11 +178,16 @@ get_rocksdb() {
 
 make_venv() { # make_venv <folder> <pins beside the kit's>
     have_venv "$1" "$2" && return 0
-    doing "Python: making $1 with $(pins "$2" | grep -v '^#' | paste -s -d ' ' -)"
+    doing "Python: making $1 with the kit's dependencies and $(grep -v '^#' "$2" | paste -s -d ' ' -)"
     rm -rf "$1"
     python3 -m venv "$1" >>"$log" 2>&1 ||
         die "python3 could not make a virtual environment" "look at $log"
-    "$1/bin/python" -m pip install --quiet --disable-pip-version-check -r "$kit_pins" -r "$2" >>"$log" 2>&1 ||
+    # The wheels stay, so that a test can install the kit without a network. All other tests import the kit from the clone.
+    {
+        "$1/bin/python" -m pip wheel --quiet --wheel-dir "$1/wheels" './deploy/kits/python[kafka]' 'flit_core>=3.11,<5' &&
+            rm "$1"/wheels/cybermesh-*.whl &&
+            "$1/bin/python" -m pip install --quiet "$1"/wheels/*.whl -r "$2"
+    } >>"$log" 2>&1 ||
         die "pip could not install what $kit_pins and $2 name" "look at $log (is the Python package index reachable?)"
     "$1/bin/python" -c 'import cryptography' || die "the Python package cryptography does not load" "look at $log"
     pins "$2" | cksum >"$1/.pins" # The marker comes last, so that an interrupted setup runs again.

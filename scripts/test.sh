@@ -21,6 +21,7 @@ step kit-qsl "$PY" tests/conformance/qsl_test.py
 step mutants "$PY" tests/conformance/run_mutants.py
 step kit-kafka "$PY" tests/kit/kafka_test.py
 step kit-cluster "$PY" tests/kit/cluster_test.py "$BINARIES"
+step kit-readme "$PY" tests/kit/readme_test.py "$BINARIES"
 step effects compare_effects
 step interop bash scripts/interop.sh "$PY"
 
@@ -33,6 +34,7 @@ tail -n 1 "$log_dir/kit-qsl.log"
 tail -n 1 "$log_dir/mutants.log"
 tail -n 1 "$log_dir/kit-kafka.log"
 tail -n 1 "$log_dir/kit-cluster.log"
+tail -n 1 "$log_dir/kit-readme.log"
 tail -n 1 "$log_dir/effects.log"
 tail -n 1 "$log_dir/interop.log"
 finish "Rust: $(tally "$log_dir/rust.log"); Python: $(tail -n 1 "$log_dir/python.log"); between them: $(tail -n 1 "$log_dir/interop.log")"

@@ -214,7 +214,7 @@ def _create_stack(aws, name: str, region: str = REGION, **parameters) -> None:
 def _inbox(setup: Setup, queue: str, region: str = REGION) -> Logged:
     keys = f"{setup.cluster.urls[0]}/keys/jwks-pqc"
     command = [sys.executable, "examples/inbox.py", "--queue", queue, "--keys", keys]
-    env = os.environ | {"PYTHONPATH": ".", "AWS_ENDPOINT_URL": setup.aws.url, "AWS_DEFAULT_REGION": region}
+    env = os.environ | {"AWS_ENDPOINT_URL": setup.aws.url, "AWS_DEFAULT_REGION": region}
     return Logged(setup.logs / f"{queue}.log", command, cwd=KIT, env=env)
 
 

@@ -1,7 +1,9 @@
-"""CyberMesh in Python: verifies events, certificates and receipts, and signs events.
+"""CyberMesh in Python: sends signed events, verifies receipts, and follows verified records.
 
 The kit is written from the specification, not from the Rust code, so the test vectors compare two independent
 implementations. The only trust anchor is a genesis hash. Every refusal has a stable code.
+
+The names in `__all__` are the public, typed interface. The modules below them are only partly typed:
 
 - `cbor`, `protobuf` and `schema` implement the encodings, and `wire_types` lists the messages.
 - `hashes`, `ed25519`, `mldsa`, `keys` and `key_file` implement the cryptography.
@@ -9,6 +11,32 @@ implementations. The only trust anchor is a genesis hash. Every refusal has a st
 - `kafka`, `rules`, `streams` and `tokens` connect to a cluster.
 """
 
+from .epochs import EpochMemory
+from .kafka import SignedProducer, follow
+from .key_file import open_key_file, read_passphrase, read_public_file
+from .keyring import KeySet
+from .receipt import VerifiedReceipt, verify_receipt
+from .records import GAP, NEXT, REFUSED, Leaf, RecordResult
 from .refusal import Refusal
+from .seqs import Seqs
+from .streams import follow_stream
 
-__all__ = ["Refusal"]
+__all__ = [
+    "GAP",
+    "NEXT",
+    "REFUSED",
+    "EpochMemory",
+    "KeySet",
+    "Leaf",
+    "RecordResult",
+    "Refusal",
+    "Seqs",
+    "SignedProducer",
+    "VerifiedReceipt",
+    "follow",
+    "follow_stream",
+    "open_key_file",
+    "read_passphrase",
+    "read_public_file",
+    "verify_receipt",
+]

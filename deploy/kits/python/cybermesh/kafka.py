@@ -1,13 +1,15 @@
 """Produces signed events and consumes verified records with `confluent-kafka`.
 
 `SignedProducer` numbers, signs and sends events. `follow` verifies the records of `control.*`. `settings` is the
-client configuration, such as `{"bootstrap.servers": "broker:9092"}` plus any credentials.
+client configuration, such as `{"bootstrap.servers": "broker:9092"}` plus any credentials. Both need the extra
+`kafka` of the package.
 """
 
 import json
 import subprocess
 import time
 import zlib
+from collections.abc import Callable, Generator, Iterable, Mapping
 
 from .event import SignedEvent, sign_event
 from .event_json import event_from_fields
@@ -40,7 +42,14 @@ class SignedProducer:
     above both the cluster's highest number (`highest`) and the highest number in the partition.
     """
 
-    def __init__(self, settings: dict, topic: str, keys: KeySet, seqs: Seqs, highest=highest_of_cluster):
+    def __init__(
+        self,
+        settings: Mapping[str, object],
+        topic: str,
+        keys: KeySet,
+        seqs: Seqs,
+        highest: Callable[[bytes, int], int] = highest_of_cluster,
+    ):
         import confluent_kafka
 
         self.client, self.settings = confluent_kafka, settings
@@ -52,7 +61,7 @@ class SignedProducer:
         if not self.partitions:
             raise OSError(f"the broker has no topic {topic}")
 
-    def send(self, event: dict, headers=None) -> bytes:
+    def send(self, event: Mapping[str, object], headers: list[tuple[str, bytes]] | None = None) -> bytes:
         """Signs and sends an event with the field names of `event.proto`; numbers and time are filled in."""
         entity = event["entity_value"].encode("utf-8")
         partition = zlib.crc32(entity) % self.partitions
@@ -168,7 +177,9 @@ def _up_to(reader, end: int):
             yield message.value() or b""
 
 
-def follow(settings: dict, genesis: bytes, chain: bytes, topics):
+def follow(
+    settings: Mapping[str, object], genesis: bytes, chain: bytes, topics: Iterable[str]
+) -> Generator[list[RecordResult], None, None]:
     """Yields lists of verification results indefinitely. The caller applies the records with `status == NEXT`.
 
     The first list covers all existing records, so the caller never acts on a partial history. Each later list has

@@ -14,6 +14,7 @@ The refusal codes are `record.*`, `wire.*`, `proof.*`, `epoch_change.*`, `certif
 
 from collections import deque
 from dataclasses import dataclass
+from typing import Protocol
 
 from . import hashes
 from .consensus import Decision, EpochChange
@@ -71,18 +72,28 @@ class CommitsRecord(Record):
         ensure(outbox.count > 0, "record.heads", "the decision has no outbound records")
 
 
+class Leaf(Protocol):
+    """The proven content of a record. The topic determines the encoding of `value`."""
+
+    topic: str
+    partition: int
+    seq: int
+    key: bytes
+    value: bytes
+
+
 @dataclass
 class RecordResult:
     """The result for one record: NEXT (apply the record), REPEATED, GAP (following number `after`) or REFUSED."""
 
-    partition_id: tuple
+    partition_id: tuple[str, int]
     offset: int
     status: str
     number: int | None = None
     height: int | None = None
     after: int | None = None
     refusal: Refusal | None = None
-    leaf: object = None
+    leaf: Leaf | None = None
 
 
 @dataclass

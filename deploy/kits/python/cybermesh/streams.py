@@ -8,9 +8,12 @@ Message ids are the same at every node, so any node can resume the stream withou
 
 import json
 import time
+from collections.abc import Iterator
 from dataclasses import dataclass
 from http.client import HTTPException
 from itertools import cycle
+from ssl import SSLContext
+from typing import Any
 from urllib.error import HTTPError
 from urllib.request import HTTPSHandler, ProxyHandler, Request, build_opener
 
@@ -27,10 +30,12 @@ class Message:
 
     id: str
     event: str
-    data: dict
+    data: dict[str, Any]
 
 
-def follow_stream(nodes: list, path: str, last: str | None = None, tls=None, token: str | None = None):
+def follow_stream(
+    nodes: list[str], path: str, last: str | None = None, tls: SSLContext | None = None, token: str | None = None
+) -> Iterator[Message]:
     """Yields the messages after `last` indefinitely.
 
     The function raises `HTTPError` if all nodes refuse the request or one node answers 400. `tls` is an

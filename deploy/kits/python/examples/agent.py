@@ -1,6 +1,6 @@
 """An enforcement agent: keeps a file of the addresses and prefixes that proven rules deny to a tenant.
 
-PYTHONPATH=. python examples/agent.py $BROKER $CYBERMESH_HOME/node-1/genesis.cbor $GENESIS acme denied.txt $NODES
+python examples/agent.py $BROKER $CYBERMESH_HOME/node-1/genesis.cbor $GENESIS acme denied.txt $NODES
 """
 
 import argparse

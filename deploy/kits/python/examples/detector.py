@@ -1,21 +1,18 @@
 """A detector: reads addresses, one a line, and reports each as a finding.
 
-echo 198.51.100.7 | PYTHONPATH=. python examples/detector.py $BROKER $CYBERMESH_HOME/producers/edge-1.key
+echo 198.51.100.7 | python examples/detector.py $BROKER $CYBERMESH_HOME/producers/edge-1.key
 
 An encrypted key takes the file of its passphrase as a third argument. The spent numbers are kept beside the key.
 """
 
 import sys
 
-from cybermesh.kafka import SignedProducer
-from cybermesh.key_file import open_key_file, read_passphrase
-from cybermesh.refusal import Refusal
-from cybermesh.seqs import Seqs
+from cybermesh import Refusal, Seqs, SignedProducer, open_key_file, read_passphrase
 
 if len(sys.argv) not in (3, 4):
     sys.exit(__doc__)
-broker, key, passphrase = [*sys.argv[1:], None][:3]
-keys = open_key_file(key, read_passphrase(passphrase))
+broker, key = sys.argv[1:3]
+keys = open_key_file(key, read_passphrase(sys.argv[3] if len(sys.argv) == 4 else None))
 producer = SignedProducer({"bootstrap.servers": broker}, "ai.anomalies.v1", keys, Seqs(key + ".seqs"))
 for address in sys.stdin:
     finding = {"type": "Anomaly.Detected.v1", "network": "cybermesh", "tenant": "acme", "tlp": "TLP_AMBER"}

@@ -1,6 +1,6 @@
 """A consumer of the QSL event bus: verifies each message of an SQS queue, and calls the handler for its type.
 
-PYTHONPATH=. python examples/inbox.py --queue qsl-treasury-inbox --keys http://127.0.0.1:7402/keys/jwks-pqc
+python examples/inbox.py --queue qsl-treasury-inbox --keys http://127.0.0.1:7402/keys/jwks-pqc
 
 The program needs `boto3`, which reads the region, the role and AWS_ENDPOINT_URL from the environment. A refused message
 moves to the queue's dead-letter queue, with the attribute `reason`. A message stays in the queue if its handler fails

@@ -1,0 +1,109 @@
+"""Installs the kit in a new virtual environment, and runs the README's three examples against `cybermesh dev`.
+
+    python readme_test.py FOLDER      # the folder that contains the `cybermesh` program
+
+Every command and example comes from the README as it is printed. pip takes the dependencies from the wheels that
+scripts/setup.sh has saved, so the test needs no network. The script prints one line for each check, then
+`N passed, M failed`.
+"""
+
+import os
+import re
+import sys
+import tempfile
+from pathlib import Path
+
+from clusters import Cluster, dev
+from support import KIT, ROOT, Process, assert_equal, assert_in, run, run_checks, until
+
+README = (KIT / "README.md").read_text(encoding="utf-8")
+EXAMPLES = {"send.py": "Send an event", "follow.py": "Follow records", "verify.py": "Verify a receipt"}
+EXAMPLE_LINES_MAX = 10
+ADDRESS = "198.51.100.7"
+
+
+def printed(heading: str, language: str) -> str:
+    """Returns the only block of a language below a heading of the README."""
+    section = README.split(f"\n## {heading}\n")[1].split("\n## ")[0]
+    [block] = re.findall(rf"^```{language}\n(.*?)^```$", section, re.DOTALL | re.MULTILINE)
+    return block
+
+
+class Reader:
+    """A shell in an empty folder, with a new virtual environment and the variables of the README."""
+
+    def __init__(self, cluster: Cluster, folder: Path):
+        self.cluster, self.folder, self.venv = cluster, folder, folder / "venv"
+        run([sys.executable, "-m", "venv", self.venv])
+        path = os.pathsep.join([str(self.venv / "bin"), os.path.dirname(cluster.program), os.environ["PATH"]])
+        self.env = {"CYBERMESH_HOME": str(cluster.home), "PATH": path}
+        for name, heading in EXAMPLES.items():
+            (folder / name).write_text(printed(heading, "python"), encoding="utf-8")
+
+    def shell(self, heading: str) -> list:
+        """Returns the command that runs the shell block of a section."""
+        return ["sh", "-ec", printed("Start a cluster", "sh") + printed(heading, "sh")]
+
+    def run(self, heading: str) -> str:
+        return run(self.shell(heading), cwd=self.folder, env=self.env)
+
+    def sent(self) -> dict:
+        return self.cluster.cli("event", "show", self.folder / "event.bin")
+
+
+def pip_installs_the_kit_and_leaves_its_folder_unchanged(reader: Reader) -> None:
+    before = sorted(KIT.rglob("*"))
+    offline = {"PIP_NO_INDEX": "1", "PIP_FIND_LINKS": str(Path(sys.prefix) / "wheels")}
+    run(["sh", "-ec", printed("Install", "sh")], cwd=ROOT, env=reader.env | offline)
+    assert_equal(sorted(KIT.rglob("*")), before, "the kit's files")
+    location = run(["python", "-c", "import cybermesh; print(cybermesh.__file__)"], cwd=reader.folder, env=reader.env)
+    assert_in(str(reader.venv), location, "the imported package")
+
+
+def examples_are_short_and_pass_strict_type_checks(reader: Reader) -> None:
+    for name in EXAMPLES:
+        lines = len((reader.folder / name).read_text(encoding="utf-8").splitlines())
+        assert_equal(lines <= EXAMPLE_LINES_MAX, True, f"{name} with {lines} lines is short enough")
+    # `--strict` alone accepts the values of an untyped interface.
+    mypy = [sys.executable, "-m", "mypy", "--strict", "--disallow-any-expr", "--python-executable", reader.venv / "bin/python"]
+    run([*mypy, *EXAMPLES], cwd=reader.folder, env=reader.env)
+
+
+def each_run_sends_an_event_with_the_next_number(reader: Reader) -> None:
+    for seq in (1, 2):
+        reader.run("Send an event")
+        assert_equal(int(reader.sent()["seq"]), seq, "the sequence number")
+    assert_equal((reader.folder / "edge-1.seqs").exists(), True, "the counter is on disk")
+    until("the finding", lambda: reader.cluster.get(f"/v1/state/ip/{ADDRESS}", tenant="acme")["content"])
+
+
+def follower_prints_old_and_new_records(reader: Reader) -> None:
+    log = reader.folder / "follow.log"
+    with Process(log, reader.shell("Follow records"), cwd=reader.folder, env=reader.env) as follower:
+        follower.until("the records of two events", lambda: log.read_text().count(ADDRESS) == 2)
+        reader.run("Send an event")
+        follower.until("the record of a new event", lambda: log.read_text().count(ADDRESS) == 3)
+
+
+def receipt_verifies_only_under_its_genesis_hash(reader: Reader) -> None:
+    assert_in(f"verified {reader.sent()['event_id']} event.applied", reader.run("Verify a receipt"), "the result")
+    other = reader.env | {"GENESIS": "00" * 32}
+    refusal = run(["sh", "-c", "python verify.py 2>&1"], (1,), cwd=reader.folder, env=other)
+    assert_in("Refusal: genesis.other", refusal, "another genesis hash")
+
+
+def main() -> int:
+    """Runs all checks in order on one cluster and returns the exit code."""
+    checks = (
+        pip_installs_the_kit_and_leaves_its_folder_unchanged,
+        examples_are_short_and_pass_strict_type_checks,
+        each_run_sends_an_event_with_the_next_number,
+        follower_prints_old_and_new_records,
+        receipt_verifies_only_under_its_genesis_hash,
+    )
+    with tempfile.TemporaryDirectory() as folder, dev(f"{sys.argv[1]}/cybermesh") as cluster:
+        return run_checks(checks, Reader(cluster, Path(folder).resolve()))
+
+
+if __name__ == "__main__":
+    sys.exit(main())
