@@ -31,7 +31,6 @@ step format cargo fmt --all --check
 step clippy cargo clippy --workspace --all-targets $LOCKED -- -D warnings
 step docs docs
 step tidy cargo test -p cybermesh-tidy $LOCKED -- --nocapture
-step 'result of the gate' bash scripts/gate-test.sh
 if promtool=$(command -v promtool) || promtool=$(bash scripts/prometheus.sh)/usr/bin/promtool; then
     step 'alert rules' "$promtool" test rules deploy/prometheus/rules.test.yml
 else

@@ -33,7 +33,7 @@ impl<'a> Module<'a> {
     fn parse(file: &'a File) -> Self {
         let is_crate_root = file.path.ends_with("/lib.rs") || file.path.ends_with("/main.rs");
         let mut module = Self { is_crate_root, ..Self::default() };
-        let tokens = lex(&file.text).tokens;
+        let tokens = lex(&file.text);
         let mut rest = tokens.as_slice();
         loop {
             rest = match rest {

@@ -161,7 +161,6 @@ fn the_architecture_page_names_items_that_their_files_define() {
         for name in names.split('`').skip(1).step_by(2) {
             let item = name.rsplit("::").next().unwrap();
             if !lex(&read(path))
-                .tokens
                 .windows(2)
                 .any(|pair| ["fn", "struct", "enum"].contains(&pair[0]) && pair[1] == item)
             {

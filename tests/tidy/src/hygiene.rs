@@ -108,7 +108,7 @@ fn relative_paths_variables_and_longer_names_are_no_machine_paths() {
 fn a_broken_bound_that_becomes_an_empty_value_is_refused() {
     let mut findings = Vec::new();
     for file in files("", ".rs") {
-        let tokens = lex(&file.text).tokens;
+        let tokens = lex(&file.text);
         for start in 0..tokens.len() {
             let ["List" | "Text" | "Blob", "::", "new", "(", rest @ ..] = &tokens[start..] else { continue };
             let mut depth = 1;

@@ -1,32 +1,20 @@
-//! Splits Rust and protobuf source into code tokens and comments. String and character literals are
-//! skipped, so that their content is mistaken for neither.
-
-/// The parts of one source file.
-#[derive(Default)]
-pub struct Source<'a> {
-    /// Identifiers, numbers, `::` and single punctuation marks.
-    pub tokens: Vec<&'a str>,
-    /// Each comment with its line number, without the leading `//`, `///` or `//!`.
-    pub comments: Vec<(usize, &'a str)>,
-}
+//! Splits Rust source into tokens. Comments and literals are skipped, so that their content is not mistaken for
+//! code.
 
 pub fn is_word_char(c: char) -> bool {
     c.is_alphanumeric() || c == '_'
 }
 
-pub fn lex(text: &str) -> Source<'_> {
-    let mut source = Source::default();
-    let mut line = 1;
+/// Returns the identifiers, numbers, `::` and single punctuation marks.
+pub fn lex(text: &str) -> Vec<&str> {
+    let mut tokens = Vec::new();
     let mut rest = text;
     while let Some(first) = rest.chars().next() {
         let mut len = first.len_utf8();
         if rest.starts_with("//") {
             len = rest.find('\n').unwrap_or(rest.len());
-            source.comments.push((line, rest[..len].trim_start_matches(['/', '!'])));
         } else if rest.starts_with("/*") {
             len = rest.find("*/").map_or(rest.len(), |end| end + 2);
-            let lines = rest[..len].lines().map(|text| text.trim_matches([' ', '/', '*', '!']));
-            source.comments.extend((line..).zip(lines));
         } else if let Some(literal) = literal_len(rest) {
             len = literal;
         } else if !first.is_whitespace() {
@@ -35,12 +23,11 @@ pub fn lex(text: &str) -> Source<'_> {
             } else if rest.starts_with("::") {
                 len = 2;
             }
-            source.tokens.push(&rest[..len]);
+            tokens.push(&rest[..len]);
         }
-        line += rest[..len].matches('\n').count();
         rest = &rest[len..];
     }
-    source
+    tokens
 }
 
 /// Returns the length in bytes of the literal at the start of `text`.
@@ -70,7 +57,6 @@ fn literal_len(text: &str) -> Option<usize> {
 
 #[test]
 fn literals_hide_their_content_and_lifetimes_do_not() {
-    let source = lex("a::b '\"' \"// x \\\" \n\" r#\"\" y\"# &'c d //! note");
-    assert_eq!(source.tokens, ["a", "::", "b", "&", "'", "c", "d"]);
-    assert_eq!(source.comments, [(2, " note")]);
+    let tokens = lex("a::b '\"' \"// x \\\" \n\" r#\"\" y\"# &'c d //! note");
+    assert_eq!(tokens, ["a", "::", "b", "&", "'", "c", "d"]);
 }

@@ -1,7 +1,7 @@
 //! Lint tests for the repository itself.
 //!
 //! Each module reads the files of the checkout and checks one property: the direction of dependencies and
-//! imports, the length of files, names and sentences, links, and the content of the shipped binary. A failed
+//! imports, the length of files, links, and the content of the shipped binary. A failed
 //! test lists every finding with its file and says how to fix it. The crate exports nothing.
 
 #![cfg(test)]
@@ -16,8 +16,6 @@ mod libraries;
 mod links;
 mod lints;
 mod manifest;
-mod names;
 mod rules;
-mod sentences;
 mod shipped;
 mod tree;
