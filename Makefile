@@ -96,18 +96,18 @@ bench: ## run all benchmarks (EVENTS=100000 stored before the stores are measure
 
 mutate: ## test the verifiers with bit flips and forged receipts, at full length
 	@bash scripts/run.sh mutate env CYBERMESH_FULL=1 \
-	    cargo test -p cybermesh-fixtures --test mutation --test forgeries $(LOCKED) -- --nocapture
+	    cargo test -p cybermesh-fixtures --test fixtures $(LOCKED) -- mutation:: forgeries:: --nocapture
 
 mutants: ## remove each rule of the Python verifier once, and check that a vector fails
 	@bash scripts/mutants.sh
 
 fuzz: ## fuzz every decoder and verifier (EVENTS=1000000)
 	@bash scripts/run.sh fuzz env CYBERMESH_FUZZ=$(or $(EVENTS),1000000) \
-	    cargo test -p cybermesh-fixtures --test fuzz $(LOCKED) -- --nocapture
+	    cargo test -p cybermesh-fixtures --test fixtures $(LOCKED) -- fuzz:: --nocapture
 
 sizes: ## print the sizes of receipts for 4, 7 and 31 validators and 0, 1 and 10 epoch changes
 	@bash scripts/run.sh sizes cargo run -q -p cybermesh-fixtures --bin sizes $(LOCKED)
 
 differential: ## compare our trees and signatures with other libraries, at full length
 	@bash scripts/run.sh differential env CYBERMESH_FULL=1 \
-	    cargo test -p cybermesh-fixtures --test differential $(LOCKED) -- --nocapture
+	    cargo test -p cybermesh-fixtures --test fixtures $(LOCKED) -- differential:: --nocapture

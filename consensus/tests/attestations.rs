@@ -1,19 +1,16 @@
 //! Tests of early results and of attestations as the second vote (R7, R14 to R17).
 
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)]
-
-mod common;
-
 use std::sync::Arc;
 use std::time::Duration;
 
-use common::forge::{Forge, Replica};
-use common::{CHAIN, GENESIS, START_US, batch, first_start, index, result, set_of, sign};
 use cybermesh_consensus::{
     Alarm, Effect, Execution, Halt, Input, Message, Outbound, Quarantine, RecordState, StoredRecord, Timer,
 };
 use cybermesh_proto::consensus::{AttestationStatement, Decision, Header, OwnStatementsRequest, Proposal};
 use cybermesh_proto::{DecisionHash, Digest, Epoch, Height, TimeUs, View};
+
+use crate::common::forge::{Forge, Replica};
+use crate::common::{CHAIN, GENESIS, START_US, batch, first_start, index, result, set_of, sign};
 
 const FIRST: Height = Height::new(1);
 

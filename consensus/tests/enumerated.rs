@@ -4,15 +4,12 @@
 //! sequence of proposals and timer expiries. After each step, the voter and the reference must have signed
 //! the same statements.
 
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)]
-
-mod common;
-
 use std::collections::BTreeSet;
 
-use common::forge::{Forge, Replica};
 use cybermesh_proto::consensus::{Proposal, Qc};
 use cybermesh_proto::{TimeUs, View};
+
+use crate::common::forge::{Forge, Replica};
 
 /// The length of a history. Five steps cover votes, timeouts and forks in two views, and give 37,449
 /// histories.

@@ -1,17 +1,14 @@
 //! Tests of epoch changes (R10), evidence (R11) and catch-up (R16).
 
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)]
-
-mod common;
-
-use common::forge::{Forge, Replica};
-use common::{CHAIN, Cluster, START_US, batch, first_start, result, set_of, sign, verified};
 use cybermesh_consensus::{
     Effect, Generation, Input, Message, Misbehaviour, Outbound, Recipient, SafetyRecord, StoredRecord, Timer,
 };
 use cybermesh_proto::consensus::{AttestationStatement, Header, ValidatorSet};
 use cybermesh_proto::limits::RESPONSE_BLOCKS_MAX;
 use cybermesh_proto::{DecisionHash, Digest, Epoch, Height, TimeUs, View};
+
+use crate::common::forge::{Forge, Replica};
+use crate::common::{self, CHAIN, Cluster, START_US, batch, first_start, result, set_of, sign, verified};
 
 fn epochs(cluster: &Cluster) -> Vec<u64> {
     cluster.nodes.iter().map(|node| node.core.committee().epoch.get()).collect()

@@ -2,17 +2,14 @@
 //!
 //! Time passes in *steps*. The chain grows by one block in each step.
 
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)]
-
-mod common;
-
 use std::collections::VecDeque;
 
-use common::forge::{Forge, Replica};
-use common::{CHAIN, first_start};
 use cybermesh_consensus::{Effect, Input, Outbound, Recipient, Start, Timer};
 use cybermesh_proto::DecisionHash;
 use cybermesh_proto::limits::RESPONSE_BLOCKS_MAX;
+
+use crate::common::forge::{Forge, Replica};
+use crate::common::{CHAIN, first_start};
 
 /// The chain makes 100 heights per second, so a tick lasts 50 steps.
 const TICK_STEPS: usize = 50;

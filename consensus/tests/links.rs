@@ -1,17 +1,14 @@
 //! Tests of the judgements about links and clocks, and of gossip across missing links.
 
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)]
-
-mod common;
-
-use common::forge::{Forge, Replica};
-use common::{CHAIN, GENESIS, index, signed, verified};
 use cybermesh_consensus::{
     Alarm, Effect, GossipLimiter, Input, Message, Outbound, Peer, SignedStatement, Timer, ToSign,
 };
 use cybermesh_proto::consensus::{HeartbeatStatement, IndexSet};
 use cybermesh_proto::peer::Kind;
 use cybermesh_proto::{Epoch, Height, TimeUs, View};
+
+use crate::common::forge::{Forge, Replica};
+use crate::common::{CHAIN, GENESIS, index, signed, verified};
 
 const SECOND_US: u64 = 1_000_000;
 

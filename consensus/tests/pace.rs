@@ -1,16 +1,13 @@
 //! Tests of the leader's pace, of empty blocks and of the short timers (R13).
 
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)]
-
-mod common;
-
 use std::time::Duration;
 
-use common::forge::{Forge, Replica};
-use common::{Cluster, Fake, GENESIS, batch, first_start};
 use cybermesh_consensus::{Config, Effect, Input, Start, Timer};
 use cybermesh_proto::consensus::Header;
 use cybermesh_proto::{Epoch, View};
+
+use crate::common::forge::{Forge, Replica};
+use crate::common::{Cluster, Fake, GENESIS, batch, first_start};
 
 /// The view that validator 0 leads.
 const VIEW: View = View::new(4);

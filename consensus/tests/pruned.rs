@@ -1,13 +1,10 @@
 //! Tests when a lagging node gives up replay and asks for a snapshot (R16).
 
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)]
-
-mod common;
-
-use common::{Cluster, index, set_of};
 use cybermesh_consensus::{Effect, Input, Outbound};
 use cybermesh_proto::Height;
 use cybermesh_proto::wire::Fixed;
+
+use crate::common::{Cluster, index, set_of};
 
 /// Returns a cluster whose fourth node has missed 10 s, which the first `pruning` nodes no longer serve.
 fn pruned_by(pruning: usize) -> Cluster {

@@ -1,12 +1,9 @@
 //! Tests the safety record file against torn writes and corruption.
 
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)]
-
-mod common;
-
-use common::{Cluster, committee};
 use cybermesh_consensus::record::{FILE_BYTES, SLOT_BYTES, Slot, SlotWrite, Writer, slots};
 use cybermesh_consensus::{Generation, SafetyRecord};
+
+use crate::common::{Cluster, committee};
 
 fn record(generation: u64) -> SafetyRecord {
     SafetyRecord::fresh(&committee(4), Generation(generation))

@@ -1,17 +1,14 @@
 //! Tests of signer recovery (R15).
 
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)]
-
-mod common;
-
-use common::forge::{Forge, Replica};
-use common::{Cluster, START_US, first_start, index, sign, verified};
 use cybermesh_consensus::{
     Effect, Generation, Input, Message, Outbound, Recipient, RecordState, SafetyRecord, StoredRecord, Timer,
 };
 use cybermesh_proto::consensus::{RecoveryReport, RecoveryReportStatement, RecoveryRequest};
 use cybermesh_proto::wire::Fixed;
 use cybermesh_proto::{DecisionHash, Epoch, TimeUs, View};
+
+use crate::common::forge::{Forge, Replica};
+use crate::common::{self, Cluster, START_US, first_start, index, sign, verified};
 
 #[test]
 fn r15_replica_does_not_sign_before_peers_respond() {

@@ -1,5 +1,4 @@
 //! Runs the size limit against a model of stores whose compaction lags.
-#![allow(clippy::unwrap_used, clippy::indexing_slicing, clippy::arithmetic_side_effects, missing_docs)]
 
 use std::collections::VecDeque;
 use std::convert::Infallible;

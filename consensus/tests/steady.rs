@@ -1,11 +1,8 @@
 //! Tests of a cluster in the steady state, with at most one silent validator.
 
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)]
-
-mod common;
-
-use common::{Cluster, Fake, batch};
 use cybermesh_consensus::{Config, Input};
+
+use crate::common::{Cluster, Fake, batch};
 
 #[test]
 fn an_idle_cluster_decides_empty_blocks_at_the_idle_pace() {

@@ -1,13 +1,10 @@
 //! Tests of timeouts, view changes and decisions (R4 to R7 and R13).
 
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)]
-
-mod common;
-
-use common::forge::{Forge, Replica};
-use common::{CHAIN, Cluster, batch, first_start, index};
 use cybermesh_consensus::{Config, Effect, Input, Outbound, StoredRecord, Timer, ToSign};
 use cybermesh_proto::{DecisionHash, Epoch, View};
+
+use crate::common::forge::{Forge, Replica};
+use crate::common::{self, CHAIN, Cluster, batch, first_start, index};
 
 #[test]
 fn r4_a_timeout_claims_the_newest_qc_and_is_signed_once() {

@@ -1,15 +1,12 @@
 //! Tests of proposing and voting (R1, R2, R3, R8, R9, R12 and R14).
 
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)]
-
-mod common;
-
-use common::forge::{Forge, Replica};
-use common::{CHAIN, Cluster, START_US, batch, index};
 use cybermesh_consensus::{Effect, Input, Misbehaviour, Outbound, Timer};
 use cybermesh_proto::consensus::{Header, IndexSet, Proposal, Qc};
 use cybermesh_proto::wire::List;
 use cybermesh_proto::{Count, DecisionHash, Digest, Height, TimeUs, View};
+
+use crate::common::forge::{Forge, Replica};
+use crate::common::{self, CHAIN, Cluster, START_US, batch, index};
 
 /// Validator 0 of 4, a chain of two certified blocks below view 3, and the QC of view 2.
 fn at_view_3() -> (Forge, Replica, Header, Header, Qc) {

@@ -1,5 +1,4 @@
 //! Tests which subjects are protected from deny and quarantine rules.
-#![allow(clippy::unwrap_used, missing_docs)]
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 

@@ -1,5 +1,4 @@
 //! Tests that consumers can extrapolate a decaying score from its last record.
-#![allow(clippy::unwrap_used, missing_docs)]
 
 use cybermesh_executor::score::{Contributor, PublishedScore, ScoreRow};
 use cybermesh_proto::wire::Text;

@@ -1,5 +1,4 @@
 //! Tests how findings combine into a score, how the score decays and how verdicts change it.
-#![allow(clippy::unwrap_used, missing_docs)]
 
 use std::sync::Arc;
 

@@ -1,5 +1,4 @@
 //! Property tests of the score, including a comparison with a simple reference model.
-#![allow(clippy::unwrap_used, missing_docs)]
 
 use std::collections::{BTreeMap, BTreeSet};
 

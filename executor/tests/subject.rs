@@ -1,5 +1,4 @@
 //! Tests the parsing and normalization of subjects.
-#![allow(clippy::unwrap_used, missing_docs)]
 
 use cybermesh_executor::subject::{Kind, Subject};
 use proptest::prelude::*;

@@ -1,14 +1,12 @@
 //! Tests of the payload that leaders choose and voters accept.
-#![allow(clippy::unwrap_used, clippy::panic, missing_docs)]
 
-mod common;
-
-use common::{Node, event_of, sensor, small_event};
 use cybermesh_effects::system_items::two_votes;
 use cybermesh_effects::{Account, Setup, TestChain};
 use cybermesh_mempool::{Availability, BlockParams, CheckedBatch, PayloadPolicy, Pool, PoolSettings};
 use cybermesh_proto::consensus::BatchRef;
 use cybermesh_proto::{BatchId, BatchSeq, BlockId, Code, Digest, Epoch, Height, ValidatorIndex};
+
+use crate::common::{Node, event_of, sensor, small_event};
 
 const BLOCK: BlockId = BlockId(Digest::new([1; 32]));
 

@@ -1,9 +1,5 @@
 //! Tests of the batch check, which depends only on the batch and on the registry at `reg`.
-#![allow(clippy::unwrap_used, clippy::panic, missing_docs)]
 
-mod common;
-
-use common::{TestRegistry, admins, code, event_of, sensor, small_event};
 use cybermesh_effects::items::{event, governance, signed, signed_with};
 use cybermesh_effects::system_items::{
     administrators, log_report, report, revoke_principal, set_principal, two_votes,
@@ -16,6 +12,8 @@ use cybermesh_proto::keys::Algorithm;
 use cybermesh_proto::message::pb::event::v1::{CustodyHop, Event};
 use cybermesh_proto::message::signature_list;
 use cybermesh_proto::{BatchSeq, Code, Epoch, Height, ValidatorIndex};
+
+use crate::common::{TestRegistry, admins, code, event_of, sensor, small_event};
 
 fn sensor_7() -> Account {
     Account::new("sensor-7", "acme", Role::Producer, &["Anomaly.*"])

@@ -1,15 +1,13 @@
 //! Tests the batch state machine on a disk that is short of space.
-#![allow(clippy::unwrap_used, clippy::panic, missing_docs)]
 
-mod common;
-
-use common::driver::Driver;
-use common::{sensor, small_event};
 use cybermesh_effects::items::governance;
 use cybermesh_effects::system_items::parameters;
 use cybermesh_mempool::DiskSpace::{Ample, Full, Low};
 use cybermesh_mempool::{Admission, CheckedItem, Effect, Input};
 use cybermesh_proto::{Code, Epoch, View};
+
+use crate::common::driver::Driver;
+use crate::common::{sensor, small_event};
 
 fn system_item(node: &Driver) -> CheckedItem {
     let action = parameters(&[("half_life_ms", 1)]);

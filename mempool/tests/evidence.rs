@@ -1,14 +1,12 @@
 //! Tests of R11: two batches with one number are evidence against their author.
-#![allow(clippy::unwrap_used, clippy::panic, missing_docs)]
 
-mod common;
-
-use common::{Node, sensor, small_event};
 use cybermesh_effects::Account;
 use cybermesh_mempool::CheckedBatch;
 use cybermesh_proto::consensus::{Evidence, ItemKind};
 use cybermesh_proto::wire::encode_canonical;
 use cybermesh_proto::{Code, Epoch, ValidatorIndex};
+
+use crate::common::{Node, sensor, small_event};
 
 fn test_sensor() -> Account {
     sensor("sensor-1", "acme")

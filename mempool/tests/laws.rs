@@ -1,15 +1,13 @@
 //! Property tests of the pool under random sequences of actions.
-#![allow(clippy::unwrap_used, clippy::panic, missing_docs)]
-
-mod common;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use common::{Node, ids, sensor, small_event};
 use cybermesh_effects::Account;
 use cybermesh_mempool::{Admission, CheckedBatch};
 use cybermesh_proto::{BatchId, Code, Epoch, ItemId, ValidatorIndex};
 use proptest::prelude::*;
+
+use crate::common::{Node, ids, sensor, small_event};
 
 /// An action that the test performs on a node.
 #[derive(Clone, Copy, Debug)]

@@ -1,17 +1,15 @@
 //! Tests of the batch state machine. The registry lag is 128, so a batch of height 1,000 is too old for leaders
 //! at height 1,128 and expires at height 1,256.
-#![allow(clippy::unwrap_used, clippy::panic, missing_docs)]
-
-mod common;
 
 use std::sync::Arc;
 
-use common::driver::{Driver, START_US};
-use common::ids;
 use cybermesh_mempool::{Backlog, BlockSummary, CheckedBatch, Effect, Input, Source};
 use cybermesh_proto::consensus::{BatchRef, Committee, Evidence, Pair, ValidatorSet};
 use cybermesh_proto::network::Peer;
 use cybermesh_proto::{Epoch, View};
+
+use crate::common::driver::{Driver, START_US};
+use crate::common::ids;
 
 macro_rules! contains {
     ($effects:expr, $pattern:pat) => {
@@ -19,7 +17,6 @@ macro_rules! contains {
     };
 }
 
-#[path = "machine/pushes.rs"]
 mod pushes;
 
 fn requests(effects: &[Effect]) -> Vec<Source> {

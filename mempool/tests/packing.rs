@@ -1,15 +1,13 @@
 //! Tests of packing, and of the answers to submitters.
-#![allow(clippy::unwrap_used, clippy::panic, missing_docs)]
 
-mod common;
-
-use common::{Node, event_of, ids, sensor, small_event};
 use cybermesh_effects::items::governance;
 use cybermesh_effects::system_items::{parameters, two_votes};
 use cybermesh_effects::{Account, Setup, TestChain};
 use cybermesh_mempool::{Admission, CheckedBatch, DroppedItem};
 use cybermesh_proto::event::Demand;
 use cybermesh_proto::{BatchSeq, Code, Epoch, Height, TimeUs, ValidatorIndex};
+
+use crate::common::{Node, event_of, ids, sensor, small_event};
 
 fn test_sensor() -> Account {
     sensor("sensor-1", "acme")

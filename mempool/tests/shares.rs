@@ -1,15 +1,13 @@
 //! Tests of the pool's quotas and of its fairness under floods.
-#![allow(clippy::unwrap_used, clippy::panic, missing_docs)]
-
-mod common;
 
 use std::collections::BTreeMap;
 
-use common::{Node, event_of, sensor};
 use cybermesh_effects::system_items::two_votes;
 use cybermesh_effects::{Account, Setup, TestChain};
 use cybermesh_mempool::{Admission, Lane};
 use cybermesh_proto::{Code, Kid};
+
+use crate::common::{Node, event_of, sensor};
 
 const MIB: u64 = 1024 * 1024;
 

@@ -1,11 +1,7 @@
 //! Tests of the checks with real keys and signatures.
-#![allow(clippy::unwrap_used, clippy::panic, missing_docs)]
-
-mod common;
 
 use std::sync::Arc;
 
-use common::TestRegistry;
 use cybermesh_fixtures::cluster::{Member, genesis, members, producer};
 use cybermesh_fixtures::events::{anomaly, signed};
 use cybermesh_fixtures::keys::NamedSigner;
@@ -19,6 +15,8 @@ use cybermesh_proto::message::signature_list;
 use cybermesh_proto::wire::{List, Received, Text};
 use cybermesh_proto::{BatchSeq, Code, Epoch, Height, ValidatorIndex};
 use prost::Message as _;
+
+use crate::common::TestRegistry;
 
 struct Real {
     registry: TestRegistry,

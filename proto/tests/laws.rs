@@ -1,5 +1,4 @@
 //! Property tests of trees, encodings and index sets.
-#![allow(clippy::unwrap_used, missing_docs)]
 
 use cybermesh_proto::consensus::{Decision, IndexSet, LogState, Outbox};
 use cybermesh_proto::merkle::{BlockTree, Frontier, Log, leaf_hash, verify_consistency, verify_inclusion};

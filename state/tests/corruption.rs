@@ -1,18 +1,16 @@
 //! The store detects external corruption at startup or on the first read, and never returns corrupt data.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)]
-
-mod common;
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use common::{TestDir, owner};
 use cybermesh_executor::view::View as _;
 use cybermesh_fixtures::rng::Rng;
 use cybermesh_proto::Height;
 use cybermesh_state::fixtures::{self, BlockShape, TestBlock};
 use cybermesh_state::store::Log;
 use cybermesh_state::{StateError, StateReader, StateStore, Store};
+
+use crate::common::{self, TestDir, owner};
 
 const BLOCKS: usize = 12;
 

@@ -1,18 +1,16 @@
 //! The files of a store stay few, and their space follows the retained data without a manual compaction.
-#![allow(clippy::unwrap_used, missing_docs)]
-
-mod common;
 
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use common::{TestDir, owner};
 use cybermesh_fixtures::rng::Rng;
 use cybermesh_proto::Height;
 use cybermesh_state::{MemoryBudget, Payload, PayloadStore};
 use tempfile::TempDir;
+
+use crate::common::{TestDir, owner};
 
 const MIB: usize = 1024 * 1024;
 

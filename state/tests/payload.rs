@@ -1,9 +1,5 @@
 //! Tests of the payload store: lookup by ID, dropping by height, and size limits.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::indexing_slicing, missing_docs)]
 
-mod common;
-
-use common::{memory, owner};
 use cybermesh_fixtures::rng::Rng;
 use cybermesh_proto::consensus::{Batch, Block};
 use cybermesh_proto::hash::sha256;
@@ -13,6 +9,8 @@ use cybermesh_proto::{BatchId, BlockId, Digest, Epoch, Height};
 use cybermesh_state::fixtures::{self, BlockShape};
 use cybermesh_state::{Horizon, InstanceId, Owner, Payload, PayloadStore, StateError, StateStore};
 use tempfile::TempDir;
+
+use crate::common::{self, memory, owner};
 
 fn fresh() -> (TempDir, PayloadStore) {
     let directory = TempDir::new().unwrap();

@@ -1,12 +1,8 @@
 //! Pruning leaves retained heights unchanged, reports older heights as pruned, and frees disk space.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)]
-
-mod common;
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use common::{TestDir, commit_blocks};
 use cybermesh_executor::view::View as _;
 use cybermesh_proto::Height;
 use cybermesh_proto::merkle::{leaf_hash, verify_inclusion};
@@ -14,6 +10,8 @@ use cybermesh_state::fixtures::BlockShape;
 use cybermesh_state::store::Log;
 use cybermesh_state::{Horizon, StateError, StateStore};
 use proptest::prelude::*;
+
+use crate::common::{TestDir, commit_blocks};
 
 fn horizon(state: u64, journal: u64) -> Horizon {
     Horizon { state: Height::new(state), journal: Height::new(journal) }

@@ -1,11 +1,7 @@
 //! Tests of the safety record file: writes, the status at the next start, and ownership.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)]
-
-mod common;
 
 use std::fs;
 
-use common::owner;
 use cybermesh_consensus::record::{SLOT_BYTES, Writer};
 use cybermesh_consensus::{Generation, SafetyRecord};
 use cybermesh_proto::consensus::{Committee, EpochRoot, ValidatorSet};
@@ -13,6 +9,8 @@ use cybermesh_proto::keys::Scheme;
 use cybermesh_proto::{BlockId, Digest, Epoch, Height};
 use cybermesh_state::{InstanceId, Owner, RecordFile, SafetyRecordStatus, StateError, record_status};
 use tempfile::TempDir;
+
+use crate::common::owner;
 
 fn record(generation: u64) -> SafetyRecord {
     let root = EpochRoot { height: Height::ZERO, block: BlockId(Digest::ZERO) };

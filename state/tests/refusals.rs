@@ -1,12 +1,10 @@
 //! The store refuses an out-of-order or inconsistent commit, names the mismatch, and stays unchanged.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)]
 
-mod common;
-
-use common::{TestDir, commit_blocks, owner};
 use cybermesh_proto::{BlockId, ChainId, Count, DecisionHash, Digest, Height, View};
 use cybermesh_state::fixtures::{self, BlockShape, TestBlock};
 use cybermesh_state::{Commit, InstanceId, MemoryBudget, Owner, SourcePosition, StateError, StateStore};
+
+use crate::common::{TestDir, commit_blocks, owner};
 
 fn next(store: &StateStore) -> TestBlock {
     fixtures::next_block(store.reader(), &owner(), &BlockShape::default()).unwrap()

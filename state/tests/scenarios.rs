@@ -1,10 +1,6 @@
 //! Runs the real executor on the in-memory store and on RocksDB. Both stores must produce identical
 //! decisions, also after a restart or a full replay. Every proof from the RocksDB store must verify.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::indexing_slicing, missing_docs)]
 
-mod common;
-
-use common::memory;
 use cybermesh_effects::TestChain;
 use cybermesh_effects::scenario::Scenario;
 use cybermesh_executor::block::{DecodedBatch, Parent, apply};
@@ -20,6 +16,8 @@ use cybermesh_state::{Commit, InitialState, InstanceId, Owner, StateError, State
 use cybermesh_verify::check_state;
 use prost::Message as _;
 use tempfile::TempDir;
+
+use crate::common::memory;
 
 /// A decided block and the decision that the in-memory store produced for it.
 struct RecordedBlock {

@@ -1,17 +1,15 @@
 //! The scrub names damage in both stores, and finds none in sound stores that change meanwhile.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)]
-
-mod common;
 
 use std::path::PathBuf;
 
-use common::{TestDir, memory, owner};
 use cybermesh_executor::tree::RangeQuery;
 use cybermesh_executor::view::LAST_HASH;
 use cybermesh_proto::{BlockId, Digest, Epoch, Height};
 use cybermesh_state::fixtures::{self, BlockShape};
 use cybermesh_state::scrub::{Damage, Scrub};
 use cybermesh_state::{Horizon, Payload, PayloadStore, StateError, StateReader, StateStore, Store};
+
+use crate::common::{TestDir, memory, owner};
 
 const SHAPE: BlockShape =
     BlockShape { seed: 1, items: 3, batch_items: 2, item_bytes: 50, rows: 6, subjects: 30, delete_one_in: 3 };

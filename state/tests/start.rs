@@ -1,14 +1,12 @@
 //! Tests of the startup checks. Each case changes one row and gives it a valid checksum.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)]
 
-mod common;
-
-use common::{TestDir, commit_blocks};
 use cybermesh_proto::consensus::Decision;
 use cybermesh_proto::wire::{decode_canonical, encode_canonical};
 use cybermesh_proto::{Count, Digest};
 use cybermesh_state::StateError;
 use cybermesh_state::fixtures::{self, BlockShape};
+
+use crate::common::{TestDir, commit_blocks};
 
 const BLOCKS: usize = 5;
 /// The index of the head row in `marks`. The consensus context and the floor of decisions sort before it.

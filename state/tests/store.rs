@@ -1,13 +1,8 @@
 //! Committed rows, proofs, logs, journal entries, outbox leaves and receipts are readable, also after a
 //! restart.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)]
-
-mod changes;
-mod common;
 
 use std::collections::BTreeMap;
 
-use common::{TestDir, commit_blocks, owner};
 use cybermesh_executor::view::View as _;
 use cybermesh_proto::merkle::{leaf_hash, verify_consistency, verify_inclusion};
 use cybermesh_proto::state_proof::StateProof;
@@ -15,6 +10,8 @@ use cybermesh_proto::{Code, Height, ItemId};
 use cybermesh_state::fixtures::{self, BlockShape, TestBlock};
 use cybermesh_state::store::Log;
 use cybermesh_state::{Commit, ItemPosition, SourcePosition, StateError, StateReader};
+
+use crate::common::{TestDir, commit_blocks, owner};
 
 const BLOCKS: usize = 30;
 

@@ -1,9 +1,5 @@
 //! Runs the executor's store conformance suite against the RocksDB store.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)]
 
-mod common;
-
-use common::{memory, owner};
 use cybermesh_executor::applied::Writes;
 use cybermesh_executor::store_suite;
 use cybermesh_executor::suite::SuiteStore;
@@ -13,6 +9,8 @@ use cybermesh_proto::{Digest, Height};
 use cybermesh_state::fixtures::{self, BlockShape};
 use cybermesh_state::{Horizon, StateStore};
 use tempfile::TempDir;
+
+use crate::common::{memory, owner};
 
 /// An adapter for the suite that creates the store when height 0 is applied.
 struct OnDisk {

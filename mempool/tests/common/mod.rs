@@ -1,5 +1,4 @@
 //! Test helpers: an in-memory registry, accounts with fake keys, and a node with a pool.
-#![allow(dead_code, reason = "each test uses a part of it")]
 
 pub mod driver;
 

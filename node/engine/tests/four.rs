@@ -1,10 +1,5 @@
 //! Tests a cluster of four engines with real keys, stores and threads.
 
-#![allow(clippy::unwrap_used, reason = "a test")]
-
-mod common;
-
-use common::{CLIENT, Cluster, now};
 use cybermesh_consensus::retention::Retention;
 use cybermesh_engine::{NodeState, Submitter};
 use cybermesh_proto::consensus::{AttestationStatement, Decision, ItemKind};
@@ -12,6 +7,8 @@ use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
 use cybermesh_proto::message::pb::control::v1::{ChangeParameters, Parameter};
 use cybermesh_proto::peer::Kind;
 use cybermesh_proto::{Code, Height, TimeUs};
+
+use crate::common::{CLIENT, Cluster, now};
 
 fn run(test: impl AsyncFnOnce(&mut Cluster)) {
     let mut cluster = Cluster::start();

@@ -1,14 +1,11 @@
 //! A node that lost its state store replays the chain from the genesis, or starts from a snapshot.
 
-#![allow(clippy::unwrap_used, reason = "a test")]
-
-mod common;
-
-use common::Cluster;
 use cybermesh_engine::NodeState;
 use cybermesh_proto::message::pb::control::v1::ChangeValidators;
 use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
 use cybermesh_proto::{Epoch, Height};
+
+use crate::common::Cluster;
 
 #[tokio::test]
 async fn lost_state_is_rebuilt_across_an_epoch_change_and_a_restart() {

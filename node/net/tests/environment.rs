@@ -1,9 +1,5 @@
-//! Tests the preconditions of starting a network. The file has a single test, because the preconditions are
-//! process-wide.
-
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)]
-
-mod common;
+//! Tests the preconditions of starting a network. The preconditions are process-wide, so each case runs in a child
+//! process.
 
 use std::process::Command;
 use std::sync::Arc;
@@ -12,9 +8,11 @@ use cybermesh_net::{NetError, Settings, start};
 use cybermesh_proto::{ChainId, Digest};
 use prometheus::Registry;
 
-use common::keys;
+use crate::common::keys;
 
-const NAME: &str = "a_process_without_a_tls_provider_or_with_a_key_log_starts_no_network";
+const NAME: &str = "environment::a_process_without_a_tls_provider_or_with_a_key_log_starts_no_network";
+/// The environment variable that selects the case of a child process.
+const CASE: &str = "ENVIRONMENT_CASE";
 
 fn attempt() -> NetError {
     let settings = Settings {
@@ -33,17 +31,24 @@ fn attempt() -> NetError {
     start(settings, &Registry::new(), Vec::new()).err().unwrap()
 }
 
+fn expect_pass(child: &mut Command) {
+    let output = child.args(["--exact", NAME]).output().unwrap();
+    let report = String::from_utf8_lossy(&output.stdout);
+    assert!(output.status.success() && report.contains(" 1 passed"), "{report}");
+}
+
 #[test]
 fn a_process_without_a_tls_provider_or_with_a_key_log_starts_no_network() {
-    if std::env::var_os("SSLKEYLOGFILE").is_none() {
-        assert!(matches!(attempt(), NetError::Provider));
-        // Environment variables are process-wide, so the second case runs in a child process.
-        let test = std::env::current_exe().unwrap();
-        let asked =
-            Command::new(test).args(["--exact", NAME]).env("SSLKEYLOGFILE", "/dev/null").output().unwrap();
-        assert!(asked.status.success(), "{}", String::from_utf8_lossy(&asked.stdout));
-    } else {
-        rustls::crypto::aws_lc_rs::default_provider().install_default().unwrap();
-        assert!(matches!(attempt(), NetError::KeyLog));
+    match std::env::var(CASE).as_deref() {
+        Ok("no provider") => assert!(matches!(attempt(), NetError::Provider)),
+        Ok("key log") => {
+            rustls::crypto::aws_lc_rs::default_provider().install_default().unwrap();
+            assert!(matches!(attempt(), NetError::KeyLog));
+        }
+        _ => {
+            let program = std::env::current_exe().unwrap();
+            expect_pass(Command::new(&program).env(CASE, "no provider").env_remove("SSLKEYLOGFILE"));
+            expect_pass(Command::new(&program).env(CASE, "key log").env("SSLKEYLOGFILE", "/dev/null"));
+        }
     }
 }

@@ -1,13 +1,9 @@
 //! Gossip reaches peers without a direct link if every node on the path accepts the message.
 
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)]
-
-mod common;
-
 use cybermesh_proto::network::{Destination, MessageAcceptance, Network as _};
 use cybermesh_proto::peer::Kind;
 
-use common::{Node, Plan};
+use crate::common::{Node, Plan};
 
 /// Starts three nodes in a line. The first and the last node have no link.
 async fn row() -> [Node; 3] {

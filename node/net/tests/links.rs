@@ -1,9 +1,5 @@
 //! Tests of connecting, message delivery and reconnecting.
 
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)]
-
-mod common;
-
 use std::collections::BTreeSet;
 use std::net::TcpListener;
 
@@ -11,7 +7,7 @@ use cybermesh_net::{KeyExchange, PeerRole};
 use cybermesh_proto::network::{Destination, Network as _, NetworkEvent, RawMessage};
 use cybermesh_proto::peer::{Kind, Transport};
 
-use common::{Node, Plan, cluster, member, until, validator, within};
+use crate::common::{Node, Plan, cluster, member, until, validator, within};
 
 /// Returns a message with the maximum length of its kind.
 fn longest(kind: Kind) -> Vec<u8> {

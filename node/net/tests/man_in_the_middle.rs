@@ -1,9 +1,5 @@
 //! Tests a man in the middle who has the network keys of both sides, which a quantum computer could derive.
 
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)]
-
-mod common;
-
 use cybermesh_net::LinkError;
 use cybermesh_proto::Code;
 use futures::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -13,7 +9,7 @@ use libp2p::tcp::tokio::TcpStream;
 use libp2p::tls;
 use tokio::net::TcpListener;
 
-use common::{Plan, keys};
+use crate::common::{Plan, keys};
 
 /// The protocol negotiation that both sides send before TLS.
 const NEGOTIATION: &[u8] = b"\x13/multistream/1.0.0\n\x12/cybermesh/gate/1\n";

@@ -1,9 +1,5 @@
 //! Tests which peers are refused, and which error each side reports.
 
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)]
-
-mod common;
-
 use cybermesh_net::{LinkError, PeerRole};
 use cybermesh_proto::Code;
 use cybermesh_proto::network::{Destination, Network as _, NetworkEvent};
@@ -11,7 +7,7 @@ use cybermesh_proto::peer::Kind;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpSocket, TcpStream};
 
-use common::{Node, Plan, keys, member, until, validator, within};
+use crate::common::{Node, Plan, keys, member, until, validator, within};
 
 /// Starts a node that dials the host, and waits until the node reports `error`.
 async fn expect_refusal(host: &Node, plan: Plan, error: LinkError) -> Node {

@@ -1,5 +1,4 @@
 //! Test helpers: a state store in a temporary directory, and generated blocks for it.
-#![allow(dead_code)] // Each test binary uses only some of the helpers.
 
 use std::path::{Path, PathBuf};
 

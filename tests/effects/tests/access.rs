@@ -1,5 +1,4 @@
 //! Tests the transactions about roles and principals, and the reports of validators about their own logs.
-#![allow(clippy::unwrap_used, missing_docs)]
 
 use cybermesh_effects::chain::BEGIN_MS;
 use cybermesh_effects::items::governance;

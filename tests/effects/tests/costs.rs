@@ -1,5 +1,4 @@
 //! The reads of the state grow at most linearly with the work of a block.
-#![allow(clippy::unwrap_used, missing_docs)]
 
 use std::cell::Cell;
 

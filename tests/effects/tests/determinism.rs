@@ -1,6 +1,5 @@
 //! Tests that the same blocks give the same bytes, regardless of the machine and of the thread or order of
 //! decoding.
-#![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, missing_docs)]
 
 use cybermesh_effects::chain::BEGIN_MS;
 use cybermesh_effects::scenario::Scenario;

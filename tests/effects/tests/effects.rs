@@ -1,5 +1,4 @@
 //! Tests the security properties of findings, verdicts and rules.
-#![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, missing_docs)]
 
 use cybermesh_effects::chain::BEGIN_MS;
 use cybermesh_effects::items::{event, governance, id, signed, with_rule_request, with_verdict};

@@ -1,6 +1,5 @@
 //! Tests redrives of events whose sequence numbers were closed unused. No validator has verified such an
 //! event before.
-#![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, missing_docs)]
 
 use cybermesh_effects::chain::{BEGIN_MS, genesis};
 use cybermesh_effects::items::{event, signed, signed_with, with_payload};

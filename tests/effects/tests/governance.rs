@@ -1,6 +1,5 @@
 //! Tests that a governance transaction applies atomically, at most once, before its expiry, and only with a
 //! quorum of the current administrators.
-#![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, missing_docs)]
 
 use cybermesh_effects::chain::BEGIN_MS;
 use cybermesh_effects::items::{event, governance, signed, signed_with};

@@ -1,5 +1,4 @@
 //! Tests validator set changes, quarantines, and the pruning of old sets and offenses.
-#![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, missing_docs)]
 
 use cybermesh_effects::chain::{BEGIN_MS, genesis};
 use cybermesh_effects::items::governance;

@@ -1,5 +1,4 @@
 //! Tests the sequence numbers, partitions, outbox roots and heads of outbound records.
-#![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, missing_docs)]
 
 use std::collections::BTreeMap;
 

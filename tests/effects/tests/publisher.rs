@@ -1,5 +1,4 @@
 //! Tests publisher terms, reports and the confirmed cursor.
-#![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, missing_docs)]
 
 use cybermesh_effects::chain::BEGIN_MS;
 use cybermesh_effects::items::{event, governance, signed};

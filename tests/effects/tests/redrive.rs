@@ -1,5 +1,4 @@
 //! Tests the proofs, authorization and attempt limit of redrives.
-#![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, missing_docs)]
 
 use cybermesh_effects::chain::{BEGIN_MS, genesis};
 use cybermesh_effects::items::{event, governance, id, signed, with_rule_request, with_verdict};

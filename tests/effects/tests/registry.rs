@@ -1,5 +1,4 @@
 //! Tests historical reads of the registry, and the rate limits that keep its history bounded.
-#![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, missing_docs)]
 
 use std::collections::BTreeMap;
 

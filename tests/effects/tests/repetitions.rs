@@ -1,5 +1,4 @@
 //! Tests duplicates and conflicting events with a used sequence number.
-#![allow(clippy::unwrap_used, missing_docs)]
 
 use cybermesh_effects::chain::BEGIN_MS;
 use cybermesh_effects::items::{event, signed};

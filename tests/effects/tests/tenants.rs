@@ -1,5 +1,4 @@
 //! Tests that the findings of one tenant bind no other tenant, unless the chain shares findings.
-#![allow(clippy::unwrap_used, missing_docs)]
 
 use cybermesh_effects::chain::BEGIN_MS;
 use cybermesh_effects::items::{event, governance, signed, with_rule_request, with_verdict};

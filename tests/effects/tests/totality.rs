@@ -1,5 +1,4 @@
 //! Tests that no item can abort a block. A failing item gets an outcome code and affects no other item.
-#![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, missing_docs)]
 
 use cybermesh_effects::chain::BEGIN_MS;
 use cybermesh_effects::items::{event, signed};

@@ -1,5 +1,4 @@
 //! Asserts the exact consensus costs that the documents state.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
 use cybermesh_sim::costs::{Case, DELAY_US, Measured, Situation, Times, measure};
 

@@ -1,5 +1,4 @@
 //! Runs plans with real Ed25519 and ML-DSA-65 signatures and the production verifier.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
 use cybermesh_sim::keys::Keys;
 use cybermesh_sim::plan::{Plan, named};

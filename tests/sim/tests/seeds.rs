@@ -1,6 +1,5 @@
 //! Tests that runs are deterministic, that all plans and regression seeds pass, and that planted faults are
 //! detected.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
 use cybermesh_proto::planted::Fault;
 use cybermesh_sim::fault_search::TARGETS;

@@ -16,6 +16,7 @@ mod libraries;
 mod links;
 mod lints;
 mod manifest;
+mod programs;
 mod rules;
 mod shipped;
 mod tree;

@@ -1,5 +1,4 @@
 //! Runs several engines in one process, with real stores and keys and an in-memory network.
-#![allow(dead_code, clippy::unwrap_used, clippy::panic, reason = "each test file uses only a part")]
 
 use std::collections::BTreeSet;
 use std::path::Path;

@@ -1,7 +1,5 @@
 //! Runs several networks in one process, over real sockets.
 
-#![allow(dead_code, missing_docs, reason = "each test file uses its part")]
-
 use std::future::Future;
 use std::net::SocketAddr;
 use std::path::PathBuf;

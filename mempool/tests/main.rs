@@ -1,0 +1,13 @@
+//! Tests the mempool through its inputs and effects.
+#![allow(clippy::unwrap_used, clippy::panic)]
+
+mod blocks;
+mod checks;
+mod common;
+mod disk;
+mod evidence;
+mod laws;
+mod machine;
+mod packing;
+mod shares;
+mod signatures;

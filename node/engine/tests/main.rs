@@ -1,0 +1,6 @@
+//! Tests the engines of four replicas in one process, with real threads and stores.
+#![allow(clippy::unwrap_used, clippy::panic)]
+
+mod common;
+mod four;
+mod lost_state;

@@ -1,0 +1,4 @@
+//! Tests the types of the protocol. `tests/fixtures` has the vectors and the fuzz targets.
+#![allow(clippy::unwrap_used)]
+
+mod laws;

@@ -1,0 +1,6 @@
+//! Runs the simulator on a few seeds. `make sim` runs more.
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
+
+mod costs;
+mod real_keys;
+mod seeds;

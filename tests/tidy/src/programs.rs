@@ -1,0 +1,63 @@
+//! Every test is part of a test program. The manifests turn off cargo's search for tests, and its programs
+//! without tests, to save links. A test in the wrong place would therefore never run.
+
+use toml::Value;
+
+use crate::manifest::{Member, members};
+use crate::tree::{File, assert_no_findings, files};
+
+fn is_off(table: &Value, key: &str) -> bool {
+    table.get(key) == Some(&Value::Boolean(false))
+}
+
+/// Returns whether a module's parent declares it. `path` leads from the `tests` folder to the module's file.
+fn is_declared(folder: &str, path: &str, all: &[File]) -> bool {
+    let module = path.trim_end_matches(".rs").trim_end_matches("/mod");
+    let (parent, name) = module.rsplit_once('/').unwrap_or(("main", module));
+    let parents = [format!("{folder}/{parent}.rs"), format!("{folder}/{parent}/mod.rs")];
+    let declaration = format!("mod {name};");
+    all.iter().any(|file| parents.contains(&file.path) && file.text.contains(&declaration))
+}
+
+#[test]
+fn a_test_file_outside_its_program_is_refused() {
+    let mut findings = Vec::new();
+    for member in members().iter().filter(|member| is_off(&member.manifest["package"], "autotests")) {
+        let folder = format!("{}/tests", member.folder);
+        let all = files(&folder, ".rs");
+        for file in &all {
+            let path = &file.path[folder.len() + 1..];
+            if path != "main.rs" && !is_declared(&folder, path, &all) {
+                findings.push(file.path.clone());
+            }
+        }
+    }
+    assert_no_findings(&findings, "Declare the file as a module, for example in tests/main.rs.");
+}
+
+/// Returns the manifest's table of the target that compiles a file below `src`, if the manifest has one.
+fn target<'a>(member: &'a Member, file: &File) -> Option<&'a Value> {
+    let path = &file.path[member.folder.len() + 1..];
+    if path != "src/main.rs" && !path.starts_with("src/bin/") {
+        return member.manifest.get("lib");
+    }
+    let programs = member.manifest.get("bin")?.as_array()?;
+    programs.iter().find(|program| program.get("path").and_then(Value::as_str) == Some(path))
+}
+
+#[test]
+fn a_test_in_a_target_without_tests_is_refused() {
+    let mut findings = Vec::new();
+    for member in members() {
+        for file in files(&format!("{}/src", member.folder), ".rs") {
+            let Some(target) = target(&member, &file) else { continue };
+            let mut lines = file.text.lines().map(str::trim);
+            if is_off(target, "test")
+                && lines.any(|line| line == "#[test]" || line.starts_with("#[tokio::test"))
+            {
+                findings.push(format!("{} has a test, but its target has `test = false`", file.path));
+            }
+        }
+    }
+    assert_no_findings(&findings, "Remove that line from the crate's Cargo.toml.");
+}
