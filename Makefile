@@ -8,6 +8,7 @@
 export CARGO_TARGET_DIR := $(shell . ./scripts/env.sh && echo "$$CARGO_TARGET_DIR")
 export CYBERMESH_CACHE := $(shell . ./scripts/env.sh && echo "$$CYBERMESH_CACHE")
 LOCKED := $(if $(CI),--locked)
+LONG_FIXTURES := nextest run -p cybermesh-fixtures --test fixtures --profile long
 
 MAKEFLAGS += --no-print-directory
 .DEFAULT_GOAL := help
@@ -19,12 +20,12 @@ help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-13s %s\n", $$1, $$2 }' Makefile
 
 setup: ## install missing packages and tools (Debian, Ubuntu; with or without sudo)
-	@sh scripts/setup.sh && echo 'result: pass setup' || { echo 'result: fail setup'; exit 1; }
+	@sh scripts/setup.sh && sh scripts/tool.sh nextest && echo 'result: pass setup' || { echo 'result: fail setup'; exit 1; }
 
 warm: ## compile everything once, so that the next target starts at once
 	@bash scripts/run.sh warm cargo build --workspace --all-targets $(LOCKED)
 
-test: ## run all Rust and Python tests
+test: ## before every landing: run the Rust and Python tests that need no server
 	@bash scripts/test.sh
 
 check: ## check format, lints, documentation, repository rules and supply chain
@@ -65,13 +66,13 @@ crash: ## test the stores with kills and power cuts (KILLS=60, CUTS=20)
 	@bash scripts/crash.sh
 
 cluster: ## test four real validators with kills under load, lost disks and governance (KILLS=60 EVENTS=100000 ROUNDS=20 SCENARIOS=join)
-	@bash scripts/cluster.sh
+	@bash scripts/scenarios.sh cluster
 
 hosts: ## test four to seven validators in network namespaces, with splits, loss, delay and moves (SCENARIOS=bridge SHORT=1; Linux)
-	@bash scripts/hosts.sh
+	@bash scripts/scenarios.sh hosts
 
 kafka: ## test four validators and Apache Kafka with kills under load (KILLS=100 EVENTS=100000; Java 17, Maven)
-	@bash scripts/bus.sh
+	@bash scripts/scenarios.sh kafka
 
 keycloak: ## test logins, key rotation and forged tokens against Keycloak (Java 17, Maven)
 	@bash scripts/keycloak.sh
@@ -95,19 +96,16 @@ bench: ## run all benchmarks (EVENTS=100000 stored before the stores are measure
 	@bash scripts/bench.sh
 
 mutate: ## test the verifiers with bit flips and forged receipts, at full length
-	@bash scripts/run.sh mutate env CYBERMESH_FULL=1 \
-	    cargo test -p cybermesh-fixtures --test fixtures $(LOCKED) -- mutation:: forgeries:: --nocapture
+	@CYBERMESH_FULL=1 bash scripts/run.sh mutate $(LONG_FIXTURES) -E 'test(/^(mutation|forgeries)::/)'
 
 mutants: ## remove each rule of the Python verifier once, and check that a vector fails
 	@bash scripts/mutants.sh
 
 fuzz: ## fuzz every decoder and verifier (EVENTS=1000000)
-	@bash scripts/run.sh fuzz env CYBERMESH_FUZZ=$(or $(EVENTS),1000000) \
-	    cargo test -p cybermesh-fixtures --test fixtures $(LOCKED) -- fuzz:: --nocapture
+	@CYBERMESH_FUZZ=$(or $(EVENTS),1000000) bash scripts/run.sh fuzz $(LONG_FIXTURES) -E 'test(/^fuzz::/)'
 
 sizes: ## print the sizes of receipts for 4, 7 and 31 validators and 0, 1 and 10 epoch changes
 	@bash scripts/run.sh sizes cargo run -q -p cybermesh-fixtures --bin sizes $(LOCKED)
 
 differential: ## compare our trees and signatures with other libraries, at full length
-	@bash scripts/run.sh differential env CYBERMESH_FULL=1 \
-	    cargo test -p cybermesh-fixtures --test fixtures $(LOCKED) -- differential:: --nocapture
+	@CYBERMESH_FULL=1 bash scripts/run.sh differential $(LONG_FIXTURES) -E 'test(/^differential::/)'

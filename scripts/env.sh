@@ -18,3 +18,9 @@ case ":$PATH:" in
     *":$cargo_bin:"*) ;;
     *) if [ -x "$cargo_bin/cargo" ]; then PATH=$cargo_bin:$PATH; export PATH; fi ;;
 esac
+
+# The tools that scripts/tool.sh installs come last, so that the user's own win.
+case ":$PATH:" in
+    *":$CYBERMESH_CACHE/tools/bin:"*) ;;
+    *) PATH=$PATH:$CYBERMESH_CACHE/tools/bin; export PATH ;;
+esac

@@ -3,5 +3,4 @@
 . "$(dirname "$0")/steps.sh"
 begin "$1"
 step "$@"
-grep -q '^test result:' "$log_dir/$1.log" && finish "$(tally "$log_dir/$1.log")"
-finish
+finish "$(tally "$log_dir/$1.log")"

@@ -8,6 +8,8 @@
 #   setup.sh forward   as `broker`, and Redis, PostgreSQL, rsyslog and the Python packages that test the forwarder
 #   setup.sh hosts     everything, and on Linux iproute2, nftables and VDE, which break the network between test machines
 #
+# scripts/tool.sh installs the subcommands of cargo, each when a target first needs it.
+#
 # The script probes for each tool and not for a package name, so a compiler or Python from another source counts. If
 # nothing is missing, the script needs no network and no root.
 set -eu

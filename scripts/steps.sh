@@ -4,6 +4,7 @@
 #   begin <target> [<need>]    enter the clone, install what is missing (needs: see setup.sh), and build the console's verifier
 #   step <name> <command…>     run the command and record its result; later steps run even after a failure
 #   not_run <name> <reason>    record a skipped step, which the table, the result line and the gate report
+#   nextest <run|list> <…>     run cargo-nextest, which is installed first if it is missing
 #   finish [<words>]           print the table and the result line, and set the script's exit code
 
 set -uo pipefail
@@ -27,9 +28,11 @@ begin() {
     sh scripts/setup.sh "${2:-}" || { echo "result: fail $target: setup did not finish"; exit 1; }
     claim || { echo "result: fail $target: the target directory is taken"; exit 1; }
     case $target in
-        sim | faults | model | costs | crash | effects | mutants | mutate | fuzz | sizes | differential) ;;
+        sim | faults | model | costs | crash | effects | mutants | mutate | fuzz | sizes | differential | nightly) ;;
+        # A changed verifier takes too long to build for every edit.
+        quick) [ -e "$CARGO_TARGET_DIR/console/verifier.wasm" ] || build_verifier ;;
         # These targets compile the program even if BINARIES is set.
-        demo | warm | test | bench | bless) build_verifier ;;
+        demo | warm | test | bench | bless | coverage) build_verifier ;;
         # The other targets build the program, which embeds the module.
         *) [ -n "${BINARIES:-}" ] || build_verifier ;;
     esac
@@ -61,19 +64,10 @@ not_run() {
     [ -z "${NOT_RUN:-}" ] || echo "$1 ($2)" >>"$NOT_RUN"
 }
 
-# Prints the name and summary line of each cargo test suite that ran at least one test.
-closing() {
-    awk '/^ +Running / { suite = $NF; gsub(/.*\/|-[0-9a-f]+\)$/, "", suite) }
-         /^ +Doc-tests / { suite = $2 " (doc)" }
-         /^test result:/ && $4 + $6 + $8 > 0 { print suite ": " $0 }' "$1"
-}
+nextest() { sh scripts/tool.sh nextest && cargo nextest "$1" $LOCKED "${@:2}"; }
 
-# Prints the totals of all suites.
-tally() {
-    closing "$1" | sed 's/.*test result:/test result:/' |
-        awk '{ ok += $4; bad += $6; off += $8 }
-             END { printf "%d tests passed, %d failed, %d ignored in %d suites", ok, bad, off, NR }'
-}
+# Prints the totals in a log of nextest. The tests that a filter left out are not counted.
+tally() { sed -n 's/, [0-9]* skipped$//; s/^ *Summary \[[^]]*\] //p' "$1"; }
 
 finish() {
     local words=${1:-"$passed steps passed, $failed failed"}$skipped

@@ -5,9 +5,8 @@
 announce debug/cybermesh-sim 25
 begin test
 
-step rust cargo test --workspace --no-fail-fast $LOCKED
-# A run that executed no tests must not count as a pass.
-[ -n "$(closing "$log_dir/rust.log")" ] || step 'tests found' false
+step rust nextest run --workspace
+step doc-tests cargo test -q --workspace --doc $LOCKED
 
 # The later steps run the binaries of this build. `--workspace --tests` keeps the same features, so cargo compiles no
 # dependency again.
@@ -26,8 +25,7 @@ step effects compare_effects
 step interop bash scripts/interop.sh "$PY"
 
 printf '\n== closing lines\n'
-closing "$log_dir/rust.log"
-grep -E '^(error|    `)' "$log_dir/rust.log"
+sed -n '/^ *Summary \[/,$p' "$log_dir/rust.log"
 tail -n 1 "$log_dir/plans.log"
 tail -n 1 "$log_dir/python.log"
 tail -n 1 "$log_dir/kit-qsl.log"

@@ -55,7 +55,7 @@ pub const TIMEOUT: Duration = Duration::from_secs(180);
 pub struct Plan {
     /// The seed that determines which nodes fail, and after how many events.
     pub seed: u64,
-    /// The node binary: `cybermesh`, or a binary that embeds it.
+    /// The `cybermesh` program.
     pub program: PathBuf,
     /// The number of validators.
     pub nodes: u16,

@@ -5,7 +5,7 @@
 //! all validators are compared across restarts, to detect equivocation.
 //!
 //! **Limits**: runs are not deterministic. The seed fixes which node is killed and after how many events, but
-//! not the timing of clock, scheduler and disks. Each run prints its seed and the command that repeats it.
+//! not the timing of clock, scheduler and disks. Each run prints its seed, and `SEED` sets it.
 //!
 //! ```text
 //!   Load ── resends each event until it has an outcome ──▶ nodes ◀── TestCluster: kill, restart

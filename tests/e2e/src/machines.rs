@@ -6,7 +6,7 @@
 //!                        └── veth ─────────────── 10.77.0.2 …
 //! ```
 //!
-//! **Guarantees**: the host's network is never touched, because [`enter`] first moves this process into
+//! **Guarantees**: the host's network is never touched, because the scenario runs under [`isolate`], in
 //! namespaces of its own. That needs no privileges. Every helper process ends when its input closes, so all
 //! namespaces vanish with this process, even after SIGKILL.
 //!
@@ -17,7 +17,7 @@ use std::fs;
 use std::io::{self, Read as _};
 use std::net::{IpAddr, Ipv4Addr};
 use std::os::unix::fs::PermissionsExt as _;
-use std::os::unix::process::CommandExt as _;
+use std::os::unix::process::parent_id;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
@@ -27,27 +27,27 @@ use tokio::net::TcpStream;
 use crate::error::ensure;
 use crate::{Plan, TestCluster, TestError};
 
-/// The environment variable that names the process which has entered its namespaces.
-const ENTERED: &str = "HOSTS_ENTERED";
+/// The environment variable that names the process whose child has namespaces of its own.
+const ISOLATED_BY: &str = "HOSTS_ISOLATED_BY";
 /// The last byte of the clients' address.
 const CLIENTS: u8 = 254;
 /// The last byte of a moved machine's address grows by this amount.
 const MOVE_OFFSET: u8 = 100;
 
-/// Restarts this program in new user and network namespaces. The function returns if the program already runs there.
-pub fn enter() -> io::Result<()> {
-    let process = std::process::id().to_string();
-    if std::env::var(ENTERED).is_ok_and(|entered| entered == process) {
-        return Ok(());
-    }
+/// Returns a command that runs its arguments in new user and network namespaces.
+#[must_use]
+pub fn isolate() -> Command {
     // Debian keeps `nft` and `tc` outside the path of ordinary users.
     let path = format!("{}:/usr/sbin:/sbin", std::env::var("PATH").unwrap_or_default());
-    Err(Command::new("unshare")
-        .arg("-Urn")
-        .arg(std::env::current_exe()?)
-        .args(std::env::args_os().skip(1))
-        .envs([(ENTERED, process), ("PATH", path)])
-        .exec())
+    let mut command = Command::new("unshare");
+    command.arg("-Urn").envs([(ISOLATED_BY, std::process::id().to_string()), ("PATH", path)]);
+    command
+}
+
+/// Returns whether the parent of this process started it through [`isolate`].
+#[must_use]
+pub fn is_isolated() -> bool {
+    std::env::var(ISOLATED_BY).is_ok_and(|process| process == parent_id().to_string())
 }
 
 /// The machines of one cluster. Machine N runs `node-N`, so numbers begin at 1.
@@ -61,9 +61,9 @@ pub(crate) struct Machines {
 }
 
 impl Machines {
-    /// Creates the bridge and `count` machines. The caller must have called [`enter`].
+    /// Creates the bridge and `count` machines. The process must run under [`isolate`].
     pub(crate) fn new(plan: &Plan, count: u8) -> Result<Self, TestError> {
-        ensure(std::env::var_os(ENTERED).is_some(), || "this process is in the host's network".into())?;
+        ensure(is_isolated(), || "this process is in the host's network".into())?;
         let folder = TempDir::new()?;
         let program = folder.path().join("node.sh");
         // The nodes listen on every address, so that a machine can change its address under a running node.

@@ -46,7 +46,7 @@ fn a_test_that_is_switched_off_is_refused() {
     }
     assert_no_findings(
         &findings,
-        "Make it short with a fixed seed, and give its full length a make target of its own.",
+        "Make it short with a fixed seed, or leave it to another profile in .config/nextest.toml.",
     );
 }
 

@@ -46,7 +46,7 @@ fn no_planted_fault_is_in_the_shipped_binary() {
         .filter(|p| p.features.iter().any(|f| f == PLANTED))
         .map(|p| format!("{} is built with {PLANTED}", p.name))
         .collect();
-    assert_no_findings(&findings, "Only tests/sim and the binary of tests/e2e may ask for that feature.");
+    assert_no_findings(&findings, "Only the crates below tests/ may ask for that feature.");
 }
 
 #[test]

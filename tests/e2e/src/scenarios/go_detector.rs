@@ -1,5 +1,5 @@
 //! Runs the Go program of `deploy/kits/go`, which lets `cybermesh signer` sign its events and writes them with a
-//! stock Kafka client. `GO_DETECTOR` names the built program.
+//! stock Kafka client.
 //!
 //! **Checks**: the chain applies every event, also after a kill of the signer.
 
@@ -21,12 +21,21 @@ const ROUNDS: [[&str; 2]; 2] = [["203.0.113.1", "203.0.113.2"], ["203.0.113.3", 
 
 /// Runs the scenario and returns the number of applied events.
 pub async fn run(plan: &Plan) -> Result<usize, TestError> {
-    let note = "this scenario needs GO_DETECTOR: make kafka SCENARIOS=go-detector";
-    let detector = std::env::var("GO_DETECTOR").map_err(|_| std::io::Error::other(note))?;
-    TestCluster::run(plan, async |cluster| scenario(cluster, &detector).await).await
+    TestCluster::run(plan, scenario).await
 }
 
-async fn scenario(cluster: &mut TestCluster, detector: &str) -> Result<usize, TestError> {
+/// Builds the detector in the cluster's folder, and returns its path.
+async fn build_detector(cluster: &TestCluster) -> Result<String, TestError> {
+    let source = concat!(env!("CARGO_MANIFEST_DIR"), "/../../deploy/kits/go");
+    let detector = path(cluster, "detector");
+    let arguments = ["build", "-C", source, "-buildvcs=false", "-o", &detector, "."];
+    let status = Command::new("go").args(arguments).status().await?;
+    ensure(status.success(), || format!("`go build` ended with {status}"))?;
+    Ok(detector)
+}
+
+async fn scenario(cluster: &mut TestCluster) -> Result<usize, TestError> {
+    let detector = build_detector(cluster).await?;
     let bootstrap = cluster.brokers.clone().ok_or_else(broker::missing)?.bootstrap;
     // This call waits until the nodes have created their topics.
     let (_, mut control) = KafkaProducers::start(cluster).await?;
@@ -34,7 +43,7 @@ async fn scenario(cluster: &mut TestCluster, detector: &str) -> Result<usize, Te
     let mut ids = Vec::new();
     for addresses in ROUNDS {
         let mut signer = start_signer(cluster, &socket).await?;
-        let mut command = Command::new(detector);
+        let mut command = Command::new(&detector);
         let output =
             command.args(["-signer", &socket, "-broker", &bootstrap]).args(addresses).output().await?;
         ensure(output.status.success(), || {

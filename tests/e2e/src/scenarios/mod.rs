@@ -1,4 +1,4 @@
-//! The scenarios of `cybermesh-cluster`. Each `run` function starts its own cluster.
+//! The scenarios, which `tests/main.rs` registers as tests. Each `run` function starts its own cluster.
 
 pub mod alerts;
 pub mod broker_outage;

@@ -37,30 +37,14 @@ const WINDOWS: [(&str, f64); 2] = [("blocks", 20.0), ("events", 60.0)];
 const MIB: f64 = 1024.0 * 1024.0;
 
 /// The parameters of a run.
-#[derive(clap::Args, Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug)]
 pub struct Options {
-    /// The duration of the load in seconds. The default is 600, or 1800 with a size limit.
-    #[arg(long)]
-    seconds: Option<u64>,
+    /// The duration of the load in seconds.
+    pub seconds: u64,
     /// The rate in events per second.
-    #[arg(long, default_value_t = 200)]
-    rate: u64,
-    /// Uses this size limit and the default windows, instead of windows of 20 s and 60 s.
-    #[arg(long)]
-    max_gib: Option<u32>,
-}
-
-impl Options {
-    /// Returns the command line that repeats the run.
-    #[must_use]
-    pub fn arguments(self) -> String {
-        let limit = self.max_gib.map(|gib| format!(" --max-gib {gib}")).unwrap_or_default();
-        format!("retention --seconds {} --rate {}{limit}", self.duration().as_secs(), self.rate)
-    }
-
-    fn duration(self) -> Duration {
-        Duration::from_secs(self.seconds.unwrap_or(if self.max_gib.is_some() { 1800 } else { 600 }))
-    }
+    pub rate: u64,
+    /// A size limit, which comes with the default windows instead of windows of 20 s and 60 s.
+    pub max_gib: Option<u32>,
 }
 
 /// The results of a run, each with its name.
@@ -103,7 +87,7 @@ async fn scenario(cluster: &mut TestCluster, options: Options) -> Result<Report,
     let first_height = cluster.height().await;
     let started = Instant::now();
     let done_before = load.done();
-    let mut sizes = watch(cluster, options.duration()).await?;
+    let mut sizes = watch(cluster, Duration::from_secs(options.seconds)).await?;
     let rate = (load.done() - done_before) as f64 / started.elapsed().as_secs_f64();
     ensure(rate >= RATE_SHARE_MIN * options.rate as f64, || {
         format!("the cluster decided {rate:.1} events per second instead of {}", options.rate)

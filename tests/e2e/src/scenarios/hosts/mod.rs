@@ -8,13 +8,10 @@ mod timeline;
 
 use std::time::Duration;
 
-use clap::Args;
-use clap::builder::PossibleValuesParser;
 use tokio::time::{interval, timeout};
 
 use self::checker::Observations;
 use self::timeline::{Timeline, now};
-use crate::error::ensure;
 use crate::load::Load;
 use crate::machines::Machines;
 use crate::operator::cli;
@@ -54,8 +51,9 @@ enum Fault {
 }
 
 /// A cluster, its fault, and the expected effect. Nodes are numbered from 1.
-struct Scenario {
-    name: &'static str,
+pub struct Scenario {
+    /// The name of the test.
+    pub name: &'static str,
     nodes: u8,
     fault: Fault,
     /// The duration of the fault, or the shortest observation after a move.
@@ -84,7 +82,8 @@ const fn bridge(from: u8, to: u8) -> bool {
     (from < 4 && to > 4) || (from > 4 && to < 4)
 }
 
-const SCENARIOS: &[Scenario] = &[
+/// The scenarios of `make hosts`.
+pub const SCENARIOS: &[Scenario] = &[
     scenario("split-3", 4, Fault::Cut(split), 3, &[1, 2, 3, 4]),
     scenario("split-15", 4, Fault::Cut(split), 15, &[1, 2, 3, 4]),
     scenario("split-40", 4, Fault::Cut(split), 40, &[1, 2, 3, 4]),
@@ -106,50 +105,17 @@ const SCENARIOS: &[Scenario] = &[
     scenario("two-moved", 5, Fault::Move(&[1, 2]), 10, &[]),
 ];
 
-/// The options of `cybermesh-cluster hosts`.
-#[derive(Args, Clone)]
-pub struct Options {
-    /// The scenarios to run. The default is all of them.
-    #[arg(value_parser = PossibleValuesParser::new(SCENARIOS.iter().map(|scenario| scenario.name)))]
-    names: Vec<String>,
-    /// Multiplies the limits of times and shares, for a slow or busy machine.
-    #[arg(long, default_value_t = 1)]
-    slack: u32,
-}
-
-impl Options {
-    /// Returns the command line that repeats the run.
-    #[must_use]
-    pub fn arguments(&self) -> String {
-        format!("hosts --slack {} {}", self.slack, self.names.join(" ")).trim_end().to_owned()
-    }
-}
-
-/// Runs the selected scenarios, each on a new cluster, and prints their figures. A failed scenario does not stop
-/// the others. The function returns the number of scenarios.
-pub async fn run(plan: &Plan, options: &Options) -> Result<usize, TestError> {
-    let is_selected = |scenario: &&Scenario| {
-        options.names.is_empty() || options.names.iter().any(|name| name == scenario.name)
-    };
-    let selected: Vec<_> = SCENARIOS.iter().filter(is_selected).collect();
-    let mut failed = Vec::new();
-    checker::print_heading();
-    for scenario in &selected {
-        println!("\n{}, {} nodes", scenario.name, scenario.nodes);
-        let mut machines = Machines::new(plan, scenario.nodes)?;
-        let plan = machines.plan.clone();
-        let result = TestCluster::run(&plan, async |cluster| {
-            let observations = observe(cluster, &mut machines, scenario).await?;
-            checker::check(scenario, &observations, options.slack)
-        });
-        if let Err(error) = result.await {
-            println!("  FAIL: {error}");
-            failed.push(scenario.name);
-        }
-    }
-    println!();
-    ensure(failed.is_empty(), || format!("these scenarios failed: {}", failed.join(" ")))?;
-    Ok(selected.len())
+/// Runs one scenario and prints its figures. `slack` multiplies the limits of times and shares, for a slow or busy
+/// machine.
+pub async fn run(plan: &Plan, scenario: &Scenario, slack: u32) -> Result<(), TestError> {
+    let mut machines = Machines::new(plan, scenario.nodes)?;
+    let plan = machines.plan.clone();
+    TestCluster::run(&plan, async |cluster| {
+        let observations = observe(cluster, &mut machines, scenario).await?;
+        checker::print_heading();
+        checker::check(scenario, &observations, slack)
+    })
+    .await
 }
 
 async fn observe(

@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use cybermesh_e2e::scenarios::steady_load::{self, Usage};
 use cybermesh_e2e::scenarios::{
-    broker_outage, byzantine_publisher, censoring_validator, connection_flood, event_flood, gateway_kills,
-    kafka, kills, latency, leader_kills, long_outage, node_outage, paused_publisher, stream_failover,
-    stream_fanout, topic_changes,
+    alerts, broker_outage, byzantine_publisher, censoring_validator, connection_flood, event_flood,
+    gateway_kills, kafka, kills, latency, leader_kills, long_outage, node_outage, paused_publisher,
+    stream_failover, stream_fanout, topic_changes,
 };
 
 /// Rows of a label and a value.
@@ -204,6 +204,19 @@ pub(super) fn disk(log_line: String) -> Table {
         log_line
     };
     vec![("the node reported", log_line)]
+}
+
+pub(super) fn removal(height: u64) -> Table {
+    vec![("last height of the old epoch", height.to_string())]
+}
+
+pub(super) fn alerts(fired: alerts::Fired) -> Table {
+    fired.into_iter().map(|(name, after)| (name, format!("after {} s", after.as_secs()))).collect()
+}
+
+/// Gives each line the same label.
+pub(super) fn lines(label: &'static str, lines: Vec<String>) -> Table {
+    lines.into_iter().map(|line| (label, line)).collect()
 }
 
 /// Summarizes sorted durations.

@@ -1,0 +1,66 @@
+#!/usr/bin/env bash
+# `scenarios.sh cluster|kafka|hosts` runs one group of the scenarios that tests/e2e/tests/main.rs registers.
+#
+# SCENARIOS selects by the last part of the names. In the group `kafka`, `ingest` names the tests of single crates against
+# a broker. BINARIES names a folder with the `cybermesh` program for all scenarios. SEED defaults to the current time.
+# SHORT=1 is the gate's form of `hosts`: three scenarios with the debug program, and twice the limits.
+. "$(dirname "$0")/steps.sh"
+group=$1
+case $group in
+    kafka) begin kafka broker ;;
+    hosts) begin hosts hosts ;;
+    *) begin "$group" ;;
+esac
+if [ "$group" = hosts ]; then
+    # The nodes' homes lie beside the logs, so that those of an interrupted run are deleted with them.
+    export TMPDIR=$log_dir
+    [ -z "${SHORT:-}" ] || export SCENARIOS=${SCENARIOS:-split-15 cut-link moved} SLACK=${SLACK:-2}
+fi
+
+# --workspace reuses the build of `make test`. Selecting one package would recompile it with other features.
+e2e=(--workspace --test e2e --profile "$group")
+step list nextest list "${e2e[@]}" --message-format oneline || finish
+known=$(sed -n 's/^cybermesh-e2e::e2e //p' "$log_dir/list.log")
+[ "$group" != kafka ] || known+=$'\nkafka::ingest'
+chosen=
+for name in ${SCENARIOS:-$known}; do
+    chosen+=$(grep -E "(^|::)$name\$" <<<"$known")$'\n' || { echo "result: fail $group: no scenario is named $name"; exit 1; }
+done
+
+has() { grep -qE "$1" <<<"$chosen"; }
+
+# need <pattern of names> <requirement> <probe…> leaves out the scenarios whose probe fails.
+need() {
+    has "$1" || return 0
+    PATH=$PATH:/usr/sbin:/sbin "${@:3}" >/dev/null && return 0
+    not_run "$(grep -E "$1" <<<"$chosen" | paste -sd ' ' -)" "needs $2"
+    chosen=$(grep -vE "$1" <<<"$chosen")
+}
+need ::go:: Go go version
+need ::chromium:: Chromium sh -c 'command -v chromium || command -v google-chrome'
+need ::prometheus:: "Debian's package of Prometheus" scripts/prometheus.sh
+need ::namespaces:: 'user namespaces' unshare -Urm true
+need ^hosts:: 'network namespaces with nftables' \
+    unshare -Urn sh -ec 'ip link add name lan type bridge; ip link add type veth; nft add table bridge faults'
+
+if has ::ingest; then
+    chosen=$(grep -v ::ingest <<<"$chosen")
+    step ingest scripts/kafka.sh run cargo nextest run --workspace --test ingest --test gateway --profile broker $LOCKED
+fi
+has . || finish
+
+if [ -z "${BINARIES:-}" ]; then
+    # `cybermesh` is built alone, so that it gets no features from test crates.
+    release='::release::|^hosts::'
+    if [ -n "${SHORT:-}" ] || grep -vE "$release" <<<"$chosen" | grep -q .; then
+        step program cargo build -q -p cybermesh $LOCKED || finish
+    fi
+    if [ -n "${SHORT:-}" ]; then
+        export BINARIES=$CARGO_TARGET_DIR/debug
+    elif has "$release"; then
+        step 'release program' cargo build -q --release -p cybermesh $LOCKED || finish
+    fi
+fi
+# shellcheck disable=SC2086 # a list of words
+step scenarios nextest run "${e2e[@]}" --no-capture -- --exact $chosen
+finish "$(tally "$log_dir/scenarios.log")"

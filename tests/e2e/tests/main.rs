@@ -1,0 +1,223 @@
+//! Registers each scenario as one named test. `scripts/scenarios.sh` builds the node program and runs them.
+//!
+//! A name begins with the scenario's [`Tag`]s, as in `kafka::secure::missing-acls`, so that the profiles in
+//! `.config/nextest.toml` can choose among them. Each call of [`size`] names an environment variable that
+//! changes the size of a run.
+#![allow(clippy::unwrap_used, clippy::panic)]
+
+mod harness;
+mod tables;
+
+use std::process::ExitCode;
+
+use cybermesh_e2e::Plan;
+use cybermesh_e2e::scenarios::disk_faults::{self, DiskFault};
+use cybermesh_e2e::scenarios::node_outage::{self, Down};
+use cybermesh_e2e::scenarios::{
+    alerts, broker_outage, byzantine_publisher, censoring_validator, clock_skew, commits_only,
+    connection_flood, consumer_acls, drill, event_flood, full, gateway_kills, go_detector, governance, hosts,
+    idle, join, kafka, kills, latency, leader_kills, long_outage, missing_acls, missing_records,
+    paused_publisher, removal, retention, retired_keys, scrub, steady_load, stream_failover, stream_fanout,
+    topic_changes, wrong_password,
+};
+use libtest_mimic::{Arguments, Trial};
+
+use crate::harness::Tag::{
+    Chromium, Cluster, Go, Hosts, Kafka, Namespaces, Prometheus, Release, Secure, Short,
+};
+use crate::harness::{scenario, size};
+
+fn main() -> ExitCode {
+    let mut arguments = Arguments::from_args();
+    // The scenarios measure times, so they must not share the processor.
+    arguments.test_threads = Some(1);
+    // All scenarios together take hours, so a plain `cargo test` runs only the short ones.
+    if !arguments.list {
+        arguments.filter.get_or_insert_with(|| "short::".to_owned());
+    }
+    let groups = [short(), crashes(), disks(), operation(), bus(), bus_attacks(), bus_clients(), networks()];
+    libtest_mimic::run(&arguments, groups.into_iter().flatten().collect()).exit_code()
+}
+
+/// The scenarios of `make test`. These run beside other tests, so each has ports of its own.
+fn short() -> Vec<Trial> {
+    vec![
+        scenario(&[Short], "kills_under_load_cause_no_loss_duplicate_or_fork", async |plan| {
+            let report = kills::run(&Plan { producers: 8, port: 27_400, ..plan }, 3, 600).await?;
+            assert!(report.applied >= 600 && report.kills.iter().sum::<u64>() == 3, "{report:?}");
+            Ok(tables::kills(&report))
+        }),
+        scenario(&[Short], "removed_validator_gets_no_later_data_even_after_restarts", async |plan| {
+            removal::run(&Plan { producers: 8, port: 27_600, ..plan }, false).await.map(tables::removal)
+        }),
+    ]
+}
+
+/// The number of crashes of the whole cluster, and of its leader.
+fn rounds() -> u64 {
+    size("ROUNDS", size("KILLS", 8) / 10 + 2)
+}
+
+fn crashes() -> Vec<Trial> {
+    vec![
+        scenario(&[Cluster], "kills", async |plan| {
+            Ok(tables::kills(&kills::run(&plan, size("KILLS", 8), size("EVENTS", 5000)).await?))
+        }),
+        scenario(&[Cluster], "cluster-crash", async |plan| {
+            Ok(tables::node_outage(&node_outage::run(&plan, Down::All, rounds()).await?))
+        }),
+        scenario(&[Cluster], "power", async |plan| {
+            let plan = Plan { power: true, ..plan };
+            Ok(tables::node_outage(&node_outage::run(&plan, Down::All, rounds()).await?))
+        }),
+        scenario(&[Cluster], "quorum-loss", async |plan| {
+            Ok(tables::node_outage(&node_outage::run(&plan, Down::Half, 1).await?))
+        }),
+        scenario(&[Cluster], "leader-kills", async |plan| {
+            Ok(tables::leader_kills(&leader_kills::run(&plan, rounds()).await?))
+        }),
+    ]
+}
+
+fn disk_fault(name: &str, fault: DiskFault) -> Trial {
+    scenario(&[Cluster], name, async move |plan| disk_faults::run(&plan, fault).await.map(tables::disk))
+}
+
+fn disks() -> Vec<Trial> {
+    vec![
+        disk_fault("wiped-disk", DiskFault::Wiped),
+        disk_fault("wiped-archive", DiskFault::WipedArchive),
+        disk_fault("lost-payload", DiskFault::Payload),
+        disk_fault("stale-backup", DiskFault::OldCopy),
+        disk_fault("corrupt-state", DiskFault::Tampered),
+        scenario(&[Cluster], "scrub", async |plan| Ok(tables::lines("mended", scrub::run(&plan, 50).await?))),
+        scenario(&[Cluster, Namespaces], "full", async |plan| full::run(&plan, 3).await),
+        scenario(&[Cluster, Release], "join", async |plan| {
+            let heights = size("HEIGHTS", 3000);
+            assert!(heights >= 300, "HEIGHTS must be at least 300");
+            join::run(&plan, size("ROWS", 1_000_000), heights).await
+        }),
+        scenario(&[Cluster, Release], "retention", async |plan| {
+            let seconds = 60 * size("LIMIT_MINUTES", 30);
+            retention::run(&plan, retention::Options { seconds, rate: 200, max_gib: Some(1) }).await
+        }),
+    ]
+}
+
+fn operation() -> Vec<Trial> {
+    vec![
+        scenario(&[Cluster], "steady-load", async |mut plan| {
+            // Small caches and buffers fill quickly, so any later memory growth has another cause.
+            let small = [("storage.cache_mib", "8"), ("storage.buffer_mib", "4")];
+            plan.settings.extend(small.map(|(name, mib)| (name.to_owned(), mib.to_owned())));
+            Ok(tables::steady_load(&steady_load::run(&plan, size("MINUTES", 1), 500).await?))
+        }),
+        scenario(&[Cluster], "clock-skew", async |plan| {
+            Ok(vec![("the node reported", clock_skew::run(&plan).await?)])
+        }),
+        scenario(&[Cluster], "governance", async |plan| {
+            Ok(tables::lines("done", governance::run(&plan).await?))
+        }),
+        scenario(&[Cluster], "removal", async |plan| removal::run(&plan, true).await.map(tables::removal)),
+        scenario(&[Cluster], "stream-fanout", async |plan| {
+            Ok(tables::stream_fanout(&stream_fanout::run(&plan, 1000, 20, 90).await?))
+        }),
+        scenario(&[Cluster], "connection-flood", async |plan| {
+            Ok(tables::connection_flood(&connection_flood::run(&plan).await?))
+        }),
+        // Two minutes cover two publisher terms.
+        scenario(&[Cluster, Release], "idle", async |plan| idle::run(&plan, 120, 20).await),
+        scenario(&[Kafka, Release], "idle", async |plan| idle::run(&plan, 120, 20).await),
+        scenario(&[Kafka, Prometheus], "alerts", async |plan| Ok(tables::alerts(alerts::run(&plan).await?))),
+    ]
+}
+
+fn bus() -> Vec<Trial> {
+    let kills = async |plan: Plan| {
+        Ok(tables::kafka(&kafka::run(&plan, size("KILLS", 4), size("EVENTS", 3000)).await?))
+    };
+    vec![
+        scenario(&[Kafka], "kafka", kills),
+        scenario(&[Kafka, Secure], "kafka-secure", kills),
+        scenario(&[Kafka], "paused-publisher", async |plan| {
+            Ok(tables::paused_publisher(&paused_publisher::run(&plan, 3).await?))
+        }),
+        scenario(&[Kafka], "broker-outage", async |plan| {
+            Ok(tables::broker_outage(&broker_outage::run(&plan, 60).await?))
+        }),
+        scenario(&[Kafka], "long-outage", async |plan| {
+            Ok(tables::long_outage(&long_outage::run(&plan).await?))
+        }),
+        scenario(&[Kafka], "topic-changes", async |plan| {
+            Ok(tables::topic_changes(&topic_changes::run(&plan).await?))
+        }),
+        scenario(&[Kafka], "drill", async |plan| drill::run(&plan, 10_000).await),
+        scenario(&[Kafka], "missing-records", async |plan| missing_records::run(&plan).await),
+        scenario(&[Kafka], "archive", async |plan| {
+            Ok(vec![("saved topics", retention::archive(&plan).await?)])
+        }),
+        scenario(&[Kafka, Release], "retention", async |plan| {
+            retention::run(&plan, retention::Options { seconds: 600, rate: 200, max_gib: None }).await
+        }),
+        scenario(&[Kafka, Release], "latency", async |plan| {
+            Ok(tables::latency(&latency::run(&plan, size("RATE", 1000), 10).await?))
+        }),
+    ]
+}
+
+fn bus_attacks() -> Vec<Trial> {
+    vec![
+        scenario(&[Kafka], "censoring-validator", async |plan| {
+            Ok(tables::censoring_validator(&censoring_validator::run(&plan).await?))
+        }),
+        scenario(&[Kafka], "event-flood", async |plan| {
+            Ok(tables::event_flood(&event_flood::run(&plan, 50_000).await?))
+        }),
+        scenario(&[Kafka], "byzantine-publisher", async |plan| {
+            Ok(tables::byzantine_publisher(&byzantine_publisher::run(&plan).await?))
+        }),
+        scenario(&[Kafka], "retired-keys", async |plan| {
+            Ok(vec![("height of the fork", retired_keys::run(&plan).await?.to_string())])
+        }),
+        scenario(&[Kafka, Secure], "wrong-password", async |plan| {
+            Ok(vec![("the node reported", wrong_password::run(&plan).await?)])
+        }),
+        scenario(&[Kafka, Secure], "missing-acls", async |plan| {
+            Ok(tables::lines("a node reported", missing_acls::run(&plan).await?))
+        }),
+        scenario(&[Kafka, Secure], "commits-only", async |plan| {
+            Ok(vec![("unpublished records", commits_only::run(&plan).await?.to_string())])
+        }),
+    ]
+}
+
+fn bus_clients() -> Vec<Trial> {
+    vec![
+        scenario(&[Kafka], "gateway-kills", async |plan| {
+            let report = gateway_kills::run(&plan, size("KILLS", 4), size("EVENTS", 3000)).await?;
+            Ok(tables::gateway_kills(&report))
+        }),
+        scenario(&[Kafka, Chromium], "stream-failover", async |plan| {
+            let report = stream_failover::run(&plan, size("KILLS", 4), size("EVENTS", 3000)).await?;
+            Ok(tables::stream_failover(&report))
+        }),
+        scenario(&[Kafka, Go], "go-detector", async |plan| {
+            Ok(vec![("events applied", go_detector::run(&plan).await?.to_string())])
+        }),
+        scenario(&[Kafka, Secure], "consumer-acls", async |plan| {
+            Ok(vec![("events read", consumer_acls::run(&plan).await?.to_string())])
+        }),
+    ]
+}
+
+/// The checker of these scenarios prints its own table.
+fn networks() -> Vec<Trial> {
+    let mut trials = Vec::new();
+    for network in hosts::SCENARIOS {
+        trials.push(scenario(&[Hosts], network.name, async |plan| {
+            hosts::run(&plan, network, size("SLACK", 1)).await?;
+            Ok(Vec::new())
+        }));
+    }
+    trials
+}
