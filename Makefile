@@ -13,7 +13,7 @@ LONG_FIXTURES := nextest run -p cybermesh-fixtures --test fixtures --profile lon
 MAKEFLAGS += --no-print-directory
 .DEFAULT_GOAL := help
 .NOTPARALLEL:
-.PHONY: help setup warm test check demo bless sim faults model crash costs speed bench mutate mutants fuzz sizes differential effects \
+.PHONY: help setup warm quick test nightly coverage check demo bless sim faults model crash costs speed bench mutate mutants fuzz sizes differential effects \
     cluster hosts kafka keycloak console forward up up-local down logs image
 
 help: ## list the targets
@@ -25,8 +25,17 @@ setup: ## install missing packages and tools (Debian, Ubuntu; with or without su
 warm: ## compile everything once, so that the next target starts at once
 	@bash scripts/run.sh warm cargo build --workspace --all-targets $(LOCKED)
 
+quick: ## after every edit: run the lints and the fast tests of the changed crates (BASE=HEAD)
+	@bash scripts/quick.sh
+
 test: ## before every landing: run the Rust and Python tests that need no server
 	@bash scripts/test.sh
+
+nightly: ## run all other tests at full length, for many hours (TARGETS='sim kafka')
+	@bash scripts/nightly.sh
+
+coverage: ## report the line coverage of each crate (PACKAGE=cybermesh-consensus)
+	@bash scripts/coverage.sh
 
 check: ## check format, lints, documentation, repository rules and supply chain
 	@bash scripts/check.sh

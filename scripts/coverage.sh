@@ -1,0 +1,41 @@
+#!/usr/bin/env bash
+# `make coverage` runs the Rust tests of `make test` with counters, and prints the line coverage of each crate's `src`.
+# PACKAGE runs only the tests of one package. A process that a test kills reports no lines.
+#
+# The instrumented build has a target directory of its own. LLVM_COV and LLVM_PROFDATA name LLVM's tools, if they do not
+# come from rustup.
+. "$(dirname "$0")/steps.sh"
+. "$(dirname "$0")/env.sh"
+export CYBERMESH_TARGET=$CARGO_TARGET_DIR/coverage CARGO_LLVM_COV_TARGET_DIR=$CARGO_TARGET_DIR/coverage
+begin coverage
+report=$log_dir/lcov.info
+
+tools() {
+    sh scripts/tool.sh nextest && sh scripts/tool.sh llvm-cov || return 1
+    [ -n "${LLVM_COV:-}" ] || rustup component add llvm-tools
+}
+
+# In the report, SF names a file, LF counts its lines of code, and LH counts the lines that ran.
+table() {
+    printf '%-20s %7s %7s %8s\n' crate lines run share
+    awk -F: -v clone="$(pwd -P)/" '
+        function row(name, all, run) { return sprintf("%-20s %7d %7d %6.1f %%", name, all, run, 100 * run / all) }
+        $1 == "SF" { crate = index($2, clone) == 1 ? substr($2, length(clone) + 1) : ""; if (!sub("/src/.*", "", crate)) crate = "" }
+        $1 == "LF" && crate != "" && $2 > 0 { lines[crate] += $2; all += $2 }
+        $1 == "LH" && crate != "" { hits[crate] += $2; run += $2 }
+        END {
+            if (all == 0) { print "the report has no lines of this clone"; exit 1 }
+            for (crate in lines) print row(crate, lines[crate], hits[crate]) | "sort"
+            close("sort")
+            print row("all", all, run)
+        }' "$report"
+}
+
+step tools tools || finish
+packages=(--workspace)
+[ -z "${PACKAGE:-}" ] || packages=(-p "$PACKAGE")
+# By default the report would omit every crate below tests/.
+step tests cargo llvm-cov nextest "${packages[@]}" $LOCKED --no-default-ignore-filename-regex \
+    --lcov --output-path "$report" || finish
+step crates table || finish
+finish "$(awk 'END { print $4 " % of " $2 " lines" }' "$log_dir/crates.log") (report: $report)"
