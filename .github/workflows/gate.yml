@@ -1,0 +1,28 @@
+# Every change must pass the gate. `.ci/run` gives the same result on your machine.
+name: gate
+
+on:
+  push:
+    branches: [main]
+  pull_request:
+
+permissions:
+  contents: read
+
+concurrency:
+  group: gate-${{ github.ref }}
+  cancel-in-progress: ${{ github.event_name == 'pull_request' }}
+
+jobs:
+  gate:
+    runs-on: ubuntu-latest
+    timeout-minutes: 120
+    # Debian has Chromium and Node.js 20 as packages. The scenarios on a faulty network create namespaces.
+    container:
+      image: debian:13
+      options: --privileged --init
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - run: .ci/run
