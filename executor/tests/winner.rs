@@ -1,5 +1,4 @@
 //! Tests which rule wins, with the cases that also test the Python kit.
-#![allow(clippy::unwrap_used, missing_docs)]
 
 use cybermesh_executor::rows::{Origin, RuleAction, RuleRow};
 use cybermesh_executor::subject::Subject;

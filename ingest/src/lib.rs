@@ -2,7 +2,7 @@
 //!
 //! [`source`] (inbound) and [`relay`] (outbound) are pure state machines, and [`kafka`] drives them against a
 //! broker.
-//! `docs/concepts/bus.md` describes the threads and limits.
+//! `docs/internals/bus.md` describes the threads and limits.
 //!
 //! # Guarantees
 //!

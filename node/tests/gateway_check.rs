@@ -8,7 +8,7 @@ use serde_json::Value;
 
 /// Extracts `gateway.toml` from the document.
 fn example() -> String {
-    let document = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/reference/gateway.md");
+    let document = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/guides/gateway.md");
     let text = fs::read_to_string(document).unwrap();
     let (_, file) = text.split_once("cat > gateway.toml <<'END'\n").unwrap();
     file.split_once("END\n").unwrap().0.to_owned()

@@ -5,7 +5,7 @@
 //! ```
 //!
 //! Each sink is one task with its own stream from a node and its own position, so a dead sink delays no other.
-//! `docs/reference/forward.md` is the operator's guide.
+//! `docs/guides/forward.md` is the operator's guide.
 //!
 //! # Guarantees
 //!

@@ -278,13 +278,17 @@ fn markdown() -> String {
 fn page_shows_the_table() {
     const BEGIN: &str = "<!-- table -->";
     const END: &str = "<!-- end -->";
-    let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/operating/access.md");
+    let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/reference/permissions.md");
     let page = std::fs::read_to_string(&file).unwrap();
     let (before, rest) = page.split_once(BEGIN).unwrap();
     let (shown, after) = rest.split_once(END).unwrap();
     if std::env::var_os("BLESS").is_some() {
         std::fs::write(file, format!("{before}{BEGIN}\n\n{}\n\n{END}{after}", markdown())).unwrap();
     } else {
-        assert_eq!(shown.trim(), markdown(), "`make bless` writes the table into docs/operating/access.md");
+        assert_eq!(
+            shown.trim(),
+            markdown(),
+            "`make bless` writes the table into docs/reference/permissions.md"
+        );
     }
 }

@@ -154,7 +154,7 @@ pub(crate) async fn await_bus(cluster: &mut TestCluster, events: u64) -> Result<
     Ok(())
 }
 
-/// Writes the records in the file format that `docs/concepts/bus.md` describes.
+/// Writes the records in the file format that `docs/guides/saved-records.md` describes.
 fn save(file: &Path, saved: &[Saved]) -> std::io::Result<()> {
     let mut file = BufWriter::new(File::create(file)?);
     for (TopicPartition { topic, partition }, record) in saved {

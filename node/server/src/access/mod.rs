@@ -1,4 +1,4 @@
-//! Decides who a client is and what the client may do. `docs/operating/access.md` describes the rules.
+//! Decides who a client is and what the client may do. `docs/concepts/rights.md` describes the rules.
 //!
 //! **Guarantees.** Each request has one principal. A node decides by the roles and grants of its newest certified
 //! height, so all nodes agree. The node answers only after it has queued the decision for its audit log.
