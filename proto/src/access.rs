@@ -3,7 +3,8 @@
 //! A *principal* is the name under which a client acts. A *role* is a set of permissions, and may inherit
 //! from other roles. A *grant* gives a principal one role, within limits.
 //! The chain stores roles and grants, and each node enforces them at its API.
-//! [`Grant::covers`] is the one comparison of limits, for reading and for submitting. See `docs/concepts/rights.md`.
+//! [`Grant::covers`] is the one comparison of limits, for reading and for submitting. See
+//! `docs/concepts/rights.md`.
 
 use core::fmt;
 

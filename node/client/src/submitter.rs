@@ -318,7 +318,8 @@ async fn read_state(client: &mut Client, kid: Kid, stream: u32) -> Attempt<Strea
     Ok(StreamState { height, decided_at_ms, stream: stream.unwrap_or_default(), terms, event_bytes_max })
 }
 
-/// Proves which event has used the number of `event` (docs/reference/effects.md, §3). `groups` caches the rows of marks.
+/// Proves which event has used the number of `event` (docs/reference/effects.md, §3). `groups` caches the
+/// rows of marks.
 async fn read_user(
     client: &mut Client,
     (kid, stream): (Kid, u32),

@@ -1,7 +1,7 @@
 //! The items of a batch. Each item keeps the bytes in which it was received.
 //!
-//! The section "Batch items" of `docs/reference/wire.md` lists the signer, the identity, the replay rule and the
-//! validation of each kind.
+//! The section "Batch items" of `docs/reference/wire.md` lists the signer, the identity, the replay rule and
+//! the validation of each kind.
 
 use crate::limits::ITEM_BYTES_MAX;
 use crate::wire::{Blob, Wire, union};

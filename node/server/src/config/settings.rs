@@ -119,7 +119,7 @@ settings! {
         /// node refuses a genesis with another algorithm.
         signature_algorithm: Option<String> = "";
     }
-    /// Access to the APIs. Roles and grants are in the chain's state, and `docs/concepts/rights.md` explains them.
+    /// Access to the APIs. Roles and grants are in the chain's state; see `docs/concepts/rights.md`.
     access: Access {
         /// The URL of each OpenID Connect issuer whose tokens the node accepts, by the issuer's name in principals.
         /// All nodes should use the same names.

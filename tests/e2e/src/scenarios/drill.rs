@@ -1,5 +1,5 @@
-//! Saves a snapshot under load, later deletes the data of all nodes under load, and follows `docs/operating/recovery.md`.
-//! The old records stay on `control.*`, which is the harder case.
+//! Saves a snapshot under load, later deletes the data of all nodes under load, and follows
+//! `docs/operating/recovery.md`. The old records stay on `control.*`, which is the harder case.
 //!
 //! **Checks**: each event in `ai.*` has its outcome either in the old chain up to the snapshot or in the new
 //! chain, and each applied event stands once in the state. No valid event becomes a dead letter. An emptied node
