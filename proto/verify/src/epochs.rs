@@ -279,3 +279,21 @@ fn unknown(epoch: Epoch) -> Refusal {
 fn index(epoch: Epoch) -> Option<usize> {
     usize::try_from(epoch.get()).ok()
 }
+
+#[cfg(test)]
+mod tests {
+    use cybermesh_fixtures::scenario::Scenario;
+    use cybermesh_proto::keys::Scheme;
+
+    use super::*;
+
+    #[test]
+    fn memory_keeps_the_first_ends_of_a_chain_beyond_the_limit() {
+        let chain = Scenario::new(Scheme::Hybrid, 4, 0).chain;
+        let mut known = KnownEpochs::begin(&chain.genesis);
+        let end = EpochEnd::of(&chain.blocks[0].decision);
+        let ends = (1..).map(|height| EpochEnd { height: Height::new(height), ..end });
+        known.ends = ends.take(EPOCH_CHANGES_MAX + 1).collect();
+        assert_eq!(*known.memory(chain.genesis.chain()).ends, known.ends[..EPOCH_CHANGES_MAX]);
+    }
+}

@@ -126,10 +126,10 @@ impl Founders {
     ) -> Result<Vec<u8>, TestError> {
         let mut topics = record.heads.0.to_vec();
         for topic in &mut topics {
-            let seqs = topic.seqs.iter().map(|seq| Count::new(seq.get() + ahead)).collect();
-            topic.seqs = List::new(seqs).unwrap_or_default();
+            let seqs = topic.seqs.iter().map(|seq| Count::new(seq.get() + ahead));
+            topic.seqs = List::truncated(seqs);
         }
-        record.heads.0 = List::new(topics).unwrap_or_default();
+        record.heads.0 = List::truncated(topics);
         let decision = &mut record.decision;
         decision.epoch = Epoch::ZERO;
         decision.height = height;

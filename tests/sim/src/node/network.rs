@@ -177,7 +177,7 @@ impl Node {
             chain.first().map(|block| block.header.epoch).filter(|epoch| self.may_read(env, to, *epoch));
         chain.retain(|block| Some(block.header.epoch) == epoch);
         let name = chain.last().map_or(Digest::ZERO, |tip| tip.header.id().0);
-        let answer = BlocksResponse(List::new(chain).unwrap_or_default());
+        let answer = BlocksResponse(List::truncated(chain));
         let packet = env.packets.get(name, Kind::BlocksResponse, &encode_canonical(&answer));
         self.transmit(env, to, &packet);
     }
