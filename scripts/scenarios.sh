@@ -63,4 +63,6 @@ if [ -z "${BINARIES:-}" ]; then
 fi
 # shellcheck disable=SC2086 # a list of words
 step scenarios nextest run "${e2e[@]}" --no-capture -- --exact $chosen
+printf '\n== closing lines\n'
+grep -E '^ +(PASS|FAIL|SIG[A-Z]+|LEAK) \[' "$log_dir/scenarios.log" | awk '!seen[$NF]++'
 finish "$(tally "$log_dir/scenarios.log")"
