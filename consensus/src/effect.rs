@@ -214,7 +214,7 @@ pub enum Effect {
     /// earlier.
     Recovered,
     /// Fetch a snapshot above this applied height and start a new core from it, because the peers have pruned
-    /// the next block. An archive node ignores this effect, and the core keeps requesting blocks.
+    /// the next block. A full-history node ignores this effect, and the core keeps requesting blocks.
     NeedSnapshot(Height),
     /// Submit this evidence to the mempool.
     Evidence(Box<Evidence>),

@@ -80,12 +80,13 @@ pub struct History {
 }
 
 impl Retention {
-    /// The retention of an archive node, which prunes nothing.
-    pub const ARCHIVE: Self = Self { blocks: None, events: None, bytes_max: None, heights_min: HEIGHTS_MIN };
+    /// The retention of a full-history node, which prunes nothing.
+    pub const FULL_HISTORY: Self =
+        Self { blocks: None, events: None, bytes_max: None, heights_min: HEIGHTS_MIN };
 
     /// Returns whether the node keeps all history.
     #[must_use]
-    pub const fn is_archive(&self) -> bool {
+    pub const fn is_full_history(&self) -> bool {
         self.blocks.is_none() && self.bytes_max.is_none()
     }
 
@@ -230,7 +231,7 @@ mod tests {
 
     fn windows(blocks: u64, events: u64) -> Retention {
         let [blocks, events] = [blocks, events].map(|seconds| Some(Duration::from_secs(seconds)));
-        Retention { blocks, events, ..Retention::ARCHIVE }
+        Retention { blocks, events, ..Retention::FULL_HISTORY }
     }
 
     fn floors(retention: Retention, kept: History) -> [u64; 2] {
@@ -244,7 +245,7 @@ mod tests {
         assert_eq!(floors(windows(3000, 6000), KEPT), [7000, 4000]);
         assert_eq!(floors(windows(6000, 3000), KEPT), [4000, 4000]);
         assert_eq!(floors(Retention { events: None, ..windows(3000, 1) }, KEPT), [7000, 0]);
-        assert_eq!(floors(Retention::ARCHIVE, KEPT), [0, 0]);
+        assert_eq!(floors(Retention::FULL_HISTORY, KEPT), [0, 0]);
     }
 
     #[test]

@@ -68,7 +68,7 @@ impl Stores {
             validators: 4,
             registry_lag: 128,
         };
-        self.floors = Retention::ARCHIVE.floors(&kept, |_| Ok::<_, Infallible>(TimeUs::ZERO)).unwrap();
+        self.floors = Retention::FULL_HISTORY.floors(&kept, |_| Ok::<_, Infallible>(TimeUs::ZERO)).unwrap();
         let pruned = self.written[usize::try_from(self.floors.events.get()).unwrap()];
         self.pruned.push_back(pruned);
         self.pruned.pop_front();

@@ -99,7 +99,7 @@ groups:
         labels: {severity: warning}
         annotations: {summary: "{{ $labels.node }} has lost its older events; pause the maintenance of other nodes", runbook: docs/operating/runbooks.md#eventsdropped}
       - alert: EventHistoryAtRisk
-        # The quantiles ignore a single archive node, and also cover new nodes that replace old ones.
+        # The quantiles ignore a single full-history node, and also cover new nodes that replace old ones.
         expr: quantile(1 / 3, cybermesh_storage_kept_seconds{window="events"}) < quantile(0.5, cybermesh:events_kept_seconds:max15d) / 2
         for: 2m
         labels: {severity: critical}

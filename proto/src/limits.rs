@@ -46,7 +46,7 @@ pub const SIGNED_EVENT_OVERHEAD_MAX: usize = 16 * 1024;
 pub const EVENT_TEXT_MAX: usize = 256;
 
 /// The number of hops in a chain of custody. A typical chain has four: collector, broker, analyst and
-/// archive.
+/// long-term storage.
 pub const CUSTODY_HOPS_MAX: usize = 16;
 
 /// A signer attaches at most one signature for each of the four algorithms.

@@ -124,14 +124,14 @@ impl Node {
 /// Prints the table for one shape, and returns the ratio of the commit times.
 fn compare(shape: &BlockShape, blocks: u64) -> f64 {
     let per_turn = blocks.div_ceil(TURNS);
-    let mut archive = Node::new();
+    let mut full = Node::new();
     let mut pruned = Node::new();
     for turn in 0..TURNS {
-        archive.turn(shape, per_turn, Height::ZERO);
+        full.turn(shape, per_turn, Height::ZERO);
         pruned.turn(shape, per_turn, Height::new(turn * per_turn));
         if turn == 0 {
             // The first turn has nothing to prune.
-            for node in [&mut archive, &mut pruned] {
+            for node in [&mut full, &mut pruned] {
                 node.commits = 0;
                 node.committing = Duration::ZERO;
             }
@@ -142,9 +142,9 @@ fn compare(shape: &BlockShape, blocks: u64) -> f64 {
         "| {title} | measured commits | commit, ms | pruning, ms | state + payload, MB | compacted, MB |"
     );
     println!("|---|---:|---:|---:|---:|---:|");
-    archive.print("all kept");
+    full.print("all kept");
     pruned.print("a tenth kept");
-    let [plain, _] = archive.means();
+    let [plain, _] = full.means();
     let [commit, step] = pruned.means();
     let ratio = commit / plain;
     let total = (commit + step) / plain;

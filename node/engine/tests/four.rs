@@ -227,26 +227,26 @@ fn node_that_gets_no_certificate_is_not_ready_and_names_contradicting_results() 
 #[test]
 fn node_that_keeps_only_what_consensus_needs_restarts_and_votes() {
     run(async |cluster| {
-        cluster.retention = Retention { bytes_max: Some(0), heights_min: 0, ..Retention::ARCHIVE };
+        cluster.retention = Retention { bytes_max: Some(0), heights_min: 0, ..Retention::FULL_HISTORY };
         cluster.stop_node(0);
         cluster.start_node(0);
-        let archive = cluster.node(1).handle().state.clone();
+        let unpruned = cluster.node(1).handle().state.clone();
         let mut seq = 0;
         let mut decide_event = async |cluster: &Cluster| {
             seq += 1;
             let id = cluster.submit(1, seq).await;
-            cluster.until(1, |_| archive.has_final_outcome(&id).unwrap()).await;
+            cluster.until(1, |_| unpruned.has_final_outcome(&id).unwrap()).await;
         };
         while cluster.node(0).handle().state.oldest_decision() < Height::new(5) {
             decide_event(cluster).await;
-            assert!(archive.newest().height < Height::new(5000), "the node does not prune");
+            assert!(unpruned.newest().height < Height::new(5000), "the node does not prune");
         }
-        let first = archive.decision(Height::new(1)).unwrap().unwrap().block;
+        let first = unpruned.decision(Height::new(1)).unwrap().unwrap().block;
         cluster.poll_until(|| !cluster.node(0).handle().payload.contains_block(&first).unwrap()).await;
         cluster.stop_node(0);
         cluster.stop_node(3);
         cluster.start_node(0);
         decide_event(cluster).await;
-        assert_eq!(archive.oldest(), Height::ZERO);
+        assert_eq!(unpruned.oldest(), Height::ZERO);
     });
 }

@@ -227,7 +227,7 @@ fn resend(Resend { name, ids, config, passphrase, nodes }: &Resend) -> Result<An
             sent.map_err(|error| {
                 let (exit, remedy) = match error {
                     ResendError::NotFound(_) => {
-                        (Exit::NotFound, "check the ID, or ask an archive node with --node")
+                        (Exit::NotFound, "check the ID, or ask a full-history node with --node")
                     }
                     ResendError::Failed(_) => {
                         (Exit::Unhealthy, "remove the cause, and continue with this ID")

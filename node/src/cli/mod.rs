@@ -136,7 +136,7 @@ enum Command {
     /// List, inspect, retry and purge dead letters.
     #[command(subcommand)]
     Dlq(Box<dlq::Command>),
-    /// Archive the records of `control.*`.
+    /// Save the records of `control.*` to files.
     #[command(subcommand)]
     Records(records::Command),
     /// Deliver verified records to Redis, PostgreSQL, EventBridge, Kafka and HTTP endpoints.

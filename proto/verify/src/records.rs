@@ -305,7 +305,7 @@ impl RecordVerifier {
         let (decision, height) = (&record.decision, record.decision.height);
         let seq = self.topics.commits().head(&record.heads);
         let known = self.knows(decision);
-        // An early copy makes a decision known, but archives keep the copy that is next in sequence.
+        // An early copy makes a decision known, but saved records hold the copy that is next in sequence.
         if !known || self.last(self.topics.commits()).is_none_or(|last| seq > last) {
             // A live consumer accepts no new decision for an old height, because stolen retired keys could
             // have signed it.

@@ -1,7 +1,7 @@
 //! Verifies saved topics offline, with only the genesis hash and without nodes or a broker.
 //!
 //! **Checks**: the Rust and Python verifiers accept the intact file with its repeats, and both report a record
-//! that was removed, altered or moved. An archive verifies after all validators were replaced twice.
+//! that was removed, altered or moved. Saved records verify after all validators were replaced twice.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -91,15 +91,15 @@ pub(crate) async fn check(cluster: &TestCluster) -> Result<usize, TestError> {
     Ok(saved.len())
 }
 
-/// Replaces all validators twice, and extends an archive under each set. Each set decides one event from Kafka,
-/// whose outcome its successors do not have. The archive must have the outcome of the event with the ID `pruned`, or
+/// Replaces all validators twice, and saves the records under each set. Each set decides one event from Kafka,
+/// whose outcome its successors do not have. The folder must have the outcome of the event with the ID `pruned`, or
 /// else of the first of these events.
 pub(crate) async fn verify_after_replacements(
     cluster: &mut TestCluster,
     pruned: Option<&str>,
 ) -> Result<String, TestError> {
     let connection = cluster.brokers.clone().ok_or_else(broker::missing)?;
-    let archive = path(cluster, "archive");
+    let records_folder = path(cluster, "saved-records");
     let mut producer = cluster.producers()?.swap_remove(0);
     let mut first = pruned.map(str::to_owned);
     cluster
@@ -112,7 +112,7 @@ pub(crate) async fn verify_after_replacements(
         first.get_or_insert(id.to_string());
         broker::write(&connection, vec![(TopicPartition { topic: SOURCE.into(), partition: 0 }, event)])?;
         await_bus(cluster, producer.seq - 1).await?;
-        run_cli(cluster, &["records", "save", &archive, "--broker", &connection.bootstrap]).await?;
+        run_cli(cluster, &["records", "save", &records_folder, "--broker", &connection.bootstrap]).await?;
         if let Some(prefix) = successors {
             let old = cluster.n();
             cluster.replace_validators(prefix).await?;
@@ -127,12 +127,13 @@ pub(crate) async fn verify_after_replacements(
     scan(&connection, &[format!("{SOURCE}.dlq")], |_, _| dead_letters += 1).map_err(std::io::Error::other)?;
     ensure(dead_letters == 0, || format!("decided events have {dead_letters} dead letters"))?;
 
-    for (verifier, output) in run_verifiers(cluster, Path::new(&archive)).await? {
+    for (verifier, output) in run_verifiers(cluster, Path::new(&records_folder)).await? {
         ensure(text(&output).starts_with("verified"), || format!("{verifier}: {}", text(&output)))?;
     }
     let (chain, first) = (cluster.local.chain.to_string(), first.unwrap_or_default());
     let answer =
-        run_cli(cluster, &["verify", "records", &archive, "--genesis", &chain, "--event", &first]).await?;
+        run_cli(cluster, &["verify", "records", &records_folder, "--genesis", &chain, "--event", &first])
+            .await?;
     ensure(answer.contains("event.applied"), || format!("the first event has another outcome: {answer}"))?;
     Ok(answer.lines().next().unwrap_or_default().to_owned())
 }

@@ -86,7 +86,7 @@ fn disk_fault(name: &str, fault: DiskFault) -> Trial {
 fn disks() -> Vec<Trial> {
     vec![
         disk_fault("wiped-disk", DiskFault::Wiped),
-        disk_fault("wiped-archive", DiskFault::WipedArchive),
+        disk_fault("wiped-full-history", DiskFault::WipedFullHistory),
         disk_fault("lost-payload", DiskFault::Payload),
         disk_fault("stale-backup", DiskFault::OldCopy),
         disk_fault("corrupt-state", DiskFault::Tampered),
@@ -153,8 +153,8 @@ fn bus() -> Vec<Trial> {
         }),
         scenario(&[Kafka], "drill", async |plan| drill::run(&plan, 10_000).await),
         scenario(&[Kafka], "missing-records", async |plan| missing_records::run(&plan).await),
-        scenario(&[Kafka], "archive", async |plan| {
-            Ok(vec![("saved topics", retention::archive(&plan).await?)])
+        scenario(&[Kafka], "saved-records", async |plan| {
+            Ok(vec![("saved topics", retention::saved_records(&plan).await?)])
         }),
         scenario(&[Kafka, Release], "retention", async |plan| {
             retention::run(&plan, retention::Options { seconds: 600, rate: 200, max_gib: None }).await

@@ -1,4 +1,4 @@
-//! Archives the decisions, transactions and audit leaves of a test chain, and builds redrives with proofs
+//! Keeps the decisions, transactions and audit leaves of a test chain, and builds redrives with proofs
 //! from them.
 
 use cybermesh_executor::applied::Applied;
@@ -16,7 +16,7 @@ use crate::accounts::Account;
 use crate::chain::TestChain;
 
 /// A test chain with its history.
-pub struct Archive {
+pub struct History {
     /// The test chain.
     pub fixture: TestChain,
     /// Decisions from height 1 on.
@@ -29,8 +29,8 @@ pub struct Archive {
     audit_log: Log,
 }
 
-impl Archive {
-    /// Starts an archive for a chain at height 0.
+impl History {
+    /// Starts a history for a chain at height 0.
     #[must_use]
     pub fn new(fixture: TestChain) -> Self {
         let mut history = Log::default();
@@ -39,14 +39,14 @@ impl Archive {
         Self { fixture, decisions, blocks, audit, history, audit_log: Log::default() }
     }
 
-    /// Applies and archives a block.
+    /// Applies and keeps a block.
     pub fn block(&mut self, now_ms: u64, items: Vec<Item>) -> Applied {
         let applied = self.fixture.batches(now_ms, vec![items.clone()]);
         self.record(items, &applied);
         applied
     }
 
-    /// Archives an applied block.
+    /// Keeps an applied block.
     pub fn record(&mut self, items: Vec<Item>, applied: &Applied) {
         let leaf =
             |(index, (item, decided)): (u64, (Item, &cybermesh_executor::applied::DecidedItem))| TxLeaf {

@@ -3,7 +3,7 @@
 
 use cybermesh_effects::chain::{BEGIN_MS, genesis};
 use cybermesh_effects::items::{event, signed, signed_with, with_payload};
-use cybermesh_effects::proofs::Archive;
+use cybermesh_effects::proofs::History;
 use cybermesh_effects::system_items::{chain_of, decide};
 use cybermesh_effects::{Account, Setup, TestChain, codes};
 use cybermesh_executor::rows::keys;
@@ -26,48 +26,48 @@ fn operator() -> Account {
     Account::new("svc", "acme", Role::Service, &[])
 }
 
-fn archive(accounts: &[&Account]) -> Archive {
+fn history(accounts: &[&Account]) -> History {
     let accounts = accounts.iter().map(|&one| one.clone()).collect();
-    Archive::new(TestChain::new(&Setup { accounts, ..Setup::default() }))
+    History::new(TestChain::new(&Setup { accounts, ..Setup::default() }))
 }
 
-fn contribution_count(archive: &Archive) -> usize {
+fn contribution_count(history: &History) -> usize {
     let subject = Subject::parse("user", "mallory").unwrap();
-    archive
+    history
         .fixture
         .row::<ScoreRow>(&keys::score("acme", &subject))
         .map_or(0, |record| record.contributions.len())
 }
 
-fn code(archive: &mut Archive, now: u64, item: Item) -> Code {
-    codes(&archive.block(now, vec![item]))[0]
+fn code(history: &mut History, now: u64, item: Item) -> Code {
+    codes(&history.block(now, vec![item]))[0]
 }
 
-/// Returns an archive whose stream has closed gaps. The three audit leaves report holes in 1–1024, close
+/// Returns a history whose stream has closed gaps. The three audit leaves report holes in 1–1024, close
 /// 1–1024 with a bitmap (5 and 6 are used), and close 1025–2048 without a bitmap.
-fn with_gaps() -> (Archive, Account) {
+fn with_gaps() -> (History, Account) {
     let det = Account::producer("det-1", "acme");
-    let mut archive = archive(&[&det, &operator()]);
+    let mut history = history(&[&det, &operator()]);
     let item_for = |seq, at| signed(&det, &event(&det, 0, seq, at, "mailbox", "x@y"));
     let far = 262_144 + 2048;
-    let first = archive.block(NOW, vec![item_for(5, NOW), item_for(far, NOW)]);
+    let first = history.block(NOW, vec![item_for(5, NOW), item_for(far, NOW)]);
     assert_eq!(codes(&first), [Code::EventApplied, Code::EventBeyondSpan]);
     for (seq, after) in [(6, 400_000), (far, 600_000)] {
-        let applied = archive.block(NOW + after, vec![item_for(seq, NOW + after)]);
+        let applied = history.block(NOW + after, vec![item_for(seq, NOW + after)]);
         assert_eq!(codes(&applied), [Code::EventApplied]);
     }
-    archive.block(NOW + 600_001, vec![]);
-    (archive, det)
+    history.block(NOW + 600_001, vec![]);
+    (history, det)
 }
 
-fn entries(archive: &Archive) -> Vec<AuditEntry> {
-    archive.audit.iter().map(|leaf| decode_canonical::<AuditLeaf>(leaf).unwrap().entry).collect()
+fn entries(history: &History) -> Vec<AuditEntry> {
+    history.audit.iter().map(|leaf| decode_canonical::<AuditLeaf>(leaf).unwrap().entry).collect()
 }
 
 #[test]
 fn closed_seq_can_be_redriven_only_if_unused() {
-    let (mut archive, det) = with_gaps();
-    let entries = entries(&archive);
+    let (mut history, det) = with_gaps();
+    let entries = entries(&history);
     assert_eq!(entries.len(), 3, "{entries:?}");
     assert!(matches!(entries[0], AuditEntry::Gap(_)), "{entries:?}");
     let AuditEntry::GapClosed(with_bitmap) = &entries[1] else { panic!("{entries:?}") };
@@ -98,32 +98,32 @@ fn closed_seq_can_be_redriven_only_if_unused() {
     ];
     for (leaf, stream, seq, expected) in cases {
         let origin = signed(&det, &event(&det, stream, seq, now, "user", "mallory"));
-        let redrive = archive.redrive(&operator(), &origin, 0, Proof::Gap(archive.gap(leaf)));
-        assert_eq!(code(&mut archive, now, redrive), expected, "leaf {leaf}, stream {stream}, seq {seq}");
+        let redrive = history.redrive(&operator(), &origin, 0, Proof::Gap(history.gap(leaf)));
+        assert_eq!(code(&mut history, now, redrive), expected, "leaf {leaf}, stream {stream}, seq {seq}");
     }
-    assert_eq!(contribution_count(&archive), 6);
+    assert_eq!(contribution_count(&history), 6);
 }
 
 #[test]
 fn closed_seq_accepts_only_the_first_redrive() {
-    let (mut archive, det) = with_gaps();
+    let (mut history, det) = with_gaps();
     let now = NOW + 1_300_000;
     let origins = ["mallory", "eve"].map(|name| signed(&det, &event(&det, 0, 7, now, "user", name)));
-    let proof = || Proof::Gap(archive.gap(1));
+    let proof = || Proof::Gap(history.gap(1));
     let items: Vec<_> =
-        origins.iter().map(|origin| archive.redrive(&operator(), origin, 0, proof())).collect();
-    let third = archive.redrive(&operator(), &origins[1], 1, proof());
-    let applied = archive.block(now, [items, vec![third]].concat());
+        origins.iter().map(|origin| history.redrive(&operator(), origin, 0, proof())).collect();
+    let third = history.redrive(&operator(), &origins[1], 1, proof());
+    let applied = history.block(now, [items, vec![third]].concat());
     assert_eq!(codes(&applied), [Code::RedriveApplied, Code::RedriveRepeated, Code::RedriveRepeated]);
-    let applied = archive.block(now + 1, origins.to_vec());
+    let applied = history.block(now + 1, origins.to_vec());
     assert_eq!(codes(&applied), [Code::EventSeqUsed; 2], "a closed number accepts no direct event");
 }
 
 #[test]
 fn a_gap_proof_of_another_producer_or_an_altered_leaf_proves_nothing() {
-    let (mut archive, det) = with_gaps();
+    let (mut history, det) = with_gaps();
     let now = NOW + 1_300_000;
-    let good = archive.gap(1);
+    let good = history.gap(1);
     let forged = {
         let mut leaf: AuditLeaf = decode_canonical(&good.leaf).unwrap();
         let AuditEntry::GapClosed(range) = &mut leaf.entry else { panic!() };
@@ -134,19 +134,19 @@ fn a_gap_proof_of_another_producer_or_an_altered_leaf_proves_nothing() {
     let no_leaf = pb::GapProof { leaf: vec![1, 2, 3], ..good.clone() };
     for proof in [forged, wrong_index, no_leaf] {
         let origin = signed(&det, &event(&det, 0, 7, now, "user", "mallory"));
-        let redrive = archive.redrive(&operator(), &origin, 0, Proof::Gap(proof));
-        assert_eq!(code(&mut archive, now, redrive), Code::RedriveProof);
+        let redrive = history.redrive(&operator(), &origin, 0, Proof::Gap(proof));
+        assert_eq!(code(&mut history, now, redrive), Code::RedriveProof);
     }
-    for height in [archive.height() + 1, i64::MAX as u64] {
+    for height in [history.height() + 1, i64::MAX as u64] {
         let origin = signed(&det, &event(&det, 0, 7, now, "user", "mallory"));
         let proof = pb::GapProof { height, ..good.clone() };
-        let redrive = archive.redrive(&operator(), &origin, 0, Proof::Gap(proof));
-        assert_eq!(code(&mut archive, now, redrive), Code::RedriveRootUnknown);
+        let redrive = history.redrive(&operator(), &origin, 0, Proof::Gap(proof));
+        assert_eq!(code(&mut history, now, redrive), Code::RedriveRootUnknown);
     }
     let outsider = Account::producer("det-2", "acme");
     let origin = signed(&outsider, &event(&outsider, 0, 7, now, "user", "mallory"));
-    let redrive = archive.redrive(&operator(), &origin, 0, Proof::Gap(good));
-    assert_eq!(code(&mut archive, now, redrive), Code::RedriveProof);
+    let redrive = history.redrive(&operator(), &origin, 0, Proof::Gap(good));
+    assert_eq!(code(&mut history, now, redrive), Code::RedriveProof);
 }
 
 /// Refuses every ML-DSA signature.
@@ -172,17 +172,17 @@ impl SignatureCheck for NoPostQuantum {
 
 #[test]
 fn gap_redrive_verifies_the_event_signatures() {
-    let (mut archive, det) = with_gaps();
+    let (mut history, det) = with_gaps();
     let now = NOW + 1_300_000;
     let origin = signed(&det, &event(&det, 0, 7, now, "user", "mallory"));
     let half = signed_with(&det, &event(&det, 0, 8, now, "user", "mallory"), &[Algorithm::Ed25519]);
     let [full, lacking] =
-        [&origin, &half].map(|one| archive.redrive(&operator(), one, 0, Proof::Gap(archive.gap(1))));
-    let header = archive.fixture.header(now);
-    let applied = decide(&mut archive.fixture.clone(), &header, vec![full.clone()], &NoPostQuantum).unwrap();
+        [&origin, &half].map(|one| history.redrive(&operator(), one, 0, Proof::Gap(history.gap(1))));
+    let header = history.fixture.header(now);
+    let applied = decide(&mut history.fixture.clone(), &header, vec![full.clone()], &NoPostQuantum).unwrap();
     assert_eq!(codes(&applied), [Code::RedriveRejected], "the ML-DSA signature is invalid");
     assert_eq!(
-        codes(&archive.block(now, vec![lacking, full])),
+        codes(&history.block(now, vec![lacking, full])),
         [Code::RedriveRejected, Code::RedriveApplied]
     );
 }
@@ -192,12 +192,12 @@ fn an_event_above_the_limit_of_the_chain_does_not_come_in_by_a_redrive() {
     let det = Account::producer("det-1", "acme");
     let mut genesis = genesis(&Setup { accounts: vec![det.clone(), operator()], ..Setup::default() });
     genesis.limits.event_bytes = 1024;
-    let mut archive = Archive::new(chain_of(genesis));
+    let mut history = History::new(chain_of(genesis));
     let far = 262_144 + 2048;
     let item_for = |seq, at| signed(&det, &event(&det, 0, seq, at, "mailbox", "x@y"));
-    archive.block(NOW, vec![item_for(far, NOW)]);
-    archive.block(NOW + 600_000, vec![item_for(far, NOW)]);
-    archive.block(NOW + 600_001, vec![]);
+    history.block(NOW, vec![item_for(far, NOW)]);
+    history.block(NOW + 600_000, vec![item_for(far, NOW)]);
+    history.block(NOW + 600_001, vec![]);
     let sized = |payload: usize| {
         with_payload(event(&det, 0, 7, NOW, "user", "mallory"), "text/plain", vec![b'x'; payload])
     };
@@ -205,8 +205,8 @@ fn an_event_above_the_limit_of_the_chain_does_not_come_in_by_a_redrive() {
     let fitting = 1024 - (bytes(&sized(500)) - 500);
     assert_eq!((bytes(&sized(fitting)), bytes(&sized(fitting + 1))), (1024, 1025));
     let ask = |attempt, event: &Event| {
-        archive.redrive(&operator(), &signed(&det, event), attempt, Proof::Gap(archive.gap(0)))
+        history.redrive(&operator(), &signed(&det, event), attempt, Proof::Gap(history.gap(0)))
     };
     let items = vec![ask(0, &sized(fitting + 1)), ask(1, &sized(fitting))];
-    assert_eq!(codes(&archive.block(NOW + 600_002, items)), [Code::RedriveRejected, Code::RedriveApplied]);
+    assert_eq!(codes(&history.block(NOW + 600_002, items)), [Code::RedriveRejected, Code::RedriveApplied]);
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use cybermesh_effects::chain::BEGIN_MS;
 use cybermesh_effects::items::{event, governance, id, signed, with_verdict};
-use cybermesh_effects::proofs::Archive;
+use cybermesh_effects::proofs::History;
 use cybermesh_effects::system_items::{parameters, report, two_votes, validators};
 use cybermesh_effects::{Account, Setup, TestChain};
 use cybermesh_executor::applied::{Applied, OutboundBody};
@@ -43,7 +43,7 @@ fn leaf(items: &[Item], applied: &Applied, row: &cybermesh_executor::applied::Ou
 /// A seeded generator of valid and invalid events, evidence, redrives and reports, which together cover all
 /// record types.
 struct Generator {
-    archive: Archive,
+    history: History,
     rng: Rng,
     det: Account,
     seq: u64,
@@ -54,27 +54,27 @@ impl Generator {
     fn new(seed: u64) -> Self {
         let det = Account::producer("det-1", "acme").denies_alone();
         let accounts = vec![det.clone(), operator()];
-        let archive = Archive::new(TestChain::new(&Setup { accounts, bus: Bus::Kafka, ..Setup::default() }));
-        Self { archive, rng: Rng::new(seed), det, seq: 0, bad: Vec::new() }
+        let history = History::new(TestChain::new(&Setup { accounts, bus: Bus::Kafka, ..Setup::default() }));
+        Self { history, rng: Rng::new(seed), det, seq: 0, bad: Vec::new() }
     }
 
     fn block(&mut self, now: u64) -> (Vec<Item>, Applied) {
         let mut items: Vec<_> = (0..self.rng.below(6)).map(|_| self.event(now)).collect();
-        let height = self.archive.height() + 1;
+        let height = self.history.height() + 1;
         if self.rng.once_in(9) {
-            items.push(two_votes(&self.archive.fixture, 2, 0, height));
+            items.push(two_votes(&self.history.fixture, 2, 0, height));
         }
         if self.rng.once_in(9) {
-            items.push(report(&self.archive.fixture, 0, height, &[]));
+            items.push(report(&self.history.fixture, 0, height, &[]));
         }
         // A rejection is provable only after a later block has added it to the history.
         let ripe = self.bad.first().is_some_and(|(rejected, _, _)| rejected + 1 < height);
         if ripe && self.rng.once_in(3) {
             let (height, index, origin) = self.bad.remove(0);
-            let proof = Proof::Rejection(self.archive.rejection(height, index));
-            items.push(self.archive.redrive(&operator(), &origin, 0, proof));
+            let proof = Proof::Rejection(self.history.rejection(height, index));
+            items.push(self.history.redrive(&operator(), &origin, 0, proof));
         }
-        let applied = self.archive.block(now, items.clone());
+        let applied = self.history.block(now, items.clone());
         let rejected = |(index, item): (usize, &Item)| {
             let outcome = Code::from_number(applied.items[index].outcome).unwrap();
             matches!(outcome, Code::EventSubject | Code::EventDatedAhead)
@@ -131,7 +131,7 @@ fn record_seqs_have_no_gaps_and_match_the_heads() {
             let outbox = &applied.decision.outbox;
             assert_eq!(outbox.count.get(), hashes.len() as u64);
             assert_eq!(outbox.root, BlockTree::of_hashes(&hashes).root());
-            let fixture = &generator.archive.fixture;
+            let fixture = &generator.history.fixture;
             let heads = heads(&fixture.chain, &fixture.store, applied.decision.epoch).unwrap();
             assert_eq!(heads.hash(), outbox.heads_hash);
             check_heads(&heads, &newest, with_leaves);

@@ -2,7 +2,7 @@
 
 use cybermesh_effects::chain::{BEGIN_MS, genesis};
 use cybermesh_effects::items::{event, governance, id, signed, with_rule_request, with_verdict};
-use cybermesh_effects::proofs::{Archive, signed as signed_redrive};
+use cybermesh_effects::proofs::{History, signed as signed_redrive};
 use cybermesh_effects::system_items::{amend, chain_of, revoke};
 use cybermesh_effects::{Account, Setup, TestChain, codes};
 use cybermesh_executor::rows::{Redriven, RuleRow, Space, Stream, keys};
@@ -25,9 +25,9 @@ fn operator() -> Account {
     Account::new("svc", "acme", Role::Service, &[])
 }
 
-fn archive(accounts: &[&Account]) -> Archive {
+fn history(accounts: &[&Account]) -> History {
     let accounts = accounts.iter().map(|&one| one.clone()).collect();
-    Archive::new(TestChain::new(&Setup { accounts, ..Setup::default() }))
+    History::new(TestChain::new(&Setup { accounts, ..Setup::default() }))
 }
 
 /// Returns an event dated an hour ahead, which is rejected now and valid later.
@@ -35,124 +35,124 @@ fn ahead(account: &Account, seq: u64) -> Event {
     event(account, 0, seq, NOW + 3_600_000, "user", "mallory")
 }
 
-fn contribution_count(archive: &Archive) -> usize {
+fn contribution_count(history: &History) -> usize {
     let subject = Subject::parse("user", "mallory").unwrap();
-    archive
+    history
         .fixture
         .row::<ScoreRow>(&keys::score("acme", &subject))
         .map_or(0, |record| record.contributions.len())
 }
 
-fn code(archive: &mut Archive, now: u64, item: Item) -> Code {
-    codes(&archive.block(now, vec![item]))[0]
+fn code(history: &mut History, now: u64, item: Item) -> Code {
+    codes(&history.block(now, vec![item]))[0]
 }
 
-/// An archive in which one event of `det-1` was rejected at height 1.
-fn rejected() -> (Archive, Item) {
+/// A history in which one event of `det-1` was rejected at height 1.
+fn rejected() -> (History, Item) {
     let det = Account::producer("det-1", "acme");
-    let mut archive = archive(&[&det, &operator(), &Account::new("svc-2", "globex", Role::Service, &[])]);
+    let mut history = history(&[&det, &operator(), &Account::new("svc-2", "globex", Role::Service, &[])]);
     let item = signed(&det, &ahead(&det, 1));
-    assert_eq!(code(&mut archive, NOW, item.clone()), Code::EventDatedAhead);
-    archive.block(NOW + 1, vec![]);
-    (archive, item)
+    assert_eq!(code(&mut history, NOW, item.clone()), Code::EventDatedAhead);
+    history.block(NOW + 1, vec![]);
+    (history, item)
 }
 
-fn rejection(archive: &Archive) -> Proof {
-    Proof::Rejection(archive.rejection(1, 0))
+fn rejection(history: &History) -> Proof {
+    Proof::Rejection(history.rejection(1, 0))
 }
 
 const LATER: u64 = NOW + 3_600_000;
 
 #[test]
 fn a_rejected_event_is_redriven_with_effect_once() {
-    let (mut archive, origin) = rejected();
-    let proof = rejection(&archive);
-    let redrive = archive.redrive(&operator(), &origin, 0, proof.clone());
-    assert_eq!(contribution_count(&archive), 0);
-    let streams = |archive: &Archive| {
-        archive.fixture.row::<Stream>(&keys::stream(&Account::producer("det-1", "acme").kid(), 0))
+    let (mut history, origin) = rejected();
+    let proof = rejection(&history);
+    let redrive = history.redrive(&operator(), &origin, 0, proof.clone());
+    assert_eq!(contribution_count(&history), 0);
+    let streams = |history: &History| {
+        history.fixture.row::<Stream>(&keys::stream(&Account::producer("det-1", "acme").kid(), 0))
     };
-    let before = streams(&archive);
-    let applied = archive.block(LATER, vec![redrive.clone(), redrive.clone()]);
+    let before = streams(&history);
+    let applied = history.block(LATER, vec![redrive.clone(), redrive.clone()]);
     assert_eq!(codes(&applied), [Code::RedriveApplied, Code::RedriveRepeated]);
     assert_eq!(
-        (contribution_count(&archive), streams(&archive)),
+        (contribution_count(&history), streams(&history)),
         (1, before),
         "a redrive consumes no sequence number"
     );
-    let second = archive.redrive(&operator(), &origin, 1, proof);
-    assert_eq!(codes(&archive.block(LATER + 1, vec![redrive, second])), [Code::RedriveRepeated; 2]);
-    assert_eq!(code(&mut archive, LATER + 2, origin), Code::EventSeqUsed);
-    assert_eq!(contribution_count(&archive), 1);
+    let second = history.redrive(&operator(), &origin, 1, proof);
+    assert_eq!(codes(&history.block(LATER + 1, vec![redrive, second])), [Code::RedriveRepeated; 2]);
+    assert_eq!(code(&mut history, LATER + 2, origin), Code::EventSeqUsed);
+    assert_eq!(contribution_count(&history), 1);
 }
 
 #[test]
 fn attempts_are_consecutive_and_limited_to_five() {
-    let (mut archive, origin) = rejected();
+    let (mut history, origin) = rejected();
     for (attempt, now) in (0..5).zip(NOW + 10..) {
-        let proof = rejection(&archive);
+        let proof = rejection(&history);
         let [early, right] =
-            [attempt + 1, attempt].map(|one| archive.redrive(&operator(), &origin, one, proof.clone()));
-        let applied = archive.block(now, vec![early, right.clone(), right]);
+            [attempt + 1, attempt].map(|one| history.redrive(&operator(), &origin, one, proof.clone()));
+        let applied = history.block(now, vec![early, right.clone(), right]);
         let expected = [Code::RedriveAttempt, Code::RedriveRejected, Code::RedriveAttempt];
         assert_eq!(codes(&applied), expected, "attempt {attempt}: still dated ahead");
     }
-    let proof = rejection(&archive);
+    let proof = rejection(&history);
     for attempt in [0, 5, 6, u32::MAX] {
-        let redrive = archive.redrive(&operator(), &origin, attempt, proof.clone());
-        assert_eq!(code(&mut archive, LATER, redrive), Code::RedriveAttempt, "{attempt}");
+        let redrive = history.redrive(&operator(), &origin, attempt, proof.clone());
+        assert_eq!(code(&mut history, LATER, redrive), Code::RedriveAttempt, "{attempt}");
     }
     let kid = Account::producer("det-1", "acme").kid();
-    let row: Redriven = archive.fixture.row(&keys::redriven(&kid, 0, 1)).unwrap();
-    assert_eq!((row.attempts, row.applied, contribution_count(&archive)), (5, 0, 0));
+    let row: Redriven = history.fixture.row(&keys::redriven(&kid, 0, 1)).unwrap();
+    assert_eq!((row.attempts, row.applied, contribution_count(&history)), (5, 0, 0));
 }
 
 #[test]
 fn applied_or_duplicate_event_cannot_be_redriven() {
     let det = Account::producer("det-1", "acme");
-    let mut archive = archive(&[&det, &operator()]);
+    let mut history = history(&[&det, &operator()]);
     let [good, late] =
         [(1, NOW), (2, 0)].map(|(seq, at)| signed(&det, &event(&det, 0, seq, at, "user", "mallory")));
     let beyond = signed(&det, &event(&det, 0, 1 << 40, NOW, "user", "mallory"));
     let items = vec![good.clone(), late.clone(), good.clone(), beyond.clone()];
-    let applied = archive.block(NOW, items);
+    let applied = history.block(NOW, items);
     let expected = [Code::EventApplied, Code::EventAppliedLate, Code::EventSeqUsed, Code::EventBeyondSpan];
     assert_eq!(codes(&applied), expected);
-    archive.block(NOW + 1, vec![]);
+    history.block(NOW + 1, vec![]);
     for (index, origin) in [(0, &good), (1, &late), (2, &good), (3, &beyond)] {
-        let proof = Proof::Rejection(archive.rejection(1, index));
-        let redrive = archive.redrive(&operator(), origin, 0, proof);
-        assert_eq!(code(&mut archive, NOW + 9, redrive), Code::RedriveProof, "{index}");
+        let proof = Proof::Rejection(history.rejection(1, index));
+        let redrive = history.redrive(&operator(), origin, 0, proof);
+        assert_eq!(code(&mut history, NOW + 9, redrive), Code::RedriveProof, "{index}");
     }
-    assert_eq!(contribution_count(&archive), 2);
+    assert_eq!(contribution_count(&history), 2);
 }
 
 #[test]
 fn an_event_whose_number_another_one_took_is_redriven_like_a_rejected_one() {
     let det = Account::producer("det-1", "acme");
-    let mut archive = archive(&[&det, &operator()]);
+    let mut history = history(&[&det, &operator()]);
     let [first, second] = [NOW, NOW + 1].map(|at| signed(&det, &event(&det, 0, 1, at, "user", "mallory")));
-    let applied = archive.block(NOW + 1, vec![first, second.clone()]);
+    let applied = history.block(NOW + 1, vec![first, second.clone()]);
     assert_eq!(codes(&applied), [Code::EventApplied, Code::EventSeqTaken]);
-    archive.block(NOW + 2, vec![]);
-    let proof = Proof::Rejection(archive.rejection(1, 1));
-    let redrive = archive.redrive(&operator(), &second, 0, proof);
+    history.block(NOW + 2, vec![]);
+    let proof = Proof::Rejection(history.rejection(1, 1));
+    let redrive = history.redrive(&operator(), &second, 0, proof);
     assert_eq!(
-        (code(&mut archive, NOW + 3, redrive), contribution_count(&archive)),
+        (code(&mut history, NOW + 3, redrive), contribution_count(&history)),
         (Code::RedriveApplied, 2)
     );
 }
 
 #[test]
 fn a_proof_that_was_altered_in_any_part_proves_nothing() {
-    let (mut archive, origin) = rejected();
+    let (mut history, origin) = rejected();
     let det = Account::producer("det-1", "acme");
     let others =
         vec![signed(&det, &ahead(&det, 2)), signed(&det, &ahead(&det, 3)), signed(&det, &ahead(&det, 4))];
-    let height = archive.height() + 1;
-    archive.block(NOW + 2, others.clone());
-    archive.block(NOW + 3, vec![]);
-    let good = archive.rejection(height, 1);
+    let height = history.height() + 1;
+    history.block(NOW + 2, others.clone());
+    history.block(NOW + 3, vec![]);
+    let good = history.rejection(height, 1);
     let alter = |change: &dyn Fn(&mut pb::RejectionProof)| {
         let mut proof = good.clone();
         change(&mut proof);
@@ -200,14 +200,14 @@ fn a_proof_that_was_altered_in_any_part_proves_nothing() {
     ];
     for (why, proof) in cases {
         let one = if why == "another event" || why == "a forged decision" { &origin } else { &others[1] };
-        let redrive = archive.redrive(&operator(), one, 0, Proof::Rejection(proof));
-        let applied = archive.fixture.try_block(LATER, vec![vec![redrive]]);
+        let redrive = history.redrive(&operator(), one, 0, Proof::Rejection(proof));
+        let applied = history.fixture.try_block(LATER, vec![vec![redrive]]);
         assert_eq!(codes(&applied), [Code::RedriveProof], "{why}");
     }
-    let redrive = archive.redrive(&operator(), &origin, 0, Proof::Rejection(good.clone()));
-    assert_eq!(code(&mut archive, LATER, redrive), Code::RedriveProof, "the proof is for another event");
-    let redrive = archive.redrive(&operator(), &others[1], 0, Proof::Rejection(good));
-    assert_eq!(code(&mut archive, LATER, redrive), Code::RedriveApplied);
+    let redrive = history.redrive(&operator(), &origin, 0, Proof::Rejection(good.clone()));
+    assert_eq!(code(&mut history, LATER, redrive), Code::RedriveProof, "the proof is for another event");
+    let redrive = history.redrive(&operator(), &others[1], 0, Proof::Rejection(good));
+    assert_eq!(code(&mut history, LATER, redrive), Code::RedriveApplied);
 }
 
 #[test]
@@ -216,7 +216,7 @@ fn proof_from_another_chain_is_refused() {
     let setup = Setup { accounts: vec![det.clone(), operator()], ..Setup::default() };
     let mut other = genesis(&setup);
     other.nonce = cybermesh_proto::wire::Fixed([8; 32]);
-    let (mut here, mut there) = (Archive::new(TestChain::new(&setup)), Archive::new(chain_of(other)));
+    let (mut here, mut there) = (History::new(TestChain::new(&setup)), History::new(chain_of(other)));
     let origin = signed(&det, &event(&det, 0, 1, NOW, "user", "mallory"));
     let rejected = signed(&det, &ahead(&det, 1));
     assert_eq!(code(&mut here, NOW, origin.clone()), Code::EventApplied);
@@ -230,46 +230,46 @@ fn proof_from_another_chain_is_refused() {
 
 #[test]
 fn a_root_is_known_for_4096_heights() {
-    let (mut archive, origin) = rejected();
+    let (mut history, origin) = rejected();
     let [before, proof] = [0, 2].map(|size| {
-        let mut proof = archive.rejection(1, 0);
+        let mut proof = history.rejection(1, 0);
         proof.history_size = size;
-        archive.redrive(&operator(), &origin, 0, Proof::Rejection(proof))
+        history.redrive(&operator(), &origin, 0, Proof::Rejection(proof))
     });
     let ahead = |size: u64| {
-        let mut proof = archive.rejection(1, 0);
+        let mut proof = history.rejection(1, 0);
         proof.history_size = size;
-        archive.redrive(&operator(), &origin, 0, Proof::Rejection(proof))
+        history.redrive(&operator(), &origin, 0, Proof::Rejection(proof))
     };
     for redrive in [before, ahead(3), ahead(4098), ahead(i64::MAX as u64)] {
-        let applied = archive.fixture.try_block(NOW + 2, vec![vec![redrive]]);
+        let applied = history.fixture.try_block(NOW + 2, vec![vec![redrive]]);
         assert_eq!(codes(&applied), [Code::RedriveRootUnknown], "height 0 and future heights have no roots");
     }
-    while archive.fixture.parent.height.get() < 4097 {
-        archive.fixture.block(NOW + archive.fixture.parent.height.get(), vec![]);
+    while history.fixture.parent.height.get() < 4097 {
+        history.fixture.block(NOW + history.fixture.parent.height.get(), vec![]);
     }
     let now = NOW + 10_000;
-    let applied = archive.fixture.try_block(now, vec![vec![proof.clone()]]);
+    let applied = history.fixture.try_block(now, vec![vec![proof.clone()]]);
     assert_eq!(codes(&applied), [Code::RedriveRejected], "height 4098 still knows height 2");
-    archive.fixture.block(now, vec![]);
-    let codes = archive.fixture.block(now + 1, vec![proof]);
+    history.fixture.block(now, vec![]);
+    let codes = history.fixture.block(now + 1, vec![proof]);
     assert_eq!(codes, [Code::RedriveRootUnknown], "height 4098 has overwritten height 2");
 }
 
 #[test]
 fn only_a_service_of_the_events_tenant_may_redrive() {
-    let (mut archive, origin) = rejected();
-    let proof = rejection(&archive);
+    let (mut history, origin) = rejected();
+    let proof = rejection(&history);
     let outsider = Account::new("svc-2", "globex", Role::Service, &[]);
     let producer = Account::producer("det-1", "acme");
     let unregistered = Account::new("svc-9", "acme", Role::Service, &[]);
-    let ask = |account: &Account| archive.redrive(account, &origin, 0, proof.clone());
+    let ask = |account: &Account| history.redrive(account, &origin, 0, proof.clone());
     let items = vec![ask(&outsider), ask(&producer), ask(&unregistered)];
     let expected = [Code::AuthzDenyTenant, Code::AuthnDenyRevoked, Code::AuthnDenyRevoked];
     let last = ask(&operator());
-    assert_eq!(codes(&archive.block(LATER, items)), expected);
-    let end = governance(archive.fixture.chain.id, 50, 1, revoke(operator().kid()), &["admin-1", "admin-2"]);
-    let applied = archive.block(LATER + 1, vec![end, last]);
+    assert_eq!(codes(&history.block(LATER, items)), expected);
+    let end = governance(history.fixture.chain.id, 50, 1, revoke(operator().kid()), &["admin-1", "admin-2"]);
+    let applied = history.block(LATER + 1, vec![end, last]);
     assert_eq!(
         codes(&applied),
         [Code::GovernanceApplied, Code::AuthnDenyRevoked],
@@ -279,12 +279,12 @@ fn only_a_service_of_the_events_tenant_may_redrive() {
 
 #[test]
 fn redrive_with_a_transform_is_refused() {
-    let (mut archive, origin) = rejected();
-    let good = archive.redrive(&operator(), &origin, 0, rejection(&archive));
+    let (mut history, origin) = rejected();
+    let good = history.redrive(&operator(), &origin, 0, rejection(&history));
     let mut redrive = SignedRedrive::decode(good.bytes()).unwrap().redrive().clone();
     redrive.transform = "lower_severity".into();
-    assert_eq!(code(&mut archive, LATER, signed_redrive(&operator(), &redrive)), Code::RedriveTransform);
-    assert_eq!(code(&mut archive, LATER + 1, good), Code::RedriveApplied, "the refusal consumed no attempt");
+    assert_eq!(code(&mut history, LATER, signed_redrive(&operator(), &redrive)), Code::RedriveTransform);
+    assert_eq!(code(&mut history, LATER + 1, good), Code::RedriveApplied, "the refusal consumed no attempt");
 }
 
 #[test]
@@ -297,12 +297,12 @@ fn redriven_event_is_checked_against_the_current_registry() {
     };
     let cases = [revoke(det.kid()), amended(&|key| key.types = vec!["Other.*".into()])];
     for action in cases {
-        let (mut archive, origin) = rejected();
-        let change = governance(archive.fixture.chain.id, 50, 1, action, &["admin-1", "admin-2"]);
-        let redrive = archive.redrive(&operator(), &origin, 0, rejection(&archive));
-        let applied = archive.block(LATER, vec![change, redrive]);
+        let (mut history, origin) = rejected();
+        let change = governance(history.fixture.chain.id, 50, 1, action, &["admin-1", "admin-2"]);
+        let redrive = history.redrive(&operator(), &origin, 0, rejection(&history));
+        let applied = history.block(LATER, vec![change, redrive]);
         assert_eq!(codes(&applied), [Code::GovernanceApplied, Code::RedriveRejected]);
-        assert_eq!(contribution_count(&archive), 0);
+        assert_eq!(contribution_count(&history), 0);
     }
 }
 
@@ -310,46 +310,46 @@ fn redriven_event_is_checked_against_the_current_registry() {
 fn redriven_verdicts_and_rule_requests_take_effect() {
     let [det, requester] = [Account::producer("det-1", "acme"), Account::operator("op", "acme")];
     let analyst = Account::analyst("ana", "acme");
-    let mut archive = archive(&[&det, &requester, &analyst, &operator()]);
+    let mut history = history(&[&det, &requester, &analyst, &operator()]);
     let found = event(&det, 0, 1, NOW, "user", "mallory");
     let early = with_verdict(event(&analyst, 0, 1, NOW, "user", "mallory"), "Verdict.Refute.v1", id(&found));
     let request =
         RuleRequest { scope: "*".into(), ttl_ms: 9000, reason: "because".into(), ..Default::default() };
     let wide = with_rule_request(event(&requester, 0, 1, NOW, "user", "mallory"), "Rule.Deny.v1", &request);
     let items = vec![signed(&analyst, &early), signed(&requester, &wide), signed(&det, &found)];
-    let applied = archive.block(NOW, items.clone());
+    let applied = history.block(NOW, items.clone());
     assert_eq!(codes(&applied), [Code::VerdictUnknown, Code::RuleScope, Code::EventApplied]);
-    archive.block(NOW + 1, vec![]);
+    history.block(NOW + 1, vec![]);
     let ask = |attempt, index: usize| {
-        archive.redrive(&operator(), &items[index], attempt, Proof::Rejection(archive.rejection(1, index)))
+        history.redrive(&operator(), &items[index], attempt, Proof::Rejection(history.rejection(1, index)))
     };
     let mut reach = amend(&requester, 10_000);
     reach.all_tenants = true;
-    let reach = governance(archive.fixture.chain.id, 50, 1, Action::AmendKey(reach), &["admin-1", "admin-2"]);
+    let reach = governance(history.fixture.chain.id, 50, 1, Action::AmendKey(reach), &["admin-1", "admin-2"]);
     let items = vec![ask(0, 0), ask(0, 1), reach, ask(1, 1), ask(1, 0)];
-    let applied = archive.block(NOW + 2, items);
+    let applied = history.block(NOW + 2, items);
     let (done, rejected) = (Code::RedriveApplied, Code::RedriveRejected);
     assert_eq!(codes(&applied), [done, rejected, Code::GovernanceApplied, done, Code::RedriveRepeated]);
     let subject = Subject::parse("user", "mallory").unwrap();
-    let row: RuleRow = archive.fixture.row(&keys::requested_rule(&subject, "*", 1)).unwrap();
+    let row: RuleRow = history.fixture.row(&keys::requested_rule(&subject, "*", 1)).unwrap();
     assert_eq!(
         (row.by, row.made_ms, row.expires_ms),
         (Some(requester.kid()), NOW + 2, NOW + 9002),
         "the lifetime starts at the redrive"
     );
     assert_eq!(
-        archive.fixture.row::<ScoreRow>(&keys::score("acme", &subject)).unwrap().score(NOW + 2, 86_400_000),
+        history.fixture.row::<ScoreRow>(&keys::score("acme", &subject)).unwrap().score(NOW + 2, 86_400_000),
         0
     );
 }
 
 #[test]
 fn a_rejected_redrive_leaves_no_effect_but_its_count() {
-    let (archive, origin) = rejected();
-    let redrive = archive.redrive(&operator(), &origin, 0, rejection(&archive));
+    let (history, origin) = rejected();
+    let redrive = history.redrive(&operator(), &origin, 0, rejection(&history));
     let now = NOW + 5;
     let (with, without) =
-        (archive.fixture.try_block(now, vec![vec![redrive]]), archive.fixture.try_block(now, vec![vec![]]));
+        (history.fixture.try_block(now, vec![vec![redrive]]), history.fixture.try_block(now, vec![vec![]]));
     assert_eq!(codes(&with), [Code::RedriveRejected], "the event is still dated ahead");
     let own = [Space::Redriven, Space::Heads, Space::Logs].map(|space| space as u8);
     let others = with.writes.iter().filter(|(key, _)| !own.contains(&key[0])).cloned().collect::<Vec<_>>();

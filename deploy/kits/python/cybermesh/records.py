@@ -185,7 +185,7 @@ class RecordVerifier:
         known = self.outboxes.get(decision.height)
         number = heads.get(COMMITS, 0)
         is_new = known is None or known[0] != decision.hash()
-        # An early copy makes a decision known, but archives keep the copy that is next in sequence.
+        # An early copy makes a decision known, but saved records hold the copy that is next in sequence.
         if is_new or number > (self.last(COMMITS) or 0):
             if is_new and decision.height <= self.newest and not self.any_order:
                 # A new decision for a past height is never used, because stolen retired keys could have signed it.

@@ -154,7 +154,7 @@ impl Cluster {
             Switch { sinks: RwLock::new((0..all).map(|_| None).collect()), keys, ..Switch::default() };
         let folder = TempDir::new().unwrap();
         let mut cluster = Self {
-            retention: Retention::ARCHIVE,
+            retention: Retention::FULL_HISTORY,
             genesis,
             producer,
             nodes: (0..all).map(|_| None).collect(),

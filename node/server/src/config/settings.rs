@@ -194,7 +194,7 @@ settings! {
         /// is further behind needs a snapshot.
         keep_blocks: Window = "1h";
         /// The time for which the node keeps events, outcomes, decisions, audit leaves and outbound records.
-        /// Events stay at least as long as blocks. An archive node sets both windows to `forever`.
+        /// Events stay at least as long as blocks. A full-history node sets both windows to `forever`.
         /// With `forever`, the node takes no snapshot that would delete its events.
         keep_events: Window = "30d";
         /// The size limit of the stores, in GiB. Above 7/8 of it, the oldest blocks and events are pruned early.

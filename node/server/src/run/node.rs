@@ -169,13 +169,13 @@ async fn bind_apis(
     ])
 }
 
-/// Fails the start unless the node can wait for disk space or for a snapshot. An archive node takes no snapshot,
-/// and no snapshot deletes events that the node keeps forever.
+/// Fails the start unless the node can wait for disk space or for a snapshot. A full-history node takes no
+/// snapshot, and no snapshot deletes events that the node keeps forever.
 fn or_wait<T>(home: &Home, result: Result<T, Unusable>) -> Result<Result<T, Unusable>, SetupError> {
     let Err(unusable) = result else { return Ok(result) };
     let can_wait = match unusable.remedy {
         None => unusable.lacks_space(),
-        Some(Rebuild::Empty) => !home.config.storage.retention().is_archive(),
+        Some(Rebuild::Empty) => !home.config.storage.retention().is_full_history(),
         Some(_) => home.config.storage.events_expire(),
     };
     if can_wait { Ok(Err(unusable)) } else { Err(unusable.error) }
@@ -324,7 +324,7 @@ impl RunningNode {
             metrics: Metrics::new(registry).map_err(|error| unregistered(&error))?,
             stopped: self.stop.subscribe(),
         };
-        if home.config.storage.retention().is_archive() {
+        if home.config.storage.retention().is_full_history() {
             // The replayed history must survive a later change of the settings.
             self.data.forget_empty()?;
         } else {

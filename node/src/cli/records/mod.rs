@@ -1,8 +1,8 @@
-//! `cybermesh records save` and `cybermesh verify records`: the archive of the `control.*` topics.
+//! `cybermesh records save` and `cybermesh verify records`: saved records of the `control.*` topics.
 //!
-//! An archive is a folder with the genesis and with *segments*. A segment is a file with all records of a run
+//! A folder of saved records holds the genesis and *segments*. A segment is a file with all records of a run
 //! of heights, named after the number of its first commits record. Both commands keep one segment's outbox
-//! roots in memory, however old the archive is.
+//! roots in memory, however old the folder is.
 
 mod save;
 mod verify;
@@ -32,7 +32,7 @@ const READ_BYTES: u64 = 1024 * 1024;
 
 #[derive(Subcommand)]
 pub(super) enum Command {
-    /// Append the new records to an archive, which `cybermesh verify records` reads.
+    /// Append the new records to a folder, which `cybermesh verify records` reads.
     ///
     /// Run the command well within the retention of the brokers, for example every hour. The command saves
     /// only proven records, and may be interrupted at any time.
@@ -56,7 +56,7 @@ fn open_genesis(file: &Path, chain: ChainId) -> Result<(TrustedGenesis, Topics),
     Ok((genesis, topics))
 }
 
-/// Lists the segments of an archive, oldest first.
+/// Lists the segments of a folder, oldest first.
 fn segments(folder: &Path) -> Result<Vec<PathBuf>, Failure> {
     let listed =
         std::fs::read_dir(folder).and_then(|entries| entries.map(|entry| Ok(entry?.path())).collect());

@@ -1,7 +1,7 @@
-//! `cybermesh records save`: copies the new records of `control.*` into an archive.
+//! `cybermesh records save`: copies the new records of `control.*` into a folder.
 //!
 //! **Guarantees**: the command follows the rule for consumers, so forged and repeated records never enter the
-//! archive. A segment ends at the heads of its last commits record, so the archive is complete up to a height
+//! folder. A segment ends at the heads of its last commits record, so the folder is complete up to a height
 //! even while the topics grow.
 //!
 //! **Crashes**: a segment gets its name after its sync, and the cursors are written last. After a crash
@@ -44,9 +44,9 @@ const LATE_RECORDS_POLL: Duration = Duration::from_millis(100);
 
 #[derive(Args)]
 pub(in crate::cli) struct Save {
-    /// The folder of the archive. The first run creates it, and fetches the genesis from a node.
+    /// The folder of the saved records. The first run creates it, and fetches the genesis from a node.
     dir: PathBuf,
-    /// Continue behind records that the brokers no longer have. The archive then lacks these records for good.
+    /// Continue behind records that the brokers no longer have. The folder then lacks these records for good.
     #[arg(long)]
     accept_gaps: bool,
     /// Maximum number of heights in one file. Saving and verifying need about 200 bytes of memory for each.
@@ -58,7 +58,7 @@ pub(in crate::cli) struct Save {
     nodes: NodeArgs,
 }
 
-/// The end of the archive in one partition.
+/// The end of the saved records in one partition.
 #[derive(Clone, Copy, Default, Serialize, Deserialize)]
 struct Cursor {
     /// The number of the last saved record.
@@ -252,7 +252,7 @@ impl Saver<'_> {
             && known < saved
         {
             let Some(file) = files.next() else {
-                let what = format!("the brokers and the archive lack records of {topic}");
+                let what = format!("the brokers and the folder lack records of {topic}");
                 let note = format!("number {} is missing", known.saturating_add(1));
                 let remedy = "put the older segments back into the folder";
                 return Err(

@@ -58,7 +58,7 @@ pub(in crate::cli) fn check(arguments: &Records, chain: ChainId) -> Result<Answe
             proofs.push(path.clone());
         }
     }
-    // Files outside an archive may divide the records in any way, so they count as one segment.
+    // Files outside a folder of `records save` may divide the records in any way, so they count as one segment.
     groups.push(loose);
     let Some(genesis) = proofs.first() else {
         let remedy = "add `genesis.cbor` from the home of a node, or any receipt of this chain";

@@ -3,7 +3,7 @@
 //! **Checks**: a node with a lost or outdated safety record logs the loss, does not equivocate, and
 //! participates again after catching up. A node replaces a corrupt state store by a snapshot. A node with a
 //! missing payload store exits with a message that gives the cause, and recovers once its state store is moved away.
-//! An emptied archive node replays all blocks.
+//! An emptied full-history node replays all blocks.
 
 use std::fs;
 use std::path::Path;
@@ -27,8 +27,8 @@ const CORRUPT_EVERY: usize = 1024;
 pub enum DiskFault {
     /// All data is deleted.
     Wiped,
-    /// All data is deleted, in a cluster of archive nodes.
-    WipedArchive,
+    /// All data is deleted, in a cluster of full-history nodes.
+    WipedFullHistory,
     /// Only the payload store is deleted.
     Payload,
     /// An outdated copy of all data is restored.
@@ -41,7 +41,7 @@ pub enum DiskFault {
 /// unaided.
 pub async fn run(plan: &Plan, fault: DiskFault) -> Result<String, TestError> {
     let mut plan = plan.clone();
-    if fault == DiskFault::WipedArchive {
+    if fault == DiskFault::WipedFullHistory {
         plan.settings.push(("storage.keep_blocks".into(), "forever".into()));
     }
     TestCluster::run(&plan, async |cluster| scenario(cluster, fault).await).await
@@ -57,7 +57,7 @@ async fn scenario(cluster: &mut TestCluster, fault: DiskFault) -> Result<String,
     load.await_events(cluster, STEP).await?;
     // On a shorter chain, every node would replay.
     let replayed = 2 * u64::from(cluster.local.genesis.genesis().limits.registry_lag);
-    while fault == DiskFault::WipedArchive && cluster.height().await <= replayed {
+    while fault == DiskFault::WipedFullHistory && cluster.height().await <= replayed {
         load.await_events(cluster, STEP).await?;
     }
     cluster.kill(index)?;
@@ -83,7 +83,7 @@ async fn scenario(cluster: &mut TestCluster, fault: DiskFault) -> Result<String,
             fs::rename(data.join("state"), &copy)?;
             log
         }
-        DiskFault::Wiped | DiskFault::WipedArchive | DiskFault::OldCopy => {
+        DiskFault::Wiped | DiskFault::WipedFullHistory | DiskFault::OldCopy => {
             fs::remove_dir_all(&data)?;
             if fault == DiskFault::OldCopy {
                 fs::rename(&copy, &data)?;
@@ -95,16 +95,16 @@ async fn scenario(cluster: &mut TestCluster, fault: DiskFault) -> Result<String,
     cluster.ready().await?;
     await_participation(cluster, index).await?;
     let lost = match fault {
-        DiskFault::Wiped | DiskFault::WipedArchive | DiskFault::OldCopy => "SafetyRecordLost",
+        DiskFault::Wiped | DiskFault::WipedFullHistory | DiskFault::OldCopy => "SafetyRecordLost",
         DiskFault::Payload => "store_lost",
         DiskFault::Tampered => "snapshot_installed",
     };
     ensure(cluster.count_log_lines(index, lost) > 0, || {
         format!("{} did not log `{lost}`", cluster.name(index))
     })?;
-    if fault == DiskFault::WipedArchive {
+    if fault == DiskFault::WipedFullHistory {
         let oldest = metric(cluster, index, r#"cybermesh_storage_oldest_height{window="blocks"}"#).await?;
-        ensure(oldest == 0, || format!("the archive node lacks the blocks up to height {oldest}"))?;
+        ensure(oldest == 0, || format!("the full-history node lacks the blocks up to height {oldest}"))?;
     }
     cluster.check_invariants(&load.finish().await?).await?;
     Ok(log)

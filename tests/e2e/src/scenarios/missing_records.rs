@@ -72,7 +72,7 @@ async fn replace_all(cluster: &mut TestCluster) -> Result<String, TestError> {
     // Only a proven commits record of the successors reveals the gap, so the epoch change was published too.
     let refused = save(cluster, &[]).await;
     let names_gap = refused.as_ref().is_err_and(|error| error.to_string().contains("are missing"));
-    ensure(names_gap, || format!("the archive hides the gap: {refused:?}"))?;
+    ensure(names_gap, || format!("the saved records hide the gap: {refused:?}"))?;
     Ok(format!("skipped to height {height}; {}", save(cluster, &["--accept-gaps"]).await?))
 }
 
@@ -85,10 +85,10 @@ async fn largest(cluster: &TestCluster, name: &str) -> Result<u64, TestError> {
     Ok(largest)
 }
 
-/// Extends the archive, which fails at a gap. Returns the first line of the answer.
+/// Saves the new records, which fails at a gap. Returns the first line of the answer.
 async fn save(cluster: &TestCluster, flags: &[&str]) -> Result<String, TestError> {
     let broker = &cluster.brokers.as_ref().ok_or_else(broker::missing)?.bootstrap;
-    let command = ["records", "save", &path(cluster, "archive"), "--broker", broker];
+    let command = ["records", "save", &path(cluster, "saved-records"), "--broker", broker];
     let answer = run_cli(cluster, &[&command, flags].concat()).await?;
     Ok(answer.lines().next().unwrap_or_default().to_owned())
 }

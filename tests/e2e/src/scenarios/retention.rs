@@ -67,7 +67,7 @@ pub async fn run(plan: &Plan, options: Options) -> Result<Report, TestError> {
 }
 
 /// Runs only the check of the saved topics, on a chain that is just long enough for joins by snapshot.
-pub async fn archive(plan: &Plan) -> Result<String, TestError> {
+pub async fn saved_records(plan: &Plan) -> Result<String, TestError> {
     TestCluster::run(plan, async |cluster| {
         let mut load = Load::paced(cluster, IN_FLIGHT, 40)?;
         while cluster.height().await <= 2 * u64::from(cluster.local.genesis.genesis().limits.registry_lag) {

@@ -1,4 +1,4 @@
-//! Tests the access to old data: the answers of a pruned node, and the archive of saved records.
+//! Tests the access to old data: the answers of a pruned node, and saved records.
 
 use std::fs;
 use std::io::{Read as _, Write as _};
@@ -176,15 +176,15 @@ fn each_decision_names_the_previous_decision_with_records() {
     }
 }
 
-/// An archive with a broker. Each height of a [`Bus`] has four records, and the commits record is the first.
-struct Archive {
+/// A folder of saved records with a broker. Each height of a [`Bus`] has four records, and the commits record is the first.
+struct Folder {
     home: TempDir,
     chain: String,
     writer: Sender,
     _broker: EmbeddedBroker,
 }
 
-impl Archive {
+impl Folder {
     fn new(bus: &Bus) -> Self {
         let (home, broker) = (TempDir::new().unwrap(), EmbeddedBroker::start().unwrap());
         let genesis = &bus.chain.genesis;
@@ -200,8 +200,8 @@ impl Archive {
         }
         let (nodes, brokers) = (vec![endpoint_at("127.0.0.1:1")], vec![broker.address()]);
         Endpoints { genesis: genesis.chain(), nodes, brokers, tls: None }.write(home.path()).unwrap();
-        fs::create_dir(home.path().join("archive")).unwrap();
-        fs::write(home.path().join("archive/genesis.cbor"), encode_canonical(genesis.genesis())).unwrap();
+        fs::create_dir(home.path().join("saved")).unwrap();
+        fs::write(home.path().join("saved/genesis.cbor"), encode_canonical(genesis.genesis())).unwrap();
         let connection =
             Connection { bootstrap: broker.address(), properties: Default::default(), embedded: true };
         let writer = Sender::new(&connection).unwrap();
@@ -216,10 +216,10 @@ impl Archive {
     }
 
     fn file(&self, name: &str) -> PathBuf {
-        self.home.path().join("archive").join(name)
+        self.home.path().join("saved").join(name)
     }
 
-    /// Copies the folder to a new archive, whose broker has only these records.
+    /// Copies the files to a new folder, whose broker has only these records.
     fn with_new_broker(&self, bus: &Bus, records: &[TopicRecord]) -> Self {
         let next = Self::new(bus);
         common::copy(&self.file(""), &next.file(""));
@@ -228,118 +228,118 @@ impl Archive {
     }
 
     fn save(&self, more: &[&str]) -> Value {
-        cli(self.home.path(), &[&["records", "save", "archive", "--heights-per-file", "2"], more].concat()).1
+        cli(self.home.path(), &[&["records", "save", "saved", "--heights-per-file", "2"], more].concat()).1
     }
 
     fn verify(&self, more: &[&str]) -> (i32, Value) {
-        cli(self.home.path(), &[&["verify", "records", "archive", "--genesis", &self.chain], more].concat())
+        cli(self.home.path(), &[&["verify", "records", "saved", "--genesis", &self.chain], more].concat())
     }
 }
 
 #[test]
-fn archive_grows_and_verifies_after_two_replacements_of_all_validators() {
+fn saved_records_grow_and_verify_after_two_replacements_of_all_validators() {
     let bus = Bus::new(3, 2);
-    let archive = Archive::new(&bus);
-    archive.publish(&bus.published[..12]);
-    assert_eq!(archive.save(&[])["records"], 12);
-    assert_eq!(archive.save(&[])["records"], 0);
-    archive.publish(&bus.published[12..]);
-    assert_eq!(archive.save(&[])["records"], 10);
+    let folder = Folder::new(&bus);
+    folder.publish(&bus.published[..12]);
+    assert_eq!(folder.save(&[])["records"], 12);
+    assert_eq!(folder.save(&[])["records"], 0);
+    folder.publish(&bus.published[12..]);
+    assert_eq!(folder.save(&[])["records"], 10);
 
-    let (exit, answer) = archive.verify(&["--event", &format!("{:064x}", 3)]);
+    let (exit, answer) = folder.verify(&["--event", &format!("{:064x}", 3)]);
     assert_eq!((exit, answer["result"].as_str()), (0, Some("verified: 22 records up to height 7")));
     assert_eq!(
         (answer["outcome"].as_str(), answer["event_height"].as_u64()),
         (Some("event.applied"), Some(2))
     );
-    assert_eq!(archive.verify(&["--event", &format!("{:064x}", 99)]).0, 5);
+    assert_eq!(folder.verify(&["--event", &format!("{:064x}", 99)]).0, 5);
 
-    fs::remove_file(archive.file(&format!("{:020}.records", 3))).unwrap();
-    let (exit, answer) = archive.verify(&[]);
+    fs::remove_file(folder.file(&format!("{:020}.records", 3))).unwrap();
+    let (exit, answer) = folder.verify(&[]);
     assert_eq!((exit, answer["findings"][0]["code"].as_str()), (6, Some("record.missing")));
 }
 
 #[test]
-fn save_takes_an_epoch_change_that_the_brokers_lost_from_the_archive() {
+fn save_takes_an_epoch_change_that_the_brokers_lost_from_the_folder() {
     let bus = Bus::new(1, 2);
-    let archive = Archive::new(&bus);
-    archive.publish(&bus.published[..9]);
-    assert_eq!(archive.save(&[])["records"], 9);
+    let folder = Folder::new(&bus);
+    folder.publish(&bus.published[..9]);
+    assert_eq!(folder.save(&[])["records"], 9);
     let mut kept = bus.published.clone();
     assert_eq!(kept.remove(4).topic, "control.epochs.v1");
 
-    let complete = archive.with_new_broker(&bus, &kept);
+    let complete = folder.with_new_broker(&bus, &kept);
     assert_eq!(complete.save(&[])["records"], 5);
     assert_eq!(complete.verify(&[]).1["result"], "verified: 14 records up to height 5");
 
-    let emptied = archive.with_new_broker(&bus, &kept);
+    let emptied = folder.with_new_broker(&bus, &kept);
     fs::remove_file(emptied.file(&format!("{:020}.records", 1))).unwrap();
     assert_eq!(emptied.save(&[])["code"], "record.missing");
 }
 
 #[test]
-fn forged_early_and_repeated_records_stay_out_of_the_archive() {
+fn forged_early_and_repeated_records_stay_out_of_the_folder() {
     let bus = Bus::new(2, 0);
     let (first, second) = bus.published.split_at(4);
     let forged = [TopicRecord { value: vec![1, 2, 3], ..first[1].clone() }];
     for flags in [&[][..], &["--accept-gaps"]] {
-        let archive = Archive::new(&bus);
-        archive.publish(&[&forged[..], second, first, first, second].concat());
-        assert_eq!(archive.save(flags)["records"], 8);
-        assert_eq!(archive.verify(&[]).0, 0);
+        let folder = Folder::new(&bus);
+        folder.publish(&[&forged[..], second, first, first, second].concat());
+        assert_eq!(folder.save(flags)["records"], 8);
+        assert_eq!(folder.verify(&[]).0, 0);
     }
 }
 
 #[test]
-fn false_proof_after_an_early_copy_stays_out_of_the_archive() {
+fn false_proof_after_an_early_copy_stays_out_of_the_folder() {
     let bus = Bus::new(2, 0);
-    let archive = Archive::new(&bus);
+    let folder = Folder::new(&bus);
     let (first, second) = bus.published.split_at(4);
     let [other, own] =
         [first, second].map(|height| decode_canonical::<CommitsRecord>(&height[0].value).unwrap());
     let value = encode_canonical(&CommitsRecord { decision_proof: other.decision_proof, ..own });
-    archive.publish(&[&second[..1], first, &[TopicRecord { value, ..second[0].clone() }], second].concat());
-    assert_eq!(archive.save(&[])["records"], 8);
-    assert_eq!(archive.verify(&[]).0, 0);
+    folder.publish(&[&second[..1], first, &[TopicRecord { value, ..second[0].clone() }], second].concat());
+    assert_eq!(folder.save(&[])["records"], 8);
+    assert_eq!(folder.verify(&[]).0, 0);
 }
 
 #[test]
 fn accepted_gap_ends_at_the_lowest_record_that_the_brokers_have() {
     let bus = Bus::new(6, 0);
-    let archive = Archive::new(&bus);
+    let folder = Folder::new(&bus);
     // The gap is longer than a segment, and an early copy of the last height precedes its end.
-    archive.publish(&[&bus.published[20..], &bus.published[12..]].concat());
-    let saved = archive.save(&["--accept-gaps"]);
+    folder.publish(&[&bus.published[20..], &bus.published[12..]].concat());
+    let saved = folder.save(&["--accept-gaps"]);
     assert_eq!((saved["records"].as_u64(), saved["missing"].as_u64()), (Some(12), Some(12)));
-    assert_eq!(archive.verify(&["--part"]).0, 0);
+    assert_eq!(folder.verify(&["--part"]).0, 0);
 }
 
 #[test]
 fn replay_of_a_deleted_record_does_not_widen_an_accepted_gap() {
     let bus = Bus::new(6, 0);
-    let archive = Archive::new(&bus);
-    archive.publish(&[&bus.published[12..20], &bus.published[4..8], &bus.published[20..]].concat());
-    let saved = archive.save(&["--accept-gaps"]);
+    let folder = Folder::new(&bus);
+    folder.publish(&[&bus.published[12..20], &bus.published[4..8], &bus.published[20..]].concat());
+    let saved = folder.save(&["--accept-gaps"]);
     assert_eq!((saved["records"].as_u64(), saved["missing"].as_u64()), (Some(16), Some(8)));
-    assert_eq!(archive.verify(&[]).1["records"], 16);
+    assert_eq!(folder.verify(&[]).1["records"], 16);
 }
 
 #[test]
 fn interrupted_save_neither_loses_nor_repeats_records() {
     let bus = Bus::new(3, 0);
-    let archive = Archive::new(&bus);
-    archive.publish(&bus.published[..3]);
-    assert_eq!(archive.save(&[])["code"], "record.missing", "the height is not complete");
-    let cursors = fs::read(archive.file(".cursors.json")).unwrap();
-    archive.publish(&bus.published[3..4]);
-    assert_eq!(archive.save(&[])["records"], 4);
+    let folder = Folder::new(&bus);
+    folder.publish(&bus.published[..3]);
+    assert_eq!(folder.save(&[])["code"], "record.missing", "the height is not complete");
+    let cursors = fs::read(folder.file(".cursors.json")).unwrap();
+    folder.publish(&bus.published[3..4]);
+    assert_eq!(folder.save(&[])["records"], 4);
     // A crash between the segment and the cursors leaves the old cursors.
-    fs::write(archive.file(".cursors.json"), cursors).unwrap();
-    let expired = archive.with_new_broker(&bus, &bus.published[4..]);
-    archive.publish(&bus.published[4..]);
-    for (archive, flags) in [(expired, &["--accept-gaps"][..]), (archive, &[])] {
-        let saved = archive.save(flags);
-        assert_eq!(archive.verify(&[]).1["result"], "verified: 12 records up to height 3");
+    fs::write(folder.file(".cursors.json"), cursors).unwrap();
+    let expired = folder.with_new_broker(&bus, &bus.published[4..]);
+    folder.publish(&bus.published[4..]);
+    for (folder, flags) in [(expired, &["--accept-gaps"][..]), (folder, &[])] {
+        let saved = folder.save(flags);
+        assert_eq!(folder.verify(&[]).1["result"], "verified: 12 records up to height 3");
         assert_eq!((saved["records"].as_u64(), saved["missing"].as_u64()), (Some(8), Some(0)));
     }
 }
@@ -347,22 +347,22 @@ fn interrupted_save_neither_loses_nor_repeats_records() {
 #[test]
 fn recovered_cursors_cover_an_epoch_change_beyond_the_heads() {
     let bus = Bus::new(1, 1);
-    let archive = Archive::new(&bus);
-    archive.publish(&bus.published[..5]);
-    assert_eq!(archive.save(&[])["records"], 5);
-    fs::write(archive.file(".cursors.json"), "{}").unwrap();
-    archive.publish(&bus.published[5..]);
-    assert_eq!(archive.save(&[])["records"], 4);
-    assert_eq!(archive.verify(&[]).0, 0);
+    let folder = Folder::new(&bus);
+    folder.publish(&bus.published[..5]);
+    assert_eq!(folder.save(&[])["records"], 5);
+    fs::write(folder.file(".cursors.json"), "{}").unwrap();
+    folder.publish(&bus.published[5..]);
+    assert_eq!(folder.save(&[])["records"], 4);
+    assert_eq!(folder.verify(&[]).0, 0);
 }
 
 #[test]
 fn expired_records_stop_the_save_until_the_gap_is_accepted() {
     let bus = Bus::new(3, 0);
-    let archive = Archive::new(&bus);
-    archive.publish(&bus.published[4..]);
-    assert_eq!(archive.save(&[])["code"], "record.missing");
-    let saved = archive.save(&["--accept-gaps"]);
+    let folder = Folder::new(&bus);
+    folder.publish(&bus.published[4..]);
+    assert_eq!(folder.save(&[])["code"], "record.missing");
+    let saved = folder.save(&["--accept-gaps"]);
     assert_eq!((saved["records"].as_u64(), saved["missing"].as_u64()), (Some(8), Some(4)));
-    assert_eq!((archive.verify(&[]).0, archive.verify(&["--part"]).0), (6, 0));
+    assert_eq!((folder.verify(&[]).0, folder.verify(&["--part"]).0), (6, 0));
 }
