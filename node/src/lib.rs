@@ -18,8 +18,6 @@ pub mod produce;
 use std::io::Write as _;
 use std::process::ExitCode;
 
-use clap::Parser as _;
-
 /// The allocator is set here, and not in `main.rs`, so that tests that link this library use it, too.
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
@@ -30,7 +28,7 @@ pub fn run() -> ExitCode {
     cybermesh_keys::install_fast_hasher();
     exit_on_panic();
     cybermesh_service::tls::choose_tls();
-    cli::run(cli::Arguments::parse())
+    cli::run(cli::parse())
 }
 
 /// Makes a panic exit the process at once, so that no half-finished work continues.

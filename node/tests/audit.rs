@@ -142,7 +142,7 @@ async fn verify_names_the_first_wrong_line_or_report() {
 
     cluster.local.kill(0).unwrap();
     assert_answer(cluster.audit("verify"), UNHEALTHY, "node-1 is unreachable");
-    assert_answer(cluster.audit("query"), UNHEALTHY, "node-1 is unreachable");
+    assert_answer(cluster.audit("list"), UNHEALTHY, "node-1 is unreachable");
     let log = cluster.log();
     let lines: Vec<_> = fs::read_to_string(&log).unwrap().lines().map(str::to_owned).collect();
     let files = "verify --home node-1 --validator node-1 --node node-2";
@@ -246,21 +246,17 @@ async fn queries_and_exports_cover_the_chain_and_all_nodes() {
     let login = all.iter().find(|line| line["principal"] == "key:mallory").unwrap();
     let at = login["at"].as_str().unwrap();
 
-    let (exit, found) = cluster.audit("query --principal key:mallory");
+    let (exit, found) = cluster.audit("list --principal key:mallory");
     assert_eq!((exit, found["lines"].as_array().unwrap().len()), (0, 1), "{found}");
     assert!(
         found["lines"][0]["log"] == "node-3" && found["lines"][0]["result"] == "authn.deny.api_key",
         "{found}"
     );
-    assert_answer(cluster.audit(&format!("query --principal key:mallory --since {at}")), 0, "of 1 line");
-    assert_answer(
-        cluster.audit(&format!("query --principal key:mallory --until {at}")),
-        0,
-        "no line matches",
-    );
-    assert_answer(cluster.audit(&format!("query --agent mallory --from {at}")), 0, "of 1 line");
-    assert_eq!(cluster.export(&format!("--agent mallory --from 1h --to {at}")), "");
-    assert_answer(cluster.audit("verify --home node-3 --from 1h"), 0, "no defect");
+    assert_answer(cluster.audit(&format!("list --principal key:mallory --since {at}")), 0, "of 1 line");
+    assert_answer(cluster.audit(&format!("list --principal key:mallory --until {at}")), 0, "no line matches");
+    assert_answer(cluster.audit(&format!("list --agent mallory --since {at}")), 0, "of 1 line");
+    assert_eq!(cluster.export(&format!("--agent mallory --since 1h --until {at}")), "");
+    assert_answer(cluster.audit("verify --home node-3 --since 1h"), 0, "no defect");
     assert_answer(cluster.audit("stats --principal key:mallory"), 0, "\"refused\":\"1\"");
     let over_http = |query: &str| cluster.get(2, &format!("/v1/audit?principal=key:mallory&{query}")).1;
     assert_eq!(over_http(&format!("since={at}"))["lines"][0]["index"], login["index"]);

@@ -142,7 +142,7 @@ fn producer_sends_events_and_nothing_else(cluster: &Cluster) {
     assert_eq!(cluster.ok("event send 1.bin --token-file det.token")["outcome"], "event.applied");
     cluster.denied("event send 2.bin --token-file det.token", "authz.deny.limits");
     for command in
-        ["rule list", "auth list", "authz role list", "gov list", "audit query", "state get ip 203.0.113.7"]
+        ["rule list", "auth list", "authz role list", "gov list", "audit list", "state show ip 203.0.113.7"]
     {
         cluster.denied(&format!("{command} --token-file det.token"), "authz.deny.permission");
     }
@@ -283,7 +283,7 @@ fn mistakes_change_nothing(cluster: &Cluster) {
     ] {
         cluster.exits(exit, &format!("{line} {TWO_KEYS}"));
     }
-    let without_kind = run(cluster.folder.path(), &["audit", "query", "--principal", "firewall"], &[]);
+    let without_kind = run(cluster.folder.path(), &["audit", "list", "--principal", "firewall"], &[]);
     assert_eq!(without_kind.status.code(), Some(2));
     assert!(!cluster.path("new.token").exists());
     assert_eq!(cluster.ok("auth list")["principals"], before);

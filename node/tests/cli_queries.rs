@@ -63,13 +63,13 @@ async fn an_event_is_sent_explained_and_proven_offline() {
         elsewhere["result"], "no rule about ip 203.0.113.7",
         "the rule applies only to the producer's tenant"
     );
-    let score = answer(here, &["state", "get", "ip", "203.0.113.7"]).await;
+    let score = answer(here, &["state", "show", "ip", "203.0.113.7"]).await;
     assert_eq!(
         (&score["tenant"], &score["findings"][0]["event"]),
         (&Value::from("acme"), &Value::from(id.as_str()))
     );
     for tenant in ["another", "*"] {
-        let absent = run(here, &["state", "get", "ip", "203.0.113.7", "--tenant", tenant]).await;
+        let absent = run(here, &["state", "show", "ip", "203.0.113.7", "--tenant", tenant]).await;
         assert_eq!(absent.status.code(), Some(5), "{tenant} has no score");
     }
     let why = answer(here, &["event", "why", "event.bin"]).await;
@@ -102,9 +102,9 @@ async fn exit_codes_distinguish_unreachable_not_found_and_invalid() {
     assert_eq!(code("127.0.0.1:1", chain, &["validators"]).await, 3);
     assert_eq!(code("127.0.0.1:1", chain, &["status"]).await, 3);
     assert_eq!(code(&endpoint.grpc, chain, &["block", "99"]).await, 5);
-    assert_eq!(code(&endpoint.grpc, chain, &["state", "get", "user", "nobody"]).await, 5);
+    assert_eq!(code(&endpoint.grpc, chain, &["state", "show", "user", "nobody"]).await, 5);
     assert_eq!(code(&endpoint.grpc, other, &["validators"]).await, 6);
-    assert_eq!(code(&endpoint.grpc, chain, &["state", "get", "ip", "nonsense"]).await, 2);
+    assert_eq!(code(&endpoint.grpc, chain, &["state", "show", "ip", "nonsense"]).await, 2);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -124,7 +124,7 @@ async fn a_transaction_of_administrators_changes_the_validators() {
     assert_eq!(list["not_proven"], "node-1 claims that the list is complete");
     let validators = answer(here, &["validators"]).await;
     assert_eq!(validators["not_proven"], "node-1 claims that no other validator is quarantined");
-    let epoch = answer(here, &["state", "get", "epoch", "1"]).await;
+    let epoch = answer(here, &["state", "show", "epoch", "1"]).await;
     assert_eq!(epoch["validators"].as_array().unwrap().len(), 5);
 }
 

@@ -166,13 +166,13 @@ fn dead_letters_are_listed_inspected_and_retried() {
     let text = |value: &Value| value.as_str().unwrap().to_owned();
 
     let dead_letter = with("authn.deny.signature");
-    let shown = dev.ask(&["dlq", "inspect", &text(&dead_letter["name"])]);
+    let shown = dev.ask(&["dlq", "show", &text(&dead_letter["name"])]);
     assert_eq!(shown["current_outcome"], "the event is in no block");
     assert_eq!(dev.ask(&["event", "why", &text(&dead_letter["event"])])["code"], "authn.deny.signature");
     // The same event is accepted with a valid signature.
     std::fs::write(dev.path("valid.bin"), valid).unwrap();
     assert_eq!(dev.ask(&["event", "send", "valid.bin"])["outcome"], "event.applied");
-    let shown = dev.ask(&["dlq", "inspect", &text(&dead_letter["name"])]);
+    let shown = dev.ask(&["dlq", "show", &text(&dead_letter["name"])]);
     assert!(text(&shown["current_outcome"]).starts_with("event.applied"), "{shown}");
 
     let listed = dev.ask(&["dlq", "list", "--code", "authn.deny.signature"]);
@@ -190,7 +190,7 @@ fn dead_letters_are_listed_inspected_and_retried() {
 
     // A rejected event has used its sequence number. A redrive succeeds only after the cause is removed.
     dev.ask(&["keys", "new", "ops.key", "--role", "service", "--open-keys"]);
-    dev.govern(&["gov", "propose", "register-key", "ops.key.pub", "--tenant", "acme", "--subject", "ops"]);
+    dev.govern(&["gov", "propose", "register-key", "ops.key.pub", "--tenant", "acme", "--owner", "ops"]);
     analyst_redrives_after_the_cause_is_removed(&dev, &text(&with("event.dated_ahead")["name"]));
 
     // Every query now reports the redrive as the event's outcome.
@@ -202,7 +202,7 @@ fn dead_letters_are_listed_inspected_and_retried() {
         "{why}"
     );
     assert!(text(&why["result"]).starts_with(&format!("event {event} ended")), "{why}");
-    let shown = dev.ask(&["dlq", "inspect", &text(&with("event.dated_ahead")["name"])]);
+    let shown = dev.ask(&["dlq", "show", &text(&with("event.dated_ahead")["name"])]);
     assert!(text(&shown["current_outcome"]).starts_with("redrive.applied"), "{shown}");
     let answer = dev.get(&format!("/v1/events/{event}"));
     assert_eq!(
@@ -260,7 +260,7 @@ fn event_in_a_closed_gap_is_redriven(dev: &Dev, sender: &Sender, producer: &mut 
     // The window moves past a chunk at once if half of its sequence numbers are used. Number 1 stays unused.
     for seqs in [2..=CHUNK_SEQS / 2 + 1, SPAN + 1..=SPAN + 1] {
         seqs.clone().for_each(|seq| send(seq, "198.51.100.3"));
-        dev.until(&["state", "get", "stream", &stream], |answer| answer["highest_seq"] == *seqs.end());
+        dev.until(&["state", "show", "stream", &stream], |answer| answer["highest_seq"] == *seqs.end());
     }
     send(1, "198.51.100.4");
     send(2, "198.51.100.5");
@@ -310,7 +310,7 @@ fn running_node_passes_doctor_and_exports_all_dashboard_metrics() {
         ["home", "peer node-2"].into_iter().all(|check| state(&doctor_output, check).unwrap() == "ok"),
         "{doctor_output}"
     );
-    let bundle = dev.ask(&[&["debug", "bundle", "--to", "-"][..], &node].concat());
+    let bundle = dev.ask(&[&["debug", "bundle", "--out", "-"][..], &node].concat());
     let metrics = bundle["metrics"].as_array().unwrap();
     let measured = |name: &str| metrics.iter().any(|line| line.as_str().unwrap().starts_with(name));
     assert!(measured("cybermesh_stores_memory_bytes{what=\"new_state\"}"), "{metrics:?}");

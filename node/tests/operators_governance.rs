@@ -44,7 +44,7 @@ fn two_of_three_signatures_are_valid_in_any_order() {
         "det-9.key.pub",
         "--tenant",
         "acme",
-        "--subject",
+        "--owner",
         "det-9",
         "--type",
         "Anomaly.*",
@@ -97,8 +97,8 @@ fn a_proposal_that_breaks_a_rule_is_not_written() {
     workspace.json(&["keys", "new", "det-9.key", "--open-keys"]);
     workspace.json(&["keys", "new", "ops.key", "--role", "service", "--open-keys"]);
     for (change, named) in [
-        ("register-key det-9.key.pub --tenant acme --subject det-9", "at least one --type"),
-        ("register-key ops.key.pub --tenant acme --subject ops --ed25519-only", "--ed25519-only"),
+        ("register-key det-9.key.pub --tenant acme --owner det-9", "at least one --type"),
+        ("register-key ops.key.pub --tenant acme --owner ops --ed25519-only", "--ed25519-only"),
         ("amend-key det-9.key.pub", "at least one --type"),
         (&format!("amend-key {}", "ab".repeat(32)), "at least one --type"),
         ("amend-key det-9.key.pub --type anomaly", "--type anomaly"),

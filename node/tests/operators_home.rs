@@ -319,7 +319,7 @@ fn doctor_warns_if_clients_get_a_role_by_their_address_and_init_gives_them_none(
 #[test]
 fn debug_bundle_contains_settings_and_no_key() {
     let workspace = Workspace::new();
-    let output = workspace.run(&["debug", "bundle", "--home", "cluster/node-1", "--to", "-"], &[]);
+    let output = workspace.run(&["debug", "bundle", "--home", "cluster/node-1", "--out", "-"], &[]);
     let text = String::from_utf8(output.stdout).unwrap();
     let bundle: Value = serde_json::from_str(&text).unwrap();
     assert_eq!(bundle["settings"]["chain.genesis"]["value"], workspace.genesis());

@@ -150,7 +150,7 @@ async fn commands_ask_the_next_node_for_pruned_data() {
         &["event", "why", &id],
         &["receipt", &id, "--out", "event.cmr"],
         &["block", "1"],
-        &["state", "get", "parameters", "--at-height", "1"],
+        &["state", "show", "parameters", "--at-height", "1"],
     ];
     for command in commands {
         let (exit, answer) = cli(folder.path(), command);
@@ -176,7 +176,7 @@ fn each_decision_names_the_previous_decision_with_records() {
     }
 }
 
-/// A folder of saved records with a broker. Each height of a [`Bus`] has four records, and the commits record is the first.
+/// A folder and its broker. Each height of a [`Bus`] has four records, and the commits record is the first.
 struct Folder {
     home: TempDir,
     chain: String,
@@ -282,7 +282,7 @@ fn forged_early_and_repeated_records_stay_out_of_the_folder() {
     let bus = Bus::new(2, 0);
     let (first, second) = bus.published.split_at(4);
     let forged = [TopicRecord { value: vec![1, 2, 3], ..first[1].clone() }];
-    for flags in [&[][..], &["--accept-gaps"]] {
+    for flags in [&[][..], &["--accept-gap"]] {
         let folder = Folder::new(&bus);
         folder.publish(&[&forged[..], second, first, first, second].concat());
         assert_eq!(folder.save(flags)["records"], 8);
@@ -309,7 +309,7 @@ fn accepted_gap_ends_at_the_lowest_record_that_the_brokers_have() {
     let folder = Folder::new(&bus);
     // The gap is longer than a segment, and an early copy of the last height precedes its end.
     folder.publish(&[&bus.published[20..], &bus.published[12..]].concat());
-    let saved = folder.save(&["--accept-gaps"]);
+    let saved = folder.save(&["--accept-gap"]);
     assert_eq!((saved["records"].as_u64(), saved["missing"].as_u64()), (Some(12), Some(12)));
     assert_eq!(folder.verify(&["--part"]).0, 0);
 }
@@ -319,7 +319,7 @@ fn replay_of_a_deleted_record_does_not_widen_an_accepted_gap() {
     let bus = Bus::new(6, 0);
     let folder = Folder::new(&bus);
     folder.publish(&[&bus.published[12..20], &bus.published[4..8], &bus.published[20..]].concat());
-    let saved = folder.save(&["--accept-gaps"]);
+    let saved = folder.save(&["--accept-gap"]);
     assert_eq!((saved["records"].as_u64(), saved["missing"].as_u64()), (Some(16), Some(8)));
     assert_eq!(folder.verify(&[]).1["records"], 16);
 }
@@ -337,7 +337,7 @@ fn interrupted_save_neither_loses_nor_repeats_records() {
     fs::write(folder.file(".cursors.json"), cursors).unwrap();
     let expired = folder.with_new_broker(&bus, &bus.published[4..]);
     folder.publish(&bus.published[4..]);
-    for (folder, flags) in [(expired, &["--accept-gaps"][..]), (folder, &[])] {
+    for (folder, flags) in [(expired, &["--accept-gap"][..]), (folder, &[])] {
         let saved = folder.save(flags);
         assert_eq!(folder.verify(&[]).1["result"], "verified: 12 records up to height 3");
         assert_eq!((saved["records"].as_u64(), saved["missing"].as_u64()), (Some(8), Some(0)));
@@ -362,7 +362,7 @@ fn expired_records_stop_the_save_until_the_gap_is_accepted() {
     let folder = Folder::new(&bus);
     folder.publish(&bus.published[4..]);
     assert_eq!(folder.save(&[])["code"], "record.missing");
-    let saved = folder.save(&["--accept-gaps"]);
+    let saved = folder.save(&["--accept-gap"]);
     assert_eq!((saved["records"].as_u64(), saved["missing"].as_u64()), (Some(8), Some(4)));
     assert_eq!((folder.verify(&[]).0, folder.verify(&["--part"]).0), (6, 0));
 }

@@ -29,7 +29,7 @@ pub(super) struct Block {
     height: u64,
     /// Number of items to list, at most 100.
     #[arg(long, default_value_t = 20)]
-    items: u32,
+    limit: u32,
     /// Position of the first item to list.
     #[arg(long, default_value_t = 0)]
     from: u32,
@@ -234,7 +234,7 @@ pub(super) fn validators(nodes: &NodeArgs) -> Result<Answer, Failure> {
 pub(super) fn block(arguments: &Block) -> Result<Answer, Failure> {
     let cluster = arguments.nodes.find()?;
     block_on(cluster.query(async |mut client| {
-        let found = client.block(arguments.height, arguments.from, arguments.items.min(100)).await?;
+        let found = client.block(arguments.height, arguments.from, arguments.limit.min(100)).await?;
         let decision = &found.decision;
         let count = decision.tx.size;
         let answer =

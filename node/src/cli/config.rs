@@ -18,7 +18,6 @@ pub(super) enum Command {
     /// Show every setting, its value and where it comes from.
     Show(HomeFlags),
     /// Validate the settings, genesis and keys as a starting node does, and print a summary.
-    #[command(visible_alias = "validate")]
     Check(HomeFlags),
     /// Print a config.toml with every setting, its meaning and its default.
     Example,

@@ -27,11 +27,11 @@ pub(super) struct Bundle {
     home: NodeHome,
     /// Output file; `-` is standard output.
     #[arg(long, default_value = "cybermesh-debug.json")]
-    to: PathBuf,
+    out: PathBuf,
 }
 
 pub(super) fn run(command: &Command) -> Result<Answer, Failure> {
-    let Command::Bundle(Bundle { home, to }) = command;
+    let Command::Bundle(Bundle { home, out }) = command;
     let home = home.folder()?;
     // The bundle is useful even if the settings do not load: the checks then report the reason.
     let admin = Config::load(&home.join("config.toml"), &[]).ok().map(|config| config.admin.listen);
@@ -49,10 +49,10 @@ pub(super) fn run(command: &Command) -> Result<Answer, Failure> {
         "status": admin.and_then(|admin| health::readiness(admin).ok()),
         "metrics": metrics.lines().filter(|line| !line.starts_with('#')).collect::<Vec<_>>(),
     });
-    files::create(to, format!("{bundle:#}\n").as_bytes())?;
-    if to.as_os_str() == "-" {
+    files::create(out, format!("{bundle:#}\n").as_bytes())?;
+    if out.as_os_str() == "-" {
         return Ok(Answer::empty());
     }
-    Ok(Answer::new(format!("wrote {}", to.display()))
+    Ok(Answer::new(format!("wrote {}", out.display()))
         .field("contains", "names and addresses, but no keys or events"))
 }

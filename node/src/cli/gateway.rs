@@ -58,7 +58,7 @@ struct Check {
     #[arg(long, value_name = "FILE")]
     config: PathBuf,
     /// Topic, Redis stream or HTTP path of the record, required if the configuration has several sources.
-    #[arg(long, alias = "topic", value_name = "NAME")]
+    #[arg(long, value_name = "NAME")]
     source: Option<String>,
 }
 

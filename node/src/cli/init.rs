@@ -22,7 +22,7 @@ use super::passphrase::{PassphraseFile, new_protection};
 #[derive(Args)]
 pub(super) struct Init {
     /// Output folder, which must be empty or not exist.
-    #[arg(long, alias = "out")]
+    #[arg(long)]
     dir: PathBuf,
     /// Number of validators. Without --address, all validators run on this machine.
     #[arg(long, default_value_t = 4, conflicts_with = "join")]

@@ -18,6 +18,7 @@ mod forward;
 mod gateway;
 mod gov;
 mod health;
+mod help;
 mod init;
 mod keys;
 mod man;
@@ -40,7 +41,7 @@ mod verify;
 
 use std::process::ExitCode;
 
-use clap::{CommandFactory as _, Parser, Subcommand};
+use clap::{FromArgMatches as _, Parser, Subcommand};
 use cybermesh_service::files;
 
 use output::Format;
@@ -61,7 +62,7 @@ enum Command {
     /// Create keys and TLS certificates. `gov propose` registers, renews and revokes keys.
     #[command(subcommand)]
     Keys(keys::Command),
-    /// Sign, send, verify and inspect events.
+    /// Sign, send, verify and show events.
     #[command(subcommand)]
     Event(event::Command),
     /// Verify proofs offline against a trusted genesis hash.
@@ -91,7 +92,7 @@ enum Command {
     Health(health::Health),
     /// Diagnose a local node, and suggest a remedy for each problem.
     Doctor(doctor::Doctor),
-    /// Query, export and verify the audit logs of the chain and of the nodes.
+    /// List, export and verify the audit logs of the chain and of the nodes.
     #[command(subcommand)]
     Audit(audit::Command),
     /// Collect diagnostics for a support request.
@@ -133,7 +134,7 @@ enum Command {
     /// Create, lift, list and explain rules.
     #[command(subcommand)]
     Rule(rules::Command),
-    /// List, inspect, retry and purge dead letters.
+    /// List, show, retry and purge dead letters.
     #[command(subcommand)]
     Dlq(Box<dlq::Command>),
     /// Save the records of `control.*` to files.
@@ -157,6 +158,11 @@ enum Command {
         /// The shell to generate the script for.
         shell: clap_complete::Shell,
     },
+}
+
+/// Parses the command line. A usage error or `--help` ends the process.
+pub(crate) fn parse() -> Arguments {
+    Arguments::from_arg_matches(&help::program().get_matches()).unwrap_or_else(|error| error.exit())
 }
 
 /// Runs one command, prints its result and returns the exit code.
@@ -195,11 +201,11 @@ pub(crate) fn run(arguments: Arguments) -> ExitCode {
         Command::Gateway(arguments) => gateway::run(&arguments),
         Command::Signer(arguments) => signer::run(&arguments),
         Command::Bench(arguments) => bench::run(&arguments),
-        Command::Man(arguments) => man::run(&arguments, Arguments::command()),
+        Command::Man(arguments) => man::run(&arguments, help::program()),
         Command::Completions { shell } => {
             // The generator panics when a write fails, so it writes into memory.
             let mut script = Vec::new();
-            clap_complete::generate(shell, &mut Arguments::command(), "cybermesh", &mut script);
+            clap_complete::generate(shell, &mut help::program(), "cybermesh", &mut script);
             files::create("-".as_ref(), &script).map(|()| output::Answer::empty())
         }
     };

@@ -1,4 +1,4 @@
-//! `cybermesh state get`: verifies and prints one row of the state.
+//! `cybermesh state show`: verifies and prints one row of the state.
 
 use clap::{Args, Subcommand};
 use cybermesh_client::{Client, ProvenRow};
@@ -22,11 +22,11 @@ pub(super) enum Command {
     /// KIND and VALUE are a subject as events name it (`ip 10.0.0.5`, `host evil.example`, `user mallory`), `key KID`,
     /// `conduct KID`, `stream KID/N`, `epoch N`, or `parameters`. KID is the id of a key, all 64 hex digits: `keys show FILE`
     /// and `event why EVENT` print it.
-    Get(Get),
+    Show(Show),
 }
 
 #[derive(Args)]
-pub(super) struct Get {
+pub(super) struct Show {
     /// Kind of the row, such as `ip` or `key`.
     kind: String,
     /// Value that identifies the row, such as an address or a KID.
@@ -47,23 +47,26 @@ pub(super) struct Get {
 }
 
 pub(super) fn run(command: &Command) -> Result<Answer, Failure> {
-    let Command::Get(get) = command;
+    let Command::Show(arguments) = command;
     let unknown = || {
-        let what = format!("invalid row name: {} {}", get.kind, get.value);
-        Failure::usage(what, "see `cybermesh state get --help`")
+        let what = format!("invalid row name: {} {}", arguments.kind, arguments.value);
+        Failure::usage(what, "see `cybermesh state show --help`")
     };
-    let wanted = RowName::parse(&get.kind, &get.value, get.tenant.as_deref()).ok_or_else(unknown)?;
-    let cluster = get.nodes.find()?;
-    let name = format!("{} {}", get.kind, get.value);
+    let wanted =
+        RowName::parse(&arguments.kind, &arguments.value, arguments.tenant.as_deref()).ok_or_else(unknown)?;
+    let cluster = arguments.nodes.find()?;
+    let name = format!("{} {}", arguments.kind, arguments.value);
     let (proven_row, answer) = block_on(cluster.query(async |mut client| {
         let answer = Answer::new(name.trim_end());
         match &wanted {
-            RowName::Subject(scope, subject) => read_score(&mut client, get, scope, subject, answer).await,
-            _ => Ok((client.row(wanted.key(), get.at_height).await?, answer)),
+            RowName::Subject(scope, subject) => {
+                read_score(&mut client, arguments, scope, subject, answer).await
+            }
+            _ => Ok((client.row(wanted.key(), arguments.at_height).await?, answer)),
         }
     }))?;
     let proven = as_of(&proven_row.decision);
-    if get.raw {
+    if arguments.raw {
         let proof = &proven_row.proof;
         let value = proof.value.as_ref().map_or_else(|| "none".into(), |value| hex::encode(value.as_slice()));
         return Ok(Answer::new(format!("the row of {}", name.trim_end()))
@@ -85,15 +88,15 @@ pub(super) fn run(command: &Command) -> Result<Answer, Failure> {
 /// Reads the row of the score that the command shows, and adds the present scores to `answer`.
 async fn read_score(
     client: &mut Client,
-    get: &Get,
+    arguments: &Show,
     scope: &str,
     subject: &Subject,
     answer: Answer,
 ) -> Result<(ProvenRow, Answer), Failure> {
     // The height comes first, so that the scores and the row belong to one state.
-    let height = parameters(client, get.at_height).await?.0.height.get();
-    let mut scores = scores(client, subject, get.tenant.as_deref(), height).await?;
-    if get.tenant.is_some() {
+    let height = parameters(client, arguments.at_height).await?.0.height.get();
+    let mut scores = scores(client, subject, arguments.tenant.as_deref(), height).await?;
+    if arguments.tenant.is_some() {
         scores.retain(|score| score.scope == scope);
     }
     scores.sort_by_key(|score| !score.exists());

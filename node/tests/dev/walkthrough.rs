@@ -138,7 +138,7 @@ fn false_positive_lowers_score(dev: &Dev) {
     assert_eq!(judged.unwrap()["verdict"], "false_positive", "{state}");
 
     let height = rule["proven"].as_str().unwrap().split([' ', ',']).nth(1).unwrap();
-    let get = format!("state get ip {SUBJECT} --at-height {height}");
+    let get = format!("state show ip {SUBJECT} --at-height {height}");
     dev.expect(&format!("{get} --tenant acme"), "score", rule["score"].as_str().unwrap());
     let both = dev.line(&get);
     let mut tenants = [&both["tenant"], &both["other_scores"][0]["other_tenant"]].map(Value::as_str);

@@ -41,7 +41,7 @@ def is_valid_strict(key: bytes, message: bytes, signature: bytes) -> bool:
     a, r, _, _ = read
     if _is_neutral(_times_cofactor(a)) or _is_neutral(_times_cofactor(r)):
         return False
-    # The library checks the same equation much faster, and saved records have a quorum of signatures for each height.
+    # The library checks the same equation much faster, and each saved height has a quorum of signatures.
     try:
         Ed25519PublicKey.from_public_bytes(key).verify(signature, message)
     except InvalidSignature:

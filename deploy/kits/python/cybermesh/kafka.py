@@ -28,7 +28,7 @@ LATE_S = 5
 
 def highest_of_cluster(kid: bytes, stream: int) -> int:
     """Returns a stream's highest sequence number in the cluster, as the `cybermesh` program proves it."""
-    asked = ["cybermesh", "--output", "json", "state", "get", "stream", f"{kid.hex()}/{stream}"]
+    asked = ["cybermesh", "--output", "json", "state", "show", "stream", f"{kid.hex()}/{stream}"]
     answer = subprocess.run(asked, capture_output=True, text=True, check=False)
     if answer.returncode not in (0, 5):  # Exit code 5 means that the stream is unknown.
         raise OSError(f"cannot read the stream's highest sequence number from any node: {answer.stderr.strip()}")

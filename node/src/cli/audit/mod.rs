@@ -23,7 +23,7 @@ use sources::Selection;
 #[derive(Subcommand)]
 pub(super) enum Command {
     /// Show the newest logins, decisions and changes.
-    Query(Query),
+    List(List),
     /// Write the logs as JSON, CSV or OCSF.
     Export(export::Export),
     /// Check that no line of a node's log was changed, removed or cut off.
@@ -36,30 +36,30 @@ pub(super) enum Command {
 }
 
 #[derive(Args)]
-pub(super) struct Query {
+pub(super) struct List {
     /// Number of lines to show, with the newest line last.
     #[arg(long, default_value_t = 20)]
-    newest: usize,
+    limit: usize,
     #[command(flatten)]
     selection: Selection,
 }
 
 pub(super) fn run(command: &Command) -> Result<Answer, Failure> {
     match command {
-        Command::Query(arguments) => query(arguments),
+        Command::List(arguments) => list(arguments),
         Command::Export(arguments) => export::run(arguments),
         Command::Verify(arguments) => verify::run(arguments),
         Command::Stats(selection) => stats(selection),
     }
 }
 
-fn query(arguments: &Query) -> Result<Answer, Failure> {
+fn list(arguments: &List) -> Result<Answer, Failure> {
     let mut newest = BTreeMap::new();
     let mut matches = 0_u64;
     let notes = arguments.selection.read(|log, record| {
         matches += 1;
         newest.insert((record.at.clone(), matches), (log.to_owned(), record));
-        if newest.len() > arguments.newest {
+        if newest.len() > arguments.limit {
             newest.pop_first();
         }
         Ok(())

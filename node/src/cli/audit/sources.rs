@@ -42,11 +42,11 @@ pub(in crate::cli) struct Selection {
     /// Only the lines of the client with the API key of this name. Short for --principal key:NAME.
     #[arg(long, value_name = "NAME", value_parser = parse_key_name, conflicts_with = "principal")]
     agent: Option<String>,
-    /// Only the lines from this time on: 2026-11-21T12:00:00Z, or an age such as 2h. Also --from.
-    #[arg(long, alias = "from", value_name = "TIME", value_parser = parse_time)]
+    /// Only the lines from this time on: 2026-11-21T12:00:00Z, or an age such as 2h.
+    #[arg(long, value_name = "TIME", value_parser = parse_time)]
     since: Option<u64>,
-    /// Only the lines before this time. Also --to.
-    #[arg(long, alias = "to", value_name = "TIME", value_parser = parse_time)]
+    /// Only the lines before this time.
+    #[arg(long, value_name = "TIME", value_parser = parse_time)]
     until: Option<u64>,
     /// Read only the files in this home, such as net/node-1. The node need not run.
     #[arg(long)]

@@ -20,8 +20,8 @@ use crate::cli::output::{Answer, plural};
 #[derive(Args)]
 pub(in crate::cli) struct Verify {
     /// Ignore the reports and deleted files from before this time, after a rotation or an explained loss of a log:
-    /// 2026-11-21T12:00:00Z, or an age such as 2h. Also --from.
-    #[arg(long, alias = "from", value_name = "TIME", value_parser = parse_time)]
+    /// 2026-11-21T12:00:00Z, or an age such as 2h.
+    #[arg(long, value_name = "TIME", value_parser = parse_time)]
     since: Option<u64>,
     /// Check only the files in this home, such as net/node-1. The node need not run. Without --validator, the command
     /// asks no node, and cannot detect a cut or rewritten log.

@@ -1,7 +1,7 @@
-//! `cybermesh dlq`: lists, inspects, retries and purges dead letters.
+//! `cybermesh dlq`: lists, shows, retries and purges dead letters.
 //!
 //! A dead letter is a record that was refused before it reached a block, or an event that a block rejected.
-//! The commands read dead letters from Kafka without proof; [`inspect`] asks a node for the proven outcome. A
+//! The commands read dead letters from Kafka without proof; [`show`] asks a node for the proven outcome. A
 //! retry writes a refused record to its topic again. A rejected event has used its sequence number and needs
 //! a signed [`redrive`] instead.
 
@@ -9,9 +9,9 @@
 #![deny(clippy::arithmetic_side_effects, clippy::indexing_slicing)]
 
 mod entry;
-mod inspect;
 mod redrive;
 mod retry;
+mod show;
 
 use std::collections::BTreeMap;
 
@@ -23,7 +23,7 @@ use cybermesh_service::process::block_on;
 use cybermesh_service::time::{now_ms, utc_from_ms};
 
 pub(super) use entry::find_by_event;
-pub(super) use inspect::describe;
+pub(super) use show::describe;
 
 use super::nodes::{BrokerArgs, NodeArgs};
 use super::output::{Answer, plural};
@@ -36,7 +36,7 @@ pub(super) enum Command {
     /// List dead letters, newest first, with the current outcome of their events.
     List(List),
     /// Show one dead letter and the current outcome of its event.
-    Inspect(inspect::Inspect),
+    Show(show::Show),
     /// Retry dead letters.
     ///
     /// A record that never reached a block is written to its topic again. An event that a block rejected
@@ -82,7 +82,7 @@ pub(super) fn run(command: &Command) -> Result<Answer, Failure> {
     match command {
         Command::Stats(arguments) => stats(arguments),
         Command::List(arguments) => list(arguments),
-        Command::Inspect(arguments) => inspect::inspect(arguments),
+        Command::Show(arguments) => show::show(arguments),
         Command::Retry(arguments) => retry::retry(arguments),
         Command::Purge(arguments) => purge_old(arguments),
     }

@@ -20,7 +20,7 @@ use futures::{StreamExt as _, stream};
 
 use super::entry::{Filter, outcomes};
 use super::redrive::Candidate;
-use super::{inspect, redrive};
+use super::{redrive, show};
 use crate::cli::nodes::NodeArgs;
 use crate::cli::output::Answer;
 use crate::cli::passphrase::PassphraseFile;
@@ -82,7 +82,7 @@ pub(super) fn retry(arguments: &Retry) -> Result<Answer, Failure> {
         })?;
     }
     for name in &arguments.dead_letters {
-        retries.take(inspect::read_by_name(name, &filter.brokers, &cluster)?);
+        retries.take(show::read_by_name(name, &filter.brokers, &cluster)?);
     }
     let written = retries.written()?;
     let rejected = std::mem::take(&mut retries.rejected);

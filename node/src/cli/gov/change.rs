@@ -31,7 +31,7 @@ pub(in crate::cli) struct RegisterKey {
     tenant: String,
     /// Name of the key's owner, such as det-1.
     #[arg(long)]
-    subject: String,
+    owner: String,
     #[command(flatten)]
     terms: KeyTerms,
 }
@@ -133,7 +133,7 @@ impl Change for RegisterKey {
             role: role.into(),
             bundle: encode_canonical(&public.bundle()?),
             tenant: self.tenant.clone(),
-            subject: self.subject.clone(),
+            subject: self.owner.clone(),
             types: self.terms.types(),
             ed25519_only: self.terms.ed25519_only,
             standing_bp: self.terms.standing_bp,

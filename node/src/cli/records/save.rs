@@ -48,7 +48,7 @@ pub(in crate::cli) struct Save {
     dir: PathBuf,
     /// Continue behind records that the brokers no longer have. The folder then lacks these records for good.
     #[arg(long)]
-    accept_gaps: bool,
+    accept_gap: bool,
     /// Maximum number of heights in one file. Saving and verifying need about 200 bytes of memory for each.
     #[arg(long, default_value_t = 100_000, value_parser = clap::value_parser!(u64).range(1..))]
     heights_per_file: u64,
@@ -342,10 +342,10 @@ impl Saver<'_> {
         if saved >= seq {
             return Ok(());
         }
-        if !self.arguments.accept_gaps {
+        if !self.arguments.accept_gap {
             let what = format!("the brokers lack records of {}", name(self.verifier.topics(), partition));
             let note = format!("numbers {} to {seq} are missing", saved.saturating_add(1));
-            let remedy = "run the command again; if the brokers have deleted the records, add --accept-gaps";
+            let remedy = "run the command again; if the brokers have deleted the records, add --accept-gap";
             return Err(Failure::refused(what, Refusal::new(Code::RecordMissing, note)).with_remedy(remedy));
         }
         self.missing = self.missing.saturating_add(seq.saturating_sub(saved));

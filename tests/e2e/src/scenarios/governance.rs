@@ -53,18 +53,7 @@ async fn keys(cluster: &mut TestCluster) -> Result<Vec<String>, TestError> {
     let next_file = public(cluster, "next");
     govern(
         cluster,
-        &[
-            "gov",
-            "propose",
-            "register-key",
-            &first_file,
-            "--tenant",
-            TENANT,
-            "--subject",
-            "new",
-            "--type",
-            "*",
-        ],
+        &["gov", "propose", "register-key", &first_file, "--tenant", TENANT, "--owner", "new", "--type", "*"],
     )
     .await?;
     expect_applied(send_event(cluster, &mut first).await?, "registered")?;
@@ -93,7 +82,7 @@ async fn validators(cluster: &mut TestCluster) -> Result<Vec<String>, TestError>
     let file = public(cluster, "witness");
     govern(
         cluster,
-        &["gov", "propose", "register-key", &file, "--tenant", TENANT, "--subject", "witness", "--type", "*"],
+        &["gov", "propose", "register-key", &file, "--tenant", TENANT, "--owner", "witness", "--type", "*"],
     )
     .await?;
     let mut seen = vec![expect_applied(send_event(cluster, &mut producer).await?, "registered")?];

@@ -73,7 +73,7 @@ async fn replace_all(cluster: &mut TestCluster) -> Result<String, TestError> {
     let refused = save(cluster, &[]).await;
     let names_gap = refused.as_ref().is_err_and(|error| error.to_string().contains("are missing"));
     ensure(names_gap, || format!("the saved records hide the gap: {refused:?}"))?;
-    Ok(format!("skipped to height {height}; {}", save(cluster, &["--accept-gaps"]).await?))
+    Ok(format!("skipped to height {height}; {}", save(cluster, &["--accept-gap"]).await?))
 }
 
 /// Returns the largest value of a metric among all nodes.

@@ -1,4 +1,4 @@
-//! `cybermesh dlq inspect`: shows one dead letter and the proven outcome of its event.
+//! `cybermesh dlq show`: shows one dead letter and the proven outcome of its event.
 
 use std::path::PathBuf;
 
@@ -15,7 +15,7 @@ use crate::cli::nodes::{BrokerArgs, NodeArgs};
 use crate::cli::output::Answer;
 
 #[derive(Args)]
-pub(in crate::cli) struct Inspect {
+pub(in crate::cli) struct Show {
     /// Name of the dead letter, as `dlq list` prints it: topic/partition@offset.
     dead_letter: String,
     /// Write the original bytes to this file.
@@ -27,7 +27,7 @@ pub(in crate::cli) struct Inspect {
     nodes: NodeArgs,
 }
 
-pub(super) fn inspect(arguments: &Inspect) -> Result<Answer, Failure> {
+pub(super) fn show(arguments: &Show) -> Result<Answer, Failure> {
     let cluster = arguments.nodes.find()?;
     let entry = read_by_name(&arguments.dead_letter, &arguments.brokers, &cluster)?;
     let answer = describe(

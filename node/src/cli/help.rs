@@ -1,0 +1,98 @@
+//! Lays out `--help`: titled groups of commands, an example for each command, and headings for connection options.
+
+use clap::{Command, CommandFactory as _};
+
+use super::Arguments;
+
+/// The titled groups. Each top-level command is in one group.
+const GROUPS: &[(&str, &[&str])] = &[
+    ("Try and watch", &["dev", "status", "console"]),
+    ("Events, rules and proofs", &["event", "rule", "state", "block", "receipt", "verify", "records"]),
+    ("Connect other systems", &["gateway", "signer", "forward", "dlq"]),
+    ("Run a node", &["start", "health", "doctor", "config", "snapshot", "debug"]),
+    ("Run a cluster", &["init", "validators", "peers", "recover", "bench", "init-volumes", "hello"]),
+    ("Keys, governance and access", &["keys", "gov", "auth", "authz", "audit"]),
+    ("Reference", &["man", "completions"]),
+];
+
+/// The structs of connection options, each with its heading.
+const CONNECTIONS: &[(&str, &str)] =
+    &[("NodeArgs", "Connection to nodes"), ("BrokerArgs", "Connection to Kafka")];
+
+/// One command line for each command. A command shows the first line that begins with its name.
+const EXAMPLES: &str = include_str!("examples.txt");
+
+/// Returns the command tree with its complete help.
+pub(super) fn program() -> Command {
+    let program = Arguments::command().mut_subcommands(|command| describe(command, "cybermesh"));
+    let style = *program.get_styles().get_header();
+    let mut template = String::from("{about}\n\n{usage-heading} {usage}\n");
+    for (title, names) in GROUPS {
+        template.push_str(&format!("\n{style}{title}:{style:#}\n"));
+        for command in names.iter().filter_map(|name| program.find_subcommand(name)) {
+            let about = command.get_about().map(ToString::to_string).unwrap_or_default();
+            template.push_str(&format!("  {:<14}{about}\n", command.get_name()));
+        }
+    }
+    program.help_template(format!("{template}\n{style}Options:{style:#}\n{{options}}"))
+}
+
+/// Adds the example and the headings to a command and to its subcommands.
+fn describe(mut command: Command, parent: &str) -> Command {
+    let name = format!("{parent} {}", command.get_name());
+    for (group_id, heading) in CONNECTIONS {
+        let groups = command.get_groups().filter(|group| group.get_id() == *group_id);
+        let members: Vec<_> = groups.flat_map(|group| group.get_args()).cloned().collect();
+        command = command
+            .mut_args(|arg| if members.contains(arg.get_id()) { arg.help_heading(*heading) } else { arg });
+    }
+    if let Some(example) = example(&name) {
+        let style = *command.get_styles().get_header();
+        command = command.after_help(format!("{style}Example:{style:#}\n  {example}"));
+    }
+    command.mut_subcommands(|below| describe(below, &name))
+}
+
+fn example(name: &str) -> Option<&'static str> {
+    EXAMPLES.lines().find(|line| format!("{line} ").starts_with(&format!("{name} ")))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn assert_examples_parse(parent: &Command, parent_name: &str) {
+        for command in parent.get_subcommands() {
+            let name = format!("{parent_name} {}", command.get_name());
+            let line = example(&name).unwrap_or_else(|| panic!("`{name}` has no example"));
+            assert!(command.get_after_help().unwrap().to_string().contains(line));
+            let parsed = program().try_get_matches_from(line.split(' '));
+            assert!(parsed.is_ok(), "{line}: {parsed:?}");
+            assert_examples_parse(command, &name);
+        }
+    }
+
+    #[test]
+    fn each_command_has_an_example_that_parses() {
+        assert_examples_parse(&program(), "cybermesh");
+    }
+
+    #[test]
+    fn each_command_is_in_one_group() {
+        let program = program();
+        let mut commands: Vec<_> = program.get_subcommands().map(Command::get_name).collect();
+        let mut grouped: Vec<_> = GROUPS.iter().flat_map(|(_, names)| names.iter().copied()).collect();
+        commands.sort_unstable();
+        grouped.sort_unstable();
+        assert_eq!(grouped, commands);
+    }
+
+    #[test]
+    fn connection_options_stand_under_their_own_headings() {
+        let help =
+            program().try_get_matches_from(["cybermesh", "dlq", "list", "-h"]).unwrap_err().to_string();
+        let (own, connections) = help.split_once("Connection to").unwrap();
+        assert!(own.contains("--limit") && !own.contains("--node") && !own.contains("--broker"), "{help}");
+        assert!(connections.contains("--node") && connections.contains("--broker"), "{help}");
+    }
+}
