@@ -39,6 +39,8 @@ const REGRESSION_SEEDS: &[(&str, u64)] = &[
     ("pruned-reconfigure", 7),
     // A snapshot makes an own batch too old, and pruning deletes it. The client has to submit its item again.
     ("pruned-reconfigure", 414),
+    // A removed validator loses its disk, and the others have pruned the blocks that would tell it of its removal.
+    ("pruned-reconfigure", 205),
     // A disk fills between the arrival of a block and its write, so the vote leaves 30 s later.
     ("disk-full", 472),
     // A node restarts in the epoch before that of its newest batch, with its clock set back.

@@ -210,6 +210,8 @@ impl World {
         let node = &self.nodes[number as usize];
         let mempool = node.process.mempool.as_ref().filter(|_| node.incarnation == incarnation);
         let has = mempool.is_some_and(|mempool| mempool.accepted.contains(&submission.id));
-        !self.env.checker.is_faulty(number) && (has || node.promised.contains(&submission.id))
+        // A removed validator gets no snapshot, so pruning can keep it from ever learning of its removal.
+        let is_cut_off = self.env.plan.windows.is_some() && !self.is_member(node);
+        !self.env.checker.is_faulty(number) && !is_cut_off && (has || node.promised.contains(&submission.id))
     }
 }
