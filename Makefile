@@ -14,7 +14,7 @@ MAKEFLAGS += --no-print-directory
 .DEFAULT_GOAL := help
 .NOTPARALLEL:
 .PHONY: help setup warm quick test nightly coverage check demo bless sim faults model crash costs speed bench mutate mutants fuzz sizes differential effects \
-    cluster hosts kafka keycloak console forward up up-local down logs image
+    cluster hosts kafka keycloak openapi console forward up up-local down logs image
 
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-13s %s\n", $$1, $$2 }' Makefile
@@ -85,6 +85,9 @@ kafka: ## test four validators and Apache Kafka with kills under load (KILLS=100
 
 keycloak: ## test logins, key rotation and forged tokens against Keycloak (Java 17, Maven)
 	@bash scripts/keycloak.sh
+
+openapi: ## test the HTTP API with a client generated from its OpenAPI document, and with Schemathesis
+	@bash scripts/openapi.sh
 
 console: ## test the console in Chromium against four real validators (MINUTES=10 SCENARIOS=proofs SHORT=1; Node.js 20)
 	@bash scripts/console.sh

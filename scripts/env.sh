@@ -10,6 +10,7 @@ LOCKED=${CI:+--locked}
 VENV=$CYBERMESH_CACHE/venv
 PY=$VENV/bin/python
 FORWARD_VENV=$CYBERMESH_CACHE/venv-forward
+OPENAPI_VENV=$CYBERMESH_CACHE/venv-openapi
 export CYBERMESH_CACHE CARGO_TARGET_DIR LOCKED VENV PY
 
 # A shell that was opened before rustup was installed lacks rustup's folder in its PATH.

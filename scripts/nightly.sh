@@ -17,6 +17,7 @@ runs=(
     'kafka KILLS=100 EVENTS=100000'
     hosts
     keycloak
+    openapi
     console
     forward
     speed

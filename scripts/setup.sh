@@ -7,6 +7,7 @@
 #   setup.sh browser   everything, and Chromium, a font, Node.js and the npm packages that test the console
 #   setup.sh forward   as `broker`, and Redis, PostgreSQL, rsyslog and the Python packages that test the forwarder
 #   setup.sh hosts     everything, and on Linux iproute2, nftables and VDE, which break the network between test machines
+#   setup.sh openapi   everything, and the Python packages that test the OpenAPI document
 #
 # scripts/tool.sh installs the subcommands of cargo, each when a target first needs it.
 #
@@ -222,5 +223,6 @@ install_wasm_target
 get_rocksdb
 ! "$all" || make_venv "$VENV" "$test_pins"
 [ "$need" != forward ] || make_venv "$FORWARD_VENV" "$forward_pins"
+[ "$need" != openapi ] || make_venv "$OPENAPI_VENV" tests/openapi/requirements.txt
 [ "$need" != browser ] || get_npm_packages
 [ -n "$did_something" ] || say "nothing is missing (Rust $(rust_version); environment in $CYBERMESH_CACHE)"

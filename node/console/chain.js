@@ -290,9 +290,8 @@ export class Chain {
     };
     /** @type {Result<Subject>} */
     const result = await read(tenant || null).catch(async (error) => {
-      const choices = error instanceof ApiError && !tenant && /^tenant: choose one of (.+)$/.exec(error.detail);
-      if (!choices) throw error;
-      tenants = choices[1].split(', ');
+      if (!(error instanceof ApiError) || tenant || !error.tenants.length) throw error;
+      tenants = error.tenants;
       const results = [];
       for (const scope of tenants.slice(0, LOOKUPS_MAX)) results.push(await read(scope));
       const rank = (/** @type {Result<Subject>} */ one) => (one.proof === 'failed' ? Infinity : (one.value.score_bp ?? 0));

@@ -19,8 +19,6 @@ use tokio::net::TcpStream;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
-/// The routes that are not part of the API.
-const DOCUMENTS: [&str; 4] = ["/", "/console/{name}", "/verify.html", "/openapi.json"];
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 async fn open(engine: EngineHandle) -> (SocketAddr, oneshot::Sender<()>) {
@@ -77,25 +75,40 @@ async fn stream(address: SocketAddr, path: &str, last: &str, count: usize) -> Ve
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn openapi_paths_equal_routes() {
+async fn every_documented_path_answers_with_the_members_of_its_schema() {
     let mut node = Node::new();
     let event = node.event(1);
     let id = event.identity().unwrap().to_string();
     node.decide(vec![event]);
     let (address, _stop) = open(node.engine.clone()).await;
-    let document: Value = serde_json::from_str(OPENAPI).unwrap();
-    let documented: BTreeSet<_> = document["paths"].as_object().unwrap().keys().cloned().collect();
-    let source = include_str!("../server/src/api/http/mod.rs");
-    let routes =
-        source.split(".route(\"").skip(1).map(|rest| rest.split('"').next().unwrap().replace("{*", "{"));
-    let routes: BTreeSet<_> = routes.filter(|path| !DOCUMENTS.contains(&path.as_str())).collect();
-    assert_eq!(documented, routes);
-    for path in documented.iter().filter(|path| !path.contains("stream")) {
+    let document: Value = serde_json::from_str(&OPENAPI).unwrap();
+    for (path, methods) in document["paths"].as_object().unwrap() {
+        let Some(schema) = methods.pointer("/get/responses/200/content/application~1json/schema") else {
+            assert!(path.contains("stream") || path == "/v1/genesis", "{path} does not describe its answer");
+            continue;
+        };
         let asked = path.replace("{height}", "1").replace("{id}", &id).replace("{correlation}", "none");
         let asked = asked.replace("{kind}/{value}", "ip/203.0.113.7").replace("{kind}", "parameters");
         let asked = if asked == "/v1/events" { format!("{asked}?kind=ip&value=203.0.113.7") } else { asked };
-        assert_eq!(get(address, &asked).await.0, 200, "{asked}");
+        let (status, answer) = get(address, &asked).await;
+        let described = members(&document, schema);
+        assert_eq!(status, 200, "{asked}");
+        assert!(
+            answer.as_object().unwrap().keys().all(|name| described.contains(name)),
+            "{asked}: {described:?}"
+        );
     }
+}
+
+/// Returns the names of the members that a schema describes.
+fn members(document: &Value, schema: &Value) -> BTreeSet<String> {
+    if let Some(name) = schema["$ref"].as_str() {
+        return members(document, document.pointer(&name[1..]).unwrap());
+    }
+    let parts = schema["allOf"].as_array().into_iter().flatten().flat_map(|part| members(document, part));
+    parts
+        .chain(schema["properties"].as_object().into_iter().flatten().map(|(name, _)| name.clone()))
+        .collect()
 }
 
 #[tokio::test(flavor = "multi_thread")]

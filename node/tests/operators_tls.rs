@@ -108,7 +108,7 @@ async fn over_grpc(node: &Endpoint, presented: Option<&TlsSettings>, path: &str)
 
 /// Lists every HTTP method and path, and every gRPC call.
 fn all_endpoints() -> (Vec<String>, Vec<String>) {
-    let document: Value = serde_json::from_str(OPENAPI).unwrap();
+    let document: Value = serde_json::from_str(&OPENAPI).unwrap();
     let paths = document["paths"].as_object().unwrap().iter();
     let methods = paths.flat_map(|(path, methods)| {
         methods.as_object().unwrap().keys().map(move |method| format!("{} {path}", method.to_uppercase()))
@@ -118,7 +118,10 @@ fn all_endpoints() -> (Vec<String>, Vec<String>) {
         calls.map(|call| format!("/cybermesh.api.v1.Node/{}", call.split('(').next().unwrap().trim()));
     let others =
         ["/grpc.health.v1.Health/Check", "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo"];
-    (methods.chain(["GET /".to_owned()]).collect(), calls.chain(others.map(str::to_owned)).collect())
+    (
+        methods.chain(["GET /", "GET /events/stream"].map(str::to_owned)).collect(),
+        calls.chain(others.map(str::to_owned)).collect(),
+    )
 }
 
 /// Issues an expired client certificate from the cluster's CA.

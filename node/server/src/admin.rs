@@ -91,7 +91,7 @@ fn routes(registry: Registry, readiness: Readiness) -> Router {
 
 async fn health(State(Readiness { status, peers, monitor, .. }): State<Readiness>) -> Response {
     let status = status.borrow().clone();
-    let answer = monitor.health(&status, peers());
+    let answer = json!(monitor.health(&status, peers()));
     ([(header::CONTENT_TYPE, "application/json")], format!("{answer}\n")).into_response()
 }
 

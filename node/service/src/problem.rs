@@ -3,6 +3,7 @@
 use axum::extract::rejection::{BytesRejection, PathRejection, QueryRejection};
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
+use cybermesh_api::json::types::ProblemDocument;
 use cybermesh_api::status;
 use cybermesh_proto::{Code, Refusal};
 use serde_json::json;
@@ -10,20 +11,29 @@ use tonic::Status;
 
 /// A refusal that is returned as an HTTP error response.
 #[derive(Debug)]
-pub struct Problem(Refusal);
+pub struct Problem {
+    refusal: Refusal,
+    tenants: Vec<String>,
+}
 
 impl Problem {
     /// Creates an `api.argument` problem for an invalid request.
     pub fn argument(note: impl Into<String>) -> Self {
-        Self(Refusal::new(Code::ApiArgument, note.into()))
+        Refusal::new(Code::ApiArgument, note.into()).into()
+    }
+
+    /// Creates the problem of a request that has to name one of these tenants.
+    pub fn choose_tenant(tenants: Vec<String>) -> Self {
+        let note = format!("tenant: choose one of {}", tenants.join(", "));
+        Self { tenants, ..Self::argument(note) }
     }
 
     fn status(&self) -> StatusCode {
-        match status::kind(self.0.code) {
-            _ if matches!(self.0.code, Code::WireTooLarge | Code::EventTooLarge) => {
+        match status::kind(self.refusal.code) {
+            _ if matches!(self.refusal.code, Code::WireTooLarge | Code::EventTooLarge) => {
                 StatusCode::PAYLOAD_TOO_LARGE
             }
-            _ if self.0.code == Code::ApiMethod => StatusCode::METHOD_NOT_ALLOWED,
+            _ if self.refusal.code == Code::ApiMethod => StatusCode::METHOD_NOT_ALLOWED,
             tonic::Code::Unavailable => StatusCode::SERVICE_UNAVAILABLE,
             tonic::Code::ResourceExhausted => StatusCode::TOO_MANY_REQUESTS,
             tonic::Code::Unimplemented => StatusCode::NOT_IMPLEMENTED,
@@ -37,7 +47,7 @@ impl Problem {
 
     /// Returns the response of a proxy that got no usable answer from a node.
     pub fn bad_gateway(note: String) -> Response {
-        let mut body = Self(Refusal::new(Code::NodeNotReady, note)).document();
+        let mut body = Self::from(Refusal::new(Code::NodeNotReady, note)).document();
         body["status"] = StatusCode::BAD_GATEWAY.as_u16().into();
         let head = [(header::CONTENT_TYPE, "application/problem+json"), (header::CACHE_CONTROL, "no-store")];
         (StatusCode::BAD_GATEWAY, head, format!("{body}\n")).into_response()
@@ -45,15 +55,16 @@ impl Problem {
 
     /// Returns the problem document.
     pub fn document(&self) -> serde_json::Value {
-        let (status, Refusal { code, note }) = (self.status(), &self.0);
-        json!({
-            "type": format!("urn:cybermesh:code:{}", code.name()),
-            "title": code.meaning(),
-            "status": status.as_u16(),
-            "detail": note,
-            "code": code.name(),
-            "number": code.number(),
-            "remedy": code.remedy(),
+        let (status, Refusal { code, note }) = (self.status(), &self.refusal);
+        json!(ProblemDocument {
+            r#type: format!("urn:cybermesh:code:{}", code.name()),
+            title: code.meaning(),
+            status: status.as_u16(),
+            detail: note.to_string(),
+            code: code.name(),
+            number: code.number(),
+            remedy: code.remedy(),
+            tenants: self.tenants.clone(),
         })
     }
 }
@@ -74,14 +85,14 @@ impl IntoResponse for Problem {
 
 impl From<Refusal> for Problem {
     fn from(refusal: Refusal) -> Self {
-        Self(refusal)
+        Self { refusal, tenants: Vec::new() }
     }
 }
 
 impl From<Status> for Problem {
     fn from(status: Status) -> Self {
         let unknown = || Refusal::new(Code::NodeStopping, status.message().to_owned());
-        Self(status::to_refusal(&status).unwrap_or_else(unknown))
+        Self::from(status::to_refusal(&status).unwrap_or_else(unknown))
     }
 }
 
@@ -101,7 +112,7 @@ impl From<BytesRejection> for Problem {
     fn from(rejection: BytesRejection) -> Self {
         let too_large = rejection.status() == StatusCode::PAYLOAD_TOO_LARGE;
         let code = if too_large { Code::WireTooLarge } else { Code::ApiArgument };
-        Self(Refusal::new(code, rejection.body_text()))
+        Self::from(Refusal::new(code, rejection.body_text()))
     }
 }
 
@@ -113,7 +124,7 @@ mod tests {
     fn denials_and_a_full_api_have_their_own_status_in_both_protocols() {
         let statuses = |code| {
             let refusal = Refusal::new(code, "");
-            (status::from_refusal(&refusal).code(), Problem(refusal).status().as_u16())
+            (status::from_refusal(&refusal).code(), Problem::from(refusal).status().as_u16())
         };
         for code in [Code::AuthzDenyPermission, Code::AuthzDenyLimits, Code::AuthnDenySignature] {
             assert_eq!(statuses(code), (tonic::Code::PermissionDenied, 403), "{code:?}");

@@ -4,6 +4,7 @@
 //! leaf does, and it is verified if the leaf is. A value that does not decode leaves only the common fields.
 
 mod audit;
+pub mod types;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -21,6 +22,7 @@ use serde_json::{Value, json};
 use time::UtcDateTime;
 
 pub use audit::AuditFields;
+use types::{Decided, Evidence, Outcome, Record, Rule, RuleChange, ScoreChange, Subject, Trace};
 
 /// The markings of the Traffic Light Protocol, by their number from 1.
 const TLP: [&str; 5] = ["CLEAR", "GREEN", "AMBER", "AMBER+STRICT", "RED"];
@@ -30,111 +32,105 @@ const DATA_DEPTH_MAX: usize = 24;
 /// about 700 bytes, so the limit keeps the tree of one record below 6 MiB.
 const DATA_VALUES_MAX: usize = 8192;
 
-/// Renders the record at `index` in the outbox of a height.
+/// Renders the record at `index` in the outbox of a height. The result is the JSON of a [`Record`].
 #[must_use]
 pub fn record(height: Height, time_ms: u64, index: u32, leaf: &control::Leaf) -> Value {
     let topic = Topic::ALL.into_iter().find(|topic| name(*topic as u16) == leaf.topic);
-    let mut record = topic.and_then(|topic| content(topic, &leaf.value)).unwrap_or_else(|| json!({}));
-    record["topic"] = leaf.topic.as_str().into();
-    record["partition"] = leaf.partition.into();
-    record["seq"] = leaf.seq.into();
-    record["height"] = height.get().into();
-    record["index"] = index.into();
-    record["record_id"] = format!("{height}-{index}").into();
-    record["time_ms"] = time_ms.into();
-    record["time"] = utc_from_ms(time_ms).into();
-    record
-}
-
-/// Returns an object with the fields that depend on the topic.
-fn content(topic: Topic, value: &[u8]) -> Option<Value> {
-    Some(match topic {
-        Topic::Events => {
-            let record = control::EventRecord::decode(value).ok()?;
-            let mut fields = id_and_outcome(&record.event_id, record.outcome);
-            if let Some(subject) = record.subject {
-                fields["event"] = encoded_event(&record.signed_event);
-                fields["subject"] = json!({ "kind": subject.kind, "value": subject.value });
-            }
-            fields
-        }
-        Topic::Dlq => {
-            let record = control::DeadLetter::decode(value).ok()?;
-            let mut fields = id_and_outcome(&record.event_id, record.outcome);
-            fields["rejected_event"] = encoded_event(&record.original);
-            fields
-        }
-        Topic::Policy => json!({ "rule": rule(control::PolicyRule::decode(value).ok()?) }),
-        Topic::Reputation => json!({ "score": score(control::Reputation::decode(value).ok()?) }),
-        Topic::Evidence => json!({ "evidence": evidence(&control::EvidenceRecord::decode(value).ok()?) }),
-        Topic::Audit => {
-            let record = control::AuditRecord::decode(value).ok()?;
-            let leaf: AuditLeaf = decode_canonical(&record.leaf).ok()?;
-            json!({ "audit": audit_leaf(record.index, &leaf) })
-        }
+    json!(Record {
+        topic: leaf.topic.clone(),
+        partition: leaf.partition,
+        seq: leaf.seq,
+        height: height.get(),
+        index,
+        record_id: format!("{height}-{index}"),
+        time_ms,
+        time: utc_from_ms(time_ms),
+        ..topic.and_then(|topic| content(topic, &leaf.value)).unwrap_or_default()
     })
 }
 
-fn id_and_outcome(id: &[u8], number: u32) -> Value {
-    json!({ "id": hex(id), "outcome": outcome(u16::try_from(number).unwrap_or_default()) })
+/// Returns a record with only the members that depend on the topic.
+fn content(topic: Topic, value: &[u8]) -> Option<Record> {
+    let mut found = Record::default();
+    match topic {
+        Topic::Events => {
+            let record = control::EventRecord::decode(value).ok()?;
+            found.decided = Some(decided(&record.event_id, record.outcome));
+            if let Some(control::Subject { kind, value }) = record.subject {
+                found.event = encoded_event(&record.signed_event);
+                found.subject = Some(Subject { kind, value });
+            }
+        }
+        Topic::Dlq => {
+            let record = control::DeadLetter::decode(value).ok()?;
+            found.decided = Some(decided(&record.event_id, record.outcome));
+            found.rejected_event = Some(encoded_event(&record.original));
+        }
+        Topic::Policy => found.rule = Some(rule(control::PolicyRule::decode(value).ok()?)),
+        Topic::Reputation => found.score = Some(score(control::Reputation::decode(value).ok()?)),
+        Topic::Evidence => found.evidence = Some(evidence(&control::EvidenceRecord::decode(value).ok()?)),
+        Topic::Audit => {
+            let record = control::AuditRecord::decode(value).ok()?;
+            found.audit = Some(audit_leaf(record.index, &decode_canonical(&record.leaf).ok()?));
+        }
+    }
+    Some(found)
+}
+
+fn decided(id: &[u8], number: u32) -> Decided {
+    Decided { id: hex(id), outcome: outcome(u16::try_from(number).unwrap_or_default()) }
 }
 
 /// Renders a numeric outcome code with its name and meaning.
 #[must_use]
-pub fn outcome(number: u16) -> Value {
+pub fn outcome(number: u16) -> Outcome {
     let code = Code::from_number(number);
-    json!({ "code": code.map(Code::name), "number": number, "meaning": code.map(Code::meaning) })
+    Outcome { code: code.map(Code::name), number, meaning: code.map(Code::meaning) }
 }
 
 /// Renders the event of a record. The field `data` exists only if the payload is readable JSON.
-fn encoded_event(bytes: &[u8]) -> Value {
-    let Ok(signed) = SignedEvent::decode(bytes) else { return Value::Null };
-    let mut fields = event(&signed);
-    if let Some(data) = data(signed.event()) {
-        fields["data"] = data;
-    }
-    fields
+fn encoded_event(bytes: &[u8]) -> Option<types::Event> {
+    let signed = SignedEvent::decode(bytes).ok()?;
+    Some(types::Event { data: data(signed.event()), ..event(&signed) })
 }
 
 /// Renders an event without parsing its payload, so that a caller can keep the events of a whole block.
 #[must_use]
-pub fn event(signed: &SignedEvent) -> Value {
+pub fn event(signed: &SignedEvent) -> types::Event {
     let event = signed.event();
     let ids = event.trace.clone().unwrap_or_default();
-    let trace = json!({
-        "correlation_id": optional(&ids.correlation_id),
-        "user": optional(&ids.user),
-        "tenant_user": optional(&ids.tenant_user),
-        "device": optional(&ids.device),
-        "traceparent": optional(&ids.traceparent),
-    });
-    let tlp = (1..).zip(TLP).find(|(number, _)| *number == event.tlp).map(|(_, marking)| marking);
-    let mut fields = json!({
-        "id": signed.id().to_string(),
-        "type": event.r#type,
-        "schema_version": event.schema_version,
-        "network": event.network,
-        "tenant": event.tenant,
-        "producer": signed.producer().to_string(),
-        "stream": event.stream,
-        "seq": event.seq,
-        "created_at_ms": event.created_at_ms,
-        "entity_kind": event.entity_kind,
-        "entity_value": event.entity_value,
-        "resource": optional(&event.resource),
-        "severity_id": event.severity_id,
-        "confidence_bp": event.confidence_bp,
-        "correlation_id": optional(&ids.correlation_id),
-        "layer": event.layer,
-        "device_id": optional(&event.device_id),
-        "clearance": event.clearance,
-        "tlp": tlp,
-        "encrypted": event.encryption.is_some(),
-        "content_type": optional(&event.content_type),
-        "payload": STANDARD.encode(&event.payload),
-    });
-    fields["trace"] = trace;
-    fields
+    types::Event {
+        id: signed.id().to_string(),
+        r#type: event.r#type.clone(),
+        schema_version: event.schema_version,
+        network: event.network.clone(),
+        tenant: event.tenant.clone(),
+        producer: signed.producer().to_string(),
+        stream: event.stream,
+        seq: event.seq,
+        created_at_ms: event.created_at_ms,
+        entity_kind: event.entity_kind.clone(),
+        entity_value: event.entity_value.clone(),
+        resource: optional(&event.resource),
+        severity_id: event.severity_id,
+        confidence_bp: event.confidence_bp,
+        correlation_id: optional(&ids.correlation_id),
+        layer: event.layer,
+        device_id: optional(&event.device_id),
+        clearance: event.clearance,
+        tlp: (1..).zip(TLP).find(|(number, _)| *number == event.tlp).map(|(_, marking)| marking),
+        encrypted: event.encryption.is_some(),
+        content_type: optional(&event.content_type),
+        payload: STANDARD.encode(&event.payload),
+        trace: Trace {
+            correlation_id: optional(&ids.correlation_id),
+            user: optional(&ids.user),
+            tenant_user: optional(&ids.tenant_user),
+            device: optional(&ids.device),
+            traceparent: optional(&ids.traceparent),
+        },
+        data: None,
+    }
 }
 
 fn data(event: &Event) -> Option<Value> {
@@ -168,69 +164,56 @@ fn is_within_limits(text: &[u8]) -> bool {
     true
 }
 
-/// Renders a rule with the same field names as `/v1/rules`.
-fn rule(rule: control::PolicyRule) -> Value {
-    let subject = rule.subject.unwrap_or_default();
-    let action = u8::try_from(rule.action).ok().and_then(|action| RuleAction::try_from(action).ok());
-    json!({
-        "kind": subject.kind,
-        "value": subject.value,
-        "action": action.map(RuleAction::name),
-        "scope": rule.scope,
-        "automatic": rule.automatic,
-        "lifted": rule.lifted,
-        "priority": rule.priority,
-        "made_at_ms": rule.made_at_ms,
-        "expires_at_ms": rule.expires_at_ms,
-        "reason": rule.reason,
-        "rests_on": rule.rests_on.iter().filter_map(|id| hex(id)).collect::<Vec<_>>(),
-    })
+fn rule(change: control::PolicyRule) -> RuleChange {
+    let subject = change.subject.unwrap_or_default();
+    let action = u8::try_from(change.action).ok().and_then(|action| RuleAction::try_from(action).ok());
+    let rule = Rule {
+        kind: subject.kind,
+        value: subject.value,
+        action: action.map(RuleAction::name),
+        scope: change.scope,
+        priority: change.priority,
+        made_at_ms: change.made_at_ms,
+        expires_at_ms: change.expires_at_ms,
+        reason: change.reason,
+        rests_on: change.rests_on.iter().filter_map(|id| hex(id)).collect(),
+    };
+    RuleChange { rule, automatic: change.automatic, lifted: change.lifted }
 }
 
-fn score(score: control::Reputation) -> Value {
+fn score(score: control::Reputation) -> ScoreChange {
     let subject = score.subject.unwrap_or_default();
-    json!({
-        "kind": subject.kind,
-        "value": subject.value,
-        "scope": score.scope,
-        "score_bp": score.score_bp,
-        "at_ms": score.at_ms,
-        "corroboration": score.corroboration,
-        "contributions": score.contributions,
-        "half_life_ms": score.half_life_ms,
-        "fading_bp": score.fading_bp,
-    })
-}
-
-/// Renders an `Evidence.*` event, or the proof of a validator's offense.
-fn evidence(record: &control::EvidenceRecord) -> Value {
-    let mut fields = id_and_outcome(&record.item_id, record.outcome);
-    fields["validator"] = optional(&record.validator).into();
-    if record.validator.is_empty() {
-        fields["event"] = encoded_event(&record.item);
-    } else {
-        fields["proof"] = STANDARD.encode(&record.item).into();
+    ScoreChange {
+        kind: subject.kind,
+        value: subject.value,
+        scope: score.scope,
+        score_bp: score.score_bp,
+        at_ms: score.at_ms,
+        corroboration: score.corroboration,
+        contributions: score.contributions,
+        half_life_ms: score.half_life_ms,
+        fading_bp: score.fading_bp,
     }
-    fields
 }
 
-fn audit_leaf(index: u64, leaf: &AuditLeaf) -> Value {
-    let fields = AuditFields::of(&leaf.entry);
-    json!({
-        "index": index,
-        "hash": leaf.hash().to_string(),
-        "previous": leaf.previous.to_string(),
-        "kind": fields.kind,
-        "method": fields.method,
-        "object": fields.object,
-        "reason": fields.reason,
-        "principal": optional(&fields.principal),
-        "tenant": optional(&fields.tenant),
-    })
+fn evidence(record: &control::EvidenceRecord) -> Evidence {
+    let validator = optional(&record.validator);
+    let (event, proof) = match validator {
+        Some(_) => (None, Some(STANDARD.encode(&record.item))),
+        None => (encoded_event(&record.item), None),
+    };
+    Evidence { decided: decided(&record.item_id, record.outcome), validator, event, proof }
 }
 
-fn optional(text: &str) -> Option<&str> {
-    if text.is_empty() { None } else { Some(text) }
+fn audit_leaf(index: u64, leaf: &AuditLeaf) -> types::AuditEntry {
+    let AuditFields { kind, method, object, reason, principal, tenant } = AuditFields::of(&leaf.entry);
+    let (hash, previous) = (leaf.hash().to_string(), leaf.previous.to_string());
+    let (principal, tenant) = (optional(&principal), optional(&tenant));
+    types::AuditEntry { index, hash, previous, kind, method, object, reason, principal, tenant }
+}
+
+fn optional(text: &str) -> Option<String> {
+    if text.is_empty() { None } else { Some(text.to_owned()) }
 }
 
 fn hex(id: &[u8]) -> Option<String> {

@@ -4,6 +4,7 @@ use cybermesh_proto::Digest;
 use cybermesh_proto::merkle::Frontier;
 use cybermesh_service::time::ms_from_rfc3339;
 use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
 
 /// The format version that this code writes.
 pub(super) const VERSION: u16 = 2;
@@ -17,7 +18,8 @@ const FIXED_BYTES_MAX: u64 = 400;
 pub(super) const INITIAL_HASH: Digest = Digest::ZERO;
 
 /// The content of a line. The commands also show the leaves of the chain's audit log in this form.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]
+#[schema(as = AuditLine)]
 pub struct Record {
     /// The position in the log, counted from 0 across all files.
     pub index: u64,
@@ -37,7 +39,7 @@ pub struct Record {
     pub object: String,
     /// The tenant that the request concerns.
     pub tenant: String,
-    /// [`Self::OK`], or the code of the refusal.
+    /// `ok`, or the code of the refusal.
     pub result: String,
     /// The deciding grant, the kind of credential, or the note of the refusal.
     pub reason: String,

@@ -6,6 +6,7 @@ use std::path::Path;
 use cybermesh_engine::{NodeState, Status};
 use cybermesh_net::PeerState;
 use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
 
 use crate::api::peer_reply;
 
@@ -22,7 +23,7 @@ pub const SETTINGS: &str = "cybermesh config show --home {home}";
 pub(super) const STATUS: &str = "cybermesh status";
 
 /// This command shows the links.
-pub(super) const PEERS: &str = "cybermesh peers";
+pub(super) const PEERS: &str = "cybermesh peers list";
 /// This command also checks the brokers.
 pub(super) const DOCTOR: &str = "cybermesh doctor --home {home}";
 /// This command shows the limit of open files.
@@ -31,7 +32,7 @@ pub(super) const FILE_LIMIT: &str = "ulimit -Hn";
 pub(super) const CERTIFICATE_HELP: &str = "cybermesh keys certificate --help";
 
 /// The severity of a check's result.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum Severity {
     /// The check passes.
@@ -43,7 +44,7 @@ pub enum Severity {
 }
 
 /// The result of one check.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct Check {
     #[serde(rename = "check")]
     /// The name of the check.

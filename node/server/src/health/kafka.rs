@@ -4,17 +4,40 @@ use std::collections::BTreeMap;
 
 use cybermesh_proto::Code;
 use serde::Serialize;
-use serde_json::{Value, json};
+use utoipa::ToSchema;
 
 use super::checks::{self, Check, DOCTOR};
 
 /// The progress in one partition.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, ToSchema)]
 pub(crate) struct PartitionLag {
     pub(crate) topic: String,
     pub(crate) partition: u32,
     pub(crate) offset: u64,
     pub(crate) lag: Option<u64>,
+}
+
+/// The node's view of Kafka.
+#[derive(Serialize, ToSchema)]
+pub(crate) struct Kafka {
+    /// Whether the chain has a bus.
+    enabled: bool,
+    /// The validator whose turn it is to publish.
+    publisher: Option<String>,
+    inbound: Vec<PartitionLag>,
+    outbound: Vec<PartitionLag>,
+    dead_letters: Vec<DeadLetters>,
+    /// Whether the node has read the dead-letter topics to their ends.
+    dead_letters_complete: bool,
+}
+
+/// The dead letters with one code, and the command that retries them.
+#[derive(Serialize, ToSchema)]
+struct DeadLetters {
+    code: &'static str,
+    meaning: &'static str,
+    count: u64,
+    command: Option<String>,
 }
 
 /// The dead letters with one code.
@@ -74,24 +97,26 @@ impl KafkaStatus {
         Some(Check::warning("bus", seen, remedy, DOCTOR))
     }
 
-    pub(super) fn to_json(&self) -> Value {
+    pub(super) fn view(&self) -> Kafka {
         let mut inbound = self.inbound.clone();
         if !self.is_reachable {
             // The lag depends on the end of the log, which only a broker knows.
             inbound.iter_mut().for_each(|partition| partition.lag = None);
         }
-        let row = |(code, found): (&Code, &DeadLetterCount)| {
-            let command = found.command(*code);
-            json!({ "code": code.name(), "meaning": code.meaning(), "count": found.count, "command": command })
-        };
-        json!({
-            "enabled": self.enabled,
-            "publisher": self.publisher,
-            "inbound": inbound,
-            "outbound": self.outbound,
-            "dead_letters": self.dead_letters.iter().map(row).collect::<Vec<_>>(),
-            "dead_letters_complete": self.dead_letters_complete,
-        })
+        let dead_letters = self.dead_letters.iter().map(|(code, found)| DeadLetters {
+            code: code.name(),
+            meaning: code.meaning(),
+            count: found.count,
+            command: found.command(*code),
+        });
+        Kafka {
+            enabled: self.enabled,
+            publisher: self.publisher.clone(),
+            inbound,
+            outbound: self.outbound.clone(),
+            dead_letters: dead_letters.collect(),
+            dead_letters_complete: self.dead_letters_complete,
+        }
     }
 }
 
@@ -114,8 +139,7 @@ mod tests {
         let lag = |is_reachable| {
             let inbound =
                 vec![PartitionLag { topic: "ai.policy.v1".into(), partition: 0, offset: 7, lag: Some(0) }];
-            KafkaStatus { is_reachable, inbound, ..KafkaStatus::default() }.to_json()["inbound"][0]["lag"]
-                .as_u64()
+            KafkaStatus { is_reachable, inbound, ..KafkaStatus::default() }.view().inbound[0].lag
         };
         assert_eq!((lag(true), lag(false)), (Some(0), None));
     }

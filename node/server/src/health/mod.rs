@@ -23,5 +23,6 @@ mod sample;
 pub(crate) mod sampler;
 mod tracker;
 
-pub(crate) use kafka::{DeadLetterCount, PartitionLag};
+pub(crate) use kafka::{DeadLetterCount, Kafka, PartitionLag};
 pub use monitor::Monitor;
+pub(crate) use monitor::{Health, History};

@@ -8,15 +8,33 @@ use cybermesh_engine::{NodeState, Status};
 use cybermesh_net::{PeerRole, PeerState};
 use cybermesh_service::time::now_ms;
 use prometheus::proto::MetricFamily;
-use serde_json::{Value, json};
+use serde::Serialize;
+use utoipa::ToSchema;
 
-use super::checks::{self, Check, DEBUG_BUNDLE, merge};
-use super::kafka::KafkaStatus;
+use super::checks::{self, Check, DEBUG_BUNDLE, Severity, merge};
+use super::kafka::{Kafka, KafkaStatus};
 use super::sample::Sample;
-use super::tracker::{Current, Tracker};
+use super::tracker::{Current, HistoryRow, Tracker};
 
 /// The figures count as unknown after 10 s without a sample.
 const STALE_AFTER: Duration = Duration::from_secs(10);
+
+/// The node's checks and figures.
+#[derive(Serialize, ToSchema)]
+pub(crate) struct Health {
+    node: String,
+    time_ms: u64,
+    /// The worst state of all checks.
+    state: Severity,
+    checks: Vec<Check>,
+    current: Current,
+}
+
+/// The figures of each minute, oldest first. The last row is the running minute.
+#[derive(Serialize, ToSchema)]
+pub(crate) struct History {
+    rows: Vec<HistoryRow>,
+}
 
 /// The newest results of all measurements of one node. Clones share them.
 #[derive(Clone)]
@@ -70,7 +88,7 @@ impl Monitor {
     }
 
     /// Returns the answer to `/v1/health`.
-    pub(crate) fn health(&self, status: &Status, peers: Vec<PeerState>) -> Value {
+    pub(crate) fn health(&self, status: &Status, peers: Vec<PeerState>) -> Health {
         let measured = self.lock();
         let mut results = vec![checks::node(status)];
         // A halted node has closed its links itself.
@@ -97,23 +115,17 @@ impl Monitor {
         };
         let results: Vec<_> =
             merge(results).into_iter().map(|check| check.at_home(&measured.folder)).collect();
-        json!({
-            "node": measured.name,
-            "time_ms": now_ms(),
-            "state": results.iter().map(|check| check.state).max(),
-            "checks": results,
-            "current": current,
-        })
+        let state = results.iter().map(|check| check.state).fold(Severity::Ok, Severity::max);
+        Health { node: measured.name.clone(), time_ms: now_ms(), state, checks: results, current }
     }
 
     /// Returns the answer to `/v1/history`.
-    pub(crate) fn history(&self) -> Value {
-        let rows = self.lock().tracker.history.clone();
-        json!({ "rows": Vec::from(rows) })
+    pub(crate) fn history(&self) -> History {
+        History { rows: self.lock().tracker.history.clone().into() }
     }
 
     /// Returns the answer to `/v1/kafka`.
-    pub(crate) fn kafka(&self) -> Value {
-        self.lock().kafka.to_json()
+    pub(crate) fn kafka(&self) -> Kafka {
+        self.lock().kafka.view()
     }
 }

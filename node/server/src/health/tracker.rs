@@ -3,6 +3,7 @@
 use std::collections::VecDeque;
 
 use serde::Serialize;
+use utoipa::ToSchema;
 
 use super::alerts::Alerts;
 use super::checks::Check;
@@ -14,7 +15,7 @@ const OLDEST_WAITING: &str = "cybermesh_engine_oldest_waiting_seconds";
 const RATE_MS: u64 = 10_000;
 
 /// The figures of a period. `waiting` and `kafka_lag` are the values at its end.
-#[derive(Clone, Copy, PartialEq, Debug, Default, Serialize)]
+#[derive(Clone, Copy, PartialEq, Debug, Default, Serialize, ToSchema)]
 struct Figures {
     events_per_s: Option<f64>,
     finality_p50_ms: Option<u64>,
@@ -45,7 +46,7 @@ fn ms(seconds: f64) -> u64 {
 }
 
 /// The field `current` of `/v1/health`.
-#[derive(Clone, Copy, PartialEq, Debug, Default, Serialize)]
+#[derive(Clone, Copy, PartialEq, Debug, Default, Serialize, ToSchema)]
 pub(super) struct Current {
     #[serde(flatten)]
     figures: Figures,
@@ -53,7 +54,7 @@ pub(super) struct Current {
 }
 
 /// One minute of `/v1/history`.
-#[derive(Clone, Copy, PartialEq, Debug, Serialize)]
+#[derive(Clone, Copy, PartialEq, Debug, Serialize, ToSchema)]
 pub(super) struct HistoryRow {
     /// The start of the minute.
     time_ms: u64,

@@ -16,11 +16,11 @@ use cybermesh_proto::{Digest, Height};
 use cybermesh_service::problem::Problem;
 use cybermesh_state::{ItemPosition, Page, StateError, is_final};
 use prost::Message as _;
-use serde::Deserialize;
-use serde_json::{Value, json};
+use serde::{Deserialize, Serialize};
+use utoipa::{IntoParams, ToSchema};
 
 use super::AppState;
-use super::views::{self, Json, base64, from_base64, with_etag};
+use super::views::{self, Binary, ItemView, Json, base64, from_base64, with_etag};
 use crate::access::Rights;
 use crate::api::reads::{ClientView, Cost};
 use crate::api::visibility::Audience;
@@ -33,25 +33,84 @@ const PAGE_MAX: u32 = 100;
 const HIDDEN_MAX: usize = 10_000;
 
 /// The query parameters of an outcome lookup.
-#[derive(Deserialize)]
+#[derive(Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
 #[serde(deny_unknown_fields)]
 pub(super) struct OutcomeQuery {
+    /// The time to wait for a final outcome, at most 30,000 ms. Without a wait, a pruned node answers 410 instead of
+    /// 404 for an unknown ID.
     #[serde(default)]
     wait_ms: u32,
+    /// Whether the answer includes the receipt.
     #[serde(default)]
     receipt: bool,
+    /// Whether the answer includes the outbound records about the event, and the rules of its block that rest on it.
     #[serde(default)]
     records: bool,
 }
 
 /// A JSON request body with a base64-encoded signed event.
-#[derive(Deserialize)]
+#[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 struct SubmitBody {
     signed_event: String,
 }
 
-pub(super) async fn submit(
+/// The node has admitted an event. The event is not decided yet.
+#[derive(Serialize, ToSchema)]
+struct Admitted {
+    id: String,
+    /// Whether the node already had the event.
+    known: bool,
+    /// The path that returns the outcome.
+    outcome: String,
+}
+
+/// A decided event with its outcome.
+#[derive(Serialize, ToSchema)]
+struct DecidedEvent {
+    #[serde(flatten)]
+    item: ItemView,
+    /// The receipt in base64, which `cybermesh verify receipt` checks.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    receipt: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    records: Option<Vec<EventRecord>>,
+}
+
+/// An outbound record about an event.
+#[derive(Serialize, ToSchema)]
+struct EventRecord {
+    topic: String,
+    partition: u32,
+    seq: u64,
+    /// The same bytes as on Kafka, in base64.
+    record: String,
+}
+
+/// A page of decided events, oldest first.
+#[derive(Serialize, ToSchema)]
+pub(super) struct EventPage {
+    as_of: SearchedHeight,
+    /// The oldest height whose events the node keeps.
+    oldest_items: u64,
+    events: Vec<ItemView>,
+    next: Option<String>,
+}
+
+/// The newest height that a search has covered.
+#[derive(Serialize, ToSchema)]
+struct SearchedHeight {
+    height: u64,
+}
+
+/// Submits a signed event.
+#[utoipa::path(
+    post, path = "/v1/events",
+    request_body(content((SubmitBody = "application/json"), (Binary = "application/octet-stream"))),
+    responses((status = ACCEPTED, body = Admitted)),
+)]
+pub(super) async fn submit_event(
     State(app): State<Arc<AppState>>,
     Extension(rights): Extension<Rights>,
     headers: HeaderMap,
@@ -69,11 +128,23 @@ pub(super) async fn submit(
     let received = items::admit(&app.reads, &rights, ItemKind::Event, event).await?;
     // Without a wait, another pruned node would answer 410 until the event has its outcome.
     let location = format!("/v1/events/{}?wait_ms=1000", received.id);
-    let body = Json(json!({ "id": received.id.to_string(), "known": received.known, "outcome": location }));
+    let body =
+        Json(Admitted { id: received.id.to_string(), known: received.known, outcome: location.clone() });
     Ok((StatusCode::ACCEPTED, [(header::LOCATION, location)], body).into_response())
 }
 
-pub(super) async fn find(
+/// Returns the outcome of an event, or of the redrive that applied it after a rejection.
+///
+/// With `Accept: application/octet-stream`, the answer is the receipt file.
+#[utoipa::path(
+    get, path = "/v1/events/{id}",
+    params(("id" = String, Path, pattern = "^[0-9a-fA-F]{64}$"), OutcomeQuery),
+    responses(
+        (status = OK, content((DecidedEvent = "application/json"), (Binary = "application/octet-stream"))),
+        (status = NOT_MODIFIED, description = "The ETag is current."),
+    ),
+)]
+pub(super) async fn event(
     State(app): State<Arc<AppState>>,
     Extension(rights): Extension<Rights>,
     path: Result<Path<String>, PathRejection>,
@@ -97,22 +168,21 @@ pub(super) async fn find(
         return Err(cybermesh_proto::Refusal::new(cybermesh_proto::Code::ApiNotFound, note).into());
     };
     if raw {
-        return Ok(([(header::CONTENT_TYPE, "application/octet-stream")], decided.receipt).into_response());
+        return Ok(Binary(decided.receipt).into_response());
     }
     let outcome = u16::try_from(decided.outcome).unwrap_or_default();
     let position = ItemPosition { height: Height::new(decided.height), index: decided.index };
     let item = app.reads.run(&rights, Cost::Rows, move |view| view.item_at(position)).await?;
-    let mut body = views::item(&item);
-    body["height"] = decided.height.into();
+    let mut body = DecidedEvent { item: views::item(decided.height, &item), receipt: None, records: None };
     if !shows_item {
-        body["event"] = Value::Null;
+        body.item.event = None;
     }
     if params.receipt {
-        body["receipt"] = base64(&decided.receipt).into();
+        body.receipt = Some(base64(&decided.receipt));
     }
     if params.records {
         let read = move |view: &ClientView| records_of(view, position, &id);
-        body["records"] = app.reads.run(&rights, Cost::Block, read).await?.into();
+        body.records = Some(app.reads.run(&rights, Cost::Block, read).await?);
     }
     // A non-final outcome may still change, so its response has no ETag.
     Ok(if is_final(outcome) { with_etag(&headers, &body) } else { Json(body).into_response() })
@@ -120,7 +190,7 @@ pub(super) async fn find(
 
 /// Returns the records about an item, and the rules of its block that rest on it. The client gets only the records
 /// that its streams would carry.
-fn records_of(view: &ClientView, position: ItemPosition, id: &Digest) -> Result<Vec<Value>, ReadError> {
+fn records_of(view: &ClientView, position: ItemPosition, id: &Digest) -> Result<Vec<EventRecord>, ReadError> {
     let time_ms = view.engine.state.time_of(position.height)?.get() / 1000;
     let (records, items) = view.outbound_with_items(position.height, time_ms)?;
     let rests_on_item =
@@ -141,21 +211,32 @@ fn records_of(view: &ClientView, position: ItemPosition, id: &Digest) -> Result<
             && view.sees(&Audience::of_record(topic, &leaf.value, item))
         {
             let record = base64(&sent.record);
-            found.push(json!({ "topic": leaf.topic, "partition": leaf.partition, "seq": leaf.seq, "record": record }));
+            found.push(EventRecord {
+                topic: leaf.topic.clone(),
+                partition: leaf.partition,
+                seq: leaf.seq,
+                record,
+            });
         }
     }
     Ok(found)
 }
 
 /// The query parameters of an event search.
-#[derive(Deserialize)]
+#[derive(Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
 #[serde(deny_unknown_fields)]
 pub(super) struct SearchQuery {
+    /// The ID of a case. A search names either a case, or a subject by `kind` and `value`.
     correlation_id: Option<String>,
+    /// The kind of the subject, such as `ip`.
     kind: Option<String>,
+    /// The value of the subject, such as `10.0.0.5`.
     value: Option<String>,
     /// The `next` value of the previous page.
+    #[param(pattern = "^[0-9]{1,19}-[0-9]{1,9}$")]
     from: Option<String>,
+    /// The number of events, at most 100.
     #[serde(default = "default_limit")]
     limit: u32,
 }
@@ -164,26 +245,34 @@ const fn default_limit() -> u32 {
     PAGE_MAX
 }
 
-pub(super) async fn search(
+/// Returns the decided events of a case or a subject.
+#[utoipa::path(get, path = "/v1/events", params(SearchQuery), responses((status = OK, body = EventPage)))]
+pub(super) async fn search_events(
     State(app): State<Arc<AppState>>,
     Extension(rights): Extension<Rights>,
     query: Result<Query<SearchQuery>, QueryRejection>,
-) -> Result<Json, Problem> {
+) -> Result<Json<EventPage>, Problem> {
     let Query(params) = query?;
     page(&app, &rights, params).await
 }
 
-pub(super) async fn case(
+/// Returns the timeline of a case.
+#[utoipa::path(
+    get, path = "/events/{correlation}",
+    params(("correlation" = String, Path), ("from" = Option<String>, Query), ("limit" = Option<u32>, Query)),
+    responses((status = OK, body = EventPage)),
+)]
+pub(super) async fn case_timeline(
     State(app): State<Arc<AppState>>,
     Extension(rights): Extension<Rights>,
     path: Result<Path<String>, PathRejection>,
     query: Result<Query<SearchQuery>, QueryRejection>,
-) -> Result<Json, Problem> {
+) -> Result<Json<EventPage>, Problem> {
     let (Path(correlation), Query(params)) = (path?, query?);
     page(&app, &rights, SearchQuery { correlation_id: Some(correlation), ..params }).await
 }
 
-async fn page(app: &AppState, rights: &Rights, params: SearchQuery) -> Result<Json, Problem> {
+async fn page(app: &AppState, rights: &Rights, params: SearchQuery) -> Result<Json<EventPage>, Problem> {
     let bad_position =
         || Problem::argument("from: expected <height>-<index>, as in `next` of the previous page");
     let from =
@@ -209,9 +298,8 @@ async fn page(app: &AppState, rights: &Rights, params: SearchQuery) -> Result<Js
             _ => return Ok(None),
         };
         let next = next.map(|position| format!("{}-{}", position.height, position.index));
-        let as_of = json!({ "height": view.certified.height.get() });
-        let oldest = state.oldest_journal().get();
-        Ok(Some(json!({ "as_of": as_of, "oldest_items": oldest, "events": items, "next": next })))
+        let as_of = SearchedHeight { height: view.certified.height.get() };
+        Ok(Some(EventPage { as_of, oldest_items: state.oldest_journal().get(), events: items, next }))
     };
     let found = app.reads.run(rights, Cost::Rows, read).await?;
     found.map(Json).ok_or_else(|| Problem::argument("specify either correlation_id, or both kind and value"))
@@ -223,7 +311,7 @@ fn collect(
     mut from: Option<ItemPosition>,
     limit: usize,
     index: impl Fn(Option<ItemPosition>) -> Result<Page, StateError>,
-) -> Result<(Vec<Value>, Option<ItemPosition>), ReadError> {
+) -> Result<(Vec<ItemView>, Option<ItemPosition>), ReadError> {
     let mut items = Vec::new();
     let mut hidden = 0;
     loop {
@@ -238,9 +326,7 @@ fn collect(
                 return Ok((items, Some(position)));
             }
             if is_visible {
-                let mut item = views::item(&leaf);
-                item["height"] = position.height.get().into();
-                items.push(item);
+                items.push(views::item(position.height.get(), &leaf));
             } else {
                 hidden += 1;
             }

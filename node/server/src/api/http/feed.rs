@@ -111,8 +111,11 @@ impl Feed {
 fn read_entries(view: &CertifiedView, height: Height) -> Result<Vec<FeedEntry>, ReadError> {
     let proven = view.proven(height)?;
     let decision: Decision = decode_stored(&proven.decision)?;
-    let data =
-        FeedData::new(&json!({ "decision": views::decision(&decision) }), "proof", &views::proof(&proven));
+    let data = FeedData::new(
+        &json!({ "decision": views::decision(&decision) }),
+        "proof",
+        &json!(views::proof(&proven)),
+    );
     let mut entries =
         vec![FeedEntry { index: None, topic: String::new(), event: None, audience: Audience::CHAIN, data }];
     let time_ms = decision.time_us.get() / 1000;

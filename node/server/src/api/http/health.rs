@@ -7,16 +7,23 @@ use axum::extract::State;
 
 use super::AppState;
 use super::views::Json;
+use crate::health::{Health, History, Kafka};
 
-pub(super) async fn checks(State(app): State<Arc<AppState>>) -> Json {
+/// Returns the node's own checks, each with its remedy and next command, and the current figures.
+#[utoipa::path(get, path = "/v1/health", responses((status = OK, body = Health)))]
+pub(super) async fn health(State(app): State<Arc<AppState>>) -> Json<Health> {
     let status = app.reads.engine.status.borrow().clone();
     Json(app.monitor.health(&status, (app.peers)()))
 }
 
-pub(super) async fn history(State(app): State<Arc<AppState>>) -> Json {
+/// Returns one row of figures for each minute of the last 24 hours. A restart forgets the rows.
+#[utoipa::path(get, path = "/v1/history", responses((status = OK, body = History)))]
+pub(super) async fn history(State(app): State<Arc<AppState>>) -> Json<History> {
     Json(app.monitor.history())
 }
 
-pub(super) async fn kafka(State(app): State<Arc<AppState>>) -> Json {
+/// Returns the offset and lag of each partition, the publisher, and the dead letters by code.
+#[utoipa::path(get, path = "/v1/kafka", responses((status = OK, body = Kafka)))]
+pub(super) async fn kafka(State(app): State<Arc<AppState>>) -> Json<Kafka> {
     Json(app.monitor.kafka())
 }

@@ -12,8 +12,8 @@ use cybermesh_proto::Digest;
 use cybermesh_proto::genesis::Role;
 use cybermesh_proto::keys::{Algorithm, KeyBundle};
 use cybermesh_service::problem::Problem;
-use serde::Deserialize;
-use serde_json::{Value, json};
+use serde::{Deserialize, Serialize};
+use utoipa::{IntoParams, ToSchema};
 
 use super::AppState;
 use super::views::Json;
@@ -21,25 +21,46 @@ use crate::access::Rights;
 use crate::api::reads::{ClientView, Cost};
 
 /// The form of the keys.
-#[derive(Clone, Copy, Deserialize)]
+#[derive(Clone, Copy, Deserialize, ToSchema)]
 #[serde(rename_all = "lowercase")]
 enum Compat {
     /// The form of the QSL event bus, which knows only ML-DSA-44 and calls it Dilithium2.
     Qsl,
 }
 
-#[derive(Deserialize)]
+/// The query parameters of the list.
+#[derive(Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
 #[serde(deny_unknown_fields)]
 pub(super) struct KeysQuery {
+    /// With `qsl`, the list has only the ML-DSA-44 keys of services, in the form of the QSL event bus.
+    #[param(inline)]
     compat: Option<Compat>,
 }
 
-/// Returns the ML-DSA keys that are valid at the newest certified height.
-pub(super) async fn keys(
+/// A JSON Web Key Set.
+#[derive(Serialize, ToSchema)]
+pub(super) struct KeySet {
+    keys: Vec<Jwk>,
+}
+
+/// A public key in base64url: in `pub` as RFC 9964 defines it, or in `x` for QSL.
+#[derive(Serialize, ToSchema)]
+#[serde(tag = "kty")]
+enum Jwk {
+    #[serde(rename = "AKP")]
+    Standard { alg: &'static str, kid: String, r#pub: String, role: String, tenant: String },
+    #[serde(rename = "PQK")]
+    Qsl { alg: &'static str, crv: &'static str, kid: String, x: String },
+}
+
+/// Lists the ML-DSA keys that are valid at the newest certified height, without a proof.
+#[utoipa::path(get, path = "/keys/jwks-pqc", params(KeysQuery), responses((status = OK, body = KeySet)))]
+pub(super) async fn public_keys(
     State(app): State<Arc<AppState>>,
     Extension(rights): Extension<Rights>,
     query: Result<Query<KeysQuery>, QueryRejection>,
-) -> Result<Json, Problem> {
+) -> Result<Json<KeySet>, Problem> {
     let Query(KeysQuery { compat }) = query?;
     let list = move |view: &ClientView| {
         let height = view.certified.height;
@@ -53,13 +74,13 @@ pub(super) async fn keys(
                 listed.extend(jwk(&bundle, &registered, compat));
             }
         }
-        Ok(json!({ "keys": listed }))
+        Ok(KeySet { keys: listed })
     };
     app.reads.run(&rights, Cost::Block, list).await.map(Json).map_err(Problem::from)
 }
 
 /// Renders the ML-DSA key of a bundle, by default as RFC 9964 defines it.
-fn jwk(bundle: &KeyBundle, registered: &KeyRow, compat: Option<Compat>) -> Option<Value> {
+fn jwk(bundle: &KeyBundle, registered: &KeyRow, compat: Option<Compat>) -> Option<Jwk> {
     let (algorithm, key) = bundle.keys().iter().find_map(|one| {
         let name = match one.algorithm {
             Algorithm::Ed25519 => return None,
@@ -73,14 +94,12 @@ fn jwk(bundle: &KeyBundle, registered: &KeyRow, compat: Option<Compat>) -> Optio
     match compat {
         None => {
             let role = format!("{:?}", registered.role).to_lowercase();
-            let tenant = registered.tenant.as_str();
-            Some(
-                json!({ "kty": "AKP", "alg": algorithm, "kid": kid, "pub": key, "role": role, "tenant": tenant }),
-            )
+            let tenant = registered.tenant.to_string();
+            Some(Jwk::Standard { alg: algorithm, kid, r#pub: key, role, tenant })
         }
         // A QSL consumer trusts every key of the list, so a listed producer could forge any message.
         Some(Compat::Qsl) if algorithm == "ML-DSA-44" && registered.role == Role::Service => {
-            Some(json!({ "kty": "PQK", "alg": "Dilithium2", "crv": "Dilithium2", "kid": kid, "x": key }))
+            Some(Jwk::Qsl { alg: "Dilithium2", crv: "Dilithium2", kid, x: key })
         }
         Some(Compat::Qsl) => None,
     }

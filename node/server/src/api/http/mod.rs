@@ -12,7 +12,7 @@
 //! gRPC. A client has 10 s to send its headers and may stop reading for at most 60 s. A connection lasts at most an
 //! hour.
 //!
-//! `openapi.json` lists every path, and a test compares it with the routes below.
+//! The routes and the document at `/openapi.json` both derive from the handlers and their types.
 
 mod audit;
 mod chain;
@@ -20,25 +20,28 @@ mod events;
 mod feed;
 mod health;
 mod jwks;
+mod openapi;
 mod server;
 mod state;
 mod stream;
 mod validators;
 mod views;
 
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
 use axum::Router;
 use axum::extract::{DefaultBodyLimit, Request};
 use axum::http::header;
 use axum::middleware::{Next, from_fn, from_fn_with_state};
 use axum::response::{IntoResponse as _, Response};
-use axum::routing::{get, post};
+use axum::routing::get;
 use cybermesh_proto::limits::ITEM_BYTES_MAX;
 use cybermesh_proto::{Code, Refusal};
 use cybermesh_service::problem::Problem;
 use tokio::sync::watch;
 use tokio::time::timeout;
+use utoipa_axum::router::OpenApiRouter;
+use utoipa_axum::routes;
 
 use super::authorize::{Authorizer, authorize};
 use super::metered::{Protocol, meter};
@@ -49,8 +52,6 @@ use crate::health::Monitor;
 use feed::Feed;
 pub use server::{bind, serve};
 
-/// The OpenAPI description of all routes.
-pub const OPENAPI: &str = include_str!("openapi.json");
 /// The body limit fits the largest event in base64 plus its JSON wrapper.
 const BODY_MAX: usize = ITEM_BYTES_MAX / 3 * 4 + 1024;
 
@@ -95,42 +96,51 @@ impl AppState {
     }
 }
 
-/// Builds the router. Each route also needs an entry in [`super::needs`].
-fn routes(app: Arc<AppState>, authorizer: Authorizer) -> Router {
-    let answers = Router::new()
-        .route("/v1/status", get(chain::status))
-        .route("/v1/genesis", get(chain::genesis))
-        .route("/v1/validators", get(validators::validators))
-        .route("/v1/epoch-changes", get(validators::epoch_changes))
-        .route("/v1/decisions/{height}", get(chain::decision))
-        .route("/v1/blocks/{height}", get(chain::block))
-        .route("/v1/rules", get(state::rules))
-        .route("/v1/state/{kind}", get(state::single))
-        .route("/v1/state/{kind}/{*value}", get(state::row))
-        .route("/v1/events", post(events::submit).get(events::search))
-        .route("/v1/events/{id}", get(events::find))
-        .route("/events/{correlation}", get(events::case))
-        .route("/v1/identity", get(audit::identity))
-        .route("/v1/audit", get(audit::lines))
-        .route("/v1/health", get(health::checks))
-        .route("/v1/history", get(health::history))
-        .route("/v1/kafka", get(health::kafka))
-        .route("/keys/jwks-pqc", get(jwks::keys))
+/// Lists the operations of the API. Each also needs an entry in [`super::needs`].
+fn operations() -> OpenApiRouter<Arc<AppState>> {
+    OpenApiRouter::new()
+        .routes(routes!(chain::status))
+        .routes(routes!(chain::genesis))
+        .routes(routes!(validators::validators))
+        .routes(routes!(validators::epoch_changes))
+        .routes(routes!(chain::decision))
+        .routes(routes!(chain::block))
+        .routes(routes!(state::rules))
+        .routes(routes!(state::single_row))
+        .routes(routes!(state::row))
+        .routes(routes!(events::submit_event, events::search_events))
+        .routes(routes!(events::event))
+        .routes(routes!(events::case_timeline))
+        .routes(routes!(audit::identity))
+        .routes(routes!(audit::audit_lines))
+        .routes(routes!(health::health))
+        .routes(routes!(health::history))
+        .routes(routes!(health::kafka))
+        .routes(routes!(jwks::public_keys))
         .layer(DefaultBodyLimit::max(BODY_MAX))
-        .layer(from_fn(limit_request));
-    let streams = Router::new()
-        .route("/v1/decisions/stream", get(stream::decisions))
-        .route("/v1/records/stream", get(stream::records))
-        .route("/v1/events/stream", get(stream::events))
-        .route("/events/stream", get(stream::events))
-        .route("/events/stream/user", get(stream::user));
+        .layer(from_fn(limit_request))
+        // The layers above do not apply to the streams.
+        .routes(routes!(stream::stream_decisions))
+        .routes(routes!(stream::stream_records))
+        .routes(routes!(stream::stream_events))
+        .routes(routes!(stream::stream_user_events))
+        .route("/events/stream", get(stream::stream_events))
+}
+
+/// The OpenAPI document.
+pub static OPENAPI: LazyLock<String> = LazyLock::new(|| openapi::document(operations().into_openapi()));
+
+fn routes(app: Arc<AppState>, authorizer: Authorizer) -> Router {
     let documents = Router::new()
         .route("/", get(console::page))
         .route("/console/{name}", get(console::page))
         .route("/verify.html", get(console::page))
-        .route("/openapi.json", get(|| async { ([(header::CONTENT_TYPE, "application/json")], OPENAPI) }));
+        .route(
+            "/openapi.json",
+            get(|| async { ([(header::CONTENT_TYPE, "application/json")], OPENAPI.as_str()) }),
+        );
     // The layer refuses every unknown path before the router's fallback sees it.
-    let all = answers.merge(streams).with_state(app).merge(documents);
+    let all = Router::from(operations()).with_state(app).merge(documents);
     all.layer(from_fn_with_state(Protocol::Http, meter)).layer(from_fn_with_state(authorizer, authorize))
 }
 

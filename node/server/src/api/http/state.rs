@@ -1,9 +1,11 @@
 //! HTTP handlers for named state rows and for rules.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use axum::extract::rejection::{PathRejection, QueryRejection};
 use axum::extract::{Extension, Path, Query, State};
+use cybermesh_api::json::types::Rule;
 use cybermesh_api::pb;
 use cybermesh_executor::chain::Topic;
 use cybermesh_executor::parameters::Parameters;
@@ -13,51 +15,136 @@ use cybermesh_executor::rows::{
 use cybermesh_executor::score::{ReviewStatus, ScoreRow};
 use cybermesh_executor::subject::Subject;
 use cybermesh_executor::view::View as _;
+use cybermesh_proto::Height;
 use cybermesh_proto::access::{ALL_TENANTS, Label, Permission};
-use cybermesh_proto::consensus::Decision;
 use cybermesh_proto::state_proof::StateProof;
-use cybermesh_proto::{Code, Height, Refusal};
 use cybermesh_service::problem::Problem;
 use cybermesh_state::store::prefix_end;
-use serde::Deserialize;
-use serde_json::{Value, json};
+use serde::{Deserialize, Serialize};
+use utoipa::{IntoParams, ToSchema};
 
 use super::AppState;
-use super::views::{self, Json, base64};
+use super::views::{self, AsOf, Json, Proof, RowProof, base64, decode_or_problem};
 use crate::access::Rights;
-use crate::api::http::views::decode_or_problem;
 use crate::api::reads::{ClientView, Cost};
 use crate::api::rows;
 use crate::chain::ReadError;
 
 /// The query parameters of a row lookup.
-#[derive(Deserialize)]
+#[derive(Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
 #[serde(deny_unknown_fields)]
 pub(super) struct RowQuery {
+    /// The height after which the state is read. The default is the newest certified height.
     #[serde(default)]
     height: u64,
+    /// Whether the answer includes the proof.
     #[serde(default)]
     proof: bool,
-    /// The tenant of a score, or `*` for the joint score.
+    /// The tenant of a score, or `*` for the joint score. The default is the only visible tenant that has a score.
     tenant: Option<String>,
 }
 
-/// Returns a singleton row, such as `parameters`.
-pub(super) async fn single(
+/// A row of the state. `value` and `content` are null if the row does not exist.
+#[derive(Serialize, ToSchema)]
+pub(super) struct StateRow {
+    as_of: AsOf,
+    /// The key in base64.
+    key: String,
+    /// The canonical value in base64.
+    value: Option<String>,
+    content: Option<RowContent>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    proof: Option<RowProof>,
+}
+
+/// The readable form of a row, by the kind in the path.
+#[derive(Serialize, ToSchema)]
+#[serde(untagged)]
+enum RowContent {
+    Score(Score),
+    Key(RegisteredKey),
+    Conduct(ProducerConduct),
+    Stream(ProducerStream),
+    Epoch(EpochMembers),
+    /// The parameters of the chain, by name.
+    Parameters(BTreeMap<&'static str, u64>),
+}
+
+/// The findings about a subject.
+#[derive(Serialize, ToSchema)]
+struct Score {
+    tenant: String,
+    /// The score in the last record on `control.reputation.v1`, on a scale of 10,000.
+    published_bp: u16,
+    findings: Vec<Finding>,
+}
+
+#[derive(Serialize, ToSchema)]
+struct Finding {
+    /// The ID of the event.
+    event: String,
+    weight_bp: u16,
+    at_ms: u64,
+    /// The ID of the key that signed the event.
+    producer: Option<String>,
+    /// `none`, `confirmed`, `refuted` or `false_positive`. The last two do not count toward the score.
+    verdict: &'static str,
+}
+
+#[derive(Serialize, ToSchema)]
+struct RegisteredKey {
+    role: String,
+    tenant: String,
+    /// The owner of the key.
+    subject: String,
+    ended_at_height: Option<u64>,
+}
+
+#[derive(Serialize, ToSchema)]
+struct ProducerConduct {
+    conduct_bp: u16,
+    quarantined: bool,
+    streams: u16,
+}
+
+#[derive(Serialize, ToSchema)]
+struct ProducerStream {
+    highest_seq: u64,
+}
+
+#[derive(Serialize, ToSchema)]
+struct EpochMembers {
+    validators: Vec<String>,
+}
+
+/// Returns a row that exists once, such as `parameters`.
+#[utoipa::path(
+    get, path = "/v1/state/{kind}",
+    params(("kind" = String, Path), RowQuery),
+    responses((status = OK, body = StateRow)),
+)]
+pub(super) async fn single_row(
     app: State<Arc<AppState>>,
     Extension(rights): Extension<Rights>,
     path: Result<Path<String>, PathRejection>,
     query: Result<Query<RowQuery>, QueryRejection>,
-) -> Result<Json, Problem> {
+) -> Result<Json<StateRow>, Problem> {
     read_row(&app, &rights, &path?.0, "", &query?.0).await
 }
 
+/// Returns a row of the state, such as the score `ip/10.0.0.5`, `key/KID`, `stream/KID/0` or `epoch/0`.
+#[utoipa::path(
+    get, path = "/v1/state/{kind}/{*value}",
+    params(("kind" = String, Path), ("value" = String, Path), RowQuery),
+    responses((status = OK, body = StateRow)),
+)]
 pub(super) async fn row(
     app: State<Arc<AppState>>,
     Extension(rights): Extension<Rights>,
     path: Result<Path<(String, String)>, PathRejection>,
     query: Result<Query<RowQuery>, QueryRejection>,
-) -> Result<Json, Problem> {
+) -> Result<Json<StateRow>, Problem> {
     let Path((kind, value)) = path?;
     read_row(&app, &rights, &kind, &value, &query?.0).await
 }
@@ -68,7 +155,7 @@ async fn read_row(
     kind: &str,
     value: &str,
     params: &RowQuery,
-) -> Result<Json, Problem> {
+) -> Result<Json<StateRow>, Problem> {
     let row = RowName::parse(kind, value, params.tenant.as_deref());
     let row = row.ok_or_else(|| Problem::argument(format!("no row is named {kind}/{value}")))?;
     let (height, has_tenant) = (params.height, params.tenant.is_some());
@@ -76,38 +163,36 @@ async fn read_row(
         let height = view.height(height)?;
         let row = match row {
             RowName::Subject(_, subject) if !has_tenant => {
-                RowName::Subject(default_scope(view, height, &subject)?, subject)
+                match <[String; 1]>::try_from(default_scopes(view, height, &subject)?) {
+                    Ok([scope]) => RowName::Subject(scope, subject),
+                    Err(scopes) => return Ok(Err(Problem::choose_tenant(scopes))),
+                }
             }
             row => row,
         };
         view.rights.set_object(rows::describe(&row.key()));
-        Ok((view.row(&pb::RowRequest { key: row.key(), height: height.get() })?, row))
+        Ok(Ok((view.row(&pb::RowRequest { key: row.key(), height: height.get() })?, row)))
     };
-    let (reply, row) = app.reads.run(rights, Cost::Rows, read).await?;
-    let (decision, found) = proven_row(&reply)?;
-    let content = found.value.as_ref().and_then(|value| describe(&row, value.as_slice()));
-    let mut body = json!({
-        "as_of": decision,
-        "key": base64(found.key.as_slice()),
-        "value": found.value.as_ref().map(|value| base64(value.as_slice())),
-        "content": content,
-    });
-    if params.proof {
-        let decision = reply.decision.as_ref().map(views::proof);
-        body["proof"] = json!({ "row": base64(&reply.proof), "decision": decision });
-    }
-    Ok(Json(body))
+    let (reply, row) = app.reads.run(rights, Cost::Rows, read).await??;
+    let found: StateProof = decode_or_problem(&reply.proof)?;
+    Ok(Json(StateRow {
+        as_of: AsOf::of(reply.decision.as_ref())?,
+        key: base64(found.key.as_slice()),
+        value: found.value.as_ref().map(|value| base64(value.as_slice())),
+        content: found.value.as_ref().and_then(|value| describe(&row, value.as_slice())),
+        proof: params.proof.then(|| views::row_proof(&reply)),
+    }))
 }
 
-/// Chooses the scope of a score for a request that names none: the joint score while findings are shared, or else the
-/// only visible tenant with a score for the subject. Without any such score, the reply proves an absence.
-fn default_scope(view: &ClientView, height: Height, subject: &Subject) -> Result<String, ReadError> {
+/// Lists the scopes that a request without a tenant can mean: the joint score while findings are shared, or else the
+/// visible tenants with a score for the subject. Without any such score, the reply proves an absence.
+fn default_scopes(view: &ClientView, height: Height, subject: &Subject) -> Result<Vec<String>, ReadError> {
     let rows = view.engine.state.at(height)?;
     let grants = &view.checked.grants;
     let is_visible = |scope: &str| grants.allow(Permission::Rules, Label::Tenant(scope));
     let parameters: Parameters = read(&rows, &keys::single(Space::Parameters))?.unwrap_or_default();
     if parameters.shared_findings != 0 && is_visible(ALL_TENANTS) {
-        return Ok(ALL_TENANTS.into());
+        return Ok(vec![ALL_TENANTS.into()]);
     }
     let mut scopes = Vec::new();
     let (mut from, below) = keys::below(Space::Subjects, None);
@@ -121,77 +206,51 @@ fn default_scope(view: &ClientView, height: Height, subject: &Subject) -> Result
     }
     let own =
         grants.find(Permission::Rules, Label::Common).map_or(ALL_TENANTS, |one| one.grant.tenant.as_str());
-    match scopes.as_slice() {
-        [] => Ok(own.into()),
-        [one] => Ok(one.clone()),
-        _ => {
-            Err(Refusal::new(Code::ApiArgument, format!("tenant: choose one of {}", scopes.join(", ")))
-                .into())
-        }
-    }
-}
-
-/// Returns the height and time of the row's decision as JSON, and the decoded proof.
-pub(super) fn proven_row(reply: &pb::RowReply) -> Result<(Value, StateProof), Problem> {
-    Ok((height_and_time(reply.decision.as_ref())?, decode_or_problem(&reply.proof)?))
-}
-
-fn height_and_time(proven: Option<&pb::Proven>) -> Result<Value, Problem> {
-    let decision: Decision =
-        decode_or_problem(proven.map(|one| one.decision.as_slice()).unwrap_or_default())?;
-    Ok(json!({ "height": decision.height.get(), "time_ms": decision.time_us.get() / 1000 }))
+    Ok(if scopes.is_empty() { vec![own.into()] } else { scopes })
 }
 
 /// Renders a row as readable JSON, or returns `None` if this version cannot decode it.
-fn describe(row: &RowName, value: &[u8]) -> Option<Value> {
+fn describe(row: &RowName, value: &[u8]) -> Option<RowContent> {
     fn read<R: Row>(value: &[u8]) -> Option<R> {
         decode(&[], value).ok()
     }
     Some(match row {
         RowName::Subject(scope, _) => {
             let record: ScoreRow = read(value)?;
-            let finding = |one: &cybermesh_executor::score::Contribution| {
-                let backer = record
+            let findings = record.contributions.iter().map(|finding| Finding {
+                event: finding.event.to_string(),
+                weight_bp: finding.weight,
+                at_ms: finding.at_ms,
+                producer: record
                     .contributors
-                    .get(usize::from(one.contributor))
-                    .map(|backer| backer.kid.to_string());
-                json!({
-                    "event": one.event.to_string(),
-                    "weight_bp": one.weight,
-                    "at_ms": one.at_ms,
-                    "producer": backer,
-                    "verdict": verdict(one.verdict),
-                })
-            };
-            json!({
-                "tenant": scope,
-                "published_bp": record.published.score(),
-                "findings": record.contributions.iter().map(finding).collect::<Vec<_>>(),
-            })
+                    .get(usize::from(finding.contributor))
+                    .map(|producer| producer.kid.to_string()),
+                verdict: verdict(finding.verdict),
+            });
+            let published_bp = record.published.score();
+            RowContent::Score(Score { tenant: scope.clone(), published_bp, findings: findings.collect() })
         }
         RowName::Key(_) => {
             let key: KeyRow = read(value)?;
-            json!({
-                "role": format!("{:?}", key.role).to_lowercase(),
-                "tenant": key.tenant.as_str(),
-                "subject": key.subject.as_str(),
-                "ended_at_height": key.end.map(|end| end.get()),
+            RowContent::Key(RegisteredKey {
+                role: format!("{:?}", key.role).to_lowercase(),
+                tenant: key.tenant.to_string(),
+                subject: key.subject.to_string(),
+                ended_at_height: key.end.map(|end| end.get()),
             })
         }
         RowName::Conduct(_) => {
-            let conduct: Conduct = read(value)?;
-            json!({ "conduct_bp": conduct.bp, "quarantined": conduct.quarantined != 0, "streams": conduct.streams })
+            let Conduct { bp, quarantined, streams } = read(value)?;
+            RowContent::Conduct(ProducerConduct { conduct_bp: bp, quarantined: quarantined != 0, streams })
         }
-        RowName::Stream(..) => json!({ "highest_seq": read::<Stream>(value)?.top }),
+        RowName::Stream(..) => RowContent::Stream(ProducerStream { highest_seq: read::<Stream>(value)?.top }),
         RowName::Epoch(_) => {
-            let epoch: EpochRow = read(value)?;
-            json!({ "validators": epoch.set.iter().map(|one| one.name.as_str().to_owned()).collect::<Vec<_>>() })
+            let validators =
+                read::<EpochRow>(value)?.set.iter().map(|member| member.name.to_string()).collect();
+            RowContent::Epoch(EpochMembers { validators })
         }
         RowName::Parameters => {
-            let parameters: Parameters = read(value)?;
-            Value::Object(
-                parameters.list().into_iter().map(|(name, value)| (name.to_owned(), value.into())).collect(),
-            )
+            RowContent::Parameters(read::<Parameters>(value)?.list().into_iter().collect())
         }
     })
 }
@@ -206,22 +265,47 @@ const fn verdict(status: ReviewStatus) -> &'static str {
 }
 
 /// The query parameters that select all rules, or the rules that match one subject.
-#[derive(Deserialize)]
+#[derive(Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
 #[serde(deny_unknown_fields)]
 pub(super) struct RulesQuery {
+    /// The kind of a subject, such as `ip`. Without `kind` and `value`, the answer has all rules.
     kind: Option<String>,
+    /// The value of the subject, such as `10.0.0.5`.
     value: Option<String>,
+    /// The height after which the state is read. The default is the newest certified height.
     #[serde(default)]
     height: u64,
     /// The `next` value of the previous page.
     from: Option<String>,
 }
 
+/// A page of the active rules.
+#[derive(Serialize, ToSchema)]
+pub(super) struct Rules {
+    as_of: AsOf,
+    rules: Vec<ProvenRule>,
+    /// The proof of the newest sequence numbers of `control.policy.v1` at the same height, in base64.
+    heads: String,
+    /// The `from` of the next page. Request that page with the `height` of the first.
+    next: Option<String>,
+    proof: Option<Proof>,
+}
+
+/// A rule with the proof of its row in base64. `rule` is null where the proof shows that no rule exists.
+#[derive(Serialize, ToSchema)]
+struct ProvenRule {
+    rule: Option<Rule>,
+    proof: String,
+}
+
+/// Returns all active rules, or the rules that match a subject.
+#[utoipa::path(get, path = "/v1/rules", params(RulesQuery), responses((status = OK, body = Rules)))]
 pub(super) async fn rules(
     State(app): State<Arc<AppState>>,
     Extension(rights): Extension<Rights>,
     query: Result<Query<RulesQuery>, QueryRejection>,
-) -> Result<Json, Problem> {
+) -> Result<Json<Rules>, Problem> {
     let Query(RulesQuery { kind, value, height, from }) = query?;
     let from =
         from.map(|from| views::from_base64(&from).ok_or_else(|| Problem::argument("from: invalid base64")));
@@ -245,37 +329,34 @@ pub(super) async fn rules(
         _ => return Err(Problem::argument("specify both kind and value, or neither")),
     };
     // The topic heads tell an agent where to resume `control.policy.v1` after it has loaded these rules.
-    let decision: Decision =
-        decode_or_problem(reply.decision.as_ref().map(|one| one.decision.as_slice()).unwrap_or_default())?;
-    let request = pb::RowRequest {
-        key: keys::by_topic(Space::Heads, Topic::Policy as u16),
-        height: decision.height.get(),
-    };
+    let as_of = AsOf::of(reply.decision.as_ref())?;
+    let request =
+        pb::RowRequest { key: keys::by_topic(Space::Heads, Topic::Policy as u16), height: as_of.height };
     let heads = app.reads.run(&rights, Cost::Rows, move |view| view.row(&request)).await?;
     let rules = reply.proofs.iter().map(|proof| {
         let row: StateProof = decode_or_problem(proof)?;
         let rule = row.value.and_then(|value| decode::<RuleRow>(&[], value.as_slice()).ok());
-        Ok(json!({ "rule": rule.as_ref().map(rule_view), "proof": base64(proof) }))
+        Ok(ProvenRule { rule: rule.as_ref().map(rule_view), proof: base64(proof) })
     });
-    Ok(Json(json!({
-        "as_of": height_and_time(reply.decision.as_ref())?,
-        "rules": rules.collect::<Result<Vec<_>, Problem>>()?,
-        "heads": base64(&heads.proof),
-        "next": (!reply.next.is_empty()).then(|| base64(&reply.next)),
-        "proof": reply.decision.as_ref().map(views::proof),
-    })))
+    Ok(Json(Rules {
+        as_of,
+        rules: rules.collect::<Result<_, Problem>>()?,
+        heads: base64(&heads.proof),
+        next: views::base64_unless_empty(&reply.next),
+        proof: reply.decision.as_ref().map(views::proof),
+    }))
 }
 
-fn rule_view(rule: &RuleRow) -> Value {
-    json!({
-        "kind": rule.subject.kind.as_str(),
-        "value": rule.subject.value.as_str(),
-        "action": rule.action.name(),
-        "scope": rule.scope.as_str(),
-        "priority": rule.priority,
-        "made_at_ms": rule.made_ms,
-        "expires_at_ms": rule.expires_ms,
-        "reason": String::from_utf8_lossy(rule.reason.as_slice()),
-        "rests_on": rule.rests_on.iter().map(ToString::to_string).collect::<Vec<_>>(),
-    })
+fn rule_view(rule: &RuleRow) -> Rule {
+    Rule {
+        kind: rule.subject.kind.as_str().into(),
+        value: rule.subject.value.as_str().into(),
+        action: Some(rule.action.name()),
+        scope: rule.scope.to_string(),
+        priority: rule.priority.into(),
+        made_at_ms: rule.made_ms,
+        expires_at_ms: rule.expires_ms,
+        reason: String::from_utf8_lossy(rule.reason.as_slice()).into(),
+        rests_on: rule.rests_on.iter().map(ToString::to_string).collect(),
+    }
 }

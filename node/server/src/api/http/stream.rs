@@ -30,6 +30,7 @@ use futures::stream::unfold;
 use serde::Deserialize;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
+use utoipa::{IntoParams, ToSchema};
 
 use super::AppState;
 use super::events::{normalize_subject, parse_position};
@@ -51,20 +52,26 @@ const SEVERITY_OTHER: u32 = 99;
 const SEVERITY_LOW: u32 = 2;
 
 /// The query parameters of a stream: topic, filters and start position.
-#[derive(Clone, Default, Deserialize)]
+#[derive(Clone, Default, Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
 #[serde(deny_unknown_fields)]
 pub(super) struct StreamQuery {
+    /// The outbound topic, such as `control.policy.v1`. Only `/v1/records/stream` reads it.
     topic: Option<String>,
+    /// The case to match. Only streams of events accept this filter and the next three.
     #[serde(rename = "correlationId")]
     correlation: Option<String>,
     /// The subject to match, as `kind:value`.
     entity: Option<String>,
+    /// The event type to match.
     r#type: Option<String>,
-    /// The minimum severity.
+    /// The minimum OCSF severity. Severity 99 (other) ranks as 2 (low).
     severity: Option<u32>,
     /// The ID to resume after. The `Last-Event-ID` header takes precedence.
+    #[param(pattern = "^[0-9]{1,19}-[0-9]{1,9}$")]
     after: Option<String>,
     /// The start without an ID: `tail`, or `start` for the oldest retained height.
+    #[param(pattern = "^(tail|start)$")]
     from: Option<String>,
     /// Whether messages carry their `record` or `proof`. The default is true.
     proof: Option<bool>,
@@ -103,7 +110,30 @@ impl StreamQuery {
     }
 }
 
-pub(super) async fn decisions(
+/// A stream of server-sent events. Each `id` is `<height>-<index>`. Each `data` is a `ProvenDecision`, or a `Record`
+/// with one more member: `record` has the same bytes as on Kafka, in base64.
+#[derive(ToSchema)]
+#[schema(value_type = String)]
+struct EventStream(Body);
+
+impl IntoResponse for EventStream {
+    fn into_response(self) -> Response {
+        let head = [
+            (header::CONTENT_TYPE, "text/event-stream"),
+            (header::CACHE_CONTROL, "no-store"),
+            (header::HeaderName::from_static("x-accel-buffering"), "no"),
+        ];
+        (head, self.0).into_response()
+    }
+}
+
+/// Streams the certified decisions with their proofs.
+#[utoipa::path(
+    get, path = "/v1/decisions/stream",
+    params(StreamQuery),
+    responses((status = OK, body = EventStream, content_type = "text/event-stream")),
+)]
+pub(super) async fn stream_decisions(
     app: State<Arc<AppState>>,
     Extension(rights): Extension<Rights>,
     Extension(account): Extension<Arc<Account>>,
@@ -114,7 +144,13 @@ pub(super) async fn decisions(
     open(app.0, (rights, account), &headers, StreamQuery { topic: None, ..params }, "decision")
 }
 
-pub(super) async fn events(
+/// Streams the decided events with their outcomes. `/events/stream` is another name of this path.
+#[utoipa::path(
+    get, path = "/v1/events/stream",
+    params(StreamQuery),
+    responses((status = OK, body = EventStream, content_type = "text/event-stream")),
+)]
+pub(super) async fn stream_events(
     app: State<Arc<AppState>>,
     Extension(rights): Extension<Rights>,
     Extension(account): Extension<Arc<Account>>,
@@ -125,8 +161,15 @@ pub(super) async fn events(
     open(app.0, (rights, account), &headers, StreamQuery { topic: Some(EVENTS.into()), ..params }, "event")
 }
 
-/// Streams the events about the asking user. The name only filters, and the grants decide as for every other stream.
-pub(super) async fn user(
+/// Streams the events whose `trace.user` is the user of the token.
+///
+/// The name only filters, and the grants decide as for every other stream. A node without an issuer answers 501.
+#[utoipa::path(
+    get, path = "/events/stream/user",
+    params(StreamQuery),
+    responses((status = OK, body = EventStream, content_type = "text/event-stream")),
+)]
+pub(super) async fn stream_user_events(
     app: State<Arc<AppState>>,
     Extension(rights): Extension<Rights>,
     Extension(account): Extension<Arc<Account>>,
@@ -144,7 +187,13 @@ pub(super) async fn user(
     open(app.0, (rights, account), &headers, params, "event")
 }
 
-pub(super) async fn records(
+/// Streams the records of an outbound topic.
+#[utoipa::path(
+    get, path = "/v1/records/stream",
+    params(StreamQuery),
+    responses((status = OK, body = EventStream, content_type = "text/event-stream")),
+)]
+pub(super) async fn stream_records(
     app: State<Arc<AppState>>,
     Extension(rights): Extension<Rights>,
     Extension(account): Extension<Arc<Account>>,
@@ -215,13 +264,7 @@ fn open(
         sent: None,
         finished: false,
     };
-    let body = Body::from_stream(unfold(subscription, Subscription::step));
-    let head = [
-        (header::CONTENT_TYPE, "text/event-stream"),
-        (header::CACHE_CONTROL, "no-store"),
-        (header::HeaderName::from_static("x-accel-buffering"), "no"),
-    ];
-    Ok((head, body).into_response())
+    Ok(EventStream(Body::from_stream(unfold(subscription, Subscription::step))).into_response())
 }
 
 /// Returns the position of the first entry to send.
