@@ -1,4 +1,4 @@
-// The detector reports addresses as findings. The detector has no key: `cybermesh signer` numbers and signs each
+// The detector reports addresses as findings. The detector has no key: `cybermesh gateway` numbers and signs each
 // event, and a stock Kafka client writes the signed bytes.
 //
 //	go run . -signer signer.sock -broker 127.0.0.1:9092 203.0.113.7
@@ -36,7 +36,7 @@ type finding struct {
 }
 
 func main() {
-	socket := flag.String("signer", "signer.sock", "socket of cybermesh signer")
+	socket := flag.String("signer", "signer.sock", "socket of cybermesh gateway")
 	broker := flag.String("broker", "127.0.0.1:9092", "host and port of a Kafka broker")
 	network := flag.String("network", "cybermesh", "network of the chain")
 	tenant := flag.String("tenant", "acme", "tenant of the signer's key")

@@ -11,6 +11,7 @@ use cybermesh_executor::outbound;
 use cybermesh_proto::event_type::is_type_pattern;
 use cybermesh_service::credentials::Access;
 use cybermesh_service::mapping::Rule;
+use cybermesh_service::toml_error;
 use serde::Deserialize;
 
 use crate::route::Selection;
@@ -100,9 +101,7 @@ pub fn parse_settings(text: &str, folder: &Path) -> Result<Vec<SinkSettings>, St
         if tables.get("sink").is_some_and(toml::Value::is_table) {
             return "the file has [sink]; write [[sink]] above each sink".to_owned();
         }
-        let start = error.span().map_or(0, |span| span.start);
-        let line = text.bytes().take(start).filter(|byte| *byte == b'\n').count() + 1;
-        format!("line {line}: {}", error.message())
+        toml_error(text, &error)
     })?;
     if !(1..=SINKS_MAX).contains(&file.sink.len()) {
         return Err(format!("the file needs 1 to {SINKS_MAX} tables [[sink]]"));

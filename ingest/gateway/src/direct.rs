@@ -1,31 +1,50 @@
-//! Starts the Redis and HTTP sources, which hand their events to the nodes without a broker.
+//! Starts the sources that need no broker: Redis streams, HTTP paths and sockets.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use cybermesh_client::submitter::Submitter;
+use cybermesh_client::submitter::{Submitter, first_recent_state};
 use cybermesh_client::{Counter, KeySigner};
 use cybermesh_proto::Kid;
-use cybermesh_service::Failure;
 use cybermesh_service::credentials::Access;
 use cybermesh_service::listen::ApiSettings;
 use cybermesh_service::standalone::StandaloneServer;
 use cybermesh_service::tls::TlsSettings;
+use cybermesh_service::{Exit, Failure};
+use futures::future::try_join_all;
 use futures::stream::FuturesUnordered;
-use futures::{FutureExt as _, StreamExt as _};
+use futures::{FutureExt as _, StreamExt as _, TryFutureExt as _};
 
 use super::CONFIG_REMEDY;
 use super::http_source::HttpSources;
 use super::redis_source::RedisSource;
-use crate::{Settings, Transport};
+use super::socket_source::{self, StreamSigner};
+use crate::{Settings, SocketSource, Transport};
 
-/// Runs the sources until `stop` completes or one source fails. Relative paths begin at `folder`.
+/// The facts of one start that the configuration file does not contain.
+pub struct Start<'a> {
+    /// The folder at which the relative paths of the settings begin.
+    pub folder: &'a Path,
+    /// The key file, beside which the counter files lie by default.
+    pub key_file: &'a Path,
+    /// The first sequence number of a socket that has no counter file.
+    pub first_seq: Option<u64>,
+}
+
+impl Start<'_> {
+    fn counter_path(&self, configured: Option<&Path>, stream: u32) -> PathBuf {
+        configured.map_or_else(|| Counter::default_path(self.key_file, stream), |path| self.folder.join(path))
+    }
+}
+
+/// Runs the sources until `stop` completes or one source fails.
 pub(super) async fn run(
     settings: &Settings,
     signer: &Arc<KeySigner>,
-    (folder, key_file): (&Path, &Path),
+    start: &Start<'_>,
     stop: impl Future<Output = ()>,
 ) -> Result<(), Failure> {
+    let (folder, stop) = (start.folder, stop.shared());
     let server = bind(settings, folder)?;
     let mut http = HttpSources::new(settings.tls.is_some());
     let mut tasks = FuturesUnordered::new();
@@ -38,14 +57,18 @@ pub(super) async fn run(
                 tasks.push(reader.run(&url.0, redis_access(settings, folder)).boxed_local());
             }
             Transport::Http { counter } => {
-                let path = match counter {
-                    Some(path) => folder.join(path),
-                    None => Counter::default_path(key_file, source.stream),
-                };
+                let path = start.counter_path(counter.as_deref(), source.stream);
                 let counter = open_counter(&path, signer.kid(), source.stream)?;
                 tasks.push(http.add_path(shared, submitter, counter).boxed_local());
             }
         }
+    }
+    // The servers end by themselves after `stop`, once they have answered their requests and removed their sockets.
+    let mut servers = Vec::new();
+    for (source, counter) in settings.sockets.iter().zip(socket_counters(settings, signer, start).await?) {
+        let defaults = [("network", settings.network.clone()), ("tenant", settings.tenant.clone())];
+        let stream = StreamSigner { signer: Arc::clone(signer), source: source.clone(), defaults, counter };
+        servers.push(socket_source::serve(stream, folder.join(&source.path), stop.clone()).boxed_local());
     }
     let served = async move {
         match server {
@@ -57,8 +80,46 @@ pub(super) async fn run(
         }
         Ok::<(), Failure>(())
     };
-    tasks.push(served.boxed_local());
+    servers.push(served.boxed_local());
+    tasks.push(try_join_all(servers).map_ok(drop).boxed_local());
     tasks.next().await.unwrap_or(Ok(()))
+}
+
+/// Opens the counter of each socket. The gateway never learns whether the events of a socket reach the chain, so a
+/// new file begins at the number that the operator or a recent decision shows to be unused.
+async fn socket_counters(
+    settings: &Settings,
+    signer: &KeySigner,
+    start: &Start<'_>,
+) -> Result<Vec<Counter>, Failure> {
+    let mut counters = Vec::new();
+    let mut has_created = false;
+    for SocketSource { counter, stream, .. } in &settings.sockets {
+        let path = start.counter_path(counter.as_deref(), *stream);
+        if !path.exists() {
+            let first_seq = match start.first_seq {
+                Some(first_seq) => first_seq,
+                None => {
+                    let state = first_recent_state(signer, *stream).await.map_err(|what| {
+                        let remedy = format!(
+                            "{} is missing: name a node that is up to date, or pass --first-seq",
+                            path.display()
+                        );
+                        Failure { exit: Exit::Unhealthy, ..Failure::usage(what, remedy) }
+                    })?;
+                    state.stream.top.saturating_add(1).max(state.stream.low)
+                }
+            };
+            Counter::create(&path, signer.kid(), *stream, first_seq)?;
+            has_created = true;
+        }
+        counters.push(Counter::open(&path, signer.kid(), *stream)?);
+    }
+    // A start script that kept the option would reuse numbers after the loss of a file.
+    if start.first_seq.is_some() && !has_created {
+        return Err(Failure::usage("the counter file of every socket exists", "leave --first-seq out"));
+    }
+    Ok(counters)
 }
 
 fn bind(settings: &Settings, folder: &Path) -> Result<Option<StandaloneServer>, Failure> {

@@ -21,16 +21,17 @@ mod mapping;
 mod redis_source;
 mod serve;
 mod settings;
-pub mod signer;
+mod socket_source;
 mod stream;
 
 pub(crate) use batch::Batch;
 pub use cursor::{Cursor, Entry, EntryId, Plan};
+pub use direct::Start;
 pub use kafka_source::{Gateway, GatewayError, GatewaySigner};
 pub use mapping::{Field, Format, Mapping};
 pub use serve::serve;
 pub use settings::{
-    DirectSource, RedisAccess, RedisUrl, STREAMS_MAX, ServerTls, Settings, Source, Transport,
+    DirectSource, RedisAccess, RedisUrl, STREAMS_MAX, ServerTls, Settings, SocketSource, Source, Transport,
 };
 pub use stream::{
     BacklogWatch, Checkpoint, Origin, ResumePoint, StartAt, Stream, StreamProgress, TRANSACTION_RECORDS_MAX,

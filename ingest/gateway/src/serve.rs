@@ -16,7 +16,7 @@ use cybermesh_service::time::now_ms;
 use tokio::runtime::Runtime;
 use tokio::sync::oneshot;
 
-use super::direct;
+use super::direct::{self, Start};
 use crate::{Gateway as Member, GatewayError, GatewaySigner, Settings, Source, StreamProgress};
 
 /// Delay between a failure and the next session.
@@ -31,20 +31,18 @@ struct Service<'a> {
     runtime: &'a Runtime,
 }
 
-/// Runs all sources until a shutdown signal arrives. `connection` is needed for the Kafka sources. Relative paths of
-/// the settings begin at `folder`, and the counter files lie beside `key_file` by default.
+/// Runs all sources until a shutdown signal arrives. `connection` is needed for the Kafka sources.
 pub fn serve(
     settings: &Settings,
     signer: KeySigner,
     connection: Option<Connection>,
-    folder: &Path,
-    key_file: &Path,
+    start: &Start<'_>,
 ) -> Result<(), Failure> {
     let no_number = |error: getrandom::Error| Failure::file(Path::new("random numbers"), &error.into());
     let id = format!("{}-{:016x}", settings.group, getrandom::u64().map_err(no_number)?);
     let runtime = runtime()?;
     let kafka = connection.map(|connection| Service { settings, connection, id, runtime: &runtime });
-    let ended = run_sources(settings, &Arc::new(signer), (folder, key_file), &runtime, kafka);
+    let ended = run_sources(settings, &Arc::new(signer), start, &runtime, kafka);
     match &ended {
         Ok(()) => tracing::info!(event = "gateway_stopped"),
         Err(error) => tracing::error!(event = "gateway_stopped", %error),
@@ -56,7 +54,7 @@ pub fn serve(
 fn run_sources(
     settings: &Settings,
     signer: &Arc<KeySigner>,
-    paths: (&Path, &Path),
+    start: &Start<'_>,
     runtime: &Runtime,
     kafka: Option<Service<'_>>,
 ) -> Result<(), Failure> {
@@ -64,7 +62,7 @@ fn run_sources(
         let _context = runtime.enter();
         shutdown_signal(false)
     };
-    if !settings.direct.is_empty() {
+    if !settings.direct.is_empty() || !settings.sockets.is_empty() {
         signer.check_registration(&settings.network, &settings.tenant)?;
     }
     let (shutdown_tx, shutdown) = sync_channel::<()>(1);
@@ -81,7 +79,7 @@ fn run_sources(
             let _running = running;
             kafka.map_or(Ok(()), |service| service.run(signer, &shutdown))
         });
-        let ended = runtime.block_on(direct::run(settings, signer, paths, stop));
+        let ended = runtime.block_on(direct::run(settings, signer, start, stop));
         drop(shutdown_tx);
         ended.and(member.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
     })

@@ -5,8 +5,10 @@ use std::fmt;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
+use cybermesh_proto::event_type::is_type_pattern;
 use cybermesh_proto::{Code, Refusal};
 use cybermesh_service::mapping::Rule;
+use cybermesh_service::toml_error;
 use serde::Deserialize;
 
 use super::{Field, Format, Mapping, StartAt};
@@ -31,6 +33,8 @@ pub struct Settings {
     pub sources: Vec<Source>,
     /// The Redis streams and HTTP paths.
     pub direct: Vec<DirectSource>,
+    /// The sockets on which programs get their events signed.
+    pub sockets: Vec<SocketSource>,
     /// The files with which the gateway authenticates to Redis.
     pub redis_access: RedisAccess,
     /// The address of the HTTP sources. The address is set exactly if such a source exists.
@@ -65,6 +69,21 @@ pub struct DirectSource {
     pub transport: Transport,
     /// The mapping from records to events.
     pub mapping: Mapping,
+}
+
+/// A Unix socket whose clients get their events back, numbered and signed, and deliver them themselves.
+#[derive(Clone, Debug)]
+pub struct SocketSource {
+    /// The socket to create. Every program that can open it signs with the key.
+    pub path: PathBuf,
+    /// The stream number of the events.
+    pub stream: u32,
+    /// The patterns of the types to sign.
+    pub types: Vec<String>,
+    /// Whether the socket has mode 0660 instead of 0600.
+    pub group_access: bool,
+    /// The file with the next sequence number, if it does not lie beside the key file.
+    pub counter: Option<PathBuf>,
 }
 
 /// The way by which the records of a [`DirectSource`] arrive.
@@ -142,13 +161,15 @@ struct SourceTable {
     topic: Option<String>,
     redis: Option<String>,
     http: Option<String>,
+    socket: Option<String>,
     number: u32,
     to: Option<String>,
-    format: Format,
+    format: Option<Format>,
+    types: Option<Vec<String>>,
+    group_access: Option<bool>,
     begin: Option<StartAt>,
     counter: Option<PathBuf>,
-    #[serde(default = "default_payload")]
-    payload: bool,
+    payload: Option<bool>,
     #[serde(default)]
     event: BTreeMap<Field, Rule>,
 }
@@ -157,14 +178,10 @@ fn group() -> String {
     "cybermesh-gateway".to_owned()
 }
 
-const fn default_payload() -> bool {
-    true
-}
-
 impl Settings {
     /// Parses the TOML text of a configuration file.
     pub fn parse(text: &str) -> Result<Self, Refusal> {
-        let file: File = toml::from_str(text).map_err(|error| invalid_toml(text, &error))?;
+        let file: File = toml::from_str(text).map_err(|error| invalid(&toml_error(text, &error)))?;
         let File { group, network, tenant, redis, redis_access, listen, tls, source: tables } = file;
         if tables.is_empty() {
             return Err(invalid("the file needs at least one [[source]]"));
@@ -175,6 +192,7 @@ impl Settings {
             tenant,
             sources: Vec::new(),
             direct: Vec::new(),
+            sockets: Vec::new(),
             redis_access,
             listen,
             tls,
@@ -187,11 +205,11 @@ impl Settings {
                 let why = "`redis` in a source names the stream; put the URL at the top of the file";
                 return Err(invalid(why));
             }
-            let name = match (&table.topic, &table.redis, &table.http) {
-                (Some(name), None, None) | (None, Some(name), None) | (None, None, Some(name)) => {
-                    name.clone()
-                }
-                _ => return Err(invalid("each [[source]] needs exactly one of `topic`, `redis` and `http`")),
+            let named = [&table.topic, &table.redis, &table.http, &table.socket].into_iter().flatten();
+            let Ok([name]) = <[String; 1]>::try_from(named.cloned().collect::<Vec<_>>()) else {
+                return Err(invalid(
+                    "each [[source]] needs exactly one of `topic`, `redis`, `http` and `socket`",
+                ));
             };
             if !names.insert(name.clone()) {
                 return Err(invalid(&format!("two sources have the same topic, stream or path: {name}")));
@@ -218,19 +236,57 @@ impl Settings {
         table: SourceTable,
         url: Option<&RedisUrl>,
     ) -> Result<(), Refusal> {
-        let SourceTable { topic, redis, http, number, to, format, begin, counter, payload, event } = table;
+        let SourceTable {
+            topic,
+            redis,
+            http,
+            socket,
+            number,
+            to,
+            format,
+            types,
+            group_access,
+            begin,
+            counter,
+            payload,
+            event,
+        } = table;
         if number >= NUMBER_MAX {
             return Err(invalid("`number` must be below 2^20"));
         }
+        let has_counter = http.is_some() || socket.is_some();
+        let has_mapping = format.is_some() || payload.is_some() || !event.is_empty();
         let misplaced = [
             (to.is_some() && topic.is_none(), "`to` applies only to a Kafka topic"),
-            (begin.is_some() && http.is_some(), "`begin` does not apply to an HTTP path"),
-            (counter.is_some() && http.is_none(), "`counter` applies only to an HTTP path"),
+            (begin.is_some() && has_counter, "`begin` does not apply to an HTTP path or a socket"),
+            (counter.is_some() && !has_counter, "`counter` applies only to an HTTP path or a socket"),
+            (
+                has_mapping && socket.is_some(),
+                "a socket takes event files, so it has no `format`, `payload` or `event`",
+            ),
+            (types.is_some() && socket.is_none(), "`types` applies only to a socket"),
+            (group_access.is_some() && socket.is_none(), "`group_access` applies only to a socket"),
         ];
         if let Some((_, why)) = misplaced.into_iter().find(|(is_misplaced, _)| *is_misplaced) {
             return Err(invalid(why));
         }
-        let mapping = Mapping::new((self.network.as_str(), self.tenant.as_str()), format, event, payload)?;
+        let stream = number.saturating_mul(STREAMS_MAX);
+        if socket.is_some() {
+            let types = types.unwrap_or_else(|| vec!["*".to_owned()]);
+            if types.is_empty() || !types.iter().all(|pattern| is_type_pattern(pattern)) {
+                return Err(invalid("`types` must list patterns such as Entity.Action.v1, Entity.* or *"));
+            }
+            let group_access = group_access.unwrap_or(false);
+            self.sockets.push(SocketSource { path: name.into(), stream, types, group_access, counter });
+            return Ok(());
+        }
+        let format = format.ok_or_else(|| invalid("`format` is missing"))?;
+        let mapping = Mapping::new(
+            (self.network.as_str(), self.tenant.as_str()),
+            format,
+            event,
+            payload.unwrap_or(true),
+        )?;
         let begin = begin.unwrap_or_default();
         if topic.is_some() {
             let to = output_topic(&name, to)?;
@@ -250,12 +306,7 @@ impl Settings {
             }
             Transport::Http { counter }
         };
-        self.direct.push(DirectSource {
-            name,
-            stream: number.saturating_mul(STREAMS_MAX),
-            transport,
-            mapping,
-        });
+        self.direct.push(DirectSource { name, stream, transport, mapping });
         Ok(())
     }
 
@@ -271,7 +322,7 @@ impl Settings {
         if self.redis_access.certificate.is_some() != self.redis_access.key.is_some() {
             return Err(invalid("`redis_access` needs both `certificate` and `key`, or neither"));
         }
-        if self.direct.len() > STREAMS_MAX as usize {
+        if self.direct.len().saturating_add(self.sockets.len()) > STREAMS_MAX as usize {
             return Err(invalid("a key has 64 streams; divide the sources between gateways"));
         }
         Ok(())
@@ -304,12 +355,6 @@ fn output_topic(topic: &str, to: Option<String>) -> Result<String, Refusal> {
         Some(to) if OUTPUTS.contains(&to.as_str()) => Ok(to),
         _ => Err(invalid(&format!("`to` must be one of {}", OUTPUTS.join(", ")))),
     }
-}
-
-/// The error names the line without quoting it, because the line may contain a password.
-fn invalid_toml(text: &str, error: &toml::de::Error) -> Refusal {
-    let before = error.span().and_then(|span| text.get(..span.start)).unwrap_or_default();
-    invalid(&format!("line {}: {}", before.split('\n').count(), error.message().trim_end()))
 }
 
 fn invalid(why: &str) -> Refusal {

@@ -76,6 +76,10 @@ impl Limits {
     pub const fn new(connections: usize, when_full: WhenFull) -> Self {
         Self { connections, when_full, age: CONNECTION_AGE_MAX, grace: GRACE, half_close: false }
     }
+
+    fn must_wait(&self, open: usize) -> bool {
+        self.when_full == WhenFull::Wait && open >= self.connections
+    }
 }
 
 /// A connection that is ready for its first request.
@@ -132,10 +136,12 @@ pub async fn serve(
     let (shutdown_tx, shutdown) = watch::channel(false);
     tokio::pin!(stop);
     loop {
-        let must_wait = limits.when_full == WhenFull::Wait && open.running() >= limits.connections;
+        let must_wait = limits.must_wait(open.running());
         is_full.store(must_wait, Ordering::Relaxed);
         tokio::select! {
             Some(Accepted { socket, router, from, logged_in }) = connections.next(), if !must_wait => {
+                // Another thread may answer this connection before the loop goes on.
+                is_full.store(limits.must_wait(open.running().saturating_add(1)), Ordering::Relaxed);
                 let router = router.layer(map_response_with_state(Arc::clone(&is_full), close_if_full));
                 open.spawn_with_login(from, logged_in, serve_connection(socket, router, shutdown.clone(), limits));
             }

@@ -32,4 +32,4 @@ pub mod time;
 pub mod tls;
 
 pub use failure::{EXIT_CLOSED_PIPE, Exit, Failure};
-pub use setup::SetupError;
+pub use setup::{SetupError, toml_error};

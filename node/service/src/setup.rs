@@ -59,3 +59,11 @@ impl fmt::Display for SetupError {
 }
 
 impl std::error::Error for SetupError {}
+
+/// Describes an error in a TOML file by the number of its line. The line itself may contain a password.
+#[must_use]
+pub fn toml_error(text: &str, error: &toml::de::Error) -> String {
+    let start = error.span().map_or(0, |span| span.start);
+    let breaks = text.bytes().take(start).filter(|byte| *byte == b'\n').count();
+    format!("line {}: {}", breaks.saturating_add(1), error.message().trim_end())
+}

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
 use cybermesh_client::{KeySigner, UnsignedEvent};
-use cybermesh_gateway::{CONFIG_REMEDY, Mapping, Settings, Transport};
+use cybermesh_gateway::{CONFIG_REMEDY, Mapping, Settings, Start, Transport};
 use cybermesh_ingest::source::Record;
 use cybermesh_keys::KeyRole;
 use cybermesh_proto::event::SignedEvent;
@@ -33,6 +33,9 @@ pub(super) struct Gateway {
     /// Producer key file. No other producer may use this key.
     #[arg(long, required = true, value_name = "FILE")]
     key: Option<PathBuf>,
+    /// Begin the missing counter file of a socket with this number, instead of asking a node for the highest used one.
+    #[arg(long, value_name = "SEQ", value_parser = clap::value_parser!(u64).range(1..))]
+    first_seq: Option<u64>,
     #[command(flatten)]
     log: LogArgs,
     #[command(flatten)]
@@ -82,7 +85,8 @@ fn serve(arguments: &Gateway, settings: &Settings, config: &Path, key: &Path) ->
         return Err(Failure::usage(what, "use the key file of a registered producer"));
     }
     let folder = config.parent().unwrap_or(Path::new(""));
-    cybermesh_gateway::serve(settings, KeySigner { keys, cluster }, connection, folder, key)?;
+    let start = Start { folder, key_file: key, first_seq: arguments.first_seq };
+    cybermesh_gateway::serve(settings, KeySigner { keys, cluster }, connection, &start)?;
     Ok(Answer::new("stopped"))
 }
 
@@ -107,6 +111,12 @@ fn check(arguments: &Check) -> Result<Answer, Failure> {
             Transport::Http { .. } => "get the status 422".to_owned(),
         };
         sources.push((source.name.as_str(), &source.mapping, "the nodes", refused));
+    }
+    if sources.is_empty() {
+        return Err(Failure::usage(
+            "the file has only sockets, which map nothing",
+            "try an event file with `cybermesh event sign`",
+        ));
     }
     let source = match (arguments.source.as_deref(), sources.as_slice()) {
         (Some(wanted), all) => all.iter().find(|(name, ..)| *name == wanted),

@@ -34,7 +34,6 @@ mod rows;
 mod rule_rows;
 mod rules;
 mod run;
-mod signer;
 mod snapshot;
 mod state;
 mod verify;
@@ -142,13 +141,8 @@ enum Command {
     Records(records::Command),
     /// Deliver verified records to Redis, PostgreSQL, EventBridge, Kafka and HTTP endpoints.
     Forward(Box<forward::Forward>),
-    /// Turn unsigned records from Kafka, Redis or HTTP into signed events.
+    /// Turn unsigned records from Kafka, Redis, HTTP or a Unix socket into signed events.
     Gateway(Box<gateway::Gateway>),
-    /// Number and sign events for programs without ML-DSA, on a Unix socket.
-    ///
-    /// A program posts an event file without `stream` and `seq` to /v1/sign, and receives the signed event.
-    /// docs/guides/signer.md has an example.
-    Signer(Box<signer::Signer>),
     /// Measure the throughput and latency of the cluster.
     Bench(bench::Bench),
     /// Print the command reference as Markdown, or write man pages.
@@ -199,7 +193,6 @@ pub(crate) fn run(arguments: Arguments) -> ExitCode {
         Command::Records(command) => records::run(&command),
         Command::Forward(arguments) => forward::run(&arguments),
         Command::Gateway(arguments) => gateway::run(&arguments),
-        Command::Signer(arguments) => signer::run(&arguments),
         Command::Bench(arguments) => bench::run(&arguments),
         Command::Man(arguments) => man::run(&arguments, help::program()),
         Command::Completions { shell } => {

@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use cybermesh_client::{Client, ClientError, ProvenRow};
+use cybermesh_client::{Client, ClientError};
 use cybermesh_executor::parameters::Parameters;
 use cybermesh_executor::rows::{KeyRow, Row, Space, Stream, decode, keys};
 use cybermesh_executor::score::{ReviewStatus as FindingVerdict, ScoreRow};
@@ -158,11 +158,6 @@ pub(super) async fn registered(
 /// Returns the first usable sequence number above all used numbers of the stream.
 pub(super) async fn next_seq(client: &mut Client, key_set: &KeySet, stream: u32) -> Result<u64, Failure> {
     let row = client.row(keys::stream(&key_set.bundle().kid(), stream), 0).await?;
-    next_seq_after(row)
-}
-
-/// Returns the first unused sequence number according to the row of a stream.
-pub(super) fn next_seq_after(row: ProvenRow) -> Result<u64, Failure> {
     let Some(row) = row.proof.value else { return Ok(1) };
     let stream: Stream = read(row.as_slice())?;
     Ok(stream.top.saturating_add(1).max(stream.low))

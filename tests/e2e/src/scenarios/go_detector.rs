@@ -1,4 +1,4 @@
-//! Runs the Go program of `deploy/kits/go`, which lets `cybermesh signer` sign its events and writes them with a
+//! Runs the Go program of `deploy/kits/go`, which lets the gateway sign its events and writes them with a
 //! stock Kafka client.
 //!
 //! **Checks**: the chain applies every event, also after a kill of the signer.
@@ -67,10 +67,13 @@ async fn scenario(cluster: &mut TestCluster) -> Result<usize, TestError> {
 /// Starts the signer, and waits until its socket accepts connections.
 async fn start_signer(cluster: &mut TestCluster, socket: &str) -> Result<Child, TestError> {
     let log = File::options().create(true).append(true).open(path(cluster, "signer.log"))?;
+    let config = path(cluster, "gateway.toml");
+    std::fs::write(
+        &config,
+        format!("network = 'cybermesh'\ntenant = 'acme'\n[[source]]\nsocket = '{socket}'\nnumber = 0"),
+    )?;
     let mut command = Command::new(&cluster.program);
-    command
-        .args(["signer", "--listen", &format!("unix:{socket}"), "--key"])
-        .args(cluster.local.producers.first());
+    command.args(["gateway", "--config", &config, "--key"]).args(cluster.local.producers.first());
     command.env("CYBERMESH_HOME", &cluster.local.folder).stdout(Stdio::null()).stderr(log).kill_on_drop(true);
     let mut signer = command.spawn()?;
     let mut ended = None;

@@ -1,8 +1,15 @@
-//! Serves `POST /v1/sign` as HTTP/1.1 on a Unix socket, until a shutdown signal arrives.
+//! Numbers and signs events for programs without ML-DSA: `POST /v1/sign` as HTTP/1.1 on a Unix socket.
+//!
+//! **Guarantees**: the source signs only well-formed events of the listed types, and logs each of them before it
+//! leaves. Two events never get the same sequence number, because each number is on disk before its event leaves. A
+//! refused request uses no number.
+//!
+//! **Crashes**: a crash between that write and the response leaves a hole in the stream, which the chain reports.
+//! Without its counter file, the source asks the chain, and never begins at 1 by itself.
 
 use std::io::ErrorKind;
 use std::os::unix::fs::FileTypeExt as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -12,13 +19,11 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::post;
-use cybermesh_client::{Counter, DRAFT_BYTES_MAX, Draft};
-use cybermesh_keys::KeySet;
+use cybermesh_client::{Counter, DRAFT_BYTES_MAX, Draft, KeySigner};
 use cybermesh_proto::event::SignedEvent;
 use cybermesh_proto::event_type::is_covered;
 use cybermesh_service::http::{self, Accepted, Limits, WhenFull};
 use cybermesh_service::listen::accept;
-use cybermesh_service::process::shutdown_signal;
 use cybermesh_service::time::{now_ms, utc_from_ms};
 use cybermesh_service::{Exit, Failure};
 use futures::stream;
@@ -29,19 +34,20 @@ use tokio::net::{UnixListener, UnixStream};
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
-/// The signer serves 64 connections, whose requests take 24 MiB at most. Further clients wait in the socket's queue.
+use crate::SocketSource;
+
+/// A socket serves 64 connections, whose requests take 24 MiB at most. Further clients wait in the socket's queue.
 const CONNECTIONS_MAX: usize = 64;
 /// A client has 10 s for the body of a request.
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A key with the counter of its stream.
-pub struct StreamSigner {
-    /// The signing keys.
-    pub keys: KeySet,
-    /// The patterns of the types that the signer signs.
-    pub types: Vec<String>,
-    /// The next sequence number.
-    pub counter: Counter,
+/// The gateway's key with the counter of one stream.
+pub(super) struct StreamSigner {
+    pub(super) signer: Arc<KeySigner>,
+    pub(super) source: SocketSource,
+    /// The network and the tenant of an event that names none.
+    pub(super) defaults: [(&'static str, String); 2],
+    pub(super) counter: Counter,
 }
 
 impl StreamSigner {
@@ -52,16 +58,19 @@ impl StreamSigner {
         })?;
         for (name, number) in [("stream", u64::from(self.counter.stream)), ("seq", self.counter.next_seq)] {
             if fields.insert(name.to_owned(), number.into()).is_some() {
-                return Err(Failure::usage(format!("the signer assigns {name}"), "leave the field out"));
+                return Err(Failure::usage(format!("the gateway assigns {name}"), "leave the field out"));
             }
         }
-        if let Some(event_type) = fields.get("type").and_then(Value::as_str)
-            && !is_covered(self.types.iter().map(String::as_str), event_type)
-        {
-            let what = format!("this signer does not sign the type {event_type}");
-            return Err(Failure::usage(what, "start the signer with --type for this type"));
+        for (name, default) in &self.defaults {
+            fields.entry(*name).or_insert_with(|| default.as_str().into());
         }
-        let signed = Draft::from_value(Value::Object(fields))?.sign(&self.keys)?;
+        if let Some(event_type) = fields.get("type").and_then(Value::as_str)
+            && !is_covered(self.source.types.iter().map(String::as_str), event_type)
+        {
+            let what = format!("this socket does not sign the type {event_type}");
+            return Err(Failure::usage(what, "list the type in `types` of the source"));
+        }
+        let signed = Draft::from_value(Value::Object(fields))?.sign(&self.signer.keys)?;
         let event = signed.event();
         self.counter.advance()?;
         let line = json!({
@@ -73,18 +82,22 @@ impl StreamSigner {
             "stream": event.stream,
             "seq": event.seq,
         });
+        // The log drops lines under load, and this line must not be lost.
         eprintln!("{line}");
         Ok(signed)
     }
 }
 
-/// Serves the socket at `path` until a shutdown signal arrives.
-pub async fn serve(signer: StreamSigner, path: &Path, group_access: bool) -> Result<(), Failure> {
-    let failed = |error: std::io::Error| Failure::file(path, &error);
-    let stop = shutdown_signal(false);
-    let listener = bind(path, group_access).await.map_err(failed)?;
-    let counter = &signer.counter;
-    eprintln!("signing on {}: stream {}, next seq {}", path.display(), counter.stream, counter.next_seq);
+/// Serves the socket at `path` until `stop` completes.
+pub(super) async fn serve(
+    signer: StreamSigner,
+    path: PathBuf,
+    stop: impl Future<Output = ()>,
+) -> Result<(), Failure> {
+    let failed = |error: std::io::Error| Failure::file(&path, &error);
+    let listener = bind(&path, signer.source.group_access).await.map_err(failed)?;
+    let Counter { stream, next_seq, .. } = signer.counter;
+    tracing::info!(event = "gateway_signing", socket = %path.display(), stream, next_seq);
     let router = Router::new().route("/v1/sign", post(sign)).with_state(Arc::new(Mutex::new(signer)));
     let connections = stream::unfold(listener, |listener| async {
         let (socket, _) = accept(|| listener.accept()).await;
@@ -93,14 +106,14 @@ pub async fn serve(signer: StreamSigner, path: &Path, group_access: bool) -> Res
     let mut removed = Ok(());
     let stop = async {
         stop.await;
-        removed = std::fs::remove_file(path);
+        removed = std::fs::remove_file(&path);
     };
     let limits = Limits { half_close: true, ..Limits::new(CONNECTIONS_MAX, WhenFull::Wait) };
     http::serve(connections, limits, stop).await;
     removed.map_err(failed)
 }
 
-/// Creates the socket. The function replaces the socket of a killed signer, but no other file.
+/// Creates the socket. The function replaces the socket of a killed gateway, but no other file.
 async fn bind(path: &Path, group_access: bool) -> std::io::Result<UnixListener> {
     let is_socket = std::fs::symlink_metadata(path).is_ok_and(|file| file.file_type().is_socket());
     if is_socket
@@ -136,10 +149,10 @@ async fn sign(State(signer): State<Arc<Mutex<StreamSigner>>>, body: Body) -> Res
             error(StatusCode::BAD_REQUEST, &failure.to_string(), failure.remedy.as_deref())
         }
         Ok(Err(failure)) => {
-            eprintln!("error: {failure}");
+            tracing::error!(event = "gateway_signing_failed", %failure);
             error(StatusCode::INTERNAL_SERVER_ERROR, &failure.to_string(), failure.remedy.as_deref())
         }
-        Err(_) => error(StatusCode::SERVICE_UNAVAILABLE, "the signer is stopping", None),
+        Err(_) => error(StatusCode::SERVICE_UNAVAILABLE, "the gateway is stopping", None),
     }
 }
 

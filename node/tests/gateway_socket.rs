@@ -1,4 +1,4 @@
-//! Tests `cybermesh signer` through its socket, without a cluster.
+//! Tests the socket source of the gateway, while no node runs.
 
 use std::fs;
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
@@ -12,9 +12,40 @@ use crate::common::Workspace;
 use cybermesh_proto::event::SignedEvent;
 use serde_json::{Value, json};
 
-const SIGNER: [&str; 5] = ["signer", "--key", "det.key", "--listen", "unix:signer.sock"];
+/// Writes a configuration with one socket and these further keys, and returns the arguments that use it.
+fn gateway<'a>(workspace: &Workspace, keys: &str, options: &[&'a str]) -> Vec<&'a str> {
+    let number = if keys.contains("number") { "" } else { "number = 0" };
+    let text = format!(
+        "network = 'cybermesh'
+tenant = 'acme'
+[[source]]
+socket = 'signer.sock'
+{number}
+{keys}"
+    );
+    fs::write(workspace.folder.path().join("gateway.toml"), text).unwrap();
+    // No node listens at this address.
+    [
+        &[
+            "gateway",
+            "--config",
+            "gateway.toml",
+            "--key",
+            "det.key",
+            "--node",
+            "127.0.0.1:1",
+            "--genesis",
+            GENESIS,
+        ],
+        options,
+    ]
+    .concat()
+}
 
-/// A running signer. Dropping the value kills the process with SIGKILL.
+const GENESIS: &str = "1111111111111111111111111111111111111111111111111111111111111111";
+const FROM_ONE: &[&str] = &["--first-seq", "1"];
+
+/// A running gateway. Dropping the value kills the process with SIGKILL.
 struct Signer {
     process: Child,
     socket: PathBuf,
@@ -23,17 +54,21 @@ struct Signer {
 }
 
 impl Signer {
-    fn start(workspace: &Workspace, options: &[&str]) -> Self {
+    fn start(workspace: &Workspace, keys: &str, options: &[&str]) -> Self {
         let folder = workspace.folder.path();
         let mut command = Command::new(env!("CARGO_BIN_EXE_cybermesh"));
-        let mut process =
-            command.args(SIGNER).args(options).current_dir(folder).stderr(Stdio::piped()).spawn().unwrap();
+        let mut process = command
+            .args(gateway(workspace, keys, options))
+            .current_dir(folder)
+            .stderr(Stdio::piped())
+            .spawn()
+            .unwrap();
         let mut stderr = BufReader::new(process.stderr.take().unwrap());
-        let mut line = String::new();
-        stderr.read_line(&mut line).unwrap();
-        let signer = Self { process, socket: folder.join("signer.sock"), stderr };
-        assert!(line.starts_with("signing on"), "{line}");
-        signer
+        let mut log = String::new();
+        while !log.contains("gateway_signing") {
+            assert_ne!(stderr.read_line(&mut log).unwrap(), 0, "{log}");
+        }
+        Self { process, socket: folder.join("signer.sock"), stderr }
     }
 
     fn mode(&self) -> u32 {
@@ -76,8 +111,7 @@ fn workspace() -> Workspace {
 
 fn finding(changes: Value) -> String {
     let mut event = json!({
-        "type": "Anomaly.Found.v1", "network": "cybermesh", "tenant": "acme",
-        "entity_kind": "ip", "entity_value": "203.0.113.7",
+        "type": "Anomaly.Found.v1", "entity_kind": "ip", "entity_value": "203.0.113.7",
     });
     event.as_object_mut().unwrap().extend(changes.as_object().unwrap().clone());
     event.to_string()
@@ -86,7 +120,7 @@ fn finding(changes: Value) -> String {
 #[test]
 fn signed_event_verifies_and_refused_requests_use_no_number() {
     let workspace = workspace();
-    let signer = Signer::start(&workspace, &["--first-seq", "1"]);
+    let signer = Signer::start(&workspace, "", FROM_ONE);
     assert_eq!(signer.mode(), 0o600);
     let (_, signed) = signer.request(&finding(json!({})));
     fs::write(workspace.folder.path().join("event.bin"), signed).unwrap();
@@ -109,15 +143,18 @@ fn signer_signs_only_the_listed_types_and_logs_each_signature() {
         ["Rule.Deny.v1", "Verdict.Confirm.v1", "Anomaly.Found.v1"]
             .map(|name| signer.request(&finding(json!({ "type": name }))).0)
     };
-    assert_eq!(statuses(&Signer::start(&workspace, &["--first-seq", "1"])), [400, 400, 200]);
-    let mut signer = Signer::start(&workspace, &["--type", "Rule.Deny.v1", "--type", "Scan.*"]);
+    assert_eq!(statuses(&Signer::start(&workspace, "", FROM_ONE)), [400, 400, 200]);
+    let mut signer = Signer::start(&workspace, "types = ['Rule.Deny.v1', 'Scan.*']", &[]);
     assert_eq!(statuses(&signer), [200, 400, 400]);
     let mut line = String::new();
     signer.process.kill().unwrap();
     signer.stderr.read_to_string(&mut line).unwrap();
     let line: Value = serde_json::from_str(&line).unwrap();
     assert!(
-        line["type"] == "Rule.Deny.v1" && line["subject"] == "ip 203.0.113.7" && line["seq"] == 2,
+        line["type"] == "Rule.Deny.v1"
+            && line["subject"] == "ip 203.0.113.7"
+            && line["seq"] == 2
+            && line["tenant"] == "acme",
         "{line}"
     );
 }
@@ -125,7 +162,7 @@ fn signer_signs_only_the_listed_types_and_logs_each_signature() {
 #[test]
 fn numbers_are_unique_across_clients_and_a_kill() {
     let workspace = workspace();
-    let signer = Signer::start(&workspace, &["--stream", "7", "--first-seq", "41"]);
+    let signer = Signer::start(&workspace, "number = 7", &["--first-seq", "41"]);
     let mut numbers = std::thread::scope(|scope| {
         let clients = [(); 8].map(|()| scope.spawn(|| signer.sign().1));
         clients.map(|client| client.join().unwrap())
@@ -133,14 +170,14 @@ fn numbers_are_unique_across_clients_and_a_kill() {
     numbers.sort_unstable();
     assert_eq!(numbers, [41, 42, 43, 44, 45, 46, 47, 48]);
     drop(signer);
-    let signer = Signer::start(&workspace, &["--stream", "7", "--group-access"]);
-    assert_eq!((signer.sign(), signer.mode()), ((7, 49), 0o660));
+    let signer = Signer::start(&workspace, "number = 7\ngroup_access = true", &[]);
+    assert_eq!((signer.sign(), signer.mode()), ((7 * 64, 49), 0o660));
 }
 
 #[test]
 fn client_with_every_connection_loses_one_after_a_response() {
     let workspace = workspace();
-    let signer = Signer::start(&workspace, &["--first-seq", "1"]);
+    let signer = Signer::start(&workspace, "", FROM_ONE);
     let mut flood = Vec::new();
     for count in 1..=64 {
         let mut socket = UnixStream::connect(&signer.socket).unwrap();
@@ -156,23 +193,34 @@ fn client_with_every_connection_loses_one_after_a_response() {
 #[test]
 fn signer_does_not_start_where_it_could_reuse_a_number() {
     let workspace = workspace();
-    let refusal = |options: &[&str]| workspace.fails(&[SIGNER.as_slice(), options].concat(), &[]).1;
-    // Neither a counter file nor a node tells the next number.
-    assert!(refusal(&[]).contains("genesis"));
-    let signer = Signer::start(&workspace, &["--first-seq", "1"]);
-    assert!(refusal(&[]).contains("det.key.0.seq"), "the counter is locked");
-    assert!(refusal(&["--stream", "1", "--first-seq", "1"]).contains("signer.sock"), "the socket is in use");
+    let refusal = |keys: &str, options: &[&str]| {
+        let output = workspace.run(&gateway(&workspace, keys, options), &[]);
+        assert!(!output.status.success());
+        String::from_utf8(output.stderr).unwrap()
+    };
+    assert!(refusal("", &[]).contains("no node shows a recent state"));
+    let signer = Signer::start(&workspace, "", FROM_ONE);
+    assert!(refusal("", &[]).contains("det.key.0.seq"), "the counter is locked");
+    assert!(refusal("number = 1", FROM_ONE).contains("signer.sock"), "the socket is in use");
     assert_eq!(signer.sign(), (0, 1));
     drop(signer);
-    assert!(refusal(&["--first-seq", "1"]).contains("exists"));
-    assert!(refusal(&["--stream", "2", "--counter", "det.key.0.seq"]).contains("not the counter"));
+    assert!(refusal("", FROM_ONE).contains("exists"));
+    assert!(
+        refusal(
+            "number = 2
+counter = 'det.key.0.seq'",
+            &[]
+        )
+        .contains("not the counter")
+    );
     fs::write(workspace.folder.path().join("det.key.0.seq"), "").unwrap();
-    assert!(refusal(&[]).contains("not the counter"));
+    assert!(refusal("", &[]).contains("not the counter"));
 }
 
 #[test]
 fn key_of_an_administrator_is_refused() {
-    let key = "cluster/administrators/admin-1.key";
-    let arguments = ["signer", "--key", key, "--listen", "unix:signer.sock", "--first-seq", "1"];
-    assert_eq!(Workspace::new().fails(&arguments, &[]).0, 2);
+    let workspace = Workspace::new();
+    let folder = workspace.folder.path();
+    fs::copy(folder.join("cluster/administrators/admin-1.key"), folder.join("det.key")).unwrap();
+    assert!(workspace.fails(&gateway(&workspace, "", FROM_ONE), &[]).1.contains("administrator keys"));
 }
