@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# `make bless` regenerates the vectors, the pages of codes and commands, the table of roles, and the golden roots.
+# `make bless` regenerates the vectors, the pages of codes and commands, the table of roles, the alerts, and the golden roots.
 . "$(dirname "$0")/steps.sh"
 begin bless
 commands() {
@@ -9,5 +9,6 @@ commands() {
 step vectors cargo run -q -p cybermesh-fixtures --bin bless $LOCKED
 step golden cargo run -q -p cybermesh-effects --bin golden $LOCKED -- tests/effects/tests/golden.txt
 step commands commands
-step access env BLESS=1 cargo test -q -p cybermesh --test node $LOCKED -- access::table::page
+export BLESS=1
+step 'roles and alerts' nextest run --workspace -E 'test(/^access::table::page|::rules_of_prometheus_/)'
 finish

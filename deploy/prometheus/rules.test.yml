@@ -14,7 +14,7 @@ tests:
         exp_alerts: &critical
           - exp_labels: {severity: critical}
             exp_annotations:
-              summary: no block was decided for more than a minute, or no node answers
+              summary: no block was decided for more than a minute
               runbook: docs/operating/runbooks.md#nothingdecided
       - {eval_time: 30m, alertname: NothingDecided, exp_alerts: *critical}
   - name: a disk that reaches its reserve after 75 hours raises a warning three days before
@@ -28,7 +28,7 @@ tests:
         alertname: DiskFillsSoon
         exp_alerts:
           - exp_labels: {severity: warning, node: node-1}
-            exp_annotations: {summary: "node-1 will use up its disk within three days", runbook: docs/operating/runbooks.md#diskfillssoon}
+            exp_annotations: {summary: "node-1: the node will use up its disk within three days", runbook: docs/operating/runbooks.md#diskfillssoon}
   - name: each limit of the disk has its alert
     interval: 1m
     input_series:
@@ -40,12 +40,12 @@ tests:
         alertname: DiskLow
         exp_alerts:
           - exp_labels: {severity: critical, node: node-1}
-            exp_annotations: {summary: "node-1 refuses events, because its disk is nearly full", runbook: docs/operating/runbooks.md#disklow}
+            exp_annotations: {summary: "node-1: the node refuses events, because its disk is nearly full", runbook: docs/operating/runbooks.md#disklow}
       - eval_time: 2m
         alertname: DiskFull
         exp_alerts:
           - exp_labels: {severity: critical, node: node-1}
-            exp_annotations: {summary: "node-1 neither votes nor writes, because its disk is full", runbook: docs/operating/runbooks.md#diskfull}
+            exp_annotations: {summary: "node-1: the node neither votes nor writes, because its disk is full", runbook: docs/operating/runbooks.md#diskfull}
   - name: an unwritable audit log raises an alert
     interval: 1m
     input_series:
@@ -56,7 +56,7 @@ tests:
         alertname: AuditLogFailing
         exp_alerts:
           - exp_labels: {severity: critical, node: node-1}
-            exp_annotations: {summary: "node-1 answers no request, because it cannot write its audit log", runbook: docs/operating/runbooks.md#auditlogfailing}
+            exp_annotations: {summary: "node-1: the node answers no request, because it cannot write its audit log", runbook: docs/operating/runbooks.md#auditlogfailing}
   - name: only a long join raises an alert
     interval: 1m
     input_series:
@@ -67,7 +67,7 @@ tests:
         alertname: JoinStuck
         exp_alerts:
           - exp_labels: {severity: critical, node: node-1}
-            exp_annotations: {summary: "node-1 has needed a snapshot for ten minutes", runbook: docs/operating/runbooks.md#joinstuck}
+            exp_annotations: {summary: "node-1: the node is fetching a snapshot", runbook: docs/operating/runbooks.md#joinstuck}
   - name: only records that stay missing after a join raise an alert
     interval: 1m
     input_series:
@@ -78,7 +78,7 @@ tests:
         alertname: RecordsMissing
         exp_alerts:
           - exp_labels: {severity: critical, node: node-1}
-            exp_annotations: {summary: "node-1 lacks records that Kafka has not confirmed", runbook: docs/operating/runbooks.md#recordsmissing}
+            exp_annotations: {summary: "node-1: the node lacks 3 of the records that Kafka has not confirmed", runbook: docs/operating/runbooks.md#recordsmissing}
   - name: slow rolling maintenance warns after the first node and is critical after the second
     interval: 1m
     input_series:
@@ -92,7 +92,7 @@ tests:
         alertname: EventsDropped
         exp_alerts:
           - exp_labels: {severity: warning, node: node-1}
-            exp_annotations: {summary: "node-1 has lost its older events; pause the maintenance of other nodes", runbook: docs/operating/runbooks.md#eventsdropped}
+            exp_annotations: {summary: "node-1: the node has lost its older events; the event history covers 0 h", runbook: docs/operating/runbooks.md#eventsdropped}
       - {eval_time: 150m, alertname: EventHistoryAtRisk, exp_alerts: []}
       - eval_time: 165m
         alertname: EventHistoryAtRisk
@@ -126,7 +126,7 @@ tests:
         alertname: StoresAboveLimit
         exp_alerts:
           - exp_labels: {severity: warning, node: node-1}
-            exp_annotations: {summary: "node-1 cannot prune its stores down to storage.max_gib", runbook: docs/operating/runbooks.md#storesabovelimit}
+            exp_annotations: {summary: "node-1: the stores have 0 MiB, which exceeds storage.max_gib", runbook: docs/operating/runbooks.md#storesabovelimit}
   - name: a delayed sink warns, and a stopped sink raises only the critical alert
     interval: 1m
     input_series:

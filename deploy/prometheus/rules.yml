@@ -1,4 +1,5 @@
 # The alerts for operators. Each alert has a runbook in docs/operating/runbooks.md.
+# The first groups have the alerts that a node cannot evaluate alone.
 groups:
   - name: cybermesh
     rules:
@@ -11,93 +12,18 @@ groups:
         for: 30s
         labels: {severity: warning}
         annotations: {summary: "{{ $labels.node }} does not answer", runbook: docs/operating/runbooks.md#nodedown}
-      - alert: NothingDecided
-        # An idle cluster decides a block every 10 s, or a little later if a leader is down. One minute covers several blocks.
-        expr: max(cybermesh_engine_certified_height) - max(cybermesh_engine_certified_height offset 1m) == 0 or absent(cybermesh_engine_certified_height)
-        for: 30s
-        labels: {severity: critical}
-        annotations: {summary: "no block was decided for more than a minute, or no node answers", runbook: docs/operating/runbooks.md#nothingdecided}
       - alert: NodeBehind
         # Nodes are scraped seconds apart, so each node is compared with the highest height of 15 s ago.
         expr: max without (node, instance) (cybermesh_engine_certified_height offset 15s) - on (job) group_right cybermesh_engine_certified_height > 100
         for: 1m
         labels: {severity: warning}
         annotations: {summary: "{{ $labels.node }} is {{ $value }} heights behind", runbook: docs/operating/runbooks.md#nodebehind}
-      - alert: NodeAlarm
-        expr: increase(cybermesh_engine_alarms_total[5m]) > 0
-        labels: {severity: critical}
-        annotations: {summary: "{{ $labels.node }} raised an alarm; see its log", runbook: docs/operating/runbooks.md#nodealarm}
-      - alert: ValidatorMisbehaves
-        expr: increase(cybermesh_engine_misbehaved_total[5m]) > 0
-        labels: {severity: critical}
-        annotations: {summary: "{{ $labels.node }} saw a validator violate the protocol", runbook: docs/operating/runbooks.md#validatormisbehaves}
-      - alert: SlowDisk
-        expr: histogram_quantile(0.99, rate(cybermesh_engine_record_sync_seconds_bucket[5m])) > 0.1
-        for: 2m
-        labels: {severity: warning}
-        annotations: {summary: "{{ $labels.node }} waits {{ $value }} s for its disk before it may vote", runbook: docs/operating/runbooks.md#slowdisk}
-      - alert: DiskFillsSoon
-        # Six hours smooth out compactions, and the growth of the first hour before pruning begins.
-        expr: predict_linear(cybermesh_disk_free_bytes[6h], 3 * 86400) < cybermesh_disk_reserve_bytes
-        for: 1h
-        labels: {severity: warning}
-        annotations: {summary: "{{ $labels.node }} will use up its disk within three days", runbook: docs/operating/runbooks.md#diskfillssoon}
-      - alert: StoresAboveLimit
-        expr: cybermesh_storage_bytes > (cybermesh_storage_max_bytes > 0)
-        for: 15m
-        labels: {severity: warning}
-        annotations: {summary: "{{ $labels.node }} cannot prune its stores down to storage.max_gib", runbook: docs/operating/runbooks.md#storesabovelimit}
-      - alert: DiskLow
-        expr: cybermesh_disk_state >= 1
-        labels: {severity: critical}
-        annotations: {summary: "{{ $labels.node }} refuses events, because its disk is nearly full", runbook: docs/operating/runbooks.md#disklow}
-      - alert: DiskFull
-        expr: cybermesh_disk_state == 2
-        labels: {severity: critical}
-        annotations: {summary: "{{ $labels.node }} neither votes nor writes, because its disk is full", runbook: docs/operating/runbooks.md#diskfull}
-      - alert: AuditLogFailing
-        expr: cybermesh_audit_log_failing == 1
-        labels: {severity: critical}
-        annotations: {summary: "{{ $labels.node }} answers no request, because it cannot write its audit log", runbook: docs/operating/runbooks.md#auditlogfailing}
-      - alert: StoreDamaged
-        expr: cybermesh_store_damaged == 1
-        labels: {severity: critical}
-        annotations: {summary: "{{ $labels.node }} found damage in a store; check its disk", runbook: docs/operating/runbooks.md#storedamaged}
-      - alert: JoinStuck
-        expr: cybermesh_join_active == 1
-        for: 10m
-        labels: {severity: critical}
-        annotations: {summary: "{{ $labels.node }} has needed a snapshot for ten minutes", runbook: docs/operating/runbooks.md#joinstuck}
-      - alert: TopicsUnusable
-        expr: cybermesh_bus_topic_problems > 0
-        for: 30s
-        labels: {severity: critical}
-        annotations: {summary: "topics would lose records and are not used", runbook: docs/operating/runbooks.md#topicsunusable}
-      - alert: PublishingBacklog
-        # The median ignores a restarted node, whose count is still zero or stale.
-        expr: quantile(0.5, cybermesh_bus_unpublished_records) > 1000
-        for: 2m
-        labels: {severity: warning}
-        annotations: {summary: "{{ $value }} decided records are not on Kafka yet", runbook: docs/operating/runbooks.md#publishingbacklog}
-      - alert: RecordsMissing
-        expr: cybermesh_storage_missing_records > 0
-        for: 5m
-        labels: {severity: critical}
-        annotations: {summary: "{{ $labels.node }} lacks records that Kafka has not confirmed", runbook: docs/operating/runbooks.md#recordsmissing}
-      - alert: DeadLetters
-        expr: sum(increase(cybermesh_bus_dead_letters[5m])) > 100
-        labels: {severity: warning}
-        annotations: {summary: "{{ $value }} records became dead letters in five minutes", runbook: docs/operating/runbooks.md#deadletters}
   # A snapshot deletes a node's past events. After 15 days, the node has half of the default window again.
   - name: cybermesh-history
     interval: 1m
     rules:
       - record: cybermesh:events_kept_seconds:max15d
         expr: max by (node) (max_over_time(cybermesh_storage_kept_seconds{window="events"}[15d]))
-      - alert: EventsDropped
-        expr: max by (node) (cybermesh_storage_kept_seconds{window="events"}) < cybermesh:events_kept_seconds:max15d / 2
-        labels: {severity: warning}
-        annotations: {summary: "{{ $labels.node }} has lost its older events; pause the maintenance of other nodes", runbook: docs/operating/runbooks.md#eventsdropped}
       - alert: EventHistoryAtRisk
         # The quantiles ignore a single full-history node, and also cover new nodes that replace old ones.
         expr: quantile(1 / 3, cybermesh_storage_kept_seconds{window="events"}) < quantile(0.5, cybermesh:events_kept_seconds:max15d) / 2
@@ -126,3 +52,87 @@ groups:
         expr: increase(cybermesh_forward_dead_letters_total[15m]) > 0 or (cybermesh_forward_dead_letters_total > 0 unless cybermesh_forward_dead_letters_total offset 15m)
         labels: {severity: warning}
         annotations: {summary: "records of the sink {{ $labels.sink }} became dead letters", runbook: docs/operating/runbooks.md#forwarddeadletters}
+  # Each node also evaluates these alerts itself, and shows them in /v1/health and `cybermesh doctor`.
+  - name: cybermesh-checks
+    rules:
+      # `make bless` writes the rest of this file from node/server/src/health/alerts/mod.rs.
+      - alert: NothingDecided
+        expr: max(cybermesh_engine_certified_height) - max(cybermesh_engine_certified_height offset 1m) == 0 or absent(cybermesh_engine_certified_height)
+        for: 30s
+        labels: {severity: critical}
+        annotations: {summary: "no block was decided for more than a minute", runbook: docs/operating/runbooks.md#nothingdecided}
+      - alert: NodeAlarm
+        expr: increase(cybermesh_engine_alarms_total[5m]) > 0
+        for: 0s
+        labels: {severity: critical}
+        annotations: {summary: "{{ $labels.node }}: the node raised an alarm; count in five minutes: {{ $value | printf `%.0f` }}", runbook: docs/operating/runbooks.md#nodealarm}
+      - alert: ValidatorMisbehaves
+        expr: increase(cybermesh_engine_misbehaved_total[5m]) > 0
+        for: 0s
+        labels: {severity: critical}
+        annotations: {summary: "{{ $labels.node }}: a validator violated the protocol; count in five minutes: {{ $value | printf `%.0f` }}", runbook: docs/operating/runbooks.md#validatormisbehaves}
+      - alert: SlowDisk
+        expr: 1000 * histogram_quantile(0.99, rate(cybermesh_engine_record_sync_seconds_bucket[5m])) > 100
+        for: 120s
+        labels: {severity: warning}
+        annotations: {summary: "{{ $labels.node }}: the node waits {{ $value | printf `%.0f` }} ms (p99) for its disk before it may vote", runbook: docs/operating/runbooks.md#slowdisk}
+      - alert: DiskFillsSoon
+        expr: predict_linear(cybermesh_disk_free_bytes[6h], 3 * 86400) < cybermesh_disk_reserve_bytes
+        for: 3600s
+        labels: {severity: warning}
+        annotations: {summary: "{{ $labels.node }}: the node will use up its disk within three days", runbook: docs/operating/runbooks.md#diskfillssoon}
+      - alert: DiskFull
+        expr: cybermesh_disk_state >= 2
+        for: 0s
+        labels: {severity: critical}
+        annotations: {summary: "{{ $labels.node }}: the node neither votes nor writes, because its disk is full", runbook: docs/operating/runbooks.md#diskfull}
+      - alert: DiskLow
+        expr: cybermesh_disk_state >= 1
+        for: 0s
+        labels: {severity: critical}
+        annotations: {summary: "{{ $labels.node }}: the node refuses events, because its disk is nearly full", runbook: docs/operating/runbooks.md#disklow}
+      - alert: StoresAboveLimit
+        expr: (cybermesh_storage_bytes > (cybermesh_storage_max_bytes > 0)) / 1048576
+        for: 900s
+        labels: {severity: warning}
+        annotations: {summary: "{{ $labels.node }}: the stores have {{ $value | printf `%.0f` }} MiB, which exceeds storage.max_gib", runbook: docs/operating/runbooks.md#storesabovelimit}
+      - alert: AuditLogFailing
+        expr: cybermesh_audit_log_failing >= 1
+        for: 0s
+        labels: {severity: critical}
+        annotations: {summary: "{{ $labels.node }}: the node answers no request, because it cannot write its audit log", runbook: docs/operating/runbooks.md#auditlogfailing}
+      - alert: StoreDamaged
+        expr: cybermesh_store_damaged >= 1
+        for: 0s
+        labels: {severity: critical}
+        annotations: {summary: "{{ $labels.node }}: the node found damage in a store", runbook: docs/operating/runbooks.md#storedamaged}
+      - alert: JoinStuck
+        expr: cybermesh_join_active >= 1
+        for: 600s
+        labels: {severity: critical}
+        annotations: {summary: "{{ $labels.node }}: the node is fetching a snapshot", runbook: docs/operating/runbooks.md#joinstuck}
+      - alert: TopicsUnusable
+        expr: cybermesh_bus_topic_problems > 0
+        for: 30s
+        labels: {severity: critical}
+        annotations: {summary: "{{ $labels.node }}: topics would lose records and are not used; problems: {{ $value | printf `%.0f` }}", runbook: docs/operating/runbooks.md#topicsunusable}
+      - alert: PublishingBacklog
+        expr: quantile(0.5, cybermesh_bus_unpublished_records) > 1000
+        for: 120s
+        labels: {severity: warning}
+        annotations: {summary: "{{ $value | printf `%.0f` }} decided records are not on Kafka yet", runbook: docs/operating/runbooks.md#publishingbacklog}
+      - alert: RecordsMissing
+        expr: cybermesh_storage_missing_records > 0
+        for: 300s
+        labels: {severity: critical}
+        annotations: {summary: "{{ $labels.node }}: the node lacks {{ $value | printf `%.0f` }} of the records that Kafka has not confirmed", runbook: docs/operating/runbooks.md#recordsmissing}
+      - alert: DeadLetters
+        expr: sum(increase(cybermesh_bus_dead_letters[5m])) > 100
+        for: 0s
+        labels: {severity: warning}
+        annotations: {summary: "{{ $value | printf `%.0f` }} records became dead letters in five minutes", runbook: docs/operating/runbooks.md#deadletters}
+      - alert: EventsDropped
+        expr: (max by (node) (cybermesh_storage_kept_seconds{window="events"}) < cybermesh:events_kept_seconds:max15d / 2) / 3600
+        for: 0s
+        labels: {severity: warning}
+        annotations: {summary: "{{ $labels.node }}: the node has lost its older events; the event history covers {{ $value | printf `%.0f` }} h", runbook: docs/operating/runbooks.md#eventsdropped}

@@ -1,7 +1,7 @@
-//! Evaluates the alerts of `deploy/prometheus/rules.yml` on the node's own metrics.
+//! Defines the alerts, and evaluates them on the node's own metrics.
 //!
-//! A test compares each threshold, window and duration with that file. Related alerts share the name of
-//! a check, so the answer shows only the worst of them.
+//! `make bless` writes the same alerts into `deploy/prometheus/rules.yml`, and a test keeps that file current. Related
+//! alerts share the name of a check, so the answer shows only the worst of them.
 
 use std::collections::BTreeMap;
 
@@ -9,6 +9,7 @@ use super::checks::{Check, DEBUG_BUNDLE, DOCTOR, FREE_SPACE, SETTINGS, STATUS, S
 use super::sample::{DAY_MS, EVENTS_KEPT, HEIGHT, MINUTE_MS, Samples, WINDOW_MS};
 
 const MISSING_RECORDS: &str = "cybermesh_storage_missing_records";
+const DEAD_LETTERS: &str = "cybermesh_bus_dead_letters";
 const RECORD_SYNC: &str = "cybermesh_engine_record_sync_seconds";
 const DISK_RESERVE: &str = "cybermesh_disk_reserve_bytes";
 const STORED: &str = "cybermesh_storage_bytes";
@@ -94,10 +95,11 @@ const ALERTS: &[Alert] = &[
     Alert {
         name: "NothingDecided",
         check: "node",
+        // An idle cluster decides a block every 10 s, or a little later if a leader is down.
         condition: Condition::Stalled,
         for_s: 30,
         severity: Severity::Failed,
-        seen: ["height {} is certified", "no block was decided for more than a minute; the height is {}"],
+        seen: ["height {} is certified", "no block was decided for more than a minute"],
         remedy: "check the other nodes",
         command: STATUS,
     },
@@ -122,7 +124,7 @@ const ALERTS: &[Alert] = &[
             "a validator violated the protocol; count in five minutes: {}",
         ],
         remedy: "stop the validator that the log line with event=misbehaved names",
-        command: "cybermesh validators",
+        command: "cybermesh validators list",
     },
     Alert {
         name: "SlowDisk",
@@ -249,7 +251,7 @@ const ALERTS: &[Alert] = &[
     Alert {
         name: "DeadLetters",
         check: "dead letters",
-        condition: Condition::Increase("cybermesh_bus_dead_letters", 100.0),
+        condition: Condition::Increase(DEAD_LETTERS, 100.0),
         for_s: 0,
         severity: Severity::Warning,
         seen: [

@@ -1,62 +1,75 @@
-//! Compares the alerts with `rules.yml`, and lets them fire and clear.
+//! Writes the alerts into `rules.yml`, and lets them fire and clear.
 
 use super::*;
 use crate::health::checks::{CERTIFICATE_HELP, FILE_LIMIT, PEERS, merge};
 use crate::health::sample::{DISK_FREE, HOUR_MS, PEAK_MS, Sample, TREND_MS};
 
-/// The alerts that a node does not evaluate, each with the reason.
-const ONLY_IN_PROMETHEUS: [(&str, &str); 7] = [
-    ("NodeDown", "a stopped node cannot report; the checks `peer NAME` of the other nodes show it"),
-    ("NodeBehind", "the checks do not read the peers' heartbeats; `node` fails while the node catches up"),
-    ("EventHistoryAtRisk", "the node does not know which events the other nodes keep"),
-    ("ForwardDown", "the forwarder is another process"),
-    ("ForwardDelayed", "the forwarder is another process"),
-    ("ForwardStopped", "the forwarder is another process"),
-    ("ForwardDeadLetters", "the forwarder is another process"),
-];
+/// The generated alerts follow this line, at the end of the file.
+const GENERATED: &str =
+    "      # `make bless` writes the rest of this file from node/server/src/health/alerts/mod.rs.\n";
 
-/// Returns the parts that the expression in `rules.yml` must contain.
-fn fragments(condition: Condition) -> Vec<String> {
+/// Returns a condition in PromQL, and whether each node has a result of its own.
+fn expression(condition: Condition) -> (String, bool) {
     let window = format!("[{}m]", WINDOW_MS / MINUTE_MS);
-    match condition {
-        Condition::Above(gauge, limit) => vec![format!("expr: {gauge} > {limit}\n")],
-        Condition::AtLeast(gauge, level) => vec![format!("expr: {gauge} "), format!("= {level}\n")],
-        Condition::Increase(counter, limit) => {
-            vec![format!("increase({counter}{window})"), format!(") > {limit}\n")]
+    let for_each_node = match condition {
+        Condition::Above(gauge, limit) => format!("{gauge} > {limit}"),
+        Condition::AtLeast(gauge, level) => format!("{gauge} >= {level}"),
+        // Each node writes only a part of the dead letters.
+        Condition::Increase(DEAD_LETTERS, limit) => {
+            return (format!("sum(increase({DEAD_LETTERS}{window})) > {limit}"), false);
         }
-        Condition::Stalled => vec![format!("max({HEIGHT} offset 1m) == 0")],
-        Condition::SlowSync(limit) => vec![format!("(0.99, rate({RECORD_SYNC}_bucket{window})) > {limit}\n")],
+        Condition::Increase(counter, limit) => format!("increase({counter}{window}) > {limit}"),
+        Condition::Stalled => {
+            return (format!("max({HEIGHT}) - max({HEIGHT} offset 1m) == 0 or absent({HEIGHT})"), false);
+        }
+        Condition::SlowSync(limit) => {
+            format!(
+                "1000 * histogram_quantile(0.99, rate({RECORD_SYNC}_bucket{window})) > {}",
+                limit * 1000.0
+            )
+        }
         Condition::FillsSoon => {
-            vec![format!("({DISK_FREE}[{}h], {AHEAD_DAYS} * 86400) < {DISK_RESERVE}\n", TREND_MS / HOUR_MS)]
+            format!(
+                "predict_linear({DISK_FREE}[{}h], {AHEAD_DAYS} * 86400) < {DISK_RESERVE}",
+                TREND_MS / HOUR_MS
+            )
         }
-        Condition::AboveSizeLimit => vec![format!("{STORED} > ({STORED_MAX} > 0)\n")],
-        Condition::Backlog(limit) => vec![format!("cybermesh_bus_unpublished_records) > {limit}\n")],
+        Condition::AboveSizeLimit => format!("({STORED} > ({STORED_MAX} > 0)) / {MIB}"),
+        // The median ignores a restarted node, whose count is still zero or stale.
+        Condition::Backlog(limit) => {
+            return (format!("quantile(0.5, cybermesh_bus_unpublished_records) > {limit}"), false);
+        }
         Condition::EventsHalved => {
-            vec![format!("({EVENTS_KEPT}) <"), format!("max{}d / 2\n", PEAK_MS / DAY_MS)]
+            let peak = format!("cybermesh:events_kept_seconds:max{}d", PEAK_MS / DAY_MS);
+            format!("(max by (node) ({EVENTS_KEPT}) < {peak} / 2) / 3600")
         }
-    }
+    };
+    (for_each_node, true)
+}
+
+fn rule(alert: &Alert) -> String {
+    let Alert { name, for_s, .. } = alert;
+    let (expression, is_for_each_node) = expression(alert.condition);
+    let node = if is_for_each_node { "{{ $labels.node }}: " } else { "" };
+    let seen = alert.seen[1].replace("{}", "{{ $value | printf `%.0f` }}");
+    let severity = if alert.severity == Severity::Failed { "critical" } else { "warning" };
+    let runbook = format!("docs/operating/runbooks.md#{}", name.to_lowercase());
+    format!(
+        "      - alert: {name}\n        expr: {expression}\n        for: {for_s}s\n        labels: {{severity: {severity}}}\n        \
+         annotations: {{summary: \"{node}{seen}\", runbook: {runbook}}}\n"
+    )
 }
 
 #[test]
-fn every_alert_of_prometheus_has_an_equal_counterpart_or_a_reason() {
-    let rules: Vec<_> =
-        include_str!("../../../../../deploy/prometheus/rules.yml").split("- alert: ").skip(1).collect();
-    assert_eq!(rules.len(), ALERTS.len() + ONLY_IN_PROMETHEUS.len());
-    for rule in rules {
-        let name = rule.lines().next().unwrap();
-        let Some(alert) = ALERTS.iter().find(|alert| alert.name == name) else {
-            assert!(ONLY_IN_PROMETHEUS.iter().any(|(known, _)| *known == name), "{name} has no counterpart");
-            continue;
-        };
-        for fragment in fragments(alert.condition) {
-            assert!(rule.contains(&fragment), "{name} lacks {fragment:?}");
-        }
-        let duration = rule.lines().find_map(|line| line.trim().strip_prefix("for: ")).unwrap_or("0s");
-        let (count, unit) = duration.split_at(duration.len() - 1);
-        let (_, seconds) = [("s", 1), ("m", 60), ("h", 3600)].into_iter().find(|one| one.0 == unit).unwrap();
-        assert_eq!(alert.for_s, count.parse::<u64>().unwrap() * seconds, "{name}");
-        let severity = if rule.contains("severity: critical") { Severity::Failed } else { Severity::Warning };
-        assert_eq!(alert.severity, severity, "{name}");
+fn rules_of_prometheus_are_current() {
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../deploy/prometheus/rules.yml");
+    let found = std::fs::read_to_string(path).unwrap();
+    let (written, _) = found.split_once(GENERATED).unwrap();
+    let expected = format!("{written}{GENERATED}{}", ALERTS.iter().map(rule).collect::<String>());
+    if std::env::var_os("BLESS").is_some() {
+        std::fs::write(path, expected).unwrap();
+    } else {
+        assert_eq!(found, expected, "run `make bless`");
     }
 }
 
