@@ -37,7 +37,7 @@ impl Cluster {
             let log = fs::File::create(cluster.path(&format!("node-{node}.log"))).unwrap();
             cluster.spawn(&format!("start --home node-{node} {settings}"), log.into());
         }
-        cluster.until("validators");
+        cluster.until("validators list");
         cluster
     }
 
@@ -213,18 +213,18 @@ fn certificate_is_revoked_and_renewed_at_once(cluster: &Cluster) {
     };
     cluster.ok("keys certificate bob");
     assert_eq!(cluster.ok(&with("bob", "auth verify"))["grants"], json!([]));
-    cluster.denied(&with("bob", "validators"), "authz.deny.permission");
+    cluster.denied(&with("bob", "validators list"), "authz.deny.permission");
     cluster.ok(&format!("auth revoke cert:bob {ONE_KEY}"));
     cluster.denied(&with("bob", "auth verify"), "authn.deny.principal_revoked");
 
     cluster.change("auth register alice --ca administrators/ca.key --role reader --tenant acme");
-    cluster.ok(&with("alice", "validators"));
+    cluster.ok(&with("alice", "validators list"));
     cluster.ok(&format!("auth revoke cert:alice {ONE_KEY}"));
-    cluster.denied(&with("alice", "validators"), "authn.deny.principal_revoked");
+    cluster.denied(&with("alice", "validators list"), "authn.deny.principal_revoked");
     // The new certificate begins in the second after the revocation. An earlier start would never be accepted.
     cluster.ok("auth renew alice --ca administrators/ca.key --out alice-2");
-    cluster.until(&with("alice-2", "validators"));
-    cluster.denied(&with("alice", "validators"), "authn.deny.principal_revoked");
+    cluster.until(&with("alice-2", "validators list"));
+    cluster.denied(&with("alice", "validators list"), "authn.deny.principal_revoked");
 }
 
 fn check_names_the_deciding_or_the_missing_grant(cluster: &Cluster) {
@@ -357,7 +357,7 @@ fn quorum_repairs_the_lockout_of_all_clients(cluster: &mut Cluster) {
 fn token_is_not_sent_to_another_host_without_tls() {
     let workspace = Workspace::new();
     let genesis = workspace.genesis();
-    let arguments = ["validators", "--node", "192.0.2.1:7401", "--genesis", &genesis];
+    let arguments = ["validators", "list", "--node", "192.0.2.1:7401", "--genesis", &genesis];
     assert_eq!(workspace.fails(&arguments, &[("CYBERMESH_TOKEN", "secret")]).2, "config.unsafe");
     let (exit, error, _) = workspace.fails(&arguments, &[("CYBERMESH_TOKEN", "two secrets")]);
     assert!(exit == 2 && !error.contains("secrets"), "{error}");

@@ -78,11 +78,11 @@ async fn an_event_is_sent_explained_and_proven_offline() {
         (Some("event.applied"), Some("no analyst has judged it"))
     );
 
-    answer(here, &["receipt", &id, "--out", "event.cmr"]).await;
+    answer(here, &["receipt", "save", &id, "--out", "event.cmr"]).await;
     let genesis = chain.to_string();
     let verified = answer(here, &["verify", "receipt", "event.cmr", "--genesis", &genesis]).await;
     assert_eq!(verified["item"], id.as_str());
-    let block = answer(here, &["block"]).await;
+    let block = answer(here, &["block", "show"]).await;
     assert_eq!(block["items"][0]["id"], id.as_str());
     let rules = answer(here, &["rule", "list"]).await;
     assert_eq!(rules["rules"][0]["action"], "deny");
@@ -98,12 +98,12 @@ async fn exit_codes_distinguish_unreachable_not_found_and_invalid() {
         run(folder(address, genesis).path(), arguments).await.status.code().unwrap()
     };
     let (chain, other) = (node.chain_id(), ChainId(cybermesh_proto::Digest::new([3; 32])));
-    assert_eq!(code(&endpoint.grpc, chain, &["validators"]).await, 0);
-    assert_eq!(code("127.0.0.1:1", chain, &["validators"]).await, 3);
+    assert_eq!(code(&endpoint.grpc, chain, &["validators", "list"]).await, 0);
+    assert_eq!(code("127.0.0.1:1", chain, &["validators", "list"]).await, 3);
     assert_eq!(code("127.0.0.1:1", chain, &["status"]).await, 3);
-    assert_eq!(code(&endpoint.grpc, chain, &["block", "99"]).await, 5);
+    assert_eq!(code(&endpoint.grpc, chain, &["block", "show", "99"]).await, 5);
     assert_eq!(code(&endpoint.grpc, chain, &["state", "show", "user", "nobody"]).await, 5);
-    assert_eq!(code(&endpoint.grpc, other, &["validators"]).await, 6);
+    assert_eq!(code(&endpoint.grpc, other, &["validators", "list"]).await, 6);
     assert_eq!(code(&endpoint.grpc, chain, &["state", "show", "ip", "nonsense"]).await, 2);
 }
 
@@ -122,7 +122,7 @@ async fn a_transaction_of_administrators_changes_the_validators() {
     let list = answer(here, &["gov", "list"]).await;
     assert_eq!(list["transactions"][0]["changes"], "change the validators: add 1, remove 0");
     assert_eq!(list["not_proven"], "node-1 claims that the list is complete");
-    let validators = answer(here, &["validators"]).await;
+    let validators = answer(here, &["validators", "list"]).await;
     assert_eq!(validators["not_proven"], "node-1 claims that no other validator is quarantined");
     let epoch = answer(here, &["state", "show", "epoch", "1"]).await;
     assert_eq!(epoch["validators"].as_array().unwrap().len(), 5);
@@ -186,7 +186,7 @@ async fn cybermesh_home_overrides_the_working_directory() {
     let named = folder(&endpoint.grpc, node.chain_id());
     let here = folder("127.0.0.1:1", node.chain_id());
     let mut command = Command::new(env!("CARGO_BIN_EXE_cybermesh"));
-    command.arg("validators").current_dir(here.path()).env("CYBERMESH_HOME", named.path());
+    command.args(["validators", "list"]).current_dir(here.path()).env("CYBERMESH_HOME", named.path());
     let output = tokio::task::spawn_blocking(move || command.output().unwrap()).await.unwrap();
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
 }

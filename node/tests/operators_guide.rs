@@ -16,7 +16,7 @@ export CYBERMESH_HOME=four
 cybermesh status --node node-1
 cybermesh --output json status >four.json || echo $? >four.exit
 rm four/client.token
-cybermesh validators --node node-1 || echo $? >anonymous.exit
+cybermesh validators list --node node-1 || echo $? >anonymous.exit
 "#;
 
 #[test]
@@ -37,7 +37,7 @@ fn the_guide_leads_from_init_to_a_fifth_validator() {
         // The new epoch has usually certified nothing yet at this point.
         .replace(
             "gov submit node-5.gov",
-            "gov submit node-5.gov --node node-1; cybermesh validators --node node-1 >at-once",
+            "gov submit node-5.gov --node node-1; cybermesh validators list --node node-1 >at-once",
         )
         // The first proposal expires last, so the order in the state differs from the order of decision.
         .replacen("--until 100000", "--until 200000", 1);

@@ -148,8 +148,8 @@ async fn commands_ask_the_next_node_for_pruned_data() {
     let id = first.event(1).identity().unwrap().to_string();
     let commands: [&[&str]; 4] = [
         &["event", "why", &id],
-        &["receipt", &id, "--out", "event.cmr"],
-        &["block", "1"],
+        &["receipt", "save", &id, "--out", "event.cmr"],
+        &["block", "show", "1"],
         &["state", "show", "parameters", "--at-height", "1"],
     ];
     for command in commands {

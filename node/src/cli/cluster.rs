@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use clap::Args;
+use clap::{Args, Subcommand};
 use cybermesh_api::pb;
 use cybermesh_client::{Client, ClientError, Cluster, Endpoint};
 use cybermesh_executor::rows::{Space, ValidatorQuarantine, decode, keys};
@@ -165,7 +165,13 @@ fn line(report: &NodeReport) -> Vec<String> {
     }
 }
 
-/// Runs `cybermesh peers`.
+#[derive(Subcommand)]
+pub(super) enum PeersCommand {
+    /// List the peer links of each node.
+    List(NodeArgs),
+}
+
+/// Runs `cybermesh peers list`.
 pub(super) fn peers(nodes: &NodeArgs) -> Result<Answer, Failure> {
     let cluster = nodes.find()?;
     let ask =
@@ -200,7 +206,13 @@ fn link(node: &str, peer: &pb::Peer) -> Vec<String> {
     vec![node.to_owned(), name, state, key_exchange, round_trip, since, peer.last_error.clone()]
 }
 
-/// Runs `cybermesh validators`.
+#[derive(Subcommand)]
+pub(super) enum ValidatorsCommand {
+    /// List the current validators.
+    List(NodeArgs),
+}
+
+/// Runs `cybermesh validators list`.
 pub(super) fn validators(nodes: &NodeArgs) -> Result<Answer, Failure> {
     let cluster = nodes.find()?;
     block_on(async {
@@ -230,7 +242,13 @@ pub(super) fn validators(nodes: &NodeArgs) -> Result<Answer, Failure> {
     })
 }
 
-/// Runs `cybermesh block`.
+#[derive(Subcommand)]
+pub(super) enum BlockCommand {
+    /// Show a block and the outcomes of its items.
+    Show(Block),
+}
+
+/// Runs `cybermesh block show`.
 pub(super) fn block(arguments: &Block) -> Result<Answer, Failure> {
     let cluster = arguments.nodes.find()?;
     block_on(cluster.query(async |mut client| {

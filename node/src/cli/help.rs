@@ -8,7 +8,7 @@ use super::Arguments;
 const GROUPS: &[(&str, &[&str])] = &[
     ("Try and watch", &["dev", "status", "console"]),
     ("Events, rules and proofs", &["event", "rule", "state", "block", "receipt", "verify", "records"]),
-    ("Connect other systems", &["gateway", "signer", "forward", "dlq"]),
+    ("Connect other systems", &["gateway", "forward", "dlq"]),
     ("Run a node", &["start", "health", "doctor", "config", "snapshot", "debug"]),
     ("Run a cluster", &["init", "validators", "peers", "recover", "bench", "init-volumes", "hello"]),
     ("Keys, governance and access", &["keys", "gov", "auth", "authz", "audit"]),
@@ -53,7 +53,7 @@ fn describe(mut command: Command, parent: &str) -> Command {
     command.mut_subcommands(|below| describe(below, &name))
 }
 
-fn example(name: &str) -> Option<&'static str> {
+pub(super) fn example(name: &str) -> Option<&'static str> {
     EXAMPLES.lines().find(|line| format!("{line} ").starts_with(&format!("{name} ")))
 }
 
@@ -75,6 +75,50 @@ mod tests {
     #[test]
     fn each_command_has_an_example_that_parses() {
         assert_examples_parse(&program(), "cybermesh");
+    }
+
+    /// Returns the first word of a command line that is no command or option of the program.
+    fn unknown_word<'a>(program: &Command, line: &'a str) -> Option<&'a str> {
+        let mut command = program;
+        let mut words = line.split_whitespace().take_while(|word| !word.starts_with(['|', '&', '#', '>']));
+        while let Some(word) = words.next() {
+            let is_name = word.bytes().all(|byte| byte.is_ascii_lowercase() || byte == b'-');
+            match word.strip_prefix("--") {
+                Some("output") => drop(words.next()),
+                Some("help" | "version") => {}
+                Some(long) if is_name && command.get_arguments().all(|arg| arg.get_long() != Some(long)) => {
+                    return Some(word);
+                }
+                None if command.is_subcommand_required_set() && !is_name => return None,
+                None => match command.find_subcommand(word) {
+                    Some(below) => command = below,
+                    None if command.is_subcommand_required_set() => return Some(word),
+                    None => {}
+                },
+                Some(_) => {}
+            }
+        }
+        None
+    }
+
+    #[test]
+    fn documents_name_only_commands_and_options_that_exist() {
+        let root = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
+        let folders =
+            ["concepts", "guides", "operating", "reference"].map(|kind| root.join("docs").join(kind));
+        let pages =
+            folders.iter().flat_map(|folder| folder.read_dir().unwrap()).map(|page| page.unwrap().path());
+        let (program, mut unknown) = (program(), Vec::new());
+        for page in pages.chain(["README.md", "deploy/kits/python/README.md"].map(|page| root.join(page))) {
+            let text = std::fs::read_to_string(&page).unwrap();
+            let lines = text.split(['`', '\n', ';']).filter_map(|line| line.strip_prefix("cybermesh "));
+            // A key file begins with the name of the program, too.
+            let lines = lines.filter(|line| !line.starts_with("key file"));
+            unknown.extend(
+                lines.filter_map(|line| Some(format!("{} in `{line}`", unknown_word(&program, line)?))),
+            );
+        }
+        assert!(unknown.is_empty(), "{unknown:#?}");
     }
 
     #[test]

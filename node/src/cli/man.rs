@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use clap::{Arg, Args, Command};
 use cybermesh_service::Failure;
 
+use super::help::example;
 use super::output::Answer;
 
 #[derive(Args)]
@@ -121,7 +122,9 @@ fn section(name: &str, command: &Command) -> String {
         if more.is_empty() { String::new() } else { format!("\nMore options: {}.\n", more.join(", ")) };
     let about = sentence(&about);
     let own = table(&own);
-    format!("\n## {name}\n\n{about}\n\n```sh\ncybermesh {name}{needed}\n```\n{own}{more}")
+    let example = example(&format!("cybermesh {name}")).map(|line| format!("\nExample: `{line}`\n"));
+    let example = example.unwrap_or_default();
+    format!("\n## {name}\n\n{about}\n\n```sh\ncybermesh {name}{needed}\n```\n{example}{own}{more}")
 }
 
 fn table(args: &[&Arg]) -> String {

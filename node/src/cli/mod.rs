@@ -116,14 +116,18 @@ enum Command {
     /// The command serves its own pages, and forwards their reads with your certificate or token to the first node
     /// that answers.
     Console(console::Console),
-    /// Show the peer links of each node.
-    Peers(nodes::NodeArgs),
-    /// Show the current validator set.
-    Validators(nodes::NodeArgs),
-    /// Show a block and the outcomes of its items.
-    Block(cluster::Block),
-    /// Save a receipt: the portable proof of an outcome.
-    Receipt(outcome::Receipt),
+    /// Query the links between the nodes.
+    #[command(subcommand)]
+    Peers(cluster::PeersCommand),
+    /// Query the validator set.
+    #[command(subcommand)]
+    Validators(cluster::ValidatorsCommand),
+    /// Query the decided blocks.
+    #[command(subcommand)]
+    Block(cluster::BlockCommand),
+    /// Get receipts: the portable proofs of outcomes.
+    #[command(subcommand)]
+    Receipt(outcome::ReceiptCommand),
     /// Query the state, with proofs.
     #[command(subcommand)]
     State(state::Command),
@@ -182,10 +186,10 @@ pub(crate) fn run(arguments: Arguments) -> ExitCode {
         Command::Authz(command) => access::authz::run(&command),
         Command::Status(nodes) => cluster::status(&nodes),
         Command::Console(arguments) => console::run(&arguments, format),
-        Command::Peers(nodes) => cluster::peers(&nodes),
-        Command::Validators(nodes) => cluster::validators(&nodes),
-        Command::Block(arguments) => cluster::block(&arguments),
-        Command::Receipt(arguments) => outcome::receipt(&arguments),
+        Command::Peers(cluster::PeersCommand::List(nodes)) => cluster::peers(&nodes),
+        Command::Validators(cluster::ValidatorsCommand::List(nodes)) => cluster::validators(&nodes),
+        Command::Block(cluster::BlockCommand::Show(arguments)) => cluster::block(&arguments),
+        Command::Receipt(outcome::ReceiptCommand::Save(arguments)) => outcome::receipt(&arguments),
         Command::State(command) => state::run(&command),
         Command::Snapshot(command) => snapshot::run(&command),
         Command::Rule(command) => rules::run(&command),

@@ -1,10 +1,10 @@
-//! `cybermesh event send|why` and `cybermesh receipt`: submits items and reports their proven outcomes.
+//! `cybermesh event send|why` and `cybermesh receipt save`: submits items and reports their proven outcomes.
 
 use std::io::IsTerminal;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use clap::Args;
+use clap::{Args, Subcommand};
 use cybermesh_client::{Client, Cluster, ProvenItem, Sent, send};
 use cybermesh_executor::score::{ReviewStatus as FindingVerdict, decayed};
 use cybermesh_executor::subject::Subject;
@@ -114,7 +114,13 @@ pub(super) async fn deliver(
     Ok(sending.await?)
 }
 
-/// Runs `cybermesh receipt`.
+#[derive(Subcommand)]
+pub(super) enum ReceiptCommand {
+    /// Save the receipt of an outcome to a file.
+    Save(Receipt),
+}
+
+/// Runs `cybermesh receipt save`.
 pub(super) fn receipt(arguments: &Receipt) -> Result<Answer, Failure> {
     let cluster = arguments.nodes.find()?;
     let id = identity(&arguments.item)?;

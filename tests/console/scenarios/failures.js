@@ -34,7 +34,7 @@ export const tests = {
     await other.visit('/validators');
     await other.concludes('No quorum: 2 of 4 validators are online; 3 are needed.');
     await other.visit('/health');
-    await other.shows('cybermesh peers');
+    await other.shows('cybermesh peers list');
     assert.doesNotMatch(await other.text(), /unknown command/);
     await after('both back', () => cluster.start('node-3', 'node-4'), HEALTHY, '4 of 4');
     await cluster.send({ entity_value: '192.0.2.2' });

@@ -115,7 +115,7 @@ async fn validators(cluster: &mut TestCluster) -> Result<Vec<String>, TestError>
 
     for (epoch, item) in seen.iter().enumerate() {
         let receipt = path(cluster, &format!("epoch-{epoch}.cmr"));
-        run_cli(cluster, &["receipt", &item.to_string(), "--out", &receipt]).await?;
+        run_cli(cluster, &["receipt", "save", &item.to_string(), "--out", &receipt]).await?;
         run_cli(cluster, &["verify", "receipt", &receipt, "--genesis", &cluster.local.chain.to_string()])
             .await?;
     }
