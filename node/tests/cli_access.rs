@@ -146,7 +146,7 @@ fn producer_sends_events_and_nothing_else(cluster: &Cluster) {
     {
         cluster.denied(&format!("{command} --token-file det.token"), "authz.deny.permission");
     }
-    cluster.exits(4, "peers --token-file det.token");
+    cluster.exits(4, "peers list --token-file det.token");
     // The client has only the CA certificate and the token.
     let alone = cluster.ok("auth verify --token-file det.token --tls-authority client/ca.crt");
     assert_eq!(
@@ -156,11 +156,12 @@ fn producer_sends_events_and_nothing_else(cluster: &Cluster) {
 }
 
 fn signer_begins_above_the_numbers_of_the_chain(cluster: &mut Cluster) {
-    let line =
-        "signer --key producers/det-1.key --listen unix:signer.sock --token-file det.token --node node-1";
+    let config = "network = 'cybermesh'\ntenant = 'acme'\n[[source]]\nsocket = 'signer.sock'\nnumber = 0";
+    fs::write(cluster.path("gateway.toml"), config).unwrap();
+    let line = "gateway --config gateway.toml --key producers/det-1.key --token-file det.token --node node-1";
     let stderr = cluster.spawn(line, Stdio::piped()).stderr.take().unwrap();
     let first = BufReader::new(stderr).lines().next().unwrap().unwrap();
-    assert!(first.ends_with("next seq 2"), "{first}");
+    assert!(first.contains("gateway_signing") && first.contains("next_seq=2"), "{first}");
 }
 
 fn agent_reads_rules_without_their_events(cluster: &Cluster) {
@@ -183,7 +184,7 @@ fn api_key_is_renewed_and_revoked(cluster: &Cluster) {
     cluster.change("auth renew key:det --out third.token");
     assert!(!accepted("second") && accepted("third"));
     assert_eq!(cluster.ok(&format!("auth revoke det {ONE_KEY}"))["outcome"], "governance.applied");
-    cluster.denied("validators --token-file third.token", "authn.deny.api_key");
+    cluster.denied("validators list --token-file third.token", "authn.deny.api_key");
     cluster.exits(4, "status --token-file third.token");
     cluster.denied("authz check key:det --permission chain", "authn.deny.api_key");
 
@@ -350,7 +351,7 @@ fn quorum_repairs_the_lockout_of_all_clients(cluster: &mut Cluster) {
     cluster.until(&format!("auth list {local}"));
     cluster.change(&format!("auth resume key:det key:ops {local}"));
     cluster.ok(&format!("auth list --token-file ops-2.token {local}"));
-    cluster.ok(&format!("validators --token-file fourth.token {local}"));
+    cluster.ok(&format!("validators list --token-file fourth.token {local}"));
 }
 
 #[test]

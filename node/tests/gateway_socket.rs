@@ -204,7 +204,11 @@ fn signer_does_not_start_where_it_could_reuse_a_number() {
     assert!(refusal("number = 1", FROM_ONE).contains("signer.sock"), "the socket is in use");
     assert_eq!(signer.sign(), (0, 1));
     drop(signer);
-    assert!(refusal("", FROM_ONE).contains("exists"));
+    assert!(refusal("", FROM_ONE).contains("0 are missing"));
+    let second = "[[source]]\nsocket = 'missing/second.sock'\nnumber = 4";
+    assert!(refusal(&format!("number = 3\n{second}"), FROM_ONE).contains("2 are missing"));
+    assert!(refusal(&format!("number = 0\n{second}"), FROM_ONE).contains("second.sock"));
+    assert!(!workspace.folder.path().join("signer.sock").exists(), "a failed start leaves no socket");
     assert!(
         refusal(
             "number = 2

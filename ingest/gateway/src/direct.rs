@@ -92,10 +92,16 @@ async fn socket_counters(
     signer: &KeySigner,
     start: &Start<'_>,
 ) -> Result<Vec<Counter>, Failure> {
+    let paths =
+        settings.sockets.iter().map(|source| start.counter_path(source.counter.as_deref(), source.stream));
+    let missing = paths.clone().filter(|path| !path.exists()).count();
+    // A start script that kept the option, or one number for two streams, would reuse numbers after the loss of a file.
+    if start.first_seq.is_some() && missing != 1 {
+        let what = format!("--first-seq begins one counter file, but {missing} are missing");
+        return Err(Failure::usage(what, "leave --first-seq out, or add the sockets one at a time"));
+    }
     let mut counters = Vec::new();
-    let mut has_created = false;
-    for SocketSource { counter, stream, .. } in &settings.sockets {
-        let path = start.counter_path(counter.as_deref(), *stream);
+    for (SocketSource { stream, .. }, path) in settings.sockets.iter().zip(paths) {
         if !path.exists() {
             let first_seq = match start.first_seq {
                 Some(first_seq) => first_seq,
@@ -111,13 +117,8 @@ async fn socket_counters(
                 }
             };
             Counter::create(&path, signer.kid(), *stream, first_seq)?;
-            has_created = true;
         }
         counters.push(Counter::open(&path, signer.kid(), *stream)?);
-    }
-    // A start script that kept the option would reuse numbers after the loss of a file.
-    if start.first_seq.is_some() && !has_created {
-        return Err(Failure::usage("the counter file of every socket exists", "leave --first-seq out"));
     }
     Ok(counters)
 }

@@ -22,8 +22,10 @@ use axum::routing::post;
 use cybermesh_client::{Counter, DRAFT_BYTES_MAX, Draft, KeySigner};
 use cybermesh_proto::event::SignedEvent;
 use cybermesh_proto::event_type::is_covered;
+use cybermesh_proto::{Code, Refusal};
 use cybermesh_service::http::{self, Accepted, Limits, WhenFull};
 use cybermesh_service::listen::accept;
+use cybermesh_service::problem::Problem;
 use cybermesh_service::time::{now_ms, utc_from_ms};
 use cybermesh_service::{Exit, Failure};
 use futures::stream;
@@ -94,8 +96,8 @@ pub(super) async fn serve(
     path: PathBuf,
     stop: impl Future<Output = ()>,
 ) -> Result<(), Failure> {
-    let failed = |error: std::io::Error| Failure::file(&path, &error);
-    let listener = bind(&path, signer.source.group_access).await.map_err(failed)?;
+    let listener =
+        bind(&path, signer.source.group_access).await.map_err(|error| Failure::file(&path, &error))?;
     let Counter { stream, next_seq, .. } = signer.counter;
     tracing::info!(event = "gateway_signing", socket = %path.display(), stream, next_seq);
     let router = Router::new().route("/v1/sign", post(sign)).with_state(Arc::new(Mutex::new(signer)));
@@ -103,14 +105,25 @@ pub(super) async fn serve(
         let (socket, _) = accept(|| listener.accept()).await;
         Some((Accepted::new(socket, router.clone()), listener))
     });
-    let mut removed = Ok(());
-    let stop = async {
+    let socket_file = SocketFile(path);
+    let stop = async move {
         stop.await;
-        removed = std::fs::remove_file(&path);
+        drop(socket_file);
     };
     let limits = Limits { half_close: true, ..Limits::new(CONNECTIONS_MAX, WhenFull::Wait) };
     http::serve(connections, limits, stop).await;
-    removed.map_err(failed)
+    Ok(())
+}
+
+/// Removes the socket when its server stops, or when the failure of another source drops the server.
+struct SocketFile(PathBuf);
+
+impl Drop for SocketFile {
+    fn drop(&mut self) {
+        if let Err(error) = std::fs::remove_file(&self.0) {
+            tracing::warn!(event = "gateway_socket_left", socket = %self.0.display(), %error);
+        }
+    }
 }
 
 /// Creates the socket. The function replaces the socket of a killed gateway, but no other file.
@@ -130,11 +143,16 @@ async fn bind(path: &Path, group_access: bool) -> std::io::Result<UnixListener> 
 
 async fn sign(State(signer): State<Arc<Mutex<StreamSigner>>>, body: Body) -> Response {
     let Ok(read) = timeout(READ_TIMEOUT, to_bytes(body, DRAFT_BYTES_MAX)).await else {
-        return error(StatusCode::REQUEST_TIMEOUT, "the body did not arrive in time", None);
+        return error(
+            StatusCode::REQUEST_TIMEOUT,
+            Code::ApiArgument,
+            "the body did not arrive in time",
+            None,
+        );
     };
     let Ok(json) = read else {
         let what = format!("the body is incomplete, or larger than {DRAFT_BYTES_MAX} bytes");
-        return error(StatusCode::PAYLOAD_TOO_LARGE, &what, None);
+        return error(StatusCode::PAYLOAD_TOO_LARGE, Code::WireTooLarge, &what, None);
     };
     match spawn_blocking(move || signer.lock().unwrap_or_else(PoisonError::into_inner).sign(&json)).await {
         Ok(Ok(signed)) => {
@@ -146,17 +164,25 @@ async fn sign(State(signer): State<Arc<Mutex<StreamSigner>>>, body: Body) -> Res
             (headers, signed.received().to_vec()).into_response()
         }
         Ok(Err(failure)) if matches!(failure.exit, Exit::Usage | Exit::VerificationFailed) => {
-            error(StatusCode::BAD_REQUEST, &failure.to_string(), failure.remedy.as_deref())
+            let code = failure.refusal_code().unwrap_or(Code::ApiArgument);
+            error(StatusCode::BAD_REQUEST, code, &failure.to_string(), failure.remedy.as_deref())
         }
         Ok(Err(failure)) => {
             tracing::error!(event = "gateway_signing_failed", %failure);
-            error(StatusCode::INTERNAL_SERVER_ERROR, &failure.to_string(), failure.remedy.as_deref())
+            error(
+                StatusCode::INTERNAL_SERVER_ERROR,
+                Code::ConfigHome,
+                &failure.to_string(),
+                failure.remedy.as_deref(),
+            )
         }
-        Err(_) => error(StatusCode::SERVICE_UNAVAILABLE, "the gateway is stopping", None),
+        Err(_) => error(StatusCode::SERVICE_UNAVAILABLE, Code::NodeStopping, "the gateway is stopping", None),
     }
 }
 
-fn error(status: StatusCode, what: &str, remedy: Option<&str>) -> Response {
-    let body = json!({ "error": what, "do": remedy }).to_string();
-    (status, [("content-type", "application/json")], body).into_response()
+fn error(status: StatusCode, code: Code, what: &str, remedy: Option<&str>) -> Response {
+    let mut body = Problem::from(Refusal::new(code, what.to_owned())).document();
+    body["status"] = status.as_u16().into();
+    body["remedy"] = remedy.unwrap_or(code.remedy()).into();
+    (status, [("content-type", "application/problem+json")], format!("{body}\n")).into_response()
 }

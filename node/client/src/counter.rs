@@ -42,7 +42,7 @@ impl Counter {
     pub fn open(path: &Path, kid: Kid, stream: u32) -> Result<Self, Failure> {
         let failed = |error: io::Error| Failure::file(path, &error);
         let file = File::options().read(true).write(true).open(path).map_err(failed)?;
-        let remedy = "stop the other signer, or choose another --stream";
+        let remedy = "stop the other gateway, or give the source another `number`";
         file.try_lock().map_err(|error| Failure::lock(path, &error, remedy))?;
         let mut text = String::new();
         (&file).take(FILE_BYTES_MAX).read_to_string(&mut text).map_err(failed)?;
@@ -52,7 +52,10 @@ impl Counter {
             }
             _ => {
                 let what = format!("{} is not the counter of this key and stream {stream}", path.display());
-                Err(Failure::usage(what, "name the right file with --counter, or move a damaged file away"))
+                Err(Failure::usage(
+                    what,
+                    "name the right file as the `counter` of the source, or move a damaged file away",
+                ))
             }
         }
     }
