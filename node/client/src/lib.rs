@@ -15,6 +15,7 @@
 //! | ask one node, or the first node that answers | [`Client`], [`Cluster`] |
 //! | follow all decided records, across failing nodes | [`HeightSource`], [`NodeRows`] |
 //! | send one signed item | [`send()`] |
+//! | execute a rejected event again | [`redrive`] |
 //! | number, sign and resend events until each has a proven fate | [`Counter`], [`submitter::Submitter`] |
 
 mod audit;
@@ -30,11 +31,13 @@ mod heights;
 mod key_signer;
 mod numbering;
 mod pruning;
+pub mod redrive;
 mod row_changes;
 mod rows;
 mod rpc;
 mod send;
 mod source;
+mod stored;
 pub mod submitter;
 
 pub use audit::FirstLeaf;
@@ -54,3 +57,4 @@ pub use rows::{RowCursor, RowPage, RowSource};
 pub use rpc::{Client, ProvenBlock, ProvenItem, ProvenRow};
 pub use send::{Sent, send};
 pub use source::{Contents, ProvenHeight, RowChange, Source, SourceError};
+pub use stored::{next_seq, read_row};

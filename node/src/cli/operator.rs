@@ -6,10 +6,11 @@
 use std::path::PathBuf;
 
 use clap::{Args, ValueEnum};
-use cybermesh_client::{Client, Cluster};
+use cybermesh_client::{Client, Cluster, next_seq};
 use cybermesh_executor::rows::{Origin, RuleAction, keys};
 use cybermesh_executor::subject::Subject;
 use cybermesh_executor::winner::overrides;
+use cybermesh_keys::Signer as _;
 use cybermesh_proto::Code;
 use cybermesh_proto::consensus::ItemKind;
 use cybermesh_proto::message::pb::event::v1::{Event, RuleRequest};
@@ -24,7 +25,7 @@ use super::nodes::NodeArgs;
 use super::outcome;
 use super::output::Answer;
 use super::passphrase::PassphraseFile;
-use super::rows::{next_seq, parameters, registered};
+use super::rows::{parameters, registered};
 use super::rule_rows::{Target, strongest};
 use crate::produce::{OPERATOR_STREAM, Producer};
 
@@ -299,7 +300,7 @@ impl OperatorSession {
                 Some(Code::EventSeqTaken | Code::EventSeqUsed) if attempts < ATTEMPTS_MAX => attempts += 1,
                 _ => return Ok(outcome::describe(&sent?.proven)),
             }
-            let next = next_seq(&mut self.client, &self.producer.keys, OPERATOR_STREAM).await?;
+            let next = next_seq(&mut self.client, self.producer.keys.bundle().kid(), OPERATOR_STREAM).await?;
             self.producer.seq = self.producer.seq.max(next);
         }
     }

@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use cybermesh_client::{Client, ClientError};
+use cybermesh_client::{Client, ClientError, next_seq};
 use cybermesh_executor::parameters::Parameters;
 use cybermesh_executor::rows::{KeyRow, Row, Space, Stream, decode, keys};
 use cybermesh_executor::score::{ReviewStatus as FindingVerdict, ScoreRow};
@@ -15,17 +15,10 @@ use cybermesh_proto::consensus::Decision;
 use cybermesh_proto::{Code, Refusal};
 use cybermesh_service::Failure;
 
+pub(super) use cybermesh_client::read_row as read;
+
 use super::nodes::as_of;
 use crate::produce::Producer;
-
-pub(super) fn read<R: Row>(value: &[u8]) -> Result<R, Failure> {
-    decode(&[], value).map_err(|error| {
-        Failure::refused(
-            "cannot decode a state row; this program may be older than the node",
-            Refusal::new(Code::WireVersion, error.to_string()),
-        )
-    })
-}
 
 /// Fails if the client lacks the permission `rules`.
 pub(super) async fn require_rules(client: &mut Client) -> Result<(), ClientError> {
@@ -150,15 +143,7 @@ pub(super) async fn registered(
         return Err(Failure::usage(what, "register the key with `cybermesh gov propose register-key`"));
     };
     let row: KeyRow = read(row.as_slice())?;
-    let seq = next_seq(client, &key_set, stream).await?;
+    let seq = next_seq(client, key_set.bundle().kid(), stream).await?;
     let network = client.light_client().genesis().genesis().network.as_str();
     Ok(Producer { seq, ..Producer::new(key_set, network, row.tenant.as_str()) })
-}
-
-/// Returns the first usable sequence number above all used numbers of the stream.
-pub(super) async fn next_seq(client: &mut Client, key_set: &KeySet, stream: u32) -> Result<u64, Failure> {
-    let row = client.row(keys::stream(&key_set.bundle().kid(), stream), 0).await?;
-    let Some(row) = row.proof.value else { return Ok(1) };
-    let stream: Stream = read(row.as_slice())?;
-    Ok(stream.top.saturating_add(1).max(stream.low))
 }

@@ -191,7 +191,7 @@ fn read(file: &Path) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// Replaces the file, so a crash leaves the old or the new content.
+/// Replaces the file, so a crash leaves the old or the new content. Either will do, so the folder is not synced.
 fn write(file: &Path, bytes: &[u8]) -> io::Result<()> {
     let next = file.with_extension("next");
     let mut written = File::create(&next)?;

@@ -9,7 +9,6 @@
 #![deny(clippy::arithmetic_side_effects, clippy::indexing_slicing)]
 
 mod entry;
-mod redrive;
 mod retry;
 mod show;
 

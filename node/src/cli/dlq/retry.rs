@@ -6,6 +6,7 @@ use std::thread::park_timeout;
 use std::time::{Duration, Instant};
 
 use clap::Args;
+use cybermesh_client::redrive::{self, Candidate};
 use cybermesh_client::{Cluster, send};
 use cybermesh_ingest::kafka::{KafkaError, Sender};
 use cybermesh_ingest::source::Record;
@@ -19,8 +20,7 @@ use cybermesh_service::{Exit, Failure};
 use futures::{StreamExt as _, stream};
 
 use super::entry::{Filter, outcomes};
-use super::redrive::Candidate;
-use super::{redrive, show};
+use super::show;
 use crate::cli::nodes::NodeArgs;
 use crate::cli::output::Answer;
 use crate::cli::passphrase::PassphraseFile;

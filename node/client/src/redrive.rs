@@ -3,9 +3,8 @@
 //! A redrive contains a proof that a block rejected the event, or that the stream skipped the event's
 //! sequence number (a closed gap).
 
-use cybermesh_client::{Backoff, Client, Cluster};
 use cybermesh_executor::redrive::{ATTEMPTS_MAX, was_unused};
-use cybermesh_executor::rows::{KeyRow, Redriven, Space, decode, keys};
+use cybermesh_executor::rows::{KeyRow, Redriven, Space, keys};
 use cybermesh_keys::{KeySet, Signer as _};
 use cybermesh_proto::audit::AuditEntry;
 use cybermesh_proto::consensus::{Item, ItemKind};
@@ -20,23 +19,27 @@ use cybermesh_proto::{Code, Digest, Refusal};
 use cybermesh_service::Failure;
 use prost::Message as _;
 
+use crate::stored::read_row;
+use crate::{Backoff, Client, Cluster};
+
 /// Number of polls for a certified height above the rejection. The polls take at least 20 s, and an idle
 /// chain makes a block every 10 s.
 const POLLS_MAX: u32 = 24;
 
 /// An event that can take effect only through a redrive.
-pub(super) struct Candidate {
-    pub(super) event: SignedEvent,
+pub struct Candidate {
+    /// The event of the dead letter.
+    pub event: SignedEvent,
     /// The error code of the dead letter.
-    pub(super) code: String,
+    pub code: String,
     /// The index of the audit leaf that closed the event's gap, if [`find_gaps`] found that leaf.
-    pub(super) gap: Option<u64>,
+    pub gap: Option<u64>,
 }
 
 impl Candidate {
     /// Returns whether a gap proof is still missing. Nodes report the same code for a used and for a skipped
     /// sequence number.
-    pub(super) fn needs_gap(&self) -> bool {
+    pub fn needs_gap(&self) -> bool {
         self.gap.is_none() && self.code == Code::EventSeqUsed.name()
     }
 }
@@ -44,7 +47,7 @@ impl Candidate {
 /// Searches the kept audit log, in one pass, for the leaves that closed the gaps of the candidates.
 ///
 /// The search needs the permission `audit` for all tenants, so it runs only if a candidate needs it.
-pub(super) async fn find_gaps(client: &mut Client, candidates: &mut [Candidate]) -> Result<(), Failure> {
+pub async fn find_gaps(client: &mut Client, candidates: &mut [Candidate]) -> Result<(), Failure> {
     if !candidates.iter().any(Candidate::needs_gap) {
         return Ok(());
     }
@@ -68,7 +71,7 @@ pub(super) async fn find_gaps(client: &mut Client, candidates: &mut [Candidate])
 }
 
 /// Builds the signed redrive. The function returns `None` if an earlier redrive was applied.
-pub(super) async fn build(
+pub async fn build(
     client: &mut Client,
     operator: &KeySet,
     candidate: &Candidate,
@@ -78,8 +81,7 @@ pub(super) async fn build(
     let stream = event.event().stream;
     let seq = event.event().seq;
     let tried = client.row(keys::redriven(&event.producer(), stream, seq), 0).await?.proof.value;
-    let tried = tried.map_or_else(|| Ok(Redriven::default()), |row| decode::<Redriven>(&[], row.as_slice()));
-    let tried = tried.map_err(|error| refused(Refusal::new(Code::WireVersion, error.to_string())))?;
+    let tried: Redriven = tried.map(|row| read_row(row.as_slice())).transpose()?.unwrap_or_default();
     if tried.applied != 0 {
         return Ok(None);
     }
@@ -114,10 +116,10 @@ pub(super) async fn build(
 
 /// Returns the code with which the registry denies the event now. The key may have been revoked or amended
 /// since the first rejection.
-pub(super) async fn denial(cluster: &Cluster, event: &SignedEvent) -> Result<Option<Code>, Failure> {
+pub async fn denial(cluster: &Cluster, event: &SignedEvent) -> Result<Option<Code>, Failure> {
     let proven_row = cluster.client().await?.row(keys::by_kid(Space::Keys, &event.producer()), 0).await?;
     let Some(row) = proven_row.proof.value else { return Ok(Some(Code::AuthnDenyUnknownKey)) };
-    let row: KeyRow = crate::cli::rows::read(row.as_slice())?;
+    let row: KeyRow = read_row(row.as_slice())?;
     Ok(match row.at(proven_row.decision.height) {
         None => Some(Code::AuthnDenyRevoked),
         Some(terms) if !terms.allows(&event.event().r#type) => Some(Code::AuthzDenyType),

@@ -1,0 +1,25 @@
+//! Decodes proven rows.
+
+use cybermesh_executor::rows::{Row, Stream, decode, keys};
+use cybermesh_proto::{Code, Kid, Refusal};
+use cybermesh_service::Failure;
+
+use crate::Client;
+
+/// Decodes the value of a row.
+pub fn read_row<R: Row>(value: &[u8]) -> Result<R, Failure> {
+    decode(&[], value).map_err(|error| {
+        Failure::refused(
+            "cannot decode a state row; this program may be older than the node",
+            Refusal::new(Code::WireVersion, error.to_string()),
+        )
+    })
+}
+
+/// Returns the first usable sequence number above all used numbers of a stream.
+pub async fn next_seq(client: &mut Client, kid: Kid, stream: u32) -> Result<u64, Failure> {
+    let row = client.row(keys::stream(&kid, stream), 0).await?;
+    let Some(row) = row.proof.value else { return Ok(1) };
+    let stream: Stream = read_row(row.as_slice())?;
+    Ok(stream.top.saturating_add(1).max(stream.low))
+}
