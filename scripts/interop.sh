@@ -34,13 +34,13 @@ cat >event.json <<'JSON'
 JSON
 
 for level in 44 65 87; do
-    expect 0 "keys with ML-DSA-$level made by Rust" in_rust keys new "$level.key" --ml-dsa $level
+    expect 0 "keys with ML-DSA-$level made by Rust" in_rust keys create "$level.key" --ml-dsa $level
     expect 0 "an event signed by Python with them" in_python sign-event --key "$level.key" \
         --passphrase-file passphrase --event event.json --out "python-$level.bin"
     expect 0 'accepted by cybermesh event verify' in_rust event verify "python-$level.bin" --key "$level.key.pub"
     expect 0 'an event signed by Rust with them' in_rust event sign event.json --key "$level.key" --out "rust-$level.bin"
     expect 0 'accepted by Python' in_python verify-event "rust-$level.bin" --key "$level.key.pub"
-    expect 0 'open keys made by Rust' "$binary" keys new "open-$level.key" --ml-dsa $level --open-keys
+    expect 0 'open keys made by Rust' "$binary" keys create "open-$level.key" --ml-dsa $level --open-keys
     expect 0 'used by Python without a passphrase' in_python sign-event --key "open-$level.key" \
         --event event.json --out "open-$level.bin"
     expect 0 'accepted by cybermesh event verify' in_rust event verify "open-$level.bin" --key "open-$level.key.pub"

@@ -54,7 +54,7 @@ impl Home {
     }
 
     fn with_event(&self) {
-        self.json(&["keys", "new", "det-1.key"]);
+        self.json(&["keys", "create", "det-1.key"]);
         self.draft("event.json", r#""seq": 1"#);
         self.json(&["event", "sign", "event.json", "--key", "det-1.key", "--out", "event.bin"]);
     }
@@ -73,32 +73,32 @@ fn mode(path: &Path) -> u32 {
 #[test]
 fn new_keys_are_private_encrypted_and_never_overwritten() {
     let home = Home::new();
-    let created = home.json(&["keys", "new", "det-1.key"]);
+    let created = home.json(&["keys", "create", "det-1.key"]);
     assert_eq!(created["keys"], serde_json::json!(["Ed25519", "ML-DSA-44"]));
     assert_eq!(mode(&home.path("det-1.key")), 0o600);
     let text = fs::read_to_string(home.path("det-1.key")).unwrap();
     assert_eq!(text.matches("BEGIN ENCRYPTED PRIVATE KEY").count(), 2);
     assert_eq!(home.json(&["keys", "show", "det-1.key"])["kid"], created["kid"]);
     assert_eq!(home.json(&["keys", "show", "det-1.key.pub"])["kid"], created["kid"]);
-    assert_eq!(home.fails(&["keys", "new", "det-1.key"]).0, 1);
+    assert_eq!(home.fails(&["keys", "create", "det-1.key"]).0, 1);
     assert_eq!(fs::read_to_string(home.path("det-1.key")).unwrap(), text);
 }
 
 #[test]
 fn every_role_gets_its_keys() {
     let home = Home::new();
-    let created = home.json(&["keys", "new", "node.key", "--role", "validator"]);
+    let created = home.json(&["keys", "create", "node.key", "--role", "validator"]);
     assert_eq!(created["keys"], serde_json::json!(["Ed25519", "ML-DSA-65", "ML-DSA-44", "Ed25519"]));
-    let created = home.json(&["keys", "new", "p.key", "--ml-dsa", "87"]);
+    let created = home.json(&["keys", "create", "p.key", "--ml-dsa", "87"]);
     assert_eq!(created["keys"], serde_json::json!(["Ed25519", "ML-DSA-87"]));
-    let created = home.json(&["keys", "new", "admin.key", "--role", "administrator"]);
+    let created = home.json(&["keys", "create", "admin.key", "--role", "administrator"]);
     assert_eq!(created["keys"], serde_json::json!(["Ed25519", "ML-DSA-65"]));
 }
 
 #[test]
 fn a_key_file_that_others_may_read_is_refused() {
     let home = Home::new();
-    home.json(&["keys", "new", "det-1.key"]);
+    home.json(&["keys", "create", "det-1.key"]);
     fs::set_permissions(home.path("det-1.key"), fs::Permissions::from_mode(0o640)).unwrap();
     assert_eq!(home.fails(&["keys", "show", "det-1.key"]), (1, "key_file.mode".into()));
 }
@@ -106,11 +106,11 @@ fn a_key_file_that_others_may_read_is_refused() {
 #[test]
 fn a_wrong_passphrase_or_an_altered_key_file_is_refused() {
     let home = Home::new();
-    home.json(&["keys", "new", "det-1.key"]);
+    home.json(&["keys", "create", "det-1.key"]);
     fs::write(home.path("passphrase"), "some other words entirely\n").unwrap();
     assert_eq!(home.fails(&["keys", "show", "det-1.key"]), (1, "key_file.passphrase".into()));
     fs::write(home.path("passphrase"), PASSPHRASE).unwrap();
-    home.json(&["keys", "new", "det-2.key"]);
+    home.json(&["keys", "create", "det-2.key"]);
     let (one, two) =
         ["det-1.key", "det-2.key"].map(|name| fs::read_to_string(home.path(name)).unwrap()).into();
     let head = |text: &str| text.split_once("\n\n").unwrap().0.to_owned();
@@ -122,7 +122,7 @@ fn a_wrong_passphrase_or_an_altered_key_file_is_refused() {
 fn a_short_passphrase_is_refused() {
     let home = Home::new();
     fs::write(home.path("passphrase"), "short\n").unwrap();
-    assert_eq!(home.fails(&["keys", "new", "det-1.key"]).0, 2);
+    assert_eq!(home.fails(&["keys", "create", "det-1.key"]).0, 2);
     assert!(!home.path("det-1.key").exists());
 }
 
@@ -141,7 +141,7 @@ fn a_signed_event_is_verified_and_shown() {
 #[test]
 fn a_finding_without_confidence_gets_a_warning_and_force_replaces_it() {
     let home = Home::new();
-    home.json(&["keys", "new", "det-1.key", "--open-keys"]);
+    home.json(&["keys", "create", "det-1.key", "--open-keys"]);
     let sign = ["event", "sign", "event.json", "--key", "det-1.key", "--out", "event.bin"];
     let force = [&sign[..], &["--force"]].concat();
     let stderr = |arguments: &[&str]| String::from_utf8(home.run(arguments).stderr).unwrap();
@@ -162,7 +162,7 @@ fn the_operator_key_of_init_opens_with_the_passphrase_in_the_folder_of_the_clust
     let created = home.json(&["init", "--dir", "net", "--operator", "--open-keys"]);
     assert_eq!(created["operator"], "net/operator.key");
     // One encrypted key is enough here; encrypting all keys of a cluster takes seconds.
-    home.json(&["keys", "new", "encrypted.key"]);
+    home.json(&["keys", "create", "encrypted.key"]);
     fs::rename(home.path("encrypted.key"), home.path("net/operator.key")).unwrap();
     fs::rename(home.path("passphrase"), home.path("net/passphrase")).unwrap();
     let mut command = Command::new(env!("CARGO_BIN_EXE_cybermesh"));
@@ -181,7 +181,7 @@ fn an_altered_event_is_refused_with_exit_code_6() {
     fs::write(home.path("altered.bin"), bytes).unwrap();
     let refused = home.fails(&["event", "verify", "altered.bin", "--key", "det-1.key.pub"]);
     assert_eq!(refused, (6, "authn.deny.signature".into()));
-    home.json(&["keys", "new", "det-2.key"]);
+    home.json(&["keys", "create", "det-2.key"]);
     let other_key = home.fails(&["event", "verify", "event.bin", "--key", "det-2.key.pub"]);
     assert_eq!(other_key, (6, "authn.deny.unknown_key".into()));
 }
@@ -189,7 +189,7 @@ fn an_altered_event_is_refused_with_exit_code_6() {
 #[test]
 fn an_event_that_breaks_a_rule_is_not_signed() {
     let home = Home::new();
-    home.json(&["keys", "new", "det-1.key"]);
+    home.json(&["keys", "create", "det-1.key"]);
     home.draft("zero.json", r#""seq": 0"#);
     let sign =
         |draft: &str| home.fails(&["event", "sign", draft, "--key", "det-1.key", "--out", "event.bin"]);

@@ -28,7 +28,7 @@ impl Cluster {
     fn start() -> Self {
         let port = free_ports(25_400, 4).unwrap();
         let mut cluster = Self { processes: Vec::new(), folder: TempDir::new().unwrap(), first_port: port };
-        let addresses = "--address 127.0.0.1 ".repeat(4);
+        let addresses = "--host 127.0.0.1 ".repeat(4);
         cluster.ok(&format!(
             "init --dir . --port {port} {addresses} --producer det-1 --tenant acme --operator --open-keys"
         ));
@@ -271,7 +271,7 @@ fn too_few_keys_write_a_proposal_that_can_become_stale(cluster: &Cluster) {
 
 fn mistakes_change_nothing(cluster: &Cluster) {
     let before = cluster.ok("auth list")["principals"].clone();
-    cluster.ok("keys new other.key --role administrator --open-keys");
+    cluster.ok("keys create other.key --role administrator --open-keys");
     for (exit, line) in [
         (2, "auth register firewall --role agent --tenant acme"),
         (5, "auth register new --role raeder --tenant acme"),

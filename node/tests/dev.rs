@@ -103,7 +103,7 @@ impl Dev {
 
     /// Proposes a change, signs it with two administrators, and submits it.
     fn govern(&self, proposal: &[&str]) {
-        let terms = ["--reason", "test", "--until", "100000", "--out", "change.gov"];
+        let terms = ["--reason", "test", "--until-height", "100000", "--out", "change.gov"];
         self.ask(&[proposal, &terms].concat());
         for administrator in ["administrators/admin-1.key", "administrators/admin-2.key"] {
             self.ask(&["gov", "sign", "change.gov", "--key", administrator]);
@@ -189,7 +189,7 @@ fn dead_letters_are_listed_inspected_and_retried() {
     assert_eq!(purged["error"], "the broker of `cybermesh dev` cannot delete records");
 
     // A rejected event has used its sequence number. A redrive succeeds only after the cause is removed.
-    dev.ask(&["keys", "new", "ops.key", "--role", "service", "--open-keys"]);
+    dev.ask(&["keys", "create", "ops.key", "--role", "service", "--open-keys"]);
     dev.govern(&["gov", "propose", "register-key", "ops.key.pub", "--tenant", "acme", "--owner", "ops"]);
     analyst_redrives_after_the_cause_is_removed(&dev, &text(&with("event.dated_ahead")["name"]));
 
@@ -276,7 +276,7 @@ fn event_in_a_closed_gap_is_redriven(dev: &Dev, sender: &Sender, producer: &mut 
 }
 
 fn misconfigured_gateway_exits_and_logs_the_reason(dev: &Dev) {
-    dev.ask(&["keys", "new", "unknown.key", "--open-keys"]);
+    dev.ask(&["keys", "create", "unknown.key", "--open-keys"]);
     for (network, tenant, key, why) in [
         ("cybermesh", "other", "producers/edge-1.key", "tenant other, but the key is registered for acme"),
         ("other", "acme", "producers/edge-1.key", "network other, but the key is registered for cybermesh"),

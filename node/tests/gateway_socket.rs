@@ -105,7 +105,7 @@ impl Drop for Signer {
 
 fn workspace() -> Workspace {
     let workspace = Workspace::new();
-    workspace.json(&["keys", "new", "det.key", "--open-keys"]);
+    workspace.json(&["keys", "create", "det.key", "--open-keys"]);
     workspace
 }
 

@@ -16,7 +16,8 @@ const GENESIS: [&str; 2] = ["--genesis-file", "cluster/genesis.cbor"];
 
 impl Workspace {
     fn propose(&self, command: &[&str], out: &str) {
-        let terms = ["--reason", "a test", "--until", "1000", "--genesis", &self.genesis(), "--out", out];
+        let terms =
+            ["--reason", "a test", "--until-height", "1000", "--genesis", &self.genesis(), "--out", out];
         self.json(&[command, &terms].concat());
     }
 
@@ -36,7 +37,7 @@ impl Workspace {
 #[test]
 fn two_of_three_signatures_are_valid_in_any_order() {
     let workspace = Workspace::new();
-    workspace.json(&["keys", "new", "det-9.key", "--open-keys"]);
+    workspace.json(&["keys", "create", "det-9.key", "--open-keys"]);
     let register = [
         "gov",
         "propose",
@@ -80,7 +81,7 @@ fn signature_of_a_non_administrator_is_refused() {
     workspace.propose(&["gov", "propose", "change-parameters", "deny_score=9000"], "a.gov");
     let node = workspace.fails(&["gov", "sign", "a.gov", "--key", "cluster/node-1/keys/validator.key"], &[]);
     assert_eq!(node.0, 2);
-    workspace.json(&["keys", "new", "other.key", "--role", "administrator", "--open-keys"]);
+    workspace.json(&["keys", "create", "other.key", "--role", "administrator", "--open-keys"]);
     workspace.json(&["gov", "sign", "a.gov", "--key", "other.key"]);
     let refused = workspace.fails(&[&["gov", "show", "a.gov"][..], &GENESIS].concat(), &[]);
     assert_eq!((refused.0, refused.2.as_str()), (6, "authn.deny.unknown_key"));
@@ -90,12 +91,12 @@ fn signature_of_a_non_administrator_is_refused() {
 fn a_proposal_that_breaks_a_rule_is_not_written() {
     let workspace = Workspace::new();
     let terms =
-        ["--reason", "a test", "--until", "1000", "--genesis", &workspace.genesis(), "--out", "a.gov"];
+        ["--reason", "a test", "--until-height", "1000", "--genesis", &workspace.genesis(), "--out", "a.gov"];
     let propose = |change: &[&str]| workspace.fails(&[&["gov", "propose"], change, &terms].concat(), &[]);
     assert_eq!(propose(&["change-validators"]).2, "governance.field");
     assert_eq!(propose(&["change-parameters", "lift_score=1", "lift_score=2"]).2, "governance.field");
-    workspace.json(&["keys", "new", "det-9.key", "--open-keys"]);
-    workspace.json(&["keys", "new", "ops.key", "--role", "service", "--open-keys"]);
+    workspace.json(&["keys", "create", "det-9.key", "--open-keys"]);
+    workspace.json(&["keys", "create", "ops.key", "--role", "service", "--open-keys"]);
     for (change, named) in [
         ("register-key det-9.key.pub --tenant acme --owner det-9", "at least one --type"),
         ("register-key ops.key.pub --tenant acme --owner ops --ed25519-only", "--ed25519-only"),
@@ -117,9 +118,9 @@ fn every_other_change_can_be_proposed() {
     let workspace = Workspace::new();
     let admins = ADMIN.map(|file| format!("{file}.pub"));
     for name in ["old.key", "new.key"] {
-        workspace.json(&["keys", "new", name, "--open-keys"]);
+        workspace.json(&["keys", "create", name, "--open-keys"]);
     }
-    workspace.json(&["keys", "new", "node-5.key", "--role", "validator", "--open-keys"]);
+    workspace.json(&["keys", "create", "node-5.key", "--role", "validator", "--open-keys"]);
     let change = |command: &[&str]| {
         workspace.propose(command, "x.gov");
         workspace.json(&["gov", "sign", "x.gov", "--key", ADMIN[0]]);
@@ -144,10 +145,10 @@ fn every_other_change_can_be_proposed() {
 #[test]
 fn producer_key_is_refused_as_administrator() {
     let workspace = Workspace::new();
-    workspace.json(&["keys", "new", "det-9.key", "--open-keys"]);
+    workspace.json(&["keys", "create", "det-9.key", "--open-keys"]);
     let change = ["gov", "propose", "change-administrators", "--threshold", "1", "det-9.key.pub"];
     let terms =
-        ["--reason", "a test", "--until", "1000", "--genesis", &workspace.genesis(), "--out", "a.gov"];
+        ["--reason", "a test", "--until-height", "1000", "--genesis", &workspace.genesis(), "--out", "a.gov"];
     let refused = workspace.fails(&[&change[..], &terms].concat(), &[]);
     assert_eq!((refused.0, refused.1.as_str()), (2, "det-9.key.pub contains producer keys"));
 }

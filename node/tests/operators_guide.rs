@@ -40,7 +40,7 @@ fn the_guide_leads_from_init_to_a_fifth_validator() {
             "gov submit node-5.gov --node node-1; cybermesh validators list --node node-1 >at-once",
         )
         // The first proposal expires last, so the order in the state differs from the order of decision.
-        .replacen("--until 100000", "--until 200000", 1);
+        .replacen("--until-height 100000", "--until-height 200000", 1);
     let script = format!("trap 'kill $(jobs -p); wait' EXIT\n{blocks}{QUERIES}");
 
     let folder = tempfile::tempdir().unwrap();

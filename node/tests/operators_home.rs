@@ -262,7 +262,7 @@ fn a_misspelt_peer_is_named() {
 fn clients_find_each_machine_of_a_cluster() {
     let folder = tempfile::TempDir::new().unwrap();
     let hosts = ["10.0.0.1", "10.0.0.2", "10.0.0.3", "10.0.0.4"];
-    let addresses: Vec<_> = hosts.iter().flat_map(|host| ["--address", *host]).collect();
+    let addresses: Vec<_> = hosts.iter().flat_map(|host| ["--host", *host]).collect();
     let created =
         run(folder.path(), &[&["init", "--dir", "net", "--open-keys"][..], &addresses].concat(), &[]);
     assert!(created.status.success(), "{}", String::from_utf8_lossy(&created.stderr));

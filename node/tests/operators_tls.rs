@@ -40,7 +40,7 @@ fn run_ok(folder: &Path, arguments: &[&str]) -> String {
 fn cluster(hosts: [&str; 4], port: u16, key_flags: &[&str]) -> TempDir {
     let folder = TempDir::new().unwrap();
     let port = port.to_string();
-    let addresses = hosts.iter().flat_map(|host| ["--address", *host]);
+    let addresses = hosts.iter().flat_map(|host| ["--host", *host]);
     let init: Vec<_> = ["init", "--dir", "net", "--port", &port]
         .into_iter()
         .chain(addresses)

@@ -124,7 +124,7 @@ def _replace(setup: Setup, cluster: Cluster, stack: ExitStack, old: str, new: st
     join = ["--join", cluster.home / "genesis.cbor", "--genesis", genesis, "--dir", home, "--name", new]
     cluster.cli("init", *join, "--port", free_port(10), "--open-keys", *peers)
     change = ["change-validators", "--remove", old, "--add", f"{new}={home}/keys/validator.key.pub"]
-    cluster.cli("gov", "propose", *change, "--reason", "test", "--until", 100000, "--genesis", genesis, "--out", proposal)
+    cluster.cli("gov", "propose", *change, "--reason", "test", "--until-height", 100000, "--genesis", genesis, "--out", proposal)
     for number in (1, 2):
         cluster.cli("gov", "sign", proposal, "--key", cluster.home / f"administrators/admin-{number}.key")
     height = cluster.cli("gov", "submit", proposal)["height"]

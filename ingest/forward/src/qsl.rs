@@ -38,7 +38,7 @@ impl Qsl {
         if key.role() != KeyRole::Forwarder {
             return Err(format!(
                 "the signing key has the role {}, but qsl needs a service key with ML-DSA-44; create one with \
-                 `cybermesh keys new FILE --role forwarder`, and register it",
+                 `cybermesh keys create FILE --role forwarder`, and register it",
                 key.role().as_str()
             ));
         }

@@ -58,7 +58,7 @@ pub fn route(
                 let path = file.display();
                 let what = format!("sink {}: the `signing_key` {path} does not exist", settings.name);
                 let remedy =
-                    format!("run `cybermesh keys new {path} --role forwarder`; see docs/guides/qsl.md");
+                    format!("run `cybermesh keys create {path} --role forwarder`; see docs/guides/qsl.md");
                 return Err(Failure::not_found(what).with_remedy(remedy));
             }
             let keys = open_keys(file)?;

@@ -24,12 +24,12 @@ pub(super) struct Init {
     /// Output folder, which must be empty or not exist.
     #[arg(long)]
     dir: PathBuf,
-    /// Number of validators. Without --address, all validators run on this machine.
+    /// Number of validators. Without --host, all validators run on this machine.
     #[arg(long, default_value_t = 4, conflicts_with = "join")]
     nodes: u16,
     /// Host of a validator. Repeat the option once for each validator, in order.
     #[arg(long, value_name = "HOST")]
-    address: Vec<String>,
+    host: Vec<String>,
     /// First port. Each further node on the same machine starts 10 ports higher.
     #[arg(long, default_value_t = 7400)]
     port: u16,
@@ -120,22 +120,21 @@ pub(super) fn run(init: &Init) -> Result<Answer, Failure> {
 }
 
 fn create(init: &Init, protection: KeyProtection) -> Result<Answer, Failure> {
-    if !init.address.is_empty() && init.address.len() != usize::from(init.nodes) {
+    if !init.host.is_empty() && init.host.len() != usize::from(init.nodes) {
         let what = format!(
-            "the number of addresses ({}) differs from the number of nodes ({})",
-            init.address.len(),
+            "the number of hosts ({}) differs from the number of nodes ({})",
+            init.host.len(),
             init.nodes
         );
-        return Err(Failure::usage(what, "give one --address for each node, or none"));
+        return Err(Failure::usage(what, "give one --host for each node, or none"));
     }
     if (init.bus == BusArg::Kafka) == init.broker.is_empty() {
         let remedy = "pass both for a chain with a bus, or neither; the choice cannot be changed later";
         return Err(Failure::usage("--bus kafka and --broker must be used together", remedy));
     }
-    let node = |index: u16| match init.address.get(usize::from(index)) {
+    let node = |index: u16| match init.host.get(usize::from(index)) {
         Some(host) => {
-            let before =
-                init.address.iter().take(usize::from(index)).filter(|address| *address == host).count();
+            let before = init.host.iter().take(usize::from(index)).filter(|address| *address == host).count();
             let on_machine = NodePlan::local(u16::try_from(before).unwrap_or(u16::MAX), init.port);
             with_public_api(NodePlan {
                 name: format!("node-{}", u32::from(index) + 1),
@@ -163,7 +162,7 @@ fn create(init: &Init, protection: KeyProtection) -> Result<Answer, Failure> {
         partitions: (init.bus == BusArg::Kafka).then_some(init.partitions),
         administrators_protection: administrators_protection(init, &protection)?,
         protection,
-        first_client: if init.address.is_empty() { FirstClient::Token } else { FirstClient::Certificate },
+        first_client: if init.host.is_empty() { FirstClient::Token } else { FirstClient::Certificate },
         settings: brokers(&init.broker)?,
         ..ClusterPlan::local(0, init.port)
     };
@@ -291,7 +290,7 @@ fn join(init: &Init, genesis: &Path, protection: &KeyProtection) -> Result<Answe
         chain,
         // The API stays on loopback until the node has a certificate, which only the owner of the CA key can
         // issue.
-        node: match init.address.first() {
+        node: match init.host.first() {
             Some(host) => at_host(host, local),
             None => local,
         },

@@ -15,7 +15,7 @@ use super::passphrase::PassphraseFile;
 #[derive(Subcommand)]
 pub(super) enum Command {
     /// Create keys: FILE (private, encrypted, mode 0600) and FILE.pub.
-    New(New),
+    Create(New),
     /// Show the id and the algorithms of a key file or a .pub file.
     Show(Show),
     /// Issue a TLS certificate for a client or a node.
@@ -69,7 +69,7 @@ enum LevelArg {
 
 pub(super) fn run(command: Command) -> Result<Answer, Failure> {
     match command {
-        Command::New(new) => make(&new),
+        Command::Create(new) => make(&new),
         Command::Show(show) => show_keys(&show),
         Command::Certificate(certificate) => certificate.make(),
     }

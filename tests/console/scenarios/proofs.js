@@ -289,8 +289,8 @@ export const tests = {
   async 'the console follows an epoch change, unless it has a flipped bit'(t) {
     const cluster = await ownCluster(t);
     const before = await cluster.get('/v1/validators');
-    await cluster.ask('keys', 'new', 'node-5.key', '--role', 'validator', '--open-keys');
-    const terms = ['--reason', 'test', '--until', '100000', '--genesis', cluster.genesis, '--out', 'change.gov'];
+    await cluster.ask('keys', 'create', 'node-5.key', '--role', 'validator', '--open-keys');
+    const terms = ['--reason', 'test', '--until-height', '100000', '--genesis', cluster.genesis, '--out', 'change.gov'];
     await cluster.ask('gov', 'propose', 'change-validators', '--add', 'node-5=node-5.key.pub', ...terms);
     for (const number of [1, 2]) await cluster.ask('gov', 'sign', 'change.gov', '--key', `administrators/admin-${number}.key`);
     await cluster.ask('gov', 'submit', 'change.gov');

@@ -22,7 +22,7 @@ function statusWith(cluster, files) {
 
 export const tests = {
   async 'the overview of a node with client certificates needs the printed token'(t) {
-    const cluster = await ownCluster(t, ...Array(4).fill(['--address', '127.0.0.1']).flat());
+    const cluster = await ownCluster(t, ...Array(4).fill(['--host', '127.0.0.1']).flat());
     assert.equal(await statusWith(cluster, { ca: 'ca.crt', cert: 'tls.crt', key: 'tls.key' }), 200);
     assert.ok([401, 'refused'].includes(await statusWith(cluster, { ca: 'ca.crt' })));
 

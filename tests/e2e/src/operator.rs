@@ -156,7 +156,8 @@ pub(crate) async fn govern(cluster: &TestCluster, change: &[&str]) -> Result<(),
     let until = (height + 100_000).to_string();
     let chain = cluster.local.chain.to_string();
     let file = path(cluster, &format!("change-{height}.gov"));
-    let terms = ["--reason", "end-to-end test", "--until", &until, "--genesis", &chain, "--out", &file];
+    let terms =
+        ["--reason", "end-to-end test", "--until-height", &until, "--genesis", &chain, "--out", &file];
     run_cli(cluster, &[change, &terms].concat()).await?;
     for key in cluster.local.administrators.iter().take(2) {
         run_cli(cluster, &["gov", "sign", &file, "--key", &key.display().to_string()]).await?;

@@ -65,7 +65,7 @@ impl CredentialArgs {
         let name = self.short_name();
         if let Some(ca) = &self.ca {
             let remedy =
-                "check the path; `cybermesh init --address` creates the CA, and a `dev` cluster has none";
+                "check the path; `cybermesh init --host` creates the CA, and a `dev` cluster has none";
             std::fs::metadata(ca).map_err(|error| Failure::file(ca, &error).with_remedy(remedy))?;
             let folder = self.out.clone().unwrap_or_else(|| name.into());
             Authority::open(ca, || passphrase.read(ca))?.issue_after(revoked_ms, &folder, name)?;

@@ -65,7 +65,7 @@ pub(in crate::cli) struct RenewKey {
     /// The new key's public file.
     new: PathBuf,
     /// Number of blocks during which both keys are valid.
-    #[arg(long, default_value_t = 100_000)]
+    #[arg(long = "overlap-blocks", value_name = "BLOCKS", default_value_t = 100_000)]
     overlap: u64,
 }
 

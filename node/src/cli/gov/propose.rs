@@ -54,7 +54,7 @@ struct Terms {
     reason: String,
     /// Last height at which the proposal is valid, at most 1,000,000 above the current height (see `cybermesh
     /// status`).
-    #[arg(long, value_name = "HEIGHT")]
+    #[arg(long = "until-height", value_name = "HEIGHT")]
     until: u64,
     /// Genesis hash of the target chain.
     #[arg(long, env = "CYBERMESH_GENESIS")]

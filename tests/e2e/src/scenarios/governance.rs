@@ -60,7 +60,8 @@ async fn keys(cluster: &mut TestCluster) -> Result<Vec<String>, TestError> {
 
     let mut next = new_producer(cluster, "next").await?;
     let overlap = OVERLAP.to_string();
-    govern(cluster, &["gov", "propose", "renew-key", &first_file, &next_file, "--overlap", &overlap]).await?;
+    govern(cluster, &["gov", "propose", "renew-key", &first_file, &next_file, "--overlap-blocks", &overlap])
+        .await?;
     let renewed = cluster.height().await;
     expect_applied(send_event(cluster, &mut first).await?, "renewed, within its overlap,")?;
     expect_applied(send_event(cluster, &mut next).await?, "new")?;
@@ -157,7 +158,7 @@ async fn init_fifth_node(cluster: &mut TestCluster) -> Result<(usize, String), T
 
 async fn new_producer(cluster: &TestCluster, name: &str) -> Result<Producer, TestError> {
     let file = path(cluster, &format!("{name}.key"));
-    run_cli(cluster, &["keys", "new", &file, "--open-keys"]).await?;
+    run_cli(cluster, &["keys", "create", &file, "--open-keys"]).await?;
     cluster::producer(file.as_ref())
 }
 
