@@ -14,7 +14,7 @@ tests:
         exp_alerts: &critical
           - exp_labels: {severity: critical}
             exp_annotations:
-              summary: no block was decided for more than a minute
+              summary: no block was decided for more than a minute, or no node answers
               runbook: docs/operating/runbooks.md#nothingdecided
       - {eval_time: 30m, alertname: NothingDecided, exp_alerts: *critical}
   - name: a disk that reaches its reserve after 75 hours raises a warning three days before

@@ -60,7 +60,7 @@ groups:
         expr: max(cybermesh_engine_certified_height) - max(cybermesh_engine_certified_height offset 1m) == 0 or absent(cybermesh_engine_certified_height)
         for: 30s
         labels: {severity: critical}
-        annotations: {summary: "no block was decided for more than a minute", runbook: docs/operating/runbooks.md#nothingdecided}
+        annotations: {summary: "no block was decided for more than a minute, or no node answers", runbook: docs/operating/runbooks.md#nothingdecided}
       - alert: NodeAlarm
         expr: increase(cybermesh_engine_alarms_total[5m]) > 0
         for: 0s

@@ -52,11 +52,12 @@ fn rule(alert: &Alert) -> String {
     let (expression, is_for_each_node) = expression(alert.condition);
     let node = if is_for_each_node { "{{ $labels.node }}: " } else { "" };
     let seen = alert.seen[1].replace("{}", "{{ $value | printf `%.0f` }}");
+    let or_absent = if expression.contains("absent(") { ", or no node answers" } else { "" };
     let severity = if alert.severity == Severity::Failed { "critical" } else { "warning" };
     let runbook = format!("docs/operating/runbooks.md#{}", name.to_lowercase());
     format!(
         "      - alert: {name}\n        expr: {expression}\n        for: {for_s}s\n        labels: {{severity: {severity}}}\n        \
-         annotations: {{summary: \"{node}{seen}\", runbook: {runbook}}}\n"
+         annotations: {{summary: \"{node}{seen}{or_absent}\", runbook: {runbook}}}\n"
     )
 }
 
