@@ -13,7 +13,7 @@ LONG_FIXTURES := nextest run -p cybermesh-fixtures --test fixtures --profile lon
 MAKEFLAGS += --no-print-directory
 .DEFAULT_GOAL := help
 .NOTPARALLEL:
-.PHONY: help setup warm quick test nightly coverage check demo bless sim faults model crash costs speed bench mutate mutants fuzz sizes differential effects \
+.PHONY: help setup warm quick test gate nightly coverage check demo bless sim faults model crash costs speed bench mutate mutants fuzz sizes differential effects \
     cluster hosts kafka keycloak openapi console forward up up-local down logs image
 
 help: ## list the targets
@@ -30,6 +30,9 @@ quick: ## after every edit: run the lints and the fast tests of the changed crat
 
 test: ## before every landing: run the Rust and Python tests that need no server
 	@bash scripts/test.sh
+
+gate: ## run everything that decides whether a change lands
+	@.ci/run
 
 nightly: ## run all other tests at full length, for many hours (TARGETS='sim kafka')
 	@bash scripts/nightly.sh

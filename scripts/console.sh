@@ -6,6 +6,10 @@
 . "$(dirname "$0")/steps.sh"
 begin console browser
 all='types module offline pages proofs input live failures remote'
+# The order matters, because the scenarios share a cluster. A scenario that is not listed runs last.
+for file in tests/console/scenarios/*.js; do
+    [[ " $all " = *" $(basename "$file" .js) "* ]] || all+=" $(basename "$file" .js)"
+done
 [ -n "${SHORT:-}" ] || all+=' two-folders'
 
 # Builds the module in two copies of the clone, each with an empty target directory, and compares the results.

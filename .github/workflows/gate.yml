@@ -1,4 +1,4 @@
-# Every change must pass the gate. `.ci/run` gives the same result on your machine.
+# Every change must pass the gate. `make gate` gives the same result on your machine.
 name: gate
 
 on:
@@ -22,7 +22,8 @@ jobs:
       image: debian:13
       options: --privileged --init
     steps:
+      - run: apt-get update && apt-get install -y --no-install-recommends ca-certificates git make
       - uses: actions/checkout@v4
         with:
           persist-credentials: false
-      - run: .ci/run
+      - run: make gate

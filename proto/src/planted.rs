@@ -184,16 +184,6 @@ pub const fn planted(_fault: Fault) -> bool {
 }
 
 impl Fault {
-    /// The faults that the tests of `cybermesh-ingest` must detect.
-    pub const INGEST: [Self; 6] = [
-        Self::PositionBeforeFinality,
-        Self::NoTakeover,
-        Self::DeadLettersTrusted,
-        Self::RecordBeforeProof,
-        Self::TailTrusted,
-        Self::RepetitionsApplied,
-    ];
-
     /// The faults in consensus, the mempool and the executor that the simulator must detect.
     pub const ALL: [Self; 56] = [
         Self::DecideOnHeight,

@@ -63,13 +63,6 @@ class Report:
         return "verified" if self.retired is None else "rests on retired keys"
 
 
-def write_saved(file, partition_id: tuple, offset: int, value: bytes | None) -> None:
-    """Appends a record to a binary file."""
-    topic, partition = partition_id
-    length = -1 if value is None else len(value)
-    file.write(f"{topic} {partition} {offset} {length}\n".encode("ascii") + (value or b"") + b"\n")
-
-
 def read_saved(file):
     """Yields `((topic, partition), offset, value)` for each record of a binary file."""
     while line := file.readline(HEAD_BYTES_MAX):
