@@ -161,7 +161,7 @@ fn signer_begins_above_the_numbers_of_the_chain(cluster: &mut Cluster) {
     let line = "gateway --config gateway.toml --key producers/det-1.key --token-file det.token --node node-1";
     let stderr = cluster.spawn(line, Stdio::piped()).stderr.take().unwrap();
     let first = BufReader::new(stderr).lines().next().unwrap().unwrap();
-    assert!(first.contains("gateway_signing") && first.contains("next_seq=2"), "{first}");
+    assert!(first.contains("gateway_signing") && first.contains(r#""next_seq":2"#), "{first}");
 }
 
 fn agent_reads_rules_without_their_events(cluster: &Cluster) {

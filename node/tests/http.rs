@@ -82,6 +82,11 @@ async fn every_documented_path_answers_with_the_members_of_its_schema() {
     node.decide(vec![event]);
     let (address, _stop) = open(node.engine.clone()).await;
     let document: Value = serde_json::from_str(&OPENAPI).unwrap();
+    let parameters = |path: &str| document["paths"][path]["get"]["parameters"].to_string();
+    assert!(
+        !parameters("/v1/decisions/stream").contains("severity")
+            && parameters("/v1/events/stream").contains("severity")
+    );
     for (path, methods) in document["paths"].as_object().unwrap() {
         let Some(schema) = methods.pointer("/get/responses/200/content/application~1json/schema") else {
             assert!(path.contains("stream") || path == "/v1/genesis", "{path} does not describe its answer");

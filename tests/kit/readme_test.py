@@ -73,7 +73,7 @@ def each_run_sends_an_event_with_the_next_number(reader: Reader) -> None:
     for seq in (1, 2):
         reader.run("Send an event")
         assert_equal(int(reader.sent()["seq"]), seq, "the sequence number")
-    assert_equal((reader.folder / "edge-1.seqs").exists(), True, "the counter is on disk")
+    assert_equal((reader.cluster.home / "producers/edge-1.key.seqs").exists(), True, "the counter is on disk")
     until("the finding", lambda: reader.cluster.get(f"/v1/state/ip/{ADDRESS}", tenant="acme")["content"])
 
 

@@ -24,7 +24,7 @@ const topic = "ai.anomalies.v1"
 // The timeout covers the signing and the delivery of one event.
 const timeout = time.Minute
 
-// A finding has the field names of event.proto. The signer adds the producer, the stream and the sequence number.
+// A finding has the field names of event.proto. The gateway adds the producer, the stream and the sequence number.
 type finding struct {
 	Type         string `json:"type"`
 	Network      string `json:"network"`
@@ -39,7 +39,7 @@ func main() {
 	socket := flag.String("signer", "signer.sock", "socket of cybermesh gateway")
 	broker := flag.String("broker", "127.0.0.1:9092", "host and port of a Kafka broker")
 	network := flag.String("network", "cybermesh", "network of the chain")
-	tenant := flag.String("tenant", "acme", "tenant of the signer's key")
+	tenant := flag.String("tenant", "acme", "tenant of the gateway's key")
 	flag.Parse()
 	log.SetFlags(0)
 

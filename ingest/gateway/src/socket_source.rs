@@ -96,8 +96,10 @@ pub(super) async fn serve(
     path: PathBuf,
     stop: impl Future<Output = ()>,
 ) -> Result<(), Failure> {
-    let listener =
-        bind(&path, signer.source.group_access).await.map_err(|error| Failure::file(&path, &error))?;
+    let listener = bind(&path, signer.source.group_access).await.map_err(|error| {
+        Failure::file(&path, &error)
+            .with_remedy("give `socket` a path that is free, in a folder that the gateway may write")
+    })?;
     let Counter { stream, next_seq, .. } = signer.counter;
     tracing::info!(event = "gateway_signing", socket = %path.display(), stream, next_seq);
     let router = Router::new().route("/v1/sign", post(sign)).with_state(Arc::new(Mutex::new(signer)));

@@ -113,10 +113,7 @@ fn check(arguments: &Check) -> Result<Answer, Failure> {
         sources.push((source.name.as_str(), &source.mapping, "the nodes", refused));
     }
     if sources.is_empty() {
-        return Err(Failure::usage(
-            "the file has only sockets, which map nothing",
-            "try an event file with `cybermesh event sign`",
-        ));
+        return Ok(Answer::new("the file is valid; it has only sockets, which map no record"));
     }
     let source = match (arguments.source.as_deref(), sources.as_slice()) {
         (Some(wanted), all) => all.iter().find(|(name, ..)| *name == wanted),

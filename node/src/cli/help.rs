@@ -1,6 +1,9 @@
 //! Lays out `--help`: titled groups of commands, an example for each command, and headings for connection options.
 
-use clap::{Command, CommandFactory as _};
+use std::ffi::OsString;
+
+use clap::error::{ContextKind, ContextValue, ErrorKind};
+use clap::{Command, CommandFactory as _, Error};
 
 use super::Arguments;
 
@@ -35,6 +38,22 @@ pub(super) fn program() -> Command {
         }
     }
     program.help_template(format!("{template}\n{style}Options:{style:#}\n{{options}}"))
+}
+
+/// Adds the verbs of a noun to the error about an unknown one.
+pub(super) fn with_verbs(mut error: Error, words: impl IntoIterator<Item = OsString>) -> Error {
+    if error.kind() != ErrorKind::InvalidSubcommand {
+        return error;
+    }
+    let program = program();
+    let noun =
+        words.into_iter().fold(&program, |command, word| command.find_subcommand(word).unwrap_or(command));
+    if noun.get_name() != program.get_name() {
+        let verbs: Vec<_> = noun.get_subcommands().map(Command::get_name).collect();
+        let tip = format!("after `{}`, write one of: {}", noun.get_name(), verbs.join(", "));
+        error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![tip.into()]));
+    }
+    error
 }
 
 /// Adds the example and the headings to a command and to its subcommands.
@@ -119,6 +138,13 @@ mod tests {
             );
         }
         assert!(unknown.is_empty(), "{unknown:#?}");
+    }
+
+    #[test]
+    fn noun_without_a_verb_gets_its_verbs() {
+        let words = ["cybermesh", "block", "5"];
+        let error = with_verbs(program().try_get_matches_from(words).unwrap_err(), words.map(OsString::from));
+        assert!(error.to_string().contains("after `block`, write one of: show"), "{error}");
     }
 
     #[test]

@@ -160,7 +160,10 @@ enum Command {
 
 /// Parses the command line. A usage error or `--help` ends the process.
 pub(crate) fn parse() -> Arguments {
-    Arguments::from_arg_matches(&help::program().get_matches()).unwrap_or_else(|error| error.exit())
+    let matches = help::program()
+        .try_get_matches()
+        .unwrap_or_else(|error| help::with_verbs(error, std::env::args_os()).exit());
+    Arguments::from_arg_matches(&matches).unwrap_or_else(|error| error.exit())
 }
 
 /// Runs one command, prints its result and returns the exit code.

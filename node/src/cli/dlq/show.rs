@@ -100,8 +100,10 @@ pub(super) fn read_by_name(name: &str, brokers: &BrokerArgs, cluster: &Cluster) 
             offset.parse().ok()?,
         ))
     });
-    let unknown =
-        || Failure::usage(format!("no dead letter is named {name}"), "copy a name from `cybermesh dlq list`");
+    let unknown = || {
+        Failure::not_found(format!("no dead letter is named {name}"))
+            .with_remedy("copy a name from `cybermesh dlq list`")
+    };
     let (topic_partition, offset) = parts.ok_or_else(unknown)?;
     let record = read_at(&brokers.find(cluster)?, &topic_partition, offset)?;
     record.and_then(|record| DlqEntry::read(&topic_partition, record)).ok_or_else(unknown)

@@ -4,6 +4,8 @@ use cybermesh_api::json::types::{ProblemDocument, Record};
 use serde_json::json;
 use utoipa::OpenApi;
 
+use super::stream::StreamQuery;
+
 const DESCRIPTION: &str = "The HTTP API of a node. An answer about decided data refers to one certified height. It \
     contains canonical bytes in base64, which a client can verify from the genesis hash alone.";
 
@@ -15,7 +17,14 @@ const DESCRIPTION: &str = "The HTTP API of a node. An answer about decided data 
 struct Shared;
 
 /// Returns the document as JSON.
-pub(super) fn document(operations: utoipa::openapi::OpenApi) -> String {
+pub(super) fn document(mut operations: utoipa::openapi::OpenApi) -> String {
+    for (path, item) in operations.paths.paths.iter_mut().filter(|(path, _)| path.contains("/stream")) {
+        if let Some(parameters) = item.get.as_mut().and_then(|operation| operation.parameters.as_mut()) {
+            parameters.retain(|parameter| {
+                json!(parameter)["name"].as_str().is_some_and(|name| StreamQuery::applies(path, name))
+            });
+        }
+    }
     let mut document = json!(Shared::openapi().merge_from(operations));
     document["security"] = json!([{ "certificate": [] }, { "token": [] }, {}]);
     document["components"]["securitySchemes"] = json!({

@@ -56,7 +56,8 @@ const SEVERITY_LOW: u32 = 2;
 #[into_params(parameter_in = Query)]
 #[serde(deny_unknown_fields)]
 pub(super) struct StreamQuery {
-    /// The outbound topic, such as `control.policy.v1`. Only `/v1/records/stream` reads it.
+    /// The outbound topic, such as `control.policy.v1`.
+    #[param(required = true, value_type = String)]
     topic: Option<String>,
     /// The case to match. Only streams of events accept this filter and the next three.
     #[serde(rename = "correlationId")]
@@ -81,6 +82,15 @@ pub(super) struct StreamQuery {
 }
 
 impl StreamQuery {
+    /// Returns whether the stream at `path` uses a parameter. All streams parse their parameters as this one type.
+    pub(super) fn applies(path: &str, parameter: &str) -> bool {
+        match parameter {
+            "topic" => path == "/v1/records/stream",
+            "after" | "from" | "proof" => true,
+            _ => path != "/v1/decisions/stream",
+        }
+    }
+
     const fn has_filter(&self) -> bool {
         self.entity.is_some()
             || self.correlation.is_some()
