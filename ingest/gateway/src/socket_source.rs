@@ -183,8 +183,5 @@ async fn sign(State(signer): State<Arc<Mutex<StreamSigner>>>, body: Body) -> Res
 }
 
 fn error(status: StatusCode, code: Code, what: &str, remedy: Option<&str>) -> Response {
-    let mut body = Problem::from(Refusal::new(code, what.to_owned())).document();
-    body["status"] = status.as_u16().into();
-    body["remedy"] = remedy.unwrap_or(code.remedy()).into();
-    (status, [("content-type", "application/problem+json")], format!("{body}\n")).into_response()
+    Problem::from(Refusal::new(code, what.to_owned())).with_status(status, remedy)
 }

@@ -47,10 +47,16 @@ impl Problem {
 
     /// Returns the response of a proxy that got no usable answer from a node.
     pub fn bad_gateway(note: String) -> Response {
-        let mut body = Self::from(Refusal::new(Code::NodeNotReady, note)).document();
-        body["status"] = StatusCode::BAD_GATEWAY.as_u16().into();
+        Self::from(Refusal::new(Code::NodeNotReady, note)).with_status(StatusCode::BAD_GATEWAY, None)
+    }
+
+    /// Returns the response with another status than that of the code, and perhaps with another remedy.
+    pub fn with_status(&self, status: StatusCode, remedy: Option<&str>) -> Response {
+        let mut body = self.document();
+        body["status"] = status.as_u16().into();
+        body["remedy"] = remedy.unwrap_or(self.refusal.code.remedy()).into();
         let head = [(header::CONTENT_TYPE, "application/problem+json"), (header::CACHE_CONTROL, "no-store")];
-        (StatusCode::BAD_GATEWAY, head, format!("{body}\n")).into_response()
+        (status, head, format!("{body}\n")).into_response()
     }
 
     /// Returns the problem document.

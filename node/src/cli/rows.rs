@@ -6,13 +6,12 @@ use std::path::Path;
 
 use cybermesh_client::{Client, ClientError, next_seq};
 use cybermesh_executor::parameters::Parameters;
-use cybermesh_executor::rows::{KeyRow, Row, Space, Stream, decode, keys};
+use cybermesh_executor::rows::{KeyRow, Space, keys};
 use cybermesh_executor::score::{ReviewStatus as FindingVerdict, ScoreRow};
 use cybermesh_executor::subject::Subject;
 use cybermesh_keys::{KeySet, Signer as _};
 use cybermesh_proto::access::{ADMINISTRATOR, ALL_TENANTS};
 use cybermesh_proto::consensus::Decision;
-use cybermesh_proto::{Code, Refusal};
 use cybermesh_service::Failure;
 
 pub(super) use cybermesh_client::read_row as read;
