@@ -5,7 +5,8 @@
 announce debug/cybermesh-sim 25
 begin test
 
-step rust nextest run --workspace
+# The tests with real nodes wait half of their time, so each core runs two tests.
+step rust nextest run --workspace --test-threads "$((2 * $(getconf _NPROCESSORS_ONLN)))"
 step doc-tests cargo test -q --workspace --doc $LOCKED
 
 # The later steps run the binaries of this build. `--workspace --tests` keeps the same features, so cargo compiles no
