@@ -7,7 +7,7 @@ begin test
 
 # The tests with real nodes wait half of their time, so each core runs two tests.
 step rust nextest run --workspace --test-threads "$((2 * $(getconf _NPROCESSORS_ONLN)))"
-step doc-tests cargo test -q --workspace --doc $LOCKED
+step doc-tests cargo test -q --workspace --no-fail-fast --doc $LOCKED
 
 # The later steps run the binaries of this build. `--workspace --tests` keeps the same features, so cargo compiles no
 # dependency again.

@@ -20,10 +20,10 @@
 //! This function replays decided blocks on an in-memory store. A node runs the same loop on RocksDB.
 //!
 //! ```
-//! use crate::block::{DecodedBatch, Parent, apply};
-//! use crate::chain::Chain;
-//! use crate::genesis::GenesisState;
-//! use crate::memory::MemoryStore;
+//! use cybermesh_executor::block::{DecodedBatch, Parent, apply};
+//! use cybermesh_executor::chain::Chain;
+//! use cybermesh_executor::genesis::GenesisState;
+//! use cybermesh_executor::memory::MemoryStore;
 //! use cybermesh_proto::consensus::{Batch, Header};
 //! use cybermesh_proto::genesis::TrustedGenesis;
 //! use cybermesh_proto::keys::SignatureCheck;

@@ -4,7 +4,7 @@
 //! JSON type. A missing value leaves out its key or its array element.
 //!
 //! ```
-//! use crate::envelope::Envelope;
+//! use cybermesh_forward::envelope::Envelope;
 //! use serde_json::json;
 //!
 //! let envelope = Envelope::parse(r#"{"v": 1, "h": {"at": "/height"}, "type": {"at": "/event/type"}}"#)?;

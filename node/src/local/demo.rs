@@ -66,7 +66,7 @@ pub async fn demo(cluster: &mut LocalCluster) -> Result<(), SetupError> {
     step(5, "A receipt is verified offline, against the genesis hash alone");
     let first = first.map(|id| id.to_string()).unwrap_or_default();
     let receipt = cluster.folder.join("event.cmr").display().to_string();
-    run(cluster, &["receipt", &first, "--out", &receipt])?;
+    run(cluster, &["receipt", "save", &first, "--out", &receipt])?;
     let producer =
         cluster.producers.first().map(|file| format!("{}.pub", file.display())).unwrap_or_default();
     let chain = cluster.chain.to_string();

@@ -9,7 +9,9 @@ use cybermesh_executor::outbound;
 use cybermesh_executor::rows::{Space, keys};
 use cybermesh_proto::consensus::Item;
 use cybermesh_server::access::AccessSettings;
+use cybermesh_server::api::http::OPENAPI;
 use prost::Message;
+use serde_json::Value;
 use tonic::client::Grpc;
 use tonic::{Request, Status};
 use tonic_prost::ProstCodec;
@@ -134,24 +136,25 @@ fn methods() -> Vec<String> {
     methods
 }
 
-/// Returns the routes in the router's source, with one entry for each topic of the stream of records.
+/// Returns the documented operations and the plain routes in the router's source. The stream of records has one
+/// entry for each topic.
 fn routes() -> Vec<String> {
+    let document: Value = serde_json::from_str(&OPENAPI).unwrap();
     let mut routes = Vec::new();
-    for call in include_str!("../../server/src/api/http/mod.rs").split(".route(").skip(1) {
-        let call = call.split(';').next().unwrap();
-        let path = call.split('"').nth(1).unwrap().replace("{*", "{");
+    for (path, verbs) in document["paths"].as_object().unwrap() {
         if path == "/v1/records/stream" {
             routes
                 .extend(Topic::ALL.map(|topic| format!("GET {path}?topic={}", outbound::name(topic as u16))));
-            continue;
+        } else {
+            let verbs = verbs.as_object().unwrap().keys();
+            routes.extend(verbs.map(|verb| format!("{} {path}", verb.to_uppercase())));
         }
-        let before = routes.len();
-        for verb in ["get", "post", "put", "patch", "delete"] {
-            if call.contains(&format!("{verb}(")) {
-                routes.push(format!("{} {path}", verb.to_uppercase()));
-            }
-        }
-        assert!(routes.len() > before, "the route {path} has an unknown verb");
+    }
+    for call in include_str!("../../server/src/api/http/mod.rs").split(".route(").skip(1) {
+        let mut parts = call.splitn(3, '"').skip(1);
+        let (path, handler) = (parts.next().unwrap(), parts.next().unwrap());
+        assert!(handler.trim_start_matches([',', ' ', '\n']).starts_with("get("), "{path} is no GET route");
+        routes.push(format!("GET {path}"));
     }
     routes
 }
