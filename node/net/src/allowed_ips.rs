@@ -12,10 +12,10 @@ use crate::NetError;
 /// An IPv4-mapped IPv6 address or prefix counts as IPv4, so no spelling of an address evades the list.
 ///
 /// ```
-/// let allowed: crate::AllowedIps = "10.0.0.0/8, 2001:db8::1".parse()?;
+/// let allowed: cybermesh_net::AllowedIps = "10.0.0.0/8, 2001:db8::1".parse()?;
 /// assert!(allowed.allows([10, 1, 2, 3].into()));
 /// assert!(!allowed.allows([127, 0, 0, 1].into()));
-/// # Ok::<(), crate::NetError>(())
+/// # Ok::<(), cybermesh_net::NetError>(())
 /// ```
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct AllowedIps(Vec<IpNet>);
