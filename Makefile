@@ -13,7 +13,7 @@ LONG_FIXTURES := nextest run -p cybermesh-fixtures --test fixtures --profile lon
 MAKEFLAGS += --no-print-directory
 .DEFAULT_GOAL := help
 .NOTPARALLEL:
-.PHONY: help setup warm quick test gate nightly coverage check demo bless sim faults model crash costs speed bench mutate mutants fuzz sizes differential effects \
+.PHONY: help setup warm quick test gate nightly coverage check demo bless sim faults model crash costs counts speed bench mutate mutants fuzz sizes differential effects \
     cluster hosts kafka keycloak openapi console forward up up-local down logs image
 
 help: ## list the targets
@@ -104,7 +104,10 @@ costs: ## writes docs/internals/consensus-costs.md: messages, bytes, signatures 
 effects: ## compare the Rust and Python implementations of the effects (SEEDS=8 EVENTS=3000)
 	@bash scripts/effects.sh
 
-speed: ## measure latency, blocks, CPU time and the highest rate of four replicas (BASE=program: compare)
+counts: ## count and time the work of one replica for each event (ARGS='--subjects zipf:1000000')
+	@bash scripts/run.sh counts cargo run -q --release -p cybermesh-counts $(LOCKED) -- $(ARGS)
+
+speed: ## measure latency, blocks, CPU time and the highest rate of four replicas (STORED=1000000; BASE=program: compare)
 	@bash scripts/speed.sh
 
 bench: ## run all benchmarks (EVENTS=100000 stored before the stores are measured again)

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # `make crash` tests the three stores of a node. KILLS (60) rounds kill the process, at random moments and at failpoints
 # in turn. CUTS (a third of KILLS) rounds cut the power. Further runs omit each kind of sync once and fail a write. SEED
-# defaults to 1. Pruning and joining are killed, and lose power, at each of their steps.
+# defaults to 1. Pruning, joining and indexing are killed, and lose power, at each of their steps.
 . "$(dirname "$0")/steps.sh"
 begin crash
 kills=${KILLS:-60} seed=${SEED:-1}

@@ -20,6 +20,7 @@ runs=(
     openapi
     console
     forward
+    counts
     speed
     bench
 )

@@ -41,7 +41,7 @@ const SPEED_MAX: u64 = 2;
 /// The amount of history that the operator wants to keep.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Retention {
-    /// The window of blocks, certificates and past states. `None` means forever.
+    /// The window of blocks and certificates. `None` means forever.
     pub blocks: Option<Duration>,
     /// The window of decisions, ordered batches, outcomes and log leaves. `None` means forever.
     pub events: Option<Duration>,
@@ -108,8 +108,7 @@ impl Retention {
         Ok(Floors { blocks, events })
     }
 
-    /// Returns the oldest height that consensus may still read, here or on a peer that joins at the published
-    /// height.
+    /// Returns the oldest height that consensus or the bus may still read.
     fn oldest_needed(&self, kept: &History) -> Height {
         if planted(Fault::PruneIgnoresConsensus) {
             return kept.settled;

@@ -131,6 +131,11 @@ groups:
         for: 0s
         labels: {severity: warning}
         annotations: {summary: "{{ $value | printf `%.0f` }} records became dead letters in five minutes", runbook: docs/operating/runbooks.md#deadletters}
+      - alert: RulesLeftOut
+        expr: increase(cybermesh_engine_rules_left_out_total[5m]) > 0
+        for: 0s
+        labels: {severity: warning}
+        annotations: {summary: "{{ $labels.node }}: a scope has reached rules_max, so new attackers are not blocked; rules left out in five minutes: {{ $value | printf `%.0f` }}", runbook: docs/operating/runbooks.md#rulesleftout}
       - alert: EventsDropped
         expr: (max by (node) (cybermesh_storage_kept_seconds{window="events"}) < cybermesh:events_kept_seconds:max15d / 2) / 3600
         for: 0s

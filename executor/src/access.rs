@@ -14,6 +14,7 @@ use cybermesh_proto::wire::{List, Text};
 use cybermesh_proto::{Code, Digest};
 
 use crate::context::{ActionResult, BlockContext};
+use crate::registry::add_tenant;
 use crate::rows::{PrincipalRow, RightsRevision, RoleRow, Space, effective_permissions, keys};
 use crate::state::State;
 use crate::view::ViewError;
@@ -28,6 +29,7 @@ pub(crate) fn put_first(state: &mut State<'_>, principals: &[FirstPrincipal]) ->
         state.put(keys::by_name(Space::Roles, name), row)?;
     }
     for FirstPrincipal { name, grants, api_keys } in principals.iter().cloned() {
+        grants.iter().try_for_each(|grant| add_tenant(state, &grant.tenant))?;
         let row = PrincipalRow { revision: 1, grants, api_keys, ..PrincipalRow::default() };
         state.put(keys::by_name(Space::Principals, name.as_str()), row)?;
     }
@@ -57,6 +59,7 @@ pub(crate) fn set_rights(ctx: &mut BlockContext<'_>, rights: &pb::SetRights) -> 
         ctx.state.put(keys::by_name(Space::Roles, &name), row)?;
     }
     for (name, row) in principals {
+        row.grants.iter().try_for_each(|grant| add_tenant(&mut ctx.state, &grant.tenant))?;
         ctx.state.put(keys::by_name(Space::Principals, &name), row)?;
     }
     count_change(ctx, created)

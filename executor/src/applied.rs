@@ -1,6 +1,6 @@
 //! The result of applying one block. The state store writes the whole result in one atomic batch.
 
-use cybermesh_proto::consensus::{Decision, ValidatorSet};
+use cybermesh_proto::consensus::{Decision, OutboxHeads, ValidatorSet};
 use cybermesh_proto::{Digest, Height, ItemId, TimeUs, ValidatorIndex};
 
 use crate::tree::TreeUpdate;
@@ -27,6 +27,8 @@ pub struct DecidedItem {
 pub struct SearchKeys {
     /// The id of the redriven event, if the item is a redrive.
     pub redriven: Option<ItemId>,
+    /// The event's tenant.
+    pub tenant: String,
     /// The event's correlation id, or an empty string.
     pub correlation: String,
     /// The kind of the event's subject.
@@ -71,7 +73,7 @@ pub struct Applied {
     pub next: Option<ValidatorSet>,
     /// The changed rows of the state.
     pub writes: Writes,
-    /// The values of these rows before the block. A store keeps them for reads of past heights.
+    /// The values of these rows before the block. A store keeps them as the block's undo record.
     pub replaced: Replaced,
     /// The new version of the tree.
     pub tree: TreeUpdate,
@@ -81,6 +83,12 @@ pub struct Applied {
     pub audit_leaves: Vec<Vec<u8>>,
     /// The outbound leaves.
     pub outbound: Vec<OutboundRow>,
+    /// The newest sequence number of every outbound partition, which the decision covers.
+    pub heads: OutboxHeads,
+    /// The number of scores that were deleted because their tenant was above its limit.
+    pub evicted: u64,
+    /// The number of automatic rules that the limit of their scope prevented.
+    pub left_out: u64,
     /// The current and past quarantines that can still affect leader selection.
     pub quarantines: Vec<Quarantined>,
     /// The earliest time at which a rule expires or the publisher's term ends.

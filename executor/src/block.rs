@@ -5,7 +5,7 @@
 //! nothing.
 
 use cybermesh_proto::audit::{AuditEntry, AuditLeaf};
-use cybermesh_proto::consensus::{Decision, Header, LogState, Outbox, ValidatorSet};
+use cybermesh_proto::consensus::{Decision, Header, LogState, Outbox, OutboxHeads, ValidatorSet};
 use cybermesh_proto::keys::SignatureCheck;
 use cybermesh_proto::merkle::{Frontier, leaf_hash, leaf_hash_of, root_of};
 use cybermesh_proto::wire::encode_canonical;
@@ -17,7 +17,8 @@ use crate::context::{BlockContext, PendingRecord};
 use crate::decoded::{Content, DecodedEvent};
 pub use crate::decoded::{DecodedBatch, DecodedItem};
 use crate::rows::{LogRow, Logs, RecentRoots, Space, keys};
-use crate::tree::{TreeStore, next_version};
+use crate::secret::{Purpose, Secret};
+use crate::tree::{Tree, TreeView};
 use crate::view::{View, ViewError};
 use crate::{event, finding, governance, members, outbound, publisher, redrive, rule, subject_expiry};
 
@@ -44,8 +45,8 @@ impl Parent {
 /// [example](crate#example).
 ///
 /// The call fails if the store cannot be read, or if the height, epoch or state root does not match.
-pub fn apply<S: View + TreeStore>(
-    store: &S,
+pub fn apply(
+    store: &dyn TreeView,
     chain: &Chain,
     signatures: &dyn SignatureCheck,
     parent: &Parent,
@@ -58,8 +59,16 @@ pub fn apply<S: View + TreeStore>(
             header.height, parent.height
         )));
     }
+    let root = store.tree().root();
+    if root != parent.state_root {
+        let Parent { height, state_root, .. } = parent;
+        return Err(ViewError::Fault(format!(
+            "the tree of height {height} has root {root}, expected {state_root}"
+        )));
+    }
     let executed = execute(store, chain, signatures, parent, header, batches)?;
-    let tree = next_version(store, header.height, &parent.state_root, &executed.writes)?;
+    let tree =
+        store.tree().update(&executed.writes, |subtree| executed.secret.salt(header.height, subtree))?;
     let decision = Decision {
         version: Decision::VERSION,
         chain: chain.id,
@@ -71,7 +80,7 @@ pub fn apply<S: View + TreeStore>(
         previous: parent.decision,
         history_root: executed.history_root,
         tx: executed.tx,
-        state_root: tree.root,
+        state_root: tree.tree.root(),
         audit_log: executed.audit_log,
         outbox: executed.outbox,
         validator_set_hash: executed.set_hash,
@@ -87,6 +96,9 @@ pub fn apply<S: View + TreeStore>(
         items: executed.items,
         audit_leaves: executed.audit_leaves,
         outbound: executed.outbound,
+        heads: executed.heads,
+        evicted: executed.evicted,
+        left_out: executed.left_out,
         quarantines: executed.quarantines,
         due: executed.due,
     })
@@ -104,7 +116,7 @@ pub struct Simulated {
 /// Executes a block as a dry run. The dry run uses the same code as [`apply`], but builds neither
 /// the tree nor the decision.
 pub fn simulate(
-    view: &dyn View,
+    view: &dyn TreeView,
     chain: &Chain,
     signatures: &dyn SignatureCheck,
     parent: &Parent,
@@ -137,7 +149,8 @@ pub fn outlook(
 ) -> Result<Outlook, ViewError> {
     let mut ctx = BlockContext::new(chain, signatures, view, header)?;
     let set = current_set(&mut ctx)?;
-    look_ahead(&mut ctx, &set, &publisher::seqs_of(chain, view, header.epoch)?)
+    let heads = publisher::seqs_of(&mut ctx)?;
+    look_ahead(&mut ctx, &set, &heads)
 }
 
 fn look_ahead(
@@ -170,12 +183,16 @@ struct Executed {
     outbox: Outbox,
     audit_leaves: Vec<Vec<u8>>,
     outbound: Vec<OutboundRow>,
+    heads: OutboxHeads,
+    evicted: u64,
+    left_out: u64,
+    secret: Secret,
     quarantines: Vec<Quarantined>,
     due: Option<TimeUs>,
 }
 
 fn execute(
-    view: &dyn View,
+    view: &dyn TreeView,
     chain: &Chain,
     signatures: &dyn SignatureCheck,
     parent: &Parent,
@@ -184,24 +201,28 @@ fn execute(
 ) -> Result<Executed, ViewError> {
     let mut ctx = BlockContext::new(chain, signatures, view, header)?;
     members::check_epoch(&mut ctx)?;
+    ctx.secret = ctx.secret.extend(batches);
+    ctx.state.put(keys::single(Space::Secret), ctx.secret)?;
     rule::expire(&mut ctx)?;
     publisher::rotate_term(&mut ctx)?;
     governance::prune(&mut ctx)?;
-    let (items, tx) = execute_items(&mut ctx, batches)?;
+    let (items, tx) = execute_items(&mut ctx, view.tree(), batches)?;
+    rule::report_left_out(&mut ctx);
+    let evicted = subject_expiry::run(&mut ctx, view)?;
     publish_scores(&mut ctx)?;
-    subject_expiry::run(&mut ctx)?;
-    finish(ctx, parent, batches, items, tx)
+    finish(ctx, parent, batches, items, tx, evicted)
 }
 
 fn execute_items(
     ctx: &mut BlockContext<'_>,
+    tree: &Tree,
     batches: &[DecodedBatch],
 ) -> Result<(Vec<DecidedItem>, LogState), ViewError> {
     let mut decided = Vec::new();
     let mut leaves = Vec::new();
     for (batch, number) in batches.iter().zip(0..) {
         for (item, position) in batch.items.iter().zip(0..) {
-            let code = execute_item(ctx, item)?;
+            let code = execute_item(ctx, tree, item)?;
             let index = Count::new(ctx.index.into());
             leaves.push(leaf_hash_of(&(index, batch.author, code.number(), &item.raw)));
             let id = item.id;
@@ -215,14 +236,14 @@ fn execute_items(
     Ok((decided, LogState { size, root: root_of(&leaves) }))
 }
 
-fn execute_item(ctx: &mut BlockContext<'_>, item: &DecodedItem) -> Result<Code, ViewError> {
+fn execute_item(ctx: &mut BlockContext<'_>, tree: &Tree, item: &DecodedItem) -> Result<Code, ViewError> {
     let done = ctx.run_atomically(|ctx| {
         let code = match &item.content {
             Content::Event(event) => event::apply(ctx, event)?,
             Content::Governance(transaction) => governance::apply(ctx, transaction)?,
             Content::Evidence(evidence) => members::apply_evidence(ctx, evidence, item.raw.bytes())?,
             Content::Report(report) => publisher::apply_report(ctx, report)?,
-            Content::Redrive(redrive) => redrive::apply(ctx, redrive)?,
+            Content::Redrive(redrive) => redrive::apply(ctx, tree, redrive)?,
         };
         record_outcome(ctx, item, code);
         Ok(code)
@@ -275,7 +296,7 @@ fn search_keys_of_event(decoded: &DecodedEvent, redriven: Option<ItemId>) -> Sea
         Some(subject) => (subject.kind.as_str().to_owned(), subject.value.as_str().to_owned()),
         None => (event.entity_kind.clone(), event.entity_value.clone()),
     };
-    SearchKeys { redriven, correlation, kind, value }
+    SearchKeys { redriven, tenant: event.tenant.clone(), correlation, kind, value }
 }
 
 /// Publishes the changed scores that consumers can no longer extrapolate.
@@ -292,6 +313,7 @@ fn finish(
     batches: &[DecodedBatch],
     items: Vec<DecidedItem>,
     tx: LogState,
+    evicted: u64,
 ) -> Result<Executed, ViewError> {
     let mut logs: Logs = ctx.state.get_required::<Logs>(&keys::single(Space::Logs))?.clone();
     let mut history = frontier(&logs.history)?;
@@ -312,6 +334,7 @@ fn finish(
     logs.audit = LogRow::of(&audit, logs.audit.last)?;
     ctx.state.put(keys::single(Space::Logs), logs)?;
 
+    let heads_before = publisher::seqs_of(&mut ctx)?;
     let records = std::mem::take(&mut ctx.records);
     let now_ms = ctx.now_ms;
     let epoch = ctx.epoch;
@@ -319,7 +342,6 @@ fn finish(
     let numbered =
         outbound::number_leaves(ctx.chain, &mut ctx.state, epoch, parent.decision, records, item_leaf)?;
     let heads = publisher::to_seqs(&numbered.heads);
-    let heads_before = publisher::seqs_of(ctx.chain, ctx.state.view, epoch)?;
     publisher::update_cursors(&mut ctx, &heads_before, &heads)?;
 
     let set = current_set(&mut ctx)?;
@@ -335,6 +357,10 @@ fn finish(
         outbox: numbered.outbox,
         audit_leaves,
         outbound: numbered.rows,
+        heads: numbered.heads,
+        evicted,
+        left_out: ctx.left_out.len() as u64,
+        secret: ctx.secret,
         quarantines,
         due,
         writes,
@@ -369,7 +395,8 @@ fn log_audit(ctx: &mut BlockContext<'_>, log: &mut Frontier, last: &mut Digest) 
     for entry in std::mem::take(&mut ctx.audit) {
         let height = ctx.height;
         let time_us = ctx.time_us;
-        let leaf = AuditLeaf { version: AuditLeaf::VERSION, previous: *last, height, time_us, entry };
+        let nonce = ctx.secret.nonce(Purpose::AuditLeaf, height, log.size());
+        let leaf = AuditLeaf { version: AuditLeaf::VERSION, previous: *last, height, time_us, entry, nonce };
         let leaf = encode_canonical(&leaf);
         ctx.records.push(outbound::audit_record(log.size(), &leaf));
         *last = leaf_hash(&leaf);

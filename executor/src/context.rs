@@ -16,7 +16,8 @@ use cybermesh_proto::{Code, Epoch, Height, ItemId, Kid, TimeUs};
 use crate::chain::{Chain, Topic};
 use crate::parameters::Parameters;
 use crate::rows::keys;
-use crate::rows::{Administrators, Space};
+use crate::rows::{Administrators, ProducerId, Space};
+use crate::secret::{Purpose, Secret};
 use crate::state::State;
 use crate::subject::Subject;
 use crate::view::{View, ViewError};
@@ -45,6 +46,12 @@ pub(crate) struct Producer {
     pub(crate) reach: Reach,
 }
 
+impl Producer {
+    pub(crate) fn id(&self) -> ProducerId<'_> {
+        ProducerId { tenant: self.tenant.as_str(), kid: self.kid }
+    }
+}
+
 /// The event being executed, with its validated subject.
 pub(crate) struct EventContext<'e> {
     pub(crate) signed: &'e SignedEvent,
@@ -63,16 +70,18 @@ pub(crate) struct BlockContext<'a> {
     pub(crate) time_us: TimeUs,
     pub(crate) now_ms: u64,
     pub(crate) parameters: Parameters,
+    /// The secret, which includes the signatures of this block.
+    pub(crate) secret: Secret,
     /// The time up to which all expired rules have been lifted.
     pub(crate) settled_ms: u64,
     /// The index in the block of the item being executed.
     pub(crate) index: u32,
     pub(crate) records: Vec<PendingRecord>,
     pub(crate) audit: Vec<AuditEntry>,
-    /// The number of findings that were added to a score.
-    pub(crate) findings: usize,
     /// The scopes and subjects of the scores that may have moved.
     pub(crate) touched: BTreeSet<(Text<64>, Subject)>,
+    /// The scopes and subjects of the automatic rules that their tenant's limit prevented.
+    pub(crate) left_out: BTreeSet<(Text<64>, Subject)>,
     /// Topics and partitions whose confirmed cursor may have moved.
     pub(crate) reported: BTreeSet<(u16, u32)>,
 }
@@ -98,6 +107,7 @@ impl<'a> BlockContext<'a> {
     ) -> Result<Self, ViewError> {
         let mut state = State::new(view);
         let parameters = state.parameters()?;
+        let secret = *state.get_required(&keys::single(Space::Secret))?;
         Ok(Self {
             chain,
             signatures,
@@ -108,12 +118,13 @@ impl<'a> BlockContext<'a> {
             time_us: header.time_us,
             now_ms: header.time_us.get() / 1000,
             parameters,
+            secret,
             settled_ms: 0,
             index: 0,
             records: Vec::new(),
             audit: Vec::new(),
-            findings: 0,
             touched: BTreeSet::new(),
+            left_out: BTreeSet::new(),
             reported: BTreeSet::new(),
         })
     }
@@ -127,7 +138,6 @@ impl<'a> BlockContext<'a> {
         self.state.begin();
         let records = self.records.len();
         let audit = self.audit.len();
-        let findings = self.findings;
         EXECUTING_ITEM.set(true);
         let done = catch_unwind(AssertUnwindSafe(|| work(self)));
         EXECUTING_ITEM.set(false);
@@ -138,9 +148,13 @@ impl<'a> BlockContext<'a> {
         self.state.roll_back();
         self.records.truncate(records);
         self.audit.truncate(audit);
-        self.findings = findings;
         self.parameters = self.state.parameters()?;
         Ok(None)
+    }
+
+    /// Returns the nonce for the next record of this block.
+    pub(crate) fn record_nonce(&self) -> Vec<u8> {
+        self.secret.nonce(Purpose::Record, self.height, self.records.len() as u64).0.to_vec()
     }
 
     /// Returns the current administrators, including a change made earlier in this block.

@@ -35,7 +35,7 @@ pub(crate) fn apply(ctx: &mut BlockContext<'_>, decoded: &DecodedEvent) -> ItemR
         Err(code) => return Ok(code),
     };
     let event = decoded.signed.event();
-    match window::claim(ctx, producer.kid, event.stream, event.seq, decoded.id)? {
+    match window::claim(ctx, producer.id(), event.stream, event.seq, decoded.id)? {
         SeqClaim::Used if !planted(Fault::SeqUsedAgain) => return Ok(Code::EventSeqUsed),
         SeqClaim::UsedByAnother => return Ok(Code::EventSeqTaken),
         SeqClaim::Granted | SeqClaim::Used => {}
@@ -48,7 +48,7 @@ pub(crate) fn apply(ctx: &mut BlockContext<'_>, decoded: &DecodedEvent) -> ItemR
 /// Consumes the sequence number of an event that panicked, so that a redelivery counts as a duplicate.
 pub(crate) fn consume_seq(ctx: &mut BlockContext<'_>, signed: &SignedEvent) -> Result<(), ViewError> {
     if let Ok(producer) = authorize_producer(ctx, signed)? {
-        window::claim(ctx, producer.kid, signed.event().stream, signed.event().seq, signed.id())?;
+        window::claim(ctx, producer.id(), signed.event().stream, signed.event().seq, signed.id())?;
     }
     Ok(())
 }

@@ -7,10 +7,10 @@
 use cybermesh_proto::access::{ALL_TENANTS, all_tenants};
 use cybermesh_proto::audit::{AnalystVerdict, AuditEntry};
 use cybermesh_proto::wire::{Blob, List, Text};
-use cybermesh_proto::{Code, Digest, ItemId, Kid};
+use cybermesh_proto::{Code, Digest, ItemId};
 
 use crate::context::{BlockContext, EventContext, ItemResult, Producer};
-use crate::rows::{Conduct, Origin, RuleAction, RuleRow, Space, keys};
+use crate::rows::{Conduct, Origin, ProducerId, RuleAction, RuleRow, keys};
 use crate::score::{BP_SCALE, Contributor, Corroboration, PublishedScore, ReviewStatus, ScoreRow, weight};
 use crate::subject::{Kind, Subject};
 use crate::view::ViewError;
@@ -21,7 +21,7 @@ const URN: &str = "urn:cybermesh:event:";
 /// Adds a finding to the score of its subject.
 pub(crate) fn apply(ctx: &mut BlockContext<'_>, input: &EventContext<'_>, producer: &Producer) -> ItemResult {
     let event = input.signed.event();
-    let conduct: Conduct = ctx.state.get_or_default(&keys::by_kid(Space::Conduct, &producer.kid))?;
+    let conduct: Conduct = ctx.state.get_or_default(&keys::conduct(producer.id()))?;
     let about_itself = input.subject.producer() == Some(producer.kid);
     let severity = ctx.parameters.severity(event.severity_id);
     let standing = u64::from(producer.standing_bp);
@@ -41,8 +41,7 @@ pub(crate) fn apply(ctx: &mut BlockContext<'_>, input: &EventContext<'_>, produc
     };
     let at = event.created_at_ms.min(ctx.now_ms);
     record.add(contributor, input.id, weight, at, ctx.now_ms, ctx.parameters.half_life_ms);
-    ctx.findings = ctx.findings.saturating_add(1);
-    update_automatic_rule(ctx, &scope, input.subject, &record)?;
+    update_automatic_rule(ctx, &scope, input.subject, &mut record)?;
     ctx.state.put(key, record)?;
     Ok(Code::EventApplied)
 }
@@ -57,14 +56,18 @@ fn update_automatic_rule(
     ctx: &mut BlockContext<'_>,
     scope: &Text<64>,
     subject: &Subject,
-    record: &ScoreRow,
+    record: &mut ScoreRow,
 ) -> Result<(), ViewError> {
     ctx.touched.insert((scope.clone(), subject.clone()));
     let now = ctx.now_ms;
     let parameters = ctx.parameters;
     let score = u64::from(record.score(now, parameters.half_life_ms));
-    let key = keys::automatic_rule(subject, scope.as_str());
-    let existing = ctx.state.get::<RuleRow>(&key)?.cloned();
+    let existing = match &record.rule {
+        Some(bound) => {
+            Some(ctx.state.get_required::<RuleRow>(&keys::automatic_rule(subject, bound.as_str()))?.clone())
+        }
+        None => None,
+    };
     if existing.is_none() && score < parameters.deny_score {
         return Ok(());
     }
@@ -75,38 +78,44 @@ fn update_automatic_rule(
         Some(row) if qualifies => {
             let aging = row.expires_ms.saturating_sub(now) < parameters.rule_ttl_ms / 2;
             let wider = found.tenants.len() != 1 && row.scope.as_str() != ALL_TENANTS;
-            if aging || wider { put_automatic(ctx, scope.as_str(), subject, &found, score) } else { Ok(()) }
+            if aging || wider { put_automatic(ctx, record, subject, &found, score) } else { Ok(()) }
         }
         Some(row) if score < parameters.lift_score || !corroborated => {
             let why = if corroborated { "the score fell" } else { "too few agree any more" };
-            rule::lift(ctx, &key, &row, why)
+            record.rule = None;
+            rule::lift(ctx, &row, why)
         }
-        None if qualifies => put_automatic(ctx, scope.as_str(), subject, &found, score),
+        None if qualifies => put_automatic(ctx, record, subject, &found, score),
         _ => Ok(()),
     }
 }
 
-/// Creates or renews the automatic rule of the score with this scope.
+/// Creates or renews the automatic rule of a score. If the new scope is full, the score keeps the rule that it has.
 fn put_automatic(
     ctx: &mut BlockContext<'_>,
-    scope: &str,
+    record: &mut ScoreRow,
     subject: &Subject,
     found: &Corroboration,
     score: u64,
 ) -> Result<(), ViewError> {
     let row = automatic(ctx, subject, found, score)?;
-    // After a switch of `shared_findings`, the joint score and a tenant's score may both have a rule for that
-    // tenant. Consumers could not tell the two rules apart, so the new rule replaces the other one.
-    let other_scope = if scope == ALL_TENANTS { row.scope.as_str() } else { ALL_TENANTS };
-    if other_scope != scope {
-        let other_key = keys::automatic_rule(subject, other_scope);
-        if let Some(other) = ctx.state.get::<RuleRow>(&other_key)?.cloned()
-            && other.scope == row.scope
-        {
-            rule::lift(ctx, &other_key, &other, "another score replaces it")?;
+    if rule::is_full(ctx, &row)? {
+        ctx.left_out.insert((row.scope, row.subject));
+        return Ok(());
+    }
+    if record.rule.as_ref() != Some(&row.scope) {
+        // A rule lies in the scope that it binds, so a rule of the joint score moves when that scope changes. After a
+        // switch of `shared_findings`, the other score of the subject may hold the rule of the new scope.
+        let own = record.rule.replace(row.scope.clone()).map(|scope| (scope, "its scope changed"));
+        for (scope, why) in own.into_iter().chain([(row.scope.clone(), "another score replaces it")]) {
+            if let Some(old) =
+                ctx.state.get::<RuleRow>(&keys::automatic_rule(subject, scope.as_str()))?.cloned()
+            {
+                rule::lift(ctx, &old, why)?;
+            }
         }
     }
-    rule::put(ctx, keys::automatic_rule(subject, scope), row)
+    rule::put(ctx, row)
 }
 
 fn automatic(
@@ -167,7 +176,7 @@ pub(crate) fn apply_verdict(
     analyst: &Producer,
     verdict: ReviewStatus,
 ) -> ItemResult {
-    let conduct: Conduct = ctx.state.get_or_default(&keys::by_kid(Space::Conduct, &analyst.kid))?;
+    let conduct: Conduct = ctx.state.get_or_default(&keys::conduct(analyst.id()))?;
     if conduct.quarantined != 0 {
         return Ok(Code::ProducerQuarantined);
     }
@@ -191,23 +200,23 @@ pub(crate) fn apply_verdict(
     if record.set_verdict(position, verdict) == Some(verdict) {
         return Ok(Code::VerdictRepeated);
     }
-    update_conduct(ctx, &contributor.kid, verdict)?;
+    update_conduct(ctx, ProducerId { kid: contributor.kid, ..analyst.id() }, verdict)?;
     ctx.audit.push(AuditEntry::AnalystVerdict(AnalystVerdict {
         event,
         analyst: analyst.kid,
         verdict: verdict.into(),
     }));
-    update_automatic_rule(ctx, &scope, input.subject, &record)?;
+    update_automatic_rule(ctx, &scope, input.subject, &mut record)?;
     ctx.state.put(key, record)?;
     Ok(Code::EventApplied)
 }
 
 fn update_conduct(
     ctx: &mut BlockContext<'_>,
-    producer: &Kid,
+    producer: ProducerId<'_>,
     verdict: ReviewStatus,
 ) -> Result<(), ViewError> {
-    let key = keys::by_kid(Space::Conduct, producer);
+    let key = keys::conduct(producer);
     let conduct: Conduct = ctx.state.get_or_default(&key)?;
     let bp = u64::from(conduct.bp);
     let share = |of: u64, rate: u64| of.saturating_mul(rate) / BP_SCALE;

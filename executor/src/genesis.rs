@@ -4,9 +4,10 @@
 //! genesis, overlaid with the rows that [`carry_over`] takes from the state of the continued decision. The
 //! genesis hash therefore determines this state, too. See `docs/reference/state.md`.
 
+use cybermesh_proto::Height;
+use cybermesh_proto::access::all_tenants;
 use cybermesh_proto::genesis::{Genesis, RegisteredKey, TrustedGenesis};
 use cybermesh_proto::wire::{List, encode_canonical};
-use cybermesh_proto::{Digest, Height};
 use thiserror::Error;
 
 use crate::access;
@@ -15,9 +16,10 @@ use crate::chain::Chain;
 use crate::parameters::Parameters;
 use crate::registry::{self, Candidate};
 use crate::rows::{Administrators, EpochRow, KeyPart, KeyRow, Logs, Space, Terms, decode, keys};
+use crate::secret::Secret;
 use crate::state::State;
-use crate::tree::{self, TreeUpdate};
-use crate::view::{Row, Scan, View, ViewError, Writes};
+use crate::tree::{Tree, TreeUpdate};
+use crate::view::{Row, View, ViewError, Writes};
 
 /// An error in building the genesis state.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
@@ -54,10 +56,6 @@ impl View for EmptyView {
     fn first(&self, _from: &[u8], _below: &[u8]) -> Result<Option<Row>, ViewError> {
         Ok(None)
     }
-
-    fn scan(&self, _space: u8, _from: &Digest, _to: &Digest) -> Result<Scan<'_>, ViewError> {
-        Ok(Box::new(std::iter::empty()))
-    }
 }
 
 impl GenesisState {
@@ -68,9 +66,9 @@ impl GenesisState {
             return Err(GenesisError::Continues);
         }
         let writes = first_rows(genesis)?;
-        let tree = tree::genesis(&writes)?;
+        let tree = Tree::default().update(&writes, |subtree| Secret::FIRST.salt(Height::ZERO, subtree))?;
         let decision = Chain::new(trusted).root_decision();
-        let parent = Parent { height: Height::ZERO, decision, state_root: tree.root };
+        let parent = Parent { height: Height::ZERO, decision, state_root: tree.tree.root() };
         Ok(Self { writes, tree, parent })
     }
 }
@@ -81,6 +79,8 @@ pub fn first_rows(genesis: &Genesis) -> Result<Writes, ViewError> {
     let first = Height::ZERO;
     state.put(keys::single(Space::Parameters), Parameters::default())?;
     state.put(keys::single(Space::Logs), Logs::default())?;
+    state.put(keys::single(Space::Secret), Secret::FIRST)?;
+    registry::add_tenant(&mut state, &all_tenants())?;
     let threshold = genesis.administrators.threshold;
     let list = genesis.administrators.keys.clone();
     let parts: Vec<_> = list.iter().flat_map(registry::parts_of).collect();
@@ -99,7 +99,7 @@ pub fn first_rows(genesis: &Genesis) -> Result<Writes, ViewError> {
 
 /// The spaces that a continued chain takes over unchanged. Their rows contain no height, epoch or outbound
 /// number.
-const UNCHANGED: [Space; 13] = [
+const UNCHANGED: [Space; 16] = [
     Space::Parameters,
     Space::Bundles,
     Space::Conduct,
@@ -113,6 +113,9 @@ const UNCHANGED: [Space; 13] = [
     Space::Roles,
     Space::Principals,
     Space::RightsRevision,
+    Space::Tenants,
+    Space::RuleCounts,
+    Space::Secret,
 ];
 
 /// Converts a row of an old chain at `height` to the row with which the continued chain begins. Returns `None`

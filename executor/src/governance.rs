@@ -15,7 +15,7 @@ use cybermesh_proto::{Code, Digest, Height, Kid};
 
 use crate::context::{ActionResult, BlockContext, ItemResult};
 use crate::registry::{self, Candidate};
-use crate::rows::{Bundle, KeyRow, SeenTransaction, Space, Terms, keys};
+use crate::rows::{Bundle, KeyRow, ProducerId, SeenTransaction, Space, Terms, keys};
 use crate::view::ViewError;
 use crate::{access, members};
 
@@ -152,7 +152,7 @@ fn renew(ctx: &mut BlockContext<'_>, key: &pb::RenewKey) -> ActionResult {
     let new = bundle.kid();
     let candidate = Candidate {
         role: old.role,
-        tenant: old.tenant,
+        tenant: old.tenant.clone(),
         subject: old.subject,
         bundle,
         types: terms.types,
@@ -163,7 +163,7 @@ fn renew(ctx: &mut BlockContext<'_>, key: &pb::RenewKey) -> ActionResult {
     if let Some(code) = registry::register(ctx, candidate)? {
         return Ok(Some(code));
     }
-    registry::inherit_conduct(ctx, &kid, &new)?;
+    registry::inherit_conduct(ctx, ProducerId { tenant: old.tenant.as_str(), kid }, &new)?;
     end(ctx, &key.kid, key.overlap_heights.min(OVERLAP_MAX))
 }
 

@@ -63,7 +63,7 @@
 //! | [`redrive`] | retries of rejected events |
 //! | [`outbound`], [`publisher`] | outbound records, and the validator that publishes them |
 //! | [`rows`], [`parameters`], `state` | the schema of the state, and the write buffer of a block |
-//! | [`view`], [`tree`], [`memory`] | the store interface, the Merkle tree and an in-memory store |
+//! | [`view`], [`tree`], [`secret`], [`memory`] | the store interface, the Merkle tree, its salts and an in-memory store |
 //! | [`genesis`], [`chain`] | the initial state and the constants of a chain |
 #![cfg_attr(
     not(test),
@@ -100,11 +100,10 @@ pub mod registry;
 pub mod rows;
 mod rule;
 pub mod score;
+pub mod secret;
 mod state;
 pub mod subject;
 mod subject_expiry;
-#[cfg(any(test, feature = "suite"))]
-pub mod suite;
 pub mod tree;
 pub mod view;
 pub mod window;

@@ -4,11 +4,11 @@
 //! numbers. Any event with an older used number counts as a duplicate, so that rereading a topic from its
 //! start does not flood the dead letters. See `docs/reference/effects.md`, section 3.
 
+use cybermesh_proto::ItemId;
 use cybermesh_proto::wire::List;
-use cybermesh_proto::{ItemId, Kid};
 
 use crate::context::BlockContext;
-use crate::rows::{GROUP_SEQS, Marks, Stream, keys, read};
+use crate::rows::{GROUP_SEQS, Marks, ProducerId, Stream, keys, read};
 use crate::view::{View, ViewError};
 
 /// The number of groups whose marks are stored. These groups cover 65,536 sequence numbers.
@@ -18,7 +18,7 @@ const PRUNED_MAX: usize = 2;
 
 /// The marks of one stream.
 pub(crate) struct StreamMarks<'s> {
-    pub(crate) kid: Kid,
+    pub(crate) producer: ProducerId<'s>,
     pub(crate) number: u32,
     pub(crate) stream: &'s mut Stream,
 }
@@ -37,12 +37,12 @@ fn mark(event: ItemId) -> u32 {
 /// Returns whether a stored mark names `event` as the event that consumed `seq`.
 pub fn is_used_by(
     view: &dyn View,
-    kid: &Kid,
+    producer: ProducerId<'_>,
     stream: u32,
     seq: u64,
     event: ItemId,
 ) -> Result<bool, ViewError> {
-    let Some(row) = read::<Stream>(view, &keys::stream(kid, stream))? else { return Ok(false) };
+    let Some(row) = read::<Stream>(view, &keys::stream(producer, stream))? else { return Ok(false) };
     if seq > row.top {
         return Ok(false);
     }
@@ -50,7 +50,7 @@ pub fn is_used_by(
     let marks = if group == split(row.top).0 {
         row.newest
     } else {
-        read(view, &keys::marks(kid, stream, group))?.unwrap_or_default()
+        read(view, &keys::marks(producer, stream, group))?.unwrap_or_default()
     };
     // An unused number has the mark 0.
     Ok(mark(event) != 0 && marks.users.get(offset) == Some(&mark(event)))
@@ -71,7 +71,7 @@ impl StreamMarks<'_> {
         if group > newest {
             let full = std::mem::take(&mut self.stream.newest);
             if full != Marks::default() {
-                ctx.state.put(keys::marks(&self.kid, self.number, newest), full)?;
+                ctx.state.put(keys::marks(self.producer, self.number, newest), full)?;
             }
             self.prune(ctx, group)?;
         }
@@ -119,7 +119,7 @@ impl StreamMarks<'_> {
         if newest.saturating_sub(group) >= GROUPS_KEPT {
             return Ok(None);
         }
-        ctx.state.get_or_default(&keys::marks(&self.kid, self.number, group)).map(Some)
+        ctx.state.get_or_default(&keys::marks(self.producer, self.number, group)).map(Some)
     }
 
     fn write(&mut self, ctx: &mut BlockContext<'_>, group: u64, marks: Marks) -> Result<(), ViewError> {
@@ -127,12 +127,12 @@ impl StreamMarks<'_> {
             self.stream.newest = marks;
             return Ok(());
         }
-        ctx.state.put(keys::marks(&self.kid, self.number, group), marks)
+        ctx.state.put(keys::marks(self.producer, self.number, group), marks)
     }
 
     /// Deletes the oldest groups when `group` starts.
     fn prune(&mut self, ctx: &mut BlockContext<'_>, group: u64) -> Result<(), ViewError> {
-        let key = |group| keys::marks(&self.kid, self.number, group);
+        let key = |group| keys::marks(self.producer, self.number, group);
         let end = group.saturating_add(1).saturating_sub(GROUPS_KEPT);
         for _ in 0..PRUNED_MAX {
             if self.stream.marked_from >= end {

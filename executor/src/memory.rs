@@ -1,258 +1,180 @@
-//! An in-memory, versioned store for the simulator and for tests.
+//! An in-memory store for the simulator and for tests, which can read every height that it has stored.
 //!
-//! The store passes the same conformance suite (`crate::suite`) as the RocksDB store. Heights must be applied
-//! in order, starting at 0 or after a snapshot. Clones share their data until one clone is modified.
+//! Heights must be applied in order, starting at 0 or after a snapshot. Clones share their data until one clone is
+//! modified.
 
 use std::collections::BTreeMap;
+use std::ops::Bound::{Excluded, Included};
 use std::sync::Arc;
 
-use cybermesh_proto::state_proof::{StateLeaf, key_hash};
+use cybermesh_proto::state_proof::{key_hash, subtree_of};
 use cybermesh_proto::{Digest, Height};
 
-use crate::tree::{Builder, TreeStore, TreeUpdate};
-use crate::view::{HashedRow, Row, Scan, View, ViewError, Writes, space_of};
+use crate::rows::Space;
+use crate::tree::{Scan, Tree, TreeUpdate, TreeView};
+use crate::view::{Row, View, ViewError, Writes};
 
-/// The rows and tree nodes of all heights that have not been pruned.
+/// The rows and trees of all heights that have not been pruned. As a view, the store shows its newest height.
 #[derive(Clone, Debug, Default)]
 pub struct MemoryStore {
     inner: Arc<Inner>,
+    newest: Tree,
 }
 
 /// The rows after one height.
 #[derive(Clone, Copy, Debug)]
 pub struct HistoricalView<'a> {
     inner: &'a Inner,
+    tree: &'a Tree,
     height: Height,
 }
 
 #[derive(Clone, Debug, Default)]
 struct Inner {
-    newest: Option<Height>,
-    /// The lowest height that can be read.
-    horizon: Height,
+    trees: BTreeMap<Height, Tree>,
     rows: BTreeMap<Vec<u8>, Versions>,
-    /// The keys of `rows`, by space and hash.
-    by_hash: BTreeMap<(u8, Digest), Vec<u8>>,
-    nodes: BTreeMap<Vec<u8>, Arc<[u8]>>,
-    /// The nodes and rows that each height superseded and that await pruning.
-    stale: BTreeMap<Height, Stale>,
-}
-
-#[derive(Clone, Debug, Default)]
-struct Stale {
-    nodes: Vec<Vec<u8>>,
-    rows: Vec<Vec<u8>>,
+    /// The keys of `rows`, by hash.
+    by_hash: BTreeMap<Digest, Vec<u8>>,
 }
 
 /// The versions of one value in height order. `None` marks a deletion.
-#[derive(Clone, Debug, Default)]
-struct Versions(Vec<(Height, Option<Arc<[u8]>>)>);
-
-impl Versions {
-    fn at(&self, height: Height) -> Option<&[u8]> {
-        let known = self.0.iter().rev().find(|(since, _)| *since <= height);
-        known.and_then(|(_, value)| value.as_deref())
-    }
-
-    /// Drops the versions that are visible only below `below`. Returns whether any version remains.
-    fn prune_versions(&mut self, below: Height) -> bool {
-        let older = self.0.iter().filter(|(since, _)| *since <= below).count();
-        self.0.drain(..older.saturating_sub(1));
-        if self.0.first().is_some_and(|(since, value)| *since <= below && value.is_none()) {
-            self.0.remove(0);
-        }
-        !self.0.is_empty()
-    }
-}
+type Versions = Vec<(Height, Option<Arc<[u8]>>)>;
 
 impl MemoryStore {
-    /// Builds a store that begins at `height` with these rows, in any order. The caller compares the root.
-    pub fn from_rows(height: Height, rows: impl IntoIterator<Item = Row>) -> Result<Self, ViewError> {
-        let rows: BTreeMap<_, _> =
-            rows.into_iter().map(|(key, value)| (StateLeaf::of(&key, &value), (key, Some(value)))).collect();
-        let (leaves, writes): (Vec<_>, Writes) = rows.into_iter().unzip();
-        let mut builder = Builder::new(height);
-        let mut nodes = builder.extend(&leaves)?;
-        let (root, spine) = builder.finish()?;
-        nodes.extend(spine);
-        let key_hashes = leaves.iter().map(|leaf| leaf.key).collect();
-        let mut inner = Inner { horizon: height, ..Inner::default() };
-        inner.apply(
-            height,
-            &writes,
-            &TreeUpdate { height, root, nodes, key_hashes, stale_nodes: Vec::new() },
-        );
-        Ok(Self { inner: Arc::new(inner) })
+    /// Builds a store that begins at `height` with these rows, in any order. `salt` returns the salt for the id of each
+    /// subtree. The caller compares the root.
+    pub fn from_rows(
+        height: Height,
+        rows: impl IntoIterator<Item = Row>,
+        salt: impl Fn(&[u8]) -> Digest,
+    ) -> Result<Self, ViewError> {
+        let rows: BTreeMap<_, _> = rows.into_iter().map(|(key, value)| (key, Some(value))).collect();
+        let writes = Vec::from_iter(rows);
+        let mut store = Self::default();
+        store.insert(height, &writes, &Tree::default().update(&writes, salt)?);
+        Ok(store)
     }
 
     /// Stores the result of the next height.
     pub fn apply(&mut self, height: Height, writes: &Writes, update: &TreeUpdate) -> Result<(), ViewError> {
-        let due = self.inner.newest.map_or(Height::ZERO, Height::next);
-        if height != due || update.height != height {
-            return Err(ViewError::Fault(format!(
-                "expected height {due}, got height {height} with the tree of height {}",
-                update.height
-            )));
+        let due = self.newest().map_or(Height::ZERO, Height::next);
+        if height != due {
+            return Err(ViewError::Fault(format!("expected height {due}, got height {height}")));
         }
         if writes.len() != update.key_hashes.len() {
             return Err(ViewError::Fault(format!("the rows of height {height} do not match its tree")));
         }
-        Arc::make_mut(&mut self.inner).apply(height, writes, update);
+        self.insert(height, writes, update);
         Ok(())
+    }
+
+    fn insert(&mut self, height: Height, writes: &Writes, update: &TreeUpdate) {
+        let inner = Arc::make_mut(&mut self.inner);
+        for ((key, value), hash) in writes.iter().zip(&update.key_hashes) {
+            inner.by_hash.entry(*hash).or_insert_with(|| key.clone());
+            inner.rows.entry(key.clone()).or_default().push((height, value.as_deref().map(Arc::from)));
+        }
+        inner.trees.insert(height, update.tree.clone());
+        self.newest = update.tree.clone();
     }
 
     /// The newest height, if there is any.
     #[must_use]
     pub fn newest(&self) -> Option<Height> {
-        self.inner.newest
+        self.inner.trees.keys().next_back().copied()
     }
 
     /// The oldest height that can be read.
     #[must_use]
     pub fn oldest(&self) -> Height {
-        self.inner.horizon
+        self.inner.trees.keys().next().copied().unwrap_or_default()
     }
 
     /// Returns a view of the rows after a stored height.
     pub fn at(&self, height: Height) -> Result<HistoricalView<'_>, ViewError> {
-        self.inner.check_stored(height)?;
-        Ok(HistoricalView { inner: &self.inner, height })
+        match self.inner.trees.get(&height) {
+            Some(tree) => Ok(HistoricalView { inner: &self.inner, tree, height }),
+            None if height < self.oldest() => Err(ViewError::Pruned { height, oldest: self.oldest() }),
+            None => Err(ViewError::Fault(format!("height {height} has not been applied yet"))),
+        }
     }
 
-    /// Deletes all heights below `below`. The newest height cannot be deleted.
+    /// Deletes all heights below `below`, which must be stored. The call visits every row.
     pub fn prune(&mut self, below: Height) -> Result<(), ViewError> {
-        if self.inner.newest.is_none_or(|newest| below > newest) {
-            return Err(ViewError::Fault(format!(
-                "cannot prune below height {below}: that height has not been applied yet"
-            )));
-        }
-        if below > self.inner.horizon {
-            Arc::make_mut(&mut self.inner).prune(below);
-        }
+        self.at(below)?;
+        let Inner { trees, rows, by_hash } = Arc::make_mut(&mut self.inner);
+        *trees = trees.split_off(&below);
+        rows.retain(|key, versions| {
+            versions.drain(..versions.partition_point(|(since, _)| *since <= below).saturating_sub(1));
+            let is_gone = matches!(versions.as_slice(), [(since, None)] if *since <= below);
+            if is_gone {
+                by_hash.remove(&key_hash(key));
+            }
+            !is_gone
+        });
         Ok(())
     }
 
-    /// Returns the number of stored tree nodes.
-    #[must_use]
-    pub fn nodes(&self) -> usize {
-        self.inner.nodes.len()
-    }
-
-    /// Returns the number of stored row versions.
-    #[must_use]
-    pub fn versions(&self) -> usize {
-        self.inner.rows.values().map(|versions| versions.0.len()).sum()
+    fn view(&self) -> HistoricalView<'_> {
+        HistoricalView { inner: &self.inner, tree: &self.newest, height: Height::new(u64::MAX) }
     }
 }
 
-impl Inner {
-    fn check_stored(&self, height: Height) -> Result<(), ViewError> {
-        if height < self.horizon {
-            return Err(ViewError::Fault(format!(
-                "height {height} was pruned; the oldest stored height is {}",
-                self.horizon
-            )));
-        }
-        if self.newest.is_none_or(|newest| height > newest) {
-            return Err(ViewError::Fault(format!("height {height} has not been applied yet")));
-        }
-        Ok(())
+impl<'a> HistoricalView<'a> {
+    fn value(self, versions: &Versions) -> Option<Vec<u8>> {
+        let (_, value) = versions.iter().rev().find(|(since, _)| *since <= self.height)?;
+        value.as_deref().map(<[u8]>::to_vec)
     }
 
-    fn apply(&mut self, height: Height, writes: &Writes, update: &TreeUpdate) {
-        let mut stale = Stale { nodes: update.stale_nodes.clone(), rows: Vec::new() };
-        for ((key, value), hash) in writes.iter().zip(&update.key_hashes) {
-            let value: Option<Arc<[u8]>> = value.as_deref().map(Arc::from);
-            let versions = self.rows.entry(key.clone()).or_default();
-            if versions.0.is_empty() {
-                self.by_hash.insert((space_of(key), *hash), key.clone());
-            } else {
-                stale.rows.push(key.clone());
-            }
-            versions.0.push((height, value));
-        }
-        let nodes = update.nodes.iter().map(|(key, node)| (key.clone(), Arc::from(node.as_slice())));
-        self.nodes.extend(nodes);
-        self.stale.insert(height, stale);
-        self.newest = Some(height);
-    }
-
-    fn prune(&mut self, below: Height) {
-        let later = self.stale.split_off(&below.next());
-        for stale in std::mem::replace(&mut self.stale, later).into_values() {
-            for node in stale.nodes {
-                self.nodes.remove(&node);
-            }
-            for row in stale.rows {
-                if self.rows.get_mut(&row).is_some_and(|versions| !versions.prune_versions(below)) {
-                    self.rows.remove(&row);
-                    self.by_hash.remove(&(space_of(&row), key_hash(&row)));
-                }
-            }
-        }
-        self.horizon = below;
-    }
-
-    fn get(&self, key: &[u8], height: Height) -> Option<Vec<u8>> {
-        self.rows.get(key)?.at(height).map(<[u8]>::to_vec)
-    }
-
-    fn first(&self, from: &[u8], below: &[u8], height: Height) -> Option<Row> {
-        // `BTreeMap::range` panics on a reversed range.
-        if from >= below {
-            return None;
-        }
-        let mut rows =
-            self.rows.range::<[u8], _>((std::ops::Bound::Included(from), std::ops::Bound::Excluded(below)));
-        rows.find_map(|(key, versions)| versions.at(height).map(|value| (key.clone(), value.to_vec())))
-    }
-
-    fn scan(&self, space: u8, from: Digest, to: Digest, height: Height) -> Scan<'_> {
-        let keys =
-            self.by_hash.range((space, from)..).take_while(move |(position, _)| **position <= (space, to));
-        Box::new(keys.filter_map(move |((_, hash), key)| {
-            let value = self.get(key, height)?;
-            Some(Ok(HashedRow { hash: *hash, key: key.clone(), value }))
+    fn scan(self, subtree: &[u8], from: Digest) -> Scan<'a> {
+        let subtree = subtree.to_vec();
+        Box::new(self.tree.hashes_from(&subtree, from).map(move |hash| {
+            let key = self.inner.by_hash.get(&hash).filter(|key| subtree_of(key) == Some(&subtree));
+            let row = key.and_then(|key| Some((key.clone(), self.value(self.inner.rows.get(key)?)?)));
+            row.ok_or_else(|| ViewError::differs(&subtree))
         }))
     }
 }
 
 impl View for HistoricalView<'_> {
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, ViewError> {
-        Ok(self.inner.get(key, self.height))
+        Ok(self.inner.rows.get(key).and_then(|versions| self.value(versions)))
     }
 
     fn first(&self, from: &[u8], below: &[u8]) -> Result<Option<Row>, ViewError> {
-        Ok(self.inner.first(from, below, self.height))
-    }
-
-    fn scan(&self, space: u8, from: &Digest, to: &Digest) -> Result<Scan<'_>, ViewError> {
-        Ok(self.inner.scan(space, *from, *to, self.height))
+        // `BTreeMap::range` panics on a reversed range.
+        let rows = self.inner.rows.range::<[u8], _>((Included(from), Excluded(below.max(from))));
+        let mut ordered = rows.filter(|(key, _)| Space::of(key) != Some(Space::Subjects));
+        Ok(ordered.find_map(|(key, versions)| Some((key.clone(), self.value(versions)?))))
     }
 }
 
-/// Reads the rows after the newest height. A new store has no rows.
+impl TreeView for HistoricalView<'_> {
+    fn tree(&self) -> &Tree {
+        self.tree
+    }
+
+    fn rows_from(&self, subtree: &[u8], from: Digest) -> Result<Scan<'_>, ViewError> {
+        Ok(self.scan(subtree, from))
+    }
+}
+
 impl View for MemoryStore {
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, ViewError> {
-        Ok(self.inner.newest.and_then(|newest| self.inner.get(key, newest)))
+        self.view().get(key)
     }
 
     fn first(&self, from: &[u8], below: &[u8]) -> Result<Option<Row>, ViewError> {
-        Ok(self.inner.newest.and_then(|newest| self.inner.first(from, below, newest)))
-    }
-
-    fn scan(&self, space: u8, from: &Digest, to: &Digest) -> Result<Scan<'_>, ViewError> {
-        Ok(self.inner.scan(space, *from, *to, self.inner.newest.unwrap_or_default()))
+        self.view().first(from, below)
     }
 }
 
-impl TreeStore for MemoryStore {
-    fn node(&self, key: &[u8]) -> Result<Option<Vec<u8>>, ViewError> {
-        Ok(self.inner.nodes.get(key).map(|node| node.to_vec()))
+impl TreeView for MemoryStore {
+    fn tree(&self) -> &Tree {
+        &self.newest
     }
 
-    fn value(&self, key: &[u8], at: Height) -> Result<Option<Vec<u8>>, ViewError> {
-        self.inner.check_stored(at)?;
-        Ok(self.inner.get(key, at))
+    fn rows_from(&self, subtree: &[u8], from: Digest) -> Result<Scan<'_>, ViewError> {
+        Ok(self.view().scan(subtree, from))
     }
 }

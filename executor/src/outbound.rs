@@ -10,8 +10,8 @@ use cybermesh_proto::hash::sha256;
 use cybermesh_proto::merkle::{leaf_hash, root_of};
 use cybermesh_proto::message::SignedRedrive;
 use cybermesh_proto::message::pb::control::v1 as pb;
-use cybermesh_proto::wire::List;
-use cybermesh_proto::{Code, Count, DecisionHash, Epoch, ItemId};
+use cybermesh_proto::wire::{List, encode_canonical};
+use cybermesh_proto::{Code, Count, DecisionHash, Epoch, Height, ItemId};
 
 use crate::applied::{OutboundBody, OutboundRow};
 use crate::chain::{COMMITS, Chain, EPOCHS, TOPICS, Topic};
@@ -19,6 +19,7 @@ use crate::context::{BlockContext, PendingRecord};
 use crate::decoded::DecodedEvent;
 use crate::rows::{Heads, Logs, Origin, RuleRow, Space, keys};
 use crate::score::ScoreRow;
+use crate::secret::{Purpose, Secret};
 use crate::state::State;
 use crate::subject::Subject;
 use crate::view::{View, ViewError};
@@ -76,7 +77,11 @@ pub(crate) fn leaf_of_event(
     let value = if topic == Topic::Events as u16 {
         let signed_event = if applied { signed.received().to_vec() } else { Vec::new() };
         let subject = subject.as_ref().filter(|_| applied).map(subject_message);
-        pb::EventRecord { event_id, outcome: outcome_number, decided_at_ms, signed_event, subject }
+        let mut nonce = Vec::new();
+        if !applied {
+            nonce.extend(Secret::of_signature(signed.signature()).nonce(Purpose::Record, Height::ZERO, 0).0);
+        }
+        pb::EventRecord { event_id, outcome: outcome_number, decided_at_ms, signed_event, subject, nonce }
             .encode_to_vec()
     } else if topic == Topic::Dlq as u16 {
         let original = signed.received().to_vec();
@@ -129,6 +134,9 @@ pub(crate) fn emit_rule(ctx: &mut BlockContext<'_>, row: &RuleRow, lifted: Optio
         expires_at_ms: row.expires_ms,
         reason: lifted.map_or(reason, str::to_owned),
         rests_on: row.rests_on.iter().map(|event| event.0.as_bytes().to_vec()).collect(),
+        row_key: row.key(),
+        row_value: if lifted.is_some() { Vec::new() } else { encode_canonical(row) },
+        nonce: ctx.record_nonce(),
     };
     let key = key(row.scope.as_str(), row.subject.value.as_str());
     let value = record.encode_to_vec();
@@ -148,6 +156,7 @@ pub(crate) fn emit_reputation(ctx: &mut BlockContext<'_>, scope: &str, subject: 
         half_life_ms: half_life,
         fading_bp: record.published.scores.iter().skip(1).map(|score| u32::from(*score)).collect(),
         scope: scope.into(),
+        nonce: ctx.record_nonce(),
     };
     let key = key(scope, subject.value.as_str());
     let value = record.encode_to_vec();
@@ -206,10 +215,25 @@ pub(crate) fn number_leaves(
 
 /// Returns the newest sequence number of every partition. A decision's `heads_hash` covers these heads.
 pub fn heads(chain: &Chain, view: &dyn View, epoch: Epoch) -> Result<OutboxHeads, ViewError> {
-    let mut state = State::new(view);
-    let heads = read_heads(chain, &mut state)?;
+    buffered_heads(chain, &mut State::new(view), epoch)
+}
+
+/// Returns the [`heads`] through the buffer of a block, which loads each row once.
+pub(crate) fn buffered_heads(
+    chain: &Chain,
+    state: &mut State<'_>,
+    epoch: Epoch,
+) -> Result<OutboxHeads, ViewError> {
+    let heads = read_heads(chain, state)?;
     let commits = state.get_required::<Logs>(&keys::single(Space::Logs))?.commits;
     all_heads(&heads, commits, epoch)
+}
+
+/// Returns the number of commits records up to the decision with these heads.
+#[must_use]
+pub fn commits(heads: &OutboxHeads) -> u64 {
+    let commits = heads.0.iter().find(|heads| heads.topic == COMMITS);
+    commits.and_then(|heads| heads.seqs.first()).map_or(0, |seq| seq.get())
 }
 
 type TopicSeqs = Vec<(u16, Vec<u64>)>;

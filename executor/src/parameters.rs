@@ -98,6 +98,12 @@ parameters! {
     backlog: 100_000 in 1_000..=100_000_000,
     /// A flag that is 1 if the findings of all tenants make up one joint score for each subject.
     shared_findings: 0 in 0..=1,
+    /// The number of scores of one tenant above which its oldest scores without a rule are deleted.
+    scores_max: 1_000_000 in 1..=100_000_000,
+    /// The maximum number of automatic rules of one tenant, and apart from them of its requested rules.
+    rules_max: 100_000 in 1..=100_000,
+    /// The number of a tenant's redriven sequence numbers from which the tenant can redrive no further ones.
+    redrives_max: 100_000 in 1..=100_000_000,
 }
 
 impl Parameters {

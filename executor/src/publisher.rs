@@ -209,7 +209,7 @@ pub(crate) fn rotate_term(ctx: &mut BlockContext<'_>) -> Result<(), ViewError> {
     let term = ctx.state.get::<Publisher>(&keys::single(Space::Publisher))?.copied();
     let Some(term) = term else { return begin_term(ctx, 1, ctx.parameters.stall_ms) };
     let over = ctx.now_ms >= term.began_ms.saturating_add(ctx.parameters.term_ms);
-    let heads = seqs_of(ctx.chain, ctx.state.view, ctx.epoch)?;
+    let heads = seqs_of(ctx)?;
     let deadline = stall_deadline(ctx, &term, &heads)?;
     let ends = deadline.is_some_and(|at| over || ctx.now_ms >= at);
     if !ends && term.epoch == ctx.epoch {
@@ -315,7 +315,7 @@ pub fn backlog(chain: &Chain, view: &dyn View, epoch: cybermesh_proto::Epoch) ->
     if chain.bus == Bus::None {
         return Ok(waiting);
     }
-    for (topic, seqs) in seqs_of(chain, view, epoch)? {
+    for (topic, seqs) in to_seqs(&outbound::heads(chain, view, epoch)?) {
         let row = crate::rows::read::<Confirmed>(view, &keys::by_topic(Space::Confirmed, topic))?
             .unwrap_or_default();
         for (index, head) in seqs.iter().enumerate() {
@@ -327,12 +327,8 @@ pub fn backlog(chain: &Chain, view: &dyn View, epoch: cybermesh_proto::Epoch) ->
 }
 
 /// Reads the heads of all topics as integers.
-pub(crate) fn seqs_of(
-    chain: &Chain,
-    view: &dyn View,
-    epoch: cybermesh_proto::Epoch,
-) -> Result<Seqs, ViewError> {
-    Ok(to_seqs(&outbound::heads(chain, view, epoch)?))
+pub(crate) fn seqs_of(ctx: &mut BlockContext<'_>) -> Result<Seqs, ViewError> {
+    Ok(to_seqs(&outbound::buffered_heads(ctx.chain, &mut ctx.state, ctx.epoch)?))
 }
 
 /// Converts heads to integers.

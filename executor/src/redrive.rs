@@ -22,14 +22,15 @@ use crate::context::{BlockContext, ItemResult, PendingRecord};
 use crate::decoded::DecodedEvent;
 use crate::event;
 use crate::registry::active_key_at;
-use crate::rows::{CHUNK_SEQS, KeyRow, RecentRoots, Redriven, Space, keys};
+use crate::rows::{CHUNK_SEQS, KeyRow, ProducerId, RecentRoots, Redriven, Space, keys};
+use crate::tree::Tree;
 use crate::view::ViewError;
 
 /// The maximum number of redrive attempts for one sequence number.
 pub const ATTEMPTS_MAX: u32 = 5;
 
-/// Validates a redrive and retries its event.
-pub(crate) fn apply(ctx: &mut BlockContext<'_>, signed: &SignedRedrive) -> ItemResult {
+/// Validates a redrive and retries its event. `tree` is that of the state before the block.
+pub(crate) fn apply(ctx: &mut BlockContext<'_>, tree: &Tree, signed: &SignedRedrive) -> ItemResult {
     let redrive = signed.redrive();
     let Ok(origin) = signed.origin() else { return Ok(Code::RedriveProof) };
     if let Some(code) = check_operator(ctx, redrive, &origin)? {
@@ -41,7 +42,7 @@ pub(crate) fn apply(ctx: &mut BlockContext<'_>, signed: &SignedRedrive) -> ItemR
     let kid = origin.producer();
     let stream = origin.event().stream;
     let seq = origin.event().seq;
-    let key = keys::redriven(&kid, stream, seq);
+    let key = keys::redriven(ProducerId { tenant: &origin.event().tenant, kid }, stream, seq);
     let before: Redriven = ctx.state.get_or_default(&key)?;
     if before.applied != 0 {
         return Ok(Code::RedriveRepeated);
@@ -51,6 +52,12 @@ pub(crate) fn apply(ctx: &mut BlockContext<'_>, signed: &SignedRedrive) -> ItemR
     }
     if let Some(code) = check_proof(ctx, redrive, &origin)? {
         return Ok(code);
+    }
+    // The rows stay for ever, because a proof of a rejection never expires.
+    let rows =
+        tree.entry(&keys::subtree(Space::Redriven, &origin.event().tenant)).map_or(0, |entry| entry.rows);
+    if before.attempts == 0 && rows >= ctx.parameters.redrives_max {
+        return Ok(Code::RedriveFull);
     }
     let applied = attempt(ctx, &origin)?;
     let attempts = before.attempts.saturating_add(1);

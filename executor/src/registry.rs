@@ -8,7 +8,7 @@ use cybermesh_proto::wire::{List, Text};
 use cybermesh_proto::{Code, Height, Kid};
 
 use crate::context::BlockContext;
-use crate::rows::{Bundle, Conduct, KeyPart, KeyRow, Space, Terms, keys};
+use crate::rows::{Bundle, Conduct, KeyPart, KeyRow, ProducerId, RuleCounts, Space, Tenant, Terms, keys};
 use crate::state::State;
 use crate::view::{View, ViewError};
 
@@ -76,10 +76,21 @@ pub(crate) fn put(state: &mut State<'_>, height: Height, key: Candidate) -> Resu
         reach: key.reach,
     };
     let terms = List::from([terms]);
+    add_tenant(state, &key.tenant)?;
     let row = KeyRow { role: key.role, tenant: key.tenant, subject: key.subject, terms, end: None };
     reserve_parts(state, height, &parts_of(&key.bundle))?;
     state.put(keys::by_kid(Space::Keys, &kid), row)?;
     state.put(keys::by_kid(Space::Bundles, &kid), Bundle(key.bundle))
+}
+
+/// Makes a tenant known, unless it is known already.
+pub(crate) fn add_tenant(state: &mut State<'_>, name: &Text<64>) -> Result<(), ViewError> {
+    let counts = keys::subtree(Space::RuleCounts, name.as_str());
+    if state.get::<RuleCounts>(&counts)?.is_some() {
+        return Ok(());
+    }
+    state.put(counts, RuleCounts::default())?;
+    state.put(keys::by_name(Space::Tenants, name.as_str()), Tenant { name: name.clone() })
 }
 
 /// The row of a key that has not ended.
@@ -90,13 +101,17 @@ pub(crate) fn live(ctx: &mut BlockContext<'_>, kid: &Kid) -> Result<Option<KeyRo
 }
 
 /// Copies a key's conduct to its successor.
-pub(crate) fn inherit_conduct(ctx: &mut BlockContext<'_>, old: &Kid, new: &Kid) -> Result<(), ViewError> {
-    let Conduct { bp, .. } = ctx.state.get_or_default(&keys::by_kid(Space::Conduct, old))?;
+pub(crate) fn inherit_conduct(
+    ctx: &mut BlockContext<'_>,
+    old: ProducerId<'_>,
+    new: &Kid,
+) -> Result<(), ViewError> {
+    let Conduct { bp, .. } = ctx.state.get_or_default(&keys::conduct(old))?;
     let conduct = Conduct { bp, ..Conduct::default() };
     if conduct == Conduct::default() {
         Ok(())
     } else {
-        ctx.state.put(keys::by_kid(Space::Conduct, new), conduct)
+        ctx.state.put(keys::conduct(ProducerId { kid: *new, ..old }), conduct)
     }
 }
 

@@ -3,45 +3,87 @@
 //! Every change updates the rule's row and expiry, and produces an outbound record and an audit entry. See
 //! `docs/reference/effects.md`, section 7.
 
+use std::collections::BTreeSet;
+
 use cybermesh_proto::access::ALL_TENANTS;
-use cybermesh_proto::audit::{AuditEntry, RuleChange};
+use cybermesh_proto::audit::{AuditEntry, RuleChange, RulesLeftOut};
 use cybermesh_proto::message::pb::event::v1::RuleRequest;
 use cybermesh_proto::message::{RULE_REQUEST_TYPE, rule_request};
 use cybermesh_proto::wire::{Blob, List, Text};
-use cybermesh_proto::{Code, Height};
+use cybermesh_proto::{Code, Count, Height};
 
 use crate::context::{BlockContext, EventContext, ItemResult, Producer};
 use crate::outbound;
-use crate::rows::{Conduct, Due, Key, KeyRow, Origin, RecentRoots, RuleAction, RuleRow, Space, keys};
+use crate::rows::{
+    Conduct, Due, Key, KeyRow, Origin, ProducerId, RecentRoots, RuleAction, RuleCounts, RuleRow, Space,
+    Tenant, keys,
+};
+use crate::score::ScoreRow;
 use crate::view::ViewError;
 
 /// The maximum number of rules that expire in one block, so that a mass expiry cannot delay the block.
 const EXPIRIES_MAX: usize = 4096;
 
+/// Returns whether a rule is new, and its tenant has reached the limit for rules of its origin.
+pub(crate) fn is_full(ctx: &mut BlockContext<'_>, row: &RuleRow) -> Result<bool, ViewError> {
+    let mut counts: RuleCounts = ctx.state.get_or_default(&counts_key(row))?;
+    Ok(*counts.of(row.origin) >= ctx.parameters.rules_max && ctx.state.get::<RuleRow>(&row.key())?.is_none())
+}
+
 /// Stores a rule, replacing any rule under the same key.
-pub(crate) fn put(ctx: &mut BlockContext<'_>, key: Key, row: RuleRow) -> Result<(), ViewError> {
-    if let Some(before) = ctx.state.get::<RuleRow>(&key)?.cloned() {
-        ctx.state.delete::<Due>(keys::due(before.expires_ms, &key))?;
-        // The record key includes the scope. Without a lift record, consumers would keep the rule of the old
-        // scope forever.
-        if before.scope != row.scope {
-            record_change(ctx, &before, Some("its scope changed"));
-        }
+pub(crate) fn put(ctx: &mut BlockContext<'_>, row: RuleRow) -> Result<(), ViewError> {
+    let key = row.key();
+    match ctx.state.get::<RuleRow>(&key)?.map(|before| before.expires_ms) {
+        Some(expires_ms) => ctx.state.delete::<Due>(keys::due(expires_ms, &key))?,
+        None => count(ctx, &row, 1)?,
     }
     let due =
         Due { at_ms: row.expires_ms, rule: Blob::new(key.clone()).ok_or(ViewError::Bound("a rule's key"))? };
     ctx.state.put(keys::due(row.expires_ms, &key), due)?;
-    update_quarantine(ctx, &key, &row, true)?;
+    ctx.state.put(key, row.clone())?;
     record_change(ctx, &row, None);
-    ctx.state.put(key, row)
+    update_quarantine(ctx, &row)
 }
 
-/// Lifts a rule.
-pub(crate) fn lift(ctx: &mut BlockContext<'_>, key: &Key, row: &RuleRow, why: &str) -> Result<(), ViewError> {
-    ctx.state.delete::<Due>(keys::due(row.expires_ms, key))?;
-    update_quarantine(ctx, key, row, false)?;
+/// Lifts a rule, and releases the score that holds it.
+pub(crate) fn lift(ctx: &mut BlockContext<'_>, row: &RuleRow, why: &str) -> Result<(), ViewError> {
+    let key = row.key();
+    ctx.state.delete::<Due>(keys::due(row.expires_ms, &key))?;
+    ctx.state.delete::<RuleRow>(key)?;
+    count(ctx, row, -1)?;
     record_change(ctx, row, Some(why));
-    ctx.state.delete::<RuleRow>(key.clone())
+    if row.origin == Origin::Automatic {
+        for key in [row.scope.as_str(), ALL_TENANTS].map(|scope| keys::score(scope, &row.subject)) {
+            if let Some(score) = ctx.state.get::<ScoreRow>(&key)?
+                && score.rule.as_ref() == Some(&row.scope)
+            {
+                let released = ScoreRow { rule: None, ..score.clone() };
+                ctx.state.put(key, released)?;
+            }
+        }
+    }
+    update_quarantine(ctx, row)
+}
+
+fn counts_key(row: &RuleRow) -> Key {
+    keys::subtree(Space::RuleCounts, row.scope.as_str())
+}
+
+fn count(ctx: &mut BlockContext<'_>, row: &RuleRow, change: i64) -> Result<(), ViewError> {
+    let mut counts: RuleCounts = *ctx.state.get_required(&counts_key(row))?;
+    let count = counts.of(row.origin);
+    *count = count.checked_add_signed(change).ok_or(ViewError::Bound("a tenant's count of rules"))?;
+    ctx.state.put(counts_key(row), counts)
+}
+
+/// Writes one audit entry for all automatic rules that this block left out.
+pub(crate) fn report_left_out(ctx: &mut BlockContext<'_>) {
+    if ctx.left_out.is_empty() {
+        return;
+    }
+    let scopes: BTreeSet<_> = ctx.left_out.iter().map(|(scope, _)| scope.clone()).collect();
+    let rules = Count::new(ctx.left_out.len() as u64);
+    ctx.audit.push(AuditEntry::RulesLeftOut(RulesLeftOut { rules, scopes: List::truncated(scopes) }));
 }
 
 /// Lifts the expired rules, oldest first.
@@ -62,7 +104,7 @@ pub(crate) fn expire(ctx: &mut BlockContext<'_>) -> Result<(), ViewError> {
         ctx.settled_ms = due.at_ms.saturating_sub(1);
         let about = due.rule.as_slice().to_vec();
         let row = ctx.state.get_required::<RuleRow>(&about)?.clone();
-        lift(ctx, &about, &row, "its time is over")?;
+        lift(ctx, &row, "its time is over")?;
     }
     Ok(())
 }
@@ -74,30 +116,23 @@ pub(crate) fn next_due(ctx: &mut BlockContext<'_>) -> Result<Option<u64>, ViewEr
     Ok(Some(ctx.state.get_required::<Due>(&key)?.at_ms))
 }
 
-/// Updates a producer's quarantine flag when an automatic rule about it begins or ends. Only the rules of the joint
-/// score and of the producer's own tenant count. After a switch of `shared_findings`, both may exist.
-fn update_quarantine(
-    ctx: &mut BlockContext<'_>,
-    key: &Key,
-    row: &RuleRow,
-    is_active: bool,
-) -> Result<(), ViewError> {
+/// Updates a producer's quarantine flag after an automatic rule about it has begun or ended. Only the rules that bind
+/// the producer's own tenant count.
+fn update_quarantine(ctx: &mut BlockContext<'_>, row: &RuleRow) -> Result<(), ViewError> {
     let (Some(kid), Origin::Automatic) = (row.subject.producer(), row.origin) else {
         return Ok(());
     };
-    let mut counting = vec![keys::automatic_rule(&row.subject, ALL_TENANTS)];
-    if let Some(registered) = ctx.state.get::<KeyRow>(&keys::by_kid(Space::Keys, &kid))? {
-        counting.push(keys::automatic_rule(&row.subject, registered.tenant.as_str()));
+    let Some(registered) = ctx.state.get::<KeyRow>(&keys::by_kid(Space::Keys, &kid))? else { return Ok(()) };
+    let tenant = registered.tenant.clone();
+    let mut quarantined = false;
+    for scope in [tenant.as_str(), ALL_TENANTS] {
+        quarantined |= ctx.state.get::<RuleRow>(&keys::automatic_rule(&row.subject, scope))?.is_some();
     }
-    if !counting.contains(key) {
+    let key = keys::conduct(ProducerId { tenant: tenant.as_str(), kid });
+    let conduct: Conduct = ctx.state.get_or_default(&key)?;
+    if (conduct.quarantined != 0) == quarantined {
         return Ok(());
     }
-    let mut quarantined = is_active;
-    for other in counting.iter().filter(|other| *other != key) {
-        quarantined |= ctx.state.get::<RuleRow>(other)?.is_some();
-    }
-    let key = keys::by_kid(Space::Conduct, &kid);
-    let conduct: Conduct = ctx.state.get_or_default(&key)?;
     ctx.state.put(key, Conduct { quarantined: quarantined.into(), ..conduct })
 }
 
@@ -131,7 +166,7 @@ pub(crate) fn apply_request(
         subject: input.subject.clone(),
         origin: Origin::Requested,
         action,
-        scope: scope.clone(),
+        scope,
         priority: u16::try_from(request.priority).unwrap_or(u16::MAX),
         made_ms: ctx.now_ms,
         expires_ms: ctx.now_ms.saturating_add(request.ttl_ms),
@@ -139,7 +174,10 @@ pub(crate) fn apply_request(
         rests_on: List::from([input.id]),
         by: Some(operator.kid),
     };
-    put(ctx, keys::requested_rule(input.subject, scope.as_str(), action.into()), row)?;
+    if is_full(ctx, &row)? {
+        return Ok(Code::RuleFull);
+    }
+    put(ctx, row)?;
     Ok(Code::EventApplied)
 }
 
@@ -156,7 +194,7 @@ pub(crate) fn apply_lift(
     let action = u8::try_from(request.action).unwrap_or_default();
     let key = keys::requested_rule(input.subject, scope.as_str(), action);
     let Some(row) = ctx.state.get::<RuleRow>(&key)?.cloned() else { return Ok(Code::RuleUnknown) };
-    lift(ctx, &key, &row, &request.reason)?;
+    lift(ctx, &row, &request.reason)?;
     Ok(Code::EventApplied)
 }
 
@@ -168,7 +206,7 @@ fn validate_request(
     operator: &Producer,
     lift: bool,
 ) -> ValidatedRequest {
-    let conduct: Conduct = ctx.state.get_or_default(&keys::by_kid(Space::Conduct, &operator.kid))?;
+    let conduct: Conduct = ctx.state.get_or_default(&keys::conduct(operator.id()))?;
     if conduct.quarantined != 0 {
         return Ok(Err(Code::ProducerQuarantined));
     }
@@ -182,6 +220,9 @@ fn validate_request(
     let Some(scope) = Text::<64>::new(scope) else { return Ok(Err(Code::RuleRequest)) };
     if scope != operator.tenant && !operator.reach.all_tenants {
         return Ok(Err(Code::RuleScope));
+    }
+    if ctx.state.get::<Tenant>(&keys::by_name(Space::Tenants, scope.as_str()))?.is_none() {
+        return Ok(Err(Code::RuleTenant));
     }
     if !input.subject.kind().takes_rules() {
         return Ok(Err(Code::RuleSubject));

@@ -84,6 +84,8 @@ pub struct Contribution {
 pub struct ScoreRow {
     /// The block time at which the last finding was added. No contribution or residue has a later time.
     pub last_finding_ms: u64,
+    /// The scope of the automatic rule that this score holds, if any. Such a score is never deleted.
+    pub rule: Option<Text<64>>,
     /// The contributing producers, sorted by key id. The list rarely changes, so clones of the row share it.
     #[serde(deserialize_with = "shared")]
     pub contributors: Arc<Vec<Contributor>>,
@@ -147,6 +149,20 @@ pub fn decayed(weight: u16, age_ms: u64, half_life_ms: u64) -> u16 {
 }
 
 impl ScoreRow {
+    /// Returns the time of the last finding in an encoded row, unless the score holds a rule. The tree calls this
+    /// function for every written score, and decoding the whole row would cost as much as the finding.
+    pub(crate) fn peek_unheld(value: &[u8]) -> Option<u64> {
+        const CBOR_NULL: u8 = 0xf6;
+        let [_array, head, rest @ ..] = value else { return None };
+        // A number below 24 is its own head. The heads 24 to 27 announce 1, 2, 4 or 8 bytes.
+        let (number, rest) = match head.checked_sub(24) {
+            None => (std::slice::from_ref(head), rest),
+            Some(size) => rest.split_at_checked(1_usize.checked_shl(size.into())?)?,
+        };
+        let time_ms = number.iter().fold(0, |sum, byte| sum << 8 | u64::from(*byte));
+        (rest.first() == Some(&CBOR_NULL)).then_some(time_ms)
+    }
+
     /// Adds a finding. A full row folds one contribution first.
     pub fn add(
         &mut self,
@@ -378,7 +394,7 @@ impl PublishedScore {
 
 impl Wire for ScoreRow {
     const NAME: &'static str = "score row";
-    /// The size limit: 64 contributors of at most 104 bytes, 64 contributions of at most 51 bytes, and 105
+    /// The size limit: 64 contributors of at most 104 bytes, 64 contributions of at most 51 bytes, and 171
     /// other bytes.
     const BYTES_MAX: usize = 12 * 1024;
 

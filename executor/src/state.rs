@@ -11,9 +11,10 @@ use crate::parameters::Parameters;
 use crate::rows::{
     Administrators, Bundle, Chunk, Conduct, Confirmed, Due, EpochRow, Heads, Key, KeyPart, KeyRow, Logs,
     Marks, Offense, PrincipalRow, Publisher, RecentRoots, Redriven, Reported, RightsRevision, RoleRow, Row,
-    RuleRow, Runs, SeenTransaction, Stream, ValidatorQuarantine, decode, keys,
+    RuleCounts, RuleRow, Runs, SeenTransaction, Stream, Tenant, ValidatorQuarantine, decode, keys,
 };
 use crate::score::ScoreRow;
+use crate::secret::Secret;
 use crate::view::{Replaced, View, ViewError, Writes};
 
 macro_rules! state {
@@ -90,6 +91,9 @@ state! {
     roles: RoleRow,
     principals: PrincipalRow,
     rights_revision: RightsRevision,
+    tenants: Tenant,
+    rule_counts: RuleCounts,
+    secret: Secret,
 }
 
 impl State<'_> {
@@ -211,10 +215,9 @@ impl<R: Row> Table<R> {
         let mut known = self.indices.range(from.clone()..below.to_vec());
         let added = known.find(|(_, index)| is_there(index)).map(|(key, _)| key.clone());
         loop {
-            let stored = view.first(&from, below)?.map(|(key, _)| key);
-            match stored {
-                Some(stored) if added.as_ref().is_none_or(|added| stored <= *added) => {
-                    if self.get(view, &stored)?.is_some() {
+            match view.first(&from, below)? {
+                Some((stored, value)) if added.as_ref().is_none_or(|added| stored <= *added) => {
+                    if self.load(&stored, value)?.is_some_and(|slot| slot.now.is_some()) {
                         return Ok(Some(stored));
                     }
                     // This block deleted the row, so the scan continues after it.
@@ -256,12 +259,35 @@ impl<R: Row> Table<R> {
         }
     }
 
+    /// Returns by how many rows the changes so far have grown a subtree.
+    pub(crate) fn growth(&self, subtree: &[u8]) -> i64 {
+        let rows = self.indices.range(subtree.to_vec()..).take_while(|(key, _)| key.starts_with(subtree));
+        let slots = rows.filter_map(|(_, index)| self.slots.get(*index));
+        slots.map(|slot| i64::from(slot.now.is_some()).saturating_sub(slot.stored.is_some().into())).sum()
+    }
+
+    /// Takes over a row that the caller has read from the view. Returns whether the block has left the row as it was.
+    pub(crate) fn load_unchanged(&mut self, key: &[u8], stored: Vec<u8>) -> Result<bool, ViewError> {
+        Ok(self.load(key, stored)?.is_some_and(|slot| slot.now.as_ref().map(encode_canonical) == slot.stored))
+    }
+
+    fn load(&mut self, key: &[u8], stored: Vec<u8>) -> Result<Option<&Slot<R>>, ViewError> {
+        let index = match self.indices.get(key) {
+            Some(index) => *index,
+            None => self.insert(key, Some(stored))?,
+        };
+        Ok(self.slots.get(index))
+    }
+
     /// Returns the slot index of a key, and loads the row on first access.
     fn slot_index(&mut self, view: &dyn View, key: &[u8]) -> Result<usize, ViewError> {
         if let Some(index) = self.indices.get(key) {
             return Ok(*index);
         }
-        let stored = view.get(key)?;
+        self.insert(key, view.get(key)?)
+    }
+
+    fn insert(&mut self, key: &[u8], stored: Option<Vec<u8>>) -> Result<usize, ViewError> {
         let now = stored.as_deref().map(|bytes| decode(key, bytes)).transpose()?;
         let index = self.slots.len();
         self.slots.push(Slot { now, stored, changed: false });

@@ -1,108 +1,56 @@
-//! The expiry of subjects deletes old scores, so that the state grows with the subjects of the last 14 half-lives
-//! and not with the age of the chain.
+//! Deletes expired scores, and the oldest scores of a tenant that has too many. A score that holds a rule stays.
 //!
-//! A cursor circles through the subjects in the order of their key hashes. A finding creates at most one
-//! subject and moves the cursor past two, so deletion outruns creation. A block makes one scan for all its
-//! findings, and looks at no subject twice. See `docs/reference/effects.md`, section 4.
+//! For each score that a block changes, the block looks at two of the oldest scores of the same tenant, so deletion
+//! outruns creation. The findings of one tenant never delete a score of another, because the deleted scores would tell
+//! the age of the others. The tree names the oldest scores, so a block reads only the rows that it deletes. See
+//! `docs/reference/effects.md`, section 4.
 
-use cybermesh_proto::Digest;
-use cybermesh_proto::access::ALL_TENANTS;
+use std::collections::BTreeMap;
 
 use crate::context::BlockContext;
-use crate::rows::{Logs, RuleAction, RuleRow, Space, keys};
+use crate::rows::{Space, keys};
 use crate::score::{HALVINGS_MAX, ScoreRow};
-use crate::view::{HashedRow, LAST_HASH, ViewError, next_hash};
+use crate::tree::{OldScore, TreeView};
+use crate::view::ViewError;
 
-/// The number of subjects that the cursor passes for each finding.
-const SUBJECTS_PER_FINDING: usize = 2;
-/// The first byte of a CBOR number of eight bytes.
-const CBOR_U64: u8 = 0x1b;
+/// The number of scores that a block looks at for each score that it changes.
+const SCORES_PER_CHANGE: usize = 2;
 
-/// Moves the cursor over the subjects that existed before this block, and deletes the old ones.
-pub(crate) fn run(ctx: &mut BlockContext<'_>) -> Result<(), ViewError> {
-    let mut left = ctx.findings.saturating_mul(SUBJECTS_PER_FINDING);
-    if left == 0 {
-        return Ok(());
+/// Deletes scores that existed before this block. Returns how many went because their tenant was above its limit.
+pub(crate) fn run(ctx: &mut BlockContext<'_>, store: &dyn TreeView) -> Result<u64, ViewError> {
+    let mut changed: BTreeMap<_, usize> = BTreeMap::new();
+    for (scope, _) in &ctx.touched {
+        let count = changed.entry(scope.clone()).or_default();
+        *count = count.saturating_add(1);
     }
-    let key = keys::single(Space::Logs);
-    let mut logs = ctx.state.get_required::<Logs>(&key)?.clone();
-    let start = logs.expiry_from.unwrap_or(Digest::ZERO);
-    let view = ctx.state.view;
-    for (from, below) in [(start, None), (Digest::ZERO, Some(start))] {
-        if left == 0 {
-            break;
-        }
-        for row in view.scan(Space::Subjects as u8, &from, &LAST_HASH)?.take(left) {
-            let row = row?;
-            if below.is_some_and(|below| row.hash >= below) {
+    let lifetime_ms = ctx.parameters.half_life_ms.saturating_mul(HALVINGS_MAX);
+    let mut evicted = 0_u64;
+    for (scope, changed) in changed {
+        let subtree = keys::subtree(Space::Subjects, scope.as_str());
+        let before = store.tree().entry(&subtree).map_or(0, |entry| entry.rows);
+        let mut scores = before.saturating_add_signed(ctx.state.subjects.growth(&subtree));
+        for score in
+            store.tree().oldest_scores(scope.as_str()).take(changed.saturating_mul(SCORES_PER_CHANGE))
+        {
+            let is_expired = ctx.now_ms.saturating_sub(score.last_finding_ms) >= lifetime_ms;
+            if !is_expired && scores <= ctx.parameters.scores_max {
                 break;
             }
-            left = left.saturating_sub(1);
-            logs.expiry_from = next_hash(&row.hash);
-            delete_if_old(ctx, row)?;
+            if delete(ctx, store, score)? {
+                scores = scores.saturating_sub(1);
+                evicted = evicted.saturating_add((!is_expired).into());
+            }
         }
     }
-    ctx.state.put(key, logs)
+    Ok(evicted)
 }
 
-fn delete_if_old(ctx: &mut BlockContext<'_>, row: HashedRow) -> Result<(), ViewError> {
-    let lifetime_ms = ctx.parameters.half_life_ms.saturating_mul(HALVINGS_MAX);
-    let now_ms = ctx.now_ms;
-    let is_young = |last_finding_ms: u64| now_ms.saturating_sub(last_finding_ms) < lifetime_ms;
-    if peek_last_finding_ms(&row.value).is_some_and(is_young) {
-        return Ok(());
-    }
-    // The scan does not see the findings of this block.
-    if is_young(ctx.state.get_required::<ScoreRow>(&row.key)?.last_finding_ms) {
-        return Ok(());
-    }
-    if has_rule(ctx, &row.key)? {
-        return Ok(());
-    }
-    ctx.state.delete::<ScoreRow>(row.key)
-}
-
-/// Returns whether a rule keeps the score with this key. Only the rules of a tenant keep that tenant's score, and
-/// any rule keeps the joint score.
-fn has_rule(ctx: &mut BlockContext<'_>, score: &[u8]) -> Result<bool, ViewError> {
-    let damaged = || ViewError::Fault("the key of a score is damaged".into());
-    let (scope, subject) = keys::split_score(score).ok_or_else(damaged)?;
-    let (from, below) = keys::rules_about(&subject);
-    if ctx.state.first::<RuleRow>((&from, &below))?.is_none() {
+/// Deletes a score, unless this block has changed it. Returns whether the score was deleted.
+fn delete(ctx: &mut BlockContext<'_>, store: &dyn TreeView, score: OldScore<'_>) -> Result<bool, ViewError> {
+    let (key, value) = store.row(score.subtree, score.hash)?;
+    if !ctx.state.subjects.load_unchanged(&key, value)? {
         return Ok(false);
     }
-    if scope == ALL_TENANTS {
-        return Ok(true);
-    }
-    // Four lookups bound the work, however many tenants have a rule about the subject.
-    let actions = [RuleAction::Deny, RuleAction::Allow, RuleAction::Quarantine];
-    let requested = actions.map(|action| keys::requested_rule(&subject, scope, action.into()));
-    for key in requested.into_iter().chain([keys::automatic_rule(&subject, scope)]) {
-        if ctx.state.get::<RuleRow>(&key)?.is_some() {
-            return Ok(true);
-        }
-    }
-    Ok(false)
-}
-
-/// Reads the first field of an encoded [`ScoreRow`], because decoding two whole rows would cost as much as the
-/// finding. Returns `None` for a time before March 1970, which has a shorter encoding.
-fn peek_last_finding_ms(value: &[u8]) -> Option<u64> {
-    let [_array, CBOR_U64, rest @ ..] = value else { return None };
-    rest.first_chunk().copied().map(u64::from_be_bytes)
-}
-
-#[cfg(test)]
-mod tests {
-    use cybermesh_proto::wire::encode_canonical;
-
-    use super::*;
-
-    #[test]
-    fn peek_reads_the_time_of_the_last_finding() {
-        let peek = |last_finding_ms| {
-            peek_last_finding_ms(&encode_canonical(&ScoreRow { last_finding_ms, ..ScoreRow::default() }))
-        };
-        assert_eq!([1_790_000_000_000, 7].map(peek), [Some(1_790_000_000_000), None]);
-    }
+    ctx.state.delete::<ScoreRow>(key)?;
+    Ok(true)
 }

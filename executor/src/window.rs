@@ -5,11 +5,11 @@
 //! `docs/reference/effects.md`, section 3.
 
 use cybermesh_proto::audit::{AuditEntry, SeqRange};
-use cybermesh_proto::{Count, ItemId, Kid};
+use cybermesh_proto::{Count, ItemId};
 
 use crate::context::BlockContext;
 use crate::marks::StreamMarks;
-use crate::rows::{CHUNK_SEQS, Chunk, Conduct, STREAMS_MAX, Space, Stream, keys, read};
+use crate::rows::{CHUNK_SEQS, Chunk, Conduct, ProducerId, STREAMS_MAX, Stream, keys, read};
 use crate::view::{View, ViewError};
 
 /// The window size: a stream may run 262,144 sequence numbers ahead of its first hole.
@@ -37,13 +37,14 @@ pub(crate) enum SeqClaim {
 }
 
 /// Returns whether a sequence number is used or closed.
-pub fn is_used(view: &dyn View, kid: &Kid, stream: u32, seq: u64) -> Result<bool, ViewError> {
-    let Some(window) = read::<Stream>(view, &keys::stream(kid, stream))? else { return Ok(false) };
+pub fn is_used(view: &dyn View, producer: ProducerId<'_>, stream: u32, seq: u64) -> Result<bool, ViewError> {
+    let Some(window) = read::<Stream>(view, &keys::stream(producer, stream))? else { return Ok(false) };
     if seq < window.low || seq > window.top {
         return Ok(seq < window.low);
     }
     let (chunk, offset) = split(seq);
-    Ok(read::<Chunk>(view, &keys::chunk(kid, stream, chunk))?.is_some_and(|chunk| chunk.contains(offset)))
+    Ok(read::<Chunk>(view, &keys::chunk(producer, stream, chunk))?
+        .is_some_and(|chunk| chunk.contains(offset)))
 }
 
 /// Returns whether `seq` advances the window without waiting, which requires that at least half of the
@@ -76,7 +77,7 @@ pub fn moves_at_once(
 /// The window of one stream during an update.
 struct Window<'r, 'a> {
     ctx: &'r mut BlockContext<'a>,
-    kid: Kid,
+    producer: ProducerId<'r>,
     number: u32,
     stream: Stream,
 }
@@ -84,35 +85,35 @@ struct Window<'r, 'a> {
 /// Claims `seq` in stream `number` for an event.
 pub(crate) fn claim(
     ctx: &mut BlockContext<'_>,
-    kid: Kid,
+    producer: ProducerId<'_>,
     number: u32,
     seq: u64,
     event: ItemId,
 ) -> Result<SeqClaim, ViewError> {
-    let stream = match ctx.state.get(&keys::stream(&kid, number))?.cloned() {
+    let stream = match ctx.state.get(&keys::stream(producer, number))?.cloned() {
         Some(stream) => stream,
-        None if begin_stream(ctx, &kid)? => Stream::default(),
+        None if begin_stream(ctx, producer)? => Stream::default(),
         None => return Ok(SeqClaim::TooManyStreams),
     };
     let top = stream.top;
-    let mut window = Window { ctx, kid, number, stream };
+    let mut window = Window { ctx, producer, number, stream };
     let mut claim = window.claim(seq)?;
     if claim == SeqClaim::Granted {
         window.report_gaps()?;
     }
     let mut stream = window.stream;
-    let mut marks = StreamMarks { kid, number, stream: &mut stream };
+    let mut marks = StreamMarks { producer, number, stream: &mut stream };
     match claim {
         SeqClaim::Granted => marks.record(ctx, top, seq, event)?,
         SeqClaim::Used if marks.record_conflict(ctx, seq, event)? => claim = SeqClaim::UsedByAnother,
         _ => {}
     }
-    ctx.state.put(keys::stream(&kid, number), stream)?;
+    ctx.state.put(keys::stream(producer, number), stream)?;
     Ok(claim)
 }
 
-fn begin_stream(ctx: &mut BlockContext<'_>, kid: &Kid) -> Result<bool, ViewError> {
-    let key = keys::by_kid(Space::Conduct, kid);
+fn begin_stream(ctx: &mut BlockContext<'_>, producer: ProducerId<'_>) -> Result<bool, ViewError> {
+    let key = keys::conduct(producer);
     let mut conduct: Conduct = ctx.state.get_or_default(&key)?;
     if conduct.streams >= STREAMS_MAX {
         return Ok(false);
@@ -177,7 +178,7 @@ impl Window<'_, '_> {
         let since = *self.stream.beyond_since_ms.get_or_insert(self.ctx.now_ms);
         let waited = self.ctx.now_ms >= since.saturating_add(self.ctx.parameters.gap_ms);
         let state = &mut self.ctx.state;
-        let key = |chunk| keys::chunk(&self.kid, self.number, chunk);
+        let key = |chunk| keys::chunk(self.producer, self.number, chunk);
         if !waited && !moves_at_once(&self.stream, seq, |chunk| Ok(state.get(&key(chunk))?.cloned()))? {
             return Ok(false);
         }
@@ -295,7 +296,7 @@ impl Window<'_, '_> {
 
     fn seq_range(&self, first: u64, end: u64, chunk: Option<&Chunk>) -> SeqRange {
         SeqRange {
-            kid: self.kid,
+            kid: self.producer.kid,
             stream: self.number,
             first: Count::new(start(first)),
             last: Count::new(start(end).saturating_sub(1)),
@@ -320,6 +321,6 @@ impl Window<'_, '_> {
     }
 
     fn key(&self, number: u64) -> Vec<u8> {
-        keys::chunk(&self.kid, self.number, number)
+        keys::chunk(self.producer, self.number, number)
     }
 }

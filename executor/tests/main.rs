@@ -1,7 +1,6 @@
 //! Tests the parts of the executor: scores, subjects and the tree. `tests/effects` tests whole blocks.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
-mod memory;
 mod protected;
 mod published_score;
 mod score;

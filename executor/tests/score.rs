@@ -350,6 +350,7 @@ fn row_is_read_as_it_was_written() {
     assert_eq!(decode_canonical::<ScoreRow>(&encode_canonical(&record)).unwrap(), record);
     let largest = ScoreRow {
         last_finding_ms: u64::MAX,
+        rule: cybermesh_proto::wire::Text::new(&"t".repeat(64)),
         contributors: Arc::new((0..64).map(|number| producer(number, &"t".repeat(64))).collect()),
         contributions: (0..64).map(|index| contribution(index, u64::MAX)).collect(),
         residue: u16::MAX,

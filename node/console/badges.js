@@ -1,13 +1,13 @@
 // Says how far a value is proven, and renders the values that several pages of the console show.
 
 import { clipped, h, isolated, patch } from './dom.js';
-import { SEVERITIES, clock, number, percent, relative, severityName, short } from './format.js';
+import { SEVERITIES, clock, listed, number, percent, relative, severityName, short } from './format.js';
 import { failedProof, lead, mark, note, nowrap, tableAround, tableRow, toned } from './parts.js';
 import { lookedUp } from './proof.js';
 import { eventLink, subjectLink } from './routes.js';
 
 /** @import { Content } from './dom.js' */
-/** @import { Failure, Outcome, Result, Rule } from './types.js' */
+/** @import { Extent, Failure, Outcome, Result, Rule } from './types.js' */
 
 /** An idle chain decides a block every 10 s, and `core.idle_block_ms` allows at most 60 s. An older decision is overdue. */
 const DECISION_AGE_MS = 70_000;
@@ -85,9 +85,14 @@ function reason(rule) {
   return [operator && ['requested by ', lookedUp(operator), rule.reason && ': '], isolated(rule.reason)];
 }
 
-/** @param {Rule[]} rules */
-export function newestFirst(rules) {
-  return rules.toSorted((a, b) => b.made_at_ms - a.made_at_ms);
+/** Says for which tenants a list has every rule. @param {{proof: string, value: {extent: Extent | null}}} result */
+export function completeness({ proof, value: { extent } }) {
+  if (!extent) return 'Without the verifier, the list of rules may be incomplete.';
+  const claim = proof === 'verified' ? 'The list of rules is proven complete for' : 'The list of rules covers';
+  const { tenants, all } = extent;
+  if (all) return `${claim} all tenants.`;
+  const own = tenants.length === 0 ? 'the rules that bind everybody' : `${tenants.length === 1 ? 'tenant' : 'tenants'} ${listed(tenants)}`;
+  return `${claim} ${own}. It leaves out the rules of other tenants.`;
 }
 
 /** @param {Rule[]} rules @param {{evidence?: boolean}} [options] `evidence` adds the events that each rule cites. */

@@ -5,13 +5,14 @@
 // builds the value from the node's JSON. Refused and unanswered requests throw an `ApiError`.
 
 import { ApiError, invalidReply } from './api.js';
+import { fetchRules } from './lists.js';
 import { reportedEpochs, reportedItem, reportedRules, reportedSubject, reportedValidators } from './reported.js';
 import { bytesFromBase64, loadVerifier } from './verifier.js';
 
 /** @import { Api } from './api.js' */
 /** @import { Verifier } from './verifier.js' */
 /** @import { Block, Epoch, Failure, ItemResult, Lookup, ReceiptReport, Result, Rule } from './types.js' */
-/** @import { RulesCursor, RulesPage, Subject, Trust, Validators } from './types.js' */
+/** @import { RuleList, Subject, Trust, Validators } from './types.js' */
 /** @typedef {{get(): string|null, set(value: string): void}} Stored A text that outlives the page. */
 
 /** Heartbeats that are older than 30 s say nothing about the present, even allowing for a wrong clock. */
@@ -20,8 +21,8 @@ const HEARTBEAT_AGE_MS = 30_000;
 export const LOOKUPS_MAX = 16;
 /** A full cache of names and findings is emptied. */
 const CACHED_MAX = 1024;
-/** The limit keeps a faulty node from occupying the page for ever. */
-const RULE_PAGES_MAX = 1024;
+/** A node keeps a height only for seconds, so a read of several requests begins at most three times. */
+const ATTEMPTS_MAX = 3;
 
 /**
  * Loads the verifier and the node's genesis. Call the function again after the pinned hash has changed.
@@ -68,6 +69,21 @@ function nullFor(...statuses) {
 
 /** An optional part of a page may be forbidden, unknown, pruned or throttled. */
 const optional = nullFor(403, 404, 410, 429);
+
+/**
+ * Runs `read`, and begins again if the node has meanwhile pruned its height.
+ * @template T
+ * @param {() => Promise<T>} read
+ */
+async function atOneHeight(read) {
+  for (let attempt = 1; ; attempt++) {
+    try {
+      return await read();
+    } catch (error) {
+      if (attempt === ATTEMPTS_MAX || !(error instanceof ApiError && error.code === 'api.pruned')) throw error;
+    }
+  }
+}
 
 export class Chain {
   #api;
@@ -272,34 +288,9 @@ export class Chain {
    * @returns {Promise<Result<Subject>>}
    */
   async subject(kind, value, tenant = null, signal) {
-    const path = `/v1/state/${encodeURIComponent(kind)}/${encodeURIComponent(value)}`;
-    /** @type {string[]} */
-    let tenants = [];
-    /** @param {string|null} scope */
-    const read = (scope) => {
-      const ask = async () => {
-        const score = await this.#api.json(path, { proof: true, tenant: scope }, signal);
-        const height = score.as_of?.height;
-        const [parameters, rules] = await Promise.all([
-          this.#api.json('/v1/state/parameters', { proof: true, height }, signal),
-          this.#rulePages(kind, value, height, signal),
-        ]);
-        return { kind, value, tenant: tenant || null, scope, score, parameters, rules };
-      };
-      return this.#prove('subject', ask, (request) => ({ ...request.score.as_of, value: reportedSubject(request) }));
-    };
-    /** @type {Result<Subject>} */
-    const result = await read(tenant || null).catch(async (error) => {
-      if (!(error instanceof ApiError) || tenant || !error.tenants.length) throw error;
-      tenants = error.tenants;
-      const results = [];
-      for (const scope of tenants.slice(0, LOOKUPS_MAX)) results.push(await read(scope));
-      const rank = (/** @type {Result<Subject>} */ one) => (one.proof === 'failed' ? Infinity : (one.value.score_bp ?? 0));
-      return results.reduce((highest, one) => (rank(one) > rank(highest) ? one : highest));
-    });
+    const result = await atOneHeight(() => this.#highestScore(kind, value, tenant || null, signal));
     if (result.proof === 'failed') return result;
     const { findings, rules, effective, exceptions } = result.value;
-    result.value.tenants = tenants;
     // The lookups go to the findings that count.
     findings.sort((a, b) => Number(b.counted) - Number(a.counted));
     const names = await this.#names(findings.map((finding) => finding.producer), signal);
@@ -312,34 +303,58 @@ export class Chain {
   /**
    * @param {string} kind
    * @param {string} value
-   * @param {number} height
+   * @param {string|null} tenant
    * @param {AbortSignal} [signal]
+   * @returns {Promise<Result<Subject>>}
    */
-  async #rulePages(kind, value, height, signal) {
-    const pages = [];
-    let from = null;
-    do {
-      if (pages.length === RULE_PAGES_MAX) throw invalidReply('the list of rules has too many pages');
-      /** @type {any} */
-      const page = await this.#api.json('/v1/rules', { kind, value, height, from }, signal);
-      pages.push(page);
-      from = page.next;
-    } while (from);
-    return pages;
+  async #highestScore(kind, value, tenant, signal) {
+    const path = `/v1/state/${encodeURIComponent(kind)}/${encodeURIComponent(value)}`;
+    /** The scores of all tenants share one height, so that the rules are fetched once. @type {any} */
+    let common = null;
+    /** @param {string|null} scope @returns {Promise<Result<Subject>>} */
+    const read = (scope) => {
+      const ask = async () => {
+        const epoch = this.#epoch;
+        if (common?.epoch !== epoch) common = null;
+        const score = await this.#api.json(path, { proof: true, tenant: scope, height: common?.height }, signal);
+        if (!common) {
+          const height = score.as_of?.height;
+          const [parameters, rules] = await Promise.all([
+            this.#api.json('/v1/state/parameters', { proof: true, height }, signal),
+            this.verifier
+              ? fetchRules(this.#api, this.verifier, { tenant, height }, signal)
+              : this.#api.json('/v1/rules', { kind, value, height }, signal),
+          ]);
+          common = { epoch, height, parameters, rules };
+        }
+        return { kind, value, tenant, scope, score, parameters: common.parameters, rules: common.rules };
+      };
+      return this.#prove('subject', ask, (request) => ({ ...request.score.as_of, value: reportedSubject(request) }));
+    };
+    return read(tenant).catch(async (error) => {
+      if (!(error instanceof ApiError) || tenant || !error.tenants.length) throw error;
+      const results = [];
+      for (const scope of error.tenants.slice(0, LOOKUPS_MAX)) results.push(await read(scope));
+      const rank = (/** @type {Result<Subject>} */ one) => (one.proof === 'failed' ? Infinity : (one.value.score_bp ?? 0));
+      const highest = results.reduce((best, one) => (rank(one) > rank(best) ? one : best));
+      if (highest.proof !== 'failed') highest.value.tenants = error.tenants;
+      return highest;
+    });
   }
 
   /**
-   * Returns one page of all rules.
-   * @param {RulesCursor|null} [cursor] The `next` of the previous page.
+   * Returns the rules of `*` and of the client's tenants, all at one height.
    * @param {AbortSignal} [signal]
-   * @returns {Promise<Result<RulesPage>>}
+   * @returns {Promise<Result<RuleList>>}
    */
-  async rules(cursor = null, signal) {
-    const ask = async () => ({ ...cursor, reply: await this.#api.json('/v1/rules', { ...cursor }, signal) });
-    const result = await this.#prove('rules', ask, ({ reply }) => {
-      const next = reply.next ? { from: reply.next, height: reply.as_of.height } : null;
-      return { ...reply.as_of, value: { rules: reportedRules(reply), next } };
+  async rules(signal) {
+    const ask = async () => ({
+      rules: await (this.verifier ? fetchRules(this.#api, this.verifier, {}, signal) : this.#api.json('/v1/rules', {}, signal)),
     });
+    const result = await atOneHeight(() => this.#prove('rules', ask, ({ rules: reply }) => {
+      const rules = reportedRules(reply).sort((a, b) => b.made_at_ms - a.made_at_ms);
+      return { ...reply.as_of, value: { count: rules.length, rules, extent: null } };
+    }));
     if (result.proof !== 'failed') await this.#nameOperators(result.value.rules, signal);
     return result;
   }

@@ -4,6 +4,7 @@ import { command, note } from './parts.js';
 
 /** The commands of `node/server/src/health`. Its tests compare them with this list. */
 const TEMPLATES = [
+  'cybermesh audit list',
   'cybermesh config show --home {home}',
   'cybermesh debug bundle --home {home}',
   'cybermesh dlq retry --all --code {code}',
@@ -15,6 +16,7 @@ const TEMPLATES = [
   'cybermesh status',
   'cybermesh validators list',
   'df -h {home} {home}/data',
+  'free -h',
   'ls -ld {home}/data/audit',
   'ulimit -Hn',
 ];

@@ -1,7 +1,7 @@
 // The overview, which follows the cluster while it is open, and the list of all checks.
 
 import { ApiError } from './api.js';
-import { failureSentence, isOverdue, newestFirst, proven, rulesTable } from './badges.js';
+import { completeness, failureSentence, isOverdue, proven, rulesTable } from './badges.js';
 import { ring, roundUp, timeChart } from './charts.js';
 import { suggestedCommand } from './commands.js';
 import { h, isolated } from './dom.js';
@@ -14,7 +14,7 @@ import { refusalAsValue, refusalSentence } from './view.js';
 /** @import { Point } from './charts.js' */
 /** @import { Content } from './dom.js' */
 /** @import { Tone } from './parts.js' */
-/** @import { Check, Health, History, Result, RulesPage, Validator, Validators } from './types.js' */
+/** @import { Check, Health, History, Result, RuleList, Validator, Validators } from './types.js' */
 /** @import { View } from './view.js' */
 
 /** Each request adds a line to the node's audit log, so the overview asks only every 2 s. */
@@ -23,7 +23,7 @@ const REFRESH_MS = 2000;
 const SLOW_REFRESH_MS = 30_000;
 /** The cluster counts as stalled if an item has waited for 30 s and no event is decided. */
 const STALL_MS = 30_000;
-/** The overview lists five rules. The rules page has all. */
+/** The overview lists five rules. The rules page has more. */
 const RULES_MAX = 5;
 
 /**
@@ -159,33 +159,32 @@ function loadCard(history) {
     partial && note('A restart of the node clears its history.'));
 }
 
-/** @param {Result<RulesPage> | ApiError} result @returns {Content} */
+/** @param {Result<RuleList> | ApiError} result @returns {Content} */
 function newestRules(result) {
   if (result instanceof ApiError) return refusalBox(result);
   if (result.proof === 'failed') return failedProof(result.failure);
-  const { rules, next } = result.value;
-  if (rules.length === 0 && !next) return h('p', { class: 'muted' }, 'The node reports no rule.');
+  const { rules } = result.value;
   return [
-    rulesTable(newestFirst(rules).slice(0, RULES_MAX)),
+    rules.length === 0 ? h('p', { class: 'muted' }, 'No rule is in force.') : rulesTable(rules.slice(0, RULES_MAX)),
     proven(result),
-    note(next && `These are the newest of the first ${plural(rules.length, 'rule')}. `, h('a', { href: '#/rules' }, 'See all rules')),
+    note(completeness(result), ' ', rules.length > 0 && h('a', { href: '#/rules' }, 'See all rules')),
   ];
 }
 
 /** @param {View} view */
 export function overviewPage(view) {
   const { api, signal } = view;
-  /** The parts that the page reads less often. @type {{at: number, history: History | ApiError, rules: Result<RulesPage> | ApiError} | null} */
+  /** The parts that the page reads less often. @type {{at: number, history: History | ApiError, rules: Result<RuleList> | ApiError} | null} */
   let slow = null;
   return view.run(async () => {
     const chain = view.chain();
     const due = slow === null || Date.now() - slow.at >= SLOW_REFRESH_MS;
-    /** @type {[Result<Validators> | ApiError, Health | ApiError, History | ApiError, Result<RulesPage> | ApiError]} */
+    /** @type {[Result<Validators> | ApiError, Health | ApiError, History | ApiError, Result<RuleList> | ApiError]} */
     const [validators, health, history, rules] = await Promise.all([
       chain.then((one) => one.validators(signal)).catch(refusalAsValue),
       api.json('/v1/health', {}, signal).catch(refusalAsValue),
       slow && !due ? slow.history : api.json('/v1/history', {}, signal).catch(refusalAsValue),
-      slow && !due ? slow.rules : chain.then((one) => one.rules(null, signal)).catch(refusalAsValue),
+      slow && !due ? slow.rules : chain.then((one) => one.rules(signal)).catch(refusalAsValue),
     ]);
     if (due) slow = { at: Date.now(), history, rules };
     const reported = health instanceof ApiError ? null : health;

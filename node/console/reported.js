@@ -45,7 +45,7 @@ export function reportedRules(reply) {
 }
 
 /**
- * @param {{kind: string, value: string, scope: string|null, score: any, parameters: any, rules: any[]}} request
+ * @param {{kind: string, value: string, scope: string|null, score: any, parameters: any, rules: any}} request
  * @returns {Subject}
  */
 export function reportedSubject({ kind, value, scope, score, parameters, rules }) {
@@ -69,7 +69,8 @@ export function reportedSubject({ kind, value, scope, score, parameters, rules }
     corroboration: null,
     findings: findings.sort((a, b) => b.at_ms - a.at_ms),
     folded: false,
-    rules: rules.flatMap(reportedRules),
+    rules: reportedRules(rules),
+    extent: null,
     effective: null,
     exceptions: [],
     agreeing: [],

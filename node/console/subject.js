@@ -1,7 +1,7 @@
 // One subject: whether a rule blocks it, its score over time, and the findings behind the score.
 
 import { LOOKUPS_MAX } from './chain.js';
-import { failedPage, proven, rulesTable, scopeName, severity } from './badges.js';
+import { completeness, failedPage, proven, rulesTable, scopeName, severity } from './badges.js';
 import { timeChart } from './charts.js';
 import { h, isolated, quoted } from './dom.js';
 import { HOUR_MS, clock, duration, listed, percent, plural, relative, short } from './format.js';
@@ -14,7 +14,6 @@ import { eventLink, href } from './routes.js';
 /** @import { Finding, Subject } from './types.js' */
 /** @import { View } from './view.js' */
 
-const CAVEAT = 'That no other rule applies is reported by the node, without proof.';
 const FINDING_COLUMNS = ['Time', 'Finding', 'Severity', 'Producer', 'Tenant', 'Weight now'];
 const STATES = { deny: 'blocked', quarantine: 'in quarantine', allow: 'allowed' };
 const VERDICTS = { none: null, confirmed: 'confirmed', refuted: 'refuted', false_positive: 'false positive' };
@@ -155,11 +154,11 @@ export function subjectPage(view) {
     };
     const choices = subject.tenants.map((name) => choice(name, name === '*' ? 'joint score' : name));
     view.show(
-      lead(heading, h('p', {}, reason, reason && ' ', CAVEAT), proven(result)),
+      lead(heading, h('p', {}, reason, reason && ' ', completeness(result)), proven(result)),
       choices.length > 0 && h('div', { class: 'actions' }, h('span', { class: 'muted' }, 'Score of tenant:'), choices),
       scoreCard(subject, tenant),
       subject.findings.length > 0 && findingsCard(subject),
-      card('Rules that apply', subject.rules.length > 0 ? rulesTable(subject.rules, { evidence: true }) : h('p', {}, 'The node reports no rule for this subject.')),
+      card('Rules that apply', subject.rules.length > 0 ? rulesTable(subject.rules, { evidence: true }) : h('p', {}, 'No rule matches this subject.')),
       h('div', { class: 'actions' },
         h('a', { class: 'button', href: href(['events'], { entity: `${subject.kind}:${subject.value}` }) }, 'Follow live events about this subject'),
         tenant && choice(null, 'Show all tenants')));

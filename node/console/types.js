@@ -212,8 +212,11 @@
  * @property {string|null} by The key id of the operator.
  * @property {Lookup} by_name
  */
-/** @typedef {{from: string, height: number}} RulesCursor */
-/** @typedef {{rules: Rule[], next: RulesCursor|null}} RulesPage Each rule is proven, but completeness is not. */
+/**
+ * The tenants whose rules a list includes completely, beside the rules of `*`. `all` is true if no other tenant exists.
+ * @typedef {{tenants: string[], all: boolean}} Extent
+ */
+/** @typedef {{count: number, rules: Rule[], extent: Extent|null}} RuleList `rules` has the newest 1,000, newest first. */
 
 /**
  * @typedef {object} Finding
@@ -247,6 +250,7 @@
  * @property {Finding[]} findings The counted findings first, and then newest first.
  * @property {boolean} folded True if older findings were evicted from the row.
  * @property {Rule[]} rules The rules that match, most specific subject first.
+ * @property {Extent|null} extent Null without a verifier.
  * @property {Rule|null} effective The winning rule for the requested tenant. Without a tenant, the winning rule for all
  *   tenants, or else the strongest rule of any tenant. Without a verifier, null means unknown if there are rules.
  * @property {Rule[]} exceptions The rules with another action that beat `effective` for their own tenant.

@@ -7,16 +7,12 @@ use crate::test_node::{Node, endpoint_at, serve_grpc};
 use cybermesh_api::pb;
 use cybermesh_client::{Channels, Client, ClientError, Endpoint, send};
 use cybermesh_engine::{NodeState, Submitter};
-use cybermesh_executor::rows::{RuleAction, RuleRow, Space, decode, keys};
+use cybermesh_executor::rows::{RuleAction, Space, keys};
 use cybermesh_executor::subject::Subject;
 use cybermesh_proto::consensus::{Decision, DecisionCertificate, ItemKind};
-use cybermesh_proto::hash::sha256;
-use cybermesh_proto::message::RULE_REQUEST_TYPE;
-use cybermesh_proto::message::pb::event::v1::RuleRequest;
 use cybermesh_proto::wire::decode_canonical;
 use cybermesh_proto::{ChainId, Code, DecisionHash, Epoch, Height, ItemId};
 use cybermesh_verify::Assurance;
-use prost::Message as _;
 use tokio::time::timeout;
 use tokio_stream::StreamExt as _;
 
@@ -65,6 +61,7 @@ async fn present_and_absent_rows_are_proven() {
     assert!(client.row(key.clone(), 1).await.unwrap().proof.value.is_none());
     assert_eq!(refused(client.row(key, 3).await), Code::ApiNotFound);
     assert_eq!(refused(client.row(Vec::new(), 0).await), Code::ApiArgument);
+    assert_eq!(refused(client.row(b"no scope".to_vec(), 0).await), Code::ApiArgument);
     let (_, rows, next) = client.rows(keys::below(Space::Keys, None), 0).await.unwrap();
     assert_eq!((rows.len(), next), (1, None));
 }
@@ -77,42 +74,11 @@ async fn automatic_rule_lists_its_event() {
     let (endpoint, _stop) = serve_grpc(node.engine.clone()).await;
     let mut client = client(&endpoint, node.chain_id()).await;
     let subject = |value| Subject::parse("ip", value).unwrap();
-    let (_, rules) = client.rules(&subject("203.0.113.7")).await.unwrap();
-    let rule: RuleRow = decode(&[], rules[0].value.as_ref().unwrap().as_slice()).unwrap();
+    let rules = client.rules(Some("acme")).await.unwrap();
+    let rule = rules.matching(&subject("203.0.113.7")).next().unwrap();
     assert_eq!((rule.action, rule.rests_on.to_vec()), (RuleAction::Deny, vec![event.identity().unwrap()]));
-    assert!(client.rules(&subject("203.0.113.8")).await.unwrap().1.is_empty());
-    let none = pb::RulesRequest { kind: "ip".into(), value: "no address".into(), ..Default::default() };
-    assert_eq!(client.raw().rules(none).await.unwrap_err().code(), tonic::Code::InvalidArgument);
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn prefix_rule_is_found_after_full_page_of_address_rules() {
-    let mut node = Node::new();
-    let rule = |seq: u64| {
-        node.event_with(seq, |event| {
-            let request = RuleRequest {
-                scope: format!("tenant-{seq}"),
-                ttl_ms: 60_000,
-                reason: "a test".into(),
-                ..RuleRequest::default()
-            };
-            event.r#type = "Rule.Deny.v1".into();
-            event.content_type = RULE_REQUEST_TYPE.into();
-            event.payload = request.encode_to_vec().into();
-            event.content_sha256 = sha256(&[&event.payload]).as_bytes().to_vec();
-            if seq == 202 {
-                event.entity_kind = "cidr".into();
-                event.entity_value = "203.0.113.0/24".into();
-            }
-        })
-    };
-    node.decide((1..=202).map(rule).collect());
-    let (endpoint, _stop) = serve_grpc(node.engine.clone()).await;
-    let mut client = client(&endpoint, node.chain_id()).await;
-    let (_, rules) = client.rules(&Subject::parse("ip", "203.0.113.7").unwrap()).await.unwrap();
-    assert_eq!(rules.len(), 202);
-    let last: RuleRow = decode(&[], rules[201].value.as_ref().unwrap().as_slice()).unwrap();
-    assert_eq!(last.subject.value.as_str(), "203.0.113.0/24");
+    assert_eq!(rules.matching(&subject("203.0.113.8")).count(), 0);
+    assert_eq!(refused(client.subtree(&rule.key(), 0).await), Code::ApiArgument);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -170,6 +170,14 @@ fn agent_reads_rules_without_their_events(cluster: &Cluster) {
     cluster.ok("rule deny 198.51.100.7 --reason test");
     assert_eq!(cluster.ask("auth verify", &token).1["principal"], "key:firewall");
     assert_eq!(cluster.ask("rule list", &token).1["result"], "1 active rule");
+    assert_eq!(cluster.ask("rule list --tenant acme", &token).1["result"], "1 active rule");
+    cluster.change("auth register other --role agent --tenant globex --out other.token");
+    let foreign = cluster.ok("rule list --token-file other.token");
+    assert_eq!(
+        (&foreign["result"], &foreign["complete_for"]),
+        (&json!("0 active rules"), &json!("tenant globex"))
+    );
+    cluster.denied("rule list --tenant acme --token-file other.token", "authz.deny.limits");
     assert_eq!(cluster.ask("rule explain 198.51.100.7", &token).1["result"], "ip 198.51.100.7 is blocked");
     assert_eq!(cluster.ask("status", &token).1["nodes"][0]["node"], "node-1");
 }

@@ -58,10 +58,10 @@ async fn an_event_is_sent_explained_and_proven_offline() {
     assert_eq!(rule["rests_on"][0]["event"], id.as_str());
     let other = answer(here, &["rule", "explain", "203.0.113.8"]).await;
     assert_eq!(other["result"], "no rule about ip 203.0.113.8");
-    let elsewhere = answer(here, &["rule", "explain", "203.0.113.7", "--tenant", "another"]).await;
+    let elsewhere = answer(here, &["rule", "explain", "203.0.113.7", "--tenant", "*"]).await;
     assert_eq!(
         elsewhere["result"], "no rule about ip 203.0.113.7",
-        "the rule applies only to the producer's tenant"
+        "the rule binds only the producer's tenant, and not all tenants"
     );
     let score = answer(here, &["state", "show", "ip", "203.0.113.7"]).await;
     assert_eq!(
@@ -86,7 +86,14 @@ async fn an_event_is_sent_explained_and_proven_offline() {
     assert_eq!(block["items"][0]["id"], id.as_str());
     let rules = answer(here, &["rule", "list"]).await;
     assert_eq!(rules["rules"][0]["action"], "deny");
-    assert_eq!(rules["not_proven"], "node-1 claims that the list is complete");
+    assert_eq!(answer(here, &["rule", "list", "--tenant", "acme"]).await["rules"], rules["rules"]);
+    for proven in [&rules, &rule, &other] {
+        assert!(proven["complete_for"] == "every tenant" && proven["not_proven"].is_null(), "{proven}");
+    }
+    for command in [&["rule", "list"][..], &["rule", "explain", "203.0.113.7"]] {
+        let unknown = run(here, &[command, &["--tenant", "another"]].concat()).await;
+        assert_eq!(unknown.status.code(), Some(5), "an unknown tenant has no empty list: {unknown:?}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -103,6 +110,12 @@ async fn exit_codes_distinguish_unreachable_not_found_and_invalid() {
     assert_eq!(code("127.0.0.1:1", chain, &["status"]).await, 3);
     assert_eq!(code(&endpoint.grpc, chain, &["block", "show", "99"]).await, 5);
     assert_eq!(code(&endpoint.grpc, chain, &["state", "show", "user", "nobody"]).await, 5);
+    let old = ["state", "show", "parameters", "--at-height", "1"];
+    assert_eq!(code(&endpoint.grpc, chain, &old).await, 0);
+    for _ in 0..15 {
+        node.decide(Vec::new());
+    }
+    assert_eq!(code(&endpoint.grpc, chain, &old).await, 5, "a node proves a height only for 10 s");
     assert_eq!(code(&endpoint.grpc, other, &["validators", "list"]).await, 6);
     assert_eq!(code(&endpoint.grpc, chain, &["state", "show", "ip", "nonsense"]).await, 2);
 }

@@ -1,7 +1,7 @@
 //! A proxy between node and client forges replies. The client must return the decided data or an error.
 
 mod forged_heights;
-mod node_rows;
+mod forged_rules;
 
 use std::process::Command;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -105,14 +105,12 @@ forward_calls! {
     block: BlockRequest => BlockReply,
     row: RowRequest => RowReply,
     rows: RowsRequest => RowsReply,
-    rules: RulesRequest => RowsReply,
+    subtree: SubtreeRequest => SubtreeReply,
     item: ItemRequest => ItemReply,
     submit: SubmitRequest => SubmitReply,
     audit_leaves: AuditLeavesRequest => AuditLeavesReply,
     node_log: NodeLogRequest => NodeLogReply,
     identity: IdentityRequest => IdentityReply,
-    state_part: StatePartRequest => SnapshotReply,
-    state_changes: StateChangesRequest => StateChangesReply,
 }
 
 struct ProxiedClient {
@@ -259,13 +257,12 @@ async fn valid_reply_to_another_request_is_refused() {
     proxied.replace_reply(Ok(answer));
     noticed.push(("a page that continues at its last row", is_invalid(proxied.client.rows(epochs, 0).await)));
 
-    let [mine, theirs] = ["203.0.113.8", "203.0.113.7"].map(|value| Subject::parse("ip", value).unwrap());
-    let kind = "ip".to_owned();
-    let value = theirs.value.as_str().to_owned();
-    let rules = honest.client.raw().rules(pb::RulesRequest { kind, value, ..Default::default() }).await;
-    proxied.replace_reply(rules);
-    assert_eq!(proxied.client.rules(&theirs).await.unwrap().1.len(), 1);
-    noticed.push(("a rule about another subject", is_invalid(proxied.client.rules(&mine).await)));
+    let [mine, theirs] = ["acme", "*"].map(|scope| keys::subtree(Space::Rules, scope));
+    let request = pb::SubtreeRequest { subtree: theirs.clone(), ..Default::default() };
+    proxied.replace_reply(honest.client.raw().subtree(request).await);
+    assert!(proxied.client.subtree(&theirs, 0).await.unwrap().rows.is_empty());
+    noticed.push(("the empty list of another scope", is_invalid(proxied.client.subtree(&mine, 0).await)));
+    noticed.push(("the list at a newer height", is_invalid(proxied.client.subtree(&theirs, 2).await)));
 
     let missed: Vec<_> = noticed.iter().filter(|(_, noticed)| !noticed).collect();
     assert!(missed.is_empty(), "accepted forgeries: {missed:?}");
@@ -335,7 +332,7 @@ async fn rule_explain_reads_one_height_while_the_chain_advances() {
     let proxied = ProxiedClient::new(&node).await;
     let node = Mutex::new(node);
     let answers = AtomicUsize::new(0);
-    // The chain creates a rule right after the client has fetched the genesis and the rule list.
+    // The chain creates a rule right after the client has fetched the genesis and the tenants.
     proxied.forge(move |_| {
         if answers.fetch_add(1, Ordering::SeqCst) == 1 {
             node.lock().unwrap().decide(vec![event.clone()]);

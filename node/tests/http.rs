@@ -93,6 +93,7 @@ async fn every_documented_path_answers_with_the_members_of_its_schema() {
             continue;
         };
         let asked = path.replace("{height}", "1").replace("{id}", &id).replace("{correlation}", "none");
+        let asked = asked.replace("{kind}/{scope}", "rules/acme");
         let asked = asked.replace("{kind}/{value}", "ip/203.0.113.7").replace("{kind}", "parameters");
         let asked = if asked == "/v1/events" { format!("{asked}?kind=ip&value=203.0.113.7") } else { asked };
         let (status, answer) = get(address, &asked).await;
@@ -134,6 +135,12 @@ async fn refusals_are_problem_documents() {
         ("/v1/records/stream?topic=control.policy.v1&entity=ip:203.0.113.7", 400, "api.argument"),
         ("/v1/decisions/stream?severity=5", 400, "api.argument"),
         ("/v1/rules?kind=ip&value=203.0.113.7&from=AAAA", 400, "api.argument"),
+        ("/v1/rules?kind=ip&value=nonsense", 400, "api.argument"),
+        ("/v1/rules?tenant=a%00b", 400, "api.argument"),
+        ("/v1/subtrees/secret/*", 400, "api.argument"),
+        ("/v1/subtrees/rules/acme%00", 400, "api.argument"),
+        ("/v1/subtrees/rules/acme?from=00", 400, "api.argument"),
+        (&format!("/v1/state/conduct/{}", "0".repeat(64)), 404, "api.not_found"),
     ] {
         let (found, problem) = get(address, path).await;
         assert_eq!(

@@ -287,6 +287,7 @@ fn doctor_reports_failed_checks_with_remedies() {
     let (exit, found) = doctor_output();
     assert_eq!((exit, found("home")["state"].as_str()), (Some(3), Some("ok")));
     assert_eq!(found("node")["seen"], "not running");
+    assert!(found("memory")["seen"].as_str().unwrap().starts_with("with all tenants at their limits"));
     assert_eq!(found("node")["state"], "FAILED");
     assert_eq!(found("network.listen")["state"], "FAILED");
     assert!(

@@ -7,10 +7,12 @@ use crate::common::{Workspace, copy};
 use cybermesh_consensus::record::Writer;
 use cybermesh_consensus::{Generation, SafetyRecord};
 use cybermesh_engine::Rebuild;
+use cybermesh_executor::rows::{Space, keys};
 use cybermesh_proto::consensus::{Signed, VoteStatement};
 use cybermesh_proto::keys::ValidatorSignature;
 use cybermesh_proto::{BlockId, Digest, Epoch, Height, ValidatorIndex, View};
 use cybermesh_server::home::{Home, Stores};
+use cybermesh_state::fixtures;
 
 struct Node {
     workspace: Workspace,
@@ -158,6 +160,25 @@ fn stores_of_another_chain_and_damaged_ones_are_named() {
     fs::write(other.data("payload").join("CURRENT"), "nonsense").unwrap();
     let line = other.refused();
     assert!(line.contains("data/payload is damaged"), "{line}");
+}
+
+#[test]
+fn damaged_missing_or_extra_row_counts_as_damage_and_names_its_subtree() {
+    let parameters = keys::single(Space::Parameters);
+    let extra = keys::by_name(Space::Parameters, "extra");
+    let faults: [&dyn Fn(PathBuf); 4] = [
+        &|state| drop(fixtures::corrupt(&state, "rows", 0).unwrap()),
+        &|state| fixtures::forge_row(&state, &parameters, b"forged").unwrap(),
+        &|state| fixtures::delete_row(&state, "rows", 0).unwrap(),
+        &|state| fixtures::forge_row(&state, &extra, b"extra").unwrap(),
+    ];
+    for fault in faults {
+        let node = Node::new();
+        drop(node.home.stores().unwrap());
+        fault(node.data("state"));
+        let line = node.refused();
+        assert!(line.contains("data/state is damaged") && line.contains("subtree Parameters of *"), "{line}");
+    }
 }
 
 #[test]

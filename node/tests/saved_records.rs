@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use crate::test_node::{Node, endpoint_at, serve_grpc};
 use crate::{common, test_node};
 use cybermesh_client::Endpoints;
-use cybermesh_executor::view::View as _;
+use cybermesh_executor::rows::{Space, keys};
 use cybermesh_fixtures::bus::{Bus, TopicRecord};
 use cybermesh_ingest::kafka::{Connection, EmbeddedBroker, Sender, TopicPartition, TopicSpec};
 use cybermesh_proto::Height;
@@ -70,6 +70,10 @@ fn node_with_events() -> Node {
 #[tokio::test(flavor = "multi_thread")]
 async fn pruned_data_gives_410_with_the_oldest_height_and_its_time() {
     let mut node = node_with_events();
+    // The rows of a height stay for 10 s after the next block, so height 6 becomes the oldest version.
+    for _ in 9..=17 {
+        node.decide(Vec::new());
+    }
     node.prune(6, 4);
     let address = serve_http(&node).await;
     let event = |seq| format!("/v1/events/{}", node.event(seq).identity().unwrap());
@@ -122,17 +126,19 @@ async fn submitted_event_is_not_gone_before_its_outcome_is_pruned() {
 }
 
 #[test]
-fn read_that_meets_pruning_midway_is_not_fatal() {
+fn read_that_meets_pruning_midway_keeps_its_version() {
     let mut node = node_with_events();
     let state = node.engine.state.clone();
-    let view = state.at(Height::new(5)).unwrap();
-    node.prune(6, 4);
-    for error in [view.get(&[1]).unwrap_err(), view.first(&[0], &[255]).unwrap_err()] {
-        assert_eq!(
-            StateError::from(error),
-            StateError::Pruned { height: Height::new(5), oldest: Height::new(6) }
-        );
+    let version = state.at(Height::new(5)).unwrap();
+    let key = keys::single(Space::Logs);
+    let before = version.proof(&key).unwrap().unwrap();
+    for _ in 9..=17 {
+        node.decide(Vec::new());
     }
+    node.prune(6, 4);
+    let pruned = StateError::Pruned { height: Height::new(5), oldest: Height::new(6) };
+    assert_eq!(state.at(Height::new(5)).err(), Some(pruned));
+    assert_eq!(version.proof(&key).unwrap(), Some(before));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -146,12 +152,8 @@ async fn commands_ask_the_next_node_for_pruned_data() {
         Endpoints { genesis: first.chain_id(), nodes: vec![one, other], brokers: Vec::new(), tls: None };
     endpoints.write(folder.path()).unwrap();
     let id = first.event(1).identity().unwrap().to_string();
-    let commands: [&[&str]; 4] = [
-        &["event", "why", &id],
-        &["receipt", "save", &id, "--out", "event.cmr"],
-        &["block", "show", "1"],
-        &["state", "show", "parameters", "--at-height", "1"],
-    ];
+    let commands: [&[&str]; 3] =
+        [&["event", "why", &id], &["receipt", "save", &id, "--out", "event.cmr"], &["block", "show", "1"]];
     for command in commands {
         let (exit, answer) = cli(folder.path(), command);
         assert_eq!(exit, 0, "{command:?}: {answer}");

@@ -9,7 +9,7 @@ use crate::access::PrincipalName;
 use crate::limits::{NAME_BYTES_MAX, VALUE_BYTES_MAX};
 use crate::merkle::leaf_hash;
 use crate::refusal::ensure;
-use crate::wire::{Blob, Fixed, Text, Wire, encode_canonical, union};
+use crate::wire::{Blob, Fixed, List, Text, Wire, encode_canonical, union};
 use crate::{Code, Count, Digest, Height, ItemId, Kid, Refusal, TimeUs};
 
 /// A range of sequence numbers in a stream. Bit i of byte j of the bitmap is set if sequence number `first +
@@ -56,6 +56,15 @@ pub struct RuleChange {
     pub origin: u8,
     /// The kind of change: 1 created or renewed, 2 lifted.
     pub change: u8,
+}
+
+/// The automatic rules that one block did not create.
+#[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize_tuple, Deserialize_tuple)]
+pub struct RulesLeftOut {
+    /// The number of distinct rules.
+    pub rules: Count,
+    /// The first 8 scopes of these rules, ascending.
+    pub scopes: List<Text<NAME_BYTES_MAX>, 8>,
 }
 
 /// The temporary exclusion of a validator from leader rotation.
@@ -134,6 +143,8 @@ pub enum AuditEntry {
     SourceGap(SourceGap),
     /// A validator reported the size and root of its own audit log.
     NodeLog(NodeLog),
+    /// A block left out automatic rules, because their tenants had reached the limit.
+    RulesLeftOut(RulesLeftOut),
 }
 
 union!(AuditEntry {
@@ -147,12 +158,13 @@ union!(AuditEntry {
     8 => Term(Term),
     9 => SourceGap(SourceGap),
     10 => NodeLog(NodeLog),
+    11 => RulesLeftOut(RulesLeftOut),
 });
 
 /// A leaf of the audit log.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize_tuple, Deserialize_tuple)]
 pub struct AuditLeaf {
-    /// The format version, which is 1.
+    /// The format version, which is 2.
     pub version: u16,
     /// The hash of the previous leaf, or zeros for the first leaf.
     pub previous: Digest,
@@ -162,11 +174,13 @@ pub struct AuditLeaf {
     pub time_us: TimeUs,
     /// The audited action.
     pub entry: AuditEntry,
+    /// A value that only the readers of the log learn, so that no other client can check a guess against the log's root.
+    pub nonce: Fixed<16>,
 }
 
 impl AuditLeaf {
     /// The format version that this code writes and reads.
-    pub const VERSION: u16 = 1;
+    pub const VERSION: u16 = 2;
 
     /// The hash in the log.
     #[must_use]

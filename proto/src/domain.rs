@@ -39,6 +39,10 @@ domains! {
     EVENT = "cybermesh/event/v1";
     /// Hash that identifies an event.
     EVENT_ID = "cybermesh/event-id/v1";
+    /// Hash of signatures, from which salts and nonces are derived.
+    SECRET = "cybermesh/secret/v1";
+    /// Hash that derives a salt or a nonce.
+    NONCE = "cybermesh/nonce/v1";
     /// Signature of a custodian of evidence.
     CUSTODY = "cybermesh/custody/v1";
     /// Hash that identifies a public-key bundle (kid).

@@ -8,19 +8,19 @@
 //! | head | the decision, its certificate, and the open log tiles | the certificate; the log roots in the decision |
 //! | epoch change | the next validators | the validators before them, back to the genesis |
 //! | blocks | recent decisions, headers and batch references | the hash chain of decisions |
-//! | part | the rows of a range of hashed keys | the state root in the decision |
+//! | part | the leaves of a range of hashed keys in one tree | the state root in the decision, or a leaf of an earlier part |
 //!
 //! This module checks each piece for consistency in itself. `cybermesh-verify` ties the pieces to a genesis.
 
 use serde_tuple::{Deserialize_tuple, Serialize_tuple};
 
 use crate::consensus::{BatchRef, Decision, DecisionCertificate, EpochChange, Header, LogState, Proposal};
-use crate::limits::{BLOCK_BATCHES_MAX, STATE_RANGE_LEAVES_MAX};
+use crate::limits::{BLOCK_BATCHES_MAX, NAME_BYTES_MAX, STATE_RANGE_LEAVES_MAX};
 use crate::merkle::{Frontier, root_of};
 use crate::refusal::ensure;
-use crate::state_proof::{StateKey, StateValue};
+use crate::state_proof::{LAST_HASH, StateKey, StateValue, next_hash};
 use crate::state_range::StateRange;
-use crate::wire::{List, Wire, union};
+use crate::wire::{Blob, List, Wire, union};
 use crate::{ChainId, Code, Count, Digest, Epoch, Height, Refusal};
 
 /// One piece contains up to 64 blocks, which take at most 1.7 MB.
@@ -37,7 +37,7 @@ const TILE: u64 = 256;
 pub type Tiles = List<List<Digest, 255>, 8>;
 
 /// A request for one piece.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+#[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub enum SnapshotRequest {
     /// Requests the head at the newest certified height of this chain.
     Head(ChainId),
@@ -72,11 +72,16 @@ impl BlocksRequest {
     }
 }
 
-/// An inclusive range of hashed keys in the state after one height.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize_tuple, Deserialize_tuple)]
+/// The name of a tree of the state: no bytes for the tree of the tenants, the name of a tenant, or a subtree id.
+pub type TreeName = Blob<{ NAME_BYTES_MAX + 2 }>;
+
+/// An inclusive range of hashed keys in one tree of the state after one height.
+#[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize_tuple, Deserialize_tuple)]
 pub struct PartRequest {
     /// The height of the snapshot.
     pub height: Height,
+    /// The tree.
+    pub tree: TreeName,
     /// The hashed key at which the part begins.
     pub from: Digest,
     /// The hashed key at which the part ends, unless it is full earlier.
@@ -84,26 +89,23 @@ pub struct PartRequest {
 }
 
 impl PartRequest {
-    /// Returns the request for the whole state.
+    /// Returns the request for a whole tree.
     #[must_use]
-    pub const fn all(height: Height) -> Self {
-        Self { height, from: Digest::ZERO, to: Digest::new([0xff; 32]) }
+    pub const fn all(height: Height, tree: TreeName) -> Self {
+        Self { height, tree, from: Digest::ZERO, to: LAST_HASH }
+    }
+
+    /// Returns whether the leaves of the tree are rows. Only a subtree id ends with a zero byte.
+    #[must_use]
+    pub fn is_for_rows(&self) -> bool {
+        self.tree.as_slice().last() == Some(&0)
     }
 
     /// Returns the request for the keys above `end`, or `None` if the range has no such keys.
     #[must_use]
     pub fn rest_after(&self, end: &Digest) -> Option<Self> {
-        if *end >= self.to {
-            return None;
-        }
-        let mut from = *end.as_bytes();
-        for byte in from.iter_mut().rev() {
-            *byte = byte.wrapping_add(1);
-            if *byte != 0 {
-                break;
-            }
-        }
-        Some(Self { from: Digest::new(from), ..*self })
+        let from = next_hash(end).filter(|from| *from <= self.to)?;
+        Some(Self { from, ..self.clone() })
     }
 }
 
@@ -294,7 +296,7 @@ impl PastBlock {
     }
 }
 
-/// All rows of a range of hashed keys.
+/// The keys and values of all leaves in a range of hashed keys.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize_tuple, Deserialize_tuple)]
 pub struct SnapshotPart {
     /// The proof that the range contains exactly these rows.
@@ -314,8 +316,8 @@ impl SnapshotPart {
 
 impl Wire for SnapshotRequest {
     const NAME: &'static str = "snapshot request";
-    /// The limit covers a height and two hashes.
-    const BYTES_MAX: usize = 128;
+    /// The limit covers a height, the name of a tree and two hashes.
+    const BYTES_MAX: usize = 192;
 
     fn check_shape(&self) -> Result<(), Refusal> {
         let valid = match self {

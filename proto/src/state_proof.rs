@@ -1,9 +1,19 @@
-//! A proof of the value or the absence of one state key at one height.
+//! The state tree, and the proof of the value or the absence of one key.
 //!
-//! The state is a sparse Merkle tree over hashed keys, with the first bit at the root. An empty subtree
-//! hashes to [`EMPTY_STATE`]. A subtree with a single key hashes to that key's leaf, at any depth. Every
-//! other subtree hashes to the [`inner_hash`] of its children. The three cases have separate domains and a
-//! leaf includes its key, so no node can be passed off as another.
+//! The state has three levels of trees:
+//!
+//! | tree | key of a leaf | value of a leaf |
+//! |---|---|---|
+//! | the tenants | the name of a tenant, or `*` | the root of the tenant's tree |
+//! | one tenant | a [subtree id](subtree_of) | the [`Entry`] of that subtree |
+//! | one subtree | the key of a row | the value of the row |
+//!
+//! A proof therefore shows a leaf of another row only within the same subtree.
+//!
+//! Each tree is a sparse Merkle tree over hashed keys, with the first bit at the root. An empty tree hashes to
+//! [`EMPTY_STATE`]. A tree with a single key hashes to that key's leaf, at any depth. Every other tree hashes to the
+//! [`inner_hash`] of its halves. The three cases have separate domains and a leaf includes its key, so no node can be
+//! passed off as another.
 //!
 //! This module defines the format and the hashing. The executor creates proofs, and `cybermesh-verify`
 //! verifies them against a decision.
@@ -11,7 +21,7 @@
 use serde_tuple::{Deserialize_tuple, Serialize_tuple};
 
 use crate::hash::sha256;
-use crate::limits::{STATE_KEY_BYTES_MAX, STATE_PROOF_STEPS_MAX, STATE_VALUE_BYTES_MAX};
+use crate::limits::{NAME_BYTES_MAX, STATE_KEY_BYTES_MAX, STATE_PROOF_STEPS_MAX, STATE_VALUE_BYTES_MAX};
 use crate::refusal::ensure;
 use crate::wire::{Blob, List, Wire};
 use crate::{Code, Digest, Height, Refusal};
@@ -35,6 +45,22 @@ pub type StateValue = Blob<STATE_VALUE_BYTES_MAX>;
 #[must_use]
 pub fn key_hash(key: &[u8]) -> Digest {
     sha256(&[key])
+}
+
+/// The highest hashed key.
+pub const LAST_HASH: Digest = Digest::new([0xff; 32]);
+
+/// Returns the hashed key that follows `hash`, or `None` after [`LAST_HASH`].
+#[must_use]
+pub fn next_hash(hash: &Digest) -> Option<Digest> {
+    let mut bytes = *hash.as_bytes();
+    for byte in bytes.iter_mut().rev() {
+        *byte = byte.wrapping_add(1);
+        if *byte != 0 {
+            return Some(Digest::new(bytes));
+        }
+    }
+    None
 }
 
 /// Returns the hash under which a leaf commits to its value.
@@ -72,10 +98,115 @@ impl StateLeaf {
     }
 }
 
+/// Returns the root of a tree whose leaves ascend strictly by key and share their first `depth` bits.
+#[must_use]
+pub fn root_of_leaves(leaves: &[StateLeaf], depth: usize) -> Digest {
+    match leaves {
+        [] => EMPTY_STATE,
+        [leaf] => leaf.hash(),
+        // Only equal keys get this deep, and no true tree has them.
+        _ if depth >= KEY_BITS => Digest::ZERO,
+        _ => {
+            let (left, right) = leaves.split_at(leaves.partition_point(|leaf| !bit(&leaf.key, depth)));
+            let depth = depth.saturating_add(1);
+            inner_hash(&root_of_leaves(left, depth), &root_of_leaves(right, depth))
+        }
+    }
+}
+
+/// Returns the id of a key's subtree. A key is `space ‖ scope ‖ 0 ‖ name`, and the id is the key without its name.
+#[must_use]
+pub fn subtree_of(key: &[u8]) -> Option<&[u8]> {
+    let scope = scope_of(key)?;
+    key.get(..scope.len().saturating_add(2))
+}
+
+/// Returns the scope of a key or of a subtree id, which is the name of a tenant or `*`.
+#[must_use]
+pub fn scope_of(key: &[u8]) -> Option<&str> {
+    let rest = key.get(1..)?;
+    let scope = rest.get(..rest.iter().position(|byte| *byte == 0)?)?;
+    if !(1..=NAME_BYTES_MAX).contains(&scope.len()) {
+        return None;
+    }
+    str::from_utf8(scope).ok()
+}
+
+/// The entry of a subtree in the tree of its tenant. A subtree without rows has no entry.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize_tuple, Deserialize_tuple)]
+pub struct Entry {
+    /// The root of the rows.
+    pub root: Digest,
+    /// The number of rows.
+    pub rows: u64,
+    /// A value that only the readers of the subtree learn, so that no other client can check a guess of the rows.
+    pub salt: Digest,
+}
+
+impl Entry {
+    /// Returns the value of the entry's leaf: the root, the big-endian count and the salt, in 72 bytes.
+    #[must_use]
+    pub fn to_bytes(&self) -> Vec<u8> {
+        [self.root.as_bytes().as_slice(), &self.rows.to_be_bytes(), self.salt.as_bytes()].concat()
+    }
+
+    /// Decodes the value of an entry's leaf.
+    #[must_use]
+    pub fn from_bytes(bytes: &[u8]) -> Option<Self> {
+        let (root, rest) = bytes.split_first_chunk()?;
+        let (rows, salt) = rest.split_first_chunk()?;
+        Some(Self {
+            root: Digest::new(*root),
+            rows: u64::from_be_bytes(*rows),
+            salt: Digest::from_slice(salt)?,
+        })
+    }
+}
+
+/// The sibling hashes from a leaf up to the root of its tree.
+pub type Siblings = List<Digest, STATE_PROOF_STEPS_MAX>;
+
+/// A proof of the entry of one subtree, or that the subtree is empty. No proof exists for an unknown tenant.
+#[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize_tuple, Deserialize_tuple)]
+pub struct EntryProof {
+    /// The entry, or `None` if the subtree has no rows.
+    pub entry: Option<Entry>,
+    /// The leaf of another subtree at which the path of an empty subtree ends, if any.
+    pub neighbour: Option<StateLeaf>,
+    /// The path in the tree of the tenant.
+    pub siblings: Siblings,
+    /// The path of the tenant to the state root.
+    pub tenant_siblings: Siblings,
+}
+
+impl EntryProof {
+    /// Computes the state root that the proof of a subtree leads to. The caller must compare the result with a trusted
+    /// root.
+    pub fn root(&self, subtree: &[u8]) -> Result<Digest, Refusal> {
+        let tenant = scope_of(subtree).filter(|_| subtree_of(subtree) == Some(subtree));
+        let tenant = tenant.ok_or_else(|| Refusal::new(Code::StateProofForm, "invalid subtree id"))?;
+        let entry = self.entry.as_ref().map(Entry::to_bytes);
+        let root = climb(subtree, entry.as_deref(), self.neighbour.as_ref(), &self.siblings)?;
+        climb(tenant.as_bytes(), Some(root.as_bytes()), None, &self.tenant_siblings)
+    }
+
+    /// Returns the root and the number of the rows that the entry names.
+    #[must_use]
+    pub fn rows(&self) -> (Digest, u64) {
+        self.entry.map_or((EMPTY_STATE, 0), |entry| (entry.root, entry.rows))
+    }
+}
+
+impl Wire for EntryProof {
+    const NAME: &'static str = "entry proof";
+    /// The limit covers two paths with their framing, and 256 bytes for the entry and one leaf.
+    const BYTES_MAX: usize = 2 * STATE_PROOF_STEPS_MAX * 34 + 256;
+}
+
 /// A proof of the value or the absence of one key.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize_tuple, Deserialize_tuple)]
 pub struct StateProof {
-    /// The format version, which is 1.
+    /// The format version, which is 2.
     pub version: u16,
     /// The height of the proven state.
     pub height: Height,
@@ -85,64 +216,82 @@ pub struct StateProof {
     pub value: Option<StateValue>,
     /// The leaf of another key at which the path of an absent key ends, if any.
     pub neighbour: Option<StateLeaf>,
-    /// The sibling hashes from the leaf up to the root.
-    pub siblings: List<Digest, STATE_PROOF_STEPS_MAX>,
+    /// The path in the key's subtree.
+    pub siblings: Siblings,
+    /// The proof of that subtree.
+    pub subtree: EntryProof,
 }
 
 impl StateProof {
     /// The format version that this code writes and reads.
-    pub const VERSION: u16 = 1;
+    pub const VERSION: u16 = 2;
 
     /// Computes the root that the proof leads to. The caller must compare the result with a trusted root.
     pub fn root(&self) -> Result<Digest, Refusal> {
         self.check_shape()?;
-        let key = key_hash(self.key.as_slice());
-        let depth = self.siblings.len();
-        let end = match (&self.value, &self.neighbour) {
-            (Some(value), _) => StateLeaf { key, value: value_hash(value.as_slice()) }.hash(),
-            (None, Some(leaf)) => {
-                // The neighbour proves absence only if it is on the key's path and has a different key.
-                let shared = shared_bits(&leaf.key, &key);
-                ensure(shared >= depth && leaf.key != key, Code::StateProofNeighbour, || {
-                    format!("invalid neighbour: {shared} bits shared at depth {depth}").into()
-                })?;
-                leaf.hash()
-            }
-            (None, None) => EMPTY_STATE,
-        };
-        let turns = bits(&key).rev().skip(KEY_BITS.saturating_sub(depth));
-        Ok(self.siblings.iter().zip(turns).fold(end, |own, (sibling, right)| {
-            if right { inner_hash(sibling, &own) } else { inner_hash(&own, sibling) }
-        }))
+        let key = self.key.as_slice();
+        let value = self.value.as_ref().map(Blob::as_slice);
+        let rows = climb(key, value, self.neighbour.as_ref(), &self.siblings)?;
+        ensure(rows == self.subtree.rows().0, Code::StateProofRoot, || {
+            "the path does not lead to the root of the key's subtree".into()
+        })?;
+        self.subtree.root(subtree_of(key).unwrap_or_default())
     }
-}
-
-/// The number of bits in a digest.
-const KEY_BITS: usize = 256;
-
-/// Returns the path from the root to a hashed key. `true` selects the right child.
-fn bits(key: &Digest) -> impl DoubleEndedIterator<Item = bool> + '_ {
-    key.as_bytes().iter().flat_map(|byte| [7_u8, 6, 5, 4, 3, 2, 1, 0].map(|shift| (byte >> shift) & 1 == 1))
-}
-
-fn shared_bits(one: &Digest, other: &Digest) -> usize {
-    bits(one).zip(bits(other)).take_while(|(a, b)| a == b).count()
 }
 
 impl Wire for StateProof {
     const NAME: &'static str = "state proof";
-    /// The limit covers the key, the value, one leaf, all steps with their framing, and 256 bytes for the
-    /// rest.
-    const BYTES_MAX: usize =
-        STATE_KEY_BYTES_MAX + STATE_VALUE_BYTES_MAX + 64 + STATE_PROOF_STEPS_MAX * 34 + 256;
+    /// The limit covers the key, the value, one path with its framing, the entry's proof, and 320 bytes for the rest.
+    const BYTES_MAX: usize = STATE_KEY_BYTES_MAX
+        + STATE_VALUE_BYTES_MAX
+        + STATE_PROOF_STEPS_MAX * 34
+        + EntryProof::BYTES_MAX
+        + 320;
 
     fn check_shape(&self) -> Result<(), Refusal> {
         let known = self.version == Self::VERSION;
         ensure(known, Code::WireVersion, || {
             format!("unsupported state proof version {}", self.version).into()
         })?;
-        ensure(!self.key.as_slice().is_empty(), Code::StateProofForm, || "the key is empty".into())?;
-        let one = self.value.is_none() || self.neighbour.is_none();
-        ensure(one, Code::StateProofForm, || "the proof has both a value and a neighbour".into())
+        let has_scope = scope_of(self.key.as_slice()).is_some();
+        ensure(has_scope, Code::StateProofForm, || "the key has no scope".into())
     }
+}
+
+/// Computes the root of one tree from the value or the absence of a key.
+fn climb(
+    key: &[u8],
+    value: Option<&[u8]>,
+    neighbour: Option<&StateLeaf>,
+    siblings: &[Digest],
+) -> Result<Digest, Refusal> {
+    let key = key_hash(key);
+    let depth = siblings.len();
+    let end = match (value, neighbour) {
+        (Some(_), Some(_)) => {
+            return Err(Refusal::new(Code::StateProofForm, "the proof has both a value and a neighbour"));
+        }
+        (Some(value), None) => StateLeaf { key, value: value_hash(value) }.hash(),
+        (None, Some(leaf)) => {
+            // The neighbour proves absence only if it is on the key's path and has a different key.
+            let shared = (0..KEY_BITS).take_while(|at| bit(&leaf.key, *at) == bit(&key, *at)).count();
+            ensure(shared >= depth && leaf.key != key, Code::StateProofNeighbour, || {
+                format!("invalid neighbour: {shared} bits shared at depth {depth}").into()
+            })?;
+            leaf.hash()
+        }
+        (None, None) => EMPTY_STATE,
+    };
+    Ok(siblings.iter().zip((0..depth).rev()).fold(end, |own, (sibling, at)| {
+        if bit(&key, at) { inner_hash(sibling, &own) } else { inner_hash(&own, sibling) }
+    }))
+}
+
+/// The number of bits in a digest.
+const KEY_BITS: usize = 256;
+
+/// Returns the step of a hashed key's path at `depth`. `true` selects the right half.
+#[must_use]
+pub fn bit(key: &Digest, depth: usize) -> bool {
+    key.as_bytes().get(depth / 8).is_some_and(|byte| byte & (0x80 >> (depth % 8)) != 0)
 }

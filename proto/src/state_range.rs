@@ -1,8 +1,7 @@
-//! A proof of the complete set of state leaves between two hashed keys.
+//! A proof of the complete set of leaves between two hashed keys, in one of the [trees](crate::state_proof) of the state.
 //!
-//! The proof is the state tree with every subtree outside the range replaced by its hash. Each range can be
-//! verified independently against a certified root. Ranges follow the order of hashed keys, so a range cannot
-//! prove a key prefix.
+//! The proof is that tree, with every branch outside the range replaced by its hash. Each range can be verified
+//! independently against the tree's root. Ranges follow the order of hashed keys, so a range cannot prove a key prefix.
 
 use serde_tuple::{Deserialize_tuple, Serialize_tuple};
 
@@ -87,6 +86,18 @@ pub struct Span {
 impl Span {
     /// The span of the whole tree.
     pub const ALL: Self = Self { low: [0; 32], high: [0xff; 32], depth: 0 };
+
+    /// Returns the lowest key of the span.
+    #[must_use]
+    pub const fn low(&self) -> Digest {
+        Digest::new(self.low)
+    }
+
+    /// Returns the number of leading bits that the keys of the span share.
+    #[must_use]
+    pub const fn depth(&self) -> usize {
+        self.depth
+    }
 
     /// Returns whether the span overlaps an inclusive range.
     #[must_use]

@@ -13,15 +13,16 @@ use cybermesh_effects::{BEGIN_MS, Setup, TestChain};
 use cybermesh_executor::applied::Writes;
 use cybermesh_executor::block::{DecodedBatch, Parent, apply, simulate};
 use cybermesh_executor::genesis::GenesisState;
-use cybermesh_executor::rows::keys;
+use cybermesh_executor::rows::{Space, keys};
 use cybermesh_executor::score::{Contributor, ScoreRow};
 use cybermesh_executor::subject::Subject;
-use cybermesh_executor::tree::{self, RangeQuery};
-use cybermesh_executor::view::{LAST_HASH, View as _, next_hash};
+use cybermesh_executor::tree::{self, Tree, TreeView as _};
+use cybermesh_executor::view::View as _;
 use cybermesh_fixtures::fake::AcceptAll;
 use cybermesh_proto::consensus::BatchRef;
+use cybermesh_proto::snapshot::{PartRequest, TreeName};
 use cybermesh_proto::wire::encode_canonical;
-use cybermesh_proto::{Digest, Height, ItemId};
+use cybermesh_proto::{Digest, ItemId};
 use cybermesh_state::{Commit, InitialState, InstanceId, MemoryBudget, Owner, StateStore};
 use tempfile::TempDir;
 
@@ -96,14 +97,15 @@ impl Bench {
         let load = Load::new(1000, hybrid, Subjects::Unscored);
         let mut test_chain = TestChain::new(&Setup { accounts: load.accounts.clone(), ..Setup::default() });
         let writes = first(&test_chain, &load, subjects);
-        let tree = tree::genesis(&writes).unwrap();
-        test_chain.parent.state_root = tree.root;
+        let tree = Tree::default().update(&writes, |_| Digest::ZERO).unwrap();
+        test_chain.parent.state_root = tree.tree.root();
         let block = test_chain.trusted.genesis().first_header().id();
         let first = InitialState { writes: &writes, tree: &tree, block, quarantines: &[], due: None };
         let owner = Owner { chain: test_chain.chain.id, instance: InstanceId([1; 16]) };
         let path = directory.path().join("state");
         StateStore::create(&path, &owner, &MemoryBudget::default(), &first).unwrap();
-        let store = StateStore::open(&path, &owner, &MemoryBudget::default(), &[]).unwrap();
+        let (store, start) = measured(|| StateStore::open(&path, &owner, &MemoryBudget::default()).unwrap());
+        println!("\na start with {} rows: {:.1} s", writes.len(), start.wall / 1e6);
         Self { _directory: directory, store, test_chain, load, subjects, now_ms: BEGIN_MS }
     }
 
@@ -118,7 +120,7 @@ impl Bench {
         let (done, spent) =
             measured(|| simulate(store, chain, &AcceptAll, &parent, &header, &ready).unwrap());
         cost.execute += spent;
-        let grow = || tree::next_version(store, header.height, &parent.state_root, &done.writes).unwrap();
+        let grow = || store.tree().update(&done.writes, |_| Digest::ZERO).unwrap();
         cost.tree += measured(grow).1;
         let applied = apply(store, chain, &AcceptAll, &parent, &header, &ready).unwrap();
         let commit = Commit {
@@ -126,6 +128,7 @@ impl Bench {
             header: &header,
             batches: &[BatchRef { id, author, batch_seq }],
             synced_generation: 0,
+            certified: header.height,
             positions: &[],
         };
         cost.write += measured(|| self.store.commit(&commit).unwrap()).1;
@@ -168,7 +171,7 @@ impl Bench {
     }
 
     fn reads(&self) {
-        let (reader, height) = (self.store.reader(), self.test_chain.parent.height);
+        let version = self.store.reader().current();
         let every = |work: &dyn Fn(Vec<u8>)| {
             let rank = |nth: u32| nth.wrapping_mul(7919) % self.subjects;
             let mut times: Vec<_> =
@@ -176,32 +179,32 @@ impl Bench {
             times.sort_by(f64::total_cmp);
             (times[times.len() / 2], times[times.len() * 99 / 100])
         };
-        let read = every(&|key| assert!(reader.get(&key).unwrap().is_some()));
-        let proof = every(&|key| assert!(reader.proof(height, &key).unwrap().value.is_some()));
+        let read = every(&|key| assert!(version.get(&key).unwrap().is_some()));
+        let proof = every(&|key| assert!(version.proof(&key).unwrap().unwrap().value.is_some()));
         println!(
             "\nread: median {:.0} µs, p99 {:.0} µs; with proof: {:.0} and {:.0} µs",
             read.0, read.1, proof.0, proof.1
         );
     }
 
-    /// Reads the whole state of a past height in proven parts, as a snapshot does.
+    /// Reads all scores in proven parts, as a snapshot does.
     fn parts(&self) {
-        let height = Height::new(self.test_chain.parent.height.get() / 2);
-        let rows_max = RangeQuery::ROWS_MAX;
-        let mut next = Some(Digest::ZERO);
+        let version = self.store.reader().current();
+        let scores = TreeName::new(keys::subtree(Space::Subjects, TENANT)).unwrap();
+        let mut next = Some(PartRequest::all(version.height(), scores));
         let mut rows = 0;
         let mut spent = Elapsed::default();
-        while let Some(from) = next {
-            let query = RangeQuery { height, from, to: LAST_HASH, rows_max, bytes_max: usize::MAX };
-            let ((range, part), elapsed) = measured(|| self.store.reader().range(&query).unwrap());
+        while let Some(request) = next {
+            let (part, elapsed) = measured(|| tree::part(&version, &request).unwrap().unwrap());
             spent += elapsed;
-            rows += part.len();
-            next = next_hash(&range.to);
+            rows += part.rows.len();
+            next = request.rest_after(&part.range.to);
         }
-        println!("{rows} rows of a past height in proven parts: {:.1} s of CPU", spent.cpu / 1e6);
+        println!("{rows} rows in proven parts: {:.1} s of CPU", spent.cpu / 1e6);
     }
 
     fn bytes(&self) -> u64 {
+        self.store.reader().flush_index().unwrap();
         self.store.compact().unwrap();
         self.store.reader().table_bytes().unwrap().iter().map(|(_, bytes)| bytes).sum()
     }

@@ -51,7 +51,7 @@ impl Node {
         StateStore::create(&state, &OWNER, &memory, &fixtures::initial_state(&writes, &tree)).unwrap();
         PayloadStore::create(&payload, &OWNER, &memory).unwrap();
         Self {
-            state: StateStore::open(&state, &OWNER, &memory, &[]).unwrap(),
+            state: StateStore::open(&state, &OWNER, &memory).unwrap(),
             payload: Arc::new(PayloadStore::open(&payload, &OWNER, &memory).unwrap()),
             directory,
             commits: 0,
@@ -60,8 +60,8 @@ impl Node {
         }
     }
 
-    /// Commits `blocks` blocks, and prunes towards `floor` meanwhile.
-    fn turn(&mut self, shape: &BlockShape, blocks: u64, floor: Height) {
+    /// Commits `blocks` blocks, and prunes all but the newest `kept` heights meanwhile.
+    fn turn(&mut self, shape: &BlockShape, blocks: u64, kept: u64) {
         let (pruned, steps) = mpsc::sync_channel(usize::try_from(blocks).unwrap());
         let reader = self.state.reader().clone();
         let payload = Arc::clone(&self.payload);
@@ -70,7 +70,6 @@ impl Node {
                 while reader.reclaim(&payload, 0).unwrap() {}
             }
         });
-        let mut is_pruning = floor > Height::ZERO;
         for _ in 0..blocks {
             let block = fixtures::next_block(self.state.reader(), &OWNER, shape).unwrap();
             let height = block.applied.decision.height;
@@ -78,21 +77,16 @@ impl Node {
             self.payload.put(&Vec::from_iter(bodies)).unwrap();
             let begin = Instant::now();
             self.state.commit(&block.commit()).unwrap();
-            // A commit after the last step of pruning would dilute the result.
-            if is_pruning || floor == Height::ZERO {
-                self.committing += begin.elapsed();
-                self.commits += 1;
-            }
-            if is_pruning {
-                let begin = Instant::now();
-                is_pruning = self.state.prune_step(&Horizon { state: floor, journal: floor }).unwrap();
-                self.pruning += begin.elapsed();
-                pruned.send(()).unwrap();
-            }
+            self.committing += begin.elapsed();
+            self.commits += 1;
+            let begin = Instant::now();
+            let floor = Height::new(height.get().saturating_sub(kept));
+            self.state.prune(&Horizon { blocks: floor, undo: floor, journal: floor }).unwrap();
+            self.pruning += begin.elapsed();
+            pruned.send(()).unwrap();
         }
         drop(pruned);
         reclaimer.join().unwrap();
-        assert!(!is_pruning, "pruning does not keep up with the commits");
     }
 
     /// Returns the mean times of a commit and of a pruning step, in ms.
@@ -127,13 +121,14 @@ fn compare(shape: &BlockShape, blocks: u64) -> f64 {
     let mut full = Node::new();
     let mut pruned = Node::new();
     for turn in 0..TURNS {
-        full.turn(shape, per_turn, Height::ZERO);
-        pruned.turn(shape, per_turn, Height::new(turn * per_turn));
+        full.turn(shape, per_turn, u64::MAX);
+        pruned.turn(shape, per_turn, per_turn);
         if turn == 0 {
             // The first turn has nothing to prune.
             for node in [&mut full, &mut pruned] {
                 node.commits = 0;
                 node.committing = Duration::ZERO;
+                node.pruning = Duration::ZERO;
             }
         }
     }

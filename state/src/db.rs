@@ -1,6 +1,6 @@
 //! A RocksDB wrapper that checksums every row, syncs every write and stops working after a failed write.
 //!
-//! **Durability.** [`Db::write`] is the only write path, and it returns after the whole batch is on disk.
+//! **Durability.** [`Db::write`] and [`Db::ingest`] are the only write paths, and return after all rows are on disk.
 //!
 //! **Poisoning.** After a write or a file deletion fails, every later read and write returns
 //! [`StateError::Poisoned`]. The kernel may have dropped the pages that it failed to write, so a retry could
@@ -22,20 +22,20 @@ use std::path::Path;
 use std::sync::OnceLock;
 
 use rocksdb::{
-    Cache, ColumnFamily, ColumnFamilyDescriptor, DB, Direction, IteratorMode, ReadOptions, WriteBatch,
-    WriteOptions,
+    ColumnFamily, ColumnFamilyDescriptor, DB, Direction, IteratorMode, ReadOptions, WriteBatch, WriteOptions,
 };
 
+use crate::counter::Counter;
 use crate::error::{StateError, is_out_of_space};
 use crate::expiry::{Expiry, Floors};
 use crate::failpoints::{self, Failpoint, SyncKind};
 use crate::family::{self, AccessPattern, Family, MemoryBudget};
 use crate::{checksum, directory};
 
-pub(crate) use cursor::RowCursor;
+pub(crate) use cursor::Snapshot;
 
 /// The layout that this program reads and writes. Any change of families, keys or values raises the number.
-const FORMAT: u32 = 3;
+const FORMAT: u32 = 4;
 /// RocksDB changes files when it opens a database. The number stands in a file of its own, so that a program
 /// refuses a foreign layout without touching it.
 const FORMAT_FILE: &str = "FORMAT";
@@ -71,9 +71,7 @@ impl DbSpec {
 pub(crate) struct Db {
     spec: DbSpec,
     inner: DB,
-    cache: Cache,
-    /// The target size of a table file.
-    file_bytes: usize,
+    memory: MemoryBudget,
     poison: OnceLock<String>,
     /// The floors below which rows may vanish at any time. No crash may bring back a reference to such a row.
     pub(crate) expired: Floors,
@@ -179,8 +177,7 @@ impl Db {
         Ok(Self {
             spec,
             inner: inner.map_err(to_error)?,
-            cache: memory.cache.clone(),
-            file_bytes: memory.file_bytes(),
+            memory: memory.clone(),
             poison: OnceLock::new(),
             expired,
             wait_for_space: OnceLock::new(),
@@ -242,6 +239,9 @@ impl Db {
         options.set_sync(failpoints::sync_enabled(self.spec.sync));
         // The bindings consume a batch, so each attempt needs a copy.
         self.persist(|| self.inner.write_opt(WriteBatch::from_data(batch.inner.data()), &options))?;
+        Counter::Keys.add(batch.len());
+        Counter::Bytes.add(batch.size_in_bytes());
+        Counter::Syncs.add(1);
         failpoints::hit(self.spec.after);
         Ok(())
     }
@@ -258,9 +258,21 @@ impl Db {
         key: &[u8],
         decode: impl FnOnce(&[u8]) -> Result<T, StateError>,
     ) -> Result<Option<T>, StateError> {
+        self.get_opt(family, key, &ReadOptions::default(), decode)
+    }
+
+    fn get_opt<T>(
+        &self,
+        family: &Family,
+        key: &[u8],
+        options: &ReadOptions,
+        decode: impl FnOnce(&[u8]) -> Result<T, StateError>,
+    ) -> Result<Option<T>, StateError> {
         self.check_not_poisoned()?;
         let handle = self.handle(family.name)?;
-        let found = self.inner.get_pinned_cf(handle, key).map_err(|cause| self.read_error(cause))?;
+        Counter::Reads.add(1);
+        let found =
+            self.inner.get_pinned_cf_opt(handle, key, options).map_err(|cause| self.read_error(cause))?;
         found.map(|stored| decode(verify_row(family, key, &stored)?)).transpose()
     }
 
@@ -323,16 +335,24 @@ impl Db {
         };
         let family = *family;
         let rows = self.inner.iterator_cf_opt(handle, options, mode);
+        Counter::Reads.add(1);
         Ok(rows.map(move |row| {
+            Counter::Reads.add(1);
             let (key, stored) = row.map_err(|cause| self.read_error(cause))?;
             let value = verify_row(&family, &key, &stored)?.to_vec();
             Ok((key.into_vec(), value))
         }))
     }
 
+    /// Returns the database without checksums, so that a test can damage it.
+    #[cfg(feature = "fixtures")]
+    pub(crate) const fn raw(&self) -> &DB {
+        &self.inner
+    }
+
     /// Returns the bytes used by the block cache, which all stores share.
     pub(crate) fn cached_bytes(&self) -> u64 {
-        self.cache.get_usage() as u64
+        self.memory.cache.get_usage() as u64
     }
 }
 

@@ -42,7 +42,7 @@ pub enum StateError {
     Damaged {
         /// The column family.
         family: &'static str,
-        /// The row's key in hexadecimal digits.
+        /// The row's key in hexadecimal digits, and its subtree if it has one.
         key: String,
         /// The check that the row failed.
         cause: &'static str,
@@ -123,7 +123,7 @@ impl StateError {
         }
     }
 
-    /// Returns whether a checksum failed. Unlike a missing row, this error cannot come from a wrong request.
+    /// Returns whether a checksum failed, or rows differ from the tree. Unlike a missing row, this error cannot come from a wrong request.
     #[must_use]
     pub fn is_corruption(&self) -> bool {
         match self {
@@ -131,7 +131,11 @@ impl StateError {
             // RocksDB reports damaged data with this prefix. After a compaction has met such data, writes fail too.
             Self::Disk { cause, .. } | Self::Poisoned { cause, .. } => cause.starts_with("Corruption"),
             // The executor passes on the error of a read as text.
-            Self::Tree(text) => text.ends_with(CHECKSUM_MISMATCH) || text.contains("cannot read: Corruption"),
+            Self::Tree(text) => {
+                text.ends_with(CHECKSUM_MISMATCH)
+                    || text.ends_with(ViewError::DIFFERS)
+                    || text.contains("cannot read: Corruption")
+            }
             _ => false,
         }
     }

@@ -17,21 +17,26 @@ use crate::family::Family;
 /// A kind of data that has its own oldest retained height.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Floor {
-    /// Past states, blocks and certificates.
-    State,
+    /// Blocks, certificates, and the outbound heads of each decision.
+    Blocks,
     /// Outcomes, their indexes, batches, and audit and outbound leaves.
     Journal,
     /// Decisions, headers and batch references.
     Decisions,
+    /// Undo records. The floor is the lowest height that they can restore.
+    Undo,
+    /// The index keys of each block. The floor is the first height whose keys are in no table file of the index.
+    Unindexed,
 }
 
 impl Floor {
-    pub(crate) const ALL: [Self; 3] = [Self::State, Self::Journal, Self::Decisions];
+    pub(crate) const ALL: [Self; 5] =
+        [Self::Blocks, Self::Journal, Self::Decisions, Self::Undo, Self::Unindexed];
 }
 
 /// A height for each [`Floor`]. Clones share the heights.
 #[derive(Clone, Default)]
-pub(crate) struct Floors(Arc<[AtomicU64; 3]>);
+pub(crate) struct Floors(Arc<[AtomicU64; 5]>);
 
 impl Floors {
     pub(crate) fn get(&self, floor: Floor) -> Height {
@@ -83,9 +88,4 @@ impl Expiry {
 /// Decodes the height that follows the layout version of a key.
 pub(crate) fn leading_height(key: &[u8]) -> Option<Height> {
     Some(Height::new(u64::from_be_bytes(*key.get(1..)?.first_chunk()?)))
-}
-
-/// Decodes the height at the end of a key.
-pub(crate) fn trailing_height(key: &[u8]) -> Option<Height> {
-    Some(Height::new(u64::from_be_bytes(*key.last_chunk()?)))
 }

@@ -42,11 +42,15 @@ pub enum Failpoint {
     ImportMovedAside = 14,
     /// The imported store is in its place, and the old store is not yet deleted.
     ImportInstalled = 15,
+    /// After a table file of the index is written, and before RocksDB has it.
+    IndexWritten = 16,
+    /// After RocksDB has a table file of the index, and before the mark that says so.
+    IndexIngested = 17,
 }
 
 impl Failpoint {
     /// All failpoints in numeric order.
-    pub const ALL: [Self; 16] = [
+    pub const ALL: [Self; 18] = [
         Self::PayloadBefore,
         Self::PayloadAfter,
         Self::StateBefore,
@@ -63,6 +67,8 @@ impl Failpoint {
         Self::ImportReady,
         Self::ImportMovedAside,
         Self::ImportInstalled,
+        Self::IndexWritten,
+        Self::IndexIngested,
     ];
 }
 

@@ -2,17 +2,21 @@
 //!
 //! The [`AccessPattern`] of a family selects its options. Hashes do not compress and are read by key, so they
 //! get a bloom filter and no compression. Bodies and ordered rows use LZ4. A family whose rows share key
-//! prefixes, such as the versions of a value, gets a prefix bloom filter.
+//! prefixes, such as the positions of an item, gets a prefix bloom filter.
 
 use rocksdb::{
-    BlockBasedIndexType, BlockBasedOptions, Cache, DBCompressionType, DBRecoveryMode, LogLevel,
-    LruCacheOptions, Options, SliceTransform,
+    BlockBasedIndexType, BlockBasedOptions, Cache, DBCompactionStyle, DBCompressionType, DBRecoveryMode,
+    LogLevel, LruCacheOptions, Options, SliceTransform, UniversalCompactOptions,
 };
 
 use crate::error::StateError;
 
 /// A compaction reads about 4 files at most, because its input and its output occupy the disk together.
 const COMPACTION_FILES_MAX: u64 = 4;
+/// Universal compaction merges at 8 sorted runs. A cold read asks the bloom filter of each run.
+const RUNS_MAX: i32 = 8;
+/// All runs are merged once the young runs are as large as the oldest, which bounds the space of replaced rows.
+const YOUNG_RUNS_PERCENT_MAX: i32 = 100;
 /// With 512 open files per store, both stores and all sockets fit within the usual process limit.
 const OPEN_FILES_MAX: i32 = 512;
 /// RocksDB's info log is limited to 4 files of 4 MiB.
@@ -47,6 +51,8 @@ pub(crate) enum AccessPattern {
     Bodies,
     /// Small compressible values under hashed keys, so a read has no use for the neighbouring rows.
     Scattered,
+    /// Like [`Self::Scattered`], but the rows are rewritten again and again, and never expire.
+    Rewritten,
     /// Rows that are scanned in key order.
     Ordered,
     /// Incompressible rows that are grouped by a key prefix of the given length.
@@ -79,25 +85,19 @@ impl Family {
 pub struct MemoryBudget {
     pub(crate) cache: Cache,
     pub(crate) buffer_bytes: usize,
-    pub(crate) tree_bytes: usize,
     pub(crate) row_bytes: usize,
 }
 
 impl MemoryBudget {
     /// Creates a budget in which all stores share one block cache of `cache_bytes` for data, indexes and
-    /// filters. The caches of tree nodes and rows get another three quarters of that size. Each store gets
+    /// filters. The cache of rows gets another half of that size. Each store gets
     /// `buffer_bytes` for its memtables.
     #[must_use]
     pub fn new(cache_bytes: usize, buffer_bytes: usize) -> Self {
         let mut options = LruCacheOptions::default();
         options.set_capacity(cache_bytes);
         options.set_num_shard_bits(CACHE_SHARD_BITS);
-        Self {
-            cache: Cache::new_lru_cache_opts(&options),
-            buffer_bytes,
-            tree_bytes: cache_bytes / 8 * 5,
-            row_bytes: cache_bytes / 8,
-        }
+        Self { cache: Cache::new_lru_cache_opts(&options), buffer_bytes, row_bytes: cache_bytes / 2 }
     }
 
     /// Returns the target size of a table file. Expired rows leave the disk file by file, so smaller files
@@ -146,6 +146,19 @@ pub(crate) fn database(memory: &MemoryBudget) -> Result<Options, rocksdb::Error>
     Ok(options)
 }
 
+/// Chooses universal compaction. Every flush of hashed keys overlaps all files, so levelled compaction would write each
+/// row five times. A full compaction briefly needs the space of the current rows once more.
+fn merge_in_runs(options: &mut Options) {
+    let mut universal = UniversalCompactOptions::default();
+    universal.set_max_size_amplification_percent(YOUNG_RUNS_PERCENT_MAX);
+    options.set_compaction_style(DBCompactionStyle::Universal);
+    options.set_universal_compaction_options(&universal);
+    options.set_level_zero_file_num_compaction_trigger(RUNS_MAX);
+    // The young runs contain mainly the large rows of busy subjects, which are hashes and hardly compress.
+    options.set_compression_type(DBCompressionType::None);
+    options.set_bottommost_compression_type(DBCompressionType::Lz4);
+}
+
 /// Returns the RocksDB options for a family.
 pub(crate) fn options(family: &Family, memory: &MemoryBudget) -> Options {
     let mut table = BlockBasedOptions::default();
@@ -170,7 +183,7 @@ pub(crate) fn options(family: &Family, memory: &MemoryBudget) -> Options {
             table.set_bloom_filter(BLOOM_BITS, false);
             options.set_compression_type(DBCompressionType::Lz4);
         }
-        AccessPattern::Scattered => {
+        AccessPattern::Scattered | AccessPattern::Rewritten => {
             table.set_bloom_filter(BLOOM_BITS, false);
             table.set_block_size(SCATTERED_BLOCK_BYTES);
             options.set_memtable_whole_key_filtering(true);
@@ -184,6 +197,9 @@ pub(crate) fn options(family: &Family, memory: &MemoryBudget) -> Options {
             options.set_prefix_extractor(SliceTransform::create_fixed_prefix(shared));
         }
     }
+    if family.shape == AccessPattern::Rewritten {
+        merge_in_runs(&mut options);
+    }
     options.set_block_based_table_factory(&table);
     options.set_write_buffer_size(memory.buffer_bytes);
     options.set_max_write_buffer_number(MEMTABLES_MAX);
@@ -195,7 +211,7 @@ pub(crate) fn options(family: &Family, memory: &MemoryBudget) -> Options {
     options.set_max_compaction_bytes(COMPACTION_FILES_MAX * memory.file_bytes() as u64);
     // A compaction of level 0 rewrites the whole next level, whatever its size, so that level must be small.
     options.set_max_bytes_for_level_base(memory.buffer_bytes as u64);
-    // Past states are deleted row by row. Compacting files with many tombstones early returns their space.
+    // Expired scores are deleted row by row. Compacting files with many tombstones early returns their space.
     options.add_compact_on_deletion_collector_factory(4096, 2048, 0.5);
     options
 }

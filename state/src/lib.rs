@@ -21,6 +21,7 @@
 
 mod bytes;
 mod checksum;
+pub mod counter;
 mod databases;
 mod db;
 mod directory;
@@ -46,5 +47,5 @@ pub use payload::{Payload, PayloadStore};
 pub use record::{FoundRecord, RecordFile, SafetyRecordStatus, record_status};
 pub use store::{
     Commit, HeadSummary, Horizon, InitialLoader, InitialState, ItemPosition, Page, SOURCES_MAX,
-    SourcePosition, StateReader, StateStore, is_final,
+    SourcePosition, StateReader, StateStore, Version, is_final,
 };

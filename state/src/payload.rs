@@ -87,7 +87,7 @@ struct BodyKind {
 const BATCH_KIND: BodyKind =
     BodyKind { family: BATCHES, number: 1, limit: BatchMessage::BYTES_MAX, floor: Floor::Journal };
 const BLOCK_KIND: BodyKind =
-    BodyKind { family: BLOCKS, number: 2, limit: Block::BYTES_MAX, floor: Floor::State };
+    BodyKind { family: BLOCKS, number: 2, limit: Block::BYTES_MAX, floor: Floor::Blocks };
 
 /// An open payload store.
 pub struct PayloadStore {
@@ -288,7 +288,7 @@ impl PayloadStore {
     /// Returns the first decision certificate at or above `height`. A later certificate also proves `height`,
     /// through the history root.
     pub fn certificate_from(&self, height: Height) -> Result<Option<(Height, Vec<u8>)>, StateError> {
-        let height = height.max(self.db.expired.get(Floor::State));
+        let height = height.max(self.db.expired.get(Floor::Blocks));
         // A put moves certificates from memory to disk, so this order misses none.
         let deferred = self.deferred().range(height..).next().map(|(at, bytes)| (*at, bytes.to_vec()));
         let row = self.db.first(&CERTIFICATES, &number_key(height.get()), &[KEY_VERSION + 1])?;
@@ -303,7 +303,7 @@ impl PayloadStore {
 
     /// Returns the newest decision certificate at or below `height` that survives a crash.
     pub fn synced_certificate_to(&self, height: Height) -> Result<Option<(Height, Vec<u8>)>, StateError> {
-        let oldest = number_key(self.db.expired.get(Floor::State).get());
+        let oldest = number_key(self.db.expired.get(Floor::Blocks).get());
         parse_certificate(self.db.last(&CERTIFICATES, &oldest, &number_key(height.next().get()))?)
     }
 

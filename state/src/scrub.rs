@@ -1,8 +1,8 @@
 //! The scrub, which reads every row of both stores to find damage before a client or a peer needs the row.
 //!
 //! A pass has one stage for each column family, which verifies checksums, and hashes where a row has one. A
-//! further stage compares each retained height with its decision. The last stage compares the rows with the
-//! tree. A stage ends at its first damage, because the remedy replaces the whole store anyway.
+//! further stage compares each retained height with its decision. The last stage looks for the row of each leaf of
+//! the tree. A stage ends at its first damage, because the remedy replaces the whole store anyway.
 //!
 //! That remedy costs the node its past events. A failed check therefore counts as damage only if the next step
 //! repeats the failure, and the scrub skips expired rows.
@@ -10,7 +10,7 @@
 //! The scrub only reads, and runs beside commits and pruning. It keeps no iterator between two steps, so it
 //! pins no files. A stage fixes its end when it begins, so a pass ends however fast the stores grow.
 
-use cybermesh_proto::{Digest, Height};
+use cybermesh_proto::Height;
 
 use crate::bytes::{Reader, put_bytes, put_varint};
 use crate::databases::Store;
@@ -19,6 +19,7 @@ use crate::error::StateError;
 use crate::expiry::leading_height;
 use crate::family::Family;
 use crate::payload::PayloadStore;
+use crate::store::rows::name_subtree;
 use crate::store::{StateReader, keys};
 
 /// A step ends after about 1 MiB of reads, which take a few milliseconds.
@@ -83,11 +84,11 @@ impl Scrub {
         let (store, stage, more) = match stages().nth(self.stage) {
             None => return Ok(None),
             Some(Stage::Rows(Store::Payload, family)) => {
-                let more = self.rows(&payload.db, family, |key, _| payload.scrub_row(family, key));
+                let more = self.rows(&payload.db, family, |key| payload.scrub_row(family, key));
                 (Store::Payload, family.name, more)
             }
             Some(Stage::Rows(Store::State, family)) => {
-                let more = self.rows(&state.db, family, |key, value| state.scrub_row(family, key, value));
+                let more = self.rows(&state.db, family, |key| state.scrub_row(family, key));
                 (Store::State, family.name, more)
             }
             Some(Stage::History) => (Store::State, "history", self.history(state, payload)),
@@ -120,7 +121,7 @@ impl Scrub {
         &mut self,
         db: &Db,
         family: &Family,
-        check: impl Fn(&[u8], &[u8]) -> Result<usize, StateError>,
+        check: impl Fn(&[u8]) -> Result<usize, StateError>,
     ) -> Result<bool, StateError> {
         if self.below.is_empty() {
             let Some(last) = db.last_key(family)? else { return Ok(false) };
@@ -133,9 +134,9 @@ impl Scrub {
                 self.from = key.to_vec();
                 return Ok(true);
             }
-            let row = if db.is_expired(family, key) { None } else { rows.row()? };
-            bytes += match row {
-                Some((key, value)) => ROW_BYTES_MIN.max(value.len() + check(key, value)?),
+            let row = if db.is_expired(family, key) { Ok(None) } else { rows.row() };
+            bytes += match row.map_err(|error| name_subtree(family, key, error))? {
+                Some((key, value)) => ROW_BYTES_MIN.max(value.len() + check(key)?),
                 None => ROW_BYTES_MIN,
             };
             rows.advance();
@@ -163,11 +164,10 @@ impl Scrub {
     }
 
     fn tree(&mut self, state: &StateReader) -> Result<bool, StateError> {
-        let from = Digest::from_slice(&self.from).unwrap_or(Digest::ZERO);
-        let Some(next) = state.scrub_range(from, STEP_BYTES / ROW_BYTES_MIN, STEP_BYTES)? else {
+        let Some(next) = state.scrub_leaves(&self.from, STEP_BYTES / ROW_BYTES_MIN)? else {
             return Ok(false);
         };
-        self.from = next.as_bytes().to_vec();
+        self.from = next;
         Ok(true)
     }
 

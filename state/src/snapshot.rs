@@ -1,6 +1,7 @@
 //! Reads snapshots from the stores, and builds a state store from a snapshot.
 //!
-//! **Export** needs no preparation: [`read_piece`] answers each request from the live stores.
+//! **Export** needs no preparation: [`read_piece`] answers each request from the live stores, and from a
+//! version of the state that the caller holds.
 //!
 //! **Import** has two steps. [`SnapshotImport`] builds the new store beside the old one, which may stay open.
 //! [`install`] exchanges the stores while they are closed. After a crash at any point, the next call of
@@ -17,12 +18,9 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use cybermesh_executor::chain::Chain;
-use cybermesh_executor::tree::RangeQuery;
+use cybermesh_executor::tree;
 use cybermesh_proto::consensus::Decision;
-use cybermesh_proto::snapshot::{
-    PART_BYTES, PART_ROWS_MAX, PartRequest, PastBlock, SnapshotHead, SnapshotPart, SnapshotPiece,
-    SnapshotRequest,
-};
+use cybermesh_proto::snapshot::{PastBlock, SnapshotHead, SnapshotPiece, SnapshotRequest};
 use cybermesh_proto::wire::{List, Wire, decode_canonical, encode_canonical};
 use cybermesh_proto::{Epoch, Height};
 use cybermesh_verify::{VerifiedHead, VerifiedPart};
@@ -33,7 +31,7 @@ use crate::failpoints::{self, Failpoint};
 use crate::family::MemoryBudget;
 use crate::owner::Owner;
 use crate::payload::{Payload, PayloadStore};
-use crate::store::{Restore, StateReader};
+use crate::store::{Restore, StateReader, Version};
 
 const NAME: &str = "snapshot";
 
@@ -43,17 +41,18 @@ const READY: &str = "ready";
 const OLD: &str = "old";
 
 /// Answers one request. An error that is not [fatal](StateError::is_fatal) means that this node lacks the
-/// piece.
+/// piece. The head and the parts are those of `version`, which must have a certificate.
 pub fn read_piece(
     state: &StateReader,
     payload: &PayloadStore,
+    version: &Version,
     request: &SnapshotRequest,
 ) -> Result<SnapshotPiece, StateError> {
-    Ok(match *request {
+    Ok(match request {
         // The requester refuses the head of another chain.
-        SnapshotRequest::Head(_) => read_head(state, payload, state.newest().height)?,
+        SnapshotRequest::Head(_) => read_head(state, payload, version.height())?,
         SnapshotRequest::EpochChange(epoch) => {
-            let bytes = payload.epoch_change(epoch)?;
+            let bytes = payload.epoch_change(*epoch)?;
             let bytes = bytes.ok_or_else(|| missing(format!("the end of epoch {epoch}")))?;
             SnapshotPiece::EpochChange(Box::new(decode_stored("epoch_changes", epoch.get(), &bytes)?))
         }
@@ -62,23 +61,22 @@ pub fn read_piece(
             let blocks = List::new(blocks.collect::<Result<_, _>>()?);
             SnapshotPiece::Blocks(blocks.ok_or_else(|| missing("blocks within the size limits"))?)
         }
-        SnapshotRequest::Part(PartRequest { height, from, to }) => {
-            let query = RangeQuery { height, from, to, rows_max: PART_ROWS_MAX, bytes_max: PART_BYTES };
-            let (range, rows) = state.range(&query)?;
-            let part = SnapshotPart::new(range, rows);
-            SnapshotPiece::Part(part.ok_or_else(|| missing("rows within the size limits"))?)
+        SnapshotRequest::Part(request) => {
+            let part = if request.height == version.height() { tree::part(version, request)? } else { None };
+            SnapshotPiece::Part(
+                part.ok_or_else(|| missing(format!("that tree of height {}", request.height)))?,
+            )
         }
     })
 }
 
-/// Returns the head of the newest certified height up to `at_most`.
-pub fn read_head(
+fn read_head(
     state: &StateReader,
     payload: &PayloadStore,
-    at_most: Height,
+    height: Height,
 ) -> Result<SnapshotPiece, StateError> {
-    let newest = payload.certificate_to(at_most.min(state.newest().height))?;
-    let (height, bytes) = newest.ok_or_else(|| missing("a certified decision"))?;
+    let found = payload.certificate_to(height)?.filter(|(certified, _)| *certified == height);
+    let (_, bytes) = found.ok_or_else(|| missing(format!("the certificate of height {height}")))?;
     let certificate = decode_stored("certificates", height.get(), &bytes)?;
     let head =
         SnapshotHead::new(read_decision(state, height)?, certificate, |log, span| state.tile(log, span))?;
@@ -147,7 +145,7 @@ impl SnapshotImport {
 
     /// Writes the rows of a part. Parts may come in any order, and more than once.
     pub fn add(&mut self, part: &VerifiedPart) -> Result<(), StateError> {
-        self.store.add(self.head.decision().height, part)?;
+        self.store.add(part)?;
         failpoints::hit(Failpoint::ImportPart);
         Ok(())
     }

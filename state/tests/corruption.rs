@@ -6,26 +6,29 @@ use std::path::{Path, PathBuf};
 use cybermesh_executor::view::View as _;
 use cybermesh_fixtures::rng::Rng;
 use cybermesh_proto::Height;
-use cybermesh_state::fixtures::{self, BlockShape, TestBlock};
+use cybermesh_state::fixtures::{self, BlockShape, TENANT, TestBlock};
 use cybermesh_state::store::Log;
-use cybermesh_state::{StateError, StateReader, StateStore, Store};
+use cybermesh_state::{StateError, StateStore, Store, Version};
 
-use crate::common::{self, TestDir, owner};
+use crate::common::{TestDir, owner};
 
 const BLOCKS: usize = 12;
 
 /// Runs every query and compares the results with the committed blocks. A store error is returned, while a
 /// wrong value panics.
-fn read_everything(reader: &StateReader, blocks: &[TestBlock]) -> Result<(), StateError> {
+fn read_everything(mut store: StateStore, blocks: &[TestBlock]) -> Result<(), StateError> {
+    store.restore_from(Height::ZERO)?;
+    let reader = store.reader();
     let newest = reader.newest().height;
     reader.consensus_context()?;
     reader.source_positions()?;
-    read_state(reader, Height::ZERO)?;
+    read_state(&reader.at(Height::ZERO)?)?;
     for block in blocks.iter().take(newest.get() as usize) {
         let applied = &block.applied;
         let height = applied.decision.height;
         assert_eq!(reader.decision(height)?.as_ref(), Some(&applied.decision));
         assert_eq!(reader.header(height)?.as_ref(), Some(&block.header));
+        assert_eq!(reader.heads(height)?, applied.heads);
         let outcomes: Vec<_> = reader.items(height)?.iter().map(|item| item.outcome).collect();
         assert_eq!(outcomes, applied.items.iter().map(|item| item.outcome).collect::<Vec<_>>());
         let sent: Vec<_> = reader.outbox(height)?.into_iter().map(|leaf| leaf.row).collect();
@@ -34,17 +37,18 @@ fn read_everything(reader: &StateReader, blocks: &[TestBlock]) -> Result<(), Sta
         for item in &applied.items {
             assert_eq!(reader.positions_of(&item.id)?.len(), 1);
             if let Some(found_by) = &item.search_keys {
-                assert!(!reader.by_correlation_id(&found_by.correlation, None, 100)?.positions.is_empty());
-                assert!(!reader.by_subject("ip", &found_by.value, None, 100)?.positions.is_empty());
+                assert!(
+                    !reader.by_correlation_id(TENANT, &found_by.correlation, None, 100)?.positions.is_empty()
+                );
+                assert!(!reader.by_subject(TENANT, "ip", &found_by.value, None, 100)?.positions.is_empty());
             }
         }
+        let version = reader.at(height)?;
         for (key, value) in &applied.writes {
-            assert_eq!(&reader.at(height)?.get(key)?, value);
-            let proof = reader.proof(height, key)?;
-            assert_eq!(&proof.value.map(|value| value.as_slice().to_vec()), value);
+            assert_eq!(&version.get(key)?, value);
             reader.get(key)?;
         }
-        read_state(reader, height)?;
+        read_state(&version)?;
         for log in [Log::Audit, Log::History] {
             let size = reader.log_size(log);
             for index in 0..size {
@@ -56,20 +60,30 @@ fn read_everything(reader: &StateReader, blocks: &[TestBlock]) -> Result<(), Sta
     Ok(())
 }
 
-/// Reads and proves every subject's row at `height`.
-fn read_state(reader: &StateReader, height: Height) -> Result<(), StateError> {
-    for subject in 0..40 {
-        let key = format!("subject/{subject:08}").into_bytes();
-        let value = reader.at(height)?.get(&key)?;
-        let proof = reader.proof(height, &key)?;
-        assert_eq!(proof.value.map(|value| value.as_slice().to_vec()), value);
-        reader.at(height)?.first(&key, &[0xff])?;
+/// Reads and proves every subject's row.
+fn read_state(version: &Version) -> Result<(), StateError> {
+    for key in (0..40).map(fixtures::key) {
+        let proof = version.proof(&key)?.unwrap();
+        assert_eq!(proof.value.map(|value| value.as_slice().to_vec()), version.get(&key)?);
+        version.first(&key, &[0xff])?;
     }
     Ok(())
 }
 
-/// Returns a closed store and the blocks committed to it.
+/// Returns a closed store whose write-ahead log has all blocks, and these blocks.
 fn closed_store() -> (TestDir, Vec<TestBlock>) {
+    closed_store_with(|_| {})
+}
+
+/// Returns a closed store in which half of the index is a table file, so that every family has rows.
+fn closed_store_with_index() -> (TestDir, Vec<TestBlock>) {
+    closed_store_with(|store| {
+        store.reader().flush_index().unwrap();
+        store.compact().unwrap();
+    })
+}
+
+fn closed_store_with(halfway: impl Fn(&StateStore)) -> (TestDir, Vec<TestBlock>) {
     let dir = TestDir::new(30);
     let mut store = dir.open();
     let shape = BlockShape { items: 12, rows: 8, subjects: 40, ..BlockShape::default() };
@@ -80,6 +94,9 @@ fn closed_store() -> (TestDir, Vec<TestBlock>) {
         let commit = cybermesh_state::Commit { positions: &positions, ..generated.commit() };
         store.commit(&commit).unwrap();
         blocks.push(generated);
+        if blocks.len() == BLOCKS / 2 {
+            halfway(&store);
+        }
     }
     (dir, blocks)
 }
@@ -106,36 +123,28 @@ fn detects_corruption(dir: &TestDir, blocks: &[TestBlock], min_height: u64) -> b
     };
     let height = store.reader().newest().height;
     assert!(height >= Height::new(min_height), "the store opened at height {height}, below {min_height}");
-    read_everything(store.reader(), blocks).is_err()
+    read_everything(store, blocks).is_err()
 }
 
 #[test]
 fn corrupt_value_is_detected_in_every_family() {
-    let (dir, blocks) = closed_store();
+    let (dir, blocks) = closed_store_with_index();
     for family in Store::State.families() {
         let rows = dir.open().reader().count_rows(family).unwrap();
         assert!(rows > 0, "family {family} is empty");
         for row in [0, rows / 2, rows - 1] {
-            let undo = cybermesh_state::fixtures::corrupt(&dir.path(), family, row).unwrap();
-            let found = dir.try_open().map_or_else(
-                |_| true,
-                |store| {
-                    let read = read_everything(store.reader(), &blocks);
-                    // Only pruning reads the stale list.
-                    read.is_err() || family == "stale" && store.reader().count_rows(family).is_err()
-                },
-            );
+            let undo = cybermesh_state::fixtures::corrupt(dir.path(), family, row).unwrap();
+            let found = detects_corruption(&dir, &blocks, BLOCKS as u64);
             assert!(found, "row {row} of {family} was changed and served");
             undo.undo(&dir.path()).unwrap();
         }
     }
-    let store = dir.open();
-    read_everything(store.reader(), &blocks).unwrap();
+    read_everything(dir.open(), &blocks).unwrap();
 }
 
 #[test]
 fn corrupt_table_file_is_never_served() {
-    let (dir, blocks) = closed_store();
+    let (dir, blocks) = closed_store_with_index();
     let store = dir.open();
     store.compact().unwrap();
     drop(store);
@@ -230,22 +239,10 @@ fn truncated_wal_yields_only_complete_blocks() {
         let kept = valid.len() * part / 40;
         fs::write(copy.path().join(log.file_name().unwrap()), &valid[..kept]).unwrap();
         let store = copy.open();
-        read_everything(store.reader(), &blocks).unwrap();
         heights.insert(store.reader().newest().height);
+        read_everything(store, &blocks).unwrap();
     }
     assert!(heights.len() > 5, "{heights:?}");
-}
-
-#[test]
-fn row_differing_from_tree_fails_open() {
-    let (dir, blocks) = closed_store();
-    let key =
-        blocks.last().unwrap().applied.writes.iter().find(|(_, value)| value.is_some()).unwrap().0.clone();
-    let open = || StateStore::open(&dir.path(), &owner(), &common::memory(), &[&key]);
-    drop(open().unwrap());
-    // The forged row has a valid checksum, so only the comparison with the tree detects it.
-    fixtures::forge_row(&dir.path(), &key, b"forged").unwrap();
-    assert!(matches!(open(), Err(StateError::Tree(text)) if text.contains("matches the tree")));
 }
 
 #[test]
@@ -270,12 +267,12 @@ fn store_of_another_format_is_refused_unchanged() {
         let before: Vec<_> = contents().collect();
         assert_eq!(
             dir.try_open().err(),
-            Some(StateError::Format { store: "state store", found, supported: 3 })
+            Some(StateError::Format { store: "state store", found, supported: 4 })
         );
         assert!(contents().eq(before), "the refusal changed a file");
     };
-    fs::write(dir.path().join("FORMAT"), "2\n").unwrap();
-    refused(2);
+    fs::write(dir.path().join("FORMAT"), "3\n").unwrap();
+    refused(3);
     fs::remove_file(dir.path().join("FORMAT")).unwrap();
     refused(1);
 }

@@ -1,16 +1,18 @@
 //! Tests the three stores on a real file system.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::indexing_slicing)]
 
-mod changes;
 mod common;
 mod corruption;
 mod files;
+mod index;
+mod model;
 mod payload;
 mod prune;
 mod record;
 mod refusals;
 mod scenarios;
 mod scrub;
+mod snapshot;
 mod start;
 mod store;
-mod suite;
+mod versions;

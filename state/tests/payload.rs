@@ -7,7 +7,7 @@ use cybermesh_proto::limits::{EPOCH_CHANGE_BYTES_MAX, QC_BYTES_MAX};
 use cybermesh_proto::wire::{Wire as _, decode_canonical};
 use cybermesh_proto::{BatchId, BlockId, Digest, Epoch, Height};
 use cybermesh_state::fixtures::{self, BlockShape};
-use cybermesh_state::{Horizon, InstanceId, Owner, Payload, PayloadStore, StateError, StateStore};
+use cybermesh_state::{InstanceId, Owner, Payload, PayloadStore, StateError, StateStore};
 use tempfile::TempDir;
 
 use crate::common::{self, memory, owner};
@@ -171,7 +171,7 @@ fn batch_stays_while_a_retained_block_can_have_ordered_it() {
     let mut state = dir.open();
     common::commit_blocks(&mut state, &BlockShape::default(), 10);
     store.put(&[4, 5].map(|reg| Payload::Batch(Height::new(reg), BatchId(id(reg)), b"batch"))).unwrap();
-    state.prune(&Horizon { state: Height::new(10), journal: Height::new(8) }).unwrap();
+    state.prune(&common::horizon(10, 8)).unwrap();
     assert!(!state.reader().reclaim(&store, 3).unwrap());
     assert_eq!(store.batches_between(Height::ZERO, Height::new(10)).unwrap(), [BatchId(id(5))]);
 }
@@ -236,7 +236,7 @@ fn single_item_is_read_from_chunked_batch() {
     let (writes, tree) = fixtures::genesis_rows(10).unwrap();
     let at = directory.path().join("state");
     StateStore::create(&at, &owner(), &memory(), &fixtures::initial_state(&writes, &tree)).unwrap();
-    let state = StateStore::open(&at, &owner(), &memory(), &[]).unwrap();
+    let state = StateStore::open(&at, &owner(), &memory()).unwrap();
     let shape = BlockShape {
         seed: 1,
         items: 500,

@@ -1,10 +1,11 @@
 //! The store refuses an out-of-order or inconsistent commit, names the mismatch, and stays unchanged.
 
-use cybermesh_proto::{BlockId, ChainId, Count, DecisionHash, Digest, Height, View};
+use cybermesh_executor::tree::Tree;
+use cybermesh_proto::{ChainId, Count, DecisionHash, Digest, Height, View};
 use cybermesh_state::fixtures::{self, BlockShape, TestBlock};
 use cybermesh_state::{Commit, InstanceId, MemoryBudget, Owner, SourcePosition, StateError, StateStore};
 
-use crate::common::{TestDir, commit_blocks, owner};
+use crate::common::{TestDir, commit_blocks, memory, owner};
 
 fn next(store: &StateStore) -> TestBlock {
     fixtures::next_block(store.reader(), &owner(), &BlockShape::default()).unwrap()
@@ -47,7 +48,7 @@ fn wrong_chain_height_or_parent_is_refused() {
 #[test]
 fn tree_differing_from_decision_is_refused() {
     assert_eq!(refused(|generated| generated.applied.decision.state_root = Digest::ZERO), "root of the tree");
-    assert_eq!(refused(|generated| generated.applied.tree.height = Height::new(2)), "height of the tree");
+    assert_eq!(refused(|generated| generated.applied.tree.tree = Tree::default()), "root of the tree");
     let lost = |generated: &mut TestBlock| {
         generated.applied.writes.pop();
     };
@@ -80,6 +81,7 @@ fn outbox_differing_from_decision_is_refused() {
         "outbound leaves"
     );
     assert_eq!(refused(|generated| generated.applied.outbound[7].seq += 1), "seq of an outbound leaf");
+    assert_eq!(refused(|generated| generated.applied.heads.0 = Default::default()), "outbound heads");
 }
 
 #[test]
@@ -135,7 +137,7 @@ fn store_of_other_owner_fails_open() {
         Owner { instance: InstanceId([2; 16]), ..owner() },
         Owner { chain: ChainId(Digest::new([1; 32])), ..owner() },
     ] {
-        assert!(matches!(StateStore::open(&path, &other, &memory, &[]), Err(StateError::Mismatch { .. })));
+        assert!(matches!(StateStore::open(&path, &other, &memory), Err(StateError::Mismatch { .. })));
     }
 }
 
@@ -168,19 +170,15 @@ fn interrupted_create_can_be_repeated() {
     let path = dir.directory().join("other");
     StateStore::create(&path, &owner(), &memory, &fixtures::initial_state(&writes, &tree)).unwrap();
     assert!(!unfinished.exists());
-    StateStore::open(&path, &owner(), &memory, &[]).unwrap();
+    StateStore::open(&path, &owner(), &memory).unwrap();
 }
 
 #[test]
-fn initial_state_above_height_0_is_refused() {
+fn initial_state_whose_rows_differ_from_its_tree_is_refused() {
     let dir = TestDir::new(10);
-    let (writes, mut tree) = fixtures::genesis_rows(10).unwrap();
-    tree.height = Height::new(1);
-    let memory = MemoryBudget::new(8 << 20, 8 << 20);
-    let first = cybermesh_state::InitialState {
-        block: BlockId(Digest::ZERO),
-        ..fixtures::initial_state(&writes, &tree)
-    };
-    let generated = StateStore::create(&dir.directory().join("other"), &owner(), &memory, &first);
-    assert!(matches!(generated, Err(StateError::Mismatch { .. })));
+    let (writes, _) = fixtures::genesis_rows(10).unwrap();
+    let (_, tree) = fixtures::genesis_rows(9).unwrap();
+    let first = fixtures::initial_state(&writes, &tree);
+    let created = StateStore::create(&dir.directory().join("other"), &owner(), &memory(), &first);
+    assert!(matches!(created, Err(StateError::Mismatch { what: "keys of the tree", .. })));
 }

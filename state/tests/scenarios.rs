@@ -6,6 +6,7 @@ use cybermesh_effects::scenario::Scenario;
 use cybermesh_executor::block::{DecodedBatch, Parent, apply};
 use cybermesh_executor::genesis::GenesisState;
 use cybermesh_executor::outbound::{leaf_of_item, name};
+use cybermesh_executor::rows::{Space, keys};
 use cybermesh_fixtures::fake::AcceptAll;
 use cybermesh_proto::Height;
 use cybermesh_proto::consensus::{Batch, BatchRef, Decision, Header};
@@ -58,7 +59,7 @@ impl TestDir {
     }
 
     fn open(&self) -> StateStore {
-        StateStore::open(&self.directory.path().join("state"), &self.owner, &memory(), &[]).unwrap()
+        StateStore::open(&self.directory.path().join("state"), &self.owner, &memory()).unwrap()
     }
 }
 
@@ -81,6 +82,7 @@ fn commit(
         header: &block.header,
         batches: &batches,
         synced_generation: 0,
+        certified: Height::ZERO,
         positions: &[],
     };
     store.commit(&commit).unwrap();
@@ -101,6 +103,7 @@ fn disk_and_memory_stores_yield_equal_decisions() {
             }
             let decision = commit(&mut store, &first, &parent, block);
             assert_eq!(decision, block.decision, "seed {seed}, height {}", block.header.height);
+            assert_eq!(store.reader().heads(decision.height).unwrap().hash(), decision.outbox.heads_hash);
             parent = Parent::of(&decision);
         }
     }
@@ -126,21 +129,25 @@ fn rows_are_proven_at_every_height() {
     let dir = TestDir::new(&first);
     let mut store = dir.open();
     let mut parent = first.parent;
-    let mut keys: Vec<Vec<u8>> = vec![b"never".to_vec()];
+    let mut wanted = vec![keys::key_of(Space::Rules, &[b"never"])];
     for block in &blocks {
         let ready = [DecodedBatch::new(block.batch.clone()).unwrap()];
         let applied = apply(&store, &test_chain.chain, &AcceptAll, &parent, &block.header, &ready).unwrap();
-        keys.extend(applied.writes.iter().map(|(key, _)| key.clone()).step_by(5));
+        wanted.extend(applied.writes.iter().map(|(key, _)| key.clone()).step_by(5));
         parent = Parent::of(&commit(&mut store, &first, &parent, block));
     }
+    drop(store);
+    let mut store = dir.open();
+    store.restore_from(Height::ZERO).unwrap();
+    let prove = |height, key| store.reader().at(height).unwrap().proof(key).unwrap().unwrap();
     for block in &blocks {
-        for key in &keys {
-            let proof = store.reader().proof(block.header.height, key).unwrap();
+        for key in &wanted {
+            let proof = prove(block.header.height, key);
             check_state(&proof, &block.decision).unwrap();
         }
     }
     let other = &blocks[3].decision;
-    let proof = store.reader().proof(Height::new(2), &keys[1]).unwrap();
+    let proof = prove(Height::new(2), &wanted[1]);
     assert!(check_state(&proof, other).is_err(), "a proof from another height must fail");
 }
 

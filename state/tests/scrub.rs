@@ -2,14 +2,15 @@
 
 use std::path::PathBuf;
 
-use cybermesh_executor::tree::RangeQuery;
-use cybermesh_executor::view::LAST_HASH;
+use cybermesh_executor::rows::{Space, keys};
+use cybermesh_executor::tree;
+use cybermesh_proto::snapshot::{PartRequest, TreeName};
 use cybermesh_proto::{BlockId, Digest, Epoch, Height};
 use cybermesh_state::fixtures::{self, BlockShape};
 use cybermesh_state::scrub::{Damage, Scrub};
-use cybermesh_state::{Horizon, Payload, PayloadStore, StateError, StateReader, StateStore, Store};
+use cybermesh_state::{Payload, PayloadStore, StateError, StateReader, StateStore, Store};
 
-use crate::common::{TestDir, memory, owner};
+use crate::common::{TestDir, horizon, memory, owner};
 
 const SHAPE: BlockShape =
     BlockShape { seed: 1, items: 3, batch_items: 2, item_bytes: 50, rows: 6, subjects: 30, delete_one_in: 3 };
@@ -23,7 +24,11 @@ fn open_payload(dir: &TestDir) -> PayloadStore {
 }
 
 fn commit(state: &mut StateStore, payload: &PayloadStore) {
-    let block = fixtures::next_block(state.reader(), &owner(), &SHAPE).unwrap();
+    commit_shaped(state, payload, &SHAPE);
+}
+
+fn commit_shaped(state: &mut StateStore, payload: &PayloadStore, shape: &BlockShape) {
+    let block = fixtures::next_block(state.reader(), &owner(), shape).unwrap();
     let height = block.header.height;
     let batches = block.batches.iter().map(|batch| Payload::Batch(height, batch.reference.id, &batch.bytes));
     let others = [Payload::Certificate(height, b"certificate"), Payload::EpochChange(Epoch::ZERO, b"change")];
@@ -73,20 +78,23 @@ fn one_pass_names_a_changed_byte_in_every_family() {
     assert_eq!(damage_of(&dir), []);
     open_payload(&dir).put(&[Payload::Block(Height::new(90), BlockId(Digest::ZERO), b"block")]).unwrap();
     expect_first(&dir, Store::Payload, "does not match its ID");
-    let families =
-        [Store::State, Store::Payload].map(|store| store.families().map(move |name| (store, name)));
-    // A store with damaged marks does not open.
-    let families: Vec<_> = families.into_iter().flatten().filter(|(_, name)| *name != "marks").collect();
-    for (store, family) in &families {
-        let nth = match (store, *family) {
-            // These rows are the first of a second step.
-            (_, "rows" | "keys" | "nodes") => 1024,
-            (Store::State, _) => 1,
-            (Store::Payload, _) => 0,
-        };
-        fixtures::corrupt(&path_of(&dir, *store), family, nth).unwrap();
+    let mut state = dir.open();
+    state.reader().flush_index().unwrap();
+    state.compact().unwrap();
+    (0..2).for_each(|_| commit(&mut state, &open_payload(&dir)));
+    let mut families = Vec::new();
+    for family in Store::State.families() {
+        // Row 1,024 is the first of a second step.
+        let nth = if ["rows", "keys"].contains(&family) { 1024 } else { 1 };
+        fixtures::corrupt(state.reader(), family, nth).unwrap();
+        families.push((Store::State, family));
     }
-    let found = damage_of(&dir);
+    // A store with damaged marks does not open.
+    for family in Store::Payload.families().filter(|family| *family != "marks") {
+        fixtures::corrupt(path_of(&dir, Store::Payload), family, 0).unwrap();
+        families.push((Store::Payload, family));
+    }
+    let found = pass(state.reader(), &open_payload(&dir));
     for (store, family) in families {
         let names = |one: &Damage| one.store == store && one.error.to_string().starts_with(family);
         assert!(found.iter().any(names), "{family} is not among {found:?}");
@@ -96,9 +104,7 @@ fn one_pass_names_a_changed_byte_in_every_family() {
 #[test]
 fn changed_row_with_a_valid_checksum_is_found_by_its_hash() {
     let cases = [
-        (Store::State, "rows", 150, "differ from the tree"),
-        (Store::State, "nodes", 250, "differs from the entry in its parent"),
-        (Store::State, "replaced", 0, "matches the tree"),
+        (Store::State, "heads", 1, "the heads differ"),
         (Store::State, "decisions", 1, "the next decision differs"),
         (Store::State, "headers", 1, "the header differs"),
         (Store::State, "items", 1, "the outcomes differ"),
@@ -108,32 +114,81 @@ fn changed_row_with_a_valid_checksum_is_found_by_its_hash() {
     ];
     for (store, family, nth, text) in cases {
         let dir = closed_stores(200, 4);
-        fixtures::forge(&path_of(&dir, store), family, nth, |value| *value.last_mut().unwrap() ^= 1).unwrap();
+        fixtures::forge(path_of(&dir, store), family, nth, |value| *value.last_mut().unwrap() ^= 1).unwrap();
         expect_first(&dir, store, text);
     }
+}
+
+#[test]
+fn scrub_and_start_name_the_subtree_of_a_damaged_missing_or_extra_row() {
+    type Fault = fn(&StateReader) -> Result<(), StateError>;
+    // The six subtrees have about 1,100 rows each, which is more than one step.
+    let cases: [(&str, Fault); 10] = [
+        ("Subjects of acme", |store| fixtures::corrupt(store, "rows", 1500).map(drop)),
+        ("Rules of acme", |store| fixtures::forge(store, "rows", 5000, |row| *row.last_mut().unwrap() ^= 1)),
+        ("Rules of acme", |store| fixtures::forge(store, "rows", 5000, Vec::clear)),
+        ("Subjects of *", |store| fixtures::delete_row(store, "rows", 0)),
+        ("Rules of globex", |store| fixtures::delete_row(store, "rows", 6599)),
+        ("Rules of globex", |store| fixtures::forge_row(store, &fixtures::key(10_000), b"extra")),
+        ("Due of *", |store| fixtures::forge_row(store, &keys::single(Space::Due), b"extra")),
+        ("Subjects of globex", |store| fixtures::corrupt(store, "entries", 2).map(drop)),
+        ("Subjects of globex", |store| fixtures::forge(store, "entries", 2, |entry| entry[0] ^= 1)),
+        ("Rules of *", |store| fixtures::delete_row(store, "entries", 3)),
+    ];
+    for (number, (subtree, fault)) in cases.into_iter().enumerate() {
+        let dir = closed_stores(6600, 0);
+        let mut state = dir.open();
+        let payload = open_payload(&dir);
+        fault(state.reader()).unwrap();
+        commit_shaped(&mut state, &payload, &BlockShape { rows: 0, ..SHAPE });
+        let damage = pass(state.reader(), &payload).into_iter().next();
+        let by_scrub = damage.filter(|damage| damage.store == Store::State).map(|damage| damage.error);
+        drop(state);
+        for error in [by_scrub, dir.try_open().err()] {
+            let is_named = |error: &StateError| error.to_string().contains(&format!("the subtree {subtree}"));
+            assert!(error.as_ref().is_some_and(is_named), "case {number}: {error:?}");
+        }
+    }
+}
+
+#[test]
+fn forged_row_yields_neither_a_proof_nor_a_part() {
+    let dir = closed_stores(30, 0);
+    let mut state = dir.open();
+    let key = fixtures::key(0);
+    fixtures::forge_row(state.reader(), &key, b"forged").unwrap();
+    commit_shaped(&mut state, &open_payload(&dir), &BlockShape { rows: 0, ..SHAPE });
+    let version = state.reader().current();
+    assert!(version.proof(&key).unwrap_err().is_corruption());
+    assert!(
+        StateError::from(tree::part(&version, &all_rules(version.height())).unwrap_err()).is_corruption()
+    );
+}
+
+fn all_rules(height: Height) -> PartRequest {
+    PartRequest::all(height, TreeName::new(keys::subtree(Space::Rules, fixtures::TENANT)).unwrap())
 }
 
 #[test]
 fn changed_hash_in_an_old_tile_of_the_history_is_found() {
     let dir = closed_stores(30, 260);
     // The audit log comes first, with one row for each height and one for each of its four full tiles.
-    fixtures::forge(&dir.path(), "tiles", 264 + 100, |hash| hash[0] ^= 1).unwrap();
+    fixtures::forge(dir.path(), "tiles", 264 + 100, |hash| hash[0] ^= 1).unwrap();
     expect_first(&dir, Store::State, "the tile differs from the next level");
 }
 
 #[test]
 fn lost_row_is_found() {
     let cases = [
-        (Store::State, "rows", 150, "differ from the tree"),
-        (Store::State, "keys", 150, "missing row"),
-        (Store::State, "nodes", 250, "is missing"),
+        (Store::State, "keys", 50, "Rules of acme differ from the tree"),
+        (Store::State, "heads", 1, "missing row"),
         (Store::State, "decisions", 1, "missing row"),
         (Store::State, "outbox", 1, "the leaves differ"),
         (Store::Payload, "heights", 1, "missing row"),
     ];
     for (store, family, nth, text) in cases {
         let dir = closed_stores(200, 4);
-        fixtures::delete_row(&path_of(&dir, store), family, nth).unwrap();
+        fixtures::delete_row(path_of(&dir, store), family, nth).unwrap();
         expect_first(&dir, store, text);
     }
 }
@@ -156,7 +211,7 @@ fn failure_that_the_second_read_does_not_repeat_is_no_damage() {
         let step = || (!scrub.is_done()).then(|| scrub.step(state.reader(), &payload));
         std::iter::from_fn(step).find_map(Result::transpose)
     };
-    let faults = ["headers", "subjects"].map(|family| fixtures::corrupt(&dir.path(), family, 1).unwrap());
+    let faults = ["headers", "items"].map(|family| fixtures::corrupt(dir.path(), family, 1).unwrap());
     for fault in faults {
         assert!(next_finding().unwrap().unwrap_err().is_corruption());
         fault.undo(&dir.path()).unwrap();
@@ -169,12 +224,12 @@ fn changed_row_below_the_floor_is_no_damage() {
     let dir = closed_stores(30, 6);
     // The store keeps one header below the floor, so the header of height 1 expires at floor 3.
     for (family, row) in [("headers", 0), ("outbox", 1)] {
-        fixtures::corrupt(&dir.path(), family, row).unwrap();
+        fixtures::corrupt(dir.path(), family, row).unwrap();
     }
     let mut state = dir.open();
     let payload = open_payload(&dir);
     for (floor, is_clean) in [(2, false), (3, true)] {
-        state.prune(&Horizon { state: Height::new(floor), journal: Height::new(floor) }).unwrap();
+        state.prune(&horizon(floor, floor)).unwrap();
         assert_eq!(pass(state.reader(), &payload).is_empty(), is_clean, "floor {floor}");
     }
 }
@@ -205,19 +260,19 @@ fn commits_and_pruning_during_reads_look_like_no_damage() {
         let writer = scope.spawn(|| {
             for floor in 0..600 {
                 commit(&mut state, &payload);
-                state
-                    .prune(&Horizon { state: Height::new(floor + 10), journal: Height::new(floor) })
-                    .unwrap();
+                state.prune(&horizon(floor + 10, floor)).unwrap();
+                if floor % 50 == 0 {
+                    reader.flush_index().unwrap();
+                }
                 reader.reclaim(&payload, 0).unwrap();
             }
         });
         while !writer.is_finished() {
             assert_eq!(pass(&reader, &payload), []);
-            let height = reader.oldest().next();
-            let query =
-                RangeQuery { height, from: Digest::ZERO, to: LAST_HASH, rows_max: 99, bytes_max: 9999 };
-            let range = reader.range(&query);
-            assert!(matches!(range, Ok(_) | Err(StateError::Pruned { .. })), "{range:?}");
+            match reader.at(reader.oldest_version()) {
+                Ok(version) => drop(tree::part(&version, &all_rules(version.height())).unwrap()),
+                Err(error) => assert!(matches!(error, StateError::Pruned { .. }), "{error}"),
+            }
         }
     });
     state.compact().unwrap();

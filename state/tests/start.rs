@@ -1,16 +1,17 @@
 //! Tests of the startup checks. Each case changes one row and gives it a valid checksum.
 
+use cybermesh_executor::tree::TreeView as _;
 use cybermesh_proto::consensus::Decision;
 use cybermesh_proto::wire::{decode_canonical, encode_canonical};
-use cybermesh_proto::{Count, Digest};
-use cybermesh_state::StateError;
+use cybermesh_proto::{Count, Digest, Height};
 use cybermesh_state::fixtures::{self, BlockShape};
+use cybermesh_state::{StateError, StateStore};
 
-use crate::common::{TestDir, commit_blocks};
+use crate::common::{TestDir, commit_blocks, memory, owner};
 
 const BLOCKS: usize = 5;
-/// The index of the head row in `marks`. The consensus context and the floor of decisions sort before it.
-const HEAD: usize = 2;
+/// The index of the head row in `marks`. The consensus context and two floors sort before it.
+const HEAD: usize = 3;
 
 fn filled_store() -> TestDir {
     let dir = TestDir::new(20);
@@ -21,7 +22,7 @@ fn filled_store() -> TestDir {
 /// Forges a row and returns the error from opening the store.
 fn open_error(family: &'static str, nth: usize, change: impl FnOnce(&mut Vec<u8>)) -> String {
     let dir = filled_store();
-    fixtures::forge(&dir.path(), family, nth, change).unwrap();
+    fixtures::forge(dir.path(), family, nth, change).unwrap();
     match dir.try_open() {
         Err(StateError::Mismatch { what, .. }) => what.to_owned(),
         Err(other) => other.to_string(),
@@ -46,7 +47,7 @@ fn forged_head_fails_open() {
     assert!(open_error("marks", HEAD, |row| row[7] += 1).contains("missing row"));
     assert_eq!(open_error("marks", HEAD, |row| row[8] ^= 1), "the newest decision");
     assert_eq!(open_error("marks", HEAD, |row| row[40] ^= 1), "block of the newest decision");
-    assert_eq!(open_error("marks", HEAD, |row| row[72] ^= 1), "state of the newest decision");
+    assert_eq!(open_error("marks", HEAD, |row| row[72] ^= 1), "root of the rows");
     assert!(open_error("marks", HEAD, |row| row.push(0)).contains("invalid head"));
 }
 
@@ -55,7 +56,7 @@ fn forged_newest_decision_fails_open() {
     let newest = BLOCKS - 1;
     let audit = decision(|one| one.audit_log.size = Count::new(3));
     assert_eq!(open_error("decisions", newest, audit), "the newest decision");
-    let height = decision(|one| one.height = cybermesh_proto::Height::new(4));
+    let height = decision(|one| one.height = Height::new(4));
     assert_eq!(open_error("decisions", newest, height), "height of a decision");
     let chain = decision(|one| one.chain.0 = Digest::ZERO);
     assert_eq!(open_error("decisions", newest, chain), "chain of the newest decision");
@@ -79,40 +80,49 @@ fn forged_log_leaves_fail_open() {
 }
 
 #[test]
-fn forged_tree_root_fails_open() {
+fn start_rebuilds_the_tree_of_the_newest_decision() {
     let dir = TestDir::new(20);
-    let mut store = dir.open();
-    let blocks =
-        commit_blocks(&mut store, &BlockShape { items: 4, rows: 3, ..BlockShape::default() }, BLOCKS);
-    // The root is the first node of its height, and the newest height comes last.
-    let newest = blocks.last().unwrap().applied.tree.nodes.len();
-    let root = store.reader().count_rows("nodes").unwrap() - newest;
-    drop(store);
-    // Byte 12 is inside the hash of the first child.
-    fixtures::forge(&dir.path(), "nodes", root, |node| node[12] ^= 1).unwrap();
-    let found = dir.try_open().err().unwrap();
-    assert!(matches!(found, StateError::Mismatch { what: "root of the tree", .. }), "{found}");
+    let newest = commit_blocks(&mut dir.open(), &BlockShape::default(), BLOCKS).pop().unwrap().applied;
+    StateStore::check(&dir.path(), &owner(), &memory()).unwrap();
+    let store = dir.open();
+    assert_eq!(store.tree().root(), newest.decision.state_root);
+    assert!(store.tree().entries().eq(newest.tree.tree.entries()));
+}
+
+#[test]
+fn forged_salt_fails_open() {
+    assert_eq!(open_error("entries", 2, |entry| entry[71] ^= 1), "root of the rows");
+}
+
+#[test]
+fn subtree_lost_with_its_entry_fails_open() {
+    // Each of the six subtrees has one row.
+    let dir = TestDir::new(6);
+    for family in ["rows", "entries"] {
+        fixtures::delete_row(dir.path(), family, 0).unwrap();
+    }
+    assert!(matches!(dir.try_open(), Err(StateError::Mismatch { what: "root of the rows", .. })));
+}
+
+#[test]
+fn head_that_follows_forged_rows_fails_open() {
+    let dir = filled_store();
+    let root = dir.open().tree().root();
+    let other = TestDir::new(20);
+    commit_blocks(&mut other.open(), &BlockShape { items: 4, rows: 4, ..BlockShape::default() }, BLOCKS);
+    // The head and the rows agree, but the decision and its hash come from another history.
+    let foreign = other.open().reader().decision(Height::new(BLOCKS as u64)).unwrap().unwrap();
+    assert_ne!(foreign.state_root, root);
+    let hash = foreign.hash();
+    fixtures::forge(dir.path(), "decisions", BLOCKS - 1, decision(|own| *own = foreign)).unwrap();
+    fixtures::forge(dir.path(), "marks", HEAD, |row| row[8..40].copy_from_slice(hash.0.as_bytes())).unwrap();
+    assert!(matches!(dir.try_open(), Err(StateError::Mismatch { what: "state of the newest decision", .. })));
 }
 
 #[test]
 fn forged_genesis_hash_fails_open() {
     let dir = TestDir::new(20);
-    fixtures::forge(&dir.path(), "marks", HEAD, |row| row[8] ^= 1).unwrap();
+    fixtures::forge(dir.path(), "marks", HEAD, |row| row[8] ^= 1).unwrap();
     let found = dir.try_open().err().unwrap();
     assert!(matches!(found, StateError::Mismatch { what: "decision of the first height", .. }));
-}
-
-#[test]
-fn proof_with_wrong_root_is_not_returned() {
-    let dir = filled_store();
-    // The startup checks do not read old decisions, so the forged store still opens.
-    let store = dir.open();
-    let height = cybermesh_proto::Height::new(2);
-    let valid = store.reader().proof(height, b"subject/00000003").unwrap();
-    drop(store);
-    fixtures::forge(&dir.path(), "decisions", 1, decision(|one| one.state_root = Digest::ZERO)).unwrap();
-    let store = dir.open();
-    let refused = store.reader().proof(height, b"subject/00000003").err().unwrap();
-    assert!(matches!(refused, StateError::Mismatch { what: "root of a proof", .. }));
-    assert!(valid.root().is_ok());
 }

@@ -21,7 +21,7 @@ fn filled_store() -> (TestDir, cybermesh_state::StateStore, Vec<TestBlock>) {
     let mut store = dir.open();
     let blocks = commit_blocks(&mut store, &BlockShape::default(), BLOCKS);
     drop(store);
-    let store = dir.open();
+    let store = dir.open_from(0);
     (dir, store, blocks)
 }
 
@@ -53,8 +53,8 @@ fn cached_rows_follow_creations_changes_and_deletions() {
     for cache_bytes in [256 << 10, 8 << 20] {
         let dir = TestDir::new(100);
         let memory = cybermesh_state::MemoryBudget::new(cache_bytes, 8 << 20);
-        let mut store = cybermesh_state::StateStore::open(&dir.path(), &owner(), &memory, &[]).unwrap();
-        let mut keys: Vec<_> = (0..200).map(|subject| format!("subject/{subject:08}").into_bytes()).collect();
+        let mut store = cybermesh_state::StateStore::open(&dir.path(), &owner(), &memory).unwrap();
+        let mut keys: Vec<_> = (0..200).map(fixtures::key).collect();
         for _ in 0..BLOCKS {
             commit_blocks(&mut store, &BlockShape::default(), 1);
             keys.reverse();
@@ -69,20 +69,20 @@ fn cached_rows_follow_creations_changes_and_deletions() {
 fn rows_of_every_height_are_read_and_proven() {
     let (_dir, store, blocks) = filled_store();
     let heights = model(&blocks);
-    let keys: Vec<_> = (0..200).map(|subject| format!("subject/{subject:08}").into_bytes()).collect();
+    let keys: Vec<_> = (0..200).map(fixtures::key).collect();
     assert!(blocks.iter().flat_map(|block| &block.applied.writes).any(|(_, value)| value.is_none()));
     for (height, rows) in (0..).map(Height::new).zip(&heights) {
         let at = store.reader().at(height).unwrap();
         for key in keys.iter().step_by(7) {
             assert_eq!(at.get(key).unwrap().as_ref(), rows.get(key));
-            let proof = store.reader().proof(height, key).unwrap();
+            let proof = at.proof(key).unwrap().unwrap();
             assert_eq!(proof.value.as_ref().map(|value| value.as_slice()), rows.get(key).map(Vec::as_slice));
             if height > Height::ZERO {
                 root(store.reader(), &proof, height);
             }
         }
-        let first = at.first(b"subject/00000050", b"subject/00000100").unwrap();
-        let expected = rows.range(b"subject/00000050".to_vec()..b"subject/00000100".to_vec()).next();
+        let first = at.first(&fixtures::key(48), &fixtures::key(102)).unwrap();
+        let expected = rows.range(fixtures::key(48)..fixtures::key(102)).next();
         assert_eq!(first, expected.map(|(key, value)| (key.clone(), value.clone())));
     }
     let newest = heights.last().unwrap();
@@ -157,49 +157,6 @@ fn audit_leaves_are_kept_and_proven() {
 }
 
 #[test]
-fn journal_finds_items_by_id_case_and_subject() {
-    let (_dir, store, blocks) = filled_store();
-    let mut cases: BTreeMap<String, Vec<ItemPosition>> = BTreeMap::new();
-    let mut subjects: BTreeMap<String, Vec<ItemPosition>> = BTreeMap::new();
-    for block in &blocks {
-        let height = block.applied.decision.height;
-        for (index, item) in (0..).zip(&block.applied.items) {
-            let position = ItemPosition { height, index };
-            assert_eq!(store.reader().positions_of(&item.id).unwrap(), [position]);
-            if let Some(found_by) = &item.search_keys {
-                cases.entry(found_by.correlation.clone()).or_default().push(position);
-                subjects.entry(found_by.value.clone()).or_default().push(position);
-            }
-        }
-    }
-    assert!(subjects.values().any(|positions| positions.len() > 6));
-    for (name, expected) in &cases {
-        let page = store.reader().by_correlation_id(name, None, 1000).unwrap();
-        assert_eq!((&page.positions, page.next), (expected, None));
-    }
-    for (name, expected) in &subjects {
-        let (mut positions, mut from) = (Vec::new(), None);
-        loop {
-            let page = store.reader().by_subject("ip", name, from, 3).unwrap();
-            assert!(page.positions.len() <= 3);
-            positions.extend(page.positions);
-            from = page.next;
-            if from.is_none() {
-                break;
-            }
-        }
-        assert_eq!(&positions, expected);
-    }
-    assert_eq!(
-        store.reader().by_subject("ip", "10.0.0", None, 10).unwrap().positions,
-        [],
-        "a prefix is another subject"
-    );
-    assert_eq!(store.reader().positions_of(&ItemId(cybermesh_proto::Digest::ZERO)).unwrap(), []);
-    assert!(store.reader().by_correlation_id("x", None, 1001).is_err());
-}
-
-#[test]
 fn duplicate_item_is_listed_after_original() {
     let dir = TestDir::new(10);
     let mut store = dir.open();
@@ -223,6 +180,10 @@ fn final_outcome_is_listed_before_earlier_attempts() {
         let mut generated = fixtures::next_block(store.reader(), &owner(), &shape).unwrap();
         (generated.applied.items[0].id, generated.applied.items[0].outcome) = (id, outcome.number());
         store.commit(&generated.commit()).unwrap();
+        // The attempts lie in several table files and in memory.
+        if generated.header.height.get().is_multiple_of(7) {
+            store.reader().flush_index().unwrap();
+        }
         store
             .reader()
             .positions_of(&id)
@@ -284,7 +245,7 @@ fn forged_outcome_yields_no_receipt() {
     // The last byte of the row is the outcome of the last run. The checksum is valid, so only the root check
     // detects the change.
     let change = |row: &mut Vec<u8>| *row.last_mut().unwrap() = 2;
-    fixtures::forge(&dir.path(), "items", 11, change).unwrap();
+    fixtures::forge(dir.path(), "items", 11, change).unwrap();
     let store = dir.open();
     let block = &blocks[11];
     let load = |wanted: &cybermesh_proto::consensus::BatchRef| {
@@ -351,5 +312,7 @@ fn future_height_returns_ahead() {
     let ahead = StateError::Ahead { height: Height::new(31), newest: Height::new(30) };
     assert_eq!(store.reader().decision(Height::new(31)).unwrap_err(), ahead);
     assert_eq!(store.reader().items(Height::new(31)).unwrap_err(), ahead);
-    assert_eq!(store.reader().proof(Height::new(31), b"x").unwrap_err(), ahead);
+    assert_eq!(store.reader().heads(Height::new(31)).unwrap_err(), ahead);
+    assert_eq!(store.reader().at(Height::new(31)).err(), Some(ahead.clone()));
+    assert_eq!(store.reader().rows_at(Height::new(31)).err(), Some(ahead));
 }

@@ -19,10 +19,11 @@ from cybermesh.records import RecordVerifier
 from cybermesh.refusal import Refusal
 from cybermesh.saved import check_saved, read_saved
 from cybermesh.schema import decode_canonical
-from cybermesh.state import StateProof, check_state, inner_hash, leaf_hash
+from cybermesh.state import EntryProof, StateProof, SubtreeList, check_state, inner_hash, leaf_hash
 from cybermesh.state_range import StateRange, check_range
 from cybermesh.transactions import SignedGovernance, SignedRedrive, check_record, record_from_bytes
 from cybermesh.wire_types import WIRE_TYPES
+from snapshot_parts import PartPiece, check_parts
 
 LEVELS = {"ml-dsa-44": 2, "ml-dsa-65": 3, "ml-dsa-87": 4}
 
@@ -218,10 +219,33 @@ def state(case) -> dict:
     return expect(action)
 
 
+def subtree(case) -> dict:
+    def action():
+        subtree_id, proof, root = hexes([case["subtree"], case["bytes"], case["root"]])
+        rows = SubtreeList(subtree_id, decode_canonical(EntryProof, proof), root)
+        for page in case["pages"]:
+            rows.add([hexes(row) for row in page])
+        return {"found": [[key.hex(), value.hex()] for key, value in rows.finish().items()]}
+
+    return expect(action)
+
+
+def part(case) -> dict:
+    def parts(file):
+        while length := file.read(4):
+            yield decode_canonical(PartPiece, file.read(int.from_bytes(length, "big"))).content[1]
+
+    def action():
+        data, decision = hexes([case["bytes"], case["decision"]])
+        return {"rows": len(check_parts(parts(io.BytesIO(data)), decode_canonical(Decision, decision)))}
+
+    return expect(action)
+
+
 def range_case(case) -> dict:
     def action():
-        decision = decode_canonical(Decision, bytes.fromhex(case["decision"]))
-        found = check_range(decode_canonical(StateRange, bytes.fromhex(case["bytes"])), decision)
+        data, root = hexes([case["bytes"], case["root"]])
+        found = check_range(decode_canonical(StateRange, data), root)
         return {"found": b"".join(leaf.key + leaf.value for leaf in found).hex()}
 
     return expect(action)
@@ -251,6 +275,7 @@ def example(case) -> dict:
     decoded, proof = decode_canonical(Receipt, data), decode_canonical(StateProof, row)
     top, epoch_change = decoded.decision_proof[1], decoded.epoch_changes[0]
     check_state(proof, top.decision)
+    upper, sha256 = proof.subtree, hashes.sha256
 
     def signed(decision):
         statement = cbor.encode([chain, decision.epoch, decision.view, decision.height, decision.hash()])
@@ -276,13 +301,18 @@ def example(case) -> dict:
         "set 1": epoch_change.next.hash(),
         "decision 4": top.decision.hash(),
         "signed 4": signed(top.decision),
-        "key hash": hashes.sha256(b"a"),
-        "value hash": hashes.sha256(b"1"),
-        "state leaf": (found := leaf_hash(hashes.sha256(b"a"), hashes.sha256(b"1"))),
-        "sibling 0": proof.siblings[0],
-        "state node": (found := inner_hash(proof.siblings[0], found)),
-        "sibling 1": proof.siblings[1],
-        "state root": inner_hash(proof.siblings[1], found),
+        "key hash": sha256(b"\x07acme\0a"),
+        "value hash": sha256(b"1"),
+        "row leaf": (found := leaf_hash(sha256(b"\x07acme\0a"), sha256(b"1"))),
+        "row sibling": proof.siblings[0],
+        "subtree root": (found := inner_hash(found, proof.siblings[0])),
+        "salt": upper.entry.salt,
+        "entry leaf": (found := leaf_hash(sha256(b"\x07acme\0"), sha256(found + bytes(7) + b"\2" + upper.entry.salt))),
+        "entry sibling": upper.siblings[0],
+        "tenant root": (found := inner_hash(upper.siblings[0], found)),
+        "tenant leaf": (found := leaf_hash(sha256(b"acme"), sha256(found))),
+        "tenant sibling": upper.tenant_siblings[0],
+        "state root": inner_hash(upper.tenant_siblings[0], found),
     }
     return {"expect": verified.assurance(), "steps": [[name, value.hex()] for name, value in steps.items()]}
 
@@ -305,7 +335,9 @@ SUITES = {
     "receipt": receipt,
     "saved": saved,
     "state": state,
+    "subtree": subtree,
     "range": range_case,
+    "part": part,
     "commits": commits,
     "log": log,
     "example": example,

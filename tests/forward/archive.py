@@ -6,34 +6,47 @@ from base64 import b64decode
 from hashlib import sha256
 
 from cybermesh.genesis import open_genesis
+from cybermesh.messages import SUBJECT
+from cybermesh.protobuf import BYTES, MESSAGE, STRING, UINT32, UINT64, Field, Message, decode
 from forwarder import Forwarder, Setup, assert_archived
 from support import ROOT, assert_equal, assert_in, assert_same_list, until
 from systems import Postgres
 from validators import EVENTS, Cluster
 
-SCORES, RULES = 10, 11
-NAMESPACES = {SCORES: "scores", RULES: "rules"}
+REPUTATION = Message(
+    "Reputation",
+    Field(1, "subject", MESSAGE, SUBJECT),
+    Field(2, "score_bp", UINT32),
+    Field(3, "at_ms", UINT64),
+    Field(4, "corroboration", UINT32),
+    Field(5, "contributions", UINT32),
+    Field(6, "half_life_ms", UINT64),
+    Field(7, "fading_bp", BYTES),
+    Field(8, "scope", STRING),
+    Field(9, "nonce", BYTES),
+)
 
 
 def rule(cluster: Cluster, verb: str, address: str, reason: str = "test") -> int:
     return cluster.cli("rule", verb, address, "--reason", reason)["height"]
 
 
-def proven_rows(cluster: Cluster, height: int) -> dict:
-    events = cluster.records(height, EVENTS).values()
-    subjects = {(one["subject"]["kind"], one["subject"]["value"]) for one in events if one.get("subject")}
-    return cluster.proven_rows(height, subjects)
-
-
-def _archived_rows(postgres: Postgres, name: str, height: int) -> list:
-    """Runs the query that the documentation gives for height 5000."""
+def archived_rows(postgres: Postgres, name: str, height: int, namespace: str, is_complete: bool = True) -> dict:
+    """Runs the query that the documentation gives for height 5000. An incomplete archive needs it without its last line."""
     [query] = re.findall(r"```sql\n([^`]*5000[^`]*)```", (ROOT / "docs/reference/postgres.md").read_text())
-    return sorted(postgres.query(name, query.replace("5000", str(height))))
+    lines = query.replace("5000", str(height)).splitlines()
+    rows = postgres.query(name, "\n".join(lines if is_complete else lines[:-1]))
+    return {key: value for space, key, value in rows if space == namespace}
 
 
-def assert_rows(postgres: Postgres, name: str, height: int, proven: dict) -> None:
-    expected = sorted((NAMESPACES[key[0]], key, value) for key, value in proven.items())
-    assert_same_list(_archived_rows(postgres, name, height), expected, f"{name} at {height}")
+def _assert_scores(cluster: Cluster, postgres: Postgres, name: str, height: int) -> int:
+    """Compares the archived scores with the last record of each subject, and returns their number."""
+    expected = {}
+    for score in (one["score"] for one in cluster.records(height, "control.reputation.v1").values()):
+        expected[f"\x0a{score['scope']}\0{score['kind']}\0{score['value']}".encode()] = score["score_bp"], score["at_ms"]
+    found = {key: decode(REPUTATION, value) for key, value in archived_rows(postgres, name, height, "scores").items()}
+    assert_equal({key: (one.score_bp, one.at_ms) for key, one in found.items()}, expected, f"scores at {height}")
+    return len(found)
 
 
 def _stop(forwarder: Forwarder, postgres: Postgres, name: str) -> int:
@@ -46,31 +59,33 @@ def _stop(forwarder: Forwarder, postgres: Postgres, name: str) -> int:
 
 
 def state(setup: Setup) -> str:
-    """`state_kv` equals the proven rows at three heights, in an archive from the start and in a later one."""
+    """`state_kv` has the proven rules and the published scores at three heights. A later archive has only the changes."""
     cluster, postgres = setup.cluster, setup.postgres
     strong = {"entity_value": "203.0.113.7", "severity_id": 6, "confidence_bp": 10000}
     cluster.load(20)
     rule(cluster, "deny", "203.0.113.1")
-    heights = [rule(cluster, "deny", "203.0.113.2")]
+    # The nodes prove only recent heights, so the scenario reads each list at once.
+    proven = [cluster.proven_rules(rule(cluster, "deny", "203.0.113.2"))]
     sinks = [postgres.sink("whole"), postgres.sink("late") | {"begin": "newest"}]
     with Forwarder(setup, "state", sinks) as forwarder:
         forwarder.until("the first height of the late archive", lambda: cluster.load(1) and postgres.height("late"))
         # Two producers together make an automatic rule.
-        heights.append(cluster.apply([cluster.sign(producer, **strong) for producer in ("det-1", "det-2") * 2]))
+        proven.append(cluster.proven_rules(cluster.apply([cluster.sign(one, **strong) for one in ("det-1", "det-2") * 2])))
         cluster.load(20)
-        heights.append(rule(cluster, "lift", "203.0.113.1"))
+        proven.append(cluster.proven_rules(rule(cluster, "lift", "203.0.113.1")))
+        heights, rules = zip(*proven)
         forwarder.reach(heights[-1], "whole", "late")
     assert_archived(cluster, postgres, "whole", heights[-1])
-    proven = [proven_rows(cluster, height) for height in heights]
-    for name, first in (("whole", 0), ("late", 1)):
-        for height, rows in list(zip(heights, proven))[first:]:
-            assert_rows(postgres, name, height, rows)
-    rules = [{key for key in rows if key[0] == RULES} for rows in proven]
-    assert_equal([b"203.0.113.7" in key for key in rules[1] - rules[0]].count(True), 1, "the automatic rule")
-    assert_equal([b"203.0.113.1" in key for key in rules[1] - rules[2]], [True], "the lifted rule")
-    scores = [sum(key[0] == SCORES for key in rows) for rows in proven]
-    assert_equal(all(scores), True, "scores at each height")
-    return f"equal at heights {heights}: {scores} scores, {[len(one) for one in rules]} rules"
+    for height, rows in proven:
+        assert_equal(archived_rows(postgres, "whole", height, "rules"), rows, f"rules at {height}")
+    made = {key: rules[1][key] for key in rules[1].keys() - rules[0].keys()}
+    assert_equal([b"203.0.113.7" in key for key in made], [True], "the automatic rule")
+    assert_equal([b"203.0.113.1" in key for key in rules[1].keys() - rules[2].keys()], [True], "the lifted rule")
+    assert_equal(archived_rows(postgres, "late", heights[1], "rules"), {}, "the complete rules of the late archive")
+    assert_equal(archived_rows(postgres, "late", heights[1], "rules", False), made, "the changes in the late archive")
+    scores = [_assert_scores(cluster, postgres, "whole", height) for height in heights]
+    assert_equal(b"\x0aacme\0ip\x00203.0.113.7" in archived_rows(postgres, "whole", heights[1], "scores"), True, "the high score")
+    return f"equal at heights {list(heights)}: {scores} scores, {[len(one) for one in rules]} rules"
 
 
 def tables(setup: Setup) -> str:
@@ -129,49 +144,6 @@ def tables(setup: Setup) -> str:
     expected = [(b"foreign", False, True, False), (members[0], True, None, False), *((one, True, True, True) for one in members[1:])]
     assert_equal(sorted(postgres.query(name, query)), sorted(expected), "validators")
     return f"{len(events)} events, evidence, a repeat; {height} snapshots; {len(members)} validators, one deactivated"
-
-
-def reload(setup: Setup) -> str:
-    """After heights without rows, the archive loads all rows and stores exactly their difference from the table."""
-    cluster, postgres, name = setup.cluster, setup.postgres, "reload"
-    kept, changed, lifted, gone, back, new = (f"203.0.113.{host}" for host in range(21, 27))
-    with Forwarder(setup, name, [postgres.sink(name)]) as forwarder:
-        for address in (kept, changed, lifted, gone, back):
-            rule(cluster, "deny", address)
-        rule(cluster, "lift", gone)
-        exact = rule(cluster, "lift", back)
-        rule(cluster, "lift", lifted)
-        for address in (changed, back, new):
-            rule(cluster, "deny", address, "another reason")
-        forwarder.reach(cluster.load(3), name)
-        top = _stop(forwarder, postgres, name)
-        # The archive now looks as if the nodes had pruned the states after `exact`.
-        postgres.query(name, "DELETE FROM state_kv WHERE version > %s", exact)
-        postgres.query(name, "UPDATE state_snapshots SET meta = replace(meta, 'true', 'false') WHERE version_height > %s", exact)
-        before = proven_rows(cluster, exact)
-        assert_rows(postgres, name, exact, before)
-        # These rows are not in the state. Their hashes are the ends of the first and the last range.
-        stale = {bytes([space, end]): b"stale" for space in NAMESPACES for end in (0, 255)}
-        for key, value in stale.items():
-            row = NAMESPACES[key[0]], key[1:] * 32, top, key, value
-            postgres.query(name, "INSERT INTO state_kv VALUES (%s, %s, %s, %s, %s)", *row)
-        cluster.load(1)
-        last = rule(cluster, "lift", new)
-        forwarder.start().reach(last, name)
-    assert_equal(_archived_rows(postgres, name, top), [], "the rows at a height that is not exact")
-    after = proven_rows(cluster, top + 1)
-    assert_rows(postgres, name, top + 1, after)
-    assert_rows(postgres, name, last, proven_rows(cluster, last))
-    before |= stale
-    difference = {key: after.get(key) for key in before | after if before.get(key) != after.get(key)}
-    stored = postgres.query(name, "SELECT key, value FROM state_kv WHERE version = %s ORDER BY key", top + 1)
-    assert_same_list(stored, sorted(difference.items()), "the versions that the load stored")
-    has_value = {
-        address: [value is not None for key, value in stored if key[0] == RULES and address.encode() in key]
-        for address in (kept, changed, lifted, gone, back, new)
-    }
-    assert_equal(has_value, {kept: [], changed: [True], lifted: [False], gone: [], back: [True], new: [True]}, "the rules")
-    return f"the load of {len(after)} rows at height {top + 1} stored {len(stored)} versions"
 
 
 def changed_hash(setup: Setup) -> str:

@@ -8,7 +8,7 @@ from base64 import b64decode
 from contextlib import ExitStack, suppress
 from datetime import UTC, datetime, timedelta
 
-from archive import assert_rows, proven_rows, rule
+from archive import archived_rows, rule
 from cybermesh.certificates import check
 from cybermesh.payload import Block
 from cybermesh.peers import Evidence
@@ -160,10 +160,10 @@ def epochs(setup: Setup) -> str:
         stack.enter_context(stopped)
         stack.enter_context(later).until("the first height", lambda: cluster.load(1) and postgres.height("later"))
         rule(cluster, "lift", "203.0.113.31")
-        last = rule(cluster, "deny", "203.0.113.32")
+        last, rules = cluster.proven_rules(rule(cluster, "deny", "203.0.113.32"))
         for name, forwarder in (("running", running), ("stopped", stopped), ("later", later)):
             forwarder.reach(last, name)
-            assert_rows(postgres, name, last, proven_rows(cluster, last))
+            assert_equal(archived_rows(postgres, name, last, "rules", name != "later"), rules, f"rules of {name}")
         heights = range(1, last + 1)
         blocks = [(height, _proposer(cluster, height), int(height > end), True) for height in heights]
         for name in ("running", "stopped"):

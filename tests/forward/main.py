@@ -36,7 +36,6 @@ SCENARIOS = (
     envelopes.fifo,
     archive.state,
     archive.tables,
-    archive.reload,
     archive.changed_hash,
     archive_validators.equivocation,
     archive_validators.epochs,

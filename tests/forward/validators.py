@@ -12,7 +12,6 @@ from itertools import count
 from pathlib import Path
 from threading import Thread
 from types import SimpleNamespace
-from urllib.parse import quote
 
 import clusters
 from cybermesh import hashes
@@ -24,10 +23,9 @@ from cybermesh.genesis import open_genesis
 from cybermesh.key_file import open_key_file
 from cybermesh.messages import EVENT, SIGNED_EVENT
 from cybermesh.protobuf import encode
-from cybermesh.rules import _decision
+from cybermesh.rules import _decision, _subtree
 from cybermesh.schema import decode_canonical
 from cybermesh.signatures import signature_list
-from cybermesh.state import StateProof, check_state
 from cybermesh.streams import follow_stream
 from support import TIMEOUT_S, Process, assert_equal, free_port, position_of, run, until
 
@@ -163,20 +161,13 @@ class Cluster(clusters.Cluster):
         verifier = SimpleNamespace(chain=self.trust[1], known=self.epochs())
         return _decision(verifier, self.get(f"/v1/decisions/{height}")["proof"])
 
-    def proven_rows(self, height: int, subjects) -> dict:
-        """Returns all rules, and the scores of these subjects, as the kit verifies them from the genesis hash."""
-        verifier = SimpleNamespace(chain=self.trust[1], known=self.epochs())
-        page = self.get("/v1/rules", height=height)
-        decision = _decision(verifier, page["proof"])
-        assert_equal((decision.height, page["next"]), (height, None), "the only page of rules")
-        proofs = [rule["proof"] for rule in page["rules"]]
-        for kind, value in subjects:
-            path = f"/v1/state/{kind}/{quote(value, safe='')}"
-            proofs.append(self.get(path, height=height, proof="true", tenant="acme")["proof"]["row"])
-        rows = [decode_canonical(StateProof, b64decode(proof)) for proof in proofs]
-        for row in rows:
-            check_state(row, decision)
-        return {row.key: row.value for row in rows if row.value is not None}
+    def proven_rules(self, lowest: int) -> tuple[int, dict]:
+        """Returns a height from `lowest` on with all its rules, as the kit verifies them from the genesis hash."""
+        until(f"the certificate of height {lowest}", lambda: self.height() >= lowest)
+        decision, rules = self.proven_decision(self.height()), {}
+        for scope in ("*", "acme"):
+            rules |= _subtree(lambda path, query: self.get(path, **query), decision, "rules", scope)
+        return decision.height, rules
 
     def _follow(self) -> None:
         """Starts to read the node's streams. A cluster that never needs them, as in the benchmark, has no such load."""

@@ -11,7 +11,9 @@ import signal
 import sys
 from base64 import b64decode, b64encode
 from contextlib import suppress
+from hashlib import sha256
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from inspect import isgeneratorfunction
 from pathlib import Path
 from threading import Event, Thread
 from unittest.mock import patch
@@ -20,8 +22,6 @@ import clusters
 from cybermesh.kafka import follow
 from cybermesh.records import COMMITS, GAP, NEXT, RecordVerifier
 from cybermesh.rules import POLICY, load_rules
-from cybermesh.schema import decode_canonical
-from cybermesh.state import StateProof
 from kafka_test import _publish
 from support import KIT, TIMEOUT_S, Process, assert_equal, run, run_checks, until
 
@@ -95,7 +95,7 @@ def late_agent_loads_the_rules_and_follows_updates(cluster: Cluster) -> None:
         until("the lifted rule", lambda: denied.read_text() == "203.0.113.2\n")
 
 
-def loaded_through(cluster: Cluster, forgeries, honest=(), records=None):
+def loaded_through(cluster: Cluster, forgeries, honest=(), records=None, tenant=None):
     """Loads rules from one malicious proxy for each forgery and from honest nodes, and returns the addresses.
 
     A forgery either modifies the answer or returns the pieces of a complete HTTP response.
@@ -105,61 +105,105 @@ def loaded_through(cluster: Cluster, forgeries, honest=(), records=None):
         def do_GET(self):
             _, number, path = self.path.split("/", 2)
             with suppress(OSError):
-                answer = cluster.get("/" + path) | {"asked": path}
-                pieces = forgeries[int(number)](answer)
+                forgery = forgeries[int(number)]
+                # A generator writes the whole response, and the node may have pruned the height of its request.
+                answer = ({} if isgeneratorfunction(forgery) else cluster.get("/" + path)) | {"asked": path}
+                pieces = forgery(answer)
                 self.wfile.writelines(pieces or [b"HTTP/1.0 200 OK\r\n\r\n" + json.dumps(answer).encode()])
 
     with ThreadingHTTPServer(("127.0.0.1", 0), MaliciousProxy) as server:
         Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
         proxies = [f"http://127.0.0.1:{server.server_port}/{number}" for number in range(len(forgeries))]
-        rules = load_rules(records or RecordVerifier(*cluster.trust, [POLICY]), [*proxies, *honest])
+        rules = load_rules(records or RecordVerifier(*cluster.trust, [POLICY]), [*proxies, *honest], tenant=tenant)
         server.shutdown()
     return rules and sorted(rule.subject.value for rule in rules.values())
 
 
-def a_lying_node_neither_adds_nor_hides_a_rule(cluster: Cluster) -> None:
-    def loaded(forgery, honest=(), heads=None):
-        records = RecordVerifier(*cluster.trust, [POLICY])
-        records.heads = heads or {}
-        return loaded_through(cluster, [forgery], honest, records)
-
-    def alter(answer):
-        rule = answer["rules"][0]
-        rule["proof"] = b64encode(b64decode(rule["proof"]).replace(b"113.2", b"113.9")).decode()
-
-    old = cluster.get("/v1/rules?height=1")
-    assert_equal(loaded(alter), None)
-    assert_equal(loaded(lambda answer: answer.update(heads=old["heads"])), None)
-    assert_equal(loaded(lambda answer: answer["proof"].update(certificate=old["proof"]["certificate"])), None)
-    assert_equal(loaded(lambda answer: answer.update(old), heads={(POLICY, 0): 1}), None)
-    assert_equal(loaded(lambda answer: answer.update(old), cluster.urls[:2]), ["203.0.113.2"])
-    assert_equal(loaded(lambda answer: answer.update(rules=[]), cluster.urls[:1]), ["203.0.113.2"])
+def at(word: str, forgery):
+    """Limits a forgery to the requests that contain `word`."""
+    return lambda answer: forgery(answer) if word in answer["asked"] else None
 
 
-def load_fails_if_only_a_malicious_node_answers(cluster: Cluster) -> None:
-    def hide(answer):
-        answer.update(rules=[])
+def one_row_a_page(answer) -> None:
+    del answer.get("rows", [])[1:]
 
-    def one_rule_a_page(answer):
-        if len(answer["rules"]) > 1:
-            key = decode_canonical(StateProof, b64decode(answer["rules"][1]["proof"])).key
-            answer.update(rules=answer["rules"][:1], next=b64encode(key).decode())
 
-    def busy_at(word: str):
-        return lambda answer: [b"HTTP/1.0 503 Busy\r\n\r\n"] if word in answer["asked"] else one_rule_a_page(answer)
+def recorded(cluster: Cluster) -> dict:
+    """Returns the answers of one honest load by their paths, with which a proxy can replay that height."""
+    answers = {}
+    loaded_through(cluster, [lambda answer: answers.update({answer["asked"]: answer})])
+    return answers
 
+
+def a_list_with_one_rule_dropped_added_or_altered_is_refused(cluster: Cluster) -> None:
+    def changed(row: dict, *fields: str) -> dict:
+        return row | {name: b64encode(b64decode(row[name]).replace(b"113.", b"114.")).decode() for name in fields}
+
+    def add(rows):
+        rows.append(changed(rows[0], "key", "value"))
+        rows.sort(key=lambda row: sha256(b64decode(row["key"])).digest())
+
+    def alter(rows):
+        rows[0] = changed(rows[0], "value")
+
+    def loaded(change, honest=(), path="subtrees/rules/"):
+        # The proxy changes each page that has rows.
+        forgery = at(path, lambda answer: change(answer["rows"]) if answer["rows"] else None)
+        return loaded_through(cluster, [forgery], honest)
+
+    def drop(rows):
+        del rows[0]
+
+    both = ["203.0.113.2", "203.0.113.3"]
     cluster.rule("deny", "203.0.113.3")
-    until("both rules", lambda: len(cluster.get("/v1/rules")["rules"]) == 2)
-    assert_equal(loaded_through(cluster, [hide, one_rule_a_page]), ["203.0.113.2", "203.0.113.3"])
-    for word in ("rules", "height=", "from="):
-        assert_equal(loaded_through(cluster, [hide, busy_at(word)]), None)
+    until("both rules", lambda: loaded(lambda rows: None) == both)
+    assert_equal(loaded_through(cluster, [one_row_a_page]), both)
+    assert_equal(loaded_through(cluster, [], cluster.urls, tenant="misspelt"), None)
+    for change in (drop, add, alter, list.clear):
+        assert_equal(loaded(change), None)
+        assert_equal(loaded(change, cluster.urls[:1]), both)
+    assert_equal(loaded(drop, path="subtrees/tenants/"), None)
 
 
-def a_second_load_never_goes_behind_the_first(cluster: Cluster) -> None:
-    old, records = cluster.get("/v1/rules?height=1"), RecordVerifier(*cluster.trust, [POLICY])
+def a_tenant_gets_only_the_rules_that_bind_it(cluster: Cluster) -> None:
+    def loaded(tenant):
+        return loaded_through(cluster, [], cluster.urls, tenant=tenant) or []
+
+    cluster.rule("allow", "198.51.100.99", "--tenant", "acme")
+    until("the tenant's rule", lambda: "198.51.100.99" in loaded("acme"))
+    assert_equal(loaded(None), loaded("acme"))
+    assert_equal("198.51.100.99" in loaded("globex"), False)
+    denied = at("rules/acme", lambda answer: [b"HTTP/1.0 403 Forbidden\r\n\r\n"])
+    assert_equal(loaded_through(cluster, [denied], tenant="acme"), None)
+
+
+def an_old_height_is_refused(cluster: Cluster) -> None:
+    old = recorded(cluster)
+    first = next(iter(old.values()))
+
+    def replay(answer):
+        yield b"HTTP/1.0 200 OK\r\n\r\n" + json.dumps(old[answer["asked"]]).encode()
+
+    def busy(_answer):
+        yield b"HTTP/1.0 503 Busy\r\n\r\n"
+
+    cluster.rule("deny", "203.0.113.4")
+    until("the new rule", lambda: "203.0.113.4" in (loaded_through(cluster, [], cluster.urls) or []))
+    assert_equal("203.0.113.4" in loaded_through(cluster, [replay]), False)
+    assert_equal("203.0.113.4" in loaded_through(cluster, [replay], cluster.urls), True)
+    assert_equal(loaded_through(cluster, [replay, busy]), None)
+    assert_equal(loaded_through(cluster, [replay, at("subtrees", busy)]), None)
+    old_heads = at("v1/rules", lambda answer: answer.update(heads=first["heads"]))
+    old_certificate = at("v1/rules", lambda answer: answer["proof"].update(certificate=first["proof"]["certificate"]))
+    assert_equal([loaded_through(cluster, [forgery]) for forgery in (old_heads, old_certificate)], [None, None])
+
+    records = RecordVerifier(*cluster.trust, [POLICY])
     assert_equal(load_rules(records, cluster.urls, token="cmk_0_unknown"), None)
     assert_equal(bool(load_rules(records, cluster.urls)), True)
-    assert_equal(loaded_through(cluster, [lambda answer: answer.update(old)], records=records), None)
+    assert_equal(loaded_through(cluster, [replay], records=records), None)
+    ahead = RecordVerifier(*cluster.trust, [POLICY])
+    ahead.heads = {(POLICY, 0): 1000}
+    assert_equal(loaded_through(cluster, [], cluster.urls, ahead), None)
 
 
 def an_endless_answer_does_not_stop_the_load(cluster: Cluster) -> None:
@@ -196,9 +240,9 @@ def main() -> int:
     checks = (
         the_detector_runs_as_shown_with_a_key_of_dev,
         late_agent_loads_the_rules_and_follows_updates,
-        a_lying_node_neither_adds_nor_hides_a_rule,
-        load_fails_if_only_a_malicious_node_answers,
-        a_second_load_never_goes_behind_the_first,
+        a_list_with_one_rule_dropped_added_or_altered_is_refused,
+        a_tenant_gets_only_the_rules_that_bind_it,
+        an_old_height_is_refused,
         an_endless_answer_does_not_stop_the_load,
         the_agent_enforces_prefixes_and_their_exceptions,
     )

@@ -43,6 +43,8 @@ def generated_client_reads_typed_fields(cluster, event_id):
     assert_equal([finding.event for finding in call("row", "ip", ADDRESS).content.findings], [event_id])
     rules = [proven.rule for proven in call("rules").rules if proven.rule]
     assert_equal([(rule.value, rule.action) for rule in rules if rule.reason == "scanning"], [(ADDRESS, "deny")])
+    kinds = importlib.import_module("generated.models").SubtreeKind
+    assert_equal(len(call("subtree", kinds.SCORES, "acme").rows) > 0, True)
     assert_equal(call("block", "999999").code, "api.not_found")
 
 

@@ -24,7 +24,7 @@
 #include <sys/uio.h>
 #include <unistd.h>
 
-enum { OPEN = 1, WRITE = 2, TRUNCATE = 3, SYNC = 4, RENAME = 5, UNLINK = 6, MKDIR = 7, RMDIR = 8 };
+enum { OPEN = 1, WRITE = 2, TRUNCATE = 3, SYNC = 4, RENAME = 5, UNLINK = 6, MKDIR = 7, RMDIR = 8, LINK = 9 };
 enum { DESCRIPTORS = 65536 };
 
 static pthread_mutex_t lock = PTHREAD_MUTEX_INITIALIZER;
@@ -163,21 +163,24 @@ int sync_file_range(int fd, off64_t offset, off64_t count, unsigned flags) {
     return is_watched(fd) ? 0 : real(fd, offset, count, flags);
 }
 
-int rename(const char *from, const char *to) {
-    REAL(int, "rename", const char *, const char *);
-    pthread_mutex_lock(&lock);
-    int result = real(from, to);
-    if (result == 0 && within(from)) {
-        char both[2 * PATH_MAX];
-        size_t first = strlen(from) + 1, second = strlen(to);
-        if (first + second > sizeof both) abort();
-        memcpy(both, from, first);
-        memcpy(both + first, to, second);
-        note(RENAME, -1, 0, both, (uint32_t)(first + second));
+#define TWO_PATHS(name, operation) \
+    int name(const char *from, const char *to) { \
+        REAL(int, #name, const char *, const char *); \
+        pthread_mutex_lock(&lock); \
+        int result = real(from, to); \
+        if (result == 0 && within(from)) { \
+            char both[2 * PATH_MAX]; \
+            size_t first = strlen(from) + 1, second = strlen(to); \
+            if (first + second > sizeof both) abort(); \
+            memcpy(both, from, first); \
+            memcpy(both + first, to, second); \
+            note(operation, -1, 0, both, (uint32_t)(first + second)); \
+        } \
+        pthread_mutex_unlock(&lock); \
+        return result; \
     }
-    pthread_mutex_unlock(&lock);
-    return result;
-}
+TWO_PATHS(rename, RENAME)
+TWO_PATHS(link, LINK)
 
 #define PATHS(name, operation) \
     int name(const char *path) { \

@@ -2,20 +2,18 @@
 
 use std::net::IpAddr;
 
+use cybermesh_proto::access::ALL_TENANTS;
 use cybermesh_proto::consensus::Validator;
 use cybermesh_proto::hash::sha256;
 use cybermesh_proto::keys::Algorithm;
-use cybermesh_proto::wire::Text;
+use cybermesh_proto::state_proof::{scope_of, subtree_of};
 use cybermesh_proto::{Epoch, Height, ItemId, Kid};
 
-use super::{Origin, Space};
+use super::{Origin, RuleRow, Space};
 use crate::subject::{Kind, Subject};
 
 /// The key of a row.
 pub type Key = Vec<u8>;
-
-/// The schema version of all key spaces.
-const VERSION: u8 = 1;
 
 /// The byte that follows the subject in the key of an automatic rule.
 const AUTOMATIC: u8 = Origin::Automatic as u8;
@@ -25,13 +23,50 @@ const REQUESTED: u8 = Origin::Requested as u8;
 /// A key range with an inclusive start and an exclusive end.
 pub type Bounds = (Key, Key);
 
-/// Concatenates the prefix of a space and `parts`.
+/// A registered key with its tenant, which is the scope of all rows about the key's events.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct ProducerId<'a> {
+    /// The tenant that owns the key.
+    pub tenant: &'a str,
+    /// The key id.
+    pub kid: Kid,
+}
+
+/// Returns the id of a subtree, with which all its keys begin.
 #[must_use]
-pub fn key_of(space: Space, parts: &[&[u8]]) -> Key {
-    let mut key = Vec::with_capacity(80);
-    key.extend([space as u8, VERSION]);
+pub fn subtree(space: Space, scope: &str) -> Key {
+    scoped(space, scope, &[])
+}
+
+/// Names a subtree for people, such as `Rules of acme`.
+#[must_use]
+pub fn describe_subtree(id: &[u8]) -> String {
+    match Space::of(id).zip(scope_of(id)) {
+        Some((space, scope)) => format!("{space:?} of {scope}"),
+        None => hex::encode(id),
+    }
+}
+
+/// Concatenates the id of a subtree and `parts`.
+fn scoped(space: Space, scope: &str, parts: &[&[u8]]) -> Key {
+    let mut key = Vec::with_capacity(96);
+    key.push(space as u8);
+    key.extend_from_slice(scope.as_bytes());
+    key.push(0);
     parts.iter().for_each(|part| key.extend_from_slice(part));
     key
+}
+
+/// Returns a key in the scope `*`.
+#[must_use]
+pub fn key_of(space: Space, parts: &[&[u8]]) -> Key {
+    scoped(space, ALL_TENANTS, parts)
+}
+
+/// Returns the part of a key that follows its subtree id.
+#[must_use]
+pub fn name_of(key: &[u8]) -> &[u8] {
+    subtree_of(key).and_then(|id| key.strip_prefix(id)).unwrap_or_default()
 }
 
 /// Returns the range of keys whose leading number is below `end`, or the whole space for `None`.
@@ -40,7 +75,7 @@ pub fn below(space: Space, end: Option<u64>) -> Bounds {
     let from = key_of(space, &[]);
     let until = match end {
         Some(end) => key_of(space, &[&end.to_be_bytes()]),
-        None => vec![space as u8, VERSION.saturating_add(1)],
+        None => vec![(space as u8).saturating_add(1)],
     };
     (from, until)
 }
@@ -70,13 +105,13 @@ pub fn administrators(from: Height) -> Key {
     key_of(Space::Administrators, &[&from.get().to_be_bytes()])
 }
 
-/// Returns the key of a row that is indexed by key id.
+/// Returns the key of a registered key's row or of its bundle.
 #[must_use]
 pub fn by_kid(space: Space, kid: &Kid) -> Key {
     key_of(space, &[kid.0.as_bytes()])
 }
 
-/// Returns the key of a role or a principal.
+/// Returns the key of a role, a principal or a tenant.
 #[must_use]
 pub fn by_name(space: Space, name: &str) -> Key {
     key_of(space, &[name.as_bytes()])
@@ -89,69 +124,80 @@ pub fn key_part(algorithm: Algorithm, key: &[u8]) -> Key {
     key_of(Space::KeyParts, &[name.as_bytes()])
 }
 
+/// Returns the key of a producer's conduct.
+#[must_use]
+pub fn conduct(producer: ProducerId<'_>) -> Key {
+    scoped(Space::Conduct, producer.tenant, &[producer.kid.0.as_bytes()])
+}
+
 /// Returns the key of a stream's window.
 #[must_use]
-pub fn stream(kid: &Kid, stream: u32) -> Key {
-    key_of(Space::Streams, &[kid.0.as_bytes(), &stream.to_be_bytes()])
+pub fn stream(producer: ProducerId<'_>, stream: u32) -> Key {
+    scoped(Space::Streams, producer.tenant, &[producer.kid.0.as_bytes(), &stream.to_be_bytes()])
 }
 
 /// Returns the key of a chunk's bitmap.
 #[must_use]
-pub fn chunk(kid: &Kid, stream: u32, chunk: u64) -> Key {
-    key_of(Space::Chunks, &[kid.0.as_bytes(), &stream.to_be_bytes(), &chunk.to_be_bytes()])
+pub fn chunk(producer: ProducerId<'_>, stream: u32, chunk: u64) -> Key {
+    scoped(
+        Space::Chunks,
+        producer.tenant,
+        &[producer.kid.0.as_bytes(), &stream.to_be_bytes(), &chunk.to_be_bytes()],
+    )
 }
 
 /// Returns the key of a group's marks.
 #[must_use]
-pub fn marks(kid: &Kid, stream: u32, group: u64) -> Key {
-    key_of(Space::Marks, &[kid.0.as_bytes(), &stream.to_be_bytes(), &group.to_be_bytes()])
+pub fn marks(producer: ProducerId<'_>, stream: u32, group: u64) -> Key {
+    scoped(
+        Space::Marks,
+        producer.tenant,
+        &[producer.kid.0.as_bytes(), &stream.to_be_bytes(), &group.to_be_bytes()],
+    )
 }
 
 /// Returns the key of a subject's score. The scope is a tenant, or `*` for the joint score.
 #[must_use]
 pub fn score(scope: &str, subject: &Subject) -> Key {
-    let Subject { kind, value } = subject;
-    key_of(
-        Space::Subjects,
-        &[scope.as_bytes(), &[0], kind.as_str().as_bytes(), &[0], value.as_str().as_bytes()],
-    )
+    about(Space::Subjects, scope, subject, &[])
 }
 
-/// Splits the key of a score into its scope and its subject.
-pub(crate) fn split_score(key: &[u8]) -> Option<(&str, Subject)> {
-    let mut parts = str::from_utf8(key.get(2..)?).ok()?.split('\0');
-    let scope = parts.next()?;
-    Some((scope, Subject { kind: Text::new(parts.next()?)?, value: Text::new(parts.next()?)? }))
-}
-
-/// Returns the key of the automatic rule that the score of this scope creates.
+/// Returns the key of the automatic rule that binds a scope.
 #[must_use]
 pub fn automatic_rule(subject: &Subject, scope: &str) -> Key {
-    rule_key(subject, &[0, AUTOMATIC], scope)
+    about(Space::Rules, scope, subject, &[0, AUTOMATIC])
 }
 
 /// Returns the key of a requested rule.
 #[must_use]
 pub fn requested_rule(subject: &Subject, scope: &str, action: u8) -> Key {
-    rule_key(subject, &[0, REQUESTED, action], scope)
+    about(Space::Rules, scope, subject, &[0, REQUESTED, action])
 }
 
-/// Returns the range of all rules about a subject. Automatic rules sort before requested rules.
-#[must_use]
-pub fn rules_about(subject: &Subject) -> Bounds {
-    (rule_key(subject, &[0], ""), rule_key(subject, &[1], ""))
+impl RuleRow {
+    /// Returns the key of the rule's row.
+    #[must_use]
+    pub fn key(&self) -> Key {
+        match self.origin {
+            Origin::Automatic => automatic_rule(&self.subject, self.scope.as_str()),
+            Origin::Requested => requested_rule(&self.subject, self.scope.as_str(), self.action.into()),
+        }
+    }
 }
 
-/// Returns the key ranges of all rules that match `subject`, most specific subject first. A rule matches if it
-/// names the subject or an enclosing address prefix.
+/// Returns the key ranges of the rules of one scope that match `subject`, most specific subject first. A rule matches
+/// if it names the subject or an enclosing address prefix.
 #[must_use]
-pub fn matching_rules(subject: &Subject) -> Vec<Bounds> {
-    covering(subject).iter().map(rules_about).collect()
+pub fn matching_rules(scope: &str, subject: &Subject) -> Vec<Bounds> {
+    let range =
+        |subject| (about(Space::Rules, scope, subject, &[0]), about(Space::Rules, scope, subject, &[1]));
+    covering(subject).iter().map(range).collect()
 }
 
 /// Returns the subject, followed by all enclosing prefixes from longest to shortest if it is an address or
 /// prefix.
-fn covering(subject: &Subject) -> Vec<Subject> {
+#[must_use]
+pub fn covering(subject: &Subject) -> Vec<Subject> {
     let value = subject.value.as_str();
     let (address, length) = match subject.kind() {
         Kind::Ip => (value, None),
@@ -167,20 +213,6 @@ fn covering(subject: &Subject) -> Vec<Subject> {
     let wider = (0..length.unwrap_or(most)).rev();
     let wider = wider.filter_map(|length| Subject::parse("cidr", &format!("{address}/{length}")));
     std::iter::once(subject.clone()).chain(wider).collect()
-}
-
-/// Returns the scope in the key of a score or a rule, or `None` for any other key.
-#[must_use]
-pub fn scope_of(key: &[u8]) -> Option<&str> {
-    let [space, VERSION, rest @ ..] = key else { return None };
-    let mut parts = rest.splitn(3, |byte| *byte == 0);
-    let first = parts.next()?;
-    let scope = match parts.nth(1)? {
-        _ if *space == Space::Subjects as u8 => first,
-        [AUTOMATIC, scope @ ..] | [REQUESTED, _, scope @ ..] if *space == Space::Rules as u8 => scope,
-        _ => return None,
-    };
-    str::from_utf8(scope).ok()
 }
 
 /// Returns the key of an expiry. Expiries sort by time, then by the hash of the expiring row's key.
@@ -242,8 +274,12 @@ pub fn seen(valid_until: u64, id: &ItemId) -> Key {
 
 /// Returns the key of the redrive state of a sequence number.
 #[must_use]
-pub fn redriven(kid: &Kid, stream: u32, seq: u64) -> Key {
-    key_of(Space::Redriven, &[kid.0.as_bytes(), &stream.to_be_bytes(), &seq.to_be_bytes()])
+pub fn redriven(producer: ProducerId<'_>, stream: u32, seq: u64) -> Key {
+    scoped(
+        Space::Redriven,
+        producer.tenant,
+        &[producer.kid.0.as_bytes(), &stream.to_be_bytes(), &seq.to_be_bytes()],
+    )
 }
 
 /// Returns the key of a height's roots. The rows form a ring buffer, so new heights overwrite old heights.
@@ -254,12 +290,8 @@ pub fn recent(height: Height) -> Key {
 }
 
 /// Joins kind and value with a zero byte, which cannot occur in either text.
-fn rule_key(subject: &Subject, origin: &[u8], scope: &str) -> Key {
-    let Subject { kind, value } = subject;
-    key_of(
-        Space::Rules,
-        &[kind.as_str().as_bytes(), &[0], value.as_str().as_bytes(), origin, scope.as_bytes()],
-    )
+fn about(space: Space, scope: &str, Subject { kind, value }: &Subject, end: &[u8]) -> Key {
+    scoped(space, scope, &[kind.as_str().as_bytes(), &[0], value.as_str().as_bytes(), end])
 }
 
 #[cfg(test)]
@@ -282,15 +314,13 @@ mod tests {
     }
 
     #[test]
-    fn only_keys_of_scores_and_rules_have_a_scope() {
+    fn a_key_begins_with_its_space_and_scope() {
         let eve = Subject::parse("user", "eve").unwrap();
         for key in [score("acme", &eve), automatic_rule(&eve, "acme"), requested_rule(&eve, "acme", 3)] {
             assert_eq!(scope_of(&key), Some("acme"));
         }
-        let other_space = key_of(Space::Streams, &[b"acme\0user\0\x01eve"]);
-        for key in [other_space, by_name(Space::Subjects, "acme"), rules_about(&eve).0, Vec::new()] {
-            assert_eq!(scope_of(&key), None);
-        }
-        assert_eq!(split_score(&score("*", &eve)), Some(("*", eve)));
+        assert_eq!(subtree_of(&score("acme", &eve)), Some(subtree(Space::Subjects, "acme").as_slice()));
+        assert_eq!(scope_of(&by_name(Space::Principals, "acme")), Some("*"));
+        assert_eq!(name_of(&by_name(Space::Principals, "acme")), b"acme");
     }
 }

@@ -50,9 +50,6 @@ pub struct Logs {
     /// The number of heights with outbound records, which is also the newest sequence number of
     /// `control.commits.v1`.
     pub commits: u64,
-    /// The key hash at which the expiry of subjects goes on, or `None` for the lowest hash. Every block
-    /// writes this row, so the cursor costs no further path of the tree.
-    pub expiry_from: Option<Digest>,
     /// The hash of the newest decision with outbound records. `None` stands for the decision of this state's
     /// own height, because a state cannot contain that hash.
     pub last_commit: Option<DecisionHash>,

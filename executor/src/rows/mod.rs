@@ -1,6 +1,6 @@
 //! The schema of the state: key spaces and row types.
 //!
-//! A key is `[space, version of the space, …]`. A value is the canonical encoding of its row type. Numbers in
+//! A key is `space ‖ scope ‖ 0 ‖ name`, and the scope is a tenant or `*`. A value is the canonical encoding of its row type. Numbers in
 //! keys are big-endian, so rows sort numerically. `docs/reference/state.md` lists every space.
 
 mod access;
@@ -13,15 +13,15 @@ mod rule;
 mod stream;
 
 pub use access::{PrincipalRow, RightsRevision, RoleRow, effective_permissions};
-pub use keys::Key;
+pub use keys::{Key, ProducerId};
 pub use log::{Heads, LogRow, Logs, RecentRoots};
 pub use name::RowName;
 pub use publisher::{Confirmed, ConfirmedEnd, Publisher, Reported, Runs};
 pub use registry::{
-    Administrators, Bundle, Conduct, EpochRow, KeyPart, KeyRow, Offense, Redriven, SeenTransaction, Terms,
-    ValidatorQuarantine,
+    Administrators, Bundle, Conduct, EpochRow, KeyPart, KeyRow, Offense, Redriven, SeenTransaction, Tenant,
+    Terms, ValidatorQuarantine,
 };
-pub use rule::{Due, Origin, RuleAction, RuleRow};
+pub use rule::{Due, Origin, RuleAction, RuleCounts, RuleRow};
 pub use stream::{CHUNK_SEQS, Chunk, GROUP_SEQS, Marks, STREAMS_MAX, Stream};
 
 use cybermesh_proto::wire::{Wire, decode_canonical};
@@ -86,11 +86,17 @@ pub enum Space {
     Principals = 26,
     /// The number of changes of roles and principals.
     RightsRevision = 27,
+    /// The names of the tenants.
+    Tenants = 28,
+    /// The number of rules of each tenant.
+    RuleCounts = 29,
+    /// The hash of all decided signatures.
+    Secret = 30,
 }
 
 impl Space {
     /// All spaces, ascending.
-    pub const ALL: [Self; 27] = [
+    pub const ALL: [Self; 30] = [
         Self::Parameters,
         Self::Epochs,
         Self::Administrators,
@@ -118,7 +124,16 @@ impl Space {
         Self::Roles,
         Self::Principals,
         Self::RightsRevision,
+        Self::Tenants,
+        Self::RuleCounts,
+        Self::Secret,
     ];
+
+    /// Returns the space of a key or of a subtree id.
+    #[must_use]
+    pub fn of(key: &[u8]) -> Option<Self> {
+        Self::ALL.get(usize::from(*key.first()?).checked_sub(1)?).copied()
+    }
 }
 
 /// A kind of row.

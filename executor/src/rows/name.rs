@@ -5,7 +5,7 @@ use cybermesh_proto::limits::NAME_BYTES_MAX;
 use cybermesh_proto::wire::Text;
 use cybermesh_proto::{Digest, Epoch, Kid};
 
-use crate::rows::{Space, keys};
+use crate::rows::{ProducerId, Space, keys};
 use crate::subject::Subject;
 
 /// A state row that users can query by name.
@@ -15,9 +15,9 @@ pub enum RowName {
     /// The owner and permissions of a key, written `key KID`.
     Key(Kid),
     /// The conduct score of a key's owner, written `conduct KID`.
-    Conduct(Kid),
+    Conduct(String, Kid),
     /// The sequence numbers used in a producer's stream, written `stream KID/N`.
-    Stream(Kid, u32),
+    Stream(String, Kid, u32),
     /// The validator set of an epoch, written `epoch N`.
     Epoch(Epoch),
     /// The execution parameters, written `parameters`.
@@ -25,26 +25,24 @@ pub enum RowName {
 }
 
 impl RowName {
-    /// Parses a row name, or returns `None` if the name is invalid. Only a subject uses `tenant`, and a subject
-    /// without a tenant means the joint score.
+    /// Parses a row name, or returns `None` if the name is invalid. A conduct and a stream need the key's tenant, and
+    /// a subject without a tenant means the joint score.
     pub fn parse(kind: &str, value: &str, tenant: Option<&str>) -> Option<Self> {
         let kid = || Digest::from_hex(value).map(Kid);
+        let scope = tenant.unwrap_or(ALL_TENANTS).to_owned();
+        if scope.is_empty() || Text::<NAME_BYTES_MAX>::new(&scope).is_none() {
+            return None;
+        }
         match kind {
             "key" => kid().map(Self::Key),
-            "conduct" => kid().map(Self::Conduct),
+            "conduct" => Some(Self::Conduct(scope, kid()?)),
             "stream" => {
                 let (kid, stream) = value.split_once('/')?;
-                Some(Self::Stream(Kid(Digest::from_hex(kid)?), stream.parse().ok()?))
+                Some(Self::Stream(scope, Kid(Digest::from_hex(kid)?), stream.parse().ok()?))
             }
             "epoch" => value.parse().ok().map(|number: u64| Self::Epoch(Epoch::new(number))),
             "parameters" => value.is_empty().then_some(Self::Parameters),
-            _ => {
-                let scope = tenant.unwrap_or(ALL_TENANTS);
-                if scope.is_empty() || Text::<NAME_BYTES_MAX>::new(scope).is_none() {
-                    return None;
-                }
-                Some(Self::Subject(scope.to_owned(), Subject::parse(kind, value)?))
-            }
+            _ => Some(Self::Subject(scope, Subject::parse(kind, value)?)),
         }
     }
 
@@ -53,8 +51,8 @@ impl RowName {
         match self {
             Self::Subject(scope, subject) => keys::score(scope, subject),
             Self::Key(kid) => keys::by_kid(Space::Keys, kid),
-            Self::Conduct(kid) => keys::by_kid(Space::Conduct, kid),
-            Self::Stream(kid, stream) => keys::stream(kid, *stream),
+            Self::Conduct(tenant, kid) => keys::conduct(ProducerId { tenant, kid: *kid }),
+            Self::Stream(tenant, kid, stream) => keys::stream(ProducerId { tenant, kid: *kid }, *stream),
             Self::Epoch(epoch) => keys::epoch(*epoch),
             Self::Parameters => keys::single(Space::Parameters),
         }

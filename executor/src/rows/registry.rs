@@ -77,6 +77,13 @@ pub struct KeyPart {
     pub since: Height,
 }
 
+/// A tenant, which exists from its first key or grant and never ends.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize_tuple, Deserialize_tuple)]
+pub struct Tenant {
+    /// The tenant's name.
+    pub name: Text<NAME_BYTES_MAX>,
+}
+
 /// The track record of a producer.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize_tuple, Deserialize_tuple)]
 pub struct Conduct {
@@ -160,6 +167,7 @@ const EPOCH_BYTES: usize = 513 * 1024;
 row!(KeyRow, Keys, "key row", KEY_BYTES);
 row!(Bundle, Bundles, "bundle row", 16 * 1024);
 row!(KeyPart, KeyParts, "key part row", 16);
+row!(Tenant, Tenants, "tenant row", 80);
 row!(Conduct, Conduct, "conduct row", 16);
 row!(Administrators, Administrators, "administrators row", ADMINISTRATORS_BYTES);
 row!(EpochRow, Epochs, "epoch row", EPOCH_BYTES);

@@ -98,6 +98,25 @@ pub struct RuleRow {
     pub by: Option<Kid>,
 }
 
+/// The number of rules that bind one tenant, or `*`. The row keeps the tenant's entry in the tree.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize_tuple, Deserialize_tuple)]
+pub struct RuleCounts {
+    /// The rules that scores made.
+    pub automatic: u64,
+    /// The rules that operators requested.
+    pub requested: u64,
+}
+
+impl RuleCounts {
+    /// Returns the count of the rules with this origin.
+    pub(crate) const fn of(&mut self, origin: Origin) -> &mut u64 {
+        match origin {
+            Origin::Automatic => &mut self.automatic,
+            Origin::Requested => &mut self.requested,
+        }
+    }
+}
+
 /// An entry of the expiry queue.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize_tuple, Deserialize_tuple)]
 pub struct Due {
@@ -108,4 +127,5 @@ pub struct Due {
 }
 
 row!(RuleRow, Rules, "rule row", 2048);
+row!(RuleCounts, RuleCounts, "rule counts row", 32);
 row!(Due, Due, "due row", 600);

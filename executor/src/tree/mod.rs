@@ -1,153 +1,319 @@
-//! The versioned Jellyfish Merkle tree over the state. Every height has a version, even for an empty block.
+//! The state tree in memory: tenants, their subtrees, and the hashes of the rows. [`cybermesh_proto::state_proof`]
+//! defines the hashing.
 //!
-//! [`next_version`] refuses a root other than the parent's, because a missing version would otherwise
-//! silently start a new tree. The function also refuses unsorted or duplicate keys, and writes that change
-//! nothing.
-//!
-//! Each version marks the previous root as stale, so pruning can reclaim every node. Lost or swapped nodes
-//! cause an error, or at worst a root that no other validator attests.
-//!
-//! The nodes match the nodes of the `jmt` library, which the tests use as an oracle.
+//! A [`Tree`] never changes. A block makes a new one that shares all unchanged nodes, so an early result is dropped by
+//! dropping its tree, and a reader holds a tree without a lock. The tree contains no row, but knows which rows exist
+//! and which scores are oldest. Nothing of it survives a crash: [`Builder`] rebuilds it from the rows and the salts.
 
-mod build;
-mod key;
-mod node;
 mod prove;
-mod range;
-mod update;
-mod witness;
+mod trie;
 
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use cybermesh_proto::Digest;
 use cybermesh_proto::limits::{STATE_KEY_BYTES_MAX, STATE_VALUE_BYTES_MAX};
-use cybermesh_proto::state_proof::{key_hash, value_hash};
-use cybermesh_proto::{Digest, Height};
+use cybermesh_proto::state_proof::{Entry, key_hash, scope_of, subtree_of, value_hash};
 
-use crate::view::{ViewError, Writes};
-pub use build::Builder;
-use node::{Node, read};
-pub use prove::prove;
-pub use range::{RangeQuery, check_nodes, prove_range};
-pub use witness::{WitnessNode, witness};
+use crate::rows::{Space, keys};
+use crate::score::ScoreRow;
+use crate::view::{Row, View, ViewError, Writes};
+pub use prove::{part, prove, prove_entry};
+use trie::{Leaf, NEVER, Trie, Value};
 
-use update::Updater;
+/// The builder adds 16,384 leaves at a time, so a start needs little memory beyond the tree.
+const BUILD_STEP: usize = 16 * 1024;
 
-/// The reads that tree updates and proofs need from a store.
-pub trait TreeStore {
-    /// Returns the node with this encoded key.
-    fn node(&self, key: &[u8]) -> Result<Option<Vec<u8>>, ViewError>;
+impl ViewError {
+    /// The text that ends the error for rows that differ from the tree.
+    pub const DIFFERS: &str = "differ from the tree";
 
-    /// Returns the value of a row after a height.
-    fn value(&self, key: &[u8], at: Height) -> Result<Option<Vec<u8>>, ViewError>;
+    /// Returns the error for a damaged, missing or extra row of a subtree.
+    #[must_use]
+    pub fn differs(subtree: &[u8]) -> Self {
+        Self::Fault(format!("the rows of the subtree {} {}", keys::describe_subtree(subtree), Self::DIFFERS))
+    }
 }
 
-/// The nodes that one version adds or supersedes.
+/// Rows in ascending order of their hashed keys, read on demand. The caller stops at the first error.
+pub type Scan<'a> = Box<dyn Iterator<Item = Result<Row, ViewError>> + 'a>;
+
+/// The rows after one block, with their tree.
+pub trait TreeView: View {
+    /// The tree of the rows.
+    fn tree(&self) -> &Tree;
+
+    /// The rows of a subtree whose hashed keys are at least `from`.
+    fn rows_from(&self, subtree: &[u8], from: Digest) -> Result<Scan<'_>, ViewError>;
+
+    /// The row of a leaf of the tree.
+    fn row(&self, subtree: &[u8], hash: Digest) -> Result<Row, ViewError> {
+        self.rows_from(subtree, hash)?.next().ok_or_else(|| ViewError::differs(subtree))?
+    }
+}
+
+/// The tree of one state. Clones share all nodes.
+#[derive(Clone, Default)]
+pub struct Tree {
+    tenants: Trie<Arc<Tenant>>,
+}
+
+struct Tenant {
+    name: String,
+    subtrees: Trie<Arc<Subtree>>,
+}
+
+struct Subtree {
+    id: Vec<u8>,
+    salt: Digest,
+    rows: Trie<RowLeaf>,
+}
+
+#[derive(Clone, Copy)]
+struct RowLeaf {
+    value: Digest,
+    stamp: u64,
+}
+
+/// The tree after some writes.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct TreeUpdate {
-    /// The version.
-    pub height: Height,
-    /// The root of this version.
-    pub root: Digest,
-    /// Encoded node keys (version first, big endian) and nodes.
-    pub nodes: Vec<(Vec<u8>, Vec<u8>)>,
+    /// The new tree.
+    pub tree: Tree,
     /// The hashes of the written keys, in the order of the writes. A store need not compute them again.
     pub key_hashes: Vec<Digest>,
-    /// Nodes that no version from this height on refers to.
-    pub stale_nodes: Vec<Vec<u8>>,
+    /// The ids of the changed subtrees, ascending.
+    pub subtrees: Vec<Vec<u8>>,
 }
 
-/// Builds the tree of height 0.
-pub fn genesis(writes: &Writes) -> Result<TreeUpdate, ViewError> {
-    put(&EmptyStore, Height::ZERO, Node::Empty, writes)
+/// A score that holds no rule.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct OldScore<'a> {
+    /// The id of the score's subtree.
+    pub subtree: &'a [u8],
+    /// The hash of the score's key.
+    pub hash: Digest,
+    /// The time of the score's last finding, in ms.
+    pub last_finding_ms: u64,
 }
 
-/// Builds the version of `height` by applying `writes` to the tree with root `before`.
-pub fn next_version(
-    store: &dyn TreeStore,
-    height: Height,
-    before: &Digest,
-    writes: &Writes,
-) -> Result<TreeUpdate, ViewError> {
-    let below = height.get().checked_sub(1).map(Height::new);
-    let below = below.ok_or_else(|| ViewError::Fault("height 0 has no previous tree version".to_owned()))?;
-    let root = at_height(store, below)?;
-    let found = root.hash();
-    if found != *before {
-        return Err(ViewError::Fault(format!(
-            "the tree of height {below} has root {found}, expected {before}"
-        )));
-    }
-    let mut update = put(store, height, root, writes)?;
-    update.stale_nodes.push(key::root(below));
-    update.stale_nodes.sort_by_cached_key(|name| key::prefix(name));
-    Ok(update)
-}
-
-/// The root after a height.
-pub fn root(store: &dyn TreeStore, height: Height) -> Result<Digest, ViewError> {
-    at_height(store, height).map(|shape| shape.hash())
-}
-
-/// Returns the number of rows after a height.
-pub fn row_count(store: &dyn TreeStore, height: Height) -> Result<u64, ViewError> {
-    at_height(store, height).map(|root| root.leaves())
-}
-
-/// Returns the storage key of a height's root node.
-#[must_use]
-pub fn root_key(height: Height) -> Vec<u8> {
-    key::root(height)
-}
-
-fn at_height(store: &dyn TreeStore, height: Height) -> Result<Node, ViewError> {
-    read(store, &key::root(height))?
-        .ok_or_else(|| ViewError::Fault(format!("no tree of height {height} is kept")))
-}
-
-/// Checks that the keys are strictly ascending and that keys and values are within their size limits.
-fn check_writes(writes: &Writes) -> Result<(), ViewError> {
-    let ascending = writes.iter().zip(writes.iter().skip(1)).all(|((one, _), (next, _))| one < next);
-    if !ascending {
-        return Err(ViewError::Fault("the keys of the writes are not strictly ascending".to_owned()));
-    }
-    let valid = |key: &[u8], value: usize| {
-        !key.is_empty() && key.len() <= STATE_KEY_BYTES_MAX && value <= STATE_VALUE_BYTES_MAX
-    };
-    match writes.iter().find(|(key, value)| !valid(key, value.as_ref().map_or(0, Vec::len))) {
-        None => Ok(()),
-        Some((key, _)) => Err(ViewError::Fault(format!(
-            "a write with a key of {} bytes is outside the size bounds",
-            key.len()
-        ))),
-    }
-}
-
-fn put(
-    store: &dyn TreeStore,
-    height: Height,
-    before: Node,
-    writes: &Writes,
-) -> Result<TreeUpdate, ViewError> {
-    check_writes(writes)?;
-    let mut changes: Vec<_> =
-        writes.iter().map(|(key, value)| (key_hash(key), value.as_deref().map(value_hash))).collect();
-    let key_hashes = changes.iter().map(|(key, _)| *key).collect();
-    changes.sort_unstable_by_key(|(key, _)| *key);
-    let mut update = Updater::new(store, height.get());
-    let root = update.update(before, &changes)?;
-    let Updater { mut nodes, stale: stale_nodes, .. } = update;
-    // A store writes sorted keys faster.
-    nodes.sort_by_cached_key(|(name, _)| key::prefix(name));
-    Ok(TreeUpdate { height, root, nodes, key_hashes, stale_nodes })
-}
-
-/// The store before the first version.
-struct EmptyStore;
-
-impl TreeStore for EmptyStore {
-    fn node(&self, _key: &[u8]) -> Result<Option<Vec<u8>>, ViewError> {
-        Ok(None)
+impl Tree {
+    /// Returns the state root.
+    #[must_use]
+    pub const fn root(&self) -> Digest {
+        self.tenants.hash
     }
 
-    fn value(&self, _key: &[u8], _at: Height) -> Result<Option<Vec<u8>>, ViewError> {
-        Ok(None)
+    /// Returns the names of the tenants and `*`, ascending by hash.
+    pub fn tenants(&self) -> impl Iterator<Item = &str> {
+        self.tenants.leaves_from(Digest::ZERO).map(|(_, tenant)| tenant.name.as_str())
+    }
+
+    /// Returns whether the tree has an entry for a tenant or for `*`.
+    #[must_use]
+    pub fn has_tenant(&self, name: &str) -> bool {
+        self.tenant(name).is_some()
+    }
+
+    /// Returns the ids and entries of all subtrees.
+    pub fn entries(&self) -> impl Iterator<Item = (&[u8], Entry)> {
+        let tenants = self.tenants.leaves_from(Digest::ZERO);
+        let subtrees = tenants.flat_map(|(_, tenant)| tenant.subtrees.leaves_from(Digest::ZERO));
+        subtrees.map(|(_, subtree)| (subtree.id.as_slice(), subtree.entry()))
+    }
+
+    /// Returns the entry of a subtree, or `None` if the subtree has no rows.
+    #[must_use]
+    pub fn entry(&self, subtree: &[u8]) -> Option<Entry> {
+        self.subtree(subtree).map(Subtree::entry)
+    }
+
+    /// Returns the number of all rows.
+    #[must_use]
+    pub fn row_count(&self) -> u64 {
+        self.entries().map(|(_, entry)| entry.rows).sum()
+    }
+
+    /// Returns the hash of a row's value, or `None` if the subtree has no row with this hashed key.
+    #[must_use]
+    pub fn value_hash(&self, subtree: &[u8], hash: &Digest) -> Option<Digest> {
+        Some(self.subtree(subtree)?.rows.get(hash)?.value)
+    }
+
+    /// Returns the hashed keys of a subtree from `from` on, ascending.
+    pub fn hashes_from(&self, subtree: &[u8], from: Digest) -> impl Iterator<Item = Digest> + use<'_> {
+        self.subtree(subtree)
+            .into_iter()
+            .flat_map(move |found| found.rows.leaves_from(from))
+            .map(|leaf| leaf.0)
+    }
+
+    /// Returns the scores of a scope that hold no rule, ascending by their last finding and then by hashed key.
+    pub fn oldest_scores(&self, scope: &str) -> impl Iterator<Item = OldScore<'_>> + use<'_> {
+        self.subtree(&keys::subtree(Space::Subjects, scope)).into_iter().flat_map(|found| {
+            let leaves = found.rows.oldest();
+            leaves.map(|(hash, leaf)| OldScore {
+                subtree: &found.id,
+                hash: *hash,
+                last_finding_ms: leaf.stamp,
+            })
+        })
+    }
+
+    /// Applies writes. `salt` returns the new salt for the id of each changed subtree.
+    ///
+    /// The call refuses unsorted or repeated keys, keys without a scope, oversized rows, and writes that change nothing.
+    pub fn update(&self, writes: &Writes, salt: impl Fn(&[u8]) -> Digest) -> Result<TreeUpdate, ViewError> {
+        if !writes.is_sorted_by(|(one, _), (next, _)| one < next) {
+            return Err(ViewError::Fault("the keys of the writes are not strictly ascending".into()));
+        }
+        let mut key_hashes = Vec::with_capacity(writes.len());
+        let mut changed = Vec::new();
+        for group in writes.chunk_by(|(one, _), (next, _)| subtree_of(one) == subtree_of(next)) {
+            let id = group.first().and_then(|(key, _)| subtree_of(key));
+            let id = id.ok_or_else(|| ViewError::Fault("the key of a write has no scope".into()))?;
+            let before = self.subtree(id).map(|subtree| subtree.rows.clone()).unwrap_or_default();
+            let mut changes = Vec::with_capacity(group.len());
+            for (key, value) in group {
+                let hash = key_hash(key);
+                let leaf = value.as_deref().map(|value| RowLeaf::of(key, value)).transpose()?;
+                if before.get(&hash).map(|old| old.value) == leaf.map(|new| new.value) {
+                    return Err(ViewError::Fault(format!(
+                        "the write to the hashed key {hash} changes nothing"
+                    )));
+                }
+                key_hashes.push(hash);
+                changes.push((hash, leaf));
+            }
+            changes.sort_unstable_by_key(|(hash, _)| *hash);
+            changed.push(Subtree { id: id.to_vec(), salt: salt(id), rows: before.update(&changes) });
+        }
+        let subtrees = changed.iter().map(|subtree| subtree.id.clone()).collect();
+        Ok(TreeUpdate { tree: self.with_subtrees(changed), key_hashes, subtrees })
+    }
+
+    /// Replaces subtrees. An empty subtree loses its entry, and so does a tenant without subtrees.
+    fn with_subtrees(&self, subtrees: Vec<Subtree>) -> Self {
+        let mut by_tenant: BTreeMap<Digest, (String, Vec<_>)> = BTreeMap::new();
+        for subtree in subtrees {
+            let name = scope_of(&subtree.id).unwrap_or_default();
+            let (_, changes) =
+                by_tenant.entry(key_hash(name.as_bytes())).or_insert_with(|| (name.into(), Vec::new()));
+            changes.push((key_hash(&subtree.id), (subtree.rows.len > 0).then(|| Arc::new(subtree))));
+        }
+        let mut tenants = Vec::with_capacity(by_tenant.len());
+        for (hash, (name, mut changes)) in by_tenant {
+            changes.sort_unstable_by_key(|(hash, _)| *hash);
+            let before = self.tenants.get(&hash).map(|tenant| tenant.subtrees.clone()).unwrap_or_default();
+            let subtrees = before.update(&changes);
+            tenants.push((hash, (subtrees.len > 0).then(|| Arc::new(Tenant { name, subtrees }))));
+        }
+        Self { tenants: self.tenants.update(&tenants) }
+    }
+
+    fn tenant(&self, name: &str) -> Option<&Tenant> {
+        self.tenants.get(&key_hash(name.as_bytes())).map(Arc::as_ref)
+    }
+
+    fn subtree(&self, id: &[u8]) -> Option<&Subtree> {
+        self.tenant(scope_of(id)?)?.subtrees.get(&key_hash(id)).map(Arc::as_ref)
+    }
+}
+
+impl PartialEq for Tree {
+    fn eq(&self, other: &Self) -> bool {
+        self.root() == other.root()
+    }
+}
+
+impl Eq for Tree {}
+
+impl std::fmt::Debug for Tree {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(formatter, "Tree({})", self.root())
+    }
+}
+
+/// Builds a tree from rows that ascend by subtree id and then by hashed key.
+#[derive(Default)]
+pub struct Builder {
+    subtrees: Vec<Subtree>,
+    last: Option<Digest>,
+    /// The leaves that the last subtree does not contain yet.
+    pending: Vec<Leaf<Option<RowLeaf>>>,
+}
+
+impl Builder {
+    /// Adds the next row, and returns the hash of its key.
+    pub fn add(&mut self, key: &[u8], value: &[u8]) -> Result<Digest, ViewError> {
+        let id = subtree_of(key).ok_or_else(|| ViewError::Fault("the key of a row has no scope".into()))?;
+        let hash = key_hash(key);
+        let last = self.subtrees.last().map(|subtree| subtree.id.as_slice());
+        if (last, self.last) >= (Some(id), Some(hash)) {
+            return Err(ViewError::Fault("the rows of a new tree are not strictly ascending".into()));
+        }
+        if last != Some(id) {
+            self.flush();
+            self.subtrees.push(Subtree { id: id.to_vec(), salt: Digest::ZERO, rows: Trie::default() });
+        } else if self.pending.len() >= BUILD_STEP {
+            self.flush();
+        }
+        self.pending.push((hash, Some(RowLeaf::of(key, value)?)));
+        self.last = Some(hash);
+        Ok(hash)
+    }
+
+    /// Returns the tree. `salt` returns the salt for the id of each subtree.
+    pub fn finish(mut self, salt: impl Fn(&[u8]) -> Digest) -> Tree {
+        self.flush();
+        for subtree in &mut self.subtrees {
+            subtree.salt = salt(&subtree.id);
+        }
+        Tree::default().with_subtrees(self.subtrees)
+    }
+
+    fn flush(&mut self) {
+        if let Some(subtree) = self.subtrees.last_mut() {
+            subtree.rows = subtree.rows.update(&self.pending);
+        }
+        self.pending.clear();
+    }
+}
+
+impl Subtree {
+    const fn entry(&self) -> Entry {
+        Entry { root: self.rows.hash, rows: self.rows.len, salt: self.salt }
+    }
+}
+
+impl RowLeaf {
+    fn of(key: &[u8], value: &[u8]) -> Result<Self, ViewError> {
+        if key.len() > STATE_KEY_BYTES_MAX || value.len() > STATE_VALUE_BYTES_MAX {
+            return Err(ViewError::Fault(format!("a row with a key of {} bytes is too large", key.len())));
+        }
+        let stamp = if Space::of(key) == Some(Space::Subjects) { ScoreRow::peek_unheld(value) } else { None };
+        Ok(Self { value: value_hash(value), stamp: stamp.unwrap_or(NEVER) })
+    }
+}
+
+impl Value for RowLeaf {
+    fn hash(&self) -> Digest {
+        self.value
+    }
+
+    fn stamp(&self) -> u64 {
+        self.stamp
+    }
+}
+
+impl Value for Arc<Subtree> {
+    fn hash(&self) -> Digest {
+        value_hash(&self.entry().to_bytes())
+    }
+}
+
+impl Value for Arc<Tenant> {
+    fn hash(&self) -> Digest {
+        value_hash(self.subtrees.hash.as_bytes())
     }
 }

@@ -1,89 +1,151 @@
-//! Builds proofs of single keys, at any stored height.
+//! Builds the proofs of single keys and of subtrees, and the parts of a snapshot.
+//!
+//! Every row is compared with its leaf first, so a damaged store never yields a false proof.
 
-use cybermesh_proto::state_proof::{StateKey, StateLeaf, StateProof, StateValue, key_hash, value_hash};
-use cybermesh_proto::wire::List;
+use cybermesh_proto::snapshot::{PART_BYTES, PART_ROWS_MAX, PartRequest, SnapshotPart};
+use cybermesh_proto::state_proof::{
+    EntryProof, Siblings, StateKey, StateLeaf, StateProof, StateValue, key_hash, scope_of, subtree_of,
+    value_hash,
+};
+use cybermesh_proto::state_range::{Span, StateRange};
+use cybermesh_proto::wire::{Blob, List};
 use cybermesh_proto::{Digest, Height};
 
-use super::node::{Child, Node, Part, fold, part, read_required};
-use super::{TreeStore, at_height, key};
-use crate::view::ViewError;
+use super::Tree;
+use super::trie::{RangeProof, Trie, Value};
+use crate::tree::TreeView;
+use crate::view::{Row, ViewError};
 
-/// Proves the value or the absence of a key after a height.
-pub fn prove(store: &dyn TreeStore, height: Height, key: &[u8]) -> Result<StateProof, ViewError> {
-    let name = StateKey::new(key.to_vec()).filter(|name| !name.as_slice().is_empty());
-    let name = name.ok_or_else(|| ViewError::Fault(format!("invalid key length: {} bytes", key.len())))?;
-    let hashed = key_hash(key);
-    let (leaf, siblings) = walk(store, height, &hashed)?;
-    let (value, neighbour) = match leaf {
-        Some(leaf) if leaf.key == hashed => (Some(value(store, height, key, &leaf)?), None),
-        other => (None, other),
-    };
-    let siblings = List::new(siblings)
-        .ok_or_else(|| ViewError::Fault("the proof has more than 256 siblings".to_owned()))?;
-    Ok(StateProof { version: StateProof::VERSION, height, key: name, value, neighbour, siblings })
+/// Proves the entry of a subtree, or that the subtree is empty. The result is `None` for an unknown tenant.
+#[must_use]
+pub fn prove_entry(tree: &Tree, subtree: &[u8]) -> Option<EntryProof> {
+    let name = scope_of(subtree)?;
+    let (neighbour, siblings) = path(&tree.tenant(name)?.subtrees, subtree);
+    let (_, tenant_siblings) = path(&tree.tenants, name.as_bytes());
+    Some(EntryProof { entry: tree.entry(subtree), neighbour, siblings, tenant_siblings })
 }
 
-/// Reads a leaf's value and checks it against the leaf, so that a corrupt value never enters a proof.
-fn value(
-    store: &dyn TreeStore,
-    height: Height,
-    key: &[u8],
-    leaf: &StateLeaf,
-) -> Result<StateValue, ViewError> {
-    let found = store.value(key, height)?;
-    let valid = found.filter(|value| value_hash(value) == leaf.value).and_then(StateValue::new);
-    valid.ok_or_else(|| {
-        ViewError::Fault(format!("no value of key {} matches the tree of height {height}", leaf.key))
-    })
-}
-
-/// Returns the leaf at the end of a key's path and the sibling hashes, deepest first.
-fn walk(
-    store: &dyn TreeStore,
-    height: Height,
-    hashed: &Digest,
-) -> Result<(Option<StateLeaf>, Vec<Digest>), ViewError> {
-    let mut siblings = Vec::new();
-    let mut path = Vec::new();
-    let mut nibbles = key::nibbles(hashed);
-    let mut shape = at_height(store, height)?;
-    let found = loop {
-        let children = match shape {
-            Node::Empty => break None,
-            Node::Leaf(leaf) => break Some(leaf),
-            Node::Inner(children) => children,
-        };
-        // A path has at most 64 nibbles. A longer path indicates a corrupt store.
-        let nibble =
-            nibbles.next().ok_or_else(|| ViewError::Fault("a tree path exceeds 64 nibbles".to_owned()))?;
-        let Some((slot, version)) = descend(children.as_slice(), nibble, &mut siblings) else { break None };
-        path.push(slot);
-        shape = read_required(store, &key::encode(version, path.iter().copied()))?;
-    };
-    siblings.reverse();
-    Ok((found, siblings))
-}
-
-/// Descends up to four binary levels within an inner node. Returns the slot and version of the child reached.
-fn descend(children: &[Option<Child>], nibble: u8, siblings: &mut Vec<Digest>) -> Option<(u8, u64)> {
-    let mut own = children;
-    let mut first = 0_u8;
-    // An inner node has at least two leaves, so the first level always exists.
-    for bit in [8_u8, 4, 2, 1] {
-        let (left, right) = own.split_at(own.len() / 2);
-        if nibble & bit == 0 {
-            siblings.push(fold(right));
-            own = left;
-        } else {
-            siblings.push(fold(left));
-            own = right;
-            first |= bit;
-        }
-        match part(own) {
-            Part::Empty => return None,
-            Part::One(slot, child) => return Some((first | slot, child.version)),
-            Part::Several => {}
-        }
+/// Proves the value or the absence of a key in the state after `height`. The result is `None` for an invalid key or
+/// an unknown tenant.
+pub fn prove(state: &dyn TreeView, height: Height, key: &[u8]) -> Result<Option<StateProof>, ViewError> {
+    let tree = state.tree();
+    let (Some(id), Some(name)) = (subtree_of(key), StateKey::new(key.to_vec())) else { return Ok(None) };
+    let Some(subtree) = prove_entry(tree, id) else { return Ok(None) };
+    let (neighbour, siblings) = tree.subtree(id).map(|found| path(&found.rows, key)).unwrap_or_default();
+    let value = state.get(key)?;
+    if value.as_deref().map(value_hash) != tree.value_hash(id, &key_hash(key)) {
+        return Err(ViewError::differs(id));
     }
-    None
+    let value = value.and_then(StateValue::new);
+    Ok(Some(StateProof {
+        version: StateProof::VERSION,
+        height,
+        key: name,
+        value,
+        neighbour,
+        siblings,
+        subtree,
+    }))
+}
+
+/// Returns the leaf of another key at which a key's path ends, and the siblings of that path.
+fn path<V: Value>(trie: &Trie<V>, key: &[u8]) -> (Option<StateLeaf>, Siblings) {
+    let hash = key_hash(key);
+    let (leaf, siblings) = trie.path(&hash);
+    // A path has at most one sibling for each of the 256 bits of a hash.
+    (leaf.filter(|leaf| leaf.key != hash), List::truncated(siblings))
+}
+
+/// Returns the first leaves of a range with their proof, or `None` if the state has no such tree. `state` must be the
+/// state after the height of the request.
+///
+/// The proven range ends at the last leaf if a limit is reached, and otherwise at the end of the request.
+pub fn part(state: &dyn TreeView, request: &PartRequest) -> Result<Option<SnapshotPart>, ViewError> {
+    let tree = state.tree();
+    let name = request.tree.as_slice();
+    if name.is_empty() {
+        return part_of(&tree.tenants, request, |_, tenant| {
+            Ok((tenant.name.clone().into_bytes(), tenant.subtrees.hash.as_bytes().to_vec()))
+        });
+    }
+    if let Some(subtree) = tree.subtree(name) {
+        let mut rows = state.rows_from(name, request.from)?;
+        return part_of(&subtree.rows, request, |hash, leaf| match rows.next().transpose()? {
+            Some((key, value)) if key_hash(&key) == *hash && value_hash(&value) == leaf.value => {
+                Ok((key, value))
+            }
+            _ => Err(ViewError::differs(name)),
+        });
+    }
+    match str::from_utf8(name).ok().and_then(|name| tree.tenant(name)) {
+        Some(tenant) => {
+            part_of(&tenant.subtrees, request, |_, found| Ok((found.id.clone(), found.entry().to_bytes())))
+        }
+        None => Ok(None),
+    }
+}
+
+/// Builds a part of one tree. `read` returns the key and the value of the next leaf.
+fn part_of<V: Value>(
+    trie: &Trie<V>,
+    request: &PartRequest,
+    mut read: impl FnMut(&Digest, &V) -> Result<Row, ViewError>,
+) -> Result<Option<SnapshotPart>, ViewError> {
+    let PartRequest { height, from, mut to, .. } = *request;
+    let mut hashes = Vec::new();
+    let mut rows = Vec::new();
+    let mut bytes = 0_usize;
+    for (hash, leaf) in trie.leaves_from(from).take_while(|(hash, _)| *hash <= request.to) {
+        let row = read(hash, leaf)?;
+        bytes = bytes.saturating_add(row.0.len()).saturating_add(row.1.len());
+        if let Some(last) = hashes.last()
+            && (rows.len() >= PART_ROWS_MAX || bytes > PART_BYTES)
+        {
+            to = *last;
+            break;
+        }
+        hashes.push(*hash);
+        rows.push(row);
+    }
+    let prove_to = |to| {
+        let mut proof = RangeProof::default();
+        trie.prove_range(Span::ALL, &from, &to, &mut proof);
+        let (shape, leaves, outside) =
+            (Blob::new(proof.shape)?, List::new(proof.leaves)?, List::new(proof.outside)?);
+        Some(StateRange { version: StateRange::VERSION, height, from, to, shape, leaves, outside })
+    };
+    let mut range = prove_to(to);
+    if range.is_none() {
+        // A producer can choose subjects whose hashes share long prefixes, which need a large shape. The part keeps as
+        // many rows as fit, because a verifier refuses a small part that ends early.
+        rows.truncate(hashes.partition_point(|hash| prove_to(*hash).is_some()));
+        range = hashes.iter().take(rows.len()).next_back().and_then(|last| prove_to(*last));
+    }
+    Ok(SnapshotPart::new(range.ok_or(ViewError::Bound("a range proof"))?, rows))
+}
+
+#[cfg(test)]
+mod tests {
+    use cybermesh_proto::limits::STATE_RANGE_SHAPE_MAX;
+    use cybermesh_proto::snapshot::TreeName;
+
+    use super::*;
+    use crate::tree::RowLeaf;
+
+    #[test]
+    fn part_with_too_large_a_shape_keeps_all_rows_that_fit() {
+        // The pairs of the lower half share 23 bits, and those of the upper half 87.
+        let mut leaves = Vec::new();
+        for (pair, twin) in (0..1000_u16).flat_map(|pair| [(pair, 0), (pair, 1)]) {
+            let mut hash = [0; 32];
+            hash[..2].copy_from_slice(&(pair * 64).to_be_bytes());
+            hash[if pair < 500 { 2 } else { 10 }] = twin;
+            leaves.push((Digest::new(hash), Some(RowLeaf { value: Digest::ZERO, stamp: 0 })));
+        }
+        let request = PartRequest::all(Height::ZERO, TreeName::default());
+        let part = part_of(&Trie::default().update(&leaves), &request, |_, _| Ok((vec![1], vec![1])));
+        let part = part.unwrap().unwrap();
+        assert!(part.rows.len() < leaves.len());
+        assert!(part.range.shape.as_slice().len() > STATE_RANGE_SHAPE_MAX / 2);
+    }
 }

@@ -1,24 +1,27 @@
 //! Tests that a modified proof is either refused or still states the truth.
 
-use cybermesh_executor::tree::prove;
 use cybermesh_proto::consensus::{Decision, LogState, Outbox};
-use cybermesh_proto::state_proof::{StateKey, StateLeaf, StateProof, StateValue, key_hash};
+use cybermesh_proto::state_proof::{
+    Entry, StateKey, StateLeaf, StateProof, StateValue, key_hash, subtree_of,
+};
 use cybermesh_proto::wire::{List, decode_canonical, encode_canonical};
 use cybermesh_proto::{BlockId, ChainId, Code, Count, DecisionHash, Digest, Epoch, Height, Refusal, TimeUs};
 use cybermesh_verify::check_state;
 
-use super::history::{Changes, History, height, key};
+use super::history::{Changes, History, SPAN, height, key};
 use super::reference::Rows;
 
-/// Builds three heights that write 60 rows, delete a third of the rows and rewrite some.
+/// Builds three heights that write 60 rows of one subtree, delete a third of the rows and rewrite some. Four other
+/// subtrees have one row each.
 fn history() -> History {
-    let first: Changes = (0..60).map(|number| (number, Some(number as u8))).collect();
+    let others = [1, 3, 5, 6].map(|index| index * SPAN);
+    let first: Changes = (0..60).chain(others).map(|number| (number, Some(number as u8))).collect();
     let second: Changes = (0..60).step_by(3).map(|number| (number, None)).collect();
     let third: Changes = (0..30).step_by(2).map(|number| (number, Some(number as u8 ^ 0x80))).collect();
     History::of(&[first, second, third])
 }
 
-fn decision(height: Height, state_root: Digest) -> Decision {
+pub fn decision(height: Height, state_root: Digest) -> Decision {
     let log = LogState { size: Count::ZERO, root: Digest::ZERO };
     Decision {
         version: Decision::VERSION,
@@ -71,22 +74,24 @@ impl Case {
     }
 }
 
-/// Returns proofs of all forms: presence, absence beside another leaf, and absence in an empty subtree.
+/// Returns proofs of all forms: presence, absence beside another leaf, absence in an empty branch, and absence in
+/// an empty subtree.
 fn cases() -> Vec<Case> {
     let history = history();
     let mut cases = Vec::new();
     for number in 0..3 {
-        let (rows, root) = &history.heights[number];
-        for at in 0..90 {
-            let proof = prove(&history.store, height(number), &key(at)).unwrap();
-            let decision = decision(height(number), *root);
-            cases.push(Case { proof, decision, rows: rows.clone() });
+        let state = &history.heights[number];
+        for at in (0..90).chain(2 * SPAN..2 * SPAN + 8) {
+            let proof = history.prove(number, &key(at)).unwrap();
+            let decision = decision(height(number), state.root);
+            cases.push(Case { proof, decision, rows: state.rows.clone() });
         }
     }
     let forms = |form: &dyn Fn(&StateProof) -> bool| cases.iter().filter(|one| form(&one.proof)).count();
     assert!(forms(&|proof| proof.value.is_some()) > 20);
     assert!(forms(&|proof| proof.neighbour.is_some()) > 20);
-    assert!(forms(&|proof| proof.value.is_none() && proof.neighbour.is_none()) > 5);
+    assert!(forms(&|proof| proof.value.is_none() && proof.neighbour.is_none()) > 24 + 5);
+    assert_eq!(forms(&|proof| proof.subtree.entry.is_none()), 24);
     cases
 }
 
@@ -149,6 +154,7 @@ fn proof_is_bound_to_its_key_height_and_value() {
             |proof: &mut StateProof, next: &StateProof| proof.value.clone_from(&next.value),
             |proof: &mut StateProof, next: &StateProof| proof.siblings = next.siblings.clone(),
             |proof: &mut StateProof, next: &StateProof| proof.neighbour = next.neighbour,
+            |proof: &mut StateProof, next: &StateProof| proof.subtree = next.subtree.clone(),
         ] {
             let mut proof = one.proof.clone();
             change(&mut proof, &next.proof);
@@ -183,13 +189,34 @@ fn leaf_on_another_path_does_not_prove_absence() {
 }
 
 #[test]
+fn subtree_with_rows_cannot_be_shown_as_empty() {
+    let all = cases();
+    let present = all.iter().find(|one| one.proof.value.is_some()).unwrap();
+    let empty = all.iter().find(|one| one.proof.subtree.entry.is_none()).unwrap();
+    let mut forged = StateProof { key: present.proof.key.clone(), ..empty.proof.clone() };
+    assert!(present.check(&forged).is_err(), "the proof of another subtree");
+
+    let entry = present.proof.subtree.entry.as_ref().map(Entry::to_bytes).unwrap();
+    forged.subtree = present.proof.subtree.clone();
+    assert_eq!(present.check(&forged).unwrap_err().code, Code::StateProofRoot, "the true entry");
+    forged.subtree.entry = None;
+    assert_eq!(present.check(&forged).unwrap_err().code, Code::StateProofRoot, "no entry");
+    forged.subtree.neighbour = Some(StateLeaf::of(subtree_of(forged.key.as_slice()).unwrap(), &entry));
+    assert_eq!(
+        present.check(&forged).unwrap_err().code,
+        Code::StateProofNeighbour,
+        "the entry as its neighbour"
+    );
+}
+
+#[test]
 fn malformed_proofs_are_refused() {
     let all = cases();
     let present = all.iter().find(|one| one.proof.value.is_some()).unwrap();
     let leaf = StateLeaf { key: key_hash(b"x"), value: Digest::ZERO };
     present.refused(|proof| proof.neighbour = Some(leaf), Code::StateProofForm);
     present.refused(|proof| proof.key = StateKey::default(), Code::StateProofForm);
-    present.refused(|proof| proof.version = 2, Code::WireVersion);
+    present.refused(|proof| proof.version = 1, Code::WireVersion);
     present.refused(|proof| proof.value = None, Code::StateProofRoot);
     present.refused(|proof| proof.siblings = List::default(), Code::StateProofRoot);
     let long = digests(&present.proof, |siblings| siblings.resize(256, Digest::ZERO));

@@ -2,6 +2,8 @@
 
 mod forgeries;
 mod history;
+mod memory;
+mod oldest;
 mod oracle;
 mod proofs;
 mod ranges;

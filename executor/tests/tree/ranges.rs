@@ -1,18 +1,19 @@
 //! Tests range proofs, individually and as a cover of the whole state.
 
-use std::cell::Cell;
-
 use cybermesh_executor::memory::MemoryStore;
-use cybermesh_executor::tree::{self, Builder, RangeQuery, TreeStore};
-use cybermesh_executor::view::{LAST_HASH, ViewError, next_hash};
-use cybermesh_proto::state_proof::{StateLeaf, key_hash};
+use cybermesh_executor::tree::{TreeView as _, part};
+use cybermesh_proto::limits::STATE_RANGE_SHAPE_MAX;
+use cybermesh_proto::snapshot::{PART_BYTES, PART_ROWS_MAX, PartRequest, SnapshotPart, TreeName};
+use cybermesh_proto::state_proof::{LAST_HASH, StateLeaf, key_hash, next_hash};
 use cybermesh_proto::state_range::StateRange;
 use cybermesh_proto::wire::{decode_canonical, encode_canonical};
-use cybermesh_proto::{Code, Digest, Height};
-use cybermesh_verify::check_state_range;
+use cybermesh_proto::{Code, Digest};
+use cybermesh_verify::{WantedPart, check_state_range};
+use proptest::prelude::*;
 
-use super::history::{Changes, History, height};
-use super::reference::Rows;
+use super::forgeries::decision;
+use super::history::{Changes, History, blocks, height, key, subtree};
+use super::reference::{self, Rows, Salts};
 
 fn leaves(rows: &Rows) -> Vec<StateLeaf> {
     let mut leaves: Vec<_> = rows.iter().map(|(key, value)| StateLeaf::of(key, value)).collect();
@@ -24,35 +25,60 @@ fn within(rows: &Rows, range: &StateRange) -> Vec<StateLeaf> {
     leaves(rows).into_iter().filter(|leaf| leaf.key >= range.from && leaf.key <= range.to).collect()
 }
 
-fn query(height: Height, from: &Digest, rows_max: usize) -> RangeQuery {
-    RangeQuery { height, from: *from, to: LAST_HASH, rows_max, bytes_max: usize::MAX }
+/// Returns a part of the first subtree.
+fn part_of(store: &MemoryStore, number: usize, from: Digest, to: Digest) -> SnapshotPart {
+    let request = PartRequest { height: height(number), tree: TreeName::new(subtree(0)).unwrap(), from, to };
+    part(&store.at(request.height).unwrap(), &request).unwrap().unwrap()
 }
 
-fn prove_range(store: &MemoryStore, at: Height, from: &Digest, most: usize) -> Result<StateRange, ViewError> {
-    Ok(tree::prove_range(store, &store.at(at)?, &query(at, from, most))?.0)
+/// Proves the range that ends with the leaf number `most` from `from` on, or with the last hash.
+fn prove_range(history: &History, number: usize, from: &Digest, most: usize) -> StateRange {
+    let last =
+        leaves(&history.heights[number].rows).into_iter().filter(|leaf| leaf.key >= *from).nth(most - 1);
+    part_of(&history.store, number, *from, last.map_or(LAST_HASH, |leaf| leaf.key)).range
 }
 
-fn histories() -> [History; 4] {
+/// Fetches and verifies the newest state as a joining node does. Returns the rows, the salts and the number of parts.
+fn fetch(store: &MemoryStore) -> (Rows, Salts, usize) {
+    let (mut rows, mut salts, mut parts) = (Rows::new(), Salts::new(), 0);
+    let mut wanted = vec![WantedPart::first(&decision(store.newest().unwrap(), store.tree().root()))];
+    while let Some(next) = wanted.pop() {
+        let answer = part(store, next.request()).unwrap().unwrap();
+        let verified = next.check(answer).unwrap();
+        for (key, value) in verified.rows() {
+            assert_eq!(rows.insert(key.to_vec(), value.to_vec()), None, "a row came twice");
+        }
+        salts.extend(verified.entries().iter().map(|(id, entry)| (id.clone(), entry.salt)));
+        wanted.extend_from_slice(verified.next());
+        parts += 1;
+    }
+    (rows, salts, parts)
+}
+
+fn store_of(rows: impl IntoIterator<Item = (Vec<u8>, Vec<u8>)>) -> MemoryStore {
+    MemoryStore::from_rows(height(0), rows, |_| Digest::ZERO).unwrap()
+}
+
+fn histories() -> [History; 3] {
     let some: Changes = (0..40).map(|number| (number, Some(number as u8))).collect();
     let fewer: Changes = (0..40).step_by(3).map(|number| (number, None)).collect();
-    let none: Changes = (0..40).map(|number| (number, None)).collect();
     let one = Changes::from([(1, Some(1))]);
     [
-        History::of(&[some.clone(), fewer]),
+        History::of(&[some, fewer]),
         History::of(&[(0..300).map(|number| (number, Some(7))).collect()]),
-        History::of(&[some, none]),
         History::of(&[one]),
     ]
 }
 
 #[test]
-fn consecutive_ranges_cover_the_state() {
+fn consecutive_ranges_cover_a_subtree() {
     for history in histories() {
-        for (number, (rows, root)) in history.heights.iter().enumerate() {
+        for (number, rows) in history.heights.iter().map(|state| &state.rows).enumerate() {
+            let root = &reference::root(rows);
             for most in [1, 2, 7, 1000] {
                 let (mut from, mut all) = (Some(Digest::ZERO), Vec::new());
                 while let Some(begin) = from {
-                    let range = prove_range(&history.store, height(number), &begin, most).unwrap();
+                    let range = prove_range(&history, number, &begin, most);
                     let found = check_state_range(&range, root).unwrap();
                     assert_eq!(found, within(rows, &range));
                     assert!(
@@ -72,13 +98,14 @@ fn consecutive_ranges_cover_the_state() {
 #[test]
 fn a_range_with_one_change_is_refused_or_true() {
     let [history, ..] = histories();
-    let (rows, root) = &history.heights[1];
+    let rows = &history.heights[1].rows;
+    let root = &reference::root(rows);
     let all = leaves(rows);
     let mut accepted = 0;
     for (begin, most) in
         [(Digest::ZERO, 5), (all[8].key, 1), (next_hash(&all[8].key).unwrap(), 4), (all[20].key, 1000)]
     {
-        let honest = prove_range(&history.store, height(1), &begin, most).unwrap();
+        let honest = prove_range(&history, 1, &begin, most);
         let bytes = encode_canonical(&honest);
         for bit in 0..bytes.len() * 8 {
             let mut flipped = bytes.clone();
@@ -100,8 +127,8 @@ fn a_range_with_one_change_is_refused_or_true() {
 #[test]
 fn parts_left_out_or_added_are_refused() {
     let [history, ..] = histories();
-    let root = &history.heights[1].1;
-    let honest = prove_range(&history.store, height(1), &leaves(&history.heights[1].0)[5].key, 6).unwrap();
+    let root = &reference::root(&history.heights[1].rows);
+    let honest = prove_range(&history, 1, &leaves(&history.heights[1].rows)[5].key, 6);
     type Change<'a> = &'a dyn Fn(&mut Vec<u8>, &mut Vec<StateLeaf>, &mut Vec<Digest>);
     let refused = |change: Change<'_>| {
         let (mut shape, mut leaves) = (honest.shape.as_slice().to_vec(), honest.leaves.to_vec());
@@ -142,95 +169,73 @@ fn parts_left_out_or_added_are_refused() {
     let backwards = StateRange { from: honest.to, to: honest.from, ..honest.clone() };
     assert_eq!(check_state_range(&backwards, root).unwrap_err().code, Code::StateProofForm);
     let [.., one] = histories();
-    let whole = prove_range(&one.store, height(0), &Digest::ZERO, 9).unwrap();
+    let whole = prove_range(&one, 0, &Digest::ZERO, 9);
     let nothing = StateRange { from: whole.to, to: whole.from, ..whole };
-    assert_eq!(check_state_range(&nothing, &one.heights[0].1).unwrap_err().code, Code::StateProofForm);
-    assert!(prove_range(&history.store, height(1), &Digest::ZERO, 0).is_err());
-    assert!(prove_range(&history.store, height(1), &Digest::ZERO, 4097).is_err());
-    assert!(prove_range(&history.store, height(9), &Digest::ZERO, 1).is_err());
+    let root = reference::root(&one.heights[0].rows);
+    assert_eq!(check_state_range(&nothing, &root).unwrap_err().code, Code::StateProofForm);
 }
 
 #[test]
-fn range_ends_at_its_byte_limit_or_at_the_requested_hash() {
-    let store = MemoryStore::from_rows(height(7), (0..50).map(|key| (vec![key], vec![0; 9]))).unwrap();
-    let all = query(height(7), &Digest::ZERO, 1000);
-    for (bytes_max, expected) in [(0, 1), (29, 2), (30, 3)] {
-        let (range, rows) = tree::prove_range(&store, &store, &RangeQuery { bytes_max, ..all }).unwrap();
-        assert_eq!((rows.len(), range.to), (expected, key_hash(&rows[expected - 1].0)));
-        let to = next_hash(&range.to).unwrap();
-        let (bounded, same) = tree::prove_range(&store, &store, &RangeQuery { to, ..all }).unwrap();
-        assert_eq!((bounded.to, same), (to, rows));
+fn part_ends_at_its_byte_limit_or_at_the_requested_hash() {
+    for (spare, expected) in [(0, 4), (1, 3)] {
+        let value = vec![0; PART_BYTES / 4 - key(10).len() + spare];
+        let store = store_of((10..20).map(|number| (key(number), value.clone())));
+        let full = part_of(&store, 0, Digest::ZERO, LAST_HASH);
+        assert_eq!(
+            (full.rows.len(), full.range.to),
+            (expected, key_hash(full.rows[expected - 1].0.as_slice()))
+        );
+        let to = next_hash(&full.range.to).unwrap();
+        let bounded = part_of(&store, 0, Digest::ZERO, to);
+        assert_eq!((bounded.range.to, bounded.rows), (to, full.rows));
     }
 }
 
 #[test]
-fn rows_that_differ_from_the_tree_yield_no_range() {
+fn tree_that_the_state_lacks_has_no_part() {
     let [history, ..] = histories();
-    let rows = &history.heights[0].0;
-    for key in rows.keys() {
-        let [mut missing, mut changed, mut added] = [(); 3].map(|()| rows.clone());
-        missing.remove(key);
-        changed.insert(key.clone(), b"another".to_vec());
-        added.insert([key.as_slice(), b"!"].concat(), Vec::new());
-        for rows in [missing, changed, added] {
-            let view = MemoryStore::from_rows(height(0), rows).unwrap();
-            let refused = tree::prove_range(&history.store, &view, &query(height(0), &Digest::ZERO, 1000));
-            assert!(refused.unwrap_err().to_string().contains("differ from the tree"));
-        }
+    for name in [b"bolt".to_vec(), subtree(super::history::SPAN), vec![0xff]] {
+        let request = PartRequest::all(height(1), TreeName::new(name).unwrap());
+        assert_eq!(part(&history.store, &request), Ok(None));
     }
 }
 
-/// A store that counts its reads.
-struct Counted<'a>(&'a MemoryStore, Cell<usize>);
-
-impl TreeStore for Counted<'_> {
-    fn node(&self, key: &[u8]) -> Result<Option<Vec<u8>>, ViewError> {
-        self.1.set(self.1.get() + 1);
-        self.0.node(key)
-    }
-
-    fn value(&self, _key: &[u8], _at: Height) -> Result<Option<Vec<u8>>, ViewError> {
-        unreachable!("a range reads no single rows")
-    }
+fn numbered_key(number: u32) -> Vec<u8> {
+    [subtree(0).as_slice(), &number.to_be_bytes()].concat()
 }
 
 #[test]
-fn range_reads_only_the_nodes_at_its_ends() {
-    let history = History::of(&[(0..5000).map(|number| (number, Some(1))).collect()]);
-    let counted = Counted(&history.store, Cell::new(0));
-    let query = query(height(0), &Digest::new([0x21; 32]), 4000);
-    assert_eq!(tree::prove_range(&counted, &history.store, &query).unwrap().1.len(), 4000);
-    assert!(counted.1.get() < 25, "{} reads", counted.1.get());
-}
-
-#[test]
-fn keys_with_colliding_prefixes_yield_a_shorter_range() {
-    let mut keys: Vec<_> = (0..800_000_u32).map(u32::to_be_bytes).map(|key| (key_hash(&key), key)).collect();
-    keys.sort_unstable();
+fn keys_with_colliding_prefixes_yield_shorter_parts_that_a_joining_node_accepts() {
+    let mut hashes: Vec<_> = (0..800_000).map(|number| (key_hash(&numbered_key(number)), number)).collect();
+    hashes.sort_unstable();
     let prefix = |hash: &Digest| u32::from_be_bytes(*hash.as_bytes().first_chunk().unwrap()) >> 5;
-    let close = keys.windows(2).filter(|pair| prefix(&pair[0].0) == prefix(&pair[1].0)).flatten();
-    let store = MemoryStore::from_rows(height(0), close.map(|(_, key)| (key.to_vec(), Vec::new()))).unwrap();
-    assert!(tree::row_count(&store, height(0)).unwrap() > 4096);
-    let range = prove_range(&store, height(0), &Digest::ZERO, 4096).unwrap();
-    assert_eq!(check_state_range(&range, &tree::root(&store, height(0)).unwrap()).unwrap().len(), 2048);
+    let close = hashes.windows(2).filter(|pair| prefix(&pair[0].0) == prefix(&pair[1].0)).flatten();
+    let store = store_of(close.map(|(_, number)| (numbered_key(*number), Vec::new())));
+    assert!(store.tree().row_count() > PART_ROWS_MAX as u64);
+    let first = part_of(&store, 0, Digest::ZERO, LAST_HASH);
+    assert!(first.rows.len() < PART_ROWS_MAX);
+    assert!(first.range.shape.as_slice().len() > STATE_RANGE_SHAPE_MAX - 512, "one more row would fit");
+    assert_eq!(fetch(&store).0.len() as u64, store.tree().row_count());
 }
 
 #[test]
-fn builder_yields_the_nodes_of_one_update_for_any_group_size() {
-    for (rows, _) in histories().iter().flat_map(|history| &history.heights) {
-        let writes = rows.iter().map(|(key, value)| (key.clone(), Some(value.clone()))).collect();
-        let expected = tree::genesis(&writes).unwrap();
-        let leaves = leaves(rows);
-        for size in [1, 2, 17, 1000] {
-            let mut builder = Builder::new(height(0));
-            let mut nodes: Vec<_> =
-                leaves.chunks(size).flat_map(|group| builder.extend(group).unwrap()).collect();
-            assert!(leaves.is_empty() || builder.extend(&leaves[..1]).is_err());
-            let (root, spine) = builder.finish().unwrap();
-            assert!(spine.len() < 8, "the builder kept {} nodes", spine.len());
-            nodes.extend(spine);
-            nodes.sort();
-            assert_eq!((root, &nodes), (expected.root, &expected.nodes));
-        }
+fn large_subtree_comes_in_full_parts_or_in_16_ranges() {
+    for (count, parts) in [(PART_ROWS_MAX, 1), (PART_ROWS_MAX + 1, 2), (20_000, 16)] {
+        let (rows, _, fetched) =
+            fetch(&store_of((0..count as u32).map(|number| (numbered_key(number), vec![1]))));
+        assert_eq!((rows.len(), fetched), (count, 2 + parts));
+    }
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(32))]
+
+    #[test]
+    fn parts_of_the_three_levels_restore_rows_and_salts(blocks in blocks()) {
+        let history = History::of(&blocks);
+        let (rows, salts, _) = fetch(&history.store);
+        prop_assert_eq!(&rows, &history.heights.last().unwrap().rows);
+        let restored = MemoryStore::from_rows(height(7), rows, |subtree| salts[subtree]).unwrap();
+        prop_assert_eq!(restored.tree(), history.store.tree());
     }
 }

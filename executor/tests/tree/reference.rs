@@ -1,4 +1,4 @@
-//! Computes the state root directly from its definition, by splitting the leaves bit by bit.
+//! Computes the state root directly from its definition, without any code of the tree.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +7,27 @@ use cybermesh_proto::hash::sha256;
 
 pub type Rows = BTreeMap<Vec<u8>, Vec<u8>>;
 
-/// The root over these rows.
+/// The salts by subtree id.
+pub type Salts = BTreeMap<Vec<u8>, Digest>;
+
+/// Returns the root of the three levels. `root_of` computes the root of one tree.
+pub fn state_root(rows: &Rows, salts: &Salts, root_of: fn(&Rows) -> Digest) -> Digest {
+    let mut subtrees: BTreeMap<&[u8], Rows> = BTreeMap::new();
+    for (key, value) in rows {
+        let id = key.split_inclusive(|byte| *byte == 0).next().unwrap();
+        subtrees.entry(id).or_default().insert(key.clone(), value.clone());
+    }
+    let mut tenants: BTreeMap<&[u8], Rows> = BTreeMap::new();
+    for (id, rows) in subtrees {
+        let count = (rows.len() as u64).to_be_bytes();
+        let entry = [root_of(&rows).as_bytes().as_slice(), &count, salts[id].as_bytes()].concat();
+        tenants.entry(&id[1..id.len() - 1]).or_default().insert(id.to_vec(), entry);
+    }
+    let tenants = tenants.iter().map(|(name, entries)| (name.to_vec(), root_of(entries).as_bytes().to_vec()));
+    root_of(&tenants.collect())
+}
+
+/// Returns the root of one tree, by splitting the leaves bit by bit.
 pub fn root(rows: &Rows) -> Digest {
     let leaves: BTreeMap<[u8; 32], Digest> = rows
         .iter()

@@ -1,14 +1,14 @@
 //! Tests the tree with invalid writes and with failing stores.
 
-use std::cell::Cell;
+use cybermesh_executor::rows::{Space, keys};
+use cybermesh_executor::tree::{Builder, Scan, Tree, TreeUpdate, TreeView, part, prove};
+use cybermesh_executor::view::{Row, View, ViewError, Writes};
+use cybermesh_proto::Digest;
+use cybermesh_proto::snapshot::{PartRequest, TreeName};
+use cybermesh_proto::state_proof::key_hash;
 
-use cybermesh_executor::applied::Writes;
-use cybermesh_executor::memory::MemoryStore;
-use cybermesh_executor::tree::{TreeStore, TreeUpdate, genesis, next_version, prove, root};
-use cybermesh_executor::view::ViewError;
-use cybermesh_proto::Height;
-
-use super::history::{Changes, History, height, key};
+use super::history::{Changes, History, SPAN, height, key, subtree};
+use super::reference::Rows;
 
 fn history() -> History {
     History::of(&[
@@ -18,7 +18,7 @@ fn history() -> History {
 }
 
 fn next(history: &History, writes: &Writes) -> Result<TreeUpdate, ViewError> {
-    next_version(&history.store, height(history.heights.len()), &history.heights.last().unwrap().1, writes)
+    history.store.tree().update(writes, |_| Digest::ZERO)
 }
 
 #[track_caller]
@@ -33,33 +33,46 @@ fn keys_come_in_order_and_once() {
     let history = history();
     refused(next(&history, &vec![write(2), write(1)]), "ascending");
     refused(next(&history, &vec![write(1), write(1)]), "ascending");
-    refused(genesis(&vec![write(2), write(1)]), "ascending");
     assert!(next(&history, &vec![write(1), write(2)]).is_ok());
+}
+
+#[test]
+fn builder_takes_rows_only_by_subtree_and_then_by_hash() {
+    let mut pair = [key(1), key(2)];
+    pair.sort_by_key(|key| key_hash(key));
+    let mut builder = Builder::default();
+    builder.add(&pair[1], b"").unwrap();
+    for key in [&pair[0], &pair[1], &key(SPAN)] {
+        refused(builder.add(key, b""), "ascending");
+    }
+    refused(builder.add(b"row", b""), "no scope");
 }
 
 #[test]
 fn keys_and_values_have_bounds() {
     let history = history();
-    let one = |key: Vec<u8>, value: usize| next(&history, &vec![(key, Some(vec![7; value]))]);
-    refused(one(Vec::new(), 1), "bounds");
-    refused(one(vec![1; 601], 1), "bounds");
-    refused(one(vec![1], 1024 * 1024 + 1), "bounds");
-    refused(genesis(&vec![(Vec::new(), Some(Vec::new()))]), "bounds");
-    assert!(one(vec![1; 600], 1024 * 1024).is_ok());
-    refused(prove(&history.store, height(1), b""), "invalid key");
-    refused(prove(&history.store, height(1), &[1; 601]), "invalid key");
+    let write = |key: Vec<u8>, value: usize| next(&history, &vec![(key, Some(vec![7; value]))]);
+    let of_length = |length: usize| [subtree(0), vec![1; length - subtree(0).len()]].concat();
+    let long_scope = keys::subtree(Space::Rules, &"t".repeat(65));
+    for key in [Vec::new(), b"row".to_vec(), keys::subtree(Space::Rules, ""), long_scope] {
+        refused(write(key.clone(), 1), "no scope");
+        assert_eq!(history.prove(1, &key), None);
+    }
+    refused(write(of_length(601), 1), "too large");
+    refused(write(key(1), 1024 * 1024 + 1), "too large");
+    assert!(write(of_length(600), 1024 * 1024).is_ok());
+    assert_eq!(history.prove(1, &of_length(601)), None);
 }
 
 #[test]
 fn a_write_that_changes_nothing_is_refused() {
     let history = history();
-    let (rows, _) = history.heights.last().unwrap();
+    let rows = &history.heights[1].rows;
     let same = |number: u16| (key(number), rows.get(&key(number)).cloned());
-    refused(next(&history, &vec![same(1)]), "changes nothing");
-    // Key 4 is already deleted, and key 999 never existed.
-    refused(next(&history, &vec![(key(4), None)]), "changes nothing");
-    refused(next(&history, &vec![(key(999), None)]), "changes nothing");
-    refused(genesis(&vec![(key(1), None)]), "changes nothing");
+    // Key 4 is already deleted, key 999 never existed, and the last key lies in an empty subtree.
+    for number in [1, 4, 999, SPAN] {
+        refused(next(&history, &vec![same(number)]), "changes nothing");
+    }
     // A no-op write is also detected when other writes delete the leaves around it.
     for at in 0..50 {
         let mut writes: Writes =
@@ -73,89 +86,63 @@ fn a_write_that_changes_nothing_is_refused() {
     }
 }
 
+/// A store of one subtree whose rows differ from its tree, or cannot be read.
+struct Damaged {
+    tree: Tree,
+    rows: Result<Rows, ViewError>,
+}
+
+impl View for Damaged {
+    fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, ViewError> {
+        Ok(self.rows.clone()?.remove(key))
+    }
+
+    fn first(&self, _from: &[u8], _below: &[u8]) -> Result<Option<Row>, ViewError> {
+        unreachable!("a proof makes no search")
+    }
+}
+
+impl TreeView for Damaged {
+    fn tree(&self) -> &Tree {
+        &self.tree
+    }
+
+    fn rows_from(&self, _subtree: &[u8], from: Digest) -> Result<Scan<'_>, ViewError> {
+        let mut rows: Vec<_> =
+            self.rows.clone()?.into_iter().filter(|(key, _)| key_hash(key) >= from).collect();
+        rows.sort_by_key(|(key, _)| key_hash(key));
+        Ok(Box::new(rows.into_iter().map(Ok)))
+    }
+}
+
+fn whole_subtree() -> PartRequest {
+    PartRequest::all(height(1), TreeName::new(subtree(0)).unwrap())
+}
+
 #[test]
-fn update_lists_only_superseded_nodes_as_stale() {
+fn row_that_differs_from_its_leaf_yields_no_proof_and_no_part() {
+    const NAMED: &str = "the rows of the subtree Rules of acme differ from the tree";
     let history = history();
-    let update =
-        next(&history, &vec![(key(1), None), (key(2), Some(vec![5])), (key(777), Some(vec![5]))]).unwrap();
-    assert!(update.stale_nodes.contains(&cybermesh_executor::tree::root_key(height(1))));
-    assert!(update.stale_nodes.iter().all(|node| update.nodes.iter().all(|(created, _)| created != node)));
-    assert!(update.nodes.iter().all(|(created, _)| created[..8] == 2_u64.to_be_bytes()));
-    assert!(update.nodes.is_sorted() && update.stale_nodes.is_sorted());
-    let empty = next(&history, &Writes::new()).unwrap();
-    assert_eq!(empty.stale_nodes, [cybermesh_executor::tree::root_key(height(1))]);
-    assert_eq!((empty.nodes.len(), empty.key_hashes.len()), (1, 0));
-}
-
-/// A store that returns errors, or no data, after a given number of reads.
-struct Failing<'a> {
-    store: &'a MemoryStore,
-    reads: Cell<usize>,
-    fails_at: usize,
-    loses_data: bool,
-}
-
-impl Failing<'_> {
-    fn read<T>(&self, answer: Result<Option<T>, ViewError>) -> Result<Option<T>, ViewError> {
-        self.reads.set(self.reads.get() + 1);
-        match (self.reads.get() > self.fails_at, self.loses_data) {
-            (false, _) => answer,
-            (true, true) => Ok(None),
-            (true, false) => Err(ViewError::Fault("the disk is gone".to_owned())),
+    let rows = &history.heights[1].rows;
+    for key in rows.keys() {
+        // The extra row precedes the row of `key`, so a part cannot end before it.
+        let mut unknown = (0_u32..).map(|number| [key.as_slice(), &number.to_be_bytes()].concat());
+        let extra = unknown.find(|extra| key_hash(extra) < key_hash(key)).unwrap();
+        let [mut missing, mut changed, mut added] = [(); 3].map(|()| rows.clone());
+        missing.remove(key);
+        changed.insert(key.clone(), b"another".to_vec());
+        added.insert(extra.clone(), Vec::new());
+        for (rows, key) in [(missing, key), (changed, key), (added, &extra)] {
+            let store = Damaged { tree: history.tree(1), rows: Ok(rows) };
+            refused(prove(&store, height(1), key), NAMED);
+            refused(part(&store, &whole_subtree()), NAMED);
         }
     }
 }
 
-impl TreeStore for Failing<'_> {
-    fn node(&self, key: &[u8]) -> Result<Option<Vec<u8>>, ViewError> {
-        self.read(self.store.node(key))
-    }
-
-    fn value(&self, key: &[u8], at: Height) -> Result<Option<Vec<u8>>, ViewError> {
-        self.read(self.store.value(key, at))
-    }
-}
-
-/// A store that returns a wrong value for every key.
-struct Swapped<'a>(&'a MemoryStore);
-
-impl TreeStore for Swapped<'_> {
-    fn node(&self, key: &[u8]) -> Result<Option<Vec<u8>>, ViewError> {
-        self.0.node(key)
-    }
-
-    fn value(&self, _key: &[u8], _at: Height) -> Result<Option<Vec<u8>>, ViewError> {
-        Ok(Some(b"another".to_vec()))
-    }
-}
-
 #[test]
-fn value_that_mismatches_its_leaf_yields_no_proof() {
-    let history = history();
-    refused(prove(&Swapped(&history.store), height(1), &key(3)), "no value");
-    assert!(prove(&Swapped(&history.store), height(1), &key(4)).is_ok());
-}
-
-#[test]
-fn a_store_that_fails_at_any_read_gives_an_error() {
-    let history = history();
-    let before = history.heights[1].1;
-    let writes: Writes = vec![(key(1), None), (key(10), Some(vec![5])), (key(3), Some(vec![5]))];
-    for loses_data in [false, true] {
-        let failing = |fails_at| Failing { store: &history.store, reads: Cell::new(0), fails_at, loses_data };
-        type Work<'a> = &'a dyn Fn(&Failing<'_>) -> Option<ViewError>;
-        let work: [Work<'_>; 3] = [
-            &|store| next_version(store, height(2), &before, &writes).err(),
-            &|store| prove(store, height(1), &key(3)).err(),
-            &|store| root(store, height(1)).err(),
-        ];
-        for one in work {
-            let valid = failing(usize::MAX);
-            assert_eq!(one(&valid), None);
-            for fails_at in 0..valid.reads.get() {
-                let error = one(&failing(fails_at)).expect("an error");
-                assert!(loses_data || error.to_string().contains("the disk is gone"), "{error}");
-            }
-        }
-    }
+fn store_that_fails_gives_its_error() {
+    let store = Damaged { tree: history().tree(1), rows: Err(ViewError::Fault("the disk is gone".into())) };
+    refused(prove(&store, height(1), &key(3)), "the disk is gone");
+    refused(part(&store, &whole_subtree()), "the disk is gone");
 }

@@ -21,7 +21,7 @@ pub struct Timing {
 }
 
 impl Timing {
-    /// The timing of a sink of records. Attempts start at most 15 s apart, unless one hangs until its own time limit.
+    /// The timing of every sink. Attempts start at most 15 s apart, unless one hangs until its own time limit.
     /// A `qsl` signature is still valid after the longest call.
     pub const RECORDS: Self = Self {
         pause_min: Duration::from_millis(50),
@@ -30,8 +30,6 @@ impl Timing {
         silence_max: Duration::from_secs(15),
         trial_after: Duration::from_secs(2),
     };
-    /// The timing of the archive, which may load all rules and scores within one delivery.
-    pub const ARCHIVE: Self = Self { call_max: Duration::from_secs(6 * 3600), ..Self::RECORDS };
 
     /// Returns the pause after a failed attempt that took `attempt`, and followed `earlier` failures in a row.
     pub(crate) fn backoff(self, earlier: u32, attempt: Duration) -> Duration {

@@ -42,7 +42,7 @@ mod task;
 pub use clock::Timing;
 pub use files::SinkFiles;
 pub use metrics::SinkMetrics;
-pub use read_ahead::{ReadAhead, WithChanges};
+pub use read_ahead::ReadAhead;
 pub use retry::{ResendError, Retried, resend_record, retry_dead_letters};
 pub use route::{Format, Route, Routed, Selection};
 pub use serve::Forwarder;

@@ -1,19 +1,12 @@
 //! Fetches and verifies the next heights while the sink delivers the previous ones.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
 
-use cybermesh_client::{ProvenHeight, RowSource, Source, SourceError};
+use cybermesh_client::{ProvenHeight, Source, SourceError};
 use cybermesh_proto::Height;
 use cybermesh_proto::consensus::Decision;
 use tokio::sync::Mutex;
 use tokio::task::JoinSet;
-use tokio::time::timeout;
-
-/// The longest delay of a read by its changes.
-const CHANGES_TIMEOUT: Duration = Duration::from_secs(1);
-/// After a failure, the changes are left to the archive for a minute, so that a slow node cannot delay every read.
-const CHANGES_PAUSE: Duration = Duration::from_secs(60);
 
 /// A source that stays one read ahead of its caller.
 pub struct ReadAhead<S> {
@@ -57,52 +50,12 @@ impl<S: Source + 'static> Source for ReadAhead<S> {
     }
 }
 
-/// A source that tries to add the changed rules and scores to its heights, so that the archive need not wait for them.
-pub struct WithChanges<S, R> {
-    source: S,
-    rows: Option<R>,
-    /// No node serves the changes up to this height.
-    pruned: Height,
-    failed_at: Option<Instant>,
-}
-
-impl<S, R> WithChanges<S, R> {
-    /// Wraps a source. Without `rows`, the heights pass unchanged.
-    pub const fn new(source: S, rows: Option<R>) -> Self {
-        Self { source, rows, pruned: Height::ZERO, failed_at: None }
-    }
-}
-
-impl<S: Source, R: RowSource> Source for WithChanges<S, R> {
-    async fn read(&mut self, from: Height) -> Result<Vec<ProvenHeight>, SourceError> {
-        let mut heights = self.source.read(from).await?;
-        let is_useful = from > self.pruned && self.failed_at.is_none_or(|at| at.elapsed() > CHANGES_PAUSE);
-        let Some(rows) = self.rows.as_mut().filter(|_| is_useful) else { return Ok(heights) };
-        let decisions: Vec<_> = heights.iter().map(|height| height.decision.clone()).collect();
-        match timeout(CHANGES_TIMEOUT, rows.changes(&decisions)).await {
-            Ok(Ok(lists)) => {
-                for (height, changes) in heights.iter_mut().zip(lists) {
-                    if let Some(contents) = &mut height.contents {
-                        contents.changes = Some(changes);
-                    }
-                }
-            }
-            Ok(Err(SourceError::Pruned { oldest })) => self.pruned = oldest,
-            Ok(Err(SourceError::Unavailable(_))) | Err(_) => self.failed_at = Some(Instant::now()),
-        }
-        Ok(heights)
-    }
-
-    async fn newest(&mut self) -> Result<Decision, SourceError> {
-        self.source.newest().await
-    }
-}
-
 #[cfg(test)]
 mod tests {
-    use cybermesh_client::{Contents, RowChange, RowCursor, RowPage};
-    use cybermesh_fixtures::fake;
+    use std::time::Duration;
+
     use tokio::sync::mpsc::{Receiver, Sender, channel};
+    use tokio::time::timeout;
 
     use super::*;
     use crate::task::tests::HEIGHTS;
@@ -118,36 +71,11 @@ mod tests {
             if from.get() > 6 {
                 std::future::pending::<()>().await;
             }
-            let validators = Arc::new(fake::validators(4));
-            let contents = Some(Contents { items: Vec::new(), qc: None, validators, changes: None });
-            let heights = HEIGHTS[from.get() as usize - 1..].iter().take(2).cloned();
-            Ok(heights.map(|height| ProvenHeight { contents: contents.clone(), ..height }).collect())
+            Ok(HEIGHTS[from.get() as usize - 1..].iter().take(2).cloned().collect())
         }
 
         async fn newest(&mut self) -> Result<Decision, SourceError> {
             Ok(HEIGHTS[5].decision.clone())
-        }
-    }
-
-    /// Nodes that fail once, by an error or by hanging, and then send the changes of one height at a time.
-    struct Rows {
-        error: Option<SourceError>,
-        has_failed: bool,
-    }
-
-    impl RowSource for Rows {
-        async fn changes(&mut self, _: &[Decision]) -> Result<Vec<Vec<RowChange>>, SourceError> {
-            if std::mem::replace(&mut self.has_failed, true) {
-                return Ok(vec![Vec::new()]);
-            }
-            match self.error.take() {
-                Some(error) => Err(error),
-                None => std::future::pending().await,
-            }
-        }
-
-        async fn page(&mut self, _: &Decision, _: Option<RowCursor>) -> Result<RowPage, SourceError> {
-            panic!("only the archive loads pages")
         }
     }
 
@@ -173,24 +101,5 @@ mod tests {
         while next_read(&mut reads).await != 7 {}
         let newest = timeout(TIMEOUT, source.newest()).await.unwrap();
         assert_eq!(newest.unwrap().height.get(), 6);
-    }
-
-    #[tokio::test]
-    async fn changes_are_added_above_the_pruned_heights_but_not_soon_after_a_failure() {
-        let pruned = SourceError::Pruned { oldest: Height::new(3) };
-        let away = SourceError::Unavailable("away".into());
-        for (error, expected) in [(Some(pruned), vec![5]), (Some(away), vec![]), (None, vec![])] {
-            let (sender, _reads) = channel(16);
-            let mut source = WithChanges::new(Nodes(sender), Some(Rows { error, has_failed: false }));
-            let mut with_changes = Vec::new();
-            for from in [1, 3, 5] {
-                for height in source.read(Height::new(from)).await.unwrap() {
-                    if height.contents.unwrap().changes.is_some() {
-                        with_changes.push(height.decision.height.get());
-                    }
-                }
-            }
-            assert_eq!(with_changes, expected);
-        }
     }
 }

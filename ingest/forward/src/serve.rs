@@ -8,7 +8,7 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::time::Duration;
 
-use cybermesh_client::{Cluster, HeightSource, NodeRows};
+use cybermesh_client::{Cluster, HeightSource};
 use cybermesh_executor::rows::{KeyRow, RowName, decode};
 use cybermesh_proto::Kid;
 use cybermesh_proto::genesis::Role;
@@ -23,7 +23,7 @@ use tokio::sync::watch;
 use super::setup;
 use crate::setup::OpenKeys;
 use crate::sinks::AnySink;
-use crate::{ReadAhead, SinkFiles, SinkMetrics, SinkSettings, Task, TaskOptions, Timing, WithChanges};
+use crate::{ReadAhead, SinkFiles, SinkMetrics, SinkSettings, Task, TaskOptions, Timing};
 
 /// The check of a signing key delays the start by at most 10 s.
 const KEY_CHECK_MAX: Duration = Duration::from_secs(10);
@@ -33,7 +33,7 @@ const STACK_BYTES: usize = 8 * 1024 * 1024;
 /// A sink that is ready to run.
 struct Prepared {
     name: String,
-    task: Task<ReadAhead<WithChanges<HeightSource, NodeRows>>, AnySink<NodeRows>>,
+    task: Task<ReadAhead<HeightSource>, AnySink>,
     /// The lock on the position file, which lasts until the process ends.
     lock: Option<File>,
 }
@@ -119,11 +119,9 @@ impl Forwarder<'_> {
             runtime.block_on(check_registration(&self.cluster, name, kid))?;
         }
         let _context = runtime.enter();
-        let sink = setup::sink(settings, &files, Some(&self.cluster))?;
+        let sink = setup::sink(settings, &files)?;
         let Cluster { channels, nodes, chain, .. } = &self.cluster;
         let source = HeightSource::new(name, channels.clone(), nodes.clone(), *chain, system.is_archive());
-        let rows = system.is_archive().then(|| NodeRows::new(name, channels.clone(), nodes.clone(), *chain));
-        let source = WithChanges::new(source, rows);
         let metrics = SinkMetrics::register(registry, name).map_err(|error| {
             Failure::usage(format!("cannot register the metrics of {name}: {error}"), "rename the sink")
         })?;
@@ -132,7 +130,7 @@ impl Forwarder<'_> {
             route,
             begin: settings.begin,
             accept_gap: self.accept_gap.contains(name),
-            timing: if system.is_archive() { Timing::ARCHIVE } else { Timing::RECORDS },
+            timing: Timing::RECORDS,
             metrics,
         };
         Ok(Prepared { name: name.clone(), task: Task::new(ReadAhead::new(source), sink, options), lock })

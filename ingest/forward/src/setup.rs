@@ -2,9 +2,8 @@
 
 use std::path::Path;
 
-use cybermesh_client::{Channels, Cluster, NodeRows};
 use cybermesh_keys::{KeySet, Signer as _};
-use cybermesh_proto::{ChainId, Digest, Kid};
+use cybermesh_proto::Kid;
 use cybermesh_service::{Failure, files};
 
 use crate::envelope::Envelope;
@@ -70,18 +69,10 @@ pub fn route(
     Ok((Some(Route { selection: settings.selection.clone(), format, proof: settings.proof }), kid))
 }
 
-/// Creates a sink. Only an archive that delivers needs the cluster.
-pub fn sink(
-    settings: &SinkSettings,
-    files: &SinkFiles,
-    cluster: Option<&Cluster>,
-) -> Result<AnySink<NodeRows>, Failure> {
-    let name = &settings.name;
-    let rows = match cluster {
-        Some(cluster) => NodeRows::new(name, cluster.channels.clone(), cluster.nodes.clone(), cluster.chain),
-        None => NodeRows::new(name, Channels::default(), Vec::new(), ChainId(Digest::ZERO)),
-    };
-    AnySink::new(name, &settings.system, files.path("position"), rows).map_err(|why| invalid(settings, &why))
+/// Creates a sink.
+pub fn sink(settings: &SinkSettings, files: &SinkFiles) -> Result<AnySink, Failure> {
+    AnySink::new(&settings.name, &settings.system, files.path("position"))
+        .map_err(|why| invalid(settings, &why))
 }
 
 fn invalid(settings: &SinkSettings, why: &str) -> Failure {

@@ -304,7 +304,7 @@ fn decoded(
             items,
             qc,
             validators: Arc::clone(set),
-            changes: None,
+            is_continued: light_client.genesis().genesis().continues.is_some(),
         });
         proven.push(ProvenHeight { decision, header, leaves, contents });
     }

@@ -2,7 +2,7 @@
 //!
 //! **Guarantees**: [`Client`] returns decided data only after verifying it against the genesis hash. The
 //! documentation of each method names the parts that cannot be proven, such as a node's status or the
-//! completeness of a list.
+//! completeness of a range of keys.
 //!
 //! **Refusals**: the client refuses replies without a proof, from another chain or a past epoch, or to
 //! another request ([`ClientError::InvalidReply`]).
@@ -13,7 +13,8 @@
 //! | to | use |
 //! |---|---|
 //! | ask one node, or the first node that answers | [`Client`], [`Cluster`] |
-//! | follow all decided records, across failing nodes | [`HeightSource`], [`NodeRows`] |
+//! | follow all decided records, across failing nodes | [`HeightSource`] |
+//! | read a list that is proven to be complete | [`Client::rules`], [`Client::subtree`] |
 //! | send one signed item | [`send()`] |
 //! | execute a rejected event again | [`redrive`] |
 //! | number, sign and resend events until each has a proven fate | [`Counter`], [`submitter::Submitter`] |
@@ -32,13 +33,12 @@ mod key_signer;
 mod numbering;
 mod pruning;
 pub mod redrive;
-mod row_changes;
-mod rows;
 mod rpc;
 mod send;
 mod source;
 mod stored;
 pub mod submitter;
+mod subtrees;
 
 pub use audit::FirstLeaf;
 pub use backoff::Backoff;
@@ -52,9 +52,8 @@ pub use error::ClientError;
 pub use heights::HeightSource;
 pub use key_signer::KeySigner;
 pub use numbering::{BATCH_EVENTS_MAX, UnsignedEvent, unused_seq};
-pub use row_changes::NodeRows;
-pub use rows::{RowCursor, RowPage, RowSource};
 pub use rpc::{Client, ProvenBlock, ProvenItem, ProvenRow};
 pub use send::{Sent, send};
-pub use source::{Contents, ProvenHeight, RowChange, Source, SourceError};
+pub use source::{Contents, ProvenHeight, Source, SourceError};
 pub use stored::{next_seq, read_row};
+pub use subtrees::{ProvenRules, ProvenSubtree};

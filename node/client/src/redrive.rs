@@ -4,7 +4,7 @@
 //! sequence number (a closed gap).
 
 use cybermesh_executor::redrive::{ATTEMPTS_MAX, was_unused};
-use cybermesh_executor::rows::{KeyRow, Redriven, Space, keys};
+use cybermesh_executor::rows::{KeyRow, ProducerId, Redriven, Space, keys};
 use cybermesh_keys::{KeySet, Signer as _};
 use cybermesh_proto::audit::AuditEntry;
 use cybermesh_proto::consensus::{Item, ItemKind};
@@ -80,7 +80,8 @@ pub async fn build(
     let event = &candidate.event;
     let stream = event.event().stream;
     let seq = event.event().seq;
-    let tried = client.row(keys::redriven(&event.producer(), stream, seq), 0).await?.proof.value;
+    let producer = ProducerId { tenant: &event.event().tenant, kid: event.producer() };
+    let tried = client.row(keys::redriven(producer, stream, seq), 0).await?.proof.value;
     let tried: Redriven = tried.map(|row| read_row(row.as_slice())).transpose()?.unwrap_or_default();
     if tried.applied != 0 {
         return Ok(None);

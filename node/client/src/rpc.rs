@@ -2,8 +2,6 @@
 
 use cybermesh_api::pb::node_client::NodeClient;
 use cybermesh_api::{ANSWER_BYTES_MAX, pb};
-use cybermesh_executor::rows::keys::matching_rules;
-use cybermesh_executor::subject::Subject;
 use cybermesh_proto::audit::AuditLeaf;
 use cybermesh_proto::consensus::{Block, Decision, Item, ItemKind};
 use cybermesh_proto::event::SignedEvent;
@@ -11,7 +9,7 @@ use cybermesh_proto::genesis::TrustedGenesis;
 use cybermesh_proto::receipt::TxLeaf;
 use cybermesh_proto::state_proof::StateProof;
 use cybermesh_proto::{ChainId, Code, Digest, ItemId, Refusal};
-use cybermesh_verify::replies::{self, CheckedItem, ClaimedDecision, MatchingRules};
+use cybermesh_verify::replies::{self, CheckedItem, ClaimedDecision};
 use cybermesh_verify::{LightClient, PureRust, Trust, VerifiedReceipt};
 
 use super::{Channels, ClientError, Endpoint, NodeChannel};
@@ -100,7 +98,7 @@ impl Client {
         Ok(self.reply_of(answer)?.peers)
     }
 
-    /// Reads a state key at `height`; 0 means the newest certified height.
+    /// Reads a state key at a recent `height`; 0 means the newest certified height.
     pub async fn row(&mut self, key: Vec<u8>, height: u64) -> Result<ProvenRow, ClientError> {
         let answer = self.node.row(pb::RowRequest { key: key.clone(), height }).await;
         let reply = self.reply_of(answer)?;
@@ -143,27 +141,6 @@ impl Client {
             next = after;
         }
         Ok((decision, rows))
-    }
-
-    /// Reads the rules that match a subject, most specific subject first. Each rule is proven, but
-    /// completeness is not.
-    pub async fn rules(&mut self, subject: &Subject) -> Result<(Decision, Vec<StateProof>), ClientError> {
-        let kind = subject.kind.as_str().to_owned();
-        let value = subject.value.as_str().to_owned();
-        let mut request = pb::RulesRequest { kind, value, ..pb::RulesRequest::default() };
-        let mut rules = MatchingRules::new(matching_rules(subject));
-        // The loop terminates, because all but a few pages must add a proven row at the same height.
-        loop {
-            let answer = self.node.rules(request.clone()).await;
-            let reply = self.reply_of(answer)?;
-            let decision = self.prove(reply.decision.as_ref(), request.height).await?;
-            self.check(rules.add(&reply.proofs, &reply.next, &decision))?;
-            if reply.next.is_empty() {
-                return Ok((decision, rules.into_rules()));
-            }
-            request.height = decision.height.get();
-            request.from = reply.next;
-        }
     }
 
     /// Reads a block and a range of its items; height 0 means the newest certified block.
@@ -257,7 +234,11 @@ impl Client {
     }
 
     /// Verifies the decision in a reply, after fetching and verifying any missing epoch changes.
-    async fn prove(&mut self, proven: Option<&pb::Proven>, height: u64) -> Result<Decision, ClientError> {
+    pub(super) async fn prove(
+        &mut self,
+        proven: Option<&pb::Proven>,
+        height: u64,
+    ) -> Result<Decision, ClientError> {
         let missing = || Refusal::new(Code::WireMalformed, "the reply contains no decision");
         let pb::Proven { decision, certificate, newer, path } = self.check(proven.ok_or_else(missing))?;
         let claimed = self.check(ClaimedDecision::decode(decision, certificate, newer, path))?;
@@ -285,13 +266,16 @@ impl Client {
         self.check(followed)
     }
 
-    fn reply_of<T>(&self, answer: Result<tonic::Response<T>, tonic::Status>) -> Result<T, ClientError> {
+    pub(super) fn reply_of<T>(
+        &self,
+        answer: Result<tonic::Response<T>, tonic::Status>,
+    ) -> Result<T, ClientError> {
         answer
             .map(tonic::Response::into_inner)
             .map_err(|status| ClientError::from_status(&self.name, &status))
     }
 
-    fn check<T>(&self, result: Result<T, Refusal>) -> Result<T, ClientError> {
+    pub(super) fn check<T>(&self, result: Result<T, Refusal>) -> Result<T, ClientError> {
         result.map_err(|refusal| ClientError::invalid_reply(&self.name, refusal))
     }
 

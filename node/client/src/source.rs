@@ -29,17 +29,8 @@ pub struct Contents {
     pub qc: Option<Vec<u8>>,
     /// The validators of the decision's epoch.
     pub validators: Arc<ValidatorSet>,
-    /// The changed rules and scores, if they were fetched ahead. Otherwise the archive asks for them.
-    pub changes: Option<Vec<RowChange>>,
-}
-
-/// A row of `Space::Subjects` or `Space::Rules` that a block created, changed or deleted.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct RowChange {
-    /// The plain state key.
-    pub key: Vec<u8>,
-    /// The new value, or `None` if the block deleted the row.
-    pub value: Option<Vec<u8>>,
+    /// Whether the chain continues an older chain, whose rules and scores it took over without records.
+    pub is_continued: bool,
 }
 
 /// The reason why a source cannot continue.

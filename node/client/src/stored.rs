@@ -1,7 +1,7 @@
 //! Decodes proven rows.
 
-use cybermesh_executor::rows::{Row, Stream, decode, keys};
-use cybermesh_proto::{Code, Kid, Refusal};
+use cybermesh_executor::rows::{ProducerId, Row, Stream, decode, keys};
+use cybermesh_proto::{Code, Refusal};
 use cybermesh_service::Failure;
 
 use crate::Client;
@@ -17,8 +17,8 @@ pub fn read_row<R: Row>(value: &[u8]) -> Result<R, Failure> {
 }
 
 /// Returns the first usable sequence number above all used numbers of a stream.
-pub async fn next_seq(client: &mut Client, kid: Kid, stream: u32) -> Result<u64, Failure> {
-    let row = client.row(keys::stream(&kid, stream), 0).await?;
+pub async fn next_seq(client: &mut Client, producer: ProducerId<'_>, stream: u32) -> Result<u64, Failure> {
+    let row = client.row(keys::stream(producer, stream), 0).await?;
     let Some(row) = row.proof.value else { return Ok(1) };
     let stream: Stream = read_row(row.as_slice())?;
     Ok(stream.top.saturating_add(1).max(stream.low))

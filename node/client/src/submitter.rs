@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use cybermesh_api::pb;
 use cybermesh_executor::rows::{
-    CHUNK_SEQS, Chunk, GROUP_SEQS, KeyRow, Marks, Row, RowName, Stream, Terms, decode, keys,
+    CHUNK_SEQS, Chunk, GROUP_SEQS, KeyRow, Marks, ProducerId, Row, RowName, Stream, Terms, decode, keys,
 };
 use cybermesh_proto::consensus::Decision;
 use cybermesh_proto::{Class, Code, Kid, Refusal};
@@ -58,6 +58,8 @@ pub struct StreamState {
     pub decided_at_ms: u64,
     /// The used sequence numbers.
     pub stream: Stream,
+    /// The tenant of the key, which is the scope of the stream's rows.
+    tenant: String,
     terms: Terms,
     /// The chain's limit for an event, which may be below the protocol's.
     event_bytes_max: usize,
@@ -309,13 +311,23 @@ async fn read_state(client: &mut Client, kid: Kid, stream: u32) -> Attempt<Strea
             format!("the newest decision is {age} old; check the node, and this machine's clock").into()
         );
     }
-    let terms = key.and_then(|key| key.at(decision.height).cloned());
-    let terms = terms.ok_or_else(|| format!("the key {kid} is not registered, or was revoked"))?;
+    let unknown = || format!("the key {kid} is not registered, or was revoked");
+    let key = key.ok_or_else(unknown)?;
+    let terms = key.at(decision.height).ok_or_else(unknown)?.clone();
+    let tenant = key.tenant.to_string();
+    let producer = ProducerId { tenant: &tenant, kid };
     let height = decision.height.get();
-    let (_, stream) = read_row::<Stream>(client, keys::stream(&kid, stream), height).await?;
+    let (_, stream) = read_row::<Stream>(client, keys::stream(producer, stream), height).await?;
     let limit = client.light_client().genesis().genesis().limits.event_bytes;
     let event_bytes_max = usize::try_from(limit).unwrap_or(usize::MAX);
-    Ok(StreamState { height, decided_at_ms, stream: stream.unwrap_or_default(), terms, event_bytes_max })
+    Ok(StreamState {
+        height,
+        decided_at_ms,
+        stream: stream.unwrap_or_default(),
+        tenant,
+        terms,
+        event_bytes_max,
+    })
 }
 
 /// Proves which event has used the number of `event` (docs/reference/effects.md, §3). `groups` caches the
@@ -327,12 +339,13 @@ async fn read_user(
     groups: &mut BTreeMap<u64, Marks>,
     event: &UnsignedEvent,
 ) -> Attempt<SeqUser> {
+    let producer = ProducerId { tenant: &state.tenant, kid };
     let offset = event.seq.saturating_sub(1);
     let group = offset / GROUP_SEQS;
     let mut is_used = event.seq < state.stream.low;
     if !is_used && event.seq <= state.stream.top && mark_of(event) == 0 {
         // The mark 0 also stands for an unused number, so the bitmap has to tell.
-        let key = keys::chunk(&kid, stream, offset / CHUNK_SEQS);
+        let key = keys::chunk(producer, stream, offset / CHUNK_SEQS);
         let (_, chunk) = read_row::<Chunk>(client, key, state.height).await?;
         is_used = chunk.is_some_and(|chunk| chunk.contains(offset % CHUNK_SEQS));
     }
@@ -343,7 +356,7 @@ async fn read_user(
         }
         Entry::Vacant(new) => {
             let (_, marks) =
-                read_row::<Marks>(client, keys::marks(&kid, stream, group), state.height).await?;
+                read_row::<Marks>(client, keys::marks(producer, stream, group), state.height).await?;
             new.insert(marks.unwrap_or_default())
         }
     };
@@ -392,7 +405,14 @@ mod tests {
             standing_bp: 0,
             reach: Reach::default(),
         };
-        StreamState { height: 9, decided_at_ms: 0, stream: Stream::default(), terms, event_bytes_max: 1024 }
+        StreamState {
+            height: 9,
+            decided_at_ms: 0,
+            stream: Stream::default(),
+            tenant: "acme".into(),
+            terms,
+            event_bytes_max: 1024,
+        }
     }
 
     /// Returns the fate of an event that a node has reported as applied, among four nodes.

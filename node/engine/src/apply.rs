@@ -22,14 +22,14 @@ use cybermesh_proto::wire::decode_canonical;
 use cybermesh_proto::{BlockId, Code};
 use cybermesh_state::{Commit, Horizon, StateError, StateStore, is_final};
 
+use crate::backlog::backlog;
 use crate::bus_feed::{AppliedBlock, BusFeed};
 use crate::handle::Rebuild;
 use crate::mailbox::Taken;
-use crate::mempool::backlog;
 use crate::messages::{ApplyMsg, MempoolMsg};
 use crate::shared::Shared;
 
-/// The thread prunes one step after each commit, and one more after every 5 ms without a message.
+/// The thread prunes after the next commit, or after 5 ms without a message.
 const PRUNE_PAUSE: Duration = Duration::from_millis(5);
 
 /// The state of the `apply` thread.
@@ -70,6 +70,9 @@ impl Applier {
                 ApplyMsg::Commit(block) => self.commit(block),
                 ApplyMsg::PayloadStored => {}
                 ApplyMsg::Prune(horizon) => self.horizon = Some(horizon),
+                ApplyMsg::RestoreCertified => {
+                    self.shared.or_halt(self.store.restore_from(self.shared.certified_height()));
+                }
             }
             self.execute_next();
         }
@@ -168,6 +171,7 @@ impl Applier {
             header: &block.header,
             batches: &block.batches,
             synced_generation: self.shared.synced.load(Ordering::Acquire),
+            certified: self.shared.certified_height(),
             positions: &self.bus_feed.take_positions(),
         });
         if self.shared.or_halt(written).is_none() {
@@ -178,6 +182,8 @@ impl Applier {
         metrics.applied.set(i64::try_from(height.get()).unwrap_or(i64::MAX));
         metrics.items.inc_by(applied.items.len() as u64);
         metrics.events.inc_by(applied.items.iter().filter(|item| item.search_keys.is_some()).count() as u64);
+        metrics.evicted.inc_by(applied.evicted);
+        metrics.left_out.inc_by(applied.left_out);
         self.bus_feed.push(|| applied_block(&applied, had_capacity));
         self.shared.status.send_modify(|status| status.applied = height);
         // The mempool must know this height before consensus stops excluding its batches, or uses it as an anchor.
@@ -186,12 +192,9 @@ impl Applier {
         self.prune();
     }
 
-    /// Prunes one step towards the horizon.
     fn prune(&mut self) {
-        if let Some(horizon) = self.horizon
-            && self.shared.or_halt(self.store.prune_step(&horizon)) != Some(true)
-        {
-            self.horizon = None;
+        if let Some(horizon) = self.horizon.take() {
+            self.shared.or_halt(self.store.prune(&horizon));
         }
     }
 }

@@ -352,6 +352,9 @@ impl ConsensusTask {
         tracing::debug!(event = "certified", height = height.get(), at_us = clock::now().get());
         self.shared.metrics.certified.set(i64::try_from(height.get()).unwrap_or(i64::MAX));
         self.shared.certified.send_replace(head);
+        if self.shared.state.at(height).is_err() {
+            self.shared.apply.send(ApplyMsg::RestoreCertified);
+        }
         self.shared.mempool.send(BatchInput::Certified(height).into());
     }
 

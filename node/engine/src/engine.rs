@@ -67,7 +67,7 @@ pub struct Engine {
 
 impl Engine {
     /// Recovers from the stores and starts the threads.
-    pub fn start(parts: EngineParts) -> Result<Self, EngineError> {
+    pub fn start(mut parts: EngineParts) -> Result<Self, EngineError> {
         let key = parts.signer.bundle().key(Algorithm::Ed25519).and_then(|key| key.try_into().ok());
         let key = Fixed(key.ok_or_else(|| EngineError::Start("the signer has no Ed25519 key".into()))?);
         let metrics = Metrics::new(&parts.metrics)?;
@@ -83,6 +83,7 @@ impl Engine {
         };
         let Recovered { start, writer, committees } = recovery.read()?;
         let height = start.certified.as_ref().map_or(Height::ZERO, |pair| pair.0.height);
+        parts.state.restore_from(height).map_err(EngineError::Restore)?;
         let head = |decision: Decision| CertifiedHead {
             height,
             decision: decision.hash(),

@@ -9,6 +9,9 @@ pub enum EngineError {
     /// A store failed.
     #[error(transparent)]
     State(#[from] StateError),
+    /// The undo records do not lead back to the certified state.
+    #[error("cannot restore the state of the certified height: {0}")]
+    Restore(StateError),
     /// The metrics could not be registered.
     #[error("cannot start: metrics: {0}")]
     Metrics(#[from] prometheus::Error),

@@ -28,11 +28,11 @@
 //! |---|---|---|---|
 //! | `consensus` | verifies small messages, drives the core, signs, writes the safety record | 24 MiB per peer | drops; the peer resends |
 //! | `worker` (one or more) | verifies batches and blocks, serves sync requests | 24 MiB per peer | drops; the peer resends |
-//! | `snapshots` | serves pieces of snapshots | 6 requests per peer | drops; the peer resends |
+//! | `snapshots` | serves pieces of snapshots, and pins their versions | 6 requests per peer | drops; the peer resends |
 //! | `mempool` | drives the batch state machine | 24 MiB per peer | drops; the batch is requested later |
 //! | `payload_writer` | writes the payload store | the senders' work in flight | – |
 //! | `apply` | executes blocks, writes the state store | one execution at a time, ordered by the core | – |
-//! | `retention` | sets the horizon of pruning, drops old payload and files | – | – |
+//! | `retention` | sets the horizon of pruning, drops old payload and files, writes index files | – | – |
 //! | `admission` | validates submitted items | 24 MiB per submitter | refuses with `mempool.full` |
 //! | `disk` | measures the free space | – | – |
 //!
@@ -40,6 +40,7 @@
 
 mod admission;
 mod apply;
+mod backlog;
 mod bus_feed;
 mod caches;
 mod clock;
@@ -56,6 +57,7 @@ mod mempool;
 mod messages;
 mod metrics;
 mod payload_writer;
+mod pins;
 mod published;
 mod readiness;
 mod recovery;

@@ -72,6 +72,8 @@ pub(crate) enum ApplyMsg {
     PayloadStored,
     /// The heights below the horizon may be pruned.
     Prune(Horizon),
+    /// A certificate came so late that the store has dropped the version of its height.
+    RestoreCertified,
 }
 
 /// A slow task for the `worker` threads.

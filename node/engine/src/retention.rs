@@ -1,7 +1,7 @@
 //! The `retention` thread, which decides how far the stores are pruned and returns the space to the disk.
 //!
 //! ```text
-//!   measure ─▶ Retention::floors ─▶ `apply` prunes between commits ─▶ drop payload, delete files
+//!   measure ─▶ Retention::floors ─▶ `apply` prunes between commits ─▶ drop payload, delete files, write index files
 //! ```
 //!
 //! Deleting and merging files can take long, so no commit and no vote waits for them. A restart continues from
@@ -14,6 +14,7 @@ use std::time::{Duration, Instant};
 
 use cybermesh_consensus::retention::{Cut, Floors, History, ROUND_PAUSE, Retention, SizeLimit, WindowClock};
 use cybermesh_mempool::DiskSpace;
+use cybermesh_proto::Height;
 use cybermesh_state::{Horizon, StateError};
 use prometheus::{Gauge, GaugeVec, Opts, Registry};
 
@@ -28,6 +29,8 @@ use crate::shared::Shared;
 const STEP_PAUSE: Duration = Duration::from_millis(5);
 /// The thread looks for small files only every 20 s, because RocksDB holds its lock while it lists all files.
 const MERGE_PAUSE: Duration = Duration::from_secs(20);
+/// The node keeps the undo records of 256 certified heights, from which a restarted mempool reads the backlogs.
+const UNDO_HEIGHTS: u64 = 256;
 
 /// The state of the `retention` thread.
 pub(crate) struct Pruner {
@@ -37,8 +40,8 @@ pub(crate) struct Pruner {
     window_clock: WindowClock,
     /// The time of the last step of the `window_clock`.
     last_step: Instant,
-    /// The floors of the last horizon.
-    goal: Floors,
+    /// The last horizon.
+    goal: Horizon,
     last_merge: Instant,
     bytes: Gauge,
     oldest: GaugeVec,
@@ -64,7 +67,7 @@ impl Pruner {
             size_limit: SizeLimit::new(retention.bytes_max),
             window_clock: WindowClock::default(),
             last_step: Instant::now(),
-            goal: Floors::default(),
+            goal: Horizon { blocks: Height::ZERO, undo: Height::ZERO, journal: Height::ZERO },
             last_merge: Instant::now(),
             bytes: gauge("cybermesh_storage_bytes", "Size of the state store and the payload store")?,
             oldest: by_window("cybermesh_storage_oldest_height", "Oldest kept height, by window")?,
@@ -77,7 +80,7 @@ impl Pruner {
     pub(crate) fn run(mut self) {
         loop {
             let pause = match self.round() {
-                // The `apply` thread was still pruning towards the previous horizon.
+                // The `apply` thread has overtaken a read.
                 Err(StateError::Pruned { .. }) => ROUND_PAUSE,
                 result => self.shared.or_halt(result).unwrap_or(ROUND_PAUSE),
             };
@@ -101,23 +104,25 @@ impl Pruner {
         let bytes = state.stored_bytes()? + payload.stored_bytes()?;
         self.update_metrics(bytes)?;
         // The size cannot react to a cut before the `apply` thread has reached its horizon.
-        if let Some(mut kept) = self.history()?
+        if let Some((certified, mut kept)) = self.history()?
             && kept.floors.blocks >= self.goal.blocks
-            && kept.floors.events >= self.goal.events
+            && kept.floors.events >= self.goal.journal
         {
             kept.now = self.window_clock.step(kept.now, clock::now(), self.last_step.elapsed());
             self.last_step = Instant::now();
             kept.cut = self.size_limit.step(bytes);
-            self.goal = self.retention.floors(&kept, |height| state.time_of(height))?;
-            if self.goal != kept.floors {
-                apply.send(ApplyMsg::Prune(Horizon { state: self.goal.blocks, journal: self.goal.events }));
+            let floors = self.retention.floors(&kept, |height| state.time_of(height))?;
+            let undo = Height::new(certified.get().saturating_sub(UNDO_HEIGHTS));
+            let goal = Horizon { blocks: floors.blocks, undo, journal: floors.events };
+            if std::mem::replace(&mut self.goal, goal) != goal {
+                apply.send(ApplyMsg::Prune(goal));
             }
         }
         Ok(ROUND_PAUSE)
     }
 
-    /// Returns the history that the stores have, or `None` before the first certificate.
-    fn history(&self) -> Result<Option<History>, StateError> {
+    /// Returns the newest certified height on disk with the kept history, or `None` before the first certificate.
+    fn history(&self) -> Result<Option<(Height, History)>, StateError> {
         let Shared { state, payload, chain, committees, .. } = &*self.shared;
         // A start needs the heights above the newest certificate on disk.
         let Some((certified, _)) = payload.synced_certificate_to(self.shared.certified_height())? else {
@@ -128,7 +133,7 @@ impl Pruner {
         };
         // After a snapshot, the window of events begins with decisions that have no journal.
         let events = state.oldest_journal().min(state.oldest_decision().next()).min(state.oldest());
-        Ok(Some(History {
+        let history = History {
             floors: Floors { blocks: state.oldest(), events },
             settled: header.anchor_height,
             published: published(&self.shared, certified)?,
@@ -136,7 +141,8 @@ impl Pruner {
             cut: Cut::NONE,
             validators: committee.set.n(),
             registry_lag: chain.limits.registry_lag,
-        }))
+        };
+        Ok(Some((certified, history)))
     }
 
     fn update_metrics(&self, bytes: u64) -> Result<(), StateError> {
@@ -155,8 +161,6 @@ impl Pruner {
 
 #[cfg(test)]
 mod tests {
-    use cybermesh_proto::Height;
-
     use super::*;
     use crate::test_node::TestNode;
 
@@ -171,6 +175,6 @@ mod tests {
         node.shared.payload.defer_certificate(Height::new(1), vec![1]);
         assert!(pruner.history().unwrap().is_none(), "a crash would lose the certificate");
         node.shared.payload.put(&[]).unwrap();
-        assert_eq!(pruner.history().unwrap().unwrap().published, Height::ZERO);
+        assert_eq!(pruner.history().unwrap().unwrap().1.published, Height::ZERO);
     }
 }

@@ -4,20 +4,22 @@
 //! requests faster than its link carries responses, the network drops the excess. A removed validator gets no snapshot,
 //! and nothing of an epoch after its last one.
 
+use std::time::Instant;
+
 use cybermesh_consensus::{Outbound, codec};
 use cybermesh_proto::consensus::{Batch, Block, BlocksResponse, Branch, CatchUpResponse, EpochChange};
 use cybermesh_proto::limits::RESPONSE_BLOCKS_MAX;
 use cybermesh_proto::network::{Destination, Peer};
 use cybermesh_proto::peer::Kind;
 use cybermesh_proto::snapshot::{SnapshotRequest, SnapshotResponse};
-use cybermesh_proto::wire::{List, decode_canonical, encode_canonical};
+use cybermesh_proto::wire::{Fixed, List, decode_canonical, encode_canonical};
 use cybermesh_proto::{BatchId, Epoch, Height};
-use cybermesh_state::StateError;
-use cybermesh_state::snapshot::{read_head, read_piece};
+use cybermesh_state::snapshot::read_piece;
+use cybermesh_state::{StateError, Version};
 
 use crate::handle::Rebuild;
 use crate::messages::MempoolMsg;
-use crate::published::offered_height;
+use crate::pins::Pins;
 use crate::shared::Shared;
 
 /// A response has at most 3 MiB of blocks. The rest of the message limit is a margin for one block of maximum
@@ -91,17 +93,20 @@ fn path(shared: &Shared, branch: &Branch) -> Option<Vec<Block>> {
 
 /// Sends a piece of a snapshot, or the answer that this node lacks it. A failed read never stops the engine,
 /// because the peer chose the rows.
-pub(crate) fn snapshot_piece(shared: &Shared, to: Peer, request: SnapshotRequest) {
-    if !shared.committees.may_follow(to) {
+pub(crate) fn snapshot_piece(shared: &Shared, pins: &mut Pins, to: Peer, request: SnapshotRequest) {
+    let Some(peer) = shared.committees.key_of(to).filter(|_| shared.committees.may_follow(to)) else {
         return;
-    }
-    let Shared { state, payload, .. } = shared;
-    let piece = match request {
-        SnapshotRequest::Head(_) => {
-            offered_height(shared).and_then(|height| read_head(state, payload, height))
-        }
-        _ => read_piece(state, payload, &request),
     };
+    let version = match &request {
+        SnapshotRequest::Head(_) => offered_version(shared, pins, peer),
+        SnapshotRequest::Part(part) => {
+            let version = pins.get(part.height).map_or_else(|| shared.state.at(part.height), Ok);
+            // Without a free pin, the peer still gets parts for as long as the store keeps the version.
+            version.inspect(|version| _ = pins.hold(peer, version, Instant::now()))
+        }
+        SnapshotRequest::EpochChange(_) | SnapshotRequest::Blocks(_) => Ok(shared.state.current()),
+    };
+    let piece = version.and_then(|version| read_piece(&shared.state, &shared.payload, &version, &request));
     let piece = piece.inspect_err(|error| {
         if error.is_fatal() {
             tracing::error!(event = "snapshot_unreadable", %error);
@@ -112,6 +117,22 @@ pub(crate) fn snapshot_piece(shared: &Shared, to: Peer, request: SnapshotRequest
     });
     let response = SnapshotResponse { request, piece: piece.ok() };
     shared.network.send(Destination::Peer(to), Kind::SnapshotResponse, encode_canonical(&response).into());
+}
+
+/// Pins the newest certified version for a joining peer. If all pins are taken, the peer shares the newest pin that
+/// has a certificate of the current validators, because it refuses a head that rests on retired keys.
+fn offered_version(shared: &Shared, pins: &mut Pins, peer: Fixed<32>) -> Result<Version, StateError> {
+    let newest = shared.state.at(shared.certified_height())?;
+    if pins.hold(peer, &newest, Instant::now()) {
+        return Ok(newest);
+    }
+    let epoch_root = shared.committees.current().map_or(Height::ZERO, |committee| committee.root.height);
+    let has_certificate =
+        |height| matches!(shared.payload.certificate_to(height), Ok(Some((found, _))) if found == height);
+    let pinned = pins.heights().rfind(|height| *height >= epoch_root && has_certificate(*height));
+    let version = pinned.and_then(|height| pins.get(height)).unwrap_or(newest);
+    pins.hold(peer, &version, Instant::now());
+    Ok(version)
 }
 
 /// Sends the epoch change that ended `epoch`, if it is stored.
@@ -159,7 +180,12 @@ mod tests {
         });
         let answers = |peer| {
             ids.into_iter().for_each(|id| batch(&node.shared, peer, id));
-            snapshot_piece(&node.shared, peer, SnapshotRequest::EpochChange(Epoch::ZERO));
+            snapshot_piece(
+                &node.shared,
+                &mut Pins::default(),
+                peer,
+                SnapshotRequest::EpochChange(Epoch::ZERO),
+            );
             std::mem::take(&mut *node.network.sent.lock().unwrap())
         };
         assert_eq!(answers(Peer(2)), [Kind::Batch, Kind::Batch, Kind::SnapshotResponse]);

@@ -13,7 +13,8 @@ use std::ops::Range;
 
 use cybermesh_executor::parameters::Parameters;
 use cybermesh_executor::rows::{
-    Conduct, KeyRow, RecentRoots, Redriven, STREAMS_MAX, SeenTransaction, Space, Stream, keys, read,
+    Conduct, KeyRow, ProducerId, RecentRoots, Redriven, STREAMS_MAX, SeenTransaction, Space, Stream, keys,
+    read,
 };
 use cybermesh_executor::window::{SPAN, is_used, moves_at_once};
 use cybermesh_mempool::CheckedItem;
@@ -86,18 +87,29 @@ fn outcome(
         Item::Redrive(bytes) => {
             let Ok(signed) = SignedRedrive::decode(bytes.as_slice()) else { return Ok(None) };
             let Ok(origin) = signed.origin() else { return Ok(None) };
-            let stream = origin.event().stream;
-            let seq = origin.event().seq;
-            let tried = read::<Redriven>(state, &keys::redriven(&origin.producer(), stream, seq))?;
+            let event = origin.event();
+            let operator = Digest::from_slice(&signed.redrive().operator).map(Kid);
+            let tenant = operator.map(|kid| tenant_of(state, &kid)).transpose()?.flatten();
+            // The answer must not tell an operator what the operators of another tenant have redriven.
+            let is_foreign = tenant.as_ref() != Some(&event.tenant);
+            let producer = ProducerId { tenant: &event.tenant, kid: origin.producer() };
+            let key = keys::redriven(producer, event.stream, event.seq);
+            let tried = if is_foreign { None } else { read::<Redriven>(state, &key)? };
             match tried {
                 Some(tried) if tried.applied != 0 => Some(Code::RedriveRepeated),
                 Some(tried) if signed.redrive().attempt < tried.attempts => Some(Code::RedriveAttempt),
-                _ => repeated_outcome(state, &signed, &origin.event().tenant)?,
+                _ => repeated_outcome(state, &signed, is_foreign)?,
             }
         }
         // Only this node submits these kinds.
         Item::Evidence(_) | Item::Report(_) => None,
     })
+}
+
+/// Returns the tenant of a registered key.
+fn tenant_of(state: &StateReader, kid: &Kid) -> Result<Option<String>, StateError> {
+    let key = read::<KeyRow>(state, &keys::by_kid(Space::Keys, kid))?;
+    Ok(key.map(|key| key.tenant.as_str().to_owned()))
 }
 
 /// Returns the outcome of an event that cannot use its sequence number.
@@ -110,23 +122,24 @@ fn event_outcome(
     if fresh.get(&(slot.producer, slot.stream)).is_some_and(|seqs| seqs.contains(&slot.seq)) {
         return Ok(None);
     }
-    let Some(stream) = read::<Stream>(state, &keys::stream(&slot.producer, slot.stream))? else {
-        let conduct = read::<Conduct>(state, &keys::by_kid(Space::Conduct, &slot.producer))?;
+    let Some(tenant) = tenant_of(state, &slot.producer)? else { return Ok(None) };
+    let producer = ProducerId { tenant: &tenant, kid: slot.producer };
+    let Some(stream) = read::<Stream>(state, &keys::stream(producer, slot.stream))? else {
+        let conduct = read::<Conduct>(state, &keys::conduct(producer))?;
         let is_full = conduct.is_some_and(|conduct| conduct.streams >= STREAMS_MAX);
         // The second read detects a block that created this stream after the first read.
-        let is_refused =
-            is_full && read::<Stream>(state, &keys::stream(&slot.producer, slot.stream))?.is_none();
+        let is_refused = is_full && read::<Stream>(state, &keys::stream(producer, slot.stream))?.is_none();
         return Ok(is_refused.then_some(Code::EventTooManyStreams));
     };
     let seqs = stream.top.saturating_add(1).max(stream.low)..stream.low.saturating_add(SPAN);
     fresh.insert((slot.producer, slot.stream), seqs.clone());
     if slot.seq >= seqs.end {
         let is_early = time_ms(state, state.newest().height)? < next_try_ms(state, &item.id(), &stream)?;
-        let bitmap = |chunk| read(state, &keys::chunk(&slot.producer, slot.stream, chunk));
+        let bitmap = |chunk| read(state, &keys::chunk(producer, slot.stream, chunk));
         let must_wait = is_early && !moves_at_once(&stream, slot.seq, bitmap)?;
         return Ok(must_wait.then_some(Code::EventBeyondSpan));
     }
-    let used = slot.seq < seqs.start && is_used(state, &slot.producer, slot.stream, slot.seq)?;
+    let used = slot.seq < seqs.start && is_used(state, producer, slot.stream, slot.seq)?;
     Ok(used.then_some(Code::EventSeqUsed))
 }
 
@@ -150,7 +163,7 @@ fn time_ms(state: &StateReader, height: Height) -> Result<u64, StateError> {
 fn repeated_outcome(
     state: &StateReader,
     signed: &SignedRedrive,
-    tenant: &str,
+    is_foreign: bool,
 ) -> Result<Option<Code>, StateError> {
     if state.has_final_outcome(&signed.id())? {
         return Ok(Some(Code::RedriveRepeated));
@@ -158,9 +171,7 @@ fn repeated_outcome(
     if state.positions_of(&signed.id())?.is_empty() {
         return Ok(None);
     }
-    let Some(operator) = Digest::from_slice(&signed.redrive().operator).map(Kid) else { return Ok(None) };
-    let key = read::<KeyRow>(state, &keys::by_kid(Space::Keys, &operator))?;
-    if key.is_some_and(|key| key.tenant.as_str() != tenant) {
+    if is_foreign {
         return Ok(Some(Code::AuthzDenyTenant));
     }
     let height = match &signed.redrive().proof {
@@ -177,11 +188,14 @@ fn repeated_outcome(
 mod tests {
     use std::sync::Arc;
 
+    use cybermesh_executor::tree::TreeView as _;
     use cybermesh_fixtures::events::{anomaly, signed, signed_redrive};
     use cybermesh_keys::Signer as _;
     use cybermesh_proto::consensus::ItemKind;
     use cybermesh_proto::message::pb::control::v1::{GapProof, Redrive};
     use cybermesh_proto::message::pb::event::v1::Event;
+    use cybermesh_proto::wire::encode_canonical;
+    use cybermesh_state::fixtures::{BlockShape, block_with_state};
 
     use super::*;
     use crate::registry::StateRegistry;
@@ -241,23 +255,37 @@ mod tests {
         assert_eq!(answer(&node, event(&node, 0, SPAN + 1)), "admitted");
     }
 
+    fn redrive(node: &TestNode, tenant: &str, transform: &str, height: u64) -> Item {
+        let redrive = Redrive {
+            chain: node.shared.genesis.chain().0.as_bytes().to_vec(),
+            operator: node.service.bundle().kid().0.as_bytes().to_vec(),
+            origin: signed(&Event { tenant: tenant.into(), ..anomaly(&node.producer, 1) }, &node.producer),
+            attempt: 0,
+            transform: transform.into(),
+            proof: Some(Proof::Gap(GapProof { height, index: 1, ..GapProof::default() })),
+        };
+        ItemKind::Redrive.item(signed_redrive(&redrive, &node.service)).unwrap()
+    }
+
+    #[test]
+    fn operator_learns_nothing_about_the_redrives_of_another_tenant() {
+        let mut node = TestNode::new();
+        let (state, kid) = (node.shared.state.clone(), node.producer.bundle().kid());
+        let done = encode_canonical(&Redriven { attempts: 1, applied: 1 });
+        let tenants = ["acme", "globex"];
+        let row = |tenant| (keys::redriven(ProducerId { tenant, kid }, 0, 1), Some(done.clone()));
+        let writes = tenants.map(row).to_vec();
+        let tree = state.current().tree().update(&writes, |_| Digest::ZERO).unwrap();
+        let block = block_with_state(&state, &node.owner(), &BlockShape::default(), writes, tree);
+        node.state.as_mut().unwrap().commit(&block.commit()).unwrap();
+        let answers = tenants.map(|tenant| answer(&node, redrive(&node, tenant, "", 0)));
+        assert_eq!(answers, ["redrive.repeated", "admitted"]);
+    }
+
     #[test]
     fn redrive_that_used_no_attempt_is_readmitted_only_when_its_root_is_known() {
         let mut node = TestNode::new();
-        let redrive = |tenant: &str, transform: &str, height| {
-            let redrive = Redrive {
-                chain: node.shared.genesis.chain().0.as_bytes().to_vec(),
-                operator: node.service.bundle().kid().0.as_bytes().to_vec(),
-                origin: signed(
-                    &Event { tenant: tenant.into(), ..anomaly(&node.producer, 1) },
-                    &node.producer,
-                ),
-                attempt: 0,
-                transform: transform.into(),
-                proof: Some(Proof::Gap(GapProof { height, index: 1, ..GapProof::default() })),
-            };
-            ItemKind::Redrive.item(signed_redrive(&redrive, &node.service)).unwrap()
-        };
+        let redrive = |tenant, transform, height| redrive(&node, tenant, transform, height);
         let decided = [
             redrive("acme", "x", 0),
             redrive("globex", "", 0),

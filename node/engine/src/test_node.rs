@@ -110,6 +110,10 @@ impl TestNode {
         }
     }
 
+    pub(crate) fn owner(&self) -> Owner {
+        owner(&self.shared.genesis)
+    }
+
     /// Returns a verified batch of `author` with one event of `producer`.
     pub(crate) fn batch(&self, author: usize, number: u64, producer: &NamedSigner) -> Arc<Verified<Batch>> {
         let event = events::signed(&events::anomaly(producer, number), producer);
@@ -205,8 +209,12 @@ impl TestNode {
     }
 }
 
+fn owner(genesis: &TrustedGenesis) -> Owner {
+    Owner { chain: genesis.chain(), instance: InstanceId([1; 16]) }
+}
+
 fn stores(home: &Path, genesis: &TrustedGenesis) -> (PayloadStore, StateStore) {
-    let owner = Owner { chain: genesis.chain(), instance: InstanceId([1; 16]) };
+    let owner = owner(genesis);
     let memory = MemoryBudget::new(8 * 1024 * 1024, 8 * 1024 * 1024);
     let payload = home.join("payload");
     let state = home.join("state");
@@ -216,5 +224,5 @@ fn stores(home: &Path, genesis: &TrustedGenesis) -> (PayloadStore, StateStore) {
     PayloadStore::create(&payload, &owner, &memory).unwrap();
     StateStore::create(&state, &owner, &memory, &first).unwrap();
     let payload = PayloadStore::open(&payload, &owner, &memory).unwrap();
-    (payload, StateStore::open(&state, &owner, &memory, &[]).unwrap())
+    (payload, StateStore::open(&state, &owner, &memory).unwrap())
 }

@@ -10,7 +10,7 @@
 //! A peer that delivers an invalid message is penalized.
 
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use cybermesh_consensus::codec::{self, Committees as _, Inbound, decode_and_verify};
 use cybermesh_consensus::{Input, Message};
@@ -24,9 +24,13 @@ use cybermesh_proto::{BatchId, Code, Refusal};
 
 use crate::mailbox::Taken;
 use crate::messages::{ConsensusMsg, MempoolMsg, WorkerTask};
+use crate::pins::Pins;
 use crate::registry::StateRegistry;
 use crate::serve;
 use crate::shared::Shared;
+
+/// An idle `snapshots` thread looks for ended pins every 5 s.
+const EXPIRE_PINS_EVERY: Duration = Duration::from_secs(5);
 
 /// The entry point through which the network delivers its events to the engine.
 #[derive(Clone)]
@@ -160,10 +164,17 @@ pub(crate) fn run_worker(shared: &Shared) {
 
 /// Runs the `snapshots` thread until the engine stops.
 pub(crate) fn run_snapshots(shared: &Shared) {
-    while let Taken::Item(raw) = shared.snapshots.take(None) {
-        match decode_canonical(&raw.bytes) {
-            Ok(request) => serve::snapshot_piece(shared, raw.from, request),
-            Err(refusal) => drop(reject(shared, &raw, &refusal)),
+    let mut pins = Pins::default();
+    loop {
+        pins.expire(shared.state.oldest(), Instant::now());
+        shared.metrics.pins.set(i64::try_from(pins.heights().len()).unwrap_or(i64::MAX));
+        match shared.snapshots.take(Some(Instant::now() + EXPIRE_PINS_EVERY)) {
+            Taken::Item(raw) => match decode_canonical(&raw.bytes) {
+                Ok(request) => serve::snapshot_piece(shared, &mut pins, raw.from, request),
+                Err(refusal) => drop(reject(shared, &raw, &refusal)),
+            },
+            Taken::TimedOut => {}
+            Taken::Closed => return,
         }
     }
 }

@@ -2,6 +2,7 @@
 
 use cybermesh_consensus::retention::Retention;
 use cybermesh_engine::{NodeState, Submitter};
+use cybermesh_fixtures::events;
 use cybermesh_proto::consensus::{AttestationStatement, Decision, ItemKind};
 use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
 use cybermesh_proto::message::pb::control::v1::{ChangeParameters, Parameter};
@@ -95,6 +96,25 @@ fn resubmitted_decided_items_are_known_and_not_ordered_again() {
         assert_ne!(another, events[0]);
         let refused = engine.submit(other_client, ItemKind::Event, another).await.unwrap_err();
         assert_eq!(refused.code, Code::EventSeqUsed, "the sequence number is already used");
+    });
+}
+
+#[test]
+fn scores_above_the_limit_are_counted_as_evicted() {
+    run(async |cluster| {
+        let parameters = vec![Parameter { name: "scores_max".into(), value: 1 }];
+        let node = cluster.node(3).handle();
+        let id = cluster.govern(Action::ChangeParameters(ChangeParameters { parameters })).await;
+        cluster.until(3, |_| node.state.has_final_outcome(&id).unwrap()).await;
+        for seq in 1..=3 {
+            let mut event = events::anomaly(&cluster.producer, seq);
+            (event.entity_value, event.created_at_ms) = (format!("198.51.100.{seq}"), now().get() / 1000);
+            let event = events::signed(&event, &cluster.producer);
+            let id = node.submit(CLIENT, ItemKind::Event, event).await.unwrap().id;
+            cluster.until(3, |_| node.state.has_final_outcome(&id).unwrap()).await;
+        }
+        let metrics = || prometheus::TextEncoder::new().encode_to_string(&cluster.metrics.gather()).unwrap();
+        cluster.poll_until(|| metrics().contains("cybermesh_engine_scores_evicted_total 2\n")).await;
     });
 }
 

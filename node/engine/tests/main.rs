@@ -4,3 +4,4 @@
 mod common;
 mod four;
 mod lost_state;
+mod versions;

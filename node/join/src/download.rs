@@ -1,70 +1,109 @@
-//! The ranges of hashed keys that a chosen snapshot still lacks. All times are in ticks.
+//! The parts that a chosen snapshot still lacks. All times are in ticks.
 
-use cybermesh_proto::snapshot::{PartRequest, SnapshotPart};
-use cybermesh_proto::{Digest, Refusal};
-use cybermesh_verify::{VerifiedHead, VerifiedPart};
+use std::collections::VecDeque;
 
-/// The keys are divided into 16 ranges by their first hex digit, so up to 16 peers serve different rows.
-const RANGES: u8 = 16;
-/// An idle peer takes over a range that another peer has not delivered within half a second.
+use cybermesh_proto::Refusal;
+use cybermesh_proto::snapshot::{PART_ROWS_MAX, PartRequest, SnapshotPart};
+use cybermesh_proto::wire::Fixed;
+use cybermesh_verify::{VerifiedHead, VerifiedPart, WantedPart};
+
+/// An idle peer takes over a part that another peer has not delivered within half a second.
 const TAKE_OVER: u64 = 2;
 
 /// One attempt to fetch the rows of one height.
 #[derive(Clone, Debug)]
 pub(crate) struct Download {
     pub(crate) head: VerifiedHead,
-    /// Each missing range, with the time from which a peer may be asked for it.
-    missing: Vec<(PartRequest, u64)>,
-    /// The time of the first refusal after the last part.
-    pub(crate) refused_since: Option<u64>,
+    /// The parts that no peer works on. The upper trees come first, because they tell the number of rows.
+    waiting: VecDeque<WantedPart>,
+    /// The requested parts, each with the time from which another peer may take it over.
+    asked: Vec<(WantedPart, u64)>,
+    rows_fetched: u64,
+    rows_known: u64,
+    /// The network key of the peer that sent the last part. A new link does not make that peer a second sender.
+    last_sender: Option<Fixed<32>>,
+    /// The time and the fetched rows at the first refusal since the sender of the parts last changed.
+    first_refusal: Option<(u64, u64)>,
 }
 
 impl Download {
     pub(crate) fn new(head: VerifiedHead) -> Self {
-        let range = |digit: u8| {
-            let mut from = [0; 32];
-            let mut to = [0xff; 32];
-            from[0] = digit << 4;
-            to[0] = digit << 4 | 0x0f;
-            (PartRequest { height: head.decision().height, from: Digest::new(from), to: Digest::new(to) }, 0)
-        };
-        Self { missing: (0..RANGES).map(range).collect(), head, refused_since: None }
+        Self {
+            waiting: VecDeque::from([WantedPart::first(head.decision())]),
+            head,
+            asked: Vec::new(),
+            rows_fetched: 0,
+            rows_known: 0,
+            last_sender: None,
+            first_refusal: None,
+        }
     }
 
-    /// Chooses a range for an idle peer. Ranges that no peer works on come first, in turn.
+    /// Chooses a part for an idle peer. Parts that no peer works on come first.
     pub(crate) fn assign(&mut self, now: u64) -> Option<PartRequest> {
-        let (request, free_at) = self.missing.iter_mut().min_by_key(|(_, free_at)| *free_at)?;
+        if let Some(wanted) = self.waiting.pop_front() {
+            let request = wanted.request().clone();
+            self.asked.push((wanted, now + TAKE_OVER));
+            return Some(request);
+        }
+        let (wanted, free_at) = self.asked.iter_mut().min_by_key(|(_, free_at)| *free_at)?;
         if now < *free_at {
             return None;
         }
         *free_at = now + TAKE_OVER;
-        Some(*request)
+        Some(wanted.request().clone())
+    }
+
+    /// Records that a peer lacks a part, which the next idle peer may take over at once.
+    pub(crate) fn refuse(&mut self, request: &PartRequest, now: u64) {
+        self.first_refusal.get_or_insert((now, self.rows_fetched));
+        if let Some((_, free_at)) = self.asked.iter_mut().find(|(wanted, _)| wanted.request() == request) {
+            *free_at = now;
+        }
     }
 
     /// Verifies a part. The result is `None` if another peer was faster.
     pub(crate) fn accept(
         &mut self,
+        sender: Fixed<32>,
         request: &PartRequest,
         part: SnapshotPart,
     ) -> Result<Option<VerifiedPart>, Refusal> {
-        let Some(index) = self.missing.iter().position(|(missing, _)| missing == request) else {
+        let Some(index) = self.asked.iter().position(|(wanted, _)| wanted.request() == request) else {
             return Ok(None);
         };
-        let part = self.head.check_part(request, part)?;
-        self.missing.remove(index);
-        self.missing.extend(part.rest().map(|rest| (rest, 0)));
-        self.refused_since = None;
+        let part = self.asked[index].0.check(part)?;
+        self.asked.swap_remove(index);
+        for next in part.next() {
+            if next.request().is_for_rows() {
+                self.waiting.push_back(next.clone());
+            } else {
+                self.waiting.push_front(next.clone());
+            }
+        }
+        self.rows_fetched += part.rows().len() as u64;
+        for (_, entry) in part.entries() {
+            self.rows_known = self.rows_known.saturating_add(entry.rows);
+        }
+        if self.last_sender.replace(sender) != Some(sender) {
+            self.first_refusal = None;
+        }
         Ok(Some(part))
     }
 
-    pub(crate) const fn is_complete(&self) -> bool {
-        self.missing.is_empty()
+    /// Returns whether a single sender has served too slowly for `patience` ticks since another peer refused. Each full
+    /// part earns one tick, so a fast sender finishes alone, but no peer keeps an attempt alive with a trickle of parts.
+    pub(crate) fn is_stalled(&self, now: u64, patience: u64) -> bool {
+        let Some((since, rows)) = self.first_refusal else { return false };
+        now >= since + patience + (self.rows_fetched - rows) / PART_ROWS_MAX as u64
     }
 
-    /// Returns the fetched share of the hashed keys, which is close to the share of the rows.
+    pub(crate) fn is_complete(&self) -> bool {
+        self.waiting.is_empty() && self.asked.is_empty()
+    }
+
+    /// Returns the fetched share of the rows that the entries have announced so far.
     pub(crate) fn percent(&self) -> u32 {
-        let prefix = |key: &Digest| u32::from(u16::from_be_bytes([key.as_bytes()[0], key.as_bytes()[1]]));
-        let widths = self.missing.iter().map(|(range, _)| prefix(&range.to) - prefix(&range.from) + 1);
-        100 - (100 * widths.sum::<u32>()).div_ceil(1 << 16)
+        u32::try_from(100 * self.rows_fetched / self.rows_known.max(1)).unwrap_or(100)
     }
 }

@@ -11,10 +11,11 @@
 //! | behaviour of a peer | reaction |
 //! |---|---|
 //! | sends a false piece, or contradicts the node's own epoch changes | the peer is penalized and never asked again |
-//! | is slow or silent | other peers take over its range |
+//! | is slow or silent | other peers take over its part |
 //! | offers a head that retired validators signed | the head is ignored once a peer proves the later epoch |
 //! | offers an old head early | the join waits 20 s for f + 1 heads; a still later head wins if its sender lacks the old height |
-//! | has pruned the height | other peers go on; if no part arrives any more, the join begins again |
+//! | has pruned the height | other peers go on; if at most one does, the join begins again |
+//! | alone has the height, and serves it slowly or not at all | the join begins again, and prefers the heads of other peers |
 //! | proves another past than a second peer | the join ends with `receipt.epoch_change_fork` |
 //!
 //! **Limit**: a node that hears from no honest peer cannot know that a set of validators has retired.

@@ -1,5 +1,6 @@
 //! The state machine of a join. Its only clock is the number of ticks.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -24,8 +25,8 @@ const GRACE: u64 = 16;
 /// Up to f heads may all be the old heads of liars, so the other peers then have 80 ticks (20 s), which cover
 /// three lost requests.
 const PATIENCE: u64 = 80;
-/// A height counts as pruned if no part follows a refusal within 20 ticks (5 s). The wait then grows by
-/// 5 s, so a false refusal cannot end every attempt on a slow link.
+/// A height counts as pruned if at most one peer sends parts in the 20 ticks (5 s) after a refusal. The wait then
+/// doubles, so a false refusal cannot end every attempt on a slow link.
 const STALL: u64 = 20;
 
 /// The settings of one join.
@@ -155,7 +156,7 @@ impl Join {
     fn on_response(&mut self, link: Peer, bytes: &[u8], signatures: &dyn SignatureCheck) -> Option<Effect> {
         let key = *self.sources.iter().find(|(_, one)| one.link == Some(link) && one.open.is_some())?.0;
         let mut source = self.sources.remove(&key)?;
-        let effect = self.accept(&mut source, bytes, signatures).unwrap_or_else(|refusal| {
+        let effect = self.accept(key, &mut source, bytes, signatures).unwrap_or_else(|refusal| {
             source.barred = true;
             source.cancel();
             self.discard_head(&mut source);
@@ -168,6 +169,7 @@ impl Join {
     /// Verifies a response. An error means that the source is faulty.
     fn accept(
         &mut self,
+        key: Fixed<32>,
         source: &mut Source,
         bytes: &[u8],
         signatures: &dyn SignatureCheck,
@@ -178,14 +180,15 @@ impl Join {
         }
         match (request, piece, &mut self.phase) {
             (SnapshotRequest::Part(request), Some(SnapshotPiece::Part(part)), Phase::Parts(download)) => {
-                return Ok(download.accept(&request, part)?.map(|part| Effect::Rows(Box::new(part))));
+                return Ok(download.accept(key, &request, part)?.map(|part| Effect::Rows(Box::new(part))));
             }
             (_, Some(piece), _) => return self.accept_head_piece(source, piece, signatures),
-            (SnapshotRequest::Part(_), None, Phase::Parts(download)) => {
-                download.refused_since.get_or_insert(self.now);
+            (SnapshotRequest::Part(request), None, Phase::Parts(download)) => {
+                download.refuse(&request, self.now);
                 // A higher head came too late for the choice, and its sender has pruned the chosen height. The
                 // peers keep their heads, so each peer can cause only one new choice.
-                if source.head.certified().is_some_and(|late| late.height > download.head.decision().height) {
+                let chosen = download.head.decision().height;
+                if source.failures == 0 && source.head.certified().is_some_and(|late| late.height > chosen) {
                     self.sources.values_mut().filter(|other| other.has_head()).for_each(Source::cancel);
                     self.phase = Phase::Heads { deadline: Some(self.now) };
                 }
@@ -247,9 +250,15 @@ impl Join {
             }
             Phase::Parts(download) => {
                 let is_retired = download.head.epoch_changes().len() < self.ended_epochs();
-                let stall = STALL * (self.pruned + 1);
-                let is_pruned = download.refused_since.is_some_and(|since| self.now >= since + stall);
+                let is_pruned = download.is_stalled(self.now, STALL << self.pruned.min(16));
                 self.pruned += u64::from(is_pruned);
+                if is_pruned {
+                    let chosen = Some(download.head.decision());
+                    for source in self.sources.values_mut().filter(|source| source.head.certified() == chosen)
+                    {
+                        source.failures += 1;
+                    }
+                }
                 if is_retired || is_pruned {
                     self.begin_again();
                 }
@@ -261,11 +270,10 @@ impl Join {
 
     /// Chooses a head once all peers have answered or the deadline has passed.
     fn choose(&mut self, deadline: Option<u64>) -> Option<Effect> {
-        let heads = self.sources.values().map(|source| &source.head);
-        let complete: Vec<_> = heads.filter(|head| head.wanted().is_none()).collect();
+        let complete: Vec<_> = self.sources.values().filter(|source| source.has_head()).collect();
         let peers = self.config.peers.max(self.sources.len());
         // Liars can offer the heads of an earlier and smaller set, so f is at least a third of the peers.
-        let liars = complete.iter().map(|head| head.committee().set.f()).max()?.max(peers / 3);
+        let liars = complete.iter().map(|source| source.head.committee().set.f()).max()?.max(peers / 3);
         let wait = if complete.len() > liars { GRACE } else { PATIENCE };
         // Each epoch change costs a round trip, so a long past gives the other peers more time.
         let ended = self.ended_epochs();
@@ -275,9 +283,13 @@ impl Join {
         if !is_due && complete.len() < peers {
             return None;
         }
-        let current = complete.into_iter().filter(|head| head.epoch_changes().len() == ended);
-        let highest = current.max_by_key(|head| head.certified().map(|decision| decision.height));
-        match highest.cloned().and_then(HeadVerifier::finish) {
+        let current = complete.into_iter().filter(|source| source.head.epoch_changes().len() == ended);
+        // A peer that offers the highest head and withholds its parts must not win every choice.
+        let best = current.max_by_key(|source| {
+            let height = source.head.certified().map(|decision| decision.height);
+            (height > Some(self.config.above), Reverse(source.failures), height)
+        });
+        match best.and_then(|source| source.head.clone().finish()) {
             Some(head) if head.decision().height <= self.config.above => {
                 self.phase = Phase::Ended;
                 Some(Effect::Unneeded)

@@ -18,6 +18,8 @@ pub(crate) struct Source {
     pub(crate) head: HeadVerifier,
     /// Whether the peer has sent a false piece.
     pub(crate) barred: bool,
+    /// The number of failed attempts whose height the peer had offered.
+    pub(crate) failures: u64,
     /// The open request, with the time at which it was first sent.
     pub(crate) open: Option<(SnapshotRequest, u64)>,
     /// The earliest time for the next transmission.
@@ -27,7 +29,7 @@ pub(crate) struct Source {
 
 impl Source {
     pub(crate) const fn new(head: HeadVerifier) -> Self {
-        Self { link: None, head, barred: false, open: None, send_at: 0, timeout: TIMEOUT_MIN }
+        Self { link: None, head, barred: false, failures: 0, open: None, send_at: 0, timeout: TIMEOUT_MIN }
     }
 
     /// Returns whether the peer's head is complete, so that the peer is asked for parts.
@@ -43,7 +45,7 @@ impl Source {
         }
     }
 
-    pub(crate) const fn cancel(&mut self) {
+    pub(crate) fn cancel(&mut self) {
         self.open = None;
         self.send_at = 0;
     }
@@ -63,7 +65,7 @@ impl Source {
             None => self.open = Some((self.head.wanted().or_else(part)?, now)),
         }
         self.send_at = now + self.timeout;
-        self.open.map(|(request, _)| (link, request))
+        self.open.as_ref().map(|(request, _)| (link, request.clone()))
     }
 
     /// Closes the open request. The function returns `false` for a late or repeated answer.

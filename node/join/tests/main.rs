@@ -1,13 +1,17 @@
 //! Tests a join against honest, slow, outdated and lying peers.
 #![allow(clippy::unwrap_used, clippy::panic, missing_docs)]
 
+mod faulty_sources;
+
 use std::cell::Cell;
 use std::collections::{BTreeSet, VecDeque};
 use std::convert::Infallible;
 use std::rc::Rc;
 
 use cybermesh_executor::memory::MemoryStore;
-use cybermesh_executor::tree::{RangeQuery, prove_range};
+use cybermesh_executor::rows::{Space, keys};
+use cybermesh_executor::tree;
+use cybermesh_executor::tree::TreeView as _;
 use cybermesh_fixtures::chain::Chain;
 use cybermesh_fixtures::cluster::{genesis, members};
 use cybermesh_join::{Config, Effect, Input, Join};
@@ -16,11 +20,10 @@ use cybermesh_proto::keys::Scheme;
 use cybermesh_proto::merkle::leaf_hash;
 use cybermesh_proto::network::Peer;
 use cybermesh_proto::snapshot::{
-    PART_BYTES, PART_ROWS_MAX, PartRequest, PastBlock, SnapshotHead, SnapshotPart, SnapshotPiece,
-    SnapshotRequest, SnapshotResponse,
+    PastBlock, SnapshotHead, SnapshotPart, SnapshotPiece, SnapshotRequest, SnapshotResponse,
 };
 use cybermesh_proto::wire::{Fixed, List, encode_canonical};
-use cybermesh_proto::{Code, Height};
+use cybermesh_proto::{Code, Digest, Height};
 use cybermesh_verify::PureRust;
 
 /// A run ends after 400 ticks, many times the longest wait of a join.
@@ -32,18 +35,23 @@ struct Past {
     store: MemoryStore,
 }
 
-/// Returns a past of 100 rows, with a block for each character. A letter appoints the validators of that name.
+/// Returns a past of 100 rows in ten tenants, with a block for each character. A letter appoints the validators of
+/// that name.
 fn past(blocks: &str) -> Rc<Past> {
     past_with_rows(blocks, 100)
 }
 
+/// The rows beyond the first 100 belong to one tenant.
 fn past_with_rows(blocks: &str, rows: u32) -> Rc<Past> {
     let founders = members("node", 4);
     let mut chain = Chain::new(genesis(&founders, Scheme::Ed25519, &[]), founders);
-    let rows = (0..rows).map(|number| (format!("\x01{number}").into_bytes(), vec![7]));
+    let rows = (0..rows).map(|number| {
+        let tenant = format!("tenant-{}", number.min(100) % 10);
+        ([keys::subtree(Space::Rules, &tenant), number.to_be_bytes().to_vec()].concat(), vec![7])
+    });
     let height = Height::new(blocks.len() as u64);
-    let store = MemoryStore::from_rows(height, rows).unwrap();
-    chain.state_root = Some(part(&store, PartRequest::all(height)).range.root().unwrap().0);
+    let store = MemoryStore::from_rows(height, rows, |_| Digest::ZERO).unwrap();
+    chain.state_root = Some(store.tree().root());
     for block in blocks.chars() {
         if block == '.' {
             chain.decide(Vec::new());
@@ -52,12 +60,6 @@ fn past_with_rows(blocks: &str, rows: u32) -> Rc<Past> {
         }
     }
     Rc::new(Past { chain, store })
-}
-
-fn part(store: &MemoryStore, PartRequest { height, from, to }: PartRequest) -> SnapshotPart {
-    let query = RangeQuery { height, from, to, rows_max: PART_ROWS_MAX / 4, bytes_max: PART_BYTES };
-    let (range, rows) = prove_range(store, store, &query).unwrap();
-    SnapshotPart::new(range, rows).unwrap()
 }
 
 impl Past {
@@ -86,7 +88,9 @@ impl Past {
                 SnapshotPiece::Blocks(List::new(blocks.collect())?)
             }
             SnapshotRequest::Part(request) if request.height != chain.height() => return None,
-            SnapshotRequest::Part(request) => SnapshotPiece::Part(part(&self.store, request)),
+            SnapshotRequest::Part(request) => {
+                SnapshotPiece::Part(tree::part(&self.store, &request).unwrap()?)
+            }
         })
     }
 }
@@ -94,6 +98,8 @@ impl Past {
 enum Answer {
     Silence,
     Piece(Option<SnapshotPiece>),
+    /// The piece arrives after this number of ticks.
+    Late(u64, SnapshotPiece),
 }
 
 /// The answer of a peer to a request at a tick.
@@ -123,8 +129,10 @@ fn with_parts(past: &Rc<Past>, treat: fn(SnapshotPart) -> Answer) -> Behaviour {
 struct Driver {
     above: Height,
     known: Vec<EpochChange>,
-    /// Whether every peer gets a new link at every tick.
-    reconnects: bool,
+    /// The number of ticks after which every peer gets a new link.
+    reconnects_every: Option<u64>,
+    /// The answers in transit, each with the tick of its arrival.
+    late: Vec<(u64, Input)>,
     begun: Vec<u64>,
     keys: BTreeSet<Vec<u8>>,
     served: BTreeSet<u32>,
@@ -140,9 +148,11 @@ impl Driver {
         let config = Config { above: self.above, peers: peers.len() };
         let mut join = Join::new(&past(".").chain.genesis, self.known.clone(), config);
         while self.end.is_none() && self.ticks < TICKS_MAX {
-            let base = if self.reconnects { 10 * u32::try_from(self.ticks).unwrap() } else { 0 };
+            let base =
+                self.reconnects_every.map_or(0, |every| 10 * u32::try_from(self.ticks / every).unwrap());
             let link = |peer: u8| Input::Connected(Peer(base + u32::from(peer)), Fixed([peer; 32]));
             let mut inputs: VecDeque<_> = (0..).take(peers.len()).map(link).chain([Input::Tick]).collect();
+            inputs.extend(self.late.extract_if(.., |(due, _)| *due <= self.ticks).map(|(_, input)| input));
             while let Some(input) = inputs.pop_front() {
                 for effect in join.step(input, &PureRust) {
                     inputs.extend(self.perform(effect, peers));
@@ -158,12 +168,17 @@ impl Driver {
         assert_eq!(self.end, None, "an effect follows the end");
         match effect {
             Effect::Send(link, request) => {
-                if let Answer::Piece(piece) = peers[link.0 as usize % 10](request, self.ticks) {
-                    self.served.extend(matches!(piece, Some(SnapshotPiece::Part(_))).then_some(link.0 % 10));
-                    return vec![
-                        Input::Response(link, encode_canonical(&SnapshotResponse { request, piece }));
-                        2
-                    ];
+                let answer = peers[link.0 as usize % 10](request.clone(), self.ticks);
+                let response =
+                    |piece| Input::Response(link, encode_canonical(&SnapshotResponse { request, piece }));
+                match answer {
+                    Answer::Silence => {}
+                    Answer::Piece(piece) => {
+                        self.served
+                            .extend(matches!(piece, Some(SnapshotPiece::Part(_))).then_some(link.0 % 10));
+                        return vec![response(piece); 2];
+                    }
+                    Answer::Late(ticks, piece) => self.late.push((self.ticks + ticks, response(Some(piece)))),
                 }
             }
             Effect::Penalize(link, refusal) => self.penalized.push((link.0 % 10, refusal.code)),
@@ -210,7 +225,7 @@ fn false_part_bars_its_sender_on_every_link() {
     let liar = with_parts(&past, |part| {
         Answer::Piece(Some(SnapshotPiece::Part(SnapshotPart { rows: List::default(), ..part })))
     });
-    let run = Driver { reconnects: true, ..Driver::default() }.with(&[liar, honest(&past)]);
+    let run = Driver { reconnects_every: Some(1), ..Driver::default() }.with(&[liar, honest(&past)]);
     assert_eq!(run.expect_finished(&[2]).penalized, [(0, Code::SnapshotFalse)]);
 }
 

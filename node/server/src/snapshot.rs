@@ -1,12 +1,12 @@
 //! Snapshot files, which contain a genesis and the pieces of one snapshot.
 //!
 //! ```text
-//! "cybermesh snapshot 1\n" ‖ genesis ‖ head ‖ epoch changes ‖ blocks ‖ parts
+//! "cybermesh snapshot 2\n" ‖ genesis ‖ head ‖ epoch changes ‖ blocks ‖ parts
 //! ```
 //!
 //! Each element after the first line has a big-endian length of four bytes. The file needs no checksum and no
-//! end mark: the reader verifies every piece against the trusted genesis hash, and the last part ends at the
-//! highest hashed key. The reader keeps one part in memory.
+//! end mark: the reader verifies every piece against the trusted genesis hash, and each part names the parts
+//! that must follow. The reader keeps one part in memory.
 
 use std::fs::File;
 use std::io::{self, BufReader, Read as _, Write as _};
@@ -15,22 +15,23 @@ use std::path::{Path, PathBuf};
 use cybermesh_proto::domain::Domain;
 use cybermesh_proto::genesis::{Genesis, TrustedGenesis};
 use cybermesh_proto::hash::tagged;
-use cybermesh_proto::snapshot::{PartRequest, SnapshotPiece};
+use cybermesh_proto::snapshot::SnapshotPiece;
 use cybermesh_proto::wire::{Wire as _, decode_canonical, encode_canonical};
 use cybermesh_proto::{ChainId, Code, Refusal};
 use cybermesh_service::SetupError;
-use cybermesh_verify::{HeadVerifier, PureRust, VerifiedHead, VerifiedPart};
+use cybermesh_verify::{HeadVerifier, PureRust, VerifiedHead, VerifiedPart, WantedPart};
 use tempfile::NamedTempFile;
 
 /// The first line of a file, with the version of the file format.
-const MAGIC: &[u8; 21] = b"cybermesh snapshot 1\n";
+const MAGIC: &[u8; 21] = b"cybermesh snapshot 2\n";
 
 /// A snapshot file whose head is verified. The parts are verified as they are read.
 pub struct SnapshotFile {
     frames: Frames,
     genesis: TrustedGenesis,
     head: VerifiedHead,
-    rest: Option<PartRequest>,
+    /// The parts that must still come, the next one last.
+    wanted: Vec<WantedPart>,
 }
 
 impl SnapshotFile {
@@ -43,8 +44,8 @@ impl SnapshotFile {
             verifier.accept(frames.piece()?, &PureRust).map_err(|refusal| frames.damaged(refusal.note))?;
         }
         let head = verifier.finish().ok_or_else(|| frames.damaged("the head is incomplete"))?;
-        let rest = Some(PartRequest::all(head.decision().height));
-        Ok(Self { frames, genesis, head, rest })
+        let wanted = vec![WantedPart::first(head.decision())];
+        Ok(Self { frames, genesis, head, wanted })
     }
 
     /// Returns the genesis of the snapshot's chain.
@@ -59,27 +60,23 @@ impl SnapshotFile {
         &self.head
     }
 
-    /// Returns the next part, in the order of hashed keys. `None` means that the whole file is verified.
+    /// Returns the next part. `None` means that the whole file is verified.
     pub fn next_part(&mut self) -> Result<Option<VerifiedPart>, SetupError> {
-        let Some(request) = self.rest else {
+        let Some(wanted) = self.wanted.pop() else {
             let ends = self.frames.read_up_to(1)?.is_empty();
             return if ends { Ok(None) } else { Err(self.frames.damaged("bytes follow the last part")) };
         };
-        let part = check_part(&self.head, &request, self.frames.piece()?);
+        let part = check_part(&wanted, self.frames.piece()?);
         let part = part.map_err(|refusal| self.frames.damaged(refusal.note))?;
-        self.rest = part.rest();
+        self.wanted.extend_from_slice(part.next());
         Ok(Some(part))
     }
 }
 
 /// Verifies a piece that must be the requested part.
-pub fn check_part(
-    head: &VerifiedHead,
-    request: &PartRequest,
-    piece: SnapshotPiece,
-) -> Result<VerifiedPart, Refusal> {
+pub fn check_part(wanted: &WantedPart, piece: SnapshotPiece) -> Result<VerifiedPart, Refusal> {
     match piece {
-        SnapshotPiece::Part(part) => head.check_part(request, part),
+        SnapshotPiece::Part(part) => wanted.check(part),
         _ => Err(Refusal::new(Code::SnapshotFalse, "the piece is not a part")),
     }
 }
@@ -96,7 +93,7 @@ impl Frames {
         let mut frames = Self { path: path.to_owned(), file: BufReader::new(file) };
         // A file that ends within the first line fails at the next read, as a cut file.
         if !MAGIC.starts_with(&frames.read_up_to(MAGIC.len())?) {
-            let note = "the first line is not `cybermesh snapshot 1`";
+            let note = "the first line is not `cybermesh snapshot 2`";
             return Err(frames.refused(Code::SnapshotFormat, "is not a snapshot of this version", note));
         }
         Ok(frames)

@@ -14,8 +14,10 @@ mod connection;
 mod cpu;
 mod rounds;
 mod stats;
+mod workload;
 
 pub use cpu::processor_us;
 pub(crate) use cpu::{CpuMeter, CpuTime, Process};
 pub(crate) use rounds::{Load, Round, highest, round};
 pub(crate) use stats::Stats;
+pub(crate) use workload::Subjects;

@@ -11,7 +11,7 @@ use futures::future::try_join_all;
 use tokio::time::Instant;
 
 use super::connection::{self, ScheduledEvent};
-use super::{CpuMeter, CpuTime, Process, Stats, cpu};
+use super::{CpuMeter, CpuTime, Process, Stats, Subjects, cpu, workload};
 use crate::produce::{BENCH_STREAM, Producer, SignatureMode};
 
 /// Delay between signing and the first event, so that all connections are open.
@@ -26,8 +26,6 @@ const BYTES_MAX: u64 = 2 * 1024 * 1024 * 1024;
 const SUSTAINED_P99_US: u64 = 1_000_000;
 /// The search stops when its interval is 1/64 of the rate, which gives the result to about 1 %.
 const BISECTIONS: u32 = 6;
-/// The stride is odd, so events visit every address of a /8 before an address repeats.
-const STRIDE: u64 = 7_919;
 
 /// The parameters of a round.
 #[derive(Clone, Copy)]
@@ -36,6 +34,7 @@ pub(crate) struct Load {
     pub(crate) rate: u64,
     pub(crate) seconds: u64,
     pub(crate) payload: usize,
+    pub(crate) subjects: Subjects,
     pub(crate) signature_mode: SignatureMode,
 }
 
@@ -121,7 +120,9 @@ fn sign(
             "lower --seconds or --rate",
         ));
     }
-    let payload = vec![0x5a; load.payload];
+    // The numbers continue those of earlier rounds and runs, so that a new subject is new to the chain.
+    let first: u64 =
+        producers.iter().map(|producer| producer.seq.saturating_sub(1)).fold(0, u64::wrapping_add);
     let now_ms = now_ms();
     let mut connections: Vec<Vec<ScheduledEvent>> = clients.iter().map(|_| Vec::new()).collect();
     let producer_count = producers.len().max(1);
@@ -131,7 +132,9 @@ fn sign(
         let connection = index % connections.len().max(1);
         if let Some((producer, connection)) = producers.get_mut(index).zip(connections.get_mut(connection)) {
             let at_ms = now_ms.saturating_add(u64::try_from(at.as_millis()).unwrap_or(u64::MAX));
-            connection.push(ScheduledEvent { at, event: producer.sign(event(nth, at_ms, payload.clone()))? });
+            let finding = workload::finding(load.subjects, first.wrapping_add(nth), at_ms, load.payload);
+            let event = producer.sign(Event { stream: BENCH_STREAM, ..finding })?;
+            connection.push(ScheduledEvent { at, event });
         }
     }
     Ok(connections)
@@ -185,21 +188,4 @@ pub(crate) async fn highest(
         rate = sustained.midpoint(failed);
     }
     Ok(rounds)
-}
-
-/// Builds the `nth` event: a low-weight finding about an address in 11.0.0.0/8, dated `at_ms`.
-fn event(nth: u64, at_ms: u64, payload: Vec<u8>) -> Event {
-    let host = nth.wrapping_mul(STRIDE) % (1 << 24);
-    Event {
-        r#type: "Anomaly.Load.v1".into(),
-        stream: BENCH_STREAM,
-        created_at_ms: at_ms,
-        entity_kind: "ip".into(),
-        entity_value: format!("11.{}.{}.{}", host >> 16, (host >> 8) & 0xff, host & 0xff),
-        severity_id: 1,
-        confidence_bp: 1000,
-        content_type: "application/octet-stream".into(),
-        payload: payload.into(),
-        ..Event::default()
-    }
 }

@@ -13,7 +13,7 @@ use super::nodes::NodeArgs;
 use super::output::Answer;
 use super::passphrase::PassphraseFile;
 use super::rows::registered;
-use crate::bench::{Load, Process, Round, highest, round};
+use crate::bench::{Load, Process, Round, Subjects, highest, round};
 use crate::produce::{BENCH_STREAM, Producer, SignatureMode};
 
 #[derive(Args)]
@@ -31,6 +31,9 @@ pub(super) struct Bench {
     /// Bytes of payload in each event.
     #[arg(long, default_value_t = 512)]
     payload: usize,
+    /// Subjects of the events: `new` for each event, or `uniform:N` or `zipf:N` among the first N of them.
+    #[arg(long, default_value = "new")]
+    subjects: Subjects,
     /// Maximum number of producers that send events.
     #[arg(long, default_value_t = 100)]
     producers: usize,
@@ -52,6 +55,7 @@ pub(super) fn run(bench: &Bench) -> Result<Answer, Failure> {
         rate: bench.rate.max(1),
         seconds: bench.seconds.max(1),
         payload: bench.payload,
+        subjects: bench.subjects,
         signature_mode: bench.signatures,
     };
     let process = |node: &Endpoint| Some(Process { name: node.name.clone(), pid: node.pid? });

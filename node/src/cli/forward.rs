@@ -149,7 +149,7 @@ fn check(arguments: &Check) -> Result<Answer, Failure> {
     let mut results = Map::new();
     for settings in &sinks {
         let (route, _) = setup::route(settings, &|file| arguments.passphrase.open(file))?;
-        setup::sink(settings, &SinkFiles::new(Path::new("."), &settings.name), None)?;
+        setup::sink(settings, &SinkFiles::new(Path::new("."), &settings.name))?;
         let mut record = record.clone();
         if !settings.proof
             && let Some(fields) = &mut record
@@ -218,7 +218,7 @@ fn resend(Resend { name, ids, config, passphrase, nodes }: &Resend) -> Result<An
     let settings = setup::find(&sinks, name)?;
     let route = setup::route(settings, &|file| passphrase.open(file))?.0.ok_or_else(|| is_archive(name))?;
     // The command writes no file of the sink.
-    let mut sink = setup::sink(settings, &SinkFiles::new(Path::new("."), name), None)?;
+    let mut sink = setup::sink(settings, &SinkFiles::new(Path::new("."), name))?;
     let cluster = nodes.find()?;
     block_on(async {
         let mut source = HeightSource::new(name, cluster.channels, cluster.nodes, cluster.chain, false);
@@ -251,7 +251,7 @@ fn retry(arguments: &Retry) -> Result<Answer, Failure> {
         .0
         .ok_or_else(|| is_archive(&settings.name))?;
     let files = existing_files(&arguments.data, &settings.name)?;
-    let mut sink = setup::sink(settings, &files, None)?;
+    let mut sink = setup::sink(settings, &files)?;
     let _lock = files.try_lock("retry.lock").map_err(|error| {
         Failure::lock(&files.path("retry.lock"), &error, "wait until the other retry ends")
     })?;

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 
 use clap::{Args, ValueEnum};
 use cybermesh_client::{Client, Cluster, next_seq};
-use cybermesh_executor::rows::{Origin, RuleAction, keys};
+use cybermesh_executor::rows::{Origin, ProducerId, RuleAction, keys};
 use cybermesh_executor::subject::Subject;
 use cybermesh_executor::winner::overrides;
 use cybermesh_keys::Signer as _;
@@ -300,7 +300,9 @@ impl OperatorSession {
                 Some(Code::EventSeqTaken | Code::EventSeqUsed) if attempts < ATTEMPTS_MAX => attempts += 1,
                 _ => return Ok(outcome::describe(&sent?.proven)),
             }
-            let next = next_seq(&mut self.client, self.producer.keys.bundle().kid(), OPERATOR_STREAM).await?;
+            let producer =
+                ProducerId { tenant: &self.producer.tenant, kid: self.producer.keys.bundle().kid() };
+            let next = next_seq(&mut self.client, producer, OPERATOR_STREAM).await?;
             self.producer.seq = self.producer.seq.max(next);
         }
     }

@@ -196,7 +196,7 @@ async fn weight(
     subject: &Subject,
     id: ItemId,
 ) -> Result<Answer, Failure> {
-    let scores = scores(client, subject, Some(tenant), 0).await?;
+    let scores = client.at_one_height(async |client| scores(client, subject, Some(tenant), 0).await).await?;
     let Some(score) = scores.into_iter().find(Score::is_in_use) else { return Ok(answer) };
     let Some(found) = score.record.contributions.iter().find(|finding| finding.event == id) else {
         return Ok(answer.field("weighs", "nothing in its subject's score").field("as of", score.as_of));

@@ -6,7 +6,7 @@ use std::path::Path;
 
 use cybermesh_client::{Client, ClientError, next_seq};
 use cybermesh_executor::parameters::Parameters;
-use cybermesh_executor::rows::{KeyRow, Space, keys};
+use cybermesh_executor::rows::{KeyRow, ProducerId, Space, keys};
 use cybermesh_executor::score::{ReviewStatus as FindingVerdict, ScoreRow};
 use cybermesh_executor::subject::Subject;
 use cybermesh_keys::{KeySet, Signer as _};
@@ -19,20 +19,10 @@ pub(super) use cybermesh_client::read_row as read;
 use super::nodes::as_of;
 use crate::produce::Producer;
 
-/// Fails if the client lacks the permission `rules`.
-pub(super) async fn require_rules(client: &mut Client) -> Result<(), ClientError> {
-    require_row(client, keys::single(Space::Rules)).await
-}
-
-/// Fails if the client lacks the permission `audit` for all tenants.
+/// Fails if the client lacks the permission `audit` for all tenants. A node refuses a single row to such a client,
+/// whereas a range would only be empty. The caller's own requests report every other error.
 pub(super) async fn require_audit(client: &mut Client) -> Result<(), ClientError> {
-    require_row(client, keys::by_name(Space::Roles, ADMINISTRATOR)).await
-}
-
-/// A node refuses a single row to a client without the right, whereas a list would only be empty. The caller's own
-/// requests report every other error.
-async fn require_row(client: &mut Client, key: Vec<u8>) -> Result<(), ClientError> {
-    match client.row(key, 0).await {
+    match client.row(keys::by_name(Space::Roles, ADMINISTRATOR), 0).await {
         Err(error) if error.is_denial() => Err(error),
         _ => Ok(()),
     }
@@ -86,7 +76,7 @@ pub(super) async fn scores(
     let now_ms = decision.time_us.get() / 1000;
     let mut scopes = match tenant {
         Some(tenant) => BTreeSet::from([tenant.to_owned()]),
-        None => tenants(client, height).await?,
+        None => BTreeSet::from_iter(client.tenants(height).await?.1),
     };
     scopes.insert(ALL_TENANTS.to_owned());
     let mut scores = Vec::new();
@@ -101,16 +91,6 @@ pub(super) async fn scores(
     }
     scores.sort_by_key(|score| Reverse((score.is_in_use(), score.exists(), score.basis_points())));
     Ok(scores)
-}
-
-/// Returns the tenants of all keys that were ever registered. The node does not prove that the list is complete.
-async fn tenants(client: &mut Client, height: u64) -> Result<BTreeSet<String>, Failure> {
-    let (_, rows) = client.all_rows(keys::below(Space::Keys, None), height).await?;
-    let mut tenants = BTreeSet::new();
-    for value in rows.iter().filter_map(|row| row.value.as_ref()) {
-        tenants.insert(read::<KeyRow>(value.as_slice())?.tenant.to_string());
-    }
-    Ok(tenants)
 }
 
 /// Formats basis points as a fraction, such as `0.8100`.
@@ -142,7 +122,8 @@ pub(super) async fn registered(
         return Err(Failure::usage(what, "register the key with `cybermesh gov propose register-key`"));
     };
     let row: KeyRow = read(row.as_slice())?;
-    let seq = next_seq(client, key_set.bundle().kid(), stream).await?;
+    let producer = ProducerId { tenant: row.tenant.as_str(), kid: key_set.bundle().kid() };
+    let seq = next_seq(client, producer, stream).await?;
     let network = client.light_client().genesis().genesis().network.as_str();
     Ok(Producer { seq, ..Producer::new(key_set, network, row.tenant.as_str()) })
 }

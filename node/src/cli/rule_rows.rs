@@ -1,15 +1,19 @@
-//! Parses the subject of a `rule` command, and decodes and formats rules.
+//! Parses the subject of a `rule` command, and formats rules.
+
+use std::time::Duration;
 
 use clap::Args;
-use cybermesh_client::Client;
-use cybermesh_executor::rows::{Origin, RuleRow, decode};
+use cybermesh_client::{Client, ProvenRules};
+use cybermesh_executor::rows::{Origin, RuleRow};
 use cybermesh_executor::subject::Subject;
 use cybermesh_executor::winner::ranked;
 use cybermesh_proto::access::ALL_TENANTS;
-use cybermesh_proto::state_proof::StateProof;
-use cybermesh_proto::{Code, Refusal};
 use cybermesh_service::Failure;
 use cybermesh_service::time::{format_duration, utc_from_ms};
+use tokio::time::timeout;
+
+/// A hint delays an operator's request by at most 5 s, however many rules the chain has.
+const HINT_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Args)]
 pub(super) struct Target {
@@ -36,14 +40,14 @@ impl Target {
     }
 }
 
-pub(super) fn rule(proof: &StateProof) -> Result<RuleRow, Failure> {
-    let value = proof.value.as_ref().map(|value| value.as_slice()).unwrap_or_default();
-    decode(proof.key.as_slice(), value).map_err(|error| {
-        Failure::refused(
-            "cannot decode a rule; this program may be older than the node",
-            Refusal::new(Code::WireVersion, error.to_string()),
-        )
-    })
+/// Names the tenants for which no rule is missing from a list.
+pub(super) fn complete_for(list: &ProvenRules) -> String {
+    match list.tenants.as_slice() {
+        _ if list.has_every_tenant => "every tenant".into(),
+        [] => "the scope *".into(),
+        [tenant] => format!("tenant {tenant}"),
+        tenants => format!("tenants {}", tenants.join(", ")),
+    }
 }
 
 /// Describes the strongest of the `wanted` rules that cover a subject in a scope. The text is only a hint, so a failed query
@@ -54,11 +58,11 @@ pub(super) async fn strongest(
     scope: &str,
     wanted: impl Fn(&RuleRow) -> bool,
 ) -> Option<String> {
-    let (decision, rows) = client.rules(subject).await.ok()?;
-    let rules: Vec<_> = rows.iter().filter_map(|row| rule(row).ok()).filter(wanted).collect();
     // The scope `*` meets the rules of every tenant.
     let tenant = if scope == ALL_TENANTS { None } else { Some(scope) };
-    let rule = *ranked(&rules, tenant, decision.time_us.get() / 1000).first()?;
+    let list = timeout(HINT_TIMEOUT, client.rules(tenant)).await.ok()?.ok()?;
+    let rules = list.matching(subject).filter(|rule| wanted(rule));
+    let rule = *ranked(rules, tenant, list.decision.time_us.get() / 1000).first()?;
     let scope_label = scope_label(rule.scope.as_str());
     Some(format!(
         "{} {}, for {scope_label}, priority {}",

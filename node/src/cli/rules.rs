@@ -1,15 +1,14 @@
 //! `cybermesh rule`: lists the active rules, and explains why a subject is blocked.
 
 use clap::{Args, Subcommand};
-use cybermesh_client::{Client, ClientError};
+use cybermesh_client::{Client, ProvenRules};
 use cybermesh_executor::protected::Protected;
-use cybermesh_executor::rows::{Origin, RuleAction, RuleRow, Space, keys};
+use cybermesh_executor::rows::{Origin, RuleAction, RuleRow};
 use cybermesh_executor::score::Corroboration;
 use cybermesh_executor::subject::Subject;
 use cybermesh_executor::winner::ranked;
+use cybermesh_proto::ItemId;
 use cybermesh_proto::access::ALL_TENANTS;
-use cybermesh_proto::consensus::Decision;
-use cybermesh_proto::{Code, ItemId, Refusal};
 use cybermesh_service::Failure;
 use cybermesh_service::process::block_on;
 use cybermesh_service::time::utc_from_ms;
@@ -18,12 +17,12 @@ use super::nodes::{NodeArgs, as_of};
 use super::operator;
 use super::outcome::event_of;
 use super::output::{Answer, plural};
-use super::rows::{Score, format_bp, require_rules, scores, verdict_label};
-use super::rule_rows::{Target, creator, line, reason, rule, scope_label, subject_label, until};
+use super::rows::{Score, format_bp, scores, verdict_label};
+use super::rule_rows::{Target, complete_for, creator, line, reason, scope_label, subject_label, until};
 
 #[derive(Subcommand)]
 pub(super) enum Command {
-    /// List the active rules.
+    /// List the active rules, with the proof that none is missing.
     List(List),
     /// Explain whether and why a subject is blocked, with the rule, its supporting events and the proven
     /// height.
@@ -43,6 +42,9 @@ pub(super) enum Command {
 
 #[derive(Args)]
 pub(super) struct List {
+    /// List only the rules that bind this tenant. By default, the command lists all rules that you may read.
+    #[arg(long)]
+    tenant: Option<String>,
     #[command(flatten)]
     nodes: NodeArgs,
 }
@@ -72,19 +74,19 @@ pub(super) fn run(command: &Command) -> Result<Answer, Failure> {
 fn list_rules(list: &List) -> Result<Answer, Failure> {
     let cluster = list.nodes.find()?;
     block_on(async {
-        let mut client = cluster.client().await?;
-        require_rules(&mut client).await?;
-        let (decision, rows) = client.all_rows(keys::below(Space::Rules, None), 0).await?;
-        let lines = rows.iter().map(|row| Ok(line(&rule(row)?))).collect::<Result<_, Failure>>()?;
-        let answer = Answer::new(plural(rows.len(), "active rule"))
-            .field("proven", as_of(&decision))
-            .field("not proven", format!("{} claims that the list is complete", client.name()));
+        let proven = cluster.client().await?.rules(list.tenant.as_deref()).await?;
+        let lines = proven.rules.iter().map(line).collect();
+        let answer = with_proof(Answer::new(plural(proven.rules.len(), "active rule")), &proven);
         Ok(answer.table(
             "rules",
             &["subject", "action", "for", "priority", "made by", "until", "reason"],
             lines,
         ))
     })
+}
+
+fn with_proof(answer: Answer, list: &ProvenRules) -> Answer {
+    answer.field("proven", as_of(&list.decision)).field("complete for", complete_for(list))
 }
 
 fn explain_subject(explain: &Explain) -> Result<Answer, Failure> {
@@ -94,15 +96,18 @@ fn explain_subject(explain: &Explain) -> Result<Answer, Failure> {
     let cluster = explain.nodes.find()?;
     block_on(async {
         let mut client = cluster.client().await?;
-        let (decision, rows) = client.rules(&subject).await?;
-        let matching = rows.iter().map(rule).collect::<Result<Vec<_>, _>>()?;
-        let now_ms = decision.time_us.get() / 1000;
-        let rules = ranked(&matching, explain.tenant.as_deref(), now_ms);
-        // The scores are read at the same height as the rules.
-        let scores = scores(&mut client, &subject, explain.tenant.as_deref(), decision.height.get()).await?;
+        let tenant = explain.tenant.as_deref();
+        let read = async |client: &mut Client| {
+            let list = client.rules_once(tenant).await?;
+            let scores = scores(client, &subject, tenant, list.decision.height.get()).await?;
+            Ok((list, scores))
+        };
+        let (list, scores) = client.at_one_height(read).await?;
+        let now_ms = list.decision.time_us.get() / 1000;
+        let rules = ranked(list.matching(&subject), tenant, now_ms);
         let named = format!("{kind} {value}");
         let Some(&first) = rules.first() else {
-            return explain_no_rule(&mut client, explain, &subject, &decision, &scores).await;
+            return Ok(with_proof(explain_no_rule(&client, tenant, &subject, &scores), &list));
         };
         let effect = match first.action {
             RuleAction::Deny => "is blocked",
@@ -139,7 +144,7 @@ fn explain_subject(explain: &Explain) -> Result<Answer, Failure> {
         }
         let events = events(&mut client, first, score).await?;
         let columns = ["event", "type", "severity", "producer", "decided at", "verdict"];
-        let answer = answer.field("proven", as_of(&decision)).table("rests on", &columns, events);
+        let answer = with_proof(answer, &list).table("rests on", &columns, events);
         let others = rules.into_iter().skip(1).map(line).collect();
         Ok(answer.table(
             "weaker rules",
@@ -161,35 +166,13 @@ fn with_score(answer: Answer, score: &Score) -> Answer {
     if score.exists() { answer.field("score of", scope_label(&score.scope)) } else { answer }
 }
 
-/// Explains why no rule applies. The absence of an automatic rule is proven for the tenants of `scores`; the absence
-/// of other rules is only the node's claim.
-async fn explain_no_rule(
-    client: &mut Client,
-    explain: &Explain,
-    subject: &Subject,
-    decision: &Decision,
-    scores: &[Score],
-) -> Result<Answer, Failure> {
-    // An automatic rule keeps its score in the state, so a tenant without a score has no such rule.
-    let tenants = scores.iter().filter(|score| score.exists() && score.scope != ALL_TENANTS);
-    let now_ms = decision.time_us.get() / 1000;
-    let mut binds_another = false;
-    for scope in tenants.map(|score| score.scope.as_str()).chain([ALL_TENANTS]) {
-        let proof = match client.row(keys::automatic_rule(subject, scope), decision.height.get()).await {
-            Err(error) if error.is_denial() => continue,
-            row => row?.proof,
-        };
-        if proof.value.is_none() {
-            continue;
-        }
-        let automatic = rule(&proof)?;
-        if !ranked([&automatic], explain.tenant.as_deref(), now_ms).is_empty() {
-            let refusal = Refusal::new(Code::ApiArgument, "the list of rules omits the automatic rule");
-            return Err(ClientError::InvalidReply { node: client.name().to_owned(), refusal }.into());
-        }
-        binds_another |= !ranked([&automatic], None, now_ms).is_empty();
-    }
+/// Explains why no rule applies.
+fn explain_no_rule(client: &Client, tenant: Option<&str>, subject: &Subject, scores: &[Score]) -> Answer {
     let score = scores.iter().find(|score| score.is_in_use());
+    // The rule of the joint score can bind a single tenant.
+    let bound = score.and_then(|score| score.record.rule.as_ref()).map(|scope| scope.as_str());
+    let binds_another =
+        bound.zip(tenant).is_some_and(|(bound, tenant)| bound != tenant && bound != ALL_TENANTS);
     let because = if binds_another {
         "the automatic rule applies to another tenant".to_owned()
     } else if Protected::new(&client.light_client().genesis().genesis().protected).covers(subject) {
@@ -202,14 +185,7 @@ async fn explain_no_rule(
     if let Some(score) = score {
         answer = with_score(answer, score);
     }
-    let mut claim = format!("{} claims that no operator rule or prefix covers the subject", client.name());
-    if explain.tenant.is_none() {
-        claim.push_str(", and that it has listed all tenants");
-    }
-    Ok(answer
-        .field("because", because)
-        .field("proven", format!("no automatic rule; {}", as_of(decision)))
-        .field("not proven", claim))
+    answer.field("because", because)
 }
 
 /// Names the first condition of an automatic rule that a score does not meet.
@@ -221,7 +197,11 @@ fn missing_condition(score: &Score) -> String {
     } else if !found.alone && u64::from(found.points) < score.parameters.corroboration {
         format!("too few producers agree: {}", support(score))
     } else {
-        "only a new finding or verdict creates an automatic rule or renews an expired rule".to_owned()
+        format!(
+            "only a new finding or verdict creates an automatic rule or renews an expired rule, and only while \
+             its scope has fewer than {} automatic rules (rules_max)",
+            score.parameters.rules_max
+        )
     }
 }
 

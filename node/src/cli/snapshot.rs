@@ -7,14 +7,14 @@ use std::time::{Duration, Instant};
 use clap::Subcommand;
 use cybermesh_api::pb;
 use cybermesh_client::ClientError;
-use cybermesh_proto::snapshot::{PartRequest, SnapshotPiece};
+use cybermesh_proto::snapshot::SnapshotPiece;
 use cybermesh_proto::wire::{Wire as _, decode_canonical};
 use cybermesh_proto::{ChainId, Refusal};
 use cybermesh_server::home::Home;
 use cybermesh_server::snapshot::{SnapshotFile, SnapshotWriter, check_part};
 use cybermesh_service::Failure;
 use cybermesh_service::process::block_on;
-use cybermesh_verify::{HeadVerifier, PureRust, VerifiedHead, VerifiedPart};
+use cybermesh_verify::{HeadVerifier, PureRust, VerifiedHead, VerifiedPart, WantedPart};
 use tokio::time::timeout;
 use tonic::Streaming;
 
@@ -83,11 +83,11 @@ async fn save(path: &Path, nodes: &NodeArgs) -> Result<Answer, Failure> {
     }
     let head = verifier.finish().ok_or_else(|| download.broken("the head is incomplete"))?;
     let mut progress = Progress::new();
-    let mut rest = Some(PartRequest::all(head.decision().height));
-    while let Some(request) = rest {
-        let part = download.next(|piece| check_part(&head, &request, piece)).await?;
+    let mut wanted = vec![WantedPart::first(head.decision())];
+    while let Some(next) = wanted.pop() {
+        let part = download.next(|piece| check_part(&next, piece)).await?;
         progress.add("saving", &part);
-        rest = part.rest();
+        wanted.extend_from_slice(part.next());
     }
     download.file.finish().map_err(|error| Failure::file(path, &error))?;
     Ok(describe(format!("saved: {}", path.display()), &head, progress.rows).field("from", download.node))

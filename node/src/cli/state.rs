@@ -6,6 +6,7 @@ use cybermesh_executor::parameters::Parameters;
 use cybermesh_executor::rows::{Conduct, EpochRow, KeyRow, RowName, Stream, keys};
 use cybermesh_executor::score::ScoreRow;
 use cybermesh_executor::subject::Subject;
+use cybermesh_proto::Kid;
 use cybermesh_proto::wire::encode_canonical;
 use cybermesh_service::process::block_on;
 use cybermesh_service::time::format_duration;
@@ -36,7 +37,8 @@ pub(super) struct Show {
     /// score that you may read, and lists the others.
     #[arg(long)]
     tenant: Option<String>,
-    /// Read the state at this height; 0 means the newest certified height.
+    /// Read the state at this height; 0 means the newest certified height. A node proves only the heights of the last
+    /// seconds.
     #[arg(long, default_value_t = 0)]
     at_height: u64,
     /// Print the key, value and proof in hex.
@@ -56,15 +58,21 @@ pub(super) fn run(command: &Command) -> Result<Answer, Failure> {
         RowName::parse(&arguments.kind, &arguments.value, arguments.tenant.as_deref()).ok_or_else(unknown)?;
     let cluster = arguments.nodes.find()?;
     let name = format!("{} {}", arguments.kind, arguments.value);
-    let (proven_row, answer) = block_on(cluster.query(async |mut client| {
+    let read = async |client: &mut Client| {
         let answer = Answer::new(name.trim_end());
-        match &wanted {
+        let row = match &wanted {
             RowName::Subject(scope, subject) => {
-                read_score(&mut client, arguments, scope, subject, answer).await
+                return read_score(client, arguments, scope, subject, answer).await;
             }
-            _ => Ok((client.row(wanted.key(), arguments.at_height).await?, answer)),
-        }
-    }))?;
+            RowName::Conduct(_, kid) => RowName::Conduct(tenant_of(client, *kid).await?, *kid).key(),
+            RowName::Stream(_, kid, stream) => {
+                RowName::Stream(tenant_of(client, *kid).await?, *kid, *stream).key()
+            }
+            RowName::Key(_) | RowName::Epoch(_) | RowName::Parameters => wanted.key(),
+        };
+        Ok((client.row(row, arguments.at_height).await?, answer))
+    };
+    let (proven_row, answer) = block_on(cluster.query(async |mut client| client.at_one_height(&read).await))?;
     let proven = as_of(&proven_row.decision);
     if arguments.raw {
         let proof = &proven_row.proof;
@@ -83,6 +91,13 @@ pub(super) fn run(command: &Command) -> Result<Answer, Failure> {
     };
     let now_ms = proven_row.decision.time_us.get() / 1000;
     Ok(show(&wanted, answer, value.as_slice(), now_ms)?.field("proven", proven))
+}
+
+/// Returns the tenant of a key, which is the scope of the key's conduct and streams.
+async fn tenant_of(client: &mut Client, kid: Kid) -> Result<String, Failure> {
+    let row = client.row(RowName::Key(kid).key(), 0).await?.proof.value;
+    let row = row.ok_or_else(|| Failure::not_found(format!("the key {kid} is not registered")))?;
+    Ok(read::<KeyRow>(row.as_slice())?.tenant.to_string())
 }
 
 /// Reads the row of the score that the command shows, and adds the present scores to `answer`.
@@ -120,7 +135,7 @@ fn show(row: &RowName, answer: Answer, value: &[u8], now_ms: u64) -> Result<Answ
     Ok(match row {
         RowName::Subject(..) => record(answer, &read(value)?, now_ms),
         RowName::Key(_) => key(answer, &read(value)?),
-        RowName::Conduct(_) => {
+        RowName::Conduct(..) => {
             let conduct: Conduct = read(value)?;
             let quarantined = if conduct.quarantined == 0 { "no" } else { "yes" };
             answer

@@ -9,9 +9,9 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use cybermesh_client::Client;
-use cybermesh_executor::rows::{Stream, decode, keys};
+use cybermesh_executor::rows::{ProducerId, Stream, decode, keys};
 use cybermesh_keys::Signer as _;
-use cybermesh_proto::{Code, ItemId, Kid, Refusal};
+use cybermesh_proto::{Code, ItemId, Refusal};
 use cybermesh_server::home::open_keys;
 use cybermesh_service::SetupError;
 use tokio::sync::watch;
@@ -31,7 +31,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The background task that sends findings during the demo.
 struct Background {
-    producers: Vec<Kid>,
+    producers: Vec<ProducerId<'static>>,
     count: Arc<Counters>,
     end: watch::Sender<bool>,
     task: JoinHandle<Result<Option<ItemId>, SetupError>>,
@@ -103,10 +103,10 @@ async fn kill_leader(cluster: &mut LocalCluster, background: &Background) -> Res
 }
 
 /// Counts the decided events of the demo from a node's proven state, independently of Kafka.
-async fn decided(client: &mut Client, producers: &[Kid]) -> Option<u64> {
+async fn decided(client: &mut Client, producers: &[ProducerId<'_>]) -> Option<u64> {
     let mut sum = 0;
     for producer in producers {
-        if let Some(row) = client.row(keys::stream(producer, DEMO_STREAM), 0).await.ok()?.proof.value {
+        if let Some(row) = client.row(keys::stream(*producer, DEMO_STREAM), 0).await.ok()?.proof.value {
             let stream: Stream = decode(&[], row.as_slice()).ok()?;
             sum += stream.low.saturating_sub(1) + stream.above;
         }
@@ -129,7 +129,11 @@ fn begin(cluster: &LocalCluster) -> Result<Background, SetupError> {
         .zip(tenants)
         .map(|(file, tenant)| Ok(Producer::new(open_keys(file, no_passphrase)?, "cybermesh", tenant)));
     let producers = producers.collect::<Result<Vec<_>, SetupError>>()?;
-    let kids = producers.iter().map(|producer| producer.keys.bundle().kid()).collect();
+    let ids = producers
+        .iter()
+        .zip(tenants)
+        .map(|(producer, tenant)| ProducerId { tenant, kid: producer.keys.bundle().kid() })
+        .collect();
     let count = Arc::new(Counters::default());
     let (end, ended) = watch::channel(false);
     let bus = cluster.embedded.clone().unwrap_or_default();
@@ -137,7 +141,7 @@ fn begin(cluster: &LocalCluster) -> Result<Background, SetupError> {
     let counted = Arc::clone(&count);
     let stream = move || stream(&bus, &genesis, producers, ATTACKER, &counted, &ended);
     let task = tokio::task::spawn_blocking(stream);
-    Ok(Background { producers: kids, count, end, task })
+    Ok(Background { producers: ids, count, end, task })
 }
 
 /// Returns the index of the validator that proposed the newest block.
@@ -212,7 +216,7 @@ fn print_line(what: &str) {
     println!("  {what}");
 }
 
-async fn show(cluster: &LocalCluster, producers: &[Kid], count: &Counters) {
+async fn show(cluster: &LocalCluster, producers: &[ProducerId<'_>], count: &Counters) {
     // The counters keep changing. Later stages are read first, so that no stage seems ahead of an earlier
     // stage.
     let published = count.published.load(Ordering::Relaxed);

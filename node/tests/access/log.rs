@@ -136,7 +136,7 @@ async fn log_names_the_start_of_a_stream_and_of_a_list_of_rules() {
     for (_, object) in streams {
         expect_line(&local, json!({ "object": object })).await;
     }
-    expect_line(&local, json!({ "method": "GET /v1/rules", "object": "from Subjects " })).await;
+    expect_line(&local, json!({ "method": "GET /v1/rules", "object": "from Subjects" })).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -1,11 +1,14 @@
 //! Tests access control through the sockets of a node with real stores, executor and keys.
 
 mod allowed_ips;
+mod attacks;
 pub mod client;
 mod connections;
 mod console;
 mod credentials;
+mod haul;
 mod issuer;
+mod lists;
 mod log;
 mod logins;
 mod memory;

@@ -5,8 +5,8 @@
 use std::collections::BTreeMap;
 
 use cybermesh_effects::{Account, items, system_items};
-use cybermesh_executor::rows::{RuleRow, Space, decode};
-use cybermesh_executor::view::View as _;
+use cybermesh_executor::rows::Space;
+use cybermesh_executor::tree::TreeView as _;
 use cybermesh_fixtures::cluster::{GENESIS_TIME_US, producer};
 use cybermesh_fixtures::events::signed_redrive;
 use cybermesh_fixtures::rng::Rng;
@@ -112,6 +112,24 @@ impl Member {
         self.has_for("events", tenant) || self.has_for("submit", tenant)
     }
 
+    /// Returns whether the member may read the subtree of this key or id.
+    pub fn sees_row(&self, key: &[u8]) -> bool {
+        let scope = str::from_utf8(key[1..].split(|byte| *byte == 0).next().unwrap()).unwrap();
+        match Space::of(key).unwrap() {
+            Space::Subjects => self.has_for("rules", scope),
+            Space::Rules | Space::RuleCounts => self.sees_rule(scope),
+            Space::Conduct | Space::Streams | Space::Chunks | Space::Marks | Space::Redriven => {
+                self.sees_streams_of(scope)
+            }
+            _ if scope != "*" => self.has_unlimited("events"),
+            Space::Due => self.has_for("rules", "*"),
+            Space::Roles | Space::Principals | Space::RightsRevision => self.has_for("audit", "*"),
+            Space::Offenses | Space::Reported | Space::Runs => self.has("node"),
+            Space::Secret => self.sees_snapshots(),
+            _ => self.has("chain"),
+        }
+    }
+
     pub fn sees_snapshots(&self) -> bool {
         self.has_unlimited("audit")
             && self.has_unlimited("events")
@@ -127,15 +145,16 @@ pub struct Producers {
     seq: u64,
 }
 
+/// Returns the producer of a tenant, whose findings make rules without corroboration.
+pub fn account(tenant: &str) -> Account {
+    let role = cybermesh_proto::genesis::Role::Producer;
+    let mut account = Account::new(tenant, tenant, role, &["*", "Rule.*"]).denies_alone().ed25519_only();
+    account.key.bundle = producer(tenant, Algorithm::MlDsa44).bundle().clone();
+    account
+}
+
 impl Producers {
     fn new(rng: Rng) -> Self {
-        let account = |tenant: &str| {
-            let role = cybermesh_proto::genesis::Role::Producer;
-            let mut account =
-                Account::new(tenant, tenant, role, &["*", "Rule.*"]).denies_alone().ed25519_only();
-            account.key.bundle = producer(tenant, Algorithm::MlDsa44).bundle().clone();
-            account
-        };
         Self { accounts: TENANTS.map(account).to_vec(), rng, seq: 0 }
     }
 
@@ -198,6 +217,8 @@ fn all_grants(rng: &mut Rng) -> Vec<Vec<Grant>> {
         vec![Grant { device: "sensor-1".into(), ..unlimited("administrator") }],
         vec![Grant { clearance: u32::MAX, ..grant("auditor", "acme") }],
         vec![unlimited("auditor")],
+        // This member reads every event, but not the secret, with which it could test guesses of the audit log.
+        vec![unlimited("operator")],
     ];
     for _ in 0..RANDOM_MEMBERS {
         let count = rng.between(1, 3);
@@ -257,7 +278,7 @@ impl Model {
         let mut producers = Producers::new(rng);
         actions.extend(producers.accounts.iter().map(system_items::register));
         let rights: Vec<_> = actions.into_iter().map(|action| node.governance_item(action)).collect();
-        // The last block has joint scores, and rules whose key names another scope than their row.
+        // The last block has joint scores, whose rules bind one tenant or all.
         let sharing = vec![node.governance_item(system_items::parameters(&[("shared_findings", 1)]))];
         let mut blocks = vec![rights, producers.block(), producers.block(), sharing, producers.block()];
         let others = [redrive(&node, &blocks[1][0]), offense(&node)];
@@ -288,31 +309,10 @@ impl Model {
 
     /// Reads all rows from the store, in the order of their keys.
     pub fn rows(&self) -> Vec<(Vec<u8>, Vec<u8>)> {
-        let view = self.node.engine.state.at(Height::new(self.blocks.len() as u64)).unwrap();
-        let (mut rows, mut from) = (Vec::new(), vec![0]);
-        while let Some((key, value)) = view.first(&from, &[u8::MAX]).unwrap() {
-            from = [&key[..], &[0]].concat();
-            rows.push((key, value));
-        }
+        let state = self.node.engine.state.current();
+        let subtrees = state.tree().entries().flat_map(|(id, _)| state.rows_from(id, Digest::ZERO).unwrap());
+        let mut rows: Vec<_> = subtrees.map(Result::unwrap).collect();
+        rows.sort();
         rows
-    }
-
-    pub fn is_row_visible(&self, member: &Member, key: &[u8], value: &[u8]) -> bool {
-        match Space::ALL.into_iter().find(|space| *space as u8 == key[0]).unwrap() {
-            Space::Subjects => {
-                let scope = key[2..].split(|byte| *byte == 0).next().unwrap();
-                member.has_for("rules", str::from_utf8(scope).unwrap())
-            }
-            Space::Rules => member.sees_rule(decode::<RuleRow>(key, value).unwrap().scope.as_str()),
-            Space::Due => member.has_for("rules", "*"),
-            Space::Conduct | Space::Streams | Space::Chunks | Space::Marks | Space::Redriven => {
-                let mut accounts = self.producers.accounts.iter();
-                let owner = accounts.find(|account| key[2..].starts_with(account.kid().0.as_bytes()));
-                member.sees_streams_of(owner.map_or("acme", Account::tenant))
-            }
-            Space::Roles | Space::Principals | Space::RightsRevision => member.has_for("audit", "*"),
-            Space::Offenses | Space::Reported | Space::Runs => member.has("node"),
-            _ => member.has("chain"),
-        }
     }
 }

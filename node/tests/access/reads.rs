@@ -159,9 +159,10 @@ async fn rows_are_listed_and_given_only_if_visible() {
     }
     for member in model.serve().await.1 {
         let mut grpc = member.client.grpc().await;
-        let visible = rows.iter().filter(|(key, value)| model.is_row_visible(&member, key, value));
+        let visible = rows.iter().filter(|(key, _)| member.sees_row(key));
         let visible: Vec<_> = visible.map(|(key, _)| key.clone()).collect();
-        assert_eq!(all_keys(&mut grpc).await, visible, "{:?}", member.grants);
+        let ordered = visible.iter().filter(|key| key[0] != Space::Subjects as u8);
+        assert_eq!(all_keys(&mut grpc).await, Vec::from_iter(ordered.cloned()), "{:?}", member.grants);
         // The test asks for one visible row of each space, and for every hidden row.
         let mut asked = BTreeSet::new();
         for (key, _) in &rows {
@@ -170,6 +171,25 @@ async fn rows_are_listed_and_given_only_if_visible() {
                 let found = answer(&grpc.row(pb::RowRequest { key: key.clone(), height: 0 }).await);
                 let wanted = if is_visible { OK } else { "403" };
                 assert!(found.starts_with(wanted), "{}: {found} {:?}", key.escape_ascii(), member.grants);
+            }
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn every_subtree_is_whole_or_refused_whether_or_not_it_has_rows() {
+    let model = Model::new(11);
+    let rows = model.rows();
+    for member in model.serve().await.1 {
+        let mut grpc = member.client.grpc().await;
+        for id in Space::ALL.into_iter().flat_map(|space| SCOPES.map(|scope| keys::subtree(space, scope))) {
+            let found = grpc.subtree(pb::SubtreeRequest { subtree: id.clone(), ..Default::default() }).await;
+            let wanted = if member.sees_row(&id) { OK } else { "403" };
+            assert!(answer(&found).starts_with(wanted), "{} {:?}", id.escape_ascii(), member.grants);
+            if let Ok(reply) = found {
+                let listed: BTreeSet<_> =
+                    reply.into_inner().rows.into_iter().map(|row| (row.key, row.value)).collect();
+                assert!(listed.iter().eq(rows.iter().filter(|(key, _)| key.starts_with(&id))));
             }
         }
     }
@@ -209,7 +229,7 @@ async fn refusal_does_not_tell_whether_shared_findings_made_a_rule_for_another_t
     let (mut all, mut globex) = (local.grpc().await, local.with_token(&key).grpc().await);
     let mut refusals = Vec::new();
     for (address, scope) in [(found, Some("acme")), (unknown, None)] {
-        let key = keys::automatic_rule(&Subject::parse("ip", address).unwrap(), "*");
+        let key = keys::automatic_rule(&Subject::parse("ip", address).unwrap(), "acme");
         let request = pb::RowRequest { key: key.clone(), height: 0 };
         let proof = all.row(request.clone()).await.unwrap().into_inner().proof;
         let value = decode_canonical::<StateProof>(&proof).unwrap().value;
@@ -218,6 +238,9 @@ async fn refusal_does_not_tell_whether_shared_findings_made_a_rule_for_another_t
         let refused = globex.row(request).await;
         assert_eq!(answer(&refused), OUTSIDE_LIMITS, "{address}");
         refusals.push(refused.unwrap_err().message().to_owned());
+        let key = keys::automatic_rule(&Subject::parse("ip", address).unwrap(), "*");
+        let proof = globex.row(pb::RowRequest { key, height: 0 }).await.unwrap().into_inner().proof;
+        assert_eq!(decode_canonical::<StateProof>(&proof).unwrap().value, None);
     }
     assert_eq!(refusals[0], refusals[1]);
 }
@@ -237,14 +260,10 @@ async fn rules_are_those_of_the_own_tenants_and_those_for_all() {
         let visible = || rules.iter().filter(|(rule, _)| member.sees_rule(rule.scope.as_str()));
         let all: BTreeSet<_> = visible().map(|(_, key)| key.clone()).collect();
         assert_eq!(rule_keys(&member.client, "").await, all, "{:?}", member.grants);
-        let mut grpc = member.client.grpc().await;
         for address in ADDRESSES {
             let matching =
                 visible().filter(|(rule, _)| [address, PREFIX].contains(&rule.subject.value.as_str()));
             let matching: BTreeSet<_> = matching.map(|(_, key)| key.clone()).collect();
-            let request = pb::RulesRequest { kind: "ip".into(), value: address.into(), ..Default::default() };
-            let proofs = grpc.rules(request).await.unwrap().into_inner().proofs;
-            assert_eq!(proofs.iter().map(|proof| key_of(proof)).collect::<BTreeSet<_>>(), matching);
             assert_eq!(rule_keys(&member.client, &format!("?kind=ip&value={address}")).await, matching);
         }
     }

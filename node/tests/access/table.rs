@@ -36,6 +36,7 @@ const TABLE: &[(&str, &str)] = &[
     ("x x x x x x x . .", "Decisions"),
     ("x x x x x x x . .", "Row"),
     ("x x x x x x x . .", "Rows"),
+    ("x x x x x x x . .", "Subtree"),
     ("x x x x x x x . .", "Item"),
     ("x x x x x x x . .", "GET /v1/status"),
     ("x x x x x x x . .", "GET /v1/genesis"),
@@ -56,8 +57,8 @@ const TABLE: &[(&str, &str)] = &[
     ("x x x x x . . . .", "GET /v1/records/stream?topic=control.events.v1"),
     ("x x x x x . . . .", "GET /v1/records/stream?topic=control.dlq.v1"),
     ("x x x x x . . . .", "GET /v1/records/stream?topic=control.evidence.v1"),
-    ("x x x x x . x . .", "Rules"),
     ("x x x x x . x . .", "GET /v1/rules"),
+    ("x x x x x . x . .", "GET /v1/subtrees/{kind}/{scope}"),
     ("x x x x x . x . .", "GET /v1/records/stream?topic=control.policy.v1"),
     ("x x x x x . x . .", "GET /v1/records/stream?topic=control.reputation.v1"),
     (". x x . x x x . .", "Submit"),
@@ -71,8 +72,6 @@ const TABLE: &[(&str, &str)] = &[
     (". . . x x . . . .", "NodeLog"),
     (". . . x x . . . .", "Heights"),
     (". . . x x . . . .", "Snapshot"),
-    (". . . x x . . . .", "StatePart"),
-    (". . . x x . . . .", "StateChanges"),
     (". . . x x . . . .", "GET /v1/audit"),
     (". . . x x . . . .", "GET /v1/records/stream?topic=control.audit.v1"),
     ("x x x x x x x x .", "Identity"),
@@ -188,6 +187,7 @@ async fn call(client: &Client, connection: Connection, call: &str, event: &Item)
     let id = event.identity().unwrap();
     if let Some((verb, route)) = call.split_once(' ') {
         let path = route.replace("{height}", "1").replace("{id}", &id.to_string());
+        let path = path.replace("{kind}/{scope}", "rules/*");
         let path = path.replace("{kind}/{value}", "epoch/0").replace("{kind}", "parameters");
         let query = if call == "GET /v1/events" { "?correlation_id=case-1" } else { "" };
         let path =
@@ -199,9 +199,8 @@ async fn call(client: &Client, connection: Connection, call: &str, event: &Item)
     let result = match call {
         "Row" => invoke(connection, call, pb::RowRequest { key: from, height: 0 }).await,
         "Rows" => invoke(connection, call, pb::RowsRequest { from, below, height: 0, limit: 0 }).await,
-        "Rules" => {
-            let (kind, value) = ("ip".to_owned(), "203.0.113.7".to_owned());
-            invoke(connection, call, pb::RulesRequest { kind, value, ..Default::default() }).await
+        "Subtree" => {
+            invoke(connection, call, pb::SubtreeRequest { subtree: from, ..Default::default() }).await
         }
         "Item" => {
             invoke(connection, call, pb::ItemRequest { id: id.0.as_bytes().to_vec(), ..Default::default() })
@@ -226,6 +225,7 @@ async fn each_role_may_make_exactly_the_calls_of_the_table() {
     let event = node.event(1);
     node.decide(vec![event.clone()]);
     node.govern(ROLES.map(|role| principal(&format!("user:corp/{role}"), vec![unlimited(role)])).to_vec());
+    node.keep_versions();
     let anonymous = serve(frozen(&node), AccessSettings { local_role: None, ..issuer.settings() }).await;
     let (_stop_deciding, _deciding) = node.spawn_deciding();
     let users = ROLES.into_iter().chain(["no-grant"]);

@@ -5,6 +5,7 @@ use cybermesh_proto::snapshot::{PartRequest, PastBlock, SnapshotHead, SnapshotPa
 use cybermesh_proto::state_proof::{StateValue, value_hash};
 use cybermesh_proto::wire::List;
 use cybermesh_proto::{ChainId, Code, Digest, Height, View};
+use cybermesh_verify::{VerifiedPart, WantedPart};
 
 use crate::snapshots::source::{Source, findings, node_in_second_epoch};
 use crate::test_node::Node;
@@ -43,7 +44,7 @@ fn forged_heads_are_refused_in_the_first_and_in_later_epochs() {
                 forge(head);
             })
         };
-        assert_eq!(forged(|head| head.version = 2), Code::WireVersion);
+        assert_eq!(forged(|head| head.version += 1), Code::WireVersion);
         assert_eq!(forged(|head| head.decision.chain = ChainId(Digest::ZERO)), Code::SnapshotOtherChain);
         assert_eq!(forged(|head| head.decision.state_root = Digest::ZERO), Code::CertificateDecision);
         assert_eq!(
@@ -82,30 +83,32 @@ fn forged_short_and_misplaced_parts_are_refused() {
     let node = node_in_second_epoch();
     let source = Source::of(&node);
     let head = source.head();
-    let all = PartRequest::all(head.decision().height);
-    let forged = |forge: fn(&mut SnapshotPart)| {
-        let mut part = source.part(all);
-        forge(&mut part);
-        head.check_part(&all, part).unwrap_err().code
-    };
-    assert_eq!(forged(|part| edit(&mut part.rows, Vec::pop)), Code::SnapshotFalse);
-    assert_eq!(
-        forged(|part| edit(&mut part.rows, |rows| rows[0].1 = StateValue::default())),
-        Code::SnapshotFalse
-    );
-    let with_matching_leaf = forged(|part| {
-        edit(&mut part.rows, |rows| rows[0].1 = StateValue::default());
-        edit(&mut part.range.leaves, |leaves| leaves[0].value = value_hash(&[]));
-    });
-    assert_eq!(with_matching_leaf, Code::StateProofRoot);
+    let first = WantedPart::first(head.decision());
+    let parts = source.parts(&head);
+    for wanted in parts.iter().flat_map(VerifiedPart::next).chain([&first]) {
+        let forged = |forge: fn(&mut SnapshotPart)| {
+            let mut part = source.part(wanted.request().clone());
+            forge(&mut part);
+            wanted.check(part).unwrap_err().code
+        };
+        assert_eq!(forged(|part| edit(&mut part.rows, Vec::pop)), Code::SnapshotFalse);
+        let other_value = forged(|part| edit(&mut part.rows, |rows| rows[0].1 = StateValue::default()));
+        assert_eq!(other_value, Code::SnapshotFalse);
+        let with_matching_leaf = forged(|part| {
+            edit(&mut part.rows, |rows| rows[0].1 = StateValue::default());
+            edit(&mut part.range.leaves, |leaves| leaves[0].value = value_hash(&[]));
+        });
+        assert_eq!(with_matching_leaf, Code::StateProofRoot);
+    }
 
     // These parts are true, but answer other requests.
-    let answered = |asked, served| head.check_part(&asked, source.part(served)).unwrap_err().code;
-    let lower = PartRequest { to: Digest::new([0x80; 32]), ..all };
-    assert_eq!(answered(all, lower), Code::SnapshotFalse);
-    assert_eq!(answered(lower, all), Code::SnapshotFalse);
-    assert_eq!(answered(all, all.rest_after(&lower.to).unwrap()), Code::SnapshotFalse);
-    assert_eq!(answered(all, PartRequest::all(Height::new(2))), Code::StateProofHeight);
+    let answered = |served| first.check(source.part(served)).unwrap_err().code;
+    let all = first.request();
+    let middle = Digest::new([0x80; 32]);
+    assert_eq!(answered(PartRequest { to: middle, ..all.clone() }), Code::SnapshotFalse);
+    assert_eq!(answered(all.rest_after(&middle).unwrap()), Code::SnapshotFalse);
+    assert_eq!(answered(PartRequest { height: Height::new(2), ..all.clone() }), Code::SnapshotFalse);
+    assert_eq!(answered(parts[0].next()[0].request().clone()), Code::StateProofRoot);
 }
 
 #[test]

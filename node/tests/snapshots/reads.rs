@@ -5,9 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use cybermesh_api::pb;
 use cybermesh_engine::EngineHandle;
-use cybermesh_executor::rows::Space;
-use cybermesh_executor::view::{LAST_HASH, View as _};
+use cybermesh_executor::rows::{Space, keys};
+use cybermesh_executor::tree::TreeView as _;
 use cybermesh_fixtures::rng::Rng;
+use cybermesh_proto::state_proof::subtree_of;
 use cybermesh_proto::{Digest, ItemId};
 use cybermesh_state::store::Log;
 use tonic::{Code, Response, Status, Streaming};
@@ -23,18 +24,7 @@ use crate::test_node::rights::grant;
 const REQUESTS: usize = 600;
 /// A slow request can find the rights of its height pruned, and the client must then repeat it.
 const NOT_READY: &str = "503 node.not_ready";
-const METHODS: [&str; 10] = [
-    "Row",
-    "Rows",
-    "Rules",
-    "Block",
-    "AuditLeaves",
-    "Item",
-    "StatePart",
-    "StateChanges",
-    "Decisions",
-    "Heights",
-];
+const METHODS: [&str; 8] = ["Row", "Rows", "Subtree", "Block", "AuditLeaves", "Item", "Decisions", "Heights"];
 
 /// Decides blocks up to this height. Every tenth block has 12 findings, so the audit log also fills its tiles.
 fn grow(node: &mut Node, height: u64) {
@@ -71,9 +61,12 @@ impl Fuzzer {
         let local = serve(node.engine.clone(), settings()).await;
         let reader = local.with_token(token);
         let mut keys = Vec::new();
+        let state = node.engine.state.current();
         for space in Space::ALL {
-            let rows = node.engine.state.scan(space as u8, &Digest::ZERO, &LAST_HASH).unwrap();
-            keys.extend(rows.take(4).map(|row| row.unwrap().key));
+            for scope in ["*", "acme"] {
+                let id = keys::subtree(space, scope);
+                keys.extend(state.rows_from(&id, Digest::ZERO).unwrap().take(4).map(|row| row.unwrap().0));
+            }
         }
         let events =
             [10, 250, 260, 270, 280, 490, 510].map(|height| findings(node, height * 12..=height * 12));
@@ -97,7 +90,13 @@ impl Fuzzer {
 
     fn height(&mut self) -> u64 {
         let state = &self.engine.state;
-        let edges = [state.oldest(), state.oldest_journal(), state.oldest_decision(), state.newest().height];
+        let edges = [
+            state.oldest(),
+            state.oldest_version(),
+            state.oldest_journal(),
+            state.oldest_decision(),
+            state.newest().height,
+        ];
         self.near(&edges.map(|height| height.get()))
     }
 
@@ -139,10 +138,12 @@ impl Fuzzer {
                     pb::RowsRequest { from: self.key(), below: self.key(), height, limit: limit % 13 + 1 };
                 grpc.rows(request).await.map(drop)
             }
-            "Rules" => {
-                let from = if self.rng.once_in(4) { self.key() } else { Vec::new() };
-                let request = pb::RulesRequest { kind: "ip".into(), value: self.address(), height, from };
-                grpc.rules(request).await.map(drop)
+            "Subtree" => {
+                let key = self.key();
+                let subtree = subtree_of(&key).unwrap_or(&key).to_vec();
+                let hashes = [Vec::new(), vec![0], vec![0; 32], vec![0xff; 32], self.rng.bytes(32)];
+                let from = self.rng.pick(&hashes).clone();
+                grpc.subtree(pb::SubtreeRequest { subtree, height, from }).await.map(drop)
             }
             "Block" => {
                 grpc.block(pb::BlockRequest { height, from_item: self.count(), items: limit }).await.map(drop)
@@ -158,16 +159,6 @@ impl Fuzzer {
                 let request =
                     pb::ItemRequest { id, wait_ms: 0, receipt: true, by_newest: self.rng.once_in(2) };
                 grpc.item(request).await.map(drop)
-            }
-            "StatePart" => {
-                let hashes =
-                    [Vec::new(), vec![0; 32], vec![0xff; 32], self.rng.bytes(32), self.rng.bytes(32)];
-                let from = self.rng.pick(&hashes).clone();
-                grpc.state_part(pb::StatePartRequest { height, from }).await.map(drop)
-            }
-            "StateChanges" => {
-                let request = pb::StateChangesRequest { from_height: height, to_height: self.height() };
-                grpc.state_changes(request).await.map(drop)
             }
             "Decisions" => first(grpc.decisions(pb::DecisionsRequest { from_height }).await).await,
             _ => {
@@ -187,7 +178,7 @@ impl Fuzzer {
 
     async fn http(&mut self, client: Client) {
         let (height, index, address) = (self.height(), self.count(), self.address());
-        let path = match self.rng.below(10) {
+        let path = match self.rng.below(11) {
             0 => format!("/v1/decisions/{height}"),
             1 => format!("/v1/blocks/{height}?from={index}"),
             2 => format!("/v1/state/ip/{address}?height={height}&proof=true"),
@@ -197,6 +188,7 @@ impl Fuzzer {
             6 => format!("/v1/events/{}?receipt=true&records=true", self.rng.pick(&self.ids)),
             7 => format!("/v1/epoch-changes?from_epoch={}", self.near(&[2])),
             8 => self.rng.pick(&["/v1/validators", "/keys/jwks-pqc"]).to_string(),
+            9 => format!("/v1/subtrees/{}/acme?height={height}", self.rng.pick(&["rules", "scores"])),
             _ => format!("/v1/decisions/stream?after={}-{}", self.certified_height() - 1, u32::MAX),
         };
         let mut reply = client.get(&path).await;

@@ -54,6 +54,7 @@ fn is_in(data: &Path, step: &Step) -> bool {
         Step::Open { path, create: false, .. } => path == data,
         Step::Open { path, .. }
         | Step::Rename { to: path, .. }
+        | Step::Link { to: path, .. }
         | Step::Unlink(path)
         | Step::CreateDirectory(path)
         | Step::RemoveDirectory(path) => path.parent() == Some(data) || path.ends_with("DAMAGED"),

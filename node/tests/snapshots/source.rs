@@ -9,7 +9,7 @@ use cybermesh_proto::snapshot::{PartRequest, SnapshotPart, SnapshotPiece, Snapsh
 use cybermesh_proto::wire::{decode_canonical, encode_canonical};
 use cybermesh_state::snapshot::read_piece;
 use cybermesh_state::{PayloadStore, StateReader};
-use cybermesh_verify::{HeadVerifier, VerifiedHead, VerifiedPart};
+use cybermesh_verify::{HeadVerifier, VerifiedHead, VerifiedPart, WantedPart};
 
 use crate::test_node::Node;
 
@@ -40,7 +40,12 @@ impl<'a> Source<'a> {
     }
 
     pub fn piece(&self, request: SnapshotRequest) -> SnapshotPiece {
-        decode_canonical(&encode_canonical(&read_piece(self.state, self.payload, &request).unwrap())).unwrap()
+        let height = match &request {
+            SnapshotRequest::Part(part) => part.height,
+            _ => self.payload.certificate_to(self.state.newest().height).unwrap().unwrap().0,
+        };
+        let piece = read_piece(self.state, self.payload, &self.state.at(height).unwrap(), &request).unwrap();
+        decode_canonical(&encode_canonical(&piece)).unwrap()
     }
 
     pub fn part(&self, request: PartRequest) -> SnapshotPart {
@@ -63,8 +68,13 @@ impl<'a> Source<'a> {
     }
 
     pub fn parts(&self, head: &VerifiedHead) -> Vec<VerifiedPart> {
-        let part = |request| head.check_part(&request, self.part(request)).unwrap();
-        let first = part(PartRequest::all(head.decision().height));
-        std::iter::successors(Some(first), |before| before.rest().map(part)).collect()
+        let mut parts = Vec::new();
+        let mut wanted = vec![WantedPart::first(head.decision())];
+        while let Some(next) = wanted.pop() {
+            let part = next.check(self.part(next.request().clone())).unwrap();
+            wanted.extend_from_slice(part.next());
+            parts.push(part);
+        }
+        parts
     }
 }

@@ -4,6 +4,7 @@ use std::path::PathBuf;
 
 use cybermesh_executor::block::{DecodedBatch, Parent, apply};
 use cybermesh_executor::chain::Chain;
+use cybermesh_executor::rows::Space;
 use cybermesh_keys::Fast;
 use cybermesh_proto::Height;
 use cybermesh_proto::consensus::Decision;
@@ -51,7 +52,7 @@ impl Target {
     pub fn start(&self) -> (StateStore, PayloadStore) {
         install(&self.path("state"), &self.path("payload"), &self.owner, &self.memory).unwrap();
         assert_eq!(std::fs::read_dir(self.folder.path()).unwrap().count(), 2, "only the stores remain");
-        let state = StateStore::open(&self.path("state"), &self.owner, &self.memory, &[]).unwrap();
+        let state = StateStore::open(&self.path("state"), &self.owner, &self.memory).unwrap();
         (state, PayloadStore::open(&self.path("payload"), &self.owner, &self.memory).unwrap())
     }
 
@@ -63,13 +64,14 @@ impl Target {
         let bodies: Vec<_> =
             bodies.map(|bytes| DecodedBatch::new(decode_canonical(&bytes).unwrap()).unwrap()).collect();
         let parent = Parent::of(&store.reader().decision(store.reader().newest().height).unwrap().unwrap());
-        let applied = apply(store.reader(), &self.chain, &Fast, &parent, &header, &bodies).unwrap();
+        let applied = apply(&*store, &self.chain, &Fast, &parent, &header, &bodies).unwrap();
         assert_eq!(applied.decision, *decided);
         let commit = Commit {
             applied: &applied,
             header: &header,
             batches: &batches,
             synced_generation: GENERATION,
+            certified: parent.height,
             positions: &[],
         };
         store.commit(&commit).unwrap();
@@ -153,10 +155,13 @@ fn import_without_one_part_fails_and_keeps_the_old_store() {
     }
     let head = Source::of(&node).head();
     let parts = Source::of(&node).parts(&head);
-    assert!(parts.len() > 1, "{} rows", parts[0].rows().len());
+    let has_scores =
+        |part: &VerifiedPart| part.rows().any(|(key, _)| Space::of(key) == Some(Space::Subjects));
+    let mut incomplete = parts.clone();
+    incomplete.remove(parts.iter().position(has_scores).unwrap());
 
-    let error = target.import(&head, &parts[1..]).unwrap_err();
-    assert!(matches!(error, StateError::Mismatch { what: "root of the imported rows", .. }), "{error}");
+    let error = target.import(&head, &incomplete).unwrap_err();
+    assert!(error.to_string().contains("Subjects of acme"), "{error}");
     assert!(!is_ready(&target.path("state")) && !target.path("state.import").exists());
     assert_eq!(target.start().0.reader().newest(), old);
 

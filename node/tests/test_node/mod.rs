@@ -49,6 +49,8 @@ pub struct Node {
     qc: Qc,
     parent: Parent,
     anchor: CertifiedHead,
+    /// The height from which the store keeps all versions, however old they are.
+    pinned: Option<Height>,
     store: StateStore,
     certified: watch::Sender<CertifiedHead>,
     pub status: watch::Sender<Status>,
@@ -89,7 +91,7 @@ impl Node {
         let (state_path, payload_path) = (folder.path().join("state"), folder.path().join("payload"));
         StateStore::create(&state_path, &owner, memory, &first).unwrap();
         PayloadStore::create(&payload_path, &owner, memory).unwrap();
-        let store = StateStore::open(&state_path, &owner, memory, &[]).unwrap();
+        let store = StateStore::open(&state_path, &owner, memory).unwrap();
         let payload = Arc::new(PayloadStore::open(&payload_path, &owner, memory).unwrap());
         let anchor = CertifiedHead {
             height: Height::ZERO,
@@ -121,6 +123,7 @@ impl Node {
             payload,
             members,
             anchor,
+            pinned: None,
             store,
             certified,
             status,
@@ -203,14 +206,14 @@ impl Node {
         payloads.push(Payload::Block(block.header.height, id, &encoded));
         self.payload.put(&payloads).unwrap();
         let ready: Vec<_> = batches.into_iter().map(|batch| DecodedBatch::new(batch).unwrap()).collect();
-        let applied =
-            apply(self.store.reader(), &self.chain, &Fast, &self.parent, &block.header, &ready).unwrap();
+        let applied = apply(&self.store, &self.chain, &Fast, &self.parent, &block.header, &ready).unwrap();
         let batches = references.as_slice();
         let commit = Commit {
             applied: &applied,
             header: &block.header,
             batches,
             synced_generation: self.store.reader().synced_generation(),
+            certified: self.pinned.unwrap_or(self.anchor.height),
             positions: &[],
         };
         self.store.commit(&commit).unwrap();
@@ -230,9 +233,15 @@ impl Node {
         self.engine.payload = Arc::clone(&self.payload);
     }
 
-    /// Prunes the states and the events below these heights.
-    pub fn prune(&mut self, state: u64, journal: u64) {
-        self.store.prune(&Horizon { state: Height::new(state), journal: Height::new(journal) }).unwrap();
+    /// Keeps the rows of the present height and of all later ones. Otherwise, a height stays for ten more blocks.
+    pub fn keep_versions(&mut self) {
+        self.pinned = Some(self.anchor.height);
+    }
+
+    /// Prunes the blocks with their undo records, and the events, below these heights.
+    pub fn prune(&mut self, blocks: u64, journal: u64) {
+        let blocks = Height::new(blocks);
+        self.store.prune(&Horizon { blocks, undo: blocks, journal: Height::new(journal) }).unwrap();
     }
 
     /// Stores the certificate of a decision and publishes the new certified height.

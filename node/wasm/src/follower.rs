@@ -67,7 +67,7 @@ impl Follower {
 }
 
 /// Decodes the value of a proven row. A failure means that the node is newer than this module.
-pub(crate) fn decode_row<R: Row>(proof: &StateProof) -> Result<Option<R>, Refusal> {
+fn decode_row<R: Row>(proof: &StateProof) -> Result<Option<R>, Refusal> {
     let row = proof.value.as_ref().map(|value| decode(proof.key.as_slice(), value.as_slice())).transpose();
     row.map_err(|error| Refusal::new(Code::WireVersion, error.to_string()))
 }

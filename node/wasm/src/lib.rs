@@ -22,6 +22,7 @@ mod receipt;
 mod request;
 mod rules;
 mod subject;
+mod subtree;
 mod validators;
 mod views;
 
@@ -119,7 +120,9 @@ fn run_on_chain(follower: &mut Follower, operation: &str, request: Fields<'_>) -
         "validators" => validators::ring(follower, request),
         "epochs" => validators::epochs(follower, reply),
         "subject" => subject::subject(follower, request),
-        "rules" => rules::page(follower, request),
+        "next_page" => subtree::next_page(follower, request),
+        "tenants" => Ok(subtree::tenants(follower, request, 0)?.1.into()),
+        "rules" => rules::list(follower, request),
         _ => Err(Refusal::new(Code::ApiArgument, "unknown operation")),
     }
 }

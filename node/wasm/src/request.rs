@@ -33,7 +33,17 @@ impl<'a> Fields<'a> {
 
     /// Returns the entries of a list. A missing list is empty.
     pub(crate) fn list(self, name: &str) -> impl Iterator<Item = Self> + use<'a> {
-        self.0[name].as_array().into_iter().flatten().map(Self)
+        self.get(name).entries()
+    }
+
+    /// Returns the entries of this value. Any value other than a list has none.
+    pub(crate) fn entries(self) -> impl Iterator<Item = Self> + use<'a> {
+        self.0.as_array().into_iter().flatten().map(Self)
+    }
+
+    /// Returns the first entry of this list, or null.
+    pub(crate) fn first(self) -> Self {
+        Self(&self.0[0])
     }
 
     /// Decodes base64. A missing field is empty, as in protobuf.

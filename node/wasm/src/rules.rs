@@ -1,5 +1,6 @@
-//! Verifies lists of rules, and finds the rule that wins.
+//! Verifies that lists of rules are complete, and finds the rule that wins.
 
+use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
 use cybermesh_executor::rows::{Origin, RuleAction, RuleRow, Space, keys};
@@ -7,52 +8,73 @@ use cybermesh_executor::subject::Subject;
 use cybermesh_executor::winner::ranked;
 use cybermesh_proto::Refusal;
 use cybermesh_proto::access::ALL_TENANTS;
+use cybermesh_proto::consensus::Decision;
 use cybermesh_proto::message::pb::control::v1::PolicyRule;
-use cybermesh_proto::state_proof::StateProof;
-use cybermesh_verify::replies::{MatchingRules, check_rows};
 use serde_json::Value;
 
-use crate::follower::{Follower, decode_row};
+use crate::follower::Follower;
 use crate::object::object;
 use crate::request::Fields;
-use crate::views;
+use crate::{subtree, views};
 
-/// Verifies one page of all rules. The request's `from` and `height` are absent for the first page.
-pub(crate) fn page(follower: &mut Follower, request: Fields<'_>) -> Result<Value, Refusal> {
-    let reply = request.get("reply");
-    let decision = follower.decision(reply.get("proof"), request.number("height").unwrap_or_default())?;
-    let (first, below) = keys::below(Space::Rules, None);
-    let range = (first.max(request.bytes("from")?), below);
-    let rules = decode(&check_rows(&proofs(reply)?, &reply.bytes("next")?, &range, &decision)?)?;
-    let next =
-        reply.optional_text("next").map(|from| object!({ "from": from, "height": decision.height.get() }));
-    Ok(views::proven(
-        &decision,
-        object!({ "rules": rules.iter().map(view).collect::<Value>(), "next": next }),
-    ))
+/// A list shows the newest 1,000 rules, because a browser cannot lay out the 200,000 that a tenant may have.
+const SHOWN_MAX: usize = 1000;
+
+/// All rules of `*` and of some tenants, at one height.
+pub(crate) struct CompleteRules {
+    decision: Decision,
+    rules: Vec<RuleRow>,
+    /// The tenants whose rules are included, ascending.
+    covered: Vec<String>,
+    /// Whether the chain has no other tenant.
+    covers_all: bool,
 }
 
-/// Verifies all pages of the rules that match a subject at a height.
-pub(crate) fn matching(
-    follower: &mut Follower,
-    request: Fields<'_>,
-    subject: &Subject,
-    height: u64,
-) -> Result<Vec<RuleRow>, Refusal> {
-    let mut rules = MatchingRules::new(keys::matching_rules(subject));
-    for reply in request.list("rules") {
-        let decision = follower.decision(reply.get("proof"), height)?;
-        rules.add(&proofs(reply)?, &reply.bytes("next")?, &decision)?;
+impl CompleteRules {
+    /// Verifies `lists`, which has the pages of the `tenants`, and in `scopes` the pages of rules by their scope. The
+    /// rules of `*` and of the `required` tenant must be there.
+    pub(crate) fn verify(
+        follower: &mut Follower,
+        lists: Fields<'_>,
+        required: Option<&str>,
+        height: u64,
+    ) -> Result<Self, Refusal> {
+        let (decision, mut covered) = subtree::tenants(follower, lists, height)?;
+        let scopes = lists.get("scopes");
+        let tenants = covered.len();
+        covered.retain(|tenant| required == Some(tenant.as_str()) || !scopes.get(tenant).0.is_null());
+        let mut rules = Vec::new();
+        for scope in covered.iter().map(String::as_str).chain([ALL_TENANTS]) {
+            rules.extend(subtree::rows::<RuleRow>(scopes.get(scope), Space::Rules, scope, &decision)?);
+        }
+        Ok(Self { decision, rules, covers_all: covered.len() == tenants, covered })
     }
-    decode(&rules.into_rules())
+
+    /// Returns the rules that match a subject, most specific subject first.
+    pub(crate) fn matching(&self, subject: &Subject) -> Vec<RuleRow> {
+        let mut matching = Vec::new();
+        for covering in keys::covering(subject) {
+            matching.extend(self.rules.iter().filter(|rule| rule.subject == covering).cloned());
+        }
+        matching
+    }
+
+    /// Renders the tenants for which the rules are complete.
+    pub(crate) fn extent(&self) -> Value {
+        object!({ "tenants": self.covered.clone(), "all": self.covers_all })
+    }
 }
 
-fn proofs(reply: Fields<'_>) -> Result<Vec<Vec<u8>>, Refusal> {
-    reply.list("rules").map(|rule| rule.bytes("proof")).collect()
-}
-
-fn decode(rows: &[StateProof]) -> Result<Vec<RuleRow>, Refusal> {
-    rows.iter().filter_map(|row| decode_row(row).transpose()).collect()
+/// Returns the number of rules, and the newest rules.
+pub(crate) fn list(follower: &mut Follower, request: Fields<'_>) -> Result<Value, Refusal> {
+    let mut complete = CompleteRules::verify(follower, request.get("rules"), None, 0)?;
+    complete.rules.sort_by_key(|rule| Reverse(rule.made_ms));
+    let value = object!({
+        "count": complete.rules.len(),
+        "rules": complete.rules.iter().take(SHOWN_MAX).map(view).collect::<Value>(),
+        "extent": complete.extent(),
+    });
+    Ok(views::proven(&complete.decision, value))
 }
 
 /// The winners among the rules that match a subject.

@@ -6,7 +6,7 @@ use cybermesh_executor::parameters::Parameters;
 use cybermesh_executor::rows::{Space, keys};
 use cybermesh_executor::score::{ReviewStatus, ScoreRow, decayed};
 use cybermesh_executor::subject::Subject;
-use cybermesh_proto::state_proof::StateProof;
+use cybermesh_proto::state_proof::{StateProof, scope_of};
 use cybermesh_proto::wire::decode_canonical;
 use cybermesh_proto::{Code, Refusal};
 use serde_json::Value;
@@ -29,18 +29,20 @@ pub(crate) fn subject(follower: &mut Follower, request: Fields<'_>) -> Result<Va
     let subject =
         subject.ok_or_else(|| Refusal::new(Code::ApiArgument, "the subject is invalid for its kind"))?;
     let claimed: StateProof = decode_canonical(&request.get("score").get("proof").bytes("row")?)?;
-    let scope = request.optional_text("scope").or(keys::scope_of(claimed.key.as_slice())).unwrap_or_default();
+    let scope = request.optional_text("scope").or(scope_of(claimed.key.as_slice())).unwrap_or_default();
     let (decision, row) = follower.row::<ScoreRow>(request.get("score"), &keys::score(scope, &subject), 0)?;
     let row = row.unwrap_or_default();
     let height = decision.height.get();
     let (_, parameters) =
         follower.row(request.get("parameters"), &keys::single(Space::Parameters), height)?;
     let parameters: Parameters = parameters.unwrap_or_default();
-    let rules = rules::matching(follower, request, &subject, height)?;
+    let tenant = request.optional_text("tenant");
+    let complete = rules::CompleteRules::verify(follower, request.get("rules"), tenant, height)?;
+    let rules = complete.matching(&subject);
 
     let now_ms = views::time_ms(&decision);
     let half_life_ms = parameters.half_life_ms;
-    let winners = rules::winners(&rules, request.optional_text("tenant"), now_ms);
+    let winners = rules::winners(&rules, tenant, now_ms);
     let corroboration = row.corroboration(now_ms, half_life_ms, parameters.corroboration_floor);
     let point = |(time_ms, score_bp)| object!({ "time_ms": time_ms, "score_bp": score_bp });
     let value = object!({
@@ -67,6 +69,7 @@ pub(crate) fn subject(follower: &mut Follower, request: Fields<'_>) -> Result<Va
         "findings": findings(&row, now_ms, half_life_ms),
         "folded": row.folded,
         "rules": rules.iter().map(rules::view).collect::<Value>(),
+        "extent": complete.extent(),
         "effective": winners.effective.map(rules::view),
         "exceptions": winners.exceptions.into_iter().map(rules::view).collect::<Value>(),
         "agreeing": winners.agreeing,

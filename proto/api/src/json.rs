@@ -238,7 +238,7 @@ mod tests {
     use cybermesh_proto::hash::sha256;
     use cybermesh_proto::keys::Algorithm;
     use cybermesh_proto::message::pb::event::v1::Encryption;
-    use cybermesh_proto::wire::encode_canonical;
+    use cybermesh_proto::wire::{Fixed, encode_canonical};
     use cybermesh_proto::{ItemId, TimeUs};
 
     use super::*;
@@ -301,6 +301,7 @@ mod tests {
             height: Height::new(7),
             time_us: TimeUs::ZERO,
             entry: AuditEntry::Fault(ItemId(sha256(&[]))),
+            nonce: Fixed([7; 16]),
         };
         let audit = control::AuditRecord { index: 5, leaf: encode_canonical(&leaf) };
         assert_eq!(rendered(Topic::Audit, audit.encode_to_vec())["audit"]["kind"], "fault");

@@ -39,6 +39,12 @@ impl SignedEvent {
         Self::decode_shared(Bytes::copy_from_slice(bytes))
     }
 
+    /// Returns the bytes of the shortest signature, which only the readers of the event know.
+    #[must_use]
+    pub fn signature(&self) -> &[u8] {
+        self.halves.iter().map(|half| &*half.bytes).min_by_key(|bytes| bytes.len()).unwrap_or_default()
+    }
+
     /// Decodes like [`Self::decode`], but shares the buffer instead of copying it.
     pub fn decode_shared(received: Bytes) -> Result<Self, Refusal> {
         let signed: pb::SignedEvent =

@@ -14,10 +14,10 @@
 //! | input | entry point |
 //! |---|---|
 //! | a receipt | [`verify_receipt`], [`verify_receipt_with_steps`] |
-//! | the responses of a node | [`replies`], [`LightClient`], [`check_state`], [`check_range`] |
+//! | the responses of a node | [`replies`], [`LightClient`], [`check_state`] |
 //! | a stream of whole heights | [`heights`] |
 //! | a snapshot | [`HeadVerifier`] |
-//! | the writes of blocks | [`changes`] |
+//! | all rows of a subtree, such as the rules of a tenant | [`SubtreeList`] |
 //! | live `control.*` topics | [`RecordVerifier`] |
 //! | saved `control.*` topics | [`SavedCheck`] |
 //!
@@ -52,10 +52,10 @@
     clippy::float_arithmetic
 )]
 
-pub mod changes;
 mod epochs;
 pub mod heights;
 mod light_client;
+mod part;
 mod pure;
 mod receipt;
 mod records;
@@ -69,12 +69,13 @@ mod topics;
 
 pub use epochs::{Assurance, EpochEnd, EpochMemory};
 pub use light_client::LightClient;
+pub use part::{VerifiedPart, WantedPart};
 pub use pure::PureRust;
 pub use receipt::{ProducerCheck, Trust, VerifiedReceipt, verify_receipt, verify_receipt_with_steps};
 pub use records::{CheckedRecord, RecordStatus, RecordVerifier, STARTS_ANYWHERE};
 pub use saved::SavedRecord;
 pub use saved_check::{Defect, Pass, Report, SavedCheck, Scope};
-pub use snapshot::{HeadVerifier, VerifiedHead, VerifiedPart};
-pub use state::{check_range, check_state, check_state_proof, check_state_range};
+pub use snapshot::{HeadVerifier, VerifiedHead};
+pub use state::{SubtreeList, check_state, check_state_proof, check_state_range};
 pub use steps::{Step, StepState, Steps};
 pub use topics::{Partition, Topics};

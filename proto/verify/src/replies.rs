@@ -1,7 +1,8 @@
 //! Verifies the replies of an untrusted node. The command line and the console share these checks.
 //!
 //! Each function takes the question together with the reply, and refuses a valid proof that answers another
-//! question with `api.argument`. A list proves each of its entries, but not its completeness.
+//! question with `api.argument`. A range of keys proves each of its rows, but only a
+//! [`SubtreeList`](crate::SubtreeList) proves that none is missing.
 
 use cybermesh_proto::audit::AuditLeaf;
 use cybermesh_proto::consensus::{Block, Decision, Heartbeat, HeartbeatStatement, Item, Validator};
@@ -18,10 +19,6 @@ use crate::epochs::Assurance;
 use crate::light_client::LightClient;
 use crate::receipt::{Trust, VerifiedReceipt, verify_receipt};
 use crate::state::check_state;
-
-/// A list of rules may have 1,024 empty pages, because a node leaves out the rules that the client may not read. The
-/// limit keeps a faulty node from occupying the client for ever.
-const EMPTY_PAGES_MAX: usize = 1024;
 
 /// A range of state keys, with an inclusive start and an exclusive end.
 pub type KeyRange = (Vec<u8>, Vec<u8>);
@@ -119,48 +116,6 @@ pub fn check_rows(
         return Err(mismatch("the rows are out of order or outside the requested range"));
     }
     Ok(rows)
-}
-
-/// Collects the pages of the rules that match a subject. All but a few pages must add a proven rule.
-pub struct MatchingRules {
-    ranges: Vec<KeyRange>,
-    rules: Vec<StateProof>,
-    empty_pages: usize,
-}
-
-impl MatchingRules {
-    /// Starts a list whose rules must follow the order of `ranges`.
-    #[must_use]
-    pub const fn new(ranges: Vec<KeyRange>) -> Self {
-        Self { ranges, rules: Vec::new(), empty_pages: 0 }
-    }
-
-    /// Verifies and adds a page. `next` is empty on the last page.
-    pub fn add(&mut self, proofs: &[Vec<u8>], next: &[u8], decision: &Decision) -> Result<(), Refusal> {
-        let rows = listed_rows(proofs, decision)?;
-        let position = |row: &StateProof| {
-            let range = self.ranges.iter().position(|range| is_inside(row, range))?;
-            Some((range, row.key.as_slice().to_vec()))
-        };
-        let positions: Option<Vec<_>> = self.rules.last().into_iter().chain(&rows).map(position).collect();
-        if !positions.is_some_and(|positions| positions.is_sorted_by(|previous, next| previous < next)) {
-            return Err(mismatch("a rule is repeated or does not match the subject"));
-        }
-        if rows.is_empty() && !next.is_empty() {
-            self.empty_pages = self.empty_pages.saturating_add(1);
-        }
-        if self.empty_pages > EMPTY_PAGES_MAX {
-            return Err(mismatch("the list of rules has too many empty pages"));
-        }
-        self.rules.extend(rows);
-        Ok(())
-    }
-
-    /// Returns the rules of all pages.
-    #[must_use]
-    pub fn into_rules(self) -> Vec<StateProof> {
-        self.rules
-    }
 }
 
 /// Verifies the block of a decision. Empty bytes mean that the node has pruned the block.

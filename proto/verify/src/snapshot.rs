@@ -9,17 +9,9 @@
 use cybermesh_proto::consensus::{Committee, Decision, EpochChange};
 use cybermesh_proto::genesis::TrustedGenesis;
 use cybermesh_proto::keys::SignatureCheck;
-use cybermesh_proto::limits::STATE_RANGE_SHAPE_MAX;
-use cybermesh_proto::planted::{Fault, planted};
-use cybermesh_proto::snapshot::{
-    BlocksRequest, PART_BYTES, PART_ROWS_MAX, PartRequest, PastBlock, SnapshotHead, SnapshotPart,
-    SnapshotPiece, SnapshotRequest,
-};
-use cybermesh_proto::state_proof::StateLeaf;
+use cybermesh_proto::snapshot::{BlocksRequest, PastBlock, SnapshotHead, SnapshotPiece, SnapshotRequest};
 use cybermesh_proto::wire::{Wire as _, encode_canonical};
 use cybermesh_proto::{Code, Height, Refusal};
-
-use crate::state::check_range;
 
 /// Leader rotation reads the current window and 11 earlier windows, each of two views for every validator.
 const VIEWS_PER_VALIDATOR: u64 = 24;
@@ -273,61 +265,8 @@ impl VerifiedHead {
     pub fn blocks(&self) -> &[PastBlock] {
         &self.blocks
     }
-
-    /// Verifies the answer to a request for rows. The result does not depend on any other part.
-    pub fn check_part(&self, request: &PartRequest, part: SnapshotPart) -> Result<VerifiedPart, Refusal> {
-        VerifiedPart::check(self.decision(), request, part)
-    }
 }
 
-/// Returns whether a part uses a quarter of one of its limits.
-fn is_large(part: &SnapshotPart) -> bool {
-    let sizes = part.rows.iter().flat_map(|(key, value)| [key.as_slice().len(), value.as_slice().len()]);
-    part.rows.len() >= PART_ROWS_MAX / 4
-        || part.range.shape.as_slice().len() >= STATE_RANGE_SHAPE_MAX / 4
-        || sizes.sum::<usize>() >= PART_BYTES / 4
-}
-
-/// Rows that belong to the certified state.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct VerifiedPart {
-    part: SnapshotPart,
-    rest: Option<PartRequest>,
-}
-
-impl VerifiedPart {
-    /// Verifies the answer to a request against a decision. The caller must verify that the decision is certified.
-    pub fn check(decision: &Decision, request: &PartRequest, part: SnapshotPart) -> Result<Self, Refusal> {
-        if part.range.from != request.from || part.range.to > request.to {
-            return Err(false_piece("the part does not cover the requested range"));
-        }
-        let rest = request.rest_after(&part.range.to);
-        if planted(Fault::SnapshotPartUnverified) {
-            return Ok(Self { part, rest });
-        }
-        let leaves = check_range(&part.range, decision)?;
-        if !part.rows.iter().map(|(key, value)| StateLeaf::of(key.as_slice(), value.as_slice())).eq(leaves) {
-            return Err(false_piece("the rows of a part do not match its proof"));
-        }
-        // Without this rule, a source could answer for ever with true parts that contain no row.
-        if rest.is_some() && !is_large(&part) {
-            return Err(false_piece("the part ends early although it is not full"));
-        }
-        Ok(Self { part, rest })
-    }
-
-    /// Returns the keys and values, ascending by hashed key.
-    pub fn rows(&self) -> impl ExactSizeIterator<Item = (&[u8], &[u8])> {
-        self.part.rows.iter().map(|(key, value)| (key.as_slice(), value.as_slice()))
-    }
-
-    /// Returns the request for the remaining rows, if the part ends before the requested range does.
-    #[must_use]
-    pub const fn rest(&self) -> Option<PartRequest> {
-        self.rest
-    }
-}
-
-fn false_piece(note: &'static str) -> Refusal {
+pub(crate) fn false_piece(note: &'static str) -> Refusal {
     Refusal::new(Code::SnapshotFalse, note)
 }

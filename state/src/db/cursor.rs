@@ -1,13 +1,14 @@
-//! A forward cursor for scans that skip rows, or that must not copy them.
+//! A forward cursor for scans that must not copy their rows, and reads of a database as it stood at one moment.
 
-use rocksdb::{DBRawIterator, ReadOptions};
+use std::sync::Arc;
+
+use rocksdb::{DBRawIterator, ReadOptions, Snapshot as RawSnapshot};
+use self_cell::self_cell;
 
 use super::{Db, verify_row};
+use crate::counter::Counter;
 use crate::error::StateError;
 use crate::family::Family;
-
-/// A seek costs about as much as eight steps, so a cursor tries that many steps first.
-const STEPS_BEFORE_SEEK: usize = 8;
 
 /// A borrowed key and its verified value.
 type RowRef<'a> = (&'a [u8], &'a [u8]);
@@ -29,12 +30,23 @@ impl Db {
         below: &[u8],
         fill_cache: bool,
     ) -> Result<RowCursor<'_>, StateError> {
-        self.check_not_poisoned()?;
         let mut options = ReadOptions::default();
         options.fill_cache(fill_cache);
+        self.cursor_opt(family, from, below, options)
+    }
+
+    fn cursor_opt(
+        &self,
+        family: &Family,
+        from: &[u8],
+        below: &[u8],
+        mut options: ReadOptions,
+    ) -> Result<RowCursor<'_>, StateError> {
+        self.check_not_poisoned()?;
         options.set_iterate_upper_bound(below.max(from));
         options.set_total_order_seek(true);
         let mut inner = self.inner.raw_iterator_cf_opt(self.handle(family.name)?, options);
+        Counter::Reads.add(1);
         inner.seek(from);
         Ok(RowCursor { db: self, family: *family, inner })
     }
@@ -68,17 +80,44 @@ impl RowCursor<'_> {
 
     /// Moves to the next row.
     pub(crate) fn advance(&mut self) {
+        Counter::Reads.add(1);
         self.inner.next();
     }
+}
 
-    /// Moves forward until the key is at least `target`.
-    pub(crate) fn advance_to(&mut self, target: &[u8]) {
-        for _ in 0..STEPS_BEFORE_SEEK {
-            if self.inner.key().is_none_or(|key| key >= target) {
-                return;
-            }
-            self.inner.next();
-        }
-        self.inner.seek(target);
+self_cell! {
+    /// A database as it stood at one moment. RocksDB keeps every row that a snapshot can see.
+    pub(crate) struct Snapshot {
+        owner: Arc<Db>,
+        #[covariant]
+        dependent: RawSnapshot,
+    }
+}
+
+impl Snapshot {
+    /// Takes a snapshot of all finished writes.
+    pub(crate) fn of(db: &Arc<Db>) -> Self {
+        Self::new(Arc::clone(db), |db| db.inner.snapshot())
+    }
+
+    fn options(&self) -> ReadOptions {
+        let mut options = ReadOptions::default();
+        options.set_snapshot(self.borrow_dependent());
+        options
+    }
+
+    /// Returns the value of `key`, after verifying its checksum.
+    pub(crate) fn get(&self, family: &Family, key: &[u8]) -> Result<Option<Vec<u8>>, StateError> {
+        self.borrow_owner().get_opt(family, key, &self.options(), |value| Ok(value.to_vec()))
+    }
+
+    /// Opens a cursor at the first row with `from <= key < below`.
+    pub(crate) fn cursor(
+        &self,
+        family: &Family,
+        from: &[u8],
+        below: &[u8],
+    ) -> Result<RowCursor<'_>, StateError> {
+        self.borrow_owner().cursor_opt(family, from, below, self.options())
     }
 }

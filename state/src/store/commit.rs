@@ -5,19 +5,22 @@
 //! Validation does not repeat the executor's hashes of rows and outbound leaves. Proofs and the scrub
 //! check them.
 
+use std::sync::PoisonError;
+
 use cybermesh_executor::applied::{Applied, DecidedItem, OutboundRow, Writes};
-use cybermesh_executor::tree::TreeUpdate;
-use cybermesh_proto::ChainId;
+use cybermesh_executor::tree::{TreeUpdate, TreeView};
 use cybermesh_proto::consensus::{BatchRef, Decision, Header, LogState};
 use cybermesh_proto::limits::BLOCK_BATCHES_MAX;
 use cybermesh_proto::wire::encode_canonical;
+use cybermesh_proto::{ChainId, Height};
 
 use super::head::{Head, HeadSummary};
 use super::reads::{ConsensusContext, SourcePosition};
 use super::{
-    AUDIT, DECISIONS, HEADERS, ITEMS, Log, MARKS, StateStore, items, journal, keys, outbox, tiles, versions,
+    AUDIT, DECISIONS, HEADERS, HEADS, ITEMS, Log, MARKS, StateStore, Version, index, items, journal, keys,
+    outbox, rows, tiles,
 };
-use crate::db::Batch;
+use crate::db::{Batch, Snapshot};
 use crate::error::{StateError, ensure_equal, ensure_within};
 
 /// One commit updates at most 4,096 source positions. A chain with more sources spreads the updates over
@@ -37,6 +40,8 @@ pub struct Commit<'a> {
     pub batches: &'a [BatchRef],
     /// The newest generation of the safety record whose sync has returned.
     pub synced_generation: u64,
+    /// The newest certified height. The store keeps the versions from this height on.
+    pub certified: Height,
     /// The source positions that changed.
     pub positions: &'a [SourcePosition],
 }
@@ -48,13 +53,17 @@ impl StateStore {
         reader.db.check_not_poisoned()?;
         let mut head = Head::clone(&reader.head());
         validate(reader.chain, &head, commit)?;
+        reader.bound_index()?;
         let applied = commit.applied;
         let mut batch = reader.db.batch();
         advance_outbox(&mut head, applied)?;
         advance_logs(&mut batch, &mut head, applied)?;
         head.synced_generation = commit.synced_generation;
-        versions::put(&mut batch, applied);
-        journal::put(&mut batch, applied.decision.height, &applied.items);
+        let Decision { height, time_us, .. } = applied.decision;
+        rows::put_block(&mut batch, applied, self.newest.tree());
+        let index_keys = journal::keys_of(height, &applied.items);
+        index::put(&mut batch, height, &index_keys);
+        batch.put(&HEADS, &keys::at(height), &encode_canonical(&applied.heads));
         outbox::put(&mut batch, applied.decision.height, &applied.outbound);
         put_block(&mut batch, &applied.decision, commit.header, commit.batches, &applied.items)?;
         let context = ConsensusContext::of(applied.next.as_ref(), &applied.quarantines, applied.due)?;
@@ -63,9 +72,19 @@ impl StateStore {
             batch.put(&MARKS, &[keys::POSITIONS, &one.source].concat(), &one.position);
         }
         reader.db.write(batch)?;
-        reader.rows.update(applied);
-        reader.nodes.insert(applied.tree.nodes.iter().map(|(name, node)| (name.as_slice(), node.as_slice())));
+        let mut cache = reader.cache();
+        for ((_, value), hash) in applied.writes.iter().zip(&applied.tree.key_hashes) {
+            cache.update(*hash, value.as_deref());
+        }
+        drop(cache);
+        // A reader that sees the rows or the head of this height must also find its items.
+        reader.add_to_index(height, index_keys);
+        self.newest = Version::new(height, applied.tree.tree.clone(), Snapshot::of(&reader.db));
+        let mut versions = reader.versions.write().unwrap_or_else(PoisonError::into_inner);
+        let dropped = versions.push(self.newest.clone(), time_us, applied.writes.len(), commit.certified);
         reader.set_head(head);
+        drop(versions);
+        drop(dropped);
         Ok(())
     }
 }
@@ -101,8 +120,8 @@ fn validate(chain: ChainId, head: &Head, commit: &Commit<'_>) -> Result<(), Stat
     ensure_equal("height of the block", &head.newest.height.next(), &decision.height)?;
     ensure_equal("previous decision", &head.newest.decision, &decision.previous)?;
     ensure_equal("history root", &head.history.root(), &decision.history_root)?;
-    ensure_equal("height of the tree", &decision.height, &commit.applied.tree.height)?;
-    ensure_equal("root of the tree", &decision.state_root, &commit.applied.tree.root)?;
+    ensure_equal("root of the tree", &decision.state_root, &commit.applied.tree.tree.root())?;
+    ensure_equal("outbound heads", &decision.outbox.heads_hash, &commit.applied.heads.hash())?;
     check_rows(&commit.applied.writes, &commit.applied.tree)?;
     ensure_equal("replaced values", &commit.applied.writes.len(), &commit.applied.replaced.len())?;
     ensure_equal("height of the header", &decision.height, &commit.header.height)?;

@@ -14,13 +14,12 @@ use crate::db::{Batch, Db};
 use crate::error::StateError;
 use crate::expiry::{Floor, Floors};
 
-const KEYS: [&[u8]; 3] = [keys::FLOOR_STATE, keys::FLOOR_JOURNAL, keys::FLOOR_DECISIONS];
+const KEYS: [&[u8]; 5] =
+    [keys::FLOOR_BLOCKS, keys::FLOOR_JOURNAL, keys::FLOOR_DECISIONS, keys::FLOOR_UNDO, keys::FLOOR_UNINDEXED];
 
-/// Writes the floors of the state, the journal and the decisions.
-pub(crate) fn put(batch: &mut Batch<'_>, heights: [Height; 3]) {
-    for (key, height) in KEYS.into_iter().zip(heights) {
-        batch.put(&MARKS, key, &height.get().to_be_bytes());
-    }
+/// Writes one floor.
+pub(crate) fn put(batch: &mut Batch<'_>, floor: Floor, height: Height) {
+    batch.put(&MARKS, KEYS[floor as usize], &height.get().to_be_bytes());
 }
 
 /// Reads the stored floors.
@@ -38,10 +37,10 @@ pub(super) fn read_mark(db: &Db, key: &[u8], cause: &'static str) -> Result<u64,
 }
 
 impl StateReader {
-    /// The oldest height whose rows can be read and proven.
+    /// The oldest height whose block, certificate and outbound heads are kept.
     #[must_use]
     pub fn oldest(&self) -> Height {
-        self.floors.get(Floor::State)
+        self.floors.get(Floor::Blocks)
     }
 
     /// The oldest height whose outcomes, audit leaves and outbound leaves are kept.
@@ -99,8 +98,8 @@ impl StateReader {
     }
 
     /// Lets the rows below the floors expire. The floors must be on disk.
-    pub(super) fn expire(&self) {
-        for floor in Floor::ALL {
+    pub(super) fn expire(&self, floors: impl IntoIterator<Item = Floor>) {
+        for floor in floors {
             self.db.expired.raise(floor, self.floors.get(floor));
         }
     }

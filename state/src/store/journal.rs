@@ -7,24 +7,30 @@
 //! 2. Positions with a final outcome: the original first, then its duplicates.
 //! 3. Attempts without a final outcome, newest first.
 //!
-//! The first entry is therefore the authoritative one, however often the item was batched. The case and
-//! subject indexes have one row per value and block, which lists delta-encoded item indices.
+//! The first entry is therefore the authoritative one, however often the item was batched. The keys of the case and
+//! subject indexes begin with the tenant, so a search never passes over the events of another tenant.
 
 use std::ops::RangeInclusive;
 
 use cybermesh_executor::applied::DecidedItem;
 use cybermesh_proto::{Class, Code, Height, ItemId};
 
-use super::{CASES, EVENTS, SUBJECTS, StateReader, keys};
-use crate::bytes::{Reader, number_from, put_varint};
-use crate::db::Batch;
+use super::{INDEX, StateReader, keys};
+use crate::bytes::put_bytes;
 use crate::error::{StateError, ensure_within};
-use crate::family::Family;
 
 /// A page has at most 1,000 entries, which keeps responses small.
 pub(crate) const PAGE_MAX: usize = 1000;
 /// A lookup returns at most 16 positions of one item, because further duplicates add no information.
 const COPIES_MAX: usize = 16;
+/// The byte after the layout version says to which index a key belongs.
+const BY_ID: u8 = 0;
+const BY_SUBJECT: u8 = 1;
+const BY_CASE: u8 = 2;
+/// The keys of one ID share 34 bytes, which a bloom filter covers.
+pub(super) const ID_BYTES: usize = 34;
+/// Each key ends with a height and an index.
+const POSITION_BYTES: usize = 12;
 /// The tags that sort the entries of one ID: applied by a redrive, final outcome, no final outcome.
 const REDRIVEN: u8 = 0;
 const FINAL: u8 = 1;
@@ -48,29 +54,21 @@ pub struct Page {
     pub next: Option<ItemPosition>,
 }
 
-/// Writes the index entries for the items of a block.
-pub(super) fn put(batch: &mut Batch<'_>, height: Height, items: &[DecidedItem]) {
-    // The keys are sorted first, because the memtable inserts sorted keys faster.
-    let positioned = || (0_u32..).zip(items).map(|(index, item)| (item, ItemPosition { height, index }));
-    let redriven = positioned().filter_map(|(item, position)| {
-        let event = item.search_keys.as_ref()?.redriven?;
-        Some((event, REDRIVEN, position))
-    });
-    let mut positions: Vec<_> =
-        positioned().map(|(item, position)| (item.id, tag(item), position)).chain(redriven).collect();
-    positions.sort_unstable();
-    for (id, tag, position) in positions {
-        batch.put(&EVENTS, &key_of(&id, tag, position), &[]);
+/// Returns the index keys for the items of a block.
+pub(super) fn keys_of(height: Height, items: &[DecidedItem]) -> Vec<Box<[u8]>> {
+    let mut keys = Vec::with_capacity(2 * items.len());
+    for (index, item) in (0..).zip(items) {
+        let position = ItemPosition { height, index };
+        let tag = if is_final(item.outcome) { FINAL } else { OPEN };
+        keys.push(key_of(by_id(&item.id, tag), position));
+        let Some(found) = &item.search_keys else { continue };
+        keys.extend(found.redriven.map(|event| key_of(by_id(&event, REDRIVEN), position)));
+        keys.push(key_of(by_name(BY_SUBJECT, &[&found.tenant, &found.kind, &found.value]), position));
+        if !found.correlation.is_empty() {
+            keys.push(key_of(by_name(BY_CASE, &[&found.tenant, &found.correlation]), position));
+        }
     }
-    let found = || (0_u32..).zip(items).filter_map(|(index, item)| Some((index, item.search_keys.as_ref()?)));
-    let cases = found().filter(|(_, found)| !found.correlation.is_empty());
-    postings(batch, &CASES, height, cases.map(|(index, found)| (keys::text(&found.correlation), index)));
-    postings(
-        batch,
-        &SUBJECTS,
-        height,
-        found().map(|(index, found)| (subject(&found.kind, &found.value), index)),
-    );
+    keys
 }
 
 /// Returns whether an outcome is final, so that resubmitting the item cannot change it.
@@ -79,52 +77,35 @@ pub fn is_final(outcome: u16) -> bool {
     Code::from_number(outcome).is_some_and(|code| code.class() == Class::Final)
 }
 
-fn tag(item: &DecidedItem) -> u8 {
-    if is_final(item.outcome) { FINAL } else { OPEN }
+/// Returns the beginning of a key in the ID index, with room for a position.
+fn by_id(id: &ItemId, tag: u8) -> Vec<u8> {
+    let mut name = Vec::with_capacity(ID_BYTES + 1 + POSITION_BYTES);
+    name.extend([keys::KEY_VERSION, BY_ID]);
+    name.extend(id.0.as_bytes());
+    name.push(tag);
+    name
 }
 
-fn key_of(id: &ItemId, kind: u8, ItemPosition { height, index }: ItemPosition) -> Vec<u8> {
-    let (height, index) = if kind == OPEN { (!height.get(), !index) } else { (height.get(), index) };
-    keys::key(&[id.0.as_bytes(), &[kind], &height.to_be_bytes(), &index.to_be_bytes()])
+/// Returns the beginning of a key in the case or subject index, with room for a position. Each text has a length
+/// prefix, so that adjacent texts are unambiguous.
+fn by_name(index: u8, texts: &[&str]) -> Vec<u8> {
+    let mut name =
+        Vec::with_capacity(2 + texts.iter().map(|text| 1 + text.len()).sum::<usize>() + POSITION_BYTES);
+    name.extend([keys::KEY_VERSION, index]);
+    texts.iter().for_each(|text| put_bytes(&mut name, text.as_bytes()));
+    name
 }
 
-/// Writes one posting list of item indices for each distinct name.
-fn postings(
-    batch: &mut Batch<'_>,
-    family: &Family,
-    height: Height,
-    named: impl Iterator<Item = (Vec<u8>, u32)>,
-) {
-    let mut named: Vec<_> = named.collect();
-    named.sort_unstable();
-    for group in named.chunk_by(|(one, _), (other, _)| one == other) {
-        let Some((name, _)) = group.first() else { continue };
-        let key = keys::key(&[name, &height.get().to_be_bytes()]);
-        batch.put(family, &key, &encode(group.iter().map(|(_, index)| *index)));
-    }
+/// Returns whether the positions after this beginning of a key are stored newest first.
+fn is_descending(name: &[u8]) -> bool {
+    name.get(1) == Some(&BY_ID) && name.get(ID_BYTES) == Some(&OPEN)
 }
 
-fn subject(kind: &str, value: &str) -> Vec<u8> {
-    [keys::text(kind), keys::text(value)].concat()
-}
-
-/// Delta-encodes ascending indices.
-fn encode(indices: impl Iterator<Item = u32>) -> Vec<u8> {
-    let mut row = Vec::new();
-    let mut last = 0;
-    for index in indices {
-        put_varint(&mut row, u64::from(index - last));
-        last = index;
-    }
-    row
-}
-
-fn decode(row: &[u8]) -> Option<Vec<u32>> {
-    let mut last = 0_u32;
-    Reader::new(row).list(|reader| {
-        last = last.checked_add(reader.varint_u32()?)?;
-        Some(last)
-    })
+fn key_of(mut name: Vec<u8>, ItemPosition { height, index }: ItemPosition) -> Box<[u8]> {
+    let (height, index) = if is_descending(&name) { (!height.get(), !index) } else { (height.get(), index) };
+    name.extend(height.to_be_bytes());
+    name.extend(index.to_be_bytes());
+    name.into()
 }
 
 impl StateReader {
@@ -147,106 +128,65 @@ impl StateReader {
         tags: RangeInclusive<u8>,
         limit: usize,
     ) -> Result<Vec<ItemPosition>, StateError> {
-        let [from, below] = [*tags.start(), tags.end() + 1].map(|tag| keys::key(&[id.0.as_bytes(), &[tag]]));
-        let mut positions = Vec::new();
-        for row in self.db.scan(&EVENTS, &from, &below)? {
-            let (key, _) = row?;
-            let position = position(&key).ok_or_else(|| EVENTS.damaged(&key, "invalid item position"))?;
-            if position.height >= self.oldest_journal() {
-                positions.push(position);
-            }
-            if positions.len() == limit {
-                break;
-            }
-        }
-        Ok(positions)
+        let is_retained =
+            |key: &[u8]| position(key).is_none_or(|found| found.height >= self.oldest_journal());
+        decode(self.search(&by_id(id, *tags.start()), &by_id(id, tags.end() + 1), limit, is_retained)?)
     }
 
-    /// Returns a page of the items with this correlation ID, starting at `from`.
+    /// Returns a page of a tenant's items with this correlation ID, starting at `from`.
     pub fn by_correlation_id(
         &self,
+        tenant: &str,
         correlation: &str,
         from: Option<ItemPosition>,
         limit: usize,
     ) -> Result<Page, StateError> {
-        self.page(&CASES, &keys::text(correlation), from, limit)
+        self.page(by_name(BY_CASE, &[tenant, correlation]), from, limit)
     }
 
-    /// Returns a page of the items about a subject, starting at `from`.
+    /// Returns a page of a tenant's items about a subject, starting at `from`.
     pub fn by_subject(
         &self,
+        tenant: &str,
         kind: &str,
         value: &str,
         from: Option<ItemPosition>,
         limit: usize,
     ) -> Result<Page, StateError> {
-        self.page(&SUBJECTS, &subject(kind, value), from, limit)
+        self.page(by_name(BY_SUBJECT, &[tenant, kind, value]), from, limit)
     }
 
-    fn page(
-        &self,
-        family: &Family,
-        name: &[u8],
-        from: Option<ItemPosition>,
-        limit: usize,
-    ) -> Result<Page, StateError> {
+    fn page(&self, name: Vec<u8>, from: Option<ItemPosition>, limit: usize) -> Result<Page, StateError> {
         ensure_within("page size", limit, PAGE_MAX)?;
-        let height = from.map_or_else(|| self.oldest_journal(), |from| from.height);
-        let first = keys::key(&[name, &height.get().to_be_bytes()]);
-        let rows = self.db.scan(family, &first, &keys::key(&[name, &[0xff; 8]]))?;
-        // The scan pins its files, so it sees all rows from the floor that is read after it has begun.
-        let oldest = self.oldest_journal();
-        let from = from.unwrap_or(ItemPosition { height: oldest, index: 0 });
-        if from.height < oldest {
-            return Err(StateError::Pruned { height, oldest });
-        }
-        let mut page = Page::default();
-        for row in rows {
-            let (key, list) = row?;
-            let damaged = || family.damaged(&key, "invalid posting list");
-            let height = Height::new(number_from(&key, name.len() + 1).ok_or_else(damaged)?);
-            for index in decode(&list).ok_or_else(damaged)? {
-                let position = ItemPosition { height, index };
-                if position < from {
-                    continue;
-                }
-                if page.positions.len() == limit {
-                    page.next = Some(position);
-                    return Ok(page);
-                }
-                page.positions.push(position);
+        let below = [name.as_slice(), &[0xff; POSITION_BYTES]].concat();
+        loop {
+            let first = from.unwrap_or(ItemPosition { height: self.oldest_journal(), index: 0 });
+            let found = self.search(&key_of(name.clone(), first), &below, limit + 1, |_| true)?;
+            // The search has seen all keys from the floor that is read after it.
+            let oldest = self.oldest_journal();
+            if first.height >= oldest {
+                let mut positions = decode(found)?;
+                let next = positions.get(limit).copied();
+                positions.truncate(limit);
+                return Ok(Page { positions, next });
+            }
+            if from.is_some() {
+                return Err(StateError::Pruned { height: first.height, oldest });
             }
         }
-        Ok(page)
     }
 }
 
-/// Decodes the position at the end of an ID index key.
+fn decode(keys: Vec<Vec<u8>>) -> Result<Vec<ItemPosition>, StateError> {
+    keys.iter().map(|key| position(key).ok_or_else(|| INDEX.damaged(key, "invalid item position"))).collect()
+}
+
+/// Decodes the position at the end of a key.
 pub(super) fn position(key: &[u8]) -> Option<ItemPosition> {
-    let (kind, position) = key.get(33..)?.split_first()?;
-    let (height, index) = position.split_first_chunk::<8>()?;
+    let (rest, index) = key.split_last_chunk()?;
+    let (name, height) = rest.split_last_chunk()?;
     let height = u64::from_be_bytes(*height);
-    let index = u32::from_be_bytes(index.try_into().ok()?);
-    match *kind {
-        REDRIVEN | FINAL => Some(ItemPosition { height: Height::new(height), index }),
-        OPEN => Some(ItemPosition { height: Height::new(!height), index: !index }),
-        _ => None,
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use proptest::prelude::*;
-
-    use super::{decode, encode};
-
-    proptest! {
-        #[test]
-        fn index_lists_round_trip(set: std::collections::BTreeSet<u32>, noise: Vec<u8>) {
-            let list: Vec<_> = set.into_iter().collect();
-            prop_assert_eq!(decode(&encode(list.iter().copied())), Some(list));
-            // Decoding arbitrary bytes must not panic.
-            let _read = decode(&noise);
-        }
-    }
+    let index = u32::from_be_bytes(*index);
+    let (height, index) = if is_descending(name) { (!height, !index) } else { (height, index) };
+    Some(ItemPosition { height: Height::new(height), index })
 }

@@ -15,7 +15,9 @@ pub(crate) const OWNER: &[u8] = &[KEY_VERSION, 0, b'o'];
 pub(crate) const HEAD: &[u8] = &[KEY_VERSION, 0, b'h'];
 pub(crate) const SYNCED_GENERATION: &[u8] = &[KEY_VERSION, 0, b'm'];
 pub(crate) const CONSENSUS_CONTEXT: &[u8] = &[KEY_VERSION, 0, b'a'];
-pub(crate) const FLOOR_STATE: &[u8] = &[KEY_VERSION, 0, b's'];
+pub(crate) const FLOOR_BLOCKS: &[u8] = &[KEY_VERSION, 0, b'b'];
+pub(crate) const FLOOR_UNDO: &[u8] = &[KEY_VERSION, 0, b'u'];
+pub(crate) const FLOOR_UNINDEXED: &[u8] = &[KEY_VERSION, 0, b'i'];
 pub(crate) const FLOOR_JOURNAL: &[u8] = &[KEY_VERSION, 0, b'j'];
 pub(crate) const FLOOR_DECISIONS: &[u8] = &[KEY_VERSION, 0, b'd'];
 /// The key prefix of source positions. The source name follows it.
@@ -39,51 +41,14 @@ pub(crate) fn number(number: u64) -> Vec<u8> {
     key(&[&number.to_be_bytes()])
 }
 
-/// The length of a key in `rows`: layout version, space and hash.
-pub(crate) const ROW_BYTES: usize = 34;
-
-/// Returns the key in `rows` of the state key with this first byte and hash.
-pub(crate) fn row(space: u8, hash: &Digest) -> [u8; ROW_BYTES] {
-    let mut row = [KEY_VERSION; ROW_BYTES];
-    row[1] = space;
-    row[2..].copy_from_slice(hash.as_bytes());
-    row
-}
-
-/// Returns the key in `replaced` of the value that the block at `height` replaced.
-pub(crate) fn replaced(row: &[u8], height: Height) -> Vec<u8> {
-    [row, &height.get().to_be_bytes()].concat()
-}
-
-/// Returns the exclusive upper bound of a row and its replaced values.
-pub(crate) fn row_end(row: &[u8]) -> Vec<u8> {
-    [row, &[0xff; 9]].concat()
-}
-
-/// Returns the key in `keys` of a state key that has a row.
-pub(crate) fn live(name: &[u8]) -> Vec<u8> {
-    key(&[&[0], name])
-}
-
-/// Returns the key in `keys` of a state key whose row a retained block deleted.
-pub(crate) fn deleted(name: &[u8]) -> Vec<u8> {
-    key(&[&[1], name])
-}
-
-/// Returns the key of one part of a height's stale list.
-pub(crate) fn stale(height: Height, part: u32) -> Vec<u8> {
-    key(&[&height.get().to_be_bytes(), &part.to_be_bytes()])
+/// Returns the key in `rows` of the state key with this subtree and hash.
+pub(crate) fn row(subtree: &[u8], hash: &Digest) -> Vec<u8> {
+    key(&[subtree, hash.as_bytes()])
 }
 
 /// Returns the key of the tile row that starts at hash index `first`.
 pub(crate) fn tile(log: u8, level: u8, first: u64) -> Vec<u8> {
     key(&[&[log, level], &first.to_be_bytes()])
-}
-
-/// Encodes a string with a length prefix, so that adjacent key parts are unambiguous.
-pub(crate) fn text(text: &str) -> Vec<u8> {
-    let length = u16::try_from(text.len()).unwrap_or(u16::MAX);
-    [length.to_be_bytes().as_slice(), text.as_bytes()].concat()
 }
 
 /// Returns the key prefix of an outbound partition.

@@ -1,28 +1,28 @@
-//! Fills a new store with the state of one height: first the rows, in any order, and then their tree.
+//! Fills a new store with the state of one height: first the rows, in any order, and then their entries.
 //!
 //! The tree is built from the rows as they stand on disk, so its root also proves that they are complete.
 
 use std::path::Path;
 
 use cybermesh_executor::applied::{Quarantined, Writes};
-use cybermesh_executor::tree::{Builder, TreeUpdate};
-use cybermesh_executor::view::{LAST_HASH, Row, scan_all, space_of};
+use cybermesh_executor::rows::keys::single;
+use cybermesh_executor::rows::{Space, decode as decode_row};
+use cybermesh_executor::secret::Secret;
+use cybermesh_executor::tree::{Tree, TreeUpdate};
+use cybermesh_executor::view::Row;
 use cybermesh_proto::merkle::Frontier;
-use cybermesh_proto::state_proof::{StateLeaf, key_hash, value_hash};
+use cybermesh_proto::state_proof::key_hash;
 use cybermesh_proto::{BlockId, DecisionHash, Digest, Height, TimeUs};
 
 use super::head::HeadSummary;
 use super::reads::ConsensusContext;
-use super::rows::Current;
-use super::versions::{Version, put_nodes};
-use super::{KEYS, Log, MARKS, ROWS, SPEC, StateStore, commit, floors, keys, tiles};
+use super::rows::{decode, name_of, put_entry, put_rows, scan};
+use super::{Log, MARKS, ROWS, SPEC, StateStore, commit, floors, keys, tiles};
 use crate::db::{Access, Batch, Db};
-use crate::error::{StateError, ensure_equal};
+use crate::error::StateError;
+use crate::expiry::Floor;
 use crate::family::MemoryBudget;
 use crate::owner::Owner;
-
-/// One write has the nodes of 16,384 leaves, about 3 MB.
-const STEP_LEAVES: usize = 16 * 1024;
 
 /// The genesis state from which a store is created.
 #[derive(Clone, Copy, Debug)]
@@ -47,15 +47,13 @@ impl StateStore {
         memory: &MemoryBudget,
         first: &InitialState<'_>,
     ) -> Result<(), StateError> {
-        ensure_equal("height of the initial state", &Height::ZERO, &first.tree.height)?;
         commit::check_rows(first.writes, first.tree)?;
         // Genesis validation has already rejected an oversized quarantine list.
         let context = ConsensusContext::of(None, first.quarantines, first.due).unwrap_or_default();
         let rows = first.writes.iter().filter_map(|(key, value)| Some((key.as_slice(), value.as_deref()?)));
         Db::create(SPEC, path, memory, |batch| {
-            put_rows(batch, Height::ZERO, rows);
-            put_nodes(batch, &first.tree.nodes);
-            put_first_head(batch, owner, first.block, first.tree.root, &context);
+            put_rows(batch, rows);
+            put_first_head(batch, owner, first.block, &first.tree.tree, &context);
         })
     }
 }
@@ -75,7 +73,7 @@ impl InitialLoader {
     pub fn add(&self, rows: &[Row]) -> Result<(), StateError> {
         let mut batch = self.0.batch();
         let rows = rows.iter().map(|(key, value)| (key.as_slice(), value.as_slice()));
-        put_rows(&mut batch, Height::ZERO, rows);
+        put_rows(&mut batch, rows);
         self.0.write(batch)
     }
 
@@ -87,76 +85,35 @@ impl InitialLoader {
         block: BlockId,
         mut progress: impl FnMut(u64),
     ) -> Result<Digest, StateError> {
-        let root = build_tree(&self.0, Height::ZERO, |rows| {
+        let builder = scan(&self.0, |rows| {
             progress(rows);
             Ok(())
         })?;
+        // The continued chain derives its salts from the secret of the old chain.
+        let key = single(Space::Secret);
+        let name = name_of(&key, &key_hash(&key));
+        let secret: Secret = decode_row(&key, decode(&name, &self.0.get_required(&ROWS, &name)?)?.1)?;
+        let tree = builder.finish(|subtree| secret.salt(Height::ZERO, subtree));
         let mut batch = self.0.batch();
-        put_first_head(&mut batch, owner, block, root, &ConsensusContext::default());
+        put_first_head(&mut batch, owner, block, &tree, &ConsensusContext::default());
         self.0.write(batch)?;
-        Ok(root)
+        Ok(tree.root())
     }
 }
 
-/// Writes the marks and the history of a store at height 0.
+/// Writes the entries, the marks and the history of a store at height 0.
 fn put_first_head(
     batch: &mut Batch<'_>,
     owner: &Owner,
     block: BlockId,
-    state_root: Digest,
+    tree: &Tree,
     context: &ConsensusContext,
 ) {
     let decision = DecisionHash(owner.chain.0);
+    let state_root = tree.root();
+    tree.entries().for_each(|(id, entry)| put_entry(batch, id, &entry));
     tiles::append(batch, Log::History, &mut Frontier::default(), &[decision.0.as_bytes()]);
     commit::put_head(batch, HeadSummary { height: Height::ZERO, decision, block, state_root }, context, 0);
-    floors::put(batch, [Height::ZERO; 3]);
+    Floor::ALL.into_iter().for_each(|floor| floors::put(batch, floor, Height::ZERO));
     batch.put(&MARKS, keys::OWNER, &owner.to_bytes());
-}
-
-/// Writes rows that stand since `height`. Writing a row twice does no harm.
-pub(super) fn put_rows<'a>(
-    batch: &mut Batch<'_>,
-    height: Height,
-    rows: impl IntoIterator<Item = (&'a [u8], &'a [u8])>,
-) {
-    let mut names = Vec::new();
-    for (key, value) in rows {
-        batch.put(&ROWS, &keys::row(space_of(key), &key_hash(key)), &Version { height, key, value }.encode());
-        names.push(key);
-    }
-    // The memtable inserts sorted keys faster.
-    names.sort_unstable();
-    for name in names {
-        batch.put(&KEYS, &keys::live(name), &[]);
-    }
-}
-
-/// Writes the tree of all rows as the version `height`, and returns its root. `progress` receives the number
-/// of rows done, and its error ends the build.
-pub(super) fn build_tree(
-    db: &Db,
-    height: Height,
-    mut progress: impl FnMut(u64) -> Result<(), StateError>,
-) -> Result<Digest, StateError> {
-    let write = |nodes: Vec<_>| {
-        let mut batch = db.batch();
-        put_nodes(&mut batch, &nodes);
-        db.write(batch)
-    };
-    let rows = Current(db);
-    let mut leaves = scan_all(&rows, &Digest::ZERO, &LAST_HASH)?
-        .map(|row| row.map(|row| StateLeaf { key: row.hash, value: value_hash(&row.value) }));
-    let mut builder = Builder::new(height);
-    let mut done = 0;
-    loop {
-        let step: Vec<_> = leaves.by_ref().take(STEP_LEAVES).collect::<Result<_, _>>()?;
-        if step.is_empty() {
-            let (root, nodes) = builder.finish()?;
-            write(nodes)?;
-            return Ok(root);
-        }
-        write(builder.extend(&step)?)?;
-        done += step.len() as u64;
-        progress(done)?;
-    }
 }

@@ -1,12 +1,12 @@
 //! The state store, which persists the result of each decided block in one atomic, synced batch.
 //!
 //! **Guarantees.** When [`StateStore::commit`] returns, the block's whole result is on disk: decision, rows,
-//! tree, logs, journal, outcomes, outbox, source positions and synced generation. A crash during
+//! undo record, logs, journal, outcomes, outbox, source positions and synced generation. A crash during
 //! a commit leaves either the whole result or no part of it. A read returns the written value or reports
 //! corruption.
 //!
 //! **Refusals.** A commit fails if the block does not extend the head or its result is inconsistent. Opening
-//! fails if the owner differs, a family is missing, or head, decision, tree and logs disagree. The store
+//! fails if the owner differs, a family is missing, or head, decision, rows and logs disagree. The store
 //! never repairs data.
 //!
 //! **Concurrency.** Committing and pruning need exclusive access, while any number of [`StateReader`] clones
@@ -16,10 +16,10 @@
 //! `docs/internals/storage.md` lists all column families and keys.
 
 mod cache;
-mod changes;
 mod commit;
 pub(crate) mod floors;
 mod head;
+mod index;
 mod items;
 mod journal;
 pub(crate) mod keys;
@@ -29,19 +29,19 @@ mod outbox;
 mod prune;
 mod reads;
 mod restore;
-mod rows;
+pub(crate) mod rows;
 mod scrub;
 mod tiles;
 mod versions;
 
 use std::path::Path;
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 
 use cybermesh_proto::{ChainId, Height};
 
 use crate::db::{Access, Db, DbSpec, WaitForSpace};
 use crate::error::StateError;
-use crate::expiry::{Expiry, Floor, Floors, HeightAt, trailing_height};
+use crate::expiry::{Expiry, Floor, Floors, HeightAt};
 use crate::failpoints::{Failpoint, SyncKind};
 use crate::family::{AccessPattern, DEFAULT, Family, MemoryBudget};
 use crate::owner::Owner;
@@ -55,45 +55,42 @@ pub use load::{InitialLoader, InitialState};
 pub use outbox::OutboxLeaf;
 pub use prune::Horizon;
 pub use reads::{ConsensusContext, SourcePosition};
-pub use rows::AtHeight;
 pub use tiles::Log;
+pub use versions::{Rows, Version};
 
 pub(crate) use head::Head;
 pub(crate) use restore::Restore;
-#[cfg(feature = "fixtures")]
-pub(crate) use versions::Version;
 
 const NAME: &str = "state store";
 
 pub(crate) const MARKS: Family = Family::new("marks", AccessPattern::Ordered);
 pub(crate) const DECISIONS: Family = Family::new("decisions", AccessPattern::Ordered);
 pub(crate) const HEADERS: Family = Family::new("headers", AccessPattern::Ordered);
-pub(crate) const ROWS: Family = Family::new("rows", AccessPattern::Scattered);
+pub(crate) const ROWS: Family = Family::new("rows", AccessPattern::Rewritten);
 pub(crate) const KEYS: Family = Family::new("keys", AccessPattern::Ordered);
-pub(crate) const NODES: Family = Family::new("nodes", AccessPattern::Hashes);
-pub(crate) const REPLACED: Family = Family::new("replaced", AccessPattern::Grouped(keys::ROW_BYTES));
-pub(crate) const STALE: Family = Family::new("stale", AccessPattern::Ordered);
+pub(crate) const ENTRIES: Family = Family::new("entries", AccessPattern::Ordered);
+pub(crate) const UNDO: Family = Family::new("undo", AccessPattern::Ordered);
+pub(crate) const HEADS: Family = Family::new("heads", AccessPattern::Ordered);
+pub(crate) const INDEX: Family = Family::new("index", AccessPattern::Grouped(journal::ID_BYTES));
+pub(crate) const UNINDEXED: Family = Family::new("unindexed", AccessPattern::Ordered);
 pub(crate) const TILES: Family = Family::new("tiles", AccessPattern::Hashes);
 pub(crate) const AUDIT: Family = Family::new("audit", AccessPattern::Ordered);
 pub(crate) const ITEMS: Family = Family::new("items", AccessPattern::Ordered);
-pub(crate) const EVENTS: Family = Family::new("events", AccessPattern::Grouped(33));
-pub(crate) const CASES: Family = Family::new("cases", AccessPattern::Ordered);
-pub(crate) const SUBJECTS: Family = Family::new("subjects", AccessPattern::Ordered);
 pub(crate) const OUTBOX: Family = Family::new("outbox", AccessPattern::Ordered);
 pub(crate) const RUNS: Family = Family::new("runs", AccessPattern::Ordered);
 
 pub(crate) const SPEC: DbSpec = DbSpec {
     name: NAME,
     families: &[
-        MARKS, DECISIONS, HEADERS, ROWS, KEYS, NODES, REPLACED, STALE, TILES, AUDIT, ITEMS, EVENTS, CASES,
-        SUBJECTS, OUTBOX, RUNS, DEFAULT,
+        MARKS, DECISIONS, HEADERS, HEADS, ROWS, KEYS, ENTRIES, UNDO, TILES, AUDIT, ITEMS, INDEX, UNINDEXED,
+        OUTBOX, RUNS, DEFAULT,
     ],
     expiring: &[
-        Expiry(STALE, Floor::State, HeightAt::Start),
+        Expiry(UNDO, Floor::Undo, HeightAt::Start),
+        Expiry(HEADS, Floor::Blocks, HeightAt::Start),
+        Expiry(UNINDEXED, Floor::Unindexed, HeightAt::Start),
         Expiry(OUTBOX, Floor::Journal, HeightAt::Start),
-        Expiry(EVENTS, Floor::Journal, HeightAt::Other(|key| Some(journal::position(key)?.height))),
-        Expiry(CASES, Floor::Journal, HeightAt::Other(trailing_height)),
-        Expiry(SUBJECTS, Floor::Journal, HeightAt::Other(trailing_height)),
+        Expiry(INDEX, Floor::Journal, HeightAt::Other(|key| Some(journal::position(key)?.height))),
         Expiry(DECISIONS, Floor::Decisions, HeightAt::Start),
         Expiry(HEADERS, Floor::Decisions, HeightAt::Start),
         Expiry(ITEMS, Floor::Decisions, HeightAt::Start),
@@ -106,6 +103,7 @@ pub(crate) const SPEC: DbSpec = DbSpec {
 /// The single write handle of the state store. Blocks execute on this handle, because it caches their rows.
 pub struct StateStore {
     reader: StateReader,
+    newest: Version,
 }
 
 /// A cloneable read handle of the state store.
@@ -115,8 +113,9 @@ pub struct StateReader {
     chain: ChainId,
     head: Arc<RwLock<Arc<Head>>>,
     floors: Floors,
-    nodes: Arc<cache::NodeCache>,
-    rows: Arc<cache::RowCache>,
+    versions: Arc<RwLock<versions::Versions>>,
+    index: Arc<index::Index>,
+    cache: Arc<Mutex<cache::RowCache>>,
 }
 
 impl StateStore {
@@ -125,29 +124,18 @@ impl StateStore {
         self.reader.db.on_full_disk(wait);
     }
 
-    /// Opens the store and runs the startup checks. The rows listed in `singletons` are also compared with
-    /// the tree.
-    pub fn open(
-        path: &Path,
-        owner: &Owner,
-        memory: &MemoryBudget,
-        singletons: &[&[u8]],
-    ) -> Result<Self, StateError> {
-        let reader = open::open(Db::open(SPEC, path, memory, Access::ReadWrite)?, owner, memory)?;
-        reader.verify_rows(singletons)?;
-        reader.expire();
-        Ok(Self { reader })
+    /// Opens the store, rebuilds the tree from the rows, and runs the startup checks. Only the newest height can be
+    /// read until [`Self::restore_from`] has been called.
+    pub fn open(path: &Path, owner: &Owner, memory: &MemoryBudget) -> Result<Self, StateError> {
+        let reader = open::open(Db::open(SPEC, path, memory, Access::ReadWrite)?, owner, memory, |_| Ok(()))?;
+        reader.expire(Floor::ALL);
+        Ok(Self { newest: reader.current(), reader })
     }
 
     /// Checks that the store would open, without modifying it. No other process may write to the store
     /// meanwhile.
-    pub fn check(
-        path: &Path,
-        owner: &Owner,
-        memory: &MemoryBudget,
-        singletons: &[&[u8]],
-    ) -> Result<(), StateError> {
-        open::open(Db::open(SPEC, path, memory, Access::ReadOnly)?, owner, memory)?.verify_rows(singletons)
+    pub fn check(path: &Path, owner: &Owner, memory: &MemoryBudget) -> Result<(), StateError> {
+        open::open(Db::open(SPEC, path, memory, Access::ReadOnly)?, owner, memory, |_| Ok(())).map(drop)
     }
 
     /// Returns the read handle, which callers may clone.
@@ -167,19 +155,18 @@ impl StateReader {
         Arc::clone(&self.head.read().unwrap_or_else(PoisonError::into_inner))
     }
 
+    fn cache(&self) -> MutexGuard<'_, cache::RowCache> {
+        self.cache.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     fn set_head(&self, head: Head) {
         *self.head.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(head);
     }
 
-    /// Returns an error if `height` is pruned or not yet applied.
-    fn check_retained(&self, height: Height) -> Result<(), StateError> {
-        check_height(height, self.oldest(), self.newest().height)
-    }
-
-    /// Returns the bytes used by the memtables, the shared block cache and the caches of tree nodes and rows,
+    /// Returns the bytes used by the memtables, the shared block cache and the cache of rows,
     /// in this order.
     pub fn memory_usage(&self) -> Result<[u64; 3], StateError> {
-        Ok([self.db.memtable_bytes()?, self.db.cached_bytes(), self.nodes.bytes() + self.rows.bytes()])
+        Ok([self.db.memtable_bytes()?, self.db.cached_bytes(), self.cache().bytes()])
     }
 
     /// Returns the size of the memtables and the current table files in bytes.

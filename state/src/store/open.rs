@@ -1,24 +1,30 @@
 //! The consistency checks at startup. The first mismatch refuses the store, and the error names the value.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, RwLock};
+use std::sync::{Arc, Mutex, RwLock};
 
-use cybermesh_executor::tree;
 use cybermesh_proto::consensus::{Decision, LogState};
 use cybermesh_proto::merkle::{Frontier, empty_root, leaf_hash};
 use cybermesh_proto::{Count, Digest, Height};
 
-use super::cache::{NodeCache, RowCache};
+use super::cache::RowCache;
 use super::head::{Head, HeadSummary};
-use super::{DECISIONS, ITEMS, Log, MARKS, RUNS, STALE, StateReader, TILES, floors, keys, outbox};
+use super::versions::{Version, Versions};
+use super::{DECISIONS, ITEMS, Log, MARKS, RUNS, StateReader, TILES, floors, keys, outbox, rows};
 use crate::bytes::{Reader, number_from};
-use crate::db::Db;
+use crate::db::{Db, Snapshot};
 use crate::error::{StateError, ensure_equal};
 use crate::family::MemoryBudget;
 use crate::owner::Owner;
 
-/// Builds a reader after checking the owner, head, newest decision, tree, logs and outbox.
-pub(super) fn open(db: Db, owner: &Owner, memory: &MemoryBudget) -> Result<StateReader, StateError> {
+/// Builds a reader after checking the owner, head, newest decision, rows, logs and outbox. `progress` receives the
+/// number of rows that the tree contains so far.
+pub(super) fn open(
+    db: Db,
+    owner: &Owner,
+    memory: &MemoryBudget,
+    progress: impl FnMut(u64) -> Result<(), StateError>,
+) -> Result<StateReader, StateError> {
     owner.check("the owner of the state store", &db.get_required(&MARKS, keys::OWNER)?)?;
     let row = db.get_required(&MARKS, keys::HEAD)?;
     let newest = HeadSummary::from_bytes(&row).ok_or_else(|| MARKS.damaged(keys::HEAD, "invalid head"))?;
@@ -30,21 +36,26 @@ pub(super) fn open(db: Db, owner: &Owner, memory: &MemoryBudget) -> Result<State
         seqs: BTreeMap::new(),
         synced_generation: floors::read_mark(&db, keys::SYNCED_GENERATION, "invalid number")?,
     };
+    let tree = rows::rebuild(&db, progress)?;
+    ensure_equal("root of the rows", &newest.state_root, &tree.root())?;
+    let db = Arc::new(db);
+    let versions = Versions::new(Version::new(newest.height, tree, Snapshot::of(&db)));
     let reader = StateReader {
-        db: Arc::new(db),
+        db,
         chain: owner.chain,
         head: Arc::new(RwLock::new(Arc::new(head.clone()))),
         floors,
-        nodes: Arc::new(NodeCache::new(memory.tree_bytes)),
-        rows: Arc::new(RowCache::new(memory.row_bytes)),
+        versions: Arc::new(RwLock::new(versions)),
+        index: Arc::default(),
+        cache: Arc::new(Mutex::new(RowCache::new(memory.row_bytes))),
     };
     reader.consensus_context()?;
     let decision = reader.check_decision(&newest)?;
-    reader.check_tree(&newest)?;
     reader.check_nothing_above(newest.height)?;
     let audit = reader.read_audit_log(decision.as_ref())?;
     let history = reader.read_history(&newest, decision.as_ref())?;
     reader.set_head(Head { audit, history, seqs: reader.read_seqs()?, ..head });
+    reader.read_unindexed()?;
     Ok(reader)
 }
 
@@ -63,18 +74,18 @@ impl StateReader {
         Ok(decision)
     }
 
-    fn check_tree(&self, newest: &HeadSummary) -> Result<(), StateError> {
-        let root = tree::root(self, newest.height)?;
-        ensure_equal("root of the tree", &newest.state_root, &root)?;
-        // The root of the oldest retained height must also be readable.
-        tree::root(self, self.oldest())?;
-        Ok(())
-    }
-
     /// Checks that no family keyed by height has a row above `newest`.
     fn check_nothing_above(&self, newest: Height) -> Result<(), StateError> {
         let from = keys::at(newest.next());
-        for family in [&DECISIONS, &super::HEADERS, &ITEMS, &STALE, &super::NODES, &super::OUTBOX] {
+        for family in [
+            &DECISIONS,
+            &super::HEADERS,
+            &ITEMS,
+            &super::HEADS,
+            &super::UNDO,
+            &super::UNINDEXED,
+            &super::OUTBOX,
+        ] {
             let above = self.db.first(family, &from, keys::END)?.map(|(key, _)| key);
             if let Some(key) = above {
                 return Err(family.damaged(&key, "the row is above the newest height"));

@@ -1,63 +1,57 @@
 //! Pruning, which deletes only data that no retained height needs.
 //!
-//! - **Past states.** Pruning deletes the nodes and values on the stale lists up to the floor. Age alone is
-//!   not enough, because a node from height 1 can still be part of the current tree.
 //! - **Rows with a height in their key** [expire](crate::expiry), so a higher floor is their whole deletion.
 //! - **Numbered rows** (audit leaves, leaf tiles, outbound sequence numbers) are deleted by range, once per
 //!   tile of heights. The upper tiles of the logs remain forever.
 //!
-//! A step writes its floors and deletions atomically, so a crash never leaves a partly pruned height.
+//! One call writes its floors and deletions atomically, so a crash never leaves a partly pruned height.
 
 use cybermesh_proto::Height;
 use cybermesh_proto::consensus::Decision;
 
 use super::tiles::TILE;
-use super::{AUDIT, Log, RUNS, STALE, StateReader, StateStore, TILES, floors, keys, outbox};
+use super::{AUDIT, Log, RUNS, StateReader, StateStore, TILES, floors, keys, outbox};
 use crate::db::Batch;
 use crate::error::StateError;
-use crate::expiry::{Floor, leading_height};
+use crate::expiry::Floor;
 use crate::failpoints::{self, Failpoint};
 use crate::family::Family;
 use crate::payload::PayloadStore;
 
-/// A step ends with the height that brings it to 1,024 deletions, because the next commit waits for the step.
-const STEP_ROWS: usize = 1024;
-
 /// The bounds below which pruning may delete data.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Horizon {
-    /// The oldest height whose rows have to be readable and provable.
-    pub state: Height,
+    /// The oldest height whose block and outbound heads must be retained.
+    pub blocks: Height,
+    /// The oldest height that the undo records must be able to restore.
+    pub undo: Height,
     /// The oldest height whose outcomes, audit leaves and outbound leaves must be retained. The journal stays
-    /// at least as long as the state.
+    /// at least as long as the blocks.
     pub journal: Height,
 }
 
 impl StateStore {
-    /// Prunes up to `horizon` without a pause.
+    /// Raises the floors to `horizon` with one small write. A floor never falls, and the newest height is always
+    /// retained.
     pub fn prune(&mut self, horizon: &Horizon) -> Result<(), StateError> {
-        while self.prune_step(horizon)? {}
-        Ok(())
-    }
-
-    /// Raises the floors towards `horizon` with one small write, and returns whether more steps are needed. A
-    /// floor never falls, and the newest height is always retained.
-    pub fn prune_step(&mut self, horizon: &Horizon) -> Result<bool, StateError> {
+        const PRUNED: [Floor; 4] = [Floor::Blocks, Floor::Journal, Floor::Decisions, Floor::Undo];
         let reader = &self.reader;
-        super::check_height(horizon.state.max(horizon.journal), Height::ZERO, reader.newest().height)?;
-        let before = Floor::ALL.map(|floor| reader.floors.get(floor));
+        let highest = horizon.blocks.max(horizon.journal).max(horizon.undo);
+        super::check_height(highest, Height::ZERO, reader.newest().height)?;
+        let before = PRUNED.map(|floor| reader.floors.get(floor));
         let mut batch = reader.db.batch();
-        let nodes = reader.prune_states(&mut batch, horizon.state)?;
+        reader.floors.raise(Floor::Blocks, horizon.blocks);
+        reader.floors.raise(Floor::Undo, horizon.undo);
         reader.prune_journal(&mut batch, horizon.journal.min(reader.oldest()))?;
-        let after = Floor::ALL.map(|floor| reader.floors.get(floor));
-        if after != before {
-            floors::put(&mut batch, after);
+        if PRUNED.map(|floor| reader.floors.get(floor)) != before {
+            for floor in PRUNED {
+                floors::put(&mut batch, floor, reader.floors.get(floor));
+            }
             reader.db.write(batch)?;
             failpoints::hit(Failpoint::Pruning);
-            reader.nodes.remove(&nodes);
-            reader.expire();
+            reader.expire(PRUNED);
         }
-        Ok(reader.oldest() < horizon.state)
+        Ok(())
     }
 }
 
@@ -65,27 +59,14 @@ impl StateReader {
     /// Takes one step towards dropping the payload and the files of pruned heights, and returns whether more
     /// steps are needed. A block can order a batch up to `batch_lifetime` heights above its registry height.
     ///
+    /// The call also moves the index keys from memory into a table file when that is due.
+    ///
     /// The call follows the floors that are on disk, so any thread may make it at any time.
     pub fn reclaim(&self, payload: &PayloadStore, batch_lifetime: u64) -> Result<bool, StateError> {
+        self.flush_index_if_due()?;
         self.db.delete_expired_files(keys::number)?;
         let batches = self.db.expired.get(Floor::Journal).get().saturating_sub(batch_lifetime);
-        payload.drop_below(self.db.expired.get(Floor::State), Height::new(batches))
-    }
-
-    /// Deletes the nodes and values that became stale at the next heights. Returns the keys of the nodes.
-    fn prune_states(&self, batch: &mut Batch<'_>, horizon: Height) -> Result<Vec<Vec<u8>>, StateError> {
-        let mut nodes = Vec::new();
-        for row in self.db.scan(&STALE, &keys::at(self.oldest().next()), &keys::at(horizon.next()))? {
-            let (key, list) = row?;
-            let height = leading_height(&key).ok_or_else(|| STALE.damaged(&key, "invalid height"))?;
-            if height > self.oldest() && batch.len() >= STEP_ROWS {
-                return Ok(nodes);
-            }
-            self.floors.raise(Floor::State, height);
-            nodes.extend(self.delete_stale(batch, &key, &list)?);
-        }
-        self.floors.raise(Floor::State, horizon);
-        Ok(nodes)
+        payload.drop_below(self.db.expired.get(Floor::Blocks), Height::new(batches))
     }
 
     fn prune_journal(&self, batch: &mut Batch<'_>, floor: Height) -> Result<(), StateError> {

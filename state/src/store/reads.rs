@@ -1,7 +1,7 @@
 //! Reads of decisions, headers, audit leaves, source positions and the consensus context.
 
 use cybermesh_executor::applied::Quarantined;
-use cybermesh_proto::consensus::{Decision, Header, ValidatorSet};
+use cybermesh_proto::consensus::{Decision, Header, OutboxHeads, ValidatorSet};
 use cybermesh_proto::limits::VALIDATORS_MAX;
 use cybermesh_proto::wire::{List, Wire, decode_canonical};
 use cybermesh_proto::{Digest, Height, TimeUs, ValidatorIndex};
@@ -9,7 +9,7 @@ use serde_tuple::{Deserialize_tuple, Serialize_tuple};
 
 use super::head::HeadSummary;
 use super::journal::PAGE_MAX;
-use super::{AUDIT, DECISIONS, HEADERS, Log, MARKS, StateReader, keys};
+use super::{AUDIT, DECISIONS, HEADERS, HEADS, Log, MARKS, StateReader, keys};
 use crate::error::{StateError, ensure_equal, ensure_within};
 use crate::expiry::Floor;
 
@@ -94,12 +94,17 @@ impl StateReader {
         }
     }
 
-    /// Returns the state root after the block at `height`.
-    pub(super) fn state_root(&self, height: Height) -> Result<Digest, StateError> {
-        match self.decision(height)? {
-            Some(decision) => Ok(decision.state_root),
-            None => Ok(cybermesh_executor::tree::root(self, height)?),
-        }
+    /// Returns the newest sequence number of every outbound partition after `height`, including the count of commits
+    /// records. Height 0 has no records, and gives an empty list. The heads are kept as long as the block.
+    pub fn heads(&self, height: Height) -> Result<OutboxHeads, StateError> {
+        self.retained(Floor::Blocks, height, || {
+            let Some(decision) = self.decision(height)? else { return Ok(OutboxHeads(List::default())) };
+            let key = keys::at(height);
+            match decode_canonical::<OutboxHeads>(&self.db.get_required(&HEADS, &key)?) {
+                Ok(heads) if heads.hash() == decision.outbox.heads_hash => Ok(heads),
+                _ => Err(HEADS.damaged(&key, "the heads differ from the decision")),
+            }
+        })
     }
 
     /// Returns the path from the decision at `height` to the history root of the decision at `newer`.

@@ -8,17 +8,18 @@ use std::path::Path;
 use cybermesh_executor::block::outlook;
 use cybermesh_executor::chain::{COMMITS, Chain, EPOCHS};
 use cybermesh_executor::outbound;
+use cybermesh_proto::Digest;
 use cybermesh_proto::consensus::Header;
 use cybermesh_proto::snapshot::{BLOCKS_MAX, PastBlock, SnapshotHead, TileSpan, TiledLog};
 use cybermesh_proto::wire::encode_canonical;
-use cybermesh_proto::{Digest, Height};
 use cybermesh_verify::{PureRust, VerifiedHead, VerifiedPart};
 
 use super::head::HeadSummary;
 use super::reads::ConsensusContext;
-use super::{Log, MARKS, SPEC, StateReader, commit, floors, keys, load, open, outbox, tiles};
+use super::{HEADS, Log, MARKS, SPEC, StateReader, commit, floors, keys, open, outbox, rows, tiles};
 use crate::db::{Access, Batch, Db};
-use crate::error::{StateError, ensure_equal};
+use crate::error::StateError;
+use crate::expiry::Floor;
 use crate::family::MemoryBudget;
 use crate::owner::Owner;
 
@@ -52,9 +53,10 @@ impl Restore {
         Ok(Self { db, owner: *owner, memory: memory.clone() })
     }
 
-    pub(crate) fn add(&self, height: Height, part: &VerifiedPart) -> Result<(), StateError> {
+    pub(crate) fn add(&self, part: &VerifiedPart) -> Result<(), StateError> {
         let mut batch = self.db.batch();
-        load::put_rows(&mut batch, height, part.rows());
+        rows::put_rows(&mut batch, part.rows());
+        part.entries().iter().for_each(|(id, entry)| rows::put_entry(&mut batch, id, entry));
         self.db.write(batch)
     }
 
@@ -66,10 +68,7 @@ impl Restore {
         synced_generation: u64,
         progress: impl FnMut(u64) -> Result<(), StateError>,
     ) -> Result<(), StateError> {
-        let decision = head.decision();
-        let root = load::build_tree(&self.db, decision.height, progress)?;
-        ensure_equal("root of the imported rows", &decision.state_root, &root)?;
-        let reader = open::open(self.db, &self.owner, &self.memory)?;
+        let reader = open::open(self.db, &self.owner, &self.memory, progress)?;
         let mut batch = reader.db.batch();
         batch.put(&MARKS, keys::SYNCED_GENERATION, &synced_generation.to_be_bytes());
         if let Some(newest) = head.blocks().last() {
@@ -83,7 +82,11 @@ fn put_marks(batch: &mut Batch<'_>, owner: &Owner, head: &VerifiedHead) {
     let height = head.decision().height;
     batch.put(&MARKS, keys::OWNER, &owner.to_bytes());
     let oldest_decision = head.blocks().first().map_or(height, |block| block.decision.height);
-    floors::put(batch, [height, height.next(), oldest_decision]);
+    floors::put(batch, Floor::Blocks, height);
+    floors::put(batch, Floor::Undo, height);
+    floors::put(batch, Floor::Journal, height.next());
+    floors::put(batch, Floor::Unindexed, height.next());
+    floors::put(batch, Floor::Decisions, oldest_decision);
     // The startup checks need a context and a synced generation. `Restore::finish` writes their values.
     commit::put_head(batch, HeadSummary::of(head.decision()), &ConsensusContext::default(), 0);
 }
@@ -111,6 +114,7 @@ fn put_derived(
     let context = ConsensusContext::of(after.next.as_ref(), &after.quarantines, after.due)?;
     batch.put(&MARKS, keys::CONSENSUS_CONTEXT, &encode_canonical(&context));
     let heads = outbound::heads(chain, reader, header.epoch)?;
+    batch.put(&HEADS, &keys::at(header.height), &encode_canonical(&heads));
     // Commits records and epoch changes have no outbox leaves.
     for topic in heads.0.iter().filter(|heads| ![COMMITS, EPOCHS].contains(&heads.topic)) {
         for (partition, seq) in (0..).zip(topic.seqs.iter()).filter(|(_, seq)| seq.get() > 0) {

@@ -1,292 +1,215 @@
-//! Reads of current state rows, historical rows and tree nodes.
+//! The rows of the state on disk, and the undo record of each block.
 //!
-//! The value of a row at a past height is the value that the first later block replaced. If no later block
-//! changed the row, the current value stands. See [`super::versions`] for the column families.
+//! | family | key | value |
+//! |---|---|---|
+//! | `rows` | subtree id, hashed key | the key and the value, so a scan finds the rows in the order of the tree |
+//! | `keys` | key | nothing; the family orders the keys of all rows except the scores |
+//! | `entries` | subtree id | the root, the count and the salt of the subtree |
+//! | `undo` | height | the entries and values that the block replaced |
 //!
-//! Reads need no lock against commits. A read looks at `rows` before `replaced`, so it finds the replaced
-//! value of every change that it has seen. A read checks the floor last, so it notices pruning.
+//! The executor hands over hashes and replaced values, so a commit neither hashes nor reads a row.
 
-use cybermesh_executor::tree::{self, RangeQuery, TreeStore};
-use cybermesh_executor::view::{HashedRow, Row, Scan, View, ViewError, space_of};
-use cybermesh_proto::state_proof::{StateProof, key_hash};
-use cybermesh_proto::state_range::StateRange;
+use std::collections::BTreeMap;
+
+use cybermesh_executor::applied::{Applied, Writes};
+use cybermesh_executor::rows::Space;
+use cybermesh_executor::rows::keys::describe_subtree;
+use cybermesh_executor::tree::{Builder, Tree};
+use cybermesh_executor::view::{Row, ViewError};
+use cybermesh_proto::state_proof::{Entry, key_hash, subtree_of};
 use cybermesh_proto::{Digest, Height};
 
-use super::versions::Version;
-use super::{KEYS, NODES, REPLACED, ROWS, StateReader, StateStore, keys};
-use crate::db::{Db, RowCursor};
-use crate::error::{StateError, ensure_equal};
+use super::{ENTRIES, KEYS, ROWS, UNDO, keys};
+use crate::bytes::{Reader, put_bytes, put_varint};
+use crate::db::{Batch, Db};
+use crate::error::StateError;
 use crate::family::Family;
 
-/// A view of the current rows of a database.
-pub(super) struct Current<'a>(pub(super) &'a Db);
+/// A rebuild reports its progress every 16,384 rows.
+const PROGRESS_ROWS: u64 = 16 * 1024;
 
-/// A view of the state after the block at one height.
-pub struct AtHeight<'a> {
-    reader: &'a StateReader,
-    height: Height,
+/// The entries of some subtrees, by id.
+pub(super) type Entries = BTreeMap<Vec<u8>, Entry>;
+
+/// The state before a block, as far as the block changed it.
+pub(super) struct Undo {
+    pub(super) entries: Entries,
+    pub(super) rows: Writes,
 }
 
-impl StateReader {
-    /// Returns a view of the state after `height`, which must be retained.
-    pub fn at(&self, height: Height) -> Result<AtHeight<'_>, StateError> {
-        self.check_retained(height)?;
-        Ok(AtHeight { reader: self, height })
-    }
-
-    /// Returns a row and its proof at `height`, after checking the proof against the decision's state root.
-    pub fn proof(&self, height: Height, key: &[u8]) -> Result<StateProof, StateError> {
-        self.check_retained(height)?;
-        let proof = tree::prove(self, height, key).map_err(|cause| self.or_pruned(height, cause.into()))?;
-        let root = proof.root().map_err(|refusal| StateError::Tree(refusal.to_string()))?;
-        let decided = self.state_root(height).map_err(|cause| self.or_pruned(height, cause))?;
-        ensure_equal("root of a proof", &decided, &root)?;
-        Ok(proof)
-    }
-
-    /// Returns the rows of a range with their proof, which leads to the decision's state root.
-    pub fn range(&self, query: &RangeQuery) -> Result<(StateRange, Vec<Row>), StateError> {
-        let height = query.height;
-        let read = || {
-            let view = self.at(height)?;
-            ensure_equal("root of the tree", &self.state_root(height)?, &tree::root(self, height)?)?;
-            Ok(tree::prove_range(self, &view, query)?)
-        };
-        read().map_err(|cause| self.or_pruned(height, cause))
-    }
-
-    /// Replaces `cause` with [`StateError::Pruned`] if `height` was pruned during the read.
-    pub(super) fn or_pruned(&self, height: Height, cause: StateError) -> StateError {
-        self.check_retained(height).err().unwrap_or(cause)
-    }
-
-    /// Compares current rows with the tree of the newest height.
-    pub fn verify_rows(&self, wanted: &[&[u8]]) -> Result<(), StateError> {
-        let height = self.newest().height;
-        for key in wanted {
-            let proven = self.proof(height, key)?.value;
-            let flat = Current(&self.db).row(key)?.map(|(_, value)| value);
-            ensure_equal(
-                "a row and its leaf in the tree",
-                &proven.as_ref().map(|value| value.as_slice()),
-                &flat.as_deref(),
-            )?;
-        }
-        Ok(())
-    }
-
-    /// Returns the value of a row after the block at `height`.
-    fn row_at(&self, key: &[u8], height: Height) -> Result<Option<Vec<u8>>, StateError> {
-        let current = match Current(&self.db).row(key)? {
-            Some((since, value)) if since <= height => return Ok(Some(value)),
-            other => other,
-        };
-        let row = keys::row(space_of(key), &key_hash(key));
-        let replaced =
-            self.db.first(&REPLACED, &keys::replaced(&row, height.next()), &keys::row_end(&row))?;
-        self.check_retained(height)?;
-        match replaced {
-            Some((name, bytes)) => Ok(replaced_row(&name, &bytes)?.map(|row| row.value)),
-            None if current.is_none() => Ok(None),
-            None => Err(REPLACED.damaged(&row, "missing row")),
-        }
-    }
+/// Returns the key in `rows` of a state key.
+pub(crate) fn name_of(key: &[u8], hash: &Digest) -> Vec<u8> {
+    keys::row(subtree_of(key).unwrap_or_default(), hash)
 }
 
-impl<'a> Current<'a> {
-    /// Returns the height since which a row stands, and its value.
-    fn row(&self, key: &[u8]) -> Result<Option<(Height, Vec<u8>)>, StateError> {
-        self.row_named(&keys::row(space_of(key), &key_hash(key)))
+/// Returns the id of the subtree in a key of `rows` or `entries`.
+pub(super) fn subtree_in(name: &[u8]) -> &[u8] {
+    name.get(1..).and_then(subtree_of).unwrap_or_default()
+}
+
+/// Adds the subtree to the error for a damaged row of `rows` or `entries`.
+pub(crate) fn name_subtree(family: &Family, name: &[u8], mut error: StateError) -> StateError {
+    if let StateError::Damaged { key, .. } = &mut error
+        && [ROWS, ENTRIES].contains(family)
+    {
+        *key = format!("{key} of the subtree {}", describe_subtree(subtree_in(name)));
     }
+    error
+}
 
-    fn row_named(&self, name: &[u8]) -> Result<Option<(Height, Vec<u8>)>, StateError> {
-        self.0.get_with(&ROWS, name, |bytes| {
-            let Version { height, value, .. } = Version::decode(&ROWS, name, bytes)?;
-            Ok((height, value.to_vec()))
-        })
+/// Returns whether `keys` orders a row.
+pub(super) fn is_ordered(key: &[u8]) -> bool {
+    Space::of(key) != Some(Space::Subjects)
+}
+
+/// Encodes a value of `rows`.
+pub(crate) fn encode(key: &[u8], value: &[u8]) -> Vec<u8> {
+    let mut bytes = Vec::with_capacity(2 + key.len() + value.len());
+    put_bytes(&mut bytes, key);
+    bytes.extend_from_slice(value);
+    bytes
+}
+
+/// Splits the value that `rows` stores under `name` into key and value.
+pub(super) fn decode<'a>(name: &[u8], bytes: &'a [u8]) -> Result<(&'a [u8], &'a [u8]), StateError> {
+    let mut reader = Reader::new(bytes);
+    let key = reader.bytes().ok_or_else(|| ROWS.damaged(name, "invalid row"))?;
+    Ok((key, reader.rest()))
+}
+
+/// Decodes like [`decode`], and copies the row.
+pub(super) fn decode_owned(name: &[u8], bytes: &[u8]) -> Result<Row, StateError> {
+    decode(name, bytes).map(|(key, value)| (key.to_vec(), value.to_vec()))
+}
+
+/// Writes the changed rows and entries of a block, and its undo record. `before` is the tree before the block.
+pub(super) fn put_block(batch: &mut Batch<'_>, applied: &Applied, before: &Tree) {
+    let Applied { writes, replaced, tree: update, .. } = applied;
+    let mut undo = Vec::new();
+    let entries: Vec<_> = update.subtrees.iter().filter_map(|id| Some((id, before.entry(id)?))).collect();
+    put_varint(&mut undo, entries.len() as u64);
+    for (id, entry) in entries {
+        put_bytes(&mut undo, id);
+        put_bytes(&mut undo, &entry.to_bytes());
     }
-
-    fn rows(&self, space: u8, from: &Digest, to: &Digest) -> Result<Scan<'a>, ViewError> {
-        let mut rows = cursor(self.0, &ROWS, space, from, to)?;
-        Ok(scan_of(move || take_row(&mut rows)))
-    }
-}
-
-/// Opens a cursor over the entries of one space with `from <= hash <= to`.
-fn cursor<'a>(
-    db: &'a Db,
-    family: &Family,
-    space: u8,
-    from: &Digest,
-    to: &Digest,
-) -> Result<RowCursor<'a>, StateError> {
-    db.cursor(family, &keys::row(space, from), &keys::row_end(&keys::row(space, to)), true)
-}
-
-fn scan_of<'a>(mut next: impl FnMut() -> Result<Option<HashedRow>, StateError> + 'a) -> Scan<'a> {
-    Box::new(std::iter::from_fn(move || next().map_err(ViewError::from).transpose()))
-}
-
-fn hashed_row(family: &Family, name: &[u8], bytes: &[u8]) -> Result<HashedRow, StateError> {
-    let hash = name.get(2..keys::ROW_BYTES).and_then(Digest::from_slice);
-    let hash = hash.ok_or_else(|| family.damaged(name, "invalid key"))?;
-    let Version { key, value, .. } = Version::decode(family, name, bytes)?;
-    Ok(HashedRow { hash, key: key.to_vec(), value: value.to_vec() })
-}
-
-/// Decodes an entry of `replaced`. An empty entry says that the row did not exist.
-fn replaced_row(name: &[u8], bytes: &[u8]) -> Result<Option<HashedRow>, StateError> {
-    if bytes.is_empty() { Ok(None) } else { hashed_row(&REPLACED, name, bytes).map(Some) }
-}
-
-/// Returns the row under a cursor of `rows`, and advances the cursor.
-fn take_row(rows: &mut RowCursor<'_>) -> Result<Option<HashedRow>, StateError> {
-    let Some((name, bytes)) = rows.row()? else { return Ok(None) };
-    let row = hashed_row(&ROWS, name, bytes)?;
-    rows.advance();
-    Ok(Some(row))
-}
-
-/// Merges cursors of `rows` and `replaced`, and returns the next row that existed at `height`.
-fn take_row_at(
-    rows: &mut RowCursor<'_>,
-    replaced: &mut RowCursor<'_>,
-    height: Height,
-) -> Result<Option<HashedRow>, StateError> {
-    while let Some((name, bytes)) = replaced.row()? {
-        let changed = name.get(..keys::ROW_BYTES).unwrap_or(name);
-        if rows.row()?.is_some_and(|(current, _)| current < changed) {
-            break;
-        }
-        let first_later = keys::replaced(changed, height.next());
-        if name < first_later.as_slice() {
-            replaced.advance_to(&first_later);
-            continue;
-        }
-        let row = replaced_row(name, bytes)?;
-        let end = keys::row_end(changed);
-        rows.advance_to(&end);
-        replaced.advance_to(&end);
-        if row.is_some() {
-            return Ok(row);
+    for id in &update.subtrees {
+        match update.tree.entry(id) {
+            Some(entry) => put_entry(batch, id, &entry),
+            None => batch.delete(&ENTRIES, &keys::key(&[id])),
         }
     }
-    take_row(rows)
+    let mut changes = Vec::with_capacity(writes.len());
+    for (((key, new), old), hash) in writes.iter().zip(replaced).zip(&update.key_hashes) {
+        put_bytes(&mut undo, key);
+        put_varint(&mut undo, old.is_some().into());
+        put_bytes(&mut undo, old.as_deref().unwrap_or_default());
+        match (old, new) {
+            (_, None) if is_ordered(key) => batch.delete(&KEYS, &keys::key(&[key])),
+            (None, _) if is_ordered(key) => batch.put(&KEYS, &keys::key(&[key]), &[]),
+            _ => {}
+        }
+        changes.push((name_of(key, hash), key, new));
+    }
+    // The memtable inserts sorted keys faster.
+    changes.sort_unstable();
+    for (name, key, new) in changes {
+        match new {
+            Some(value) => batch.put(&ROWS, &name, &encode(key, value)),
+            None => batch.delete(&ROWS, &name),
+        }
+    }
+    // The record has the height that it restores, so it expires with the floor of that height.
+    batch.put(&UNDO, &keys::number(applied.decision.height.get().saturating_sub(1)), &undo);
 }
 
-/// Returns the first row of `view` among the keys with `from <= key < below` in one section of `keys`.
-fn first_in(
+pub(super) fn put_entry(batch: &mut Batch<'_>, id: &[u8], entry: &Entry) {
+    batch.put(&ENTRIES, &keys::key(&[id]), &entry.to_bytes());
+}
+
+/// Writes the rows of a new store. Writing a row twice does no harm.
+pub(super) fn put_rows<'a>(batch: &mut Batch<'_>, rows: impl IntoIterator<Item = (&'a [u8], &'a [u8])>) {
+    let mut ordered = Vec::new();
+    for (key, value) in rows {
+        batch.put(&ROWS, &name_of(key, &key_hash(key)), &encode(key, value));
+        if is_ordered(key) {
+            ordered.push(key);
+        }
+    }
+    ordered.sort_unstable();
+    for key in ordered {
+        batch.put(&KEYS, &keys::key(&[key]), &[]);
+    }
+}
+
+impl Undo {
+    /// Decodes the record that restores the state after `height` from the state after the next height.
+    pub(super) fn decode(height: Height, record: &[u8]) -> Result<Self, StateError> {
+        Self::read(Reader::new(record)).ok_or_else(|| UNDO.damaged(&keys::at(height), "invalid undo record"))
+    }
+
+    fn read(mut reader: Reader<'_>) -> Option<Self> {
+        let mut entries = Entries::new();
+        for _ in 0..reader.varint()? {
+            entries.insert(reader.bytes()?.to_vec(), Entry::from_bytes(reader.bytes()?)?);
+        }
+        let rows = reader.list(|reader| {
+            let key = reader.bytes()?.to_vec();
+            let existed = reader.varint()? != 0;
+            let value = reader.bytes()?;
+            Some((key, existed.then(|| value.to_vec())))
+        })?;
+        Some(Self { entries, rows })
+    }
+}
+
+/// Returns the salt of a subtree. A subtree without an entry has no rows, and so needs no salt.
+pub(super) fn salt(entries: &Entries, id: &[u8]) -> Digest {
+    entries.get(id).map_or(Digest::ZERO, |entry| entry.salt)
+}
+
+/// Reads all rows once. `progress` receives the number of rows so far, and its error ends the scan.
+pub(super) fn scan(
     db: &Db,
-    view: &dyn View,
-    section: fn(&[u8]) -> Vec<u8>,
-    from: &[u8],
-    below: &[u8],
-) -> Result<Option<Row>, ViewError> {
-    let mut entries = db.cursor(&KEYS, &section(from), &section(below), true)?;
-    while let Some((entry, _)) = entries.row()? {
-        let key = entry.get(2..).unwrap_or_default();
-        if let Some(value) = view.get(key)? {
-            return Ok(Some((key.to_vec(), value)));
+    mut progress: impl FnMut(u64) -> Result<(), StateError>,
+) -> Result<Builder, StateError> {
+    let mut builder = Builder::default();
+    let mut rows = db.cursor(&ROWS, &[], &[u8::MAX], false)?;
+    let mut done = 0;
+    while let Some(name) = rows.key()? {
+        let damaged = |error| name_subtree(&ROWS, name, error);
+        let Some((_, bytes)) = rows.row().map_err(damaged)? else { break };
+        let (key, value) = decode(name, bytes).map_err(damaged)?;
+        if !builder.add(key, value).is_ok_and(|hash| name == name_of(key, &hash)) {
+            return Err(ViewError::differs(subtree_in(name)).into());
         }
-        entries.advance();
-    }
-    Ok(None)
-}
-
-impl View for Current<'_> {
-    fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, ViewError> {
-        Ok(self.row(key)?.map(|(_, value)| value))
-    }
-
-    fn first(&self, from: &[u8], below: &[u8]) -> Result<Option<Row>, ViewError> {
-        first_in(self.0, self, keys::live, from, below)
-    }
-
-    fn scan(&self, space: u8, from: &Digest, to: &Digest) -> Result<Scan<'_>, ViewError> {
-        self.rows(space, from, to)
-    }
-}
-
-/// Reads the state after the newest block.
-impl View for StateReader {
-    fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, ViewError> {
-        Current(&self.db).get(key)
-    }
-
-    fn first(&self, from: &[u8], below: &[u8]) -> Result<Option<Row>, ViewError> {
-        Current(&self.db).first(from, below)
-    }
-
-    fn scan(&self, space: u8, from: &Digest, to: &Digest) -> Result<Scan<'_>, ViewError> {
-        Current(&self.db).rows(space, from, to)
-    }
-}
-
-/// Reads the state after the newest block, through the cache of rows.
-impl View for StateStore {
-    fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, ViewError> {
-        let StateReader { db, rows, .. } = &self.reader;
-        db.check_not_poisoned()?;
-        let hash = key_hash(key);
-        let read = || Ok(Current(db).row_named(&keys::row(space_of(key), &hash))?.map(|(_, value)| value));
-        Ok(rows.get_or_read(hash, read)?)
-    }
-
-    fn first(&self, from: &[u8], below: &[u8]) -> Result<Option<Row>, ViewError> {
-        first_in(&self.reader.db, self, keys::live, from, below)
-    }
-
-    fn scan(&self, space: u8, from: &Digest, to: &Digest) -> Result<Scan<'_>, ViewError> {
-        self.reader.scan(space, from, to)
-    }
-}
-
-impl TreeStore for StateStore {
-    fn node(&self, key: &[u8]) -> Result<Option<Vec<u8>>, ViewError> {
-        self.reader.node(key)
-    }
-
-    fn value(&self, key: &[u8], at: Height) -> Result<Option<Vec<u8>>, ViewError> {
-        self.reader.value(key, at)
-    }
-}
-
-impl View for AtHeight<'_> {
-    fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, ViewError> {
-        self.reader.value(key, self.height)
-    }
-
-    fn first(&self, from: &[u8], below: &[u8]) -> Result<Option<Row>, ViewError> {
-        // A commit moves keys only from the live section to the deleted one, so this order misses none.
-        let live = first_in(&self.reader.db, self, keys::live, from, below)?;
-        let below = live.as_ref().map_or(below, |(key, _)| key);
-        let deleted = first_in(&self.reader.db, self, keys::deleted, from, below)?;
-        self.reader.check_retained(self.height)?;
-        Ok(deleted.or(live))
-    }
-
-    fn scan(&self, space: u8, from: &Digest, to: &Digest) -> Result<Scan<'_>, ViewError> {
-        let mut rows = cursor(&self.reader.db, &ROWS, space, from, to)?;
-        let mut replaced = cursor(&self.reader.db, &REPLACED, space, from, to)?;
-        // An open cursor does not see later deletions.
-        self.reader.check_retained(self.height)?;
-        Ok(scan_of(move || take_row_at(&mut rows, &mut replaced, self.height)))
-    }
-}
-
-impl TreeStore for StateReader {
-    fn node(&self, key: &[u8]) -> Result<Option<Vec<u8>>, ViewError> {
-        self.db.check_not_poisoned()?;
-        if let Some(node) = self.nodes.get(key) {
-            return Ok(Some(node));
+        done += 1;
+        if done % PROGRESS_ROWS == 0 {
+            progress(done)?;
         }
-        let found = self.db.get(&NODES, &keys::key(&[key]))?;
-        self.nodes.insert(found.iter().map(|node| (key, node.as_slice())));
-        Ok(found)
+        rows.advance();
     }
+    progress(done)?;
+    Ok(builder)
+}
 
-    fn value(&self, key: &[u8], at: Height) -> Result<Option<Vec<u8>>, ViewError> {
-        self.check_retained(at)?;
-        Ok(self.row_at(key, at)?)
+/// Rebuilds the tree from the rows. The error for a damaged, missing or extra row names its subtree.
+pub(super) fn rebuild(
+    db: &Db,
+    progress: impl FnMut(u64) -> Result<(), StateError>,
+) -> Result<Tree, StateError> {
+    let mut entries = Entries::new();
+    let mut rows = db.cursor(&ENTRIES, keys::START, keys::END, false)?;
+    while let Some(name) = rows.key()? {
+        let row = rows.row().map_err(|error| name_subtree(&ENTRIES, name, error))?;
+        let entry = row.and_then(|(_, bytes)| Entry::from_bytes(bytes));
+        entries.insert(subtree_in(name).to_vec(), entry.ok_or_else(|| ViewError::differs(subtree_in(name)))?);
+        rows.advance();
     }
+    let tree = scan(db, progress)?.finish(|id| salt(&entries, id));
+    let mut ids = entries.keys().map(Vec::as_slice).chain(tree.entries().map(|(id, _)| id));
+    if let Some(id) = ids.find(|id| tree.entry(id).as_ref() != entries.get(*id)) {
+        return Err(ViewError::differs(id).into());
+    }
+    drop(ids);
+    Ok(tree)
 }

@@ -1,83 +1,75 @@
 //! The checks of the [scrub](crate::scrub) that compare rows with the hashes in the decisions.
 
 use cybermesh_executor::applied::OutboundBody;
-use cybermesh_executor::tree::{self, RangeQuery, TreeStore};
-use cybermesh_executor::view::{LAST_HASH, ViewError, next_hash};
+use cybermesh_executor::tree::TreeView;
+use cybermesh_executor::view::ViewError;
 use cybermesh_proto::consensus::{BatchRef, Decision};
 use cybermesh_proto::merkle::{leaf_hash, root_of};
 use cybermesh_proto::receipt::TxLeaf;
+use cybermesh_proto::state_proof::{key_hash, value_hash};
 use cybermesh_proto::{Digest, Height};
 
 use super::tiles::TILE;
-use super::versions::Version;
-use super::{AUDIT, DECISIONS, ITEMS, KEYS, Log, NODES, OUTBOX, REPLACED, StateReader, TILES, keys};
+use super::{AUDIT, DECISIONS, ENTRIES, ITEMS, KEYS, Log, OUTBOX, ROWS, StateReader, TILES, keys, rows};
 use crate::error::StateError;
 use crate::expiry::Floor;
 use crate::family::Family;
 use crate::payload::{self, PayloadStore};
-
-/// The proof of a replaced value reads about 4 KiB of tree nodes.
-const PROOF_BYTES: usize = 4096;
-
-/// The tree as it stands in the database. The scrub must neither trust nor displace the cached nodes.
-struct StoredTree<'a>(&'a StateReader);
-
-impl TreeStore for StoredTree<'_> {
-    fn node(&self, key: &[u8]) -> Result<Option<Vec<u8>>, ViewError> {
-        Ok(self.0.db.get(&NODES, &keys::key(&[key]))?)
-    }
-
-    fn value(&self, key: &[u8], at: Height) -> Result<Option<Vec<u8>>, ViewError> {
-        self.0.value(key, at)
-    }
-}
 
 fn ensure(is_valid: bool, family: &Family, key: &[u8], cause: &'static str) -> Result<(), StateError> {
     if is_valid { Ok(()) } else { Err(family.damaged(key, cause)) }
 }
 
 impl StateReader {
-    /// Compares a row of `replaced` with the last tree that contained its value. Returns the bytes read.
-    pub(crate) fn scrub_row(&self, family: &Family, name: &[u8], bytes: &[u8]) -> Result<usize, StateError> {
-        if *family != REPLACED || bytes.is_empty() {
+    /// Compares a row of `rows` or `entries` with the newest tree, which finds damaged and extra rows. Returns the
+    /// bytes read.
+    pub(crate) fn scrub_row(&self, family: &Family, name: &[u8]) -> Result<usize, StateError> {
+        if ![ROWS, ENTRIES].contains(family) {
             return Ok(0);
         }
-        let version = Version::decode(family, name, bytes)?;
-        let height = Height::new(version.height.get().saturating_sub(1));
-        let checked = self.retained(Floor::State, height, || {
-            let proof = tree::prove(&StoredTree(self), height, version.key)?;
-            let is_proven = proof.root().ok() == Some(self.state_root(height)?)
-                && proof.value.is_some_and(|value| value.as_slice() == version.value);
-            ensure(is_proven, family, name, "the value differs from the tree")
-        });
-        match checked {
-            Ok(()) | Err(StateError::Pruned { .. }) => Ok(PROOF_BYTES),
-            Err(error) => Err(error),
-        }
+        // A commit may have changed the row since the caller read it.
+        let version = self.current();
+        let Some(bytes) = version.snapshot().get(family, name)? else { return Ok(0) };
+        let subtree = rows::subtree_in(name);
+        let is_equal = if *family == ENTRIES {
+            version.tree().entry(subtree).is_some_and(|entry| entry.to_bytes() == bytes)
+        } else {
+            let (key, value) = rows::decode(name, &bytes).map_err(|_| ViewError::differs(subtree))?;
+            let hash = key_hash(key);
+            name == rows::name_of(key, &hash)
+                && version.tree().value_hash(subtree, &hash) == Some(value_hash(value))
+        };
+        if is_equal { Ok(bytes.len()) } else { Err(ViewError::differs(subtree).into()) }
     }
 
-    /// Compares the newest rows from the hash `from` on with the tree and with `keys`. Returns the next hash.
-    pub(crate) fn scrub_range(
-        &self,
-        from: Digest,
-        rows_max: usize,
-        bytes_max: usize,
-    ) -> Result<Option<Digest>, StateError> {
-        let height = self.newest().height;
-        self.retained(Floor::State, height, || {
-            let (range, rows) =
-                self.range(&RangeQuery { height, from, to: LAST_HASH, rows_max, bytes_max })?;
-            tree::check_nodes(&StoredTree(self), &range)?;
-            for (key, _) in rows {
-                let entry = keys::live(&key);
-                if self.db.get(&KEYS, &entry)?.is_none() {
-                    let deleted_at = self.db.get(&KEYS, &keys::deleted(&key))?;
-                    let is_deleted_since = deleted_at > Some(height.get().to_be_bytes().to_vec());
-                    ensure(is_deleted_since, &KEYS, &entry, "missing row")?;
-                }
-            }
-            Ok(next_hash(&range.to))
-        })
+    /// Looks for the rows of the newest tree's leaves, which finds missing rows. `from` and the result are keys of
+    /// `rows`, and the result is `None` at the end.
+    pub(crate) fn scrub_leaves(&self, from: &[u8], leaves_max: usize) -> Result<Option<Vec<u8>>, StateError> {
+        let version = self.current();
+        let start = rows::subtree_in(from);
+        let Some(subtree) = version.tree().entries().map(|(id, _)| id).filter(|id| *id >= start).min() else {
+            return Ok(None);
+        };
+        let first =
+            from.last_chunk().filter(|_| subtree == start).map_or(Digest::ZERO, |hash| Digest::new(*hash));
+        let has = |family, key: &[u8]| {
+            Ok::<_, StateError>(version.snapshot().get(family, &keys::key(&[key]))?.is_some())
+        };
+        let mut is_complete = has(&ENTRIES, subtree)?;
+        let mut hashes = version.tree().hashes_from(subtree, first);
+        let mut stored = version.rows_from(subtree, first)?;
+        for hash in hashes.by_ref().take(leaves_max) {
+            let key = stored.next().transpose()?.map(|(key, _)| key).unwrap_or_default();
+            is_complete &= key_hash(&key) == hash && (!rows::is_ordered(&key) || has(&KEYS, &key)?);
+        }
+        if !is_complete {
+            return Err(ViewError::differs(subtree).into());
+        }
+        if let Some(next) = hashes.next() {
+            return Ok(Some(keys::row(subtree, &next)));
+        }
+        let later = version.tree().entries().map(|(id, _)| id).filter(|id| *id > subtree).min();
+        Ok(later.map(|id| keys::row(id, &Digest::ZERO)))
     }
 
     /// Compares the data of a height with its decision, and returns the bytes of its items.
@@ -92,6 +84,9 @@ impl StateReader {
     ) -> Result<usize, StateError> {
         let Some(decision) = self.decision(height)? else { return Ok(0) };
         self.header(height)?;
+        if height >= self.oldest() {
+            self.heads(height)?;
+        }
         let below = Height::new(height.get() - 1);
         let before = self.decision(below)?;
         let previous = before.as_ref().map_or(self.chain.0, |before| before.hash().0);

@@ -1,155 +1,379 @@
-//! Writes a block's changes to the state, and deletes the versions that the block made stale.
+//! The versions of the state that a store keeps in memory, and all reads of rows.
 //!
-//! - `rows` contains the current values, each with the height since which it stands.
-//! - `replaced` contains the value that each retained block replaced, or a mark that the row did not exist.
-//! - `keys` orders the plain keys. A block writes to it only when it creates or deletes a row.
-//! - `stale` lists for each block the entries that only lower heights need.
-//!
-//! `rows` and `replaced` are keyed by space and hashed key, so scans find rows in the order of the tree. The
-//! executor hands over hashes and replaced values, so a commit neither hashes nor reads a row.
+//! A [`Version`] is a tree and a snapshot of the database. It never changes, so a reader needs no lock, and may hold it
+//! after the store has dropped it. The store keeps the newest certified height, the newest heights above it, and the
+//! heights of the last seconds. After a start, undo records lead back from the newest height to the certified one.
 
-use cybermesh_executor::applied::Applied;
-use cybermesh_executor::view::{Row, space_of};
-use cybermesh_proto::Height;
+use std::collections::{BTreeMap, VecDeque};
+use std::ops::Bound::{Excluded, Included};
+use std::sync::{Arc, PoisonError};
 
-use super::{KEYS, NODES, REPLACED, ROWS, STALE, StateReader, keys};
-use crate::bytes::{Reader, put_bytes, put_varint};
-use crate::db::Batch;
-use crate::error::StateError;
-use crate::family::Family;
+use cybermesh_executor::tree::{self, Scan, Tree, TreeView};
+use cybermesh_executor::view::{Row, View, ViewError};
+use cybermesh_proto::state_proof::{StateProof, key_hash, subtree_of};
+use cybermesh_proto::{Digest, Height, TimeUs};
 
-/// One row of the stale list has at most 1,024 entries, which bounds a single read during pruning.
-const STALE_PART: usize = 1024;
+use super::rows::{self, Undo};
+use super::{KEYS, ROWS, StateReader, StateStore, UNDO, keys};
+use crate::db::Snapshot;
+use crate::error::{StateError, ensure_equal};
+use crate::expiry::Floor;
 
-/// The kinds of entries in a stale list: a tree node, a key of `rows`, and the plain key of a deleted row.
-const STALE_NODE: u64 = 0;
-const STALE_VALUE: u64 = 1;
-const STALE_KEY: u64 = 2;
+/// A version below the certified height stays for 10 s of block time, so that a client can read it in several calls.
+const KEPT_US: u64 = 10_000_000;
+/// Such versions end earlier once the blocks after them have written 65,536 rows, whose old paths take about 70 MB.
+const KEPT_WRITES_MAX: usize = 64 * 1024;
+/// At most 512 such versions stay, because each is a snapshot that RocksDB's flushes must respect.
+const KEPT_MAX: usize = 512;
+/// At most 128 versions above the certified height stay. A node that catches up gets its next certificate only at
+/// the end.
+const UNCERTIFIED_MAX: usize = 128;
 
-/// A value of `rows` or `replaced`.
-pub(crate) struct Version<'a> {
-    /// The height that wrote the value (`rows`) or replaced it (`replaced`).
-    pub(crate) height: Height,
-    pub(crate) key: &'a [u8],
-    pub(crate) value: &'a [u8],
+/// The rows after one height, without their tree.
+#[derive(Clone)]
+pub struct Rows {
+    snapshot: Arc<Snapshot>,
+    /// The values that blocks between this height and the snapshot replaced, lowest block last.
+    undone: Vec<Arc<Layer>>,
 }
 
-impl<'a> Version<'a> {
-    pub(crate) fn encode(&self) -> Vec<u8> {
-        let mut bytes = Vec::with_capacity(12 + self.key.len() + self.value.len());
-        put_varint(&mut bytes, self.height.get());
-        put_bytes(&mut bytes, self.key);
-        bytes.extend_from_slice(self.value);
-        bytes
+type Layer = BTreeMap<Vec<u8>, Option<Vec<u8>>>;
+
+/// The state after one height.
+#[derive(Clone)]
+pub struct Version {
+    height: Height,
+    tree: Tree,
+    rows: Rows,
+}
+
+/// The versions of consecutive heights up to the newest.
+pub(super) struct Versions {
+    pub(super) newest: Version,
+    /// The earlier versions, ascending. Each has the time and the number of writes of the block after it.
+    earlier: VecDeque<(Version, TimeUs, usize)>,
+    /// The certified version, if it precedes all `earlier` versions.
+    certified: Option<Version>,
+}
+
+impl Versions {
+    pub(super) fn new(newest: Version) -> Self {
+        Self { newest, earlier: VecDeque::new(), certified: None }
     }
 
-    /// Decodes the value that `family` stores under `name`.
-    pub(super) fn decode(family: &Family, name: &[u8], bytes: &'a [u8]) -> Result<Self, StateError> {
-        let mut reader = Reader::new(bytes);
-        match (reader.varint(), reader.bytes()) {
-            (Some(height), Some(key)) => Ok(Self { height: Height::new(height), key, value: reader.rest() }),
-            _ => Err(family.damaged(name, "invalid version of a row")),
+    fn oldest(&self) -> &Version {
+        self.earlier.front().map_or(&self.newest, |(version, ..)| version)
+    }
+
+    /// Adds the version of a block. Returns the dropped versions, so that the caller frees them outside its lock.
+    pub(super) fn push(
+        &mut self,
+        version: Version,
+        time: TimeUs,
+        writes: usize,
+        certified: Height,
+    ) -> Vec<Version> {
+        self.earlier.push_back((std::mem::replace(&mut self.newest, version), time, writes));
+        let below = self.earlier.iter().take_while(|(version, ..)| version.height < certified);
+        let mut writes: usize = below.map(|(.., writes)| writes).sum();
+        let mut dropped = Vec::new();
+        while let Some((version, replaced_at, replaced)) = self.earlier.front()
+            && version.height < certified
+            && (time.get().saturating_sub(replaced_at.get()) > KEPT_US
+                || writes > KEPT_WRITES_MAX
+                || self.earlier.len() > KEPT_MAX)
+        {
+            writes -= replaced;
+            dropped.extend(self.earlier.pop_front().map(|(version, ..)| version));
         }
+        dropped.extend(self.certified.take_if(|version| version.height < certified));
+        while self.earlier.len() > UNCERTIFIED_MAX
+            && let Some((version, ..)) =
+                self.earlier.pop_front_if(|(version, ..)| version.height >= certified)
+        {
+            if version.height == certified {
+                self.certified = Some(version);
+            } else {
+                dropped.push(version);
+            }
+        }
+        dropped
     }
 }
 
-/// Writes the changed rows, the values that they replace, the new tree nodes and the stale list.
-pub(super) fn put(batch: &mut Batch<'_>, applied: &Applied) {
-    let Applied { writes, replaced, tree, .. } = applied;
-    let height = tree.height;
-    let mut stale: Vec<_> = tree.stale_nodes.iter().map(|node| (STALE_NODE, node.as_slice())).collect();
-    let mut changes = Vec::with_capacity(writes.len());
-    for (((key, new), old), hash) in writes.iter().zip(replaced).zip(&tree.key_hashes) {
-        if new.is_none() {
-            batch.delete(&KEYS, &keys::live(key));
-            batch.put(&KEYS, &keys::deleted(key), &height.get().to_be_bytes());
-            stale.push((STALE_KEY, key));
-        } else if old.is_none() {
-            batch.put(&KEYS, &keys::live(key), &[]);
-        }
-        changes.push((keys::row(space_of(key), hash), key, new, old));
+impl Version {
+    /// Creates the version of the newest write.
+    pub(super) fn new(height: Height, tree: Tree, snapshot: Snapshot) -> Self {
+        Self { height, tree, rows: Rows { snapshot: Arc::new(snapshot), undone: Vec::new() } }
     }
-    // The memtable inserts sorted keys faster.
-    changes.sort_unstable();
-    for (row, key, new, _) in &changes {
-        match new {
-            Some(value) => batch.put(&ROWS, row, &Version { height, key, value }.encode()),
-            None => batch.delete(&ROWS, row),
-        }
+
+    /// Returns the height after which the state stands.
+    #[must_use]
+    pub const fn height(&self) -> Height {
+        self.height
     }
-    for (row, key, _, old) in &changes {
-        let version = old.as_ref().map(|value| Version { height, key, value }.encode());
-        batch.put(&REPLACED, &keys::replaced(row, height), &version.unwrap_or_default());
-        stale.push((STALE_VALUE, row));
+
+    /// Returns a row or its absence with the proof, or `None` for an invalid key or an unknown tenant.
+    pub fn proof(&self, key: &[u8]) -> Result<Option<StateProof>, StateError> {
+        Ok(tree::prove(self, self.height, key)?)
     }
-    put_nodes(batch, &tree.nodes);
-    for (part, entries) in (0..).zip(stale.chunks(STALE_PART)) {
-        let mut list = Vec::new();
-        for (kind, bytes) in entries {
-            put_varint(&mut list, *kind);
-            put_bytes(&mut list, bytes);
+
+    pub(super) fn snapshot(&self) -> &Snapshot {
+        &self.rows.snapshot
+    }
+
+    /// Returns the value of a row. The tree knows which rows exist, so an absent row costs no read.
+    fn value(&self, key: &[u8], read: impl FnOnce(Digest) -> Value) -> Result<Option<Vec<u8>>, ViewError> {
+        let subtree = subtree_of(key).unwrap_or_default();
+        let hash = key_hash(key);
+        if self.tree.value_hash(subtree, &hash).is_none() {
+            return Ok(None);
         }
-        batch.put(&STALE, &keys::stale(height, part), &list);
+        read(hash)?.map(Some).ok_or_else(|| ViewError::differs(subtree))
     }
 }
 
-pub(super) fn put_nodes(batch: &mut Batch<'_>, nodes: &[Row]) {
-    for (name, node) in nodes {
-        batch.put(&NODES, &keys::key(&[name]), node);
+type Value = Result<Option<Vec<u8>>, StateError>;
+
+impl Rows {
+    fn read(&self, key: &[u8], hash: &Digest) -> Value {
+        match self.undone.iter().rev().find_map(|layer| layer.get(key)) {
+            Some(value) => Ok(value.clone()),
+            None => Ok(self.stored(&rows::name_of(key, hash))?.map(|(_, value)| value)),
+        }
+    }
+
+    fn stored(&self, name: &[u8]) -> Result<Option<Row>, StateError> {
+        self.snapshot.get(&ROWS, name)?.map(|bytes| rows::decode_owned(name, &bytes)).transpose()
+    }
+
+    /// Returns the first row of `view` in a range. `view` must show these rows.
+    fn first_of(&self, view: &dyn View, from: &[u8], below: &[u8]) -> Result<Option<Row>, ViewError> {
+        let mut first: Option<Row> = None;
+        let mut stored = self.snapshot.cursor(&KEYS, &keys::key(&[from]), &keys::key(&[below]))?;
+        while first.is_none()
+            && let Some((name, _)) = stored.row()?
+        {
+            let key = name.get(1..).unwrap_or_default();
+            first = view.get(key)?.map(|value| (key.to_vec(), value));
+            stored.advance();
+        }
+        // A later block may have deleted an earlier key.
+        for layer in &self.undone {
+            let below = first.as_ref().map_or(below, |(key, _)| key).max(from).to_vec();
+            let keys = layer.range::<[u8], _>((Included(from), Excluded(below.as_slice())));
+            for (key, _) in keys.filter(|(key, _)| rows::is_ordered(key)) {
+                if let Some(value) = view.get(key)? {
+                    first = Some((key.clone(), value));
+                    break;
+                }
+            }
+        }
+        Ok(first)
+    }
+}
+
+impl View for Rows {
+    fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, ViewError> {
+        Ok(self.read(key, &key_hash(key))?)
+    }
+
+    fn first(&self, from: &[u8], below: &[u8]) -> Result<Option<Row>, ViewError> {
+        self.first_of(self, from, below)
+    }
+}
+
+impl View for Version {
+    fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, ViewError> {
+        self.value(key, |hash| self.rows.read(key, &hash))
+    }
+
+    fn first(&self, from: &[u8], below: &[u8]) -> Result<Option<Row>, ViewError> {
+        self.rows.first_of(self, from, below)
+    }
+}
+
+impl TreeView for Version {
+    fn tree(&self) -> &Tree {
+        &self.tree
+    }
+
+    fn rows_from(&self, subtree: &[u8], from: Digest) -> Result<Scan<'_>, ViewError> {
+        // Only the versions that a start has restored have layers. The value of the lowest block wins.
+        let mut undone = BTreeMap::new();
+        for layer in &self.rows.undone {
+            let rows = layer.range(subtree.to_vec()..).take_while(|(key, _)| key.starts_with(subtree));
+            undone.extend(rows.map(|(key, value)| (key_hash(key), (key, value))));
+        }
+        let mut undone = undone.split_off(&from);
+        let end = keys::prefix_end(&keys::key(&[subtree]));
+        let mut stored = self.rows.snapshot.cursor(&ROWS, &keys::row(subtree, &from), &end)?;
+        let mut next = move || -> Result<Option<Row>, StateError> {
+            loop {
+                let row = stored.row()?;
+                let hash = row.and_then(|(name, _)| name.last_chunk().copied()).map(Digest::new);
+                let Some(entry) =
+                    undone.first_entry().filter(|entry| hash.is_none_or(|hash| *entry.key() <= hash))
+                else {
+                    let Some((name, bytes)) = row else { return Ok(None) };
+                    let row = rows::decode_owned(name, bytes)?;
+                    stored.advance();
+                    return Ok(Some(row));
+                };
+                if hash == Some(*entry.key()) {
+                    stored.advance();
+                }
+                if let (key, Some(value)) = entry.remove() {
+                    return Ok(Some((key.clone(), value.clone())));
+                }
+            }
+        };
+        Ok(Box::new(std::iter::from_fn(move || next().map_err(ViewError::from).transpose())))
     }
 }
 
 impl StateReader {
-    /// Returns the keys in `rows` that the block at `height` wrote. The state before the block must be retained.
-    pub(super) fn written_rows(&self, height: Height) -> Result<Vec<Vec<u8>>, StateError> {
-        let mut rows = Vec::new();
-        for part in 0..u32::MAX {
-            let name = keys::stale(height, part);
-            let Some(list) = self.db.get(&STALE, &name)? else { break };
-            let mut reader = Reader::new(&list);
-            while !reader.is_empty() {
-                match reader.varint().zip(reader.bytes()) {
-                    Some((STALE_VALUE, row)) => rows.push(row.to_vec()),
-                    Some((STALE_NODE | STALE_KEY, _)) => {}
-                    _ => return Err(STALE.damaged(&name, "invalid stale list")),
-                }
+    pub(super) fn versions<T>(&self, read: impl FnOnce(&Versions) -> T) -> T {
+        read(&self.versions.read().unwrap_or_else(PoisonError::into_inner))
+    }
+
+    /// Returns the state after the newest block.
+    #[must_use]
+    pub fn current(&self) -> Version {
+        self.versions(|versions| versions.newest.clone())
+    }
+
+    /// Returns the oldest height whose rows can be proven.
+    #[must_use]
+    pub fn oldest_version(&self) -> Height {
+        self.versions(|versions| versions.certified.as_ref().unwrap_or(versions.oldest()).height)
+    }
+
+    /// Returns the state after a recent height.
+    pub fn at(&self, height: Height) -> Result<Version, StateError> {
+        self.versions(|versions| {
+            if let Some(certified) = versions.certified.as_ref().filter(|version| version.height == height) {
+                return Ok(certified.clone());
             }
+            let oldest = versions.oldest().height;
+            super::check_height(height, oldest, versions.newest.height)?;
+            let found = versions.earlier.get((height.get() - oldest.get()) as usize);
+            Ok(found.map_or(&versions.newest, |(version, ..)| version).clone())
+        })
+    }
+
+    /// Returns the rows after any height that the undo records reach. The call reads one record for each height below
+    /// the oldest version, so no request of a client or a peer may cause it.
+    pub fn rows_at(&self, height: Height) -> Result<Rows, StateError> {
+        let oldest = match self.at(height) {
+            Err(StateError::Pruned { .. }) => self.versions(|versions| versions.oldest().clone()),
+            found => return Ok(found?.rows),
+        };
+        let mut rows = oldest.rows;
+        let known = rows.undone.len();
+        // The lowest record comes first, so a pruned height costs no read.
+        for below in (height.get()..oldest.height.get()).map(Height::new) {
+            rows.undone.insert(known, Arc::new(self.undo(below)?.rows.into_iter().collect()));
         }
         Ok(rows)
     }
 
-    /// Deletes the entries that one row of `stale` lists. The row's height must be at most the floor, and no
-    /// commit may come between this call and the write of the batch. Returns the keys of the tree nodes, which
-    /// the cache must drop after the write.
-    pub(super) fn delete_stale(
-        &self,
-        batch: &mut Batch<'_>,
-        name: &[u8],
-        list: &[u8],
-    ) -> Result<Vec<Vec<u8>>, StateError> {
-        let damaged = || STALE.damaged(name, "invalid stale list");
-        let height = name.get(1..9).ok_or_else(damaged)?;
-        let mut nodes = Vec::new();
-        let mut reader = Reader::new(list);
-        while !reader.is_empty() {
-            match reader.varint().zip(reader.bytes()) {
-                Some((STALE_NODE, node)) => {
-                    batch.delete(&NODES, &keys::key(&[node]));
-                    nodes.push(node.to_vec());
+    /// Turns the rows after the block at `height` into the rows before that block.
+    pub fn rows_before(&self, mut rows: Rows, height: Height) -> Result<Rows, StateError> {
+        let undo = self.undo(Height::new(height.get().saturating_sub(1)))?;
+        rows.undone.push(Arc::new(undo.rows.into_iter().collect()));
+        Ok(rows)
+    }
+
+    fn undo(&self, height: Height) -> Result<Undo, StateError> {
+        let record = self.retained(Floor::Undo, height, || self.db.get_required(&UNDO, &keys::at(height)))?;
+        Undo::decode(height, &record)
+    }
+}
+
+impl StateStore {
+    /// Restores the version of `certified` and the newest versions above it, and compares each with its decision. A
+    /// node calls this method after it has opened the store, and for a certificate of a dropped version.
+    pub fn restore_from(&mut self, certified: Height) -> Result<(), StateError> {
+        let reader = &self.reader;
+        let lock = || reader.versions.write().unwrap_or_else(PoisonError::into_inner);
+        let mut kept = lock().oldest().clone();
+        let mut tree = kept.tree.clone();
+        // One layer undoes all blocks below the kept versions.
+        let mut layer = Layer::new();
+        for height in (certified.get()..kept.height.get()).rev().map(Height::new) {
+            let undo = reader.undo(height)?;
+            tree = tree.update(&undo.rows, |id| rows::salt(&undo.entries, id))?.tree;
+            if let Some(decision) = reader.decision(height)? {
+                ensure_equal("root of a restored state", &decision.state_root, &tree.root())?;
+            }
+            let writes = undo.rows.len();
+            for (key, value) in undo.rows {
+                // A row that the blocks created and deleted again needs no memory.
+                if value.is_none()
+                    && kept.tree.value_hash(subtree_of(&key).unwrap_or_default(), &key_hash(&key)).is_none()
+                {
+                    layer.remove(&key);
+                } else {
+                    layer.insert(key, value);
                 }
-                Some((STALE_VALUE, row)) => {
-                    batch.delete(&REPLACED, &[row, height].concat());
+            }
+            let has_room = lock().earlier.len() < UNCERTIFIED_MAX;
+            if has_room || height == certified {
+                (kept.height, kept.tree) = (height, tree.clone());
+                kept.rows.undone.push(Arc::new(std::mem::take(&mut layer)));
+                if has_room {
+                    let time = reader.time_of(height.next())?;
+                    lock().earlier.push_front((kept.clone(), time, writes));
+                } else {
+                    lock().certified = Some(kept.clone());
                 }
-                Some((STALE_KEY, key)) => {
-                    // The entry stays if a later block deleted the row again.
-                    let entry = keys::deleted(key);
-                    if self.db.get(&KEYS, &entry)?.as_deref() == Some(height) {
-                        batch.delete(&KEYS, &entry);
-                    }
-                }
-                _ => return Err(damaged()),
             }
         }
-        Ok(nodes)
+        Ok(())
+    }
+}
+
+/// Reads the state after the newest block. Two reads may see different heights.
+impl View for StateReader {
+    fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, ViewError> {
+        self.current().get(key)
+    }
+
+    fn first(&self, from: &[u8], below: &[u8]) -> Result<Option<Row>, ViewError> {
+        self.current().first(from, below)
+    }
+}
+
+/// Reads the state after the newest block, through the cache of rows.
+impl View for StateStore {
+    fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, ViewError> {
+        self.reader.db.check_not_poisoned()?;
+        self.newest.value(key, |hash| {
+            if let Some(value) = self.reader.cache().get(hash) {
+                return Ok(Some(value));
+            }
+            let value = self.newest.rows.read(key, &hash)?;
+            value.iter().for_each(|value| self.reader.cache().insert(hash, value.clone()));
+            Ok(value)
+        })
+    }
+
+    fn first(&self, from: &[u8], below: &[u8]) -> Result<Option<Row>, ViewError> {
+        self.newest.rows.first_of(self, from, below)
+    }
+}
+
+impl TreeView for StateStore {
+    fn tree(&self) -> &Tree {
+        &self.newest.tree
+    }
+
+    fn rows_from(&self, subtree: &[u8], from: Digest) -> Result<Scan<'_>, ViewError> {
+        self.newest.rows_from(subtree, from)
+    }
+
+    fn row(&self, subtree: &[u8], hash: Digest) -> Result<Row, ViewError> {
+        self.newest.rows.stored(&keys::row(subtree, &hash))?.ok_or_else(|| ViewError::differs(subtree))
     }
 }

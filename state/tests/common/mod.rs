@@ -2,9 +2,9 @@
 
 use std::path::{Path, PathBuf};
 
-use cybermesh_proto::{ChainId, Digest};
+use cybermesh_proto::{ChainId, Digest, Height};
 use cybermesh_state::fixtures::{self, BlockShape, TestBlock};
-use cybermesh_state::{InstanceId, MemoryBudget, Owner, StateError, StateStore};
+use cybermesh_state::{Horizon, InstanceId, MemoryBudget, Owner, StateError, StateStore};
 use tempfile::TempDir;
 
 pub fn owner() -> Owner {
@@ -14,6 +14,11 @@ pub fn owner() -> Owner {
 /// Returns a small memory budget, because a test binary opens many stores at once.
 pub fn memory() -> MemoryBudget {
     MemoryBudget::new(8 * 1024 * 1024, 8 * 1024 * 1024)
+}
+
+/// Returns a horizon that keeps the undo records as long as the blocks.
+pub fn horizon(blocks: u64, journal: u64) -> Horizon {
+    Horizon { blocks: Height::new(blocks), undo: Height::new(blocks), journal: Height::new(journal) }
 }
 
 pub struct TestDir {
@@ -50,11 +55,18 @@ impl TestDir {
     }
 
     pub fn try_open(&self) -> Result<StateStore, StateError> {
-        StateStore::open(&self.path(), &owner(), &memory(), &[])
+        StateStore::open(&self.path(), &owner(), &memory())
     }
 
     pub fn open(&self) -> StateStore {
         self.try_open().unwrap()
+    }
+
+    /// Opens the store as a node does whose newest certificate is that of `certified`.
+    pub fn open_from(&self, certified: u64) -> StateStore {
+        let mut store = self.open();
+        store.restore_from(Height::new(certified)).unwrap();
+        store
     }
 }
 

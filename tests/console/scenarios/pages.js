@@ -7,22 +7,25 @@ import { expectAccessible } from '../support/accessibility.js';
 import { openConsole } from '../support/browser.js';
 import { ownCluster } from '../support/cluster.js';
 import { run, scratch } from '../support/processes.js';
+import { startProxy } from '../support/proxy.js';
 import { ATTACKER, BYSTANDER, CASE, DENIED, REASON, TYPE, routes, shared } from '../support/shared.js';
 import { eventually } from '../support/wait.js';
 
 const MARKUP = '<img src=x onerror=alert(1)>';
 
+const COMPLETE = 'The list of rules is proven complete for all tenants.';
+
 /** The texts that each page must show. */
 const CONTENT = {
-  overview: ['4 of 4', '3 are needed', /Events per second since [\d -]*\d\d:\d\d/, /finality/i, /events\/s|events per second/i, /Kafka/],
+  overview: ['4 of 4', '3 are needed', /Events per second since [\d -]*\d\d:\d\d/, /finality/i, /events\/s|events per second/i, /Kafka/, COMPLETE],
   events: [BYSTANDER, /Live events: \d+ received since/, 'reported by the node, without proof'],
   event: [TYPE, ATTACKER, '412 failed logins', 'edge-1', /signed/i, /ordered/i, /applied/i, /certified/i, /^(Written to|Waiting for) Kafka$/m,
     'put the event into a batch', 'the file that cybermesh verify page writes'],
   subject: [`ip ${ATTACKER} is blocked for`, 'until', 'edge-1', 'edge-2', 'acme', /^Why$/m,
-    'The node chose this scope.', 'That no other rule applies is reported by the node, without proof.'],
+    'The node chose this scope.', COMPLETE],
   case: [CASE, TYPE, ATTACKER],
   block: [TYPE, ATTACKER],
-  rules: [ATTACKER, DENIED, REASON],
+  rules: [ATTACKER, DENIED, REASON, COMPLETE],
   validators: ['node-1', 'node-2', 'node-3', 'node-4', /epoch/i, '4 of 4 validators are online; 3 are needed.', 'in step'],
   kafka: ['ai.anomalies.v1', 'control.events.v1', 'event.unsigned', /Kafka has (at least )?\d+ dead letters/, 'cannot be retried', 'cybermesh dlq retry --all --code '],
   health: [/disk/i, 'Result'],
@@ -83,13 +86,21 @@ export const tests = {
     await tab.shows('not counted: edge-1 has a stronger finding');
   },
 
-  async 'the conclusion names every tenant that blocks a subject'(t) {
+  async 'the conclusion names every tenant that blocks a subject, and a tenant proves only its own rules'(t) {
     const cluster = await ownCluster(t, '--operator');
+    const keys = ['--key', 'administrators/admin-1.key', '--key', 'administrators/admin-2.key'];
+    await cluster.ask('auth', 'register', 'viewer', '--role', 'reader', '--tenant', 'globex', '--out', 'viewer.token', ...keys);
     for (const tenant of ['acme', 'globex']) await cluster.ask('rule', 'deny', DENIED, '--reason', REASON, '--tenant', tenant);
     const tab = await openConsole(cluster.origin, cluster.genesis);
     await eventually(async () => assert.equal((await cluster.get('/v1/rules')).rules.length, 2));
     await tab.visit(`/subject/ip/${DENIED}`);
     await tab.concludes(`ip ${DENIED} is blocked for tenants acme and globex.`);
+
+    const proxy = await startProxy(cluster.origin, { authorization: `Bearer ${readFileSync(join(cluster.folder, 'viewer.token'), 'utf8').trim()}` });
+    const viewer = await openConsole(proxy.origin, cluster.genesis);
+    await viewer.visit('/rules');
+    await viewer.shows('1 rule is in force.', 'proven complete for tenant globex. It leaves out the rules of other tenants.');
+    assert.ok(!proxy.requests.some(({ path }) => path.includes('acme')));
   },
 
   async 'a subject that a path cannot carry gets an explanation'() {

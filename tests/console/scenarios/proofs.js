@@ -6,7 +6,7 @@ import assert from 'node:assert/strict';
 import { contains, openConsole } from '../support/browser.js';
 import { ownCluster } from '../support/cluster.js';
 import { startProxy } from '../support/proxy.js';
-import { ATTACKER, BYSTANDER, DENIED, OTHER_TYPE, REASON, TYPE, routes, shared } from '../support/shared.js';
+import { ATTACKER, BYSTANDER, OTHER_TYPE, REASON, TYPE, routes, shared } from '../support/shared.js';
 import { eventually } from '../support/wait.js';
 
 /** The flipped bit is at these fractions of each field. */
@@ -18,20 +18,24 @@ const PAYLOAD = '412 failed logins';
 
 const ofDecision = (prefix) => [`${prefix}.decision`, `${prefix}.certificate`];
 const OF_ROW = ['proof.row', ...ofDecision('proof.decision')];
+const OF_LIST = ['entry', 'rows.0.key', 'rows.0.value'];
+const TENANTS = '/v1/subtrees/tenants/';
+const ACME_RULES = '/v1/subtrees/rules/acme';
 
 /** The page, a value on it, an answer that the value rests on, and the proven fields of that answer. */
 const PROVEN = [
   ['overview', '4 of 4', '/v1/genesis', ['body']],
   ['overview', '4 of 4', '/v1/validators', OF_ROW],
-  ['overview', REASON, '/v1/rules', ['rules.0.proof']],
+  ['overview', REASON, ACME_RULES, ['entry']],
   ['validators', 'online', '/v1/validators', OF_ROW],
   ['event', PAYLOAD, '/v1/events/', ['receipt', 'records.0.record']],
   ['event', 'proposed the block', '/v1/blocks/', ['block']],
   ['subject', BLOCKED, '/v1/state/ip/', OF_ROW],
   ['subject', BLOCKED, '/v1/state/parameters', OF_ROW],
-  ['subject', BLOCKED, '/v1/rules', ['rules.0.proof', ...ofDecision('proof')]],
+  ['subject', BLOCKED, ACME_RULES, OF_LIST],
   ['block', /decided \d+ item/, '/v1/blocks/', ['block', ...ofDecision('proof')]],
-  ['rules', REASON, '/v1/rules', ['rules.0.proof', 'rules.1.proof', ...ofDecision('proof')]],
+  ['rules', REASON, ACME_RULES, OF_LIST],
+  ['rules', REASON, TENANTS, [...OF_LIST, ...ofDecision('decision')]],
 ];
 
 function flipped(bytes, position, length = bytes.length) {
@@ -127,8 +131,23 @@ function besideTest(page, value, prefix, change, ...falsehoods) {
   };
 }
 
-function falsifyRules({ rules }) {
-  for (const { rule } of rules) Object.assign(rule, { action: 'allow', reason: 'forged', value: '10.9.8.7' });
+/** Returns a test in which the proxy drops, adds or alters one rule of acme. */
+function listTest([page, value]) {
+  async function body() {
+    const { cluster } = await shared();
+    const [rule] = (await cluster.get(ACME_RULES)).rows;
+    const edited = (field) => flipped(Buffer.from(rule[field], 'base64'), 1).toString('base64');
+    const target = await attack(page, value);
+    for (const [label, change] of Object.entries({
+      dropped: (rows) => rows.filter(({ key }) => key !== rule.key),
+      added: (rows) => [...rows, { ...rule, key: edited('key') }],
+      altered: (rows) => rows.map((row) => (row.key === rule.key ? { ...rule, value: edited('value') } : row)),
+    })) {
+      await target.rewrite(ACME_RULES, ({ json }) => (json.rows = change(json.rows)));
+      assert.match(await target.expectCode(label, 'proven complete', 'is not blocked'), /^state_proof\.root$/);
+    }
+  }
+  return [`${page} refuses a list with one rule dropped, added or altered`, body];
 }
 
 function falsifyEvent(json) {
@@ -149,6 +168,32 @@ function falsifyValidators(json) {
 
 export const tests = {
   ...Object.fromEntries(PROVEN.map(flipTest)),
+  ...Object.fromEntries([['rules', REASON], ['overview', REASON], ['subject', BLOCKED]].map(listTest)),
+
+  async 'a hidden tenant fails the list, and a refused tenant is not claimed'() {
+    const target = await attack('rules', REASON);
+    await target.rewrite(TENANTS, ({ json }) => (json.rows = json.rows.filter(({ key }) => !atob(key).endsWith('acme'))));
+    await target.expectCode('a hidden tenant', 'proven complete');
+    await target.rewrite(ACME_RULES, (answer) => Object.assign(answer, { status: 403, json: { code: 'authz.deny.limits' } }));
+    await target.tab.shows('It leaves out the rules of other tenants.');
+    await target.expectAbsent('a refused tenant', 'all tenants', 'acme');
+  },
+
+  async 'a list in pages of one row is complete, and a pruned height begins it again'() {
+    for (const [page, value] of [['rules', REASON], ['subject', BLOCKED]]) {
+      const target = await attack(page, value);
+      let refusals = 1;
+      await target.rewrite('/v1/subtrees/', (answer) => {
+        answer.json.rows.splice(1);
+        if (answer.path.startsWith(ACME_RULES) && refusals-- > 0) Object.assign(answer, { status: 410, json: { code: 'api.pruned' } });
+      });
+      await target.tab.shows(value, 'proven complete for all tenants');
+      assert.ok(target.proxy.requests.some(({ path }) => path.startsWith('/v1/subtrees/') && path.includes('from=')));
+      refusals = Infinity;
+      await target.tab.visit(target.route);
+      await target.tab.shows('api.pruned');
+    }
+  },
 
   async 'a page offers the commands of an honest node, and no other command'() {
     const { cluster } = await shared();
@@ -203,7 +248,7 @@ export const tests = {
     const pass = ({ path, json }) => path === '/v1/health' && json.checks.forEach((one) => (one.state = 'ok'));
     await target.rewrite('/v1/', pass);
     await target.tab.shows('Nothing needs attention.');
-    for (const [prefix, field] of [['/v1/validators', 'proof.row'], ['/v1/rules', 'rules.0.proof']]) {
+    for (const [prefix, field] of [['/v1/validators', 'proof.row'], [ACME_RULES, 'entry']]) {
       await target.rewrite('/v1/', (answer) => (answer.path.startsWith(prefix) ? flip(answer, field, 0.5) : pass(answer)));
       await target.tab.proofs('failed').first().waitFor();
       await target.expectAbsent(prefix, 'Nothing needs attention.');
@@ -243,8 +288,6 @@ export const tests = {
     }
   },
 
-  'rules ignores the JSON beside the proof': besideTest('rules', REASON, '/v1/rules', falsifyRules, 'forged', '10.9.8.7', 'allow'),
-  'subject ignores the JSON beside its rules': besideTest('subject', BLOCKED, '/v1/rules', falsifyRules, 'forged', '10.9.8.7'),
   'subject ignores the JSON beside its score': besideTest('subject', 'edge-2', '/v1/state/ip/', falsifyScore, 'forged'),
   'event ignores the JSON beside the proof': besideTest('event', PAYLOAD, '/v1/events/', falsifyEvent, /forged/i, '10.9.8.7'),
   'validators ignores the JSON beside the proof': besideTest('validators', '3 are needed', '/v1/validators', falsifyValidators, 'forged'),
@@ -258,18 +301,18 @@ export const tests = {
     assert.equal(await target.tab.proofs('verified').count(), 0);
   },
 
-  async 'subject refuses the valid score and the valid rules of another subject'() {
+  async 'subject refuses the valid score of another subject, and the valid rules of another scope'() {
     const target = await attack('subject', BLOCKED);
     await target.redirect(`/ip/${ATTACKER}`, `/ip/${BYSTANDER}`);
     await target.expectCode('another score', 'is not blocked');
-    await target.redirect(`value=${ATTACKER}`, `value=${DENIED}`);
+    await target.redirect(ACME_RULES, '/v1/subtrees/rules/*');
     await target.expectCode('other rules', 'is not blocked', REASON);
   },
 
   async 'subject names the scope that the node chose'() {
     const target = await attack('subject', BLOCKED);
-    await target.redirect(`/ip/${ATTACKER}?`, `/ip/${ATTACKER}?tenant=nobody&`);
-    await target.tab.shows('Score for tenant nobody', 'The node chose this scope.', 'This score has no finding.');
+    await target.redirect(`/ip/${ATTACKER}?`, `/ip/${ATTACKER}?tenant=*&`);
+    await target.tab.shows('Joint score', 'The node chose this scope.', 'This score has no finding.');
   },
 
   async 'old heartbeats say nothing about the present'() {
@@ -300,8 +343,8 @@ export const tests = {
       await target.rewrite('/v1/epoch-changes', (answer) => flip(answer, 'epoch_changes.0', position));
       await target.expectCode(`epoch change at ${position}`, 'online');
     }
-    const old = await cluster.get(`/v1/state/epoch/0?proof=true&height=${before.as_of.height}`);
-    await target.rewrite('/v1/validators', (answer) => (answer.json.proof = old.proof));
+    const old = await cluster.get(`/v1/blocks/${before.as_of.height}`);
+    await target.rewrite('/v1/validators', (answer) => (answer.json.proof = { row: before.proof.row, decision: old.proof }));
     assert.equal(await target.expectCode('an old decision under a new certificate', 'online'), 'api.argument');
     // After a reload, the node hides the epoch change and answers with the retired keys.
     await target.rewrite('/v1/', (answer) => {

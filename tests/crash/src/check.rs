@@ -3,19 +3,22 @@
 //! 1. Every acknowledged payload, safety record and block result is present.
 //! 2. Every block result from the floor on is complete and matches its decision.
 //! 3. The safety record is never older than the last acknowledged generation, and is never reported as lost.
+//! 4. The undo records restore every state from the floor on, and each index lists each kept item once.
 
 use std::path::Path;
 
 use cybermesh_proto::consensus::BatchRef;
+use cybermesh_proto::hash::sha256;
 use cybermesh_proto::merkle::{leaf_hash, verify_inclusion};
-use cybermesh_proto::{BatchId, Digest, Height};
-use cybermesh_state::fixtures::leaf_bytes;
+use cybermesh_proto::{BatchId, Digest, Height, ItemId};
+use cybermesh_state::fixtures::{TENANT, key, leaf_bytes};
 use cybermesh_state::store::Log;
-use cybermesh_state::{SafetyRecordStatus, StateError, StateReader, record_status};
+use cybermesh_state::{ItemPosition, SafetyRecordStatus, StateError, StateReader, record_status};
+use cybermesh_verify::check_state;
 
 use crate::acks::Acks;
 use crate::child::RETAINED_HEIGHTS;
-use crate::stores::{Stores, block};
+use crate::stores::{Stores, block, shape};
 use crate::{CrashError, ensure};
 
 /// Opens the stores, checks them against `acks`, and returns the writes that must survive all later crashes.
@@ -24,7 +27,8 @@ pub fn check(directory: &Path, seed: u64, acks: &Acks) -> Result<Acks, CrashErro
         // The child may have died during `init`, which is safe to repeat.
         Stores::init(directory)?;
     }
-    let stores = Stores::open(directory)?;
+    let mut stores = Stores::open(directory)?;
+    stores.state.restore_from(stores.state.reader().oldest())?;
     record(&stores, acks)?;
     let reader = stores.state.reader();
     let height = reader.newest().height.get();
@@ -42,6 +46,7 @@ pub fn check(directory: &Path, seed: u64, acks: &Acks) -> Result<Acks, CrashErro
     for height in reader.oldest().get().max(1)..=height {
         block_complete(&stores, Height::new(height))?;
     }
+    indexes(&stores, seed)?;
     let record = stores.generation().unwrap_or(0);
     Ok(Acks { payload: acks.payload.max(height), record, state: height })
 }
@@ -105,16 +110,51 @@ fn block_complete(stores: &Stores, height: Height) -> Result<(), CrashError> {
     ensure(audit_root == decision.audit_log.root, || {
         format!("wrong root of the audit log at height {height}")
     })?;
+    let version = reader.at(height)?;
     for subject in 0..80 {
-        reader.proof(height, format!("subject/{subject:08}").as_bytes())?;
+        let is_proven =
+            version.proof(&key(subject))?.is_some_and(|proof| check_state(&proof, &decision).is_ok());
+        ensure(is_proven, || format!("invalid proof for row {subject} at height {height}"))?;
     }
     if height == reader.newest().height {
         let position = height.get().to_be_bytes();
         ensure(reader.source_position(b"source")?.as_deref() == Some(&position), || {
             format!("wrong source position at height {height}")
         })?;
-        let all: Vec<_> = (0..80).map(|subject| format!("subject/{subject:08}").into_bytes()).collect();
-        reader.verify_rows(&all.iter().map(Vec::as_slice).collect::<Vec<_>>())?;
+    }
+    Ok(())
+}
+
+/// Checks that the indexes by ID, by subject and by case list every kept item exactly once.
+fn indexes(stores: &Stores, seed: u64) -> Result<(), CrashError> {
+    let reader = stores.state.reader();
+    let mut searchable = Vec::new();
+    for height in (reader.oldest_journal().get().max(1)..=reader.newest().height.get()).map(Height::new) {
+        for (index, leaf) in (0..).zip(reader.tx_leaves(height, |batch| stores.payload.batch(&batch.id))?) {
+            let position = ItemPosition { height, index };
+            let found = reader.positions_of(&ItemId(sha256(&[leaf.item.bytes()])))?;
+            ensure(found == [position], || format!("the item at {position:?} is indexed at {found:?}"))?;
+            // The first item of a generated block has neither a subject nor a case.
+            if index > 0 {
+                searchable.push(position);
+            }
+        }
+    }
+    let shape = shape(seed);
+    let mut by_subject = Vec::new();
+    for subject in 0..shape.subjects {
+        by_subject
+            .extend(reader.by_subject(TENANT, "ip", &format!("10.0.0.{subject}"), None, 1000)?.positions);
+    }
+    let mut by_case = Vec::new();
+    for case in 0..4 * shape.items {
+        by_case.extend(reader.by_correlation_id(TENANT, &format!("case-{case}"), None, 1000)?.positions);
+    }
+    for (name, mut found) in [("subject", by_subject), ("case", by_case)] {
+        found.sort_unstable();
+        ensure(found == searchable, || {
+            format!("the index by {name} lists {found:?} instead of {searchable:?}")
+        })?;
     }
     Ok(())
 }

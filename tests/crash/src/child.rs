@@ -14,7 +14,9 @@ use crate::{CrashError, ensure};
 
 /// The pruning interval in heights.
 const PRUNED_EVERY: u64 = 6;
-/// The number of recent heights whose payload and state survive pruning.
+/// The index keys enter a table file every 5 heights, so a crash finds keys in memory and in files.
+const INDEXED_EVERY: u64 = 5;
+/// The number of recent heights whose payload and undo records survive pruning.
 pub const RETAINED_HEIGHTS: u64 = 8;
 
 /// The line that the child prints once it has verified that a failed write poisoned the store.
@@ -66,6 +68,9 @@ fn run_heights(stores: &mut Stores, shape: &BlockShape, heights: u64) -> Result<
         put(stores, seed, height, &generated)?;
         generation = vote(stores, generation, height)?;
         commit(stores, generation, height, &generated)?;
+        if height.is_multiple_of(INDEXED_EVERY) {
+            stores.state.reader().flush_index()?;
+        }
         if height.is_multiple_of(PRUNED_EVERY) && height > RETAINED_HEIGHTS {
             prune(stores, height - RETAINED_HEIGHTS)?;
         }
@@ -115,7 +120,7 @@ fn commit(
 /// Prunes both stores below the height `below`.
 fn prune(stores: &mut Stores, below: u64) -> Result<(), CrashError> {
     let height = Height::new(below);
-    stores.state.prune(&Horizon { state: height, journal: height })?;
+    stores.state.prune(&Horizon { blocks: height, undo: height, journal: height })?;
     while stores.state.reader().reclaim(&stores.payload, 0)? {}
     Ok(())
 }

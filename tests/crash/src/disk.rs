@@ -128,6 +128,11 @@ impl Disk {
                 }
             },
             Step::Rename { from, to } => self.rename(&from, &to)?,
+            Step::Link { from, to } => {
+                let id = self.find(&from)?;
+                let (directory, name) = self.parent(&to)?;
+                directory.change(EntryChange { gone: None, set: Some((name, id)) });
+            }
             Step::Unlink(path) | Step::RemoveDirectory(path) => {
                 let (directory, name) = self.parent(&path)?;
                 directory.change(EntryChange { gone: Some(name), set: None });

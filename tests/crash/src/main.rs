@@ -4,7 +4,7 @@
 //! - `cuts <n> <seed>` simulates n power cuts.
 //! - `finds <seed>` skips each kind of sync and checks that a power cut exposes the omission.
 //! - `refuses <seed>` makes a write fail and checks that the store is poisoned.
-//! - `steps <seed>` crashes pruning and joining at each step.
+//! - `steps <seed>` crashes pruning, joining and indexing at each step.
 //! - `child`, `full` and `perform` run the process under test.
 
 use std::path::Path;
@@ -41,7 +41,10 @@ fn crash_each_step(seed: u64) -> Result<(), CrashError> {
         println!("  {operation:?}: {kills} kills, {cuts} power cuts");
         crashes += kills + cuts;
     }
-    println!("steps: pruning and joining survived {crashes} crashes, {} s", began.elapsed().as_secs());
+    println!(
+        "steps: pruning, joining and indexing survived {crashes} crashes, {} s",
+        began.elapsed().as_secs()
+    );
     Ok(())
 }
 

@@ -21,13 +21,15 @@ use cybermesh_proto::consensus::{
 };
 use cybermesh_proto::genesis::TrustedGenesis;
 use cybermesh_proto::keys::{Algorithm, Scheme};
-use cybermesh_proto::snapshot::{PartRequest, SnapshotPiece, SnapshotRequest};
+use cybermesh_proto::snapshot::{SnapshotPiece, SnapshotRequest};
 use cybermesh_proto::wire::{List, encode_canonical};
-use cybermesh_proto::{BatchSeq, Count, Digest, Epoch, Height, TimeUs, ValidatorIndex, View};
+use cybermesh_proto::{BatchSeq, Count, Epoch, Height, TimeUs, ValidatorIndex, View};
 use cybermesh_state::scrub::Scrub;
 use cybermesh_state::snapshot::{SnapshotImport, install, read_piece};
-use cybermesh_state::{Commit, Horizon, InitialState, Owner, Payload, PayloadStore, StateStore};
-use cybermesh_verify::{HeadVerifier, VerifiedHead, VerifiedPart};
+use cybermesh_state::{
+    Commit, Horizon, InitialState, ItemPosition, Owner, Payload, PayloadStore, StateStore,
+};
+use cybermesh_verify::{HeadVerifier, VerifiedHead, VerifiedPart, WantedPart};
 
 use crate::stores::memory;
 use crate::{CrashError, ensure};
@@ -113,7 +115,7 @@ impl Replica {
         }
         Ok(Self {
             payload: PayloadStore::open(&payload, &owner, &memory())?,
-            state: StateStore::open(&state, &owner, &memory(), &[])?,
+            state: StateStore::open(&state, &owner, &memory())?,
         })
     }
 
@@ -134,14 +136,14 @@ impl Replica {
         let newest = self.state.reader().newest();
         let parent =
             Parent { height: newest.height, decision: newest.decision, state_root: newest.state_root };
-        let applied =
-            apply(self.state.reader(), &Chain::new(genesis()?), &AcceptAll, &parent, header, &batches)
-                .map_err(failed)?;
+        let applied = apply(&self.state, &Chain::new(genesis()?), &AcceptAll, &parent, header, &batches)
+            .map_err(failed)?;
         self.state.commit(&Commit {
             applied: &applied,
             header,
             batches: &block.batches,
             synced_generation: GENERATION,
+            certified: parent.height,
             positions: &[],
         })?;
         let Decision { epoch, view, height, .. } = applied.decision;
@@ -195,22 +197,24 @@ impl Replica {
         Ok(import.finish(&Chain::new(genesis()?), GENERATION, |_| Ok(()))?)
     }
 
-    /// Reads and verifies a snapshot of the newest height, in two parts.
+    /// Reads and verifies a snapshot of the newest height.
     fn snapshot(&self) -> Result<(VerifiedHead, Vec<VerifiedPart>), CrashError> {
-        let read = |request| read_piece(self.state.reader(), &self.payload, &request);
+        let version = self.state.reader().current();
+        let read = |request| read_piece(self.state.reader(), &self.payload, &version, &request);
         let mut verifier = HeadVerifier::new(genesis()?);
         while let Some(request) = verifier.wanted() {
             verifier.accept(read(request)?, &AcceptAll).map_err(failed)?;
         }
         let head = verifier.finish().ok_or_else(|| failed("the head is incomplete"))?;
-        let all = PartRequest::all(self.state.reader().newest().height);
-        let lower = PartRequest { to: Digest::new([0x80; 32]), ..all };
+        let mut wanted = vec![WantedPart::first(head.decision())];
         let mut parts = Vec::new();
-        for request in all.rest_after(&lower.to).into_iter().chain([lower]) {
-            let SnapshotPiece::Part(part) = read(SnapshotRequest::Part(request))? else {
+        while let Some(next) = wanted.pop() {
+            let SnapshotPiece::Part(part) = read(SnapshotRequest::Part(next.request().clone()))? else {
                 return Err(failed("the piece is not a part"));
             };
-            parts.push(head.check_part(&request, part).map_err(failed)?);
+            let part = next.check(part).map_err(failed)?;
+            wanted.extend_from_slice(part.next());
+            parts.push(part);
         }
         Ok((head, parts))
     }
@@ -229,7 +233,7 @@ impl Replica {
         }
         self.snapshot()?;
         ensure(reader.synced_generation() == GENERATION, || "the synced generation is lost".to_owned())?;
-        read_piece(reader, &self.payload, &SnapshotRequest::Part(PartRequest::all(reader.oldest())))?;
+        reader.rows_at(reader.oldest())?;
         for height in (reader.oldest().next().get()..=newest.get()).map(Height::new) {
             let decision =
                 reader.decision(height)?.ok_or_else(|| failed(format!("height {height} has no decision")))?;
@@ -245,8 +249,9 @@ impl Replica {
             })?;
             for leaf in leaves {
                 let id = leaf.item.identity().map_err(failed)?;
-                ensure(reader.has_final_outcome(&id)?, || {
-                    format!("the event of the kept height {height} has no outcome")
+                let is_listed = reader.positions_of(&id)? == [ItemPosition { height, index: 0 }];
+                ensure(is_listed && reader.has_final_outcome(&id)?, || {
+                    format!("the event of the kept height {height} has not exactly one outcome")
                 })?;
             }
         }

@@ -1,7 +1,8 @@
-//! Interrupts pruning and joining at each of their steps.
+//! Interrupts pruning, joining and the writing of an index file at each of their steps.
 //!
 //! The child dies at every hit of every failpoint of an operation. Each death is checked as a kill and as a
-//! power cut. The power also fails after every rename and every change of a folder in one complete run.
+//! power cut. The power also fails after every rename and every change of a folder in one complete run, and after
+//! every file operation that an index file causes.
 //!
 //! After each crash, the node must start on the old stores or on the complete new stores. The node must then
 //! finish the operation, and execute the next block with the same result as a node that never crashed.
@@ -26,8 +27,8 @@ use crate::{CrashError, ensure, power_cut};
 const HEIGHT: Height = Height::new(360);
 /// The horizons of pruning. The second horizon passes a tile of 256 heights, which deletes ranges of the logs.
 const HORIZONS: [Horizon; 2] = [
-    Horizon { state: Height::new(200), journal: Height::new(100) },
-    Horizon { state: Height::new(340), journal: Height::new(260) },
+    Horizon { blocks: Height::new(200), undo: Height::new(200), journal: Height::new(100) },
+    Horizon { blocks: Height::new(340), undo: Height::new(340), journal: Height::new(260) },
 ];
 /// The number of heights in one table file.
 const HEIGHTS_PER_FILE: u8 = 90;
@@ -52,17 +53,22 @@ pub enum Operation {
     Join,
     /// A lagging node replaces its state store by a snapshot.
     Replace,
+    /// A node moves its index keys from memory into a table file.
+    Index,
 }
 
 impl Operation {
     /// All operations in numeric order.
-    pub const ALL: [Self; 3] = [Self::Prune, Self::Join, Self::Replace];
+    pub const ALL: [Self; 4] = [Self::Prune, Self::Join, Self::Replace, Self::Index];
 
     /// Performs the operation on the stores in `directory`. A snapshot comes from the stores in `source`.
     pub fn perform(self, directory: &Path, source: &Path) -> Result<(), CrashError> {
         if self == Self::Prune {
             let mut replica = Replica::start(directory)?;
             return HORIZONS.iter().try_for_each(|horizon| replica.prune(horizon));
+        }
+        if self == Self::Index {
+            return Ok(Replica::start(directory)?.state.reader().flush_index()?);
         }
         Replica::start(source)?.export_to(directory)?;
         Replica::start(directory).map(drop)
@@ -71,16 +77,17 @@ impl Operation {
     /// Returns the height of the stores before the operation.
     const fn first_height(self) -> Height {
         match self {
-            Self::Prune => HEIGHT,
+            Self::Prune | Self::Index => HEIGHT,
             Self::Join => Height::ZERO,
             Self::Replace => Height::new(20),
         }
     }
 
-    /// Returns the floor of the state after the operation.
+    /// Returns the floor of the blocks after the operation.
     const fn last_floor(self) -> Height {
         match self {
-            Self::Prune => HORIZONS[1].state,
+            Self::Prune => HORIZONS[1].blocks,
+            Self::Index => Height::ZERO,
             Self::Join | Self::Replace => HEIGHT,
         }
     }
@@ -89,6 +96,9 @@ impl Operation {
         let own: &[_] = match self {
             Self::Prune => &[Failpoint::Pruning, Failpoint::RangeDropped],
             Self::Join | Self::Replace => &IMPORT_POINTS,
+            Self::Index => {
+                return vec![Failpoint::IndexWritten, Failpoint::IndexIngested, Failpoint::StateAfter];
+            }
         };
         [own, &[Failpoint::StateBefore, Failpoint::PayloadBefore]].concat()
     }
@@ -113,11 +123,18 @@ pub fn run(operation: Operation, seed: u64) -> Result<(u64, u64), CrashError> {
         }
     }
     let run = bench.run_child("")?;
+    let mut is_indexing = false;
     for (count, step) in (1..).zip(&run.steps) {
-        if matches!(step, Step::Rename { .. } | Step::CreateDirectory(_) | Step::RemoveDirectory(_)) {
-            bench.cut(&run, count, Survival::Prefix, &format!("{step:?}"))?;
+        is_indexing |= matches!(step, Step::Open { path, .. } if path.ends_with("ingest.unfinished"));
+        if is_indexing
+            || matches!(step, Step::Rename { .. } | Step::CreateDirectory(_) | Step::RemoveDirectory(_))
+        {
+            bench.cut(&run, count, Survival::Prefix, &format!("step {count}, {step:?}"))?;
         }
     }
+    ensure(is_indexing == (operation == Operation::Index), || {
+        format!("{operation:?} wrote no index file, or one too many")
+    })?;
     let durable = bench.cut(&run, run.steps.len(), Survival::Nothing, "the end")?;
     ensure(durable, || format!("a power cut undid the finished {operation:?}"))?;
     Ok((kills, bench.cuts))
@@ -213,7 +230,7 @@ impl Bench {
         })?;
         replica.check()?;
         let took_effect = replica.state.reader().oldest() == operation.last_floor();
-        if !took_effect || operation == Operation::Prune {
+        if !took_effect || matches!(operation, Operation::Prune | Operation::Index) {
             drop(replica);
             operation.perform(directory, self.source.path())?;
             replica = Replica::start(directory)?;

@@ -113,7 +113,7 @@ impl Stores {
             found: record,
             first_boot: found.first_boot,
             payload: PayloadStore::open(&payload, &owner(), memory)?,
-            state: StateStore::open(&state, &owner(), memory, &[b"subject/00000001", b"subject/00000002"])?,
+            state: StateStore::open(&state, &owner(), memory)?,
         })
     }
 

@@ -44,6 +44,13 @@ pub enum Step {
         /// The new path.
         to: PathBuf,
     },
+    /// The process gave a file a second name.
+    Link {
+        /// The existing path.
+        from: PathBuf,
+        /// The new path.
+        to: PathBuf,
+    },
     /// The process unlinked a file.
     Unlink(PathBuf),
     /// The process created a directory.
@@ -79,9 +86,10 @@ fn parse_step(trace: &[u8]) -> Option<(Step, &[u8])> {
         2 => Step::Write { fd, offset, bytes: bytes.to_vec() },
         3 => Step::Truncate { fd, length: offset },
         4 => Step::Sync { fd },
-        5 => {
+        5 | 9 => {
             let (from, to) = std::str::from_utf8(bytes).ok()?.split_once('\0')?;
-            Step::Rename { from: from.into(), to: to.into() }
+            let (from, to) = (from.into(), to.into());
+            if *operation == 5 { Step::Rename { from, to } } else { Step::Link { from, to } }
         }
         6 => Step::Unlink(path()?),
         7 => Step::CreateDirectory(path()?),

@@ -68,12 +68,13 @@ impl<'a> Past<'a> {
         Ok(())
     }
 
-    /// Applies empty blocks up to `height`, and prunes the states below it.
+    /// Applies empty blocks up to `height`, and prunes the blocks below it.
     pub(crate) fn extend_to(&mut self, height: u64) -> Result<(), TestError> {
         while self.stores.state.reader().newest().height.get() < height {
             self.apply(Vec::new())?;
         }
-        let horizon = Horizon { state: Height::new(height), journal: Height::ZERO };
+        let height = Height::new(height);
+        let horizon = Horizon { blocks: height, undo: height, journal: Height::ZERO };
         self.stores.state.prune(&horizon).map_err(Error::other)?;
         self.certify_newest().map(drop)
     }
@@ -123,13 +124,14 @@ impl<'a> Past<'a> {
         };
         let parent =
             Parent { height: newest.height, decision: newest.decision, state_root: newest.state_root };
-        let applied = apply(self.stores.state.reader(), &self.chain, &Fast, &parent, &header, &decoded);
+        let applied = apply(&self.stores.state, &self.chain, &Fast, &parent, &header, &decoded);
         let applied = applied.map_err(Error::other)?;
         let commit = Commit {
             applied: &applied,
             header: &header,
             batches: &batches,
             synced_generation: 0,
+            certified: header.height,
             positions: &[],
         };
         self.stores.state.commit(&commit).map_err(Error::other)?;

@@ -10,7 +10,8 @@ use cybermesh_effects::clock::measured;
 use cybermesh_effects::load::{Load, Subjects};
 use cybermesh_effects::{Setup, TestChain};
 use cybermesh_executor::block::{DecodedBatch, DecodedItem, Parent, apply, simulate};
-use cybermesh_executor::tree::next_version;
+use cybermesh_executor::secret::Secret;
+use cybermesh_executor::tree::TreeView as _;
 use cybermesh_fixtures::fake::AcceptAll;
 use cybermesh_proto::ValidatorIndex;
 
@@ -74,8 +75,8 @@ fn cost_of(fixture: &mut TestChain, load: &mut Load, now: u64, block: usize, hyb
     let (executed, execute) = measured(|| {
         simulate(&fixture.store, &fixture.chain, &AcceptAll, &fixture.parent, &header, &decoded).unwrap()
     });
-    let update_tree =
-        || next_version(&fixture.store, header.height, &fixture.parent.state_root, &executed.writes).unwrap();
+    let salt = |subtree: &[u8]| Secret::FIRST.salt(header.height, subtree);
+    let update_tree = || fixture.store.tree().update(&executed.writes, salt).unwrap();
     let (_, tree) = measured(update_tree);
     let applied =
         apply(&fixture.store, &fixture.chain, &AcceptAll, &fixture.parent, &header, &decoded).unwrap();

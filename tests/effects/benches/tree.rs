@@ -6,23 +6,25 @@
 use cybermesh_effects::clock::measured;
 use cybermesh_executor::applied::Writes;
 use cybermesh_executor::memory::MemoryStore;
-use cybermesh_executor::tree::{genesis, next_version, prove};
+use cybermesh_executor::rows::{Space, keys};
+use cybermesh_executor::secret::Secret;
+use cybermesh_executor::tree::{TreeView as _, prove};
 use cybermesh_proto::{Digest, Height};
 
 /// The number of blocks measured for each line. The fastest block is reported.
 const BLOCKS: usize = 7;
 
 fn key(number: u64) -> Vec<u8> {
-    format!("state/row/{number:012}").into_bytes()
+    [keys::subtree(Space::Streams, "acme"), number.to_be_bytes().to_vec()].concat()
 }
 
-/// Builds a store with `rows` rows of 100 bytes at height 0.
-fn filled(rows: u64) -> (MemoryStore, Digest) {
-    let writes: Writes = (0..rows).map(|number| (key(number), Some(vec![1; 100]))).collect();
-    let update = genesis(&writes).unwrap();
-    let mut store = MemoryStore::default();
-    store.apply(Height::ZERO, &writes, &update).unwrap();
-    (store, update.root)
+fn salt(subtree: &[u8]) -> Digest {
+    Secret::FIRST.salt(Height::ZERO, subtree)
+}
+
+/// Builds a store with `rows` rows of 100 bytes in one subtree.
+fn filled(rows: u64) -> MemoryStore {
+    MemoryStore::from_rows(Height::ZERO, (0..rows).map(|number| (key(number), vec![1; 100])), salt).unwrap()
 }
 
 /// Returns writes spread over the state. Three of four writes update a key, and the fourth adds a key.
@@ -41,10 +43,10 @@ fn main() {
     println!("|      rows | keys changed | ms of processor time | µs per key |");
     println!("|----------:|-------------:|---------------------:|-----------:|");
     for rows in [10_000, 1_000_000] {
-        let (store, root) = filled(rows);
+        let store = filled(rows);
         for count in [100, 1_000, 5_000] {
             let writes = changes(rows, count);
-            let cost = best(|| next_version(&store, Height::new(1), &root, &writes).unwrap());
+            let cost = best(|| store.tree().update(&writes, salt).unwrap());
             println!("| {rows:>9} | {count:>12} | {:>20.2} | {:>10.1} |", cost / 1e3, cost / count as f64);
         }
         let cost = best(|| (0..1000).for_each(|at| drop(prove(&store, Height::ZERO, &key(at)).unwrap())));

@@ -1,5 +1,6 @@
 //! Test accounts, whose keys are random bytes of the correct length.
 
+use cybermesh_executor::rows::ProducerId;
 use cybermesh_fixtures::fake::bundle;
 use cybermesh_proto::Kid;
 use cybermesh_proto::event::Demand;
@@ -82,6 +83,12 @@ impl Account {
     #[must_use]
     pub fn kid(&self) -> Kid {
         self.key.bundle.kid()
+    }
+
+    /// Returns the key id with its tenant.
+    #[must_use]
+    pub fn id(&self) -> ProducerId<'_> {
+        ProducerId { tenant: self.tenant(), kid: self.kid() }
     }
 
     /// Returns the tenant.

@@ -5,7 +5,8 @@ use cybermesh_executor::block::{DecodedBatch, Parent, apply};
 use cybermesh_executor::chain::Chain;
 use cybermesh_executor::genesis::GenesisState;
 use cybermesh_executor::memory::MemoryStore;
-use cybermesh_executor::rows::{Row, read};
+use cybermesh_executor::rows::{Row, Space, read};
+use cybermesh_executor::tree::TreeView as _;
 use cybermesh_fixtures::fake::{AcceptAll, bundle, validators};
 use cybermesh_proto::consensus::{Batch, BatchHeader, Header, IndexSet, Item};
 use cybermesh_proto::genesis::{
@@ -119,6 +120,16 @@ impl TestChain {
     pub fn row<R: Row>(&self, key: &[u8]) -> Option<R> {
         read(&self.store, key).unwrap()
     }
+
+    /// Returns the keys and values of a space in all scopes, ascending by key.
+    #[must_use]
+    pub fn rows(&self, space: Space) -> Vec<(Vec<u8>, Vec<u8>)> {
+        let ids = self.store.tree().entries().map(|(id, _)| id).filter(|id| Space::of(id) == Some(space));
+        let mut rows: Vec<_> =
+            ids.flat_map(|id| self.store.rows_from(id, Digest::ZERO).unwrap()).map(Result::unwrap).collect();
+        rows.sort();
+        rows
+    }
 }
 
 /// The outcomes of a block.
@@ -188,7 +199,7 @@ pub fn genesis(setup: &Setup) -> Genesis {
         principals: List::default(),
         protected: List::new(protected).unwrap(),
         // The last version that changed the rules of execution. The golden decisions depend on this number.
-        protocol_version: 8,
+        protocol_version: 9,
         continues: None,
     }
 }

@@ -65,7 +65,13 @@ pub fn with_verdict(mut event: pb::Event, event_type: &str, about: ItemId) -> pb
 /// Attaches an all-zero signature for each algorithm.
 #[must_use]
 pub fn signed_with(account: &Account, event: &pb::Event, algorithms: &[Algorithm]) -> Item {
-    let halves = algorithms.iter().map(|one| (*one, vec![0; one.signature_bytes()])).collect();
+    signed_with_byte(account, event, algorithms, 0)
+}
+
+/// Attaches a signature for each algorithm that repeats `byte`.
+#[must_use]
+pub fn signed_with_byte(account: &Account, event: &pb::Event, algorithms: &[Algorithm], byte: u8) -> Item {
+    let halves = algorithms.iter().map(|one| (*one, vec![byte; one.signature_bytes()])).collect();
     let bytes = SignedEvent::assemble(event.encode_to_vec(), signature_list(account.kid(), halves));
     ItemKind::Event.item(bytes).unwrap()
 }

@@ -19,7 +19,7 @@ use cybermesh_proto::{Digest, ItemId, Kid};
 
 use crate::accounts::Account;
 use crate::chain::{BEGIN_MS, Setup, TestChain, genesis};
-use crate::items::{event, governance, signed, signed_with, with_payload, with_rule_request, with_verdict};
+use crate::items::{event, governance, signed_with_byte, with_payload, with_rule_request, with_verdict};
 use crate::system_items::{
     chain_of, grant, parameters, principal_change, revoke_principal, role_change, set_rights,
 };
@@ -72,6 +72,9 @@ const SUBJECTS: [(&str, &str); 34] = [
     ("user", "root"),
     ("ip", "::1"),
 ];
+
+/// A tenant that exists only after a grant has named it.
+const NEW_TENANT: &str = "hooli";
 
 /// The roles that transactions name. The genesis lacks the last two.
 const ROLES: [&str; 5] = ["administrator", "analyst", "hunter", "reader", "visitor"];
@@ -155,11 +158,8 @@ impl Scenario {
         let id = crate::items::id(&event);
         self.past_events.push((id, event.entity_kind.clone(), event.entity_value.clone()));
         let both = [Algorithm::Ed25519, Algorithm::MlDsa44];
-        let item = if self.rng.once_in(20) {
-            signed_with(&account, &event, &both[..1])
-        } else {
-            signed(&account, &event)
-        };
+        let algorithms = if self.rng.once_in(20) { &both[..1] } else { &both };
+        let item = signed_with_byte(&account, &event, algorithms, id.0.as_bytes()[0]);
         if self.rng.once_in(4) {
             self.replay.push(item.clone());
         }
@@ -239,7 +239,7 @@ impl Scenario {
         let word = *self.rng.pick(&["Rule.Deny.v1", "Rule.Allow.v1", "Rule.Quarantine.v1", "Rule.Lift.v1"]);
         let lift = word == "Rule.Lift.v1";
         let mut request = RuleRequest {
-            scope: (*self.rng.pick(&["", "", "", "acme", "globex", "*"])).into(),
+            scope: (*self.rng.pick(&["", "", "", "acme", "globex", "*", NEW_TENANT])).into(),
             priority: *self.rng.pick(&[0, 100, 1000, 1001]),
             ttl_ms: if lift {
                 0
@@ -274,7 +274,7 @@ impl Scenario {
         let until = fixture.parent.height.get() + 10;
         let account = self.rng.pick(&self.accounts).clone();
         let kid = account.kid().0.as_bytes().to_vec();
-        let action = match self.rng.below(33) {
+        let action = match self.rng.below(39) {
             0 => Action::RevokeKey(control::RevokeKey { kid }),
             1..4 => Action::AmendKey(control::AmendKey {
                 kid,
@@ -288,6 +288,8 @@ impl Scenario {
             6..10 => Action::ChangeParameters(control::ChangeParameters { parameters: self.parameters() }),
             10..17 => parameters(&[("shared_findings", self.rng.below(2))]),
             17..30 => self.change_rights(fixture),
+            30..33 => parameters(&[("scores_max", *self.rng.pick(&[3, 12, 1000]))]),
+            33..36 => parameters(&[("rules_max", *self.rng.pick(&[1, 3, 1000]))]),
             _ => revoke_principal(PRINCIPALS[self.rng.index(PRINCIPALS.len())]),
         };
         governance(fixture.chain.id, until, self.nonce, action, &["admin-1", "admin-2"])
@@ -327,7 +329,7 @@ impl Scenario {
 
     fn grant(&mut self) -> Grant {
         let role = *self.rng.pick(&ROLES);
-        let tenant = *self.rng.pick(&["acme", "globex", "*"]);
+        let tenant = *self.rng.pick(&["acme", "globex", "*", NEW_TENANT]);
         Grant {
             clearance: *self.rng.pick(&[0, 3, u32::MAX]),
             layer: *self.rng.pick(&[None, Some(0), Some(7)]),

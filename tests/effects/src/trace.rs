@@ -1,13 +1,16 @@
-//! Exports a scenario as JSON lines for the Python reference executor: items, outcomes and changed rows.
+//! Exports a scenario as JSON lines for the Python reference executor: items, outcomes, changed rows and roots.
 
 use std::collections::BTreeSet;
 
 use cybermesh_executor::applied::Applied;
+use cybermesh_executor::genesis::first_rows;
 use cybermesh_executor::parameters::Parameters;
 use cybermesh_executor::rows::{
-    CHUNK_SEQS, Chunk, Conduct, PrincipalRow, RightsRevision, RoleRow, RuleRow, Space, Stream, decode, keys,
+    CHUNK_SEQS, Chunk, Conduct, PrincipalRow, ProducerId, RightsRevision, RoleRow, RuleRow, Space, Stream,
+    decode, keys,
 };
 use cybermesh_executor::score::{ReviewStatus, ScoreRow};
+use cybermesh_executor::view::Writes;
 use cybermesh_executor::window::SPAN;
 use cybermesh_proto::access::{FirstPrincipal, Grant};
 use cybermesh_proto::audit::{AuditEntry, AuditLeaf, SeqRange};
@@ -17,6 +20,7 @@ use cybermesh_proto::genesis::RegisteredKey;
 use cybermesh_proto::message::SignedGovernance;
 use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
 use cybermesh_proto::message::pb::control::v1::{SetPrincipal, SetRole};
+use cybermesh_proto::state_proof::scope_of;
 use cybermesh_proto::wire::decode_canonical;
 use cybermesh_proto::{Digest, Kid};
 use serde_json::{Value, json};
@@ -39,7 +43,21 @@ pub fn genesis(fixture: &TestChain) -> Value {
         "keys": genesis.registry.iter().map(key).collect::<Vec<_>>(),
         "principals": genesis.principals.iter().map(first_principal).collect::<Vec<_>>(),
         "parameters": parameters,
+        "tree": tree(&first_rows(genesis).unwrap(), fixture.parent.state_root, &[]),
     }})
+}
+
+/// Returns the exact writes of a height, its state root and the nonces of its audit leaves.
+fn tree(writes: &Writes, root: Digest, audit: &[AuditLeaf]) -> Value {
+    let writes = writes
+        .iter()
+        .map(|(key, value)| json!({"key": hex::encode(key), "value": value.as_ref().map(hex::encode)}));
+    let nonces: Vec<_> = audit.iter().map(|leaf| hex::encode(leaf.nonce.0)).collect();
+    json!({"writes": writes.collect::<Vec<_>>(), "root": root.to_string(), "nonces": nonces})
+}
+
+fn audit_leaves(applied: &Applied) -> Vec<AuditLeaf> {
+    applied.audit_leaves.iter().map(|leaf| decode_canonical(leaf).unwrap()).collect()
 }
 
 fn first_principal(principal: &FirstPrincipal) -> Value {
@@ -88,6 +106,7 @@ pub fn block(fixture: &TestChain, now_ms: u64, items: &[Item], applied: &Applied
         "now_ms": now_ms,
         "items": items.collect::<Vec<_>>(),
         "after": after(fixture, now_ms, applied),
+        "tree": tree(&applied.writes, applied.decision.state_root, &audit_leaves(applied)),
     }})
 }
 
@@ -96,7 +115,7 @@ fn item(item: &Item) -> Value {
         Item::Event(bytes) => event(&SignedEvent::decode(bytes.as_slice()).unwrap()),
         Item::Governance(bytes) => {
             let signed = SignedGovernance::decode(bytes.as_slice()).unwrap();
-            json!({"governance": action(signed.transaction().action.as_ref().unwrap())})
+            json!({"governance": action(signed.transaction().action.as_ref().unwrap()), "signed": hex::encode(bytes.as_slice())})
         }
         other => panic!("a trace cannot contain a {} item", other.kind().name()),
     }
@@ -121,6 +140,7 @@ fn event(signed: &SignedEvent) -> Value {
         "encrypted": event.encryption.is_some(),
         "payload": hex::encode(&event.payload),
         "algorithms": signed.algorithms().map(u8::from).collect::<Vec<_>>(),
+        "signed": hex::encode(signed.signature()),
     })
 }
 
@@ -187,36 +207,39 @@ fn after(fixture: &TestChain, now_ms: u64, applied: &Applied) -> Value {
             space if space == Space::Conduct as u8 => {
                 let row: Conduct = decode(key, value.unwrap()).unwrap();
                 conduct.push(
-                    json!({"kid": hex::encode(&key[2..]), "bp": row.bp, "quarantined": row.quarantined != 0}),
+                    json!({"kid": hex::encode(keys::name_of(key)), "bp": row.bp, "quarantined": row.quarantined != 0}),
                 );
             }
             space if space == Space::Roles as u8 => roles.push(role(key, value.unwrap())),
             space if space == Space::Principals as u8 => principals.push(principal(key, value.unwrap())),
             space if space == Space::Streams as u8 || space == Space::Chunks as u8 => {
-                moved.insert(key[2..38].to_vec());
+                moved.insert((scope_of(key).unwrap(), &keys::name_of(key)[..36]));
             }
             _ => {}
         }
     }
-    let streams: Vec<_> = moved.iter().map(|name| stream(fixture, name)).collect();
-    let audit: Vec<_> = applied.audit_leaves.iter().filter_map(|leaf| gap(leaf)).collect();
+    let streams: Vec<_> = moved.iter().map(|(tenant, name)| stream(fixture, tenant, name)).collect();
+    let leaves = audit_leaves(applied);
+    let audit: Vec<_> = leaves.iter().filter_map(gap).collect();
+    let left_out: Vec<_> = leaves.iter().filter_map(left_out).collect();
     let rights: RightsRevision = fixture.row(&keys::single(Space::RightsRevision)).unwrap();
     json!({
         "subjects": subjects, "rules": rules, "conduct": conduct, "streams": streams, "audit": audit,
-        "roles": roles, "principals": principals, "rights_revision": rights.changes,
+        "roles": roles, "principals": principals, "rights_revision": rights.changes, "left_out": left_out,
+        "evicted": applied.evicted,
     })
 }
 
 fn role(key: &[u8], value: &[u8]) -> Value {
     let row: RoleRow = decode(key, value).unwrap();
-    let name = std::str::from_utf8(&key[2..]).unwrap();
+    let name = std::str::from_utf8(keys::name_of(key)).unwrap();
     let inherits: Vec<_> = row.inherits.iter().map(|parent| parent.as_str()).collect();
     json!({"name": name, "revision": row.revision, "permissions": u8::from(row.permissions), "inherits": inherits})
 }
 
 fn principal(key: &[u8], value: &[u8]) -> Value {
     let row: PrincipalRow = decode(key, value).unwrap();
-    let name = std::str::from_utf8(&key[2..]).unwrap();
+    let name = std::str::from_utf8(keys::name_of(key)).unwrap();
     json!({
         "name": name, "revision": row.revision, "grants": grant_list(&row.grants),
         "api_keys": hashes(&row.api_keys), "issued_after_ms": row.issued_after_ms, "suspended": row.suspended,
@@ -224,8 +247,8 @@ fn principal(key: &[u8], value: &[u8]) -> Value {
 }
 
 fn subject(key: &[u8], record: &ScoreRow, now_ms: u64, parameters: &Parameters) -> Value {
-    let scope = keys::scope_of(key).unwrap();
-    let (kind, value, _) = named(&key[3 + scope.len()..]);
+    let scope = scope_of(key).unwrap();
+    let (kind, value, _) = named(keys::name_of(key));
     let corroboration = record.corroboration(now_ms, parameters.half_life_ms, parameters.corroboration_floor);
     let contributions = record.contributions.iter().map(|one| {
         let backer = &record.contributors[usize::from(one.contributor)];
@@ -244,14 +267,15 @@ fn subject(key: &[u8], record: &ScoreRow, now_ms: u64, parameters: &Parameters) 
         "scope": scope, "kind": kind, "value": value, "score": record.score(now_ms, parameters.half_life_ms),
         "points": corroboration.points, "contributions": contributions.collect::<Vec<_>>(),
         "residue": record.residue, "residue_at_ms": record.residue_at_ms, "folded": record.folded,
+        "holds": record.rule.as_ref().map(|scope| scope.as_str()),
     })
 }
 
 fn rule(key: &[u8], row: Option<RuleRow>) -> Value {
-    let (kind, value, rest) = named(&key[2..]);
+    let (kind, value, rest) = named(keys::name_of(key));
     let actions = ["", "deny", "allow", "quarantine"];
     let requested = rest[0] == 2;
-    let scope = keys::scope_of(key).unwrap();
+    let scope = scope_of(key).unwrap();
     let action = if requested {
         actions[usize::from(rest[1])]
     } else if kind == "ip" || kind == "cidr" {
@@ -272,15 +296,16 @@ fn rule(key: &[u8], row: Option<RuleRow>) -> Value {
     })
 }
 
-fn stream(fixture: &TestChain, name: &[u8]) -> Value {
+fn stream(fixture: &TestChain, tenant: &str, name: &[u8]) -> Value {
     let kid = Kid(Digest::from_slice(&name[..32]).unwrap());
     let number = u32::from_be_bytes(name[32..].try_into().unwrap());
-    let row: Stream = fixture.row(&keys::stream(&kid, number)).unwrap();
+    let producer = ProducerId { tenant, kid };
+    let row: Stream = fixture.row(&keys::stream(producer, number)).unwrap();
     let first = (row.low - 1) / CHUNK_SEQS;
     let last = (row.low + SPAN - 1) / CHUNK_SEQS;
     let mut used: Vec<[u64; 2]> = Vec::new();
     for chunk in first..=last {
-        let Some(bits) = fixture.row::<Chunk>(&keys::chunk(&kid, number, chunk)) else { continue };
+        let Some(bits) = fixture.row::<Chunk>(&keys::chunk(producer, number, chunk)) else { continue };
         let range =
             (0..CHUNK_SEQS).filter(|index| bits.contains(*index)).map(|index| chunk * CHUNK_SEQS + index + 1);
         for seq in range.filter(|seq| *seq >= row.low) {
@@ -295,16 +320,21 @@ fn stream(fixture: &TestChain, name: &[u8]) -> Value {
     json!({"kid": hex::encode(kid.0.as_bytes()), "stream": number, "low": row.low, "used": used})
 }
 
-fn gap(leaf: &[u8]) -> Option<Value> {
-    let leaf: AuditLeaf = decode_canonical(leaf).unwrap();
-    let (word, range): (_, SeqRange) = match leaf.entry {
+fn left_out(leaf: &AuditLeaf) -> Option<Value> {
+    let AuditEntry::RulesLeftOut(entry) = &leaf.entry else { return None };
+    let scopes: Vec<_> = entry.scopes.iter().map(|scope| scope.as_str()).collect();
+    Some(json!({"rules": entry.rules.get(), "scopes": scopes}))
+}
+
+fn gap(leaf: &AuditLeaf) -> Option<Value> {
+    let (word, range): (_, &SeqRange) = match &leaf.entry {
         AuditEntry::Gap(range) => ("gap", range),
         AuditEntry::GapClosed(range) => ("gap_closed", range),
         _ => return None,
     };
     Some(json!({
         "kind": word, "kid": hex::encode(range.kid.0.as_bytes()), "stream": range.stream, "first": range.first.get(),
-        "last": range.last.get(), "bitmap": range.bitmap.map(|bitmap| hex::encode(bitmap.0)),
+        "last": range.last.get(), "bitmap": range.bitmap.as_ref().map(|bitmap| hex::encode(bitmap.0)),
     }))
 }
 

@@ -1,6 +1,7 @@
 //! The reads of the state grow at most linearly with the work of a block.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeSet;
 
 use cybermesh_effects::chain::BEGIN_MS;
 use cybermesh_effects::items::{event, signed, with_rule_request};
@@ -9,29 +10,29 @@ use cybermesh_executor::applied::Applied;
 use cybermesh_executor::block::{DecodedBatch, apply};
 use cybermesh_executor::memory::MemoryStore;
 use cybermesh_executor::rows::Space;
-use cybermesh_executor::tree::TreeStore;
-use cybermesh_executor::view::{Row, Scan, View, ViewError};
+use cybermesh_executor::tree::{Scan, Tree, TreeView};
+use cybermesh_executor::view::{Row, View, ViewError};
 use cybermesh_executor::window::SPAN;
 use cybermesh_fixtures::fake::AcceptAll;
 use cybermesh_proto::consensus::Item;
+use cybermesh_proto::genesis::Bus;
 use cybermesh_proto::message::pb::event::v1::RuleRequest;
-use cybermesh_proto::{Code, Digest, Height};
+use cybermesh_proto::{Code, Digest};
 
 const NOW: u64 = BEGIN_MS + 1000;
 const HOUR: u64 = 3_600_000;
 
-/// A store that counts range searches and bitmap reads.
+/// A store that records its reads.
 struct Counted<'a> {
     store: &'a MemoryStore,
     searches: Cell<usize>,
-    bitmaps: Cell<usize>,
+    /// The keys of the requested rows, whether they exist or not.
+    asked: RefCell<Vec<Vec<u8>>>,
 }
 
 impl View for Counted<'_> {
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, ViewError> {
-        if key.first() == Some(&(Space::Chunks as u8)) {
-            self.bitmaps.set(self.bitmaps.get() + 1);
-        }
+        self.asked.borrow_mut().push(key.to_vec());
         self.store.get(key)
     }
 
@@ -39,29 +40,77 @@ impl View for Counted<'_> {
         self.searches.set(self.searches.get() + 1);
         self.store.first(from, below)
     }
+}
 
-    fn scan(&self, space: u8, from: &Digest, to: &Digest) -> Result<Scan<'_>, ViewError> {
-        self.store.scan(space, from, to)
+impl TreeView for Counted<'_> {
+    fn tree(&self) -> &Tree {
+        self.store.tree()
+    }
+
+    fn rows_from(&self, subtree: &[u8], from: Digest) -> Result<Scan<'_>, ViewError> {
+        let rows = self.store.rows_from(subtree, from)?;
+        Ok(Box::new(rows.inspect(|row| self.asked.borrow_mut().push(row.clone().unwrap().0))))
     }
 }
 
-impl TreeStore for Counted<'_> {
-    fn node(&self, key: &[u8]) -> Result<Option<Vec<u8>>, ViewError> {
-        self.store.node(key)
-    }
-
-    fn value(&self, key: &[u8], at: Height) -> Result<Option<Vec<u8>>, ViewError> {
-        self.store.value(key, at)
-    }
-}
-
-/// Executes a block. Returns the result and the counts of searches and bitmap reads.
-fn count(fixture: &TestChain, now_ms: u64, items: Vec<Item>) -> (Applied, usize, usize) {
-    let counted = Counted { store: &fixture.store, searches: Cell::new(0), bitmaps: Cell::new(0) };
+/// Executes a block. Returns the result, the count of searches and the keys of the requested rows.
+fn count(fixture: &TestChain, now_ms: u64, items: Vec<Item>) -> (Applied, usize, Vec<Vec<u8>>) {
+    let counted = Counted { store: &fixture.store, searches: Cell::new(0), asked: RefCell::default() };
     let batch = DecodedBatch::new(fixture.batch(items)).unwrap();
     let header = fixture.header(now_ms);
     let applied = apply(&counted, &fixture.chain, &AcceptAll, &fixture.parent, &header, &[batch]).unwrap();
-    (applied, counted.searches.get(), counted.bitmaps.get())
+    (applied, counted.searches.get(), counted.asked.into_inner())
+}
+
+fn detector() -> Account {
+    Account::producer("det", "acme")
+}
+
+/// Returns a chain with a bus, and with scores of the users 1 to 500.
+fn chain_with_scores() -> TestChain {
+    let mut fixture =
+        TestChain::new(&Setup { accounts: vec![detector()], bus: Bus::Kafka, ..Setup::default() });
+    fixture.block(NOW, findings(1..=500, |seq| seq));
+    fixture
+}
+
+fn findings(seqs: std::ops::RangeInclusive<u64>, user: fn(u64) -> u64) -> Vec<Item> {
+    let det = detector();
+    seqs.map(|seq| signed(&det, &event(&det, 0, seq, NOW, "user", &user(seq).to_string()))).collect()
+}
+
+/// Counts the searches of a block and the stored rows that it reads. A store learns from its tree that a row is absent.
+fn reads(fixture: &TestChain, now_ms: u64, items: Vec<Item>) -> (usize, usize) {
+    let (_, searches, asked) = count(fixture, now_ms, items);
+    (searches, asked.iter().filter(|key| fixture.store.get(key).unwrap().is_some()).count())
+}
+
+#[test]
+fn new_subjects_and_the_sweep_cost_no_read() {
+    let fixture = chain_with_scores();
+    let (searches, rows) = reads(&fixture, NOW + 1, findings(501..=501, |seq| seq));
+    assert_eq!(reads(&fixture, NOW + 1, findings(501..=1000, |seq| seq)), (searches, rows));
+    let known_subject = reads(&fixture, NOW + 1, findings(501..=501, |_| 1));
+    assert_eq!(known_subject, (searches, rows + 1), "a new subject reads no score");
+}
+
+#[test]
+fn sweep_reads_only_the_scores_that_it_deletes() {
+    let fixture = chain_with_scores();
+    let (applied, _, asked) = count(&fixture, NOW + 14 * 24 * HOUR, findings(501..=600, |seq| seq));
+    let is_stored_score =
+        |key: &&Vec<u8>| Space::of(key) == Some(Space::Subjects) && fixture.store.get(key).unwrap().is_some();
+    let deleted = applied.writes.iter().filter(|(_, value)| value.is_none()).map(|(key, _)| key);
+    assert_eq!(deleted.filter(is_stored_score).count(), 200);
+    assert_eq!(asked.iter().filter(is_stored_score).count(), 200);
+}
+
+#[test]
+fn block_of_events_loads_each_row_once() {
+    let (_, _, asked) = count(&chain_with_scores(), NOW + 1, findings(501..=1000, |seq| seq % 10 + 495));
+    let mut seen = BTreeSet::new();
+    let repeated: Vec<_> = asked.iter().filter(|key| !seen.insert(*key)).map(|key| Space::of(key)).collect();
+    assert_eq!(repeated, []);
 }
 
 #[test]
@@ -90,7 +139,7 @@ fn events_far_beyond_the_window_read_no_bitmaps() {
     // The stream has a hole at its start and one used number in every second chunk.
     fixture.block(NOW, (0..128).map(|chunk| item_for(2048 * chunk + 2)).collect());
     let beyond = (0..200).map(|number| item_for(2 * SPAN + 1000 * number)).collect();
-    let (applied, _, bitmaps) = count(&fixture, NOW + 1, beyond);
+    let (applied, _, asked) = count(&fixture, NOW + 1, beyond);
     assert_eq!(codes(&applied), [Code::EventBeyondSpan; 200]);
-    assert_eq!(bitmaps, 0);
+    assert!(asked.iter().all(|key| Space::of(key) != Some(Space::Chunks)));
 }

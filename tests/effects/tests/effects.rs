@@ -3,7 +3,7 @@
 use cybermesh_effects::chain::BEGIN_MS;
 use cybermesh_effects::items::{event, governance, id, signed, with_rule_request, with_verdict};
 use cybermesh_effects::{Account, Setup, TestChain, codes};
-use cybermesh_executor::rows::{Conduct, Origin, RuleAction, RuleRow, Space, keys};
+use cybermesh_executor::rows::{Conduct, Origin, RuleAction, RuleRow, keys};
 use cybermesh_executor::score::{CONTRIBUTIONS_MAX, ScoreRow};
 use cybermesh_executor::subject::Subject;
 use cybermesh_proto::Code;
@@ -168,7 +168,7 @@ fn a_refutation_leaves_the_score_as_if_the_event_had_weighed_nothing() {
         score(&without, "ip", "198.51.100.9", NOW + 1)
     );
     assert_eq!(automatic(&fixture, "ip", "198.51.100.9"), None, "the rule is lifted");
-    let conduct: Conduct = fixture.row(&keys::by_kid(Space::Conduct, &a.kid())).unwrap();
+    let conduct: Conduct = fixture.row(&keys::conduct(a.id())).unwrap();
     assert_eq!(conduct.bp, 9500, "the producer has lost conduct");
 }
 
@@ -239,7 +239,7 @@ fn denying_alone_and_requesting_rules_of_other_tenants_are_separate_rights() {
         (account().denies_alone(), true, Code::RuleScope),
         (account().all_tenants(), false, Code::EventApplied),
     ] {
-        let mut fixture = fixture(&[&key]);
+        let mut fixture = fixture(&[&key, &Account::producer("other", "globex")]);
         let found = critical(&key, 1, NOW, "user", "mallory");
         let asked = with_rule_request(event(&key, 0, 2, NOW, "user", "eve"), "Rule.Deny.v1", &request);
         let codes = fixture.block(NOW, vec![signed(&key, &found), signed(&key, &asked)]);

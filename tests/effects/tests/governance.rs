@@ -129,10 +129,11 @@ fn refused_transaction_writes_only_its_replay_marker() {
         let item = governance(fixture.chain.id, 50, 1, action, &TWO);
         let applied = fixture.try_block(NOW, vec![vec![item]]);
         assert_eq!(applied.items[0].outcome, code.number(), "{}", code.name());
-        let others = applied.writes.iter().filter(|(key, _)| key[0] != Space::Seen as u8).cloned();
+        let writes = crate::effects_of(&applied);
+        let others = writes.iter().filter(|(key, _)| key[0] != Space::Seen as u8).cloned();
         assert_eq!(others.collect::<Vec<_>>(), plain.writes, "{}", code.name());
         assert_eq!(applied.audit_leaves, plain.audit_leaves, "{}", code.name());
-        assert_eq!(applied.writes.len(), plain.writes.len() + 1, "{}", code.name());
+        assert_eq!(writes.len(), plain.writes.len() + 1, "{}", code.name());
     }
 }
 
@@ -146,7 +147,7 @@ fn transaction_below_the_threshold_writes_nothing() {
     let complete = change(&["admin-3", "admin-1"]);
     let applied = fixture.try_block(NOW, vec![items.clone()]);
     assert_eq!(
-        applied.writes,
+        crate::effects_of(&applied),
         fixture.try_block(NOW, vec![vec![]]).writes,
         "a transaction without a quorum writes nothing"
     );
@@ -318,11 +319,11 @@ fn renewed_key_inherits_terms_and_conduct() {
         cybermesh_effects::items::id(&found),
     );
     fixture.block(NOW, vec![signed(&det, &found), signed(&analyst, &verdict)]);
-    let old: Conduct = fixture.row(&keys::by_kid(Space::Conduct, &det.kid())).unwrap();
+    let old: Conduct = fixture.row(&keys::conduct(det.id())).unwrap();
     assert_eq!((old.bp, old.streams), (8000, 1));
     let next = with_bundle(&det, bundle("det-1b"));
     act(&mut fixture, 1, &[renew(det.kid(), &next.key.bundle, 9)]);
-    let conduct: Conduct = fixture.row(&keys::by_kid(Space::Conduct, &next.kid())).unwrap();
+    let conduct: Conduct = fixture.row(&keys::conduct(next.id())).unwrap();
     assert_eq!((conduct.bp, conduct.streams), (8000, 0), "the new key inherits conduct, but no streams");
     let (old, new) = (key_row(&fixture, det.kid()).unwrap(), key_row(&fixture, next.kid()).unwrap());
     let mut terms = old.terms[0].clone();

@@ -7,12 +7,23 @@ mod determinism;
 mod effects;
 mod gaps;
 mod governance;
+mod limits;
 mod members;
 mod outbound;
 mod publisher;
 mod redrive;
 mod registry;
 mod repetitions;
+mod subtrees;
 mod tenants;
 mod totality;
 mod years;
+
+use cybermesh_executor::applied::Applied;
+use cybermesh_executor::rows::Space;
+use cybermesh_executor::view::Writes;
+
+/// Returns the writes of a block without the secret, which every item changes.
+fn effects_of(applied: &Applied) -> Writes {
+    applied.writes.iter().filter(|(key, _)| Space::of(key) != Some(Space::Secret)).cloned().collect()
+}

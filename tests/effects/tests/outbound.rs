@@ -9,7 +9,7 @@ use cybermesh_effects::system_items::{parameters, report, two_votes, validators}
 use cybermesh_effects::{Account, Setup, TestChain};
 use cybermesh_executor::applied::{Applied, OutboundBody};
 use cybermesh_executor::chain::TOPICS;
-use cybermesh_executor::outbound::{heads, leaf_of_item, name, partition};
+use cybermesh_executor::outbound::{commits, heads, leaf_of_item, name, partition};
 use cybermesh_executor::rows::keys;
 use cybermesh_executor::score::ScoreRow;
 use cybermesh_executor::subject::Subject;
@@ -134,6 +134,7 @@ fn record_seqs_have_no_gaps_and_match_the_heads() {
             let fixture = &generator.history.fixture;
             let heads = heads(&fixture.chain, &fixture.store, applied.decision.epoch).unwrap();
             assert_eq!(heads.hash(), outbox.heads_hash);
+            assert_eq!((&applied.heads, commits(&heads)), (&heads, with_leaves));
             check_heads(&heads, &newest, with_leaves);
         }
         for code in [Code::RedriveApplied, Code::EventApplied, Code::EventDatedAhead, Code::EvidenceApplied] {
@@ -197,6 +198,7 @@ fn event_record_contains_the_event_only_if_applied() {
             let effective =
                 matches!(outcome, Code::EventApplied | Code::EventAppliedLate | Code::RedriveApplied);
             assert_eq!(!record.signed_event.is_empty(), effective, "{}", outcome.name());
+            assert_eq!(record.nonce.len(), if effective { 0 } else { 16 });
             assert_eq!((record.outcome, record.decided_at_ms), (outcome.number().into(), now));
             if matches!(items[index as usize], Item::Event(_)) {
                 assert_eq!(record.event_id, applied.items[index as usize].id.0.as_bytes());

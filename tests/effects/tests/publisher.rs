@@ -132,7 +132,11 @@ fn reports_above_the_head_or_of_no_partition_leave_no_trace() {
     for end in ends {
         let good_and_bad = [[(AUDIT, audit, 1)], end].concat();
         let applied = fixture.try_block(NOW + 1, vec![vec![report(&fixture, 0, 5, &good_and_bad)]]);
-        assert_eq!((codes(&applied)[0], &applied.writes), (Code::ReportAhead, &plain.writes), "{end:?}");
+        assert_eq!(
+            (codes(&applied)[0], &crate::effects_of(&applied)),
+            (Code::ReportAhead, &plain.writes),
+            "{end:?}"
+        );
     }
     let exact = [(AUDIT, audit, 1), (COMMITS, 0, 1), (EPOCHS, 0, 0), (EVENTS, at, 10)];
     let item = report(&fixture, 0, 5, &exact);

@@ -3,7 +3,7 @@
 use cybermesh_effects::chain::{BEGIN_MS, genesis};
 use cybermesh_effects::items::{event, governance, id, signed, with_rule_request, with_verdict};
 use cybermesh_effects::proofs::{History, signed as signed_redrive};
-use cybermesh_effects::system_items::{amend, chain_of, revoke};
+use cybermesh_effects::system_items::{amend, chain_of, parameters, revoke};
 use cybermesh_effects::{Account, Setup, TestChain, codes};
 use cybermesh_executor::rows::{Redriven, RuleRow, Space, Stream, keys};
 use cybermesh_executor::score::ScoreRow;
@@ -70,7 +70,7 @@ fn a_rejected_event_is_redriven_with_effect_once() {
     let redrive = history.redrive(&operator(), &origin, 0, proof.clone());
     assert_eq!(contribution_count(&history), 0);
     let streams = |history: &History| {
-        history.fixture.row::<Stream>(&keys::stream(&Account::producer("det-1", "acme").kid(), 0))
+        history.fixture.row::<Stream>(&keys::stream(Account::producer("det-1", "acme").id(), 0))
     };
     let before = streams(&history);
     let applied = history.block(LATER, vec![redrive.clone(), redrive.clone()]);
@@ -84,6 +84,30 @@ fn a_rejected_event_is_redriven_with_effect_once() {
     assert_eq!(codes(&history.block(LATER + 1, vec![redrive, second])), [Code::RedriveRepeated; 2]);
     assert_eq!(code(&mut history, LATER + 2, origin), Code::EventSeqUsed);
     assert_eq!(contribution_count(&history), 1);
+}
+
+#[test]
+fn tenant_at_its_limit_redrives_no_further_sequence_number() {
+    let det = Account::producer("det-1", "acme");
+    let mut history = history(&[&det, &operator()]);
+    let origins = [1, 2].map(|seq| signed(&det, &ahead(&det, seq)));
+    history.block(NOW, origins.to_vec());
+    let limit = governance(
+        history.fixture.chain.id,
+        50,
+        1,
+        parameters(&[("redrives_max", 1)]),
+        &["admin-1", "admin-2"],
+    );
+    assert_eq!(code(&mut history, NOW + 1, limit), Code::GovernanceApplied);
+    let mut redrive = |index: usize, attempt, now| {
+        let proof = Proof::Rejection(history.rejection(1, index));
+        let item = history.redrive(&operator(), &origins[index], attempt, proof);
+        code(&mut history, now, item)
+    };
+    assert_eq!(redrive(0, 0, NOW + 2), Code::RedriveRejected);
+    assert_eq!(redrive(1, 0, LATER), Code::RedriveFull);
+    assert_eq!(redrive(0, 1, LATER + 1), Code::RedriveApplied);
 }
 
 #[test]
@@ -102,8 +126,8 @@ fn attempts_are_consecutive_and_limited_to_five() {
         let redrive = history.redrive(&operator(), &origin, attempt, proof.clone());
         assert_eq!(code(&mut history, LATER, redrive), Code::RedriveAttempt, "{attempt}");
     }
-    let kid = Account::producer("det-1", "acme").kid();
-    let row: Redriven = history.fixture.row(&keys::redriven(&kid, 0, 1)).unwrap();
+    let det = Account::producer("det-1", "acme");
+    let row: Redriven = history.fixture.row(&keys::redriven(det.id(), 0, 1)).unwrap();
     assert_eq!((row.attempts, row.applied, contribution_count(&history)), (5, 0, 0));
 }
 
@@ -351,7 +375,7 @@ fn a_rejected_redrive_leaves_no_effect_but_its_count() {
     let (with, without) =
         (history.fixture.try_block(now, vec![vec![redrive]]), history.fixture.try_block(now, vec![vec![]]));
     assert_eq!(codes(&with), [Code::RedriveRejected], "the event is still dated ahead");
-    let own = [Space::Redriven, Space::Heads, Space::Logs].map(|space| space as u8);
+    let own = [Space::Redriven, Space::Heads, Space::Logs, Space::Secret].map(|space| space as u8);
     let others = with.writes.iter().filter(|(key, _)| !own.contains(&key[0])).cloned().collect::<Vec<_>>();
     let plain = without.writes.iter().filter(|(key, _)| !own.contains(&key[0])).cloned().collect::<Vec<_>>();
     assert_eq!(others, plain);

@@ -3,8 +3,7 @@
 use cybermesh_effects::chain::BEGIN_MS;
 use cybermesh_effects::items::{event, signed};
 use cybermesh_effects::{Account, Setup, TestChain, codes};
-use cybermesh_executor::rows::{Space, keys};
-use cybermesh_executor::view::View as _;
+use cybermesh_executor::rows::Space;
 use cybermesh_proto::Code;
 use cybermesh_proto::consensus::Item;
 
@@ -26,13 +25,7 @@ fn item_for(seq: u64, about: &str) -> Item {
 }
 
 fn marks(fixture: &TestChain) -> usize {
-    let (mut from, below) = keys::below(Space::Marks, None);
-    let mut count = 0;
-    while let Some((key, _)) = fixture.store.first(&from, &below).unwrap() {
-        from = keys::successor(&key);
-        count += 1;
-    }
-    count
+    fixture.rows(Space::Marks).len()
 }
 
 #[test]

@@ -2,38 +2,42 @@
 
 use cybermesh_effects::chain::BEGIN_MS;
 use cybermesh_effects::items::{event, governance, signed, with_rule_request, with_verdict};
-use cybermesh_effects::system_items::parameters;
+use cybermesh_effects::system_items::{grant, parameters, register, set_principal};
 use cybermesh_effects::{Account, Setup, TestChain};
 use cybermesh_executor::rows::{Conduct, RuleRow, Space, decode, keys};
 use cybermesh_executor::score::ScoreRow;
 use cybermesh_executor::subject::Subject;
-use cybermesh_executor::view::{LAST_HASH, View as _};
+use cybermesh_executor::tree::TreeView as _;
+use cybermesh_proto::Code;
 use cybermesh_proto::consensus::Item;
+use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
 use cybermesh_proto::message::pb::event::v1::{Event, RuleRequest};
-use cybermesh_proto::{Code, Digest};
+use cybermesh_proto::state_proof::scope_of;
 
 const NOW: u64 = BEGIN_MS + 1000;
-const HOUR: u64 = 3_600_000;
+pub const HOUR: u64 = 3_600_000;
 const DAY: u64 = 24 * HOUR;
 
 /// A chain with the detectors `a-1`, `a-2`, `b-1`, `b-2`, `c-1` and `c-2`, and an analyst and an operator for each
-/// of the tenants `a`, `b` and `c`.
-struct Tenants {
-    chain: TestChain,
-    now: u64,
+/// of the tenants `a`, `b` and `c`. The operator of `c` may request the rules of all tenants.
+#[derive(Clone)]
+pub struct Tenants {
+    pub chain: TestChain,
+    pub now: u64,
     /// The last sequence number or nonce. Streams tolerate the gaps.
     number: u64,
 }
 
-fn account(name: &str) -> Account {
+pub fn account(name: &str) -> Account {
     match name.split_once('-').unwrap() {
         (tenant, "analyst") => Account::analyst(name, tenant),
+        ("c", "operator") => Account::operator(name, "c").all_tenants(),
         (tenant, "operator") => Account::operator(name, tenant),
         (tenant, _) => Account::producer(name, tenant),
     }
 }
 
-fn user(name: &str) -> Subject {
+pub fn user(name: &str) -> Subject {
     Subject::parse("user", name).unwrap()
 }
 
@@ -42,66 +46,88 @@ fn producer(name: &str) -> Subject {
 }
 
 impl Tenants {
-    fn new() -> Self {
+    pub fn new() -> Self {
         let of_tenant =
             |tenant: &str| ["1", "2", "analyst", "operator"].map(|job| account(&format!("{tenant}-{job}")));
         let accounts = ["a", "b", "c"].into_iter().flat_map(of_tenant).collect();
         Self { chain: TestChain::new(&Setup { accounts, ..Setup::default() }), now: NOW, number: 0 }
     }
 
-    fn set(&mut self, name: &str, value: u64) {
+    pub fn set(&mut self, name: &str, value: u64) {
+        self.govern(parameters(&[(name, value)]));
+    }
+
+    fn govern(&mut self, action: Action) {
         self.number += 1;
-        let action = parameters(&[(name, value)]);
         let item = governance(self.chain.chain.id, 1000, self.number, action, &["admin-1", "admin-2"]);
         assert_eq!(self.chain.block(self.now, vec![item]), [Code::GovernanceApplied]);
     }
 
-    fn event(&mut self, name: &str, subject: &Subject) -> Event {
+    pub fn event(&mut self, name: &str, subject: &Subject) -> Event {
         self.number += 1;
         let Subject { kind, value } = subject;
         let event = event(&account(name), 0, self.number, self.now, kind.as_str(), value.as_str());
         Event { severity_id: 6, ..event }
     }
 
+    /// Returns one fatal finding of each detector.
+    pub fn items(&mut self, names: &[&str], subject: &Subject) -> Vec<Item> {
+        names.iter().map(|name| signed(&account(name), &self.event(name, subject))).collect()
+    }
+
+    /// Decides a request to deny a subject for an hour, or to lift that rule.
+    pub fn request(&mut self, operator: &str, word: &str, scope: &str, subject: &Subject) -> Code {
+        let (ttl_ms, action) = if word == "Lift" { (0, 1) } else { (HOUR, 0) };
+        let request = RuleRequest { scope: scope.into(), ttl_ms, action, reason: "test".into(), priority: 0 };
+        let event = with_rule_request(self.event(operator, subject), &format!("Rule.{word}.v1"), &request);
+        self.chain.block(self.now, vec![signed(&account(operator), &event)])[0]
+    }
+
     /// Decides a block with one fatal finding of each detector, and returns the findings.
-    fn report(&mut self, names: &[&str], subject: &Subject) -> Vec<Item> {
-        let items: Vec<_> =
-            names.iter().map(|name| signed(&account(name), &self.event(name, subject))).collect();
+    pub fn report(&mut self, names: &[&str], subject: &Subject) -> Vec<Item> {
+        let items = self.items(names, subject);
         assert_eq!(self.chain.block(self.now, items.clone()), vec![Code::EventApplied; names.len()]);
         items
     }
 
-    fn refute(&mut self, analyst: &str, subject: &Subject, finding: &Item) -> Code {
+    pub fn refute(&mut self, analyst: &str, subject: &Subject, finding: &Item) -> Code {
         let verdict =
             with_verdict(self.event(analyst, subject), "Verdict.Refute.v1", finding.identity().unwrap());
         self.chain.block(self.now, vec![signed(&account(analyst), &verdict)])[0]
     }
 
-    fn wait(&mut self, ms: u64) {
+    pub fn wait(&mut self, ms: u64) {
         self.now += ms;
         self.chain.block(self.now, Vec::new());
     }
 
-    /// Lists all rules as `scope of the key>scope of the rule`.
-    fn rules(&self) -> Vec<String> {
-        let mut rules = Vec::new();
-        for row in self.chain.store.scan(Space::Rules as u8, &Digest::ZERO, &LAST_HASH).unwrap() {
-            let row = row.unwrap();
-            let rule: RuleRow = decode(&row.key, &row.value).unwrap();
-            rules.push(format!("{}>{}", keys::scope_of(&row.key).unwrap(), rule.scope));
+    /// Lists the scopes of all rules, ascending.
+    pub fn rules(&self) -> Vec<String> {
+        let mut scopes = Vec::new();
+        for (key, value) in self.chain.rows(Space::Rules) {
+            let rule: RuleRow = decode(&key, &value).unwrap();
+            assert_eq!(scope_of(&key), Some(rule.scope.as_str()), "a rule lies in the scope that it binds");
+            scopes.push(rule.scope.to_string());
         }
-        rules.sort();
-        rules
+        scopes
+    }
+
+    /// Lists the scores of a subject that hold a rule, as `scope of the score>scope of the rule`.
+    pub fn holders(&self, subject: &Subject) -> Vec<String> {
+        let held = |scope: &str| {
+            Some(format!("{scope}>{}", self.chain.row::<ScoreRow>(&keys::score(scope, subject))?.rule?))
+        };
+        ["*", "a", "b", "c"].into_iter().filter_map(held).collect()
     }
 
     /// Counts the findings in the scores of `a`, `b`, `c` and `*`.
-    fn findings(&self, subject: &Subject) -> [usize; 4] {
+    pub fn findings(&self, subject: &Subject) -> [usize; 4] {
         let row = |scope: &str| self.chain.row::<ScoreRow>(&keys::score(scope, subject)).unwrap_or_default();
         ["a", "b", "c", "*"].map(|scope| row(scope).contributions.len())
     }
 
     fn is_quarantined(&self, name: &str) -> bool {
-        let conduct = self.chain.row::<Conduct>(&keys::by_kid(Space::Conduct, &account(name).kid()));
+        let conduct = self.chain.row::<Conduct>(&keys::conduct(account(name).id()));
         conduct.is_some_and(|conduct| conduct.quarantined != 0)
     }
 }
@@ -112,7 +138,7 @@ fn findings_of_two_tenants_never_make_a_rule_for_a_third() {
     tenants.report(&["a-1", "b-1"], &user("eve"));
     assert!(tenants.rules().is_empty(), "two tenants do not corroborate each other");
     tenants.report(&["a-2", "b-2"], &user("eve"));
-    assert_eq!(tenants.rules(), ["a>a", "b>b"]);
+    assert_eq!(tenants.rules(), ["a", "b"]);
     assert_eq!(tenants.findings(&user("eve")), [2, 2, 0, 0]);
 }
 
@@ -121,9 +147,9 @@ fn shared_findings_of_two_tenants_make_a_rule_for_all() {
     let mut tenants = Tenants::new();
     tenants.set("shared_findings", 1);
     tenants.report(&["a-1", "a-2"], &user("eve"));
-    assert_eq!(tenants.rules(), ["*>a"], "the findings of one tenant still bind only that tenant");
+    assert_eq!(tenants.rules(), ["a"], "the findings of one tenant still bind only that tenant");
     tenants.report(&["b-1"], &user("eve"));
-    assert_eq!(tenants.rules(), ["*>*"]);
+    assert_eq!(tenants.rules(), ["*"]);
     assert_eq!(tenants.findings(&user("eve")), [0, 0, 0, 3]);
 }
 
@@ -135,7 +161,7 @@ fn shared_findings_of_two_tenants_count_more_than_two_of_one() {
     tenants.report(&["a-1", "a-2"], &user("eve"));
     assert!(tenants.rules().is_empty());
     tenants.report(&["a-1", "b-1"], &user("mallory"));
-    assert_eq!(tenants.rules(), ["*>*"]);
+    assert_eq!(tenants.rules(), ["*"]);
 }
 
 #[test]
@@ -152,13 +178,15 @@ fn verdict_reaches_only_the_findings_of_its_tenant() {
 }
 
 #[test]
-fn tenant_quarantines_a_foreign_producer_only_through_shared_findings() {
+fn only_a_rule_for_all_tenants_quarantines_a_foreign_producer() {
     let mut tenants = Tenants::new();
     tenants.report(&["a-1", "a-2"], &producer("b-1"));
-    assert_eq!(tenants.rules(), ["a>a"]);
+    assert_eq!(tenants.rules(), ["a"]);
     assert!(!tenants.is_quarantined("b-1"));
     tenants.set("shared_findings", 1);
     tenants.report(&["a-1", "a-2"], &producer("b-1"));
+    assert!(!tenants.is_quarantined("b-1"), "the rule of the joint score binds only the tenant a");
+    tenants.report(&["c-1"], &producer("b-1"));
     assert!(tenants.is_quarantined("b-1"));
 }
 
@@ -169,7 +197,7 @@ fn end_of_a_foreign_rule_does_not_end_a_quarantine() {
     tenants.wait(HOUR / 2);
     tenants.report(&["b-1", "b-2"], &producer("b-analyst"));
     tenants.wait(HOUR / 2);
-    assert_eq!(tenants.rules(), ["b>b"]);
+    assert_eq!(tenants.rules(), ["b"]);
     assert!(tenants.is_quarantined("b-analyst"));
 }
 
@@ -196,31 +224,67 @@ fn tenant_never_has_two_automatic_rules_about_one_subject() {
     for (shared, expected) in [(0, "a>a"), (1, "*>a"), (0, "a>a")] {
         tenants.set("shared_findings", shared);
         tenants.report(&["a-1", "a-2"], &user("eve"));
-        assert_eq!(tenants.rules(), [expected]);
+        assert_eq!(tenants.rules(), ["a"]);
+        assert_eq!(tenants.holders(&user("eve")), [expected]);
     }
 }
 
 #[test]
-fn rule_keeps_the_joint_score_and_that_of_its_own_tenant_from_expiring() {
+fn rule_of_the_joint_score_moves_to_the_scope_that_it_binds() {
+    let mut tenants = Tenants::new();
+    tenants.set("shared_findings", 1);
+    tenants.report(&["a-1", "a-2"], &user("eve"));
+    assert_eq!([tenants.rules(), tenants.holders(&user("eve"))], [["a"], ["*>a"]]);
+    tenants.report(&["b-1"], &user("eve"));
+    assert_eq!([tenants.rules(), tenants.holders(&user("eve"))], [["*"], ["*>*"]]);
+    tenants.wait(HOUR);
+    assert_eq!((tenants.rules().len(), tenants.holders(&user("eve")).len()), (0, 0));
+}
+
+#[test]
+fn only_the_findings_of_a_tenant_delete_its_expired_scores() {
     let mut tenants = Tenants::new();
     tenants.set("shared_findings", 1);
     tenants.report(&["c-1"], &user("eve"));
     tenants.set("shared_findings", 0);
     tenants.report(&["a-1", "b-1"], &user("eve"));
-    let request = RuleRequest { ttl_ms: 15 * DAY, reason: "test".into(), ..RuleRequest::default() };
-    let deny = with_rule_request(tenants.event("a-operator", &user("eve")), "Rule.Deny.v1", &request);
-    tenants.chain.block(NOW, vec![signed(&account("a-operator"), &deny)]);
     tenants.wait(14 * DAY);
-    tenants.report(&["a-1", "b-1"], &user("new"));
-    assert_eq!(tenants.findings(&user("eve")), [1, 0, 0, 1]);
+    for (shared, detector, left) in
+        [(0, "c-1", [1, 1, 0, 1]), (0, "a-1", [0, 1, 0, 1]), (1, "b-1", [0, 1, 0, 0])]
+    {
+        tenants.set("shared_findings", shared);
+        tenants.report(&[detector], &user("new"));
+        assert_eq!(tenants.findings(&user("eve")), left, "{detector}");
+    }
 }
 
 #[test]
-fn automatic_rule_keeps_only_its_own_score_from_expiring() {
+fn automatic_rule_keeps_its_own_score_until_it_ends() {
     let mut tenants = Tenants::new();
     tenants.set("rule_ttl_ms", 15 * DAY);
     tenants.report(&["a-1", "a-2", "b-1"], &user("eve"));
     tenants.wait(14 * DAY);
-    tenants.report(&["c-1"], &user("new"));
+    tenants.report(&["a-1", "b-1"], &user("new"));
     assert_eq!(tenants.findings(&user("eve")), [2, 0, 0, 0]);
+    tenants.wait(DAY);
+    tenants.report(&["a-1"], &user("new"));
+    assert_eq!(tenants.findings(&user("eve")), [0, 0, 0, 0]);
+}
+
+#[test]
+fn rule_for_a_tenant_is_refused_until_its_first_key_or_grant() {
+    let by_key = register(&Account::producer("det", "d"));
+    let by_grant = set_principal("cert:ann", 0, &[grant("reader", "d")], &[]);
+    for action in [by_key, by_grant] {
+        let mut tenants = Tenants::new();
+        assert_eq!(tenants.request("a-operator", "Deny", "d", &user("eve")), Code::RuleScope);
+        for word in ["Deny", "Lift"] {
+            assert_eq!(tenants.request("c-operator", word, "d", &user("eve")), Code::RuleTenant);
+        }
+        assert!(!tenants.chain.store.tree().has_tenant("d"));
+        tenants.govern(action);
+        assert!(tenants.chain.store.tree().has_tenant("d"));
+        assert_eq!(tenants.request("c-operator", "Deny", "d", &user("eve")), Code::EventApplied);
+        assert_eq!(tenants.rules(), ["d"]);
+    }
 }

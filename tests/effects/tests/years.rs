@@ -14,20 +14,21 @@ use cybermesh_executor::applied::Applied;
 use cybermesh_executor::block::{Outlook, Parent, outlook};
 use cybermesh_executor::chain::Chain;
 use cybermesh_executor::genesis::{carry_over, first_rows};
+use cybermesh_executor::is_used_by;
 use cybermesh_executor::memory::MemoryStore;
 use cybermesh_executor::parameters::Parameters;
 use cybermesh_executor::rows::{KeyRow, PrincipalRow, RightsRevision, RoleRow, Space, keys};
 use cybermesh_executor::score::ScoreRow;
+use cybermesh_executor::secret::Secret;
 use cybermesh_executor::subject::Subject;
-use cybermesh_executor::view::{LAST_HASH, View as _, scan_all};
-use cybermesh_executor::{is_used_by, tree};
+use cybermesh_executor::tree::TreeView as _;
 use cybermesh_fixtures::fake::{AcceptAll, bundle};
 use cybermesh_proto::consensus::{Decision, Item};
 use cybermesh_proto::genesis::{Bus, Genesis, TrustedGenesis};
 use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
 use cybermesh_proto::message::pb::event::v1::RuleRequest;
 use cybermesh_proto::wire::List;
-use cybermesh_proto::{Code, Digest, Epoch, Height, TimeUs};
+use cybermesh_proto::{Code, Epoch, Height, TimeUs};
 
 const NOW: u64 = BEGIN_MS + 1000;
 const DAY: u64 = 86_400_000;
@@ -69,7 +70,7 @@ fn findings_about(chain: &TestChain, user: &str) -> Option<usize> {
 }
 
 fn count(chain: &TestChain, space: Space) -> usize {
-    chain.store.scan(space as u8, &Digest::ZERO, &LAST_HASH).unwrap().count()
+    chain.rows(space).len()
 }
 
 #[test]
@@ -93,27 +94,26 @@ fn old_subject_with_a_finding_in_the_same_block_stays() {
 }
 
 #[test]
-fn old_subject_stays_until_its_own_rule_ends() {
+fn operators_rule_outlives_the_score_of_its_subject() {
     let mut chain = chain();
-    chain.block(NOW, vec![finding(1, "ann"), finding(2, "anna"), deny("anna")]);
-    chain.block(OLD, vec![finding(3, "new")]);
-    assert_eq!(["ann", "anna"].map(|user| findings_about(&chain, user)), [None, Some(1)]);
-    chain.block(OLD + DAY, vec![finding(4, "new")]);
-    assert_eq!(findings_about(&chain, "anna"), None);
+    chain.block(NOW, vec![finding(1, "ann"), deny("ann")]);
+    chain.block(OLD, vec![finding(2, "new")]);
+    assert_eq!((findings_about(&chain, "ann"), count(&chain, Space::Rules)), (None, 1));
 }
 
 #[test]
-fn cursor_passes_two_subjects_for_each_finding_and_wraps_around() {
+fn each_changed_score_deletes_the_two_oldest_expired_scores() {
     let mut chain = chain();
-    chain.block(NOW, (1..=27).map(|seq| finding(seq, &seq.to_string())).collect());
-    // These findings leave the cursor before the last of the old subjects.
-    chain.block(NOW + DAY, (28..=40).map(|seq| finding(seq, &seq.to_string())).collect());
-    for seq in 41..=60 {
-        let before = count(&chain, Space::Subjects);
-        chain.block(OLD, vec![finding(seq, "40")]);
-        assert!(before - count(&chain, Space::Subjects) <= 2);
+    for seq in 1..=7 {
+        chain.block(NOW + seq, vec![finding(seq, &seq.to_string())]);
     }
-    assert_eq!(count(&chain, Space::Subjects), 13, "20 findings make one lap of 40 subjects");
+    let left = |chain: &TestChain| {
+        Vec::from_iter((1..=7).filter(|user| findings_about(chain, &user.to_string()).is_some()))
+    };
+    let applied = chain.batches(OLD + 7, vec![vec![finding(8, "new"), finding(9, "new")]]);
+    assert_eq!((left(&chain), applied.evicted), (vec![3, 4, 5, 6, 7], 0));
+    chain.block(OLD + 7, vec![finding(10, "new"), finding(11, "newer")]);
+    assert_eq!(left(&chain), [7]);
 }
 
 #[test]
@@ -146,19 +146,17 @@ fn continued_after(mut old: TestChain, items: Vec<Item>) -> TestChain {
         continues: Some(last.clone()),
         ..old.trusted.genesis().clone()
     };
-    let mut rows: BTreeMap<_, _> = first_rows(&genesis).unwrap().into_iter().collect();
-    for row in scan_all(&old.store, &Digest::ZERO, &LAST_HASH).unwrap().map(Result::unwrap) {
-        rows.extend(
-            carry_over(last.height, (row.key, row.value)).unwrap().map(|(key, value)| (key, Some(value))),
-        );
+    let first = first_rows(&genesis).unwrap();
+    let mut rows: BTreeMap<_, _> = first.into_iter().map(|(key, value)| (key, value.unwrap())).collect();
+    for row in Space::ALL.into_iter().flat_map(|space| old.rows(space)) {
+        rows.extend(carry_over(last.height, row).unwrap());
     }
-    let writes: Vec<_> = rows.into_iter().collect();
-    let tree = tree::genesis(&writes).unwrap();
-    let mut store = MemoryStore::default();
-    store.apply(Height::ZERO, &writes, &tree).unwrap();
+    let secret: Secret = old.row(&keys::single(Space::Secret)).unwrap();
+    let store = MemoryStore::from_rows(Height::ZERO, rows, |id| secret.salt(Height::ZERO, id)).unwrap();
     let trusted = TrustedGenesis::from_local(genesis, &AcceptAll).unwrap();
     let chain = Chain::new(&trusted);
-    let parent = Parent { height: Height::ZERO, decision: chain.root_decision(), state_root: tree.root };
+    let parent =
+        Parent { height: Height::ZERO, decision: chain.root_decision(), state_root: store.tree().root() };
     TestChain { trusted, chain, store, parent, epoch: Epoch::ZERO }
 }
 
@@ -166,7 +164,7 @@ fn continued_after(mut old: TestChain, items: Vec<Item>) -> TestChain {
 fn continued_chain_applies_only_the_events_that_the_old_chain_lacked() {
     let mut chain = continued_after(chain(), [1, 3, 40].map(|seq| finding(seq, "eve")).into());
     let is_known = |(seq, user)| {
-        is_used_by(&chain.store, &detector("det").kid(), 0, seq, finding(seq, user).identity().unwrap())
+        is_used_by(&chain.store, detector("det").id(), 0, seq, finding(seq, user).identity().unwrap())
             .unwrap()
     };
     assert_eq!([(3, "eve"), (40, "eve")].map(is_known), [true; 2]);
@@ -215,6 +213,15 @@ fn continued_chain_keeps_roles_principals_and_revocations() {
     let ann: PrincipalRow = chain.row(&keys::by_name(Space::Principals, "cert:ann")).unwrap();
     assert_eq!((ann.revision, ann.grants.len(), ann.issued_after_ms), (2, 1, NOW));
     assert_eq!(chain.row::<RightsRevision>(&keys::single(Space::RightsRevision)).unwrap().changes, 3);
+}
+
+#[test]
+fn continued_chain_keeps_the_secret_and_the_tenants() {
+    let old = chain();
+    let items = vec![govern(&old, register(&Account::producer("late", "globex")))];
+    let chain = continued_after(old, items);
+    assert_ne!(chain.row::<Secret>(&keys::single(Space::Secret)).unwrap(), Secret::FIRST);
+    assert_eq!([Space::Tenants, Space::RuleCounts].map(|space| count(&chain, space)), [3, 3]);
 }
 
 #[test]

@@ -1,5 +1,6 @@
 """A simple, slow reference implementation of `docs/reference/effects.md`, written from that page alone.
 
 `State` applies events, and `compare` finds differences from an executor trace. Section numbers refer to that page.
-`rights` implements the roles and principals of `docs/reference/governance.md`.
+`rights` implements the roles and principals of `docs/reference/governance.md`, and `tree` the state root of
+`docs/reference/state.md`.
 """

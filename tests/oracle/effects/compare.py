@@ -1,7 +1,8 @@
 """Replays a trace and stops at the first difference from the reference.
 
 After each block, every row in the trace must match the reference, and every row that the reference changed must be
-in the trace. The audit leaves of a block are compared as one list.
+in the trace. The audit leaves of a block are compared as one list. The exact rows of the trace, with the reference's
+own secret and salts, must give the state root.
 """
 
 import json
@@ -10,6 +11,7 @@ from collections import Counter
 from . import rows, trace
 from .errors import Disagreement, TraceError
 from .state import State
+from .tree import Tree
 
 GOVERNED = "governance.applied"
 # These outcomes depend on heights and signatures, which a trace lacks.
@@ -32,16 +34,28 @@ class Comparison:
         self.snapshot = rows.snapshot(self.state)
         self.blocks = self.events = 0
         self.rows, self.outcomes = Counter(), Counter()
+        self.tree = Tree()
+        self._tree("genesis", trace.take(genesis, "tree", dict))
 
     def block(self, plain) -> None:
         """Applies a block; raises the first disagreement."""
         height, now = trace.take(plain, "height", int), trace.take(plain, "now_ms", int)
         self.state.begin_block(now)
-        for index, item in enumerate(trace.take_list(plain, "items", dict)):
+        items = trace.take_list(plain, "items", dict)
+        for index, item in enumerate(items):
             self.item(f"block {height}, item {index}", item, now)
         self.state.end_block(now)
         self._after(f"block {height}, after", trace.take(plain, "after", dict), now)
+        self.tree.begin_block([trace.take_bytes(item, "signed") for item in items])
+        self._tree(f"block {height}", trace.take(plain, "tree", dict))
         self.blocks += 1
+
+    def _tree(self, where: str, plain) -> None:
+        self.tree.write(trace.read_writes(plain))
+        _agree(f"{where}, state root", self.tree.root().hex(), trace.take(plain, "root", str))
+        _agree(f"{where}, tenants", sorted(self.state.tenants()), sorted(self.tree.scopes()))
+        for nonce in trace.take_list(plain, "nonces", str):
+            _agree(f"{where}, nonce of an audit leaf", self.tree.next_audit_nonce().hex(), nonce)
 
     def item(self, where: str, item, now: int) -> None:
         found = trace.take(item, "outcome", str)
@@ -62,7 +76,7 @@ class Comparison:
             trace.govern(self.state, action)
 
     def _after(self, where: str, after, now: int) -> None:
-        unknown = sorted(after.keys() - {*trace.TABLES, "rights_revision"})
+        unknown = sorted(after.keys() - {*trace.TABLES, "rights_revision", "left_out", "evicted"})
         if unknown:
             raise TraceError(f"{where}: no table is called {', '.join(unknown)}")
         listed = set()
@@ -74,6 +88,8 @@ class Comparison:
                 self.rows[name] += 1
         self._unlisted(where, listed, now)
         _agree(f"{where}, rights revision", self.state.rights.revision, trace.take(after, "rights_revision", int))
+        _agree_on_row(where, rows.limits(self.state), after)
+        self.rows += Counter({"evicted": self.state.evicted, "left-out rules": len(self.state.rules.left_out)})
         expected = sorted(map(rows.audit_row, self.state.audit), key=_audit_order)
         _agree(f"{where}, audit", expected, sorted(trace.table(after, "audit"), key=_audit_order))
         self.rows.update(leaf["kind"] for leaf in expected)

@@ -35,6 +35,9 @@ PARAMETERS = {
     "stall_cap_ms": (300_000, 1_000, 86_400_000),
     "backlog": (100_000, 1_000, 100_000_000),
     "shared_findings": (0, 0, 1),
+    "scores_max": (1_000_000, 1, 100_000_000),
+    "rules_max": (100_000, 1, 100_000),
+    "redrives_max": (100_000, 1, 100_000_000),
 }
 
 DEFAULTS = {name: default for name, (default, _, _) in PARAMETERS.items()}

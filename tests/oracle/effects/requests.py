@@ -32,6 +32,8 @@ def request(state, event, key, name, now: int):
     scope = asked.scope or key.tenant
     if scope != key.tenant and not key.all_tenants:
         return "rule.scope"
+    if scope not in state.tenants():
+        return "rule.tenant"
     if name[0] not in RULED:
         return "rule.subject"
     action = ACTIONS[asked.action] if lifts else event.type.split(".")[1].lower()
@@ -42,6 +44,8 @@ def request(state, event, key, name, now: int):
         return "rule.unknown"
     if lifts:
         del active[rule_key]
+    elif state.rules.is_full(rule_key, state.parameters["rules_max"]):
+        return "rule.full"
     else:
         ends = now + asked.ttl_ms
         active[rule_key] = Rule(scope, action, asked.priority, now, ends, [event.id], asked.reason)

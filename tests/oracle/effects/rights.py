@@ -18,7 +18,7 @@ class Role:
 
 @dataclass(frozen=True)
 class Grant:
-    """One role of a principal. The executor reads only `role`."""
+    """One role of a principal. The executor reads only `role` and `tenant`."""
 
     role: str
     tenant: str
@@ -47,6 +47,8 @@ class Rights:
         self.roles = {name: Role(1, permissions) for name, permissions in FIRST_ROLES.items()}
         self.principals = {name: Principal(1, grants, api_keys) for name, grants, api_keys in principals}
         self.revision = 0
+        # The tenants that any grant has ever named.
+        self.tenants = {grant.tenant for _, grants, _ in principals for grant in grants}
 
     def role(self, name: str) -> Role:
         """Returns a role's row, which may be missing."""
@@ -65,6 +67,7 @@ class Rights:
         for name, new in principals.items():
             revoked_ms = self.principal(name).issued_after_ms
             self.principals[name] = replace(new, revision=new.revision + 1, issued_after_ms=revoked_ms)
+            self.tenants |= {grant.tenant for grant in new.grants}
         self.revision += 1
         return None
 

@@ -7,6 +7,8 @@ from .parameters import BP_SCALE
 from .rules import AUTOMATIC
 from .scores import Subject
 
+LEFT_OUT_SCOPES_MAX = 8
+
 
 def subject_row(state, key, now: int) -> dict:
     """Returns the row of a (scope, kind, value) with its current score and points."""
@@ -15,11 +17,12 @@ def subject_row(state, key, now: int) -> dict:
     return {
         "score": subject.score(now, half_life),
         "points": scores.corroboration_points(subject.counting(now, half_life, floor)),
-    } | _stored(subject)
+    } | _stored(state, key)
 
 
-def _stored(subject: Subject) -> dict:
+def _stored(state, key) -> dict:
     """The part of a subject that does not change with time."""
+    subject = state.subjects.get(key) or Subject()
     contributions = [
         {
             "event": one.event.hex(),
@@ -35,6 +38,7 @@ def _stored(subject: Subject) -> dict:
         "residue": subject.residue,
         "residue_at_ms": subject.residue_at_ms,
         "folded": subject.folded,
+        "holds": state.rules.held.get(key),
     }
 
 
@@ -79,9 +83,16 @@ def audit_row(leaf) -> dict:
     return {"kind": kind, "kid": kid.hex(), "stream": stream, "first": first, "last": last, "bitmap": bitmap}
 
 
+def limits(state) -> dict:
+    """Returns the effects of the limits in the current block: the audit entry of left-out rules, and the evictions."""
+    keys = state.rules.left_out
+    entry = {"rules": len(keys), "scopes": sorted({key[3] for key in keys})[:LEFT_OUT_SCOPES_MAX]}
+    return {"left_out": [entry] if keys else [], "evicted": state.evicted}
+
+
 def snapshot(state) -> dict:
     """Returns the time-independent state by table and key, for detecting a block's changes."""
-    found = {("subjects", key): _stored(subject) for key, subject in state.subjects.items()}
+    found = {("subjects", key): _stored(state, key) for key in state.subjects}
     found |= {("rules", key): rule_row(state, key) for key in state.rules.active}
     found |= {("conduct", kid): conduct_row(state, kid) for kid in state.keys.keys() | state.rules.quarantined}
     found |= {("roles", name): role for name, role in state.rights.roles.items()}

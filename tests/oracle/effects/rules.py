@@ -27,13 +27,17 @@ class Rule:
 class Rules:
     """The active rules by (kind, value, origin, scope, action), and the producers in quarantine.
 
-    The key of an automatic rule has the scope of its score, and an empty action.
+    The key of an automatic rule has an empty action.
     """
 
     def __init__(self, keys: dict):
         self.keys = keys
         self.active = {}
         self.quarantined = set()
+        # The scope of the rule that a score holds, by the score's (scope, kind, value).
+        self.held = {}
+        # The keys of the automatic rules that the current block has left out.
+        self.left_out = set()
 
     def expire(self, now: int) -> None:
         """Lifts expired rules, oldest first, up to the limit of one block."""
@@ -45,9 +49,13 @@ class Rules:
         """Returns whether a producer is under an automatic quarantine."""
         return producer in self.quarantined
 
-    def keeps(self, scope: str, name) -> bool:
-        """Returns whether a rule keeps an old score in the state."""
-        return any(key[:2] == name and scope in (ALL_TENANTS, key[3]) for key in self.active)
+    def is_full(self, key, limit: int) -> bool:
+        """Returns whether a rule is new, and its scope has `limit` rules of its origin."""
+        return key not in self.active and sum(other[2:4] == key[2:4] for other in self.active) >= limit
+
+    def rule_of(self, scope: str, name):
+        """Returns the automatic rule that a score holds, or None."""
+        return self.active.get(automatic_key(name, self.held.get((scope, *name))))
 
     def update_automatic_rule(self, scope: str, name, subject, is_protected: bool, now: int, parameters: dict) -> None:
         """Makes, renews or lifts the automatic rule of a score after it changed."""
@@ -56,46 +64,45 @@ class Rules:
         counting = subject.counting(now, half_life, parameters["corroboration_floor"])
         corroborated = is_corroborated(counting, parameters["corroboration"])
         should_deny = score >= parameters["deny_score"] and corroborated and not is_protected
-        key = automatic_key(name, scope)
-        rule = self.active.get(key)
+        rule = self.rule_of(scope, name)
         if should_deny:
             new = _automatic(name[0], score, counting, now, parameters)
             if rule is None or _wants_renewal(rule, new.scope, now, parameters["rule_ttl_ms"]):
-                self._put_automatic(name, scope, new)
+                self._put_automatic(name, scope, new, parameters["rules_max"])
         elif rule is not None and (score < parameters["lift_score"] or not corroborated):
-            self._lift(key)
+            self._lift(automatic_key(name, rule.scope))
 
-    def _put_automatic(self, name, scope: str, rule: Rule) -> None:
-        if rule.scope != ALL_TENANTS:
-            other = automatic_key(name, rule.scope if scope == ALL_TENANTS else ALL_TENANTS)
-            if other in self.active and self.active[other].scope == rule.scope:
-                self._lift(other)
-        key = automatic_key(name, scope)
+    def _put_automatic(self, name, scope: str, rule: Rule, limit: int) -> None:
+        key = automatic_key(name, rule.scope)
+        if self.is_full(key, limit):
+            self.left_out.add(key)
+            return
+        for replaced in (automatic_key(name, self.held.get((scope, *name))), key):
+            if replaced in self.active:
+                self._lift(replaced)
         self.active[key] = rule
-        self._update_quarantine(key)
+        self.held[scope, *name] = rule.scope
+        self._update_quarantine(name)
 
     def _lift(self, key) -> None:
         del self.active[key]
-        self._update_quarantine(key)
+        if key[2] == AUTOMATIC:
+            self.held = {score: scope for score, scope in self.held.items() if automatic_key(score[1:], scope) != key}
+            self._update_quarantine(key[:2])
 
-    def _update_quarantine(self, changed) -> None:
-        """Sets a producer's flag after a change of one of the two rules that count."""
-        name = changed[:2]
-        if name[0] != "producer":
+    def _update_quarantine(self, name) -> None:
+        """Sets a registered producer's flag after a change of an automatic rule about it."""
+        key = self.keys.get(bytes.fromhex(name[1])) if name[0] == "producer" else None
+        if key is None:
             return
-        kid = bytes.fromhex(name[1])
-        scopes = [ALL_TENANTS, self.keys[kid].tenant] if kid in self.keys else [ALL_TENANTS]
-        counting = [automatic_key(name, scope) for scope in scopes]
-        if changed not in counting:
-            return
-        if any(key in self.active for key in counting):
-            self.quarantined.add(kid)
+        if any(automatic_key(name, scope) in self.active for scope in (key.tenant, ALL_TENANTS)):
+            self.quarantined.add(key.kid)
         else:
-            self.quarantined.discard(kid)
+            self.quarantined.discard(key.kid)
 
 
 def automatic_key(name, scope: str):
-    """The key of the automatic rule of the score with this scope."""
+    """The key of the automatic rule that binds this scope."""
     return (*name, AUTOMATIC, scope, "")
 
 

@@ -1,5 +1,7 @@
 """The reference state and the order of checks (sections 1, 2 and 4)."""
 
+from collections import Counter
+from copy import deepcopy
 from dataclasses import dataclass
 from hashlib import sha256
 
@@ -19,7 +21,7 @@ RULES = ("Rule.Deny.v1", "Rule.Allow.v1", "Rule.Quarantine.v1", "Rule.Lift.v1")
 # First words that the pattern `*` does not cover.
 RESERVED = ("Verdict", "Rule")
 ED25519 = 1
-SUBJECTS_PER_FINDING = 2
+SCORES_PER_CHANGE = 2
 APPLIED, LATE = "event.applied", "event.applied_late"
 
 
@@ -84,25 +86,40 @@ class State:
         self.conduct = {}
         # The audit leaves of the current block: (kind, kid, stream, first, last, bitmap).
         self.audit = []
-        # The key hash of the last score that the expiry of subjects looked at.
-        self.cursor = b""
-        # The scores before the current block, and the number of contributions that the block has added.
-        self.earlier, self.findings = [], 0
+        # The time of the last finding of each score that held no rule before the current block.
+        self.unheld = {}
+        # The scores that a finding or verdict of the current block has reached, as they were before.
+        self.touched = {}
+        # The number of scores that the current block has deleted before their expiry.
+        self.evicted = 0
 
     def begin_block(self, now: int) -> None:
         """Starts a block and lifts the expired rules."""
-        self.audit = []
-        self.earlier, self.findings = list(self.subjects), 0
+        self.audit, self.touched, self.evicted = [], {}, 0
+        self.unheld = {key: one.last_finding_ms for key, one in self.subjects.items() if key not in self.rules.held}
+        self.rules.left_out = set()
         self.rules.expire(now)
 
     def end_block(self, now: int) -> None:
-        """Ends a block and deletes the old scores among those behind the cursor."""
-        lap = sorted(self.earlier, key=lambda key: (key_hash(key) <= self.cursor, key_hash(key)))
-        for key in lap[: SUBJECTS_PER_FINDING * self.findings]:
-            self.cursor = key_hash(key)
-            age = now - self.subjects[key].last_finding_ms
-            if age >= HALVINGS * self.parameters["half_life_ms"] and not self.rules.keeps(key[0], key[1:]):
-                del self.subjects[key]
+        """Ends a block, and deletes the oldest scores of each changed scope if they are expired or too many."""
+        for scope, changes in Counter(key[0] for key in self.touched).items():
+            oldest = sorted((at_ms, key_hash(key), key) for key, at_ms in self.unheld.items() if key[0] == scope)
+            for at_ms, _, key in oldest[: SCORES_PER_CHANGE * changes]:
+                expired = now - at_ms >= HALVINGS * self.parameters["half_life_ms"]
+                too_many = sum(other[0] == scope for other in self.subjects) > self.parameters["scores_max"]
+                changed = key in self.rules.held or self.touched.get(key, self.subjects[key]) != self.subjects[key]
+                if (expired or too_many) and not changed:
+                    del self.subjects[key]
+                    self.evicted += not expired
+
+    def touch(self, key) -> None:
+        """Notes that an item is about to change a score."""
+        if key not in self.touched:
+            self.touched[key] = deepcopy(self.subjects.get(key))
+
+    def tenants(self) -> set:
+        """Returns `*` and the tenants that have ever had a key or a grant."""
+        return {ALL_TENANTS} | {key.tenant for key in self.keys.values()} | self.rights.tenants
 
     def apply(self, event: Event, now: int) -> str:
         """Applies an event and returns its outcome."""
@@ -146,9 +163,9 @@ class State:
         at_ms = min(event.created_at_ms, now)
         added = Contribution(event.id, key.kid, key.tenant, key.denies_alone, weight, at_ms)
         scope = self.score_scope(key)
+        self.touch((scope, *name))
         subject = self.subjects.setdefault((scope, *name), Subject())
         subject.add(added, now, self.parameters["half_life_ms"])
-        self.findings += 1
         self.update_automatic_rule(scope, name, now)
 
     def score_scope(self, key: Key) -> str:
@@ -167,7 +184,7 @@ class State:
 
 def key_hash(key) -> bytes:
     """Returns the hash of a score's key in the state."""
-    return sha256(b"\x0a\x01" + "\0".join(key).encode()).digest()
+    return sha256(b"\x0a" + "\0".join(key).encode()).digest()
 
 
 def author_outcome(key, event: Event):

@@ -1,4 +1,4 @@
-"""Parses a trace: a genesis line, then one line for each block with its items, outcomes and changed rows.
+"""Parses a trace: a genesis line, then one line for each block with its items, outcomes, changed rows and root.
 
 A missing, mistyped or unknown value raises `TraceError`.
 """
@@ -178,6 +178,14 @@ def _amend(key: Key, plain) -> None:
 
 def _revoke(key: Key) -> None:
     key.ended = True
+
+
+def read_writes(plain) -> list:
+    """Returns the exact keys and values that a height writes. None deletes a row."""
+    return [
+        (take_bytes(write, "key"), None if take_optional(write, "value", str) is None else take_bytes(write, "value"))
+        for write in take_list(plain, "writes", dict)
+    ]
 
 
 def table(after, name: str) -> list:

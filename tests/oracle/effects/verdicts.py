@@ -33,6 +33,7 @@ def apply_verdict(state, event, key, name, now: int):
     verdict = VERDICTS[event.type]
     if found.verdict == verdict:
         return "verdict.repeated"
+    state.touch((scope, *name))
     found.verdict = verdict
     conduct = state.conduct_of(found.producer)
     state.conduct[found.producer] = updated_conduct(conduct, verdict, state.parameters)

@@ -185,3 +185,13 @@ def rules_expire_oldest_first():
     assert_equal(sorted(int(key[1]) for key in table.active), list(range(904)))
     table.expire(T0)
     assert_equal(table.active, {})
+
+
+def a_rule_above_the_limit_is_left_out_until_there_is_room():
+    fixture = Fixture(rules_max=1)
+    jo = ("user", "jo")
+    report(fixture, "a1", "a2")
+    report(fixture, "a1", "a2", "a3", about=jo)
+    assert_equal((fixture.automatic(jo), fixture.state.rules.left_out), (None, {rules.automatic_key(jo, "acme")}))
+    report(fixture.at(HOUR), "a1", about=jo)
+    assert_equal((fixture.automatic(jo).made_ms, fixture.state.rules.left_out), (T0 + HOUR, set()))

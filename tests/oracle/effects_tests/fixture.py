@@ -118,7 +118,7 @@ class Fixture:
 
     def automatic(self, name=IP):
         """Returns a subject's automatic rule, or None."""
-        return self.state.rules.active.get((*name, "automatic", self.scope(), ""))
+        return self.state.rules.rule_of(self.scope(), name)
 
     def requested(self, scope="acme", action="deny", name=IP):
         """Returns a subject's requested rule, or None."""

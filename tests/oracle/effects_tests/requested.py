@@ -87,7 +87,8 @@ def each_field_has_its_bounds():
     )
     for fields in bad:
         assert_equal((fields, request_rule(fixture, "root", **fields)), (fields, "rule.request"))
-    good = ({"scope": "a" * 64}, {"priority": 1_000}, {"ttl_ms": 1}, {"ttl_ms": TTL_MAX})
+    assert_equal(request_rule(fixture, "root", scope="a" * 64), "rule.tenant")
+    good = ({"scope": "bolt"}, {"priority": 1_000}, {"ttl_ms": 1}, {"ttl_ms": TTL_MAX})
     for fields in (*good, {"reason": "é" * 128}, {"reason": "x"}):
         assert_equal((fields, request_rule(fixture, "root", **fields)), (fields, "event.applied"))
     fixture.state.parameters["requested_ttl_max_ms"] = HOUR - 1
@@ -108,7 +109,7 @@ def a_lift_names_an_action_and_no_time():
 
 def another_scope_requires_all_tenants():
     fixture = Fixture()
-    for scope in ("*", "bolt", "acm"):
+    for scope in ("*", "bolt"):
         assert_equal(request_rule(fixture, "ops", scope=scope), "rule.scope")
         assert_equal(request_rule(fixture, "solo", scope=scope), "rule.scope")
         assert_equal(request_rule(fixture, "root", scope=scope), "event.applied")
@@ -142,6 +143,8 @@ def rejections_come_in_order():
     fixture = Fixture()
     assert_equal(request_rule(fixture, "ops", "Deny", ("mailbox", "x"), scope="*", ttl_ms=0), "rule.request")
     assert_equal(request_rule(fixture, "ops", "Deny", ("mailbox", "x"), scope="*"), "rule.scope")
+    assert_equal(request_rule(fixture, "ops", "Deny", ("mailbox", "x"), scope="acm"), "rule.scope")
+    assert_equal(request_rule(fixture, "root", "Deny", ("mailbox", "x"), scope="acm"), "rule.tenant")
     assert_equal(request_rule(fixture, "ops", "Deny", ("validator", "x")), "rule.subject")
     assert_equal(request_rule(fixture, "ops", "Deny", ("ip", "::1")), "rule.protected")
     assert_equal(lift(fixture, "ops", 1, about=("validator", "x")), "rule.subject")
@@ -154,3 +157,13 @@ def a_lift_leaves_the_automatic_rule():
     assert_equal(fixture.automatic() is None, False)
     assert_equal(lift(fixture, "ops", 1), "rule.unknown")
     assert_equal(fixture.automatic() is None, False)
+
+
+def a_full_scope_takes_only_replacements():
+    fixture = Fixture(rules_max=1)
+    fixture.submit("solo", confidence_bp=9_000)
+    assert_equal([request_rule(fixture, name) for name in ("ops", "ops", "bob")], ["event.applied"] * 3)
+    assert_equal(request_rule(fixture, "ops", "Allow"), "rule.full")
+    assert_equal(request_rule(fixture, "ops", "Deny", ("ip", "::1")), "rule.protected")
+    lift(fixture, "ops", 1)
+    assert_equal(request_rule(fixture, "ops", "Allow"), "event.applied")

@@ -7,6 +7,7 @@ from effects import rows
 from effects.compare import Comparison
 from effects.parameters import DEFAULTS
 from effects.requests import MEDIA_TYPE, RULE_REQUEST
+from effects.tree import Tree
 
 from .fixture import HOUR, LISTED, ACCOUNTS, T0, event_id, kid, urn
 
@@ -29,7 +30,16 @@ def genesis() -> dict:
     protected = [{"kind": "user", "value": "root"}]
     principals = [{"name": "cert:client", "grants": [GRANT], "api_keys": []}]
     content = {"protected": protected, "keys": keys, "principals": principals, "parameters": dict(DEFAULTS)}
-    return {"genesis": {"network": "lab"} | content}
+    tree = tree_line(Tree(), {b"\x1d%s\0" % scope: b"\x82\0\0" for scope in (b"acme", b"bolt")}, 0)
+    return {"genesis": {"network": "lab", "tree": tree} | content}
+
+
+def tree_line(tree, writes: dict, audit_leaves: int) -> dict:
+    """Applies exact writes, and returns them with the root and the nonces."""
+    tree.write(writes.items())
+    listed = [{"key": key.hex(), "value": value and value.hex()} for key, value in writes.items()]
+    nonces = [tree.next_audit_nonce().hex() for _ in range(audit_leaves)]
+    return {"writes": listed, "root": tree.root().hex(), "nonces": nonces}
 
 
 def item(number: int, name: str, outcome="event.applied", **changed) -> dict:
@@ -52,13 +62,14 @@ def item(number: int, name: str, outcome="event.applied", **changed) -> dict:
         "payload": "",
         "algorithms": [1, 3],
         "outcome": outcome,
+        "signed": bytes([number] * 64).hex(),
     }
     return row | changed
 
 
 def govern(action: str, outcome="governance.applied", **rest) -> dict:
     """A governance transaction as a trace writes it."""
-    return {"governance": {"action": action} | rest, "outcome": outcome}
+    return {"governance": {"action": action} | rest, "outcome": outcome, "signed": action.encode().hex()}
 
 
 def asked(number: int, **changed) -> dict:
@@ -105,8 +116,11 @@ def sample_trace() -> list:
         comparison.state.begin_block(now)
         for index, one in enumerate(content):
             comparison.item(f"block {height}, item {index}", one, now)
+        comparison.state.end_block(now)
         after = changed_rows(comparison.state, before, now)
-        lines.append({"block": {"height": height, "now_ms": now, "items": content, "after": after}})
+        comparison.tree.begin_block([bytes.fromhex(one["signed"]) for one in content])
+        tree = tree_line(comparison.tree, {b"\x0bacme\0rule": None if height == 3 else bytes([height])}, 2)
+        lines.append({"block": {"height": height, "now_ms": now, "items": content, "after": after, "tree": tree}})
     return lines
 
 
@@ -132,4 +146,4 @@ def changed_rows(state, before, now: int) -> dict:
         tables[name].append(row)
     tables["audit"] = [rows.audit_row(leaf) for leaf in state.audit]
     # The rows take the form of parsed JSON, which has no tuples.
-    return json.loads(json.dumps(tables)) | {"rights_revision": state.rights.revision}
+    return json.loads(json.dumps(tables)) | {"rights_revision": state.rights.revision} | rows.limits(state)

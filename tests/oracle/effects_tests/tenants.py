@@ -14,7 +14,9 @@ def share(fixture, shared: int) -> None:
 
 def automatic_rules(fixture) -> dict:
     """Returns the scope of each automatic rule by the scope of its score."""
-    return {key[3]: rule.scope for key, rule in fixture.state.rules.active.items() if key[2] == "automatic"}
+    rules = fixture.state.rules
+    assert_equal(sorted(key[3] for key in rules.active), sorted(rules.held.values()))
+    return {score[0]: scope for score, scope in rules.held.items()}
 
 
 def tenants_do_not_corroborate_each_other():
@@ -56,14 +58,15 @@ def a_rule_for_all_tenants_and_the_rule_of_a_tenant_coexist():
 
 
 def another_tenant_cannot_quarantine_a_producer():
-    fixture = Fixture()
-    report(fixture, "b1", "b2", about=ACCUSED)
-    assert_equal((automatic_rules(fixture), fixture.state.rules.quarantined), ({"bolt": "bolt"}, set()))
+    for shared, score in ((0, "bolt"), (1, "*")):
+        fixture = Fixture(shared_findings=shared)
+        report(fixture, "b1", "b2", about=ACCUSED)
+        assert_equal((automatic_rules(fixture), fixture.state.rules.quarantined), ({score: "bolt"}, set()))
 
 
 def a_quarantine_lasts_until_both_rules_have_ended():
     fixture = Fixture(shared_findings=1)
-    report(fixture, "b1", "b2", about=ACCUSED)
+    report(fixture, "a1", "b1", about=ACCUSED)
     share(fixture.at(1), 0)
     report(fixture, "a1", "a2", about=ACCUSED)
     assert_equal(fixture.at(HOUR).state.rules.quarantined, {kid("a3")})
@@ -88,14 +91,11 @@ def scopes_after_expiry(fixture) -> set:
     return {scope for scope, *name in fixture.state.subjects if tuple(name) == IP}
 
 
-def only_the_rules_of_a_tenant_keep_its_score_and_any_rule_keeps_the_joint_score():
-    for scope, kept in (("acme", {"*", "acme"}), ("*", {"*"}), (None, {"*", "bolt"})):
+def only_its_automatic_rule_keeps_a_score_and_only_findings_of_its_scope_delete_it():
+    for ruled, kept in ((False, {"*"}), (True, {"*", "bolt"})):
         fixture = Fixture(shared_findings=1, rule_ttl_ms=20 * DAY)
         report(fixture, "a1")
         share(fixture, 0)
-        report(fixture, "a1", "b1")
-        if scope is None:
-            report(fixture, "b2")
-        else:
-            request_rule(fixture, "root", "Allow", scope=scope, ttl_ms=20 * DAY)
-        assert_equal((scope, scopes_after_expiry(fixture)), (scope, kept))
+        report(fixture, "a1", "b1", "b2" if ruled else "b1")
+        request_rule(fixture, "ops", "Allow", ttl_ms=20 * DAY)
+        assert_equal(scopes_after_expiry(fixture), kept)

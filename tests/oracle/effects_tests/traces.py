@@ -26,7 +26,7 @@ def result_of(lines) -> str:
 def correct_trace_agrees():
     outcomes = "2 authn.deny.revoked, 8 event.applied, 3 event.applied_late"
     outcomes += ", 2 governance.applied, 1 governance.stale_revision"
-    rows = "1 conduct, 1 gap, 2 principals, 1 roles, 6 rules, 9 streams, 5 subjects"
+    rows = "1 conduct, 1 gap, 2 principals, 1 roles, 6 rules, 9 streams, 6 subjects"
     assert_equal(result_of(sample_trace()), f"agree: 13 events, 3 blocks; rows: {rows}; outcomes: {outcomes}")
 
 
@@ -44,10 +44,26 @@ def every_changed_value_is_compared():
             assert not found.startswith("agree"), f"block {block}, {path}: {found}"
             columns |= {part for part in path if isinstance(part, str)}
     wanted = {"score", "points", "weight", "verdict", "residue", "folded", "expires_ms", "rests_on", "reason"}
+    wanted |= {"holds", "evicted"}
     assert_equal(wanted - columns, set())
     assert_equal({"bp", "quarantined", "low", "used", "bitmap", "first", "last"} - columns, set())
     rights = {"revision", "permissions", "layer", "device", "api_keys", "issued_after_ms", "rights_revision"}
     assert_equal((rights | {"inherits", "suspended"}) - columns, set())
+
+
+def every_signature_write_root_and_nonce_is_compared():
+    lines = sample_trace()
+    for block in (1, 2, 3):
+        content = lines[block]["block"]
+        signatures = [("items", index, "signed") for index in range(len(content["items"]))]
+        for path in (*signatures, *paths(content["tree"], ("tree",))):
+            changed = copy.deepcopy(lines)
+            parent = changed[block]["block"]
+            for part in path[:-1]:
+                parent = parent[part]
+            parent[path[-1]] = (parent[path[-1]] or "") + "00"
+            found = result_of(changed)
+            assert found.startswith(f"disagree: block {block}, "), f"{path}: {found}"
 
 
 def paths(plain, path=()):
@@ -153,7 +169,7 @@ def malformed_trace_is_unreadable():
         lines = copy.deepcopy(good)
         del lines[1]["block"]["items"][0][name]
         assert_equal((name, result_of(lines)[:10]), (name, "unreadable"))
-    for name in ("network", "protected", "keys", "principals", "parameters"):
+    for name in ("network", "protected", "keys", "principals", "parameters", "tree"):
         lines = copy.deepcopy(good)
         del lines[0]["genesis"][name]
         assert_equal((name, result_of(lines)[:10]), (name, "agree: 13 " if name == "network" else "unreadable"))

@@ -130,6 +130,16 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("cybermesh-model", &["cybermesh-fixtures", "cybermesh-proto", "cybermesh-consensus"]),
     // The test chain of the executor also serves the tests of the stores.
     ("cybermesh-effects", &["cybermesh-fixtures", "cybermesh-proto", "cybermesh-executor"]),
+    (
+        "cybermesh-counts",
+        &[
+            "cybermesh-fixtures",
+            "cybermesh-proto",
+            "cybermesh-executor",
+            "cybermesh-state",
+            "cybermesh-effects",
+        ],
+    ),
     // The crash tests encode the safety record with the codec of the consensus core, as a node does.
     (
         "cybermesh-crash",

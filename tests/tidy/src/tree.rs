@@ -54,10 +54,13 @@ fn walk(folder: &Path, paths: &mut Vec<PathBuf>) {
         let entry = entry.unwrap();
         let name = entry.file_name();
         let kind = entry.file_type().unwrap();
-        if GENERATED.iter().any(|generated| entry.path().ends_with(generated)) {
+        // In a worktree, `.git` is a file.
+        if SKIPPED.iter().any(|skipped| name == *skipped)
+            || GENERATED.iter().any(|end| entry.path().ends_with(end))
+        {
             continue;
         }
-        if kind.is_dir() && !SKIPPED.iter().any(|s| name == *s) {
+        if kind.is_dir() {
             walk(&entry.path(), paths);
         } else if kind.is_file() {
             paths.push(entry.path());

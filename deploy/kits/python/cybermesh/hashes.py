@@ -10,6 +10,8 @@ ZERO = bytes(32)
 
 EVENT = "cybermesh/event/v1"
 EVENT_ID = "cybermesh/event-id/v1"
+SECRET = "cybermesh/secret/v1"
+NONCE = "cybermesh/nonce/v1"
 CUSTODY = "cybermesh/custody/v1"
 KID = "cybermesh/kid/v1"
 GENESIS = "cybermesh/genesis/v1"

@@ -3,7 +3,7 @@
 from . import hashes, trees
 from .limits import KIB, NAME_BYTES_MAX, VALUE_BYTES_MAX
 from .refusal import ensure
-from .schema import HASH, NUMBER, U8, U16, U32, Blob, Fixed, Maybe, Record, Row, Tagged, Text
+from .schema import HASH, NUMBER, U8, U16, U32, Blob, Fixed, ListOf, Maybe, Record, Row, Tagged, Text
 
 WORD, NAME = Text(32), Text(NAME_BYTES_MAX)
 SEQ_RANGE = Row(HASH, U32, NUMBER, NUMBER, Maybe(Fixed(128)))
@@ -19,6 +19,7 @@ ENTRY = Tagged(
         8: Row(NUMBER, NAME),  # publisher's term
         9: Row(NAME, U32, NUMBER),  # source gap
         10: Row(NAME, NUMBER, HASH),  # node log
+        11: Row(NUMBER, ListOf(NAME, 8)),  # rules left out
     }
 )
 
@@ -26,8 +27,15 @@ ENTRY = Tagged(
 class AuditLeaf(Record):
     """An entry of the audit log."""
 
-    NAME, BYTES_MAX, VERSION = "audit leaf", KIB, 1
-    FIELDS = {"version": U16, "previous": HASH, "height": NUMBER, "time_us": NUMBER, "entry": ENTRY}
+    NAME, BYTES_MAX, VERSION = "audit leaf", KIB, 2
+    FIELDS = {
+        "version": U16,
+        "previous": HASH,
+        "height": NUMBER,
+        "time_us": NUMBER,
+        "entry": ENTRY,
+        "nonce": Fixed(16),
+    }
 
     def check_shape(self) -> None:
         ensure(self.version == self.VERSION, "wire.version", f"audit leaf version {self.version}")

@@ -252,6 +252,9 @@ POLICY_RULE = Message(
     Field(8, "expires_at_ms", UINT64),
     Field(9, "reason", STRING),
     Field(10, "rests_on", BYTES, repeated=True),
+    Field(11, "row_key", BYTES),
+    Field(12, "row_value", BYTES),
+    Field(13, "nonce", BYTES),
 )
 
 

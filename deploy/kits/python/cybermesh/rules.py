@@ -1,10 +1,10 @@
 """Loads the active rules from nodes over HTTP and keeps them current with `control.policy.v1`.
 
-Each loaded rule is proven from the genesis hash, as are the partition heads at the same height. The consumer resumes
-exactly after these heads, and reloads the rules after a gap.
+The complete list of each scope is proven from the genesis hash, as are the partition heads at the same height. The
+consumer resumes exactly after these heads, and reloads the rules after a gap.
 
-No proof shows that a node's list is complete. A load therefore merges the lists of f+1 nodes at one height, which
-include an honest node. If fewer nodes are given, all must answer. A height older than the known records is refused.
+No proof shows that a height is recent. A load therefore asks f+1 nodes for their heights, or all nodes if fewer are
+given, and refuses an older state. The load also refuses a state that is older than the known records.
 """
 
 import json
@@ -16,10 +16,9 @@ from concurrent.futures import ThreadPoolExecutor, as_completed
 from contextlib import closing, suppress
 from copy import copy
 from http.client import HTTPConnection, HTTPException, HTTPSConnection
-from itertools import islice
 from threading import Event, Timer
 from types import SimpleNamespace
-from urllib.parse import urlencode, urlsplit
+from urllib.parse import quote, urlencode, urlsplit
 
 from .consensus import Decision, DecisionCertificate
 from .kafka import follow_records
@@ -30,21 +29,22 @@ from .receipt import CERTIFICATE, HISTORY, PATH, HistoryProof, prove
 from .records import GAP, NEXT, REFUSED, RecordVerifier
 from .refusal import Refusal, ensure
 from .schema import HASH, NUMBER, U8, U16, Blob, ListOf, Maybe, Record, Row, Text, decode_canonical
-from .state import StateProof, check_state
+from .state import EntryProof, StateProof, SubtreeList, check_state
 from .tokens import token_headers
 
 POLICY = "control.policy.v1"
-# Keys of the state (docs/reference/state.md): the prefix of all rules, and the newest numbers of the topic of rules.
-RULES_PREFIX, HEADS_KEY = bytes([11, 1]), bytes([17, 1, 0, 6])
+# The key of the newest numbers of the rules' topic, and the spaces of `/v1/subtrees` (docs/reference/state.md).
+HEADS_KEY = b"\x11*\0\0\x06"
+SPACES = {"rules": 11, "tenants": 28}
 AUTOMATIC = 1
 # The number of old offsets to read. These offsets include a commits record, which reveals a lagging node.
 TAIL = 16
-# The size limit of a page of 200 rules with their proofs.
+# The size limit of an answer. A page has at most 2 MiB of rows, or 200 rows with their proofs.
 ANSWER_BYTES_MAX = 8192 * KIB
 # An answer may take 10 s. A node that lacks the height, or limits the rate, is asked 3 times, with a pause of 1 s.
 WAIT_S, TRIES, PAUSE_S = 10, 3, 1
-# A node has 60 s for all pages, plus 50 ms for each proven rule, so tiny slow pages cannot stall a load.
-LIST_S, RULE_S = 60, 0.05
+# A node has 60 s for all pages, so tiny slow pages cannot stall a load.
+LIST_S = 60
 # The errors that an unreachable or misbehaving node can cause.
 BAD_ANSWER = (OSError, HTTPException, Refusal, ValueError, LookupError, TypeError, OverflowError, RecursionError)
 
@@ -68,13 +68,15 @@ class RuleRow(Record):
         "by": Maybe(HASH),
     }
 
-    def as_record(self):
+    def as_record(self, key: bytes):
         """The same rule as a `PolicyRule`."""
         same = ("action", "scope", "priority", "made_at_ms", "expires_at_ms", "rests_on")
         return POLICY_RULE.new(
             subject=SUBJECT.new(kind=self.subject[0], value=self.subject[1]),
             automatic=self.origin == AUTOMATIC,
             reason=self.reason.decode("utf-8", "replace"),
+            row_key=key,
+            row_value=self.encoded(),
             **{name: getattr(self, name) for name in same},
         )
 
@@ -86,12 +88,15 @@ class HeadsRow(Record):
     FIELDS = {"seqs": ListOf(NUMBER, PARTITIONS_MAX)}
 
 
-def follow_rules(settings: dict, genesis: bytes, chain: bytes, nodes: list, tls=None, token: str | None = None):
+def follow_rules(
+    settings: dict, genesis: bytes, chain: bytes, nodes: list, tls=None, token=None, tenant: str | None = None
+):
     """Yields the list of unlifted rules as `PolicyRule` messages, several times a second and indefinitely.
 
     The first list comes only after the rules are known. While a later gap cannot be filled, the last known rules are
     yielded. Without `nodes`, the function reads the whole topic and refuses a gap as `record.missing`. `tls` is an
-    `ssl.SSLContext`, and `token` is an API key or a JWT.
+    `ssl.SSLContext`, and `token` is an API key or a JWT. With a `tenant`, the list has only the rules that bind it.
+    Without one, the client needs the permission to read the rules of every tenant.
     """
     records = RecordVerifier(genesis, chain, [POLICY])
     rules, must_load = (None, True) if nodes else ({}, False)
@@ -99,7 +104,7 @@ def follow_rules(settings: dict, genesis: bytes, chain: bytes, nodes: list, tls=
         # The first load covers everything that was read before it.
         for read in [] if rules is None else reads:
             if read.status == NEXT:
-                _apply(rules, decode(POLICY_RULE, read.leaf.value))
+                _apply(rules, decode(POLICY_RULE, read.leaf.value), tenant)
             elif read.status == GAP:
                 ensure(
                     bool(nodes), "record.missing", f"{read.partition_id} has a gap: name nodes to load the rules from"
@@ -108,7 +113,7 @@ def follow_rules(settings: dict, genesis: bytes, chain: bytes, nodes: list, tls=
             elif read.status == REFUSED:
                 log.warning("ignored offset %s of %s: %s", read.offset, read.partition_id, read.refusal)
         if must_load:
-            loaded = load_rules(records, nodes, tls, token)
+            loaded = load_rules(records, nodes, tls, token, tenant)
             if loaded is None:
                 log.warning("too few nodes returned the rules; retrying")
                 time.sleep(PAUSE_S)
@@ -118,31 +123,29 @@ def follow_rules(settings: dict, genesis: bytes, chain: bytes, nodes: list, tls=
             yield list(rules.values())
 
 
-def load_rules(records: RecordVerifier, nodes: list, tls=None, token: str | None = None) -> dict | None:
-    """Loads the rules of the newest proven height and advances `records`.
+def load_rules(records: RecordVerifier, nodes: list, tls=None, token=None, tenant: str | None = None) -> dict | None:
+    """Loads the rules of the newest proven height by the keys of their rows, and advances `records`.
 
-    The function returns None if too few nodes answer.
+    The function returns None if too few nodes answer, or if no node proves a complete list.
     """
     nodes = {node: SimpleNamespace(url=urlsplit(node), tls=tls, headers=token_headers(node, token)) for node in nodes}
     faulty = (len(records.known.committees[-1].validators.content) - 1) // 3
     needed = min(faulty + 1, len(nodes))
-    heights = dict(_answers(nodes, lambda node: _page(records, _get(nodes[node], {})).height))
-    if not heights:
+    heights = dict(_answers(nodes, lambda node: _newest(records, nodes[node], 0)[0].height))
+    if not heights or len(heights) < needed:
+        log.warning("%d nodes proved a height, and %d are needed", len(heights), needed)
         return None
-    height, enough = max(heights.values()), Event()
+    lowest, enough = max(heights.values()), Event()
     try:
-        lists = dict(islice(_answers(heights, lambda node: _load(records, nodes[node], height, enough)), needed))
+        _, loaded = next(_answers(heights, lambda node: _load(records, nodes[node], lowest, tenant, enough)))
+    except StopIteration:
+        return None
     finally:
         enough.set()
-    if len(lists) < needed:
-        log.warning("%d nodes gave all rules of height %d, and %d are needed", len(lists), height, needed)
-        return None
-    rules = {}
-    for listed, heads in lists.values():
-        rules |= listed
-        for partition_id, head in heads.items():
-            records.skip_to(partition_id, head)
-    log.info("loaded %d rules of height %d", len(rules), height)
+    rules = {key: decode_canonical(RuleRow, value).as_record(key) for key, value in loaded.rows.items()}
+    for partition_id, head in loaded.heads.items():
+        records.skip_to(partition_id, head)
+    log.info("loaded %d rules of height %d", len(rules), loaded.height)
     return rules
 
 
@@ -158,49 +161,67 @@ def _answers(nodes, ask):
             log.warning("cannot load rules from %s: %s", asked[future], error)
 
 
-def _apply(rules: dict, rule) -> None:
-    # Records are ordered only within a scope, so the key includes the scope.
-    key = rule.subject.kind, rule.subject.value, rule.scope, rule.action, rule.automatic
+def _binds(scope: str, tenant: str | None) -> bool:
+    return tenant is None or scope in (tenant, "*")
+
+
+def _apply(rules: dict, rule, tenant: str | None) -> None:
     if rule.lifted:
-        rules.pop(key, None)
-    else:
-        rules[key] = rule
+        rules.pop(rule.row_key, None)
+    elif _binds(rule.scope, tenant):
+        rules[rule.row_key] = rule
 
 
-def _load(records: RecordVerifier, node, height: int, enough: Event) -> tuple:
-    """The rules of all pages of one node, and the numbers of the last records that they include."""
-    query, last, rules, begun = {"height": height}, b"", {}, time.monotonic()
-    while True:
-        if enough.is_set() or time.monotonic() - begun > LIST_S + RULE_S * len(rules):
+def _load(records: RecordVerifier, node, lowest: int, tenant: str | None, enough: Event):
+    """Returns the rows of the rules at a node's newest height, with the partition heads of that height."""
+    deadline = time.monotonic() + LIST_S
+    decision, heads = _newest(records, node, lowest)
+    for partition_id, head in heads.items():
+        # An earlier load can be ahead of Kafka. The records that it included are never applied again.
+        known = max(records.heads.get(partition_id, 0), records.last(partition_id) or 0)
+        ensure(head >= known, "record.missing", f"height {decision.height} is behind the known records")
+
+    def get(path: str, query: dict) -> dict:
+        if enough.is_set() or time.monotonic() > deadline:
             raise TimeoutError("the node sends its pages too slowly")
-        answer = _get(node, query)
-        page = _page(records, answer)
-        ensure(page.height == height, "state_proof.height", "a page of another height")
-        for partition_id, head in page.heads.items():
-            # An earlier load can be ahead of Kafka. The records that it included are never applied again.
-            known = max(records.heads.get(partition_id, 0), records.last(partition_id) or 0)
-            ensure(head >= known, "record.missing", f"height {height} is behind the known records")
-        for row in page.rows:
-            # Keys ascend and pages are not empty, so a node cannot send pages forever.
-            ensure(row.key > last, "state_proof.form", "rules out of order")
-            last = row.key
-            _apply(rules, decode_canonical(RuleRow, row.value).as_record())
-        if not answer["next"] or not page.rows:
-            return rules, page.heads
-        query["from"] = answer["next"]
+        return _get(node, path, query)
+
+    scopes = [key.partition(b"\0")[2].decode() for key in _subtree(get, decision, "tenants", "*")]
+    if tenant is not None and tenant not in scopes:
+        raise LookupError(f"the chain has no tenant {tenant}; check the spelling")
+    rows = {}
+    for scope in scopes:
+        if _binds(scope, tenant):
+            rows |= _subtree(get, decision, "rules", scope)
+    return SimpleNamespace(height=decision.height, heads=heads, rows=rows)
 
 
-def _get(node, query: dict, tries: int = TRIES) -> dict:
-    status, body = _request(node, query)
+def _subtree(get, decision: Decision, kind: str, scope: str) -> dict:
+    """Returns all rows of a subtree in the state of a proven decision."""
+    path, query = f"/v1/subtrees/{kind}/{quote(scope, safe='*')}", {"height": decision.height}
+    answer = get(path, query)
+    subtree = bytes([SPACES[kind], *scope.encode(), 0])
+    rows = SubtreeList(subtree, _decode(EntryProof, answer["entry"]), decision.state_root)
+    while True:
+        rows.add([(b64decode(row["key"]), b64decode(row["value"])) for row in answer["rows"]])
+        if (wanted := rows.wanted()) is None:
+            return rows.finish()
+        answer = get(path, query | {"from": wanted.hex()})
+
+
+def _get(node, path: str, query: dict, tries: int = TRIES) -> dict:
+    status, body = _request(node, f"{path}?{urlencode(query)}")
     if status == 200:
         return json.loads(body)
-    if status not in (404, 429) or tries == 1:
+    if status == 403:
+        raise OSError(f"HTTP status 403 for {path}; pass a `tenant` whose rules this credential may read")
+    if status != 429 or tries == 1:
         raise OSError(f"HTTP status {status}")
     time.sleep(PAUSE_S)
-    return _get(node, query, tries - 1)
+    return _get(node, path, query, tries - 1)
 
 
-def _request(node, query: dict) -> tuple:
+def _request(node, target: str) -> tuple:
     """Returns status and body. Unlike `urlopen`, the request follows no redirect and has a total deadline."""
     if node.url.scheme == "https":
         connection = HTTPSConnection(node.url.netloc, timeout=WAIT_S, context=node.tls)
@@ -209,7 +230,7 @@ def _request(node, query: dict) -> tuple:
     else:
         raise ValueError("a node address must begin with http:// or https://")
     with closing(connection):
-        connection.request("GET", f"{node.url.path}/v1/rules?{urlencode(query)}", headers=node.headers)
+        connection.request("GET", node.url.path + target, headers=node.headers)
         deadline = Timer(WAIT_S, _shut_down, [connection.sock])
         deadline.start()
         try:
@@ -225,21 +246,18 @@ def _shut_down(stream) -> None:
         socket.socket.shutdown(stream, socket.SHUT_RDWR)
 
 
-def _page(records: RecordVerifier, answer: dict):
-    """Returns the proven height, heads and rows of an answer. The unproven JSON fields are ignored."""
-    decision = _decision(records, answer["proof"])
-    heads = _decode(StateProof, answer["heads"])
-    rows = [_decode(StateProof, rule["proof"]) for rule in answer["rules"]]
-    for row in (heads, *rows):
-        check_state(row, decision)
-    are_rules = all(row.key.startswith(RULES_PREFIX) and row.value for row in rows)
-    ensure(are_rules and heads.key == HEADS_KEY, "state_proof.form", "a row that was not asked for")
-    seqs = dict(enumerate(decode_canonical(HeadsRow, heads.value).seqs if heads.value else []))
-    by_partition = {
-        partition_id: seqs.get(partition_id[1], 0)
-        for partition_id in records.streams if partition_id[0] == POLICY
-    }
-    return SimpleNamespace(height=decision.height, heads=by_partition, rows=rows)
+def _newest(records: RecordVerifier, node, lowest: int, tries: int = TRIES) -> tuple:
+    """Returns a node's newest decision, which has at least the height `lowest`, with its proven partition heads."""
+    answer = _get(node, "/v1/rules", {"tenant": "*"})
+    decision, row = _decision(records, answer["proof"]), _decode(StateProof, answer["heads"])
+    if decision.height < lowest:
+        ensure(tries > 1, "state_proof.height", f"height {decision.height} is below {lowest}")
+        time.sleep(PAUSE_S)
+        return _newest(records, node, lowest, tries - 1)
+    check_state(row, decision)
+    ensure(row.key == HEADS_KEY, "state_proof.form", "a row that was not asked for")
+    seqs = dict(enumerate(decode_canonical(HeadsRow, row.value).seqs if row.value else []))
+    return decision, {(topic, number): seqs.get(number, 0) for topic, number in records.streams if topic == POLICY}
 
 
 def _decision(records: RecordVerifier, proof: dict) -> Decision:

@@ -1,12 +1,11 @@
-"""Verifies proofs of all state leaves between two hashed keys.
+"""Verifies proofs of all leaves between two hashed keys, in one tree of the state.
 
-The proof is the tree with every subtree outside the range replaced by its hash. `shape` has one byte for each
-subtree that overlaps the range: empty, leaf or inner node.
+The proof is the tree with every branch outside the range replaced by its hash. `shape` has one byte for each
+branch that overlaps the range: empty, leaf or inner node.
 
-`check_range` returns exactly the leaves that the decision's state has in the range, or refuses with `state_proof.*`.
+`check_range` returns exactly the leaves that the tree has in the range, or refuses with `state_proof.*`.
 """
 
-from .consensus import Decision
 from .limits import STATE_PROOF_STEPS_MAX, STATE_RANGE_LEAVES_MAX, STATE_RANGE_SHAPE_MAX
 from .refusal import Refusal, ensure
 from .schema import HASH, NUMBER, U16, Blob, ListOf, Record
@@ -35,10 +34,10 @@ class StateRange(Record):
         ensure(self.first <= self.last, "state_proof.form", "the range ends before it begins")
 
     def root(self) -> tuple[bytes, list[StateLeaf]]:
-        """Returns the state root that the proof implies, and the leaves in the range."""
+        """Returns the root that the proof implies, and the leaves in the range."""
         self.check_shape()
         walk = _Walk(self)
-        root = walk.subtree(0, 0)
+        root = walk.branch(0, 0)
         left = [list(parts) for parts in (walk.shape, walk.leaves, walk.outside)]
         ensure(not any(left), "state_proof.form", "the proof has unused parts")
         return root, walk.found
@@ -51,8 +50,8 @@ class _Walk:
         self.shape, self.leaves, self.outside = iter(proof.shape), iter(proof.leaves), iter(proof.outside)
         self.found: list[StateLeaf] = []
 
-    def subtree(self, prefix: int, depth: int) -> bytes:
-        """The hash of the subtree of the keys whose first `depth` bits are `prefix`."""
+    def branch(self, prefix: int, depth: int) -> bytes:
+        """The hash of the branch of the keys whose first `depth` bits are `prefix`."""
         low = prefix << (KEY_BITS - depth)
         high = low + (1 << (KEY_BITS - depth)) - 1
         if high < self.first or low > self.last:
@@ -62,14 +61,14 @@ class _Walk:
             return EMPTY
         if kind == LEAF:
             return self.leaf(low, high)
-        ensure(kind == HALVES and depth < KEY_BITS, "state_proof.form", "invalid subtree")
-        left = self.subtree(2 * prefix, depth + 1)
-        return inner_hash(left, self.subtree(2 * prefix + 1, depth + 1))
+        ensure(kind == HALVES and depth < KEY_BITS, "state_proof.form", "invalid branch")
+        left = self.branch(2 * prefix, depth + 1)
+        return inner_hash(left, self.branch(2 * prefix + 1, depth + 1))
 
     def leaf(self, low: int, high: int) -> bytes:
         leaf = _next(self.leaves)
         position = int.from_bytes(leaf.key, "big")
-        ensure(low <= position <= high, "state_proof.form", "a leaf is outside its subtree")
+        ensure(low <= position <= high, "state_proof.form", "a leaf is outside its branch")
         if self.first <= position <= self.last:
             self.found.append(leaf)
         return leaf_hash(leaf.key, leaf.value)
@@ -81,10 +80,8 @@ def _next(parts):
     raise Refusal("state_proof.form", "a part is missing")
 
 
-def check_range(proof: StateRange, decision: Decision) -> list[StateLeaf]:
-    """Checks a range against the decision of its height and returns its leaves."""
-    note = f"proof of height {proof.height}, decision of {decision.height}"
-    ensure(proof.height == decision.height, "state_proof.height", note)
+def check_range(proof: StateRange, trusted: bytes) -> list[StateLeaf]:
+    """Checks a range against the trusted root of its tree and returns its leaves."""
     root, found = proof.root()
-    ensure(root == decision.state_root, "state_proof.root", "the shape ends in another root")
+    ensure(root == trusted, "state_proof.root", "the shape ends in another root")
     return found

@@ -18,7 +18,7 @@ from .peers import (
 )
 from .receipt import Receipt
 from .records import CommitsRecord, OutboxHeads
-from .state import StateProof
+from .state import EntryProof, StateProof
 from .state_range import StateRange
 from .statements import SIGNED, STATEMENTS
 
@@ -56,6 +56,7 @@ WIRE_TYPES = {
         OutboxHeads,
         CommitsRecord,
         StateProof,
+        EntryProof,
         StateRange,
         AuditLeaf,
     )

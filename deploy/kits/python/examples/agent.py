@@ -34,7 +34,7 @@ if options.tls:
         tls.load_cert_chain(options.tls / "tls.crt", options.tls / "tls.key")
 trust = Path(options.genesis).read_bytes(), bytes.fromhex(options.genesis_hash)
 out, written = options.out, None
-for rules in follow_rules({"bootstrap.servers": options.broker}, *trust, options.nodes, tls, token):
+for rules in follow_rules({"bootstrap.servers": options.broker}, *trust, options.nodes, tls, token, options.tenant):
     addresses = [rule for rule in rules if rule.subject.kind in ("ip", "cidr")]
     mine = reversed(ranked(addresses, options.tenant, time.time() * 1000))
     networks = set()

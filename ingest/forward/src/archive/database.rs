@@ -14,8 +14,8 @@ use tokio_postgres::{Client, Config, Error, IsolationLevel, NoTls, Statement, Tr
 use tokio_postgres_rustls::MakeRustlsConnect;
 
 use super::head::Head;
-use super::mapping::{HeightRows, NAMESPACES, number};
-use super::tables::{BlockRow, Cell, Row, SnapshotRow, StateRow, ValidatorRow, insert_statement};
+use super::mapping::{HeightRows, number};
+use super::tables::{BlockRow, Cell, Row, SnapshotRow, ValidatorRow, insert_statement};
 use crate::reason::with_causes;
 use crate::sink::{Position, SinkError};
 
@@ -51,21 +51,6 @@ const HEAD: &str =
     FROM blocks b ORDER BY b.height DESC FETCH FIRST 1 ROW ONLY";
 const ACTIVE_VALIDATORS: &str = "SELECT validator_id FROM validators WHERE active";
 const DEACTIVATE: &str = "UPDATE validators SET active = FALSE, updated_at = $2 WHERE validator_id = $1";
-
-/// Marks the rows in a range of hashes as deleted that the load of version `$4` did not contain.
-const MARK_DELETED: &str = r#"INSERT INTO state_kv (namespace, key_hash, version, "key", created_at)
-    SELECT s.namespace, s.key_hash, CAST($4 AS BIGINT), s."key", CAST($5 AS TIMESTAMP WITH TIME ZONE)
-    FROM state_kv s
-    WHERE s.namespace = $1 AND s.key_hash BETWEEN $2 AND $3 AND s.version < CAST($4 AS BIGINT)
-    AND s."value" IS NOT NULL
-    AND s.version = (SELECT n.version FROM state_kv n WHERE n.namespace = s.namespace AND n.key_hash = s.key_hash
-        ORDER BY n.version DESC FETCH FIRST 1 ROW ONLY)"#;
-/// Removes the loaded rows in a range of hashes that equal their previous version.
-const DROP_UNCHANGED: &str = r#"DELETE FROM state_kv AS s
-    WHERE s.namespace = $1 AND s.key_hash BETWEEN $2 AND $3 AND s.version = $4
-    AND s."value" = (SELECT p."value" FROM state_kv p
-        WHERE p.namespace = s.namespace AND p.key_hash = s.key_hash AND p.version < s.version
-        ORDER BY p.version DESC FETCH FIRST 1 ROW ONLY)"#;
 
 /// Prepared statements, by table and number of rows, or by their text and 0.
 type Statements = HashMap<(&'static str, usize), Statement>;
@@ -202,7 +187,6 @@ impl HeightWriter<'_> {
         after: Option<Position>,
         rows: &HeightRows,
         snapshot: &SnapshotRow,
-        state: &[StateRow],
     ) -> Result<(), SinkError> {
         let after = after.map_or(-1, |position| number(position.height.get()));
         // The block comes first, so two processes meet at its primary key before they lock any other row.
@@ -212,18 +196,11 @@ impl HeightWriter<'_> {
         self.add_inserts(&mut calls, &rows.transactions).await?;
         self.add_inserts(&mut calls, &rows.evidence).await?;
         self.add_inserts(&mut calls, std::slice::from_ref(snapshot)).await?;
-        self.add_inserts(&mut calls, state).await?;
+        self.add_inserts(&mut calls, &rows.state).await?;
         if self.defers_flush {
             let statement = self.prepared(DEFER_FLUSH).await?;
             calls.push(Call { statement, cells: Vec::new(), guards_position: false });
         }
-        self.pipeline(&calls).await
-    }
-
-    /// Inserts rows.
-    pub(crate) async fn insert<R: Row>(&mut self, rows: &[R]) -> Result<(), SinkError> {
-        let mut calls = Vec::new();
-        self.add_inserts(&mut calls, rows).await?;
         self.pipeline(&calls).await
     }
 
@@ -241,25 +218,9 @@ impl HeightWriter<'_> {
                 answer(self.transaction.execute(DEACTIVATE, &cells)).await?;
             }
         }
-        self.insert(set).await
-    }
-
-    /// Reduces the rows of a full load to their difference from the earlier versions. The server computes the
-    /// difference, in ranges of hashes that keep each statement short.
-    pub(crate) async fn reduce_load(&mut self, block: &BlockRow) -> Result<(), SinkError> {
-        let mark_deleted = self.prepared(MARK_DELETED).await?;
-        let drop_unchanged = self.prepared(DROP_UNCHANGED).await?;
-        for (_, namespace) in NAMESPACES {
-            for first in 0..=u8::MAX {
-                let low = vec![first];
-                let mut high = vec![u8::MAX; 32];
-                high[0] = first;
-                let cells: [Cell<'_>; 5] = [&namespace, &low, &high, &block.height, &block.committed_at];
-                answer(self.transaction.execute(&mark_deleted, &cells)).await?;
-                answer(self.transaction.execute(&drop_unchanged, &cells[..4])).await?;
-            }
-        }
-        Ok(())
+        let mut calls = Vec::new();
+        self.add_inserts(&mut calls, set).await?;
+        self.pipeline(&calls).await
     }
 
     pub(crate) async fn commit(self) -> Result<(), SinkError> {

@@ -1,6 +1,7 @@
 //! The newest archived height, and the rules by which another height may follow it.
 
-use cybermesh_client::ProvenHeight;
+use cybermesh_client::{Contents, ProvenHeight};
+use cybermesh_proto::Height;
 use cybermesh_proto::consensus::Decision;
 use serde::{Deserialize, Serialize};
 
@@ -9,7 +10,7 @@ use crate::sink::{Position, SinkError};
 /// The JSON in `state_snapshots.meta`.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct Meta {
-    /// True if `state_kv` is exact at this height.
+    /// True if `state_kv` has every rule of this height.
     pub(crate) rows: bool,
     pub(crate) epoch: u64,
     /// The chain's ID, which still identifies the chain after a gap.
@@ -64,10 +65,15 @@ impl Head {
         Ok(())
     }
 
-    /// Returns whether `state_kv` is exact at the height directly before this decision.
-    pub(crate) fn has_rows_before(&self, decision: &Decision) -> bool {
-        self.position.is_some_and(|stored| stored.height.next() == decision.height)
-            && self.meta.as_ref().is_some_and(|meta| meta.rows)
+    /// Returns whether `state_kv` has every rule of the height directly before this decision. Only a chain that
+    /// continues another one begins with rules.
+    pub(crate) fn has_rules_before(&self, decision: &Decision, contents: &Contents) -> bool {
+        match self.position {
+            Some(stored) => {
+                stored.height.next() == decision.height && self.meta.as_ref().is_some_and(|meta| meta.rows)
+            }
+            None => decision.height == Height::ZERO.next() && !contents.is_continued,
+        }
     }
 
     /// Returns whether `validators` already describes the epoch of this decision.

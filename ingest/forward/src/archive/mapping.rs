@@ -3,17 +3,18 @@
 //! The mapping cannot fail, so no item can stop the archive. Text columns receive only validated ASCII, and a value
 //! that does not decode or does not fit its column becomes NULL.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, SystemTime};
 
 use cybermesh_client::{Contents, ProvenHeight};
 use cybermesh_executor::chain::Topic;
 use cybermesh_executor::outbound;
-use cybermesh_executor::rows::Space;
+use cybermesh_executor::rows::keys;
+use cybermesh_executor::subject::Subject;
 use cybermesh_proto::consensus::{Decision, Evidence, Item, RunReport, ValidatorSet};
 use cybermesh_proto::event::SignedEvent;
 use cybermesh_proto::message::SignedRedrive;
-use cybermesh_proto::message::pb::control::v1::EvidenceRecord;
+use cybermesh_proto::message::pb::control::v1::{EvidenceRecord, Leaf, PolicyRule, Reputation};
 use cybermesh_proto::message::pb::event::v1 as pb;
 use cybermesh_proto::receipt::TxLeaf;
 use cybermesh_proto::state_proof::key_hash;
@@ -24,9 +25,6 @@ use prost::Message as _;
 use super::head::Meta;
 use super::tables::{BlockRow, EvidenceRow, SnapshotRow, StateRow, TransactionRow, ValidatorRow};
 
-/// The namespaces of `state_kv`.
-pub(crate) const NAMESPACES: [(Space, &str); 2] = [(Space::Rules, "rules"), (Space::Subjects, "scores")];
-
 /// The start of the year 10000 in seconds since 1970, where SQL's timestamps end.
 const TIME_END_S: u64 = 253_402_300_800;
 
@@ -36,6 +34,7 @@ pub(crate) struct HeightRows {
     pub(crate) block: BlockRow,
     pub(crate) transactions: Vec<TransactionRow>,
     pub(crate) evidence: Vec<EvidenceRow>,
+    pub(crate) state: Vec<StateRow>,
 }
 
 /// Returns the rows of a block. An item that the block repeats has one row, at its first index.
@@ -65,7 +64,13 @@ pub(crate) fn height_rows(proven: &ProvenHeight, contents: &Contents) -> HeightR
     let mut seen = BTreeSet::new();
     evidence.retain(|row| seen.insert(row.evidence_id.clone()));
 
-    HeightRows { block, transactions, evidence }
+    // A block may change a rule several times, and its last record counts.
+    let mut state = BTreeMap::new();
+    for row in proven.leaves.iter().filter_map(|leaf| state_row(decision, leaf)) {
+        state.insert(row.key_hash.clone(), row);
+    }
+
+    HeightRows { block, transactions, evidence, state: state.into_values().collect() }
 }
 
 fn transaction(decision: &Decision, validators: &ValidatorSet, leaf: &TxLeaf) -> TransactionRow {
@@ -172,9 +177,18 @@ pub(crate) fn snapshot_row(decision: &Decision, has_rows: bool) -> SnapshotRow {
     }
 }
 
-/// Returns the version of a rule or score at a height, or `None` for a key of another space.
-pub(crate) fn state_row(decision: &Decision, key: Vec<u8>, value: Option<Vec<u8>>) -> Option<StateRow> {
-    let (_, namespace) = NAMESPACES.into_iter().find(|(space, _)| key.first() == Some(&(*space as u8)))?;
+/// Returns the version of a rule or a score that a record announces, or `None` for a record of another topic.
+fn state_row(decision: &Decision, leaf: &Leaf) -> Option<StateRow> {
+    let (namespace, key, value) = if leaf.topic == outbound::name(Topic::Policy as u16) {
+        let rule = PolicyRule::decode(&leaf.value[..]).ok()?;
+        ("rules", rule.row_key, (!rule.lifted).then_some(rule.row_value))
+    } else if leaf.topic == outbound::name(Topic::Reputation as u16) {
+        let score = Reputation::decode(&leaf.value[..]).ok()?;
+        let subject = score.subject.and_then(|subject| Subject::parse(&subject.kind, &subject.value))?;
+        ("scores", keys::score(&score.scope, &subject), Some(leaf.value.clone()))
+    } else {
+        return None;
+    };
     Some(StateRow {
         namespace: namespace.to_owned(),
         key_hash: bytes(key_hash(&key)),

@@ -4,13 +4,11 @@
 //! |---|---|
 //! | `tables`, `migrations/` | the tables, their row types and their INSERT statements |
 //! | `mapping`, `head` | pure logic: the rows of a height, and whether a height continues the archive |
-//! | `row_reader` | the choice between changes, a full load and no rows for `state_kv` |
 //! | `database` | the connection and the transaction of one height |
 
 pub(crate) mod database;
 pub(crate) mod head;
 pub(crate) mod mapping;
-pub(crate) mod row_reader;
 mod tables;
 #[cfg(test)]
 mod tests;

@@ -3,25 +3,27 @@
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use cybermesh_client::{Contents, ProvenHeight, RowChange, RowCursor, RowPage, RowSource, SourceError};
-use cybermesh_effects::items::{event, id, signed, with_payload};
+use cybermesh_client::{Contents, ProvenHeight};
+use cybermesh_effects::items::{event, id, signed, with_payload, with_rule_request};
 use cybermesh_effects::system_items::{report, two_votes};
 use cybermesh_effects::{Account, BEGIN_MS, Setup, TestChain};
 use cybermesh_executor::applied::OutboundBody;
 use cybermesh_executor::outbound::{leaf_of_item, name};
-use cybermesh_executor::rows::{Space, keys};
+use cybermesh_executor::rows::keys;
+use cybermesh_executor::subject::Subject;
+use cybermesh_executor::view::View as _;
 use cybermesh_fixtures::fake::{validator, validators};
-use cybermesh_proto::consensus::{Decision, Item, ItemKind};
+use cybermesh_proto::consensus::{Item, ItemKind};
 use cybermesh_proto::event::SignedEvent;
-use cybermesh_proto::message::pb::control::v1::Leaf;
+use cybermesh_proto::message::pb::control::v1::{Leaf, Reputation};
+use cybermesh_proto::message::pb::event::v1::RuleRequest;
 use cybermesh_proto::receipt::TxLeaf;
 use cybermesh_proto::state_proof::key_hash;
 use cybermesh_proto::{ChainId, Count, Digest, Height, ValidatorIndex};
 use prost::Message as _;
 
 use super::head::Head;
-use super::mapping::{HeightRows, height_rows, snapshot_row, state_row};
-use super::row_reader::{RowPlan, RowReader};
+use super::mapping::{HeightRows, height_rows, snapshot_row};
 use super::tables::{SnapshotRow, TransactionRow, insert_statement};
 use crate::sink::{Position, SinkError};
 
@@ -31,8 +33,12 @@ fn producer() -> Account {
     Account::producer("det-1", "acme")
 }
 
+fn operator() -> Account {
+    Account::operator("op", "acme")
+}
+
 fn new_chain() -> TestChain {
-    TestChain::new(&Setup { accounts: vec![producer()], ..Setup::default() })
+    TestChain::new(&Setup { accounts: vec![producer(), operator()], ..Setup::default() })
 }
 
 fn decide(chain: &mut TestChain, items: Vec<Item>) -> ProvenHeight {
@@ -54,19 +60,17 @@ fn decide(chain: &mut TestChain, items: Vec<Item>) -> ProvenHeight {
         outcome: decided.outcome,
         item,
     });
-    let contents =
-        Contents { items: items.collect(), qc: None, validators: Arc::new(validators(4)), changes: None };
+    let contents = Contents {
+        items: items.collect(),
+        qc: None,
+        validators: Arc::new(validators(4)),
+        is_continued: false,
+    };
     ProvenHeight { decision: applied.decision, header, leaves, contents: Some(contents) }
 }
 
 fn rows_of(proven: &ProvenHeight) -> HeightRows {
     height_rows(proven, proven.contents.as_ref().unwrap())
-}
-
-/// Returns a decision for each height from 0 to `last`, so that the index is the height.
-fn decisions(last: u64) -> Vec<Decision> {
-    let first = decide(&mut new_chain(), Vec::new()).decision;
-    (0..=last).map(|height| Decision { height: Height::new(height), ..first.clone() }).collect()
 }
 
 #[test]
@@ -136,15 +140,47 @@ fn empty_blocks_have_distinct_state_roots() {
     assert!(first.meta.starts_with(r#"{"rows":true,"#), "{}", first.meta);
 }
 
+/// Returns a request to deny an address, or to lift that rule.
+fn rule_request(seq: u64, kind: &str, address: &str) -> Item {
+    let mut request = RuleRequest { reason: format!("request {seq}"), ..RuleRequest::default() };
+    if kind == "Rule.Lift.v1" {
+        request.action = 1;
+    } else {
+        request.ttl_ms = 9000;
+    }
+    signed(&operator(), &with_rule_request(event(&operator(), 0, seq, NOW_MS, "ip", address), kind, &request))
+}
+
 #[test]
-fn state_rows_are_named_by_space_and_hashed_key() {
-    let decision = &decisions(3)[3];
-    let row = |space| state_row(decision, keys::single(space), None);
-    let rule = row(Space::Rules).unwrap();
-    assert_eq!((rule.namespace.as_str(), rule.version), ("rules", 3));
-    assert_eq!(rule.key_hash, key_hash(&keys::single(Space::Rules)).as_bytes());
-    assert_eq!(row(Space::Subjects).unwrap().namespace, "scores");
-    assert_eq!(row(Space::Keys), None);
+fn last_record_of_a_rule_in_a_block_gives_its_exact_row() {
+    let mut chain = new_chain();
+    let (kept, lifted) = ("203.0.113.1", "203.0.113.2");
+    let requests =
+        [("Rule.Deny.v1", kept), ("Rule.Deny.v1", lifted), ("Rule.Deny.v1", kept), ("Rule.Lift.v1", lifted)];
+    let items = (1..).zip(requests).map(|(seq, (kind, address))| rule_request(seq, kind, address));
+    let rows = rows_of(&decide(&mut chain, items.collect())).state;
+
+    assert_eq!(rows.len(), 2);
+    for address in [kept, lifted] {
+        let key = keys::requested_rule(&Subject::parse("ip", address).unwrap(), "acme", 1);
+        let row = rows.iter().find(|row| row.key == key).unwrap();
+        assert_eq!((row.namespace.as_str(), row.version), ("rules", 1));
+        assert_eq!(row.key_hash, key_hash(&key).as_bytes());
+        assert_eq!(row.value, chain.store.get(&key).unwrap());
+        assert_eq!(row.value.is_some(), address == kept);
+    }
+}
+
+#[test]
+fn score_has_the_key_of_its_row_and_its_published_record() {
+    let mut chain = new_chain();
+    let finding = signed(&producer(), &event(&producer(), 0, 1, NOW_MS, "ip", "203.0.113.1"));
+    let [row] = rows_of(&decide(&mut chain, vec![finding])).state.try_into().unwrap();
+    assert_eq!(row.namespace, "scores");
+    assert!(chain.store.get(&row.key).unwrap().is_some());
+    let record = Reputation::decode(row.value.unwrap().as_slice()).unwrap();
+    assert_eq!((record.scope.as_str(), record.subject.unwrap().value.as_str()), ("acme", "203.0.113.1"));
+    assert!(record.score_bp > 0);
 }
 
 #[test]
@@ -167,65 +203,25 @@ fn other_block_or_chain_conflicts_but_a_gap_does_not() {
     assert!(conflicts(head.check_next(&second)));
     second.header.parent = first.decision.block;
     assert_eq!(head.check_next(&second), Ok(()));
-    assert!(head.has_rows_before(&second.decision));
-    assert!(!Head::after(&first.decision, false).has_rows_before(&second.decision));
 
     assert_eq!(head.check_next(&third), Ok(()));
-    assert!(!head.has_rows_before(&third.decision));
     third.decision.chain = ChainId(Digest::ZERO);
     assert!(conflicts(head.check_next(&third)));
 }
 
-/// Nodes that keep the states from `oldest` on, and prune `step` more heights after each page.
-struct PruningNodes {
-    oldest: u64,
-    step: u64,
-}
+#[test]
+fn rules_are_complete_only_without_a_gap_since_an_empty_genesis() {
+    let mut chain = new_chain();
+    let [mut first, second, third] = [(); 3].map(|()| decide(&mut chain, Vec::new()));
+    let is_complete = |head: &Head, next: &ProvenHeight| {
+        head.has_rules_before(&next.decision, next.contents.as_ref().unwrap())
+    };
 
-fn change_at(height: u64) -> Vec<RowChange> {
-    vec![RowChange { key: height.to_be_bytes().to_vec(), value: None }]
-}
-
-impl RowSource for PruningNodes {
-    async fn changes(&mut self, decisions: &[Decision]) -> Result<Vec<Vec<RowChange>>, SourceError> {
-        if decisions[0].height.get() <= self.oldest {
-            return Err(SourceError::Pruned { oldest: Height::new(self.oldest) });
-        }
-        Ok(decisions.iter().take(2).map(|decision| change_at(decision.height.get())).collect())
-    }
-
-    async fn page(&mut self, decision: &Decision, from: Option<RowCursor>) -> Result<RowPage, SourceError> {
-        if decision.height.get() < self.oldest {
-            return Err(SourceError::Pruned { oldest: Height::new(self.oldest) });
-        }
-        self.oldest += self.step;
-        Ok(RowPage { rows: Vec::new(), next: from.is_none().then_some(RowCursor(Digest::ZERO)) })
-    }
-}
-
-#[tokio::test]
-async fn pruned_heights_are_skipped_then_loaded_then_followed() {
-    let all = decisions(8);
-    let mut reader = RowReader::new(PruningNodes { oldest: 3, step: 0 });
-    assert_eq!(reader.plan(&all[1..], true).await, Ok(RowPlan::Skip));
-    assert_eq!(reader.plan(&all[2..], false).await, Ok(RowPlan::Skip));
-    assert!(matches!(reader.plan(&all[3..], false).await, Ok(RowPlan::Load(_))));
-    // A failed transaction repeats height 4, and another process stores height 7.
-    for height in [4, 4, 5, 6, 8] {
-        assert_eq!(reader.plan(&all[height as usize..], true).await, Ok(RowPlan::Changes(change_at(height))));
-    }
-}
-
-#[tokio::test]
-async fn load_ends_although_pruning_overtakes_it() {
-    let all = decisions(2000);
-    let mut reader = RowReader::new(PruningNodes { oldest: 1, step: 200 });
-    for height in 1..all.len() {
-        if let RowPlan::Load(page) = reader.plan(&all[height..], false).await.unwrap()
-            && reader.page(&all[height], page.next).await.unwrap().is_some()
-        {
-            return;
-        }
-    }
-    panic!("no load ended");
+    assert!(is_complete(&Head::default(), &first));
+    assert!(is_complete(&Head::after(&first.decision, true), &second));
+    assert!(!is_complete(&Head::default(), &second));
+    assert!(!is_complete(&Head::after(&first.decision, true), &third));
+    assert!(!is_complete(&Head::after(&first.decision, false), &second));
+    first.contents.as_mut().unwrap().is_continued = true;
+    assert!(!is_complete(&Head::default(), &first));
 }

@@ -9,7 +9,6 @@ pub mod redis;
 
 use std::path::PathBuf;
 
-use cybermesh_client::RowSource;
 use cybermesh_service::credentials::Access;
 
 use crate::position_file::PositionFile;
@@ -84,11 +83,11 @@ impl System {
 }
 
 /// One of the five sinks.
-pub enum AnySink<R: RowSource> {
+pub enum AnySink {
     /// Redis Streams.
     Redis(Box<redis::RedisSink>),
     /// The archive in PostgreSQL.
-    Postgres(Box<postgres::PostgresSink<R>>),
+    Postgres(Box<postgres::PostgresSink>),
     /// Kafka topics.
     Kafka(Box<kafka::KafkaSink>),
     /// An HTTP endpoint.
@@ -98,16 +97,16 @@ pub enum AnySink<R: RowSource> {
     EventBridge(Box<eventbridge::EventBridgeSink>),
 }
 
-impl<R: RowSource> AnySink<R> {
-    /// Validates the settings and creates the sink, without connecting. Only the archive uses `rows`.
-    pub fn new(name: &str, system: &System, position_file: PathBuf, rows: R) -> Result<Self, String> {
+impl AnySink {
+    /// Validates the settings and creates the sink, without connecting.
+    pub fn new(name: &str, system: &System, position_file: PathBuf) -> Result<Self, String> {
         let position = PositionFile::new(position_file);
         Ok(match system.clone() {
             System::Redis { url, access } => {
                 Self::Redis(Box::new(redis::RedisSink::new(name, &url, access)?))
             }
             System::Postgres { url, access } => {
-                Self::Postgres(Box::new(postgres::PostgresSink::new(&url, access, rows)?))
+                Self::Postgres(Box::new(postgres::PostgresSink::new(&url, access)?))
             }
             System::Kafka { brokers, properties_file } => {
                 Self::Kafka(Box::new(kafka::KafkaSink::new(&brokers, properties_file.as_deref(), position)?))
@@ -132,7 +131,7 @@ impl<R: RowSource> AnySink<R> {
     }
 }
 
-impl<R: RowSource> Sink for AnySink<R> {
+impl Sink for AnySink {
     async fn position(&mut self) -> Result<Option<Position>, SinkError> {
         match self {
             Self::Redis(sink) => sink.position().await,

@@ -2,20 +2,17 @@
 //!
 //! Each height is one SERIALIZABLE transaction, and the highest row of `blocks` is the position. A crash therefore
 //! leaves only whole heights, and of two processes only one stores a height. The sink reads the heights of a batch and
-//! ignores its records.
+//! ignores its envelopes.
 
 use std::time::Duration;
 
-use cybermesh_client::{ProvenHeight, RowSource};
-use cybermesh_proto::consensus::Decision;
 use cybermesh_service::credentials::Access;
 use tokio_postgres::Config;
 use tokio_postgres::config::SslMode;
 
 use crate::archive::database::Database;
 use crate::archive::head::Head;
-use crate::archive::mapping::{height_rows, snapshot_row, state_row, validator_rows};
-use crate::archive::row_reader::{RowPlan, RowReader};
+use crate::archive::mapping::{height_rows, snapshot_row, validator_rows};
 use crate::sink::{Batch, Position, Record, Sink, SinkError};
 
 /// The longest wait for a TCP connection, unless the URL has `connect_timeout`.
@@ -24,17 +21,16 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(30);
 
 /// The sink `postgres`. Its heights must come from a source with items.
-pub struct PostgresSink<R> {
+pub struct PostgresSink {
     config: Config,
     access: Access,
-    reader: RowReader<R>,
     database: Option<Database>,
 }
 
-impl<R: RowSource> PostgresSink<R> {
+impl PostgresSink {
     /// Validates the URL without connecting.
-    pub fn new(url: &str, access: Access, rows: R) -> Result<Self, String> {
-        Ok(Self { config: parse(url, &access)?, access, reader: RowReader::new(rows), database: None })
+    pub fn new(url: &str, access: Access) -> Result<Self, String> {
+        Ok(Self { config: parse(url, &access)?, access, database: None })
     }
 
     /// Takes the connection out of the sink, so that a failed or cancelled call closes it.
@@ -56,79 +52,33 @@ impl<R: RowSource> PostgresSink<R> {
         }
         Database::open(&config, tls).await
     }
+}
 
-    async fn archive(&mut self, database: &mut Database, batch: Batch<'_>) -> Result<(), SinkError> {
-        let mut head = database.head().await?;
-        head.check_position(batch.after)?;
-        let decisions: Vec<Decision> = batch.heights.iter().map(|proven| proven.decision.clone()).collect();
-        for (index, proven) in batch.heights.iter().enumerate() {
-            head.check_next(proven)?;
-            if let Some(changes) = proven.contents.as_ref().and_then(|contents| contents.changes.clone()) {
-                self.reader.supply(proven.decision.height, changes);
-            }
-            let plan = self.reader.plan(&decisions[index..], head.has_rows_before(&proven.decision)).await?;
-            let mut has_rows = plan != RowPlan::Skip;
-            let flush = index + 1 == decisions.len();
-            if !self.write(database, &head, proven, plan, flush).await? {
-                has_rows = false;
-                self.write(database, &head, proven, RowPlan::Skip, flush).await?;
-            }
-            head = Head::after(&proven.decision, has_rows);
-        }
-        Ok(())
-    }
-
-    /// Commits one height. Returns false and stores nothing if the nodes prune the state during a full load.
-    async fn write(
-        &mut self,
-        database: &mut Database,
-        head: &Head,
-        proven: &ProvenHeight,
-        plan: RowPlan,
-        flush: bool,
-    ) -> Result<bool, SinkError> {
+async fn archive(database: &mut Database, batch: Batch<'_>) -> Result<(), SinkError> {
+    let mut head = database.head().await?;
+    head.check_position(batch.after)?;
+    for (index, proven) in batch.heights.iter().enumerate() {
+        head.check_next(proven)?;
         let decision = &proven.decision;
         let Some(contents) = &proven.contents else {
-            return Err(SinkError::Unavailable(format!(
-                "height {} arrived without its items",
-                decision.height
-            )));
+            let height = decision.height;
+            return Err(SinkError::Unavailable(format!("height {height} arrived without its items")));
         };
         let rows = height_rows(proven, contents);
-        let snapshot = snapshot_row(decision, plan != RowPlan::Skip);
-        let (changes, load) = match plan {
-            RowPlan::Changes(changes) => (changes, None),
-            RowPlan::Load(page) => (Vec::new(), Some(page)),
-            RowPlan::Skip => (Vec::new(), None),
-        };
-        let changes: Vec<_> =
-            changes.into_iter().filter_map(|change| state_row(decision, change.key, change.value)).collect();
+        let has_rules = head.has_rules_before(decision, contents);
 
-        let mut writer = database.begin(flush).await?;
-        writer.insert_height(head.position, &rows, &snapshot, &changes).await?;
+        let mut writer = database.begin(index + 1 == batch.heights.len()).await?;
+        writer.insert_height(head.position, &rows, &snapshot_row(decision, has_rules)).await?;
         if !head.has_validators_of(decision) {
             writer.set_validators(&rows.block, &validator_rows(decision, &contents.validators)).await?;
         }
-        if let Some(mut page) = load {
-            loop {
-                let loaded: Vec<_> = page
-                    .rows
-                    .into_iter()
-                    .filter_map(|(key, value)| state_row(decision, key, Some(value)))
-                    .collect();
-                writer.insert(&loaded).await?;
-                let Some(cursor) = page.next else { break };
-                let Some(next) = self.reader.page(decision, Some(cursor)).await? else { return Ok(false) };
-                page = next;
-            }
-            writer.reduce_load(&rows.block).await?;
-        }
         writer.commit().await?;
-        Ok(true)
+        head = Head::after(decision, has_rules);
     }
+    Ok(())
 }
 
-impl<R: RowSource> Sink for PostgresSink<R> {
+impl Sink for PostgresSink {
     async fn position(&mut self) -> Result<Option<Position>, SinkError> {
         let mut database = self.connection().await?;
         let head = database.head().await?;
@@ -141,7 +91,7 @@ impl<R: RowSource> Sink for PostgresSink<R> {
             return Ok(());
         }
         let mut database = self.connection().await?;
-        let result = self.archive(&mut database, batch).await;
+        let result = archive(&mut database, batch).await;
         if matches!(result, Ok(()) | Err(SinkError::Moved)) {
             self.database = Some(database);
         }

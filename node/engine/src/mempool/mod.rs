@@ -11,9 +11,7 @@ use std::time::{Duration, Instant};
 use cybermesh_consensus::Input as ConsensusInput;
 use cybermesh_consensus::retention::HEIGHTS_MIN;
 use cybermesh_executor::applied::DecidedItem;
-use cybermesh_executor::parameters::Parameters;
-use cybermesh_executor::publisher;
-use cybermesh_executor::rows::{Space, keys, read};
+use cybermesh_executor::rows::keys;
 use cybermesh_executor::view::View as _;
 use cybermesh_keys::sign_statement;
 use cybermesh_mempool::{
@@ -21,14 +19,14 @@ use cybermesh_mempool::{
     PoolSettings, Rechecked, Source, Start,
 };
 use cybermesh_proto::consensus::{Batch, BatchHeader, Block, Evidence, ItemKind, Signed, SyncRequest};
-use cybermesh_proto::genesis::Bus;
 use cybermesh_proto::network::Destination;
 use cybermesh_proto::peer::Kind;
 use cybermesh_proto::wire::{decode_canonical, encode_canonical};
 use cybermesh_proto::{BatchId, BatchSeq, Code, Height, ItemId};
-use cybermesh_state::{StateError, is_final};
+use cybermesh_state::is_final;
 
 use crate::admission::refuse;
+use crate::backlog::{backlog, backlogs};
 use crate::clock;
 use crate::committees::validator_index;
 use crate::finality::{Finality, seconds_between};
@@ -332,25 +330,6 @@ impl MempoolTask {
     }
 }
 
-/// Returns the backlog of outbound records after a height. The backlog counts as empty if this node lacks
-/// that state.
-pub(crate) fn backlog(shared: &Shared, height: Height) -> Backlog {
-    if shared.chain.bus == Bus::None {
-        return Backlog::Empty;
-    }
-    match read_backlog(shared, height) {
-        Err(StateError::Ahead { .. } | StateError::Pruned { .. }) => Backlog::Empty,
-        result => shared.or_halt(result).unwrap_or(Backlog::Empty),
-    }
-}
-
-fn read_backlog(shared: &Shared, height: Height) -> Result<Backlog, StateError> {
-    let state = shared.state.at(height)?;
-    let epoch = shared.state.decision(height)?.map(|decision| decision.epoch).unwrap_or_default();
-    let parameters: Parameters = read(&state, &keys::single(Space::Parameters))?.unwrap_or_default();
-    Ok(Backlog::new(publisher::backlog(&shared.chain, &state, epoch)?, parameters.backlog))
-}
-
 /// Reads the starting state of the machine from the stores.
 fn recover(shared: &Shared) -> Start {
     let height = shared.state.newest().height;
@@ -398,11 +377,12 @@ fn recent_blocks(shared: &Shared, applied: Height) -> Vec<BlockSummary> {
     let oldest_anchor =
         Height::new(applied.get().saturating_sub(2 * u64::from(shared.chain.limits.registry_lag)));
     let first = oldest_recent(shared, applied);
+    let backlogs = backlogs(shared, oldest_anchor.max(first), applied);
     let summary = |height| {
         let decision = shared.or_halt(shared.state.decision(height)).flatten();
         let epoch = decision.as_ref().map(|decision| decision.epoch).unwrap_or_default();
         let batches = decision.and_then(|_| shared.or_halt(shared.state.batches(height))).unwrap_or_default();
-        let backlog = if height < oldest_anchor { Backlog::Empty } else { backlog(shared, height) };
+        let backlog = backlogs.get(&height).copied().unwrap_or(Backlog::Empty);
         BlockSummary { epoch, height, batches, backlog }
     };
     (first.get()..=applied.get()).map(Height::new).map(summary).collect()

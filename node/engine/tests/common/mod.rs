@@ -1,9 +1,11 @@
 //! Runs several engines in one process, with real stores and keys and an in-memory network.
 
+mod snapshots;
+
 use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, RwLock};
+use std::sync::{Arc, Mutex, RwLock, mpsc};
 use std::time::Duration;
 
 use cybermesh_consensus::retention::Retention;
@@ -11,7 +13,6 @@ use cybermesh_consensus::{Config, Outbound, codec};
 use cybermesh_engine::{
     CertifiedHead, DiskReading, Engine, EngineError, EngineParts, InboundSink, Submitter,
 };
-use cybermesh_executor::chain::Chain;
 use cybermesh_executor::genesis::GenesisState;
 use cybermesh_fixtures::cluster::{self, Member};
 use cybermesh_fixtures::keys::NamedSigner;
@@ -26,12 +27,9 @@ use cybermesh_proto::network::{
     Destination, MessageAcceptance, MessageId, Network, NetworkEvent, Peer, RawMessage, Removed,
 };
 use cybermesh_proto::peer::Kind;
-use cybermesh_proto::snapshot::{PartRequest, SnapshotPiece, SnapshotRequest};
 use cybermesh_proto::wire::{Fixed, encode_canonical};
 use cybermesh_proto::{DecisionHash, Epoch, Height, TimeUs, ValidatorIndex, View};
-use cybermesh_state::snapshot::{SnapshotImport, install, read_piece};
 use cybermesh_state::{InitialState, InstanceId, MemoryBudget, Owner, PayloadStore, RecordFile, StateStore};
-use cybermesh_verify::HeadVerifier;
 use tempfile::TempDir;
 
 /// The timeout that fails a hanging test.
@@ -50,6 +48,8 @@ pub struct Switch {
     lost: Mutex<Option<Kind>>,
     /// Whether a node penalized a peer. The penalizing thread panics.
     penalized: AtomicBool,
+    /// The receiver of the next piece of a snapshot.
+    piece: Mutex<Option<mpsc::SyncSender<Arc<[u8]>>>>,
 }
 
 /// The connection of one node to the switch.
@@ -83,6 +83,9 @@ impl Switch {
 impl Network for SwitchPort {
     fn send(&self, to: Destination, kind: Kind, bytes: Arc<[u8]>) {
         match to {
+            _ if kind == Kind::SnapshotResponse => {
+                self.switch.piece.lock().unwrap().take().unwrap().send(bytes).unwrap();
+            }
             _ if *self.switch.lost.lock().unwrap() == Some(kind) => {}
             Destination::All => {
                 let members = self.members.read().unwrap().clone();
@@ -117,6 +120,8 @@ pub struct Cluster {
     pub genesis: Arc<TrustedGenesis>,
     pub producer: NamedSigner,
     pub nodes: Vec<Option<Engine>>,
+    /// The metrics of the node that started last.
+    pub metrics: prometheus::Registry,
     members: Vec<Member>,
     /// Whether each node is still recovering from a lost store.
     lost: Vec<Arc<AtomicBool>>,
@@ -158,6 +163,7 @@ impl Cluster {
             genesis,
             producer,
             nodes: (0..all).map(|_| None).collect(),
+            metrics: prometheus::Registry::new(),
             members,
             lost: (0..all).map(|_| Arc::default()).collect(),
             switch: Arc::new(switch),
@@ -200,27 +206,6 @@ impl Cluster {
         self.lost[index].store(true, Ordering::Release);
     }
 
-    /// Replaces both stores of a stopped node with a snapshot of node `source`.
-    pub fn restore(&self, index: usize, source: usize) {
-        let source = self.node(source).handle();
-        let ask = |request| read_piece(&source.state, &source.payload, &request).unwrap();
-        let mut verifier = HeadVerifier::new(&self.genesis);
-        while let Some(request) = verifier.wanted() {
-            verifier.accept(ask(request), &Fast).unwrap();
-        }
-        let head = verifier.finish().unwrap();
-        let all = PartRequest::all(head.decision().height);
-        let SnapshotPiece::Part(part) = ask(SnapshotRequest::Part(all)) else { panic!("no part") };
-        let part = head.check_part(&all, part).unwrap();
-        let [state, payload] = ["state", "payload"].map(|name| self.home(index).join(name));
-        let mut import = SnapshotImport::begin(&state, &self.owner(index), &memory(), head).unwrap();
-        import.add(&part).unwrap();
-        import.finish(&Chain::new(&self.genesis), 0, |_| Ok(())).unwrap();
-        std::fs::remove_dir_all(&payload).unwrap();
-        assert!(install(&state, &payload, &self.owner(index), &memory()).unwrap());
-        self.lost[index].store(true, Ordering::Release);
-    }
-
     /// Returns whether a node is still recovering from a lost store.
     pub fn is_recovering(&self, index: usize) -> bool {
         self.lost[index].load(Ordering::Acquire)
@@ -253,6 +238,7 @@ impl Cluster {
         let (home, owner) = (self.home(index), self.owner(index));
         let open = |name: &str| -> std::path::PathBuf { Path::new(&home).join(name) };
         let lost = Arc::clone(&self.lost[index]);
+        self.metrics = prometheus::Registry::new();
         let engine = Engine::start(EngineParts {
             genesis: Arc::clone(&self.genesis),
             signer: self.members[index].signer.clone(),
@@ -270,7 +256,7 @@ impl Cluster {
                 Ok(())
             }),
             payload: PayloadStore::open(&open("payload"), &owner, &memory()).unwrap(),
-            state: StateStore::open(&open("state"), &owner, &memory(), &[]).unwrap(),
+            state: StateStore::open(&open("state"), &owner, &memory()).unwrap(),
             network: Arc::new(SwitchPort {
                 switch: Arc::clone(&self.switch),
                 me: index,
@@ -278,7 +264,7 @@ impl Cluster {
             }),
             workers: 1,
             disk: Box::new(|| Ok(DiskReading { free: u64::MAX, reserve: 0 })),
-            metrics: prometheus::Registry::new(),
+            metrics: self.metrics.clone(),
         })?;
         self.switch.sinks.write().unwrap()[index] = Some(engine.inbound_sink());
         for other in 0..self.members.len() {

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use cybermesh_engine::{EngineHandle, NodeState, Submitter};
 use cybermesh_executor::rows::{RightsRevision, Row, Space, decode, keys, read};
-use cybermesh_executor::view::{LAST_HASH, View};
+use cybermesh_executor::tree::TreeView;
 use cybermesh_proto::access::{Label, Permission};
 use cybermesh_proto::{Code, Digest, Height, Refusal};
 use cybermesh_service::time::now_ms;
@@ -116,13 +116,11 @@ fn load(state: &StateReader, height: Height, before: Option<Loaded>) -> Result<L
     Ok(Loaded { height, revision, table: Arc::new(table) })
 }
 
-fn named_rows<R: Row>(view: &impl View, space: Space) -> Result<BTreeMap<String, R>, StateError> {
-    let (prefix, mut rows) = (keys::single(space), BTreeMap::new());
-    for row in view.scan(space as u8, &Digest::ZERO, &LAST_HASH)? {
-        let row = row?;
-        if let Some(name) = row.key.strip_prefix(prefix.as_slice()) {
-            rows.insert(String::from_utf8_lossy(name).into_owned(), decode(&row.key, &row.value)?);
-        }
+fn named_rows<R: Row>(view: &impl TreeView, space: Space) -> Result<BTreeMap<String, R>, StateError> {
+    let mut rows = BTreeMap::new();
+    for row in view.rows_from(&keys::single(space), Digest::ZERO)? {
+        let (key, value) = row?;
+        rows.insert(String::from_utf8_lossy(keys::name_of(&key)).into_owned(), decode(&key, &value)?);
     }
     Ok(rows)
 }

@@ -71,7 +71,7 @@ impl CertifiedView {
             newest: None,
             waiting: status.waiting,
             linked: status.linked.iter().map(|key| key.to_vec()).collect(),
-            oldest_state: self.engine.state.oldest().get(),
+            oldest_state: self.engine.state.oldest_version().get(),
             oldest_items: self.engine.state.oldest_journal().get(),
             highest_qc: status.highest_qc.map(qc_summary),
             decided_qc: status.decided_qc.map(qc_summary),

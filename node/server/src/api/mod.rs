@@ -25,7 +25,6 @@ mod admitted;
 pub(crate) mod authorize;
 mod budget;
 mod chain;
-mod changes;
 mod connection;
 mod heights;
 pub mod http;

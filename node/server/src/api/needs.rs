@@ -16,7 +16,7 @@ const SUBMIT: Needs = &[(Permission::Submit, Label::Common)];
 const NODE: Needs = &[(Permission::Node, Label::Common)];
 const AUDIT: Needs = &[(Permission::Audit, Label::Mixed)];
 /// A snapshot leaves no row out and a whole height no record, so both need every permission that any part needs.
-const SNAPSHOT: Needs = &[
+pub(super) const SNAPSHOT: Needs = &[
     (Permission::Audit, Label::Everything),
     (Permission::Events, Label::Everything),
     (Permission::Rules, Label::Mixed),
@@ -40,10 +40,8 @@ const METHODS: &[(&str, Needs)] = &[
     ("Identity", ANY),
     ("Row", CHAIN),
     ("Rows", CHAIN),
-    ("Rules", RULES),
+    ("Subtree", CHAIN),
     ("Snapshot", SNAPSHOT),
-    ("StatePart", SNAPSHOT),
-    ("StateChanges", SNAPSHOT),
     ("Item", CHAIN),
     ("Submit", SUBMIT),
     ("Load", SUBMIT),
@@ -73,6 +71,7 @@ const ROUTES: &[(&str, Needs)] = &[
     ("GET /v1/state/{kind}", CHAIN),
     ("GET /v1/state/{kind}/{*value}", CHAIN),
     ("GET /v1/rules", RULES),
+    ("GET /v1/subtrees/{kind}/{scope}", RULES),
     ("POST /v1/events", SUBMIT),
     ("GET /v1/events/{id}", CHAIN),
     ("GET /v1/events", EVENTS),

@@ -1,16 +1,17 @@
 //! Runs store reads on blocking threads with bounded concurrency. Each read sees one certified height,
 //! and runs only for a client whose rights are valid at that height.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Deref;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 
 use cybermesh_api::status;
 use cybermesh_engine::{EngineHandle, Submitter};
+use cybermesh_executor::tree::Tree;
+use cybermesh_proto::access::{Label, Permission};
 use cybermesh_proto::{Code, Height, Refusal};
-use cybermesh_service::time::utc_from_ms;
 use cybermesh_state::StateError;
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tonic::Status;
 
 use super::admitted::RecentlyAdmitted;
@@ -59,7 +60,19 @@ impl ClientView {
 
     /// Decides whether the client may see the one object that it has named, and records the decision.
     pub(super) fn decide(&self, audience: &Audience) -> Result<(), Refusal> {
-        self.rights.decide(&self.checked, audience.permission(&self.checked.grants), audience.label())
+        let (permission, label) = audience.right(&self.checked.grants);
+        self.rights.decide(&self.checked, permission, label)
+    }
+
+    /// Returns the scopes for which the client has a permission. The work for a client of some tenants does not
+    /// depend on the other tenants.
+    pub(super) fn scopes(&self, permission: Permission, tree: &Tree) -> BTreeSet<String> {
+        let grants = &self.checked.grants;
+        if grants.allow(permission, Label::Mixed) {
+            return tree.tenants().map(str::to_owned).collect();
+        }
+        let granted = grants.0.iter().filter(|active| active.permissions.contains(permission));
+        granted.map(|active| active.grant.tenant.to_string()).collect()
     }
 }
 
@@ -94,7 +107,7 @@ impl ReadPool {
         cost: Cost,
         read: impl FnOnce(&ClientView) -> Result<T, ReadError> + Send + 'static,
     ) -> Result<T, Status> {
-        let turn = self.share(rights.client(), cost).acquire_owned().await.map_err(|_| stopping())?;
+        let turn = self.turn(rights, cost).await?;
         self.run_for_all(rights, cost, move |view| {
             let _turn = turn;
             read(view)
@@ -128,6 +141,11 @@ impl ReadPool {
         done.await.map_err(|_| stopping())?.map_err(|error| self.error_status(error))
     }
 
+    /// Waits in the client's own queue.
+    pub(super) async fn turn(&self, rights: &Rights, cost: Cost) -> Result<OwnedSemaphorePermit, Status> {
+        self.share(rights.client(), cost).acquire_owned().await.map_err(|_| stopping())
+    }
+
     fn share(&self, client: Submitter, cost: Cost) -> Arc<Semaphore> {
         let mut shares = self.shares.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(share) = shares.get(&(client, cost)).and_then(Weak::upgrade) {
@@ -153,13 +171,7 @@ impl ReadPool {
 
     /// Returns `api.pruned` with the oldest kept height and its time.
     pub(super) fn pruned(&self, what: &str, oldest: Height) -> Refusal {
-        let time = match self.engine.state.time_of(oldest) {
-            Ok(time) => utc_from_ms(time.get() / 1000),
-            Err(_) => "time unreadable".to_owned(),
-        };
-        let note =
-            format!("{what}; the oldest kept height is {oldest} ({time}), and another node may keep more");
-        Refusal::new(Code::ApiPruned, note)
+        crate::chain::pruned(&self.engine, what, oldest)
     }
 
     /// Maps a read error to a gRPC status. A damaged store also stops the node, while other errors affect

@@ -1,142 +1,153 @@
-//! Builds the replies that contain proven state rows: a single row, a key range, or the rules that match a
-//! subject. A list leaves out the rows that the client may not see, and its `next` key never names such a row.
+//! Builds the replies that contain proven state rows: a single row, key ranges, or a whole subtree. A list of ranges
+//! leaves out the rows that the client may not see, and its `next` key never names such a row.
 
 use cybermesh_api::pb;
+use cybermesh_executor::rows::keys::Bounds;
 use cybermesh_executor::rows::{Space, keys};
-use cybermesh_executor::subject::Subject;
+use cybermesh_executor::tree;
+use cybermesh_executor::tree::TreeView as _;
 use cybermesh_executor::view::View as _;
-use cybermesh_proto::access::Label;
 use cybermesh_proto::limits::STATE_KEY_BYTES_MAX;
+use cybermesh_proto::snapshot::{PartRequest, TreeName};
+use cybermesh_proto::state_proof::{scope_of, subtree_of};
 use cybermesh_proto::wire::encode_canonical;
-use cybermesh_proto::{Code, Height, Refusal};
-use cybermesh_state::store::prefix_end;
+use cybermesh_proto::{Code, Digest, Refusal};
+use cybermesh_state::store::{Version, prefix_end};
 
 use super::reads::ClientView;
 use super::visibility::Audience;
 use crate::chain::ReadError;
 
 /// A page has at most 200 rows, which take a few hundred kilobytes with their proofs.
-const ROWS_MAX: usize = 200;
+pub(super) const ROWS_MAX: usize = 200;
 /// A page ends once its proofs reach 2 MiB. The last proof may exceed this limit.
 const PAGE_BYTES: usize = 2 * 1024 * 1024;
 
-/// The row proofs collected for one reply.
-#[derive(Default)]
-struct Page {
-    proofs: Vec<Vec<u8>>,
-    bytes: usize,
-}
-
-impl Page {
-    fn has_capacity(&self, limit: usize) -> bool {
-        self.proofs.len() < limit && self.bytes < PAGE_BYTES
-    }
-}
-
 impl ClientView {
     pub(super) fn row(&self, request: &pb::RowRequest) -> Result<pb::RowReply, ReadError> {
-        check_key(&request.key, "key")?;
-        let height = self.height(request.height)?;
-        let proof = self.engine.state.proof(height, &request.key)?;
-        let value = proof.value.as_ref().map(|value| value.as_slice());
-        let rows = self.engine.state.at(height)?;
-        let (audience, _) = Audience::of_row(&rows, &request.key, value)?;
-        // A refusal depends only on the key, so it reads the same whether or not the row exists.
-        self.decide(&if self.sees(&audience) {
-            audience
-        } else {
-            Audience::of_row(&rows, &request.key, None)?.0
-        })?;
-        Ok(pb::RowReply { decision: Some(self.proven(height)?), proof: encode_canonical(&proof) })
+        self.row_in(&self.version(request.height)?, &request.key)
+    }
+
+    pub(super) fn row_in(&self, version: &Version, key: &[u8]) -> Result<pb::RowReply, ReadError> {
+        check_key(key, "key")?;
+        if scope_of(key).is_none() {
+            return Err(
+                Refusal::new(Code::ApiArgument, "key: expected a space, a scope and a zero byte").into()
+            );
+        }
+        self.decide(&Audience::of_subtree(key))?;
+        Ok(pb::RowReply { decision: Some(self.proven(version.height())?), proof: prove(version, key)? })
     }
 
     pub(super) fn rows(&self, request: &pb::RowsRequest) -> Result<pb::RowsReply, ReadError> {
         check_key(&request.from, "from")?;
         check_key(&request.below, "below")?;
-        let height = self.height(request.height)?;
         let limit = match request.limit as usize {
             0 => ROWS_MAX,
             limit => limit.min(ROWS_MAX),
         };
-        let mut page = Page::default();
-        let next = self.scan_into(height, (&request.from, &request.below), limit, &mut page)?;
-        Ok(pb::RowsReply { decision: Some(self.proven(height)?), proofs: page.proofs, next })
+        let version = self.version(request.height)?;
+        self.scan(&version, self.visible_ranges(&version, &request.from, &request.below), limit)
     }
 
-    pub(super) fn rules(&self, request: &pb::RulesRequest) -> Result<pb::RowsReply, ReadError> {
-        let note = || Refusal::new(Code::ApiArgument, "kind and value are not a valid subject");
-        let subject = Subject::parse(&request.kind, &request.value).ok_or_else(note)?;
-        let height = self.height(request.height)?;
-        let mut page = Page::default();
-        let mut ranges = keys::matching_rules(&subject);
-        if !request.from.is_empty() {
-            check_key(&request.from, "from")?;
-            // The ranges are ordered by prefix length, not by key.
-            ranges = ranges
-                .into_iter()
-                .skip_while(|(from, below)| !(from..below).contains(&&request.from))
-                .collect();
-            let foreign = || {
-                Refusal::new(Code::ApiArgument, "from: expected the `next` value of a page for this subject")
-            };
-            ranges.first_mut().ok_or_else(foreign)?.0.clone_from(&request.from);
-        }
-        let mut next = Vec::new();
-        for (from, below) in ranges {
-            next = self.scan_into(height, (&from, &below), ROWS_MAX, &mut page)?;
-            if !next.is_empty() {
-                break;
+    /// Cuts a range into the subtrees that the client may see, ascending. The time of a request therefore does not
+    /// depend on hidden rows.
+    fn visible_ranges(&self, version: &Version, from: &[u8], below: &[u8]) -> Vec<Bounds> {
+        let mut ranges = Vec::new();
+        for scope in version.tree().tenants() {
+            for id in Space::ALL.map(|space| keys::subtree(space, scope)) {
+                let end = prefix_end(&id);
+                let (from, below) = (from.max(&id), below.min(&end));
+                if from < below && self.sees(&Audience::of_subtree(&id)) {
+                    ranges.push((from.to_vec(), below.to_vec()));
+                }
             }
         }
-        let decision = Some(self.proven(height)?);
-        Ok(pb::RowsReply { decision, proofs: page.proofs, next })
+        ranges.sort_unstable();
+        ranges
     }
 
-    /// Adds the rows of a range until the page is full, and returns the first key of the next page, or an
-    /// empty key at the end of the range.
-    fn scan_into(
+    /// Returns the first page of the rows in some ranges, all of which the client may see.
+    pub(super) fn scan(
         &self,
-        height: Height,
-        (from, below): (&[u8], &[u8]),
+        version: &Version,
+        ranges: impl IntoIterator<Item = Bounds>,
         limit: usize,
-        page: &mut Page,
-    ) -> Result<Vec<u8>, ReadError> {
-        let state = &self.engine.state;
-        let rows = state.at(height)?;
-        let mut from = from.to_vec();
-        while let Some((key, value)) = rows.first(&from, below)? {
-            let (audience, shared) = Audience::of_row(&rows, &key, Some(&value))?;
-            if !self.sees(&audience) {
-                // All rows of a space need the same permission, so a client without it skips the whole space.
-                let grants = &self.checked.grants;
-                let shared =
-                    if grants.allow(audience.permission(grants), Label::Common) { shared } else { 1 };
-                from = key.get(..shared).map_or_else(|| keys::successor(&key), prefix_end);
-                continue;
+    ) -> Result<pb::RowsReply, ReadError> {
+        let mut page = pb::RowsReply { decision: Some(self.proven(version.height())?), ..Default::default() };
+        let mut bytes = 0_usize;
+        for (mut from, below) in ranges {
+            while let Some((key, _)) = version.first(&from, &below)? {
+                if page.proofs.len() >= limit || bytes >= PAGE_BYTES {
+                    return Ok(pb::RowsReply { next: key, ..page });
+                }
+                let proof = prove(version, &key)?;
+                bytes = bytes.saturating_add(proof.len());
+                page.proofs.push(proof);
+                from = keys::successor(&key);
             }
-            if !page.has_capacity(limit) {
-                return Ok(key);
-            }
-            let proof = encode_canonical(&state.proof(height, &key)?);
-            page.bytes = page.bytes.saturating_add(proof.len());
-            page.proofs.push(proof);
-            from = keys::successor(&key);
         }
-        Ok(Vec::new())
+        Ok(page)
+    }
+
+    /// Returns a page of a subtree, which has the limits of a snapshot's part.
+    pub(super) fn subtree(&self, request: &pb::SubtreeRequest) -> Result<pb::SubtreeReply, ReadError> {
+        let id = request.subtree.as_slice();
+        let invalid =
+            || Refusal::new(Code::ApiArgument, "subtree: expected a space, a scope and a zero byte");
+        if subtree_of(id) != Some(id) {
+            return Err(invalid().into());
+        }
+        let version = self.version(request.height)?;
+        let mut wanted = PartRequest::all(version.height(), TreeName::new(id.to_vec()).ok_or_else(invalid)?);
+        if !request.from.is_empty() {
+            let invalid = || Refusal::new(Code::ApiArgument, "from: a hashed key has 32 bytes");
+            wanted.from = Digest::from_slice(&request.from).ok_or_else(invalid)?;
+        }
+        self.decide(&Audience::of_subtree(id))?;
+        let entry = tree::prove_entry(version.tree(), id).ok_or_else(|| unknown_tenant(id))?;
+        let mut rows = Vec::new();
+        for (key, value) in tree::part(&version, &wanted)?.iter().flat_map(|part| part.rows.iter()) {
+            rows.push(pb::StateRow { key: key.as_slice().to_vec(), value: value.as_slice().to_vec() });
+        }
+        Ok(pb::SubtreeReply {
+            decision: Some(self.proven(version.height())?),
+            entry: encode_canonical(&entry),
+            rows,
+        })
     }
 }
 
-/// Names a row for the audit log, such as `Subjects acme ip 10.0.0.5`. Keys that are not text appear in hex.
+fn prove(version: &Version, key: &[u8]) -> Result<Vec<u8>, ReadError> {
+    Ok(encode_canonical(&version.proof(key)?.ok_or_else(|| unknown_tenant(key))?))
+}
+
+/// Returns the refusal for a key or a subtree id whose scope the state does not have.
+pub(super) fn unknown_tenant(key: &[u8]) -> Refusal {
+    let name = scope_of(key).unwrap_or_default().escape_debug();
+    Refusal::new(
+        Code::ApiNotFound,
+        format!("the chain has no tenant {name}; a tenant exists from its first key or grant"),
+    )
+}
+
+/// Names a row or a subtree for the audit log, such as `Subjects acme ip 10.0.0.5`. Names that are not text appear
+/// in hex.
 pub(super) fn describe(key: &[u8]) -> String {
-    let space = Space::ALL.into_iter().find(|space| key.first() == Some(&(*space as u8)));
-    let name = key.iter().skip(2).take(STATE_KEY_BYTES_MAX);
-    let name: String =
-        if matches!(space, Some(Space::Subjects | Space::Rules | Space::Roles | Space::Principals)) {
-            name.map(|byte| if byte.is_ascii_graphic() { char::from(*byte) } else { ' ' }).collect()
-        } else {
-            hex::encode(name.copied().collect::<Vec<_>>())
-        };
-    space.map_or_else(|| "no space".into(), |space| format!("{space:?} {name}"))
+    let Some(space) = Space::of(key) else { return "no space".into() };
+    let key = key.get(..STATE_KEY_BYTES_MAX).unwrap_or(key);
+    let name = match space {
+        Space::Subjects | Space::Rules | Space::Roles | Space::Principals | Space::Tenants => {
+            printable(keys::name_of(key))
+        }
+        _ => hex::encode(keys::name_of(key)),
+    };
+    let scope = printable(scope_of(key).unwrap_or_default().as_bytes());
+    format!("{space:?} {scope} {name}").trim_end().to_owned()
+}
+
+fn printable(bytes: &[u8]) -> String {
+    bytes.iter().map(|byte| if byte.is_ascii_graphic() { char::from(*byte) } else { ' ' }).collect()
 }
 
 fn check_key(key: &[u8], name: &str) -> Result<(), ReadError> {

@@ -173,9 +173,9 @@ impl pb::node_server::Node for Service {
         self.read(Cost::Rows, request, ClientView::rows).await
     }
 
-    async fn rules(&self, request: Request<pb::RulesRequest>) -> RpcResult<pb::RowsReply> {
-        let request = open(request, |wanted| format!("{} {}", wanted.kind, wanted.value))?;
-        self.read(Cost::Rows, request, ClientView::rules).await
+    async fn subtree(&self, request: Request<pb::SubtreeRequest>) -> RpcResult<pb::SubtreeReply> {
+        let request = open(request, |wanted| rows::describe(&wanted.subtree))?;
+        self.read(Cost::Rows, request, ClientView::subtree).await
     }
 
     async fn snapshot(&self, request: Request<pb::SnapshotRequest>) -> RpcResult<Self::SnapshotStream> {
@@ -191,20 +191,6 @@ impl pb::node_server::Node for Service {
             }
         });
         Ok(Response::new(ReceiverStream::new(stream)))
-    }
-
-    async fn state_part(&self, request: Request<pb::StatePartRequest>) -> RpcResult<pb::SnapshotReply> {
-        let request = open(request, |_| "the whole state".to_owned())?;
-        self.read(Cost::Block, request, ClientView::state_part).await
-    }
-
-    async fn state_changes(
-        &self,
-        request: Request<pb::StateChangesRequest>,
-    ) -> RpcResult<pb::StateChangesReply> {
-        // The archive calls ten times a second, and the audit log merges only lines with the same object.
-        let request = open(request, |_| "state changes".to_owned())?;
-        self.read(Cost::Block, request, ClientView::state_changes).await
     }
 
     async fn item(&self, request: Request<pb::ItemRequest>) -> RpcResult<pb::ItemReply> {

@@ -1,7 +1,7 @@
 //! Streams one snapshot of the newest certified height, in the order of a snapshot file.
 //!
-//! The node reads a piece only after the connection has taken the previous piece. A stream pins nothing in the
-//! stores, so it ends with `api.pruned` if its height leaves the window of blocks.
+//! The node reads a piece only after the connection has taken the previous piece. A stream pins one version of
+//! the state. It ends at the latest with its connection, after an hour.
 
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
@@ -9,11 +9,12 @@ use std::time::Duration;
 use cybermesh_api::{pb, status};
 use cybermesh_engine::Submitter;
 use cybermesh_keys::Fast;
-use cybermesh_proto::snapshot::{PartRequest, SnapshotPiece, SnapshotRequest};
+use cybermesh_proto::snapshot::{SnapshotPiece, SnapshotRequest};
 use cybermesh_proto::wire::encode_canonical;
 use cybermesh_proto::{Code, Refusal};
 use cybermesh_state::snapshot::read_piece;
-use cybermesh_verify::HeadVerifier;
+use cybermesh_state::store::Version;
+use cybermesh_verify::{HeadVerifier, WantedPart};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tonic::Status;
@@ -21,19 +22,19 @@ use tonic::Status;
 use super::budget::Charge;
 use super::reads::{Cost, ReadPool};
 use crate::access::Rights;
-use crate::chain::{CertifiedView, ReadError};
+use crate::chain::{CertifiedView, ReadError, missing_data};
 
 /// A node streams at most 2 snapshots at once. Each stream keeps a core busy, and its head in memory.
 const STREAMS_MAX: usize = 2;
 /// A client that takes no piece for 60 s loses its stream, so that a hung backup frees its permit.
 const STALL_MAX: Duration = Duration::from_secs(60);
 
-/// The position of a stream.
-enum Position {
-    /// The stream is before the parts. The client runs the same verifier, which thus defines the order.
-    Head(Box<HeadVerifier>),
-    /// The stream continues with these rows.
-    Parts(PartRequest),
+/// The position of a stream. The client runs the same verifiers, which thus define the order.
+struct Position {
+    version: Version,
+    head: HeadVerifier,
+    /// The parts that follow the head. The last one comes first.
+    parts: Vec<WantedPart>,
 }
 
 /// The clients that have a stream.
@@ -72,39 +73,41 @@ pub(super) async fn stream(
     answers: &mpsc::Sender<Result<pb::SnapshotReply, Status>>,
     unread: &mut Charge,
 ) -> Result<(), Status> {
-    let mut next = Some(Position::Head(Box::new(HeadVerifier::new(&reads.engine.genesis))));
+    let mut next = Some(reads.run(rights, Cost::Rows, |view| Position::first(view)).await?);
     loop {
         let slot = timeout(STALL_MAX, answers.reserve()).await;
         let slot = slot.map_err(|_| full("the client read the snapshot too slowly"))?;
         let (Ok(slot), Some(position)) = (slot, next) else { return Ok(()) };
-        let (piece, after) = reads.run(rights, Cost::Block, move |view| read_next(view, position)).await?;
+        let (piece, after) = reads.run(rights, Cost::Block, move |view| position.read(view)).await?;
         unread.set(piece.len());
         slot.send(Ok(pb::SnapshotReply { piece }));
         next = after;
     }
 }
 
-/// Returns the encoded piece at a position, and the position after it.
-fn read_next(view: &CertifiedView, position: Position) -> Result<(Vec<u8>, Option<Position>), ReadError> {
-    let newest = view.height(0)?;
-    let request = match &position {
-        Position::Head(verifier) => verifier.wanted().unwrap_or_else(|| {
-            let height = verifier.certified().map_or(newest, |decision| decision.height);
-            SnapshotRequest::Part(PartRequest::all(height))
-        }),
-        Position::Parts(rest) => SnapshotRequest::Part(*rest),
-    };
-    let piece = read_piece(&view.engine.state, &view.engine.payload, &request)?;
-    let bytes = encode_canonical(&piece);
-    let after = match (position, request, piece) {
-        (_, SnapshotRequest::Part(request), SnapshotPiece::Part(part)) => {
-            request.rest_after(&part.range.to).map(Position::Parts)
+impl Position {
+    fn first(view: &CertifiedView) -> Result<Self, ReadError> {
+        let version = view.version(0)?;
+        let decision = view.engine.state.decision(version.height())?;
+        let parts = vec![WantedPart::first(&decision.ok_or_else(|| missing_data("the newest decision"))?)];
+        Ok(Self { version, head: HeadVerifier::new(&view.engine.genesis), parts })
+    }
+
+    /// Returns the encoded piece at this position, and the position after it.
+    fn read(mut self, view: &CertifiedView) -> Result<(Vec<u8>, Option<Self>), ReadError> {
+        let read = |request| read_piece(&view.engine.state, &view.engine.payload, &self.version, &request);
+        if let Some(request) = self.head.wanted() {
+            let piece = read(request)?;
+            let bytes = encode_canonical(&piece);
+            self.head.accept(piece, &Fast)?;
+            return Ok((bytes, Some(self)));
         }
-        (Position::Head(mut verifier), _, piece) => {
-            verifier.accept(piece, &Fast)?;
-            Some(Position::Head(verifier))
+        let wanted = self.parts.pop().ok_or_else(|| missing_data("a further part"))?;
+        let piece = read(SnapshotRequest::Part(wanted.request().clone()))?;
+        let bytes = encode_canonical(&piece);
+        if let SnapshotPiece::Part(part) = piece {
+            self.parts.extend_from_slice(wanted.check(part)?.next());
         }
-        (Position::Parts(_), ..) => None,
-    };
-    Ok((bytes, after))
+        Ok((bytes, if self.parts.is_empty() { None } else { Some(self) }))
+    }
 }

@@ -3,23 +3,17 @@
 //! No `match` in this file has a wildcard arm, so a new kind of data does not compile until it has an audience.
 
 use cybermesh_executor::chain::Topic;
-use cybermesh_executor::rows::{KeyRow, RuleRow, Space, decode, keys, read};
-use cybermesh_executor::view::{View, ViewError, space_of};
+use cybermesh_executor::rows::Space;
 use cybermesh_proto::access::{ALL_TENANTS, Label, Permission};
 use cybermesh_proto::consensus::{Item, ItemKind};
 use cybermesh_proto::event::SignedEvent;
 use cybermesh_proto::message::SignedRedrive;
 use cybermesh_proto::message::pb::control::v1::{PolicyRule, Reputation};
-use cybermesh_proto::{Digest, Kid};
+use cybermesh_proto::state_proof::scope_of;
 use prost::Message as _;
 
+use super::needs::SNAPSHOT;
 use crate::access::Grants;
-
-/// The key of a producer's row begins with space, version and key id.
-const KID_PREFIX_BYTES: usize = 2 + size_of::<Kid>();
-
-/// The key of the automatic rule of a joint score ends with these bytes.
-const JOINT_RULE_SUFFIX: &[u8] = &[0, 1, b'*'];
 
 /// The clients that may see an object.
 #[derive(Clone, Debug)]
@@ -34,7 +28,14 @@ pub(super) struct Audience {
 enum Owner {
     Fixed(Label<'static>),
     Tenant(String),
-    Event { tenant: String, clearance: u32, layer: u32, device: String },
+    Event {
+        tenant: String,
+        clearance: u32,
+        layer: u32,
+        device: String,
+    },
+    /// The object discloses all others, so a client needs all rights of a snapshot.
+    Snapshot,
 }
 
 const CHAIN: Audience = Audience::fixed(&[Permission::Chain], Label::Common);
@@ -56,6 +57,7 @@ impl Audience {
     pub(super) fn label(&self) -> Label<'_> {
         match &self.owner {
             Owner::Fixed(label) => *label,
+            Owner::Snapshot => Label::Everything,
             Owner::Tenant(tenant) => Label::Tenant(tenant),
             Owner::Event { tenant, clearance, layer, device } => {
                 Label::Event { tenant, clearance: *clearance, layer: *layer, device }
@@ -64,15 +66,23 @@ impl Audience {
     }
 
     pub(super) fn includes(&self, grants: &Grants) -> bool {
+        if matches!(self.owner, Owner::Snapshot) {
+            return missing_for_snapshot(grants).is_none();
+        }
         self.permissions.iter().any(|permission| grants.allow(*permission, self.label()))
     }
 
-    /// Returns the permission by which the client sees the object. Otherwise, the result is a permission that the
-    /// client has only within other limits, or else the first one that would suffice.
-    pub(super) fn permission(&self, grants: &Grants) -> Permission {
+    /// Returns the right by which the client sees the object. Otherwise, the result has a permission that the client
+    /// has only within other limits, or else the first one that would suffice.
+    pub(super) fn right(&self, grants: &Grants) -> (Permission, Label<'_>) {
+        if matches!(self.owner, Owner::Snapshot)
+            && let Some(missing) = missing_for_snapshot(grants)
+        {
+            return missing;
+        }
         let granted = |label| self.permissions.iter().find(|permission| grants.allow(**permission, label));
         let closest = granted(self.label()).or_else(|| granted(Label::Common));
-        closest.or(self.permissions.first()).copied().unwrap_or(Permission::Audit)
+        (closest.or(self.permissions.first()).copied().unwrap_or(Permission::Audit), self.label())
     }
 
     /// Returns the audience of an item of a block.
@@ -98,7 +108,7 @@ impl Audience {
     /// admission refuses an undecodable one, so every submitter may send these.
     pub(super) fn of_submission(kind: ItemKind, bytes: &[u8]) -> Self {
         let owner = match Self::of_bytes(kind, bytes).owner {
-            Owner::Fixed(_) => Owner::Fixed(Label::Common),
+            Owner::Fixed(_) | Owner::Snapshot => Owner::Fixed(Label::Common),
             owner @ (Owner::Tenant(_) | Owner::Event { .. }) => owner,
         };
         Self { permissions: &[Permission::Submit], owner }
@@ -129,18 +139,18 @@ impl Audience {
         Self { permissions: &[Permission::Rules], owner: Owner::Tenant(scope.into()) }
     }
 
-    /// Returns the audience of a row or of its absence, and the length of the key prefix that all rows with this
-    /// audience share.
-    pub(super) fn of_row(
-        view: &dyn View,
-        key: &[u8],
-        value: Option<&[u8]>,
-    ) -> Result<(Self, usize), ViewError> {
-        let Some(space) = Space::ALL.into_iter().find(|space| *space as u8 == space_of(key)) else {
-            return Ok((UNKNOWN, 1));
-        };
-        let scope = keys::scope_of(key).unwrap_or(ALL_TENANTS);
-        Ok(match space {
+    /// Returns the audience of a subtree, from its id or from any of its keys. A proof shows the hashes of other rows
+    /// of the subtree and its salt, so all rows and all absences in a subtree have the same audience.
+    pub(super) fn of_subtree(key: &[u8]) -> Self {
+        let (Some(space), Some(scope)) = (Space::of(key), scope_of(key)) else { return UNKNOWN };
+        let common = match space {
+            Space::Subjects => return Self::of_score(scope),
+            Space::Rules | Space::RuleCounts => return Self::of_rule(scope),
+            // A producer reads its own sequence numbers, so `submit` suffices.
+            Space::Conduct | Space::Streams | Space::Chunks | Space::Marks | Space::Redriven => {
+                let owner = Owner::Tenant(scope.into());
+                return Self { permissions: &[Permission::Events, Permission::Submit], owner };
+            }
             Space::Parameters
             | Space::Epochs
             | Space::Administrators
@@ -153,32 +163,18 @@ impl Audience {
             | Space::Logs
             | Space::Recent
             | Space::Publisher
-            | Space::Confirmed => (CHAIN, 1),
-            Space::Offenses | Space::Reported | Space::Runs => (NODE, 1),
-            Space::Roles | Space::Principals | Space::RightsRevision => (AUDIT, 1),
-            Space::Due => (Self::fixed(&[Permission::Rules], Label::Mixed), 1),
-            Space::Conduct | Space::Streams | Space::Chunks | Space::Marks | Space::Redriven => {
-                (Self::of_producer(view, key)?, KID_PREFIX_BYTES)
-            }
-            Space::Subjects => (Self::of_score(scope), 3 + scope.len()),
-            // A rule from shared findings has the scope `*` in its key, but may bind only one tenant.
-            Space::Rules => match value.map(|value| decode::<RuleRow>(key, value)).transpose()? {
-                Some(rule) => (Self::of_rule(rule.scope.as_str()), usize::MAX),
-                // A proof of absence would tell a tenant that a refusal means another tenant's rule.
-                None if key.ends_with(JOINT_RULE_SUFFIX) => (Self::of_score(scope), usize::MAX),
-                None => (Self::of_rule(scope), usize::MAX),
-            },
-        })
-    }
-
-    /// A producer reads its own sequence numbers, so `submit` suffices. A key that is not registered has no rows.
-    fn of_producer(view: &dyn View, key: &[u8]) -> Result<Self, ViewError> {
-        let registered = match key.get(2..KID_PREFIX_BYTES).and_then(Digest::from_slice) {
-            Some(kid) => read::<KeyRow>(view, &keys::by_kid(Space::Keys, &Kid(kid)))?,
-            None => None,
+            | Space::Confirmed => CHAIN,
+            Space::Tenants => Self::fixed(&[Permission::Chain, Permission::Rules], Label::Common),
+            Space::Offenses | Space::Reported | Space::Runs => NODE,
+            Space::Roles | Space::Principals | Space::RightsRevision => AUDIT,
+            Space::Due => Self::fixed(&[Permission::Rules], Label::Mixed),
+            Space::Secret => Self { permissions: &[Permission::Audit], owner: Owner::Snapshot },
         };
-        let owner =
-            registered.map_or(Owner::Fixed(Label::Common), |row| Owner::Tenant(row.tenant.to_string()));
-        Ok(Self { permissions: &[Permission::Events, Permission::Submit], owner })
+        // These spaces have no rows in a tenant's scope, but a proof of that would show which subtrees the tenant has.
+        if scope == ALL_TENANTS { common } else { UNKNOWN }
     }
+}
+
+fn missing_for_snapshot(grants: &Grants) -> Option<(Permission, Label<'static>)> {
+    SNAPSHOT.iter().copied().find(|(permission, label)| !grants.allow(*permission, *label))
 }

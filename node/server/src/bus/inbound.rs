@@ -12,7 +12,7 @@ use cybermesh_engine::{Admitted, Dropped, NodeState, PendingAdmission, Submitter
 use cybermesh_executor::chain::{SOURCES, SOURCES_FROM};
 use cybermesh_executor::is_used_by;
 use cybermesh_executor::parameters::Parameters;
-use cybermesh_executor::rows::{Space, keys, read};
+use cybermesh_executor::rows::{KeyRow, ProducerId, Space, keys, read};
 use cybermesh_executor::window::is_used;
 use cybermesh_ingest::kafka::{InboundConsumer, Notification, PollError, SourceHandler, TopicPartition};
 use cybermesh_ingest::relay::StoreReadError;
@@ -169,7 +169,7 @@ impl EngineSource {
 
     /// Returns whether the event may have an outcome that this node does not keep: a pruned outcome, or one
     /// from before a snapshot or from a continued chain. Such an event is not newer than the oldest outcome,
-    /// and the oldest state has already used its sequence number.
+    /// and its sequence number is used although no applied block has an outcome for it.
     fn is_pruned(&self, meta: &EventMeta) -> Result<bool, ReadError> {
         let state = &self.view.engine.state;
         let genesis = self.view.engine.genesis.genesis();
@@ -178,13 +178,21 @@ impl EngineSource {
             _ if genesis.continues.is_some() => genesis.time_us,
             _ => return Ok(false),
         };
-        let parameters = read::<Parameters>(state, &keys::single(Space::Parameters))?.unwrap_or_default();
-        let oldest = state.at(state.oldest())?;
-        if meta.created_at_ms <= (kept_since.get() / 1000).saturating_add(parameters.ahead_ms) {
-            return Ok(is_used(&oldest, &meta.producer, meta.stream, meta.seq)?);
-        }
-        // An event that ended as `event.dated_ahead` looks new, so only its mark identifies it.
-        Ok(is_used_by(&oldest, &meta.producer, meta.stream, meta.seq, meta.id)?)
+        let rows = state.current();
+        let Some(key) = read::<KeyRow>(&rows, &keys::by_kid(Space::Keys, &meta.producer))? else {
+            return Ok(false);
+        };
+        let producer = ProducerId { tenant: key.tenant.as_str(), kid: meta.producer };
+        let parameters = read::<Parameters>(&rows, &keys::single(Space::Parameters))?.unwrap_or_default();
+        let is_old = meta.created_at_ms <= (kept_since.get() / 1000).saturating_add(parameters.ahead_ms);
+        let is_spent = if is_old {
+            is_used(&rows, producer, meta.stream, meta.seq)?
+        } else {
+            // An event that ended as `event.dated_ahead` looks new, so only its mark identifies it.
+            is_used_by(&rows, producer, meta.stream, meta.seq, meta.id)?
+        };
+        // An outcome that waits for its certificate is not pruned.
+        Ok(is_spent && !state.has_final_outcome(&meta.id)?)
     }
 }
 

@@ -29,7 +29,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use cybermesh_engine::{EngineHandle, Rebuild};
-use cybermesh_executor::chain::{Chain, SOURCES};
+use cybermesh_executor::chain::SOURCES;
 use cybermesh_ingest::kafka::{
     Connection, KafkaError, TopicPartition, TopicSpec, ensure_topics, is_embedded, missing_acls,
 };
@@ -132,11 +132,10 @@ impl Bus {
 
     /// Reads the progress of publishing until the node stops.
     pub(crate) async fn sample_progress(self) -> Result<(), String> {
-        let chain = Chain::new(&self.engine.genesis);
         let membership = Mutex::new(Membership::new(&self.engine, &[]));
         let stopped = self.stopped.clone();
         let measure = move || {
-            progress::publish(&self, &chain, &mut membership.lock().unwrap_or_else(PoisonError::into_inner));
+            progress::publish(&self, &mut membership.lock().unwrap_or_else(PoisonError::into_inner));
         };
         repeat(SAMPLE_INTERVAL, stopped, measure).await
     }

@@ -8,8 +8,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::PoisonError;
 
-use cybermesh_executor::chain::Chain;
-use cybermesh_executor::outbound::heads;
+use cybermesh_executor::chain::EPOCHS;
 use cybermesh_executor::rows::{Confirmed, ConfirmedEnd, Publisher, Space, keys, read};
 use cybermesh_ingest::kafka::{PollError, Relay, TopicPartition};
 use cybermesh_ingest::relay::{Checkpoint, Follower, StoreReadError, Term};
@@ -17,8 +16,8 @@ use cybermesh_keys::{Fast, Signer as _};
 use cybermesh_proto::consensus::{EpochChange, OutboxHeads};
 use cybermesh_proto::keys::Algorithm;
 use cybermesh_proto::wire::{List, decode_canonical, encode_canonical};
-use cybermesh_proto::{Epoch, Height, ValidatorIndex};
-use cybermesh_state::StateError;
+use cybermesh_proto::{Count, Epoch, Height, ValidatorIndex};
+use cybermesh_state::{StateError, StateReader};
 use cybermesh_verify::{CheckedRecord, LightClient, Partition, RecordVerifier};
 use tokio::time::timeout;
 
@@ -38,13 +37,12 @@ const LOOK_BACK_MS: u64 = 120_000;
 /// Runs the outbound loop until the node stops.
 pub(super) fn run(bus: Bus) -> Result<(), StoreReadError> {
     let own_key = bus.keys.bundle().key(Algorithm::Ed25519).unwrap_or_default().to_vec();
-    let chain = Chain::new(&bus.engine.genesis);
     let mut membership = Membership::new(&bus.engine, &own_key);
     membership.refresh(&bus.engine)?;
     bus.await_topics(&outbound_topics(&bus.engine.genesis));
     let checkpoints = checkpoints(&bus)?;
-    let Some(mut relay) = connect(&bus, &chain, &checkpoints)? else { return Ok(()) };
-    skip_lost(&bus, &chain, relay.follower()).map_err(store_error)?;
+    let Some(mut relay) = connect(&bus, &checkpoints)? else { return Ok(()) };
+    skip_lost(&bus, relay.follower()).map_err(store_error)?;
     let mut reports = Reporter::new();
     let mut seen = None;
     let mut heads = OutboxHeads(List::default());
@@ -67,7 +65,7 @@ pub(super) fn run(bus: Bus) -> Result<(), StoreReadError> {
             }
             term = newest;
             set(&bus.metrics.term, term.number);
-            heads = read_heads(&view, &chain).map_err(store_error)?;
+            heads = read_heads(&view).map_err(store_error)?;
             let confirmed = confirmed(&bus, &view).map_err(store_error)?;
             confirmed.into_iter().for_each(|(one, end)| relay.follower().on_confirmed(one, end.seq));
         }
@@ -78,7 +76,7 @@ pub(super) fn run(bus: Bus) -> Result<(), StoreReadError> {
         reports.step(relay.follower(), &view, &membership, term.number, &bus.keys)?;
         let now_ms = now_us() / 1000;
         let published = Epoch::new(relay.follower().records().last(bus.topics.epochs()).unwrap_or(0));
-        let outbox = StoredOutbox { view, chain: &chain, topics: &bus.topics, published };
+        let outbox = StoredOutbox { view, topics: &bus.topics, published };
         let has_turn = membership.retirement.is_some_and(|retirement| retirement.has_turn(published, now_ms));
         let is_due = publisher.is_some_and(|one| membership.is_substitute(one, &bus.engine.status.borrow()));
         let is_substitute = publisher.is_some() && substitution.step(term.number, is_due, now_ms);
@@ -133,7 +131,7 @@ fn checkpoints(bus: &Bus) -> Result<BTreeMap<Partition, Checkpoint>, StoreReadEr
 
 /// Makes the follower report the records that the operator has given up. The chain confirms these records
 /// once f+1 validators have the setting.
-fn skip_lost(bus: &Bus, chain: &Chain, follower: &mut Follower) -> Result<(), ReadError> {
+fn skip_lost(bus: &Bus, follower: &mut Follower) -> Result<(), ReadError> {
     let height = bus.skip_to_height;
     if height == Height::ZERO {
         return Ok(());
@@ -145,23 +143,23 @@ fn skip_lost(bus: &Bus, chain: &Chain, follower: &mut Follower) -> Result<(), Re
         return Ok(());
     }
     // Epoch 0 leaves the epoch changes unskipped.
-    let heads = heads(chain, &bus.engine.state.at(height)?, Epoch::ZERO)?;
+    let heads = heads_in_epoch(&bus.engine.state, height, Epoch::ZERO)?;
     let records = count_unpublished(&heads, &follower.last_seqs());
     tracing::warn!(event = "records_skipped", height = height.get(), records);
     bus.topics.partitions().for_each(|one| follower.on_confirmed(one, one.head(&heads)));
     Ok(())
 }
 
-/// Returns the time at which a follower without checkpoints begins: before the node's oldest state, and before
+/// Returns the time at which a follower without checkpoints begins: before the node's oldest block, and before
 /// the oldest unconfirmed record. `None` means the start of the topics.
-fn follow_since_ms(bus: &Bus, chain: &Chain) -> Result<Option<u64>, ReadError> {
+fn follow_since_ms(bus: &Bus) -> Result<Option<u64>, ReadError> {
     let view = CertifiedView::now(&bus.engine);
     let state = &view.engine.state;
     // The embedded broker cannot search by time.
     if state.oldest() == Height::ZERO || bus.connection.embedded {
         return Ok(None);
     }
-    let heads = read_heads(&view, chain)?;
+    let heads = read_heads(&view)?;
     let waiting = confirmed(bus, &view)?.into_iter().filter(|(one, end)| end.seq < one.head(&heads));
     let oldest_ms = state.time_of(state.oldest())?.get() / 1000;
     Ok(Some(waiting.map(|(_, end)| end.since_ms).fold(oldest_ms, u64::min).saturating_sub(LOOK_BACK_MS)))
@@ -169,12 +167,11 @@ fn follow_since_ms(bus: &Bus, chain: &Chain) -> Result<Option<u64>, ReadError> {
 
 fn connect(
     bus: &Bus,
-    chain: &Chain,
     checkpoints: &BTreeMap<Partition, Checkpoint>,
 ) -> Result<Option<Relay>, StoreReadError> {
-    let since_ms = follow_since_ms(bus, chain).map_err(store_error)?;
+    let since_ms = follow_since_ms(bus).map_err(store_error)?;
     while !bus.is_stopped() {
-        let follower = follower(bus, chain, checkpoints).map_err(store_error)?;
+        let follower = follower(bus, checkpoints).map_err(store_error)?;
         match Relay::new(bus.connection.clone(), &bus.group, follower, checkpoints, since_ms) {
             Ok(relay) => return Ok(Some(relay)),
             Err(error) => bus.back_off(&error),
@@ -184,11 +181,7 @@ fn connect(
 }
 
 /// Restores the follower from its checkpoints and from the confirmed cursor.
-fn follower(
-    bus: &Bus,
-    chain: &Chain,
-    checkpoints: &BTreeMap<Partition, Checkpoint>,
-) -> Result<Follower, ReadError> {
+fn follower(bus: &Bus, checkpoints: &BTreeMap<Partition, Checkpoint>) -> Result<Follower, ReadError> {
     let view = CertifiedView::now(&bus.engine);
     let mut light_client = LightClient::new((*bus.engine.genesis).clone());
     let entered = checkpoints.get(&bus.topics.epochs()).map_or(0, |checkpoint| checkpoint.seq.get());
@@ -211,7 +204,7 @@ fn follower(
         Err(error) => return Err(error),
     };
     records.resume_after(Height::new(newest));
-    let (oldest, heads) = oldest_heads(&view, chain)?;
+    let (oldest, heads) = oldest_heads(&view)?;
     records.trust_heads(oldest, heads);
     trust_ends(bus, &mut records)?;
     Ok(Follower::new(records))
@@ -232,18 +225,26 @@ fn trust_ends(bus: &Bus, records: &mut RecordVerifier) -> Result<(), ReadError> 
     Ok(())
 }
 
-/// Returns the height of the oldest state, and its heads. The head of the epochs topic is left at 0.
-fn oldest_heads(view: &CertifiedView, chain: &Chain) -> Result<(Height, OutboxHeads), ReadError> {
+/// Returns the height of the oldest block, and its heads. The head of the epochs topic is left at 0.
+fn oldest_heads(view: &CertifiedView) -> Result<(Height, OutboxHeads), ReadError> {
     let state = &view.engine.state;
     loop {
         let oldest = state.oldest();
-        let read = || Ok((oldest, heads(chain, &state.at(oldest)?, Epoch::ZERO)?));
-        match read() {
+        match heads_in_epoch(state, oldest, Epoch::ZERO) {
             // The floor may rise during the read.
             Err(_) if state.oldest() > oldest => {}
-            result => return result,
+            result => return Ok((oldest, result?)),
         }
     }
+}
+
+/// Returns the heads after a height, with `epoch` as the head of the epochs topic.
+fn heads_in_epoch(state: &StateReader, height: Height, epoch: Epoch) -> Result<OutboxHeads, StateError> {
+    let mut heads = state.heads(height)?.0.into_vec();
+    for epochs in heads.iter_mut().filter(|heads| heads.topic == EPOCHS) {
+        epochs.seqs = List::from([Count::new(epoch.get())]);
+    }
+    Ok(OutboxHeads(List::truncated(heads)))
 }
 
 /// Reads the confirmed cursor: for each partition, the sequence number that f+1 nodes have reported.
@@ -267,9 +268,9 @@ fn count_unpublished(heads: &OutboxHeads, seen: &BTreeMap<Partition, u64>) -> u6
     seen.iter().map(|(one, end)| one.head(heads).saturating_sub(*end)).sum()
 }
 
-pub(super) fn read_heads(view: &CertifiedView, chain: &Chain) -> Result<OutboxHeads, ReadError> {
+pub(super) fn read_heads(view: &CertifiedView) -> Result<OutboxHeads, ReadError> {
     let epoch = view.engine.status.borrow().epoch;
-    Ok(heads(chain, &view.engine.state.at(view.certified.height)?, epoch)?)
+    Ok(heads_in_epoch(&view.engine.state, view.certified.height, epoch)?)
 }
 
 /// Returns the current term, and its publisher if the term belongs to the current epoch.

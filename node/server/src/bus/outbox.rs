@@ -1,11 +1,9 @@
 //! Builds the publisher's records from the node's stores.
 //!
-//! A node can build the records of the certified heights above its oldest state, and all epoch changes.
+//! A node can build the records of the certified heights above its oldest block, and all epoch changes.
 
 use cybermesh_consensus::retention::partition_point;
-use cybermesh_executor::chain::Chain;
-use cybermesh_executor::outbound::heads;
-use cybermesh_executor::rows::{Logs, Space, keys, read};
+use cybermesh_executor::outbound;
 use cybermesh_ingest::relay::{OutboundRecord, OutboxReader, StoreReadError};
 use cybermesh_proto::commits::CommitsRecord;
 use cybermesh_proto::consensus::{Decision, EpochChange};
@@ -20,7 +18,6 @@ use crate::chain::{CertifiedView, ReadError, missing_data};
 /// The outbox as of the newest certified height.
 pub(super) struct StoredOutbox<'a> {
     pub(super) view: CertifiedView,
-    pub(super) chain: &'a Chain,
     pub(super) topics: &'a Topics,
     /// The newest epoch that this node has seen on the bus.
     pub(super) published: Epoch,
@@ -58,14 +55,13 @@ impl OutboxReader for StoredOutbox<'_> {
 
 impl StoredOutbox<'_> {
     fn read_records(&self, height: Height) -> Result<Vec<OutboundRecord>, ReadError> {
-        let state = self.view.engine.state.at(height)?;
+        let heads = self.view.engine.state.heads(height)?;
         let (decision, decision_proof) = self.view.decision_proven_within_epoch(height)?;
         // Consumers need every epoch change, even if the other records of its height are lost.
         let earlier =
             (self.published.get()..decision.epoch.get()).map(|epoch| self.epoch_change(Epoch::new(epoch)));
         let mut records = earlier.collect::<Result<Vec<_>, _>>()?;
         let last = if decision.ends_epoch() { Some(self.epoch_change(decision.epoch)?) } else { None };
-        let heads = heads(self.chain, &state, decision.epoch)?;
         let partition = self.topics.commits();
         let seq = partition.head(&heads);
         let leaves = self.view.outbound(height, decision.time_us.get() / 1000)?;
@@ -121,15 +117,14 @@ pub(super) fn height_of_commit(view: &CertifiedView, seq: u64) -> Result<Option<
 
 /// Reads the decision of a height, and the number of commits records that a follower needs before it may use its root.
 fn stored_decision(state: &StateReader, height: Height) -> Result<Option<(u64, Decision)>, StateError> {
-    // Decisions reach further back than states. For these heights, the count of the oldest state is a safe upper bound.
+    // Decisions reach further back than heads. For these heights, the count of the oldest block is a safe upper bound.
     let seq = count_commits(state, height.max(state.oldest()))?;
     Ok(state.decision(height)?.map(|decision| (seq, decision)))
 }
 
 /// Returns the number of commits records up to a height.
 fn count_commits(state: &StateReader, height: Height) -> Result<u64, StateError> {
-    let logs = read::<Logs>(&state.at(height)?, &keys::single(Space::Logs))?;
-    Ok(logs.map_or(0, |logs| logs.commits))
+    Ok(outbound::commits(&state.heads(height)?))
 }
 
 /// Searches the heights above `oldest`. `commits` counts the commits records up to a height.
@@ -147,7 +142,7 @@ fn search_commit(
         Err(StateError::Pruned { .. }) => Ok(true),
         result => result.map(|commits| commits < seq),
     })?;
-    // Pruning keeps the state before the first unconfirmed record.
+    // Pruning keeps the heads before the first unconfirmed record.
     if commits(Height::new(found.get().saturating_sub(1)))? >= seq {
         return Err(pruned(found));
     }
@@ -168,24 +163,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn decision_outlives_the_state_of_its_height() {
+    fn decision_outlives_the_heads_of_its_height() {
         let folder = tempfile::TempDir::new().unwrap();
         let path = folder.path().join("state");
         let owner = Owner { chain: ChainId(Digest::ZERO), instance: InstanceId([1; 16]) };
         let memory = MemoryBudget::new(8 * 1024 * 1024, 8 * 1024 * 1024);
         let (writes, tree) = genesis_rows(10).unwrap();
         StateStore::create(&path, &owner, &memory, &initial_state(&writes, &tree)).unwrap();
-        let mut store = StateStore::open(&path, &owner, &memory, &[]).unwrap();
+        let mut store = StateStore::open(&path, &owner, &memory).unwrap();
         let state = store.reader().clone();
         for _ in 0..4 {
             store.commit(&next_block(&state, &owner, &BlockShape::default()).unwrap().commit()).unwrap();
         }
-        let decision = stored_decision(&state, Height::new(1)).unwrap();
-        assert!(decision.is_some());
+        let (_, decision) = stored_decision(&state, Height::new(1)).unwrap().unwrap();
 
-        store.prune(&Horizon { state: Height::new(3), journal: Height::ZERO }).unwrap();
+        store.prune(&Horizon { blocks: Height::new(3), undo: Height::ZERO, journal: Height::ZERO }).unwrap();
         assert_eq!(state.oldest(), Height::new(3));
-        assert_eq!(stored_decision(&state, Height::new(1)), Ok(decision));
+        let commits = count_commits(&state, Height::new(3)).unwrap();
+        assert_eq!(stored_decision(&state, Height::new(1)), Ok(Some((commits, decision))));
     }
 
     #[test]

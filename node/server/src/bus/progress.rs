@@ -3,7 +3,6 @@
 //! The figures need no broker, and are the same on all nodes at one height.
 
 use cybermesh_engine::NodeState;
-use cybermesh_executor::chain::Chain;
 use cybermesh_ingest::relay::StoreReadError;
 
 use super::membership::Membership;
@@ -13,23 +12,22 @@ use crate::chain::CertifiedView;
 use crate::health::PartitionLag;
 
 /// Gives the monitor the newest figures. The outbound thread reads the same rows, and handles a failed read.
-pub(super) fn publish(bus: &Bus, chain: &Chain, membership: &mut Membership) {
+pub(super) fn publish(bus: &Bus, membership: &mut Membership) {
     // A halted node reads no store, and its height says nothing about the cluster.
     let is_halted = matches!(bus.engine.status.borrow().state, NodeState::Halted(_));
-    let found = if is_halted { None } else { read(bus, chain, membership).ok() };
+    let found = if is_halted { None } else { read(bus, membership).ok() };
     bus.monitor.update_kafka(|kafka| (kafka.publisher, kafka.outbound) = found.unwrap_or_default());
 }
 
 fn read(
     bus: &Bus,
-    chain: &Chain,
     membership: &mut Membership,
 ) -> Result<(Option<String>, Vec<PartitionLag>), StoreReadError> {
     let view = CertifiedView::now(&bus.engine);
     membership.refresh(&bus.engine)?;
     let (_, publisher) = read_term(&view, membership).map_err(store_error)?;
     let publisher = publisher.and_then(|index| membership.committee.set.get(index).ok());
-    let heads = read_heads(&view, chain).map_err(store_error)?;
+    let heads = read_heads(&view).map_err(store_error)?;
     let confirmed = confirmed(bus, &view).map_err(store_error)?;
     let partitions = bus.topics.partitions().map(|one| {
         let offset = confirmed.get(&one).map_or(0, |end| end.seq);

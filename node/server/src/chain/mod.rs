@@ -15,7 +15,9 @@ use std::sync::Arc;
 use cybermesh_engine::{CertifiedHead, EngineHandle};
 use cybermesh_proto::wire::{Wire, decode_canonical};
 use cybermesh_proto::{Code, Digest, Height, Refusal};
+use cybermesh_service::time::utc_from_ms;
 use cybermesh_state::StateError;
+use cybermesh_state::store::Version;
 
 pub(crate) use outbound::ProvenRecord;
 
@@ -50,6 +52,29 @@ impl CertifiedView {
             }
         }
     }
+
+    /// Returns the state after a requested height. The node keeps a height only for some seconds after the next one.
+    pub(crate) fn version(&self, requested: u64) -> Result<Version, ReadError> {
+        self.engine.state.at(self.height(requested)?).map_err(|error| match error {
+            StateError::Pruned { height, oldest } => {
+                let what = format!(
+                    "the rows of height {height} are gone, because a node keeps them only for seconds"
+                );
+                pruned(&self.engine, &what, oldest).into()
+            }
+            error => error.into(),
+        })
+    }
+}
+
+/// Returns `api.pruned` with the oldest kept height and its time.
+pub(crate) fn pruned(engine: &EngineHandle, what: &str, oldest: Height) -> Refusal {
+    let time = match engine.state.time_of(oldest) {
+        Ok(time) => utc_from_ms(time.get() / 1000),
+        Err(_) => "time unreadable".to_owned(),
+    };
+    let note = format!("{what}; the oldest kept height is {oldest} ({time}), and another node may keep more");
+    Refusal::new(Code::ApiPruned, note)
 }
 
 /// The error of a chain read.

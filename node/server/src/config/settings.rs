@@ -185,12 +185,12 @@ settings! {
     }
     /// Memory and disk space of the stores.
     storage: Storage {
-        /// The block cache that all stores share, in MiB. The state tree may use an additional 75 % of this
+        /// The block cache that all stores share, in MiB. The cache of rows uses an additional half of this
         /// size.
         cache_mib: Bounded<8, 65_536> = "64";
         /// The write buffer of each store, in MiB.
         buffer_mib: Bounded<2, 4_096> = "32";
-        /// The time for which the node keeps blocks, certificates and past states. A peer that
+        /// The time for which the node keeps blocks and certificates. A peer that
         /// is further behind needs a snapshot.
         keep_blocks: Window = "1h";
         /// The time for which the node keeps events, outcomes, decisions, audit leaves and outbound records.

@@ -28,6 +28,8 @@ pub(super) const PEERS: &str = "cybermesh peers list";
 pub(super) const DOCTOR: &str = "cybermesh doctor --home {home}";
 /// This command shows the limit of open files.
 pub(super) const FILE_LIMIT: &str = "ulimit -Hn";
+/// This command shows the memory of the machine.
+pub(super) const MEMORY: &str = "free -h";
 /// This command explains how to issue a certificate.
 pub(super) const CERTIFICATE_HELP: &str = "cybermesh keys certificate --help";
 

@@ -5,15 +5,15 @@ use std::time::Duration;
 use cybermesh_engine::{DiskProbe, DiskReading, DiskSpace};
 use cybermesh_service::time::{now_ms, utc_from_ms};
 use cybermesh_service::tls::Certificate;
+use cybermesh_state::StateReader;
 use rustix::process::{Resource, getrlimit};
 
 use super::checks::{CERTIFICATE_HELP, Check, FILE_LIMIT, FREE_SPACE, SETTINGS};
+use super::memory::{MIB, TreeLimits, available_bytes, size};
 use crate::home::Home;
 
 /// A node should be allowed 8,192 open files: 512 for each of the two stores, and the rest for connections.
 pub(crate) const OPEN_FILES_MIN: u64 = 8192;
-const MIB: u64 = 1024 * 1024;
-const GIB: u64 = 1024 * MIB;
 /// Free space that lasts less than three days at 100 events per second causes a warning.
 const HOURS_WARN: u64 = 72;
 /// Disk growth per hour at 100 events per second. An event needs 3.5 KB with hybrid signatures, plus 0.5 KB
@@ -29,16 +29,30 @@ pub struct HomeChecks {
     /// The certificate is read once, because a node also uses the same certificate until it restarts.
     certificate: Option<Certificate>,
     access: Check,
+    /// The state of a running node. Without it, the limits of the genesis count.
+    state: Option<StateReader>,
+    first_limits: TreeLimits,
+    /// The size of the caches and write buffers of the stores.
+    cache_bytes: u64,
 }
 
 impl HomeChecks {
     /// Reads the parts of a home that the checks need.
     pub fn new(home: &Home) -> Self {
+        let storage = &home.config.storage;
         Self {
             disk: home.disk_probe(),
             certificate: home.certificate().ok().flatten(),
             access: check_access(home),
+            state: None,
+            first_limits: TreeLimits::of_genesis(home.genesis.genesis()),
+            cache_bytes: (storage.cache_mib.get() * 3 / 2 + storage.buffer_mib.get() * 2) * MIB,
         }
+    }
+
+    /// Makes the checks use the current limits of the chain.
+    pub(crate) fn with_state(self, state: Option<StateReader>) -> Self {
+        Self { state, ..self }
     }
 
     /// Runs the checks. The call waits for the disk.
@@ -48,15 +62,14 @@ impl HomeChecks {
             Ok(reading) => rate_free_space(reading),
             Err(error) => Check::failed("disk", error, "check the disk and its permissions", FREE_SPACE),
         });
+        let limits = self.state.as_ref().and_then(TreeLimits::read);
+        let limits = limits.as_ref().unwrap_or(&self.first_limits);
+        results.extend(available_bytes().map(|available| limits.check(self.cache_bytes, available)));
         results.extend(check_open_files());
         results.extend(self.certificate.as_ref().map(check_certificate));
         results.push(self.access.clone());
         results
     }
-}
-
-fn size(bytes: u64) -> String {
-    if bytes < 10 * GIB { format!("{} MiB", bytes / MIB) } else { format!("{} GiB", bytes / GIB) }
 }
 
 fn rate_free_space(DiskReading { free, reserve }: DiskReading) -> Check {
@@ -120,7 +133,7 @@ mod tests {
         let reserve = 10_240 * MIB;
         let rate = |free| rate_free_space(DiskReading { free, reserve });
         assert_eq!(rate(reserve - 1).state, Severity::Failed);
-        assert!(rate(GIB).seen.starts_with("1024 MiB are free, and the reserve is 10 GiB: "));
+        assert!(rate(1024 * MIB).seen.starts_with("1024 MiB are free, and the reserve is 10 GiB: "));
         assert_eq!(rate(2 * reserve).seen, "20 GiB are free, enough for 7 h at 100 events/s");
         assert_eq!(rate(reserve + 71 * HOURLY_GROWTH).state, Severity::Warning);
         assert_eq!(rate(reserve + 72 * HOURLY_GROWTH).state, Severity::Ok);

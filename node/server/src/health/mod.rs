@@ -18,6 +18,7 @@ mod alerts;
 pub mod checks;
 pub mod home;
 mod kafka;
+mod memory;
 mod monitor;
 mod sample;
 pub(crate) mod sampler;

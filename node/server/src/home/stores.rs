@@ -10,7 +10,6 @@ use std::sync::Arc;
 use cybermesh_consensus::record::Writer;
 use cybermesh_engine::Rebuild;
 use cybermesh_executor::genesis::GenesisState;
-use cybermesh_executor::rows::{Space, keys};
 use cybermesh_proto::Code;
 use cybermesh_service::SetupError;
 use cybermesh_service::files::sync_folder_of;
@@ -97,8 +96,7 @@ impl Home {
         };
         let bad_payload = |error| unusable(&data.payload, Rebuild::DamagedPayload, error);
         let payload = PayloadStore::open(&data.payload, owner, memory).map_err(bad_payload)?;
-        let singletons = singletons();
-        let state = StateStore::open(&data.state, owner, memory, &singletons.each_ref().map(Vec::as_slice))
+        let state = StateStore::open(&data.state, owner, memory)
             .map_err(|error| unusable(&data.state, Rebuild::DamagedState, error))?;
         if installed {
             tracing::info!(event = "snapshot_installed", no_events_below = %state.reader().oldest_journal());
@@ -123,8 +121,7 @@ impl Home {
                 .map_err(|error| refused(&data.payload, &error, &owner))?;
         }
         if data.state.exists() {
-            let singletons = singletons();
-            StateStore::check(&data.state, &owner, &memory, &singletons.each_ref().map(Vec::as_slice))
+            StateStore::check(&data.state, &owner, &memory)
                 .map_err(|error| refused(&data.state, &error, &owner))?;
         }
         let audit = self.folder.join(AUDIT);
@@ -276,11 +273,6 @@ fn read_instance(data: &Data) -> Result<Option<InstanceId>, SetupError> {
         }
     }
     Ok(None)
-}
-
-/// Returns the keys of the rows that the state store checks against its tree when it opens.
-fn singletons() -> [Vec<u8>; 2] {
-    [Space::Parameters, Space::Logs].map(keys::single)
 }
 
 pub(super) fn new_instance() -> Result<InstanceId, SetupError> {

@@ -231,8 +231,8 @@ impl<'a> Attempt<'a> {
         self.show(match self.join.pruned_attempts() {
             0 => step,
             lost => format!(
-                "{step}; the peers pruned {lost} of the earlier heights during the transfer, so raise \
-                 storage.keep_blocks and storage.max_gib on one peer"
+                "{step}; the peers dropped {lost} of the earlier heights during the transfer, so check the \
+                 speed of the links, and storage.keep_blocks and storage.max_gib on the peers"
             ),
         });
         let closed = before.into_keys().filter(|link| !self.links.contains_key(link));

@@ -37,10 +37,10 @@ impl Collector for StoresMemory {
 
     fn collect(&self) -> Vec<MetricFamily> {
         // On an error the gauge keeps its values. The engine handles failed stores.
-        if let (Ok([state, tables, tree]), Ok(payload)) =
+        if let (Ok([state, tables, rows]), Ok(payload)) =
             (self.state.memory_usage(), self.payload.memtable_bytes())
         {
-            let all = [("new_state", state), ("new_payload", payload), ("tables", tables), ("tree", tree)];
+            let all = [("new_state", state), ("new_payload", payload), ("tables", tables), ("rows", rows)];
             for (what, bytes) in all {
                 self.gauge.with_label_values(&[what]).set(i64::try_from(bytes).unwrap_or(i64::MAX));
             }

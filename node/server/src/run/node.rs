@@ -206,6 +206,7 @@ fn start_engine(
     .map_err(|error| Unusable {
         remedy: match &error {
             EngineError::State(error) => Rebuild::after(error).max(data.pending()),
+            EngineError::Restore(error) if !error.is_environmental() => Some(Rebuild::DamagedState),
             _ => None,
         },
         error: SetupError::new(Code::ConfigHome, "the node cannot start", error.to_string()),
@@ -242,7 +243,9 @@ impl RunningNode {
     fn start_monitor(&mut self, home: &Home, registry: &Registry) -> Monitor {
         let monitor = Monitor::new(&home.name(), &home.folder);
         self.tasks.spawn(sampler::sample_metrics(monitor.clone(), registry.clone(), self.stop.subscribe()));
-        self.tasks.spawn(sampler::check_home(monitor.clone(), HomeChecks::new(home), self.stop.subscribe()));
+        let state = self.engine.as_ref().map(|engine| engine.handle().state.clone());
+        let checks = HomeChecks::new(home).with_state(state);
+        self.tasks.spawn(sampler::check_home(monitor.clone(), checks, self.stop.subscribe()));
         monitor
     }
 

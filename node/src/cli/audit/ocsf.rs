@@ -132,6 +132,7 @@ mod tests {
             ("rule", "lift", "ok", "", 300_404),
             ("validator", "quarantine", "ok", "", 300_412),
             ("node_log", "report", "ok", "", 99),
+            ("rules_left_out", "skip", "ok", "", 99),
         ];
         let mut events = cases.map(|(kind, method, result, from, type_uid)| {
             let record = Record {

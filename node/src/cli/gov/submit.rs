@@ -75,8 +75,8 @@ fn list(arguments: &List) -> Result<Answer, Failure> {
         let (_, seen) = client.all_rows(keys::below(Space::Seen, None), decision.height.get()).await?;
         let mut lines = Vec::new();
         for row in &seen {
-            // The key has 2 bytes for the key space, 8 bytes for the last valid height, and then the id.
-            let id = row.key.as_slice().get(10..).and_then(Digest::from_slice).map(ItemId);
+            // The name has 8 bytes for the last valid height, and then the id.
+            let id = keys::name_of(row.key.as_slice()).get(8..).and_then(Digest::from_slice).map(ItemId);
             if let Some(id) = id {
                 lines.push(transaction(&mut client, id).await?);
             }

@@ -5,9 +5,7 @@ mod command;
 use std::time::Duration;
 
 use cybermesh_api::pb;
-use cybermesh_client::{
-    Channels, Endpoint, HeightSource, NodeRows, ProvenHeight, RowSource as _, Source as _, SourceError,
-};
+use cybermesh_client::{Channels, Endpoint, HeightSource, ProvenHeight, Source as _, SourceError};
 use cybermesh_proto::Height;
 use cybermesh_proto::hash::sha256;
 use futures::StreamExt as _;
@@ -156,17 +154,17 @@ async fn height_counts_as_pruned_only_if_enough_nodes_agree() {
     assert!(matches!(beyond, SourceError::Unavailable(_)), "{beyond}");
 }
 
-pub fn pruned_below(oldest: u64) -> SourceError {
+fn pruned_below(oldest: u64) -> SourceError {
     SourceError::Pruned { oldest: Height::new(oldest) }
 }
 
-/// Changes the oldest heights in a status. Other replies pass unchanged.
-pub fn claim_oldest(oldest: u64) -> impl Fn(&mut Vec<u8>) + Send + Sync + 'static {
+/// Changes the oldest height in a status. Other replies pass unchanged.
+fn claim_oldest(oldest: u64) -> impl Fn(&mut Vec<u8>) + Send + Sync + 'static {
     move |bytes: &mut Vec<u8>| {
         if let Ok(status) = pb::StatusReply::decode(bytes.as_slice())
             && status.newest.is_some()
         {
-            *bytes = pb::StatusReply { oldest_items: oldest, oldest_state: oldest, ..status }.encode_to_vec();
+            *bytes = pb::StatusReply { oldest_items: oldest, ..status }.encode_to_vec();
         }
     }
 }
@@ -219,7 +217,7 @@ async fn stream_needs_an_unlimited_grant_and_ends_with_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn grant_for_all_tenants_with_a_limit_gets_neither_heights_nor_rows() {
+async fn grant_for_all_tenants_with_a_limit_gets_no_heights() {
     let mut node = Node::new();
     let mut grants = [(); 3].map(|()| unlimited("auditor"));
     grants[0].clearance = 5;
@@ -229,19 +227,12 @@ async fn grant_for_all_tenants_with_a_limit_gets_neither_heights_nor_rows() {
     for (name, grant) in ["clearance", "layer", "device"].into_iter().zip(grants) {
         keys.push((name, node.register_key(name, vec![grant])));
     }
-    let decisions = [node.decide(Vec::new())];
+    node.decide(Vec::new());
     let (honest, _stop) = serve_grpc(node.engine.clone()).await;
     for (name, key) in keys {
-        let channels = || Channels::default().with_token(&key).unwrap();
-        let mut heights = HeightSource::new("test", channels(), vec![honest.clone()], node.chain_id(), false);
-        let mut rows = NodeRows::new("test", channels(), vec![honest.clone()], node.chain_id());
-        let errors = [
-            read(&mut heights, 1).await.unwrap_err(),
-            rows.page(&decisions[0], None).await.unwrap_err(),
-            rows.changes(&decisions).await.unwrap_err(),
-        ];
-        for error in errors {
-            assert!(error.to_string().contains("authz.deny"), "a limit on the {name}: {error}");
-        }
+        let channels = Channels::default().with_token(&key).unwrap();
+        let mut heights = HeightSource::new("test", channels, vec![honest.clone()], node.chain_id(), false);
+        let error = read(&mut heights, 1).await.unwrap_err();
+        assert!(error.to_string().contains("authz.deny"), "a limit on the {name}: {error}");
     }
 }

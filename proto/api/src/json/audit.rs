@@ -64,6 +64,11 @@ fn describe(entry: &AuditEntry) -> AuditFields {
             let reason = format!("size {}, root {}", log.size, log.root);
             fields("node_log", "report", log.validator.to_string(), reason)
         }
+        AuditEntry::RulesLeftOut(left_out) => {
+            let scopes: Vec<_> = left_out.scopes.iter().map(ToString::to_string).collect();
+            let reason = format!("{} automatic rules exceeded the parameter rules_max", left_out.rules);
+            fields("rules_left_out", "skip", scopes.join(", "), reason)
+        }
     }
 }
 

@@ -88,7 +88,7 @@ async fn scenario(cluster: &mut TestCluster) -> Result<Fired, TestError> {
 
     alerts.expect(&["StoreDamaged"]).await?;
     cluster.kill(FAULTY)?;
-    scrub::damage(cluster, FAULTY, &[(Store::State, "subjects")])?;
+    scrub::damage(cluster, FAULTY, &[(Store::State, "index")])?;
     cluster.start_node(FAULTY)?;
     alerts.await_firing(cluster).await?;
 

@@ -15,7 +15,7 @@ use cybermesh_proto::genesis::TrustedGenesis;
 use cybermesh_proto::wire::decode_canonical;
 use cybermesh_proto::{Code, Height, ItemId};
 
-use crate::cluster::CAPTURE_FILE;
+use crate::cluster::{CAPTURE_FILE, TENANT};
 use crate::control::ControlObserver;
 use crate::error::ensure;
 use crate::load::Sent;
@@ -104,18 +104,10 @@ async fn recover(cluster: &mut TestCluster, snapshot: &str) -> Result<Height, Te
 /// Compares the contributions in the proven state with the applied events, and returns their number.
 async fn check_effects(cluster: &TestCluster, outcomes: &BTreeMap<ItemId, Code>) -> Result<usize, TestError> {
     let mut client = cluster.client().await?;
-    let (first, below) = keys::below(Space::Subjects, None);
-    let mut next = Some(first);
-    let mut rows = Vec::new();
-    while let Some(from) = next {
-        let (_, page, rest) = client.rows((from, below.clone()), 0).await?;
-        rows.extend(page);
-        next = rest;
-    }
+    let scores = client.subtree(&keys::subtree(Space::Subjects, TENANT), 0).await?;
     let mut found = Vec::new();
-    for row in &rows {
-        let value = row.value.as_ref().map_or(&[][..], |value| value.as_slice());
-        let score: ScoreRow = decode(row.key.as_slice(), value).map_err(std::io::Error::other)?;
+    for (key, value) in &scores.rows {
+        let score: ScoreRow = decode(key, value).map_err(std::io::Error::other)?;
         found.extend(score.contributions.iter().map(|one| one.event));
     }
     found.sort();

@@ -1,12 +1,14 @@
 //! Changes one byte in each column family of both stores of one node, under load.
 //!
-//! **Checks**: the node names each family in its log, reports the damage in its metrics, and replaces the store
+//! **Checks**: the node names each family or the damaged subtree in its log, reports the damage in its metrics, and replaces the store
 //! unaided. A second pass of the scrub finds nothing. The other nodes scrub all the time and find nothing. A node
 //! that keeps its events forever refuses the repair.
 
 use std::fs;
 use std::path::PathBuf;
 
+use cybermesh_executor::rows::Space;
+use cybermesh_server::home::Home;
 use cybermesh_state::{Store, fixtures};
 
 use crate::error::ensure;
@@ -28,9 +30,13 @@ const STEP: u64 = 40;
 type Family = (Store, &'static str);
 
 /// A start may read any row of these families, and it stops at the first damage. Each gets a round of its own.
-const READ_AT_START: [Family; 10] = [
+const READ_AT_START: [Family; 14] = [
     (Store::State, "marks"),
     (Store::State, "decisions"),
+    (Store::State, "rows"),
+    (Store::State, "entries"),
+    (Store::State, "undo"),
+    (Store::State, "unindexed"),
     (Store::State, "items"),
     (Store::State, "tiles"),
     (Store::State, "runs"),
@@ -61,7 +67,7 @@ async fn scenario(cluster: &mut TestCluster, rate: u64) -> Result<Vec<String>, T
     let all = [Store::State, Store::Payload].map(|store| store.families().map(move |name| (store, name)));
     let unread: Vec<_> = all.into_iter().flatten().filter(|one| !READ_AT_START.contains(one)).collect();
     // The second round leaves the payload store sound, so the scrub replaces only the state store.
-    let by_scrub = [unread.as_slice(), &[(Store::State, "subjects")]];
+    let by_scrub = [unread.as_slice(), &[(Store::State, "index")]];
     let mut done = Vec::new();
     for families in by_scrub.into_iter().chain(READ_AT_START.chunks(1)) {
         load.await_events(cluster, STEP).await?;
@@ -105,8 +111,11 @@ async fn round(cluster: &mut TestCluster, families: &[Family]) -> Result<(), Tes
     let log = log(cluster);
     let (first, second) = log.split_once("snapshot_installed").unwrap_or_default();
     for (store, family) in families {
-        let is_named = first.contains(&format!("{family}: the row"));
-        ensure(is_named, || format!("the damage in {}/{family} was not named", store.name()))?;
+        let name = match *family {
+            "rows" | "entries" => "the subtree KeyParts of *".to_owned(),
+            _ => format!("{family}: the row"),
+        };
+        ensure(first.contains(&name), || format!("the damage in {}/{family} was not named", store.name()))?;
     }
     let is_clean = second.contains("scrub_clean") && !second.contains("is damaged");
     ensure(is_clean, || format!("the repair of {families:?} left damage"))?;
@@ -120,7 +129,7 @@ async fn round(cluster: &mut TestCluster, families: &[Family]) -> Result<(), Tes
 async fn refuse_repair(cluster: &mut TestCluster) -> Result<(), TestError> {
     cluster.kill(0)?;
     edit_settings(cluster, "keep_events = \"31d\"", "keep_events = \"forever\"")?;
-    damage(cluster, 0, &[(Store::State, "subjects")])?;
+    damage(cluster, 0, &[(Store::State, "index")])?;
     cluster.start_node(0)?;
     let refuses = async |cluster: &TestCluster| cluster.count_log_lines(0, "snapshot_refused") > 0;
     cluster.until("the node refuses the snapshot", refuses).await?;
@@ -131,19 +140,24 @@ async fn refuse_repair(cluster: &mut TestCluster) -> Result<(), TestError> {
 /// Changes one byte in each of these families of a stopped node, and makes a pass of the scrub due.
 pub(crate) fn damage(cluster: &TestCluster, index: usize, families: &[Family]) -> Result<(), TestError> {
     let data = data(cluster, index);
+    let stores = Home::open(&cluster.local.folder.join(cluster.name(index)), &[])?.stores()?;
+    let newest = stores.state.reader().newest().height.get();
+    if families.contains(&(Store::State, "index")) {
+        // A short run keeps all keys of the index in memory.
+        stores.state.reader().flush_index().map_err(std::io::Error::other)?;
+    }
+    drop(stores);
     for (store, family) in families {
-        // No later block reads or overwrites the chosen rows. docs/internals/storage.md explains the keys.
-        let from: &[u8] = match *family {
-            // Space 6 lists the public keys that were ever used.
-            "rows" => &[1, 6],
-            "keys" => &[1, 0, 6],
-            // The node reads the root of its oldest height, but not the root of height 3.
-            "nodes" => &[1, 0, 0, 0, 0, 0, 0, 0, 3],
+        // No later block overwrites the chosen rows, and none expires soon. docs/internals/storage.md explains the keys.
+        let from = match *family {
+            // This space lists the public keys that were ever used.
+            "rows" | "keys" | "entries" => vec![1, Space::KeyParts as u8],
+            "undo" => [[1].as_slice(), &newest.saturating_sub(1).to_be_bytes()].concat(),
             // Every commit overwrites the other marks.
-            "marks" if *store == Store::State => &[1, 0, b'o'],
-            _ => &[],
+            "marks" if *store == Store::State => vec![1, 0, b'o'],
+            _ => Vec::new(),
         };
-        fixtures::corrupt_from(&data.join(store.name()), family, from, 0)
+        fixtures::corrupt_from(data.join(store.name()), family, &from, 0)
             .map_err(|error| std::io::Error::other(format!("{family}: {error}")))?;
     }
     Ok(fs::write(data.join("state/SCRUB"), [])?)

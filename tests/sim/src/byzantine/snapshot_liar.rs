@@ -72,7 +72,7 @@ impl Behaviour for SnapshotLiar {
     fn timer(&mut self, context: &mut Context<'_>, _token: u64) {
         self.may_serve = true;
         if self.old_head.is_none() {
-            self.old_head = context.node.read_piece(SnapshotRequest::Head(context.chain()));
+            self.old_head = context.node.read_piece(&SnapshotRequest::Head(context.chain()));
         }
         if !self.hides_floor {
             let (kind, bytes) = encode(&Outbound::Pruned(Height::new(1 << 40)));

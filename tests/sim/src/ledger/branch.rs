@@ -34,7 +34,7 @@ pub(super) fn at(branch: &Rc<RefCell<Branch>>, height: Height) -> Result<Rc<RefC
     }
     let mut other = Branch { store: MemoryStore::default(), steps: Vec::new() };
     let known = branch.borrow();
-    known.steps.iter().take_while(|step| step.tree.height <= height).try_for_each(|step| other.take(step))?;
+    (0..=height.get()).zip(&known.steps).try_for_each(|(_, step)| other.take(step))?;
     Ok(Rc::new(RefCell::new(other)))
 }
 
@@ -80,7 +80,7 @@ impl Branch {
     }
 
     fn take(&mut self, step: &Rc<Step>) -> Result<(), ViewError> {
-        self.store.apply(step.tree.height, &step.writes, &step.tree)?;
+        self.store.apply(Height::new(self.steps.len() as u64), &step.writes, &step.tree)?;
         self.steps.push(Rc::clone(step));
         Ok(())
     }

@@ -1,18 +1,18 @@
 //! Reads the pieces of a snapshot from the in-memory state, and compares a fetched snapshot with that state.
 
+use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::rc::Rc;
 
 use cybermesh_executor::block::outlook;
 use cybermesh_executor::memory::MemoryStore;
-use cybermesh_executor::tree::{RangeQuery, prove_range};
-use cybermesh_executor::view::{LAST_HASH, Row, ViewError, scan_all};
+use cybermesh_executor::tree::{TreeView as _, part};
+use cybermesh_executor::view::ViewError;
 use cybermesh_proto::Digest;
 use cybermesh_proto::consensus::{Decision, DecisionCertificate};
 use cybermesh_proto::keys::SignatureCheck;
-use cybermesh_proto::snapshot::{
-    PART_BYTES, PART_ROWS_MAX, PartRequest, PastBlock, SnapshotHead, SnapshotPart,
-};
+use cybermesh_proto::snapshot::{PartRequest, PastBlock, SnapshotHead, SnapshotPart};
+use cybermesh_verify::VerifiedPart;
 
 use super::{Executed, Ledger, State, quarantines};
 
@@ -27,24 +27,22 @@ impl State {
         head
     }
 
-    /// Returns the requested rows of a height at or below this state.
+    /// Returns the requested part of a height at or below this state, or `None` if that height has no such tree.
     #[must_use]
-    pub fn snapshot_part(&self, PartRequest { height, from, to }: PartRequest) -> SnapshotPart {
+    pub fn snapshot_part(&self, request: &PartRequest) -> Option<SnapshotPart> {
         let branch = self.branch.borrow();
-        let query = RangeQuery { height, from, to, rows_max: PART_ROWS_MAX, bytes_max: PART_BYTES };
-        let proven = branch.store().at(height).and_then(|rows| prove_range(branch.store(), &rows, &query));
-        let (range, rows) = proven.expect("the state in memory is readable");
-        SnapshotPart::new(range, rows).expect("the query has the limits of a part")
+        let proven = branch.store().at(request.height).and_then(|rows| part(&rows, request));
+        proven.expect("the state in memory is readable")
     }
 }
 
 impl Ledger {
-    /// Returns the result of a block if the fetched rows restore exactly that result. The restored node can
+    /// Returns the result of a block if the fetched parts restore exactly that result. The restored node can
     /// then share the state with all other nodes.
     pub fn restore(
         &self,
         PastBlock { decision, header, .. }: &PastBlock,
-        mut rows: Vec<Row>,
+        parts: &[VerifiedPart],
         signatures: &dyn SignatureCheck,
     ) -> Result<Rc<Executed>, ViewError> {
         let differs = |what| ViewError::Fault(format!("the snapshot of height {} has {what}", header.height));
@@ -53,17 +51,26 @@ impl Ledger {
 
         let branch = executed.state.branch.borrow();
         let view = branch.store().at(header.height)?;
-        let expected =
-            scan_all(&view, &Digest::ZERO, &LAST_HASH)?.map(|row| row.map(|row| (row.key, row.value)));
-        let mut expected = expected.collect::<Result<Vec<_>, _>>()?;
+        let mut expected = Vec::new();
+        for (subtree, _) in view.tree().entries() {
+            expected.extend(view.rows_from(subtree, Digest::ZERO)?.collect::<Result<Vec<_>, _>>()?);
+        }
+        let rows = parts.iter().flat_map(VerifiedPart::rows);
+        let mut rows: Vec<_> = rows.map(|(key, value)| (key.to_vec(), value.to_vec())).collect();
         expected.sort();
         rows.sort();
         if rows != expected {
             return Err(differs("other rows than the state"));
         }
 
-        let derived =
-            outlook(&MemoryStore::from_rows(header.height, rows)?, &self.chain, signatures, header)?;
+        let entries: BTreeMap<_, _> = parts.iter().flat_map(VerifiedPart::entries).cloned().collect();
+        let salt = |subtree: &[u8]| entries.get(subtree).map_or(Digest::ZERO, |entry| entry.salt);
+        let restored = MemoryStore::from_rows(header.height, rows, salt)?;
+        if restored.tree() != view.tree() {
+            return Err(differs("other salts than the state"));
+        }
+
+        let derived = outlook(&restored, &self.chain, signatures, header)?;
         let execution = cybermesh_consensus::Execution {
             decision: decision.clone(),
             next: derived.next,

@@ -4,12 +4,11 @@
 //! at the next start. A crash before that point loses all fetched rows.
 
 use cybermesh_consensus::Peer;
-use cybermesh_executor::view::Row;
 use cybermesh_join::{Config, Effect, Input, Join, TICK};
 use cybermesh_proto::Height;
 use cybermesh_proto::snapshot::{SnapshotPiece, SnapshotRequest, SnapshotResponse};
 use cybermesh_proto::wire::{Fixed, List, encode_canonical};
-use cybermesh_verify::VerifiedHead;
+use cybermesh_verify::{VerifiedHead, VerifiedPart};
 
 use super::lifecycle::RESTART_US;
 use super::{Node, Work};
@@ -20,8 +19,8 @@ use crate::world::{Env, Event, micros};
 /// A join in progress.
 pub(crate) struct Joining {
     machine: Join,
-    /// The chosen head and the rows that have arrived.
-    import: Option<(VerifiedHead, Vec<Row>)>,
+    /// The chosen head and the parts that have arrived.
+    import: Option<(VerifiedHead, Vec<VerifiedPart>)>,
     /// Whether the node ignores fetched blocks meanwhile. A real node does so if its store does not open.
     pub(super) skips_replay: bool,
 }
@@ -86,12 +85,12 @@ impl Node {
                     }
                 }
                 Effect::Rows(part) => {
-                    let (_, rows) = joining.import.as_mut().expect("rows follow their head");
-                    rows.extend(part.rows().map(|(key, value)| (key.to_vec(), value.to_vec())));
+                    let (_, parts) = joining.import.as_mut().expect("rows follow their head");
+                    parts.push(*part);
                 }
                 Effect::Finish => {
-                    let (head, rows) = joining.import.expect("a finished join has a head");
-                    return self.finish_join(env, &head, rows);
+                    let (head, parts) = joining.import.expect("a finished join has a head");
+                    return self.finish_join(env, &head, &parts);
                 }
                 Effect::Unneeded => return,
                 Effect::Fail(refusal) => {
@@ -103,12 +102,12 @@ impl Node {
     }
 
     /// Restarts the node on the new store, unless replay has reached that height meanwhile.
-    fn finish_join(&mut self, env: &mut Env, head: &VerifiedHead, rows: Vec<Row>) {
+    fn finish_join(&mut self, env: &mut Env, head: &VerifiedHead, parts: &[VerifiedPart]) {
         if head.decision().height <= self.useful_above() {
             return;
         }
         let newest = head.blocks().last().expect("a head contains its own block");
-        match env.ledger.restore(newest, rows, env.setup.scheme.check()) {
+        match env.ledger.restore(newest, parts, env.setup.scheme.check()) {
             Ok(executed) => {
                 env.inject("snapshot");
                 let store = StateStore::from_snapshot(head, executed, self.disks.state.synced_generation());
@@ -123,13 +122,15 @@ impl Node {
     }
 
     pub(super) fn serve_snapshot(&mut self, env: &mut Env, to: u32, packet: &Packet) {
-        let Some(request) = packet.decode().filter(|_| self.may_follow(env, to)) else { return };
-        let response = SnapshotResponse { request, piece: self.read_piece(request) };
+        let Some(request) = packet.decode::<SnapshotRequest>().filter(|_| self.may_follow(env, to)) else {
+            return;
+        };
+        let response = SnapshotResponse { piece: self.read_piece(&request), request };
         self.transmit(env, to, &Packet::new(Kind::SnapshotResponse, encode_canonical(&response), None));
     }
 
     /// Returns a piece if this node's own windows contain it.
-    pub(crate) fn read_piece(&self, request: SnapshotRequest) -> Option<SnapshotPiece> {
+    pub(crate) fn read_piece(&self, request: &SnapshotRequest) -> Option<SnapshotPiece> {
         let store = &self.disks.state;
         let state = &store.head()?.state;
         Some(match request {
@@ -140,7 +141,7 @@ impl Node {
                 ))
             }
             SnapshotRequest::EpochChange(epoch) => {
-                SnapshotPiece::EpochChange(Box::new(store.epoch_change(epoch)?.clone()))
+                SnapshotPiece::EpochChange(Box::new(store.epoch_change(*epoch)?.clone()))
             }
             SnapshotRequest::Blocks(request) => {
                 let blocks = request.heights().map(|height| store.past().get(&height).cloned());
@@ -149,7 +150,7 @@ impl Node {
             SnapshotRequest::Part(request)
                 if (store.floors().blocks..=state.height()).contains(&request.height) =>
             {
-                SnapshotPiece::Part(state.snapshot_part(request))
+                SnapshotPiece::Part(state.snapshot_part(request)?)
             }
             SnapshotRequest::Part(_) => return None,
         })

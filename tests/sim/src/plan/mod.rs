@@ -139,7 +139,7 @@ impl Default for Disk {
 #[derive(Clone, Copy, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Windows {
-    /// The window of blocks, certificates and past states.
+    /// The window of blocks and certificates.
     pub blocks_ms: u64,
     /// The window of decisions, ordered batches and outcomes.
     pub events_ms: u64,

@@ -49,7 +49,7 @@ pub(super) struct Status {
     waiting: u64,
     /// The number of validators with a link to this node.
     links: usize,
-    /// The oldest height whose state the node keeps.
+    /// The oldest height whose rows the node can prove.
     oldest_state: u64,
     /// The oldest height whose items the node keeps.
     oldest_items: u64,

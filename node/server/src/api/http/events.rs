@@ -10,6 +10,8 @@ use axum::response::{IntoResponse, Response};
 use cybermesh_api::pb;
 use cybermesh_executor::chain::Topic;
 use cybermesh_executor::subject::Subject;
+use cybermesh_executor::tree::TreeView as _;
+use cybermesh_proto::access::Permission;
 use cybermesh_proto::consensus::ItemKind;
 use cybermesh_proto::message::pb::control::v1::PolicyRule;
 use cybermesh_proto::{Digest, Height};
@@ -29,7 +31,8 @@ use crate::chain::ReadError;
 
 /// The maximum number of items per page.
 const PAGE_MAX: u32 = 100;
-/// A page ends early after 10,000 items that the client may not see, which bounds the work for one request.
+/// A page ends early after 10,000 items that lie beyond the limits of the client's grants, which bounds the work for
+/// one request. A search never passes over the items of other tenants.
 const HIDDEN_MAX: usize = 10_000;
 
 /// The query parameters of an outcome lookup.
@@ -290,10 +293,10 @@ async fn page(app: &AppState, rights: &Rights, params: SearchQuery) -> Result<Js
         let step = PAGE_MAX as usize;
         let (items, next) = match (&params.correlation_id, &subject) {
             (Some(case), None) => {
-                collect(view, from, limit, |from| state.by_correlation_id(case, from, step))?
+                collect(view, from, limit, |tenant, from| state.by_correlation_id(tenant, case, from, step))?
             }
             (None, Some((kind, value))) => {
-                collect(view, from, limit, |from| state.by_subject(kind, value, from, step))?
+                collect(view, from, limit, |tenant, from| state.by_subject(tenant, kind, value, from, step))?
             }
             _ => return Ok(None),
         };
@@ -310,12 +313,13 @@ fn collect(
     view: &ClientView,
     mut from: Option<ItemPosition>,
     limit: usize,
-    index: impl Fn(Option<ItemPosition>) -> Result<Page, StateError>,
+    index: impl Fn(&str, Option<ItemPosition>) -> Result<Page, StateError>,
 ) -> Result<(Vec<ItemView>, Option<ItemPosition>), ReadError> {
     let mut items = Vec::new();
     let mut hidden = 0;
+    let tenants = view.scopes(Permission::Events, view.engine.state.current().tree());
     loop {
-        let page = index(from)?;
+        let page = merge(tenants.iter().map(|tenant| index(tenant, from)))?;
         for position in page.positions {
             if position.height > view.certified.height {
                 return Ok((items, None));
@@ -334,6 +338,19 @@ fn collect(
         let Some(next) = page.next else { return Ok((items, None)) };
         from = Some(next);
     }
+}
+
+/// Merges one page of each tenant. The result ends at the first position at which any tenant continues.
+fn merge(pages: impl Iterator<Item = Result<Page, StateError>>) -> Result<Page, StateError> {
+    let mut merged = Page::default();
+    for page in pages {
+        let page = page?;
+        merged.positions.extend(page.positions);
+        merged.next = merged.next.into_iter().chain(page.next).min();
+    }
+    merged.positions.retain(|position| merged.next.is_none_or(|next| *position < next));
+    merged.positions.sort_unstable();
+    Ok(merged)
 }
 
 /// Returns a subject in the canonical form that the journal indexes. An invalid subject is returned

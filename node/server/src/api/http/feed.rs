@@ -99,9 +99,12 @@ impl Feed {
         height: Height,
         cursor: &mut FeedCursor,
     ) -> Result<Arc<[FeedEntry]>, Problem> {
+        let behind = self.reads.engine.certified.borrow().height.get().saturating_sub(height.get());
+        let is_replay = behind > LIVE_HEIGHTS;
+        // A client has one place in the queue of replays, however many streams it opens.
+        let _turn = if is_replay { Some(self.reads.turn(rights, Cost::Block).await?) } else { None };
         let read = async {
-            let behind = self.reads.engine.certified.borrow().height.get().saturating_sub(height.get());
-            let _guard = if behind > LIVE_HEIGHTS { Some(self.replay.lock().await) } else { None };
+            let _guard = if is_replay { Some(self.replay.lock().await) } else { None };
             Ok(self.reads.run_for_all(rights, Cost::Block, move |view| read_entries(view, height)).await?)
         };
         self.cache.get(height, cursor, read).await

@@ -7,7 +7,7 @@ use axum::extract::{Extension, Query, State};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use cybermesh_executor::rows::{Bundle, KeyRow, Space, decode, keys, read};
-use cybermesh_executor::view::{LAST_HASH, View as _};
+use cybermesh_executor::tree::TreeView as _;
 use cybermesh_proto::Digest;
 use cybermesh_proto::genesis::Role;
 use cybermesh_proto::keys::{Algorithm, KeyBundle};
@@ -66,9 +66,9 @@ pub(super) async fn public_keys(
         let height = view.certified.height;
         let rows = view.engine.state.at(height)?;
         let mut listed = Vec::new();
-        for row in rows.scan(Space::Bundles as u8, &Digest::ZERO, &LAST_HASH)? {
-            let row = row?;
-            let Bundle(bundle) = decode(&row.key, &row.value)?;
+        for row in rows.rows_from(&keys::single(Space::Bundles), Digest::ZERO)? {
+            let (key, value) = row?;
+            let Bundle(bundle) = decode(&key, &value)?;
             let registered = read::<KeyRow>(&rows, &keys::by_kid(Space::Keys, &bundle.kid()))?;
             if let Some(registered) = registered.filter(|key| key.at(height).is_some()) {
                 listed.extend(jwk(&bundle, &registered, compat));

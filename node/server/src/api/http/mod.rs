@@ -20,6 +20,7 @@ mod events;
 mod feed;
 mod health;
 mod jwks;
+mod lists;
 mod openapi;
 mod server;
 mod state;
@@ -105,7 +106,8 @@ fn operations() -> OpenApiRouter<Arc<AppState>> {
         .routes(routes!(validators::epoch_changes))
         .routes(routes!(chain::decision))
         .routes(routes!(chain::block))
-        .routes(routes!(state::rules))
+        .routes(routes!(lists::rules))
+        .routes(routes!(lists::subtree))
         .routes(routes!(state::single_row))
         .routes(routes!(state::row))
         .routes(routes!(events::submit_event, events::search_events))

@@ -1,30 +1,26 @@
-//! HTTP handlers for named state rows and for rules.
+//! HTTP handlers for named state rows.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use axum::extract::rejection::{PathRejection, QueryRejection};
 use axum::extract::{Extension, Path, Query, State};
-use cybermesh_api::json::types::Rule;
-use cybermesh_api::pb;
-use cybermesh_executor::chain::Topic;
 use cybermesh_executor::parameters::Parameters;
-use cybermesh_executor::rows::{
-    Conduct, EpochRow, KeyRow, Row, RowName, RuleRow, Space, Stream, decode, keys, read,
-};
+use cybermesh_executor::rows::{Conduct, EpochRow, KeyRow, Row, RowName, Space, Stream, decode, keys, read};
 use cybermesh_executor::score::{ReviewStatus, ScoreRow};
 use cybermesh_executor::subject::Subject;
+use cybermesh_executor::tree::TreeView as _;
 use cybermesh_executor::view::View as _;
-use cybermesh_proto::Height;
 use cybermesh_proto::access::{ALL_TENANTS, Label, Permission};
 use cybermesh_proto::state_proof::StateProof;
+use cybermesh_proto::{Code, Kid, Refusal};
 use cybermesh_service::problem::Problem;
-use cybermesh_state::store::prefix_end;
+use cybermesh_state::store::Version;
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
 use super::AppState;
-use super::views::{self, AsOf, Json, Proof, RowProof, base64, decode_or_problem};
+use super::views::{self, AsOf, Json, RowProof, base64, decode_or_problem};
 use crate::access::Rights;
 use crate::api::reads::{ClientView, Cost};
 use crate::api::rows;
@@ -42,6 +38,7 @@ pub(super) struct RowQuery {
     #[serde(default)]
     proof: bool,
     /// The tenant of a score, or `*` for the joint score. The default is the only visible tenant that has a score.
+    /// For a conduct or a stream, the default is the tenant of the key.
     tenant: Option<String>,
 }
 
@@ -160,18 +157,22 @@ async fn read_row(
     let row = row.ok_or_else(|| Problem::argument(format!("no row is named {kind}/{value}")))?;
     let (height, has_tenant) = (params.height, params.tenant.is_some());
     let read = move |view: &ClientView| {
-        let height = view.height(height)?;
+        let version = view.version(height)?;
         let row = match row {
             RowName::Subject(_, subject) if !has_tenant => {
-                match <[String; 1]>::try_from(default_scopes(view, height, &subject)?) {
+                match <[String; 1]>::try_from(default_scopes(view, &version, &subject)?) {
                     Ok([scope]) => RowName::Subject(scope, subject),
                     Err(scopes) => return Ok(Err(Problem::choose_tenant(scopes))),
                 }
             }
+            RowName::Conduct(_, kid) if !has_tenant => RowName::Conduct(tenant_of(&version, &kid)?, kid),
+            RowName::Stream(_, kid, stream) if !has_tenant => {
+                RowName::Stream(tenant_of(&version, &kid)?, kid, stream)
+            }
             row => row,
         };
         view.rights.set_object(rows::describe(&row.key()));
-        Ok(Ok((view.row(&pb::RowRequest { key: row.key(), height: height.get() })?, row)))
+        Ok(Ok((view.row_in(&version, &row.key())?, row)))
     };
     let (reply, row) = app.reads.run(rights, Cost::Rows, read).await??;
     let found: StateProof = decode_or_problem(&reply.proof)?;
@@ -184,25 +185,24 @@ async fn read_row(
     }))
 }
 
+fn tenant_of(version: &Version, kid: &Kid) -> Result<String, ReadError> {
+    let unknown = || Refusal::new(Code::ApiNotFound, format!("the key {kid} is not registered"));
+    Ok(read::<KeyRow>(version, &keys::by_kid(Space::Keys, kid))?.ok_or_else(unknown)?.tenant.to_string())
+}
+
 /// Lists the scopes that a request without a tenant can mean: the joint score while findings are shared, or else the
 /// visible tenants with a score for the subject. Without any such score, the reply proves an absence.
-fn default_scopes(view: &ClientView, height: Height, subject: &Subject) -> Result<Vec<String>, ReadError> {
-    let rows = view.engine.state.at(height)?;
+fn default_scopes(view: &ClientView, version: &Version, subject: &Subject) -> Result<Vec<String>, ReadError> {
     let grants = &view.checked.grants;
-    let is_visible = |scope: &str| grants.allow(Permission::Rules, Label::Tenant(scope));
-    let parameters: Parameters = read(&rows, &keys::single(Space::Parameters))?.unwrap_or_default();
-    if parameters.shared_findings != 0 && is_visible(ALL_TENANTS) {
+    let parameters: Parameters = read(version, &keys::single(Space::Parameters))?.unwrap_or_default();
+    if parameters.shared_findings != 0 && grants.allow(Permission::Rules, Label::Mixed) {
         return Ok(vec![ALL_TENANTS.into()]);
     }
     let mut scopes = Vec::new();
-    let (mut from, below) = keys::below(Space::Subjects, None);
-    while let Some((key, _)) = rows.first(&from, &below)? {
-        let scope = keys::scope_of(&key).unwrap_or_default();
-        if is_visible(scope) && rows.get(&keys::score(scope, subject))?.is_some() {
-            scopes.push(scope.to_owned());
+    for scope in view.scopes(Permission::Rules, version.tree()) {
+        if version.get(&keys::score(&scope, subject))?.is_some() {
+            scopes.push(scope);
         }
-        from =
-            prefix_end(&keys::key_of(Space::Subjects, &[scope.as_bytes(), &[0]])).max(keys::successor(&key));
     }
     let own =
         grants.find(Permission::Rules, Label::Common).map_or(ALL_TENANTS, |one| one.grant.tenant.as_str());
@@ -239,7 +239,7 @@ fn describe(row: &RowName, value: &[u8]) -> Option<RowContent> {
                 ended_at_height: key.end.map(|end| end.get()),
             })
         }
-        RowName::Conduct(_) => {
+        RowName::Conduct(..) => {
             let Conduct { bp, quarantined, streams } = read(value)?;
             RowContent::Conduct(ProducerConduct { conduct_bp: bp, quarantined: quarantined != 0, streams })
         }
@@ -261,102 +261,5 @@ const fn verdict(status: ReviewStatus) -> &'static str {
         ReviewStatus::Confirmed => "confirmed",
         ReviewStatus::Refuted => "refuted",
         ReviewStatus::FalsePositive => "false_positive",
-    }
-}
-
-/// The query parameters that select all rules, or the rules that match one subject.
-#[derive(Deserialize, IntoParams)]
-#[into_params(parameter_in = Query)]
-#[serde(deny_unknown_fields)]
-pub(super) struct RulesQuery {
-    /// The kind of a subject, such as `ip`. Without `kind` and `value`, the answer has all rules.
-    kind: Option<String>,
-    /// The value of the subject, such as `10.0.0.5`.
-    value: Option<String>,
-    /// The height after which the state is read. The default is the newest certified height.
-    #[serde(default)]
-    height: u64,
-    /// The `next` value of the previous page.
-    from: Option<String>,
-}
-
-/// A page of the active rules.
-#[derive(Serialize, ToSchema)]
-pub(super) struct Rules {
-    as_of: AsOf,
-    rules: Vec<ProvenRule>,
-    /// The proof of the newest sequence numbers of `control.policy.v1` at the same height, in base64.
-    heads: String,
-    /// The `from` of the next page. Request that page with the `height` of the first.
-    next: Option<String>,
-    proof: Option<Proof>,
-}
-
-/// A rule with the proof of its row in base64. `rule` is null where the proof shows that no rule exists.
-#[derive(Serialize, ToSchema)]
-struct ProvenRule {
-    rule: Option<Rule>,
-    proof: String,
-}
-
-/// Returns all active rules, or the rules that match a subject.
-#[utoipa::path(get, path = "/v1/rules", params(RulesQuery), responses((status = OK, body = Rules)))]
-pub(super) async fn rules(
-    State(app): State<Arc<AppState>>,
-    Extension(rights): Extension<Rights>,
-    query: Result<Query<RulesQuery>, QueryRejection>,
-) -> Result<Json<Rules>, Problem> {
-    let Query(RulesQuery { kind, value, height, from }) = query?;
-    let from =
-        from.map(|from| views::from_base64(&from).ok_or_else(|| Problem::argument("from: invalid base64")));
-    let from = from.transpose()?;
-    let reply = match (kind, value) {
-        (Some(kind), Some(value)) => {
-            rights.set_object(format!("{kind} {value}"));
-            let request = pb::RulesRequest { kind, value, height, from: from.unwrap_or_default() };
-            app.reads.run(&rights, Cost::Rows, move |view| view.rules(&request)).await?
-        }
-        (None, None) => {
-            let (first, below) = keys::below(Space::Rules, None);
-            let from = from.unwrap_or_else(|| first.clone());
-            rights.set_object(format!("from {}", rows::describe(&from)));
-            if !(first..below.clone()).contains(&from) {
-                return Err(Problem::argument("from: expected the `next` value of a page of rules"));
-            }
-            let request = pb::RowsRequest { from, below, height, limit: 0 };
-            app.reads.run(&rights, Cost::Rows, move |view| view.rows(&request)).await?
-        }
-        _ => return Err(Problem::argument("specify both kind and value, or neither")),
-    };
-    // The topic heads tell an agent where to resume `control.policy.v1` after it has loaded these rules.
-    let as_of = AsOf::of(reply.decision.as_ref())?;
-    let request =
-        pb::RowRequest { key: keys::by_topic(Space::Heads, Topic::Policy as u16), height: as_of.height };
-    let heads = app.reads.run(&rights, Cost::Rows, move |view| view.row(&request)).await?;
-    let rules = reply.proofs.iter().map(|proof| {
-        let row: StateProof = decode_or_problem(proof)?;
-        let rule = row.value.and_then(|value| decode::<RuleRow>(&[], value.as_slice()).ok());
-        Ok(ProvenRule { rule: rule.as_ref().map(rule_view), proof: base64(proof) })
-    });
-    Ok(Json(Rules {
-        as_of,
-        rules: rules.collect::<Result<_, Problem>>()?,
-        heads: base64(&heads.proof),
-        next: views::base64_unless_empty(&reply.next),
-        proof: reply.decision.as_ref().map(views::proof),
-    }))
-}
-
-fn rule_view(rule: &RuleRow) -> Rule {
-    Rule {
-        kind: rule.subject.kind.as_str().into(),
-        value: rule.subject.value.as_str().into(),
-        action: Some(rule.action.name()),
-        scope: rule.scope.to_string(),
-        priority: rule.priority.into(),
-        made_at_ms: rule.made_ms,
-        expires_at_ms: rule.expires_ms,
-        reason: String::from_utf8_lossy(rule.reason.as_slice()).into(),
-        rests_on: rule.rests_on.iter().map(ToString::to_string).collect(),
     }
 }

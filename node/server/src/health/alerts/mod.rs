@@ -262,6 +262,19 @@ const ALERTS: &[Alert] = &[
         command: "cybermesh dlq stats",
     },
     Alert {
+        name: "RulesLeftOut",
+        check: "rules",
+        condition: Condition::Increase("cybermesh_engine_rules_left_out_total", 0.0),
+        for_s: 0,
+        severity: Severity::Warning,
+        seen: [
+            "every automatic rule had room",
+            "a scope has reached rules_max, so new attackers are not blocked; rules left out in five minutes: {}",
+        ],
+        remedy: "find the scope in the entry rules_left_out, and the producer that fills it",
+        command: "cybermesh audit list",
+    },
+    Alert {
         name: "EventsDropped",
         check: "event history",
         condition: Condition::EventsHalved,

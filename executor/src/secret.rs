@@ -1,0 +1,69 @@
+//! The secret from which a block derives the salts of subtrees and the nonces of audit leaves and records.
+//!
+//! The secret is a running hash over the signatures of all decided items. A client that has missed one of them cannot
+//! compute a salt or a nonce, and so cannot check a guess against a hash that it sees in a proof.
+
+use cybermesh_proto::domain::Domain;
+use cybermesh_proto::hash::{sha256, tagged};
+use cybermesh_proto::wire::Fixed;
+use cybermesh_proto::{Digest, Height};
+use serde_tuple::{Deserialize_tuple, Serialize_tuple};
+
+use crate::decoded::{Content, DecodedBatch};
+use crate::rows::row;
+
+/// The row of the secret.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize_tuple, Deserialize_tuple)]
+pub struct Secret {
+    hash: Digest,
+}
+
+row!(Secret, Secret, "secret row", 48);
+
+/// The use of a derived value.
+#[derive(Clone, Copy)]
+pub(crate) enum Purpose {
+    Salt = 1,
+    AuditLeaf = 2,
+    Record = 3,
+}
+
+impl Secret {
+    /// The secret of a genesis, which has nothing to hide.
+    pub const FIRST: Self = Self { hash: Digest::ZERO };
+
+    /// Returns the secret that only the readers of one signature know.
+    pub(crate) fn of_signature(signature: &[u8]) -> Self {
+        Self { hash: tagged(Domain::SECRET, signature) }
+    }
+
+    /// Adds the signatures of a block. Items other than events are rare, and are added whole.
+    pub(crate) fn extend(self, batches: &[DecodedBatch]) -> Self {
+        if batches.iter().all(|batch| batch.items.is_empty()) {
+            return self;
+        }
+        let mut parts = vec![Domain::SECRET.as_str().as_bytes(), &[0], self.hash.as_bytes()];
+        parts.extend(batches.iter().flat_map(|batch| &batch.items).map(|item| match &item.content {
+            Content::Event(event) => event.signed.signature(),
+            _ => item.raw.bytes(),
+        }));
+        Self { hash: sha256(&parts) }
+    }
+
+    /// Returns the salt of a subtree that the block at `height` changes.
+    #[must_use]
+    pub fn salt(&self, height: Height, subtree: &[u8]) -> Digest {
+        self.derive(Purpose::Salt, height, subtree)
+    }
+
+    /// Returns the nonce of the audit leaf or the record with this number.
+    pub(crate) fn nonce(&self, purpose: Purpose, height: Height, number: u64) -> Fixed<16> {
+        let hash = self.derive(purpose, height, &number.to_be_bytes());
+        Fixed(std::array::from_fn(|index| hash.as_bytes().get(index).copied().unwrap_or_default()))
+    }
+
+    fn derive(&self, purpose: Purpose, height: Height, name: &[u8]) -> Digest {
+        let domain = Domain::NONCE.as_str().as_bytes();
+        sha256(&[domain, &[0, purpose as u8], self.hash.as_bytes(), &height.get().to_be_bytes(), name])
+    }
+}

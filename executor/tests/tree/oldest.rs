@@ -1,0 +1,33 @@
+//! Tests that the tree names the oldest scores of a scope.
+
+use cybermesh_executor::rows::{Space, decode, keys};
+use cybermesh_executor::score::ScoreRow;
+use cybermesh_proto::state_proof::key_hash;
+use proptest::prelude::*;
+
+use super::history::{History, blocks};
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(64))]
+
+    #[test]
+    fn scores_without_a_rule_come_by_age_and_then_by_hash(blocks in blocks()) {
+        let history = History::of(&blocks);
+        for (number, state) in history.heights.iter().enumerate() {
+            for scope in ["acme", "acme-2", "*"] {
+                let subtree = keys::subtree(Space::Subjects, scope);
+                let mut expected = Vec::new();
+                for (key, value) in state.rows.iter().filter(|(key, _)| key.starts_with(&subtree)) {
+                    let score: ScoreRow = decode(key, value).unwrap();
+                    if score.rule.is_none() {
+                        expected.push((score.last_finding_ms, key_hash(key)));
+                    }
+                }
+                expected.sort();
+                let tree = history.tree(number);
+                let found: Vec<_> = tree.oldest_scores(scope).map(|old| (old.last_finding_ms, old.hash)).collect();
+                prop_assert_eq!(found, expected);
+            }
+        }
+    }
+}

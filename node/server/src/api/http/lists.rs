@@ -1,0 +1,246 @@
+//! HTTP handlers for lists of rows: the readable rules, and the subtrees that prove a list complete.
+
+use std::sync::Arc;
+
+use axum::extract::rejection::{PathRejection, QueryRejection};
+use axum::extract::{Extension, Path, Query, State};
+use cybermesh_api::json::types::Rule;
+use cybermesh_api::pb;
+use cybermesh_executor::chain::Topic;
+use cybermesh_executor::rows::keys::Bounds;
+use cybermesh_executor::rows::{RuleRow, Space, decode, keys};
+use cybermesh_executor::subject::Subject;
+use cybermesh_executor::tree::TreeView as _;
+use cybermesh_proto::access::{ALL_TENANTS, Label, Permission};
+use cybermesh_proto::state_proof::{StateProof, scope_of};
+use cybermesh_proto::{Code, Digest, Refusal};
+use cybermesh_service::problem::Problem;
+use cybermesh_state::store::{Version, prefix_end};
+use serde::{Deserialize, Serialize};
+use utoipa::{IntoParams, ToSchema};
+
+use super::AppState;
+use super::views::{self, AsOf, Json, Proof, base64, decode_or_problem};
+use crate::access::Rights;
+use crate::api::reads::{ClientView, Cost};
+use crate::api::rows::{self, ROWS_MAX};
+
+/// The subtrees that HTTP serves.
+#[derive(Clone, Copy, Deserialize, ToSchema)]
+#[serde(rename_all = "lowercase")]
+pub(super) enum SubtreeKind {
+    /// The rules that bind the scope.
+    Rules,
+    /// The scores of the scope.
+    Scores,
+    /// The names of all scopes, in the scope `*`.
+    Tenants,
+}
+
+/// The query parameters that select a page of a subtree.
+#[derive(Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+#[serde(deny_unknown_fields)]
+pub(super) struct SubtreeQuery {
+    /// The height after which the state is read. The default is the newest certified height.
+    #[serde(default)]
+    height: u64,
+    /// The hashed key at which the page begins: the SHA-256 of the previous page's last key, plus one.
+    #[param(pattern = "^[0-9a-fA-F]{64}$")]
+    from: Option<String>,
+}
+
+/// A page of a subtree. The rows of all pages are complete and true if they rebuild the root in `entry`.
+#[derive(Serialize, ToSchema)]
+pub(super) struct Subtree {
+    as_of: AsOf,
+    decision: Option<Proof>,
+    /// The root and the number of all rows, with their proof, in base64.
+    entry: String,
+    /// The rows, ascending by hashed key.
+    rows: Vec<SubtreeRow>,
+}
+
+/// A key and its canonical value in base64.
+#[derive(Serialize, ToSchema)]
+struct SubtreeRow {
+    key: String,
+    value: String,
+}
+
+/// Returns a page of all rules or scores of a scope, or of all tenants, with the proof that the list is complete.
+#[utoipa::path(
+    get, path = "/v1/subtrees/{kind}/{scope}",
+    params(
+        ("kind" = inline(SubtreeKind), Path),
+        ("scope" = String, Path, description = "A tenant, or `*`."),
+        SubtreeQuery,
+    ),
+    responses((status = OK, body = Subtree)),
+)]
+pub(super) async fn subtree(
+    State(app): State<Arc<AppState>>,
+    Extension(rights): Extension<Rights>,
+    path: Result<Path<(SubtreeKind, String)>, PathRejection>,
+    query: Result<Query<SubtreeQuery>, QueryRejection>,
+) -> Result<Json<Subtree>, Problem> {
+    let (Path((kind, scope)), Query(SubtreeQuery { height, from })) = (path?, query?);
+    let space = match kind {
+        SubtreeKind::Rules => Space::Rules,
+        SubtreeKind::Scores => Space::Subjects,
+        SubtreeKind::Tenants => Space::Tenants,
+    };
+    let from = from.map_or(Some(Digest::ZERO), |text| Digest::from_hex(&text));
+    let from = from.ok_or_else(|| Problem::argument("from: expected 64 hex digits"))?.as_bytes().to_vec();
+    let request = pb::SubtreeRequest { subtree: keys::subtree(space, &scope), height, from };
+    rights.set_object(rows::describe(&request.subtree));
+    let reply = app.reads.run(&rights, Cost::Rows, move |view| view.subtree(&request)).await?;
+    let rows = reply.rows.iter().map(|row| SubtreeRow { key: base64(&row.key), value: base64(&row.value) });
+    Ok(Json(Subtree {
+        as_of: AsOf::of(reply.decision.as_ref())?,
+        decision: reply.decision.as_ref().map(views::proof),
+        entry: base64(&reply.entry),
+        rows: rows.collect(),
+    }))
+}
+
+/// The query parameters that select all rules, or the rules that match one subject.
+#[derive(Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+#[serde(deny_unknown_fields)]
+pub(super) struct RulesQuery {
+    /// The kind of a subject, such as `ip`. Without `kind` and `value`, the answer has all rules.
+    kind: Option<String>,
+    /// The value of the subject, such as `10.0.0.5`.
+    value: Option<String>,
+    /// The tenant that the rules bind. The default is every tenant of the client. The rules for `*` bind all tenants.
+    tenant: Option<String>,
+    /// The height after which the state is read. The default is the newest certified height.
+    #[serde(default)]
+    height: u64,
+    /// The `next` value of the previous page.
+    from: Option<String>,
+}
+
+/// A page of the active rules.
+#[derive(Serialize, ToSchema)]
+pub(super) struct Rules {
+    as_of: AsOf,
+    rules: Vec<ProvenRule>,
+    /// The proof of the newest sequence numbers of `control.policy.v1` at the same height, in base64.
+    heads: String,
+    /// The `from` of the next page. Request that page with the `height` of the first.
+    next: Option<String>,
+    proof: Option<Proof>,
+}
+
+/// A rule with the proof of its row in base64. `rule` is null if this version cannot decode the row.
+#[derive(Serialize, ToSchema)]
+struct ProvenRule {
+    rule: Option<Rule>,
+    proof: String,
+}
+
+/// Returns all active rules, or the rules that match a subject.
+///
+/// Each rule is proven, but only `/v1/subtrees` proves that a list is complete.
+#[utoipa::path(get, path = "/v1/rules", params(RulesQuery), responses((status = OK, body = Rules)))]
+pub(super) async fn rules(
+    State(app): State<Arc<AppState>>,
+    Extension(rights): Extension<Rights>,
+    query: Result<Query<RulesQuery>, QueryRejection>,
+) -> Result<Json<Rules>, Problem> {
+    let Query(RulesQuery { kind, value, tenant, height, from }) = query?;
+    let from =
+        from.map(|from| views::from_base64(&from).ok_or_else(|| Problem::argument("from: invalid base64")));
+    let from = from.transpose()?;
+    let subject = match (kind, value) {
+        (Some(kind), Some(value)) => {
+            rights.set_object(format!("{kind} {value}"));
+            let invalid = || Problem::argument("kind and value are not a valid subject");
+            Some(Subject::parse(&kind, &value).ok_or_else(invalid)?)
+        }
+        (None, None) => {
+            let first = from.clone().unwrap_or_else(|| keys::single(Space::Rules));
+            rights.set_object(format!("from {}", rows::describe(&first)));
+            None
+        }
+        _ => return Err(Problem::argument("specify both kind and value, or neither")),
+    };
+    let read = move |view: &ClientView| {
+        let version = view.version(height)?;
+        let mut ranges = rule_ranges(view, &version, tenant.as_deref(), subject.as_ref())?;
+        if let Some(from) = from {
+            // The ranges of a subject are ordered by prefix length, not by key.
+            let first = ranges.iter().position(|(start, below)| (start..below).contains(&&from));
+            let invalid =
+                || Refusal::new(Code::ApiArgument, "from: expected the `next` value of the previous page");
+            ranges.drain(..first.ok_or_else(invalid)?);
+            ranges.iter_mut().take(1).for_each(|(start, _)| start.clone_from(&from));
+        }
+        // The topic heads tell an agent where to resume `control.policy.v1` after it has loaded these rules.
+        let heads = view.row_in(&version, &keys::by_topic(Space::Heads, Topic::Policy as u16))?;
+        Ok((view.scan(&version, ranges, ROWS_MAX)?, heads))
+    };
+    let (reply, heads) = app.reads.run(&rights, Cost::Rows, read).await?;
+    let rules = reply.proofs.iter().map(|proof| {
+        let row: StateProof = decode_or_problem(proof)?;
+        let rule = row.value.and_then(|value| decode::<RuleRow>(&[], value.as_slice()).ok());
+        Ok(ProvenRule { rule: rule.as_ref().map(rule_view), proof: base64(proof) })
+    });
+    Ok(Json(Rules {
+        as_of: AsOf::of(reply.decision.as_ref())?,
+        rules: rules.collect::<Result<_, Problem>>()?,
+        heads: base64(&heads.proof),
+        next: views::base64_unless_empty(&reply.next),
+        proof: reply.decision.as_ref().map(views::proof),
+    }))
+}
+
+/// Returns the key ranges of the wanted rules, ascending by scope. No range contains a rule of another client's tenant.
+fn rule_ranges(
+    view: &ClientView,
+    version: &Version,
+    tenant: Option<&str>,
+    subject: Option<&Subject>,
+) -> Result<Vec<Bounds>, Refusal> {
+    let mut scopes = match tenant {
+        None => view.scopes(Permission::Rules, version.tree()),
+        Some(ALL_TENANTS) => [].into(),
+        Some(tenant) => {
+            let id = keys::subtree(Space::Rules, tenant);
+            if scope_of(&id) != Some(tenant) {
+                return Err(Refusal::new(Code::ApiArgument, "tenant: invalid name"));
+            }
+            view.rights.decide(&view.checked, Permission::Rules, Label::Tenant(tenant))?;
+            if !version.tree().has_tenant(tenant) {
+                return Err(rows::unknown_tenant(&id));
+            }
+            [tenant.to_owned()].into()
+        }
+    };
+    scopes.insert(ALL_TENANTS.to_owned());
+    let mut ranges = Vec::new();
+    for scope in &scopes {
+        let id = keys::subtree(Space::Rules, scope);
+        match subject {
+            Some(subject) => ranges.extend(keys::matching_rules(scope, subject)),
+            None => ranges.push((id.clone(), prefix_end(&id))),
+        }
+    }
+    Ok(ranges)
+}
+
+fn rule_view(rule: &RuleRow) -> Rule {
+    Rule {
+        kind: rule.subject.kind.as_str().into(),
+        value: rule.subject.value.as_str().into(),
+        action: Some(rule.action.name()),
+        scope: rule.scope.to_string(),
+        priority: rule.priority.into(),
+        made_at_ms: rule.made_ms,
+        expires_at_ms: rule.expires_ms,
+        reason: String::from_utf8_lossy(rule.reason.as_slice()).into(),
+        rests_on: rule.rests_on.iter().map(ToString::to_string).collect(),
+    }
+}

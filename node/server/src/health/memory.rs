@@ -1,0 +1,107 @@
+//! Compares the memory of the machine with the memory that the tree needs at the chain's limits.
+
+use std::collections::BTreeSet;
+use std::fs::read_to_string;
+
+use cybermesh_executor::parameters::Parameters;
+use cybermesh_executor::rows::{Space, keys, read};
+use cybermesh_executor::tree::TreeView as _;
+use cybermesh_proto::genesis::Genesis;
+use cybermesh_state::StateReader;
+
+use super::checks::{Check, MEMORY};
+
+pub(super) const MIB: u64 = 1024 * 1024;
+const GIB: u64 = 1024 * MIB;
+/// A row takes at most 200 bytes in the tree.
+const ROW_BYTES: u64 = 200;
+/// One unit of `rules_max` allows four rows: an automatic and a requested rule, each with its expiry.
+const ROWS_PER_RULE: u64 = 4;
+/// Each of the 64 streams of a key has up to 2,048 rows of marks and 257 of used sequence numbers.
+const ROWS_PER_KEY: u64 = 64 * (2048 + 257);
+/// Queues, buffers and the program take up to 512 MiB beside the tree and the caches.
+const OTHER_BYTES: u64 = 512 << 20;
+
+/// The values of the chain that limit the size of the tree.
+pub(super) struct TreeLimits {
+    parameters: Parameters,
+    tenants: u64,
+    keys: u64,
+}
+
+impl TreeLimits {
+    /// Returns the limits with which a chain begins.
+    pub(super) fn of_genesis(genesis: &Genesis) -> Self {
+        let tenants: BTreeSet<_> = genesis.registry.iter().map(|key| key.tenant.as_str()).collect();
+        Self {
+            parameters: Parameters::default(),
+            tenants: tenants.len() as u64,
+            keys: genesis.registry.len() as u64,
+        }
+    }
+
+    /// Reads the current limits. The engine deals with an unreadable store.
+    pub(super) fn read(state: &StateReader) -> Option<Self> {
+        let version = state.current();
+        let parameters = read(&version, &keys::single(Space::Parameters)).ok()??;
+        // The list of scopes includes `*`.
+        let scopes = version.tree().entry(&keys::single(Space::Tenants))?.rows;
+        let keys = version.tree().entry(&keys::single(Space::Keys)).map_or(0, |entry| entry.rows);
+        Some(Self { parameters, tenants: scopes.saturating_sub(1), keys })
+    }
+
+    /// Returns the bytes of the largest tree. The scope `*` has rules, and scores if the findings are shared.
+    fn bytes(&self) -> u64 {
+        let Parameters { scores_max, rules_max, redrives_max, shared_findings, .. } = self.parameters;
+        let scores = scores_max.saturating_mul(self.tenants + shared_findings);
+        let rules = (rules_max * ROWS_PER_RULE).saturating_mul(self.tenants + 1);
+        let events = redrives_max.saturating_mul(self.tenants).saturating_add(self.keys * ROWS_PER_KEY);
+        scores.saturating_add(rules).saturating_add(events).saturating_mul(ROW_BYTES)
+    }
+
+    /// Warns if a node with caches of `cache_bytes` can outgrow the `available` bytes.
+    pub(super) fn check(&self, cache_bytes: u64, available: u64) -> Check {
+        let needed = self.bytes().saturating_add(cache_bytes).saturating_add(OTHER_BYTES);
+        let (need, have) = (size(needed), size(available));
+        let seen = format!("with all tenants at their limits the node needs {need}, and it has {have}");
+        if needed <= available {
+            return Check::passed("memory", seen);
+        }
+        Check::warning("memory", seen, "add memory, or lower the parameters scores_max and rules_max", MEMORY)
+    }
+}
+
+/// Returns the memory of the machine, or the lower limit of this process's control group.
+pub(super) fn available_bytes() -> Option<u64> {
+    let info = read_to_string("/proc/meminfo").ok()?;
+    let total = info.lines().find_map(|line| line.strip_prefix("MemTotal:")?.strip_suffix("kB"))?;
+    let total = total.trim().parse::<u64>().ok()?.saturating_mul(1024);
+    let groups = read_to_string("/proc/self/cgroup").unwrap_or_default();
+    let group = groups.lines().find_map(|line| line.strip_prefix("0::")).unwrap_or_default();
+    // A group without a limit has the text `max`.
+    let limit = read_to_string(format!("/sys/fs/cgroup{group}/memory.max")).unwrap_or_default();
+    Some(limit.trim().parse().map_or(total, |limit: u64| limit.min(total)))
+}
+
+pub(super) fn size(bytes: u64) -> String {
+    if bytes < 10 * GIB { format!("{} MiB", bytes / MIB) } else { format!("{} GiB", bytes / GIB) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::health::checks::Severity;
+
+    #[test]
+    fn limits_beyond_the_memory_of_the_machine_warn() {
+        let check = |tenants, scores_max| {
+            let parameters = Parameters { scores_max, ..Parameters::default() };
+            TreeLimits { parameters, tenants, keys: 2 }.check(128 << 20, 4 << 30)
+        };
+        let one = check(1, 1_000_000);
+        assert_eq!(one.seen, "with all tenants at their limits the node needs 1058 MiB, and it has 4096 MiB");
+        assert_eq!(one.state, Severity::Ok);
+        assert_eq!(check(20, 1_000_000).state, Severity::Warning);
+        assert_eq!(check(20, 100_000).state, Severity::Ok);
+    }
+}

@@ -1,0 +1,123 @@
+//! Collects everything that one client can read, for the attacks on other tenants.
+
+use std::collections::BTreeSet;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use cybermesh_api::pb;
+use cybermesh_executor::chain::Topic;
+use cybermesh_executor::outbound;
+use cybermesh_executor::rows::{Space, keys};
+use cybermesh_executor::subject::Subject;
+use cybermesh_proto::hash::sha256;
+use cybermesh_proto::{Digest, Kid};
+use prost::Message;
+use serde_json::Value;
+use tonic::{Response, Status};
+
+use crate::access::client::Client;
+use crate::access::model::SCOPES;
+
+/// The client asks for 48 absent keys at each height. Their paths end at most leaves of a small tree.
+const ABSENT_KEYS: u8 = 48;
+
+/// The bytes of all answers and refusals. The haul does not parse them, so it cannot overlook a field.
+#[derive(Default)]
+pub struct Haul(BTreeSet<Vec<u8>>);
+
+impl Haul {
+    /// Reads the newest height in every way that gRPC offers.
+    pub async fn read_newest(&mut self, client: &Client) {
+        let mut grpc = client.grpc().await;
+        self.add(grpc.status(pb::StatusRequest {}).await);
+        self.add(grpc.block(pb::BlockRequest { height: 0, from_item: 0, items: 100 }).await);
+        self.add(grpc.audit_leaves(pb::AuditLeavesRequest::default()).await);
+        let mut from = vec![0];
+        while !from.is_empty() {
+            let request = pb::RowsRequest { from, below: vec![u8::MAX], height: 0, limit: 0 };
+            from = self.add(grpc.rows(request).await).unwrap().next;
+        }
+        for scope in SCOPES {
+            for space in Space::ALL {
+                let request =
+                    pb::SubtreeRequest { subtree: keys::subtree(space, scope), ..Default::default() };
+                self.add(grpc.subtree(request).await);
+                self.add(grpc.row(pb::RowRequest { key: keys::subtree(space, scope), height: 0 }).await);
+            }
+        }
+        for number in 0..ABSENT_KEYS {
+            let subject = Subject::parse("ip", &format!("192.0.2.{number}")).unwrap();
+            let scope = SCOPES[usize::from(number) % SCOPES.len()];
+            let unregistered = keys::by_kid(Space::Keys, &Kid(sha256(&[&[number]])));
+            for key in [unregistered, keys::score(scope, &subject), keys::automatic_rule(&subject, scope)] {
+                self.add(grpc.row(pb::RowRequest { key, height: 0 }).await);
+            }
+        }
+        self.add_json(&client.get("/v1/rules").await.json().await);
+    }
+
+    /// Reads all streams of a frozen node from their start.
+    pub async fn read_streams(&mut self, client: &Client) {
+        let topics =
+            Topic::ALL.map(|topic| format!("records/stream?topic={}&", outbound::name(topic as u16)));
+        for stream in topics.into_iter().chain(["decisions/stream?".into(), "events/stream?".into()]) {
+            let reply = client.get(&format!("/v1/{stream}from=start")).await;
+            if reply.is_ok() {
+                reply.messages().await.iter().for_each(|message| self.add_json(&message.data));
+            }
+        }
+        let mut grpc = client.grpc().await;
+        if let Ok(mut pieces) = grpc.snapshot(pb::SnapshotRequest {}).await {
+            while let Some(reply) = pieces.get_mut().message().await.unwrap() {
+                self.0.insert(reply.piece);
+            }
+        }
+        if let Ok(mut pages) = grpc.heights(pb::HeightsRequest { from_height: 1, items: true }).await {
+            while let Some(page) = pages.get_mut().message().await.unwrap() {
+                self.0.insert(page.encode_to_vec());
+            }
+        }
+    }
+
+    fn add<M: Message>(&mut self, result: Result<Response<M>, Status>) -> Option<M> {
+        self.0.insert(match &result {
+            Ok(reply) => reply.get_ref().encode_to_vec(),
+            Err(status) => status.message().into(),
+        });
+        result.ok().map(Response::into_inner)
+    }
+
+    /// Adds each text of a JSON value, also decoded from hex and from base64.
+    pub fn add_json(&mut self, value: &Value) {
+        match value {
+            Value::String(text) => {
+                self.0.insert(text.clone().into_bytes());
+                self.0.extend(hex::decode(text));
+                self.0.extend(STANDARD.decode(text));
+            }
+            Value::Array(elements) => elements.iter().for_each(|element| self.add_json(element)),
+            Value::Object(members) => members.values().for_each(|member| self.add_json(member)),
+            Value::Null | Value::Bool(_) | Value::Number(_) => {}
+        }
+    }
+
+    pub fn contains_text(&self, text: &str) -> bool {
+        self.0.iter().any(|bytes| contains(bytes, text))
+    }
+
+    /// Returns the guesses that occur anywhere in the haul.
+    pub fn confirm(&self, guesses: impl IntoIterator<Item = Digest>) -> BTreeSet<Digest> {
+        let guesses: BTreeSet<_> = guesses.into_iter().collect();
+        // A table of the first two bytes spares most lookups.
+        let mut begins = vec![false; 1 << 16];
+        let begin = |bytes: &[u8]| usize::from(bytes[0]) << 8 | usize::from(bytes[1]);
+        guesses.iter().for_each(|guess| begins[begin(guess.as_bytes())] = true);
+        let windows =
+            self.0.iter().flat_map(|bytes| bytes.windows(32)).filter(|window| begins[begin(window)]);
+        windows.filter_map(Digest::from_slice).filter(|hash| guesses.contains(hash)).collect()
+    }
+}
+
+pub fn contains(bytes: &[u8], text: &str) -> bool {
+    bytes.windows(text.len()).any(|window| window == text.as_bytes())
+}

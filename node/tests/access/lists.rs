@@ -1,0 +1,211 @@
+//! Subtrees, lists of rules and searches: their pages, their refusals, and their independence of other tenants.
+
+use std::collections::BTreeSet;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use cybermesh_api::pb;
+use cybermesh_effects::{Account, items, system_items};
+use cybermesh_executor::rows::{Space, keys};
+use cybermesh_executor::subject::Subject;
+use cybermesh_fixtures::cluster::GENESIS_TIME_US;
+use cybermesh_proto::consensus::{Decision, Item};
+use cybermesh_proto::keys::Algorithm;
+use cybermesh_proto::message::pb::event::v1::{Event, RuleRequest, Trace};
+use cybermesh_proto::wire::decode_canonical;
+use cybermesh_state::fixtures::corrupt_from;
+use cybermesh_verify::SubtreeList;
+use serde_json::Value;
+
+use crate::access::client::{Client, OK, OUTSIDE_LIMITS, answer};
+use crate::access::model::{TENANTS, account};
+use crate::access::server::{serve, settings};
+use crate::test_node::Node;
+use crate::test_node::rights::grant;
+
+const ADDRESS: &str = "203.0.113.7";
+const NOT_FOUND: &str = "404 api.not_found";
+
+/// Returns a node with a producer of each tenant, its client `local`, and a reader of globex.
+async fn start() -> (Node, [Account; 3], Client, Client) {
+    let (mut node, accounts) = (Node::new(), TENANTS.map(account));
+    node.govern(accounts.iter().map(system_items::register).collect());
+    let key = node.register_key("globex", vec![grant("reader", "globex")]);
+    let local = serve(node.engine.clone(), settings()).await;
+    let globex = local.with_token(&key);
+    (node, accounts, local, globex)
+}
+
+/// Returns a finding of the case `c` that is too weak for a rule.
+fn finding(account: &Account, seq: u64, address: &str) -> Item {
+    let event = Event {
+        network: "vectors".into(),
+        severity_id: 1,
+        confidence_bp: 100,
+        trace: Some(Trace { correlation_id: "c".into(), ..Trace::default() }),
+        ..items::event(account, 0, seq, GENESIS_TIME_US / 1000, "ip", address)
+    };
+    items::signed_with(account, &event, &[Algorithm::Ed25519])
+}
+
+/// Returns a request of the node's own producer, which may bind every scope.
+fn rule(node: &Node, seq: u64, action: &str, scope: &str, value: &str) -> Item {
+    let request = RuleRequest {
+        scope: scope.into(),
+        ttl_ms: 3_600_000,
+        reason: "a test".into(),
+        ..RuleRequest::default()
+    };
+    node.event_with(seq, |event| {
+        *event = items::with_rule_request(event.clone(), &format!("Rule.{action}.v1"), &request);
+        event.entity_kind = if value.contains('/') { "cidr" } else { "ip" }.into();
+        event.entity_value = value.into();
+    })
+}
+
+fn bytes(text: &Value) -> Vec<u8> {
+    STANDARD.decode(text.as_str().unwrap()).unwrap()
+}
+
+/// Returns the elements of all pages, and the number of pages.
+async fn pages(client: &Client, path: &str, field: &str) -> (Vec<Value>, usize) {
+    let (mut elements, mut from, mut count) = (Vec::new(), String::new(), 0);
+    loop {
+        let page = client.get(&format!("{path}{from}")).await.json().await;
+        elements.extend_from_slice(page[field].as_array().unwrap_or_else(|| panic!("{page}")));
+        count += 1;
+        let Some(next) = page["next"].as_str() else { return (elements, count) };
+        from = format!("&from={}", next.replace('+', "%2B"));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn pages_of_a_large_subtree_rebuild_its_root_while_the_chain_goes_on() {
+    let (mut node, [acme, ..], local, _) = start().await;
+    let mut findings = (1..).map(|seq| finding(&acme, seq, &format!("11.0.{}.{}", seq / 256, seq % 256)));
+    for _ in 0..5 {
+        node.decide(findings.by_ref().take(900).collect());
+    }
+    let first = local.get("/v1/subtrees/scores/acme").await.json().await;
+    let decision: Decision = decode_canonical(&bytes(&first["decision"]["decision"])).unwrap();
+    let entry = decode_canonical(&bytes(&first["entry"])).unwrap();
+    let mut list =
+        SubtreeList::new(&keys::subtree(Space::Subjects, "acme"), &entry, &decision.state_root).unwrap();
+    let mut add = |page: &Value| {
+        let rows = page["rows"].as_array().unwrap().iter();
+        list.add(rows.map(|row| (bytes(&row["key"]), bytes(&row["value"])))).unwrap();
+        list.wanted()
+    };
+    let from = add(&first).unwrap();
+    node.decide(findings.take(100).collect());
+    let path = format!("/v1/subtrees/scores/acme?height={}&from={from}", decision.height);
+    assert_eq!(add(&local.get(&path).await.json().await), None);
+    assert_eq!(list.finish().unwrap().len(), 4500);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn nothing_is_proven_about_an_unknown_tenant() {
+    let (_node, _, local, globex) = start().await;
+    for path in ["/v1/subtrees/rules/hooli", "/v1/rules?tenant=hooli", "/v1/state/ip/10.0.0.5?tenant=hooli"] {
+        assert_eq!(local.get(path).await.answer().await, NOT_FOUND, "{path}");
+        assert_eq!(local.get(&path.replace("hooli", "acme")).await.answer().await, OK, "{path}");
+        assert_eq!(globex.get(path).await.answer().await, OUTSIDE_LIMITS, "{path}");
+    }
+    let (mut grpc, subtree) = (local.grpc().await, keys::subtree(Space::Rules, "hooli"));
+    assert_eq!(answer(&grpc.subtree(pb::SubtreeRequest { subtree, ..Default::default() }).await), NOT_FOUND);
+    let key = keys::score("hooli", &Subject::parse("ip", ADDRESS).unwrap());
+    assert_eq!(answer(&grpc.row(pb::RowRequest { key, height: 0 }).await), NOT_FOUND);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn height_is_proven_for_some_seconds_and_then_pruned() {
+    let (mut node, _, local, _) = start().await;
+    let paths = ["/v1/subtrees/rules/acme?height=2", "/v1/rules?height=2", "/v1/state/parameters?height=2"];
+    for (expected, oldest) in [(OK, 0), ("410 api.pruned", 6)] {
+        for _ in 0..7 {
+            node.decide(Vec::new());
+        }
+        for path in paths {
+            assert_eq!(local.get(path).await.answer().await, expected, "{path}");
+        }
+        let named = local.get("/v1/status").await.json().await["oldest_state"].as_u64().unwrap();
+        assert!(named <= oldest && (named > 2) == (expected != OK), "{named}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn rules_of_a_subject_continue_over_pages_prefixes_and_scopes() {
+    let (mut node, _, local, globex) = start().await;
+    let prefixes = (8..32).map(|length| format!("{ADDRESS}/{length}"));
+    let mut requests = Vec::new();
+    for value in prefixes.chain([ADDRESS.into(), "198.51.100.1".into()]) {
+        for scope in ["*", "acme", "globex"] {
+            for action in ["Deny", "Allow", "Quarantine"] {
+                requests.push(rule(&node, requests.len() as u64 + 1, action, scope, &value));
+            }
+        }
+    }
+    node.decide(requests);
+    let subject = format!("kind=ip&value={ADDRESS}");
+    for (client, query, expected) in [
+        (&local, subject.clone(), (225, 2)),
+        (&local, "height=0".into(), (234, 2)),
+        (&local, format!("{subject}&tenant=acme"), (150, 1)),
+        (&local, format!("{subject}&tenant=*"), (75, 1)),
+        (&globex, subject, (150, 1)),
+    ] {
+        let (rules, count) = pages(client, &format!("/v1/rules?{query}"), "rules").await;
+        let distinct: BTreeSet<_> = rules.iter().map(|rule| rule["rule"].to_string()).collect();
+        assert_eq!(((rules.len(), count), distinct.len()), (expected, expected.0), "{query}");
+    }
+}
+
+/// A read of the damaged row stops the node, so every other answer shows that the node has not read it.
+#[tokio::test(flavor = "multi_thread")]
+async fn list_of_one_tenant_reads_no_rule_of_another() {
+    let (mut node, _, local, globex) = start().await;
+    node.decide(vec![rule(&node, 1, "Deny", "acme", ADDRESS), rule(&node, 2, "Deny", "globex", ADDRESS)]);
+    let stored = [vec![1], keys::subtree(Space::Rules, "acme")].concat();
+    corrupt_from(&node.engine.state, "rows", &stored, 0).unwrap();
+    node.decide(Vec::new());
+    for (path, field) in [
+        ("/v1/rules", "rules"),
+        (&format!("/v1/rules?kind=ip&value={ADDRESS}"), "rules"),
+        ("/v1/subtrees/rules/globex", "rows"),
+    ] {
+        assert_eq!(pages(&globex, path, field).await.0.len(), 1, "{path}");
+    }
+    let (from, below) = keys::below(Space::Rules, None);
+    let all = globex.grpc().await.rows(pb::RowsRequest { from, below, ..Default::default() }).await;
+    assert_eq!(all.unwrap().into_inner().proofs.len(), 1);
+    assert_eq!(local.get("/v1/rules?tenant=acme").await.answer().await, "503 node.halted");
+}
+
+/// A page ends after 10,000 hidden events, so a search that passed over the flood would need two pages.
+#[tokio::test(flavor = "multi_thread")]
+async fn flood_of_another_tenant_does_not_hide_the_events_of_a_case_or_subject() {
+    let (mut node, [acme, producer, _], _, globex) = start().await;
+    let mut flood = (1..).map(|seq| finding(&acme, seq, ADDRESS));
+    for _ in 0..11 {
+        node.decide(flood.by_ref().take(910).collect());
+    }
+    node.decide(vec![finding(&producer, 1, ADDRESS)]);
+    for path in ["/events/c".to_owned(), format!("/v1/events?kind=ip&value={ADDRESS}")] {
+        let (events, count) = pages(&globex, &path, "events").await;
+        assert_eq!((events.len(), count), (1, 1), "{path}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn search_of_all_tenants_returns_their_events_in_the_order_of_the_chain() {
+    let (mut node, accounts, local, _) = start().await;
+    // The index of the first tenant has three pages, and the others lie between its events.
+    let events: Vec<_> = (1..=300)
+        .map(|seq| finding(&accounts[[1, 0, 0, 0, 0, 0, 0, 2, 0, 0][seq % 10]], seq as u64, ADDRESS))
+        .collect();
+    node.decide(events.clone());
+    let (found, count) = pages(&local, "/events/c?limit=100", "events").await;
+    let found: Vec<_> = found.iter().map(|event| event["id"].as_str().unwrap()).collect();
+    let decided: Vec<_> = events.iter().map(|event| event.identity().unwrap().to_string()).collect();
+    assert!(found == decided && count == 3, "{} events in {count} pages", found.len());
+}

@@ -1,0 +1,101 @@
+//! A list of rules is complete and of one height, or the client refuses it.
+
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex};
+
+use cybermesh_api::pb;
+use cybermesh_executor::rows::{RuleAction, RuleRow, Space, decode};
+use cybermesh_executor::subject::Subject;
+use cybermesh_proto::Code;
+use cybermesh_proto::state_proof::key_hash;
+use cybermesh_proto::wire::encode_canonical;
+use cybermesh_service::Exit;
+use prost::Message as _;
+
+use super::ProxiedClient;
+use crate::test_node::Node;
+
+/// Returns a node at height 1, at which the tenant `acme` has three rules.
+fn node_with_rules() -> Node {
+    let mut node = Node::new();
+    let finding = |seq| node.event_with(seq, |event| event.entity_value = format!("203.0.113.{seq}"));
+    node.decide((1..=3).map(finding).collect());
+    node
+}
+
+/// Applies `forgery` to each page that contains rules.
+fn forge_rules(proxied: &ProxiedClient, forgery: fn(&mut Vec<pb::StateRow>)) {
+    proxied.forge(move |bytes| {
+        let mut reply = pb::SubtreeReply::decode(bytes.as_slice()).unwrap();
+        if reply.rows.iter().any(|row| Space::of(&row.key) == Some(Space::Rules)) {
+            forgery(&mut reply.rows);
+        }
+        *bytes = reply.encode_to_vec();
+    });
+}
+
+fn changed(row: &pb::StateRow, change: fn(&mut RuleRow)) -> pb::StateRow {
+    let mut rule: RuleRow = decode(&row.key, &row.value).unwrap();
+    change(&mut rule);
+    pb::StateRow { key: rule.key(), value: encode_canonical(&rule) }
+}
+
+fn add_rule(rows: &mut Vec<pb::StateRow>) {
+    rows.push(changed(&rows[0], |rule| rule.subject = Subject::parse("ip", "198.51.100.7").unwrap()));
+    rows.sort_by_key(|row| key_hash(&row.key));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn list_with_a_dropped_added_or_altered_rule_is_refused() {
+    let node = node_with_rules();
+    let mut proxied = ProxiedClient::new(&node).await;
+    let honest = proxied.client.rules(Some("acme")).await.unwrap();
+    assert_eq!(honest.rules.len(), 3);
+    let forgeries: [fn(&mut Vec<pb::StateRow>); 7] = [
+        Vec::clear,
+        |rows| drop(rows.remove(0)),
+        |rows| drop(rows.pop()),
+        add_rule,
+        |rows| rows.insert(0, rows[0].clone()),
+        |rows| rows[0] = changed(&rows[0], |rule| rule.action = RuleAction::Allow),
+        |rows| {
+            rows.pop();
+            add_rule(rows);
+        },
+    ];
+    for (number, forgery) in forgeries.into_iter().enumerate() {
+        forge_rules(&proxied, forgery);
+        for tenant in [Some("acme"), None] {
+            let failure = proxied.client.rules(tenant).await.unwrap_err();
+            let refusal = (failure.exit, failure.refusal_code());
+            assert_eq!(refusal, (Exit::VerificationFailed, Some(Code::StateProofRoot)), "forgery {number}");
+        }
+    }
+    // A short page is no forgery, because the client asks for the rest.
+    forge_rules(&proxied, |rows| rows.truncate(1));
+    assert_eq!(proxied.client.rules(Some("acme")).await.unwrap(), honest);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn list_begins_again_a_few_times_when_its_height_is_dropped() {
+    let node = node_with_rules();
+    let mut proxied = ProxiedClient::new(&node).await;
+    let node = Mutex::new(node);
+    let drops = Arc::new(AtomicUsize::new(1));
+    let left = Arc::clone(&drops);
+    // Each block takes 1 s, so the height of the reply is too old after 15 blocks.
+    proxied.forge(move |_| {
+        if left.load(Ordering::SeqCst) > 0 {
+            left.fetch_sub(1, Ordering::SeqCst);
+            for _ in 0..15 {
+                node.lock().unwrap().decide(Vec::new());
+            }
+        }
+    });
+    let list = proxied.client.rules(None).await.unwrap();
+    assert_eq!((list.decision.height.get(), list.rules.len()), (16, 3));
+
+    drops.store(10, Ordering::SeqCst);
+    assert_eq!(proxied.client.rules(None).await.unwrap_err().refusal_code(), Some(Code::ApiPruned));
+    assert_eq!(drops.load(Ordering::SeqCst), 7);
+}

@@ -1,0 +1,187 @@
+//! One replica with its two databases, which takes each block through the same calls as a node's threads.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::Arc;
+
+use cybermesh_effects::items::{NETWORK, signed_with};
+use cybermesh_effects::{Account, BEGIN_MS, Setup, TestChain};
+use cybermesh_executor::applied::Writes;
+use cybermesh_executor::block::{DecodedBatch, Parent, apply};
+use cybermesh_executor::genesis::GenesisState;
+use cybermesh_executor::parameters::Parameters;
+use cybermesh_executor::rows::{Space, keys};
+use cybermesh_executor::score::{Contributor, ScoreRow};
+use cybermesh_executor::secret::Secret;
+use cybermesh_executor::subject::Subject;
+use cybermesh_executor::tree::Tree;
+use cybermesh_proto::consensus::{Batch, BatchRef, Item};
+use cybermesh_proto::event::{Demand, SignedEvent, Signer, verify_batch};
+use cybermesh_proto::hash::sha256;
+use cybermesh_proto::keys::Algorithm;
+use cybermesh_proto::message::pb::event::v1::Event;
+use cybermesh_proto::wire::{decode_canonical, encode_canonical};
+use cybermesh_proto::{Code, Height, ItemId};
+use cybermesh_state::{
+    Commit, Horizon, InitialState, InstanceId, MemoryBudget, Owner, Payload, PayloadStore, StateStore,
+};
+
+use crate::Options;
+use crate::meter::{CountSignatures, Meter, Stage};
+use crate::workload::{address, finding};
+
+/// With one tenant, the number of subjects is the number of scores.
+const TENANT: &str = "acme";
+/// The number of producers and the size of a payload are the defaults of `cybermesh bench`.
+const PRODUCERS: u64 = 100;
+const PAYLOAD_BYTES: usize = 512;
+/// A chain under full load decides a block every 100 ms.
+const BLOCK_MS: u64 = 100;
+/// A batch of 256 events is well below the limit of its bytes.
+const BATCH_EVENTS: usize = 256;
+/// A node looks for small table files every 20 s.
+const MERGE_BLOCKS: u64 = 20_000 / BLOCK_MS;
+
+pub(crate) struct Replica<'a> {
+    options: &'a Options,
+    accounts: Vec<Account>,
+    chain: TestChain,
+    state: StateStore,
+    payload: PayloadStore,
+    /// The number of events so far.
+    pub(crate) events: u64,
+}
+
+fn accounts() -> Vec<Account> {
+    (0..PRODUCERS).map(|number| Account::producer(&format!("load-{number}"), TENANT).ed25519_only()).collect()
+}
+
+fn chain() -> TestChain {
+    TestChain::new(&Setup { accounts: accounts(), ..Setup::default() })
+}
+
+/// Returns the owner of the stores.
+pub(crate) fn owner() -> Owner {
+    Owner { chain: chain().chain.id, instance: InstanceId([1; 16]) }
+}
+
+/// Returns the rows of the genesis with the highest limit of scores, and `stored` scores of one finding each.
+fn first_rows(chain: &TestChain, accounts: &[Account], stored: u64) -> Writes {
+    let mut rows = BTreeMap::from_iter(GenesisState::new(&chain.trusted).unwrap().writes);
+    let parameters = Parameters { scores_max: 100_000_000, ..Parameters::default() };
+    rows.insert(keys::single(Space::Parameters), Some(encode_canonical(&parameters)));
+    for (subject, account) in (0..stored).zip(accounts.iter().cycle()) {
+        let tenant = account.key.tenant.clone();
+        let contributor = Contributor { kid: account.kid(), tenant, denies_alone: false };
+        let event = ItemId(sha256(&[&subject.to_be_bytes()]));
+        let mut score = ScoreRow::default();
+        score.add(contributor, event, 100, BEGIN_MS, BEGIN_MS, parameters.half_life_ms);
+        let key = keys::score(TENANT, &Subject::parse("ip", &address(subject)).unwrap());
+        rows.insert(key, Some(encode_canonical(&score)));
+    }
+    rows.into_iter().collect()
+}
+
+impl<'a> Replica<'a> {
+    /// Creates the stores in `folder`. Their compaction is complete, so no block pays for the first rows.
+    pub(crate) fn create(folder: &Path, options: &'a Options) -> Self {
+        let accounts = accounts();
+        let mut chain = chain();
+        let writes = first_rows(&chain, &accounts, options.stored);
+        let tree = Tree::default().update(&writes, |id| Secret::FIRST.salt(Height::ZERO, id)).unwrap();
+        chain.parent.state_root = tree.tree.root();
+        let block = chain.trusted.genesis().first_header().id();
+        let first = InitialState { writes: &writes, tree: &tree, block, quarantines: &[], due: None };
+        let owner = owner();
+        let memory = MemoryBudget::default();
+        StateStore::create(&folder.join("state"), &owner, &memory, &first).unwrap();
+        PayloadStore::create(&folder.join("payload"), &owner, &memory).unwrap();
+        let state = StateStore::open(&folder.join("state"), &owner, &memory).unwrap();
+        let payload = PayloadStore::open(&folder.join("payload"), &owner, &memory).unwrap();
+        state.compact().unwrap();
+        Self { options, accounts, chain, state, payload, events: 0 }
+    }
+
+    /// Decides the next block.
+    pub(crate) fn block(&mut self, meter: &mut Meter) {
+        let now_ms = BEGIN_MS + self.chain.parent.height.next().get() * BLOCK_MS;
+        let header = self.chain.header(now_ms);
+        let items: Vec<_> = (0..self.options.block).map(|_| self.next_item(now_ms)).collect();
+        let batches = items.chunks(BATCH_EVENTS).map(|items| self.receive(items, meter));
+        let (references, batches): (Vec<_>, Vec<_>) = batches.unzip();
+        let TestChain { chain, parent, .. } = &self.chain;
+        let execute = || apply(&self.state, chain, &CountSignatures, parent, &header, &batches).unwrap();
+        let applied = meter.measure(Stage::Execute, execute);
+        assert!(applied.items.iter().all(|item| item.outcome == Code::EventApplied.number()));
+        let certified = parent.height;
+        self.chain.parent = Parent::of(&applied.decision);
+        meter.measure(Stage::Write, || {
+            let commit = Commit {
+                applied: &applied,
+                header: &header,
+                batches: &references,
+                synced_generation: 0,
+                certified,
+                positions: &[],
+            };
+            self.state.commit(&commit).unwrap();
+            drop(applied);
+        });
+        meter.measure(Stage::Prune, || self.prune(header.height));
+    }
+
+    fn next_item(&mut self, now_ms: u64) -> Item {
+        let Options { subjects, stored, .. } = *self.options;
+        let account = &self.accounts[(self.events % PRODUCERS) as usize];
+        let event = finding(subjects, stored + self.events, now_ms, PAYLOAD_BYTES);
+        let event = Event {
+            schema_version: 1,
+            network: NETWORK.into(),
+            tenant: TENANT.into(),
+            producer: account.kid().0.as_bytes().to_vec(),
+            seq: self.events / PRODUCERS + 1,
+            content_sha256: sha256(&[&event.payload]).as_bytes().to_vec(),
+            ..event
+        };
+        self.events += 1;
+        signed_with(account, &event, &[Algorithm::Ed25519])
+    }
+
+    /// Treats the items as a batch from a peer.
+    fn receive(&self, items: &[Item], meter: &mut Meter) -> (BatchRef, DecodedBatch) {
+        let batch = self.chain.batch(items.to_vec());
+        let header = &batch.header;
+        let reference = BatchRef { id: header.id(), author: header.author, batch_seq: header.batch_seq };
+        if self.options.state_only {
+            return (reference, DecodedBatch::new(batch).unwrap());
+        }
+        let bytes = encode_canonical(&batch);
+        let bundles: BTreeMap<_, _> = self.accounts.iter().map(|one| (one.kid(), &one.key.bundle)).collect();
+        let decoded = meter.measure(Stage::Receive, || {
+            let batch: Batch = decode_canonical(&bytes).unwrap();
+            assert_eq!(Batch::root(&batch.items), batch.header.root);
+            let events = batch.items.iter().map(|item| {
+                let Item::Event(bytes) = item else { unreachable!("the load has only events") };
+                let event = SignedEvent::decode_shared(bytes.share()).unwrap();
+                let signer = Signer { bundle: bundles[&event.producer()], demand: Demand::Ed25519 };
+                (event, signer)
+            });
+            let verified = verify_batch(events.collect(), &CountSignatures);
+            self.payload.put(&[Payload::Batch(header.reg, reference.id, &bytes)]).unwrap();
+            let events = verified.into_iter().map(|event| Some(Arc::new(event.unwrap().into_inner())));
+            DecodedBatch::with_events(&batch, events).unwrap()
+        });
+        (reference, decoded)
+    }
+
+    /// Prunes the blocks and keeps the events, as a node does in its first 30 days.
+    fn prune(&mut self, newest: Height) {
+        let floor = Height::new(newest.get().saturating_sub(self.options.keep));
+        self.state.prune(&Horizon { blocks: floor, undo: floor, journal: Height::ZERO }).unwrap();
+        while self.state.reader().reclaim(&self.payload, 0).unwrap() {}
+        if newest.get().is_multiple_of(MERGE_BLOCKS) {
+            self.state.reader().merge_small_files().unwrap();
+            self.payload.merge_small_files().unwrap();
+        }
+    }
+}

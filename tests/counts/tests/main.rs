@@ -1,0 +1,57 @@
+//! Holds the counts of a short run to their recorded limits.
+#![allow(clippy::unwrap_used, reason = "a test may abort on failure")]
+
+use std::process::Command;
+
+/// The limits for one event with new subjects, for one event with Zipf's law, and for an empty block.
+///
+/// Each limit lies at most a few percent above the count of a build with debug assertions. Lower a limit when its count falls.
+/// Raise a limit only if the change is worth its cost to every node.
+const LIMITS: [(&str, [f64; 3]); 7] = [
+    ("puts and deletes", [1.2, 0.57, 18.0]),
+    ("bytes written", [1230.0, 1370.0, 2050.0]),
+    ("reads", [0.01, 0.19, 7.0]),
+    ("synced writes", [0.005, 0.005, 2.0]),
+    ("SHA-256 blocks", [120.0, 103.0, 395.0]),
+    ("signature checks", [1.0, 1.0, 0.0]),
+    ("allocations", [75.0, 81.0, 335.0]),
+];
+
+/// Runs the program, and compares each count with a column of [`LIMITS`]. The figure for one event is the second
+/// from the end of its line, and the figure for one block is the first.
+fn expect_within_limits(arguments: &str, from_end: usize, column: usize) {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_cybermesh-counts"));
+    let output = command
+        .args("--stored 10000 --blocks 2 --keep 1".split(' '))
+        .args(arguments.split(' '))
+        .output()
+        .unwrap();
+    assert!(output.status.success(), "{output:?}");
+    let text = String::from_utf8(output.stdout).unwrap();
+    for (name, limits) in LIMITS {
+        let line = text.lines().find(|line| line.starts_with(&format!("| {name} |"))).unwrap();
+        let count: f64 = line.rsplit('|').nth(from_end).unwrap().trim().parse().unwrap();
+        let limit = limits[column];
+        assert!(count <= limit, "{name}: {count} is above the limit of {limit}\n{text}");
+        // A counter that has stopped counting would pass every limit.
+        assert!(
+            count >= limit / 2.0,
+            "{name}: {count} is far below the limit of {limit}; lower the limit\n{text}"
+        );
+    }
+}
+
+#[test]
+fn event_about_a_new_subject_stays_within_its_limits() {
+    expect_within_limits("--subjects new", 2, 0);
+}
+
+#[test]
+fn event_about_a_stored_subject_stays_within_its_limits() {
+    expect_within_limits("--subjects zipf:10000", 2, 1);
+}
+
+#[test]
+fn empty_block_stays_within_its_limits() {
+    expect_within_limits("--block 0", 1, 2);
+}

@@ -1,0 +1,177 @@
+//! Tests the salts of subtrees, the nonces of audit leaves and records, and the records that rebuild a subtree.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use cybermesh_effects::items::{signed, signed_with_byte};
+use cybermesh_effects::scenario::Scenario;
+use cybermesh_executor::applied::{Applied, OutboundBody};
+use cybermesh_executor::block::{Parent, apply};
+use cybermesh_executor::chain::Topic;
+use cybermesh_executor::outbound::leaf_of_item;
+use cybermesh_executor::rows::{Space, keys};
+use cybermesh_executor::tree::{TreeView as _, prove_entry};
+use cybermesh_fixtures::fake::AcceptAll;
+use cybermesh_proto::Code;
+use cybermesh_proto::audit::AuditLeaf;
+use cybermesh_proto::consensus::Item;
+use cybermesh_proto::keys::Algorithm;
+use cybermesh_proto::message::pb::control::v1::{EventRecord, Leaf, PolicyRule, Reputation};
+use cybermesh_proto::state_proof::{key_hash, scope_of, subtree_of};
+use cybermesh_proto::wire::decode_canonical;
+use cybermesh_verify::SubtreeList;
+use prost::Message;
+
+use crate::tenants::{HOUR, Tenants, account, user};
+
+fn records<M: Message + Default>(applied: &Applied, topic: Topic) -> Vec<M> {
+    let mut records = Vec::new();
+    for row in applied.outbound.iter().filter(|row| row.topic == topic as u16) {
+        let OutboundBody::Inline(leaf) = &row.body else { panic!("a record about an item") };
+        records.push(M::decode(Leaf::decode(leaf.as_slice()).unwrap().value.as_slice()).unwrap());
+    }
+    records
+}
+
+/// Returns the nonces of a block's audit leaves, rules and scores.
+fn nonces(applied: &Applied) -> Vec<Vec<u8>> {
+    let leaves = applied.audit_leaves.iter().map(|leaf| decode_canonical::<AuditLeaf>(leaf).unwrap());
+    let mut nonces: Vec<_> = leaves.map(|leaf| leaf.nonce.0.to_vec()).collect();
+    nonces.extend(records::<PolicyRule>(applied, Topic::Policy).into_iter().map(|rule| rule.nonce));
+    nonces.extend(records::<Reputation>(applied, Topic::Reputation).into_iter().map(|score| score.nonce));
+    nonces
+}
+
+/// Returns a finding of the tenant `b` whose signatures repeat `byte`.
+fn finding_of_b(tenants: &mut Tenants, byte: u8) -> Item {
+    let event = tenants.event("b-1", &user("bob"));
+    signed_with_byte(&account("b-1"), &event, &[Algorithm::Ed25519, Algorithm::MlDsa44], byte)
+}
+
+#[test]
+fn salt_changes_exactly_when_a_block_changes_its_subtree() {
+    let (mut scenario, mut chain) = Scenario::new(1);
+    let mut salts = BTreeSet::new();
+    for _ in 0..100 {
+        let before = chain.store.tree().clone();
+        let items = scenario.block(&chain, 10);
+        let applied = chain.batches(scenario.now_ms, vec![items]);
+        let changed: BTreeSet<_> = applied.writes.iter().map(|(key, _)| subtree_of(key).unwrap()).collect();
+        assert!(changed.iter().eq(&applied.tree.subtrees));
+        for (id, entry) in chain.store.tree().entries() {
+            if changed.contains(id) {
+                assert!(salts.insert(entry.salt), "{} repeats a salt", keys::describe_subtree(id));
+            } else {
+                assert_eq!(before.entry(id), Some(entry), "{}", keys::describe_subtree(id));
+            }
+        }
+    }
+}
+
+#[test]
+fn one_unknown_signature_hides_all_later_salts_and_nonces() {
+    // Two chains differ only in one early signature of the tenant b.
+    let [first, second] = [1, 2].map(|byte| {
+        let mut tenants = Tenants::new();
+        let hidden = finding_of_b(&mut tenants, byte);
+        tenants.chain.block(tenants.now, vec![hidden]);
+        let mut items = tenants.items(&["a-1", "a-2"], &user("eve"));
+        items.extend(tenants.items(&["a-1", "a-2"], &user("mallory")));
+        let created = tenants.chain.batches(tenants.now, vec![items]);
+        [created, tenants.chain.batches(tenants.now + HOUR, vec![vec![]])]
+    });
+    let scores = keys::subtree(Space::Subjects, "a");
+    for ((one, other), count) in first.iter().zip(&second).zip([6, 4]) {
+        let [entry, other_entry] = [one, other].map(|applied| applied.tree.tree.entry(&scores).unwrap());
+        assert!(one.tree.subtrees.contains(&scores));
+        assert_eq!(entry.root, other_entry.root);
+        assert_ne!(entry.salt, other_entry.salt);
+        let distinct: BTreeSet<_> = [nonces(one), nonces(other)].concat().into_iter().collect();
+        assert_eq!(distinct.len(), 2 * count, "two rules, their audit leaves, and at first two scores");
+    }
+}
+
+#[test]
+fn salts_of_a_block_depend_on_each_of_its_signatures() {
+    let salts = [[0, 0], [1, 0], [0, 1]].map(|bytes| {
+        let mut tenants = Tenants::new();
+        let batches = bytes.map(|byte| vec![finding_of_b(&mut tenants, byte)]).into();
+        let applied = tenants.chain.batches(tenants.now, batches);
+        applied.tree.tree.entry(&keys::subtree(Space::Subjects, "b")).unwrap().salt
+    });
+    assert_eq!(BTreeSet::from(salts).len(), 3);
+}
+
+#[test]
+fn every_audit_leaf_and_record_has_its_own_nonce() {
+    let (mut scenario, mut chain) = Scenario::new(2);
+    let mut seen = BTreeSet::new();
+    for _ in 0..60 {
+        let items = scenario.block(&chain, 60);
+        for nonce in nonces(&chain.batches(scenario.now_ms, vec![items])) {
+            assert!(nonce.len() == 16 && seen.insert(nonce));
+        }
+    }
+    assert!(seen.len() > 200, "only {} nonces", seen.len());
+}
+
+#[test]
+fn record_of_a_rejected_event_depends_on_its_signature() {
+    let [one, other] = [1, 2].map(|byte| {
+        let item = finding_of_b(&mut Tenants::new(), byte);
+        let (_, value) =
+            leaf_of_item(Topic::Events as u16, &item, Code::EventDatedAhead.number(), 0).unwrap();
+        EventRecord::decode(value.as_slice()).unwrap()
+    });
+    assert_eq!(one.event_id, other.event_id);
+    assert_ne!(one.nonce, other.nonce);
+}
+
+#[test]
+fn records_alone_keep_the_rules_of_every_scope() {
+    let mut changes = 0;
+    for seed in 0..4 {
+        let (mut scenario, mut chain) = Scenario::new(seed);
+        let mut rows = BTreeMap::new();
+        for _ in 0..100 {
+            let items = scenario.block(&chain, 60);
+            let applied = chain.batches(scenario.now_ms, vec![items]);
+            for rule in records::<PolicyRule>(&applied, Topic::Policy) {
+                assert_eq!(
+                    (scope_of(&rule.row_key), rule.row_value.is_empty()),
+                    (Some(rule.scope.as_str()), rule.lifted)
+                );
+                if rule.lifted {
+                    assert!(rows.remove(&rule.row_key).is_some());
+                } else {
+                    rows.insert(rule.row_key, rule.row_value);
+                }
+                changes += 1;
+            }
+            for scope in chain.store.tree().tenants() {
+                let id = keys::subtree(Space::Rules, scope);
+                let mut own: Vec<_> =
+                    rows.clone().into_iter().filter(|(key, _)| key.starts_with(&id)).collect();
+                own.sort_by_key(|(key, _)| key_hash(key));
+                let proof = prove_entry(chain.store.tree(), &id).unwrap();
+                let mut list = SubtreeList::new(&id, &proof, &applied.decision.state_root).unwrap();
+                list.add(own).unwrap();
+                list.finish().unwrap();
+            }
+        }
+    }
+    assert!(changes > 200, "only {changes} changes of rules");
+}
+
+#[test]
+fn block_is_refused_on_another_state_than_its_parents() {
+    let mut tenants = Tenants::new();
+    let stale = tenants.chain.parent;
+    let item = signed(&account("a-1"), &tenants.event("a-1", &user("eve")));
+    let chain = &mut tenants.chain;
+    chain.block(tenants.now, vec![item]);
+    let other_root = Parent { state_root: stale.state_root, ..chain.parent };
+    for (parent, why) in [(stale, "does not follow"), (other_root, "has root")] {
+        let refused = apply(&chain.store, &chain.chain, &AcceptAll, &parent, &chain.header(tenants.now), &[]);
+        assert!(refused.unwrap_err().to_string().contains(why));
+    }
+}
