@@ -14,7 +14,7 @@ MAKEFLAGS += --no-print-directory
 .DEFAULT_GOAL := help
 .NOTPARALLEL:
 .PHONY: help setup warm quick test gate nightly coverage check demo bless sim faults model crash costs counts speed bench mutate mutants fuzz sizes differential effects \
-    cluster hosts kafka keycloak openapi console forward up up-local down logs image
+    cluster hosts enforce kafka keycloak openapi console forward up up-local down logs image
 
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-13s %s\n", $$1, $$2 }' Makefile
@@ -82,6 +82,9 @@ cluster: ## test four real validators with kills under load, lost disks and gove
 
 hosts: ## test four to seven validators in network namespaces, with splits, loss, delay and moves (SCENARIOS=bridge SHORT=1; Linux)
 	@bash scripts/scenarios.sh hosts
+
+enforce: ## test that agents and stock programs drop packets, and measure the agent (SCENARIOS=drop SHORT=1; Linux, Java 17, Maven)
+	@bash scripts/scenarios.sh enforce
 
 kafka: ## test four validators and Apache Kafka with kills under load (KILLS=100 EVENTS=100000; Java 17, Maven)
 	@bash scripts/scenarios.sh kafka

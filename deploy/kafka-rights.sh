@@ -27,7 +27,7 @@ for topic in anomalies evidence policy; do
     in+=(--topic "ai.$topic.v1")
     dead_letters+=(--topic "ai.$topic.v1.dlq")
 done
-for topic in events reputation policy evidence audit dlq; do
+for topic in events reputation policy evidence audit dlq agents; do
     mixed+=(--topic "control.$topic.v1")
 done
 

@@ -7,7 +7,8 @@ use std::fmt::Write as _;
 use std::path::Path;
 use std::{env, fs};
 
-const PROTOS: [&str; 7] = [
+const PROTOS: [&str; 8] = [
+    "cybermesh/event/v1/agent.proto",
     "cybermesh/event/v1/event.proto",
     "cybermesh/event/v1/evidence.proto",
     "cybermesh/event/v1/rule.proto",

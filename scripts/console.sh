@@ -5,7 +5,7 @@
 # with a prebuilt `cybermesh`, and CHROMIUM names the browser.
 . "$(dirname "$0")/steps.sh"
 begin console browser
-all='types module offline pages proofs input live failures remote'
+all='types module offline pages proofs input live failures remote agents'
 # The order matters, because the scenarios share a cluster. A scenario that is not listed runs last.
 for file in tests/console/scenarios/*.js; do
     [[ " $all " = *" $(basename "$file" .js) "* ]] || all+=" $(basename "$file" .js)"

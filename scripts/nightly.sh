@@ -16,6 +16,7 @@ runs=(
     'cluster KILLS=64 EVENTS=100000 ROUNDS=20 MINUTES=10'
     'kafka KILLS=100 EVENTS=100000'
     hosts
+    enforce
     keycloak
     openapi
     console

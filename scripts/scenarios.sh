@@ -1,21 +1,24 @@
 #!/usr/bin/env bash
-# `scenarios.sh cluster|kafka|hosts` runs one group of the scenarios that tests/e2e/tests/main.rs registers.
+# `scenarios.sh cluster|kafka|hosts|enforce` runs one group of the scenarios that tests/e2e/tests/main.rs registers.
 #
 # SCENARIOS selects by the last part of the names. In the group `kafka`, `ingest` names the tests of single crates against
 # a broker. BINARIES names a folder with the `cybermesh` program for all scenarios. SEED defaults to the current time.
-# SHORT=1 is the gate's form of `hosts`: three scenarios with the debug program, and twice the limits.
+# For `footprint`, the folder BINARIES also needs `cybermesh-agent`.
+# SHORT=1 is the gate's form of `hosts` and `enforce`: three scenarios with the debug program, and twice the limits.
 . "$(dirname "$0")/steps.sh"
 group=$1
 case $group in
     kafka) begin kafka broker ;;
     hosts) begin hosts hosts ;;
+    enforce) if [ -n "${SHORT:-}" ]; then begin enforce hosts; else begin enforce enforce; fi ;;
     *) begin "$group" ;;
 esac
-if [ "$group" = hosts ]; then
-    # The nodes' homes lie beside the logs, so that those of an interrupted run are deleted with them.
-    export TMPDIR=$log_dir
-    [ -z "${SHORT:-}" ] || export SCENARIOS=${SCENARIOS:-split-15 cut-link moved} SLACK=${SLACK:-2}
-fi
+# The nodes' homes lie beside the logs, so that those of an interrupted run are deleted with them.
+case $group in hosts | enforce) export TMPDIR=$log_dir ;; esac
+case $group${SHORT:+ short} in
+    'hosts short') export SCENARIOS=${SCENARIOS:-split-15 cut-link moved} SLACK=${SLACK:-2} ;;
+    'enforce short') export SCENARIOS=${SCENARIOS:-drop differential stopped-agent} SETS=${SETS:-10} SLACK=${SLACK:-2} ;;
+esac
 
 # --workspace reuses the build of `make test`. Selecting one package would recompile it with other features.
 e2e=(--workspace --test e2e --profile "$group")
@@ -42,6 +45,12 @@ need ::prometheus:: "Debian's package of Prometheus" scripts/prometheus.sh
 need ::namespaces:: 'user namespaces' unshare -Urm true
 need ^hosts:: 'network namespaces with nftables' \
     unshare -Urn sh -ec 'ip link add name lan type bridge; ip link add type veth; nft add table bridge faults'
+need ^enforce:: 'network namespaces with nftables and IPv6' \
+    unshare -Urn sh -ec 'ip link add name lan type bridge; ip link add type veth; ip address add fd00::1/64 dev lan; nft add table inet test'
+need ::stock:: "Debian's packages of the stock programs" scripts/enforcers.sh
+need ::alone:: 'the release program, which SHORT does not build' test -z "${SHORT:-}"
+# A scenario cannot download anything from its namespace.
+! has ^enforce::kafka:: || step 'Apache Kafka' scripts/kafka.sh fetch || finish
 
 if has ::ingest; then
     chosen=$(grep -v ::ingest <<<"$chosen")
@@ -51,7 +60,7 @@ has . || finish
 
 if [ -z "${BINARIES:-}" ]; then
     # `cybermesh` is built alone, so that it gets no features from test crates.
-    release='::release::|^hosts::'
+    release='::release::|^hosts::|^enforce::'
     if [ -n "${SHORT:-}" ] || grep -vE "$release" <<<"$chosen" | grep -q .; then
         step program cargo build -q -p cybermesh $LOCKED || finish
     fi
@@ -59,6 +68,7 @@ if [ -z "${BINARIES:-}" ]; then
         export BINARIES=$CARGO_TARGET_DIR/debug
     elif has "$release"; then
         step 'release program' cargo build -q --release -p cybermesh $LOCKED || finish
+        ! has ::alone:: || step 'agent alone' cargo build -q --release -p cybermesh-agent $LOCKED || finish
     fi
 fi
 # shellcheck disable=SC2086 # a list of words

@@ -7,6 +7,7 @@
 #   setup.sh browser   everything, and Chromium, a font, Node.js and the npm packages that test the console
 #   setup.sh forward   as `broker`, and Redis, PostgreSQL, rsyslog and the Python packages that test the forwarder
 #   setup.sh hosts     everything, and on Linux iproute2, nftables and VDE, which break the network between test machines
+#   setup.sh enforce   as `broker`, and on Linux iproute2, nftables and the unpacked programs of scripts/enforcers.sh
 #   setup.sh openapi   everything, and the Python packages that test the OpenAPI document
 #
 # scripts/tool.sh installs the subcommands of cargo, each when a target first needs it.
@@ -62,7 +63,9 @@ missing_packages() {
     have_libclang || echo libclang1
     have_openssl || echo libssl-dev
     have_roots || echo ca-certificates
-    if lacks_rocksdb || [ "$need" = broker ] || [ "$need" = forward ]; then have mvn || echo maven; fi
+    if lacks_rocksdb || [ "$need" = broker ] || [ "$need" = forward ] || [ "$need" = enforce ]; then
+        have mvn || echo maven
+    fi
     [ -n "$(rust_version)" ] || have curl || echo curl
     "$all" || return 0
     have git || echo git
@@ -73,11 +76,11 @@ missing_packages() {
         have initdb || any_file /usr/lib/postgresql/*/bin/initdb || echo postgresql
         any_file /usr/lib/*/rsyslog/imkafka.so /usr/lib*/rsyslog/imkafka.so || echo rsyslog-kafka
     fi
-    if [ "$need" = hosts ] && [ "$(uname)" = Linux ]; then
+    if { [ "$need" = hosts ] || [ "$need" = enforce ]; } && [ "$(uname)" = Linux ]; then
         have ip || any_file /usr/sbin/ip /sbin/ip || echo iproute2
         have nft || any_file /usr/sbin/nft /sbin/nft || echo nftables
-        have vde_switch || echo vde-switch
-        have wirefilter || echo vde-wirefilter
+        [ "$need" = enforce ] || have vde_switch || echo vde-switch
+        [ "$need" = enforce ] || have wirefilter || echo vde-wirefilter
     fi
     [ "$need" = browser ] || return 0
     have "${CHROMIUM:-chromium}" || echo chromium
@@ -211,6 +214,12 @@ get_npm_packages() {
     say "npm packages are ready"
 }
 
+get_enforcers() {
+    [ ! -d "$CYBERMESH_CACHE/enforcers" ] || return 0
+    doing "unpacking Debian's CrowdSec bouncer, nginx, HAProxy and Unbound into the cache"
+    scripts/enforcers.sh >>"$log" 2>&1 || say "they could not be fetched (log: $log), so their scenarios will not run"
+}
+
 mkdir -p "$CYBERMESH_CACHE"
 if have flock; then # Concurrent runs would build the same venv twice.
     exec 9>"$CYBERMESH_CACHE/setup.lock"
@@ -225,4 +234,5 @@ get_rocksdb
 [ "$need" != forward ] || make_venv "$FORWARD_VENV" "$forward_pins"
 [ "$need" != openapi ] || make_venv "$OPENAPI_VENV" tests/openapi/requirements.txt
 [ "$need" != browser ] || get_npm_packages
+[ "$need" != enforce ] || get_enforcers
 [ -n "$did_something" ] || say "nothing is missing (Rust $(rust_version); environment in $CYBERMESH_CACHE)"

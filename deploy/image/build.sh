@@ -13,11 +13,13 @@ export CI=true
 . scripts/env.sh
 sh scripts/setup.sh program || { cat "$CYBERMESH_CACHE/setup.log"; exit 1; }
 sh scripts/wasm.sh
-cargo build --locked --release --package cybermesh --features aws
+cargo build --locked --release --package cybermesh --package cybermesh-agent --features cybermesh/aws
 program=$CARGO_TARGET_DIR/release/cybermesh
 
 mkdir -p "$image"/{etc,usr/lib,usr/share/doc/cybermesh}
 install -D --strip "$program" "$image/usr/bin/cybermesh"
+# Hosts copy the small agent out of the image. It needs only libraries that the program needs, too.
+install --strip "$program-agent" "$image/usr/bin/"
 # A library that the program names by its path keeps that path.
 ldd "$program" | while read -r name _ library _; do
     case $name in

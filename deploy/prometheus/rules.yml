@@ -136,6 +136,11 @@ groups:
         for: 0s
         labels: {severity: warning}
         annotations: {summary: "{{ $labels.node }}: a scope has reached rules_max, so new attackers are not blocked; rules left out in five minutes: {{ $value | printf `%.0f` }}", runbook: docs/operating/runbooks.md#rulesleftout}
+      - alert: AgentsSilent
+        expr: cybermesh_agents_silent > 0
+        for: 0s
+        labels: {severity: warning}
+        annotations: {summary: "{{ $labels.node }}: agents are stale or unreachable, and may lack new rules; agents: {{ $value | printf `%.0f` }}", runbook: docs/operating/runbooks.md#agentssilent}
       - alert: EventsDropped
         expr: (max by (node) (cybermesh_storage_kept_seconds{window="events"}) < cybermesh:events_kept_seconds:max15d / 2) / 3600
         for: 0s

@@ -20,7 +20,9 @@ use crate::rows::{LogRow, Logs, RecentRoots, Space, keys};
 use crate::secret::{Purpose, Secret};
 use crate::tree::{Tree, TreeView};
 use crate::view::{View, ViewError};
-use crate::{event, finding, governance, members, outbound, publisher, redrive, rule, subject_expiry};
+use crate::{
+    event, finding, governance, members, outbound, publisher, reachability, redrive, rule, subject_expiry,
+};
 
 /// The result of the previous block, on which the next block builds.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -135,7 +137,7 @@ pub struct Outlook {
     pub next: Option<ValidatorSet>,
     /// The quarantines that can still affect leader selection.
     pub quarantines: Vec<Quarantined>,
-    /// The earliest time at which a rule expires or the publisher's term ends.
+    /// The earliest time at which a rule expires, the publisher's term ends or the agents' clock needs a block.
     pub due: Option<TimeUs>,
 }
 
@@ -160,7 +162,8 @@ fn look_ahead(
 ) -> Result<Outlook, ViewError> {
     let next = members::next_set(ctx, set)?;
     let quarantines = members::prune_and_list_quarantines(ctx, next.as_ref().unwrap_or(set))?;
-    let due = earliest(rule::next_due(ctx)?, publisher::next_due(ctx, heads)?);
+    let due =
+        earliest([rule::next_due(ctx)?, publisher::next_due(ctx, heads)?, reachability::next_due(ctx)?]);
     Ok(Outlook { next, quarantines, due })
 }
 
@@ -204,10 +207,12 @@ fn execute(
     ctx.secret = ctx.secret.extend(batches);
     ctx.state.put(keys::single(Space::Secret), ctx.secret)?;
     rule::expire(&mut ctx)?;
+    reachability::tick(&mut ctx)?;
     publisher::rotate_term(&mut ctx)?;
     governance::prune(&mut ctx)?;
     let (items, tx) = execute_items(&mut ctx, view.tree(), batches)?;
     rule::report_left_out(&mut ctx);
+    reachability::expire(&mut ctx)?;
     let evicted = subject_expiry::run(&mut ctx, view)?;
     publish_scores(&mut ctx)?;
     finish(ctx, parent, batches, items, tx, evicted)
@@ -270,7 +275,9 @@ fn record_fault(ctx: &mut BlockContext<'_>, item: &DecodedItem) -> Result<Code, 
 
 /// Queues the outbound records for an event's outcome.
 fn record_outcome(ctx: &mut BlockContext<'_>, item: &DecodedItem, code: Code) {
-    if let Content::Event(_) = &item.content {
+    if let Content::Event(event) = &item.content
+        && !event::is_of_agent(&event.signed)
+    {
         let index = ctx.index;
         ctx.records.extend(event::topics(code).iter().map(|&topic| PendingRecord::Item { topic, index }));
     }
@@ -278,6 +285,7 @@ fn record_outcome(ctx: &mut BlockContext<'_>, item: &DecodedItem, code: Code) {
 
 fn search_keys(item: &DecodedItem, code: Code) -> Option<SearchKeys> {
     match &item.content {
+        Content::Event(event) if event::is_of_agent(&event.signed) => None,
         Content::Event(event) if code.class() == Class::Final && code != Code::EventSeqUsed => {
             Some(search_keys_of_event(event, None))
         }
@@ -414,6 +422,6 @@ fn log_state(log: &Frontier) -> LogState {
     LogState { size: Count::new(log.size()), root: log.root() }
 }
 
-fn earliest(one: Option<u64>, other: Option<u64>) -> Option<TimeUs> {
-    one.into_iter().chain(other).min().map(|ms| TimeUs::new(ms.saturating_mul(1000)))
+fn earliest(times_ms: [Option<u64>; 3]) -> Option<TimeUs> {
+    times_ms.into_iter().flatten().min().map(|ms| TimeUs::new(ms.saturating_mul(1000)))
 }

@@ -7,7 +7,7 @@ use cybermesh_proto::{ChainId, DecisionHash, TimeUs};
 use crate::protected::Protected;
 
 /// The topics of outbound records, in the order of the genesis.
-pub const TOPICS: [&str; 8] = [
+pub const TOPICS: [&str; 9] = [
     "control.audit.v1",
     "control.commits.v1",
     "control.dlq.v1",
@@ -16,6 +16,7 @@ pub const TOPICS: [&str; 8] = [
     "control.evidence.v1",
     "control.policy.v1",
     "control.reputation.v1",
+    "control.agents.v1",
 ];
 
 /// The inbound topics of signed events. Reports number these topics from [`SOURCES_FROM`].
@@ -104,12 +105,14 @@ pub enum Topic {
     Policy = 6,
     /// Scores of subjects.
     Reputation = 7,
+    /// Enrolments, removals and the reachability of agents.
+    Agents = 8,
 }
 
 impl Topic {
     /// All topics whose records are outbox leaves, ascending.
-    pub const ALL: [Self; 6] =
-        [Self::Audit, Self::Dlq, Self::Events, Self::Evidence, Self::Policy, Self::Reputation];
+    pub const ALL: [Self; 7] =
+        [Self::Audit, Self::Dlq, Self::Events, Self::Evidence, Self::Policy, Self::Reputation, Self::Agents];
 }
 
 /// The index of `control.commits.v1`. Commit records carry their own certificate and are not outbox leaves.

@@ -16,7 +16,7 @@ use crate::rows::{Bundle, KeyRow, RuleAction, Space, Terms, keys};
 use crate::score::ReviewStatus;
 use crate::view::ViewError;
 use crate::window::{self, SeqClaim};
-use crate::{finding, rule};
+use crate::{agent, finding, rule};
 
 /// The kind of effect that an event type has.
 enum EventKind {
@@ -30,11 +30,14 @@ enum EventKind {
 
 /// Executes an event and returns its outcome.
 pub(crate) fn apply(ctx: &mut BlockContext<'_>, decoded: &DecodedEvent) -> ItemResult {
+    let event = decoded.signed.event();
     let producer = match authorize_producer(ctx, &decoded.signed)? {
         Ok(producer) => producer,
         Err(code) => return Ok(code),
     };
-    let event = decoded.signed.event();
+    if is_of_agent(&decoded.signed) {
+        return agent::apply(ctx, &decoded.signed);
+    }
     match window::claim(ctx, producer.id(), event.stream, event.seq, decoded.id)? {
         SeqClaim::Used if !planted(Fault::SeqUsedAgain) => return Ok(Code::EventSeqUsed),
         SeqClaim::UsedByAnother => return Ok(Code::EventSeqTaken),
@@ -45,9 +48,17 @@ pub(crate) fn apply(ctx: &mut BlockContext<'_>, decoded: &DecodedEvent) -> ItemR
     apply_effect(ctx, decoded, &producer)
 }
 
+/// Returns whether an event is an enrolment or an acknowledgement. Such an event uses no sequence number, and has no
+/// record and no entry in a search.
+pub(crate) fn is_of_agent(signed: &SignedEvent) -> bool {
+    Role::of_event(&signed.event().r#type) == Role::Agent
+}
+
 /// Consumes the sequence number of an event that panicked, so that a redelivery counts as a duplicate.
 pub(crate) fn consume_seq(ctx: &mut BlockContext<'_>, signed: &SignedEvent) -> Result<(), ViewError> {
-    if let Ok(producer) = authorize_producer(ctx, signed)? {
+    if !is_of_agent(signed)
+        && let Ok(producer) = authorize_producer(ctx, signed)?
+    {
         window::claim(ctx, producer.id(), signed.event().stream, signed.event().seq, signed.id())?;
     }
     Ok(())
@@ -103,7 +114,7 @@ pub(crate) fn authorize_producer(
     let Some(row) = ctx.state.get::<KeyRow>(&keys::by_kid(Space::Keys, &kid))? else {
         return Ok(Err(Code::AuthnDenyRevoked));
     };
-    let (Some(terms), Role::Producer) = (row.at(height), row.role) else {
+    let Some(terms) = row.at(height).filter(|_| row.role == Role::of_event(&event.r#type)) else {
         return Ok(Err(Code::AuthnDenyRevoked));
     };
     let allowed = terms.allows(&event.r#type);
@@ -143,8 +154,9 @@ fn kind_of(event_type: &str) -> EventKind {
         "Rule.Deny.v1" => EventKind::Request(RuleAction::Deny),
         "Rule.Allow.v1" => EventKind::Request(RuleAction::Allow),
         "Rule.Quarantine.v1" => EventKind::Request(RuleAction::Quarantine),
+        "Rule.Suspend.v1" => EventKind::Request(RuleAction::Suspend),
         "Rule.Lift.v1" => EventKind::Lift,
-        other if is_reserved(other) => EventKind::Unknown,
+        other if is_reserved(other) || Role::of_event(other) == Role::Agent => EventKind::Unknown,
         other if other.starts_with("Evidence.") => EventKind::Evidence,
         _ => EventKind::Finding,
     }

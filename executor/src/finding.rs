@@ -98,16 +98,19 @@ fn put_automatic(
     found: &Corroboration,
     score: u64,
 ) -> Result<(), ViewError> {
-    let row = automatic(ctx, subject, found, score)?;
+    let scope = rule_scope(found);
+    let mut row = automatic(ctx, subject, found, score)?;
     if rule::is_full(ctx, &row)? {
-        ctx.left_out.insert((row.scope, row.subject));
+        ctx.left_out.insert((scope, row.subject));
         return Ok(());
     }
-    if record.rule.as_ref() != Some(&row.scope) {
+    if record.rule.as_ref() == Some(&scope) {
+        row.height = ctx.state.get_required::<RuleRow>(&row.key())?.height;
+    } else {
         // A rule lies in the scope that it binds, so a rule of the joint score moves when that scope changes. After a
         // switch of `shared_findings`, the other score of the subject may hold the rule of the new scope.
-        let own = record.rule.replace(row.scope.clone()).map(|scope| (scope, "its scope changed"));
-        for (scope, why) in own.into_iter().chain([(row.scope.clone(), "another score replaces it")]) {
+        let own = record.rule.replace(scope.clone()).map(|scope| (scope, "its scope changed"));
+        for (scope, why) in own.into_iter().chain([(scope, "another score replaces it")]) {
             if let Some(old) =
                 ctx.state.get::<RuleRow>(&keys::automatic_rule(subject, scope.as_str()))?.cloned()
             {
@@ -136,13 +139,14 @@ fn automatic(
         subject: subject.clone(),
         origin: Origin::Automatic,
         action: if denies { RuleAction::Deny } else { RuleAction::Quarantine },
-        scope: rule_scope(found),
+        scope: rule_scope(found).widen(),
         priority: u16::try_from(ctx.parameters.automatic_priority).unwrap_or(u16::MAX),
         made_ms: ctx.now_ms,
         expires_ms: ctx.now_ms.saturating_add(ctx.parameters.rule_ttl_ms),
         reason: Blob::new(reason.into_bytes()).ok_or(ViewError::Bound("a rule's reason"))?,
         rests_on: List::truncated(found.reasons()),
         by: None,
+        height: ctx.height,
     })
 }
 

@@ -15,7 +15,9 @@ use crate::block::Parent;
 use crate::chain::Chain;
 use crate::parameters::Parameters;
 use crate::registry::{self, Candidate};
-use crate::rows::{Administrators, EpochRow, KeyPart, KeyRow, Logs, Space, Terms, decode, keys};
+use crate::rows::{
+    Administrators, AgentRow, EpochRow, KeyPart, KeyRow, Logs, RuleRow, Space, Terms, decode, keys,
+};
 use crate::secret::Secret;
 use crate::state::State;
 use crate::tree::{Tree, TreeUpdate};
@@ -99,7 +101,7 @@ pub fn first_rows(genesis: &Genesis) -> Result<Writes, ViewError> {
 
 /// The spaces that a continued chain takes over unchanged. Their rows contain no height, epoch or outbound
 /// number.
-const UNCHANGED: [Space; 16] = [
+const UNCHANGED: [Space; 20] = [
     Space::Parameters,
     Space::Bundles,
     Space::Conduct,
@@ -108,7 +110,6 @@ const UNCHANGED: [Space; 16] = [
     Space::Marks,
     Space::Redriven,
     Space::Subjects,
-    Space::Rules,
     Space::Due,
     Space::Roles,
     Space::Principals,
@@ -116,6 +117,11 @@ const UNCHANGED: [Space; 16] = [
     Space::Tenants,
     Space::RuleCounts,
     Space::Secret,
+    Space::Scopes,
+    Space::Tickets,
+    Space::Peers,
+    Space::AgentDue,
+    Space::AgentClock,
 ];
 
 /// Converts a row of an old chain at `height` to the row with which the continued chain begins. Returns `None`
@@ -126,6 +132,10 @@ pub fn carry_over(height: Height, (key, value): Row) -> Result<Option<Row>, View
         value
     } else if is_in(Space::Keys) {
         encode_canonical(&rebase(decode(&key, &value)?, height))
+    } else if is_in(Space::Rules) {
+        encode_canonical(&RuleRow { height: Height::ZERO, ..decode(&key, &value)? })
+    } else if is_in(Space::Agents) {
+        encode_canonical(&AgentRow { last: None, steps: List::default(), ..decode(&key, &value)? })
     } else if is_in(Space::KeyParts) {
         encode_canonical(&KeyPart { since: Height::ZERO })
     } else {

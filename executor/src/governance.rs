@@ -17,7 +17,7 @@ use crate::context::{ActionResult, BlockContext, ItemResult};
 use crate::registry::{self, Candidate};
 use crate::rows::{Bundle, KeyRow, ProducerId, SeenTransaction, Space, Terms, keys};
 use crate::view::ViewError;
-use crate::{access, members};
+use crate::{access, agent, members};
 
 /// The longest validity of a transaction, in heights. The state stores the transaction's id for that long to
 /// detect replays.
@@ -106,6 +106,9 @@ fn apply_action(
         Some(Action::RevokePrincipal(principal)) => {
             ("revoke_principal", access::revoke_principal(ctx, &principal.name)?)
         }
+        Some(Action::IssueTicket(ticket)) => ("issue_ticket", agent::issue_ticket(ctx, ticket)?),
+        Some(Action::WithdrawTicket(ticket)) => ("withdraw_ticket", agent::withdraw_ticket(ctx, ticket)?),
+        Some(Action::RemoveAgent(request)) => ("remove_agent", agent::remove_agent(ctx, request)?),
         // The decoder refuses a transaction without an action.
         None => ("none", Some(Code::ExecutorFault)),
     })
@@ -125,6 +128,8 @@ fn audited_changes<'a>(
             roles.chain(principals).collect()
         }
         Some(Action::RevokePrincipal(principal)) => vec![(action, principal.name.as_str())],
+        Some(Action::IssueTicket(ticket)) => vec![(action, ticket.scope.as_str())],
+        Some(Action::RemoveAgent(agent)) => vec![(action, agent.path.as_str())],
         _ => vec![(action, "")],
     }
 }
@@ -147,7 +152,10 @@ fn renew(ctx: &mut BlockContext<'_>, key: &pb::RenewKey) -> ActionResult {
     let (Some(kid), Some(bundle)) = (kid(&key.kid), bundle) else {
         return Ok(Some(Code::GovernanceKeyUnknown));
     };
-    let Some(old) = registry::live(ctx, &kid)? else { return Ok(Some(Code::GovernanceKeyUnknown)) };
+    // The rows of tickets and agents name their keys, so a successor could do nothing.
+    let Some(old) = registry::live(ctx, &kid)?.filter(|old| old.role != Role::Agent) else {
+        return Ok(Some(Code::GovernanceKeyUnknown));
+    };
     let Some(terms) = old.terms.last().cloned() else { return Ok(Some(Code::GovernanceKeyUnknown)) };
     let new = bundle.kid();
     let candidate = Candidate {

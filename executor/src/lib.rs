@@ -60,6 +60,7 @@
 //! | `finding`, [`score`], [`subject`], `subject_expiry` | findings, verdicts and scores, and the expiry of subjects |
 //! | `rule`, [`winner`], [`protected`] | rules, which of them wins, and the subjects that no rule may deny |
 //! | `governance`, [`registry`], `members`, `access` | changes of keys, administrators, validators and rights |
+//! | [`agent`], [`reachability`], [`coverage`] | tickets and agents, their silence, and which rules they enforce |
 //! | [`redrive`] | retries of rejected events |
 //! | [`outbound`], [`publisher`] | outbound records, and the validator that publishes them |
 //! | [`rows`], [`parameters`], `state` | the schema of the state, and the write buffer of a block |
@@ -79,10 +80,12 @@
 )]
 
 mod access;
+pub mod agent;
 pub mod applied;
 pub mod block;
 pub mod chain;
 mod context;
+pub mod coverage;
 mod decoded;
 mod event;
 mod finding;
@@ -95,6 +98,7 @@ pub mod outbound;
 pub mod parameters;
 pub mod protected;
 pub mod publisher;
+pub mod reachability;
 pub mod redrive;
 pub mod registry;
 pub mod rows;

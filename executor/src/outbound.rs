@@ -4,12 +4,15 @@
 //! [`leaf_of_item`] rebuilds it from the item and its outcome. An event's bytes are therefore stored only
 //! once.
 
+use cybermesh_proto::audit::Reachability;
 use cybermesh_proto::consensus::{Item, Outbox, OutboxHeads, TopicHeads};
 use cybermesh_proto::event::SignedEvent;
 use cybermesh_proto::hash::sha256;
 use cybermesh_proto::merkle::{leaf_hash, root_of};
 use cybermesh_proto::message::SignedRedrive;
 use cybermesh_proto::message::pb::control::v1 as pb;
+use cybermesh_proto::scope::tenant_of;
+use cybermesh_proto::state_proof::DELETED;
 use cybermesh_proto::wire::{List, encode_canonical};
 use cybermesh_proto::{Code, Count, DecisionHash, Epoch, Height, ItemId};
 
@@ -17,7 +20,7 @@ use crate::applied::{OutboundBody, OutboundRow};
 use crate::chain::{COMMITS, Chain, EPOCHS, TOPICS, Topic};
 use crate::context::{BlockContext, PendingRecord};
 use crate::decoded::DecodedEvent;
-use crate::rows::{Heads, Logs, Origin, RuleRow, Space, keys};
+use crate::rows::{AgentRow, Heads, Logs, Origin, RuleRow, Space, keys};
 use crate::score::ScoreRow;
 use crate::secret::{Purpose, Secret};
 use crate::state::State;
@@ -135,12 +138,33 @@ pub(crate) fn emit_rule(ctx: &mut BlockContext<'_>, row: &RuleRow, lifted: Optio
         reason: lifted.map_or(reason, str::to_owned),
         rests_on: row.rests_on.iter().map(|event| event.0.as_bytes().to_vec()).collect(),
         row_key: row.key(),
-        row_value: if lifted.is_some() { Vec::new() } else { encode_canonical(row) },
+        row_value: if lifted.is_some() { DELETED.to_vec() } else { encode_canonical(row) },
         nonce: ctx.record_nonce(),
     };
     let key = key(row.scope.as_str(), row.subject.value.as_str());
     let value = record.encode_to_vec();
     ctx.records.push(PendingRecord::Inline { topic: Topic::Policy, key, value });
+}
+
+/// Queues the record of an agent whose reachability has changed from `from`.
+pub(crate) fn emit_agent(ctx: &mut BlockContext<'_>, agent: &AgentRow, from: Reachability) {
+    let path = agent.peer.path.as_str();
+    let (row_key, row_value) = match (from, agent.reachability) {
+        (Reachability::Absent, _) => (keys::peer(&agent.ticket, path), encode_canonical(&agent.peer)),
+        (_, Reachability::Absent) => (keys::peer(&agent.ticket, path), DELETED.to_vec()),
+        _ => Default::default(),
+    };
+    let record = pb::AgentRecord {
+        agent: path.into(),
+        from: u8::from(from).into(),
+        to: u8::from(agent.reachability).into(),
+        at_ms: ctx.now_ms,
+        row_key,
+        row_value,
+        nonce: ctx.record_nonce(),
+    };
+    let key = key(tenant_of(path), path);
+    ctx.records.push(PendingRecord::Inline { topic: Topic::Agents, key, value: record.encode_to_vec() });
 }
 
 /// Queues a record with a subject's current score and its projected decay.

@@ -104,9 +104,19 @@ parameters! {
     rules_max: 100_000 in 1..=100_000,
     /// The number of a tenant's redriven sequence numbers from which the tenant can redrive no further ones.
     redrives_max: 100_000 in 1..=100_000_000,
+    /// The shortest time between two acknowledgements of one agent.
+    agent_ack_min_ms: 60_000 in 100..=3_600_000,
+    /// The time after which an agent acknowledges although nothing has changed.
+    agent_ack_quiet_ms: 600_000 in 1_000..=86_400_000,
 }
 
 impl Parameters {
+    /// Returns the quiet period of agents, which is never shorter than the time between two acknowledgements.
+    #[must_use]
+    pub fn quiet_ms(&self) -> u64 {
+        self.agent_ack_quiet_ms.max(self.agent_ack_min_ms)
+    }
+
     /// Returns the scope of the scores to which the findings and verdicts of a tenant go.
     #[must_use]
     pub const fn score_scope<'a>(&self, tenant: &'a str) -> &'a str {

@@ -149,7 +149,10 @@ fn proves_rejection(proof: &pb::RejectionProof, origin: &SignedEvent, recent: &R
 /// Returns whether an outcome is final and means neither success nor a duplicate.
 fn is_rejection(outcome: u16) -> bool {
     Code::from_number(outcome).is_some_and(|code| {
-        let effective = matches!(code, Code::EventApplied | Code::EventAppliedLate | Code::EventSeqUsed);
+        let effective = matches!(
+            code,
+            Code::EventApplied | Code::EventAppliedLate | Code::EventSeqUsed | Code::AgentApplied
+        );
         code.class() == Class::Final && !effective
     })
 }

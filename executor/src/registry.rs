@@ -93,6 +93,11 @@ pub(crate) fn add_tenant(state: &mut State<'_>, name: &Text<64>) -> Result<(), V
     state.put(keys::by_name(Space::Tenants, name.as_str()), Tenant { name: name.clone() })
 }
 
+/// Returns whether a tenant is known. The tenant `*` always is.
+pub(crate) fn has_tenant(state: &mut State<'_>, name: &str) -> Result<bool, ViewError> {
+    Ok(state.get::<Tenant>(&keys::by_name(Space::Tenants, name))?.is_some())
+}
+
 /// The row of a key that has not ended.
 pub(crate) fn live(ctx: &mut BlockContext<'_>, kid: &Kid) -> Result<Option<KeyRow>, ViewError> {
     let height = ctx.height;
@@ -117,7 +122,7 @@ pub(crate) fn inherit_conduct(
 
 /// Returns whether the bundle has no weak key and includes a post-quantum key. Only producers may be exempt
 /// from the post-quantum key.
-fn is_valid(key: &Candidate, signatures: &dyn SignatureCheck) -> bool {
+pub(crate) fn is_valid(key: &Candidate, signatures: &dyn SignatureCheck) -> bool {
     let enough = match key.demand {
         Demand::WholeBundle => is_hybrid(&key.bundle),
         Demand::Ed25519 => key.role == Role::Producer,

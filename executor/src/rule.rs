@@ -9,25 +9,36 @@ use cybermesh_proto::access::ALL_TENANTS;
 use cybermesh_proto::audit::{AuditEntry, RuleChange, RulesLeftOut};
 use cybermesh_proto::message::pb::event::v1::RuleRequest;
 use cybermesh_proto::message::{RULE_REQUEST_TYPE, rule_request};
+use cybermesh_proto::scope::{Scope, tenant_of};
 use cybermesh_proto::wire::{Blob, List, Text};
 use cybermesh_proto::{Code, Count, Height};
 
 use crate::context::{BlockContext, EventContext, ItemResult, Producer};
-use crate::outbound;
 use crate::rows::{
-    Conduct, Due, Key, KeyRow, Origin, ProducerId, RecentRoots, RuleAction, RuleCounts, RuleRow, Space,
-    Tenant, keys,
+    Conduct, Due, Key, KeyRow, Origin, ProducerId, RecentRoots, RuleAction, RuleCounts, RuleRow, SCOPES_MAX,
+    ScopeRow, Space, keys,
 };
 use crate::score::ScoreRow;
+use crate::subject::Subject;
 use crate::view::ViewError;
+use crate::{agent, outbound, registry};
 
 /// The maximum number of rules that expire in one block, so that a mass expiry cannot delay the block.
 const EXPIRIES_MAX: usize = 4096;
 
-/// Returns whether a rule is new, and its tenant has reached the limit for rules of its origin.
+/// Returns whether a rule is new, and its tenant has reached the limit for rules of its origin or for paths. A kill
+/// switch that binds an agent is never refused, and the number of agents bounds such switches.
 pub(crate) fn is_full(ctx: &mut BlockContext<'_>, row: &RuleRow) -> Result<bool, ViewError> {
+    let scope = row.scope.as_str();
     let mut counts: RuleCounts = ctx.state.get_or_default(&counts_key(row))?;
-    Ok(*counts.of(row.origin) >= ctx.parameters.rules_max && ctx.state.get::<RuleRow>(&row.key())?.is_none())
+    let has_no_room = counts.scopes >= SCOPES_MAX
+        && scope != tenant_of(scope)
+        && ctx.state.get::<ScopeRow>(&keys::scope(scope))?.is_none();
+    if row.action == RuleAction::Suspend {
+        return Ok(has_no_room && !agent::any_within(&mut ctx.state, scope)?);
+    }
+    let has_too_many = *counts.of(row.origin) >= ctx.parameters.rules_max;
+    Ok(has_no_room || has_too_many && ctx.state.get::<RuleRow>(&row.key())?.is_none())
 }
 
 /// Stores a rule, replacing any rule under the same key.
@@ -55,7 +66,7 @@ pub(crate) fn lift(ctx: &mut BlockContext<'_>, row: &RuleRow, why: &str) -> Resu
     if row.origin == Origin::Automatic {
         for key in [row.scope.as_str(), ALL_TENANTS].map(|scope| keys::score(scope, &row.subject)) {
             if let Some(score) = ctx.state.get::<ScoreRow>(&key)?
-                && score.rule.as_ref() == Some(&row.scope)
+                && score.rule.as_ref().map(Text::as_str) == Some(row.scope.as_str())
             {
                 let released = ScoreRow { rule: None, ..score.clone() };
                 ctx.state.put(key, released)?;
@@ -66,13 +77,31 @@ pub(crate) fn lift(ctx: &mut BlockContext<'_>, row: &RuleRow, why: &str) -> Resu
 }
 
 fn counts_key(row: &RuleRow) -> Key {
-    keys::subtree(Space::RuleCounts, row.scope.as_str())
+    keys::subtree(Space::RuleCounts, tenant_of(row.scope.as_str()))
 }
 
+/// Counts a new or lifted rule in its tenant, and in the list of the tenant's paths.
 fn count(ctx: &mut BlockContext<'_>, row: &RuleRow, change: i64) -> Result<(), ViewError> {
+    let add = |count: u64| count.checked_add_signed(change).ok_or(ViewError::Bound("a count of rules"));
+    let scope = row.scope.as_str();
     let mut counts: RuleCounts = *ctx.state.get_required(&counts_key(row))?;
-    let count = counts.of(row.origin);
-    *count = count.checked_add_signed(change).ok_or(ViewError::Bound("a tenant's count of rules"))?;
+    if row.action != RuleAction::Suspend {
+        let count = counts.of(row.origin);
+        *count = add(*count)?;
+    }
+    if scope != tenant_of(scope) {
+        let key = keys::scope(scope);
+        let before = ctx.state.get::<ScopeRow>(&key)?.map_or(0, |listed| listed.rules);
+        let rules = add(before)?;
+        if before == 0 || rules == 0 {
+            counts.scopes = add(counts.scopes)?;
+        }
+        if rules == 0 {
+            ctx.state.delete::<ScopeRow>(key)?;
+        } else {
+            ctx.state.put(key, ScopeRow { scope: row.scope.clone(), rules })?;
+        }
+    }
     ctx.state.put(counts_key(row), counts)
 }
 
@@ -155,11 +184,11 @@ pub(crate) fn apply_request(
     operator: &Producer,
     action: RuleAction,
 ) -> ItemResult {
-    let (request, scope) = match validate_request(ctx, input, operator, false)? {
+    let (request, scope) = match validate_request(ctx, input, operator, Some(action))? {
         Ok(valid) => valid,
         Err(code) => return Ok(code),
     };
-    if action != RuleAction::Allow && ctx.chain.protected.covers(input.subject) {
+    if action.blocks() && ctx.chain.protected.covers(input.subject) {
         return Ok(Code::RuleProtected);
     }
     let row = RuleRow {
@@ -173,6 +202,7 @@ pub(crate) fn apply_request(
         reason: Blob::new(request.reason.into_bytes()).ok_or(ViewError::Bound("a rule's reason"))?,
         rests_on: List::from([input.id]),
         by: Some(operator.kid),
+        height: ctx.height,
     };
     if is_full(ctx, &row)? {
         return Ok(Code::RuleFull);
@@ -187,7 +217,7 @@ pub(crate) fn apply_lift(
     input: &EventContext<'_>,
     operator: &Producer,
 ) -> ItemResult {
-    let (request, scope) = match validate_request(ctx, input, operator, true)? {
+    let (request, scope) = match validate_request(ctx, input, operator, None)? {
         Ok(valid) => valid,
         Err(code) => return Ok(code),
     };
@@ -198,33 +228,43 @@ pub(crate) fn apply_lift(
     Ok(Code::EventApplied)
 }
 
-type ValidatedRequest = Result<Result<(RuleRequest, Text<64>), Code>, ViewError>;
+type ValidatedRequest = Result<Result<(RuleRequest, Scope), Code>, ViewError>;
 
+/// Checks a request for a rule with this action, or with `None` a request to lift a rule.
 fn validate_request(
     ctx: &mut BlockContext<'_>,
     input: &EventContext<'_>,
     operator: &Producer,
-    lift: bool,
+    action: Option<RuleAction>,
 ) -> ValidatedRequest {
     let conduct: Conduct = ctx.state.get_or_default(&keys::conduct(operator.id()))?;
-    if conduct.quarantined != 0 {
+    // Automatic rules cause the quarantine, so they must not disable the switch that suspends them.
+    if conduct.quarantined != 0 && action != Some(RuleAction::Suspend) {
         return Ok(Err(Code::ProducerQuarantined));
     }
     let event = input.signed.event();
     let plain = event.content_type == RULE_REQUEST_TYPE && event.encryption.is_none();
-    let request = if plain { rule_request(&event.payload, lift).ok() } else { None };
+    let request = if plain { rule_request(&event.payload, action.is_none()).ok() } else { None };
     let Some(request) = request.filter(|one| one.ttl_ms <= ctx.parameters.requested_ttl_max_ms) else {
         return Ok(Err(Code::RuleRequest));
     };
     let scope = if request.scope.is_empty() { operator.tenant.as_str() } else { request.scope.as_str() };
-    let Some(scope) = Text::<64>::new(scope) else { return Ok(Err(Code::RuleRequest)) };
-    if scope != operator.tenant && !operator.reach.all_tenants {
+    let Some(scope) = Scope::new(scope) else { return Ok(Err(Code::RuleRequest)) };
+    let tenant = tenant_of(scope.as_str());
+    if tenant != operator.tenant.as_str() && !operator.reach.all_tenants {
         return Ok(Err(Code::RuleScope));
     }
-    if ctx.state.get::<Tenant>(&keys::by_name(Space::Tenants, scope.as_str()))?.is_none() {
+    if !registry::has_tenant(&mut ctx.state, tenant)? {
         return Ok(Err(Code::RuleTenant));
     }
-    if !input.subject.kind().takes_rules() {
+    let is_switch =
+        action.map_or(request.action, |action| u8::from(action).into()) == RuleAction::Suspend as i32;
+    let fits = if is_switch {
+        *input.subject == Subject::automatic_rules()
+    } else {
+        input.subject.kind().takes_rules()
+    };
+    if !fits {
         return Ok(Err(Code::RuleSubject));
     }
     Ok(Ok((request, scope)))

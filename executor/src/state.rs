@@ -9,9 +9,10 @@ use cybermesh_proto::wire::{Wire, encode_canonical};
 
 use crate::parameters::Parameters;
 use crate::rows::{
-    Administrators, Bundle, Chunk, Conduct, Confirmed, Due, EpochRow, Heads, Key, KeyPart, KeyRow, Logs,
-    Marks, Offense, PrincipalRow, Publisher, RecentRoots, Redriven, Reported, RightsRevision, RoleRow, Row,
-    RuleCounts, RuleRow, Runs, SeenTransaction, Stream, Tenant, ValidatorQuarantine, decode, keys,
+    Administrators, AgentClock, AgentDue, AgentRow, Bundle, Chunk, Conduct, Confirmed, Due, EpochRow, Heads,
+    Key, KeyPart, KeyRow, Logs, Marks, Offense, Peer, PrincipalRow, Publisher, RecentRoots, Redriven,
+    Reported, RightsRevision, RoleRow, Row, RuleCounts, RuleRow, Runs, ScopeRow, SeenTransaction, Stream,
+    Tenant, TicketRow, ValidatorQuarantine, decode, keys,
 };
 use crate::score::ScoreRow;
 use crate::secret::Secret;
@@ -94,6 +95,12 @@ state! {
     tenants: Tenant,
     rule_counts: RuleCounts,
     secret: Secret,
+    scopes: ScopeRow,
+    tickets: TicketRow,
+    agents: AgentRow,
+    peers: Peer,
+    agent_due: AgentDue,
+    agent_clock: AgentClock,
 }
 
 impl State<'_> {

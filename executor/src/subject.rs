@@ -62,11 +62,11 @@ pub struct Subject {
 
 /// An IPv6 prefix whose host bits are zero.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(crate) struct Net {
+pub struct Net {
     /// The first address.
-    pub(crate) bits: u128,
+    pub bits: u128,
     /// The prefix length, at most 128.
-    pub(crate) length: u8,
+    pub length: u8,
 }
 
 impl Kind {
@@ -116,6 +116,18 @@ impl Subject {
         }
     }
 
+    /// Returns the subject of the kill switch.
+    #[must_use]
+    pub fn automatic_rules() -> Self {
+        Self { kind: Text::of_bytes(b"rules"), value: Text::of_bytes(b"automatic") }
+    }
+
+    /// Returns whether two subjects are equal, or share an address.
+    #[must_use]
+    pub fn overlaps(&self, other: &Self) -> bool {
+        self == other || self.net().zip(other.net()).is_some_and(|(one, other)| one.overlaps(other))
+    }
+
     /// Returns the subject's kind.
     #[must_use]
     pub fn kind(&self) -> Kind {
@@ -131,7 +143,8 @@ impl Subject {
     }
 
     /// Returns the prefix of an `ip` or `cidr` subject.
-    pub(crate) fn net(&self) -> Option<Net> {
+    #[must_use]
+    pub fn net(&self) -> Option<Net> {
         match self.kind() {
             Kind::Ip => Net::parse_address(self.value.as_str()),
             Kind::Cidr => Net::parse_prefix(self.value.as_str()),
@@ -139,7 +152,9 @@ impl Subject {
         }
     }
 
-    fn of(net: Net) -> Option<Self> {
+    /// Returns the `ip` or `cidr` subject of a prefix.
+    #[must_use]
+    pub fn of(net: Net) -> Option<Self> {
         Self::from_parts(if net.length == 128 { "ip" } else { "cidr" }, &net.to_string())
     }
 
@@ -151,18 +166,27 @@ impl Subject {
 
 impl Net {
     /// Creates a prefix and clears its host bits.
-    pub(crate) fn new(bits: u128, length: u8) -> Self {
+    #[must_use]
+    pub fn new(bits: u128, length: u8) -> Self {
         let length = length.min(128);
         Self { bits: bits & mask(length), length }
     }
 
     /// Returns whether two prefixes share an address, which means that one prefix contains the other.
-    pub(crate) fn overlaps(self, other: Self) -> bool {
+    #[must_use]
+    pub fn overlaps(self, other: Self) -> bool {
         (self.bits ^ other.bits) & mask(self.length.min(other.length)) == 0
     }
 
+    /// Returns whether the prefix stands for IPv4 addresses.
+    #[must_use]
+    pub const fn is_ipv4(self) -> bool {
+        Ipv6Addr::from_bits(self.bits).to_ipv4_mapped().is_some()
+    }
+
     /// The last address.
-    pub(crate) fn last(self) -> u128 {
+    #[must_use]
+    pub fn last(self) -> u128 {
         self.bits | !mask(self.length)
     }
 

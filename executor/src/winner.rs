@@ -5,22 +5,54 @@
 
 use core::cmp::Reverse;
 
-use cybermesh_proto::access::ALL_TENANTS;
+use cybermesh_proto::scope::binds;
 
-use crate::rows::{RuleAction, RuleRow};
+use crate::rows::{Origin, RuleAction, RuleRow};
+use crate::subject::Subject;
 
-/// Returns the rules that bind `tenant` at `now_ms`, strongest first. If all `rules` match one subject, the first
-/// rule wins.
+/// Returns whether a rule matters for `subject`: it names the subject or an enclosing address prefix, or it is a kill
+/// switch. An IPv6 prefix such as `::/0` encloses no IPv4 address.
+#[must_use]
+pub fn matches(rule: &RuleRow, subject: &Subject) -> bool {
+    let encloses = match rule.subject.net().zip(subject.net()) {
+        Some((own, other)) => {
+            own.is_ipv4() == other.is_ipv4() && own.length <= other.length && own.overlaps(other)
+        }
+        None => rule.subject == *subject,
+    };
+    encloses || rule.action == RuleAction::Suspend
+}
+
+/// Returns the rules that bind `path` at `now_ms`, strongest first. If all `rules` [match](matches()) one subject, the
+/// first rule wins.
 ///
-/// The tenant `*` is bound only by the rules for all tenants. Without a tenant, the rules of every scope count.
-/// An expired rule never counts, although the state can still contain it: a block lifts a limited number of rules.
+/// A path is bound by `*` and by each of its prefixes. Without a path, the rules of every scope count. A kill switch
+/// is not part of the result, and keeps out the automatic rules: all of them if it binds `path`, and without a path
+/// those of the scopes that it binds. An expired rule never counts, although the state can still contain it: a block
+/// lifts a limited number of rules.
 pub fn ranked<'a>(
     rules: impl IntoIterator<Item = &'a RuleRow>,
-    tenant: Option<&str>,
+    path: Option<&str>,
     now_ms: u64,
 ) -> Vec<&'a RuleRow> {
-    let mut ranked: Vec<_> =
-        rules.into_iter().filter(|rule| rule.expires_ms > now_ms && binds(rule, tenant)).collect();
+    rank(&mut rules.into_iter(), path, now_ms)
+}
+
+/// The function is not generic, so that the console's verifier has one copy of the sort.
+fn rank<'a>(
+    rules: &mut dyn Iterator<Item = &'a RuleRow>,
+    path: Option<&str>,
+    now_ms: u64,
+) -> Vec<&'a RuleRow> {
+    let counts = |rule: &&RuleRow| {
+        rule.expires_ms > now_ms && path.is_none_or(|path| binds(rule.scope.as_str(), path))
+    };
+    let (switches, mut ranked): (Vec<_>, Vec<_>) =
+        rules.filter(counts).partition(|rule| rule.action == RuleAction::Suspend);
+    ranked.retain(|rule| {
+        let bound = path.unwrap_or(rule.scope.as_str());
+        rule.origin == Origin::Requested || !switches.iter().any(|switch| binds(switch.scope.as_str(), bound))
+    });
     ranked.sort_by_key(|&rule| {
         let rank = (strength(rule.priority.into(), rule.action), rule.expires_ms);
         // Rules of equal rank have the same effect. The other fields only make all readers name the same rule.
@@ -32,12 +64,9 @@ pub fn ranked<'a>(
 /// Returns whether `rule` prescribes another action than a planned rule, and would win against it.
 #[must_use]
 pub fn overrides(rule: &RuleRow, priority: u32, action: RuleAction) -> bool {
-    rule.action != action && strength(rule.priority.into(), rule.action) > strength(priority, action)
-}
-
-fn binds(rule: &RuleRow, tenant: Option<&str>) -> bool {
-    let scope = rule.scope.as_str();
-    scope == ALL_TENANTS || tenant.is_none_or(|tenant| tenant == scope)
+    rule.action != action
+        && action != RuleAction::Suspend
+        && strength(rule.priority.into(), rule.action) > strength(priority, action)
 }
 
 const fn strength(priority: u32, action: RuleAction) -> (u32, u8) {
@@ -45,5 +74,6 @@ const fn strength(priority: u32, action: RuleAction) -> (u32, u8) {
         RuleAction::Deny => (priority, 3),
         RuleAction::Quarantine => (priority, 2),
         RuleAction::Allow => (priority, 1),
+        RuleAction::Suspend => (0, 0),
     }
 }

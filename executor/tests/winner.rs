@@ -1,8 +1,9 @@
 //! Tests which rule wins, with the cases that also test the Python kit.
 
-use cybermesh_executor::rows::{Origin, RuleAction, RuleRow};
+use cybermesh_executor::rows::{Origin, RuleAction, RuleRow, keys};
 use cybermesh_executor::subject::Subject;
-use cybermesh_executor::winner::{overrides, ranked};
+use cybermesh_executor::winner::{matches, overrides, ranked};
+use cybermesh_proto::Height;
 use cybermesh_proto::wire::{Blob, List, Text};
 use serde_json::Value;
 
@@ -21,6 +22,7 @@ fn rule(base: &Value, changes: &Value) -> RuleRow {
         reason: Blob::default(),
         rests_on: List::default(),
         by: None,
+        height: Height::ZERO,
     }
 }
 
@@ -49,4 +51,24 @@ fn only_a_stronger_rule_with_another_action_overrides_a_planned_rule() {
     assert!(overrides(&deny_100, 100, RuleAction::Allow));
     assert!(!overrides(&deny_100, 101, RuleAction::Allow));
     assert!(!overrides(&deny_100, 99, RuleAction::Deny));
+    assert!(!overrides(&deny_100, 0, RuleAction::Suspend));
+}
+
+#[test]
+fn matching_rules_are_exactly_those_in_the_searched_key_ranges() {
+    let prefixes =
+        ["0.0.0.0/0", "192.0.2.0/24", "192.0.2.1/32", "192.0.3.0/24", "::/0", "::/64", "::/96", "::2/128"];
+    let mut subjects = prefixes.map(|prefix| Subject::parse("cidr", prefix).unwrap()).to_vec();
+    subjects.extend(["example", "a.example"].map(|host| Subject::parse("host", host).unwrap()));
+    let base = rule(&vectors()["base"], &Value::Null);
+    let mut rules: Vec<_> =
+        subjects.iter().map(|subject| RuleRow { subject: subject.clone(), ..base.clone() }).collect();
+    rules.push(RuleRow { subject: Subject::automatic_rules(), action: RuleAction::Suspend, ..base });
+    for subject in &subjects {
+        let ranges = keys::matching_rules("*", subject);
+        for rule in &rules {
+            let is_found = ranges.iter().any(|(from, below)| (from..below).contains(&&rule.key()));
+            assert_eq!(matches(rule, subject), is_found, "{:?} for {subject:?}", rule.subject);
+        }
+    }
 }

@@ -35,7 +35,7 @@ const MISSING_MAX: usize = 32;
 pub enum PayloadPolicy {
     /// The block may order all kinds.
     Any,
-    /// The block may order only governance, evidence and reports, because the outbound topics lag too far.
+    /// The block may order only [system items](crate::Lane::System), because the outbound topics lag too far.
     SystemOnly,
 }
 

@@ -5,7 +5,7 @@
 //!
 //! | item | checked in a batch | also checked at admission |
 //! |---|---|---|
-//! | event | size, fields, content hash; all signatures required at `reg`; custody | network, tenant and type match the key |
+//! | event | size, fields, content hash; a key with the role of its type; all signatures required at `reg`; custody | network, tenant and type match the key |
 //! | governance | signatures of k administrators at `reg` | |
 //! | evidence, report | signatures of an epoch that began by `reg` and ended at most a registry lag earlier | |
 //! | redrive | all signatures of an operator registered at `reg`; custody, if no replica has seen the event | |
@@ -21,12 +21,12 @@ use std::sync::Arc;
 
 use cybermesh_proto::consensus::{Batch, BatchHeader, Evidence, Item, ItemKind, RunReport};
 use cybermesh_proto::event::{SignedEvent, Signer, verify_batch};
-use cybermesh_proto::event_type::is_covered;
+use cybermesh_proto::event_type::{AGENT_ENFORCED, is_covered};
 use cybermesh_proto::genesis::Role;
 use cybermesh_proto::keys::SignatureCheck;
 use cybermesh_proto::message::pb::control::v1::redrive::Proof;
 use cybermesh_proto::message::pb::event::v1::Event;
-use cybermesh_proto::message::{Administrators, SignedGovernance, SignedRedrive};
+use cybermesh_proto::message::{AGENT_EVENT_BYTES_MAX, Administrators, SignedGovernance, SignedRedrive};
 use cybermesh_proto::wire::{Bytes, Checked, Decoded, Received, Text, Verified};
 use cybermesh_proto::{BatchSeq, Code, Count, Digest, Epoch, Height, ItemId, Kid, Refusal};
 
@@ -190,7 +190,7 @@ enum Prechecked {
 impl RegistryView<'_> {
     fn recheck(&mut self, item: &CheckedItem) -> Result<ItemInfo, CheckError> {
         let info = item.info();
-        if let Owner::Key(_, kid) = &info.owner
+        if let Owner::Key(_, kid) | Owner::Agent(_, kid) = &info.owner
             && !info.has_custody
             && info.reg <= self.reg
             && self.find(*kid)?.is_some_and(|key| key.since <= info.reg)
@@ -255,7 +255,11 @@ impl RegistryView<'_> {
     fn precheck_event(&mut self, bytes: Bytes, purpose: Purpose) -> Result<Prechecked, CheckError> {
         let signed = SignedEvent::decode_shared(bytes)?;
         self.check_event_size(&signed)?;
-        let key = self.key(signed.producer(), Role::Producer)?;
+        let role = Role::of_event(&signed.event().r#type);
+        if role == Role::Agent && signed.event_bytes().len() > AGENT_EVENT_BYTES_MAX {
+            return Err(refused(Code::EventTooLarge, "an agent's event has at most 16 KiB"));
+        }
+        let key = self.key(signed.producer(), role)?;
         if purpose == Purpose::Admission {
             let event = signed.event();
             if !is_covered(key.types.iter().map(Text::as_str), &event.r#type) {
@@ -292,10 +296,17 @@ impl RegistryView<'_> {
 
     fn event_info(&mut self, signed: SignedEvent, key: &KnownKey) -> Result<ItemInfo, CheckError> {
         let has_custody = self.check_custody(&signed)?;
+        let (tenant, kid) = (key.tenant.clone(), signed.producer());
+        // Blocks without events still count as time, so deferred acknowledgements would make every agent unreachable.
+        let (lane, owner) = if signed.event().r#type == AGENT_ENFORCED {
+            (Lane::System, Owner::Agent(tenant, kid))
+        } else {
+            (Lane::of(ItemKind::Event, signed.event().severity_id), Owner::Key(tenant, kid))
+        };
         Ok(ItemInfo {
             id: signed.id(),
-            lane: Lane::of(ItemKind::Event, signed.event().severity_id),
-            owner: Owner::Key(key.tenant.clone(), signed.producer()),
+            lane,
+            owner,
             event: Some(Arc::new(signed)),
             has_custody,
             reg: self.reg,

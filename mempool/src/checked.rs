@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use cybermesh_proto::consensus::{Batch, BatchHeader, BatchRef, Item, ItemKind, Signed};
 use cybermesh_proto::event::SignedEvent;
+use cybermesh_proto::genesis::Role;
 use cybermesh_proto::wire::{Bytes, List, encode_canonical};
 use cybermesh_proto::{BatchId, Epoch, Height, ItemId, Kid, Refusal, ValidatorIndex};
 
@@ -15,7 +16,7 @@ use crate::rules::bytes;
 /// items have separate batches, so that they can be ordered while events cannot.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum Lane {
-    /// Governance, evidence and reports.
+    /// Governance, evidence, reports, and the acknowledgements of agents.
     System,
     /// Severity 5 (critical) and 6 (fatal).
     Critical,
@@ -90,6 +91,8 @@ pub(crate) struct ItemInfo {
 pub(crate) enum Owner {
     /// A registered key, with its tenant.
     Key(Arc<str>, Kid),
+    /// The key of an agent, with its tenant.
+    Agent(Arc<str>, Kid),
     /// The administrators together.
     Administrators,
     /// The author of a report, or the offender that evidence names.
@@ -143,9 +146,18 @@ impl CheckedItem {
         self.0.info.lane
     }
 
-    /// Returns the stream position of an event, or `None` for other items.
+    /// Returns the event, if the item is an enrolment or an acknowledgement.
+    #[must_use]
+    pub fn agent_event(&self) -> Option<&SignedEvent> {
+        self.0.info.event.as_deref().filter(|signed| Role::of_event(&signed.event().r#type) == Role::Agent)
+    }
+
+    /// Returns the stream position of a producer's event, or `None` for other items.
     #[must_use]
     pub fn position(&self) -> Option<StreamPosition> {
+        if self.agent_event().is_some() {
+            return None;
+        }
         let signed = self.0.info.event.as_ref()?;
         let event = signed.event();
         Some(StreamPosition { producer: signed.producer(), stream: event.stream, seq: event.seq })

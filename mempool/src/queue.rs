@@ -1,7 +1,7 @@
 //! The queue of items that wait to be packed.
 //!
 //! Events pass three levels of weighted fair queuing: lane, tenant and producer. The events of one producer
-//! in one lane keep their order. System items are few and have separate batches, so they wait in a plain FIFO
+//! in one lane keep their order. System items have a small quota and separate batches, so they wait in a plain FIFO
 //! queue.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -107,7 +107,7 @@ impl Queue {
 fn producer_of(info: &ItemInfo) -> Option<(&Arc<str>, &Kid)> {
     match &info.owner {
         Owner::Key(tenant, kid) => Some((tenant, kid)),
-        Owner::Administrators | Owner::Validator(..) => None,
+        Owner::Agent(..) | Owner::Administrators | Owner::Validator(..) => None,
     }
 }
 

@@ -10,7 +10,7 @@ use std::time::Duration;
 use cybermesh_proto::consensus::{BatchHeader, BatchRef};
 use cybermesh_proto::genesis::Limits;
 use cybermesh_proto::planted::{Fault, planted};
-use cybermesh_proto::{BatchId, Code, Epoch, Height, Refusal, ValidatorIndex};
+use cybermesh_proto::{BatchId, Code, Epoch, Height, Kid, Refusal, ValidatorIndex};
 
 use crate::checked::{CheckedItem, Lane, Owner};
 use crate::rules::readable_until;
@@ -90,6 +90,8 @@ const SYSTEM_BYTES_MIN: u64 = 16 * 1024;
 /// four pieces of evidence. Further items add nothing, and a Byzantine validator can cause any number of
 /// them.
 const VALIDATOR_BYTES_MAX: u64 = 80 * 1024;
+/// A ticket may have 256 undecided enrolments. The state limits its count only once they are decided.
+const ENROLMENTS_MAX: u64 = 256;
 
 /// The memory usage of items by lane, owner and tenant.
 ///
@@ -103,6 +105,8 @@ pub(crate) struct Quota {
     lanes: BTreeMap<Lane, u64>,
     owners: BTreeMap<Owner, u64>,
     tenants: BTreeMap<Arc<str>, u64>,
+    /// The number of items of each ticket and each agent.
+    agent_events: BTreeMap<Kid, u64>,
 }
 
 /// Returns the bytes that an item counts against the quota.
@@ -114,7 +118,10 @@ fn cost(item: &CheckedItem) -> u64 {
 impl Quota {
     /// Checks whether an item fits into a pool of `max` bytes.
     pub(crate) fn check(&self, max: u64, item: &CheckedItem) -> Result<(), Refusal> {
+        self.check_count(item)?;
         let (info, cost) = (item.info(), cost(item));
+        // Acknowledgements leave half of the pool to the other system items.
+        let max = if matches!(info.owner, Owner::Agent(..)) { max / 2 } else { max };
         let lane_limit = (max / 8).saturating_mul(info.lane.eighths());
         let below = self.lanes.range(info.lane..).map(|(_, bytes)| bytes).sum();
         let used = self.lanes.values().sum();
@@ -128,7 +135,7 @@ impl Quota {
         let owner = self.owners.get(&info.owner).copied().unwrap_or(0).saturating_add(cost);
         let share = match &info.owner {
             Owner::Validator(..) => free.min(VALIDATOR_BYTES_MAX),
-            Owner::Key(..) | Owner::Administrators => free,
+            Owner::Key(..) | Owner::Agent(..) | Owner::Administrators => free,
         };
         if owner > share {
             return Err(Refusal::new(
@@ -146,12 +153,31 @@ impl Quota {
         Ok(())
     }
 
+    /// Limits the events of tickets and agents, which no window of sequence numbers limits.
+    fn check_count(&self, item: &CheckedItem) -> Result<(), Refusal> {
+        let count = item.agent_event().and_then(|signed| self.agent_events.get(&signed.producer()));
+        match (&item.info().owner, count) {
+            (Owner::Agent(..), Some(_)) => Err(Refusal::new(
+                Code::AgentTooOften,
+                "the agent's previous acknowledgement is not decided yet",
+            )),
+            (_, Some(ENROLMENTS_MAX..)) => {
+                let note = format!("the ticket has {ENROLMENTS_MAX} undecided enrolments");
+                Err(Refusal::new(Code::MempoolShare, note))
+            }
+            _ => Ok(()),
+        }
+    }
+
     pub(crate) fn charge(&mut self, item: &CheckedItem) {
         let (owner, cost) = (&item.info().owner, cost(item));
         add(&mut self.lanes, &item.lane(), cost);
         add(&mut self.owners, owner, cost);
-        if let Owner::Key(tenant, _) = owner {
+        if let Owner::Key(tenant, _) | Owner::Agent(tenant, _) = owner {
             add(&mut self.tenants, tenant, cost);
+        }
+        if let Some(signed) = item.agent_event() {
+            add(&mut self.agent_events, &signed.producer(), 1);
         }
     }
 
@@ -159,14 +185,17 @@ impl Quota {
         let (owner, cost) = (&item.info().owner, cost(item));
         subtract(&mut self.lanes, &item.lane(), cost);
         subtract(&mut self.owners, owner, cost);
-        if let Owner::Key(tenant, _) = owner {
+        if let Owner::Key(tenant, _) | Owner::Agent(tenant, _) = owner {
             subtract(&mut self.tenants, tenant, cost);
+        }
+        if let Some(signed) = item.agent_event() {
+            subtract(&mut self.agent_events, &signed.producer(), 1);
         }
     }
 
     fn tenant(&self, owner: &Owner) -> u64 {
         match owner {
-            Owner::Key(tenant, _) => self.tenants.get(tenant).copied().unwrap_or(0),
+            Owner::Key(tenant, _) | Owner::Agent(tenant, _) => self.tenants.get(tenant).copied().unwrap_or(0),
             Owner::Administrators | Owner::Validator(..) => 0,
         }
     }

@@ -1,6 +1,7 @@
 //! Tests the mempool through its inputs and effects.
 #![allow(clippy::unwrap_used, clippy::panic)]
 
+mod agents;
 mod blocks;
 mod checks;
 mod common;

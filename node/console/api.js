@@ -64,6 +64,17 @@ function refusal(status, problem) {
   return new ApiError(status, { code: problem.code, meaning, remedy, detail }, tenants);
 }
 
+/**
+ * Returns an error handler that turns the given HTTP statuses into null.
+ * @param {number[]} statuses
+ */
+export function nullFor(...statuses) {
+  return (/** @type {unknown} */ error) => {
+    if (error instanceof ApiError && statuses.includes(error.status)) return null;
+    throw error;
+  };
+}
+
 /** @param {string} text */
 function parseJson(text) {
   try {

@@ -1,13 +1,13 @@
 // Says how far a value is proven, and renders the values that several pages of the console show.
 
 import { clipped, h, isolated, patch } from './dom.js';
-import { SEVERITIES, clock, listed, number, percent, relative, severityName, short } from './format.js';
+import { SEVERITIES, clock, listed, number, percent, plural, relative, severityName, short } from './format.js';
 import { failedProof, lead, mark, note, nowrap, tableAround, tableRow, toned } from './parts.js';
 import { lookedUp } from './proof.js';
-import { eventLink, subjectLink } from './routes.js';
+import { eventLink, href, subjectLink, tenantOf } from './routes.js';
 
 /** @import { Content } from './dom.js' */
-/** @import { Extent, Failure, Outcome, Result, Rule } from './types.js' */
+/** @import { Extent, Failure, Outcome, Result, Rule, Switches } from './types.js' */
 
 /** An idle chain decides a block every 10 s, and `core.idle_block_ms` allows at most 60 s. An older decision is overdue. */
 const DECISION_AGE_MS = 70_000;
@@ -74,7 +74,7 @@ export function outcomeName(outcome) {
 
 /** @param {string} scope */
 export function scopeName(scope) {
-  return scope === '*' ? 'everybody' : `tenant ${scope}`;
+  return scope === '*' ? 'everybody' : `${scope.includes('/') ? 'path' : 'tenant'} ${scope}`;
 }
 
 /** @param {Rule} rule @returns {Content} */
@@ -85,28 +85,56 @@ function reason(rule) {
   return [operator && ['requested by ', lookedUp(operator), rule.reason && ': '], isolated(rule.reason)];
 }
 
-/** Says for which tenants a list has every rule. @param {{proof: string, value: {extent: Extent | null}}} result */
-export function completeness({ proof, value: { extent } }) {
-  if (!extent) return 'Without the verifier, the list of rules may be incomplete.';
-  const claim = proof === 'verified' ? 'The list of rules is proven complete for' : 'The list of rules covers';
+/**
+ * Says for which tenants a list is complete.
+ * @param {{proof: string, value: {extent: Extent | null}}} result @param {'rules' | 'agents' | 'rules and agents'} [content]
+ */
+export function completeness({ proof, value: { extent } }, content = 'rules') {
+  if (!extent) return `Without the verifier, the list of ${content} may be incomplete.`;
+  const claim = `The list of ${content} ${proof === 'verified' ? 'is proven complete for' : 'covers'}`;
   const { tenants, all } = extent;
   if (all) return `${claim} all tenants.`;
-  const own = tenants.length === 0 ? 'the rules that bind everybody' : `${tenants.length === 1 ? 'tenant' : 'tenants'} ${listed(tenants)}`;
-  return `${claim} ${own}. It leaves out the rules of other tenants.`;
+  const none = content === 'rules' ? 'the rules that bind everybody' : 'no tenant';
+  const own = tenants.length === 0 ? none : `${tenants.length === 1 ? 'tenant' : 'tenants'} ${listed(tenants)}`;
+  return `${claim} ${own}. It leaves out the ${content} of other tenants.`;
+}
+
+/** Returns a notice about the standing kill switches. @param {Switches} switches @param {string} [about] Limits the counted rules. */
+export function switchNotice({ count, first }, about = '') {
+  const describe = (/** @type {Switches['first'][number]} */ { rule, suspends }) => h('p', {},
+    isolated(rule.scope === '*' ? 'All agents' : `The agents of ${scopeName(rule.scope)}`),
+    ` ignore automatic rules until ${clock(rule.expires_at_ms, 'minutes')} (`, h('span', {}, reason(rule)), '). ',
+    suspends !== null && `The switch suspends ${suspends === 0 ? 'no rule' : plural(suspends, 'rule')}${about}.`);
+  return count > 0 && h('div', { class: 'notice warning', 'data-key': 'switches' },
+    h('p', {}, toned('warning', h('strong', {}, count === 1 ? 'A kill switch stands.' : `${number(count)} kill switches stand.`))),
+    first.map(describe),
+    note(count > first.length && `These are the first ${first.length}. `, 'The rules of operators stay in force. ', h('code', {}, 'cybermesh rule resume'), ' ends a switch.'));
+}
+
+/** @param {Rule} rule */
+function actionCell({ action, scope, suspended_for = [] }) {
+  const tone = { deny: 'failed', quarantine: 'warning', allow: 'ok', suspend: 'warning' }[action];
+  const isOff = suspended_for.includes(scope);
+  return [
+    h('span', { class: `chip ${isOff ? 'neutral' : tone}` }, action),
+    suspended_for.length > 0 && note(toned('warning', isOff ? 'suspended' : isolated(`suspended for ${listed(suspended_for)}`))),
+  ];
 }
 
 /** @param {Rule[]} rules @param {{evidence?: boolean}} [options] `evidence` adds the events that each rule cites. */
 export function rulesTable(rules, { evidence = false } = {}) {
-  const columns = ['Subject', 'Action', 'Scope', 'Priority', 'Until', 'Reason'];
+  const columns = ['Subject', 'Action', 'Scope', 'Priority', 'Until', 'Reason', 'Agents'];
   const cited = (/** @type {Rule} */ rule) =>
     h('ul', { class: 'chips' }, rule.rests_on.map((id) => h('li', { class: 'mono' }, eventLink(id, `event ${short(id, 8)}`))));
   const rows = rules.map((rule) => tableRow(columns, [
-    subjectLink(rule.kind, rule.value, rule.scope === '*' ? null : rule.scope, clipped),
-    h('span', { class: `chip ${{ deny: 'failed', quarantine: 'warning', allow: 'ok' }[rule.action]}` }, rule.action),
+    rule.action === 'suspend' ? 'all automatic rules' : subjectLink(rule.kind, rule.value, tenantOf(rule.scope), clipped),
+    actionCell(rule),
     isolated(scopeName(rule.scope)),
     number(rule.priority),
     [nowrap(clock(rule.expires_at_ms, 'minutes'), ','), ' ', nowrap(relative(rule.expires_at_ms))],
     [h('span', {}, reason(rule)), evidence && rule.rests_on.length > 0 && cited(rule)],
+    (rule.action === 'deny' || rule.action === 'quarantine')
+      && h('a', { href: href(['coverage', rule.kind, rule.value], { tenant: tenantOf(rule.scope) }) }, 'coverage'),
   ], [rule.kind, rule.value, rule.scope, rule.action, rule.automatic].join(' ')));
   return tableAround(columns, h('tbody', {}, rows));
 }

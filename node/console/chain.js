@@ -4,15 +4,15 @@
 // hash, the verifier uses the node's own genesis, and every result is `unchecked`. Without a verifier, `reported.js`
 // builds the value from the node's JSON. Refused and unanswered requests throw an `ApiError`.
 
-import { ApiError, invalidReply } from './api.js';
-import { fetchRules } from './lists.js';
-import { reportedEpochs, reportedItem, reportedRules, reportedSubject, reportedValidators } from './reported.js';
+import { ApiError, invalidReply, nullFor } from './api.js';
+import { atOneHeight, fetchLists } from './lists.js';
+import { reportedEpochs, reportedItem, reportedRuleList, reportedSubject, reportedValidators } from './reported.js';
 import { bytesFromBase64, loadVerifier } from './verifier.js';
 
 /** @import { Api } from './api.js' */
 /** @import { Verifier } from './verifier.js' */
 /** @import { Block, Epoch, Failure, ItemResult, Lookup, ReceiptReport, Result, Rule } from './types.js' */
-/** @import { RuleList, Subject, Trust, Validators } from './types.js' */
+/** @import { Coverage, Fleet, RuleList, Subject, Trust, Validators } from './types.js' */
 /** @typedef {{get(): string|null, set(value: string): void}} Stored A text that outlives the page. */
 
 /** Heartbeats that are older than 30 s say nothing about the present, even allowing for a wrong clock. */
@@ -21,8 +21,6 @@ const HEARTBEAT_AGE_MS = 30_000;
 export const LOOKUPS_MAX = 16;
 /** A full cache of names and findings is emptied. */
 const CACHED_MAX = 1024;
-/** A node keeps a height only for seconds, so a read of several requests begins at most three times. */
-const ATTEMPTS_MAX = 3;
 
 /**
  * Loads the verifier and the node's genesis. Call the function again after the pinned hash has changed.
@@ -56,34 +54,8 @@ export async function openChain(api, pinned, memory) {
   return new Chain(api, verifier, pinned ? { ...trust, proof: 'verified' } : { ...trust, reason: 'no-genesis' }, memory);
 }
 
-/**
- * Returns an error handler that turns the given HTTP statuses into null.
- * @param {number[]} statuses
- */
-function nullFor(...statuses) {
-  return (/** @type {unknown} */ error) => {
-    if (error instanceof ApiError && statuses.includes(error.status)) return null;
-    throw error;
-  };
-}
-
 /** An optional part of a page may be forbidden, unknown, pruned or throttled. */
 const optional = nullFor(403, 404, 410, 429);
-
-/**
- * Runs `read`, and begins again if the node has meanwhile pruned its height.
- * @template T
- * @param {() => Promise<T>} read
- */
-async function atOneHeight(read) {
-  for (let attempt = 1; ; attempt++) {
-    try {
-      return await read();
-    } catch (error) {
-      if (attempt === ATTEMPTS_MAX || !(error instanceof ApiError && error.code === 'api.pruned')) throw error;
-    }
-  }
-}
 
 export class Chain {
   #api;
@@ -290,13 +262,13 @@ export class Chain {
   async subject(kind, value, tenant = null, signal) {
     const result = await atOneHeight(() => this.#highestScore(kind, value, tenant || null, signal));
     if (result.proof === 'failed') return result;
-    const { findings, rules, effective, exceptions } = result.value;
+    const { findings, rules, switches } = result.value;
     // The lookups go to the findings that count.
     findings.sort((a, b) => Number(b.counted) - Number(a.counted));
     const names = await this.#names(findings.map((finding) => finding.producer), signal);
     for (const finding of findings) finding.producer_name = names.get(finding.producer) ?? null;
     for (const finding of findings.slice(0, LOOKUPS_MAX)) Object.assign(finding, await this.#finding(finding.event, signal));
-    await this.#nameOperators([...rules, ...exceptions, ...(effective ? [effective] : [])], signal);
+    await this.#nameOperators(rules, switches, signal);
     return result;
   }
 
@@ -319,15 +291,15 @@ export class Chain {
         const score = await this.#api.json(path, { proof: true, tenant: scope, height: common?.height }, signal);
         if (!common) {
           const height = score.as_of?.height;
-          const [parameters, rules] = await Promise.all([
+          const [parameters, lists] = await Promise.all([
             this.#api.json('/v1/state/parameters', { proof: true, height }, signal),
             this.verifier
-              ? fetchRules(this.#api, this.verifier, { tenant, height }, signal)
+              ? fetchLists(this.#api, this.verifier, { rules: true, tenant, height }, signal)
               : this.#api.json('/v1/rules', { kind, value, height }, signal),
           ]);
-          common = { epoch, height, parameters, rules };
+          common = { epoch, height, parameters, lists };
         }
-        return { kind, value, tenant, scope, score, parameters: common.parameters, rules: common.rules };
+        return { kind, value, tenant, scope, score, parameters: common.parameters, lists: common.lists };
       };
       return this.#prove('subject', ask, (request) => ({ ...request.score.as_of, value: reportedSubject(request) }));
     };
@@ -349,21 +321,50 @@ export class Chain {
    */
   async rules(signal) {
     const ask = async () => ({
-      rules: await (this.verifier ? fetchRules(this.#api, this.verifier, {}, signal) : this.#api.json('/v1/rules', {}, signal)),
+      lists: await (this.verifier ? fetchLists(this.#api, this.verifier, { rules: true }, signal) : this.#api.json('/v1/rules', {}, signal)),
     });
-    const result = await atOneHeight(() => this.#prove('rules', ask, ({ rules: reply }) => {
-      const rules = reportedRules(reply).sort((a, b) => b.made_at_ms - a.made_at_ms);
-      return { ...reply.as_of, value: { count: rules.length, rules, extent: null } };
-    }));
-    if (result.proof !== 'failed') await this.#nameOperators(result.value.rules, signal);
+    const result = await atOneHeight(() => this.#prove('rules', ask, ({ lists }) => ({ ...lists.as_of, value: reportedRuleList(lists) })));
+    if (result.proof !== 'failed') await this.#nameOperators(result.value.rules, result.value.switches, signal);
     return result;
   }
 
   /**
-   * @param {Rule[]} rules
+   * Returns the agents of the client's tenants, all at one height. The result is null without a verifier.
+   * @param {AbortSignal} [signal]
+   * @returns {Promise<Result<Fleet>|null>}
+   */
+  agents(signal) {
+    return this.#proveAgents('agents', {}, signal);
+  }
+
+  /**
+   * Returns the agents that a rule about a subject binds, with their states. The result is null without a verifier.
+   * @param {{kind: string, value: string, tenant: string|null}} question
+   * @param {AbortSignal} [signal]
+   * @returns {Promise<Result<Coverage>|null>}
+   */
+  async coverage(question, signal) {
+    const result = await this.#proveAgents('coverage', question, signal);
+    if (result && result.proof !== 'failed') await this.#nameOperators([], result.value.switches, signal);
+    return result;
+  }
+
+  /** @param {'agents'|'coverage'} operation @param {{tenant?: string|null}} question @param {AbortSignal} [signal] */
+  async #proveAgents(operation, question, signal) {
+    const { verifier } = this;
+    if (!verifier) return null;
+    const wanted = { agents: true, rules: operation === 'coverage', tenant: question.tenant };
+    const ask = async () => ({ ...question, lists: await fetchLists(this.#api, verifier, wanted, signal) });
+    return atOneHeight(() => this.#prove(operation, ask, () => ({ value: null })));
+  }
+
+  /**
+   * @param {Rule[]} others
+   * @param {RuleList['switches']} switches
    * @param {AbortSignal} [signal]
    */
-  async #nameOperators(rules, signal) {
+  async #nameOperators(others, switches, signal) {
+    const rules = [...switches.first.map(({ rule }) => rule), ...others];
     const names = await this.#names(rules.flatMap((rule) => rule.by ?? []), signal);
     for (const rule of rules) rule.by_name = names.get(rule.by ?? '') ?? null;
   }

@@ -1,7 +1,10 @@
-// Draws the ring of validators and charts over time. The charts use percentages, so they need no redraw on resize.
+// Draws the ring of validators, bars of shares and charts over time. The charts use percentages, so they need no redraw on resize.
 
 import { h, svg } from './dom.js';
+import { number } from './format.js';
+import { mark } from './parts.js';
 
+/** @import { Tone } from './parts.js' */
 /** @typedef {[time: number, value: number]} Point */
 
 /**
@@ -25,6 +28,25 @@ export function ring(members, quorum) {
     segments,
     svg('text', { x: 50, y: 52, class: 'count' }, count),
     svg('text', { x: 50, y: 64 }, needed));
+}
+
+/**
+ * Draws shares of a whole as one bar, with a legend that has the numbers. The legend says everything that the bar shows.
+ * @param {{label: string, count: number, tone: Tone}[]} shares
+ */
+export function shareBar(shares) {
+  const shown = shares.filter(({ count }) => count > 0);
+  // One failed agent among thousands must stay visible.
+  const least = shown.reduce((sum, { count }) => sum + count, 0) / 100;
+  let end = 0;
+  const segments = shown.map(({ count, tone }) => {
+    const x = end;
+    end += Math.max(count, least);
+    return svg('rect', { class: tone, x, width: end - x, height: 1 });
+  });
+  return h('div', { class: 'shares' },
+    svg('svg', { viewBox: `0 0 ${end} 1`, preserveAspectRatio: 'none', 'aria-hidden': 'true' }, segments),
+    h('ul', { class: 'chips' }, shown.map(({ label, count, tone }) => h('li', { class: `chip ${tone}` }, mark(), `${number(count)} ${label}`))));
 }
 
 /** Returns the smallest round number that is at least `value` and has a round half. @param {number} value */

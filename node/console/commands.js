@@ -4,6 +4,7 @@ import { command, note } from './parts.js';
 
 /** The commands of `node/server/src/health`. Its tests compare them with this list. */
 const TEMPLATES = [
+  'cybermesh agent list',
   'cybermesh audit list',
   'cybermesh config show --home {home}',
   'cybermesh debug bundle --home {home}',

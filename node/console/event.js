@@ -1,5 +1,6 @@
 // One event: its timeline beside its proof, and its content.
 
+import { failures } from './agents.js';
 import { ApiError } from './api.js';
 import { failureSentence, outcomeName, scopeName, severity, unchecked } from './badges.js';
 import { h, isolated, quoted, replace } from './dom.js';
@@ -21,6 +22,10 @@ const PAYLOAD_CHARS_MAX = 4096;
 function conclusion({ kind, event, outcome }) {
   const code = outcomeName(outcome);
   if (!event) return `This ${kind} item ended as ${code}.`;
+  if (code === 'agent.applied') {
+    const deed = event.enforcement ? `acknowledged the rules of height ${number(event.enforcement.height)}` : 'enrolled';
+    return ['Agent ', quoted(event.entity_value), ` ${deed}.`];
+  }
   const name = [quoted(event.type), event.entity_value && [' about ', quoted(`${event.entity_kind} ${event.entity_value}`)]].flat();
   if (outcome.class === 'author') return ['One copy of ', name, ` was rejected: ${code}.`];
   if (outcome.applied === undefined) return [name, ` ended as ${code}.`];
@@ -41,6 +46,7 @@ function effect({ score, rule }) {
   if (score) return h('p', {}, 'The block published the score of ', subjectLink(score.kind, score.value, score.scope), `: ${percent(score.score_bp)}.`);
   if (!rule) return null;
   const verb = rule.lifted ? 'lifted' : 'made';
+  if (rule.action === 'suspend') return h('p', {}, `The block ${verb} a kill switch for ${scopeName(rule.scope)}.`);
   return h('p', {}, `The block ${verb} a rule: ${rule.action} `, subjectLink(rule.kind, rule.value), ` for ${scopeName(rule.scope)}.`);
 }
 
@@ -66,10 +72,11 @@ function timeline(item, report, kafka) {
   const { event } = item;
   const time = (/** @type {number} */ ms, /** @type {string} */ source) => h('p', { class: 'muted' }, h('span', { class: 'mono' }, clock(ms, 'ms')), `, ${source}`);
   const signers = report?.ok ? report.signers.filter((one) => one.signed).map((one) => one.name) : [];
+  const signer = item.outcome.code !== 'agent.applied' ? 'producer' : event?.enforcement ? 'agent with the key' : 'ticket';
   return h('ol', { class: 'steps numbered' },
-    event && stepItem(null, ['Signed by the producer ', lookedUp(item.producer_name ?? short(event.producer))],
+    event && stepItem(null, [`Signed by the ${signer} `, lookedUp(item.producer_name || short(event.producer))],
       event.algorithms && h('p', {}, `The event is signed with ${listed(event.algorithms)}.`),
-      time(event.created_at_ms, 'by the clock of the producer')),
+      time(event.created_at_ms, `by the clock of the ${signer === 'producer' ? signer : 'host'}`)),
     stepItem(null, ['Ordered in ', blockLink(item.height, `block ${number(item.height)}`)],
       h('p', {}, item.author && `${item.author} put the ${event ? 'event' : 'item'} into a batch. `, item.proposer && `${item.proposer} proposed the block in view ${number(item.view)}.`),
       item.time_ms !== null && time(item.time_ms, 'the time of the block')),
@@ -83,13 +90,18 @@ function timeline(item, report, kafka) {
 /** @param {ChainEvent} event */
 function content(event) {
   const text = (/** @type {string | null | undefined} */ value) => (value ? isolated(value) : null);
+  const signed = event.enforcement;
   const payload = event.payload_text?.slice(0, PAYLOAD_CHARS_MAX);
   const size = event.payload_bytes ? `${plural(event.payload_bytes, 'byte')}${event.encrypted ? ', encrypted' : ''}` : null;
   const lines = payload?.split('\n').map((line) => h('div', {}, isolated(line)));
   return card('Content', facts([
     ['Subject', event.entity_value && subjectLink(event.entity_kind, event.entity_value)],
-    ['Severity', severity(event.severity_id)],
-    ['Confidence', percent(event.confidence_bp)],
+    ['Enforced height', signed && number(signed.height)],
+    ['Outputs', signed && isolated(signed.outputs.join(', ') || 'none')],
+    ['Failures', signed && (failures(signed) || 'none')],
+    ['Paused until', signed?.paused_until_ms ? clock(signed.paused_until_ms) : null],
+    ['Severity', !signed && severity(event.severity_id)],
+    ['Confidence', !signed && percent(event.confidence_bp)],
     ['Tenant', text(event.tenant)],
     ['Case', event.correlation_id && h('a', { href: href(['case', event.correlation_id]) }, isolated(event.correlation_id))],
     ['Producer key', h('code', {}, event.producer)],

@@ -1,22 +1,44 @@
-// Fetches the pages from which the verifier proves a list of rules complete.
+// Fetches the pages from which the verifier proves lists of rules and agents complete.
 //
 // This module accepts nothing. If the verifier refuses a page, the module stops asking, and the operation that gets
 // the pages reports the failure.
 
-import { ApiError } from './api.js';
+import { ApiError, nullFor } from './api.js';
 
 /** @import { Api } from './api.js' */
 /** @import { Verifier } from './verifier.js' */
 
+/** A node keeps a height only for seconds, so a read of several requests begins at most three times. */
+const ATTEMPTS_MAX = 3;
+/** The rules of four paths are fetched at a time, which leaves the browser two connections for the rest of a page. */
+const PARALLEL_MAX = 4;
+
 /**
- * Fetches the names of all tenants, and the rules of `*` and of each tenant that the client may read, at one height.
+ * Runs `read`, and begins again if the node has meanwhile pruned its height.
+ * @template T
+ * @param {() => Promise<T>} read
+ */
+export async function atOneHeight(read) {
+  for (let attempt = 1; ; attempt++) {
+    try {
+      return await read();
+    } catch (error) {
+      if (attempt === ATTEMPTS_MAX || !(error instanceof ApiError && error.code === 'api.pruned')) throw error;
+    }
+  }
+}
+
+/**
+ * Fetches the names of all tenants, and the rules or agents of each tenant that the client may read, at one height.
+ * The rules include those of `*` and of each path.
  * @param {Api} api
  * @param {Verifier} verifier
- * @param {{tenant?: string|null, height?: number}} wanted The default is every tenant of the client, at the newest height.
+ * @param {{rules?: boolean, agents?: boolean, tenant?: string|null, height?: number}} wanted The default is every
+ *   tenant of the client, at the newest height.
  * @param {AbortSignal} [signal]
  */
-export async function fetchRules(api, verifier, { tenant, height }, signal) {
-  /** @param {'tenants'|'rules'} kind @param {string} scope */
+export async function fetchLists(api, verifier, { rules, agents, tenant, height }, signal) {
+  /** @param {'tenants'|'scopes'|'rules'|'agents'} kind @param {string} scope */
   async function fetchPages(kind, scope) {
     const pages = [];
     let received = 0;
@@ -25,7 +47,8 @@ export async function fetchRules(api, verifier, { tenant, height }, signal) {
     do {
       /** @type {any} */
       const reply = await api.json(`/v1/subtrees/${kind}/${encodeURIComponent(scope)}`, { height, from }, signal);
-      pages.push(reply);
+      // The decision of the tenants proves every list, and a copy for each path would take much memory.
+      pages.push(kind === 'rules' ? { ...reply, decision: null } : reply);
       received += reply.rows?.length ?? 0;
       const next = verifier.call('next_page', { kind, scope, received, reply });
       from = next.ok ? next.value.from : null;
@@ -34,23 +57,34 @@ export async function fetchRules(api, verifier, { tenant, height }, signal) {
     return pages;
   }
 
-  const tenants = await fetchPages('tenants', '*');
-  const names = verifier.call('tenants', { tenants });
-  if (!names.ok) return { tenants };
-  const scopes = new Map([['*', await fetchPages('rules', '*')]]);
-  if (tenant && tenant !== '*') {
-    scopes.set(tenant, await fetchPages('rules', tenant));
-  } else {
-    for (const name of await grantedTenants(api, names.value, signal)) {
-      try {
-        scopes.set(name, await fetchPages('rules', name));
-      } catch (error) {
-        // A grant may lack the permission `rules`. The page names the tenants that its list covers.
-        if (!(error instanceof ApiError && error.status === 403)) throw error;
-      }
+  /** Returns the kind, the scope and the pages of each list of a tenant. @param {string} name */
+  async function fetchTenant(name) {
+    /** @type {['scopes'|'rules'|'agents', string, any[]][]} */
+    const found = agents ? [['agents', name, await fetchPages('agents', name)]] : [];
+    if (!rules) return found;
+    const pages = await fetchPages('scopes', name);
+    found.push(['scopes', name, pages]);
+    const paths = verifier.call('paths', { tenant: name, pages });
+    /** @type {string[]} */
+    const scopes = [name, ...(paths.ok ? paths.value : [])];
+    while (scopes.length > 0) {
+      await Promise.all(scopes.splice(0, PARALLEL_MAX).map(async (scope) => found.push(['rules', scope, await fetchPages('rules', scope)])));
     }
+    return found;
   }
-  return { tenants, scopes: Object.fromEntries(scopes) };
+
+  // A tenant may have the name of a property that every ordinary object inherits.
+  const lists = { tenants: await fetchPages('tenants', '*'), scopes: Object.create(null), rules: Object.create(null), agents: Object.create(null) };
+  const names = verifier.call('tenants', lists);
+  if (!names.ok) return lists;
+  if (rules) lists.rules['*'] = await fetchPages('rules', '*');
+  const isChosen = tenant && tenant !== '*';
+  for (const name of isChosen ? [tenant] : await grantedTenants(api, names.value, signal)) {
+    // A grant may lack the permission `rules`. The page names the tenants that its list covers.
+    const found = await (isChosen ? fetchTenant(name) : fetchTenant(name).catch(nullFor(403)));
+    for (const [kind, scope, pages] of found ?? []) lists[kind][scope] = pages;
+  }
+  return lists;
 }
 
 /**

@@ -1,5 +1,6 @@
 // The frame of the console: the pinned genesis hash, the token, the notices above each page, the search and the router.
 
+import { agentsPage, coveragePage } from './agents.js';
 import { Api } from './api.js';
 import { openChain } from './chain.js';
 import { h, isolated, patch, replace, select } from './dom.js';
@@ -29,6 +30,8 @@ const PAGES = new Map([
   ['block', [blockPage, null]],
   ['subject', [subjectPage, null]],
   ['rules', [rulesPage, '#/rules']],
+  ['agents', [agentsPage, '#/agents']],
+  ['coverage', [coveragePage, '#/agents']],
   ['validators', [validatorsPage, '#/validators']],
   ['kafka', [kafkaPage, '#/kafka']],
   ['health', [healthPage, '#/health']],

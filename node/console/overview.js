@@ -1,7 +1,7 @@
 // The overview, which follows the cluster while it is open, and the list of all checks.
 
 import { ApiError } from './api.js';
-import { completeness, failureSentence, isOverdue, proven, rulesTable } from './badges.js';
+import { completeness, failureSentence, isOverdue, proven, rulesTable, switchNotice } from './badges.js';
 import { ring, roundUp, timeChart } from './charts.js';
 import { suggestedCommand } from './commands.js';
 import { h, isolated } from './dom.js';
@@ -190,9 +190,11 @@ export function overviewPage(view) {
     const reported = health instanceof ApiError ? null : health;
     const set = validators instanceof ApiError || validators.proof === 'failed' ? null : validators;
     const rulesFailed = !(rules instanceof ApiError) && rules.proof === 'failed';
-    const calm = set !== null && !rulesFailed && conclusion(set.value, set.time_ms, reported)[0] === 'ok';
+    const switches = !(rules instanceof ApiError) && rules.proof !== 'failed' && switchNotice(rules.value.switches);
+    const calm = set !== null && !rulesFailed && !switches && conclusion(set.value, set.time_ms, reported)[0] === 'ok';
     view.update(
       hero(validators, reported),
+      switches,
       h('div', { class: 'columns' }, attention(set?.value.validators ?? [], health, calm), loadCard(history)),
       card('Newest rules', newestRules(rules)));
   }, REFRESH_MS);

@@ -1,7 +1,7 @@
 // Builds the values of the pages from the node's JSON, for a node that serves no verifier. A value that only the
 // verifier can compute is null.
 
-/** @import { Epoch, Finding, ItemDetails, Rule, Subject, Validator, Validators } from './types.js' */
+/** @import { Epoch, Finding, ItemDetails, Rule, RuleList, Subject, Validator, Validators } from './types.js' */
 
 /**
  * @param {any} reply
@@ -37,18 +37,22 @@ export function reportedItem({ id, kind, outcome, event, height, index, records 
 
 /**
  * @param {any} reply
- * @returns {Rule[]}
+ * @returns {RuleList}
  */
-export function reportedRules(reply) {
+export function reportedRuleList(reply) {
   const unknown = { automatic: null, by: null, by_name: null };
-  return reply.rules.flatMap((/** @type {any} */ { rule }) => (rule ? [{ ...rule, ...unknown }] : []));
+  /** @type {Rule[]} */
+  const rules = reply.rules.flatMap((/** @type {any} */ { rule }) => (rule ? [{ ...rule, ...unknown }] : []));
+  const first = rules.filter(({ action }) => action === 'suspend').map((rule) => ({ rule, suspends: null }));
+  return { count: rules.length, rules: rules.sort((a, b) => b.made_at_ms - a.made_at_ms), switches: { count: first.length, first }, extent: null };
 }
 
 /**
- * @param {{kind: string, value: string, scope: string|null, score: any, parameters: any, rules: any}} request
+ * @param {{kind: string, value: string, scope: string|null, score: any, parameters: any, lists: any}} request
  * @returns {Subject}
  */
-export function reportedSubject({ kind, value, scope, score, parameters, rules }) {
+export function reportedSubject({ kind, value, scope, score, parameters, lists }) {
+  const { rules, switches } = reportedRuleList(lists);
   const unknown = { producer_name: null, tenant: null, type: null, severity_id: null, current_bp: null, counted: null };
   /** @type {Finding[]} */
   const findings = (score.content?.findings ?? []).map((/** @type {any} */ finding) => ({ ...finding, ...unknown }));
@@ -69,7 +73,8 @@ export function reportedSubject({ kind, value, scope, score, parameters, rules }
     corroboration: null,
     findings: findings.sort((a, b) => b.at_ms - a.at_ms),
     folded: false,
-    rules: reportedRules(rules),
+    rules: rules.filter(({ action }) => action !== 'suspend'),
+    switches,
     extent: null,
     effective: null,
     exceptions: [],

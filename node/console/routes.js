@@ -31,7 +31,13 @@ export function href(parts, query = {}) {
 /** @param {string} kind @param {string} value @param {string | null} [tenant] */
 export function subjectLink(kind, value, tenant = null, show = isolated) {
   const name = [show(kind), ' ', show(value)];
+  if (kind === 'agent' && value) return h('a', { href: href(['agents'], { filter: value }) }, name);
   return KINDS.includes(kind) && value ? h('a', { href: href(['subject', kind, value], { tenant }) }, name) : name;
+}
+
+/** Returns the tenant of a scope, or null for `*`. @param {string} scope */
+export function tenantOf(scope) {
+  return scope === '*' ? null : scope.split('/')[0];
 }
 
 /** @param {string} id @param {Content} text */

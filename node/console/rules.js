@@ -1,6 +1,6 @@
 // The page of the rules in force.
 
-import { completeness, failedPage, proven, rulesTable } from './badges.js';
+import { completeness, failedPage, proven, rulesTable, switchNotice } from './badges.js';
 import { h } from './dom.js';
 import { plural } from './format.js';
 import { card, lead, note } from './parts.js';
@@ -12,9 +12,10 @@ export function rulesPage(view) {
   return view.run(async () => {
     const result = await (await view.chain()).rules(view.signal);
     if (result.proof === 'failed') return view.show(failedPage(result.failure));
-    const { count, rules } = result.value;
+    const { count, rules, switches } = result.value;
     view.show(
       lead(`${count === 0 ? 'No rule is' : plural(count, 'rule is', 'rules are')} in force.`, h('p', {}, completeness(result)), proven(result)),
+      switchNotice(switches),
       count > 0 && card(null, rulesTable(rules),
         count > rules.length && note(`These are the newest ${plural(rules.length, 'rule')}. Search for a subject, or run `, h('code', {}, 'cybermesh rule list'), '.')));
   });

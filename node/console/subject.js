@@ -1,11 +1,11 @@
 // One subject: whether a rule blocks it, its score over time, and the findings behind the score.
 
 import { LOOKUPS_MAX } from './chain.js';
-import { completeness, failedPage, proven, rulesTable, scopeName, severity } from './badges.js';
+import { completeness, failedPage, proven, rulesTable, scopeName, severity, switchNotice } from './badges.js';
 import { timeChart } from './charts.js';
 import { h, isolated, quoted } from './dom.js';
 import { HOUR_MS, clock, duration, listed, percent, plural, relative, short } from './format.js';
-import { card, lead, note, nowrap, table } from './parts.js';
+import { card, lead, linkButton, note, nowrap, table } from './parts.js';
 import { lookedUp } from './proof.js';
 import { eventLink, href } from './routes.js';
 
@@ -15,7 +15,9 @@ import { eventLink, href } from './routes.js';
 /** @import { View } from './view.js' */
 
 const FINDING_COLUMNS = ['Time', 'Finding', 'Severity', 'Producer', 'Tenant', 'Weight now'];
-const STATES = { deny: 'blocked', quarantine: 'in quarantine', allow: 'allowed' };
+const STATES = { deny: 'blocked', quarantine: 'in quarantine', allow: 'allowed', suspend: 'not blocked' };
+/** The conclusion names eight scopes that differ. The table of rules has all of them. */
+const EXCEPTIONS_MAX = 8;
 const VERDICTS = { none: null, confirmed: 'confirmed', refuted: 'refuted', false_positive: 'false positive' };
 
 /** Returns the conclusion and the sentences below it. @param {Subject} subject @param {string | null} tenant @returns {[Content, Content]} */
@@ -26,14 +28,21 @@ function conclusion(subject, tenant) {
   if (!effective && score_bp === null && rules.length > 0) {
     return [[name, ` matches ${plural(rules.length, 'rule')}.`], 'Without the verifier, the console cannot tell which rule wins.'];
   }
-  if (!effective) return [[name, ' is not blocked', oneTenant && [' for tenant ', quoted(oneTenant)], '.'], null];
+  const isSuspended = rules.some((rule) => rule.suspended_for?.length);
+  if (!effective) return [[name, ' is not blocked', oneTenant && [' for tenant ', quoted(oneTenant)], '.'], isSuspended && 'A kill switch suspends its rule.'];
   const wider = effective.kind !== kind || effective.value !== value;
-  const others = exceptions.map((rule) => `The subject is ${STATES[rule.action]} for ${scopeName(rule.scope)}. `);
-  const tenants = effective.scope === '*' ? [] : subject.agreeing;
-  if (tenants.length > 1) {
-    return [[name, ` is ${STATES[effective.action]} for tenants ${listed(tenants)}.`], [others, 'Each tenant has its own rule, with its own end.']];
+  const others = exceptions.slice(0, EXCEPTIONS_MAX).map(({ scope, action }) =>
+    (action ? `The subject is ${STATES[action]} for ${scopeName(scope)}. ` : `A kill switch suspends the rule for ${scopeName(scope)}. `));
+  if (exceptions.length > EXCEPTIONS_MAX) others.push(`${plural(exceptions.length - EXCEPTIONS_MAX, 'further scope differs', 'further scopes differ')}. `);
+  const { agreeing } = subject;
+  const unit = [...agreeing, ...exceptions.map(({ scope }) => scope)].some((scope) => scope.includes('/')) ? 'scope' : 'tenant';
+  if (agreeing.length > 1) {
+    const scopes = agreeing.length > EXCEPTIONS_MAX ? plural(agreeing.length, unit) : `${unit}s ${listed(agreeing)}`;
+    return [[name, ` is ${STATES[effective.action]} for ${scopes}.`], [others, `Each ${unit} has its own rule, with its own end.`]];
   }
-  const scope = effective.scope === '*' && exceptions.length > 0 ? `all but ${plural(exceptions.length, 'tenant')}` : scopeName(effective.scope);
+  const hasHole = exceptions.some(({ scope }) => scope.startsWith(`${effective.scope}/`));
+  const scope = effective.scope === '*' && exceptions.length > 0
+    ? `all but ${plural(exceptions.length, unit)}` : `${hasHole ? 'a part of ' : ''}${scopeName(effective.scope)}`;
   return [
     [name, ` is ${STATES[effective.action]} for ${scope} until ${clock(effective.expires_at_ms, 'minutes')}.`],
     [
@@ -155,11 +164,13 @@ export function subjectPage(view) {
     const choices = subject.tenants.map((name) => choice(name, name === '*' ? 'joint score' : name));
     view.show(
       lead(heading, h('p', {}, reason, reason && ' ', completeness(result)), proven(result)),
+      switchNotice(subject.switches, ' about this subject'),
       choices.length > 0 && h('div', { class: 'actions' }, h('span', { class: 'muted' }, 'Score of tenant:'), choices),
       scoreCard(subject, tenant),
       subject.findings.length > 0 && findingsCard(subject),
       card('Rules that apply', subject.rules.length > 0 ? rulesTable(subject.rules, { evidence: true }) : h('p', {}, 'No rule matches this subject.')),
       h('div', { class: 'actions' },
+        linkButton('Show which agents block this subject', href(['coverage', subject.kind, subject.value], { tenant })),
         h('a', { class: 'button', href: href(['events'], { entity: `${subject.kind}:${subject.value}` }) }, 'Follow live events about this subject'),
         tenant && choice(null, 'Show all tenants')));
   });

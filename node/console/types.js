@@ -118,6 +118,7 @@
  * @property {number} [clearance]
  * @property {number} [layer]
  * @property {string|null} [tlp]
+ * @property {Enforcement|null} [enforcement] The content of an acknowledgement.
  * @property {{kid: string, at_ms: number, note: string}[]} [custody]
  */
 /**
@@ -201,8 +202,8 @@
  * @typedef {object} Rule
  * @property {string} kind
  * @property {string} value
- * @property {'deny'|'allow'|'quarantine'} action
- * @property {string} scope A tenant, or `*` for all tenants.
+ * @property {'deny'|'allow'|'quarantine'|'suspend'} action
+ * @property {string} scope A tenant, a path in a tenant, or `*` for all tenants.
  * @property {number} priority
  * @property {number} made_at_ms
  * @property {number} expires_at_ms
@@ -211,12 +212,46 @@
  * @property {boolean|null} automatic
  * @property {string|null} by The key id of the operator.
  * @property {Lookup} by_name
+ * @property {string[]} [suspended_for] The first scopes in which a kill switch suspends the rule.
  */
 /**
- * The tenants whose rules a list includes completely, beside the rules of `*`. `all` is true if no other tenant exists.
+ * The standing kill switches. `suspends` counts the rules of a list or a subject, and is null without a verifier.
+ * @typedef {{count: number, first: {rule: Rule, suspends: number|null}[]}} Switches
+ */
+/**
+ * The tenants whose rules or agents a list includes completely, beside the rules of `*`. `all` is true if no other tenant exists.
  * @typedef {{tenants: string[], all: boolean}} Extent
  */
-/** @typedef {{count: number, rules: Rule[], extent: Extent|null}} RuleList `rules` has the newest 1,000, newest first. */
+/** @typedef {{count: number, rules: Rule[], switches: Switches, extent: Extent|null}} RuleList `rules` has the newest 1,000, newest first. */
+
+/** @typedef {{output: string, kind: string, value: string, reason: string}} OutputFailure Without a subject, the whole output failed. */
+/**
+ * The statement that an agent has signed.
+ * @typedef {object} Enforcement
+ * @property {number} height
+ * @property {string[]} outputs
+ * @property {number} failed The number of failures, of which `failures` has the first 16.
+ * @property {OutputFailure[]} failures
+ * @property {number} paused_until_ms The end of the host's pause, or 0.
+ */
+/**
+ * @typedef {object} Agent
+ * @property {string} path
+ * @property {'healthy'|'stale'|'unreachable'} reachability
+ * @property {number} enrolled_ms
+ * @property {{name: string, value: string}[]} attributes
+ * @property {(Enforcement & {id: string, at_ms: number})|null} last The newest acknowledgement, with the time of its block.
+ */
+/** @typedef {{agents: Agent[], extent: Extent}} Fleet */
+/**
+ * @typedef {object} BoundAgent
+ * @property {Agent} agent
+ * @property {'enforcing'|'pending'|'failed'|'uncertain'|'no output'|'paused'|'silent'|'allowed'|'suspended'} state
+ * @property {number|null} at_ms The start of the enforcement or the silence, or the end of the pause.
+ * @property {OutputFailure|null} failure
+ * @property {Rule} rule The rule that decides for the agent.
+ */
+/** @typedef {{kind: string, value: string, bound: BoundAgent[], unbound: number, switches: Switches, extent: Extent}} Coverage */
 
 /**
  * @typedef {object} Finding
@@ -250,11 +285,13 @@
  * @property {Finding[]} findings The counted findings first, and then newest first.
  * @property {boolean} folded True if older findings were evicted from the row.
  * @property {Rule[]} rules The rules that match, most specific subject first.
+ * @property {Switches} switches
  * @property {Extent|null} extent Null without a verifier.
- * @property {Rule|null} effective The winning rule for the requested tenant. Without a tenant, the winning rule for all
- *   tenants, or else the strongest rule of any tenant. Without a verifier, null means unknown if there are rules.
- * @property {Rule[]} exceptions The rules with another action that beat `effective` for their own tenant.
- * @property {string[]} agreeing The tenants for which a rule of their own wins with the action of `effective`.
+ * @property {Rule|null} effective The winning rule for the requested tenant or for all tenants, or else the strongest
+ *   rule for a part of them. Without a verifier, null means unknown if there are rules.
+ * @property {{scope: string, action: Rule['action']|null}[]} exceptions The scopes with another result than the scope
+ *   around them. Without an action, a kill switch leaves no rule.
+ * @property {string[]} agreeing The scopes for which a rule of their own wins with the action of `effective`.
  */
 
 // The answers below are reported by the node, without proof.

@@ -117,6 +117,7 @@ fn administrators_manage_credentials_roles_and_grants() {
     producer_sends_events_and_nothing_else(&cluster);
     signer_begins_above_the_numbers_of_the_chain(&mut cluster);
     agent_reads_rules_without_their_events(&cluster);
+    ticket_takes_an_agent_through_tls(&mut cluster);
     api_key_is_renewed_and_revoked(&cluster);
     client_that_replaces_its_own_key_keeps_the_new_one(&cluster);
     certificate_is_revoked_and_renewed_at_once(&cluster);
@@ -180,6 +181,24 @@ fn agent_reads_rules_without_their_events(cluster: &Cluster) {
     cluster.denied("rule list --tenant acme --token-file other.token", "authz.deny.limits");
     assert_eq!(cluster.ask("rule explain 198.51.100.7", &token).1["result"], "ip 198.51.100.7 is blocked");
     assert_eq!(cluster.ask("status", &token).1["nodes"][0]["node"], "node-1");
+}
+
+fn ticket_takes_an_agent_through_tls(cluster: &mut Cluster) {
+    cluster.change("agent ticket --scope acme/edge --count 1 --ttl 1h --out edge.ticket");
+    cluster.ok("rule deny 198.51.100.8 --scope acme/edge --reason test");
+    cluster.spawn(
+        "agent --home fra --join edge.ticket --name fra --file fra.txt --format plain",
+        Stdio::inherit(),
+    );
+    cluster.ok("rule coverage 198.51.100.8 --wait 120s");
+    assert_eq!(cluster.ok("rule list")["result"], "2 active rules");
+    for (line, result) in
+        [("agent list", "0 agents"), ("agent tickets", "0 tickets"), ("rule list", "0 active rules")]
+    {
+        assert_eq!(cluster.ok(&format!("{line} --token-file other.token"))["result"], result);
+        cluster.denied(&format!("{line} --scope acme/edge --token-file other.token"), "authz.deny.limits");
+    }
+    cluster.denied("agent show acme/edge/fra --token-file other.token", "authz.deny.limits");
 }
 
 fn api_key_is_renewed_and_revoked(cluster: &Cluster) {

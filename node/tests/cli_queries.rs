@@ -63,6 +63,7 @@ async fn an_event_is_sent_explained_and_proven_offline() {
         elsewhere["result"], "no rule about ip 203.0.113.7",
         "the rule binds only the producer's tenant, and not all tenants"
     );
+    assert!(elsewhere["because"].as_str().unwrap().contains("each tenant has its own score"), "{elsewhere}");
     let score = answer(here, &["state", "show", "ip", "203.0.113.7"]).await;
     assert_eq!(
         (&score["tenant"], &score["findings"][0]["event"]),
@@ -86,6 +87,7 @@ async fn an_event_is_sent_explained_and_proven_offline() {
     assert_eq!(block["items"][0]["id"], id.as_str());
     let rules = answer(here, &["rule", "list"]).await;
     assert_eq!(rules["rules"][0]["action"], "deny");
+    assert!(rules["height"].as_u64() >= sent["height"].as_u64() && rules["height"].is_u64(), "{rules}");
     assert_eq!(answer(here, &["rule", "list", "--tenant", "acme"]).await["rules"], rules["rules"]);
     for proven in [&rules, &rule, &other] {
         assert!(proven["complete_for"] == "every tenant" && proven["not_proven"].is_null(), "{proven}");
@@ -263,4 +265,16 @@ async fn without_a_quorum_the_sender_learns_that_the_event_was_accepted() {
     }
     assert_eq!(output.status.code(), Some(3));
     admitting.await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn tenant_with_a_slash_is_refused_with_the_reason() {
+    let folder = tempfile::tempdir().unwrap();
+    for line in
+        ["init --dir net", "gov propose register-key a.pub", "authz grant key:a", "state show ip 192.0.2.1"]
+    {
+        let arguments: Vec<_> = line.split(' ').chain(["--tenant", "acme/edge"]).collect();
+        let error = String::from_utf8(run(folder.path(), &arguments).await.stderr).unwrap();
+        assert!(error.contains("contains no `/`"), "{line}: {error}");
+    }
 }

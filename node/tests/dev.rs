@@ -1,5 +1,7 @@
 //! Tests commands against a real `cybermesh dev` cluster with its embedded broker.
 
+mod agent_faults;
+mod agents;
 mod gateway_http;
 mod monitoring;
 mod walkthrough;

@@ -51,6 +51,8 @@ macro_rules! forward_calls {
         #[tonic::async_trait]
         impl Service for ForgingProxy {
             type DecisionsStream = ReceiverStream<Result<pb::DecisionsReply, Status>>;
+            type AgentStateStream = Streaming<pb::AgentUpdate>;
+            type AgentEventsStream = Streaming<pb::AgentUpdate>;
             type HeightsStream = Pages;
             type LoadStream = ReceiverStream<Result<pb::LoadReply, Status>>;
             type SnapshotStream = tokio_stream::Iter<std::vec::IntoIter<Result<pb::SnapshotReply, Status>>>;
@@ -78,6 +80,20 @@ macro_rules! forward_calls {
                     Some(forge) => forge(pages),
                     None => pages,
                 }))
+            }
+
+            async fn agent_state(
+                &self,
+                request: Request<pb::AgentRequest>,
+            ) -> Result<Response<Self::AgentStateStream>, Status> {
+                self.node.clone().agent_state(request.into_inner()).await
+            }
+
+            async fn agent_events(
+                &self,
+                request: Request<pb::AgentRequest>,
+            ) -> Result<Response<Self::AgentEventsStream>, Status> {
+                self.node.clone().agent_events(request.into_inner()).await
             }
 
             async fn decisions(

@@ -80,6 +80,8 @@ async fn every_documented_path_answers_with_the_members_of_its_schema() {
     let event = node.event(1);
     let id = event.identity().unwrap().to_string();
     node.decide(vec![event]);
+    let ticket = node.issue_ticket("acme", true);
+    node.enrol(&ticket, ["acme/a"]);
     let (address, _stop) = open(node.engine.clone()).await;
     let document: Value = serde_json::from_str(&OPENAPI).unwrap();
     let parameters = |path: &str| document["paths"][path]["get"]["parameters"].to_string();
@@ -89,10 +91,13 @@ async fn every_documented_path_answers_with_the_members_of_its_schema() {
     );
     for (path, methods) in document["paths"].as_object().unwrap() {
         let Some(schema) = methods.pointer("/get/responses/200/content/application~1json/schema") else {
-            assert!(path.contains("stream") || path == "/v1/genesis", "{path} does not describe its answer");
+            let is_stream = methods.pointer("/get/responses/200/content/text~1event-stream").is_some();
+            let is_post = methods.pointer("/post/responses/201/content/application~1json").is_some();
+            assert!(is_stream || is_post || path == "/v1/genesis", "{path} does not describe its answer");
             continue;
         };
-        let asked = path.replace("{height}", "1").replace("{id}", &id).replace("{correlation}", "none");
+        let asked = path.replace("nodes/{id}", "nodes/acme%2Fa");
+        let asked = asked.replace("{height}", "1").replace("{id}", &id).replace("{correlation}", "none");
         let asked = asked.replace("{kind}/{scope}", "rules/acme");
         let asked = asked.replace("{kind}/{value}", "ip/203.0.113.7").replace("{kind}", "parameters");
         let asked = if asked == "/v1/events" { format!("{asked}?kind=ip&value=203.0.113.7") } else { asked };

@@ -23,7 +23,7 @@ fn consumer_reads_mixed_topics_only_with_all_tenants() {
     let common = "--bootstrap-server kafka:9092 --add --allow-principal User:siem --operation Read --group siem \
                   --topic control.commits.v1 --topic control.epochs.v1";
     assert_eq!(requested("--consumer siem User:siem"), (0, format!("{common}\n")));
-    let mixed = ["events", "reputation", "policy", "evidence", "audit", "dlq"];
+    let mixed = ["events", "reputation", "policy", "evidence", "audit", "dlq", "agents"];
     let mixed = mixed.map(|topic| format!(" --topic control.{topic}.v1")).concat();
     assert_eq!(requested("--consumer siem User:siem --all-tenants"), (0, format!("{common}{mixed}\n")));
 }
@@ -39,7 +39,7 @@ fn node_writes_all_outbound_topics_and_no_source_topic() {
     let write = calls.lines().find(|call| call.contains("Write")).unwrap();
     assert_eq!(
         (write.matches("control.").count(), write.contains("ai.anomalies.v1 ")),
-        (8, false),
+        (9, false),
         "{write}"
     );
     assert!(calls.ends_with("--group cybermesh-node-1\n"), "{calls}");

@@ -51,7 +51,7 @@ fn init_makes_a_chain_with_a_bus() {
     let home = Home::open(&folder.path().join("net/node-1"), &[]).unwrap();
     assert_eq!(home.brokers().unwrap().unwrap().bootstrap, "kafka-1:9092");
     let partitions: Vec<_> = home.genesis.genesis().topics.iter().map(|topic| topic.partitions).collect();
-    assert_eq!(partitions, [12, 1, 12, 1, 12, 12, 12, 12]);
+    assert_eq!(partitions, [12, 1, 12, 1, 12, 12, 12, 12, 12]);
 }
 
 #[test]

@@ -82,13 +82,14 @@ async fn connect_tls(at: &str, client: Arc<ClientConfig>) -> std::io::Result<Tls
     TlsConnector::from(client).connect(name, TcpStream::connect(at).await?).await
 }
 
-/// Returns whether the node sends an HTTP response with any status.
+/// Returns whether the node sends an HTTP response other than the refusal of a missing certificate.
 async fn over_http(link: std::io::Result<TlsStream<TcpStream>>, request: &str) -> bool {
     let Ok(mut link) = link else { return false };
     let mut answer = String::new();
     let question = format!("{request} HTTP/1.0\r\n\r\n");
     let asked = link.write_all(question.as_bytes()).await.is_ok();
-    asked && BufReader::new(link).read_line(&mut answer).await.is_ok() && answer.starts_with("HTTP/1.0 ")
+    let is_read = asked && BufReader::new(link).read_line(&mut answer).await.is_ok();
+    is_read && answer.starts_with("HTTP/1.0 ") && !answer.contains(" 401 ")
 }
 
 /// Returns whether the node answers a gRPC call with any status. A status from the server has no local error
@@ -180,7 +181,8 @@ async fn client_without_valid_certificate_is_refused_and_audited() {
         for path in &paths {
             let answered =
                 over_http(connect_tls(http, client(presented, &known.authority)).await, path).await;
-            assert_eq!(answered, case == "client", "{case}: {path}");
+            let is_enrolment = case == "none" && path.starts_with("POST /v1/domains/");
+            assert_eq!(answered, case == "client" || is_enrolment, "{case}: {path}");
         }
         for call in &calls {
             assert_eq!(over_grpc(first, presented, call).await, case == "client", "{case}: {call}");
@@ -206,7 +208,7 @@ async fn client_without_valid_certificate_is_refused_and_audited() {
         let lines = lines.filter(|line| line["listener"] == listener && line["result"] == code);
         lines.map(|line| usize::try_from(line["count"].as_u64().unwrap()).unwrap()).sum()
     };
-    assert_eq!(refused("http.listen", "authn.deny.no_certificate"), paths.len(), "{log}");
+    assert_eq!(refused("http.listen", "authn.deny.no_certificate"), paths.len() - 1, "{log}");
     assert_eq!(refused("http.listen", "authn.deny.certificate"), 3 * paths.len(), "{log}");
     // A refused gRPC client may reconnect automatically.
     assert!(refused("api.listen", "authn.deny.certificate") >= 3 * calls.len(), "{log}");

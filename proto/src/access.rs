@@ -14,10 +14,10 @@ use crate::Digest;
 use crate::limits::{EVENT_TEXT_MAX, NAME_BYTES_MAX};
 use crate::message::pb::control::v1 as pb;
 use crate::message::pb::event::v1::Event;
+use crate::scope::is_tenant;
+pub use crate::scope::{ALL_TENANTS, is_short_name};
 use crate::wire::{List, NUMBER_MAX, Text};
 
-/// The tenant of a grant, rule or score that stands for all tenants. No key belongs to this tenant.
-pub const ALL_TENANTS: &str = "*";
 /// The role with all permissions. No transaction changes this role, so its principals are never locked out.
 pub const ADMINISTRATOR: &str = "administrator";
 /// A principal's name has at most 256 bytes, like every other text of an event.
@@ -175,7 +175,7 @@ impl Grant {
     /// Returns whether a transaction can express this grant. The role need not exist.
     pub(crate) fn is_valid(&self) -> bool {
         is_short_name(self.role.as_str())
-            && !self.tenant.as_str().is_empty()
+            && (self.tenant.as_str() == ALL_TENANTS || is_tenant(self.tenant.as_str()))
             && self.device.as_ref().is_none_or(|device| !device.as_str().is_empty())
             && self.expires_ms.is_none_or(|end| (1..=NUMBER_MAX).contains(&end))
     }
@@ -300,13 +300,6 @@ impl TryFrom<u8> for Permissions {
     fn try_from(set: u8) -> Result<Self, Self::Error> {
         if set <= Self::of(&Permission::ALL).0 { Ok(Self(set)) } else { Err("unknown permission") }
     }
-}
-
-/// Returns whether a text can name a role, an issuer or an API key: 1 to 64 letters, digits, `.`, `_` and `-`.
-#[must_use]
-pub fn is_short_name(text: &str) -> bool {
-    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
-    (1..=NAME_BYTES_MAX).contains(&text.len()) && text.bytes().all(is_allowed)
 }
 
 /// Returns whether the state can store a principal of this name: `spiffe://…`, `cert:NAME`, `user:ISSUER/SUBJECT`,

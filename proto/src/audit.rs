@@ -9,6 +9,7 @@ use crate::access::PrincipalName;
 use crate::limits::{NAME_BYTES_MAX, VALUE_BYTES_MAX};
 use crate::merkle::leaf_hash;
 use crate::refusal::ensure;
+use crate::scope::Scope;
 use crate::wire::{Blob, Fixed, List, Text, Wire, encode_canonical, union};
 use crate::{Code, Count, Digest, Height, ItemId, Kid, Refusal, TimeUs};
 
@@ -37,7 +38,7 @@ pub struct GovernanceChange {
     pub action: Text<32>,
     /// The reason stated in the transaction (UTF-8).
     pub reason: Blob<VALUE_BYTES_MAX>,
-    /// The changed role or principal. The name is empty for all other actions.
+    /// The changed role or principal, the scope of a new ticket, or the removed agent. The name is empty for all other actions.
     pub name: PrincipalName,
 }
 
@@ -48,10 +49,10 @@ pub struct RuleChange {
     pub kind: Text<32>,
     /// The subject.
     pub value: Text<VALUE_BYTES_MAX>,
-    /// The action: 1 deny, 2 allow, 3 quarantine.
+    /// The action: 1 deny, 2 allow, 3 quarantine, 4 suspend.
     pub action: u8,
-    /// The tenant that the rule applies to, or `*`.
-    pub scope: Text<NAME_BYTES_MAX>,
+    /// The scope that the rule binds.
+    pub scope: Scope,
     /// The origin of the rule: 1 the score, 2 a request.
     pub origin: u8,
     /// The kind of change: 1 created or renewed, 2 lifted.
@@ -120,6 +121,74 @@ pub struct NodeLog {
     pub root: Digest,
 }
 
+/// Whether an agent acknowledges in time.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, serde::Serialize, serde::Deserialize)]
+#[serde(try_from = "u8", into = "u8")]
+#[repr(u8)]
+pub enum Reachability {
+    /// The agent is not enrolled.
+    Absent = 0,
+    /// The agent has enrolled or acknowledged within two quiet periods.
+    Healthy = 1,
+    /// The agent has been silent for two quiet periods.
+    Stale = 2,
+    /// The agent has been silent for six quiet periods.
+    Unreachable = 3,
+}
+
+impl Reachability {
+    /// All values, ascending.
+    pub const ALL: [Self; 4] = [Self::Absent, Self::Healthy, Self::Stale, Self::Unreachable];
+
+    /// Returns the name in tables, logs and JSON.
+    #[must_use]
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Absent => "absent",
+            Self::Healthy => "healthy",
+            Self::Stale => "stale",
+            Self::Unreachable => "unreachable",
+        }
+    }
+}
+
+impl From<Reachability> for u8 {
+    fn from(reachability: Reachability) -> Self {
+        reachability as Self
+    }
+}
+
+impl TryFrom<u8> for Reachability {
+    type Error = &'static str;
+
+    fn try_from(number: u8) -> Result<Self, Self::Error> {
+        Self::ALL.get(usize::from(number)).copied().ok_or("unknown reachability")
+    }
+}
+
+/// The enrolment or the removal of an agent, or a change of its reachability.
+#[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize_tuple, Deserialize_tuple)]
+pub struct AgentChange {
+    /// The agent's path.
+    pub agent: Scope,
+    /// The reachability before the change.
+    pub from: Reachability,
+    /// The reachability after the change.
+    pub to: Reachability,
+}
+
+impl AgentChange {
+    /// Returns the name of the action in queries and exports.
+    #[must_use]
+    pub const fn action(&self) -> &'static str {
+        match (self.from, self.to) {
+            (Reachability::Absent, _) => "agent.enrolled",
+            (_, Reachability::Absent) => "agent.removed",
+            _ => "node_reachability.transition",
+        }
+    }
+}
+
 /// The content of an audit leaf.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub enum AuditEntry {
@@ -145,6 +214,8 @@ pub enum AuditEntry {
     NodeLog(NodeLog),
     /// A block left out automatic rules, because their tenants had reached the limit.
     RulesLeftOut(RulesLeftOut),
+    /// An agent enrolled, changed its reachability or was removed.
+    Agent(AgentChange),
 }
 
 union!(AuditEntry {
@@ -159,6 +230,7 @@ union!(AuditEntry {
     9 => SourceGap(SourceGap),
     10 => NodeLog(NodeLog),
     11 => RulesLeftOut(RulesLeftOut),
+    12 => Agent(AgentChange),
 });
 
 /// A leaf of the audit log.

@@ -93,6 +93,10 @@ domains! {
     REDRIVE = "cybermesh/redrive/v1";
     /// Hash that identifies a redrive transaction.
     REDRIVE_ID = "cybermesh/redrive-id/v1";
+    /// Signature by which an enrolling agent proves that it has its key.
+    AGENT_ENROLMENT = "cybermesh/agent-enrolment/v1";
+    /// Signature by which an agent logs in at one node.
+    AGENT_LOGIN = "cybermesh/agent-login/v1";
     /// Signature of a validator in the peer handshake.
     HANDSHAKE = "cybermesh/hello/v1";
 }

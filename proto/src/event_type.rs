@@ -27,6 +27,11 @@ pub fn is_type_pattern(text: &str) -> bool {
 /// The prefixes of privileged event types: verdicts of analysts, and rule requests of operators.
 pub const RESERVED: [&str; 2] = ["Verdict.", "Rule."];
 
+/// The type of the event by which a ticket enrols an agent.
+pub const AGENT_ENROL: &str = "Agent.Enrol.v1";
+/// The type of an agent's acknowledgement.
+pub const AGENT_ENFORCED: &str = "Agent.Enforced.v1";
+
 /// Returns whether a type has a reserved prefix.
 #[must_use]
 pub fn is_reserved(event_type: &str) -> bool {

@@ -17,7 +17,7 @@
 //! | [`ids`], [`code`] | newtypes and stable codes |
 //! | [`event`], [`message`] | events and other protobuf messages |
 //! | [`consensus`], [`peer`] | consensus messages, certificates, and the kinds of peer messages |
-//! | [`access`] | principals, permissions and grants |
+//! | [`access`], [`scope`] | principals, permissions and grants; the paths that rules bind |
 //! | [`genesis`] | the root of trust |
 //! | [`merkle`], [`receipt`], [`commits`], [`state_proof`], [`state_range`] | trees and proofs |
 //! | [`snapshot`] | the state of one height in verifiable pieces |
@@ -56,13 +56,14 @@ pub mod peer;
 pub mod planted;
 pub mod receipt;
 mod refusal;
+pub mod scope;
 pub mod snapshot;
 pub mod state_proof;
 pub mod state_range;
 pub mod wire;
 
 /// The version of all rules and bytes that replicas and verifiers must have in common. The genesis of a chain names it.
-pub const PROTOCOL_VERSION: u32 = 9;
+pub const PROTOCOL_VERSION: u32 = 10;
 
 pub use code::{Class, Code};
 pub use hash::Digest;

@@ -15,9 +15,10 @@
 use serde_tuple::{Deserialize_tuple, Serialize_tuple};
 
 use crate::consensus::{BatchRef, Decision, DecisionCertificate, EpochChange, Header, LogState, Proposal};
-use crate::limits::{BLOCK_BATCHES_MAX, NAME_BYTES_MAX, STATE_RANGE_LEAVES_MAX};
+use crate::limits::{BLOCK_BATCHES_MAX, STATE_RANGE_LEAVES_MAX};
 use crate::merkle::{Frontier, root_of};
 use crate::refusal::ensure;
+use crate::scope::SCOPE_BYTES_MAX;
 use crate::state_proof::{LAST_HASH, StateKey, StateValue, next_hash};
 use crate::state_range::StateRange;
 use crate::wire::{Blob, List, Wire, union};
@@ -73,7 +74,7 @@ impl BlocksRequest {
 }
 
 /// The name of a tree of the state: no bytes for the tree of the tenants, the name of a tenant, or a subtree id.
-pub type TreeName = Blob<{ NAME_BYTES_MAX + 2 }>;
+pub type TreeName = Blob<{ SCOPE_BYTES_MAX + 2 }>;
 
 /// An inclusive range of hashed keys in one tree of the state after one height.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize_tuple, Deserialize_tuple)]
@@ -317,7 +318,7 @@ impl SnapshotPart {
 impl Wire for SnapshotRequest {
     const NAME: &'static str = "snapshot request";
     /// The limit covers a height, the name of a tree and two hashes.
-    const BYTES_MAX: usize = 192;
+    const BYTES_MAX: usize = SCOPE_BYTES_MAX + 128;
 
     fn check_shape(&self) -> Result<(), Refusal> {
         let valid = match self {

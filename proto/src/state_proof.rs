@@ -5,7 +5,7 @@
 //! | tree | key of a leaf | value of a leaf |
 //! |---|---|---|
 //! | the tenants | the name of a tenant, or `*` | the root of the tenant's tree |
-//! | one tenant | a [subtree id](subtree_of) | the [`Entry`] of that subtree |
+//! | one tenant | the [id of a subtree](subtree_of) whose scope begins with the tenant | the [`Entry`] of that subtree |
 //! | one subtree | the key of a row | the value of the row |
 //!
 //! A proof therefore shows a leaf of another row only within the same subtree.
@@ -21,8 +21,9 @@
 use serde_tuple::{Deserialize_tuple, Serialize_tuple};
 
 use crate::hash::sha256;
-use crate::limits::{NAME_BYTES_MAX, STATE_KEY_BYTES_MAX, STATE_PROOF_STEPS_MAX, STATE_VALUE_BYTES_MAX};
+use crate::limits::{STATE_KEY_BYTES_MAX, STATE_PROOF_STEPS_MAX, STATE_VALUE_BYTES_MAX};
 use crate::refusal::ensure;
+use crate::scope::{SCOPE_BYTES_MAX, tenant_of};
 use crate::wire::{Blob, List, Wire};
 use crate::{Code, Digest, Height, Refusal};
 
@@ -34,6 +35,9 @@ const LEAF: &[u8] = b"JMT::LeafNode";
 
 /// The hash prefix of an inner node. The misspelling comes from the `jmt` crate and is part of the format.
 const INNER: &[u8] = b"JMT::IntrnalNode";
+
+/// The value that stands for a deleted row in records and updates: `[]` in canonical CBOR. No row has this value.
+pub const DELETED: &[u8] = &[0x80];
 
 /// A key of the state.
 pub type StateKey = Blob<STATE_KEY_BYTES_MAX>;
@@ -121,12 +125,12 @@ pub fn subtree_of(key: &[u8]) -> Option<&[u8]> {
     key.get(..scope.len().saturating_add(2))
 }
 
-/// Returns the scope of a key or of a subtree id, which is the name of a tenant or `*`.
+/// Returns the scope of a key or of a subtree id, whose first segment is a tenant or `*`.
 #[must_use]
 pub fn scope_of(key: &[u8]) -> Option<&str> {
     let rest = key.get(1..)?;
     let scope = rest.get(..rest.iter().position(|byte| *byte == 0)?)?;
-    if !(1..=NAME_BYTES_MAX).contains(&scope.len()) {
+    if !(1..=SCOPE_BYTES_MAX).contains(&scope.len()) {
         return None;
     }
     str::from_utf8(scope).ok()
@@ -183,7 +187,7 @@ impl EntryProof {
     /// Computes the state root that the proof of a subtree leads to. The caller must compare the result with a trusted
     /// root.
     pub fn root(&self, subtree: &[u8]) -> Result<Digest, Refusal> {
-        let tenant = scope_of(subtree).filter(|_| subtree_of(subtree) == Some(subtree));
+        let tenant = scope_of(subtree).map(tenant_of).filter(|_| subtree_of(subtree) == Some(subtree));
         let tenant = tenant.ok_or_else(|| Refusal::new(Code::StateProofForm, "invalid subtree id"))?;
         let entry = self.entry.as_ref().map(Entry::to_bytes);
         let root = climb(subtree, entry.as_deref(), self.neighbour.as_ref(), &self.siblings)?;

@@ -19,8 +19,9 @@ from importlib.machinery import PathFinder, SourceFileLoader
 
 from cryptography.exceptions import InvalidSignature
 
-MODULES = """access cbor certificates consensus ed25519 epochs event event_rules genesis keys logs messages payload
-peers protobuf receipt records saved schema signatures state state_range statements transactions trees""".split()
+MODULES = """access agents cbor certificates consensus ed25519 epochs event event_rules genesis keys logs messages
+payload peers protobuf receipt records saved schema signatures state state_range statements transactions
+trees""".split()
 # These functions encode, sign, compute or pause a live consumer, and validate no input.
 SKIPPED = {"_head", "new", "of", "sign_event", "has_capacity", "mark_pending", "waits_below", "_decode", "_is_neutral"}
 CHECK = re.compile(r"check|verify|_form$|_signatures$|^(as_code|halves|validator|rule|learn)$")

@@ -6,7 +6,7 @@ case. Byte fields are hex, as in the files.
 
 import io
 
-from cybermesh import cbor, ed25519, hashes, mldsa, trees
+from cybermesh import agents, cbor, ed25519, hashes, mldsa, trees
 from cybermesh.certificates import Committee, check
 from cybermesh.consensus import Decision, ValidatorSet
 from cybermesh.epochs import read_memory
@@ -14,6 +14,8 @@ from cybermesh.event import SignedEvent
 from cybermesh.genesis import open_genesis
 from cybermesh.keys import ED25519, KeyBundle, check_ed25519_key, check_ml_dsa_key
 from cybermesh.logs import are_linked
+from cybermesh.messages import EVENT
+from cybermesh.protobuf import decode
 from cybermesh.receipt import Receipt, verify_receipt
 from cybermesh.records import RecordVerifier
 from cybermesh.refusal import Refusal
@@ -164,6 +166,24 @@ def record(case) -> dict:
     def action():
         decision = decode_canonical(Decision, bytes.fromhex(case["decision"]))
         check_record(record_from_bytes(bytes.fromhex(case["bytes"])), decision)
+
+    return expect(action)
+
+
+def agent(case) -> dict:
+    def action():
+        inner = decode(EVENT, bytes.fromhex(case["bytes"]))
+        payload = agents.read_payload(inner)
+        if inner.type == agents.ENFORCED:
+            return {"chain": payload.chain.hex(), "height": payload.height}
+        return {"kid": agents.verify_enrolment(inner, payload, bytes.fromhex(case["chain"])).kid().hex()}
+
+    return expect(action)
+
+
+def login(case) -> dict:
+    def action():
+        agents.verify_login(*hexes([case["bytes"], case["chain"]]), _bundle(case["bundle"]))
 
     return expect(action)
 
@@ -332,6 +352,8 @@ SUITES = {
     "governance": governance,
     "redrive": redrive,
     "record": record,
+    "agent": agent,
+    "login": login,
     "receipt": receipt,
     "saved": saved,
     "state": state,

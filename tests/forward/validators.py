@@ -30,7 +30,7 @@ from cybermesh.streams import follow_stream
 from support import TIMEOUT_S, Process, assert_equal, free_port, position_of, run, until
 
 EVENTS = "control.events.v1"
-TOPICS = [f"control.{name}.v1" for name in ("audit", "dlq", "events", "evidence", "policy", "reputation")]
+TOPICS = [f"control.{name}.v1" for name in ("audit", "dlq", "events", "evidence", "policy", "reputation", "agents")]
 PRODUCERS = ("det-1", "det-2", "gateway-1", "gateway-2", "gateway-3")
 SENDERS = 16
 

@@ -19,7 +19,10 @@ from threading import Event, Thread
 from unittest.mock import patch
 
 import clusters
+from cybermesh import cbor
 from cybermesh.kafka import follow
+from cybermesh.messages import AGENT_RECORD
+from cybermesh.protobuf import decode
 from cybermesh.records import COMMITS, GAP, NEXT, RecordVerifier
 from cybermesh.rules import POLICY, load_rules
 from kafka_test import _publish
@@ -95,7 +98,7 @@ def late_agent_loads_the_rules_and_follows_updates(cluster: Cluster) -> None:
         until("the lifted rule", lambda: denied.read_text() == "203.0.113.2\n")
 
 
-def loaded_through(cluster: Cluster, forgeries, honest=(), records=None, tenant=None):
+def loaded_through(cluster: Cluster, forgeries, honest=(), records=None, scope=None):
     """Loads rules from one malicious proxy for each forgery and from honest nodes, and returns the addresses.
 
     A forgery either modifies the answer or returns the pieces of a complete HTTP response.
@@ -114,7 +117,7 @@ def loaded_through(cluster: Cluster, forgeries, honest=(), records=None, tenant=
     with ThreadingHTTPServer(("127.0.0.1", 0), MaliciousProxy) as server:
         Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
         proxies = [f"http://127.0.0.1:{server.server_port}/{number}" for number in range(len(forgeries))]
-        rules = load_rules(records or RecordVerifier(*cluster.trust, [POLICY]), [*proxies, *honest], tenant=tenant)
+        rules = load_rules(records or RecordVerifier(*cluster.trust, [POLICY]), [*proxies, *honest], scope=scope)
         server.shutdown()
     return rules and sorted(rule.subject.value for rule in rules.values())
 
@@ -158,7 +161,7 @@ def a_list_with_one_rule_dropped_added_or_altered_is_refused(cluster: Cluster) -
     cluster.rule("deny", "203.0.113.3")
     until("both rules", lambda: loaded(lambda rows: None) == both)
     assert_equal(loaded_through(cluster, [one_row_a_page]), both)
-    assert_equal(loaded_through(cluster, [], cluster.urls, tenant="misspelt"), None)
+    assert_equal(loaded_through(cluster, [], cluster.urls, scope="misspelt"), None)
     for change in (drop, add, alter, list.clear):
         assert_equal(loaded(change), None)
         assert_equal(loaded(change, cluster.urls[:1]), both)
@@ -167,14 +170,38 @@ def a_list_with_one_rule_dropped_added_or_altered_is_refused(cluster: Cluster) -
 
 def a_tenant_gets_only_the_rules_that_bind_it(cluster: Cluster) -> None:
     def loaded(tenant):
-        return loaded_through(cluster, [], cluster.urls, tenant=tenant) or []
+        return loaded_through(cluster, [], cluster.urls, scope=tenant) or []
 
     cluster.rule("allow", "198.51.100.99", "--tenant", "acme")
     until("the tenant's rule", lambda: "198.51.100.99" in loaded("acme"))
     assert_equal(loaded(None), loaded("acme"))
     assert_equal("198.51.100.99" in loaded("globex"), False)
     denied = at("rules/acme", lambda answer: [b"HTTP/1.0 403 Forbidden\r\n\r\n"])
-    assert_equal(loaded_through(cluster, [denied], tenant="acme"), None)
+    assert_equal(loaded_through(cluster, [denied], scope="acme"), None)
+
+
+def a_path_gets_the_rules_of_its_prefixes_and_no_path_can_be_hidden(cluster: Cluster) -> None:
+    def has_rule(scope) -> bool:
+        return "198.51.100.98" in loaded_through(cluster, [], cluster.urls, scope=scope)
+
+    cluster.rule("allow", "198.51.100.98", "--scope", "acme/edge")
+    until("the path's rule", lambda: "198.51.100.98" in (loaded_through(cluster, [], cluster.urls) or []))
+    scopes = "acme/edge", "acme/edge/fra-7", "acme", "acme/edge-2"
+    assert_equal([has_rule(scope) for scope in scopes], [True, True, False, False])
+    hidden = at("subtrees/scopes/", lambda answer: answer["rows"].clear())
+    assert_equal(loaded_through(cluster, [hidden]), None)
+
+
+def an_enrolment_has_a_proven_record(cluster: Cluster) -> None:
+    def leaves() -> list:
+        reads = next(follow(cluster.settings, *cluster.trust, ["control.agents.v1"]))
+        return [read.leaf for read in reads if read.status == NEXT]
+
+    until("the record of the agent that `dev` enrols", leaves)
+    leaf = leaves()[0]
+    record = decode(AGENT_RECORD, leaf.value)
+    assert_equal((leaf.key, record.from_, record.to), (b"acme\0" + record.agent.encode(), 0, 1))
+    assert_equal(cbor.decode(record.row_value)[0], record.agent)
 
 
 def an_old_height_is_refused(cluster: Cluster) -> None:
@@ -238,10 +265,12 @@ def the_agent_enforces_prefixes_and_their_exceptions(cluster: Cluster) -> None:
 def main() -> int:
     """Runs all checks in order on one cluster and returns the exit code."""
     checks = (
+        an_enrolment_has_a_proven_record,
         the_detector_runs_as_shown_with_a_key_of_dev,
         late_agent_loads_the_rules_and_follows_updates,
         a_list_with_one_rule_dropped_added_or_altered_is_refused,
         a_tenant_gets_only_the_rules_that_bind_it,
+        a_path_gets_the_rules_of_its_prefixes_and_no_path_can_be_hidden,
         an_old_height_is_refused,
         an_endless_answer_does_not_stop_the_load,
         the_agent_enforces_prefixes_and_their_exceptions,

@@ -8,9 +8,12 @@ The script prints one line for each check, then `N passed, M failed`.
 import io
 import json
 import os
+import runpy
 import sys
 import tempfile
 from pathlib import Path
+from types import SimpleNamespace
+from unittest.mock import patch
 
 import confluent_kafka as client
 from confluent_kafka.admin import AdminClient, NewTopic
@@ -22,6 +25,7 @@ from cybermesh.records import COMMITS, EPOCHS, GAP, NEXT, REFUSED, CommitsRecord
 from cybermesh.saved import read_saved
 from cybermesh.schema import decode_canonical
 from cybermesh.seqs import Seqs
+from cybermesh.winner import ALLOW, DENY, QUARANTINE
 from support import KIT, ROOT, Process, assert_equal, run_checks
 
 VECTORS = ROOT / "proto" / "vectors" / "saved.json"
@@ -64,6 +68,7 @@ def main() -> int:
         expired_proofs_and_partitions_are_gaps,
         records_after_their_commits_record_are_no_gap,
         the_agent_denies,
+        the_agent_blocks_a_quarantine,
     )
     with tempfile.TemporaryDirectory() as folder:
         code = run_checks(checks, settings, Path(folder))
@@ -231,6 +236,20 @@ def the_agent_denies(settings: dict, folder: Path) -> None:
     with Process(folder / "agent.log", command) as agent:
         agent.until("the agent's file", (folder / "denied").exists)
     assert_equal((folder / "denied").read_text(encoding="utf-8"), "203.0.113.1\n203.0.113.4\n")
+
+
+def the_agent_blocks_a_quarantine(_settings: dict, folder: Path) -> None:
+    """Only an `allow` frees an address."""
+    common = {"scope": "acme", "automatic": False, "priority": 500, "expires_at_ms": 2**62}
+    rules = [
+        SimpleNamespace(action=action, subject=SimpleNamespace(kind="ip", value=f"203.0.113.{number}"), **common)
+        for number, action in enumerate((DENY, QUARANTINE, ALLOW), 1)
+    ]
+    arguments = ["agent.py", "no-broker", __file__, "00", "acme", str(folder / "blocked")]
+    with patch("cybermesh.rules.follow_rules", return_value=[rules]), patch("sys.argv", arguments):
+        with patch("signal.signal"), patch("logging.basicConfig"):
+            runpy.run_path(str(KIT / "examples" / "agent.py"))
+    assert_equal((folder / "blocked").read_text(encoding="utf-8"), "203.0.113.1\n203.0.113.2\n")
 
 
 if __name__ == "__main__":

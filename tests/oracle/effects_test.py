@@ -11,6 +11,7 @@ import sys
 import traceback
 
 from effects_tests import (
+    agents,
     automatic,
     findings,
     kinds,
@@ -24,7 +25,8 @@ from effects_tests import (
     windows,
 )
 
-MODULES = (kinds, windows, findings, subjects, verdicts, automatic, requested, tenants, rights, specification, traces)
+MODULES = kinds, windows, findings, subjects, verdicts, automatic, requested, tenants, rights, agents
+MODULES += specification, traces
 
 
 def cases(module):

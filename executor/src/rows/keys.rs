@@ -6,10 +6,11 @@ use cybermesh_proto::access::ALL_TENANTS;
 use cybermesh_proto::consensus::Validator;
 use cybermesh_proto::hash::sha256;
 use cybermesh_proto::keys::Algorithm;
+use cybermesh_proto::scope::{prefixes, tenant_of};
 use cybermesh_proto::state_proof::{scope_of, subtree_of};
 use cybermesh_proto::{Epoch, Height, ItemId, Kid};
 
-use super::{Origin, RuleRow, Space};
+use super::{Origin, RuleRow, Space, TicketRow};
 use crate::subject::{Kind, Subject};
 
 /// The key of a row.
@@ -186,12 +187,12 @@ impl RuleRow {
 }
 
 /// Returns the key ranges of the rules of one scope that match `subject`, most specific subject first. A rule matches
-/// if it names the subject or an enclosing address prefix.
+/// if it names the subject or an enclosing address prefix, and the kill switch matches every subject.
 #[must_use]
 pub fn matching_rules(scope: &str, subject: &Subject) -> Vec<Bounds> {
     let range =
         |subject| (about(Space::Rules, scope, subject, &[0]), about(Space::Rules, scope, subject, &[1]));
-    covering(subject).iter().map(range).collect()
+    covering(subject).iter().chain(&[Subject::automatic_rules()]).map(range).collect()
 }
 
 /// Returns the subject, followed by all enclosing prefixes from longest to shortest if it is an address or
@@ -213,6 +214,72 @@ pub fn covering(subject: &Subject) -> Vec<Subject> {
     let wider = (0..length.unwrap_or(most)).rev();
     let wider = wider.filter_map(|length| Subject::parse("cidr", &format!("{address}/{length}")));
     std::iter::once(subject.clone()).chain(wider).collect()
+}
+
+/// Returns the key of the row that lists a path with rules.
+#[must_use]
+pub fn scope(path: &str) -> Key {
+    scoped(Space::Scopes, tenant_of(path), &[path.as_bytes()])
+}
+
+/// Returns the key of a ticket.
+#[must_use]
+pub fn ticket(tenant: &str, kid: &Kid) -> Key {
+    scoped(Space::Tickets, tenant, &[kid.0.as_bytes()])
+}
+
+impl TicketRow {
+    /// Returns the key of the ticket's row.
+    #[must_use]
+    pub fn key(&self) -> Key {
+        ticket(tenant_of(self.scope.as_str()), &self.kid)
+    }
+}
+
+/// Returns the key of an agent.
+#[must_use]
+pub fn agent(path: &str) -> Key {
+    scoped(Space::Agents, tenant_of(path), &[path.as_bytes()])
+}
+
+/// Returns the range of the agents whose paths lie below `scope`, which is not `*`.
+#[must_use]
+pub fn agents_below(scope: &str) -> Bounds {
+    // The character `0` follows `/`.
+    (agent(&format!("{scope}/")), scoped(Space::Agents, tenant_of(scope), &[scope.as_bytes(), b"0"]))
+}
+
+/// Returns the id of the subtree with the records of a ticket's agents.
+#[must_use]
+pub fn peers(tenant: &str, ticket: &Kid) -> Key {
+    subtree(Space::Peers, &format!("{tenant}/{}", hex::encode(ticket.0.as_bytes())))
+}
+
+/// Returns the key of an agent's record among the agents of its ticket.
+#[must_use]
+pub fn peer(ticket: &Kid, path: &str) -> Key {
+    [peers(tenant_of(path), ticket).as_slice(), path.as_bytes()].concat()
+}
+
+/// Returns the ids of the subtrees that an agent reads, in the order of a round. `peers_of` is the agent's ticket, if
+/// that ticket has peers.
+#[must_use]
+pub fn read_by_agent(path: &str, peers_of: Option<&Kid>) -> Vec<Key> {
+    let rules = prefixes(path).map(|scope| subtree(Space::Rules, scope));
+    rules.chain(peers_of.map(|ticket| peers(tenant_of(path), ticket))).collect()
+}
+
+/// Returns the key of an agent's deadline. Deadlines sort by time.
+#[must_use]
+pub fn agent_due(at_ms: u64, path: &str) -> Key {
+    key_of(Space::AgentDue, &[&at_ms.to_be_bytes(), path.as_bytes()])
+}
+
+/// Returns the range of all keys of a subtree.
+#[must_use]
+pub fn whole(subtree: Key) -> Bounds {
+    let below = [subtree.strip_suffix(&[0]).unwrap_or(&subtree), &[1]].concat();
+    (subtree, below)
 }
 
 /// Returns the key of an expiry. Expiries sort by time, then by the hash of the expiring row's key.

@@ -1,9 +1,10 @@
 //! The schema of the state: key spaces and row types.
 //!
-//! A key is `space ‖ scope ‖ 0 ‖ name`, and the scope is a tenant or `*`. A value is the canonical encoding of its row type. Numbers in
+//! A key is `space ‖ scope ‖ 0 ‖ name`, and the scope is `*`, a tenant or a path. A value is the canonical encoding of its row type. Numbers in
 //! keys are big-endian, so rows sort numerically. `docs/reference/state.md` lists every space.
 
 mod access;
+mod agent;
 pub mod keys;
 mod log;
 mod name;
@@ -13,6 +14,7 @@ mod rule;
 mod stream;
 
 pub use access::{PrincipalRow, RightsRevision, RoleRow, effective_permissions};
+pub use agent::{Acknowledgement, AgentClock, AgentDue, AgentRow, Peer, STEPS_MAX, TicketRow};
 pub use keys::{Key, ProducerId};
 pub use log::{Heads, LogRow, Logs, RecentRoots};
 pub use name::RowName;
@@ -21,7 +23,7 @@ pub use registry::{
     Administrators, Bundle, Conduct, EpochRow, KeyPart, KeyRow, Offense, Redriven, SeenTransaction, Tenant,
     Terms, ValidatorQuarantine,
 };
-pub use rule::{Due, Origin, RuleAction, RuleCounts, RuleRow};
+pub use rule::{Due, Origin, RuleAction, RuleCounts, RuleRow, SCOPES_MAX, ScopeRow};
 pub use stream::{CHUNK_SEQS, Chunk, GROUP_SEQS, Marks, STREAMS_MAX, Stream};
 
 use cybermesh_proto::wire::{Wire, decode_canonical};
@@ -92,11 +94,23 @@ pub enum Space {
     RuleCounts = 29,
     /// The hash of all decided signatures.
     Secret = 30,
+    /// The paths of each tenant that have rules.
+    Scopes = 31,
+    /// The tickets of each tenant, by key id.
+    Tickets = 32,
+    /// The agents of each tenant, by path.
+    Agents = 33,
+    /// The records of each ticket's agents, by path.
+    Peers = 34,
+    /// The deadlines of agents, in time order.
+    AgentDue = 35,
+    /// The clock of these deadlines.
+    AgentClock = 36,
 }
 
 impl Space {
     /// All spaces, ascending.
-    pub const ALL: [Self; 30] = [
+    pub const ALL: [Self; 36] = [
         Self::Parameters,
         Self::Epochs,
         Self::Administrators,
@@ -127,6 +141,12 @@ impl Space {
         Self::Tenants,
         Self::RuleCounts,
         Self::Secret,
+        Self::Scopes,
+        Self::Tickets,
+        Self::Agents,
+        Self::Peers,
+        Self::AgentDue,
+        Self::AgentClock,
     ];
 
     /// Returns the space of a key or of a subtree id.

@@ -1,8 +1,9 @@
 //! The rows for rules and their expiries.
 
-use cybermesh_proto::limits::{NAME_BYTES_MAX, VALUE_BYTES_MAX};
-use cybermesh_proto::wire::{Blob, List, Text};
-use cybermesh_proto::{ItemId, Kid};
+use cybermesh_proto::limits::VALUE_BYTES_MAX;
+use cybermesh_proto::scope::Scope;
+use cybermesh_proto::wire::{Blob, List};
+use cybermesh_proto::{Height, ItemId, Kid};
 use serde_tuple::{Deserialize_tuple, Serialize_tuple};
 
 use super::row;
@@ -10,6 +11,9 @@ use crate::subject::Subject;
 
 /// The maximum number of events that a rule cites, one for each of the strongest producers.
 pub const RESTS_ON_MAX: usize = 16;
+
+/// A tenant has rules for at most 10,000 paths, because a join and a list of all rules need a request for each.
+pub const SCOPES_MAX: u64 = 10_000;
 
 /// Declares an enum that is encoded as a `u8`.
 macro_rules! numbered {
@@ -48,6 +52,8 @@ numbered! {
         Allow = 2,
         /// Isolates the subject pending review.
         Quarantine = 3,
+        /// Makes agents ignore automatic rules: the kill switch.
+        Suspend = 4,
     }
 }
 
@@ -69,7 +75,14 @@ impl RuleAction {
             Self::Deny => "deny",
             Self::Allow => "allow",
             Self::Quarantine => "quarantine",
+            Self::Suspend => "suspend",
         }
+    }
+
+    /// Returns whether an agent blocks the subject of a winning rule with this action.
+    #[must_use]
+    pub const fn blocks(self) -> bool {
+        matches!(self, Self::Deny | Self::Quarantine)
     }
 }
 
@@ -82,8 +95,8 @@ pub struct RuleRow {
     pub origin: Origin,
     /// The action to enforce.
     pub action: RuleAction,
-    /// The tenant for which the rule applies, or `*` for all tenants.
-    pub scope: Text<NAME_BYTES_MAX>,
+    /// The scope that the rule binds.
+    pub scope: Scope,
     /// The priority, by which [`crate::winner::ranked`] orders rules first.
     pub priority: u16,
     /// The creation time, in ms.
@@ -96,6 +109,8 @@ pub struct RuleRow {
     pub rests_on: List<ItemId, RESTS_ON_MAX>,
     /// The operator that requested the rule.
     pub by: Option<Kid>,
+    /// The height from which the rule has stood. The renewal of an automatic rule keeps it.
+    pub height: Height,
 }
 
 /// The number of rules that bind one tenant, or `*`. The row keeps the tenant's entry in the tree.
@@ -103,8 +118,10 @@ pub struct RuleRow {
 pub struct RuleCounts {
     /// The rules that scores made.
     pub automatic: u64,
-    /// The rules that operators requested.
+    /// The rules that operators requested for the tenant and its paths, without kill switches.
     pub requested: u64,
+    /// The paths that have rules.
+    pub scopes: u64,
 }
 
 impl RuleCounts {
@@ -115,6 +132,15 @@ impl RuleCounts {
             Origin::Requested => &mut self.requested,
         }
     }
+}
+
+/// A path below a tenant that has rules.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize_tuple, Deserialize_tuple)]
+pub struct ScopeRow {
+    /// The path.
+    pub scope: Scope,
+    /// The number of its rules.
+    pub rules: u64,
 }
 
 /// An entry of the expiry queue.
@@ -128,4 +154,5 @@ pub struct Due {
 
 row!(RuleRow, Rules, "rule row", 2048);
 row!(RuleCounts, RuleCounts, "rule counts row", 32);
+row!(ScopeRow, Scopes, "scope row", 256);
 row!(Due, Due, "due row", 600);

@@ -13,6 +13,7 @@ use std::sync::Arc;
 
 use cybermesh_proto::Digest;
 use cybermesh_proto::limits::{STATE_KEY_BYTES_MAX, STATE_VALUE_BYTES_MAX};
+use cybermesh_proto::scope::tenant_of;
 use cybermesh_proto::state_proof::{Entry, key_hash, scope_of, subtree_of, value_hash};
 
 use crate::rows::{Space, keys};
@@ -196,7 +197,7 @@ impl Tree {
     fn with_subtrees(&self, subtrees: Vec<Subtree>) -> Self {
         let mut by_tenant: BTreeMap<Digest, (String, Vec<_>)> = BTreeMap::new();
         for subtree in subtrees {
-            let name = scope_of(&subtree.id).unwrap_or_default();
+            let name = tenant_of(scope_of(&subtree.id).unwrap_or_default());
             let (_, changes) =
                 by_tenant.entry(key_hash(name.as_bytes())).or_insert_with(|| (name.into(), Vec::new()));
             changes.push((key_hash(&subtree.id), (subtree.rows.len > 0).then(|| Arc::new(subtree))));
@@ -216,7 +217,7 @@ impl Tree {
     }
 
     fn subtree(&self, id: &[u8]) -> Option<&Subtree> {
-        self.tenant(scope_of(id)?)?.subtrees.get(&key_hash(id)).map(Arc::as_ref)
+        self.tenant(tenant_of(scope_of(id)?))?.subtrees.get(&key_hash(id)).map(Arc::as_ref)
     }
 }
 

@@ -2,6 +2,7 @@
 //!
 //! Every row is compared with its leaf first, so a damaged store never yields a false proof.
 
+use cybermesh_proto::scope::tenant_of;
 use cybermesh_proto::snapshot::{PART_BYTES, PART_ROWS_MAX, PartRequest, SnapshotPart};
 use cybermesh_proto::state_proof::{
     EntryProof, Siblings, StateKey, StateLeaf, StateProof, StateValue, key_hash, scope_of, subtree_of,
@@ -19,7 +20,7 @@ use crate::view::{Row, ViewError};
 /// Proves the entry of a subtree, or that the subtree is empty. The result is `None` for an unknown tenant.
 #[must_use]
 pub fn prove_entry(tree: &Tree, subtree: &[u8]) -> Option<EntryProof> {
-    let name = scope_of(subtree)?;
+    let name = tenant_of(scope_of(subtree)?);
     let (neighbour, siblings) = path(&tree.tenant(name)?.subtrees, subtree);
     let (_, tenant_siblings) = path(&tree.tenants, name.as_bytes());
     Some(EntryProof { entry: tree.entry(subtree), neighbour, siblings, tenant_siblings })

@@ -53,7 +53,7 @@ fn keys_and_values_have_bounds() {
     let history = history();
     let write = |key: Vec<u8>, value: usize| next(&history, &vec![(key, Some(vec![7; value]))]);
     let of_length = |length: usize| [subtree(0), vec![1; length - subtree(0).len()]].concat();
-    let long_scope = keys::subtree(Space::Rules, &"t".repeat(65));
+    let long_scope = keys::subtree(Space::Rules, &"t".repeat(193));
     for key in [Vec::new(), b"row".to_vec(), keys::subtree(Space::Rules, ""), long_scope] {
         refused(write(key.clone(), 1), "no scope");
         assert_eq!(history.prove(1, &key), None);

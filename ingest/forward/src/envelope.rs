@@ -143,6 +143,15 @@ mod tests {
     }
 
     #[test]
+    fn envelopes_carry_the_record_of_an_agent() {
+        let agent = json!({ "path": "acme/edge/fra", "from": "healthy", "to": "stale" });
+        let record = record("control.agents.v1", json!({ "agent": agent }));
+        assert_eq!(render("cloudevents", &record)["subject"], "acme/edge/fra");
+        assert_eq!(render("ocsf", &record)["observables"][0]["value"], "acme/edge/fra");
+        assert_eq!(render("dsmil", &record)["payload"], agent);
+    }
+
+    #[test]
     fn values_keep_their_type_and_missing_values_are_left_out() {
         let template = json!({
             "constants": [true, null, -1.5, "text"],

@@ -41,7 +41,7 @@ const WINDOW_BYTES: u32 = 4 * 1024 * 1024;
 #[derive(Clone, Default)]
 pub struct Channels {
     tls: Option<Arc<ClientConfig>>,
-    authorization: Option<HeaderValue>,
+    pub(super) authorization: Option<HeaderValue>,
 }
 
 impl Channels {
@@ -52,11 +52,20 @@ impl Channels {
 
     /// Uses TLS without a client certificate, and trusts the CA certificates in this PEM file.
     pub fn trusting(authority: &Path) -> Result<Self, Refusal> {
-        let invalid = |cause: &dyn std::fmt::Display| tls::invalid_file(authority, cause);
+        let pem = std::fs::read(authority).map_err(|cause| tls::invalid_file(authority, &cause))?;
+        Self::trusting_pem(&pem).map_err(|refusal| tls::invalid_file(authority, &refusal.note))
+    }
+
+    /// Works like [`Self::trusting`] with the content of the file.
+    pub fn trusting_pem(authority: &[u8]) -> Result<Self, Refusal> {
+        let invalid = |cause: &dyn std::fmt::Display| Refusal::new(Code::ConfigField, cause.to_string());
         let mut roots = RootCertStore::empty();
-        for certificate in CertificateDer::pem_file_iter(authority).map_err(|cause| invalid(&cause))? {
+        for certificate in CertificateDer::pem_slice_iter(authority) {
             let certificate = certificate.map_err(|cause| invalid(&cause))?;
             roots.add(certificate).map_err(|cause| invalid(&cause))?;
+        }
+        if roots.is_empty() {
+            return Err(invalid(&"the CA has no certificate in PEM format"));
         }
         let config = ClientConfig::builder_with_provider(tls::provider(KeyExchange::client_groups()))
             .with_protocol_versions(&[&rustls::version::TLS13])
@@ -145,8 +154,9 @@ where
     Ok(sender)
 }
 
-/// Returns whether `host:port` names this machine. The function parses the address like [`connect`].
-fn is_loopback(address: &str) -> bool {
+/// Returns whether `host:port` names this machine. The function parses the address like [`connect()`].
+#[must_use]
+pub fn is_loopback(address: &str) -> bool {
     let Ok(uri) = format!("http://{address}").parse::<Uri>() else { return false };
     let host = uri.host().unwrap_or_default().trim_matches(['[', ']']);
     host == "localhost" || host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback())

@@ -15,10 +15,12 @@
 //! | ask one node, or the first node that answers | [`Client`], [`Cluster`] |
 //! | follow all decided records, across failing nodes | [`HeightSource`] |
 //! | read a list that is proven to be complete | [`Client::rules`], [`Client::subtree`] |
+//! | follow the rows of an agent | [`Client::agent_events`] |
 //! | send one signed item | [`send()`] |
 //! | execute a rejected event again | [`redrive`] |
 //! | number, sign and resend events until each has a proven fate | [`Counter`], [`submitter::Submitter`] |
 
+mod agent;
 mod audit;
 mod backoff;
 mod channel;
@@ -40,11 +42,12 @@ mod stored;
 pub mod submitter;
 mod subtrees;
 
+pub use agent::AgentStream;
 pub use audit::FirstLeaf;
 pub use backoff::Backoff;
 pub use channel::NodeChannel;
 pub use cluster::Cluster;
-pub use connect::{Channels, connect};
+pub use connect::{Channels, connect, is_loopback};
 pub use counter::Counter;
 pub use draft::{DRAFT_BYTES_MAX, Draft};
 pub use endpoints::{Endpoint, Endpoints};

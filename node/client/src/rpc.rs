@@ -10,13 +10,14 @@ use cybermesh_proto::receipt::TxLeaf;
 use cybermesh_proto::state_proof::StateProof;
 use cybermesh_proto::{ChainId, Code, Digest, ItemId, Refusal};
 use cybermesh_verify::replies::{self, CheckedItem, ClaimedDecision};
-use cybermesh_verify::{LightClient, PureRust, Trust, VerifiedReceipt};
+use cybermesh_verify::{EpochMemory, LightClient, PureRust, Trust, VerifiedReceipt};
 
 use super::{Channels, ClientError, Endpoint, NodeChannel};
 
 /// A connection to one node, with the epochs that the client has verified so far.
 pub struct Client {
     name: String,
+    channel: NodeChannel,
     node: NodeClient<NodeChannel>,
     light_client: LightClient,
 }
@@ -55,13 +56,28 @@ impl Client {
     /// Connects to a node, fetches its genesis, and verifies the genesis against `chain`.
     pub async fn connect(channels: &Channels, node: &Endpoint, chain: ChainId) -> Result<Self, ClientError> {
         let channel = channels.open(node).await?;
-        let mut client = NodeClient::new(channel).max_decoding_message_size(ANSWER_BYTES_MAX);
+        let mut client = NodeClient::new(channel.clone()).max_decoding_message_size(ANSWER_BYTES_MAX);
         let name = node.name.clone();
         let answer = client.genesis(pb::GenesisRequest {}).await;
         let genesis = answer.map_err(|status| ClientError::from_status(&name, &status))?.into_inner().genesis;
         let genesis = TrustedGenesis::open(&genesis, chain, &PureRust);
         let genesis = genesis.map_err(|refusal| ClientError::invalid_reply(&name, refusal))?;
-        Ok(Self { name, node: client, light_client: LightClient::new(genesis) })
+        Ok(Self { name, channel, node: client, light_client: LightClient::new(genesis) })
+    }
+
+    /// Sends the token of `channels` from now on. The connection stays.
+    pub fn renew_token(&mut self, channels: &Channels) {
+        // `Channels::open` has checked that the connection protects a token only if it had one.
+        if self.channel.authorization.is_some() {
+            self.channel.authorization.clone_from(&channels.authorization);
+            self.node = NodeClient::new(self.channel.clone()).max_decoding_message_size(ANSWER_BYTES_MAX);
+        }
+    }
+
+    /// Refuses from now on what contradicts the epoch ends of an earlier connection.
+    pub fn remember(&mut self, memory: &EpochMemory) -> Result<(), ClientError> {
+        let remembered = self.light_client.remember(memory);
+        self.check(remembered)
     }
 
     /// The node's name.
@@ -233,12 +249,9 @@ impl Client {
         }
     }
 
-    /// Verifies the decision in a reply, after fetching and verifying any missing epoch changes.
-    pub(super) async fn prove(
-        &mut self,
-        proven: Option<&pb::Proven>,
-        height: u64,
-    ) -> Result<Decision, ClientError> {
+    /// Verifies the decision in a reply, after fetching and verifying any missing epoch changes. A `height` of 0
+    /// accepts every height.
+    pub async fn prove(&mut self, proven: Option<&pb::Proven>, height: u64) -> Result<Decision, ClientError> {
         let missing = || Refusal::new(Code::WireMalformed, "the reply contains no decision");
         let pb::Proven { decision, certificate, newer, path } = self.check(proven.ok_or_else(missing))?;
         let claimed = self.check(ClaimedDecision::decode(decision, certificate, newer, path))?;

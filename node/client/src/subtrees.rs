@@ -1,22 +1,31 @@
-//! Reads complete lists: all rows of a subtree, and all rules that bind a tenant.
+//! Reads complete lists: all rows of a subtree, all rules of a scope, and all agents and tickets of a tenant.
 //!
 //! A node proves a height only for some seconds. A read of several calls therefore begins again at a newer height
 //! when the node answers `api.pruned`.
 
-use cybermesh_api::pb;
-use cybermesh_executor::rows::{RuleRow, Space, Tenant, keys};
+use cybermesh_api::pb::node_client::NodeClient;
+use cybermesh_api::{pb, status};
+use cybermesh_executor::rows::{AgentRow, Row, RuleRow, ScopeRow, Space, Tenant, TicketRow, keys};
 use cybermesh_executor::subject::Subject;
+use cybermesh_executor::winner::matches;
 use cybermesh_proto::Code;
 use cybermesh_proto::access::ALL_TENANTS;
 use cybermesh_proto::consensus::Decision;
+use cybermesh_proto::scope::{binds, tenant_of};
 use cybermesh_proto::wire::decode_canonical;
-use cybermesh_service::Failure;
+use cybermesh_service::{Exit, Failure};
 use cybermesh_verify::SubtreeList;
+use futures::future::join_all;
+use tonic::{Response, Status};
 
-use crate::{Client, ClientError, read_row};
+use crate::{Backoff, Client, ClientError, NodeChannel, read_row};
 
 /// A read begins at most 3 times, so that a node cannot keep a client busy for ever.
 const BEGINNINGS_MAX: u32 = 3;
+/// The client asks for 8 subtrees at once, so that a distant client reads many paths before the node drops the height.
+const REQUESTS_MAX: usize = 8;
+/// A request is sent at most 8 times, within about 4 s, because the node soon drops the height.
+const RATE_ATTEMPTS_MAX: u32 = 8;
 
 /// All rows of one subtree at one height.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -27,24 +36,26 @@ pub struct ProvenSubtree {
     pub rows: Vec<(Vec<u8>, Vec<u8>)>,
 }
 
-/// All rules of the scope `*` and of some tenants, at one height.
+/// All rules of the scope `*`, and of some tenants and their paths, at one height.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ProvenRules {
     /// The decision at which the list is complete.
     pub decision: Decision,
     /// The tenants whose rules the list contains.
     pub tenants: Vec<String>,
-    /// Whether the chain has no other tenant.
+    /// The path to which the list is limited. The list then has the rules of the path's prefixes and of the paths below it.
+    pub path: Option<String>,
+    /// Whether the list has all rules of the chain.
     pub has_every_tenant: bool,
     /// The rules, including those that have expired and are not lifted yet.
     pub rules: Vec<RuleRow>,
 }
 
 impl ProvenRules {
-    /// Returns the rules that name `subject` or an enclosing address prefix.
+    /// Returns the rules that name `subject` or an enclosing address prefix, and the kill switches.
     pub fn matching(&self, subject: &Subject) -> impl Iterator<Item = &RuleRow> {
-        let covering = keys::covering(subject);
-        self.rules.iter().filter(move |rule| covering.contains(&rule.subject))
+        let subject = subject.clone();
+        self.rules.iter().filter(move |rule| matches(rule, &subject))
     }
 }
 
@@ -68,6 +79,17 @@ impl Client {
     pub async fn subtree(&mut self, id: &[u8], height: u64) -> Result<ProvenSubtree, ClientError> {
         let first = self.subtree_page(id, height, &[]).await?;
         let decision = self.prove(first.decision.as_ref(), height).await?;
+        let rows = self.complete(id, first, &decision).await?;
+        Ok(ProvenSubtree { decision, rows })
+    }
+
+    /// Reads the pages that follow `first`, and checks all rows against a proven decision.
+    async fn complete(
+        &mut self,
+        id: &[u8],
+        first: pb::SubtreeReply,
+        decision: &Decision,
+    ) -> Result<Vec<(Vec<u8>, Vec<u8>)>, ClientError> {
         let entry = self.check(decode_canonical(&first.entry))?;
         let mut list = self.check(SubtreeList::new(id, &entry, &decision.state_root))?;
         let mut page = first.rows;
@@ -76,7 +98,33 @@ impl Client {
             let Some(from) = list.wanted() else { break };
             page = self.subtree_page(id, decision.height.get(), from.as_bytes()).await?.rows;
         }
-        Ok(ProvenSubtree { decision, rows: self.check(list.finish())? })
+        self.check(list.finish())
+    }
+
+    /// Reads and decodes all rows of one space in these scopes, at the height of a proven decision.
+    async fn rows_of<R: Row>(
+        &mut self,
+        space: Space,
+        scopes: &[&str],
+        decision: &Decision,
+    ) -> Result<Vec<R>, Failure> {
+        let height = decision.height.get();
+        let mut rows = Vec::new();
+        for scopes in scopes.chunks(REQUESTS_MAX) {
+            let mut calls = Vec::new();
+            for scope in scopes {
+                let request =
+                    pb::SubtreeRequest { subtree: keys::subtree(space, scope), height, from: Vec::new() };
+                calls.push(patiently(self.raw().clone(), request));
+            }
+            for (scope, answer) in scopes.iter().zip(join_all(calls).await) {
+                let first = self.reply_of(answer)?;
+                for (_, value) in self.complete(&keys::subtree(space, scope), first, decision).await? {
+                    rows.push(read_row(&value)?);
+                }
+            }
+        }
+        Ok(rows)
     }
 
     async fn subtree_page(
@@ -101,37 +149,80 @@ impl Client {
         Ok((list.decision, names))
     }
 
-    /// Reads all rules that bind `tenant`, at the newest certified height. An unknown tenant is an error.
-    ///
-    /// Without a tenant, the list has the rules of every tenant that the client may read. A refusal has no proof, so
-    /// the result names the tenants for which the list is complete.
-    pub async fn rules(&mut self, tenant: Option<&str>) -> Result<ProvenRules, Failure> {
-        self.at_one_height(async |client| client.rules_once(tenant).await).await
-    }
-
-    /// Works like [`Self::rules`], but does not begin again. The call serves reads within [`Self::at_one_height`].
-    pub async fn rules_once(&mut self, tenant: Option<&str>) -> Result<ProvenRules, Failure> {
+    /// Returns the newest certified decision and its tenants. The call fails if the tenant of `scope` is unknown.
+    pub async fn tenants_with(&mut self, scope: Option<&str>) -> Result<(Decision, Vec<String>), Failure> {
         let (decision, known) = self.tenants(0).await?;
-        let height = decision.height.get();
-        if let Some(name) = tenant
+        if let Some(name) = scope.map(tenant_of)
             && name != ALL_TENANTS
             && !known.iter().any(|known| known == name)
         {
-            let failure = Failure::not_found(format!("the chain has no tenant {name} at height {height}"));
-            return Err(
-                failure.with_remedy("check the spelling; a tenant exists from its first key or grant")
-            );
+            let what = format!("the chain has no tenant {name} at height {}", decision.height);
+            let remedy = "check the spelling; a tenant exists from its first key or grant";
+            return Err(Failure::not_found(what).with_remedy(remedy));
         }
-        let mut rows = self.subtree(&keys::subtree(Space::Rules, ALL_TENANTS), height).await?.rows;
+        Ok((decision, known))
+    }
+
+    /// Reads all agents of a tenant at the height of a proven decision, ascending by path.
+    pub async fn agents(&mut self, tenant: &str, decision: &Decision) -> Result<Vec<AgentRow>, Failure> {
+        self.rows_of(Space::Agents, &[tenant], decision).await
+    }
+
+    /// Reads all tickets of a tenant at the height of a proven decision, including those that have ended.
+    pub async fn tickets(&mut self, tenant: &str, decision: &Decision) -> Result<Vec<TicketRow>, Failure> {
+        self.rows_of(Space::Tickets, &[tenant], decision).await
+    }
+
+    /// Reads all rules that bind `scope` or a path below it, at the newest certified height. For `*`, the list has only
+    /// the rules of that scope. An unknown tenant is an error.
+    ///
+    /// Without a scope, the list has the rules of every tenant that the client may read. A refusal has no proof, so
+    /// the result names the tenants for which the list is complete.
+    pub async fn rules(&mut self, scope: Option<&str>) -> Result<ProvenRules, Failure> {
+        self.at_one_height(async |client| client.rules_once(scope).await).await
+    }
+
+    /// Works like [`Self::rules`], but does not begin again. The call serves reads within [`Self::at_one_height`].
+    pub async fn rules_once(&mut self, scope: Option<&str>) -> Result<ProvenRules, Failure> {
+        let (decision, known) = self.tenants_with(scope).await?;
+        let mut rules = self.rows_of(Space::Rules, &[ALL_TENANTS], &decision).await?;
         let mut tenants = Vec::new();
-        for name in known.iter().filter(|name| tenant.is_none_or(|tenant| tenant == *name)) {
-            match self.subtree(&keys::subtree(Space::Rules, name), height).await {
-                Err(error) if error.is_denial() && tenant.is_none() => continue,
-                list => rows.extend(list?.rows),
+        for name in known.iter().filter(|name| scope.is_none_or(|scope| tenant_of(scope) == *name)) {
+            match self.rules_around(scope.unwrap_or(name), &decision).await {
+                Err(failure) if scope.is_none() && failure.exit == Exit::Access => continue,
+                found => rules.extend(found?),
             }
             tenants.push(name.clone());
         }
-        let rules = rows.iter().map(|(_, value)| read_row(value)).collect::<Result<_, _>>()?;
-        Ok(ProvenRules { decision, has_every_tenant: tenants.len() == known.len(), tenants, rules })
+        let path = scope.filter(|scope| tenant_of(scope) != *scope).map(str::to_owned);
+        let has_every_tenant = path.is_none() && tenants.len() == known.len();
+        Ok(ProvenRules { decision, tenants, path, has_every_tenant, rules })
     }
+
+    /// Reads the rules of a scope's tenant, and of the tenant's paths above, at and below the scope.
+    async fn rules_around(&mut self, scope: &str, decision: &Decision) -> Result<Vec<RuleRow>, Failure> {
+        let tenant = tenant_of(scope);
+        let listed: Vec<ScopeRow> = self.rows_of(Space::Scopes, &[tenant], decision).await?;
+        let mut scopes = vec![tenant];
+        let paths = listed.iter().map(|row| row.scope.as_str());
+        scopes.extend(paths.filter(|path| binds(path, scope) || binds(scope, path)));
+        self.rows_of(Space::Rules, &scopes, decision).await
+    }
+}
+
+/// Sends a request, and repeats it while it exceeds the client's rate.
+async fn patiently(
+    mut node: NodeClient<NodeChannel>,
+    request: pb::SubtreeRequest,
+) -> Result<Response<pb::SubtreeReply>, Status> {
+    let mut backoff = Backoff::default();
+    for _ in 1..RATE_ATTEMPTS_MAX {
+        match node.subtree(request.clone()).await {
+            Err(error) if status::to_refusal(&error).is_some_and(|refusal| refusal.code == Code::ApiRate) => {
+                backoff.wait().await;
+            }
+            answer => return answer,
+        }
+    }
+    node.subtree(request).await
 }

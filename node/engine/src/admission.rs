@@ -79,12 +79,12 @@ fn take_group(shared: &Shared, first: Submission) -> Vec<(Item, AdmissionReply)>
 /// Returns the admissible items of a group, and answers the other submissions.
 fn check(shared: &Shared, group: Vec<(Item, AdmissionReply)>) -> Vec<(CheckedItem, AdmissionReply)> {
     let (items, answers): (_, Vec<_>) = group.into_iter().unzip();
-    let mut fresh = FreshSeqs::default();
+    let (chain, mut fresh) = (shared.genesis.chain(), FreshSeqs::default());
     let results = StateRegistry::new(shared).checker().check_items(items, shared.certified_height());
     let mut admitted = Vec::new();
     for (checked, answer) in results.into_iter().zip(answers) {
         let refusal = match checked {
-            Ok(item) => match shared.or_halt(spent::check(&shared.state, &item, &mut fresh)) {
+            Ok(item) => match shared.or_halt(spent::check(&shared.state, chain, &item, &mut fresh)) {
                 Some(Spent::No) => {
                     admitted.push((item, answer));
                     continue;

@@ -15,11 +15,12 @@ use std::time::{Duration, Instant};
 use cybermesh_consensus::{Execution, Input, Quarantine};
 use cybermesh_executor::applied::Applied;
 use cybermesh_executor::block::{DecodedBatch, Parent, apply};
+use cybermesh_executor::rows::{Space, keys};
 use cybermesh_keys::Fast;
 use cybermesh_mempool::{BatchData, Input as BatchInput, PayloadPolicy};
+use cybermesh_proto::BlockId;
 use cybermesh_proto::consensus::{BatchRef, Block};
 use cybermesh_proto::wire::decode_canonical;
-use cybermesh_proto::{BlockId, Code};
 use cybermesh_state::{Commit, Horizon, StateError, StateStore, is_final};
 
 use crate::backlog::backlog;
@@ -160,9 +161,9 @@ impl Applier {
             return self.shared.halt(format!("block {id} cannot be committed, because it was not executed"));
         };
         let height = applied.decision.height;
-        // Governance may have changed the registry. The key cache must be invalidated before this height
+        // Governance and enrolments change the registry. The key cache must be invalidated before this height
         // becomes readable.
-        if applied.items.iter().any(|item| item.outcome == Code::GovernanceApplied.number()) {
+        if applied.tree.subtrees.contains(&keys::single(Space::Keys)) {
             self.shared.keys.changed(height);
         }
         let begin = Instant::now();

@@ -299,6 +299,8 @@ pub enum Submitter {
     Principal(Digest),
     /// A loopback client without a credential, known by its connection alone.
     Connection(u64),
+    /// An agent, or all agents of a tenant, identified by the SHA-256 of the path or the tenant.
+    Agent(Digest),
     /// The Kafka consumer of this node.
     Bus,
     /// This node, when it reports the outbound records that it has seen on Kafka.

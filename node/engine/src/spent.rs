@@ -6,23 +6,27 @@
 //! attempt of a redrive. An item is not admitted if that value is spent.
 //!
 //! Some outcomes spend no value. An item with such an outcome is admitted again only when it can get a
-//! different outcome.
+//! different outcome. The events of agents spend no value at all, so they get the executor's own check.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
 
+use cybermesh_executor::agent::{self, Moment};
 use cybermesh_executor::parameters::Parameters;
 use cybermesh_executor::rows::{
     Conduct, KeyRow, ProducerId, RecentRoots, Redriven, STREAMS_MAX, SeenTransaction, Space, Stream, keys,
     read,
 };
 use cybermesh_executor::window::{SPAN, is_used, moves_at_once};
+use cybermesh_keys::Fast;
 use cybermesh_mempool::CheckedItem;
 use cybermesh_proto::consensus::Item;
 use cybermesh_proto::message::pb::control::v1::redrive::Proof;
 use cybermesh_proto::message::{SignedGovernance, SignedRedrive};
-use cybermesh_proto::{Code, Digest, Height, ItemId, Kid, Refusal};
+use cybermesh_proto::{ChainId, Code, Digest, Height, ItemId, Kid, Refusal};
 use cybermesh_state::{StateError, StateReader};
+
+use crate::clock;
 
 /// Whether an item can still have an effect.
 pub(crate) enum Spent {
@@ -41,10 +45,20 @@ pub(crate) type FreshSeqs = BTreeMap<(Kid, u32), Range<u64>>;
 /// Checks an item with valid signatures against the state.
 pub(crate) fn check(
     state: &StateReader,
+    chain: ChainId,
     item: &CheckedItem,
     fresh: &mut FreshSeqs,
 ) -> Result<Spent, StateError> {
-    let Some(code) = outcome(state, item, fresh)? else { return Ok(Spent::No) };
+    let code = match item.agent_event() {
+        Some(signed) => {
+            let rows = state.current();
+            // The time of the next block is not known yet.
+            let moment = Moment { chain, height: rows.height().next(), now_ms: clock::now().get() / 1000 };
+            agent::refusal(&rows, &Fast, moment, signed)?
+        }
+        None => outcome(state, item, fresh)?,
+    };
+    let Some(code) = code else { return Ok(Spent::No) };
     if state.has_final_outcome(&item.id())? {
         return Ok(Spent::Decided);
     }
@@ -61,6 +75,7 @@ pub(crate) fn check(
              with an unused seq",
             slot.seq, slot.stream
         ),
+        _ if item.agent_event().is_some() => code.meaning().into(),
         (_, None) => format!("{} would have no effect, and no outcome of it is kept", item.id()),
     };
     Ok(Spent::Refused(Refusal::new(code, note)))
@@ -213,7 +228,8 @@ mod tests {
     }
 
     fn answer(node: &TestNode, item: Item) -> &'static str {
-        match check(&node.shared.state, &checked(node, item), &mut FreshSeqs::default()).unwrap() {
+        let (state, chain) = (&node.shared.state, node.shared.genesis.chain());
+        match check(state, chain, &checked(node, item), &mut FreshSeqs::default()).unwrap() {
             Spent::No => "admitted",
             Spent::Decided => "known",
             Spent::Refused(refusal) => refusal.code.name(),

@@ -38,6 +38,7 @@ impl Problem {
             tonic::Code::ResourceExhausted => StatusCode::TOO_MANY_REQUESTS,
             tonic::Code::Unimplemented => StatusCode::NOT_IMPLEMENTED,
             tonic::Code::NotFound => StatusCode::NOT_FOUND,
+            tonic::Code::AlreadyExists => StatusCode::CONFLICT,
             tonic::Code::OutOfRange => StatusCode::GONE,
             tonic::Code::Unauthenticated => StatusCode::UNAUTHORIZED,
             tonic::Code::PermissionDenied => StatusCode::FORBIDDEN,

@@ -12,6 +12,7 @@ use cybermesh_proto::message::pb::event::v1::{Event, Tlp};
 use cybermesh_service::time::utc_from_ms;
 use cybermesh_service::{Failure, files};
 
+use super::agent_rows::with_agent_content;
 use super::operator;
 use super::outcome;
 use super::output::{Answer, plural};
@@ -162,6 +163,7 @@ fn describe(answer: Answer, signed: &SignedEvent) -> Answer {
         .field_as("created at", utc_from_ms(event.created_at_ms), event.created_at_ms)
         .field("marking", marking(event))
         .field_as("payload", payload(event), event.payload.len());
+    let answer = with_agent_content(answer, event);
     let hops = event.custody.len();
     let answer = if hops == 0 {
         answer

@@ -11,6 +11,7 @@ use super::Arguments;
 const GROUPS: &[(&str, &[&str])] = &[
     ("Try and watch", &["dev", "status", "console"]),
     ("Events, rules and proofs", &["event", "rule", "state", "block", "receipt", "verify", "records"]),
+    ("Enforce rules", &["agent"]),
     ("Connect other systems", &["gateway", "forward", "dlq"]),
     ("Run a node", &["start", "health", "doctor", "config", "snapshot", "debug"]),
     ("Run a cluster", &["init", "validators", "peers", "recover", "bench", "init-volumes", "hello"]),
@@ -127,7 +128,9 @@ mod tests {
             ["concepts", "guides", "operating", "reference"].map(|kind| root.join("docs").join(kind));
         let pages =
             folders.iter().flat_map(|folder| folder.read_dir().unwrap()).map(|page| page.unwrap().path());
-        let (program, mut unknown) = (program(), Vec::new());
+        let (mut program, mut unknown) = (program(), Vec::new());
+        // Only a built command has the global options of its parents.
+        program.build();
         for page in pages.chain(["README.md", "deploy/kits/python/README.md"].map(|page| root.join(page))) {
             let text = std::fs::read_to_string(&page).unwrap();
             let lines = text.split(['`', '\n', ';']).filter_map(|line| line.strip_prefix("cybermesh "));

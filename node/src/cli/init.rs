@@ -49,7 +49,7 @@ pub(super) struct Init {
     #[arg(long, value_name = "NAME")]
     producer: Vec<String>,
     /// Tenant of the created producers.
-    #[arg(long, default_value = "default")]
+    #[arg(long, default_value = "default", value_parser = super::rule_rows::parse_one_tenant)]
     tenant: String,
     /// Create and register `operator.key`, which signs rules for any tenant, and verdicts on findings of
     /// --tenant.

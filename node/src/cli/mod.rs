@@ -4,12 +4,15 @@
 //! or JSON.
 
 mod access;
+mod agent;
+mod agent_rows;
 mod audit;
 mod bench;
 mod cluster;
 mod compose;
 mod config;
 mod console;
+mod coverage;
 mod debug;
 mod dlq;
 mod doctor;
@@ -134,9 +137,13 @@ enum Command {
     /// Save, verify and load backups of the state.
     #[command(subcommand)]
     Snapshot(snapshot::Command),
-    /// Create, lift, list and explain rules.
+    /// Create, lift, list and explain rules, and show which agents enforce them.
     #[command(subcommand)]
     Rule(rules::Command),
+    /// Enforce rules on this host, or manage tickets and agents.
+    ///
+    /// Without a subcommand, the command runs the agent until Ctrl-C, like the small program `cybermesh-agent`.
+    Agent(Box<agent::Agent>),
     /// List, show, retry and purge dead letters.
     #[command(subcommand)]
     Dlq(Box<dlq::Command>),
@@ -196,6 +203,7 @@ pub(crate) fn run(arguments: Arguments) -> ExitCode {
         Command::State(command) => state::run(&command),
         Command::Snapshot(command) => snapshot::run(&command),
         Command::Rule(command) => rules::run(&command),
+        Command::Agent(arguments) => agent::run(*arguments),
         Command::Dlq(command) => dlq::run(&command),
         Command::Records(command) => records::run(&command),
         Command::Forward(arguments) => forward::run(&arguments),

@@ -87,6 +87,15 @@ impl NodeArgs {
         Ok(Cluster { chain, folder, nodes, brokers, channels: self.channels(listed_tls, token)? })
     }
 
+    /// Returns all nodes of `cluster` that endpoints.json lists, whatever `--node` selects, and the file of their CA.
+    pub(super) fn listed(&self, cluster: &Cluster) -> Result<(Vec<Endpoint>, Option<PathBuf>), Failure> {
+        let (folder, known) = read_endpoints()?;
+        let known = known.filter(|known| known.genesis == cluster.chain);
+        let (nodes, tls) = known.map(|known| (known.nodes, known.tls)).unwrap_or_default();
+        let listed = tls.map(|tls| TlsSettings::in_directory(&folder.join(tls)).authority);
+        Ok((nodes, self.tls_authority.clone().or(listed)))
+    }
+
     /// Returns whether the user selected one node with `--node`.
     pub(super) const fn is_single(&self) -> bool {
         self.node.is_some()

@@ -1,4 +1,4 @@
-//! `cybermesh rule deny|allow|quarantine|lift` and `cybermesh event judge`: sends an operator's events.
+//! `cybermesh rule deny|allow|quarantine|lift|suspend|resume` and `cybermesh event judge`: sends an operator's events.
 //!
 //! Each command builds one event, signs it, sends it and waits for its proven outcome. Network, tenant and
 //! sequence number come from the cluster, so the commands keep no state. The events use a reserved stream.
@@ -7,11 +7,12 @@ use std::path::PathBuf;
 
 use clap::{Args, ValueEnum};
 use cybermesh_client::{Client, Cluster, next_seq};
-use cybermesh_executor::rows::{Origin, ProducerId, RuleAction, keys};
+use cybermesh_executor::rows::{Origin, ProducerId, RuleAction, RuleRow, keys};
 use cybermesh_executor::subject::Subject;
 use cybermesh_executor::winner::overrides;
 use cybermesh_keys::Signer as _;
 use cybermesh_proto::Code;
+use cybermesh_proto::access::ALL_TENANTS;
 use cybermesh_proto::consensus::ItemKind;
 use cybermesh_proto::message::pb::event::v1::{Event, RuleRequest};
 use cybermesh_proto::message::{RULE_REQUEST_TYPE, rule_request};
@@ -26,12 +27,16 @@ use super::outcome;
 use super::output::Answer;
 use super::passphrase::PassphraseFile;
 use super::rows::{parameters, registered};
-use super::rule_rows::{Target, strongest};
+use super::rule_rows::{
+    Target, binds_no_agent, describe_rule, parse_scope, scope_label, strongest, wider_switch,
+};
 use crate::produce::{OPERATOR_STREAM, Producer};
 
 /// Maximum number of sequence numbers tried for one event. Up to 8 commands can therefore use one key
 /// concurrently.
 const ATTEMPTS_MAX: u32 = 8;
+/// The highest priority of a rule is 1000.
+const PRIORITY_MAX: u32 = 1000;
 
 #[derive(Args)]
 pub(super) struct Create {
@@ -42,7 +47,7 @@ pub(super) struct Create {
     ttl: u64,
     /// Priority from 0 to 1000. The higher priority wins, and deny wins a tie. Automatic rules have priority
     /// 100 by default.
-    #[arg(long, default_value_t = 500, value_parser = clap::value_parser!(u32).range(..=1000))]
+    #[arg(long, default_value_t = 500, value_parser = clap::value_parser!(u32).range(..=i64::from(PRIORITY_MAX)))]
     priority: u32,
     #[command(flatten)]
     operator: Operator,
@@ -55,6 +60,26 @@ pub(super) struct Lift {
     /// The rule to lift, if the subject has several.
     #[arg(long, value_enum)]
     action: Option<ActionArg>,
+    #[command(flatten)]
+    operator: Operator,
+}
+
+#[derive(Args)]
+pub(super) struct Suspend {
+    /// Lifetime of the switch, such as 30m or 12h.
+    #[arg(long, default_value = "1h", value_parser = cybermesh_service::time::duration_ms)]
+    ttl: u64,
+    #[command(flatten)]
+    switch: Switch,
+}
+
+#[derive(Args)]
+pub(super) struct Switch {
+    /// Human-readable reason, up to 256 bytes.
+    #[arg(long, default_value = "not given")]
+    reason: String,
+    #[command(flatten)]
+    scope: ScopeArg,
     #[command(flatten)]
     operator: Operator,
 }
@@ -77,9 +102,16 @@ struct Request {
     /// Human-readable reason, up to 256 bytes.
     #[arg(long)]
     reason: String,
-    /// The tenant that the rule applies to, or `*` for all tenants. The default is the tenant of the key.
-    #[arg(long)]
-    tenant: Option<String>,
+    #[command(flatten)]
+    scope: ScopeArg,
+}
+
+#[derive(Args)]
+struct ScopeArg {
+    /// The scope that the rule binds: a tenant, a path such as acme/edge, or `*` for all tenants. The default is the
+    /// tenant of the key.
+    #[arg(long, alias = "tenant", value_parser = parse_scope)]
+    scope: Option<String>,
 }
 
 #[derive(Args)]
@@ -117,33 +149,40 @@ enum VerdictArg {
 pub(super) fn create(arguments: &Create, action: RuleAction) -> Result<Answer, Failure> {
     let Create { request, ttl, priority, operator } = arguments;
     let subject = request.target.read()?;
-    let event_type = match action {
-        RuleAction::Deny => "Rule.Deny.v1",
-        RuleAction::Allow => "Rule.Allow.v1",
-        RuleAction::Quarantine => "Rule.Quarantine.v1",
-    };
     block_on(async {
         let mut sender = operator.connect().await?;
-        let (_, parameters) = parameters(&mut sender.client, 0).await?;
-        let ttl_max = parameters.requested_ttl_max_ms;
-        if *ttl > ttl_max {
-            let what = format!("a rule on this chain can last at most {}", format_duration(ttl_max));
-            return Err(Failure::usage(what, "choose a shorter --ttl"));
-        }
-        let payload = RuleRequest { ttl_ms: *ttl, priority: *priority, ..request.payload(&sender) };
-        let done = format!(
-            "rule created: {}, expires in {}",
-            describe(action, &subject, &payload.scope),
-            format_duration(*ttl)
-        );
+        sender.check_ttl(*ttl).await?;
+        let payload = RuleRequest {
+            ttl_ms: *ttl,
+            priority: *priority,
+            ..request.scope.payload(&request.reason, &sender)
+        };
+        let created =
+            format!("{}, expires in {}", describe(action, &subject, &payload.scope), format_duration(*ttl));
         let stronger = strongest(&mut sender.client, &subject, &payload.scope, |rule| {
             overrides(rule, *priority, action)
         })
         .await;
-        let answer = sender.send(rule_event(event_type, &subject, &payload)?, done).await?;
+        let done = match &stronger {
+            None => format!("rule created: {created}"),
+            Some(rule) => format!("warning: rule created, but overridden; {}", way_to_win(rule, action)),
+        };
+        let warning = request.scope.warning(&mut sender.client).await;
+        let mut answer = sender.send(rule_event(Some(action), &subject, &payload)?, done).await?;
+        if let Some(warning) = warning {
+            answer = answer.field("warning", warning);
+        }
         let Some(rule) = stronger else { return Ok(answer) };
-        Ok(answer.field("overridden by", format!("{rule}; lift that rule, or give a higher --priority")))
+        Ok(answer.field("your rule", created).field("overridden by", describe_rule(&rule)))
     })
+}
+
+/// Says how a rule with this action wins against a stronger rule.
+fn way_to_win(stronger: &RuleRow, action: RuleAction) -> String {
+    match (0..=PRIORITY_MAX).find(|priority| !overrides(stronger, *priority, action)) {
+        Some(priority) => format!("to make it win, repeat the command with --priority {priority}"),
+        None => "no priority is higher, so lift the stronger rule".into(),
+    }
 }
 
 /// Runs `cybermesh rule lift`.
@@ -151,7 +190,7 @@ pub(super) fn lift(arguments: &Lift) -> Result<Answer, Failure> {
     let subject = arguments.request.target.read()?;
     block_on(async {
         let mut sender = arguments.operator.connect().await?;
-        let mut payload = arguments.request.payload(&sender);
+        let mut payload = arguments.request.scope.payload(&arguments.request.reason, &sender);
         let action = match arguments.action {
             Some(ActionArg::Deny) => RuleAction::Deny,
             Some(ActionArg::Allow) => RuleAction::Allow,
@@ -166,9 +205,46 @@ pub(super) fn lift(arguments: &Lift) -> Result<Answer, Failure> {
             !is_same || rule.origin == Origin::Automatic
         })
         .await;
-        let answer = sender.send(rule_event("Rule.Lift.v1", &subject, &payload)?, done).await?;
+        let answer = sender.send(rule_event(None, &subject, &payload)?, done).await?;
         let Some(rule) = remaining else { return Ok(answer) };
-        Ok(answer.field("still in force", rule))
+        Ok(answer.field("still in force", describe_rule(&rule)))
+    })
+}
+
+/// Runs `cybermesh rule suspend`.
+pub(super) fn suspend(Suspend { ttl, switch }: &Suspend) -> Result<Answer, Failure> {
+    block_on(async {
+        let mut sender = switch.operator.connect().await?;
+        sender.check_ttl(*ttl).await?;
+        let payload = RuleRequest { ttl_ms: *ttl, ..switch.scope.payload(&switch.reason, &sender) };
+        let done = format!(
+            "automatic rules are suspended for {}, for {}",
+            scope_label(&payload.scope),
+            format_duration(*ttl)
+        );
+        let event = rule_event(Some(RuleAction::Suspend), &Subject::automatic_rules(), &payload)?;
+        // The hint comes second, so that it cannot delay the switch.
+        let answer = sender.send(event, done).await?;
+        let Some(warning) = switch.scope.warning(&mut sender.client).await else { return Ok(answer) };
+        Ok(answer.field("warning", warning))
+    })
+}
+
+/// Runs `cybermesh rule resume`.
+pub(super) fn resume(switch: &Switch) -> Result<Answer, Failure> {
+    block_on(async {
+        let mut sender = switch.operator.connect().await?;
+        let action = u8::from(RuleAction::Suspend).into();
+        let payload = RuleRequest { action, ..switch.scope.payload(&switch.reason, &sender) };
+        let done = format!("kill switch lifted for {}", scope_label(&payload.scope));
+        let remaining = wider_switch(&mut sender.client, &payload.scope).await;
+        let mut answer = sender.send(rule_event(None, &Subject::automatic_rules(), &payload)?, done).await?;
+        if answer.to_json()["outcome"] == Code::RuleUnknown.name() {
+            answer =
+                answer.with_headline(format!("no kill switch stands for {}", scope_label(&payload.scope)));
+        }
+        let Some(remaining) = remaining else { return Ok(answer) };
+        Ok(answer.field("still in force", remaining))
     })
 }
 
@@ -208,8 +284,8 @@ async fn only_rule(client: &mut Client, subject: &Subject, scope: &str) -> Resul
     let name = subject.value.as_str();
     match found.as_slice() {
         [action] => Ok(*action),
-        [] => Err(Failure::not_found(format!("{name} has no operator rule for tenant {scope}")).with_remedy(
-            "see `cybermesh rule explain`; name another tenant with --tenant, or override an automatic rule \
+        [] => Err(Failure::not_found(format!("{name} has no operator rule for {}", scope_label(scope))).with_remedy(
+            "see `cybermesh rule explain`; name another scope with --scope, or override an automatic rule \
              with `cybermesh rule allow`",
         )),
         several => {
@@ -221,15 +297,27 @@ async fn only_rule(client: &mut Client, subject: &Subject, scope: &str) -> Resul
 }
 
 fn describe(action: RuleAction, subject: &Subject, scope: &str) -> String {
-    let scope_label = super::rule_rows::scope_label(scope);
+    let scope_label = scope_label(scope);
     format!("{} {} {}, for {scope_label}", action.name(), subject.kind.as_str(), subject.value.as_str())
 }
 
-fn rule_event(event_type: &str, subject: &Subject, request: &RuleRequest) -> Result<Event, Failure> {
+/// Builds the request for a rule with this action, or with `None` the request to lift a rule.
+fn rule_event(
+    action: Option<RuleAction>,
+    subject: &Subject,
+    request: &RuleRequest,
+) -> Result<Event, Failure> {
+    let event_type = match action {
+        Some(RuleAction::Deny) => "Rule.Deny.v1",
+        Some(RuleAction::Allow) => "Rule.Allow.v1",
+        Some(RuleAction::Quarantine) => "Rule.Quarantine.v1",
+        Some(RuleAction::Suspend) => "Rule.Suspend.v1",
+        None => "Rule.Lift.v1",
+    };
     let payload = request.encode_to_vec();
     // The chain would also reject an invalid request, but without naming the field.
-    rule_request(&payload, request.action != 0).map_err(|refusal| {
-        let remedy = "give a --reason of one line and 1 to 256 bytes, and a tenant's name or `*` as --tenant";
+    rule_request(&payload, action.is_none()).map_err(|refusal| {
+        let remedy = "give a --reason of one line and 1 to 256 bytes, and a --ttl above 0";
         Failure::usage(format!("invalid rule request: {}", refusal.note), remedy)
     })?;
     Ok(Event {
@@ -242,10 +330,19 @@ fn rule_event(event_type: &str, subject: &Subject, request: &RuleRequest) -> Res
     })
 }
 
-impl Request {
-    fn payload(&self, sender: &OperatorSession) -> RuleRequest {
-        let scope = self.tenant.as_ref().unwrap_or(&sender.producer.tenant).clone();
-        RuleRequest { scope, reason: self.reason.clone(), ..RuleRequest::default() }
+impl ScopeArg {
+    fn payload(&self, reason: &str, sender: &OperatorSession) -> RuleRequest {
+        let scope = self.scope.as_ref().unwrap_or(&sender.producer.tenant).clone();
+        RuleRequest { scope, reason: reason.to_owned(), ..RuleRequest::default() }
+    }
+
+    /// Warns if the user has named a scope without agents, because the chain also accepts a misspelt path.
+    async fn warning(&self, client: &mut Client) -> Option<String> {
+        let scope = self.scope.as_deref()?;
+        if scope == ALL_TENANTS || !binds_no_agent(client, scope).await {
+            return None;
+        }
+        Some(format!("the scope {scope} binds no agent; compare it with `cybermesh agent list`"))
     }
 }
 
@@ -278,8 +375,18 @@ struct OperatorSession {
 }
 
 impl OperatorSession {
+    /// Refuses a lifetime that the chain would refuse.
+    async fn check_ttl(&mut self, ttl_ms: u64) -> Result<(), Failure> {
+        let ttl_max = parameters(&mut self.client, 0).await?.1.requested_ttl_max_ms;
+        if ttl_ms > ttl_max {
+            let what = format!("a rule on this chain can last at most {}", format_duration(ttl_max));
+            return Err(Failure::usage(what, "choose a shorter --ttl"));
+        }
+        Ok(())
+    }
+
     /// Sends an event until it has an outcome. The answer begins with `done` if the event was applied.
-    async fn send(mut self, event: Event, done: String) -> Result<Answer, Failure> {
+    async fn send(&mut self, event: Event, done: String) -> Result<Answer, Failure> {
         let event = Event { stream: OPERATOR_STREAM, created_at_ms: now_ms(), ..event };
         let mut attempts = 1;
         loop {

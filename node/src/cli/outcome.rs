@@ -17,6 +17,7 @@ use cybermesh_service::time::utc_from_ms;
 use cybermesh_service::{Exit, Failure, files};
 use cybermesh_verify::Assurance;
 
+use super::agent_rows::with_agent_content;
 use super::dlq;
 use super::nodes::{BrokerArgs, NodeArgs};
 use super::output::Answer;
@@ -172,6 +173,7 @@ async fn decided(client: &mut Client, proven: ProvenItem, id: ItemId) -> Result<
             "producer",
             Digest::from_slice(&event.producer).map(|kid| kid.to_string()).unwrap_or_default(),
         );
+    let answer = with_agent_content(answer, event);
     match Subject::parse(&event.entity_kind, &event.entity_value).filter(|subject| subject.kind().has_score())
     {
         Some(subject) if proven.verified.outcome.class() == Class::Final => {
@@ -254,7 +256,11 @@ pub(super) fn describe(proven: &ProvenItem) -> Answer {
     };
     let applied = matches!(
         outcome,
-        Code::EventApplied | Code::EventAppliedLate | Code::GovernanceApplied | Code::RedriveApplied
+        Code::EventApplied
+            | Code::EventAppliedLate
+            | Code::AgentApplied
+            | Code::GovernanceApplied
+            | Code::RedriveApplied
     );
     let certificate = match verified.assurance {
         Assurance::Verified => format!("the certificate of height {}", verified.certified_height),

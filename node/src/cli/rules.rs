@@ -9,16 +9,21 @@ use cybermesh_executor::subject::Subject;
 use cybermesh_executor::winner::ranked;
 use cybermesh_proto::ItemId;
 use cybermesh_proto::access::ALL_TENANTS;
+use cybermesh_proto::scope::{binds, tenant_of};
 use cybermesh_service::Failure;
 use cybermesh_service::process::block_on;
 use cybermesh_service::time::utc_from_ms;
 
-use super::nodes::{NodeArgs, as_of};
+use super::coverage;
+use super::nodes::NodeArgs;
 use super::operator;
 use super::outcome::event_of;
 use super::output::{Answer, plural};
-use super::rows::{Score, format_bp, scores, verdict_label};
-use super::rule_rows::{Target, complete_for, creator, line, reason, scope_label, subject_label, until};
+use super::rows::{Score, format_bp, parameters, scores, verdict_label};
+use super::rule_rows::{
+    COLUMNS, Target, creator, describe_switch, line, parse_scope, reason, scope_label, subject_label,
+    suspending, switches, until, with_proof,
+};
 
 #[derive(Subcommand)]
 pub(super) enum Command {
@@ -27,9 +32,16 @@ pub(super) enum Command {
     /// Explain whether and why a subject is blocked, with the rule, its supporting events and the proven
     /// height.
     Explain(Explain),
+    /// Show which agents enforce the rule about a subject, and since when.
+    ///
+    /// The command proves what each agent has signed, and not what its host does. `cybermesh receipt save ID` saves
+    /// the receipt of an acknowledgement.
+    Coverage(coverage::Arguments),
     /// Block a subject: sign the request with an operator's key, send it, and wait for its outcome.
     Deny(operator::Create),
     /// Allow a subject, overriding all rules of lower priority.
+    ///
+    /// An allow needs a higher --priority than the deny, even inside a wider prefix, because deny wins a tie.
     Allow(operator::Create),
     /// Put a subject in quarantine.
     Quarantine(operator::Create),
@@ -38,13 +50,21 @@ pub(super) enum Command {
     /// An automatic rule cannot be lifted: override it with `rule allow`, or refute its findings with `event
     /// judge`.
     Lift(operator::Lift),
+    /// Set the kill switch: the agents of a scope ignore all automatic rules.
+    ///
+    /// The rules of operators stay in force, and scores go on making automatic rules. These rules apply again when the
+    /// switch ends.
+    Suspend(operator::Suspend),
+    /// Lift the kill switch of a scope.
+    Resume(operator::Switch),
 }
 
 #[derive(Args)]
 pub(super) struct List {
-    /// List only the rules that bind this tenant. By default, the command lists all rules that you may read.
-    #[arg(long)]
-    tenant: Option<String>,
+    /// List only the rules that bind this scope or a path below it, or with `*` the rules for all tenants. By default,
+    /// the command lists all rules that you may read.
+    #[arg(long, alias = "tenant", value_parser = parse_scope)]
+    scope: Option<String>,
     #[command(flatten)]
     nodes: NodeArgs,
 }
@@ -53,9 +73,9 @@ pub(super) struct List {
 pub(super) struct Explain {
     #[command(flatten)]
     target: Target,
-    /// Consider only the rules and the score that apply to this tenant.
-    #[arg(long)]
-    tenant: Option<String>,
+    /// Answer for this scope, such as a tenant or the path of an agent.
+    #[arg(long, alias = "tenant", value_parser = parse_scope)]
+    scope: Option<String>,
     #[command(flatten)]
     nodes: NodeArgs,
 }
@@ -68,95 +88,138 @@ pub(super) fn run(command: &Command) -> Result<Answer, Failure> {
         Command::Allow(create) => operator::create(create, RuleAction::Allow),
         Command::Quarantine(create) => operator::create(create, RuleAction::Quarantine),
         Command::Lift(lift) => operator::lift(lift),
+        Command::Suspend(suspend) => operator::suspend(suspend),
+        Command::Resume(switch) => operator::resume(switch),
+        Command::Coverage(arguments) => coverage::run(arguments),
     }
 }
 
 fn list_rules(list: &List) -> Result<Answer, Failure> {
     let cluster = list.nodes.find()?;
     block_on(async {
-        let proven = cluster.client().await?.rules(list.tenant.as_deref()).await?;
-        let lines = proven.rules.iter().map(line).collect();
+        let proven = cluster.client().await?.rules(list.scope.as_deref()).await?;
+        let now_ms = proven.decision.time_us.get() / 1000;
+        let switches = switches(&proven);
+        let mut lines = Vec::new();
+        for rule in &proven.rules {
+            let switches = suspending(&switches, rule, now_ms);
+            let scopes: Vec<_> = switches.iter().map(|switch| switch.scope.as_str()).collect();
+            lines.push([line(rule), vec![scopes.join(", ")]].concat());
+        }
         let answer = with_proof(Answer::new(plural(proven.rules.len(), "active rule")), &proven);
-        Ok(answer.table(
-            "rules",
-            &["subject", "action", "for", "priority", "made by", "until", "reason"],
-            lines,
-        ))
+        Ok(answer.table("rules", &[&COLUMNS[..], &["suspended for"]].concat(), lines))
     })
-}
-
-fn with_proof(answer: Answer, list: &ProvenRules) -> Answer {
-    answer.field("proven", as_of(&list.decision)).field("complete for", complete_for(list))
 }
 
 fn explain_subject(explain: &Explain) -> Result<Answer, Failure> {
     let subject = explain.target.read()?;
-    let kind = subject.kind.as_str();
-    let value = subject.value.as_str();
+    let named = format!("{} {}", subject.kind.as_str(), subject.value.as_str());
+    let scope = explain.scope.as_deref();
     let cluster = explain.nodes.find()?;
     block_on(async {
         let mut client = cluster.client().await?;
-        let tenant = explain.tenant.as_deref();
         let read = async |client: &mut Client| {
-            let list = client.rules_once(tenant).await?;
-            let scores = scores(client, &subject, tenant, list.decision.height.get()).await?;
-            Ok((list, scores))
+            let list = client.rules_once(scope).await?;
+            let height = list.decision.height.get();
+            let scores = scores(client, &subject, scope.map(tenant_of), height).await?;
+            let is_of_tenants =
+                scope == Some(ALL_TENANTS) && parameters(client, height).await?.1.shared_findings == 0;
+            Ok((list, scores, is_of_tenants))
         };
-        let (list, scores) = client.at_one_height(read).await?;
+        let (list, scores, is_of_tenants) = client.at_one_height(read).await?;
         let now_ms = list.decision.time_us.get() / 1000;
-        let rules = ranked(list.matching(&subject), tenant, now_ms);
-        let named = format!("{kind} {value}");
-        let Some(&first) = rules.first() else {
-            return Ok(with_proof(explain_no_rule(&client, tenant, &subject, &scores), &list));
-        };
-        let effect = match first.action {
-            RuleAction::Deny => "is blocked",
-            RuleAction::Allow => "is allowed",
-            RuleAction::Quarantine => "is in quarantine",
-        };
-        let mut result = format!("{named} {effect}");
-        let differs = |rule: &&RuleRow| rule.scope != first.scope && rule.action != first.action;
-        if explain.tenant.is_none() && first.scope.as_str() != "*" && rules.iter().any(differs) {
-            let tenant = first.scope.as_str();
-            result = format!("{result} for tenant {tenant}; ask about another tenant with --tenant");
-        }
-        let mut answer = Answer::new(result)
-            .field(
-                "rule",
-                format!(
-                    "{} {}, for {}",
-                    first.action.name(),
-                    subject_label(first),
-                    scope_label(first.scope.as_str())
-                ),
-            )
-            .field("made by", creator(first))
-            .field("reason", reason(first))
-            .field_as("since", utc_from_ms(first.made_ms), first.made_ms)
-            .field_as("until", until(first, now_ms), first.expires_ms);
-        let score = score_behind(first, &scores);
-        if let Some(score) = score {
-            answer = with_score(answer, score);
-            if first.origin == Origin::Automatic {
-                // The reason dates from when the rule was made; verdicts may have come since.
-                answer = answer.field("support now", support(score));
+        let rules = ranked(list.matching(&subject), scope, now_ms);
+        let mut unsuspended =
+            ranked(list.matching(&subject).filter(|rule| rule.action != RuleAction::Suspend), None, now_ms);
+        let binds_scope = |rule: &RuleRow| scope.is_none_or(|scope| binds(rule.scope.as_str(), scope));
+        let narrower: Vec<_> = unsuspended.extract_if(.., |rule| !binds_scope(rule)).map(line).collect();
+        let answer = match rules.first() {
+            Some(first) => {
+                let answer = Answer::new(format!("{named} {}", effect(first, &rules, scope)));
+                let weaker = rules.iter().copied().skip(1).map(line).collect();
+                explain_rule(&mut client, answer, first, &scores, now_ms).await?.table(
+                    "weaker rules",
+                    &COLUMNS,
+                    weaker,
+                )
             }
-        }
-        let events = events(&mut client, first, score).await?;
-        let columns = ["event", "type", "severity", "producer", "decided at", "verdict"];
-        let answer = with_proof(answer, &list).table("rests on", &columns, events);
-        let others = rules.into_iter().skip(1).map(line).collect();
-        Ok(answer.table(
-            "weaker rules",
-            &["subject", "action", "for", "priority", "made by", "until", "reason"],
-            others,
+            None if !unsuspended.is_empty() => Answer::new(format!(
+                "{named} is not blocked, because a kill switch suspends its automatic rule"
+            )),
+            None => explain_no_rule(&client, scope, &subject, &scores, is_of_tenants),
+        };
+        Ok(with_proof(with_suspensions(answer, &unsuspended, &list), &list).table(
+            "narrower rules",
+            &NARROWER,
+            narrower,
         ))
     })
 }
 
+/// The columns of the rules that bind only a part of the scope.
+const NARROWER: [&str; 7] = ["narrower rule", "action", "for", "priority", "made by", "until", "reason"];
+
+/// Describes the effect of the first of `rules`, and its scope unless the effect is the same everywhere.
+fn effect(first: &RuleRow, rules: &[&RuleRow], scope: Option<&str>) -> String {
+    let effect = match first.action {
+        RuleAction::Deny => "is blocked",
+        RuleAction::Allow | RuleAction::Suspend => "is allowed",
+        RuleAction::Quarantine => "is in quarantine",
+    };
+    let bound = first.scope.as_str();
+    let differs = |rule: &&RuleRow| rule.scope != first.scope && rule.action != first.action;
+    let is_partial = bound != tenant_of(bound) || bound != ALL_TENANTS && rules.iter().any(differs);
+    if scope.is_none() && is_partial {
+        return format!("{effect} for {}; ask about another scope with --scope", scope_label(bound));
+    }
+    effect.to_owned()
+}
+
+/// Adds the winning rule, with its score and its events.
+async fn explain_rule(
+    client: &mut Client,
+    answer: Answer,
+    rule: &RuleRow,
+    scores: &[Score],
+    now_ms: u64,
+) -> Result<Answer, Failure> {
+    let mut answer = answer
+        .field("rule", summary(rule))
+        .field("made by", creator(rule))
+        .field("reason", reason(rule))
+        .field_as("since", utc_from_ms(rule.made_ms), rule.made_ms)
+        .field_as("until", until(rule, now_ms), rule.expires_ms);
+    let score = score_behind(rule, scores);
+    if let Some(score) = score {
+        answer = with_score(answer, score);
+        if rule.origin == Origin::Automatic {
+            // The reason dates from when the rule was made; verdicts may have come since.
+            answer = answer.field("support now", support(score));
+        }
+    }
+    let columns = ["event", "type", "severity", "producer", "decided at", "verdict"];
+    Ok(answer.table("rests on", &columns, events(client, rule, score).await?))
+}
+
+fn summary(rule: &RuleRow) -> String {
+    format!("{} {}, for {}", rule.action.name(), subject_label(rule), scope_label(rule.scope.as_str()))
+}
+
+/// Adds each of `rules` that a kill switch suspends for any path, with that switch.
+fn with_suspensions(answer: Answer, rules: &[&RuleRow], list: &ProvenRules) -> Answer {
+    let switches = switches(list);
+    let mut lines = Vec::new();
+    for rule in rules {
+        for switch in suspending(&switches, rule, list.decision.time_us.get() / 1000) {
+            lines.push(vec![summary(rule), describe_switch(switch, list), reason(switch)]);
+        }
+    }
+    answer.table("suspensions", &["suspended rule", "by", "reason"], lines)
+}
+
 /// Returns the score in use for the tenant of a rule. For a rule for all tenants, that score is the highest one.
 fn score_behind<'a>(rule: &RuleRow, scores: &'a [Score]) -> Option<&'a Score> {
-    let scope = rule.scope.as_str();
+    let scope = tenant_of(rule.scope.as_str());
     let applies = |score: &Score| scope == ALL_TENANTS || score.scope == score.parameters.score_scope(scope);
     scores.iter().find(|score| score.is_in_use() && applies(score))
 }
@@ -166,17 +229,28 @@ fn with_score(answer: Answer, score: &Score) -> Answer {
     if score.exists() { answer.field("score of", scope_label(&score.scope)) } else { answer }
 }
 
-/// Explains why no rule applies.
-fn explain_no_rule(client: &Client, tenant: Option<&str>, subject: &Subject, scores: &[Score]) -> Answer {
+/// Explains why no rule applies. `is_of_tenants` says that the scope is `*`, for which this chain makes no automatic rule.
+fn explain_no_rule(
+    client: &Client,
+    scope: Option<&str>,
+    subject: &Subject,
+    scores: &[Score],
+    is_of_tenants: bool,
+) -> Answer {
+    let tenant = scope.map(tenant_of);
     let score = scores.iter().find(|score| score.is_in_use());
     // The rule of the joint score can bind a single tenant.
     let bound = score.and_then(|score| score.record.rule.as_ref()).map(|scope| scope.as_str());
     let binds_another =
         bound.zip(tenant).is_some_and(|(bound, tenant)| bound != tenant && bound != ALL_TENANTS);
-    let because = if binds_another {
+    let because = if binds_another && tenant == Some(ALL_TENANTS) {
+        "the automatic rule applies to only one tenant".to_owned()
+    } else if binds_another {
         "the automatic rule applies to another tenant".to_owned()
     } else if Protected::new(&client.light_client().genesis().genesis().protected).covers(subject) {
         "the subject is protected".to_owned()
+    } else if is_of_tenants {
+        "only an operator makes a rule for all tenants, because each tenant has its own score (shared_findings is 0)".to_owned()
     } else {
         score.map_or_else(|| "this client can read no score of the subject".to_owned(), missing_condition)
     };

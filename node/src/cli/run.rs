@@ -13,10 +13,11 @@ use cybermesh_service::process::{runtime, shutdown_signal};
 use cybermesh_service::{Failure, SetupError};
 use tokio::time::interval;
 
+use super::agent;
 use super::init::BusArg;
 use super::node_home::NodeHome;
 use super::output::Answer;
-use crate::local::{LocalCluster, demo};
+use crate::local::{AGENT_HOME, AGENT_TICKET, LocalCluster, demo};
 use crate::produce::SignatureMode;
 
 /// Time to wait for new nodes to become ready.
@@ -59,7 +60,7 @@ pub(super) struct Dev {
     /// Signatures that the producers must provide.
     #[arg(long, value_enum, default_value_t = SignatureMode::Hybrid)]
     signatures: SignatureMode,
-    /// Run the demo: an attack, the resulting rule, a leader crash and a receipt.
+    /// Run the demo: an attack, the resulting rule, a leader crash, an agent and a receipt.
     #[arg(long)]
     demo: bool,
     /// Exit after the demo.
@@ -156,7 +157,7 @@ fn broker(arguments: &Dev) -> Result<Option<EmbeddedBroker>, Failure> {
 
 /// Starts the cluster, prints its addresses, runs the demo if requested, and supervises the nodes unless
 /// `--exit` is set.
-async fn show(cluster: &mut LocalCluster, arguments: &Dev) -> Result<(), SetupError> {
+async fn show(cluster: &mut LocalCluster, arguments: &Dev) -> Result<(), Failure> {
     let begin = Instant::now();
     cluster.start_all()?;
     ready(cluster).await?;
@@ -177,6 +178,11 @@ async fn show(cluster: &mut LocalCluster, arguments: &Dev) -> Result<(), SetupEr
         );
     }
     println!("\n  console  {}", console_url(cluster));
+    agent::prepare(cluster).await?;
+    println!(
+        "  agent    {} is enrolled; further agents join with {AGENT_TICKET}",
+        cluster.folder.join(AGENT_HOME).display()
+    );
     if arguments.demo {
         demo(cluster).await?;
     }
@@ -188,7 +194,7 @@ async fn show(cluster: &mut LocalCluster, arguments: &Dev) -> Result<(), SetupEr
         println!("\nSee the attack in a browser: {}", console_url(cluster));
     }
     print_suggestions(cluster);
-    supervise(cluster).await
+    Ok(supervise(cluster).await?)
 }
 
 /// Returns the address of the first node's console. The page pins the genesis hash of the fragment.
@@ -209,10 +215,12 @@ fn print_suggestions(cluster: &LocalCluster) {
     {
         println!("  export PATH=\"{}:$PATH\"", folder.display());
     }
+    println!("  cybermesh agent --home $CYBERMESH_HOME/{AGENT_HOME} --file denied.txt --format plain &");
     for (command, does) in [
         ("status", "show the state of each node"),
         ("rule deny 198.51.100.7 --reason test", "block an address for an hour"),
         ("rule explain 198.51.100.7", "show why the address is blocked"),
+        ("rule coverage 198.51.100.7", "show which agents enforce the rule"),
         ("rule lift 198.51.100.7 --reason test", "remove that rule"),
         ("event sign --help", "show an example event"),
         ("bench --highest", "measure the throughput"),

@@ -35,7 +35,7 @@ pub(super) struct Show {
     value: String,
     /// Show this tenant's score of a subject, or the joint score for `*`. By default, the command shows the highest
     /// score that you may read, and lists the others.
-    #[arg(long)]
+    #[arg(long, value_parser = super::access::parse_tenant)]
     tenant: Option<String>,
     /// Read the state at this height; 0 means the newest certified height. A node proves only the heights of the last
     /// seconds.

@@ -19,6 +19,10 @@ use cybermesh_service::tls::TlsSettings;
 
 use crate::produce::SignatureMode;
 
+/// The enrolled agent's home in the folder of `cybermesh dev`.
+pub const AGENT_HOME: &str = "agent";
+/// The ticket's file in the folder of `cybermesh dev`.
+pub const AGENT_TICKET: &str = "agent.ticket";
 /// The file in a node's home that receives the node's output.
 const LOG_FILE: &str = "node.log";
 /// Partitions per topic. Two partitions are enough to exercise partitioning.

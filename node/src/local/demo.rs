@@ -1,9 +1,9 @@
-//! The demo: an attack, a rule, a leader crash and a receipt on a real local cluster.
+//! The demo: an attack, a rule, a leader crash, an agent and a receipt on a real local cluster.
 //!
 //! The demo runs each command that it prints, so the user can repeat the commands.
 
 use std::path::Path;
-use std::process::Command;
+use std::process::{Child, Command};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -18,8 +18,8 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::interval;
 
-use super::LocalCluster;
 use super::demo_load::{Counters, stream};
+use super::{AGENT_HOME, LocalCluster};
 use crate::produce::{DEMO_STREAM, Producer};
 
 /// The attacker's address, from a range reserved for documentation.
@@ -37,7 +37,17 @@ struct Background {
     task: JoinHandle<Result<Option<ItemId>, SetupError>>,
 }
 
-/// Runs the demo on a running cluster. The last step verifies a receipt.
+/// An agent's process, which ends with the step that has started it.
+struct Agent(Child);
+
+impl Drop for Agent {
+    fn drop(&mut self) {
+        // An error means that the process has already exited.
+        drop(self.0.kill().and_then(|()| self.0.wait()));
+    }
+}
+
+/// Runs the demo on a running cluster that has an agent's home. The last step verifies a receipt.
 pub async fn demo(cluster: &mut LocalCluster) -> Result<(), SetupError> {
     step(1, "Three detectors of two tenants report an attacker");
     let background = begin(cluster)?;
@@ -49,7 +59,7 @@ pub async fn demo(cluster: &mut LocalCluster) -> Result<(), SetupError> {
     step(2, "The validators block the attacker for the tenant whose detectors agree");
     run(cluster, &["rule", "explain", ATTACKER])?;
     print_line("the findings of acme do not count for globex, which has only one detector");
-    run(cluster, &["rule", "explain", ATTACKER, "--tenant", "globex"])?;
+    run(cluster, &["rule", "explain", ATTACKER, "--scope", "globex"])?;
 
     step(3, "The leader is killed (SIGKILL) while events keep arriving");
     kill_leader(cluster, &background).await?;
@@ -63,7 +73,10 @@ pub async fn demo(cluster: &mut LocalCluster) -> Result<(), SetupError> {
         return Err(SetupError::new(Code::NodeNotReady, "the cluster lost events", note));
     }
 
-    step(5, "A receipt is verified offline, against the genesis hash alone");
+    step(5, "An agent enforces the rule, and signs that it does");
+    enforce(cluster)?;
+
+    step(6, "A receipt is verified offline, against the genesis hash alone");
     let first = first.map(|id| id.to_string()).unwrap_or_default();
     let receipt = cluster.folder.join("event.cmr").display().to_string();
     run(cluster, &["receipt", "save", &first, "--out", &receipt])?;
@@ -71,6 +84,22 @@ pub async fn demo(cluster: &mut LocalCluster) -> Result<(), SetupError> {
         cluster.producers.first().map(|file| format!("{}.pub", file.display())).unwrap_or_default();
     let chain = cluster.chain.to_string();
     run(cluster, &["verify", "receipt", &receipt, "--genesis", &chain, "--producer", &producer])
+}
+
+/// Runs the cluster's agent until it has acknowledged the rule, and prints its list.
+fn enforce(cluster: &LocalCluster) -> Result<(), SetupError> {
+    let failed = |error| SetupError::file(&cluster.folder, &error);
+    let arguments = ["agent", "--home", AGENT_HOME, "--file", "denied.txt", "--format", "plain"];
+    println!("  $ cybermesh {} &", arguments.join(" "));
+    let mut command = Command::new(super::cluster::current_exe()?);
+    command.args(arguments).args(["--log", "error"]).current_dir(&cluster.folder);
+    let _agent = Agent(command.spawn().map_err(failed)?);
+    run(cluster, &["rule", "coverage", ATTACKER, "--wait", &format!("{}s", TIMEOUT.as_secs())])?;
+    println!("  $ cat denied.txt");
+    for line in std::fs::read_to_string(cluster.folder.join("denied.txt")).map_err(failed)?.lines() {
+        println!("    {line}");
+    }
+    Ok(())
 }
 
 /// Kills the leader, measures how long decisions and outbound records pause, and restarts the node.

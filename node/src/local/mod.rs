@@ -8,5 +8,5 @@ mod demo;
 mod demo_load;
 
 pub use crate::bench::processor_us;
-pub use cluster::{LocalCluster, LocalNode, free_ports};
+pub use cluster::{AGENT_HOME, AGENT_TICKET, LocalCluster, LocalNode, free_ports};
 pub use demo::demo;

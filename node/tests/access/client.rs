@@ -33,6 +33,8 @@ pub const TIMEOUT: Duration = Duration::from_secs(120);
 pub const OK: &str = "ok";
 pub const NO_CONNECTION: &str = "no connection";
 pub const NO_CREDENTIAL: &str = "401 authn.deny.no_credential";
+pub const NO_CERTIFICATE: &str = "401 authn.deny.no_certificate";
+pub const UNKNOWN_AGENT: &str = "401 agent.unknown";
 pub const BAD_TOKEN: &str = "401 authn.deny.token";
 pub const BAD_KEY: &str = "401 authn.deny.api_key";
 pub const EXPIRED: &str = "401 authn.deny.expired";
@@ -226,7 +228,11 @@ impl Reply {
             loop {
                 let text = self.read_until("\n\n").await;
                 let field = |name: &str| text.lines().find_map(|line| line.strip_prefix(name));
-                let height = field("id: ")?.split_once('-').unwrap().0.parse().unwrap();
+                if text.is_empty() {
+                    return None;
+                }
+                // In an agent's stream, only the last event of a round has an ID.
+                let height = field("id: ").map_or(0, |id| id.split('-').next().unwrap().parse().unwrap());
                 if let (Some(name), Some(data)) = (field("event: "), field("data: ")) {
                     let data = serde_json::from_str(data).unwrap();
                     return Some(StreamMessage { height, name: name.into(), data });

@@ -25,7 +25,7 @@ const HTTP_SLOTS: usize = 2048;
 const FULL: &str = "429 api.full";
 
 /// Returns a node with the readers `cert:alice` and `key:ci`, and the API key.
-fn node_with_readers() -> (Node, String) {
+pub fn node_with_readers() -> (Node, String) {
     let files = getrlimit(Resource::Nofile);
     setrlimit(Resource::Nofile, Rlimit { current: files.maximum, ..files }).unwrap();
     let mut node = Node::new();
@@ -44,7 +44,7 @@ async fn serve_tls(node: &Node, authority: &Authority, mode: PqcMode) -> (Client
 }
 
 /// Waits until the metrics have this line.
-async fn expect_metric(registry: &Registry, wanted: &str) {
+pub async fn expect_metric(registry: &Registry, wanted: &str) {
     let text = || TextEncoder::new().encode_to_string(&registry.gather()).unwrap();
     let mut poll = interval(Duration::from_millis(20));
     let found = async {

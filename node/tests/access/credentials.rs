@@ -10,7 +10,7 @@ use cybermesh_server::access::{AccessSettings, api_key};
 use serde_json::json;
 
 use crate::access::client::{
-    BAD_KEY, BAD_TOKEN, NO_CONNECTION, NO_CREDENTIAL, NO_PERMISSION, OK, REVOKED, answer,
+    BAD_KEY, BAD_TOKEN, NO_CERTIFICATE, NO_CONNECTION, NO_CREDENTIAL, NO_PERMISSION, OK, REVOKED, answer,
 };
 use crate::access::log::{expect_line, serve_with_log};
 use crate::access::server::{AFTER_BLOCKS_S, Authority, now_s, serve, settings};
@@ -110,7 +110,7 @@ async fn token_replaces_a_certificate_only_if_the_settings_allow_it() {
     let ((node, key), authority) = (node_with_reader(), Authority::new());
     let foreign = Authority::new();
     for (token_replaces_certificate, with_token, with_nothing) in
-        [(false, NO_CONNECTION, NO_CONNECTION), (true, OK, NO_CREDENTIAL)]
+        [(false, NO_CERTIFICATE, NO_CERTIFICATE), (true, OK, NO_CREDENTIAL)]
     {
         let access = AccessSettings { token_replaces_certificate, ..settings() };
         let anonymous = authority.serve(node.engine.clone(), access).await;

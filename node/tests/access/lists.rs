@@ -49,7 +49,7 @@ fn finding(account: &Account, seq: u64, address: &str) -> Item {
 }
 
 /// Returns a request of the node's own producer, which may bind every scope.
-fn rule(node: &Node, seq: u64, action: &str, scope: &str, value: &str) -> Item {
+pub fn rule(node: &Node, seq: u64, action: &str, scope: &str, value: &str) -> Item {
     let request = RuleRequest {
         scope: scope.into(),
         ttl_ms: 3_600_000,
@@ -63,7 +63,7 @@ fn rule(node: &Node, seq: u64, action: &str, scope: &str, value: &str) -> Item {
     })
 }
 
-fn bytes(text: &Value) -> Vec<u8> {
+pub fn bytes(text: &Value) -> Vec<u8> {
     STANDARD.decode(text.as_str().unwrap()).unwrap()
 }
 
@@ -157,6 +157,39 @@ async fn rules_of_a_subject_continue_over_pages_prefixes_and_scopes() {
         let (rules, count) = pages(client, &format!("/v1/rules?{query}"), "rules").await;
         let distinct: BTreeSet<_> = rules.iter().map(|rule| rule["rule"].to_string()).collect();
         assert_eq!(((rules.len(), count), distinct.len()), (expected, expected.0), "{query}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn rules_of_paths_are_listed_for_their_tenant_and_for_the_scopes_that_they_bind() {
+    let (mut node, _, local, globex) = start().await;
+    let hosts = (0..70).map(|host| format!("acme/edge/h{host}"));
+    let scopes = hosts.chain(["*", "acme", "acme/edge", "acme/edge-2", "globex/lab"].map(String::from));
+    node.decide((1..).zip(scopes).map(|(seq, scope)| rule(&node, seq, "Deny", &scope, ADDRESS)).collect());
+    let subject = format!("kind=ip&value={ADDRESS}");
+    for (client, query, expected) in [
+        (&local, "height=0".into(), (75, 1)),
+        (&local, subject.clone(), (75, 2)),
+        (&local, format!("{subject}&tenant=acme"), (74, 2)),
+        (&local, "scope=acme/edge/h7".into(), (4, 1)),
+        (&local, format!("{subject}&scope=acme/edge"), (3, 1)),
+        (&globex, subject, (2, 1)),
+    ] {
+        let (rules, count) = pages(client, &format!("/v1/rules?{query}"), "rules").await;
+        let distinct: BTreeSet<_> = rules.iter().map(|rule| rule["rule"].to_string()).collect();
+        assert_eq!(((rules.len(), count), distinct.len()), (expected, expected.0), "{query}");
+    }
+    for (path, rows) in
+        [("scopes/acme", 72), ("rules/acme%2Fedge", 1), ("agents/acme", 0), ("tickets/acme", 0)]
+    {
+        let path = format!("/v1/subtrees/{path}");
+        assert_eq!(pages(&local, &path, "rows").await.0.len(), rows, "{path}");
+        assert_eq!(globex.get(&path).await.answer().await, OUTSIDE_LIMITS, "{path}");
+    }
+    let (from, below) = keys::below(Space::Rules, None);
+    let request = pb::RowsRequest { from: from[..1].to_vec(), below, ..Default::default() };
+    for (client, rules) in [(&local, 75), (&globex, 2)] {
+        assert_eq!(client.grpc().await.rows(request.clone()).await.unwrap().into_inner().proofs.len(), rules);
     }
 }
 

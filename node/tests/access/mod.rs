@@ -1,11 +1,13 @@
 //! Tests access control through the sockets of a node with real stores, executor and keys.
 
+mod agents;
 mod allowed_ips;
 mod attacks;
 pub mod client;
 mod connections;
 mod console;
 mod credentials;
+mod enrolment;
 mod haul;
 mod issuer;
 mod lists;
@@ -15,6 +17,7 @@ mod memory;
 mod model;
 mod proofs;
 mod reads;
+mod rounds;
 mod routes;
 pub mod server;
 mod streams;

@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use cybermesh_effects::{Account, items, system_items};
 use cybermesh_executor::rows::Space;
 use cybermesh_executor::tree::TreeView as _;
+use cybermesh_fixtures::agents::issue_ticket;
 use cybermesh_fixtures::cluster::{GENESIS_TIME_US, producer};
 use cybermesh_fixtures::events::signed_redrive;
 use cybermesh_fixtures::rng::Rng;
@@ -23,8 +24,8 @@ use cybermesh_proto::{BlockId, Digest, Epoch, Height, ValidatorIndex, View};
 
 use crate::access::client::Client;
 use crate::access::server::{frozen, serve, settings};
-use crate::test_node::Node;
 use crate::test_node::rights::{grant, key_principal, unlimited};
+use crate::test_node::{Node, agents};
 
 pub const TENANTS: [&str; 3] = ["acme", "globex", "initech"];
 pub const SCOPES: [&str; 4] = ["acme", "globex", "initech", "*"];
@@ -115,14 +116,17 @@ impl Member {
     /// Returns whether the member may read the subtree of this key or id.
     pub fn sees_row(&self, key: &[u8]) -> bool {
         let scope = str::from_utf8(key[1..].split(|byte| *byte == 0).next().unwrap()).unwrap();
+        let scope = scope.split('/').next().unwrap();
         match Space::of(key).unwrap() {
-            Space::Subjects => self.has_for("rules", scope),
+            Space::Subjects | Space::Scopes | Space::Tickets | Space::Agents | Space::Peers => {
+                self.has_for("rules", scope)
+            }
             Space::Rules | Space::RuleCounts => self.sees_rule(scope),
             Space::Conduct | Space::Streams | Space::Chunks | Space::Marks | Space::Redriven => {
                 self.sees_streams_of(scope)
             }
             _ if scope != "*" => self.has_unlimited("events"),
-            Space::Due => self.has_for("rules", "*"),
+            Space::Due | Space::AgentDue | Space::AgentClock => self.has_for("rules", "*"),
             Space::Roles | Space::Principals | Space::RightsRevision => self.has_for("audit", "*"),
             Space::Offenses | Space::Reported | Space::Runs => self.has("node"),
             Space::Secret => self.sees_snapshots(),
@@ -283,6 +287,12 @@ impl Model {
         let mut blocks = vec![rights, producers.block(), producers.block(), sharing, producers.block()];
         let others = [redrive(&node, &blocks[1][0]), offense(&node)];
         blocks[4].extend(others);
+        for tenant in TENANTS {
+            let (ticket, agent) =
+                (agents::key(&format!("ticket of {tenant}")), node.agent(&format!("{tenant}/a")));
+            blocks[3].push(node.governance_item(issue_ticket(ticket.bundle(), tenant, 1, 1 << 50, true)));
+            blocks[4].push(node.enrolment(&ticket, &agent));
+        }
         for block in &blocks {
             node.decide(block.clone());
         }

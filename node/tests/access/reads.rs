@@ -17,6 +17,7 @@ use cybermesh_proto::keys::Algorithm;
 use cybermesh_proto::message::pb::control::v1 as control;
 use cybermesh_proto::message::pb::event::v1::Event;
 use cybermesh_proto::receipt::TxLeaf;
+use cybermesh_proto::scope::tenant_of;
 use cybermesh_proto::state_proof::StateProof;
 use cybermesh_proto::wire::decode_canonical;
 use cybermesh_proto::{Code, Digest, Height};
@@ -311,6 +312,9 @@ fn is_record_visible(model: &Model, member: &Member, topic: Topic, message: &Str
         Topic::Evidence => sees(&control::EvidenceRecord::decode(value).unwrap().item_id),
         Topic::Policy => member.sees_rule(&control::PolicyRule::decode(value).unwrap().scope),
         Topic::Reputation => member.has_for("rules", &control::Reputation::decode(value).unwrap().scope),
+        Topic::Agents => {
+            member.has_for("rules", tenant_of(&control::AgentRecord::decode(value).unwrap().agent))
+        }
         Topic::Audit => true,
     }
 }
@@ -334,7 +338,9 @@ async fn streams_of_every_topic_carry_only_visible_records() {
                 Topic::Events | Topic::Dlq | Topic::Evidence => {
                     expected(member, "events", member.has("events"))
                 }
-                Topic::Policy | Topic::Reputation => expected(member, "rules", member.has("rules")),
+                Topic::Policy | Topic::Reputation | Topic::Agents => {
+                    expected(member, "rules", member.has("rules"))
+                }
                 Topic::Audit => expected(member, "audit", member.has_for("audit", "*")),
             };
             if wanted != OK {

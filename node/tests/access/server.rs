@@ -20,6 +20,7 @@ use tokio::sync::watch;
 
 use crate::access::client::Client;
 use crate::test_node::Node;
+use crate::test_node::agents::node_name;
 
 /// The test node's blocks follow the genesis by a second each, so a credential of this time precedes every revocation.
 pub const BEFORE_BLOCKS_S: u64 = GENESIS_TIME_US / 1_000_000;
@@ -32,7 +33,8 @@ pub fn now_s() -> u64 {
 
 /// Returns the default settings with a rate that no test reaches.
 pub fn settings() -> AccessSettings {
-    AccessSettings { requests_per_second: NonZeroU32::new(1_000_000).unwrap(), ..AccessSettings::default() }
+    let requests_per_second = NonZeroU32::new(1_000_000).unwrap();
+    AccessSettings { requests_per_second, node: node_name(), ..AccessSettings::default() }
 }
 
 /// Returns a handle that never learns of a later block. Its streams end after the present height, so a test can read

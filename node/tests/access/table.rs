@@ -18,10 +18,11 @@ use tonic_prost::ProstCodec;
 use tonic_reflection::pb::v1::ServerReflectionRequest;
 use tonic_reflection::pb::v1::server_reflection_request::MessageRequest;
 
-use crate::access::client::{Client, Connection, NO_CREDENTIAL, NO_PERMISSION, OK, answer};
+use crate::access::client::{Client, Connection, NO_CERTIFICATE, NO_CREDENTIAL, NO_PERMISSION, OK, answer};
 use crate::access::issuer::Issuer;
-use crate::access::server::{frozen, serve, settings};
+use crate::access::server::{Authority, frozen, serve, settings};
 use crate::test_node::Node;
+use crate::test_node::agents::Agent;
 use crate::test_node::rights::{principal, unlimited};
 
 const ROLES: [&str; 7] = ["reader", "analyst", "operator", "auditor", "administrator", "producer", "agent"];
@@ -61,6 +62,11 @@ const TABLE: &[(&str, &str)] = &[
     ("x x x x x . x . .", "GET /v1/subtrees/{kind}/{scope}"),
     ("x x x x x . x . .", "GET /v1/records/stream?topic=control.policy.v1"),
     ("x x x x x . x . .", "GET /v1/records/stream?topic=control.reputation.v1"),
+    ("x x x x x . x . .", "GET /v1/records/stream?topic=control.agents.v1"),
+    ("x x x x x . x . .", "AgentState"),
+    ("x x x x x . x . .", "AgentEvents"),
+    ("x x x x x . x . .", "GET /v1/nodes/{id}/state"),
+    ("x x x x x . x . .", "GET /v1/nodes/{id}/events"),
     (". x x . x x x . .", "Submit"),
     (". x x . x x x . .", "Load"),
     (". x x . x x x . .", "POST /v1/events"),
@@ -83,6 +89,22 @@ const TABLE: &[(&str, &str)] = &[
     ("x x x x x x x x x", "GET /"),
     ("x x x x x x x x x", "GET /console/{name}"),
     ("x x x x x x x x x", "GET /verify.html"),
+    ("x x x x x x x x x", ENROL),
+];
+
+const ENROL: &str = "POST /v1/domains/{tenant}/nodes";
+/// The agent that the calls name.
+const AGENT: &str = "acme/edge/fra-7";
+
+/// The only calls that an enrolled agent may make with its token. It may submit only an acknowledgement.
+const AGENT_CALLS: [&str; 7] = [
+    "Genesis",
+    "EpochChanges",
+    "AgentState",
+    "AgentEvents",
+    "Item",
+    "GET /v1/nodes/{id}/state",
+    "GET /v1/nodes/{id}/events",
 ];
 
 const NODE_SERVICE: &str = "cybermesh.api.v1.Node/";
@@ -183,9 +205,13 @@ where
 }
 
 /// Makes a valid call. The arguments name data that is common to all tenants, or the given event.
-async fn call(client: &Client, connection: Connection, call: &str, event: &Item) -> String {
+async fn call(client: &Client, connection: Connection, call: &str, [event, enrolment]: &[Item; 2]) -> String {
+    if call == ENROL {
+        return client.request("POST", "/v1/domains/acme/nodes", enrolment.bytes()).await.answer().await;
+    }
     let id = event.identity().unwrap();
     if let Some((verb, route)) = call.split_once(' ') {
+        let route = route.replace("nodes/{id}", &format!("nodes/{}", AGENT.replace('/', "%2F")));
         let path = route.replace("{height}", "1").replace("{id}", &id.to_string());
         let path = path.replace("{kind}/{scope}", "rules/*");
         let path = path.replace("{kind}/{value}", "epoch/0").replace("{kind}", "parameters");
@@ -206,6 +232,9 @@ async fn call(client: &Client, connection: Connection, call: &str, event: &Item)
             invoke(connection, call, pb::ItemRequest { id: id.0.as_bytes().to_vec(), ..Default::default() })
                 .await
         }
+        "AgentState" | "AgentEvents" => {
+            invoke(connection, call, pb::AgentRequest { agent: AGENT.into(), since_height: 0 }).await
+        }
         "Submit" => {
             let item = Some(pb::submit_request::Item::Event(event.bytes().to_vec()));
             invoke(connection, call, pb::SubmitRequest { item }).await
@@ -219,11 +248,44 @@ async fn call(client: &Client, connection: Connection, call: &str, event: &Item)
     answer(&result)
 }
 
+/// Decides an event and enrols [`AGENT`]. Returns both items and the agent.
+fn prepare(node: &mut Node) -> ([Item; 2], Agent) {
+    let event = node.event(1);
+    node.decide(vec![event.clone()]);
+    let ticket = node.issue_ticket("acme", false);
+    let [agent] = node.enrol(&ticket, [AGENT]);
+    ([event, node.enrolment(&ticket, &agent)], agent)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn connection_without_a_certificate_gets_only_the_calls_of_agents_and_the_enrolment() {
+    let (mut node, authority, issuer) = (Node::new(), Authority::new(), Issuer::start().await);
+    let (items, agent) = prepare(&mut node);
+    let key = node.register_key("admin", vec![unlimited("administrator")]);
+    node.govern(vec![principal("user:corp/admin", vec![unlimited("administrator")])]);
+    let anonymous = authority.serve(frozen(&node), issuer.settings()).await;
+    let (agent, channel) = (anonymous.with_token(&agent.token()), anonymous.channel().await.unwrap());
+    let others = [anonymous.with_token(&key), anonymous.with_token(&issuer.token("admin")), anonymous];
+    for (cells, row) in TABLE {
+        let expected = match *row {
+            ENROL => OK,
+            _ if AGENT_CALLS.contains(row) => OK,
+            _ if cells.ends_with('x') => NO_CERTIFICATE,
+            _ => NO_PERMISSION,
+        };
+        assert_eq!(call(&agent, agent.over(channel.clone()), row, &items).await, expected, "{row}");
+        // The other clients use the connection on which the agent has logged in.
+        for client in &others {
+            let expected = if *row == ENROL { OK } else { NO_CERTIFICATE };
+            assert_eq!(call(client, client.over(channel.clone()), row, &items).await, expected, "{row}");
+        }
+    }
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn each_role_may_make_exactly_the_calls_of_the_table() {
     let (mut node, issuer) = (Node::new(), Issuer::start().await);
-    let event = node.event(1);
-    node.decide(vec![event.clone()]);
+    let (items, _) = prepare(&mut node);
     node.govern(ROLES.map(|role| principal(&format!("user:corp/{role}"), vec![unlimited(role)])).to_vec());
     node.keep_versions();
     let anonymous = serve(frozen(&node), AccessSettings { local_role: None, ..issuer.settings() }).await;
@@ -238,7 +300,7 @@ async fn each_role_may_make_exactly_the_calls_of_the_table() {
             let expected = if cells.split(' ').nth(column).unwrap() == "x" { OK } else { *refusal };
             let is_missing = *row == "GET /verify.html" && cybermesh_server::console::verify_page().is_none();
             let expected = if is_missing { "404 api.not_found" } else { expected };
-            let found = call(client, client.over(channel.clone()), row, &event).await;
+            let found = call(client, client.over(channel.clone()), row, &items).await;
             if found != expected {
                 wrong.push(format!("{row} as {name}: {found} instead of {expected}"));
             }
@@ -250,7 +312,7 @@ async fn each_role_may_make_exactly_the_calls_of_the_table() {
 #[tokio::test(flavor = "multi_thread")]
 async fn call_without_an_entry_is_refused_even_to_an_administrator() {
     let node = Node::new();
-    let (local, event) = (serve(frozen(&node), settings()).await, node.event(1));
+    let (local, items) = (serve(frozen(&node), settings()).await, [1, 2].map(|seq| node.event(seq)));
     let proxied = local.with_header("via", "1.1 proxy");
     let paths =
         ["Shutdown", "other.Service/Status", "GET /v1/secrets"].map(|call| (call, "404 api.not_found"));
@@ -260,7 +322,7 @@ async fn call_without_an_entry_is_refused_even_to_an_administrator() {
     for (unknown, refusal) in paths.into_iter().chain(methods) {
         for (client, expected) in [(&local, refusal), (&proxied, NO_CREDENTIAL)] {
             let connection = client.over(client.channel().await.unwrap());
-            assert_eq!(call(client, connection, unknown, &event).await, expected, "{unknown}");
+            assert_eq!(call(client, connection, unknown, &items).await, expected, "{unknown}");
         }
     }
 }

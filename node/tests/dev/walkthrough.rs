@@ -9,12 +9,12 @@ use super::{Dev, TIMEOUT};
 const SUBJECT: &str = "203.0.113.7";
 
 impl Dev {
-    fn line(&self, line: &str) -> Value {
+    pub(super) fn line(&self, line: &str) -> Value {
         self.ask(&line.split_whitespace().collect::<Vec<_>>())
     }
 
     #[track_caller]
-    fn expect(&self, line: &str, field: &str, part: &str) -> Value {
+    pub(super) fn expect(&self, line: &str, field: &str, part: &str) -> Value {
         let answer = self.line(line);
         assert!(answer[field].as_str().is_some_and(|text| text.contains(part)), "{line}: {answer}");
         answer
@@ -29,7 +29,7 @@ impl Dev {
     }
 
     /// Signs and sends the example event from the README.
-    fn report(&self, producer: &str, tenant: &str) -> String {
+    pub(super) fn report(&self, producer: &str, tenant: &str) -> String {
         let (_, rest) = include_str!("../../../README.md").split_once("<<'JSON'\n").unwrap();
         let event = rest.split_once("\nJSON").unwrap().0.replace("acme", tenant);
         std::fs::write(self.path("event.json"), event).unwrap();
@@ -44,7 +44,14 @@ impl Dev {
 #[test]
 fn operator_creates_rules_and_reviews_findings_after_demo() {
     let dev = Dev::start_with("22600", &["--demo"]);
-    for part in ["  decisions  ", "  records    ", "records on Kafka, 0 lost", "export PATH="] {
+    for part in [
+        "  decisions  ",
+        "  records    ",
+        "records on Kafka, 0 lost",
+        "export PATH=",
+        "is blocked by 1 of 1 bound agent",
+        "cat denied.txt",
+    ] {
         assert!(dev.printed.contains(part), "{}", dev.printed);
     }
     // The genesis hash comes from CYBERMESH_GENESIS.
@@ -64,7 +71,11 @@ fn suggested_commands_have_an_answer(dev: &Dev) {
         "ip 198.51.100.7 is blocked",
         "rule lifted: deny ip 198.51.100.7, for tenant acme",
     ];
-    assert_eq!(suggested.map(run).collect::<Vec<_>>(), expected);
+    let mut results: Vec<_> = suggested.map(run).collect();
+    // The demo has stopped its agent, which is now either pending or silent.
+    let coverage = results.remove(2);
+    assert!(coverage.as_str().unwrap().contains("is blocked by 0 of 1 bound agent"), "{coverage}");
+    assert_eq!(results, expected);
     dev.expect("rule explain 198.51.100.7", "result", "no rule");
 }
 

@@ -7,6 +7,9 @@ use cybermesh_api::pb;
 use cybermesh_executor::rows::{RuleAction, RuleRow, Space, decode};
 use cybermesh_executor::subject::Subject;
 use cybermesh_proto::Code;
+use cybermesh_proto::hash::sha256;
+use cybermesh_proto::message::RULE_REQUEST_TYPE;
+use cybermesh_proto::message::pb::event::v1::RuleRequest;
 use cybermesh_proto::state_proof::key_hash;
 use cybermesh_proto::wire::encode_canonical;
 use cybermesh_service::Exit;
@@ -98,4 +101,40 @@ async fn list_begins_again_a_few_times_when_its_height_is_dropped() {
     drops.store(10, Ordering::SeqCst);
     assert_eq!(proxied.client.rules(None).await.unwrap_err().refusal_code(), Some(Code::ApiPruned));
     assert_eq!(drops.load(Ordering::SeqCst), 7);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn list_has_the_rules_of_all_paths_or_is_refused() {
+    let mut node = Node::new();
+    let deny = |seq| {
+        let scope = format!("acme/edge/host-{seq}");
+        let request = RuleRequest { scope, ttl_ms: 60_000, reason: "test".into(), ..RuleRequest::default() };
+        node.event_with(seq, |event| {
+            event.r#type = "Rule.Deny.v1".into();
+            event.content_type = RULE_REQUEST_TYPE.into();
+            event.payload = request.encode_to_vec().into();
+            event.content_sha256 = sha256(&[&event.payload]).as_bytes().to_vec();
+        })
+    };
+    node.decide((1..=20).map(deny).collect());
+    let mut proxied = ProxiedClient::new(&node).await;
+    for (scope, count) in
+        [(None, 20), (Some("acme/edge"), 20), (Some("acme/edge/host-1"), 1), (Some("acme/ed"), 0)]
+    {
+        assert_eq!(proxied.client.rules(scope).await.unwrap().rules.len(), count, "{scope:?}");
+    }
+    for hidden in [Space::Scopes, Space::Rules] {
+        proxied.forge(move |bytes| {
+            let mut reply = pb::SubtreeReply::decode(bytes.as_slice()).unwrap();
+            reply.rows.retain(|row| {
+                Space::of(&row.key) != Some(hidden) || !row.key.windows(6).any(|part| part == b"host-7")
+            });
+            *bytes = reply.encode_to_vec();
+        });
+        assert_eq!(
+            proxied.client.rules(None).await.unwrap_err().exit,
+            Exit::VerificationFailed,
+            "{hidden:?}"
+        );
+    }
 }

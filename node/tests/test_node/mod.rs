@@ -2,6 +2,7 @@
 //! keys and decides blocks immediately.
 #![allow(dead_code)] // Each test binary uses only some of the helpers.
 
+pub mod agents;
 pub mod rights;
 
 use std::sync::Arc;
@@ -394,7 +395,11 @@ fn reference(batch: &Batch) -> BatchRef {
 
 /// Returns the default access settings, with an audit log in memory.
 pub fn shared() -> Shared {
-    Shared::new(AccessSettings::default(), Recorder::default()).unwrap()
+    Shared::new(
+        AccessSettings { node: agents::node_name(), ..AccessSettings::default() },
+        Recorder::default(),
+    )
+    .unwrap()
 }
 
 /// Serves the gRPC API on a free port until the returned sender is dropped.

@@ -15,6 +15,7 @@
 //! assert_eq!(answer["value"]["steps"][1]["state"], "failed");
 //! ```
 
+mod agents;
 pub mod exports;
 mod follower;
 mod object;
@@ -122,6 +123,9 @@ fn run_on_chain(follower: &mut Follower, operation: &str, request: Fields<'_>) -
         "subject" => subject::subject(follower, request),
         "next_page" => subtree::next_page(follower, request),
         "tenants" => Ok(subtree::tenants(follower, request, 0)?.1.into()),
+        "paths" => subtree::paths(follower, request),
+        "agents" => agents::fleet(follower, request),
+        "coverage" => agents::coverage(follower, request),
         "rules" => rules::list(follower, request),
         _ => Err(Refusal::new(Code::ApiArgument, "unknown operation")),
     }

@@ -2,6 +2,7 @@
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use cybermesh_executor::subject::Subject;
 use cybermesh_proto::{Code, Digest, Refusal};
 use serde_json::Value;
 
@@ -29,6 +30,12 @@ impl<'a> Fields<'a> {
     pub(crate) fn digest(self, name: &str) -> Result<Digest, Refusal> {
         let invalid = || Refusal::new(Code::ApiArgument, format!("{name}: expected 64 hex digits"));
         self.optional_text(name).and_then(Digest::from_hex).ok_or_else(invalid)
+    }
+
+    /// Parses the fields `kind` and `value`.
+    pub(crate) fn subject(self) -> Result<Subject, Refusal> {
+        let subject = Subject::parse(self.text("kind")?, self.text("value")?);
+        subject.ok_or_else(|| Refusal::new(Code::ApiArgument, "the subject is invalid for its kind"))
     }
 
     /// Returns the entries of a list. A missing list is empty.

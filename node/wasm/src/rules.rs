@@ -1,109 +1,172 @@
 //! Verifies that lists of rules are complete, and finds the rule that wins.
 
-use std::cmp::Reverse;
-use std::collections::BTreeSet;
+use std::collections::BinaryHeap;
 
-use cybermesh_executor::rows::{Origin, RuleAction, RuleRow, Space, keys};
+use cybermesh_executor::rows::{Origin, RuleAction, RuleRow, ScopeRow, Space, keys};
 use cybermesh_executor::subject::Subject;
-use cybermesh_executor::winner::ranked;
+use cybermesh_executor::winner::{matches, ranked};
 use cybermesh_proto::Refusal;
 use cybermesh_proto::access::ALL_TENANTS;
 use cybermesh_proto::consensus::Decision;
 use cybermesh_proto::message::pb::control::v1::PolicyRule;
+use cybermesh_proto::scope::binds;
 use serde_json::Value;
 
 use crate::follower::Follower;
 use crate::object::object;
 use crate::request::Fields;
-use crate::{subtree, views};
+use crate::subtree::{self, Extent};
+use crate::views;
 
 /// A list shows the newest 1,000 rules, because a browser cannot lay out the 200,000 that a tenant may have.
 const SHOWN_MAX: usize = 1000;
+/// A page describes 16 kill switches and counts the others, because each description passes over all rules.
+const SWITCHES_MAX: usize = 16;
 
-/// All rules of `*` and of some tenants, at one height.
+/// All rules of `*`, and of some tenants with their paths, at one height.
 pub(crate) struct CompleteRules {
-    decision: Decision,
-    rules: Vec<RuleRow>,
-    /// The tenants whose rules are included, ascending.
-    covered: Vec<String>,
-    /// Whether the chain has no other tenant.
-    covers_all: bool,
+    pub(crate) decision: Decision,
+    /// The rules of one scope are neighbours, and follow those of the wider scopes.
+    pub(crate) rules: Vec<RuleRow>,
+    pub(crate) extent: Extent,
 }
 
 impl CompleteRules {
-    /// Verifies `lists`, which has the pages of the `tenants`, and in `scopes` the pages of rules by their scope. The
-    /// rules of `*` and of the `required` tenant must be there.
+    /// Verifies `lists`, which has the pages of the `tenants`, in `scopes` those of each tenant's paths, and in `rules`
+    /// those of each scope. The rules of `*` and of the `required` tenant must be there, and a tenant's rules count
+    /// only with those of all its paths.
     pub(crate) fn verify(
         follower: &mut Follower,
         lists: Fields<'_>,
         required: Option<&str>,
         height: u64,
     ) -> Result<Self, Refusal> {
-        let (decision, mut covered) = subtree::tenants(follower, lists, height)?;
-        let scopes = lists.get("scopes");
-        let tenants = covered.len();
-        covered.retain(|tenant| required == Some(tenant.as_str()) || !scopes.get(tenant).0.is_null());
-        let mut rules = Vec::new();
-        for scope in covered.iter().map(String::as_str).chain([ALL_TENANTS]) {
-            rules.extend(subtree::rows::<RuleRow>(scopes.get(scope), Space::Rules, scope, &decision)?);
+        let (decision, extent) = Extent::verify(follower, lists, "rules", required, height)?;
+        let rules_of =
+            |scope: &str| subtree::rows(lists.get("rules").get(scope), Space::Rules, scope, &decision);
+        let mut rules = rules_of(ALL_TENANTS)?;
+        for tenant in &extent.tenants {
+            rules.extend(rules_of(tenant)?);
+            let pages = lists.get("scopes").get(tenant);
+            for path in subtree::rows::<ScopeRow>(pages, Space::Scopes, tenant, &decision)? {
+                rules.extend(rules_of(path.scope.as_str())?);
+            }
         }
-        Ok(Self { decision, rules, covers_all: covered.len() == tenants, covered })
+        Ok(Self { decision, rules, extent })
     }
 
-    /// Returns the rules that match a subject, most specific subject first.
-    pub(crate) fn matching(&self, subject: &Subject) -> Vec<RuleRow> {
-        let mut matching = Vec::new();
-        for covering in keys::covering(subject) {
-            matching.extend(self.rules.iter().filter(|rule| rule.subject == covering).cloned());
-        }
-        matching
-    }
-
-    /// Renders the tenants for which the rules are complete.
-    pub(crate) fn extent(&self) -> Value {
-        object!({ "tenants": self.covered.clone(), "all": self.covers_all })
+    /// Returns the rules that match a subject, with the kill switches.
+    pub(crate) fn matching(&self, subject: &Subject) -> Vec<&RuleRow> {
+        self.rules.iter().filter(|rule| matches(rule, subject)).collect()
     }
 }
 
-/// Returns the number of rules, and the newest rules.
+/// Returns the number of rules, the newest rules, and the kill switches.
 pub(crate) fn list(follower: &mut Follower, request: Fields<'_>) -> Result<Value, Refusal> {
-    let mut complete = CompleteRules::verify(follower, request.get("rules"), None, 0)?;
-    complete.rules.sort_by_key(|rule| Reverse(rule.made_ms));
+    let complete = CompleteRules::verify(follower, request.get("lists"), None, 0)?;
+    let now_ms = views::time_ms(&complete.decision);
+    let rules: Vec<_> = complete.rules.iter().collect();
+    let standing = standing_switches(&rules, now_ms);
+    // A heap needs much less code than a sort.
+    let mut newest: BinaryHeap<_> = rules.iter().map(|rule| rule.made_ms).zip(0..).collect();
+    let shown = std::iter::from_fn(|| rules.get::<usize>(newest.pop()?.1)).take(SHOWN_MAX);
     let value = object!({
-        "count": complete.rules.len(),
-        "rules": complete.rules.iter().take(SHOWN_MAX).map(view).collect::<Value>(),
-        "extent": complete.extent(),
+        "count": rules.len(),
+        "rules": shown.map(|rule| view_under(rule, &standing, now_ms)).collect::<Value>(),
+        "switches": switches(&rules, now_ms),
+        "extent": complete.extent.view(),
     });
     Ok(views::proven(&complete.decision, value))
 }
 
-/// The winners among the rules that match a subject.
+/// Renders the rules that match `subject`, without the kill switches.
+pub(crate) fn most_specific_first(rules: &[&RuleRow], subject: &Subject, now_ms: u64) -> Value {
+    let standing = standing_switches(rules, now_ms);
+    let mut views = Vec::new();
+    for covering in keys::covering(subject) {
+        for rule in rules.iter().filter(|rule| rule.subject == covering && rule.action != RuleAction::Suspend)
+        {
+            views.push(view_under(rule, &standing, now_ms));
+        }
+    }
+    views.into()
+}
+
+fn standing_switches<'a>(rules: &[&'a RuleRow], now_ms: u64) -> Vec<&'a RuleRow> {
+    rules
+        .iter()
+        .copied()
+        .filter(|rule| rule.action == RuleAction::Suspend && rule.expires_ms > now_ms)
+        .collect()
+}
+
+fn winner<'a>(rules: &[&'a RuleRow], path: Option<&str>, now_ms: u64) -> Option<&'a RuleRow> {
+    ranked(rules.iter().copied(), path, now_ms).first().copied()
+}
+
+/// Returns the scope whose agents ignore `rule` because of `switch`.
+fn suspended_scope<'a>(rule: &'a RuleRow, switch: &'a RuleRow, now_ms: u64) -> Option<&'a str> {
+    let (own, other) = (rule.scope.as_str(), switch.scope.as_str());
+    let scope = if binds(other, own) { own } else { other };
+    let counts = |rules: &[&RuleRow]| winner(rules, Some(scope), now_ms).is_some();
+    (counts(&[rule]) && !counts(&[rule, switch])).then_some(scope)
+}
+
+/// Renders the standing kill switches among `rules`, each with the number of `rules` that it suspends.
+pub(crate) fn switches(rules: &[&RuleRow], now_ms: u64) -> Value {
+    let standing = standing_switches(rules, now_ms);
+    let shown = standing.iter().take(SWITCHES_MAX).map(|switch| {
+        let suspended = rules.iter().filter(|rule| suspended_scope(rule, switch, now_ms).is_some());
+        object!({ "rule": view(switch), "suspends": suspended.count() })
+    });
+    object!({ "count": standing.len(), "first": shown.collect::<Value>() })
+}
+
+/// Renders a rule with the first scopes in which a kill switch suspends it.
+fn view_under(rule: &RuleRow, switches: &[&RuleRow], now_ms: u64) -> Value {
+    let scopes = switches.iter().filter_map(|switch| suspended_scope(rule, switch, now_ms));
+    let mut view = view(rule);
+    view["suspended_for"] = scopes.take(SWITCHES_MAX).collect();
+    view
+}
+
+/// The winners among the rules that match a subject, in one scope and below it.
 #[derive(Default, PartialEq, Debug)]
 pub(crate) struct Winners<'a> {
-    /// The winner for the requested tenant. Without a tenant, the winner for all tenants, or else the strongest rule.
+    /// The winner for the whole scope, or else the strongest winner for a part of it.
     pub(crate) effective: Option<&'a RuleRow>,
-    /// The tenants' own winners with another action. The list is empty if a tenant was requested.
-    pub(crate) exceptions: Vec<&'a RuleRow>,
-    /// The tenants whose own winner has the action of `effective`, sorted. The list is empty if a tenant was requested.
+    /// The parts with another result than the scope around them. Without an action, a kill switch leaves no rule.
+    pub(crate) exceptions: Vec<(&'a str, Option<RuleAction>)>,
+    /// The parts whose own winner has the action of `effective`, if no rule wins for the whole scope.
     pub(crate) agreeing: Vec<&'a str>,
 }
 
-/// Finds the winner for `tenant`, or the winners for all tenants.
-pub(crate) fn winners<'a>(rules: &'a [RuleRow], tenant: Option<&str>, now_ms: u64) -> Winners<'a> {
-    let winner = |tenant: Option<&str>| ranked(rules, tenant, now_ms).first().copied();
-    if tenant.is_some_and(|tenant| tenant != ALL_TENANTS) {
-        return Winners { effective: winner(tenant), ..Winners::default() };
+/// Finds the winners for `tenant` and its paths, or for all tenants. The rules of one scope must be neighbours.
+pub(crate) fn winners<'a>(rules: &[&'a RuleRow], tenant: Option<&str>, now_ms: u64) -> Winners<'a> {
+    let whole = tenant.unwrap_or(ALL_TENANTS);
+    let action = |rule: Option<&RuleRow>| rule.map(|rule| rule.action);
+    let general = winner(rules, Some(whole), now_ms);
+    let mut scopes: Vec<_> = rules.iter().map(|rule| rule.scope.as_str()).collect();
+    scopes.dedup();
+    let (mut parts, mut candidates) = (Vec::new(), Vec::new());
+    for scope in scopes.into_iter().filter(|scope| *scope != whole && binds(whole, scope)) {
+        let parent = scope.rsplit_once('/').map_or(ALL_TENANTS, |(parent, _)| parent);
+        let [own, around] = [scope, parent].map(|path| winner(rules, Some(path), now_ms));
+        if action(own) != action(around) {
+            let stands_alone = general.or(around).is_none();
+            parts.push((scope, action(own), stands_alone));
+            if stands_alone {
+                candidates.extend(own);
+            }
+        }
     }
-    let Some(general) = winner(Some(ALL_TENANTS)).or_else(|| winner(None)) else {
-        return Winners::default();
-    };
-    let mut winners = Winners { effective: Some(general), ..Winners::default() };
-    let scopes: BTreeSet<_> = rules.iter().map(|rule| rule.scope.as_str()).collect();
-    for scope in scopes.into_iter().filter(|scope| *scope != ALL_TENANTS) {
-        match winner(Some(scope)) {
-            Some(own) if own.action != general.action => winners.exceptions.push(own),
-            Some(own) if own.scope.as_str() == scope => winners.agreeing.push(scope),
-            _ => {}
+    let effective = general.or_else(|| winner(&candidates, None, now_ms));
+    let mut winners = Winners { effective, ..Winners::default() };
+    for (scope, own, stands_alone) in parts {
+        if stands_alone && own == action(effective) {
+            winners.agreeing.push(scope);
+        } else {
+            winners.exceptions.push((scope, own));
         }
     }
     winners
@@ -149,6 +212,7 @@ pub(crate) fn record_view(rule: PolicyRule) -> Value {
 
 #[cfg(test)]
 mod tests {
+    use cybermesh_proto::Height;
     use cybermesh_proto::wire::{Blob, List, Text};
 
     use super::*;
@@ -165,6 +229,7 @@ mod tests {
             reason: Blob::new(Vec::new()).unwrap(),
             rests_on: List::default(),
             by: None,
+            height: Height::ZERO,
         }
     }
 
@@ -177,13 +242,53 @@ mod tests {
             rule(RuleAction::Allow, "globex", 99, 20),
             rule(RuleAction::Allow, "*", 999, 10),
         ];
-        let all = Winners { effective: Some(&rules[0]), exceptions: vec![&rules[2]], agreeing: Vec::new() };
-        assert_eq!(winners(&rules, None, 10), all);
-        assert_eq!(winners(&rules, Some("acme"), 10).effective, Some(&rules[2]));
-        assert_eq!(winners(&rules, Some("globex"), 10).effective, Some(&rules[0]));
+        let rules = rules.each_ref();
+        let exceptions = vec![("acme", Some(RuleAction::Allow))];
+        assert_eq!(
+            winners(&rules, None, 10),
+            Winners { effective: Some(rules[0]), exceptions, agreeing: Vec::new() }
+        );
+        assert_eq!(winners(&rules, Some("acme"), 10).effective, Some(rules[2]));
+        assert_eq!(winners(&rules, Some("globex"), 10).effective, Some(rules[0]));
         assert_eq!(winners(&rules[2..4], Some("initech"), 10).effective, None);
         let own =
-            Winners { effective: Some(&rules[2]), exceptions: Vec::new(), agreeing: vec!["acme", "globex"] };
+            Winners { effective: Some(rules[2]), exceptions: Vec::new(), agreeing: vec!["acme", "globex"] };
         assert_eq!(winners(&rules[2..4], None, 10), own);
+    }
+
+    #[test]
+    fn path_is_an_exception_if_it_differs_from_the_scope_around_it() {
+        let rules = [
+            rule(RuleAction::Deny, "acme", 100, 20),
+            rule(RuleAction::Deny, "acme/core", 900, 20),
+            rule(RuleAction::Allow, "acme/edge", 101, 20),
+            rule(RuleAction::Deny, "acme/edge/fra-7", 102, 20),
+        ];
+        let rules = rules.each_ref();
+        let exceptions =
+            [("acme/edge", Some(RuleAction::Allow)), ("acme/edge/fra-7", Some(RuleAction::Deny))];
+        for tenant in [None, Some("acme")] {
+            let found = winners(&rules, tenant, 10);
+            assert_eq!(
+                (found.effective, found.exceptions.as_slice()),
+                (Some(rules[0]), exceptions.as_slice())
+            );
+        }
+    }
+
+    #[test]
+    fn kill_switch_suspends_only_the_automatic_rules_that_share_agents_with_it() {
+        let automatic =
+            |scope| RuleRow { origin: Origin::Automatic, ..rule(RuleAction::Deny, scope, 100, 20) };
+        let (own, foreign) = (automatic("acme"), automatic("globex"));
+        let requested = rule(RuleAction::Deny, "acme", 100, 20);
+        let [edge, everywhere] = ["acme/edge", "*"].map(|scope| rule(RuleAction::Suspend, scope, 0, 15));
+        let scopes =
+            |switch, now_ms| [&own, &foreign, &requested].map(|rule| suspended_scope(rule, switch, now_ms));
+        assert_eq!(scopes(&edge, 10), [Some("acme/edge"), None, None]);
+        assert_eq!(scopes(&everywhere, 10), [Some("acme"), Some("globex"), None]);
+        assert_eq!(scopes(&everywhere, 15), [None; 3]);
+        assert_eq!(winners(&[&own, &edge], None, 10).exceptions, [("acme/edge", None)]);
+        assert_eq!(winners(&[&everywhere, &own], None, 10), Winners::default());
     }
 }

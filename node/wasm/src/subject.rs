@@ -3,12 +3,11 @@
 use std::collections::BTreeSet;
 
 use cybermesh_executor::parameters::Parameters;
-use cybermesh_executor::rows::{Space, keys};
+use cybermesh_executor::rows::{RuleAction, Space, keys};
 use cybermesh_executor::score::{ReviewStatus, ScoreRow, decayed};
-use cybermesh_executor::subject::Subject;
+use cybermesh_proto::Refusal;
 use cybermesh_proto::state_proof::{StateProof, scope_of};
 use cybermesh_proto::wire::decode_canonical;
-use cybermesh_proto::{Code, Refusal};
 use serde_json::Value;
 
 use crate::follower::Follower;
@@ -25,9 +24,7 @@ const HALF_LIVES_MAX: u64 = 14;
 
 /// `scope` in the request names the score that was requested. Without it, the node chooses the tenant.
 pub(crate) fn subject(follower: &mut Follower, request: Fields<'_>) -> Result<Value, Refusal> {
-    let subject = Subject::parse(request.text("kind")?, request.text("value")?);
-    let subject =
-        subject.ok_or_else(|| Refusal::new(Code::ApiArgument, "the subject is invalid for its kind"))?;
+    let subject = request.subject()?;
     let claimed: StateProof = decode_canonical(&request.get("score").get("proof").bytes("row")?)?;
     let scope = request.optional_text("scope").or(scope_of(claimed.key.as_slice())).unwrap_or_default();
     let (decision, row) = follower.row::<ScoreRow>(request.get("score"), &keys::score(scope, &subject), 0)?;
@@ -37,7 +34,7 @@ pub(crate) fn subject(follower: &mut Follower, request: Fields<'_>) -> Result<Va
         follower.row(request.get("parameters"), &keys::single(Space::Parameters), height)?;
     let parameters: Parameters = parameters.unwrap_or_default();
     let tenant = request.optional_text("tenant");
-    let complete = rules::CompleteRules::verify(follower, request.get("rules"), tenant, height)?;
+    let complete = rules::CompleteRules::verify(follower, request.get("lists"), tenant, height)?;
     let rules = complete.matching(&subject);
 
     let now_ms = views::time_ms(&decision);
@@ -45,6 +42,7 @@ pub(crate) fn subject(follower: &mut Follower, request: Fields<'_>) -> Result<Va
     let winners = rules::winners(&rules, tenant, now_ms);
     let corroboration = row.corroboration(now_ms, half_life_ms, parameters.corroboration_floor);
     let point = |(time_ms, score_bp)| object!({ "time_ms": time_ms, "score_bp": score_bp });
+    let exception = |(scope, action): (&str, Option<RuleAction>)| object!({ "scope": scope, "action": action.map(RuleAction::name) });
     let value = object!({
         "kind": subject.kind.as_str(),
         "value": subject.value.as_str(),
@@ -68,10 +66,11 @@ pub(crate) fn subject(follower: &mut Follower, request: Fields<'_>) -> Result<Va
         }),
         "findings": findings(&row, now_ms, half_life_ms),
         "folded": row.folded,
-        "rules": rules.iter().map(rules::view).collect::<Value>(),
-        "extent": complete.extent(),
+        "rules": rules::most_specific_first(&rules, &subject, now_ms),
+        "switches": rules::switches(&rules, now_ms),
+        "extent": complete.extent.view(),
         "effective": winners.effective.map(rules::view),
-        "exceptions": winners.exceptions.into_iter().map(rules::view).collect::<Value>(),
+        "exceptions": winners.exceptions.into_iter().map(exception).collect::<Value>(),
         "agreeing": winners.agreeing,
     });
     Ok(views::proven(&decision, value))

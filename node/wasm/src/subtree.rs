@@ -1,6 +1,6 @@
 //! Verifies the pages of `/v1/subtrees`. A list is accepted only if it rebuilds the proven root of its subtree.
 
-use cybermesh_executor::rows::{Row, Space, Tenant, decode, keys};
+use cybermesh_executor::rows::{Row, ScopeRow, Space, Tenant, decode, keys};
 use cybermesh_proto::access::ALL_TENANTS;
 use cybermesh_proto::consensus::Decision;
 use cybermesh_proto::state_proof::{EntryProof, key_hash, next_hash};
@@ -18,7 +18,12 @@ use crate::request::Fields;
 pub(crate) fn next_page(follower: &mut Follower, request: Fields<'_>) -> Result<Value, Refusal> {
     let reply = request.get("reply");
     let entry = entry(reply)?;
-    let space = if request.text("kind")? == "tenants" { Space::Tenants } else { Space::Rules };
+    let space = match request.text("kind")? {
+        "tenants" => Space::Tenants,
+        "scopes" => Space::Scopes,
+        "agents" => Space::Agents,
+        _ => Space::Rules,
+    };
     let decision = follower.decision(reply.get("decision"), 0)?;
     SubtreeList::new(&keys::subtree(space, request.text("scope")?), &entry, &decision.state_root)?;
     let from = match reply.list("rows").last() {
@@ -44,6 +49,43 @@ pub(crate) fn tenants(
     Ok((decision, names.map(str::to_owned).collect()))
 }
 
+/// Verifies the `pages` of a tenant's list of paths with rules, and returns these paths.
+pub(crate) fn paths(follower: &mut Follower, request: Fields<'_>) -> Result<Value, Refusal> {
+    let pages = request.get("pages");
+    let decision = follower.decision(pages.first().get("decision"), 0)?;
+    let paths: Vec<ScopeRow> = rows(pages, Space::Scopes, request.text("tenant")?, &decision)?;
+    Ok(paths.iter().map(|path| path.scope.as_str()).collect())
+}
+
+/// The tenants that a list covers.
+pub(crate) struct Extent {
+    /// The names, ascending.
+    pub(crate) tenants: Vec<String>,
+    /// Whether the chain has no other tenant.
+    is_all: bool,
+}
+
+impl Extent {
+    /// Verifies the names of all tenants, and keeps the `required` one and those with pages in the field `kind`.
+    pub(crate) fn verify(
+        follower: &mut Follower,
+        lists: Fields<'_>,
+        kind: &str,
+        required: Option<&str>,
+        height: u64,
+    ) -> Result<(Decision, Self), Refusal> {
+        let (decision, mut tenants) = tenants(follower, lists, height)?;
+        let count = tenants.len();
+        tenants
+            .retain(|tenant| required == Some(tenant.as_str()) || !lists.get(kind).get(tenant).0.is_null());
+        Ok((decision, Self { is_all: tenants.len() == count, tenants }))
+    }
+
+    pub(crate) fn view(&self) -> Value {
+        object!({ "tenants": self.tenants.clone(), "all": self.is_all })
+    }
+}
+
 /// Returns all rows of a subtree, ascending by key. A row that does not decode means that the node is newer than
 /// this module.
 pub(crate) fn rows<R: Row>(
@@ -52,14 +94,20 @@ pub(crate) fn rows<R: Row>(
     scope: &str,
     decision: &Decision,
 ) -> Result<Vec<R>, Refusal> {
-    let mut list =
-        SubtreeList::new(&keys::subtree(space, scope), &entry(pages.first())?, &decision.state_root)?;
+    let mut rows = Vec::new();
+    for (key, value) in collect_pages(pages, &keys::subtree(space, scope), decision)?.finish()? {
+        rows.push(decode(&key, &value).map_err(|error| Refusal::new(Code::WireVersion, error.to_string()))?);
+    }
+    Ok(rows)
+}
+
+fn collect_pages(pages: Fields<'_>, subtree: &[u8], decision: &Decision) -> Result<SubtreeList, Refusal> {
+    let mut list = SubtreeList::new(subtree, &entry(pages.first())?, &decision.state_root)?;
     for page in pages.entries() {
         let rows = page.list("rows").map(|row| Ok((row.bytes("key")?, row.bytes("value")?)));
         list.add(rows.collect::<Result<Vec<_>, Refusal>>()?)?;
     }
-    let rows: Result<_, _> = list.finish()?.iter().map(|(key, value)| decode(key, value)).collect();
-    rows.map_err(|error| Refusal::new(Code::WireVersion, error.to_string()))
+    Ok(list)
 }
 
 fn entry(page: Fields<'_>) -> Result<EntryProof, Refusal> {

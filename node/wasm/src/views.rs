@@ -2,7 +2,10 @@
 
 use cybermesh_proto::consensus::{Decision, ValidatorSet};
 use cybermesh_proto::event::SignedEvent;
+use cybermesh_proto::event_type::AGENT_ENFORCED;
+use cybermesh_proto::message::pb::event::v1::{Enforcement, Event};
 use cybermesh_proto::{Code, Refusal, ValidatorIndex};
+use prost::Message as _;
 use serde_json::Value;
 
 use crate::object::object;
@@ -32,6 +35,7 @@ pub(crate) fn outcome(code: Code) -> Value {
         code,
         Code::EventApplied
             | Code::EventAppliedLate
+            | Code::AgentApplied
             | Code::GovernanceApplied
             | Code::RedriveApplied
             | Code::EvidenceApplied
@@ -98,6 +102,25 @@ pub(crate) fn event(signed: &SignedEvent) -> Value {
         "clearance": event.clearance,
         "layer": event.layer,
         "tlp": (1..).zip(TLP).find(|(number, _)| *number == event.tlp).map(|(_, name)| name),
+        "enforcement": signed_view(event),
         "custody": custody.collect::<Value>(),
+    })
+}
+
+/// Renders what an agent has signed, or null if the event is no acknowledgement.
+fn signed_view(event: &Event) -> Value {
+    if event.r#type != AGENT_ENFORCED || event.encryption.is_some() {
+        return Value::Null;
+    }
+    let Ok(signed) = Enforcement::decode(&*event.payload) else { return Value::Null };
+    let failures = signed.failures.into_iter().map(|failure| {
+        object!({ "output": failure.output, "kind": failure.kind, "value": failure.value, "reason": failure.reason })
+    });
+    object!({
+        "height": signed.height,
+        "outputs": signed.outputs,
+        "failed": signed.failed,
+        "failures": failures.collect::<Value>(),
+        "paused_until_ms": signed.paused_until_ms,
     })
 }

@@ -11,10 +11,11 @@ use base64::engine::general_purpose::STANDARD;
 use cybermesh_executor::chain::Topic;
 use cybermesh_executor::outbound::name;
 use cybermesh_executor::rows::RuleAction;
-use cybermesh_proto::audit::AuditLeaf;
+use cybermesh_proto::audit::{AgentChange, AuditLeaf, Reachability};
 use cybermesh_proto::event::SignedEvent;
 use cybermesh_proto::message::pb::control::v1 as control;
 use cybermesh_proto::message::pb::event::v1::Event;
+use cybermesh_proto::scope::Scope;
 use cybermesh_proto::wire::decode_canonical;
 use cybermesh_proto::{Code, Digest, Height};
 use prost::Message as _;
@@ -69,6 +70,7 @@ fn content(topic: Topic, value: &[u8]) -> Option<Record> {
         Topic::Policy => found.rule = Some(rule(control::PolicyRule::decode(value).ok()?)),
         Topic::Reputation => found.score = Some(score(control::Reputation::decode(value).ok()?)),
         Topic::Evidence => found.evidence = Some(evidence(&control::EvidenceRecord::decode(value).ok()?)),
+        Topic::Agents => found.agent = Some(agent(control::AgentRecord::decode(value).ok()?)?),
         Topic::Audit => {
             let record = control::AuditRecord::decode(value).ok()?;
             found.audit = Some(audit_leaf(record.index, &decode_canonical(&record.leaf).ok()?));
@@ -179,6 +181,14 @@ fn rule(change: control::PolicyRule) -> RuleChange {
         rests_on: change.rests_on.iter().filter_map(|id| hex(id)).collect(),
     };
     RuleChange { rule, automatic: change.automatic, lifted: change.lifted }
+}
+
+fn agent(record: control::AgentRecord) -> Option<types::AgentChange> {
+    let [from, to] =
+        [record.from, record.to].map(|number| Reachability::try_from(u8::try_from(number).ok()?).ok());
+    let change = AgentChange { agent: Scope::new(&record.agent)?, from: from?, to: to? };
+    let (action, from, to) = (change.action(), change.from.name(), change.to.name());
+    Some(types::AgentChange { path: record.agent, action, from, to, at_ms: record.at_ms })
 }
 
 fn score(score: control::Reputation) -> ScoreChange {
@@ -305,6 +315,21 @@ mod tests {
         };
         let audit = control::AuditRecord { index: 5, leaf: encode_canonical(&leaf) };
         assert_eq!(rendered(Topic::Audit, audit.encode_to_vec())["audit"]["kind"], "fault");
+    }
+
+    #[test]
+    fn silent_agent_has_the_same_action_in_its_record_and_its_audit_entry() {
+        let record =
+            control::AgentRecord { agent: "acme/a".into(), from: 1, to: 2, at_ms: 5, ..Default::default() };
+        let action = "node_reachability.transition";
+        let expected =
+            json!({ "path": "acme/a", "action": action, "from": "healthy", "to": "stale", "at_ms": 5 });
+        assert_eq!(rendered(Topic::Agents, record.encode_to_vec())["agent"], expected);
+
+        let agent = Scope::new("acme/a").unwrap();
+        let change = AgentChange { agent, from: Reachability::Healthy, to: Reachability::Stale };
+        let AuditFields { method, object, tenant, .. } = AuditFields::of(&AuditEntry::Agent(change));
+        assert_eq!([method, object, tenant], [action, "acme/a", "acme"]);
     }
 
     #[test]

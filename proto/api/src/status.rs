@@ -73,11 +73,15 @@ pub fn kind(code: Code) -> tonic::Code {
         | Code::NodeDiskFull
         | Code::NodeAuditLog
         | Code::NodeIssuerKeys => tonic::Code::Unavailable,
-        Code::MempoolFull | Code::MempoolShare | Code::ApiFull | Code::ApiRate => {
+        Code::MempoolFull | Code::MempoolShare | Code::ApiFull | Code::ApiRate | Code::AgentTooOften => {
             tonic::Code::ResourceExhausted
         }
         Code::SignedEventBusNotProvisioned => tonic::Code::Unimplemented,
+        Code::AgentNameTaken => tonic::Code::AlreadyExists,
         Code::AuthnDenyNoCredential
+        | Code::AuthnDenyNoCertificate
+        | Code::AgentUnknown
+        | Code::AgentClock
         | Code::AuthnDenyToken
         | Code::AuthnDenyApiKey
         | Code::AuthnDenyExpired
@@ -92,7 +96,7 @@ pub fn kind(code: Code) -> tonic::Code {
 
 /// Returns whether a code is an authentication or authorization failure.
 fn is_denial(code: Code) -> bool {
-    matches!(code.name().split_once('.'), Some(("authn" | "authz", _)))
+    matches!(code.name().split_once('.'), Some(("authn" | "authz" | "ticket", _)))
 }
 
 #[cfg(test)]

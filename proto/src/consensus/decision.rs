@@ -121,7 +121,7 @@ impl OutboxHeads {
 
 impl Wire for OutboxHeads {
     const NAME: &'static str = "outbox heads";
-    /// The limit covers eight topics of 4,096 partitions with at most 9 bytes each.
+    /// The limit covers nine topics of 4,096 partitions with at most 9 bytes each.
     const BYTES_MAX: usize = 512 * 1024;
 
     fn check_shape(&self) -> Result<(), Refusal> {

@@ -2,12 +2,12 @@
 
 use serde_tuple::{Deserialize_tuple, Serialize_tuple};
 
-use crate::access::ALL_TENANTS;
 use crate::event::Demand;
-use crate::event_type::{is_covered, is_type_pattern};
+use crate::event_type::{AGENT_ENFORCED, AGENT_ENROL, is_covered, is_type_pattern};
 use crate::keys::KeyBundle;
 use crate::limits::{EVENT_TEXT_MAX, KEY_TYPES_MAX, NAME_BYTES_MAX};
 use crate::refusal::ensure;
+use crate::scope::is_tenant;
 use crate::wire::{List, Text};
 use crate::{Code, Refusal};
 
@@ -20,8 +20,16 @@ pub enum Role {
     Producer = 1,
     /// Signs operator transactions.
     Service = 2,
-    /// Signs acknowledgements of enforcement.
+    /// Signs enrolments of agents, or acknowledgements of enforcement.
     Agent = 3,
+}
+
+impl Role {
+    /// Returns the role whose keys may sign events of this type.
+    #[must_use]
+    pub fn of_event(event_type: &str) -> Self {
+        if [AGENT_ENROL, AGENT_ENFORCED].contains(&event_type) { Self::Agent } else { Self::Producer }
+    }
 }
 
 /// The two rights of a key over rules. The encoding is the sum of 1 for `denies_alone` and 2 for `all_tenants`.
@@ -68,8 +76,10 @@ impl RegisteredKey {
     pub(super) fn check(&self) -> Result<(), Refusal> {
         let named = !self.tenant.as_str().is_empty() && !self.subject.as_str().is_empty();
         ensure(named, Code::GenesisRegistry, || "a key has no tenant or no subject".into())?;
-        let has_one_tenant = self.tenant.as_str() != ALL_TENANTS;
-        ensure(has_one_tenant, Code::GenesisRegistry, || "no key may have the tenant `*`".into())?;
+        let has_one_tenant = is_tenant(self.tenant.as_str());
+        ensure(has_one_tenant, Code::GenesisRegistry, || {
+            "no key may have the tenant `*`, or a tenant with `/`".into()
+        })?;
         let valid = self.types.iter().all(|pattern| is_type_pattern(pattern.as_str()));
         ensure(valid, Code::GenesisRegistry, || "a key has an invalid event type pattern".into())?;
         let ascending = self.types.windows(2).all(|pair| matches!(pair, [a, b] if a < b));

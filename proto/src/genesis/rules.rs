@@ -27,8 +27,8 @@ const ANCHOR_LAG_MIN: u32 = 8;
 const ANCHOR_LAG_MAX: u32 = 1024;
 /// The state keeps a revoked registry entry for twice the registry lag.
 const REGISTRY_LAG_MAX: u32 = 16 * 1024;
-/// The topics of a Kafka bus, ascending, with the most partitions each may have.
-const TOPICS: [(&str, u32); 8] = [
+/// The topics of a Kafka bus, in the order of their numbers, with the most partitions each may have.
+const TOPICS: [(&str, u32); 9] = [
     ("control.audit.v1", PARTITIONS_MAX),
     ("control.commits.v1", 1),
     ("control.dlq.v1", PARTITIONS_MAX),
@@ -37,6 +37,7 @@ const TOPICS: [(&str, u32); 8] = [
     ("control.evidence.v1", PARTITIONS_MAX),
     ("control.policy.v1", PARTITIONS_MAX),
     ("control.reputation.v1", PARTITIONS_MAX),
+    ("control.agents.v1", PARTITIONS_MAX),
 ];
 
 impl Genesis {

@@ -7,8 +7,8 @@ use prost::Message as _;
 use super::pb::control::v1 as pb;
 use super::pb::control::v1::governance_transaction::Action;
 use super::{
-    Half, StrictCodes, check_all_of_bundle, decode_strict, name_is_valid, number_is_valid, signature_halves,
-    signature_list, text_is_clean,
+    Half, StrictCodes, TICKET_AGENTS_MAX, check_all_of_bundle, decode_strict, name_is_valid, number_is_valid,
+    signature_halves, signature_list, text_is_clean,
 };
 use crate::access::{
     ALL_TENANTS, GRANTS_MAX, Grant, INHERITS_MAX, Permissions, RIGHTS_CHANGES_MAX, api_keys_are_valid,
@@ -24,6 +24,7 @@ use crate::limits::{
 };
 use crate::pae::pae;
 use crate::refusal::ensure;
+use crate::scope::{is_agent_path, is_scope, is_tenant};
 use crate::wire::decode_canonical;
 use crate::{ChainId, Code, Digest, ItemId, Kid, Refusal};
 
@@ -110,11 +111,13 @@ impl SignedGovernance {
     }
 
     /// Returns the number of administrators that must sign this transaction, given the threshold of their set.
-    /// One administrator can revoke a principal, because a stolen credential cannot wait for a quorum.
+    /// One administrator can revoke a principal, a ticket or an agent, because a stolen credential cannot wait for a quorum.
     #[must_use]
     pub fn threshold(&self, of_administrators: usize) -> usize {
         match self.transaction.action {
-            Some(Action::RevokePrincipal(_)) => of_administrators.min(1),
+            Some(Action::RevokePrincipal(_) | Action::WithdrawTicket(_) | Action::RemoveAgent(_)) => {
+                of_administrators.min(1)
+            }
             _ => of_administrators,
         }
     }
@@ -160,7 +163,7 @@ fn check_shape(transaction: &pb::GovernanceTransaction) -> Result<(), Refusal> {
         Some(Action::RegisterKey(key)) => {
             field(pb::Role::try_from(key.role).is_ok_and(|role| role != pb::Role::Unspecified), "role")?;
             field(is_bundle(&key.bundle), "bundle")?;
-            field(name_is_valid(&key.tenant) && key.tenant != ALL_TENANTS, "tenant")?;
+            field(is_tenant(&key.tenant), "tenant")?;
             field(name_is_valid(&key.subject), "subject")?;
             field(key.role != i32::from(pb::Role::Producer) || !key.types.is_empty(), "types")?;
             field(types_are_valid(&key.types), "types")?;
@@ -202,6 +205,17 @@ fn check_shape(transaction: &pb::GovernanceTransaction) -> Result<(), Refusal> {
         }
         Some(Action::SetRights(rights)) => check_rights(rights),
         Some(Action::RevokePrincipal(principal)) => field(is_principal(&principal.name), "name"),
+        Some(Action::IssueTicket(ticket)) => {
+            field(is_bundle(&ticket.bundle), "bundle")?;
+            field(is_scope(&ticket.scope) && ticket.scope != ALL_TENANTS, "scope")?;
+            field((1..=TICKET_AGENTS_MAX).contains(&ticket.count), "count")?;
+            field(number_is_valid(ticket.expires_at_ms), "expires_at_ms")
+        }
+        Some(Action::WithdrawTicket(ticket)) => field(is_kid(&ticket.kid), "kid"),
+        Some(Action::RemoveAgent(agent)) => {
+            field(is_agent_path(&agent.path), "path")?;
+            field(is_kid(&agent.kid), "kid")
+        }
         None => field(false, "action"),
     }
 }

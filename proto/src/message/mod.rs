@@ -1,6 +1,7 @@
-//! Protobuf messages other than events: outbound records, governance transactions, redrives and rule
-//! requests.
+//! Protobuf messages other than events: outbound records, governance transactions, redrives, rule
+//! requests and the messages of agents.
 
+mod agent;
 mod governance;
 pub mod pb;
 mod record;
@@ -9,6 +10,11 @@ mod rule;
 mod signatures;
 mod strict;
 
+pub use agent::{
+    AGENT_EVENT_BYTES_MAX, AGENT_KIND, AGENT_PAYLOAD_TYPE, ATTRIBUTES_MAX, AgentEvent, Attributes,
+    Enforcement, EnforcementFailure, Enrolment, FAILURES_MAX, REASON_BYTES_MAX, TICKET_AGENTS_MAX,
+    agent_event, agent_login, login_signing_bytes,
+};
 pub use governance::{Administrators, SignedGovernance};
 pub use record::{check_in_outbox, check_record, leaf_bytes, record_from_bytes};
 pub use redrive::{SignedRedrive, redrive_signing_bytes};

@@ -56,6 +56,21 @@ impl<const MAX: usize> Text<MAX> {
         Self(CHARACTER.to_string().into())
     }
 
+    /// Returns a constant text. The compiler checks its length, and other bytes than printable ASCII become `?`.
+    #[must_use]
+    pub fn of_bytes<const N: usize>(bytes: &[u8; N]) -> Self {
+        const { assert!(N <= MAX) };
+        let printable = |byte: &u8| if (0x20..0x7f).contains(byte) { char::from(*byte) } else { '?' };
+        Self(bytes.iter().map(printable).collect::<String>().into())
+    }
+
+    /// Returns the same text with a higher limit.
+    #[must_use]
+    pub fn widen<const WIDER: usize>(self) -> Text<WIDER> {
+        const { assert!(MAX <= WIDER) };
+        Text(self.0)
+    }
+
     /// The text.
     #[must_use]
     pub fn as_str(&self) -> &str {

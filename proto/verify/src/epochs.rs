@@ -158,6 +158,15 @@ impl KnownEpochs {
         Ok(known)
     }
 
+    /// Adds the trusted ends that follow the known ends.
+    pub(crate) fn add_ends(&mut self, ends: &[EpochEnd]) -> Result<(), Refusal> {
+        if self.ends.iter().zip(ends).any(|(known, trusted)| known != trusted) {
+            return Err(conflicting_end());
+        }
+        self.ends.extend(ends.iter().skip(self.ends.len()));
+        Ok(())
+    }
+
     /// Verifies and applies the epoch change that ends the newest epoch.
     pub(crate) fn extend(
         &mut self,

@@ -14,7 +14,7 @@ const LIMITS: [(&str, [f64; 3]); 7] = [
     ("synced writes", [0.005, 0.005, 2.0]),
     ("SHA-256 blocks", [120.0, 103.0, 395.0]),
     ("signature checks", [1.0, 1.0, 0.0]),
-    ("allocations", [75.0, 81.0, 335.0]),
+    ("allocations", [75.0, 81.0, 345.0]),
 ];
 
 /// Runs the program, and compares each count with a column of [`LIMITS`]. The figure for one event is the second

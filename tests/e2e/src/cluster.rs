@@ -61,6 +61,8 @@ pub struct Plan {
     pub nodes: u16,
     /// The number of producers.
     pub producers: u16,
+    /// Further keys of the genesis, whose files follow those of the producers.
+    pub keys: Vec<ProducerPlan>,
     /// The first port that is tried.
     pub port: u16,
     /// The address of each node's machine. If the list is empty, all nodes listen on loopback.
@@ -122,7 +124,7 @@ impl TestCluster {
             ..ProducerPlan::detector(&format!("det-{number}"), TENANT)
         };
         let mut plan_of_cluster = ClusterPlan {
-            producers: (1..=plan.producers).map(producer).collect(),
+            producers: (1..=plan.producers).map(producer).chain(plan.keys.clone()).collect(),
             partitions: plan.brokers.as_ref().map(|_| 3),
             // Idle blocks are frequent, because scenarios wait for heights without any load.
             settings: [("log.capture", CAPTURE_FILE), ("core.idle_block_ms", "1000"), LOG_LEVEL]

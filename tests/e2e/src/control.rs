@@ -8,7 +8,7 @@ use cybermesh_ingest::kafka::{Connection, Polled, Reader, TopicPartition, Verify
 use cybermesh_ingest::source::Record;
 use cybermesh_keys::Fast;
 use cybermesh_proto::audit::{AuditEntry, AuditLeaf, SourceGap};
-use cybermesh_proto::message::pb::control::v1::AuditRecord;
+use cybermesh_proto::message::pb::control::v1::{AuditRecord, PolicyRule};
 use cybermesh_proto::message::record_from_bytes;
 use cybermesh_proto::wire::decode_canonical;
 use cybermesh_proto::{Code, Height, ItemId};
@@ -42,6 +42,8 @@ pub(crate) struct ControlObserver {
     pub(crate) dead_letters: Vec<Record>,
     /// The ranges of source records that the chain reports as expired unread.
     pub(crate) gaps: Vec<SourceGap>,
+    /// The records of `control.policy.v1` with their heights, in the order of each partition.
+    pub(crate) rules: Vec<(Height, PolicyRule)>,
     /// The number of dropped records. With `None`, any dropped record fails the scenario.
     pub(crate) dropped: Option<u64>,
 }
@@ -64,6 +66,7 @@ impl ControlObserver {
             newest: Height::ZERO,
             dead_letters: Vec::new(),
             gaps: Vec::new(),
+            rules: Vec::new(),
             dropped: None,
         })
     }
@@ -106,6 +109,7 @@ impl ControlObserver {
             match topic.as_str() {
                 "control.events.v1" => self.event(&read.value, read.height)?,
                 "control.audit.v1" => self.gaps.extend(source_gap(&read.value)),
+                "control.policy.v1" => self.rules.push((read.height, policy_rule(&read.value)?)),
                 _ => {}
             }
         }
@@ -166,6 +170,12 @@ impl ControlObserver {
         let before = self.events.insert(id, code);
         ensure(before.is_none(), || format!("event {id} has two outcomes: {before:?} and {code:?}"))
     }
+}
+
+fn policy_rule(record: &[u8]) -> Result<PolicyRule, TestError> {
+    let leaf = record_from_bytes(record).ok().and_then(|record| record.leaf);
+    let rule = leaf.and_then(|leaf| PolicyRule::decode(leaf.value.as_slice()).ok());
+    rule.ok_or_else(|| TestError::Violation("a proven rule is not readable".into()))
 }
 
 /// Decodes a record of `control.audit.v1` if it reports a source gap.

@@ -18,6 +18,7 @@ pub mod cluster;
 mod control;
 pub mod error;
 mod faulty_machine;
+mod figures;
 pub mod invariants;
 pub mod load;
 pub mod machines;

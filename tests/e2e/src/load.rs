@@ -87,6 +87,23 @@ impl Load {
         Ok(Self { told: Vec::new(), count, sessions, end })
     }
 
+    /// Starts a load of `total` events from one producer. `make` gets the number of each event.
+    pub(crate) fn of(
+        cluster: &TestCluster,
+        producer: Producer,
+        in_flight: usize,
+        total: u64,
+        make: impl Fn(u64) -> Event + Send + Sync + 'static,
+    ) -> Self {
+        let (count, (end, ended)) = (Arc::new(Counters::default()), watch::channel(false));
+        let pace = Pace { in_flight, rate: u64::MAX, started: Instant::now() };
+        let nodes = cluster.local.endpoints().nodes;
+        let session = Session::new(nodes, &cluster.local, vec![producer], pace, Arc::clone(&count));
+        let mut sessions = JoinSet::new();
+        sessions.spawn(Session { total, make: Box::new(make), ..session }.run(ended));
+        Self { told: Vec::new(), count, sessions, end }
+    }
+
     /// Returns the counters.
     #[must_use]
     pub fn count(&self) -> &Counters {
@@ -101,7 +118,15 @@ impl Load {
 
     /// Waits until `events` more events have an outcome. The function fails if a session fails.
     pub async fn await_events(&mut self, cluster: &mut TestCluster, events: u64) -> Result<(), TestError> {
-        let goal = self.done() + events;
+        self.await_total(cluster, self.done() + events).await
+    }
+
+    /// Works like [`Self::await_events`], but counts from the start of the load.
+    pub(crate) async fn await_total(
+        &mut self,
+        cluster: &mut TestCluster,
+        goal: u64,
+    ) -> Result<(), TestError> {
         let mut sessions = Ok(());
         cluster
             .until("more events are decided", async |_| {
@@ -158,6 +183,10 @@ struct Session {
     chain: ChainId,
     pace: Pace,
     count: Arc<Counters>,
+    /// Makes the event with a number.
+    make: Box<dyn Fn(u64) -> Event + Send + Sync>,
+    /// The number of events after which the session generates no more.
+    total: u64,
     /// The number of events generated so far.
     generated: u64,
     /// The events without a certified outcome, by their number in the session.
@@ -191,6 +220,8 @@ impl Session {
             chain: cluster.chain,
             pace,
             count,
+            make: Box::new(finding),
+            total: u64::MAX,
             generated: 0,
             waiting: BTreeMap::new(),
             told: Vec::new(),
@@ -277,13 +308,13 @@ impl Session {
         let free = self.pace.in_flight.saturating_sub(self.waiting.len());
         let due = u128::from(self.pace.rate) * self.pace.started.elapsed().as_millis() / 1000;
         for _ in 0..free.min(EVENTS_PER_MESSAGE) {
-            if u128::from(self.generated) >= due {
+            if u128::from(self.generated) >= due || self.generated == self.total {
                 break;
             }
             let producers = self.producers.len() as u64;
             let turn = self.generated.checked_rem(producers).and_then(|turn| usize::try_from(turn).ok());
             let Some(producer) = turn.and_then(|turn| self.producers.get_mut(turn)) else { break };
-            let event = producer.sign(finding(self.generated)).map_err(std::io::Error::other)?;
+            let event = producer.sign((self.make)(self.generated)).map_err(std::io::Error::other)?;
             self.waiting.insert(self.generated, event);
             call.next.push_back(self.generated);
             self.generated += 1;

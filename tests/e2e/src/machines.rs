@@ -17,7 +17,7 @@ use std::fs;
 use std::io::{self, Read as _};
 use std::net::{IpAddr, Ipv4Addr};
 use std::os::unix::fs::PermissionsExt as _;
-use std::os::unix::process::parent_id;
+use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
@@ -27,27 +27,32 @@ use tokio::net::TcpStream;
 use crate::error::ensure;
 use crate::{Plan, TestCluster, TestError};
 
-/// The environment variable that names the process whose child has namespaces of its own.
-const ISOLATED_BY: &str = "HOSTS_ISOLATED_BY";
+/// The environment variable that names the network namespace which [`isolate`] has left.
+const ISOLATED_FROM: &str = "HOSTS_ISOLATED_FROM";
 /// The last byte of the clients' address.
 const CLIENTS: u8 = 254;
 /// The last byte of a moved machine's address grows by this amount.
 const MOVE_OFFSET: u8 = 100;
 
-/// Returns a command that runs its arguments in new user and network namespaces.
+/// Returns a command that runs its arguments in new user and network namespaces, with a working loopback.
 #[must_use]
 pub fn isolate() -> Command {
     // Debian keeps `nft` and `tc` outside the path of ordinary users.
     let path = format!("{}:/usr/sbin:/sbin", std::env::var("PATH").unwrap_or_default());
     let mut command = Command::new("unshare");
-    command.arg("-Urn").envs([(ISOLATED_BY, std::process::id().to_string()), ("PATH", path)]);
+    command.args(["-Urn", "sh", "-c", r#"ip link set lo up && exec "$@""#, "sh"]);
+    command.env(ISOLATED_FROM, own_network()).env("PATH", path);
     command
 }
 
-/// Returns whether the parent of this process started it through [`isolate`].
+/// Returns whether this process runs under [`isolate`].
 #[must_use]
 pub fn is_isolated() -> bool {
-    std::env::var(ISOLATED_BY).is_ok_and(|process| process == parent_id().to_string())
+    std::env::var_os(ISOLATED_FROM).is_some_and(|host| host != own_network())
+}
+
+fn own_network() -> PathBuf {
+    fs::read_link("/proc/self/ns/net").unwrap_or_default()
 }
 
 /// The machines of one cluster. Machine N runs `node-N`, so numbers begin at 1.
@@ -80,7 +85,7 @@ impl Machines {
             Self { plan: plan_on_machines, namespaces: Vec::new(), helpers: Vec::new(), folder };
         // Without a fixed hardware address, the bridge would take a new one whenever its ports change.
         shell(&format!(
-            "ip link set lo up; ip link add name lan address 02:00:00:00:00:fe type bridge
+            "ip link add name lan address 02:00:00:00:00:fe type bridge
              ip address add {}/24 dev lan; ip link set lan up",
             address(CLIENTS)
         ))?;
@@ -217,7 +222,8 @@ fn filter(rules: &str) -> Result<(), TestError> {
     ))
 }
 
-fn shell(script: &str) -> Result<(), TestError> {
+/// Runs a script, and fails with its error output.
+pub(crate) fn shell(script: &str) -> Result<(), TestError> {
     let done = Command::new("sh").args(["-ec", script]).output()?;
     if done.status.success() {
         return Ok(());

@@ -36,13 +36,21 @@ pub(crate) async fn metric_as<T: std::str::FromStr>(
 ) -> Result<T, TestError> {
     let missing = || TestError::Violation(format!("{} has no metric {name}", cluster.name(index)));
     let node = cluster.local.nodes.get(index).ok_or_else(missing)?;
-    let mut lines = get(node.plan.admin, "/metrics").await?;
+    metric_at(node.plan.admin, name).await?.ok_or_else(missing)
+}
+
+/// Reads one metric of any program. The name includes the labels.
+pub(crate) async fn metric_at<T: std::str::FromStr>(
+    address: SocketAddr,
+    name: &str,
+) -> Result<Option<T>, TestError> {
+    let mut lines = get(address, "/metrics").await?;
     while let Some(line) = lines.next_line().await? {
         if let Some(number) = line.strip_prefix(name).and_then(|rest| rest.strip_prefix(' ')) {
-            return number.trim().parse().map_err(|_| missing());
+            return Ok(number.trim().parse().ok());
         }
     }
-    Err(missing())
+    Ok(None)
 }
 
 /// Returns the certified height of the first node, or 0 without an answer. The call verifies no proof, so

@@ -22,6 +22,12 @@ pub(crate) enum Tag {
     Kafka,
     /// The group of `make hosts`, in network namespaces. Seven nodes on two cores need the release program.
     Hosts,
+    /// The group of `make enforce`, in network namespaces and with the release programs.
+    Enforce,
+    /// The programs that `scripts/enforcers.sh` unpacks.
+    Stock,
+    /// The program `cybermesh-agent`.
+    Alone,
     /// A broker that requires TLS, passwords and ACLs.
     Secure,
     /// The release program, because the limits on times and rates assume optimised code.
@@ -64,9 +70,13 @@ pub(crate) fn scenario(
     })
 }
 
+fn has_own_network(tags: &[Tag]) -> bool {
+    tags.contains(&Tag::Hosts) || tags.contains(&Tag::Enforce)
+}
+
 /// Returns the command that provides the broker or the namespaces, unless this process already has them.
 fn wrapper(tags: &[Tag]) -> Option<Command> {
-    if tags.contains(&Tag::Hosts) && !machines::is_isolated() {
+    if has_own_network(tags) && !machines::is_isolated() {
         return Some(machines::isolate());
     }
     if tags.contains(&Tag::Kafka) && env::var_os("KAFKA_BOOTSTRAP").is_none() {
@@ -90,6 +100,7 @@ fn plan(tags: &[Tag]) -> Result<Plan, Failed> {
         program: program(tags)?,
         nodes: 4,
         producers: 16,
+        keys: Vec::new(),
         port: 17_400,
         hosts: Vec::new(),
         power: false,
@@ -103,7 +114,7 @@ fn program(tags: &[Tag]) -> Result<PathBuf, Failed> {
     let folder = match env::var_os("BINARIES") {
         Some(folder) if !folder.is_empty() => PathBuf::from(folder),
         _ => {
-            let is_release = tags.contains(&Tag::Release) || tags.contains(&Tag::Hosts);
+            let is_release = tags.contains(&Tag::Release) || has_own_network(tags);
             let this = env::current_exe()?;
             let target = this.ancestors().nth(3).ok_or("this program is not in TARGET/PROFILE/deps")?;
             target.join(if is_release { "release" } else { "debug" })

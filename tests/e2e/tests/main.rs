@@ -15,15 +15,16 @@ use cybermesh_e2e::scenarios::disk_faults::{self, DiskFault};
 use cybermesh_e2e::scenarios::node_outage::{self, Down};
 use cybermesh_e2e::scenarios::{
     alerts, broker_outage, byzantine_publisher, censoring_validator, clock_skew, commits_only,
-    connection_flood, consumer_acls, drill, event_flood, full, gateway_kills, go_detector, governance, hosts,
-    idle, join, kafka, kills, latency, leader_kills, long_outage, missing_acls, missing_records,
-    paused_publisher, removal, retention, retired_keys, scrub, steady_load, stream_failover, stream_fanout,
-    topic_changes, wrong_password,
+    connection_flood, consumer_acls, drill, enforce, event_flood, full, gateway_kills, go_detector,
+    governance, hosts, idle, join, kafka, kills, latency, leader_kills, long_outage, missing_acls,
+    missing_records, paused_publisher, removal, retention, retired_keys, scrub, steady_load, stream_failover,
+    stream_fanout, topic_changes, wrong_password,
 };
 use libtest_mimic::{Arguments, Trial};
 
 use crate::harness::Tag::{
-    Chromium, Cluster, Go, Hosts, Kafka, Namespaces, Prometheus, Release, Secure, Short,
+    Alone, Chromium, Cluster, Enforce, Go, Hosts, Kafka, Namespaces, Prometheus, Release, Secure, Short,
+    Stock,
 };
 use crate::harness::{scenario, size};
 
@@ -35,7 +36,8 @@ fn main() -> ExitCode {
     if !arguments.list {
         arguments.filter.get_or_insert_with(|| "short::".to_owned());
     }
-    let groups = [short(), crashes(), disks(), operation(), bus(), bus_attacks(), bus_clients(), networks()];
+    let groups =
+        [short(), crashes(), disks(), operation(), bus(), bus_attacks(), bus_clients(), networks(), agents()];
     libtest_mimic::run(&arguments, groups.into_iter().flatten().collect()).exit_code()
 }
 
@@ -220,4 +222,40 @@ fn networks() -> Vec<Trial> {
         }));
     }
     trials
+}
+
+fn agents() -> Vec<Trial> {
+    use enforce::{benchmarks, churn, differential, fleet, isolation, packets, silence, stock};
+    let slack = || size("SLACK", 1);
+    vec![
+        scenario(&[Enforce], "drop", async move |plan| packets::drop_and_lift(&plan, slack()).await),
+        scenario(&[Enforce], "exceptions", async move |plan| packets::exceptions(&plan, slack()).await),
+        scenario(&[Enforce], "self-defence", async |plan| packets::self_defence(&plan).await),
+        scenario(&[Enforce], "refused-rule", async |plan| packets::refused_rule(&plan).await),
+        scenario(&[Enforce], "nodes-down", async |plan| silence::nodes_down(&plan).await),
+        scenario(&[Enforce], "stopped-agent", async |plan| silence::stopped_agent(&plan).await),
+        scenario(&[Enforce], "isolation", async |plan| isolation::run(&plan).await),
+        scenario(&[Enforce], "differential", async |plan| {
+            differential::run(plan.seed, size("SETS", 300)).await
+        }),
+        scenario(&[Enforce, Stock], "bouncer", async |plan| stock::bouncer(&plan).await),
+        scenario(&[Enforce, Stock], "nginx", async |plan| stock::nginx(&plan).await),
+        scenario(&[Enforce, Stock], "haproxy", async |plan| stock::haproxy(&plan).await),
+        scenario(&[Enforce, Stock], "unbound", async |plan| stock::unbound(&plan).await),
+        scenario(&[Enforce, Kafka], "churn", async |plan| {
+            churn::run(&plan, size("CHANGES", 10_000), size("RESTARTS", 50)).await
+        }),
+        scenario(&[Enforce], "latency", async move |plan| {
+            benchmarks::latency(&plan, size("ROUNDS", 300), slack()).await
+        }),
+        scenario(&[Enforce], "many-rules", async move |plan| {
+            benchmarks::many_rules(&plan, size("RULES", 100_000), slack()).await
+        }),
+        scenario(&[Enforce], "fleet", async move |plan| {
+            fleet::run(&plan, size("AGENTS", 1000), slack()).await
+        }),
+        scenario(&[Enforce, Alone], "footprint", async |plan| {
+            benchmarks::footprint(&plan, size("RULES", 10_000).min(10_000)).await
+        }),
+    ]
 }

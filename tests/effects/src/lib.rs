@@ -11,7 +11,9 @@
 )]
 
 pub mod accounts;
+pub mod agents;
 pub mod clock;
+pub mod fleet;
 pub mod golden;
 pub mod items;
 pub mod load;

@@ -1,4 +1,4 @@
-//! A seeded random scenario with valid and hostile events, replays, gaps, verdicts, rules and governance
+//! A seeded random scenario with valid and hostile events, replays, gaps, verdicts, rules, agents and governance
 //! changes.
 
 use std::collections::BTreeMap;
@@ -19,6 +19,7 @@ use cybermesh_proto::{Digest, ItemId, Kid};
 
 use crate::accounts::Account;
 use crate::chain::{BEGIN_MS, Setup, TestChain, genesis};
+use crate::fleet::{Fleet, Step};
 use crate::items::{event, governance, signed_with_byte, with_payload, with_rule_request, with_verdict};
 use crate::system_items::{
     chain_of, grant, parameters, principal_change, revoke_principal, role_change, set_rights,
@@ -32,6 +33,7 @@ pub struct Scenario {
     past_events: Vec<(ItemId, String, String)>,
     replay: Vec<Item>,
     nonce: u64,
+    fleet: Fleet,
     /// The time of the next block, in ms.
     pub now_ms: u64,
 }
@@ -76,6 +78,20 @@ const SUBJECTS: [(&str, &str); 34] = [
 /// A tenant that exists only after a grant has named it.
 const NEW_TENANT: &str = "hooli";
 
+/// The paths that rule requests name. The last three are invalid.
+const PATHS: [&str; 10] = [
+    "acme/edge",
+    "acme/edge",
+    "acme/edge/a",
+    "acme/edge-2",
+    "globex/edge",
+    "globex/edge/b",
+    "hooli/edge",
+    "acme/",
+    "*/edge",
+    "acme/a b",
+];
+
 /// The roles that transactions name. The genesis lacks the last two.
 const ROLES: [&str; 5] = ["administrator", "analyst", "hunter", "reader", "visitor"];
 /// The principals that transactions name. The genesis has only the first.
@@ -116,6 +132,7 @@ impl Scenario {
             past_events: Vec::new(),
             replay: Vec::new(),
             nonce: 0,
+            fleet: Fleet::default(),
             now_ms: BEGIN_MS,
         };
         (scenario, fixture)
@@ -133,7 +150,14 @@ impl Scenario {
 
     fn item(&mut self, fixture: &TestChain) -> Item {
         if self.rng.once_in(60) {
-            return self.govern(fixture);
+            let action = self.action(fixture);
+            return self.govern(fixture, action);
+        }
+        if self.rng.once_in(7) {
+            return match self.fleet.step(&mut self.rng, fixture, self.now_ms) {
+                Step::Govern(action) => self.govern(fixture, action),
+                Step::Send(item) => self.remember(item),
+            };
         }
         if !self.replay.is_empty() && self.rng.once_in(15) {
             return self.rng.pick(&self.replay).clone();
@@ -160,6 +184,11 @@ impl Scenario {
         let both = [Algorithm::Ed25519, Algorithm::MlDsa44];
         let algorithms = if self.rng.once_in(20) { &both[..1] } else { &both };
         let item = signed_with_byte(&account, &event, algorithms, id.0.as_bytes()[0]);
+        self.remember(item)
+    }
+
+    /// Keeps some events for a later replay.
+    fn remember(&mut self, item: Item) -> Item {
         if self.rng.once_in(4) {
             self.replay.push(item.clone());
         }
@@ -235,8 +264,17 @@ impl Scenario {
         event
     }
 
-    fn rule_request(&mut self, event: Event) -> Event {
-        let word = *self.rng.pick(&["Rule.Deny.v1", "Rule.Allow.v1", "Rule.Quarantine.v1", "Rule.Lift.v1"]);
+    fn rule_request(&mut self, mut event: Event) -> Event {
+        let mut word =
+            *self.rng.pick(&["Rule.Deny.v1", "Rule.Allow.v1", "Rule.Quarantine.v1", "Rule.Lift.v1"]);
+        let is_switch = self.rng.once_in(5);
+        if is_switch && word != "Rule.Lift.v1" {
+            word = "Rule.Suspend.v1";
+        }
+        // One request in twenty has the wrong kind of subject.
+        if is_switch != self.rng.once_in(20) {
+            (event.entity_kind, event.entity_value) = ("rules".into(), "automatic".into());
+        }
         let lift = word == "Rule.Lift.v1";
         let mut request = RuleRequest {
             scope: (*self.rng.pick(&["", "", "", "acme", "globex", "*", NEW_TENANT])).into(),
@@ -249,8 +287,14 @@ impl Scenario {
             reason: (*self.rng.pick(&["because", "ticket 7", "", "grüße"])).into(),
             action: if lift { *self.rng.pick(&[1, 2, 3]) } else { 0 },
         };
+        if self.rng.once_in(3) {
+            request.scope = (*self.rng.pick(&PATHS)).into();
+        }
+        if is_switch && lift {
+            request.action = 4;
+        }
         if self.rng.once_in(10) {
-            request.action = (self.rng.below(5)) as i32;
+            request.action = (self.rng.below(6)) as i32;
         }
         let mut event = with_rule_request(event, word, &request);
         match self.rng.below(25) {
@@ -269,12 +313,16 @@ impl Scenario {
         event
     }
 
-    fn govern(&mut self, fixture: &TestChain) -> Item {
+    fn govern(&mut self, fixture: &TestChain, action: Action) -> Item {
         self.nonce += 1;
         let until = fixture.parent.height.get() + 10;
+        governance(fixture.chain.id, until, self.nonce, action, &["admin-1", "admin-2"])
+    }
+
+    fn action(&mut self, fixture: &TestChain) -> Action {
         let account = self.rng.pick(&self.accounts).clone();
         let kid = account.kid().0.as_bytes().to_vec();
-        let action = match self.rng.below(39) {
+        match self.rng.below(39) {
             0 => Action::RevokeKey(control::RevokeKey { kid }),
             1..4 => Action::AmendKey(control::AmendKey {
                 kid,
@@ -291,8 +339,7 @@ impl Scenario {
             30..33 => parameters(&[("scores_max", *self.rng.pick(&[3, 12, 1000]))]),
             33..36 => parameters(&[("rules_max", *self.rng.pick(&[1, 3, 1000]))]),
             _ => revoke_principal(PRINCIPALS[self.rng.index(PRINCIPALS.len())]),
-        };
-        governance(fixture.chain.id, until, self.nonce, action, &["admin-1", "admin-2"])
+        }
     }
 
     /// Changes one to three rows.

@@ -17,6 +17,7 @@ use cybermesh_proto::audit::{AuditEntry, AuditLeaf, SeqRange};
 use cybermesh_proto::consensus::Item;
 use cybermesh_proto::event::{Demand, SignedEvent};
 use cybermesh_proto::genesis::RegisteredKey;
+use cybermesh_proto::keys::KeyBundle;
 use cybermesh_proto::message::SignedGovernance;
 use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
 use cybermesh_proto::message::pb::control::v1::{SetPrincipal, SetRole};
@@ -38,6 +39,7 @@ pub fn genesis(fixture: &TestChain) -> Value {
     let parameters: serde_json::Map<_, _> =
         parameters.into_iter().map(|(name, value)| (name.into(), value.into())).collect();
     json!({"genesis": {
+        "chain": fixture.chain.id.0.to_string(),
         "network": genesis.network.as_str(),
         "protected": protected.collect::<Vec<_>>(),
         "keys": genesis.registry.iter().map(key).collect::<Vec<_>>(),
@@ -80,12 +82,16 @@ fn hashes(hashes: &[Digest]) -> Vec<String> {
     hashes.iter().map(Digest::to_string).collect()
 }
 
+fn algorithms(bundle: &KeyBundle) -> Vec<u8> {
+    bundle.keys().iter().map(|one| u8::from(one.algorithm)).collect()
+}
+
 fn key(key: &RegisteredKey) -> Value {
     json!({
         "kid": hex::encode(key.bundle.kid().0.as_bytes()),
         "tenant": key.tenant.as_str(),
         "types": key.types.iter().map(|one| one.as_str()).collect::<Vec<_>>(),
-        "algorithms": key.bundle.keys().iter().map(|one| u8::from(one.algorithm)).collect::<Vec<_>>(),
+        "algorithms": algorithms(&key.bundle),
         "demand": if key.demand == Demand::Ed25519 { "ed25519" } else { "whole" },
         "standing_bp": key.standing_bp,
         "denies_alone": key.reach.denies_alone,
@@ -153,11 +159,10 @@ fn action(action: &Action) -> Value {
             "standing_bp": key.standing_bp, "denies_alone": key.denies_alone, "all_tenants": key.all_tenants,
         }),
         Action::RegisterKey(key) => {
-            let bundle: cybermesh_proto::keys::KeyBundle = decode_canonical(&key.bundle).unwrap();
-            let algorithms: Vec<_> = bundle.keys().iter().map(|one| u8::from(one.algorithm)).collect();
+            let bundle: KeyBundle = decode_canonical(&key.bundle).unwrap();
             json!({
                 "action": "register_key", "kid": hex::encode(bundle.kid().0.as_bytes()), "tenant": key.tenant,
-                "types": key.types, "algorithms": algorithms, "demand": word(key.ed25519_only),
+                "types": key.types, "algorithms": algorithms(&bundle), "demand": word(key.ed25519_only),
                 "standing_bp": key.standing_bp, "denies_alone": key.denies_alone, "all_tenants": key.all_tenants,
             })
         }
@@ -171,6 +176,20 @@ fn action(action: &Action) -> Value {
             "principals": rights.principals.iter().map(principal_change).collect::<Vec<_>>(),
         }),
         Action::RevokePrincipal(principal) => json!({"action": "revoke_principal", "name": principal.name}),
+        Action::IssueTicket(ticket) => {
+            let bundle: KeyBundle = decode_canonical(&ticket.bundle).unwrap();
+            json!({
+                "action": "issue_ticket", "kid": bundle.kid().to_string(), "bundle": hex::encode(&ticket.bundle),
+                "algorithms": algorithms(&bundle), "scope": ticket.scope, "count": ticket.count,
+                "expires_at_ms": ticket.expires_at_ms, "peers": ticket.peers,
+            })
+        }
+        Action::WithdrawTicket(ticket) => {
+            json!({"action": "withdraw_ticket", "kid": hex::encode(&ticket.kid), "with_agents": ticket.with_agents})
+        }
+        Action::RemoveAgent(agent) => {
+            json!({"action": "remove_agent", "path": agent.path, "kid": hex::encode(&agent.kid)})
+        }
         other => panic!("no such action in a trace: {other:?}"),
     }
 }
@@ -226,7 +245,8 @@ fn after(fixture: &TestChain, now_ms: u64, applied: &Applied) -> Value {
     json!({
         "subjects": subjects, "rules": rules, "conduct": conduct, "streams": streams, "audit": audit,
         "roles": roles, "principals": principals, "rights_revision": rights.changes, "left_out": left_out,
-        "evicted": applied.evicted,
+        "evicted": applied.evicted, "transitions": leaves.iter().filter_map(transition).collect::<Vec<_>>(),
+        "due_ms": applied.due.map(|due| due.get() / 1000),
     })
 }
 
@@ -273,7 +293,7 @@ fn subject(key: &[u8], record: &ScoreRow, now_ms: u64, parameters: &Parameters) 
 
 fn rule(key: &[u8], row: Option<RuleRow>) -> Value {
     let (kind, value, rest) = named(keys::name_of(key));
-    let actions = ["", "deny", "allow", "quarantine"];
+    let actions = ["", "deny", "allow", "quarantine", "suspend"];
     let requested = rest[0] == 2;
     let scope = scope_of(key).unwrap();
     let action = if requested {
@@ -286,7 +306,7 @@ fn rule(key: &[u8], row: Option<RuleRow>) -> Value {
     let row = row.map(|row| {
         json!({
             "scope": row.scope.as_str(), "action": row.action.name(), "priority": row.priority, "made_ms": row.made_ms,
-            "expires_ms": row.expires_ms, "reason": String::from_utf8_lossy(row.reason.as_slice()),
+            "height": row.height.get(), "expires_ms": row.expires_ms, "reason": String::from_utf8_lossy(row.reason.as_slice()),
             "rests_on": row.rests_on.iter().map(|event| event.0.to_string()).collect::<Vec<_>>(),
         })
     });
@@ -324,6 +344,11 @@ fn left_out(leaf: &AuditLeaf) -> Option<Value> {
     let AuditEntry::RulesLeftOut(entry) = &leaf.entry else { return None };
     let scopes: Vec<_> = entry.scopes.iter().map(|scope| scope.as_str()).collect();
     Some(json!({"rules": entry.rules.get(), "scopes": scopes}))
+}
+
+fn transition(leaf: &AuditLeaf) -> Option<Value> {
+    let AuditEntry::Agent(change) = &leaf.entry else { return None };
+    Some(json!({"agent": change.agent.as_str(), "from": change.from.name(), "to": change.to.name()}))
 }
 
 fn gap(leaf: &AuditLeaf) -> Option<Value> {

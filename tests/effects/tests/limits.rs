@@ -1,12 +1,15 @@
 //! Tests the limits of a tenant's scores and rules.
 
+use std::collections::BTreeMap;
+
 use cybermesh_effects::codes;
 use cybermesh_effects::scenario::Scenario;
 use cybermesh_executor::applied::Applied;
-use cybermesh_executor::rows::{Origin, RuleCounts, RuleRow, Space, decode, keys};
+use cybermesh_executor::rows::{Origin, RuleAction, RuleCounts, RuleRow, ScopeRow, Space, decode, keys};
 use cybermesh_executor::score::ScoreRow;
 use cybermesh_proto::Code;
 use cybermesh_proto::audit::{AuditEntry, AuditLeaf};
+use cybermesh_proto::scope::tenant_of;
 use cybermesh_proto::state_proof::scope_of;
 use cybermesh_proto::wire::decode_canonical;
 
@@ -144,11 +147,24 @@ fn counts_and_holders_match_the_rules_after_every_block_of_a_hostile_scenario() 
             chain.block(scenario.now_ms, items);
             let rules: Vec<RuleRow> =
                 chain.rows(Space::Rules).iter().map(|(key, value)| decode(key, value).unwrap()).collect();
+            let mut paths = BTreeMap::new();
+            for rule in rules.iter().filter(|rule| rule.scope.as_str().contains('/')) {
+                *paths.entry(rule.scope.clone()).or_insert(0) += 1;
+            }
+            let listed = chain.rows(Space::Scopes);
+            let listed = listed.iter().map(|(key, value)| decode::<ScopeRow>(key, value).unwrap());
+            assert_eq!(listed.map(|row| (row.scope, row.rules)).collect::<BTreeMap<_, _>>(), paths);
             for (key, value) in chain.rows(Space::RuleCounts) {
-                let own = rules.iter().filter(|rule| Some(rule.scope.as_str()) == scope_of(&key));
+                let is_own = |scope: &str| Some(tenant_of(scope)) == scope_of(&key);
+                let own = rules
+                    .iter()
+                    .filter(|rule| is_own(rule.scope.as_str()) && rule.action != RuleAction::Suspend);
                 let count = |origin| own.clone().filter(|rule| rule.origin == origin).count() as u64;
-                let expected =
-                    RuleCounts { automatic: count(Origin::Automatic), requested: count(Origin::Requested) };
+                let expected = RuleCounts {
+                    automatic: count(Origin::Automatic),
+                    requested: count(Origin::Requested),
+                    scopes: paths.keys().filter(|path| is_own(path.as_str())).count() as u64,
+                };
                 assert_eq!(decode(&key, &value), Ok(expected), "seed {seed}");
             }
             let mut held = Vec::new();

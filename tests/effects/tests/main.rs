@@ -3,8 +3,11 @@
 
 mod access;
 mod costs;
+mod coverage;
 mod determinism;
 mod effects;
+mod enrolment;
+mod fleet;
 mod gaps;
 mod governance;
 mod limits;
@@ -14,6 +17,8 @@ mod publisher;
 mod redrive;
 mod registry;
 mod repetitions;
+mod scopes;
+mod silence;
 mod subtrees;
 mod tenants;
 mod totality;

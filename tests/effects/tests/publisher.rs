@@ -120,7 +120,7 @@ fn reports_above_the_head_or_of_no_partition_leave_no_trace() {
         [(EVENTS, at, most)],
         [(EVENTS, 12, 0)],
         [(EVENTS, 4095, 0)],
-        [(8, 0, 0)],
+        [(9, 0, 0)],
         [(31, 0, 0)],
         [(COMMITS, 1, 0)],
         [(COMMITS, 0, 2)],

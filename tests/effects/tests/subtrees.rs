@@ -15,15 +15,15 @@ use cybermesh_proto::Code;
 use cybermesh_proto::audit::AuditLeaf;
 use cybermesh_proto::consensus::Item;
 use cybermesh_proto::keys::Algorithm;
-use cybermesh_proto::message::pb::control::v1::{EventRecord, Leaf, PolicyRule, Reputation};
-use cybermesh_proto::state_proof::{key_hash, scope_of, subtree_of};
+use cybermesh_proto::message::pb::control::v1::{AgentRecord, EventRecord, Leaf, PolicyRule, Reputation};
+use cybermesh_proto::state_proof::{DELETED, key_hash, scope_of, subtree_of};
 use cybermesh_proto::wire::decode_canonical;
 use cybermesh_verify::SubtreeList;
 use prost::Message;
 
 use crate::tenants::{HOUR, Tenants, account, user};
 
-fn records<M: Message + Default>(applied: &Applied, topic: Topic) -> Vec<M> {
+pub fn records<M: Message + Default>(applied: &Applied, topic: Topic) -> Vec<M> {
     let mut records = Vec::new();
     for row in applied.outbound.iter().filter(|row| row.topic == topic as u16) {
         let OutboundBody::Inline(leaf) = &row.body else { panic!("a record about an item") };
@@ -32,12 +32,13 @@ fn records<M: Message + Default>(applied: &Applied, topic: Topic) -> Vec<M> {
     records
 }
 
-/// Returns the nonces of a block's audit leaves, rules and scores.
+/// Returns the nonces of a block's audit leaves, rules, scores and agents.
 fn nonces(applied: &Applied) -> Vec<Vec<u8>> {
     let leaves = applied.audit_leaves.iter().map(|leaf| decode_canonical::<AuditLeaf>(leaf).unwrap());
     let mut nonces: Vec<_> = leaves.map(|leaf| leaf.nonce.0.to_vec()).collect();
     nonces.extend(records::<PolicyRule>(applied, Topic::Policy).into_iter().map(|rule| rule.nonce));
     nonces.extend(records::<Reputation>(applied, Topic::Reputation).into_iter().map(|score| score.nonce));
+    nonces.extend(records::<AgentRecord>(applied, Topic::Agents).into_iter().map(|agent| agent.nonce));
     nonces
 }
 
@@ -127,39 +128,58 @@ fn record_of_a_rejected_event_depends_on_its_signature() {
 }
 
 #[test]
-fn records_alone_keep_the_rules_of_every_scope() {
-    let mut changes = 0;
+fn records_alone_keep_the_rules_of_every_scope_and_the_peers_of_every_ticket() {
+    let mut changes = BTreeMap::new();
     for seed in 0..4 {
         let (mut scenario, mut chain) = Scenario::new(seed);
-        let mut rows = BTreeMap::new();
+        let (mut rows, mut subtrees) = (BTreeMap::new(), BTreeSet::new());
         for _ in 0..100 {
             let items = scenario.block(&chain, 60);
             let applied = chain.batches(scenario.now_ms, vec![items]);
-            for rule in records::<PolicyRule>(&applied, Topic::Policy) {
-                assert_eq!(
-                    (scope_of(&rule.row_key), rule.row_value.is_empty()),
-                    (Some(rule.scope.as_str()), rule.lifted)
-                );
-                if rule.lifted {
-                    assert!(rows.remove(&rule.row_key).is_some());
+            for (key, value) in published_rows(&applied) {
+                *changes.entry((Space::of(&key).unwrap(), value == DELETED)).or_insert(0) += 1;
+                subtrees.insert(subtree_of(&key).unwrap().to_vec());
+                if value == DELETED {
+                    assert!(rows.remove(&key).is_some());
                 } else {
-                    rows.insert(rule.row_key, rule.row_value);
+                    rows.insert(key, value);
                 }
-                changes += 1;
             }
-            for scope in chain.store.tree().tenants() {
-                let id = keys::subtree(Space::Rules, scope);
+            let stored = chain.store.tree().entries().map(|(id, _)| id.to_vec());
+            subtrees.extend(stored.filter(|id| matches!(Space::of(id), Some(Space::Rules | Space::Peers))));
+            for id in &subtrees {
                 let mut own: Vec<_> =
-                    rows.clone().into_iter().filter(|(key, _)| key.starts_with(&id)).collect();
+                    rows.clone().into_iter().filter(|(key, _)| key.starts_with(id)).collect();
                 own.sort_by_key(|(key, _)| key_hash(key));
-                let proof = prove_entry(chain.store.tree(), &id).unwrap();
-                let mut list = SubtreeList::new(&id, &proof, &applied.decision.state_root).unwrap();
+                let proof = prove_entry(chain.store.tree(), id).unwrap();
+                let mut list = SubtreeList::new(id, &proof, &applied.decision.state_root).unwrap();
                 list.add(own).unwrap();
                 list.finish().unwrap();
             }
         }
     }
-    assert!(changes > 200, "only {changes} changes of rules");
+    for (space, least) in [(Space::Rules, 100), (Space::Peers, 10)] {
+        assert!(changes[&(space, false)] > least && changes[&(space, true)] > least, "{changes:?}");
+    }
+}
+
+/// Returns the keys and values in the records of a block's rules and agents.
+fn published_rows(applied: &Applied) -> Vec<(Vec<u8>, Vec<u8>)> {
+    let mut rows = Vec::new();
+    for rule in records::<PolicyRule>(applied, Topic::Policy) {
+        assert_eq!(
+            (scope_of(&rule.row_key), rule.row_value == DELETED),
+            (Some(rule.scope.as_str()), rule.lifted)
+        );
+        rows.push((rule.row_key, rule.row_value));
+    }
+    for agent in records::<AgentRecord>(applied, Topic::Agents) {
+        assert_eq!(agent.row_key.is_empty(), agent.from != 0 && agent.to != 0);
+        if !agent.row_key.is_empty() {
+            rows.push((agent.row_key, agent.row_value));
+        }
+    }
+    rows
 }
 
 #[test]

@@ -41,7 +41,7 @@ pub fn user(name: &str) -> Subject {
     Subject::parse("user", name).unwrap()
 }
 
-fn producer(name: &str) -> Subject {
+pub fn producer(name: &str) -> Subject {
     Subject::parse("producer", &account(name).kid().to_string()).unwrap()
 }
 
@@ -57,10 +57,15 @@ impl Tenants {
         self.govern(parameters(&[(name, value)]));
     }
 
-    fn govern(&mut self, action: Action) {
+    pub fn govern(&mut self, action: Action) {
+        assert_eq!(self.propose(action), Code::GovernanceApplied);
+    }
+
+    /// Decides a transaction of a quorum.
+    pub fn propose(&mut self, action: Action) -> Code {
         self.number += 1;
         let item = governance(self.chain.chain.id, 1000, self.number, action, &["admin-1", "admin-2"]);
-        assert_eq!(self.chain.block(self.now, vec![item]), [Code::GovernanceApplied]);
+        self.chain.block(self.now, vec![item])[0]
     }
 
     pub fn event(&mut self, name: &str, subject: &Subject) -> Event {
@@ -77,7 +82,11 @@ impl Tenants {
 
     /// Decides a request to deny a subject for an hour, or to lift that rule.
     pub fn request(&mut self, operator: &str, word: &str, scope: &str, subject: &Subject) -> Code {
-        let (ttl_ms, action) = if word == "Lift" { (0, 1) } else { (HOUR, 0) };
+        let (word, ttl_ms, action) = match word {
+            "Lift" => (word, 0, 1),
+            "Unallow" => ("Lift", 0, 2),
+            _ => (word, HOUR, 0),
+        };
         let request = RuleRequest { scope: scope.into(), ttl_ms, action, reason: "test".into(), priority: 0 };
         let event = with_rule_request(self.event(operator, subject), &format!("Rule.{word}.v1"), &request);
         self.chain.block(self.now, vec![signed(&account(operator), &event)])[0]
@@ -99,6 +108,10 @@ impl Tenants {
     pub fn wait(&mut self, ms: u64) {
         self.now += ms;
         self.chain.block(self.now, Vec::new());
+    }
+
+    pub fn rule_rows(&self) -> Vec<RuleRow> {
+        self.chain.rows(Space::Rules).iter().map(|(key, value)| decode(key, value).unwrap()).collect()
     }
 
     /// Lists the scopes of all rules, ascending.

@@ -1,9 +1,12 @@
 //! Tests that no item can abort a block. A failing item gets an outcome code and affects no other item.
 
+use std::collections::BTreeSet;
+
 use cybermesh_effects::chain::BEGIN_MS;
 use cybermesh_effects::items::{event, signed};
 use cybermesh_effects::scenario::Scenario;
 use cybermesh_effects::{Account, Setup, TestChain, codes};
+use cybermesh_executor::rows::{RuleRow, Space, decode};
 use cybermesh_proto::audit::{AuditEntry, AuditLeaf};
 use cybermesh_proto::consensus::{Evidence, Item, ItemKind, Pair, RunReportStatement, Signed, VoteStatement};
 use cybermesh_proto::keys::ValidatorSignature;
@@ -154,4 +157,30 @@ fn every_item_of_a_hostile_scenario_ends_with_a_code() {
             assert!(!codes(&applied).contains(&Code::ExecutorFault), "seed {seed}");
         }
     }
+}
+
+/// The comparison with the reference covers only what the scenarios reach.
+#[test]
+fn hostile_scenarios_reach_the_codes_and_transitions_of_agents() {
+    let mut reached = BTreeSet::new();
+    for seed in 1..=4 {
+        let (mut scenario, mut fixture) = Scenario::new(seed);
+        for _ in 0..150 {
+            let items = scenario.block(&fixture, 60);
+            let applied = fixture.batches(scenario.now_ms, vec![items]);
+            reached.extend(codes(&applied).iter().map(|code| code.name().to_owned()));
+            let changes = crate::fleet::changes(&applied);
+            reached.extend(changes.iter().map(|change| change.split_once(' ').unwrap().1.to_owned()));
+            reached.extend(fixture.rows(Space::Rules).iter().map(|(key, value)| {
+                let rule: RuleRow = decode(key, value).unwrap();
+                format!("{}@{}", rule.action.name(), rule.scope)
+            }));
+        }
+    }
+    let wanted = "agent.applied agent.request agent.repeated agent.name_taken agent.key agent.unknown agent.too_often \
+        agent.clock ticket.scope ticket.used_up ticket.expired ticket.withdrawn absent>healthy healthy>stale \
+        stale>unreachable stale>healthy unreachable>healthy healthy>absent deny@acme/edge \
+        suspend@acme suspend@acme/edge";
+    let missing: Vec<_> = wanted.split(' ').filter(|name| !reached.contains(*name)).collect();
+    assert_eq!(missing, [""; 0]);
 }

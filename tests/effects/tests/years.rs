@@ -134,8 +134,8 @@ fn rows_after_a_block_give_its_outlook() {
     assert_eq!(seen, [(false, 0, true), (false, 1, true), (true, 1, true), (false, 1, true)]);
 }
 
-/// Applies `items` at height 10, and returns a chain that continues this height.
-fn continued_after(mut old: TestChain, items: Vec<Item>) -> TestChain {
+/// Applies `items` in the tenth further block, and returns a chain that continues this height.
+pub fn continued_after(mut old: TestChain, items: Vec<Item>) -> TestChain {
     for _ in 1..10 {
         old.block(NOW, vec![]);
     }

@@ -1,6 +1,7 @@
 """A simple, slow reference implementation of `docs/reference/effects.md`, written from that page alone.
 
 `State` applies events, and `compare` finds differences from an executor trace. Section numbers refer to that page.
-`rights` implements the roles and principals of `docs/reference/governance.md`, and `tree` the state root of
-`docs/reference/state.md`.
+`rights` implements the roles and principals of `docs/reference/governance.md`, and `tree` and `exact` the root and rows of
+`docs/reference/state.md`. The parts about paths, the kill switch and agents were written with the executor's code in
+view, so they can share its misreadings.
 """

@@ -2,13 +2,13 @@
 
 After each block, every row in the trace must match the reference, and every row that the reference changed must be
 in the trace. The audit leaves of a block are compared as one list. The exact rows of the trace, with the reference's
-own secret and salts, must give the state root.
+own secret and salts, must give the state root. The rows about paths, tickets and agents are compared byte by byte.
 """
 
 import json
 from collections import Counter
 
-from . import rows, trace
+from . import exact, rows, trace
 from .errors import Disagreement, TraceError
 from .state import State
 from .tree import Tree
@@ -53,7 +53,10 @@ class Comparison:
     def _tree(self, where: str, plain) -> None:
         self.tree.write(trace.read_writes(plain))
         _agree(f"{where}, state root", self.tree.root().hex(), trace.take(plain, "root", str))
-        _agree(f"{where}, tenants", sorted(self.state.tenants()), sorted(self.tree.scopes()))
+        _agree(f"{where}, tenants", sorted(self.state.tenants()), sorted(self.tree.tenants()))
+        expected, found = exact.exact_rows(self.state), self.tree.rows(exact.SPACES)
+        for key, _ in sorted(expected.items() ^ found.items()):
+            _agree(f"{where}, row {key.hex()}", expected.get(key, b"").hex(), found.get(key, b"").hex())
         for nonce in trace.take_list(plain, "nonces", str):
             _agree(f"{where}, nonce of an audit leaf", self.tree.next_audit_nonce().hex(), nonce)
 
@@ -68,15 +71,18 @@ class Comparison:
         self.outcomes[found] += 1
 
     def _govern(self, where: str, action, found: str, now: int) -> None:
-        """Decides the outcome of a change of rights. Any other action has the outcome that the trace gives."""
+        """Decides the outcome of a change of rights or of the fleet. Any other action has the trace's outcome."""
         if action.get("action") in trace.RIGHTS_ACTIONS and found not in UNCHECKED:
             _agree(where, trace.change_rights(self.state.rights, action, now) or GOVERNED, found)
+            self.outcomes[found] += 1
+        elif action.get("action") in trace.FLEET_ACTIONS and found not in UNCHECKED:
+            _agree(where, trace.change_fleet(self.state.fleet, action) or GOVERNED, found)
             self.outcomes[found] += 1
         elif found == GOVERNED:
             trace.govern(self.state, action)
 
     def _after(self, where: str, after, now: int) -> None:
-        unknown = sorted(after.keys() - {*trace.TABLES, "rights_revision", "left_out", "evicted"})
+        unknown = sorted(after.keys() - {*trace.TABLES, "rights_revision", "left_out", "evicted", "transitions", "due_ms"})
         if unknown:
             raise TraceError(f"{where}: no table is called {', '.join(unknown)}")
         listed = set()
@@ -90,6 +96,8 @@ class Comparison:
         _agree(f"{where}, rights revision", self.state.rights.revision, trace.take(after, "rights_revision", int))
         _agree_on_row(where, rows.limits(self.state), after)
         self.rows += Counter({"evicted": self.state.evicted, "left-out rules": len(self.state.rules.left_out)})
+        _agree_on_row(where, {"transitions": rows.transitions(self.state), "due_ms": self.state.due_ms()}, after)
+        self.rows.update(f"{change['to']} agents" for change in after["transitions"])
         expected = sorted(map(rows.audit_row, self.state.audit), key=_audit_order)
         _agree(f"{where}, audit", expected, sorted(trace.table(after, "audit"), key=_audit_order))
         self.rows.update(leaf["kind"] for leaf in expected)

@@ -47,7 +47,8 @@ def rule_row(state, key) -> dict:
     rule = state.rules.active.get(key)
     if rule is None:
         return {"rule": None}
-    row = {name: getattr(rule, name) for name in ("scope", "action", "priority", "made_ms", "expires_ms", "reason")}
+    columns = "scope", "action", "priority", "made_ms", "expires_ms", "reason", "height"
+    row = {name: getattr(rule, name) for name in columns}
     if key[2] == AUTOMATIC:
         return {"rule": row | {"rests_on": [event.hex() for event in rule.rests_on]}}
     # The specification defines `rests_on` only for automatic rules.
@@ -88,6 +89,11 @@ def limits(state) -> dict:
     keys = state.rules.left_out
     entry = {"rules": len(keys), "scopes": sorted({key[3] for key in keys})[:LEFT_OUT_SCOPES_MAX]}
     return {"left_out": [entry] if keys else [], "evicted": state.evicted}
+
+
+def transitions(state) -> list:
+    """Returns the audit entries about agents in the current block, in order."""
+    return [dict(zip(("agent", "from", "to"), change)) for change in state.fleet.silence.transitions]
 
 
 def snapshot(state) -> dict:

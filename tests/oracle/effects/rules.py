@@ -1,13 +1,16 @@
 """Automatic rules, the store of requested rules, and expiry (section 7)."""
 
+from collections import Counter
 from dataclasses import dataclass
 
-from cybermesh.access import ALL_TENANTS
+from cybermesh.access import ALL_TENANTS, tenant_of
 
 from .scores import corroboration_points
 
 EXPIRIES_MAX = 4_096
 RESTS_ON_MAX = 16
+PATHS_MAX = 10_000
+SUSPEND = "suspend"
 AUTOMATIC, REQUESTED = "automatic", "requested"
 
 
@@ -22,6 +25,7 @@ class Rule:
     expires_ms: int
     rests_on: list
     reason: str
+    height: int = 0
 
 
 class Rules:
@@ -33,6 +37,8 @@ class Rules:
     def __init__(self, keys: dict):
         self.keys = keys
         self.active = {}
+        # The height of the current block.
+        self.height = 0
         self.quarantined = set()
         # The scope of the rule that a score holds, by the score's (scope, kind, value).
         self.held = {}
@@ -49,9 +55,22 @@ class Rules:
         """Returns whether a producer is under an automatic quarantine."""
         return producer in self.quarantined
 
+    def count(self, tenant: str, origin: str) -> int:
+        """Returns the number of rules of one origin in a tenant and its paths, without kill switches."""
+        return sum(key[2] == origin and tenant_of(key[3]) == tenant and key[4] != SUSPEND for key in self.active)
+
+    def paths(self, tenant: str) -> Counter:
+        """Returns the number of rules of each path below a tenant."""
+        return Counter(key[3] for key in self.active if key[3].startswith(tenant + "/"))
+
+    def lacks_room(self, scope: str) -> bool:
+        """Returns whether a scope is a new path of a tenant that has `PATHS_MAX` paths with rules."""
+        paths = self.paths(tenant_of(scope))
+        return "/" in scope and scope not in paths and len(paths) >= PATHS_MAX
+
     def is_full(self, key, limit: int) -> bool:
-        """Returns whether a rule is new, and its scope has `limit` rules of its origin."""
-        return key not in self.active and sum(other[2:4] == key[2:4] for other in self.active) >= limit
+        """Returns whether a rule is new, and its tenant has `limit` rules of its origin or no room for its path."""
+        return key not in self.active and (self.count(tenant_of(key[3]), key[2]) >= limit or self.lacks_room(key[3]))
 
     def rule_of(self, scope: str, name):
         """Returns the automatic rule that a score holds, or None."""
@@ -77,6 +96,8 @@ class Rules:
         if self.is_full(key, limit):
             self.left_out.add(key)
             return
+        is_renewal = self.held.get((scope, *name)) == rule.scope
+        rule.height = self.active[key].height if is_renewal else self.height
         for replaced in (automatic_key(name, self.held.get((scope, *name))), key):
             if replaced in self.active:
                 self._lift(replaced)

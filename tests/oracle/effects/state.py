@@ -6,47 +6,24 @@ from dataclasses import dataclass
 from hashlib import sha256
 
 from cybermesh.access import ALL_TENANTS
+from cybermesh.agents import ENFORCED, ENROL
 
+from .fleet import Fleet
+from .keys import RESERVED, Key
 from .parameters import UNIT_OF_WEIGHT, BP_SCALE
 from .protection import Protection
 from .requests import request
 from .rights import Rights
 from .rules import Rules
 from .scores import HALVINGS, Contribution, Subject
+from .silence import earliest
 from .subjects import SCORED, normalize
 from .verdicts import VERDICTS, apply_verdict
 from .window import Windows
 
-RULES = ("Rule.Deny.v1", "Rule.Allow.v1", "Rule.Quarantine.v1", "Rule.Lift.v1")
-# First words that the pattern `*` does not cover.
-RESERVED = ("Verdict", "Rule")
-ED25519 = 1
+RULES = ("Rule.Deny.v1", "Rule.Allow.v1", "Rule.Quarantine.v1", "Rule.Suspend.v1", "Rule.Lift.v1")
 SCORES_PER_CHANGE = 2
 APPLIED, LATE = "event.applied", "event.applied_late"
-
-
-@dataclass
-class Key:
-    """A registered key."""
-
-    kid: bytes
-    tenant: str
-    types: list
-    algorithms: list
-    demand: str
-    standing_bp: int
-    denies_alone: bool
-    all_tenants: bool
-    ended: bool = False
-
-    def demands(self) -> set:
-        """The algorithms that an event has to be signed with."""
-        return {ED25519} if self.demand == "ed25519" else set(self.algorithms)
-
-    def lists(self, name: str) -> bool:
-        """Returns whether the key may sign events of a type."""
-        word = name.split(".")[0]
-        return name in self.types or f"{word}.*" in self.types or word not in RESERVED and "*" in self.types
 
 
 @dataclass
@@ -74,13 +51,15 @@ class Event:
 class State:
     """The state of the effects."""
 
-    def __init__(self, parameters: dict, protected, keys, principals=()):
+    def __init__(self, parameters: dict, protected, keys, principals=(), chain=bytes(32)):
+        self.chain, self.height = chain, 0
         self.parameters = dict(parameters)
         self.protection = Protection(protected)
         self.keys = {key.kid: key for key in keys}
         self.windows = Windows()
         self.rules = Rules(self.keys)
         self.rights = Rights(principals)
+        self.fleet = Fleet(self)
         # The scores by (scope, kind, value).
         self.subjects = {}
         self.conduct = {}
@@ -94,14 +73,18 @@ class State:
         self.evicted = 0
 
     def begin_block(self, now: int) -> None:
-        """Starts a block and lifts the expired rules."""
+        """Starts a block, lifts the expired rules, and advances the agents' clock."""
+        self.height += 1
+        self.rules.height = self.height
         self.audit, self.touched, self.evicted = [], {}, 0
         self.unheld = {key: one.last_finding_ms for key, one in self.subjects.items() if key not in self.rules.held}
         self.rules.left_out = set()
         self.rules.expire(now)
+        self.fleet.silence.begin_block(now)
 
     def end_block(self, now: int) -> None:
         """Ends a block, and deletes the oldest scores of each changed scope if they are expired or too many."""
+        self.fleet.silence.end_block()
         for scope, changes in Counter(key[0] for key in self.touched).items():
             oldest = sorted((at_ms, key_hash(key), key) for key, at_ms in self.unheld.items() if key[0] == scope)
             for at_ms, _, key in oldest[: SCORES_PER_CHANGE * changes]:
@@ -111,6 +94,10 @@ class State:
                 if (expired or too_many) and not changed:
                     del self.subjects[key]
                     self.evicted += not expired
+
+    def due_ms(self):
+        """Returns the time by which a rule or the agents' clock needs a block, or None."""
+        return earliest(self.fleet.silence.due_ms(), *(rule.expires_ms for rule in self.rules.active.values()))
 
     def touch(self, key) -> None:
         """Notes that an item is about to change a score."""
@@ -127,6 +114,8 @@ class State:
         refused = author_outcome(key, event)
         if refused is not None:
             return refused
+        if key.of_agent:
+            return self.fleet.apply(event, now)
         refused, leaves = self.windows.claim(event, now, self.parameters)
         self.audit += [(kind, event.producer, event.stream, *rest) for kind, *rest in leaves]
         if refused is not None:
@@ -189,7 +178,7 @@ def key_hash(key) -> bytes:
 
 def author_outcome(key, event: Event):
     """Returns the outcome of a failed registry check, or None."""
-    if key is None or key.ended:
+    if key is None or key.ended or key.of_agent != (event.type in (ENROL, ENFORCED)):
         return "authn.deny.revoked"
     if not key.demands() <= set(event.algorithms):
         return "authn.deny.demand_raised"

@@ -8,16 +8,19 @@ import json
 from cybermesh.access import ALL_TENANTS
 
 from .errors import TraceError
+from .fleet import Ticket
+from .keys import Key
 from .parameters import check, check_all
 from .rights import Grant, Principal, Role
 from .rules import AUTOMATIC, REQUESTED, automatic_key, requested_key
-from .state import Event, Key
+from .state import Event
 from .subjects import normalize
 
 # The limit covers a block of 16 MiB with its changed rows.
 LINE_MAX = 256 * 1024 * 1024
 TABLES = ("subjects", "rules", "conduct", "streams", "roles", "principals", "audit")
 RIGHTS_ACTIONS = ("set_rights", "revoke_principal")
+FLEET_ACTIONS = ("issue_ticket", "withdraw_ticket", "remove_agent")
 
 
 def lines(file):
@@ -67,7 +70,7 @@ def take_list(plain, name: str, kind) -> list:
 
 
 def read_genesis(plain):
-    """Returns the parameters, protected subjects, keys and principals of a genesis."""
+    """Returns the parameters, protected subjects, keys, principals and chain id of a genesis."""
     parameters = take(plain, "parameters", dict)
     check_all(parameters)
     protected = [
@@ -75,7 +78,7 @@ def read_genesis(plain):
     ]
     keys = [read_key(one) for one in take_list(plain, "keys", dict)]
     principals = [(take(one, "name", str), *_grants_and_keys(one)) for one in take_list(plain, "principals", dict)]
-    return parameters, protected, keys, principals
+    return parameters, protected, keys, principals, take_bytes(plain, "chain", 32)
 
 
 def _grants_and_keys(plain):
@@ -138,6 +141,18 @@ def change_rights(rights, plain, now: int):
     roles = {take(one, "name", str): _role(one) for one in take_list(plain, "roles", dict)}
     principals = {take(one, "name", str): _principal(one) for one in take_list(plain, "principals", dict)}
     return rights.set_rights(roles, principals)
+
+
+def change_fleet(fleet, plain):
+    """Applies one of `FLEET_ACTIONS`, and returns its refusal, or None."""
+    action, kid = take(plain, "action", str), take_bytes(plain, "kid", 32)
+    if action == "remove_agent":
+        return fleet.remove_agent(take(plain, "path", str), kid)
+    if action == "withdraw_ticket":
+        return fleet.withdraw_ticket(kid, take(plain, "with_agents", bool))
+    kinds = {"scope": str, "count": int, "expires_at_ms": int, "peers": bool}
+    ticket = Ticket(*(take(plain, name, kind) for name, kind in kinds.items()))
+    return fleet.issue_ticket(kid, take_list(plain, "algorithms", int), ticket)
 
 
 def _role(plain) -> Role:

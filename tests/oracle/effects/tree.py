@@ -32,7 +32,7 @@ def _branch(leaves: list, depth: int) -> bytes:
 
 
 class Tree:
-    """The rows by subtree id, the entries by scope and subtree id, and the secret."""
+    """The rows by subtree id, the entries by tenant and subtree id, and the secret."""
 
     def __init__(self):
         self.subtrees, self.entries = {}, {}
@@ -57,7 +57,7 @@ class Tree:
             rows[key] = value
         for subtree in changed:
             rows = {key: value for key, value in self.subtrees[subtree].items() if value is not None}
-            entries = self.entries.setdefault(subtree[1:-1], {})
+            entries = self.entries.setdefault(subtree[1:-1].partition(b"/")[0], {})
             entries[subtree] = root_of(rows) + len(rows).to_bytes(8, "big") + self._derive(SALT, subtree)
             if not rows:
                 del entries[subtree]
@@ -66,8 +66,13 @@ class Tree:
         """Returns the state root."""
         return root_of({scope: root_of(entries) for scope, entries in self.entries.items() if entries})
 
-    def scopes(self) -> set:
-        """Returns the scopes that have an entry."""
+    def rows(self, spaces) -> dict:
+        """Returns all rows of these spaces."""
+        subtrees = [rows for subtree, rows in self.subtrees.items() if subtree[0] in spaces]
+        return {key: value for rows in subtrees for key, value in rows.items() if value is not None}
+
+    def tenants(self) -> set:
+        """Returns the tenants that have an entry."""
         return {scope.decode("latin-1") for scope, entries in self.entries.items() if entries}
 
     def next_audit_nonce(self) -> bytes:

@@ -1,11 +1,13 @@
 """A test fixture with registered accounts, default events and state queries."""
 
+from effects.keys import Key
 from effects.parameters import DEFAULTS
-from effects.state import Event, Key, State
+from effects.state import Event, State
 
 # A round time, far from zero; block times are given relative to it.
 T0 = 1_000_000_000
 MINUTE, HOUR, DAY = 60_000, 3_600_000, 86_400_000
+CHAIN = bytes([6]) * 32
 IP = ("ip", "203.0.113.9")
 
 # Each account is (tenant, denies alone). The tests use `ops` as operator and `ana` as analyst.
@@ -58,7 +60,7 @@ class Fixture:
 
     def __init__(self, protected=(), keys=(), **parameters):
         own = {one.kid: one for one in map(key, ACCOUNTS)} | {one.kid: one for one in keys}
-        self.state = State(DEFAULTS | parameters, protected, own.values())
+        self.state = State(DEFAULTS | parameters, protected, own.values(), chain=CHAIN)
         self.now = T0
         self.submitted = 0
         self.next = {}

@@ -1,9 +1,12 @@
 """Section 7: requested rules."""
 
+from unittest.mock import patch
+
 from cybermesh.protobuf import encode
-from effects.requests import MEDIA_TYPE, RULE_REQUEST
+from effects.requests import MEDIA_TYPE, RULE_REQUEST, SWITCH
 from effects.rules import Rule
 
+from .agents import PATH, enrolled
 from .fixture import HOUR, IP, T0, Fixture, event_id, assert_equal
 
 TTL_MAX = 2_592_000_000
@@ -74,6 +77,8 @@ def each_field_has_its_bounds():
     bad = (
         {"scope": "a" * 65},
         {"scope": "acmé"},
+        {"scope": "acme/"},
+        {"scope": "*/edge"},
         {"scope": "a\n"},
         {"priority": 1_001},
         {"ttl_ms": 0},
@@ -98,7 +103,7 @@ def each_field_has_its_bounds():
 def a_lift_names_an_action_and_no_time():
     fixture = Fixture()
     request_rule(fixture, "ops")
-    bad = ({"action": 0}, {"action": 4}, {"action": -1}, {"action": 1, "ttl_ms": 1})
+    bad = ({"action": 0}, {"action": 5}, {"action": -1}, {"action": 1, "ttl_ms": 1})
     for fields in (*bad, {"action": 1, "reason": ""}):
         assert_equal((fields, request_rule(fixture, "ops", "Lift", **{"ttl_ms": 0} | fields)), (fields, "rule.request"))
     assert_equal(lift(fixture, "ops", 2), "rule.unknown")
@@ -167,3 +172,29 @@ def a_full_scope_takes_only_replacements():
     assert_equal(request_rule(fixture, "ops", "Deny", ("ip", "::1")), "rule.protected")
     lift(fixture, "ops", 1)
     assert_equal(request_rule(fixture, "ops", "Allow"), "event.applied")
+
+
+def a_path_belongs_to_its_tenant_and_counts_against_its_limit():
+    fixture = Fixture(rules_max=1)
+    assert_equal(request_rule(fixture, "bob", scope="acme/edge"), "rule.scope")
+    assert_equal(request_rule(fixture, "root", scope="acm/edge"), "rule.tenant")
+    assert_equal(request_rule(fixture, "ops", scope="acme/edge"), "event.applied")
+    assert_equal([request_rule(fixture, "ops"), lift(fixture, "ops", 1)], ["rule.full", "rule.unknown"])
+
+
+def the_kill_switch_has_one_subject_and_ignores_the_limit_of_rules():
+    fixture = Fixture(rules_max=1)
+    request_rule(fixture, "ops")
+    assert_equal(request_rule(fixture, "ops", "Suspend"), "rule.subject")
+    assert_equal(request_rule(fixture, "ops", "Deny", SWITCH), "rule.subject")
+    assert_equal(request_rule(fixture, "ops", "Suspend", SWITCH), "event.applied")
+    assert_equal([lift(fixture, "ops", 4, about=SWITCH) for _ in range(2)], ["event.applied", "rule.unknown"])
+
+
+def the_limit_of_paths_refuses_only_a_switch_that_binds_no_agent():
+    fixture = enrolled()
+    request_rule(fixture, "ops", scope="acme/core")
+    with patch("effects.rules.PATHS_MAX", 1):
+        assert_equal(request_rule(fixture, "ops", scope=PATH), "rule.full")
+        assert_equal(request_rule(fixture, "ops", "Suspend", SWITCH, scope="acme/other"), "rule.full")
+        assert_equal(request_rule(fixture, "ops", "Suspend", SWITCH, scope=PATH), "event.applied")

@@ -3,13 +3,15 @@
 import json
 
 from cybermesh.protobuf import encode
-from effects import rows
+from effects import rows, trace
 from effects.compare import Comparison
+from effects.exact import SPACES, exact_rows
 from effects.parameters import DEFAULTS
 from effects.requests import MEDIA_TYPE, RULE_REQUEST
+from effects.state import State
 from effects.tree import Tree
 
-from .fixture import HOUR, LISTED, ACCOUNTS, T0, event_id, kid, urn
+from .fixture import CHAIN, HOUR, LISTED, ACCOUNTS, T0, event_id, kid, urn
 
 OTHER_KID = bytes([99]) * 32
 REQUEST = encode(RULE_REQUEST, RULE_REQUEST.new(ttl_ms=HOUR, reason="scan"))
@@ -30,7 +32,8 @@ def genesis() -> dict:
     protected = [{"kind": "user", "value": "root"}]
     principals = [{"name": "cert:client", "grants": [GRANT], "api_keys": []}]
     content = {"protected": protected, "keys": keys, "principals": principals, "parameters": dict(DEFAULTS)}
-    tree = tree_line(Tree(), {b"\x1d%s\0" % scope: b"\x82\0\0" for scope in (b"acme", b"bolt")}, 0)
+    content["chain"] = CHAIN.hex()
+    tree = tree_line(Tree(), exact_rows(State(*trace.read_genesis(content))), 0)
     return {"genesis": {"network": "lab", "tree": tree} | content}
 
 
@@ -107,11 +110,11 @@ def items() -> list:
     return [(T0, first), (T0 + 2_000, second), (T0 + 2 * HOUR, [item(13, "a3", "event.applied_late")])]
 
 
-def sample_trace() -> list:
+def sample_trace(blocks=None) -> list:
     """Returns a complete trace with the rows that the reference changed in each block."""
     lines = [genesis()]
     comparison = Comparison(lines[0]["genesis"])
-    for height, (now, content) in enumerate(items(), 1):
+    for height, (now, content) in enumerate(blocks or items(), 1):
         before = rows.snapshot(comparison.state)
         comparison.state.begin_block(now)
         for index, one in enumerate(content):
@@ -119,7 +122,8 @@ def sample_trace() -> list:
         comparison.state.end_block(now)
         after = changed_rows(comparison.state, before, now)
         comparison.tree.begin_block([bytes.fromhex(one["signed"]) for one in content])
-        tree = tree_line(comparison.tree, {b"\x0bacme\0rule": None if height == 3 else bytes([height])}, 2)
+        writes = dict.fromkeys(comparison.tree.rows(SPACES)) | exact_rows(comparison.state)
+        tree = tree_line(comparison.tree, writes | {b"\x0bacme\0rule": None if height == 3 else bytes([height])}, 2)
         lines.append({"block": {"height": height, "now_ms": now, "items": content, "after": after, "tree": tree}})
     return lines
 
@@ -145,5 +149,6 @@ def changed_rows(state, before, now: int) -> dict:
             row = {"kid": key[0].hex(), "stream": key[1]} | rows.stream_row(state, key)
         tables[name].append(row)
     tables["audit"] = [rows.audit_row(leaf) for leaf in state.audit]
+    tables |= {"transitions": rows.transitions(state), "due_ms": state.due_ms()}
     # The rows take the form of parsed JSON, which has no tuples.
     return json.loads(json.dumps(tables)) | {"rights_revision": state.rights.revision} | rows.limits(state)

@@ -44,7 +44,7 @@ def every_changed_value_is_compared():
             assert not found.startswith("agree"), f"block {block}, {path}: {found}"
             columns |= {part for part in path if isinstance(part, str)}
     wanted = {"score", "points", "weight", "verdict", "residue", "folded", "expires_ms", "rests_on", "reason"}
-    wanted |= {"holds", "evicted"}
+    wanted |= {"holds", "evicted", "height", "due_ms"}
     assert_equal(wanted - columns, set())
     assert_equal({"bp", "quarantined", "low", "used", "bitmap", "first", "last"} - columns, set())
     rights = {"revision", "permissions", "layer", "device", "api_keys", "issued_after_ms", "rights_revision"}
@@ -169,7 +169,7 @@ def malformed_trace_is_unreadable():
         lines = copy.deepcopy(good)
         del lines[1]["block"]["items"][0][name]
         assert_equal((name, result_of(lines)[:10]), (name, "unreadable"))
-    for name in ("network", "protected", "keys", "principals", "parameters", "tree"):
+    for name in ("network", "chain", "protected", "keys", "principals", "parameters", "tree"):
         lines = copy.deepcopy(good)
         del lines[0]["genesis"][name]
         assert_equal((name, result_of(lines)[:10]), (name, "agree: 13 " if name == "network" else "unreadable"))

@@ -1,20 +1,22 @@
-//! The accounts that submit items: producers, a flooding producer, an operator and the administrator.
+//! The accounts that submit items: producers, a flooding producer, an operator, the administrator, a ticket and its agents.
 //!
 //! Items are signed in the production format. Each producer numbers its events without gaps, and resends the
 //! same bytes until the event has an outcome.
 
+use cybermesh_fixtures::agents::{enforcement, issue_ticket};
 use cybermesh_proto::consensus::{Item, ItemKind, Validator};
 use cybermesh_proto::event::{Demand, SignedEvent, event_signing_bytes};
+use cybermesh_proto::event_type::{AGENT_ENFORCED, AGENT_ENROL};
 use cybermesh_proto::genesis::{Reach, RegisteredKey, Role};
 use cybermesh_proto::hash::sha256;
 use cybermesh_proto::keys::{Algorithm, KeyBundle};
 use cybermesh_proto::message::pb::control::v1 as control;
 use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
 use cybermesh_proto::message::pb::event::v1 as pb;
-use cybermesh_proto::message::{RULE_REQUEST_TYPE, signature_list};
+use cybermesh_proto::message::{Enrolment, RULE_REQUEST_TYPE, agent_event, signature_list};
 use cybermesh_proto::pae::pae;
 use cybermesh_proto::wire::{List, Text, encode_canonical};
-use cybermesh_proto::{ChainId, domain::Domain};
+use cybermesh_proto::{ChainId, Height, domain::Domain};
 use prost::Message as _;
 
 use crate::keys::{KeyPair, SignScheme};
@@ -23,6 +25,10 @@ use crate::keys::{KeyPair, SignScheme};
 pub const NETWORK: &str = "simulator";
 /// Four producers of two tenants exercise fair queuing, corroboration and quotas.
 pub const PRODUCERS: usize = 4;
+/// Six agents give two of each behaviour.
+pub const AGENTS: usize = 6;
+/// The scope of the ticket.
+const FLEET: &str = "acme/edge";
 /// The expiry height of transactions, which no run reaches.
 const VALID_HEIGHTS: u64 = 1_000_000;
 
@@ -40,6 +46,8 @@ pub struct Accounts {
     operator: Account,
     flooder: Account,
     administrator: Account,
+    ticket: Account,
+    agents: Vec<Account>,
 }
 
 impl Account {
@@ -81,6 +89,10 @@ impl Account {
             content_sha256: sha256(&[&content.payload]).as_bytes().to_vec(),
             ..content
         };
+        self.sign(&event)
+    }
+
+    fn sign(&self, event: &pb::Event) -> Item {
         let event = event.encode_to_vec();
         let signatures = self.signatures(&event_signing_bytes(&event));
         ItemKind::Event.item(SignedEvent::assemble(event, signatures)).expect("the event fits into an item")
@@ -101,6 +113,10 @@ impl Accounts {
             operator: Account::new(scheme, "operator", "acme", &[Algorithm::Ed25519]),
             flooder: Account::new(scheme, "flooder", "acme", &[Algorithm::Ed25519]),
             administrator: Account::new(scheme, "administrator", "", &both),
+            ticket: Account::new(scheme, "ticket", "acme", &both),
+            agents: (0..AGENTS)
+                .map(|number| Account::new(scheme, &agent_path(number), "acme", &both))
+                .collect(),
         }
     }
 
@@ -152,8 +168,9 @@ impl Accounts {
 
     /// Builds a request for a rule that expires after `ttl_ms`, which creates a due time.
     #[must_use]
-    pub fn rule(&self, seq: u64, now_ms: u64, ttl_ms: u64) -> Item {
-        let request = pb::RuleRequest { priority: 1, ttl_ms, reason: "a while".into(), ..Default::default() };
+    pub fn rule(&self, seq: u64, now_ms: u64, ttl_ms: u64, scope: String) -> Item {
+        let request =
+            pb::RuleRequest { scope, priority: 1, ttl_ms, reason: "a while".into(), ..Default::default() };
         let content = pb::Event {
             r#type: "Rule.Deny.v1".into(),
             entity_kind: "host".into(),
@@ -163,6 +180,39 @@ impl Accounts {
             ..pb::Event::default()
         };
         self.operator.event(seq, now_ms, content)
+    }
+
+    /// Builds the action that issues the ticket of all agents.
+    #[must_use]
+    pub fn issue_ticket(&self) -> Action {
+        issue_ticket(&self.ticket.bundle, FLEET, AGENTS as u32, 1 << 52, true)
+    }
+
+    /// Builds the enrolment of an agent.
+    #[must_use]
+    pub fn enrolment(&self, chain: ChainId, number: usize, now_ms: u64) -> Item {
+        let (agent, ticket) = (&self.agents[number], self.ticket.bundle.kid());
+        let payload = pb::Enrolment {
+            bundle: encode_canonical(&agent.bundle),
+            attributes: Vec::new(),
+            signatures: agent.signatures(&Enrolment::signing_bytes(chain, ticket, &agent.name)),
+        };
+        self.ticket.sign(&agent_event(
+            AGENT_ENROL,
+            NETWORK,
+            ticket,
+            &agent.name,
+            now_ms,
+            payload.encode_to_vec(),
+        ))
+    }
+
+    /// Builds an agent's acknowledgement of `height`.
+    #[must_use]
+    pub fn acknowledgement(&self, chain: ChainId, number: usize, height: Height, now_ms: u64) -> Item {
+        let agent = &self.agents[number];
+        let payload = enforcement(height).to_message(chain).encode_to_vec();
+        agent.sign(&agent_event(AGENT_ENFORCED, NETWORK, agent.bundle.kid(), &agent.name, now_ms, payload))
     }
 
     /// Builds a governance transaction signed by the administrator.
@@ -180,6 +230,12 @@ impl Accounts {
         let signed = control::SignedGovernance { transaction, signatures };
         ItemKind::Governance.item(signed.encode_to_vec()).expect("the transaction fits into an item")
     }
+}
+
+/// Returns the path of an agent.
+#[must_use]
+pub fn agent_path(number: usize) -> String {
+    format!("{FLEET}/host-{number}")
 }
 
 /// Builds an action that removes or adds a validator.

@@ -85,6 +85,15 @@ fn every_plan_passes_on_its_first_seeds() {
 }
 
 #[test]
+fn agents_fall_silent_and_return_while_a_node_restores_their_paths() {
+    for seed in 0..3 {
+        let outcome = run(&named("agents").unwrap(), seed, Options::default());
+        must_pass(&outcome, "agents");
+        assert_eq!(outcome.vacuous, None, "seed {seed}");
+    }
+}
+
+#[test]
 fn regression_seeds_pass() {
     for (name, seed) in REGRESSION_SEEDS {
         must_pass(&run(&named(name).unwrap(), *seed, Options::default()), name);

@@ -29,6 +29,18 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "cybermesh-service",
         ],
     ),
+    (
+        "cybermesh-agent",
+        &[
+            "cybermesh-proto",
+            "cybermesh-verify",
+            "cybermesh-keys",
+            "cybermesh-executor",
+            "cybermesh-api",
+            "cybermesh-service",
+            "cybermesh-client",
+        ],
+    ),
     ("cybermesh-ingest", &["cybermesh-proto", "cybermesh-verify", "cybermesh-service"]),
     // The gateway and the forwarder are clients of the nodes.
     (
@@ -97,6 +109,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "cybermesh-api",
             "cybermesh-service",
             "cybermesh-client",
+            "cybermesh-agent",
             "cybermesh-gateway",
             "cybermesh-server",
             "cybermesh-net",
@@ -170,6 +183,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "cybermesh-api",
             "cybermesh-service",
             "cybermesh-client",
+            "cybermesh-agent",
             "cybermesh-server",
             "cybermesh",
             "cybermesh-crash",
@@ -241,6 +255,7 @@ fn client_and_server_link_only_the_libraries_of_their_job() {
     let mut findings = Vec::new();
     for (name, forbidden) in [
         ("cybermesh-client", ["rocksdb", "libp2p", "kafka"]),
+        ("cybermesh-agent", ["rocksdb", "libp2p", "kafka"]),
         ("cybermesh-server", ["redis", "postgres", "aws-sdk"]),
     ] {
         for package in crate::shipped::packages(name, &["normal"]) {

@@ -33,6 +33,7 @@ const RESTRICTIONS: &[Restriction] = &[
         crates: &[
             "cybermesh-service",
             "cybermesh-client",
+            "cybermesh-agent",
             "cybermesh-gateway",
             "cybermesh-forward",
             "cybermesh-net",

@@ -1,9 +1,18 @@
-"""The names, first roles and first principals of access control."""
+"""The names, scopes, first roles and first principals of access control."""
 
 import re
 
-from .limits import API_KEYS_MAX, EVENT_TEXT_MAX, GRANTS_MAX, NAME_BYTES_MAX, NUMBER_MAX, VALUE_BYTES_MAX
-from .messages import value_is_valid
+from .limits import (
+    API_KEYS_MAX,
+    EVENT_TEXT_MAX,
+    GRANTS_MAX,
+    NAME_BYTES_MAX,
+    NUMBER_MAX,
+    SCOPE_BYTES_MAX,
+    SEGMENTS_MAX,
+    VALUE_BYTES_MAX,
+)
+from .messages import name_is_valid, value_is_valid
 from .refusal import ensure
 from .schema import HASH, U32, U64, ListOf, Maybe, Record, Text, ascending
 
@@ -31,6 +40,28 @@ def is_short_name(text: str) -> bool:
     return SHORT_NAME.fullmatch(text) is not None
 
 
+def is_tenant(text: str) -> bool:
+    """Returns whether a text can name a tenant."""
+    return name_is_valid(text) and text != ALL_TENANTS and "/" not in text
+
+
+def is_path(text: str) -> bool:
+    """Returns whether a text is a scope other than `*`: a tenant, and perhaps further segments."""
+    tenant, *segments = text.split("/")
+    is_short = len(text) <= SCOPE_BYTES_MAX and len(segments) < SEGMENTS_MAX
+    return is_short and is_tenant(tenant) and all(map(is_short_name, segments))
+
+
+def is_agent_path(text: str) -> bool:
+    """Returns whether a text can be the path of an agent, which lies below a tenant."""
+    return is_path(text) and "/" in text
+
+
+def tenant_of(scope: str) -> str:
+    """Returns the first segment of a scope: a tenant, or `*`."""
+    return scope.partition("/")[0]
+
+
 def is_principal(name: str) -> bool:
     """Returns whether the state can store a principal of this name."""
     return value_is_valid(name) and PRINCIPAL.fullmatch(name) is not None
@@ -56,7 +87,7 @@ class Grant(Record):
     def check(self) -> None:
         code = "genesis.principals"
         ensure(self.role in FIRST_ROLES, code, "a grant of an unknown role")
-        ensure(bool(self.tenant), code, "a grant without a tenant")
+        ensure(self.tenant == ALL_TENANTS or is_tenant(self.tenant), code, "a grant for an invalid tenant")
         ensure(self.device != "", code, "a grant for an empty device")
         if self.expires_ms is not None:
             ensure(1 <= self.expires_ms <= NUMBER_MAX, code, "a grant with an invalid expiry")

@@ -6,7 +6,7 @@ and `wire.*`, followed by the content checks `genesis.field`, `validator_set.*`,
 """
 
 from . import hashes, trees
-from .access import ALL_TENANTS, FirstPrincipal
+from .access import FirstPrincipal, is_tenant
 from .certificates import Committee
 from .consensus import Decision, ValidatorSet
 from .event_rules import is_type_pattern, kind_is_valid
@@ -63,7 +63,7 @@ ANCHOR_LAG_MIN, ANCHOR_LAG_MAX, REGISTRY_LAG_MAX = 8, 1024, 16 * 1024
 # The space reserved for the proofs, decision and signatures of a redrive.
 PROOFS_BYTES = 32 * KIB
 
-# The topics of a Kafka bus, ascending, with the most partitions each may have.
+# The topics of a Kafka bus, in the order of their numbers, with the most partitions each may have.
 TOPICS = {
     "control.audit.v1": PARTITIONS_MAX,
     "control.commits.v1": 1,
@@ -73,6 +73,7 @@ TOPICS = {
     "control.evidence.v1": PARTITIONS_MAX,
     "control.policy.v1": PARTITIONS_MAX,
     "control.reputation.v1": PARTITIONS_MAX,
+    "control.agents.v1": PARTITIONS_MAX,
 }
 
 
@@ -159,8 +160,8 @@ class RegisteredKey(Record):
     def check(self) -> None:
         code, producer = "genesis.registry", self.role == ROLE_PRODUCER
         self.bundle.check_shape()
-        ensure(bool(self.tenant and self.subject), code, "a key without tenant or subject")
-        ensure(self.tenant != ALL_TENANTS, code, "a key of the tenant `*`")
+        ensure(bool(self.subject), code, "a key without a subject")
+        ensure(is_tenant(self.tenant), code, "a key of an invalid tenant")
         ensure(all(map(is_type_pattern, self.types)), code, "an invalid event type pattern")
         ensure(ascending(self.types), code, "event types are not strictly ascending")
         ensure(not producer or bool(self.types), code, "a producer without event types")

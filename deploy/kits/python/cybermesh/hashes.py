@@ -37,6 +37,8 @@ GOVERNANCE = "cybermesh/governance/v1"
 GOVERNANCE_ID = "cybermesh/governance-id/v1"
 REDRIVE = "cybermesh/redrive/v1"
 REDRIVE_ID = "cybermesh/redrive-id/v1"
+AGENT_ENROLMENT = "cybermesh/agent-enrolment/v1"
+AGENT_LOGIN = "cybermesh/agent-login/v1"
 HANDSHAKE = "cybermesh/hello/v1"
 
 DOMAINS = frozenset(value for name, value in list(globals().items()) if name.isupper() and name != "ZERO")

@@ -1,18 +1,19 @@
 """The leaves of the audit log. Each leaf contains the RFC 6962 hash of the previous leaf."""
 
 from . import hashes, trees
-from .limits import KIB, NAME_BYTES_MAX, VALUE_BYTES_MAX
+from .limits import KIB, NAME_BYTES_MAX, SCOPE_BYTES_MAX, VALUE_BYTES_MAX
 from .refusal import ensure
-from .schema import HASH, NUMBER, U8, U16, U32, Blob, Fixed, ListOf, Maybe, Record, Row, Tagged, Text
+from .schema import HASH, NUMBER, U8, U16, U32, Blob, Choice, Fixed, ListOf, Maybe, Record, Row, Tagged, Text
 
-WORD, NAME = Text(32), Text(NAME_BYTES_MAX)
+WORD, NAME, SCOPE = Text(32), Text(NAME_BYTES_MAX), Text(SCOPE_BYTES_MAX)
+REACHABILITY = Choice(0, 1, 2, 3)
 SEQ_RANGE = Row(HASH, U32, NUMBER, NUMBER, Maybe(Fixed(128)))
 ENTRY = Tagged(
     {
         1: SEQ_RANGE,  # gap
         2: SEQ_RANGE,  # gap closed
         3: Row(HASH, WORD, Blob(VALUE_BYTES_MAX), Text(VALUE_BYTES_MAX)),  # change by administrators
-        4: Row(WORD, Text(VALUE_BYTES_MAX), U8, NAME, U8, U8),  # rule
+        4: Row(WORD, Text(VALUE_BYTES_MAX), U8, SCOPE, U8, U8),  # rule
         5: Row(NAME, HASH, NUMBER),  # validator quarantine
         6: Row(HASH, HASH, U8),  # verdict
         7: HASH,  # executor fault
@@ -20,6 +21,7 @@ ENTRY = Tagged(
         9: Row(NAME, U32, NUMBER),  # source gap
         10: Row(NAME, NUMBER, HASH),  # node log
         11: Row(NUMBER, ListOf(NAME, 8)),  # rules left out
+        12: Row(SCOPE, REACHABILITY, REACHABILITY),  # agent
     }
 )
 

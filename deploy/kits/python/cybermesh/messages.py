@@ -81,6 +81,44 @@ SIGNED_EVENT = Message(
     Field(2, "signatures", MESSAGE, SIGNATURE, repeated=True),
 )
 
+ATTRIBUTE = Message("Attribute", Field(1, "name", STRING), Field(2, "value", STRING))
+
+ENROLMENT = Message(
+    "Enrolment",
+    Field(1, "bundle", BYTES),
+    Field(2, "attributes", MESSAGE, ATTRIBUTE, repeated=True),
+    Field(3, "signatures", MESSAGE, SIGNATURE, repeated=True),
+)
+
+ENFORCEMENT_FAILURE = Message(
+    "EnforcementFailure",
+    Field(1, "output", STRING),
+    Field(2, "kind", STRING),
+    Field(3, "value", STRING),
+    Field(4, "reason", STRING),
+)
+
+ENFORCEMENT = Message(
+    "Enforcement",
+    Field(1, "chain", BYTES),
+    Field(2, "height", UINT64),
+    Field(3, "changed_height", UINT64),
+    Field(4, "outputs", STRING, repeated=True),
+    Field(5, "kinds", STRING, repeated=True),
+    Field(6, "failed", UINT32),
+    Field(7, "failures", MESSAGE, ENFORCEMENT_FAILURE, repeated=True),
+    Field(8, "paused_until_ms", UINT64),
+    Field(9, "exceptions", UINT32),
+)
+
+AGENT_LOGIN = Message(
+    "AgentLogin",
+    Field(1, "path", STRING),
+    Field(2, "node", STRING),
+    Field(3, "at_ms", UINT64),
+    Field(4, "signatures", MESSAGE, SIGNATURE, repeated=True),
+)
+
 REGISTER_KEY = Message(
     "RegisterKey",
     Field(1, "role", ENUM),
@@ -164,6 +202,19 @@ SET_RIGHTS = Message(
 
 REVOKE_PRINCIPAL = Message("RevokePrincipal", Field(1, "name", STRING))
 
+ISSUE_TICKET = Message(
+    "IssueTicket",
+    Field(1, "bundle", BYTES),
+    Field(2, "scope", STRING),
+    Field(3, "count", UINT32),
+    Field(4, "expires_at_ms", UINT64),
+    Field(5, "peers", BOOL),
+)
+
+WITHDRAW_TICKET = Message("WithdrawTicket", Field(1, "kid", BYTES), Field(2, "with_agents", BOOL))
+
+REMOVE_AGENT = Message("RemoveAgent", Field(1, "path", STRING), Field(2, "kid", BYTES))
+
 GOVERNANCE_TRANSACTION = Message(
     "GovernanceTransaction",
     Field(1, "chain", BYTES),
@@ -179,6 +230,9 @@ GOVERNANCE_TRANSACTION = Message(
     Field(16, "change_parameters", MESSAGE, CHANGE_PARAMETERS, choice="action"),
     Field(17, "set_rights", MESSAGE, SET_RIGHTS, choice="action"),
     Field(18, "revoke_principal", MESSAGE, REVOKE_PRINCIPAL, choice="action"),
+    Field(19, "issue_ticket", MESSAGE, ISSUE_TICKET, choice="action"),
+    Field(20, "withdraw_ticket", MESSAGE, WITHDRAW_TICKET, choice="action"),
+    Field(21, "remove_agent", MESSAGE, REMOVE_AGENT, choice="action"),
 )
 
 SIGNED_GOVERNANCE = Message(
@@ -255,6 +309,17 @@ POLICY_RULE = Message(
     Field(11, "row_key", BYTES),
     Field(12, "row_value", BYTES),
     Field(13, "nonce", BYTES),
+)
+
+AGENT_RECORD = Message(
+    "AgentRecord",
+    Field(1, "agent", STRING),
+    Field(2, "from_", ENUM),
+    Field(3, "to", ENUM),
+    Field(4, "at_ms", UINT64),
+    Field(5, "row_key", BYTES),
+    Field(6, "row_value", BYTES),
+    Field(7, "nonce", BYTES),
 )
 
 

@@ -7,6 +7,7 @@ No proof shows that a height is recent. A load therefore asks f+1 nodes for thei
 given, and refuses an older state. The load also refuses a state that is older than the known records.
 """
 
+import itertools
 import json
 import logging
 import socket
@@ -20,6 +21,7 @@ from threading import Event, Timer
 from types import SimpleNamespace
 from urllib.parse import quote, urlencode, urlsplit
 
+from .access import ALL_TENANTS, tenant_of
 from .consensus import Decision, DecisionCertificate
 from .kafka import follow_records
 from .limits import KIB, PARTITIONS_MAX
@@ -31,11 +33,12 @@ from .refusal import Refusal, ensure
 from .schema import HASH, NUMBER, U8, U16, Blob, ListOf, Maybe, Record, Row, Text, decode_canonical
 from .state import EntryProof, StateProof, SubtreeList, check_state
 from .tokens import token_headers
+from .winner import prefixes
 
 POLICY = "control.policy.v1"
 # The key of the newest numbers of the rules' topic, and the spaces of `/v1/subtrees` (docs/reference/state.md).
 HEADS_KEY = b"\x11*\0\0\x06"
-SPACES = {"rules": 11, "tenants": 28}
+SPACES = {"rules": 11, "tenants": 28, "scopes": 31}
 AUTOMATIC = 1
 # The number of old offsets to read. These offsets include a commits record, which reveals a lagging node.
 TAIL = 16
@@ -66,6 +69,7 @@ class RuleRow(Record):
         "reason": Blob(BYTES_MAX),
         "rests_on": ListOf(HASH, 16),
         "by": Maybe(HASH),
+        "height": NUMBER,
     }
 
     def as_record(self, key: bytes):
@@ -89,14 +93,15 @@ class HeadsRow(Record):
 
 
 def follow_rules(
-    settings: dict, genesis: bytes, chain: bytes, nodes: list, tls=None, token=None, tenant: str | None = None
+    settings: dict, genesis: bytes, chain: bytes, nodes: list, tls=None, token=None, scope: str | None = None
 ):
     """Yields the list of unlifted rules as `PolicyRule` messages, several times a second and indefinitely.
 
     The first list comes only after the rules are known. While a later gap cannot be filled, the last known rules are
     yielded. Without `nodes`, the function reads the whole topic and refuses a gap as `record.missing`. `tls` is an
-    `ssl.SSLContext`, and `token` is an API key or a JWT. With a `tenant`, the list has only the rules that bind it.
-    Without one, the client needs the permission to read the rules of every tenant.
+    `ssl.SSLContext`, and `token` is an API key or a JWT. With a `scope`, such as `acme` or `acme/edge/fra-7`, the list
+    has only the rules that bind it. Without one, the client needs the permission to read the rules of every tenant.
+    The list includes the kill switches, which `winner.ranked` applies.
     """
     records = RecordVerifier(genesis, chain, [POLICY])
     rules, must_load = (None, True) if nodes else ({}, False)
@@ -104,7 +109,7 @@ def follow_rules(
         # The first load covers everything that was read before it.
         for read in [] if rules is None else reads:
             if read.status == NEXT:
-                _apply(rules, decode(POLICY_RULE, read.leaf.value), tenant)
+                _apply(rules, decode(POLICY_RULE, read.leaf.value), scope)
             elif read.status == GAP:
                 ensure(
                     bool(nodes), "record.missing", f"{read.partition_id} has a gap: name nodes to load the rules from"
@@ -113,7 +118,7 @@ def follow_rules(
             elif read.status == REFUSED:
                 log.warning("ignored offset %s of %s: %s", read.offset, read.partition_id, read.refusal)
         if must_load:
-            loaded = load_rules(records, nodes, tls, token, tenant)
+            loaded = load_rules(records, nodes, tls, token, scope)
             if loaded is None:
                 log.warning("too few nodes returned the rules; retrying")
                 time.sleep(PAUSE_S)
@@ -123,7 +128,7 @@ def follow_rules(
             yield list(rules.values())
 
 
-def load_rules(records: RecordVerifier, nodes: list, tls=None, token=None, tenant: str | None = None) -> dict | None:
+def load_rules(records: RecordVerifier, nodes: list, tls=None, token=None, scope: str | None = None) -> dict | None:
     """Loads the rules of the newest proven height by the keys of their rows, and advances `records`.
 
     The function returns None if too few nodes answer, or if no node proves a complete list.
@@ -137,7 +142,7 @@ def load_rules(records: RecordVerifier, nodes: list, tls=None, token=None, tenan
         return None
     lowest, enough = max(heights.values()), Event()
     try:
-        _, loaded = next(_answers(heights, lambda node: _load(records, nodes[node], lowest, tenant, enough)))
+        _, loaded = next(_answers(heights, lambda node: _load(records, nodes[node], lowest, scope, enough)))
     except StopIteration:
         return None
     finally:
@@ -161,18 +166,14 @@ def _answers(nodes, ask):
             log.warning("cannot load rules from %s: %s", asked[future], error)
 
 
-def _binds(scope: str, tenant: str | None) -> bool:
-    return tenant is None or scope in (tenant, "*")
-
-
-def _apply(rules: dict, rule, tenant: str | None) -> None:
+def _apply(rules: dict, rule, scope: str | None) -> None:
     if rule.lifted:
         rules.pop(rule.row_key, None)
-    elif _binds(rule.scope, tenant):
+    elif scope is None or rule.scope in prefixes(scope):
         rules[rule.row_key] = rule
 
 
-def _load(records: RecordVerifier, node, lowest: int, tenant: str | None, enough: Event):
+def _load(records: RecordVerifier, node, lowest: int, scope: str | None, enough: Event):
     """Returns the rows of the rules at a node's newest height, with the partition heads of that height."""
     deadline = time.monotonic() + LIST_S
     decision, heads = _newest(records, node, lowest)
@@ -186,14 +187,23 @@ def _load(records: RecordVerifier, node, lowest: int, tenant: str | None, enough
             raise TimeoutError("the node sends its pages too slowly")
         return _get(node, path, query)
 
-    scopes = [key.partition(b"\0")[2].decode() for key in _subtree(get, decision, "tenants", "*")]
-    if tenant is not None and tenant not in scopes:
-        raise LookupError(f"the chain has no tenant {tenant}; check the spelling")
+    tenants = _names(get, decision, "tenants", ALL_TENANTS)
+    if scope is None:
+        paths = [_names(get, decision, "scopes", tenant) for tenant in tenants if tenant != ALL_TENANTS]
+        wanted = itertools.chain(tenants, *paths)
+    elif tenant_of(scope) in tenants:
+        wanted = prefixes(scope)
+    else:
+        raise LookupError(f"the chain has no tenant {tenant_of(scope)}; check the spelling")
     rows = {}
-    for scope in scopes:
-        if _binds(scope, tenant):
-            rows |= _subtree(get, decision, "rules", scope)
+    for name in wanted:
+        rows |= _subtree(get, decision, "rules", name)
     return SimpleNamespace(height=decision.height, heads=heads, rows=rows)
+
+
+def _names(get, decision: Decision, kind: str, scope: str) -> list:
+    """Returns the names in the keys of a subtree."""
+    return [key.partition(b"\0")[2].decode() for key in _subtree(get, decision, kind, scope)]
 
 
 def _subtree(get, decision: Decision, kind: str, scope: str) -> dict:
@@ -214,7 +224,7 @@ def _get(node, path: str, query: dict, tries: int = TRIES) -> dict:
     if status == 200:
         return json.loads(body)
     if status == 403:
-        raise OSError(f"HTTP status 403 for {path}; pass a `tenant` whose rules this credential may read")
+        raise OSError(f"HTTP status 403 for {path}; pass a `scope` whose rules this credential may read")
     if status != 429 or tries == 1:
         raise OSError(f"HTTP status {status}")
     time.sleep(PAUSE_S)

@@ -1,7 +1,8 @@
 """Verifies proofs about the state after a height: the value or absence of one key, and all rows of one subtree.
 
 The state has three levels of trees. The top tree maps each tenant's name to the root of the tenant's tree. That tree
-maps each subtree id to an `Entry`, which has the root of the subtree's rows. A key begins with its subtree id.
+maps each subtree id to an `Entry`, which has the root of the subtree's rows. A key begins with its subtree id,
+and the first segment of its scope names the tenant.
 
 Each tree is a sparse Merkle tree over the bits of hashed keys, with the first bit at the root. A branch without keys
 is `EMPTY`. A branch with one key is that key's leaf, at any depth. Any other branch is the hash of its two children.
@@ -13,7 +14,7 @@ of another key with the same prefix.
 
 from .consensus import Decision
 from .hashes import ZERO, sha256
-from .limits import NAME_BYTES_MAX, STATE_KEY_BYTES_MAX, STATE_PROOF_STEPS_MAX, STATE_VALUE_BYTES_MAX
+from .limits import SCOPE_BYTES_MAX, STATE_KEY_BYTES_MAX, STATE_PROOF_STEPS_MAX, STATE_VALUE_BYTES_MAX
 from .refusal import ensure
 from .schema import HASH, NUMBER, U16, U64, Blob, ListOf, Maybe, Record
 
@@ -36,7 +37,7 @@ def subtree_of(key: bytes) -> bytes:
     """Returns the subtree id of a key. A key is `space ‖ scope ‖ 0 ‖ name`, and the id is the key without its name."""
     scope, zero, _ = key[1:].partition(b"\0")
     is_utf8 = scope.decode("utf-8", "ignore").encode() == scope
-    ensure(zero and 1 <= len(scope) <= NAME_BYTES_MAX and is_utf8, "state_proof.form", "the key has no scope")
+    ensure(zero and 1 <= len(scope) <= SCOPE_BYTES_MAX and is_utf8, "state_proof.form", "the key has no scope")
     return key[: len(scope) + 2]
 
 
@@ -66,7 +67,7 @@ class EntryProof(Record):
         """Computes the state root that the proof implies for a subtree id."""
         ensure(subtree_of(subtree) == subtree, "state_proof.form", "invalid subtree id")
         tenant_root = _climb(subtree, self.entry and self.entry.value(), self.neighbour, self.siblings)
-        return _climb(subtree[1:-1], tenant_root, None, self.tenant_siblings)
+        return _climb(subtree[1:-1].partition(b"/")[0], tenant_root, None, self.tenant_siblings)
 
     def rows(self) -> tuple[bytes, int]:
         """Returns the root and the number of the rows that the entry names."""

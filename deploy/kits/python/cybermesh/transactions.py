@@ -5,7 +5,16 @@ signature gives `authn.deny.*`, and a record outside the decision's outbox gives
 """
 
 from . import hashes, trees
-from .access import ALL_PERMISSIONS, ALL_TENANTS, api_keys_are_valid, is_principal, is_short_name
+from .access import (
+    ALL_PERMISSIONS,
+    ALL_TENANTS,
+    api_keys_are_valid,
+    is_agent_path,
+    is_path,
+    is_principal,
+    is_short_name,
+    is_tenant,
+)
 from .consensus import Decision, Validator
 from .event import SignedEvent
 from .event_rules import is_type_pattern
@@ -27,6 +36,7 @@ from .limits import (
     RIGHTS_CHANGES_MAX,
     SIGNATURES_MAX,
     STANDING_MAX,
+    TICKET_AGENTS_MAX,
     VALUE_BYTES_MAX,
 )
 from .messages import (
@@ -62,7 +72,7 @@ class SignedGovernance:
         wrapper = decode_strict(SIGNED_GOVERNANCE, data, *codes)
         self.bytes = wrapper.transaction
         self.transaction = decode_strict(GOVERNANCE_TRANSACTION, self.bytes, *codes)
-        _check_rules("governance.field", _governance_rules(self.transaction))
+        check_rules("governance.field", _governance_rules(self.transaction))
         self.halves = halves(wrapper.signatures, 2 * ADMINISTRATORS_MAX)
 
     def id(self) -> bytes:
@@ -72,11 +82,12 @@ class SignedGovernance:
     def verify(self, chain: bytes, threshold: int, administrators) -> None:
         """Verifies that all signers are administrators of this chain and reach the threshold.
 
-        One administrator can revoke a principal, whatever the threshold is.
+        One administrator can revoke a principal, a ticket or an agent, whatever the threshold is.
         """
         ensure(self.transaction.chain == chain, "chain.other", "a transaction for another chain")
         signers = sorted({half.kid for half in self.halves})
-        needed = threshold if self.transaction.revoke_principal is None else 1
+        revocations = self.transaction.revoke_principal, self.transaction.withdraw_ticket, self.transaction.remove_agent
+        needed = 1 if any(revocations) else threshold
         ensure(len(signers) >= needed, "governance.quorum", f"{len(signers)} administrators, not {needed}")
         known = {bundle.kid(): bundle for bundle in administrators}
         message = hashes.pae(hashes.GOVERNANCE, self.bytes)
@@ -93,7 +104,7 @@ class SignedRedrive:
         wrapper = decode_strict(SIGNED_REDRIVE, data, *codes)
         self.bytes, self.signatures = wrapper.redrive, wrapper.signatures
         self.redrive = decode_strict(REDRIVE, self.bytes, *codes)
-        _check_rules("redrive.field", _redrive_rules(self.redrive))
+        check_rules("redrive.field", _redrive_rules(self.redrive))
         halves(self.signatures, SIGNATURES_MAX)
 
     def id(self) -> bytes:
@@ -111,7 +122,7 @@ class SignedRedrive:
 def record_from_bytes(data: bytes):
     """Decodes and validates a control record."""
     record = decode_strict(CONTROL_RECORD, data, RECORD_BYTES_MAX, "record.too_large", "record.malformed")
-    _check_rules("record.field", _record_rules(record))
+    check_rules("record.field", _record_rules(record))
     return record
 
 
@@ -128,7 +139,8 @@ def check_in_outbox(record, outbox) -> None:
     trees.verify_inclusion(leaf, record.index, outbox.count, record.path, outbox.root)
 
 
-def _check_rules(code: str, rules) -> None:
+def check_rules(code: str, rules) -> None:
+    """Refuses with `code` at the first field that is not valid."""
     for name, valid in rules:
         ensure(valid, code, name)
 
@@ -141,8 +153,8 @@ def _governance_rules(transaction):
     if transaction.register_key is not None:
         key = transaction.register_key
         yield "role", key.role in ROLES
-        yield "bundle", _decodes(KeyBundle, key.bundle)
-        yield "tenant", name_is_valid(key.tenant) and key.tenant != ALL_TENANTS
+        yield "bundle", decodes(KeyBundle, key.bundle)
+        yield "tenant", is_tenant(key.tenant)
         yield "subject", name_is_valid(key.subject)
         has_types = key.role != ROLE_PRODUCER or bool(key.types)
         yield "types", has_types and _types_are_valid(key.types)
@@ -150,14 +162,14 @@ def _governance_rules(transaction):
     elif transaction.renew_key is not None:
         yield "kid", len(transaction.renew_key.kid) == 32
         yield "overlap_heights", transaction.renew_key.overlap_heights <= NUMBER_MAX
-        yield "bundle", _decodes(KeyBundle, transaction.renew_key.bundle)
+        yield "bundle", decodes(KeyBundle, transaction.renew_key.bundle)
     elif transaction.revoke_key is not None:
         yield "kid", len(transaction.revoke_key.kid) == 32
     elif transaction.change_validators is not None:
         add, remove = transaction.change_validators.add, transaction.change_validators.remove
         yield "add and remove", bool(add or remove) and len(add) <= 16 and len(remove) <= 128
         yield "remove", all(map(name_is_valid, remove))
-        yield "add", all(_decodes(Validator, one) for one in add)
+        yield "add", all(decodes(Validator, one) for one in add)
     elif transaction.amend_key is not None:
         key = transaction.amend_key
         yield "kid", len(key.kid) == 32
@@ -166,7 +178,7 @@ def _governance_rules(transaction):
     elif transaction.change_administrators is not None:
         change = transaction.change_administrators
         yield "bundles", 1 <= len(change.bundles) <= ADMINISTRATORS_MAX
-        yield "bundles", all(_decodes(KeyBundle, one) for one in change.bundles)
+        yield "bundles", all(decodes(KeyBundle, one) for one in change.bundles)
         yield "bundles", ascending([decode_canonical(KeyBundle, one).kid() for one in change.bundles])
         yield "threshold", 1 <= change.threshold <= len(change.bundles)
     elif transaction.change_parameters is not None:
@@ -179,6 +191,17 @@ def _governance_rules(transaction):
         yield from _rights_rules(transaction.set_rights.roles, transaction.set_rights.principals)
     elif transaction.revoke_principal is not None:
         yield "name", is_principal(transaction.revoke_principal.name)
+    elif transaction.issue_ticket is not None:
+        ticket = transaction.issue_ticket
+        yield "bundle", decodes(KeyBundle, ticket.bundle)
+        yield "scope", is_path(ticket.scope)
+        yield "count", 1 <= ticket.count <= TICKET_AGENTS_MAX
+        yield "expires_at_ms", ticket.expires_at_ms <= NUMBER_MAX
+    elif transaction.withdraw_ticket is not None:
+        yield "kid", len(transaction.withdraw_ticket.kid) == 32
+    elif transaction.remove_agent is not None:
+        yield "path", is_agent_path(transaction.remove_agent.path)
+        yield "kid", len(transaction.remove_agent.kid) == 32
     else:
         yield "action", False
 
@@ -199,7 +222,7 @@ def _rights_rules(roles, principals):
         yield "grants", len(principal.grants) <= GRANTS_MAX
         for grant in principal.grants:
             yield "role", is_short_name(grant.role)
-            yield "tenant", name_is_valid(grant.tenant)
+            yield "tenant", grant.tenant == ALL_TENANTS or is_tenant(grant.tenant)
             yield "device", not grant.device or value_is_valid(grant.device)
             yield "expires_at_ms", grant.expires_at_ms <= NUMBER_MAX
         yield "api_keys", len(principal.api_keys) <= API_KEYS_MAX
@@ -218,8 +241,8 @@ def _redrive_rules(redrive):
     yield "transform", text_is_clean(redrive.transform, 0, NAME_BYTES_MAX)
     if redrive.rejection is not None:
         yield "history_size", redrive.rejection.history_size <= NUMBER_MAX
-        yield "decision", _decodes(Decision, redrive.rejection.decision)
-        yield "leaf", _decodes(TxLeaf, redrive.rejection.leaf)
+        yield "decision", decodes(Decision, redrive.rejection.decision)
+        yield "leaf", decodes(TxLeaf, redrive.rejection.leaf)
         yield "path", _is_path(redrive.rejection.tx_path) and _is_path(redrive.rejection.history_path)
     elif redrive.gap is not None:
         yield "index or height", max(redrive.gap.index, redrive.gap.height) <= NUMBER_MAX
@@ -243,7 +266,8 @@ def _is_path(path) -> bool:
     return len(path) <= PROOF_STEPS_MAX and all(len(step) == 32 for step in path)
 
 
-def _decodes(kind, data: bytes) -> bool:
+def decodes(kind, data: bytes) -> bool:
+    """Returns whether the bytes are a canonical message of this kind."""
     return _accepts(lambda one: decode_canonical(kind, one), data)
 
 

@@ -1,17 +1,32 @@
 """Decides which rule wins, as section 7 of docs/reference/effects.md specifies."""
 
-DENY, ALLOW, QUARANTINE = 1, 2, 3
+DENY, ALLOW, QUARANTINE, SUSPEND = 1, 2, 3, 4
 _ACTIONS_STRONGEST_FIRST = DENY, QUARANTINE, ALLOW
 
 
-def ranked(rules, tenant: str | None, now_ms: float) -> list:
-    """Returns the `PolicyRule` messages that bind `tenant` at `now_ms`, strongest first.
+def prefixes(path: str) -> list[str]:
+    """Returns the scopes that bind a path, widest first: `*`, the tenant, and each further whole segment."""
+    segments = [] if path == "*" else path.split("/")
+    return ["*", *("/".join(segments[: count + 1]) for count in range(len(segments)))]
 
-    Of the returned rules that match a subject, the first one wins. The tenant `*` is bound only by the rules for all
-    tenants. Without a tenant, the rules of every scope count.
+
+def ranked(rules, path: str | None, now_ms: float) -> list:
+    """Returns the `PolicyRule` messages that bind `path` at `now_ms`, strongest first.
+
+    Of the returned rules that match a subject, the first one wins. Without a path, the rules of every scope count.
+
+    `rules` must include the kill switches, which are not part of the result. A kill switch keeps out the automatic
+    rules: all of them if it binds `path`, and without a path those of the scopes that it binds.
     """
     active = [rule for rule in rules if rule.expires_at_ms > now_ms]
-    return sorted((rule for rule in active if tenant is None or rule.scope in (tenant, "*")), key=_rank)
+    suspended = {rule.scope for rule in active if rule.action == SUSPEND}
+
+    def counts(rule) -> bool:
+        scopes = prefixes(rule.scope if path is None else path)
+        is_suspended = rule.automatic and not suspended.isdisjoint(scopes)
+        return rule.scope in scopes and rule.action != SUSPEND and not is_suspended
+
+    return sorted(filter(counts, active), key=_rank)
 
 
 def _rank(rule) -> tuple:

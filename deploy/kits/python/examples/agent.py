@@ -1,4 +1,4 @@
-"""An enforcement agent: keeps a file of the addresses and prefixes that proven rules deny to a tenant.
+"""An enforcement agent: keeps a file of the addresses and prefixes that proven rules block for a scope.
 
 python examples/agent.py $BROKER $CYBERMESH_HOME/node-1/genesis.cbor $GENESIS acme denied.txt $NODES
 """
@@ -13,10 +13,10 @@ from ipaddress import ip_network
 from pathlib import Path
 
 from cybermesh.rules import follow_rules
-from cybermesh.winner import DENY, ranked
+from cybermesh.winner import DENY, QUARANTINE, ranked
 
 parser = argparse.ArgumentParser(description=__doc__)
-for name in ("broker", "genesis", "genesis_hash", "tenant", "out"):
+for name in ("broker", "genesis", "genesis_hash", "scope", "out"):
     parser.add_argument(name)
 parser.add_argument("nodes", nargs="*", help="nodes to load the active rules from, such as http://127.0.0.1:7402")
 parser.add_argument("--tls", type=Path, help="folder with ca.crt, tls.crt and tls.key, for https")
@@ -34,13 +34,12 @@ if options.tls:
         tls.load_cert_chain(options.tls / "tls.crt", options.tls / "tls.key")
 trust = Path(options.genesis).read_bytes(), bytes.fromhex(options.genesis_hash)
 out, written = options.out, None
-for rules in follow_rules({"bootstrap.servers": options.broker}, *trust, options.nodes, tls, token, options.tenant):
-    addresses = [rule for rule in rules if rule.subject.kind in ("ip", "cidr")]
-    mine = reversed(ranked(addresses, options.tenant, time.time() * 1000))
+for rules in follow_rules({"bootstrap.servers": options.broker}, *trust, options.nodes, tls, token, options.scope):
+    mine = [rule for rule in ranked(rules, options.scope, time.time() * 1000) if rule.subject.kind in ("ip", "cidr")]
     networks = set()
-    for one in mine:  # Rules apply weakest first, so a stronger rule of another action removes its addresses.
+    for one in reversed(mine):  # The weakest rule comes first, so a stronger `allow` removes addresses.
         subject = ip_network(one.subject.value)
-        if one.action == DENY:
+        if one.action in (DENY, QUARANTINE):
             networks.add(subject)
             continue
         hit = {net for net in networks if net.overlaps(subject)}

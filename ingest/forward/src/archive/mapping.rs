@@ -14,10 +14,10 @@ use cybermesh_executor::subject::Subject;
 use cybermesh_proto::consensus::{Decision, Evidence, Item, RunReport, ValidatorSet};
 use cybermesh_proto::event::SignedEvent;
 use cybermesh_proto::message::SignedRedrive;
-use cybermesh_proto::message::pb::control::v1::{EvidenceRecord, Leaf, PolicyRule, Reputation};
+use cybermesh_proto::message::pb::control::v1::{AgentRecord, EvidenceRecord, Leaf, PolicyRule, Reputation};
 use cybermesh_proto::message::pb::event::v1 as pb;
 use cybermesh_proto::receipt::TxLeaf;
-use cybermesh_proto::state_proof::key_hash;
+use cybermesh_proto::state_proof::{DELETED, key_hash};
 use cybermesh_proto::wire::{decode_canonical, encode_canonical};
 use cybermesh_proto::{Code, Digest, ValidatorIndex};
 use prost::Message as _;
@@ -177,7 +177,7 @@ pub(crate) fn snapshot_row(decision: &Decision, has_rows: bool) -> SnapshotRow {
     }
 }
 
-/// Returns the version of a rule or a score that a record announces, or `None` for a record of another topic.
+/// Returns the version of a rule, a score or an agent that a record announces, or `None` for any other record.
 fn state_row(decision: &Decision, leaf: &Leaf) -> Option<StateRow> {
     let (namespace, key, value) = if leaf.topic == outbound::name(Topic::Policy as u16) {
         let rule = PolicyRule::decode(&leaf.value[..]).ok()?;
@@ -186,6 +186,9 @@ fn state_row(decision: &Decision, leaf: &Leaf) -> Option<StateRow> {
         let score = Reputation::decode(&leaf.value[..]).ok()?;
         let subject = score.subject.and_then(|subject| Subject::parse(&subject.kind, &subject.value))?;
         ("scores", keys::score(&score.scope, &subject), Some(leaf.value.clone()))
+    } else if leaf.topic == outbound::name(Topic::Agents as u16) {
+        let agent = AgentRecord::decode(&leaf.value[..]).ok().filter(|agent| !agent.row_key.is_empty())?;
+        ("agents", agent.row_key, (agent.row_value != DELETED).then_some(agent.row_value))
     } else {
         return None;
     };

@@ -4,15 +4,17 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use cybermesh_client::{Contents, ProvenHeight};
-use cybermesh_effects::items::{event, id, signed, with_payload, with_rule_request};
-use cybermesh_effects::system_items::{report, two_votes};
+use cybermesh_effects::agents::{kid, signed_by};
+use cybermesh_effects::items::{event, governance, id, signed, with_payload, with_rule_request};
+use cybermesh_effects::system_items::{parameters, report, two_votes};
 use cybermesh_effects::{Account, BEGIN_MS, Setup, TestChain};
 use cybermesh_executor::applied::OutboundBody;
 use cybermesh_executor::outbound::{leaf_of_item, name};
 use cybermesh_executor::rows::keys;
 use cybermesh_executor::subject::Subject;
 use cybermesh_executor::view::View as _;
-use cybermesh_fixtures::fake::{validator, validators};
+use cybermesh_fixtures::agents::{issue_ticket, remove_agent};
+use cybermesh_fixtures::fake::{bundle, validator, validators};
 use cybermesh_proto::consensus::{Item, ItemKind};
 use cybermesh_proto::event::SignedEvent;
 use cybermesh_proto::message::pb::control::v1::{Leaf, Reputation};
@@ -42,14 +44,18 @@ fn new_chain() -> TestChain {
 }
 
 fn decide(chain: &mut TestChain, items: Vec<Item>) -> ProvenHeight {
-    let header = chain.header(NOW_MS);
-    let applied = chain.batches(NOW_MS, vec![items.clone()]);
+    decide_at(chain, NOW_MS, items)
+}
+
+fn decide_at(chain: &mut TestChain, now_ms: u64, items: Vec<Item>) -> ProvenHeight {
+    let header = chain.header(now_ms);
+    let applied = chain.batches(now_ms, vec![items.clone()]);
     let leaves = applied.outbound.iter().map(|row| match &row.body {
         OutboundBody::Inline(bytes) => Leaf::decode(bytes.as_slice()).unwrap(),
         OutboundBody::Item { index } => {
             let index = *index as usize;
             let (key, value) =
-                leaf_of_item(row.topic, &items[index], applied.items[index].outcome, NOW_MS).unwrap();
+                leaf_of_item(row.topic, &items[index], applied.items[index].outcome, now_ms).unwrap();
             Leaf { topic: name(row.topic).to_owned(), partition: row.partition, seq: row.seq, key, value }
         }
     });
@@ -181,6 +187,27 @@ fn score_has_the_key_of_its_row_and_its_published_record() {
     let record = Reputation::decode(row.value.unwrap().as_slice()).unwrap();
     assert_eq!((record.scope.as_str(), record.subject.unwrap().value.as_str()), ("acme", "203.0.113.1"));
     assert!(record.score_bp > 0);
+}
+
+#[test]
+fn agent_has_its_exact_row_until_it_is_removed_and_its_silence_adds_none() {
+    let (mut chain, path) = (new_chain(), "acme/edge/fra");
+    let id = chain.chain.id;
+    let govern = |action| governance(id, 99, 0, action, &["admin-1", "admin-2"]);
+    let items = vec![
+        govern(parameters(&[("agent_ack_min_ms", 1000), ("agent_ack_quiet_ms", 1000)])),
+        govern(issue_ticket(&bundle("ticket"), "acme", 1, NOW_MS + 1, false)),
+        signed_by("ticket", &chain.enrolment("ticket", "host", path, NOW_MS)),
+    ];
+    let [enrolled] = rows_of(&decide(&mut chain, items)).state.try_into().unwrap();
+    assert_eq!((enrolled.namespace.as_str(), &enrolled.key), ("agents", &keys::peer(&kid("ticket"), path)));
+    assert_eq!(enrolled.value.unwrap(), chain.store.get(&enrolled.key).unwrap().unwrap());
+
+    let [.., stale] = [1, 2, 3, 4].map(|step| decide_at(&mut chain, NOW_MS + step * 500, Vec::new()));
+    assert_eq!((stale.leaves.len(), rows_of(&stale).state.len()), (2, 0));
+    let removal = decide_at(&mut chain, NOW_MS + 2000, vec![govern(remove_agent(path, kid("host")))]);
+    let [removed] = rows_of(&removal).state.try_into().unwrap();
+    assert_eq!((removed.key, removed.value), (enrolled.key, None));
 }
 
 #[test]

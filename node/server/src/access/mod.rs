@@ -11,9 +11,11 @@
 //! |---|---|
 //! | `table` | the pure decision, from roles and principals |
 //! | `certificates`, `tokens` | the identities of certificates and JWTs |
+//! | `agents` | the logins of agents, and the signatures of tickets |
 //! | `issuer` | the keys of a token issuer |
 //! | `rights` | the checked rights of one request |
 
+mod agents;
 mod certificates;
 mod issuer;
 mod rights;
@@ -34,13 +36,19 @@ use governor::{DefaultKeyedRateLimiter, Quota, RateLimiter};
 use jsonwebtoken::Algorithm;
 
 use crate::audit::Recorder;
+use agents::AgentLogins;
+pub use agents::NodeName;
+pub(crate) use agents::{AGENT_TOKEN_PREFIX, unknown_agent};
 pub(crate) use certificates::identity_of_certificate;
 pub(crate) use rights::{Caller, Checked, Needs, Rights, TableCache};
-pub use table::{ActiveGrant, Credential, Grants, Identity, LOCAL, Table, api_key};
+pub(crate) use table::AGENT_PREFIX;
+pub use table::{ActiveGrant, AgentKey, Credential, Grants, Identity, LOCAL, Table, api_key};
 use tokens::Tokens;
 
 /// The rate limiter forgets idle principals after every 65,536 requests, which bounds its memory.
 const REQUESTS_PER_CLEANUP: u64 = 1 << 16;
+/// An agent may send 100 requests per second, which is ample for the shortest periods of acknowledgements.
+const AGENT_REQUESTS_PER_SECOND: NonZeroU32 = NonZeroU32::MIN.saturating_add(99);
 
 /// A node's own settings for access. The rights themselves are in the chain's state.
 #[derive(Clone, Debug)]
@@ -61,6 +69,10 @@ pub struct AccessSettings {
     pub local_role: Option<Text<NAME_BYTES_MAX>>,
     /// The requests per second of each principal, which is also its largest burst.
     pub requests_per_second: NonZeroU32,
+    /// The signature checks per minute that one address range may cause with logins and enrolments of agents.
+    pub agent_checks_per_minute: NonZeroU32,
+    /// The node that the tokens of agents must name.
+    pub node: NodeName,
 }
 
 impl Default for AccessSettings {
@@ -74,6 +86,8 @@ impl Default for AccessSettings {
             token_replaces_certificate: false,
             local_role: Text::new(ADMINISTRATOR),
             requests_per_second: NonZeroU32::new(1000).unwrap_or(NonZeroU32::MIN),
+            agent_checks_per_minute: agents::CHECKS_PER_MINUTE,
+            node: NodeName::default(),
         }
     }
 }
@@ -86,7 +100,9 @@ struct Shared {
     settings: AccessSettings,
     tokens: Tokens,
     recorder: Recorder,
+    agents: AgentLogins,
     rates: DefaultKeyedRateLimiter<String>,
+    agent_rates: DefaultKeyedRateLimiter<String>,
     requests: AtomicU64,
 }
 
@@ -95,7 +111,14 @@ impl Access {
     pub fn new(settings: AccessSettings, recorder: Recorder) -> Result<Self, Refusal> {
         let tokens = Tokens::new(&settings)?;
         let rates = RateLimiter::keyed(Quota::per_second(settings.requests_per_second));
-        Ok(Self(Arc::new(Shared { settings, tokens, recorder, rates, requests: AtomicU64::new(0) })))
+        let agent_rates = RateLimiter::keyed(Quota::per_second(AGENT_REQUESTS_PER_SECOND));
+        let agents = AgentLogins::new(settings.node.clone(), settings.agent_checks_per_minute);
+        let requests = AtomicU64::new(0);
+        Ok(Self(Arc::new(Shared { settings, tokens, recorder, agents, rates, agent_rates, requests })))
+    }
+
+    pub(crate) fn agents(&self) -> &AgentLogins {
+        &self.0.agents
     }
 
     pub(crate) fn settings(&self) -> &AccessSettings {
@@ -127,16 +150,20 @@ impl Access {
     }
 
     /// Counts a request of an authenticated principal, and refuses a request above the limit.
-    fn limit_rate(&self, principal: &String) -> Result<(), Refusal> {
-        let Shared { settings, rates, requests, .. } = &*self.0;
-        if principal == LOCAL {
+    fn limit_rate(&self, identity: &Identity) -> Result<(), Refusal> {
+        let Shared { settings, rates, agent_rates, requests, .. } = &*self.0;
+        if identity.principal == LOCAL {
             return Ok(());
         }
         if requests.fetch_add(1, Ordering::Relaxed).is_multiple_of(REQUESTS_PER_CLEANUP) {
             rates.retain_recent();
+            agent_rates.retain_recent();
         }
-        rates.check_key(principal).map_err(|_| {
-            let limit = settings.requests_per_second;
+        let (rates, limit) = match identity.agent() {
+            Some(_) => (agent_rates, AGENT_REQUESTS_PER_SECOND),
+            None => (rates, settings.requests_per_second),
+        };
+        rates.check_key(&identity.principal).map_err(|_| {
             Refusal::new(Code::ApiRate, format!("a principal may send {limit} requests per second"))
         })
     }

@@ -14,14 +14,15 @@ use cybermesh_engine::{EngineHandle, NodeState, Submitter};
 use cybermesh_executor::rows::{RightsRevision, Row, Space, decode, keys, read};
 use cybermesh_executor::tree::TreeView;
 use cybermesh_proto::access::{Label, Permission};
+use cybermesh_proto::scope::tenant_of;
 use cybermesh_proto::{Code, Digest, Height, Refusal};
 use cybermesh_service::time::now_ms;
 use cybermesh_state::{StateError, StateReader};
 use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior, interval_at};
 
-use super::Access;
 use super::table::{Credential, Grants, Identity, Table};
+use super::{AGENT_TOKEN_PREFIX, Access};
 use crate::audit::{Entry, EntryKind, Recorder};
 
 /// A silent stream notices within 1 s that its right has ended.
@@ -84,8 +85,12 @@ impl TableCache {
         }
     }
 
-    /// Returns whether the identity is valid and has any grant. An error says that the node cannot read the rights.
+    /// Returns whether the identity is valid and has any grant, or is an enrolled agent. An error says that the node
+    /// cannot read the rights.
     pub(crate) async fn has_grant(self: &Arc<Self>, identity: &Identity) -> Result<bool, Refusal> {
+        if let Some(agent) = identity.agent() {
+            return Ok(agent.check(&self.engine.state.current()).is_ok());
+        }
         let grants = self.current().await?.table.grants(identity, now_ms());
         Ok(grants.is_ok_and(|grants| !grants.0.is_empty()))
     }
@@ -169,7 +174,18 @@ impl Caller {
         {
             table.check_credential(certificate, now_ms)?;
         }
+        if let Some(agent) = identity.agent() {
+            agent.check(&self.table.engine.state.current())?;
+        }
         table.grants(identity, now_ms)
+    }
+
+    /// Returns the identity of an API key, a JWT or an agent's token.
+    pub(crate) async fn identity_of_token(&self, token: &str) -> Result<Identity, Refusal> {
+        if token.starts_with(AGENT_TOKEN_PREFIX) {
+            return self.access.agents().log_in(&self.table.engine, self.from, token).await;
+        }
+        self.access.identity_of_token(token).await
     }
 
     fn entry(
@@ -205,7 +221,7 @@ impl Caller {
         let principal = &identity.principal;
         let grants =
             self.grants(&table, &identity).map_err(|refusal| self.refuse_login(principal, refusal))?;
-        if let Err(refusal) = self.access.limit_rate(principal) {
+        if let Err(refusal) = self.access.limit_rate(&identity) {
             self.access.recorder().record(self.entry(
                 EntryKind::Decision,
                 principal,
@@ -237,6 +253,7 @@ fn credential_name(identity: &Identity) -> Option<&'static str> {
         Credential::Issued { .. } if identity.principal.starts_with("user:") => Some("token"),
         Credential::Issued { .. } => Some("certificate"),
         Credential::ApiKey(_) => Some("API key"),
+        Credential::Agent(_) => Some("agent's key"),
         Credential::Local(_) => None,
     }
 }
@@ -339,7 +356,13 @@ impl Rights {
         match self.needs.first() {
             _ if self.request.is_recorded.load(Ordering::Relaxed) => Ok(()),
             Some((permission, label)) => self.decide(checked, *permission, *label),
-            None => self.record(checked.height, "", Ok("the method needs no permission".into())),
+            None => {
+                let (tenant, reason) = match self.identity().agent() {
+                    Some(agent) => (tenant_of(&agent.path), "an agent may make this call"),
+                    None => ("", "the method needs no permission"),
+                };
+                self.record(checked.height, tenant, Ok(reason.into()))
+            }
         }
     }
 

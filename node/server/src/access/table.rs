@@ -8,11 +8,13 @@ use cybermesh_proto::access::{Grant, Label, Permission, Permissions};
 use cybermesh_proto::hash::sha256;
 use cybermesh_proto::limits::NAME_BYTES_MAX;
 use cybermesh_proto::wire::Text;
-use cybermesh_proto::{Code, Digest, Refusal};
+use cybermesh_proto::{Code, Digest, Height, Kid, Refusal};
 use cybermesh_service::time::utc_from_ms;
 
 /// The principal of a request without a credential, on loopback.
 pub const LOCAL: &str = "local";
+/// The first characters of an agent's principal, which its path follows.
+pub(crate) const AGENT_PREFIX: &str = "agent:";
 /// The first characters of every API key, which let secret scanners recognize it.
 const API_KEY_PREFIX: &str = "cmk_";
 
@@ -41,6 +43,19 @@ pub enum Credential {
     ApiKey(Digest),
     /// The client is on loopback, and has the role of the node's settings.
     Local(Text<NAME_BYTES_MAX>),
+    /// The verified login of an agent. An agent has no grant, and may make only the calls that name agents.
+    Agent(AgentKey),
+}
+
+/// The path and the key with which an agent has logged in.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct AgentKey {
+    pub(crate) path: String,
+    pub(crate) kid: Kid,
+    /// The hash of the key's row at the login.
+    pub(super) row: Digest,
+    /// The height from which that row ends the key.
+    pub(super) end: Option<Height>,
 }
 
 /// All roles and principals of one height, by name.
@@ -75,6 +90,20 @@ impl Credential {
 }
 
 impl Identity {
+    #[cfg(test)]
+    pub(crate) fn of_agent(path: &str) -> Self {
+        let key = AgentKey { path: path.into(), kid: Kid(Digest::ZERO), row: Digest::ZERO, end: None };
+        Self {
+            principal: format!("{AGENT_PREFIX}{path}"),
+            groups: Vec::new(),
+            credential: Credential::Agent(key),
+        }
+    }
+
+    pub(crate) const fn agent(&self) -> Option<&AgentKey> {
+        if let Credential::Agent(key) = &self.credential { Some(key) } else { None }
+    }
+
     /// Returns the identity that an API key claims, or `None` if the text is not an API key. [`Table::grants`]
     /// checks the claim.
     #[must_use]
@@ -105,7 +134,7 @@ impl Table {
         let Identity { principal, credential, .. } = identity;
         let own = self.principals.get(principal);
         let code = match credential {
-            Credential::Local(_) => return Ok(()),
+            Credential::Local(_) | Credential::Agent(_) => return Ok(()),
             // The comparison needs no constant time, because a client cannot choose the bytes of a hash.
             Credential::ApiKey(hash) if own.is_some_and(|row| row.api_keys.contains(hash)) => {
                 Code::AuthnDenyApiKey
@@ -135,6 +164,9 @@ impl Table {
         if let Credential::Local(role) = &identity.credential {
             let grant = self.activate(LOCAL, &Grant::unlimited(role.clone()), now_ms);
             return Ok(Grants(grant.into_iter().collect()));
+        }
+        if identity.agent().is_some() {
+            return Ok(Grants::default());
         }
         let mut grants = Vec::new();
         for name in std::iter::once(&identity.principal).chain(&identity.groups) {

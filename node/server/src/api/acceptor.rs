@@ -1,7 +1,7 @@
 //! Accepts API connections, and verifies their certificates. [`super::authorize`] then decides about each request.
 //!
-//! A plaintext listener on loopback accepts any local client that sends data. A TLS listener requires a
-//! certificate from the configured CA, unless a token may replace it. A connection gets one time-limited handshake,
+//! A plaintext listener on loopback accepts any local client that sends data. A TLS listener accepts a
+//! certificate from the configured CA, or none, because agents have none. A connection gets one time-limited handshake,
 //! and then stays [pending](super::slots) until it shows a grant.
 
 use std::io;
@@ -151,7 +151,6 @@ impl Acceptor {
 fn handshake_refusal(cause: &io::Error) -> Refusal {
     let tls = cause.get_ref().and_then(|cause| cause.downcast_ref::<rustls::Error>());
     let code = match tls {
-        Some(rustls::Error::NoCertificatesPresented) => Code::AuthnDenyNoCertificate,
         Some(rustls::Error::InvalidCertificate(_)) => Code::AuthnDenyCertificate,
         _ => Code::AuthnDenyTls,
     };

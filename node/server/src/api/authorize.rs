@@ -1,7 +1,7 @@
 //! The layer around both servers, which finds the principal of each request and checks its permission.
 //!
 //! A handler finds the [`Rights`](crate::access::Rights) and the memory [`Account`](super::budget::Account) of its
-//! request in the extensions. Only this layer creates them. A request for a page of the console gets no rights.
+//! request in the extensions. Only this layer creates them. A page of the console and an enrolment get no rights.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -16,6 +16,7 @@ use axum::response::{IntoResponse as _, Response};
 use cybermesh_api::status;
 use cybermesh_engine::Submitter;
 use cybermesh_proto::hash::sha256;
+use cybermesh_proto::scope::tenant_of;
 use cybermesh_proto::{Code, Refusal};
 use cybermesh_service::host::{check_host, check_site};
 use cybermesh_service::problem::Problem;
@@ -25,7 +26,7 @@ use hyper::body::Frame;
 use super::connection::ConnectionInfo;
 use super::metered::Protocol;
 use super::needs;
-use crate::access::{Access, Caller, Credential, Identity, Needs, TableCache};
+use crate::access::{AGENT_TOKEN_PREFIX, Access, Caller, Credential, Identity, Needs, TableCache};
 
 /// A proxy adds one of these headers. Its clients are not local, although its connection is.
 const PROXY_HEADERS: [&str; 3] = ["forwarded", "x-forwarded-for", "via"];
@@ -62,13 +63,21 @@ impl Authorizer {
         next: Next,
     ) -> Result<Response, Refusal> {
         let route = request.extensions().get::<MatchedPath>().filter(|_| self.protocol == Protocol::Http);
-        if route.is_some_and(|route| needs::is_open(request.method().as_str(), route.as_str())) {
-            return self.run_open(connection, request, next).await;
-        }
+        let route = route.map(|route| (request.method().as_str(), route.as_str()));
         let has_route = route.is_some();
-        check_site(request.headers()).inspect_err(|refusal| {
+        let is_page = route.is_some_and(|(verb, route)| needs::is_page(verb, route));
+        let is_enrolment = route.is_some_and(|(verb, route)| needs::is_enrolment(verb, route));
+        self.check_origin(connection, request.headers(), is_page, is_enrolment).inspect_err(|refusal| {
             self.access.recorder().refused(connection.listener, connection.from, refusal.clone());
         })?;
+        if is_page || is_enrolment {
+            // All such requests count as one client, so a flood of them evicts only itself. The connection gains no
+            // grant, and keeps its deadline.
+            let client = Submitter::Principal(sha256(&[]));
+            request.extensions_mut().insert(connection.registration.account(client));
+            request.extensions_mut().insert(self.access);
+            return Ok(next.run(request).await);
+        }
         let (entry, object) = self.target(&request);
         let method = entry.map_or(UNKNOWN, |(name, _)| name);
         let Self { protocol, access, table } = self;
@@ -80,24 +89,26 @@ impl Authorizer {
             method,
             certificate: connection.certificate.clone(),
         };
-        let login = authenticate(&caller.access, connection, request.headers()).await;
+        let login = authenticate(&caller, connection, request.headers()).await;
         let (identity, is_login) = login.map_err(|refusal| {
             let token = bearer_token(request.headers()).unwrap_or_default();
             let claimed = token.and_then(|token| caller.access.claimed_user(token));
             caller.refuse_login(&claimed.unwrap_or_default(), refusal)
         })?;
-        let client = match identity.credential {
-            Credential::Local(_) => Submitter::Connection(connection.registration.id),
-            _ => Submitter::Principal(sha256(&[identity.principal.as_bytes()])),
-        };
-        let needs = entry.map_or(&[][..], |(_, needs)| needs);
+        let (client, account) = submitters(&identity, connection);
+        let is_agent = identity.agent().is_some();
+        let needs = entry.filter(|_| !is_agent).map_or(&[][..], |(_, needs)| needs);
         let (rights, checked) =
             caller.authorize((Arc::clone(&identity), is_login), client, needs, object).await?;
-        if !checked.grants.0.is_empty() {
+        if is_agent || !checked.grants.0.is_empty() {
             connection.count_for(&identity).map_err(|full| rights.refuse(checked.height, full))?;
         }
         if is_login {
             connection.set_login(bearer_token(request.headers())?, identity);
+        }
+        if is_agent && !needs::admits_agents(method) {
+            let refusal = Refusal::new(Code::AuthzDenyPermission, "an agent may not make this call");
+            return Err(rights.refuse(checked.height, refusal));
         }
         if entry.is_none() {
             // The router adds the header `Allow` to the answer for a known route.
@@ -105,7 +116,7 @@ impl Authorizer {
             let refusal = Refusal::new(code, "no such method or path: see /openapi.json");
             return Err(rights.refuse(checked.height, refusal));
         }
-        request.extensions_mut().insert(connection.registration.account(client));
+        request.extensions_mut().insert(connection.registration.account(account));
         request.extensions_mut().insert(rights.clone());
         let response = next.run(request).await;
         rights.record_call(&checked)?;
@@ -118,24 +129,29 @@ impl Authorizer {
         })
     }
 
-    /// Serves a page without looking at credentials, so the connection gains no grant and keeps its deadline.
-    async fn run_open(
-        self,
+    /// Refuses a request before any credential is verified. The handshake admits clients without a certificate for the
+    /// sake of agents, so this check gives such a client nothing else.
+    fn check_origin(
+        &self,
         connection: &ConnectionInfo,
-        mut request: Request,
-        next: Next,
-    ) -> Result<Response, Refusal> {
-        if !connection.has_tls
-            && !is_proxied(request.headers())
-            && let Err(refusal) = check_host(request.headers())
-        {
-            self.access.recorder().refused(connection.listener, connection.from, refusal.clone());
-            return Err(refusal);
+        headers: &HeaderMap,
+        is_page: bool,
+        is_enrolment: bool,
+    ) -> Result<(), Refusal> {
+        let needs_certificate = connection.has_tls && !self.access.settings().token_replaces_certificate;
+        if needs_certificate && connection.certificate.is_none() && !is_enrolment {
+            let token = bearer_token(headers).unwrap_or_default();
+            if is_page || !token.is_some_and(|token| token.starts_with(AGENT_TOKEN_PREFIX)) {
+                return Err(Refusal::new(
+                    Code::AuthnDenyNoCertificate,
+                    "only agents need no client certificate",
+                ));
+            }
         }
-        // All unread pages count as one client, so a flood of requests for them evicts only itself.
-        let client = Submitter::Principal(sha256(&[]));
-        request.extensions_mut().insert(connection.registration.account(client));
-        Ok(next.run(request).await)
+        if (is_page || is_enrolment) && !connection.has_tls && !is_proxied(headers) {
+            check_host(headers)?;
+        }
+        if is_page { Ok(()) } else { check_site(headers) }
     }
 
     /// Returns the entry of the request's method or route, and the object that its path names. A handler names the
@@ -155,6 +171,20 @@ impl Authorizer {
             }
         }
     }
+}
+
+/// Returns the names under which a request counts in queues and in the memory budget. The agents of a tenant share their
+/// queues, so that a fleet delays other clients no more than one client does.
+fn submitters(identity: &Identity, connection: &ConnectionInfo) -> (Submitter, Submitter) {
+    let hash = |name: &str| sha256(&[name.as_bytes()]);
+    let client = match &identity.credential {
+        Credential::Agent(key) => {
+            return (Submitter::Agent(hash(tenant_of(&key.path))), Submitter::Agent(hash(&key.path)));
+        }
+        Credential::Local(_) => Submitter::Connection(connection.registration.id),
+        Credential::Issued { .. } | Credential::ApiKey(_) => Submitter::Principal(hash(&identity.principal)),
+    };
+    (client, client)
 }
 
 /// The body of a gRPC response. While the body has nothing to send, it waits for the end of the client's rights.
@@ -192,7 +222,7 @@ impl HttpBody for UntilRightsEnd {
 /// Returns the identity of a request, and whether the connection shows its credential for the first time. A token
 /// decides even if the connection has a certificate.
 async fn authenticate(
-    access: &Access,
+    caller: &Caller,
     connection: &ConnectionInfo,
     headers: &HeaderMap,
 ) -> Result<(Arc<Identity>, bool), Refusal> {
@@ -206,13 +236,13 @@ async fn authenticate(
             return missing("the request came through a proxy, so it needs a token");
         }
         check_host(headers)?;
-        return Ok((Arc::new(access.local_identity()?), false));
+        return Ok((Arc::new(caller.access.local_identity()?), false));
     }
     if let Some(identity) = connection.login(token) {
         return Ok((identity, false));
     }
     match (token, &connection.certificate) {
-        (Some(token), _) => Ok((Arc::new(access.identity_of_token(token).await?), true)),
+        (Some(token), _) => Ok((Arc::new(caller.identity_of_token(token).await?), true)),
         (None, Some(certificate)) => Ok((Arc::clone(certificate), true)),
         (None, None) => missing("the request has no credential"),
     }

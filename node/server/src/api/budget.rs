@@ -4,7 +4,8 @@
 //! buffer owns a [`Charge`] on that account. A charge never waits, so calls cannot block each other. When a client
 //! exceeds its share, the node closes that client's largest connection. When all clients together exceed the budget,
 //! the node does the same to the client that uses the most. A flood therefore evicts only itself. The audit log and
-//! `cybermesh_refused_total` count each eviction as `api.full`.
+//! `cybermesh_refused_total` count each eviction as `api.full`. Agents have a second budget, so a fleet evicts no other
+//! client.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -17,7 +18,7 @@ use futures::channel::oneshot;
 
 use crate::audit::Recorder;
 
-/// All clients share 256 MiB.
+/// All agents share 256 MiB, and so do all other clients.
 const BYTES_MAX: usize = 256 * 1024 * 1024;
 /// One client may use 64 MiB, so three flooding clients leave a share for the others.
 const CLIENT_BYTES_MAX: usize = 64 * 1024 * 1024;
@@ -36,7 +37,8 @@ pub(super) struct Budget {
 
 #[derive(Default)]
 struct Ledger {
-    total: usize,
+    /// The bytes of all clients, by [`pool`].
+    totals: [usize; 2],
     /// The bytes of each client that uses any.
     clients: BTreeMap<Submitter, usize>,
     connections: BTreeMap<u64, Usage>,
@@ -92,6 +94,11 @@ impl Budget {
     }
 }
 
+/// Returns which of the two budgets a client uses.
+fn pool(client: Submitter) -> usize {
+    matches!(client, Submitter::Agent(_)).into()
+}
+
 /// Replaces `before` by `after` in a client's sum, and removes a sum of 0.
 fn adjust(sums: &mut BTreeMap<Submitter, usize>, client: Submitter, before: usize, after: usize) {
     let sum = sums.entry(client).or_default();
@@ -106,12 +113,24 @@ impl Ledger {
         self.clients.get(&client).copied().unwrap_or(0)
     }
 
+    /// Replaces `before` by `after` in the sums of a client and of its budget.
+    fn adjust(&mut self, client: Submitter, before: usize, after: usize) {
+        adjust(&mut self.clients, client, before, after);
+        let total = &mut self.totals[pool(client)];
+        *total = total.saturating_sub(before).saturating_add(after);
+    }
+
     /// Removes one connection if `client` exceeds its share, or if all clients exceed the budget.
     fn evict(&mut self, client: Submitter) -> Option<Usage> {
         let client = if self.bytes_of(client) > CLIENT_BYTES_MAX {
             client
-        } else if self.total > BYTES_MAX {
-            *self.clients.iter().max_by_key(|(_, bytes)| **bytes)?.0
+        } else if self.totals[pool(client)] > BYTES_MAX {
+            *self
+                .clients
+                .iter()
+                .filter(|(other, _)| pool(**other) == pool(client))
+                .max_by_key(|(_, bytes)| **bytes)?
+                .0
         } else {
             return None;
         };
@@ -122,8 +141,7 @@ impl Ledger {
     fn remove(&mut self, id: u64) -> Option<Usage> {
         let usage = self.connections.remove(&id)?;
         for (client, bytes) in &usage.bytes {
-            adjust(&mut self.clients, *client, *bytes, 0);
-            self.total = self.total.saturating_sub(*bytes);
+            self.adjust(*client, *bytes, 0);
         }
         Some(usage)
     }
@@ -163,7 +181,8 @@ impl Account {
     pub(super) fn can_spare(&self, bytes: usize) -> bool {
         let ledger = self.connection.budget.lock();
         let fits = |used: usize, limit: usize| used.saturating_add(bytes) <= limit / 4 * 3;
-        fits(ledger.total, BYTES_MAX) && fits(ledger.bytes_of(self.client), CLIENT_BYTES_MAX)
+        fits(ledger.totals[pool(self.client)], BYTES_MAX)
+            && fits(ledger.bytes_of(self.client), CLIENT_BYTES_MAX)
     }
 }
 
@@ -183,8 +202,7 @@ impl Charge {
         // An evicted connection no longer counts, because its buffers are about to be freed.
         let Some(usage) = ledger.connections.get_mut(&connection.id) else { return };
         adjust(&mut usage.bytes, *client, before, bytes);
-        adjust(&mut ledger.clients, *client, before, bytes);
-        ledger.total = ledger.total.saturating_sub(before).saturating_add(bytes);
+        ledger.adjust(*client, before, bytes);
         while let Some(usage) = ledger.evict(*client) {
             let used: usize = usage.bytes.values().sum();
             let note = format!(
@@ -208,25 +226,30 @@ mod tests {
     use super::*;
 
     /// Opens a connection for each pair of principal and MiB, and returns which of the connections were closed.
+    /// The principals from 100 on are agents.
     fn closed<const N: usize>(connections: [(u8, usize); N]) -> [bool; N] {
         let budget = Budget::new(Recorder::default());
         let mut all = connections.map(|(principal, mib)| {
             let (connection, evicted) = budget.open("api.listen", [0; 4].into());
-            (
-                connection.account(Submitter::Principal(Digest::new([principal; 32]))).charge(mib << 20),
-                evicted,
-            )
+            let client = if principal < 100 { Submitter::Principal } else { Submitter::Agent };
+            (connection.account(client(Digest::new([principal; 32]))).charge(mib << 20), evicted)
         });
         let closed = all.each_mut().map(|(_, evicted)| evicted.try_recv().is_err());
         drop(all);
         let ledger = budget.lock();
-        assert_eq!((ledger.total, ledger.clients.len(), ledger.connections.len()), (0, 0, 0));
+        assert_eq!((ledger.totals, ledger.clients.len(), ledger.connections.len()), ([0; 2], 0, 0));
         closed
     }
 
     #[test]
     fn principal_above_its_share_loses_its_largest_connection() {
         assert_eq!(closed([(2, 60), (1, 20), (1, 30), (1, 15)]), [false, false, true, false]);
+    }
+
+    #[test]
+    fn agents_above_their_budget_evict_no_other_client() {
+        let connections = [(1, 63), (100, 60), (101, 61), (102, 60), (103, 60), (104, 20)];
+        assert_eq!(closed(connections), [false, false, true, false, false, false]);
     }
 
     #[test]

@@ -1,7 +1,8 @@
 //! Submits single items and looks up their outcomes.
 //!
 //! An item that the client may not see answers like an unknown one. A client that could have submitted an item learns
-//! its outcome, but gets its content only after it has submitted that very item.
+//! its outcome, but gets its content only after it has submitted that very item. An agent submits and sees
+//! only its own acknowledgements.
 
 use std::time::Duration;
 
@@ -9,6 +10,8 @@ use cybermesh_api::{pb, status};
 use cybermesh_engine::{Admitted, Dropped};
 use cybermesh_proto::access::{Label, Permission};
 use cybermesh_proto::consensus::ItemKind;
+use cybermesh_proto::event::SignedEvent;
+use cybermesh_proto::event_type::AGENT_ENFORCED;
 use cybermesh_proto::{Code, Digest, Height, ItemId, Refusal};
 use cybermesh_state::{ItemPosition, is_final};
 use tokio::sync::broadcast::{self, error::RecvError};
@@ -17,7 +20,7 @@ use tonic::Status;
 
 use super::reads::{ClientView, Cost, ReadPool};
 use super::visibility::Audience;
-use crate::access::Rights;
+use crate::access::{AgentKey, Rights};
 use crate::chain::ReadError;
 
 /// One call waits at most 30 s, which is below common proxy timeouts. A client can repeat the call to wait
@@ -56,15 +59,25 @@ pub(super) async fn admit(
     if let Some(id) = kind.item(bytes.clone()).and_then(|item| item.identity().ok()) {
         rights.set_object(format!("{} {id}", kind.name()));
     }
-    rights.decide(
-        &rights.check().await?,
-        Permission::Submit,
-        Audience::of_submission(kind, &bytes).label(),
-    )?;
+    let checked = rights.check().await?;
+    match rights.identity().agent() {
+        None => rights.decide(&checked, Permission::Submit, Audience::of_submission(kind, &bytes).label())?,
+        Some(agent) if is_acknowledgement_of(agent, kind, &bytes) => rights.record_call(&checked)?,
+        Some(_) => {
+            let note = "an agent may submit only its own acknowledgements";
+            return Err(rights.refuse(checked.height, Refusal::new(Code::AuthzDenyPermission, note)));
+        }
+    }
     let certified = reads.engine.certified.borrow().height;
     let admitted = reads.engine.submit(rights.client(), kind, bytes).await?;
-    reads.admitted.insert(admitted, &rights.identity().principal, certified);
+    reads.admitted(rights).insert(admitted, &rights.identity().principal, certified);
     Ok(admitted)
+}
+
+fn is_acknowledgement_of(agent: &AgentKey, kind: ItemKind, bytes: &[u8]) -> bool {
+    let is_own =
+        |signed: SignedEvent| signed.producer() == agent.kid && signed.event().r#type == AGENT_ENFORCED;
+    kind == ItemKind::Event && SignedEvent::decode(bytes).is_ok_and(is_own)
 }
 
 /// The certified outcome of an item that the client may know.
@@ -81,6 +94,10 @@ impl ClientView {
     fn outcome(&self, id: &ItemId, is_own: bool) -> Result<Option<Outcome>, ReadError> {
         let Some((position, code)) = self.certified_outcome(id)? else { return Ok(None) };
         let item = self.item_at(position)?.item;
+        if let Some(agent) = self.rights.identity().agent() {
+            let is_visible = is_acknowledgement_of(agent, item.kind(), item.bytes());
+            return Ok(is_visible.then_some(Outcome { position, code, shows_item: true }));
+        }
         let (readers, submitters) =
             (Audience::of_item(&item), Audience::of_submission(item.kind(), item.bytes()));
         let is_reader = self.sees(&readers);
@@ -105,7 +122,7 @@ pub(super) async fn find(
     let id =
         id.ok_or_else(|| status::from_refusal(&Refusal::new(Code::ApiArgument, "id: expected 32 bytes")))?;
     rights.set_object(format!("item {id}"));
-    let is_own = reads.admitted.is_from(id, &rights.identity().principal);
+    let is_own = reads.admitted(rights).is_from(id, &rights.identity().principal);
     let wait = Duration::from_millis(request.wait_ms.min(WAIT_MS_MAX).into());
     let until = Instant::now() + wait;
     let mut certified = reads.engine.certified.clone();
@@ -132,7 +149,7 @@ pub(super) async fn find(
         // A pruned id leaves no trace, so the node cannot tell it from an unknown id. A client that waits
         // expects a new outcome, which pruning does not concern.
         let oldest = reads.engine.state.oldest_journal();
-        let is_waiting = may_follow && reads.admitted.is_newer_than(id, oldest);
+        let is_waiting = may_follow && reads.admitted(rights).is_newer_than(id, oldest);
         if wait.is_zero() && oldest > Height::new(1) && !is_waiting {
             let what = "the item is pruned, unknown or not decided yet (ask again for a new item)";
             return Err(status::from_refusal(&reads.pruned(what, oldest)));
@@ -164,7 +181,7 @@ async fn describe(
 }
 
 /// Waits until this node drops the item, and returns the reason.
-async fn wait_dropped(dropped: &mut broadcast::Receiver<Dropped>, id: ItemId) -> Refusal {
+pub(super) async fn wait_dropped(dropped: &mut broadcast::Receiver<Dropped>, id: ItemId) -> Refusal {
     loop {
         match dropped.recv().await {
             Ok(dropped) if dropped.id == id => return dropped.reason,

@@ -3,8 +3,9 @@
 
 use std::io;
 use std::net::SocketAddr;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError, Weak};
 
+use cybermesh_engine::EngineHandle;
 use cybermesh_proto::{Code, Refusal};
 use cybermesh_service::listen::{ApiSettings, open};
 use cybermesh_service::tls::{KeyExchange, PROTOCOL, TlsSettings};
@@ -16,6 +17,7 @@ use tokio_rustls::TlsAcceptor;
 
 use super::AddressFilter;
 use super::acceptor::Acceptor;
+use super::agents::AgentFeed;
 use super::budget::Budget;
 use super::connection::Incoming;
 use super::metrics::Metrics;
@@ -23,9 +25,9 @@ use super::slots::{ServiceLimits, Slots};
 use crate::access::{Access, AccessSettings, TableCache};
 use crate::audit::Recorder;
 
-/// The limit of 256 connections allows one for every client process of a large site.
+/// The limit of 256 connections allows one for every client process of a large site. Agents have 2,048 more.
 pub(super) const GRPC: ServiceLimits =
-    ServiceLimits { setting: "api.listen", slots: 256, pending: 256, protocols: &[PROTOCOL] };
+    ServiceLimits { setting: "api.listen", slots: 256, agents: 2048, pending: 256, protocols: &[PROTOCOL] };
 
 /// A bound socket that does not accept connections yet.
 pub struct Listener {
@@ -37,13 +39,15 @@ pub struct Listener {
     shared: Shared,
 }
 
-/// The access control, memory budget, key exchange and metrics that the gRPC and HTTP servers of a node have in common.
+/// The access control, memory budget, key exchange, metrics and agents' feed that the gRPC and HTTP servers of a node have in common.
 #[derive(Clone)]
 pub struct Shared {
     access: Access,
     budget: Arc<Budget>,
     key_exchange: KeyExchange,
     metrics: Metrics,
+    /// The feed, while a server uses it.
+    feed: Arc<Mutex<Weak<AgentFeed>>>,
 }
 
 impl Shared {
@@ -52,7 +56,7 @@ impl Shared {
         let budget = Budget::new(recorder.clone());
         let metrics = Metrics::new().map_err(|error| Refusal::new(Code::ConfigHome, error.to_string()))?;
         let access = Access::new(settings, recorder)?;
-        Ok(Self { budget, access, key_exchange: KeyExchange::default(), metrics })
+        Ok(Self { budget, access, key_exchange: KeyExchange::default(), metrics, feed: Arc::default() })
     }
 
     /// Publishes the metrics of the listeners.
@@ -82,8 +86,8 @@ pub(crate) async fn bind_service(
     let listen = settings.listen;
     let setting = service.setting;
     settings.check(setting)?;
-    let needs_certificate = !shared.access.settings().token_replaces_certificate;
-    let server = |tls: &TlsSettings| tls.server(service.protocols, needs_certificate, shared.key_exchange);
+    // Agents have no certificate, so `authorize` decides what a client without one gets.
+    let server = |tls: &TlsSettings| tls.server(service.protocols, false, shared.key_exchange);
     let tls = settings.tls.as_ref().map(server).transpose()?;
     let bind_error =
         |cause: io::Error| Refusal::new(Code::ConfigField, format!("{setting} {listen}: {cause}"));
@@ -117,11 +121,20 @@ impl Listener {
         &self.shared.access
     }
 
+    /// Returns the node's one feed for agents.
+    pub(super) fn agent_feed(&self, engine: &EngineHandle) -> Arc<AgentFeed> {
+        let mut known = self.shared.feed.lock().unwrap_or_else(PoisonError::into_inner);
+        let parts = &self.shared.metrics.agent_parts;
+        let feed = known.upgrade().unwrap_or_else(|| Arc::new(AgentFeed::new(engine.clone(), parts.clone())));
+        *known = Arc::downgrade(&feed);
+        feed
+    }
+
     /// Starts the acceptor and returns its connections. Dropping the stream closes the listening socket.
     pub(super) fn accept(self, table: Arc<TableCache>) -> Incoming {
         let Self { service, filter, tls, shared: Shared { access, budget, metrics, .. }, .. } = self;
         // The queue fits every connection, because a connection that waited for the queue could be evicted.
-        let (accepted, connections) = mpsc::channel(service.slots + service.pending);
+        let (accepted, connections) = mpsc::channel(service.connections());
         let recorder = access.recorder().clone();
         let slots = Arc::new(Slots::new(service, recorder.clone(), &metrics));
         let mut tasks = JoinSet::new();

@@ -15,6 +15,7 @@ use axum::middleware::Next;
 use axum::response::Response;
 use hyper::body::{Frame, SizeHint};
 
+use super::agents::Framed;
 use super::budget::{Account, Charge};
 
 /// A gRPC request may contain 4 MiB of events plus 64 KiB of framing.
@@ -53,12 +54,13 @@ pub(super) async fn meter(
         data
     };
     let response = next.run(request.map(|body| Body::new(MapData { body, map: count_request }))).await;
+    let has_codec = protocol == Protocol::Grpc && response.extensions().get::<Framed>().is_none();
     let mut largest = Arc::new(account.charge(0));
     let count_answer = move |data: Bytes| {
         // The response body now owns the charge of the call.
         let _call = &call;
         let charge = Arc::new(account.charge(data.len().saturating_add(PART_BYTES)));
-        if protocol == Protocol::Grpc && charge.bytes() > largest.bytes() {
+        if has_codec && charge.bytes() > largest.bytes() {
             largest = Arc::clone(&charge);
         }
         Bytes::from_owner(Charged { data, _charge: charge })

@@ -7,14 +7,20 @@ use prometheus::{IntCounterVec, IntGaugeVec, Opts, Registry};
 pub(super) struct Metrics {
     pub(super) connections: IntGaugeVec,
     pub(super) handshakes: IntCounterVec,
+    pub(super) agent_parts: IntCounterVec,
 }
 
 impl Metrics {
     pub(super) fn new() -> prometheus::Result<Self> {
         let connections =
-            Opts::new("cybermesh_api_connections", "Open connections, pending or with a grant.");
+            Opts::new("cybermesh_api_connections", "Open connections: pending, with a grant, or of agents.");
         let handshakes = Opts::new("cybermesh_api_handshakes_total", "Finished TLS handshakes.");
+        let agent_parts = Opts::new(
+            "cybermesh_api_agent_parts_total",
+            "Parts of rounds, each encoded once for all readers.",
+        );
         Ok(Self {
+            agent_parts: IntCounterVec::new(agent_parts, &["part"])?,
             connections: IntGaugeVec::new(connections, &["listener", "state"])?,
             handshakes: IntCounterVec::new(handshakes, &["listener", "key_exchange"])?,
         })
@@ -22,6 +28,7 @@ impl Metrics {
 
     pub(super) fn register(&self, registry: &Registry) -> prometheus::Result<()> {
         registry.register(Box::new(self.connections.clone()))?;
+        registry.register(Box::new(self.agent_parts.clone()))?;
         registry.register(Box::new(self.handshakes.clone()))
     }
 }

@@ -7,7 +7,7 @@
 //! **Refusals.** The API does not listen beyond loopback without TLS. The API refuses requests without a
 //! [right](crate::access), oversized requests, and all store reads after the node has halted.
 //!
-//! **Limits.** The server allows 256 connections, and each client 64 MiB for requests and replies. At most 16 row
+//! **Limits.** The server allows 256 connections and 2,048 of agents, and each client 64 MiB for requests and replies. At most 16 row
 //! reads and 2 block reads run at once, so clients cannot starve consensus of disk I/O. Each call declares
 //! its other limits as constants.
 //!
@@ -22,6 +22,7 @@
 mod acceptor;
 mod address_filter;
 mod admitted;
+mod agents;
 pub(crate) mod authorize;
 mod budget;
 mod chain;

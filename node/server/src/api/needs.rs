@@ -42,9 +42,23 @@ const METHODS: &[(&str, Needs)] = &[
     ("Rows", CHAIN),
     ("Subtree", CHAIN),
     ("Snapshot", SNAPSHOT),
+    ("AgentState", RULES),
+    ("AgentEvents", RULES),
     ("Item", CHAIN),
     ("Submit", SUBMIT),
     ("Load", SUBMIT),
+];
+
+/// The only calls of an agent, which has no grant. The handlers limit them to the agent's own rows and items.
+const AGENT_CALLS: [&str; 8] = [
+    "Genesis",
+    "EpochChanges",
+    "AgentState",
+    "AgentEvents",
+    "Submit",
+    "Item",
+    "GET /v1/nodes/{id}/state",
+    "GET /v1/nodes/{id}/events",
 ];
 
 /// The standard services beside `Node`.
@@ -72,6 +86,8 @@ const ROUTES: &[(&str, Needs)] = &[
     ("GET /v1/state/{kind}/{*value}", CHAIN),
     ("GET /v1/rules", RULES),
     ("GET /v1/subtrees/{kind}/{scope}", RULES),
+    ("GET /v1/nodes/{id}/state", RULES),
+    ("GET /v1/nodes/{id}/events", RULES),
     ("POST /v1/events", SUBMIT),
     ("GET /v1/events/{id}", CHAIN),
     ("GET /v1/events", EVENTS),
@@ -99,8 +115,18 @@ pub(super) fn of_route(verb: &str, route: &str) -> Option<(&'static str, Needs)>
     find(ROUTES, &format!("{} {route}", if verb == "HEAD" { "GET" } else { verb }))
 }
 
-/// Returns whether an HTTP route is open to clients without a credential.
-pub(super) fn is_open(verb: &str, route: &str) -> bool {
+/// Returns whether an agent may make the call with this name.
+pub(super) fn admits_agents(name: &str) -> bool {
+    AGENT_CALLS.contains(&name)
+}
+
+/// Returns whether an HTTP route enrols an agent. The route needs no credential, because a ticket signs its body.
+pub(super) fn is_enrolment(verb: &str, route: &str) -> bool {
+    (verb, route) == ("POST", "/v1/domains/{tenant}/nodes")
+}
+
+/// Returns whether an HTTP route is a page of the console.
+pub(super) fn is_page(verb: &str, route: &str) -> bool {
     matches!(verb, "GET" | "HEAD") && PAGES.contains(&route)
 }
 
@@ -108,7 +134,7 @@ pub(super) fn is_open(verb: &str, route: &str) -> bool {
 pub(super) const fn of_topic(topic: Topic) -> Needs {
     match topic {
         Topic::Events | Topic::Dlq | Topic::Evidence => EVENTS,
-        Topic::Policy | Topic::Reputation => RULES,
+        Topic::Policy | Topic::Reputation | Topic::Agents => RULES,
         Topic::Audit => AUDIT,
     }
 }

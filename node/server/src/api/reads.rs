@@ -81,7 +81,9 @@ pub(super) struct ReadPool {
     pub(super) engine: EngineHandle,
     /// The canonical bytes of the genesis.
     pub(super) genesis: Arc<[u8]>,
-    pub(super) admitted: RecentlyAdmitted,
+    admitted: RecentlyAdmitted,
+    /// The acknowledgements of agents, which would soon displace the items of all other clients.
+    acknowledgements: RecentlyAdmitted,
     rows: Arc<Semaphore>,
     trees: Arc<Semaphore>,
     /// Each client may use half of the permits of a class, and its further reads wait in its own queue.
@@ -95,8 +97,13 @@ impl ReadPool {
         let genesis = cybermesh_proto::wire::encode_canonical(engine.genesis.genesis()).into();
         let rows = Arc::new(Semaphore::new(READS_MAX));
         let trees = Arc::new(Semaphore::new(TREES_MAX));
-        let (admitted, shares) = Default::default();
-        Self { engine, genesis, admitted, rows, trees, shares, fatal_error }
+        let (admitted, acknowledgements, shares) = Default::default();
+        Self { engine, genesis, admitted, acknowledgements, rows, trees, shares, fatal_error }
+    }
+
+    /// Returns the list that remembers this client's submissions.
+    pub(super) fn admitted(&self, rights: &Rights) -> &RecentlyAdmitted {
+        if rights.identity().agent().is_some() { &self.acknowledgements } else { &self.admitted }
     }
 
     /// Runs `read` on a blocking thread. Dropping the future discards the result but does not cancel a
@@ -122,14 +129,7 @@ impl ReadPool {
         cost: Cost,
         read: impl FnOnce(&ClientView) -> Result<T, ReadError> + Send + 'static,
     ) -> Result<T, Status> {
-        let semaphore = match cost {
-            Cost::Rows => &self.rows,
-            Cost::Block => &self.trees,
-        };
-        let permit = Arc::clone(semaphore).acquire_owned().await.map_err(|_| stopping())?;
-        if let Some(refusal) = self.engine.status.borrow().refusal() {
-            return Err(status::from_refusal(&refusal));
-        }
+        let permit = self.permit(cost).await?;
         // The check follows the view, so the rights are never older than the data.
         let chain = self.view();
         let checked = rights.check().await.map_err(|refusal| status::from_refusal(&refusal))?;
@@ -139,6 +139,35 @@ impl ReadPool {
             read(&view)
         });
         done.await.map_err(|_| stopping())?.map_err(|error| self.error_status(error))
+    }
+
+    /// Reads rows for a client that has shown a signature instead of rights.
+    pub(super) async fn run_signed<T: Send + 'static>(
+        &self,
+        client: Submitter,
+        read: impl FnOnce(&CertifiedView) -> Result<T, ReadError> + Send + 'static,
+    ) -> Result<T, Status> {
+        let turn = self.share(client, Cost::Rows).acquire_owned().await.map_err(|_| stopping())?;
+        let permit = self.permit(Cost::Rows).await?;
+        let view = self.view();
+        let done = tokio::task::spawn_blocking(move || {
+            let _permits = (turn, permit);
+            read(&view)
+        });
+        done.await.map_err(|_| stopping())?.map_err(|error| self.error_status(error))
+    }
+
+    /// Waits until a read may run, and refuses it on a halted node.
+    async fn permit(&self, cost: Cost) -> Result<OwnedSemaphorePermit, Status> {
+        let semaphore = match cost {
+            Cost::Rows => &self.rows,
+            Cost::Block => &self.trees,
+        };
+        let permit = Arc::clone(semaphore).acquire_owned().await.map_err(|_| stopping())?;
+        match self.engine.status.borrow().refusal() {
+            Some(refusal) => Err(status::from_refusal(&refusal)),
+            None => Ok(permit),
+        }
     }
 
     /// Waits in the client's own queue.

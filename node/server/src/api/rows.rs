@@ -8,6 +8,7 @@ use cybermesh_executor::tree;
 use cybermesh_executor::tree::TreeView as _;
 use cybermesh_executor::view::View as _;
 use cybermesh_proto::limits::STATE_KEY_BYTES_MAX;
+use cybermesh_proto::scope::tenant_of;
 use cybermesh_proto::snapshot::{PartRequest, TreeName};
 use cybermesh_proto::state_proof::{scope_of, subtree_of};
 use cybermesh_proto::wire::encode_canonical;
@@ -15,7 +16,7 @@ use cybermesh_proto::{Code, Digest, Refusal};
 use cybermesh_state::store::{Version, prefix_end};
 
 use super::reads::ClientView;
-use super::visibility::Audience;
+use super::visibility::{Audience, PATH_SPACES};
 use crate::chain::ReadError;
 
 /// A page has at most 200 rows, which take a few hundred kilobytes with their proofs.
@@ -55,11 +56,14 @@ impl ClientView {
     fn visible_ranges(&self, version: &Version, from: &[u8], below: &[u8]) -> Vec<Bounds> {
         let mut ranges = Vec::new();
         for scope in version.tree().tenants() {
-            for id in Space::ALL.map(|space| keys::subtree(space, scope)) {
-                let end = prefix_end(&id);
-                let (from, below) = (from.max(&id), below.min(&end));
-                if from < below && self.sees(&Audience::of_subtree(&id)) {
-                    ranges.push((from.to_vec(), below.to_vec()));
+            for space in Space::ALL {
+                let id = keys::subtree(space, scope);
+                let paths = PATH_SPACES.contains(&space).then(|| paths_of(space, scope));
+                for (start, end) in [keys::whole(id.clone())].into_iter().chain(paths) {
+                    let (from, below) = (from.max(&start), below.min(&end));
+                    if from < below && self.sees(&Audience::of_subtree(&id)) {
+                        ranges.push((from.to_vec(), below.to_vec()));
+                    }
                 }
             }
         }
@@ -118,13 +122,20 @@ impl ClientView {
     }
 }
 
+/// Returns the range of the subtrees of all paths below a tenant.
+pub(super) fn paths_of(space: Space, tenant: &str) -> Bounds {
+    let from = [&[space as u8], tenant.as_bytes(), b"/"].concat();
+    let below = prefix_end(&from);
+    (from, below)
+}
+
 fn prove(version: &Version, key: &[u8]) -> Result<Vec<u8>, ReadError> {
     Ok(encode_canonical(&version.proof(key)?.ok_or_else(|| unknown_tenant(key))?))
 }
 
 /// Returns the refusal for a key or a subtree id whose scope the state does not have.
 pub(super) fn unknown_tenant(key: &[u8]) -> Refusal {
-    let name = scope_of(key).unwrap_or_default().escape_debug();
+    let name = tenant_of(scope_of(key).unwrap_or_default()).escape_debug();
     Refusal::new(
         Code::ApiNotFound,
         format!("the chain has no tenant {name}; a tenant exists from its first key or grant"),
@@ -140,6 +151,7 @@ pub(super) fn describe(key: &[u8]) -> String {
         Space::Subjects | Space::Rules | Space::Roles | Space::Principals | Space::Tenants => {
             printable(keys::name_of(key))
         }
+        Space::Scopes | Space::Agents | Space::Peers => printable(keys::name_of(key)),
         _ => hex::encode(keys::name_of(key)),
     };
     let scope = printable(scope_of(key).unwrap_or_default().as_bytes());

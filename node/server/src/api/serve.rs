@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::middleware::from_fn_with_state;
+use axum::middleware::{from_fn_with_state, map_response};
 use cybermesh_api::pb::node_server::{NodeServer, SERVICE_NAME};
 use cybermesh_api::{ANSWER_BYTES_MAX, pb};
 use cybermesh_engine::{EngineHandle, NodeState, Status};
@@ -23,7 +23,7 @@ use super::listener::Listener;
 use super::metered::{Protocol, REQUEST_BYTES_MAX, meter};
 use super::reads::ReadPool;
 use super::service::Service;
-use super::{PeerList, snapshot};
+use super::{PeerList, agents, snapshot};
 use crate::access::TableCache;
 
 /// A connection has at most 128 concurrent calls. The client queues further calls.
@@ -73,9 +73,10 @@ pub async fn serve(
     let table = Arc::new(TableCache::new(engine.clone(), fatal_error.clone()));
     let authorizer =
         Authorizer { protocol: Protocol::Grpc, access: listener.access().clone(), table: Arc::clone(&table) };
+    let feed = listener.agent_feed(&engine);
     let reads = Arc::new(ReadPool::new(engine, fatal_error));
     let snapshots = snapshot::Streams::default();
-    let service = Service { reads, peers, snapshots, shutdown: shutdown.clone() };
+    let service = Service { reads, feed, peers, snapshots, shutdown: shutdown.clone() };
     let service = NodeServer::new(service)
         .max_decoding_message_size(REQUEST_BYTES_MAX)
         .max_encoding_message_size(ANSWER_BYTES_MAX);
@@ -92,7 +93,8 @@ pub async fn serve(
     let routes = Routes::new(service)
         .add_service(health.max_decoding_message_size(TOOL_REQUEST_BYTES_MAX))
         .add_service(reflection.max_decoding_message_size(TOOL_REQUEST_BYTES_MAX));
-    let routes = routes.into_axum_router().layer(from_fn_with_state(Protocol::Grpc, meter));
+    let routes = routes.into_axum_router().layer(map_response(agents::send_framed));
+    let routes = routes.layer(from_fn_with_state(Protocol::Grpc, meter));
     let routes = routes.layer(from_fn_with_state(authorizer, authorize));
     let services = limits().add_routes(routes.into());
     let serving = services.serve_with_incoming_shutdown(listener.accept(table), stopped);

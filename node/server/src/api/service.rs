@@ -11,6 +11,7 @@ use tokio::sync::{mpsc, watch};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
+use super::agents::{self, AgentFeed, Mode, Reader};
 use super::budget::Account;
 use super::reads::{ClientView, Cost, ReadPool};
 use super::{chain, heights, items, load, log, rows, snapshot};
@@ -22,6 +23,7 @@ const UNREAD_MAX: usize = 1;
 
 pub(super) struct Service {
     pub(super) reads: Arc<ReadPool>,
+    pub(super) feed: Arc<AgentFeed>,
     pub(super) peers: PeerList,
     pub(super) snapshots: snapshot::Streams,
     /// A flag that becomes true when the server shuts down.
@@ -52,7 +54,7 @@ pub(super) async fn identity(rights: &Rights) -> Result<pb::IdentityReply, Refus
         permissions: permissions.map(|one| one.name().to_owned()).collect(),
         expires_at_ms: match identity.credential {
             Credential::Issued { expires_ms, .. } => expires_ms,
-            Credential::ApiKey(_) | Credential::Local(_) => 0,
+            Credential::ApiKey(_) | Credential::Local(_) | Credential::Agent(_) => 0,
         },
         height: checked.height.get(),
     })
@@ -68,6 +70,12 @@ impl Service {
     ) -> RpcResult<R> {
         self.reads.run(&rights, cost, move |view| read(view, &request)).await.map(Response::new)
     }
+
+    async fn rounds(&self, request: Request<pb::AgentRequest>, mode: Mode) -> RpcResult<agents::Unframed> {
+        let client = (extension(&request)?, extension(&request)?);
+        let reader = Reader::open(&self.feed, &self.reads, client, request.into_inner(), mode).await?;
+        Ok(agents::grpc_response(reader, self.shutdown.clone()))
+    }
 }
 
 type RpcResult<T> = Result<Response<T>, Status>;
@@ -75,6 +83,8 @@ type ReplyStream<T> = ReceiverStream<Result<T, Status>>;
 
 #[tonic::async_trait]
 impl pb::node_server::Node for Service {
+    type AgentStateStream = agents::Unframed;
+    type AgentEventsStream = agents::Unframed;
     type DecisionsStream = ReplyStream<pb::DecisionsReply>;
     type HeightsStream = ReplyStream<pb::HeightsReply>;
     type LoadStream = ReplyStream<pb::LoadReply>;
@@ -191,6 +201,14 @@ impl pb::node_server::Node for Service {
             }
         });
         Ok(Response::new(ReceiverStream::new(stream)))
+    }
+
+    async fn agent_state(&self, request: Request<pb::AgentRequest>) -> RpcResult<Self::AgentStateStream> {
+        self.rounds(request, Mode::Once).await
+    }
+
+    async fn agent_events(&self, request: Request<pb::AgentRequest>) -> RpcResult<Self::AgentEventsStream> {
+        self.rounds(request, Mode::Follow).await
     }
 
     async fn item(&self, request: Request<pb::ItemRequest>) -> RpcResult<pb::ItemReply> {

@@ -8,6 +8,9 @@
 //! therefore evicts only itself.
 //!
 //! **Refusals.** A principal other than `local` gets at most a quarter of the slots, and then `api.full`.
+//!
+//! **Agents** have slots of their own, so a fleet evicts no other client. An agent with too many connections loses its
+//! oldest. If these slots run out, the oldest connection of the busiest tenant is closed.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -15,6 +18,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use cybermesh_proto::peer::address_range;
+use cybermesh_proto::scope::tenant_of;
 use cybermesh_proto::{Code, Refusal};
 use cybermesh_service::limiter::oldest_of_busiest;
 use prometheus::IntGauge;
@@ -29,6 +33,8 @@ use crate::audit::Recorder;
 const LOGIN_TIMEOUT: Duration = Duration::from_secs(10);
 /// An idle connection loses its slot within 1 s after its grant has ended.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// An agent may have 4 connections, so that it can reconnect before the node notices a dead one.
+const AGENT_CONNECTIONS_MAX: usize = 4;
 
 /// The connection limits and protocols of one service.
 #[derive(Clone, Copy)]
@@ -37,10 +43,19 @@ pub(crate) struct ServiceLimits {
     pub(crate) setting: &'static str,
     /// The maximum number of connections with a grant.
     pub(crate) slots: usize,
+    /// The maximum number of connections of agents.
+    pub(crate) agents: usize,
     /// The maximum number of connections that have finished their handshake, but have shown no grant.
     pub(crate) pending: usize,
     /// The ALPN protocols that the service offers.
     pub(crate) protocols: &'static [&'static [u8]],
+}
+
+impl ServiceLimits {
+    /// Returns the maximum number of all connections.
+    pub(super) const fn connections(&self) -> usize {
+        self.slots + self.agents + self.pending
+    }
 }
 
 /// The open connections of one listener.
@@ -49,15 +64,17 @@ pub(super) struct Slots {
     recorder: Recorder,
     pending_gauge: IntGauge,
     granted_gauge: IntGauge,
+    agents_gauge: IntGauge,
     connections: Mutex<Connections>,
 }
 
-/// The key of both maps is the connection's ID, so the oldest connection comes first.
+/// The key of each map is the connection's ID, so the oldest connection comes first.
 #[derive(Default)]
 struct Connections {
     /// The pending connections, each with its deadline.
     pending: BTreeMap<u64, (Entry, Instant)>,
     granted: BTreeMap<u64, (Entry, Arc<Identity>)>,
+    agents: BTreeMap<u64, (Entry, Arc<Identity>)>,
 }
 
 struct Entry {
@@ -67,9 +84,9 @@ struct Entry {
 
 impl Slots {
     pub(super) fn new(limits: ServiceLimits, recorder: Recorder, metrics: &Metrics) -> Self {
-        let [pending_gauge, granted_gauge] = ["pending", "granted"]
+        let [pending_gauge, granted_gauge, agents_gauge] = ["pending", "granted", "agent"]
             .map(|state| metrics.connections.with_label_values(&[limits.setting, state]));
-        Self { limits, recorder, pending_gauge, granted_gauge, connections: Mutex::default() }
+        Self { limits, recorder, pending_gauge, granted_gauge, agents_gauge, connections: Mutex::default() }
     }
 
     /// Adds a pending connection.
@@ -80,6 +97,10 @@ impl Slots {
 
     /// Counts a connection for a principal that has a grant.
     pub(super) fn count_for(&self, id: u64, identity: &Arc<Identity>) -> Result<(), Refusal> {
+        if identity.agent().is_some() {
+            self.count_for_agent(id, identity);
+            return Ok(());
+        }
         let share = self.limits.slots / 4;
         self.change(|all| {
             let is_same = |(_, known): &(Entry, Arc<Identity>)| known.principal == identity.principal;
@@ -96,6 +117,24 @@ impl Slots {
         })
     }
 
+    fn count_for_agent(&self, id: u64, identity: &Arc<Identity>) {
+        self.change(|all| {
+            let is_same = |(_, known): &(Entry, Arc<Identity>)| known.principal == identity.principal;
+            let has_slot = all.agents.get(&id).is_some_and(is_same);
+            let Some(entry) = all.remove(id) else { return };
+            if !has_slot {
+                let others = all.agents.iter().rev().filter(|(_, slot)| is_same(slot));
+                let oldest = others.map(|(id, _)| *id).nth(AGENT_CONNECTIONS_MAX - 1);
+                self.evict(
+                    all,
+                    oldest,
+                    Refusal::new(Code::ApiFull, "the agent has opened newer connections"),
+                );
+            }
+            all.agents.insert(id, (entry, Arc::clone(identity)));
+        });
+    }
+
     /// Forgets a connection that has ended.
     pub(super) fn release(&self, id: u64) {
         self.change(|all| all.remove(id));
@@ -107,8 +146,7 @@ impl Slots {
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             ticks.tick().await;
-            let granted: Vec<_> =
-                self.lock().granted.iter().map(|(id, (_, identity))| (*id, Arc::clone(identity))).collect();
+            let granted = self.lock().identities();
             for (id, identity) in granted {
                 match table.has_grant(&identity).await {
                     Ok(true) => {}
@@ -124,7 +162,7 @@ impl Slots {
     /// Makes a connection pending again, unless it has shown another credential meanwhile.
     fn take_slot(&self, id: u64, identity: &Identity) {
         self.change(|all| {
-            if all.granted.get(&id).is_some_and(|(_, known)| **known == *identity)
+            if all.granted.get(&id).or(all.agents.get(&id)).is_some_and(|(_, known)| **known == *identity)
                 && let Some(entry) = all.remove(id)
             {
                 all.pending.insert(id, (entry, Instant::now() + LOGIN_TIMEOUT));
@@ -157,6 +195,13 @@ impl Slots {
             let note = "all slots were in use, and this connection's principal had the most";
             self.evict(&mut all, id, Refusal::new(Code::ApiFull, note));
         }
+        if all.agents.len() > self.limits.agents {
+            let tenants = all.agents.iter().map(|(id, (_, identity))| (tenant_of(&identity.principal), *id));
+            let id = oldest_of_busiest(tenants);
+            let note = "all slots of agents were in use, and this connection's tenant had the most";
+            self.evict(&mut all, id, Refusal::new(Code::ApiFull, note));
+        }
+        self.agents_gauge.set(all.agents.len() as i64);
         self.pending_gauge.set(all.pending.len() as i64);
         self.granted_gauge.set(all.granted.len() as i64);
         result
@@ -174,8 +219,17 @@ impl Slots {
 }
 
 impl Connections {
+    /// Lists the connections that have a slot.
+    fn identities(&self) -> Vec<(u64, Arc<Identity>)> {
+        self.granted
+            .iter()
+            .chain(&self.agents)
+            .map(|(id, (_, identity))| (*id, Arc::clone(identity)))
+            .collect()
+    }
+
     fn remove(&mut self, id: u64) -> Option<Entry> {
-        match self.granted.remove(&id) {
+        match self.granted.remove(&id).or_else(|| self.agents.remove(&id)) {
             Some((entry, _)) => Some(entry),
             None => self.pending.remove(&id).map(|(entry, _)| entry),
         }
@@ -188,7 +242,7 @@ mod tests {
     use crate::api::budget::{Budget, Evicted};
 
     fn slots() -> Slots {
-        let limits = ServiceLimits { setting: "api.listen", slots: 8, pending: 3, protocols: &[] };
+        let limits = ServiceLimits { setting: "api.listen", slots: 8, agents: 6, pending: 3, protocols: &[] };
         Slots::new(limits, Recorder::default(), &Metrics::new().unwrap())
     }
 
@@ -210,6 +264,12 @@ mod tests {
         connection
     }
 
+    fn log_in_agent(slots: &Slots, path: &str) -> (u64, Evicted) {
+        let connection = open(slots, 1);
+        slots.count_for(connection.0, &Arc::new(Identity::of_agent(path))).unwrap();
+        connection
+    }
+
     fn closed<const N: usize>(connections: &mut [(u64, Evicted); N]) -> [bool; N] {
         connections.each_mut().map(|(_, evicted)| evicted.try_recv().is_err())
     }
@@ -226,6 +286,23 @@ mod tests {
         let slots = slots();
         let mut connections = ["a", "b", "b", "c", "c", "d", "d", "e", "f"].map(|name| log_in(&slots, name));
         assert_eq!(closed(&mut connections), [false, true, false, false, false, false, false, false, false]);
+    }
+
+    #[test]
+    fn fleet_evicts_neither_a_client_nor_the_agent_of_a_smaller_tenant() {
+        let slots = slots();
+        let mut others = [log_in(&slots, "a"), log_in_agent(&slots, "globex/a")];
+        let mut fleet: [_; 9] = std::array::from_fn(|host| log_in_agent(&slots, &format!("acme/{host}")));
+        assert_eq!(closed(&mut others), [false; 2]);
+        assert_eq!(closed(&mut fleet), [true, true, true, true, false, false, false, false, false]);
+    }
+
+    #[test]
+    fn fifth_connection_of_an_agent_evicts_its_oldest() {
+        let slots = slots();
+        let mut connections =
+            ["t/b", "t/a", "t/a", "t/a", "t/a", "t/a"].map(|path| log_in_agent(&slots, path));
+        assert_eq!(closed(&mut connections), [false, true, false, false, false, false]);
     }
 
     #[test]

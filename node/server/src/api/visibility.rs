@@ -8,7 +8,8 @@ use cybermesh_proto::access::{ALL_TENANTS, Label, Permission};
 use cybermesh_proto::consensus::{Item, ItemKind};
 use cybermesh_proto::event::SignedEvent;
 use cybermesh_proto::message::SignedRedrive;
-use cybermesh_proto::message::pb::control::v1::{PolicyRule, Reputation};
+use cybermesh_proto::message::pb::control::v1::{AgentRecord, PolicyRule, Reputation};
+use cybermesh_proto::scope::tenant_of;
 use cybermesh_proto::state_proof::scope_of;
 use prost::Message as _;
 
@@ -37,6 +38,9 @@ enum Owner {
     /// The object discloses all others, so a client needs all rights of a snapshot.
     Snapshot,
 }
+
+/// The spaces whose scopes can be paths below a tenant.
+pub(super) const PATH_SPACES: [Space; 2] = [Space::Rules, Space::Peers];
 
 const CHAIN: Audience = Audience::fixed(&[Permission::Chain], Label::Common);
 const NODE: Audience = Audience::fixed(&[Permission::Node], Label::Common);
@@ -123,15 +127,25 @@ impl Audience {
             Topic::Reputation => {
                 Reputation::decode(value).map_or(UNKNOWN, |score| Self::of_score(&score.scope))
             }
+            Topic::Agents => {
+                AgentRecord::decode(value).map_or(UNKNOWN, |record| Self::of_fleet(&record.agent))
+            }
             Topic::Audit => AUDIT,
         }
     }
 
     /// A rule for all tenants binds each of them, so each may read it.
     fn of_rule(scope: &str) -> Self {
-        let owner =
-            if scope == ALL_TENANTS { Owner::Fixed(Label::Common) } else { Owner::Tenant(scope.into()) };
-        Self { permissions: &[Permission::Rules], owner }
+        if scope == ALL_TENANTS {
+            Self::fixed(&[Permission::Rules], Label::Common)
+        } else {
+            Self::of_fleet(scope)
+        }
+    }
+
+    /// Paths, tickets and agents have the audience of their tenant's rules.
+    fn of_fleet(scope: &str) -> Self {
+        Self { permissions: &[Permission::Rules], owner: Owner::Tenant(tenant_of(scope).into()) }
     }
 
     /// The joint score of all tenants mixes their findings, and only a grant for `*` covers its scope.
@@ -143,7 +157,12 @@ impl Audience {
     /// of the subtree and its salt, so all rows and all absences in a subtree have the same audience.
     pub(super) fn of_subtree(key: &[u8]) -> Self {
         let (Some(space), Some(scope)) = (Space::of(key), scope_of(key)) else { return UNKNOWN };
+        // Absent subtrees of invented paths would show the hashed ids of all subtrees of the tenant.
+        if scope.contains('/') && !PATH_SPACES.contains(&space) {
+            return UNKNOWN;
+        }
         let common = match space {
+            Space::Scopes | Space::Tickets | Space::Agents | Space::Peers => return Self::of_fleet(scope),
             Space::Subjects => return Self::of_score(scope),
             Space::Rules | Space::RuleCounts => return Self::of_rule(scope),
             // A producer reads its own sequence numbers, so `submit` suffices.
@@ -167,7 +186,9 @@ impl Audience {
             Space::Tenants => Self::fixed(&[Permission::Chain, Permission::Rules], Label::Common),
             Space::Offenses | Space::Reported | Space::Runs => NODE,
             Space::Roles | Space::Principals | Space::RightsRevision => AUDIT,
-            Space::Due => Self::fixed(&[Permission::Rules], Label::Mixed),
+            Space::Due | Space::AgentDue | Space::AgentClock => {
+                Self::fixed(&[Permission::Rules], Label::Mixed)
+            }
             Space::Secret => Self { permissions: &[Permission::Audit], owner: Owner::Snapshot },
         };
         // These spaces have no rows in a tenant's scope, but a proof of that would show which subtrees the tenant has.

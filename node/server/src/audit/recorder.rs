@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use cybermesh_proto::consensus::LogState;
 use cybermesh_proto::merkle::empty_root;
+use cybermesh_proto::scope::tenant_of;
 use cybermesh_proto::{Code, Count, Height, Refusal};
 use cybermesh_service::time::{now_ms, utc_from_ms};
 use tokio::sync::{Semaphore, watch};
@@ -18,7 +19,7 @@ use tokio::task::spawn_blocking;
 use super::budget::Budget;
 use super::files::Reader;
 use super::line::{Record, line_bytes, printable};
-use crate::access::LOCAL;
+use crate::access::{AGENT_PREFIX, LOCAL};
 
 /// At most 65,536 detailed lines are unwritten, which take less than 128 MiB.
 const LINES_MAX: usize = 1 << 16;
@@ -110,7 +111,7 @@ impl Unwritten {
         let bytes = line_bytes([method, principal, object, tenant, reason]);
         let is_detailed = self.entries.contains_key(&line)
             || (self.entries.len() < LINES_MAX
-                && self.budget.spend(principal, refused.is_some(), bytes, Instant::now()));
+                && self.budget.spend(account_of(principal), refused.is_some(), bytes, Instant::now()));
         if !is_detailed {
             return self.add_to_summary(line.0, height);
         }
@@ -123,7 +124,8 @@ impl Unwritten {
     /// Counts an entry in a summary. If too many summaries wait, the function counts a refusal, so that the node
     /// answers no request without naming its principal. `local` is never refused.
     fn add_to_summary(&mut self, action: Action, height: Height) -> Result<(), Refusal> {
-        let action = Action { from: None, object: String::new(), tenant: String::new(), ..action };
+        let principal = account_of(&action.principal).to_owned();
+        let action = Action { from: None, principal, object: String::new(), tenant: String::new(), ..action };
         let fits = self.summaries.len() < self.budget.summaries_max() || self.summaries.contains_key(&action);
         if !fits && action.principal != LOCAL {
             let refusal = Refusal::new(Code::ApiRate, "too many different requests wait for the audit log");
@@ -152,6 +154,12 @@ impl Unwritten {
         let known = self.refusals.entry(action).or_default();
         *known = (printable(refusal.note.into_owned()), Tally { count: known.1.count + 1, ..tally });
     }
+}
+
+/// Returns the name under which a principal spends the budget and appears in summaries. The agents of a tenant share
+/// one name, so that a fleet takes no more of the log than one client.
+fn account_of(principal: &str) -> &str {
+    if principal.starts_with(AGENT_PREFIX) { tenant_of(principal) } else { principal }
 }
 
 /// Returns the records of unwritten lines, in the order of their newest entries.
@@ -389,6 +397,17 @@ mod tests {
         let [summary] = <[Record; 1]>::try_from(recorder.take_summaries()).unwrap();
         assert_eq!((&*summary.principal, &*summary.method, &*summary.object), ("key:a", "Item", ""));
         assert_eq!((&*summary.result, summary.count), ("ok", 5001 - detailed));
+    }
+
+    #[test]
+    fn fleet_of_a_tenant_spends_one_budget_and_shares_its_summaries() {
+        let recorder = recorder();
+        (0..5000).for_each(|host| recorder.record(allowed(&format!("agent:acme/{host}"), 0)).unwrap());
+        let detailed = total(&recorder.take_entries());
+        recorder.record(allowed("key:a", 0)).unwrap();
+        assert_eq!(recorder.take_entries().len(), 1);
+        let [summary] = <[Record; 1]>::try_from(recorder.take_summaries()).unwrap();
+        assert_eq!((&*summary.principal, summary.count), ("agent:acme", 5000 - detailed));
     }
 
     #[test]

@@ -132,7 +132,7 @@ settings! {
         algorithms: Vec<Algorithm> = "RS256,ES256,EdDSA";
         /// The claim of a token that lists the user's groups.
         groups_claim: String = "groups";
-        /// Accept TLS clients that have a token but no certificate.
+        /// Accept TLS clients that have an API key or a JWT but no certificate. Agents never need one.
         token_replaces_certificate: bool = "false";
         /// The role of loopback clients without a credential. With `none`, they need a token. Only `cybermesh dev` sets a role.
         local_role: String = "none";
@@ -266,6 +266,7 @@ impl Access {
             token_replaces_certificate: self.token_replaces_certificate,
             local_role: Text::new(&self.local_role).filter(|role| role.as_str() != "none"),
             requests_per_second: rate.unwrap_or(NonZeroU32::MIN),
+            ..AccessSettings::default()
         }
     }
 }

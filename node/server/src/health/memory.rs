@@ -4,10 +4,13 @@ use std::collections::BTreeSet;
 use std::fs::read_to_string;
 
 use cybermesh_executor::parameters::Parameters;
-use cybermesh_executor::rows::{Space, keys, read};
+use cybermesh_executor::rows::{Row, SCOPES_MAX, Space, TicketRow, decode, keys, read};
 use cybermesh_executor::tree::TreeView as _;
+use cybermesh_executor::view::ViewError;
+use cybermesh_proto::Digest;
 use cybermesh_proto::genesis::Genesis;
 use cybermesh_state::StateReader;
+use cybermesh_state::store::Version;
 
 use super::checks::{Check, MEMORY};
 
@@ -19,6 +22,12 @@ const ROW_BYTES: u64 = 200;
 const ROWS_PER_RULE: u64 = 4;
 /// Each of the 64 streams of a key has up to 2,048 rows of marks and 257 of used sequence numbers.
 const ROWS_PER_KEY: u64 = 64 * (2048 + 257);
+/// A path with rules has a subtree, which counts as two rows, a row in its tenant's list, and a kill switch with expiry.
+const ROWS_PER_PATH: u64 = 5;
+/// An agent has four rows for its key, its own row, its record and its deadline.
+const ROWS_PER_AGENT: u64 = 7;
+/// The agents' budget in the API and their feed take up to 512 MiB, and 512 KiB for each agent of a smaller fleet.
+const FLEET_BYTES: (u64, u64) = (512 << 20, 512 << 10);
 /// Queues, buffers and the program take up to 512 MiB beside the tree and the caches.
 const OTHER_BYTES: u64 = 512 << 20;
 
@@ -26,7 +35,10 @@ const OTHER_BYTES: u64 = 512 << 20;
 pub(super) struct TreeLimits {
     parameters: Parameters,
     tenants: u64,
+    /// The registered keys, without those of tickets and agents, which have no streams.
     keys: u64,
+    /// The agents that all tickets have enrolled or can still enrol.
+    agents: u64,
 }
 
 impl TreeLimits {
@@ -37,6 +49,7 @@ impl TreeLimits {
             parameters: Parameters::default(),
             tenants: tenants.len() as u64,
             keys: genesis.registry.len() as u64,
+            agents: 0,
         }
     }
 
@@ -46,8 +59,14 @@ impl TreeLimits {
         let parameters = read(&version, &keys::single(Space::Parameters)).ok()??;
         // The list of scopes includes `*`.
         let scopes = version.tree().entry(&keys::single(Space::Tenants))?.rows;
-        let keys = version.tree().entry(&keys::single(Space::Keys)).map_or(0, |entry| entry.rows);
-        Some(Self { parameters, tenants: scopes.saturating_sub(1), keys })
+        let mut keys = version.tree().entry(&keys::single(Space::Keys)).map_or(0, |entry| entry.rows);
+        let mut agents = 0;
+        let add = |ticket: TicketRow| {
+            keys = keys.saturating_sub(1 + u64::from(ticket.used));
+            agents += u64::from(if ticket.withdrawn { ticket.used } else { ticket.count });
+        };
+        for_each_row(&version, add).ok()?;
+        Some(Self { parameters, tenants: scopes.saturating_sub(1), keys, agents })
     }
 
     /// Returns the bytes of the largest tree. The scope `*` has rules, and scores if the findings are shared.
@@ -56,12 +75,15 @@ impl TreeLimits {
         let scores = scores_max.saturating_mul(self.tenants + shared_findings);
         let rules = (rules_max * ROWS_PER_RULE).saturating_mul(self.tenants + 1);
         let events = redrives_max.saturating_mul(self.tenants).saturating_add(self.keys * ROWS_PER_KEY);
-        scores.saturating_add(rules).saturating_add(events).saturating_mul(ROW_BYTES)
+        let fleet = SCOPES_MAX * ROWS_PER_PATH * self.tenants + self.agents * ROWS_PER_AGENT;
+        scores.saturating_add(rules).saturating_add(events).saturating_add(fleet).saturating_mul(ROW_BYTES)
     }
 
     /// Warns if a node with caches of `cache_bytes` can outgrow the `available` bytes.
     pub(super) fn check(&self, cache_bytes: u64, available: u64) -> Check {
-        let needed = self.bytes().saturating_add(cache_bytes).saturating_add(OTHER_BYTES);
+        let (most, each) = FLEET_BYTES;
+        let others = OTHER_BYTES + most.min(self.agents * each);
+        let needed = self.bytes().saturating_add(cache_bytes).saturating_add(others);
         let (need, have) = (size(needed), size(available));
         let seen = format!("with all tenants at their limits the node needs {need}, and it has {have}");
         if needed <= available {
@@ -87,6 +109,18 @@ pub(super) fn size(bytes: u64) -> String {
     if bytes < 10 * GIB { format!("{} MiB", bytes / MIB) } else { format!("{} GiB", bytes / GIB) }
 }
 
+/// Visits the rows of a space in all tenants.
+pub(super) fn for_each_row<R: Row>(version: &Version, mut visit: impl FnMut(R)) -> Result<(), ViewError> {
+    let subtrees = version.tree().tenants().map(|tenant| keys::subtree(R::SPACE, tenant));
+    for subtree in subtrees.filter(|subtree| version.tree().entry(subtree).is_some()) {
+        for row in version.rows_from(&subtree, Digest::ZERO)? {
+            let (key, value) = row?;
+            visit(decode(&key, &value)?);
+        }
+    }
+    Ok(())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -96,12 +130,20 @@ mod tests {
     fn limits_beyond_the_memory_of_the_machine_warn() {
         let check = |tenants, scores_max| {
             let parameters = Parameters { scores_max, ..Parameters::default() };
-            TreeLimits { parameters, tenants, keys: 2 }.check(128 << 20, 4 << 30)
+            TreeLimits { parameters, tenants, keys: 2, agents: 0 }.check(128 << 20, 4 << 30)
         };
         let one = check(1, 1_000_000);
-        assert_eq!(one.seen, "with all tenants at their limits the node needs 1058 MiB, and it has 4096 MiB");
+        assert_eq!(one.seen, "with all tenants at their limits the node needs 1068 MiB, and it has 4096 MiB");
         assert_eq!(one.state, Severity::Ok);
         assert_eq!(check(20, 1_000_000).state, Severity::Warning);
         assert_eq!(check(20, 100_000).state, Severity::Ok);
+    }
+
+    #[test]
+    fn agents_need_far_less_memory_than_as_many_producers() {
+        let state = |keys, agents| {
+            TreeLimits { parameters: Parameters::default(), tenants: 1, keys, agents }.check(0, 2 << 30).state
+        };
+        assert_eq!([state(2, 1000), state(1002, 0)], [Severity::Ok, Severity::Warning]);
     }
 }

@@ -16,6 +16,7 @@
 
 mod alerts;
 pub mod checks;
+mod fleet;
 pub mod home;
 mod kafka;
 mod memory;

@@ -9,6 +9,7 @@ pub(super) const EVENTS: &str = "cybermesh_engine_events_total";
 pub(super) const FINALITY: &str = "cybermesh_engine_finality_seconds";
 pub(super) const DISK_FREE: &str = "cybermesh_disk_free_bytes";
 pub(super) const EVENTS_KEPT: &str = r#"cybermesh_storage_kept_seconds{window="events"}"#;
+pub(super) const SILENT_AGENTS: &str = "cybermesh_agents_silent";
 
 pub(super) const MINUTE_MS: u64 = 60_000;
 pub(super) const HOUR_MS: u64 = 60 * MINUTE_MS;

@@ -3,10 +3,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use cybermesh_state::StateReader;
 use prometheus::Registry;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
+use super::fleet;
 use super::home::HomeChecks;
 use super::monitor::Monitor;
 
@@ -14,6 +16,8 @@ use super::monitor::Monitor;
 pub(crate) const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 /// The home is checked every 5 s. The metrics report a full disk sooner.
 const HOME_INTERVAL: Duration = Duration::from_secs(5);
+/// The count of agents reads the row of each, so it runs only every 5 s.
+const AGENTS_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Samples the metrics.
 pub(crate) async fn sample_metrics(
@@ -32,6 +36,15 @@ pub(crate) fn check_home(
 ) -> impl Future<Output = Result<(), String>> {
     monitor.on_home_checked(checks.run());
     repeat(HOME_INTERVAL, stopped, move || monitor.on_home_checked(checks.run()))
+}
+
+/// Registers the metrics of agents, and returns the task that updates them.
+pub(crate) fn count_agents(
+    state: &StateReader,
+    registry: &Registry,
+    stopped: watch::Receiver<bool>,
+) -> prometheus::Result<impl Future<Output = Result<(), String>> + use<>> {
+    Ok(repeat(AGENTS_INTERVAL, stopped, fleet::counter(state, registry)?))
 }
 
 /// Runs `measure` on a blocking thread after each pause. A slow call delays only its own next call.

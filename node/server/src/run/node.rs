@@ -37,6 +37,7 @@ use super::inbox::Inbox;
 use super::join::{Joiner, Metrics};
 use super::memory::StoresMemory;
 use super::scrub::{Scrubber, report_damage};
+use crate::access::{AccessSettings, NodeName};
 use crate::admin::{self, Readiness};
 use crate::api::http::AnsweringNode;
 use crate::api::{self, AddressFilter, Listener, PeerList, ServeError};
@@ -146,6 +147,13 @@ pub async fn start(
     Ok(node)
 }
 
+fn node_name(home: &Home) -> NodeName {
+    NodeName {
+        name: home.name(),
+        key: home.keys.bundle().key(Algorithm::Ed25519).unwrap_or_default().to_vec(),
+    }
+}
+
 /// Binds the addresses of gRPC and HTTP.
 async fn bind_apis(
     home: &Home,
@@ -153,7 +161,8 @@ async fn bind_apis(
     registry: &Registry,
 ) -> Result<[Listener; 2], SetupError> {
     let refused = |what: &'static str| move |refusal| SetupError { what: what.into(), refusal };
-    let shared = api::Shared::new(home.config.access.settings(&home.folder), recorder.clone());
+    let access = AccessSettings { node: node_name(home), ..home.config.access.settings(&home.folder) };
+    let shared = api::Shared::new(access, recorder.clone());
     let shared =
         shared.map_err(refused("the API cannot start"))?.with_key_exchange(home.config.pqc.key_exchange());
     shared.register(registry).map_err(|error| unregistered(&error))?;
@@ -263,6 +272,8 @@ impl RunningNode {
         let Some(engine) = self.engine.as_ref().map(Engine::handle) else { return Ok(()) };
         let memory = StoresMemory::new(engine).and_then(|memory| registry.register(Box::new(memory)));
         memory.map_err(|error| unregistered(&error))?;
+        let agents = sampler::count_agents(&engine.state, registry, self.stop.subscribe());
+        self.tasks.spawn(agents.map_err(|error| unregistered(&error))?);
         let handle = engine.clone();
         let served = api::serve(engine.clone(), self.peers(), grpc, self.stopped());
         let served = served.map_err(move |error| match error {
@@ -271,8 +282,8 @@ impl RunningNode {
         });
         self.tasks.spawn_on(served, &self.api.handle);
         let handle = engine.clone();
-        let key = home.keys.bundle().key(Algorithm::Ed25519).unwrap_or_default().to_vec();
-        let local = AnsweringNode { name: home.name(), key, peers: self.peers(), monitor: monitor.clone() };
+        let NodeName { name, key } = node_name(home);
+        let local = AnsweringNode { name, key, peers: self.peers(), monitor: monitor.clone() };
         let served = api::http::serve(engine.clone(), local, http, self.stopped());
         self.tasks.spawn_on(served.map_err(move |error| failed_read(&handle, &error)), &self.api.handle);
         self.tasks.spawn(Reporter::new(engine, Arc::clone(&home.keys), recorder).run(self.stop.subscribe()));

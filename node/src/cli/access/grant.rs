@@ -1,8 +1,8 @@
 //! The options that describe a grant.
 
 use clap::Args;
-use cybermesh_proto::access::{Grant, Permission, is_short_name};
-use cybermesh_proto::limits::NAME_BYTES_MAX;
+use cybermesh_proto::access::{ALL_TENANTS, Grant, Permission, is_short_name};
+use cybermesh_proto::scope::is_tenant;
 use cybermesh_proto::wire::Text;
 use cybermesh_service::Failure;
 use cybermesh_service::time::{duration_ms, now_ms, utc_from_ms};
@@ -76,9 +76,9 @@ pub(super) fn parse_name(text: &str) -> Result<String, &'static str> {
     }
 }
 
-pub(super) fn parse_tenant(text: &str) -> Result<String, &'static str> {
-    if text.is_empty() || Text::<NAME_BYTES_MAX>::new(text).is_none() {
-        return Err("write a tenant's name, or `*`");
+pub(in crate::cli) fn parse_tenant(text: &str) -> Result<String, &'static str> {
+    if text != ALL_TENANTS && !is_tenant(text) {
+        return Err("write a tenant's name, which contains no `/`, or `*`");
     }
     Ok(text.to_owned())
 }

@@ -10,3 +10,5 @@ mod check;
 mod credential;
 mod grant;
 mod rights;
+
+pub(super) use grant::parse_tenant;

@@ -64,12 +64,16 @@ fn classify(record: &Record) -> (u32, u32) {
         ("login", _) => (AUTHENTICATION, LOGON),
         ("connection", _) if record.result.starts_with("authn.") => (AUTHENTICATION, LOGON),
         ("connection", _) => (API_ACTIVITY, OTHER),
-        ("decision", "Submit" | "Load" | "POST /v1/events") => (API_ACTIVITY, CREATE),
+        ("decision", "Submit" | "Load" | "POST /v1/events" | "POST /v1/domains/{tenant}/nodes") => {
+            (API_ACTIVITY, CREATE)
+        }
         ("decision", _) => (API_ACTIVITY, READ),
         ("rule", "set") => (ENTITY_MANAGEMENT, CREATE),
         ("rule", _) => (ENTITY_MANAGEMENT, DELETE),
+        ("agent", "agent.enrolled") => (ENTITY_MANAGEMENT, CREATE),
+        ("agent", "agent.removed") => (ENTITY_MANAGEMENT, DELETE),
         ("validator", _) => (ENTITY_MANAGEMENT, SUSPEND),
-        ("governance" | "verdict", _) => (ENTITY_MANAGEMENT, UPDATE),
+        ("governance" | "verdict" | "agent", _) => (ENTITY_MANAGEMENT, UPDATE),
         _ => (BASE_EVENT, OTHER),
     }
 }
@@ -130,6 +134,9 @@ mod tests {
             ("rule", "set", "ok", "", 300_401),
             ("governance", "set_role", "ok", "", 300_403),
             ("rule", "lift", "ok", "", 300_404),
+            ("agent", "agent.enrolled", "ok", "", 300_401),
+            ("agent", "node_reachability.transition", "ok", "", 300_403),
+            ("agent", "agent.removed", "ok", "", 300_404),
             ("validator", "quarantine", "ok", "", 300_412),
             ("node_log", "report", "ok", "", 99),
             ("rules_left_out", "skip", "ok", "", 99),

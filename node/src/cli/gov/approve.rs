@@ -6,12 +6,13 @@ use std::path::PathBuf;
 use clap::Args;
 use cybermesh_client::{Client, Cluster};
 use cybermesh_executor::rows::{Administrators, Space, keys};
-use cybermesh_keys::Signer as _;
+use cybermesh_keys::{KeySet, Signer as _};
 use cybermesh_proto::consensus::ItemKind;
 use cybermesh_proto::message::SignedGovernance;
 use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
 use cybermesh_proto::{Code, Height, Refusal};
 use cybermesh_service::{Exit, Failure, files};
+use cybermesh_verify::VerifiedReceipt;
 
 use super::describe;
 use super::propose::unsigned;
@@ -24,6 +25,8 @@ use crate::cli::rows::read;
 
 /// A transaction is valid for 500,000 heights, half of the chain's limit. Even a busy chain needs hours for these.
 const VALID_HEIGHTS: u64 = 500_000;
+/// A command waits 60 s for the outcome by default.
+const WITHIN_S: u64 = 60;
 
 /// The options of a command that changes the chain.
 #[derive(Args)]
@@ -49,7 +52,7 @@ struct Approval {
     #[arg(long, value_name = "FILE")]
     proposal: Option<PathBuf>,
     /// Seconds to wait for the outcome.
-    #[arg(long, default_value_t = 60)]
+    #[arg(long, default_value_t = WITHIN_S)]
     within: u64,
 }
 
@@ -77,7 +80,7 @@ impl Signing {
         if proposal.signers().len() < needed {
             return self.write(&bytes, &proposal, needed);
         }
-        self.submit(cluster, bytes, &proposal).await
+        submit(cluster, bytes, &proposal, self.approval.within).await
     }
 
     fn write(&self, bytes: &[u8], proposal: &SignedGovernance, needed: usize) -> Result<Answer, Failure> {
@@ -101,35 +104,54 @@ impl Signing {
                 format!("cybermesh gov sign {file} --key admin.key, then cybermesh gov submit {file}"),
             ))
     }
+}
 
-    async fn submit(
-        &self,
-        cluster: &Cluster,
-        bytes: Vec<u8>,
-        proposal: &SignedGovernance,
-    ) -> Result<Answer, Failure> {
-        let change = describe::headline(proposal);
-        let verified = match deliver(cluster, ItemKind::Governance, bytes, self.approval.within).await {
-            Ok(sent) => sent.proven.verified,
-            Err(failure) if matches!(failure.exit, Exit::Unhealthy | Exit::VerificationFailed) => {
-                let answer = Answer::new(format!("no outcome yet: {change}"));
-                return Ok(describe::details(answer, proposal)
-                    .field("because", failure.to_string())
-                    .field("do", "the change may still be applied; `cybermesh gov list` shows its outcome")
-                    .with_exit(failure.exit));
-            }
-            Err(failure) => return Err(failure),
-        };
-        if verified.outcome != Code::GovernanceApplied {
-            let note = format!("height {} rejected the transaction {}", verified.height, proposal.id());
-            let failure =
-                Failure::refused(format!("not applied: {change}"), Refusal::new(verified.outcome, note));
-            return Err(Failure { exit: Exit::Error, ..failure });
-        }
-        Ok(describe::details(Answer::new(format!("applied: {change}")), proposal)
-            .field("outcome", verified.outcome.name())
-            .field_as("height", verified.height.to_string(), verified.height.get()))
+/// Signs a change with open keys, and submits it. The change must be one of the chain's first 500,000 heights.
+pub(in crate::cli) async fn apply_early(
+    cluster: &Cluster,
+    administrators: &[KeySet],
+    reason: &str,
+    action: Action,
+) -> Result<(), Failure> {
+    let (mut bytes, mut proposal) = unsigned(cluster.chain, VALID_HEIGHTS, reason, action)?;
+    for keys in administrators {
+        (bytes, proposal) = add_signature(&proposal, keys)?;
     }
+    let verified = deliver(cluster, ItemKind::Governance, bytes, WITHIN_S).await?.proven.verified;
+    check_applied(&verified, &proposal)
+}
+
+async fn submit(
+    cluster: &Cluster,
+    bytes: Vec<u8>,
+    proposal: &SignedGovernance,
+    within_s: u64,
+) -> Result<Answer, Failure> {
+    let change = describe::headline(proposal);
+    let verified = match deliver(cluster, ItemKind::Governance, bytes, within_s).await {
+        Ok(sent) => sent.proven.verified,
+        Err(failure) if matches!(failure.exit, Exit::Unhealthy | Exit::VerificationFailed) => {
+            let answer = Answer::new(format!("no outcome yet: {change}"));
+            return Ok(describe::details(answer, proposal)
+                .field("because", failure.to_string())
+                .field("do", "the change may still be applied; `cybermesh gov list` shows its outcome")
+                .with_exit(failure.exit));
+        }
+        Err(failure) => return Err(failure),
+    };
+    check_applied(&verified, proposal)?;
+    Ok(describe::details(Answer::new(format!("applied: {change}")), proposal)
+        .field("outcome", verified.outcome.name())
+        .field_as("height", verified.height.to_string(), verified.height.get()))
+}
+
+fn check_applied(verified: &VerifiedReceipt, proposal: &SignedGovernance) -> Result<(), Failure> {
+    if verified.outcome == Code::GovernanceApplied {
+        return Ok(());
+    }
+    let what = format!("not applied: {}", describe::headline(proposal));
+    let note = format!("height {} rejected the transaction {}", verified.height, proposal.id());
+    Err(Failure { exit: Exit::Error, ..Failure::refused(what, Refusal::new(verified.outcome, note)) })
 }
 
 /// Returns the newest certified height and its administrators.

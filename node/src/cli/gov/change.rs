@@ -27,7 +27,7 @@ pub(in crate::cli) struct RegisterKey {
     /// Public key file (.pub).
     file: PathBuf,
     /// Tenant of the key.
-    #[arg(long)]
+    #[arg(long, value_parser = crate::cli::rule_rows::parse_one_tenant)]
     tenant: String,
     /// Name of the key's owner, such as det-1.
     #[arg(long)]

@@ -8,7 +8,8 @@ use cybermesh_proto::keys::KeyBundle;
 use cybermesh_proto::message::SignedGovernance;
 use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
 use cybermesh_proto::message::pb::control::v1::{
-    AmendKey, ChangeParameters, ChangeValidators, RegisterKey, Role, SetPrincipal, SetRights, SetRole,
+    AmendKey, ChangeParameters, ChangeValidators, IssueTicket, RegisterKey, Role, SetPrincipal, SetRights,
+    SetRole,
 };
 use cybermesh_proto::wire::decode_canonical;
 use cybermesh_service::time::utc_from_ms;
@@ -37,6 +38,14 @@ pub(super) fn headline(proposal: &SignedGovernance) -> String {
             }
         },
         Some(Action::RevokePrincipal(principal)) => format!("revoke all credentials of {}", principal.name),
+        Some(Action::IssueTicket(ticket)) => {
+            format!("issue a ticket for {} below {}", plural(ticket.count, "agent"), ticket.scope)
+        }
+        Some(Action::WithdrawTicket(ticket)) => {
+            let agents = if ticket.with_agents { "remove" } else { "keep" };
+            format!("withdraw the ticket {}, and {agents} its agents", hex(&ticket.kid))
+        }
+        Some(Action::RemoveAgent(agent)) => format!("remove the agent {}", agent.path),
         None => "nothing".to_owned(),
     }
 }
@@ -62,7 +71,9 @@ pub(super) fn details(answer: Answer, proposal: &SignedGovernance) -> Answer {
             answer.field_as("parameters", parameters.join(", "), parameters)
         }
         Some(Action::SetRights(change)) => rights(answer, change),
-        Some(Action::RevokeKey(_) | Action::RevokePrincipal(_)) | None => answer,
+        Some(Action::IssueTicket(change)) => ticket(answer, change),
+        Some(Action::RemoveAgent(agent)) => answer.field("key", hex(&agent.kid)),
+        Some(Action::RevokeKey(_) | Action::RevokePrincipal(_) | Action::WithdrawTicket(_)) | None => answer,
     };
     answer
         .field("reason", transaction.reason.clone())
@@ -89,6 +100,14 @@ fn register(answer: Answer, key: &RegisterKey) -> Answer {
     let answer = answer.field("key", kid_of(&key.bundle)).field("role", role);
     let reach = Reach { denies_alone: key.denies_alone, all_tenants: key.all_tenants };
     terms(answer, &key.types, key.ed25519_only, key.standing_bp, reach)
+}
+
+fn ticket(answer: Answer, ticket: &IssueTicket) -> Answer {
+    let peers = if ticket.peers { "the agents read each other's records" } else { "no" };
+    answer
+        .field("ticket id", kid_of(&ticket.bundle))
+        .field_as("enrols until", utc_from_ms(ticket.expires_at_ms), ticket.expires_at_ms)
+        .field_as("peers", peers, ticket.peers)
 }
 
 fn amend(answer: Answer, key: &AmendKey) -> Answer {

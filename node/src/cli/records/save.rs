@@ -33,7 +33,7 @@ use crate::cli::output::{Answer, plural};
 
 const CURSORS_FILE: &str = ".cursors.json";
 const UNFINISHED_FILE: &str = ".unfinished";
-/// The limit covers eight topics of 4,096 partitions.
+/// The limit covers nine topics of 4,096 partitions.
 const CURSORS_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// A gap counts as final after 100,000 later numbers. By default, a chain has no more unconfirmed records that
 /// a publisher could write too early.

@@ -1,7 +1,8 @@
 //! Describes the entries of the chain's audit log in the fields of a node's audit lines.
 
 use cybermesh_proto::access::is_principal;
-use cybermesh_proto::audit::{AuditEntry, RuleChange, SeqRange};
+use cybermesh_proto::audit::{AgentChange, AuditEntry, Reachability, RuleChange, SeqRange};
+use cybermesh_proto::scope::tenant_of;
 
 /// The readable form of an audit entry. A field that does not apply is empty.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -16,7 +17,7 @@ pub struct AuditFields {
     pub reason: String,
     /// The principal whose rights changed.
     pub principal: String,
-    /// The tenant that a rule applies to.
+    /// The tenant of a rule or an agent.
     pub tenant: String,
 }
 
@@ -69,6 +70,20 @@ fn describe(entry: &AuditEntry) -> AuditFields {
             let reason = format!("{} automatic rules exceeded the parameter rules_max", left_out.rules);
             fields("rules_left_out", "skip", scopes.join(", "), reason)
         }
+        AuditEntry::Agent(change) => {
+            let reason = format!("{} to {}, {}", change.from.name(), change.to.name(), cause(change));
+            let tenant = tenant_of(change.agent.as_str()).to_owned();
+            AuditFields { tenant, ..fields("agent", change.action(), change.agent.to_string(), reason) }
+        }
+    }
+}
+
+const fn cause(change: &AgentChange) -> &'static str {
+    match (change.from, change.to) {
+        (Reachability::Absent, _) => "by a ticket",
+        (_, Reachability::Absent) => "by an administrator",
+        (_, Reachability::Healthy) => "by an acknowledgement",
+        (_, Reachability::Stale | Reachability::Unreachable) => "by silence",
     }
 }
 
@@ -82,11 +97,13 @@ fn gap(method: &str, range: &SeqRange) -> AuditFields {
 }
 
 fn rule(rule: &RuleChange) -> AuditFields {
-    let action = word(rule.action, &["deny", "allow", "quarantine"]);
-    let reason = format!("{action}, by {}", word(rule.origin, &["the score", "a request"]));
+    let action = word(rule.action, &["deny", "allow", "quarantine", "suspend"]);
+    let tenant = tenant_of(rule.scope.as_str());
+    let path = if tenant == rule.scope.as_str() { String::new() } else { format!(" in {}", rule.scope) };
+    let reason = format!("{action}{path}, by {}", word(rule.origin, &["the score", "a request"]));
     let subject = format!("{} {}", rule.kind, rule.value);
     AuditFields {
-        tenant: rule.scope.to_string(),
+        tenant: tenant.to_owned(),
         ..fields("rule", word(rule.change, &["set", "lift"]), subject, reason)
     }
 }

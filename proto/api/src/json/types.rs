@@ -42,6 +42,8 @@ pub struct Record {
     pub evidence: Option<Evidence>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub audit: Option<AuditEntry>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub agent: Option<AgentChange>,
 }
 
 /// An item with its outcome.
@@ -118,9 +120,9 @@ pub struct Subject {
 pub struct Rule {
     pub kind: String,
     pub value: String,
-    /// `deny`, `allow` or `quarantine`.
+    /// `deny`, `allow`, `quarantine`, or `suspend` for the kill switch.
     pub action: Option<&'static str>,
-    /// The tenant that the rule binds, or `*` for all.
+    /// The tenant or the path that the rule binds, or `*` for all.
     pub scope: String,
     pub priority: u32,
     pub made_at_ms: u64,
@@ -138,6 +140,19 @@ pub struct RuleChange {
     /// Whether a score caused the rule.
     pub automatic: bool,
     pub lifted: bool,
+}
+
+/// An agent that enrolled, changed its reachability or was removed.
+#[derive(Serialize, ToSchema)]
+pub struct AgentChange {
+    pub path: String,
+    /// `agent.enrolled`, `agent.removed` or `node_reachability.transition`.
+    pub action: &'static str,
+    /// The reachability before the change: `absent`, `healthy`, `stale` or `unreachable`.
+    pub from: &'static str,
+    /// The reachability after the change.
+    pub to: &'static str,
+    pub at_ms: u64,
 }
 
 /// The new score of a subject.

@@ -10,6 +10,7 @@ pub mod connection_flood;
 pub mod consumer_acls;
 pub mod disk_faults;
 pub mod drill;
+pub mod enforce;
 pub mod event_flood;
 pub mod full;
 pub mod gateway_kills;

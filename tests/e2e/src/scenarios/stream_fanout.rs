@@ -94,7 +94,7 @@ async fn listen(
         ensure(ended.is_ok(), || "the node did not close a stalled stream".to_owned())?;
     }
     cluster.kill(0)?;
-    let certified = certified(cluster);
+    let certified = certified(cluster, 0);
     let mut delays = Vec::new();
     let mut expected = None;
     while let Some(received) = readers.join_next().await {
@@ -168,12 +168,12 @@ async fn read(
     Ok(received)
 }
 
-/// Returns the time at which the first node certified each height, in µs since 1970.
-fn certified(cluster: &TestCluster) -> BTreeMap<u64, u64> {
+/// Returns the time at which a node certified each height, in µs since 1970.
+pub(super) fn certified(cluster: &TestCluster, index: usize) -> BTreeMap<u64, u64> {
     let number = |line: &str, name: &str| -> Option<u64> {
         let (_, rest) = line.split_once(&format!("\"{name}\":"))?;
         rest.split(|c: char| !c.is_ascii_digit()).next()?.parse().ok()
     };
-    let lines = cluster.log_lines(0, CERTIFIED);
+    let lines = cluster.log_lines(index, CERTIFIED);
     lines.iter().filter_map(|line| Some((number(line, "height")?, number(line, "at_us")?))).collect()
 }

@@ -18,10 +18,12 @@ use cybermesh_executor::chain::Chain;
 use cybermesh_executor::genesis::GenesisState;
 use cybermesh_executor::rows::keys;
 use cybermesh_executor::view::{View as _, ViewError};
+use cybermesh_proto::audit::{AgentChange, AuditEntry, AuditLeaf};
 use cybermesh_proto::consensus::{Batch, BatchHeader, Block};
 use cybermesh_proto::genesis::TrustedGenesis;
 use cybermesh_proto::hash::sha256;
 use cybermesh_proto::keys::SignatureCheck;
+use cybermesh_proto::wire::decode_canonical;
 use cybermesh_proto::{BatchId, BlockId, DecisionHash, Epoch, Height};
 
 use branch::Branch;
@@ -50,6 +52,8 @@ pub struct Executed {
     pub batches: Vec<BatchId>,
     /// The headers of these batches.
     pub payload: Vec<BatchHeader>,
+    /// The changes of agents in the block's audit leaves.
+    pub agents: Vec<AgentChange>,
 }
 
 /// All results of a run.
@@ -128,6 +132,7 @@ impl Ledger {
         let applied =
             apply(branch.borrow().store(), &self.chain, signatures, &before.parent, &block.header, &ready)?;
         let execution = execution(&applied);
+        let agents = applied.audit_leaves.iter().filter_map(|leaf| agent_change(leaf)).collect();
         let epoch = if applied.next.is_some() { before.epoch.next() } else { before.epoch };
         let parent = Parent::of(&applied.decision);
         branch.borrow_mut().grow(parent.decision, applied.writes, applied.tree, applied.audit_leaves)?;
@@ -137,6 +142,7 @@ impl Ledger {
             items: applied.items,
             batches: block.batches.iter().map(|one| one.id).collect(),
             payload,
+            agents,
         });
         self.results.insert((before.decision(), block.header.id()), Rc::clone(&executed));
         Ok(executed)
@@ -153,8 +159,13 @@ impl Executed {
         let parent = Parent { decision: execution.decision.hash(), ..self.state.parent };
         let state = Rc::new(State { parent, ..State::clone(&self.state) });
         let (items, batches, payload) = (self.items.clone(), self.batches.clone(), self.payload.clone());
-        Self { execution, state, items, batches, payload }
+        Self { execution, state, items, batches, payload, agents: self.agents.clone() }
     }
+}
+
+fn agent_change(leaf: &[u8]) -> Option<AgentChange> {
+    let leaf: AuditLeaf = decode_canonical(leaf).expect("the executor writes valid leaves");
+    if let AuditEntry::Agent(change) = leaf.entry { Some(change) } else { None }
 }
 
 fn execution(applied: &Applied) -> Execution {

@@ -7,6 +7,7 @@ use cybermesh_consensus::Peer;
 use cybermesh_join::{Config, Effect, Input, Join, TICK};
 use cybermesh_proto::Height;
 use cybermesh_proto::snapshot::{SnapshotPiece, SnapshotRequest, SnapshotResponse};
+use cybermesh_proto::state_proof::scope_of;
 use cybermesh_proto::wire::{Fixed, List, encode_canonical};
 use cybermesh_verify::{VerifiedHead, VerifiedPart};
 
@@ -110,6 +111,11 @@ impl Node {
         match env.ledger.restore(newest, parts, env.setup.scheme.check()) {
             Ok(executed) => {
                 env.inject("snapshot");
+                let mut scopes =
+                    parts.iter().flat_map(VerifiedPart::entries).filter_map(|(id, _)| scope_of(id));
+                if scopes.any(|scope| scope.contains('/')) {
+                    env.inject("snapshot-with-paths");
+                }
                 let store = StateStore::from_snapshot(head, executed, self.disks.state.synced_generation());
                 self.crash(env);
                 self.disks.state = store;

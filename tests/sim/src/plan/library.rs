@@ -66,6 +66,7 @@ plans!(
     "idle-bus-waits",
     "due-times",
     "due-slow-executor",
+    "agents",
     "byz-recovery-abuser",
     "byz-attestation-liar",
     "byz-batch-refiller",

@@ -11,6 +11,8 @@ use std::collections::BTreeMap;
 
 use serde::Deserialize;
 
+use crate::accounts::AGENTS;
+
 pub use fault::{Change, Fault, Storage, Target, Topology};
 pub use library::{all, named};
 
@@ -190,6 +192,8 @@ pub struct Load {
     pub retry_ms: u64,
     /// Whether all clients first try the same node.
     pub one_node: bool,
+    /// The number of agents, at most 6. With agents, the rules that set a due time bind their paths.
+    pub agents: usize,
 }
 
 impl Default for Load {
@@ -206,6 +210,7 @@ impl Default for Load {
             pool_bytes: 0,
             retry_ms: 4_000,
             one_node: false,
+            agents: 0,
         }
     }
 }
@@ -287,6 +292,9 @@ impl Plan {
     /// Reads a plan.
     pub fn parse(text: &str) -> Result<Self, String> {
         let plan: Self = toml::from_str(text).map_err(|error| error.to_string())?;
+        if plan.load.agents > AGENTS {
+            return Err(format!("plan {}: the number of agents must be at most {AGENTS}", plan.name));
+        }
         let sized = !plan.nodes.is_empty() && plan.nodes.iter().all(|n| (4..=31).contains(n));
         if sized { Ok(plan) } else { Err(format!("plan {}: the number of nodes must be 4 to 31", plan.name)) }
     }

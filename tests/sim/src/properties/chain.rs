@@ -121,6 +121,7 @@ impl Checker {
                 *self.chain.proposers.entry((header.epoch, header.proposer)).or_default() += 1;
                 self.payload_fits(header, executed);
                 self.check_uniqueness(header, executed);
+                self.check_agents(&executed.agents);
                 self.record_outcomes(header, executed);
                 // Events do not share a batch with the transaction that ends the epoch.
                 if executed.execution.next.is_some() && executed.batches.len() > 1 {

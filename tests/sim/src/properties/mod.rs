@@ -6,6 +6,7 @@
 //! computes wrong results, and is exempt.
 
 mod accusations;
+mod agents;
 mod attestations;
 mod batches;
 mod chain;
@@ -25,6 +26,7 @@ use crate::keys::SignScheme;
 use crate::plan::Bounds;
 use crate::setup::Setup;
 
+use agents::Reachabilities;
 use attestations::Attestations;
 use batches::Batches;
 use chain::Chain;
@@ -95,6 +97,7 @@ pub struct Checker {
     equivocations: Equivocations,
     shown: ReceivedQcs,
     uniqueness: Uniqueness,
+    agents: Reachabilities,
     payload: Payload,
     batches: Batches,
     progress: Progress,
@@ -123,6 +126,7 @@ impl Checker {
             equivocations: Equivocations::default(),
             shown: ReceivedQcs::default(),
             uniqueness: Uniqueness::default(),
+            agents: Reachabilities::new(),
             payload: Payload::new(setup.genesis.genesis().limits),
             batches: Batches::new(setup.rules.limits),
             progress: Progress::new(n),

@@ -21,6 +21,7 @@ const fn has_effect(code: Code) -> bool {
         code,
         Code::EventApplied
             | Code::EventAppliedLate
+            | Code::AgentApplied
             | Code::RedriveApplied
             | Code::GovernanceApplied
             | Code::EvidenceApplied

@@ -10,7 +10,7 @@ use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
 
 use super::World;
 use super::env::{Event, Submission};
-use crate::accounts::{PRODUCERS, change_parameter, change_validators};
+use crate::accounts::{PRODUCERS, agent_path, change_parameter, change_validators};
 use crate::node::Node;
 use crate::plan::Change;
 use crate::setup::START_US;
@@ -71,6 +71,9 @@ impl World {
         if self.env.plan.load.flood > 0 {
             self.flood();
         }
+        if self.env.plan.load.agents > 0 {
+            self.prepare_agents();
+        }
     }
 
     /// Sends a burst of events to every node, without waiting for outcomes.
@@ -100,8 +103,14 @@ impl World {
             if load.regular { load.every_ms * 1_000 } else { env.rng.between(1, 2 * load.every_ms * 1_000) };
         env.after(pause, Event::NextClient);
         let item = self.event(ttl_ms);
+        self.send(item);
+    }
+
+    /// Submits an event until it is final.
+    pub(super) fn send(&mut self, item: Item) -> ItemId {
         let submission = self.clients.submission(item, None);
-        self.submit(submission, 0);
+        self.submit(Rc::clone(&submission), 0);
+        submission.id
     }
 
     /// Submits one item of each kind, and returns their IDs.
@@ -118,7 +127,11 @@ impl World {
     pub fn event(&mut self, ttl_ms: Option<u64>) -> Item {
         let (accounts, now_ms) = (&self.env.setup.accounts, (START_US + self.env.now) / 1_000);
         match ttl_ms {
-            Some(ttl_ms) => accounts.rule(self.clients.seq(PRODUCERS), now_ms, ttl_ms),
+            Some(ttl_ms) => {
+                let seq = self.clients.seq(PRODUCERS);
+                let agent = (seq as usize).checked_rem(self.env.plan.load.agents);
+                accounts.rule(seq, now_ms, ttl_ms, agent.map(agent_path).unwrap_or_default())
+            }
             None => {
                 let producer = self.clients.items.len() % PRODUCERS;
                 let seq = self.clients.seq(producer);
@@ -145,12 +158,15 @@ impl World {
         if change == Change::Cancel {
             return self.govern_at_once(actions);
         }
-        actions.into_iter().for_each(|action| self.govern(action, Some(change)));
+        for action in actions {
+            self.govern(action, Some(change));
+        }
     }
 
-    fn govern(&mut self, action: Action, change: Option<Change>) {
+    pub(super) fn govern(&mut self, action: Action, change: Option<Change>) -> ItemId {
         let submission = self.transaction(action, change);
-        self.submit(submission, 0);
+        self.submit(Rc::clone(&submission), 0);
+        submission.id
     }
 
     /// Submits all actions to one node in order, so that they share a batch.

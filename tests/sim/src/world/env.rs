@@ -43,6 +43,8 @@ pub enum Event {
     FirstClient,
     /// A producer floods.
     Flood,
+    /// The agents enrol or acknowledge.
+    AgentsRound,
     /// The next client submits an event.
     NextClient,
     /// A client retries a submission, with this attempt number.

@@ -3,6 +3,7 @@
 //! A plan and a seed determine the run. Events run sequentially, ordered by time and then by insertion. No
 //! result depends on the wall clock, threads or hash-map order.
 
+mod agents;
 mod clients;
 mod committees;
 mod disk_space;
@@ -25,6 +26,7 @@ use cybermesh_proto::Height;
 use cybermesh_proto::consensus::Committee;
 use cybermesh_proto::planted::Fault;
 
+use self::agents::Fleet;
 use self::clients::Clients;
 use self::committees::Interner;
 use self::queue::Queue;
@@ -51,6 +53,8 @@ pub struct World {
     pub env: Env,
     /// The state of the clients.
     clients: Clients,
+    /// The state of the agents.
+    fleet: Fleet,
     /// The number of processed events.
     pub events: u64,
     /// The height that every honest node has to certify in the end.
@@ -108,7 +112,7 @@ impl World {
             meter: None,
         };
         let clients = Clients::new(n);
-        let mut world = Self { nodes, env, clients, events: 0, goal: None };
+        let mut world = Self { nodes, env, clients, fleet: Fleet::default(), events: 0, goal: None };
         world.prepare();
         world
     }
@@ -205,6 +209,7 @@ impl World {
             }
             Event::FirstClient => self.first_client(),
             Event::Flood => self.flood(),
+            Event::AgentsRound => self.agents_round(),
             Event::NextClient => self.next_client(),
             Event::Submit(submission, attempt) => self.submit(submission, attempt),
             Event::Injection(injection) => self.apply_injection(injection),

@@ -55,7 +55,7 @@ pub(super) struct OutcomeQuery {
 /// A JSON request body with a base64-encoded signed event.
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-struct SubmitBody {
+pub(super) struct SubmitBody {
     signed_event: String,
 }
 
@@ -107,6 +107,17 @@ struct SearchedHeight {
     height: u64,
 }
 
+/// Returns the signed event in a request's body, which is JSON or the event itself.
+pub(super) fn event_bytes(headers: &HeaderMap, body: &[u8]) -> Result<Vec<u8>, Problem> {
+    let kind = headers.get(header::CONTENT_TYPE).and_then(|kind| kind.to_str().ok()).unwrap_or_default();
+    if !kind.starts_with("application/json") {
+        return Ok(body.to_vec());
+    }
+    let parsed: SubmitBody =
+        serde_json::from_slice(body).map_err(|error| Problem::argument(error.to_string()))?;
+    from_base64(&parsed.signed_event).ok_or_else(|| Problem::argument("signed_event: invalid base64"))
+}
+
 /// Submits a signed event.
 #[utoipa::path(
     post, path = "/v1/events",
@@ -119,15 +130,7 @@ pub(super) async fn submit_event(
     headers: HeaderMap,
     body: Result<Bytes, BytesRejection>,
 ) -> Result<Response, Problem> {
-    let body = body?;
-    let kind = headers.get(header::CONTENT_TYPE).and_then(|kind| kind.to_str().ok()).unwrap_or_default();
-    let event = if kind.starts_with("application/json") {
-        let parsed: SubmitBody =
-            serde_json::from_slice(&body).map_err(|error| Problem::argument(error.to_string()))?;
-        from_base64(&parsed.signed_event).ok_or_else(|| Problem::argument("signed_event: invalid base64"))?
-    } else {
-        body.to_vec()
-    };
+    let event = event_bytes(&headers, &body?)?;
     let received = items::admit(&app.reads, &rights, ItemKind::Event, event).await?;
     // Without a wait, another pruned node would answer 410 until the event has its outcome.
     let location = format!("/v1/events/{}?wait_ms=1000", received.id);

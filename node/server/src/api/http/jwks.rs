@@ -55,6 +55,8 @@ enum Jwk {
 }
 
 /// Lists the ML-DSA keys that are valid at the newest certified height, without a proof.
+///
+/// The list leaves out the keys of tickets and agents.
 #[utoipa::path(get, path = "/keys/jwks-pqc", params(KeysQuery), responses((status = OK, body = KeySet)))]
 pub(super) async fn public_keys(
     State(app): State<Arc<AppState>>,
@@ -66,11 +68,14 @@ pub(super) async fn public_keys(
         let height = view.certified.height;
         let rows = view.engine.state.at(height)?;
         let mut listed = Vec::new();
-        for row in rows.rows_from(&keys::single(Space::Bundles), Digest::ZERO)? {
+        for row in rows.rows_from(&keys::single(Space::Keys), Digest::ZERO)? {
             let (key, value) = row?;
-            let Bundle(bundle) = decode(&key, &value)?;
-            let registered = read::<KeyRow>(&rows, &keys::by_kid(Space::Keys, &bundle.kid()))?;
-            if let Some(registered) = registered.filter(|key| key.at(height).is_some()) {
+            let registered: KeyRow = decode(&key, &value)?;
+            if registered.role == Role::Agent || registered.at(height).is_none() {
+                continue;
+            }
+            if let Some(Bundle(bundle)) = read(&rows, &keys::key_of(Space::Bundles, &[keys::name_of(&key)]))?
+            {
                 listed.extend(jwk(&bundle, &registered, compat));
             }
         }

@@ -1,5 +1,6 @@
 //! HTTP handlers for lists of rows: the readable rules, and the subtrees that prove a list complete.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use axum::extract::rejection::{PathRejection, QueryRejection};
@@ -7,15 +8,17 @@ use axum::extract::{Extension, Path, Query, State};
 use cybermesh_api::json::types::Rule;
 use cybermesh_api::pb;
 use cybermesh_executor::chain::Topic;
-use cybermesh_executor::rows::keys::Bounds;
-use cybermesh_executor::rows::{RuleRow, Space, decode, keys};
+use cybermesh_executor::rows::keys::{Bounds, Key};
+use cybermesh_executor::rows::{RuleRow, ScopeRow, Space, decode, keys};
 use cybermesh_executor::subject::Subject;
 use cybermesh_executor::tree::TreeView as _;
+use cybermesh_executor::view::View as _;
 use cybermesh_proto::access::{ALL_TENANTS, Label, Permission};
+use cybermesh_proto::scope::{is_scope, prefixes, tenant_of};
 use cybermesh_proto::state_proof::{StateProof, scope_of};
 use cybermesh_proto::{Code, Digest, Refusal};
 use cybermesh_service::problem::Problem;
-use cybermesh_state::store::{Version, prefix_end};
+use cybermesh_state::store::Version;
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
@@ -24,6 +27,10 @@ use super::views::{self, AsOf, Json, Proof, base64, decode_or_problem};
 use crate::access::Rights;
 use crate::api::reads::{ClientView, Cost};
 use crate::api::rows::{self, ROWS_MAX};
+use crate::chain::ReadError;
+
+/// A page of a subject's rules searches at most 64 paths, each with up to 130 seeks.
+const PATHS_MAX: usize = 64;
 
 /// The subtrees that HTTP serves.
 #[derive(Clone, Copy, Deserialize, ToSchema)]
@@ -35,6 +42,12 @@ pub(super) enum SubtreeKind {
     Scores,
     /// The names of all scopes, in the scope `*`.
     Tenants,
+    /// The paths of a tenant that have rules.
+    Scopes,
+    /// The agents of a tenant.
+    Agents,
+    /// The tickets of a tenant.
+    Tickets,
 }
 
 /// The query parameters that select a page of a subtree.
@@ -68,12 +81,12 @@ struct SubtreeRow {
     value: String,
 }
 
-/// Returns a page of all rules or scores of a scope, or of all tenants, with the proof that the list is complete.
+/// Returns a page of a list, such as the rules of a scope or the agents of a tenant, with the proof that the list is complete.
 #[utoipa::path(
     get, path = "/v1/subtrees/{kind}/{scope}",
     params(
         ("kind" = inline(SubtreeKind), Path),
-        ("scope" = String, Path, description = "A tenant, or `*`."),
+        ("scope" = String, Path, description = "`*`, a tenant, or for rules a percent-encoded path."),
         SubtreeQuery,
     ),
     responses((status = OK, body = Subtree)),
@@ -89,6 +102,9 @@ pub(super) async fn subtree(
         SubtreeKind::Rules => Space::Rules,
         SubtreeKind::Scores => Space::Subjects,
         SubtreeKind::Tenants => Space::Tenants,
+        SubtreeKind::Scopes => Space::Scopes,
+        SubtreeKind::Agents => Space::Agents,
+        SubtreeKind::Tickets => Space::Tickets,
     };
     let from = from.map_or(Some(Digest::ZERO), |text| Digest::from_hex(&text));
     let from = from.ok_or_else(|| Problem::argument("from: expected 64 hex digits"))?.as_bytes().to_vec();
@@ -113,8 +129,11 @@ pub(super) struct RulesQuery {
     kind: Option<String>,
     /// The value of the subject, such as `10.0.0.5`.
     value: Option<String>,
-    /// The tenant that the rules bind. The default is every tenant of the client. The rules for `*` bind all tenants.
+    /// The tenant whose rules the answer has, with those of its paths and of `*`. The default is every tenant of the
+    /// client.
     tenant: Option<String>,
+    /// A scope, such as the path of an agent. The answer has only the rules that bind it. Excludes `tenant`.
+    scope: Option<String>,
     /// The height after which the state is read. The default is the newest certified height.
     #[serde(default)]
     height: u64,
@@ -150,7 +169,7 @@ pub(super) async fn rules(
     Extension(rights): Extension<Rights>,
     query: Result<Query<RulesQuery>, QueryRejection>,
 ) -> Result<Json<Rules>, Problem> {
-    let Query(RulesQuery { kind, value, tenant, height, from }) = query?;
+    let Query(RulesQuery { kind, value, tenant, scope, height, from }) = query?;
     let from =
         from.map(|from| views::from_base64(&from).ok_or_else(|| Problem::argument("from: invalid base64")));
     let from = from.transpose()?;
@@ -169,7 +188,19 @@ pub(super) async fn rules(
     };
     let read = move |view: &ClientView| {
         let version = view.version(height)?;
-        let mut ranges = rule_ranges(view, &version, tenant.as_deref(), subject.as_ref())?;
+        let (mut ranges, rest) = match (&scope, &tenant) {
+            (Some(_), Some(_)) => {
+                return Err(Refusal::new(Code::ApiArgument, "specify either scope or tenant").into());
+            }
+            (Some(scope), None) => {
+                check_scope(view, &version, scope)?;
+                (prefixes(scope).flat_map(|scope| ranges_of(scope, subject.as_ref())).collect(), None)
+            }
+            (None, tenant) => {
+                let tenants = tenants(view, &version, tenant.as_deref())?;
+                rule_ranges(&version, &tenants, subject.as_ref(), from.as_deref().and_then(scope_of))?
+            }
+        };
         if let Some(from) = from {
             // The ranges of a subject are ordered by prefix length, not by key.
             let first = ranges.iter().position(|(start, below)| (start..below).contains(&&from));
@@ -180,7 +211,11 @@ pub(super) async fn rules(
         }
         // The topic heads tell an agent where to resume `control.policy.v1` after it has loaded these rules.
         let heads = view.row_in(&version, &keys::by_topic(Space::Heads, Topic::Policy as u16))?;
-        Ok((view.scan(&version, ranges, ROWS_MAX)?, heads))
+        let mut page = view.scan(&version, ranges, ROWS_MAX)?;
+        if page.next.is_empty() {
+            page.next = rest.unwrap_or_default();
+        }
+        Ok((page, heads))
     };
     let (reply, heads) = app.reads.run(&rights, Cost::Rows, read).await?;
     let rules = reply.proofs.iter().map(|proof| {
@@ -197,38 +232,73 @@ pub(super) async fn rules(
     }))
 }
 
-/// Returns the key ranges of the wanted rules, ascending by scope. No range contains a rule of another client's tenant.
-fn rule_ranges(
-    view: &ClientView,
-    version: &Version,
-    tenant: Option<&str>,
-    subject: Option<&Subject>,
-) -> Result<Vec<Bounds>, Refusal> {
-    let mut scopes = match tenant {
+/// Refuses a scope that is invalid, of an unknown tenant, or outside the client's grants.
+fn check_scope(view: &ClientView, version: &Version, scope: &str) -> Result<(), Refusal> {
+    if !is_scope(scope) {
+        return Err(Refusal::new(Code::ApiArgument, "invalid tenant or scope"));
+    }
+    let tenant = tenant_of(scope);
+    if tenant == ALL_TENANTS {
+        return Ok(());
+    }
+    view.rights.decide(&view.checked, Permission::Rules, Label::Tenant(tenant))?;
+    if !version.tree().has_tenant(tenant) {
+        return Err(rows::unknown_tenant(&keys::subtree(Space::Rules, tenant)));
+    }
+    Ok(())
+}
+
+/// Returns `*`, and the named tenant or else all tenants of the client.
+fn tenants(view: &ClientView, version: &Version, named: Option<&str>) -> Result<BTreeSet<String>, Refusal> {
+    let mut tenants = match named {
         None => view.scopes(Permission::Rules, version.tree()),
-        Some(ALL_TENANTS) => [].into(),
+        Some(path) if path.contains('/') => {
+            return Err(Refusal::new(Code::ApiArgument, "tenant: invalid name; use `scope` for a path"));
+        }
         Some(tenant) => {
-            let id = keys::subtree(Space::Rules, tenant);
-            if scope_of(&id) != Some(tenant) {
-                return Err(Refusal::new(Code::ApiArgument, "tenant: invalid name"));
-            }
-            view.rights.decide(&view.checked, Permission::Rules, Label::Tenant(tenant))?;
-            if !version.tree().has_tenant(tenant) {
-                return Err(rows::unknown_tenant(&id));
-            }
+            check_scope(view, version, tenant)?;
             [tenant.to_owned()].into()
         }
     };
-    scopes.insert(ALL_TENANTS.to_owned());
+    tenants.insert(ALL_TENANTS.to_owned());
+    Ok(tenants)
+}
+
+fn ranges_of(scope: &str, subject: Option<&Subject>) -> Vec<Bounds> {
+    match subject {
+        Some(subject) => keys::matching_rules(scope, subject),
+        None => vec![keys::whole(keys::subtree(Space::Rules, scope))],
+    }
+}
+
+/// Returns the key ranges of the wanted rules from the scope `from` on, each tenant before its paths. If too many paths
+/// remain, the function also returns the key at which the next page begins.
+fn rule_ranges(
+    version: &Version,
+    tenants: &BTreeSet<String>,
+    subject: Option<&Subject>,
+    from: Option<&str>,
+) -> Result<(Vec<Bounds>, Option<Key>), ReadError> {
     let mut ranges = Vec::new();
-    for scope in &scopes {
-        let id = keys::subtree(Space::Rules, scope);
-        match subject {
-            Some(subject) => ranges.extend(keys::matching_rules(scope, subject)),
-            None => ranges.push((id.clone(), prefix_end(&id))),
+    let mut paths = 0..PATHS_MAX;
+    for tenant in tenants.iter().filter(|tenant| from.is_none_or(|from| tenant.as_str() >= tenant_of(from))) {
+        ranges.extend(ranges_of(tenant, subject));
+        if subject.is_none() {
+            ranges.push(rows::paths_of(Space::Rules, tenant));
+            continue;
+        }
+        let (first, below) = keys::whole(keys::subtree(Space::Scopes, tenant));
+        let mut next = from.filter(|from| tenant_of(from) == tenant).map_or(first, keys::scope);
+        while let Some((key, value)) = version.first(&next, &below)? {
+            let of_path = ranges_of(decode::<ScopeRow>(&key, &value)?.scope.as_str(), subject);
+            if paths.next().is_none() {
+                return Ok((ranges, of_path.into_iter().next().map(|(start, _)| start)));
+            }
+            ranges.extend(of_path);
+            next = keys::successor(&key);
         }
     }
-    Ok(ranges)
+    Ok((ranges, None))
 }
 
 fn rule_view(rule: &RuleRow) -> Rule {

@@ -5,8 +5,8 @@
 //! refusal is a problem document (RFC 9457) with a stable code. A client can resume an interrupted stream
 //! without gaps or duplicates.
 //!
-//! **Refusals.** The server authorizes requests as the gRPC API does, and only the console's pages are open. The
-//! server refuses oversized or compressed bodies, and all store reads after the node has halted.
+//! **Refusals.** The server authorizes requests as the gRPC API does, and only the console's pages and the
+//! enrolment of agents are open. The server refuses oversized or compressed bodies, and all store reads after the node has halted.
 //!
 //! **Limits.** The server allows 2,048 connections, each with one request or stream, and shares the memory budget of
 //! gRPC. A client has 10 s to send its headers and may stop reading for at most 60 s. A connection lasts at most an
@@ -14,8 +14,10 @@
 //!
 //! The routes and the document at `/openapi.json` both derive from the handlers and their types.
 
+mod agents;
 mod audit;
 mod chain;
+mod enrol;
 mod events;
 mod feed;
 mod health;
@@ -44,6 +46,7 @@ use tokio::time::timeout;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
+use super::agents::AgentFeed;
 use super::authorize::{Authorizer, authorize};
 use super::metered::{Protocol, meter};
 use super::reads::ReadPool;
@@ -85,15 +88,21 @@ pub(super) struct AppState {
     monitor: Monitor,
     reads: Arc<ReadPool>,
     feed: Feed,
+    agents: Arc<AgentFeed>,
     /// A flag that becomes true when the server shuts down.
     shutdown: watch::Receiver<bool>,
 }
 
 impl AppState {
-    fn new(reads: Arc<ReadPool>, node: AnsweringNode, shutdown: watch::Receiver<bool>) -> Self {
+    fn new(
+        reads: Arc<ReadPool>,
+        agents: Arc<AgentFeed>,
+        node: AnsweringNode,
+        shutdown: watch::Receiver<bool>,
+    ) -> Self {
         let AnsweringNode { name, key, peers, monitor } = node;
         let feed = Feed::new(Arc::clone(&reads));
-        Self { name, key, peers, monitor, reads, feed, shutdown }
+        Self { name, key, peers, monitor, reads, feed, agents, shutdown }
     }
 }
 
@@ -119,9 +128,12 @@ fn operations() -> OpenApiRouter<Arc<AppState>> {
         .routes(routes!(health::history))
         .routes(routes!(health::kafka))
         .routes(routes!(jwks::public_keys))
+        .routes(routes!(enrol::enrol))
         .layer(DefaultBodyLimit::max(BODY_MAX))
         .layer(from_fn(limit_request))
         // The layers above do not apply to the streams.
+        .routes(routes!(agents::agent_state))
+        .routes(routes!(agents::agent_events))
         .routes(routes!(stream::stream_decisions))
         .routes(routes!(stream::stream_records))
         .routes(routes!(stream::stream_events))

@@ -29,7 +29,7 @@ pub(super) fn document(mut operations: utoipa::openapi::OpenApi) -> String {
     document["security"] = json!([{ "certificate": [] }, { "token": [] }, {}]);
     document["components"]["securitySchemes"] = json!({
         "certificate": { "type": "mutualTLS" },
-        "token": { "type": "http", "scheme": "bearer", "description": "An API key or a JWT." },
+        "token": { "type": "http", "scheme": "bearer", "description": "An API key, a JWT or the token of an agent." },
     });
     let refusal = json!({
         "description": "A refusal.",

@@ -23,8 +23,13 @@ use crate::api::slots::ServiceLimits;
 
 /// The limit of 2,048 connections covers the streams and ordinary requests. The server speaks only HTTP/1.1,
 /// because an HTTP/2 client could stall a hundred responses per connection without stalling the socket.
-const HTTP: ServiceLimits =
-    ServiceLimits { setting: "http.listen", slots: 2048, pending: 512, protocols: &[b"http/1.1"] };
+const HTTP: ServiceLimits = ServiceLimits {
+    setting: "http.listen",
+    slots: 2048,
+    agents: 1024,
+    pending: 512,
+    protocols: &[b"http/1.1"],
+};
 /// A request may take the longest wait for an outcome plus 10 s.
 pub(super) const CALL_TIMEOUT: Duration = Duration::from_millis(WAIT_MS_MAX as u64 + 10_000);
 
@@ -46,7 +51,8 @@ pub async fn serve(
     let table = Arc::new(TableCache::new(engine.clone(), fatal_error.clone()));
     let authorizer =
         Authorizer { protocol: Protocol::Http, access: listener.access().clone(), table: Arc::clone(&table) };
-    let app = Arc::new(AppState::new(Arc::new(ReadPool::new(engine, fatal_error)), node, shutdown));
+    let agents = listener.agent_feed(&engine);
+    let app = Arc::new(AppState::new(Arc::new(ReadPool::new(engine, fatal_error)), agents, node, shutdown));
     let router = routes(app, authorizer);
     let connections = listener.accept(table).filter_map(|connection| {
         let connection = connection.ok()?;
@@ -58,7 +64,7 @@ pub async fn serve(
         shutdown_tx.send_replace(true);
     };
     // The acceptor bounds the connections by its slots, so this limit only leaves room for closing connections.
-    let limits = Limits::new(2 * (HTTP.slots + HTTP.pending), WhenFull::Wait);
+    let limits = Limits::new(2 * HTTP.connections(), WhenFull::Wait);
     tokio::select! {
         () = http::serve(connections, limits, stop) => Ok(()),
         Ok(found) = fatal_error_rx.wait_for(Option::is_some) => found.clone().map_or(Ok(()), Err),

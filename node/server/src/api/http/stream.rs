@@ -124,7 +124,7 @@ impl StreamQuery {
 /// with one more member: `record` has the same bytes as on Kafka, in base64.
 #[derive(ToSchema)]
 #[schema(value_type = String)]
-struct EventStream(Body);
+pub(super) struct EventStream(pub(super) Body);
 
 impl IntoResponse for EventStream {
     fn into_response(self) -> Response {

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use super::checks::{Check, DEBUG_BUNDLE, DOCTOR, FREE_SPACE, SETTINGS, STATUS, Severity};
-use super::sample::{DAY_MS, EVENTS_KEPT, HEIGHT, MINUTE_MS, Samples, WINDOW_MS};
+use super::sample::{DAY_MS, EVENTS_KEPT, HEIGHT, MINUTE_MS, SILENT_AGENTS, Samples, WINDOW_MS};
 
 const MISSING_RECORDS: &str = "cybermesh_storage_missing_records";
 const DEAD_LETTERS: &str = "cybermesh_bus_dead_letters";
@@ -273,6 +273,16 @@ const ALERTS: &[Alert] = &[
         ],
         remedy: "find the scope in the entry rules_left_out, and the producer that fills it",
         command: "cybermesh audit list",
+    },
+    Alert {
+        name: "AgentsSilent",
+        check: "agents",
+        condition: Condition::Above(SILENT_AGENTS, 0.0),
+        for_s: 0,
+        severity: Severity::Warning,
+        seen: ["no agent is silent", "agents are stale or unreachable, and may lack new rules; agents: {}"],
+        remedy: "start the agent on each silent host, or remove it",
+        command: "cybermesh agent list",
     },
     Alert {
         name: "EventsDropped",

@@ -160,3 +160,9 @@ fn loss_of_more_than_half_of_the_events_warns() {
     let kept = |second: u64| values(&[(EVENTS_KEPT, 1000 - second)]);
     assert_eq!(changes("event history", 600, kept), [(510, Severity::Warning)]);
 }
+
+#[test]
+fn silent_agent_warns_until_it_acknowledges() {
+    let silent = |second: u64| values(&[(SILENT_AGENTS, u64::from((100..200).contains(&second)))]);
+    assert_eq!(changes("agents", 300, silent), [(100, Severity::Warning), (200, Severity::Ok)]);
+}

@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::timeline::{Sample, true_since};
 use super::{Fault, Scenario};
 use crate::TestError;
-use crate::error::ensure;
+use crate::figures::{self, Figure};
 use crate::invariants::ChainSummary;
 use crate::load::Told;
 
@@ -37,52 +37,15 @@ pub(super) struct Observations {
     pub(super) clock_alarms: usize,
 }
 
-/// A measured value with its upper limit.
-struct Figure {
-    name: String,
-    /// The value is infinite if the awaited event never came.
-    value: f64,
-    limit: f64,
-    unit: &'static str,
-}
-
-impl Figure {
-    /// A number of violations, of which none is allowed.
-    fn count(name: impl Into<String>, count: usize) -> Self {
-        Self { name: name.into(), value: count as f64, limit: 0.0, unit: "" }
-    }
-
-    fn time(name: &str, start: Duration, end: Option<Duration>, limit: Duration) -> Self {
-        let value = end.map_or(f64::INFINITY, |end| end.saturating_sub(start).as_secs_f64());
-        Self { name: name.into(), value, limit: limit.as_secs_f64(), unit: " s" }
-    }
-
-    fn share(name: &str, part: usize, whole: usize) -> Self {
-        let value = if whole == 0 { f64::INFINITY } else { 100.0 * part as f64 / whole as f64 };
-        Self { name: format!("{name} ({part} of {whole})"), value, limit: PERCENT_MAX, unit: " %" }
-    }
-}
-
-pub(super) fn print_heading() {
-    print_row("figure", "measured", "limit", "");
-}
-
-fn print_row(name: &str, value: &str, limit: &str, verdict: &str) {
-    println!("{}", format!("  {name:<62} {value:>8} {limit:>6}  {verdict}").trim_end());
+fn share(name: &str, part: usize, whole: usize) -> Figure {
+    let value = if whole == 0 { f64::INFINITY } else { 100.0 * part as f64 / whole as f64 };
+    Figure::new(format!("{name} ({part} of {whole})"), value, PERCENT_MAX, " %")
 }
 
 /// Prints the figures of a scenario, and fails if one exceeds `slack` times its limit.
 pub(super) fn check(scenario: &Scenario, seen: &Observations, slack: u32) -> Result<(), TestError> {
     let figures = [safety(seen), during_fault(scenario, seen), after_repair(scenario, seen)];
-    let mut exceeded = 0;
-    for Figure { name, value, limit, unit } in figures.into_iter().flatten() {
-        let limit = limit * f64::from(slack);
-        let decimals = usize::from(!unit.is_empty());
-        let shown = if value.is_finite() { format!("{value:.decimals$}{unit}") } else { "never".into() };
-        print_row(&name, &shown, &format!("{limit}{unit}"), if value <= limit { "ok" } else { "FAIL" });
-        exceeded += usize::from(value > limit);
-    }
-    ensure(exceeded == 0, || format!("{exceeded} figures exceed their limits"))
+    figures::check(figures.into_iter().flatten(), slack)
 }
 
 fn safety(seen: &Observations) -> Vec<Figure> {
@@ -145,17 +108,13 @@ fn during_fault(scenario: &Scenario, seen: &Observations) -> Vec<Figure> {
         let samples = working.iter().copied().flatten();
         let unready = samples.clone().filter(|sample| !sample.ready).count();
         let pause = working.iter().map(|samples| longest_pause(samples, adapted, repaired)).max();
-        figures.push(Figure::share("nodes with a quorum say not ready", unready, samples.count()));
+        figures.push(share("nodes with a quorum say not ready", unready, samples.count()));
         figures.push(Figure::time("longest pause of a node with a quorum", Duration::ZERO, pause, PAUSE_MAX));
     }
     // The views of a stranded leader must fail, and lost packets wait for TCP longer than a view lasts.
     if stranded.is_empty() && !matches!(scenario.fault, Fault::Loss(_)) {
         let (blocks, views) = seen.chain.blocks_and_views(adapted, repaired);
-        figures.push(Figure::share(
-            "failed views, from 5 s after the fault",
-            views.saturating_sub(blocks),
-            views,
-        ));
+        figures.push(share("failed views, from 5 s after the fault", views.saturating_sub(blocks), views));
     }
     figures
 }

@@ -112,7 +112,6 @@ pub async fn run(plan: &Plan, scenario: &Scenario, slack: u32) -> Result<(), Tes
     let plan = machines.plan.clone();
     TestCluster::run(&plan, async |cluster| {
         let observations = observe(cluster, &mut machines, scenario).await?;
-        checker::print_heading();
         checker::check(scenario, &observations, slack)
     })
     .await

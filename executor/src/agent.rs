@@ -1,0 +1,299 @@
+//! Issues and withdraws tickets, enrols and removes agents, and applies their acknowledgements.
+//!
+//! A refused event changes nothing and has no record. Admission therefore runs the same check, [`refusal`], and keeps
+//! such events out of blocks. See `docs/reference/effects.md`, section "Agents".
+
+use cybermesh_proto::audit::Reachability;
+use cybermesh_proto::event::{Demand, SignedEvent};
+use cybermesh_proto::event_type::{AGENT_ENFORCED, AGENT_ENROL};
+use cybermesh_proto::genesis::{Reach, Role};
+use cybermesh_proto::keys::{Algorithm, KeyBundle, SignatureCheck};
+use cybermesh_proto::message::pb::control::v1 as pb;
+use cybermesh_proto::message::{AGENT_EVENT_BYTES_MAX, AgentEvent, Enforcement, Enrolment};
+use cybermesh_proto::scope::{Scope, binds, prefixes, tenant_of};
+use cybermesh_proto::wire::{Fixed, List, Text, decode_canonical};
+use cybermesh_proto::{ChainId, Code, Digest, Height, Kid};
+
+use crate::context::{ActionResult, BlockContext, ItemResult};
+use crate::reachability;
+use crate::registry::{self, Candidate};
+use crate::rows::{Acknowledgement, AgentRow, KeyRow, Peer, STEPS_MAX, Space, TicketRow, keys};
+use crate::state::State;
+use crate::view::{View, ViewError};
+
+/// The block in which an event would be executed.
+#[derive(Clone, Copy, Debug)]
+pub struct Moment {
+    /// The chain.
+    pub chain: ChainId,
+    /// The height of the block.
+    pub height: Height,
+    /// The time of the block, in ms.
+    pub now_ms: u64,
+}
+
+/// An event that may be applied, with the row that it changes.
+enum Accepted {
+    Enrol(TicketRow, Scope, Enrolment),
+    Acknowledge(Box<AgentRow>, Enforcement),
+}
+
+/// The accepted event, or the code of its refusal.
+type Checked = Result<Result<Accepted, Code>, ViewError>;
+
+/// Returns the code with which a block on `view` would refuse an agent's event. The caller has verified the event's
+/// signatures against the registry.
+pub fn refusal(
+    view: &dyn View,
+    signatures: &dyn SignatureCheck,
+    moment: Moment,
+    signed: &SignedEvent,
+) -> Result<Option<Code>, ViewError> {
+    Ok(check(&mut State::new(view), signatures, moment, signed)?.err())
+}
+
+/// Applies the event of an authorized key.
+pub(crate) fn apply(ctx: &mut BlockContext<'_>, signed: &SignedEvent) -> ItemResult {
+    let moment = Moment { chain: ctx.chain.id, height: ctx.height, now_ms: ctx.now_ms };
+    match check(&mut ctx.state, ctx.signatures, moment, signed)? {
+        Ok(Accepted::Enrol(ticket, path, enrolment)) => enrol(ctx, ticket, path, enrolment)?,
+        Ok(Accepted::Acknowledge(agent, enforcement)) => acknowledge(ctx, *agent, signed, enforcement)?,
+        Err(code) => return Ok(code),
+    }
+    Ok(Code::AgentApplied)
+}
+
+fn check(
+    state: &mut State<'_>,
+    signatures: &dyn SignatureCheck,
+    moment: Moment,
+    signed: &SignedEvent,
+) -> Checked {
+    if signed.event_bytes().len() > AGENT_EVENT_BYTES_MAX {
+        return Ok(Err(Code::AgentRequest));
+    }
+    match AgentEvent::read(signed.event()) {
+        Ok((path, AgentEvent::Enrol(enrolment))) => {
+            check_enrolment(state, signatures, moment, signed.producer(), path, enrolment)
+        }
+        Ok((path, AgentEvent::Enforced(chain, enforcement)))
+            if chain == moment.chain && enforcement.height < moment.height =>
+        {
+            check_acknowledgement(state, moment, signed, &path, enforcement)
+        }
+        _ => Ok(Err(Code::AgentRequest)),
+    }
+}
+
+/// Checks the scope before the name, so that a ticket learns nothing about the agents outside its scope.
+fn check_enrolment(
+    state: &mut State<'_>,
+    signatures: &dyn SignatureCheck,
+    moment: Moment,
+    ticket: Kid,
+    path: Scope,
+    enrolment: Enrolment,
+) -> Checked {
+    let Some(ticket) = state.get::<TicketRow>(&keys::ticket(tenant_of(path.as_str()), &ticket))?.cloned()
+    else {
+        return Ok(Err(Code::TicketUnknown));
+    };
+    if path == ticket.scope || !binds(ticket.scope.as_str(), path.as_str()) {
+        return Ok(Err(Code::TicketScope));
+    }
+    let holder = state.get::<AgentRow>(&keys::agent(path.as_str()))?.map(|agent| agent.peer.kid);
+    let candidate = candidate(&path, "agent", AGENT_ENFORCED, enrolment.bundle.clone())?;
+    let code = if holder == Some(enrolment.bundle.kid()) {
+        Code::AgentRepeated
+    } else if ticket.withdrawn {
+        Code::TicketWithdrawn
+    } else if ticket.expires_ms <= moment.now_ms {
+        Code::TicketExpired
+    } else if ticket.used >= ticket.count {
+        Code::TicketUsedUp
+    } else if is_taken(state, path.as_str())? {
+        Code::AgentNameTaken
+    } else if registry::any_in_use(state, &registry::parts_of(&enrolment.bundle))?
+        || !registry::is_valid(&candidate, signatures)
+        || enrolment.verify(moment.chain, ticket.kid, path.as_str(), signatures).is_err()
+    {
+        Code::AgentKey
+    } else {
+        return Ok(Ok(Accepted::Enrol(ticket, path, enrolment)));
+    };
+    Ok(Err(code))
+}
+
+/// Returns whether an agent has this path, or one above or below it. An agent reads the rules of every prefix of its
+/// path, so the path of one agent must not be a prefix of another.
+fn is_taken(state: &mut State<'_>, path: &str) -> Result<bool, ViewError> {
+    for prefix in prefixes(path) {
+        if state.get::<AgentRow>(&keys::agent(prefix))?.is_some() {
+            return Ok(true);
+        }
+    }
+    any_within(state, path)
+}
+
+/// Returns whether a scope other than `*` binds any agent.
+pub(crate) fn any_within(state: &mut State<'_>, scope: &str) -> Result<bool, ViewError> {
+    let (from, below) = keys::agents_below(scope);
+    Ok(state.get::<AgentRow>(&keys::agent(scope))?.is_some()
+        || state.first::<AgentRow>((&from, &below))?.is_some())
+}
+
+fn check_acknowledgement(
+    state: &mut State<'_>,
+    Moment { now_ms, .. }: Moment,
+    signed: &SignedEvent,
+    path: &Scope,
+    enforcement: Enforcement,
+) -> Checked {
+    let parameters = state.parameters()?;
+    let agent = match state.get::<AgentRow>(&keys::agent(path.as_str()))? {
+        Some(agent) if agent.peer.kid == signed.producer() => agent,
+        _ => return Ok(Err(Code::AgentUnknown)),
+    };
+    let signed_ms = signed.event().created_at_ms;
+    // A validator that held back an acknowledgement could otherwise revive a dead agent.
+    let in_time = now_ms.saturating_sub(parameters.max_age_ms)..=now_ms.saturating_add(parameters.ahead_ms);
+    Ok(match &agent.last {
+        Some(last) if signed_ms <= last.signed_ms => Err(Code::AgentRepeated),
+        _ if !in_time.contains(&signed_ms) => Err(Code::AgentClock),
+        Some(last) if now_ms < last.at_ms.saturating_add(parameters.agent_ack_min_ms) => {
+            Err(Code::AgentTooOften)
+        }
+        _ => Ok(Accepted::Acknowledge(Box::new(agent.clone()), enforcement)),
+    })
+}
+
+/// Describes the key of a ticket or an agent. The registry is public, so the entry names only the tenant.
+fn candidate(
+    scope: &Scope,
+    subject: &str,
+    event_type: &str,
+    bundle: KeyBundle,
+) -> Result<Candidate, ViewError> {
+    let bound = || ViewError::Bound("a name in the registry");
+    Ok(Candidate {
+        role: Role::Agent,
+        tenant: Text::new(tenant_of(scope.as_str())).ok_or_else(bound)?,
+        subject: Text::new(subject).ok_or_else(bound)?,
+        bundle,
+        types: List::from([Text::new(event_type).ok_or_else(bound)?]),
+        demand: Demand::WholeBundle,
+        standing_bp: 0,
+        reach: Reach::default(),
+    })
+}
+
+fn enrol(
+    ctx: &mut BlockContext<'_>,
+    ticket: TicketRow,
+    path: Scope,
+    enrolment: Enrolment,
+) -> Result<(), ViewError> {
+    let Enrolment { bundle, attributes, .. } = enrolment;
+    let public_key = bundle.key(Algorithm::Ed25519).and_then(|key| key.try_into().ok());
+    let public_key = Fixed(public_key.ok_or(ViewError::Bound("an Ed25519 key"))?);
+    let peer = Peer { path, kid: bundle.kid(), public_key, attributes };
+    registry::put(&mut ctx.state, ctx.height, candidate(&peer.path, "agent", AGENT_ENFORCED, bundle)?)?;
+    ctx.state.put(keys::peer(&ticket.kid, peer.path.as_str()), peer.clone())?;
+    let agent = AgentRow {
+        peer,
+        ticket: ticket.kid,
+        enrolled_ms: ctx.now_ms,
+        reachability: Reachability::Absent,
+        deadline_ms: 0,
+        queued_ms: None,
+        last: None,
+        steps: List::default(),
+    };
+    ctx.state.put(ticket.key(), TicketRow { used: ticket.used.saturating_add(1), ..ticket })?;
+    reachability::heard(ctx, agent)
+}
+
+fn acknowledge(
+    ctx: &mut BlockContext<'_>,
+    mut agent: AgentRow,
+    signed: &SignedEvent,
+    enforcement: Enforcement,
+) -> Result<(), ViewError> {
+    let is_unbroken = agent.last.is_some_and(|Acknowledgement { enforcement: before, .. }| {
+        before.failed == 0
+            && before.paused_until_ms == 0
+            && before.exceptions <= enforcement.exceptions
+            && before.kinds == enforcement.kinds
+    });
+    let mut steps = if is_unbroken { agent.steps.into_vec() } else { Vec::new() };
+    if steps.last().is_none_or(|(height, _)| *height < enforcement.changed_height) {
+        steps.push((enforcement.changed_height, ctx.now_ms));
+    }
+    let dropped = steps.len().saturating_sub(STEPS_MAX);
+    agent.steps = List::truncated(steps.into_iter().skip(dropped));
+    let signed_ms = signed.event().created_at_ms;
+    agent.last = Some(Acknowledgement { id: signed.id(), signed_ms, at_ms: ctx.now_ms, enforcement });
+    reachability::heard(ctx, agent)
+}
+
+/// Registers the key of a new ticket. The tenant must exist, so that a misspelt scope enrols no fleet.
+pub(crate) fn issue_ticket(ctx: &mut BlockContext<'_>, ticket: &pb::IssueTicket) -> ActionResult {
+    let (Some(scope), Ok(bundle)) =
+        (Scope::new(&ticket.scope), decode_canonical::<KeyBundle>(&ticket.bundle))
+    else {
+        return Ok(Some(Code::GovernanceKeyUnsound));
+    };
+    if !registry::has_tenant(&mut ctx.state, tenant_of(scope.as_str()))? {
+        return Ok(Some(Code::RuleTenant));
+    }
+    let kid = bundle.kid();
+    if let Some(code) = registry::register(ctx, candidate(&scope, "ticket", AGENT_ENROL, bundle)?)? {
+        return Ok(Some(code));
+    }
+    let pb::IssueTicket { count, expires_at_ms: expires_ms, peers, .. } = *ticket;
+    let row = TicketRow { kid, scope, count, used: 0, expires_ms, peers, withdrawn: false };
+    ctx.state.put(row.key(), row)?;
+    Ok(None)
+}
+
+/// Withdraws a ticket. Its key stays in the registry, so that a host gets `ticket.withdrawn`.
+pub(crate) fn withdraw_ticket(ctx: &mut BlockContext<'_>, request: &pb::WithdrawTicket) -> ActionResult {
+    let kid = Kid(Digest::from_slice(&request.kid).unwrap_or(Digest::ZERO));
+    let Some(tenant) =
+        ctx.state.get::<KeyRow>(&keys::by_kid(Space::Keys, &kid))?.map(|key| key.tenant.clone())
+    else {
+        return Ok(Some(Code::GovernanceKeyUnknown));
+    };
+    let Some(ticket) = ctx.state.get::<TicketRow>(&keys::ticket(tenant.as_str(), &kid))?.cloned() else {
+        return Ok(Some(Code::GovernanceKeyUnknown));
+    };
+    ctx.state.put(ticket.key(), TicketRow { withdrawn: true, ..ticket })?;
+    let (mut from, below) = keys::whole(keys::peers(tenant.as_str(), &kid));
+    while request.with_agents
+        && let Some(key) = ctx.state.first::<Peer>((&from, &below))?
+    {
+        let path = ctx.state.get_required::<Peer>(&key)?.path.clone();
+        let agent = ctx.state.get_required::<AgentRow>(&keys::agent(path.as_str()))?.clone();
+        remove(ctx, agent)?;
+        from = keys::successor(&key);
+    }
+    Ok(None)
+}
+
+/// Removes an agent. The request names the key, so that a delayed transaction cannot remove a successor.
+pub(crate) fn remove_agent(ctx: &mut BlockContext<'_>, request: &pb::RemoveAgent) -> ActionResult {
+    match ctx.state.get::<AgentRow>(&keys::agent(&request.path))?.cloned() {
+        Some(agent) if agent.peer.kid.0.as_bytes() == request.kid.as_slice() => remove(ctx, agent)?,
+        _ => return Ok(Some(Code::GovernanceKeyUnknown)),
+    }
+    Ok(None)
+}
+
+fn remove(ctx: &mut BlockContext<'_>, agent: AgentRow) -> Result<(), ViewError> {
+    let Peer { path, kid, .. } = &agent.peer;
+    if let Some(key) = registry::live(ctx, kid)? {
+        ctx.state.put(keys::by_kid(Space::Keys, kid), KeyRow { end: Some(ctx.height), ..key })?;
+    }
+    ctx.state.delete::<Peer>(keys::peer(&agent.ticket, path.as_str()))?;
+    reachability::forget(ctx, agent)
+}

@@ -1,0 +1,111 @@
+//! Tests the admission of enrolments and acknowledgements.
+
+use cybermesh_effects::items::{event, governance, signed, with_payload, with_rule_request};
+use cybermesh_effects::system_items::parameters;
+use cybermesh_effects::{Account, BEGIN_MS};
+use cybermesh_mempool::{Admission, Availability, BlockParams, DiskSpace, Effect, Input, PayloadPolicy};
+use cybermesh_proto::consensus::Item;
+use cybermesh_proto::event_type::{AGENT_ENFORCED, AGENT_ENROL};
+use cybermesh_proto::genesis::Role;
+use cybermesh_proto::message::pb::event::v1::{Event, RuleRequest};
+use cybermesh_proto::{BlockId, Code, Digest};
+
+use crate::common::driver::Driver;
+use crate::common::{Node, code};
+
+fn account(name: &str, event_type: &str) -> Account {
+    Account::new(name, "acme", Role::Agent, &[event_type])
+}
+
+fn agent_event(signer: &Account, event_type: &str, number: u64, payload: usize) -> Item {
+    let event =
+        Event { r#type: event_type.into(), ..event(signer, 0, 1, BEGIN_MS + number, "agent", "acme/a") };
+    signed(signer, &with_payload(event, "text/plain", vec![0; payload]))
+}
+
+fn refusal(admission: Admission) -> Option<Code> {
+    if let Admission::Refused(refusal) = admission { Some(refusal.code) } else { None }
+}
+
+#[test]
+fn only_a_key_of_the_role_agent_signs_a_small_event_of_an_agent() {
+    let agent = account("agent", AGENT_ENFORCED);
+    let producer = Account::new("producer", "acme", Role::Producer, &["Agent.*"]);
+    let registry = Node::new(&[&agent, &producer]).registry;
+    assert_eq!(registry.check(agent_event(&agent, AGENT_ENFORCED, 0, 1)).unwrap().position(), None);
+    for (signer, event_type, payload, expected) in [
+        (&producer, AGENT_ENFORCED, 1, Code::AuthnDenyUnknownKey),
+        (&agent, "Anomaly.Found.v1", 1, Code::AuthnDenyUnknownKey),
+        (&agent, AGENT_ENROL, 1, Code::AuthzDenyType),
+        (&agent, AGENT_ENFORCED, 16 * 1024, Code::EventTooLarge),
+    ] {
+        assert_eq!(code(registry.check(agent_event(signer, event_type, 0, payload))), expected);
+    }
+}
+
+#[test]
+fn agent_has_one_undecided_acknowledgement_and_a_ticket_256_enrolments() {
+    let (agent, ticket) = (account("agent", AGENT_ENFORCED), account("ticket", AGENT_ENROL));
+    for (signer, event_type, most, expected) in
+        [(&agent, AGENT_ENFORCED, 1, Code::AgentTooOften), (&ticket, AGENT_ENROL, 256, Code::MempoolShare)]
+    {
+        let (mut node, item) = (Node::new(&[signer]), |number| agent_event(signer, event_type, number, 1));
+        (0..most).for_each(|number| assert_eq!(node.submit(item(number)), Admission::Accepted));
+        assert_eq!(node.submit(item(0)), Admission::Known);
+        assert_eq!(refusal(node.submit(item(most))), Some(expected));
+        let batch = node.pack().unwrap();
+        node.apply(&[&batch], Code::AgentApplied);
+        assert_eq!(node.submit(item(most)), Admission::Accepted);
+    }
+}
+
+#[test]
+fn acknowledgement_is_ordered_while_events_and_enrolments_are_deferred() {
+    let (agent, ticket) = (account("agent", AGENT_ENFORCED), account("ticket", AGENT_ENROL));
+    let mut node = Node::new(&[&agent, &ticket]);
+    node.submit(agent_event(&ticket, AGENT_ENROL, 0, 1));
+    node.submit(agent_event(&agent, AGENT_ENFORCED, 0, 1));
+    let [acknowledgement, _enrolment] = [(); 2].map(|()| node.pack().unwrap());
+    let params = BlockParams { policy: PayloadPolicy::SystemOnly, ..node.next_block() };
+    let chosen = node.pool.choose(&params, &[]);
+    assert_eq!(chosen, [acknowledgement.reference()]);
+    assert_eq!(acknowledgement.items()[0].agent_event().unwrap().producer(), agent.kid());
+    assert_eq!(node.pool.validate(BlockId(Digest::ZERO), &params, &chosen), Availability::Available);
+}
+
+#[test]
+fn low_disk_admits_and_packs_an_acknowledgement() {
+    let (mut node, agent) = (Driver::new(), account("agent", AGENT_ENFORCED));
+    node.registry.register(&agent, 0);
+    node.run(Input::Disk(DiskSpace::Low));
+    let item = node.registry.check(agent_event(&agent, AGENT_ENFORCED, 0, 1)).unwrap();
+    let Some(Effect::Admitted(answers)) = node.run(Input::Submit(vec![item])).pop() else { panic!() };
+    assert_eq!(answers[0].1, Admission::Accepted);
+    assert!(node.pack().is_some());
+}
+
+#[test]
+fn flood_of_acknowledgements_leaves_room_for_other_tenants_for_rules_and_for_governance() {
+    let agents: Vec<_> = (0..1000).map(|host| account(&format!("agent-{host}"), AGENT_ENFORCED)).collect();
+    let other = Account::new("other", "globex", Role::Agent, &[AGENT_ENFORCED]);
+    let operator = Account::new("operator", "acme", Role::Producer, &["Rule.*"]);
+    let accounts: Vec<_> = agents.iter().chain([&other, &operator]).collect();
+    // The flood is larger than the tenant's whole share of events.
+    let mut node = Node::with(&accounts, |settings| settings.bytes_max = 1 << 20);
+    let mut flood = agents.iter().map(|agent| node.submit(agent_event(agent, AGENT_ENFORCED, 0, 8000)));
+    assert_eq!(flood.find_map(refusal), Some(Code::MempoolShare));
+    assert!(node.pool.load().lanes.values().all(|(_, bytes)| *bytes < 4 << 20));
+    assert_eq!(node.submit(agent_event(&other, AGENT_ENFORCED, 0, 8000)), Admission::Accepted);
+    let request = RuleRequest {
+        scope: "acme".into(),
+        ttl_ms: 60_000,
+        reason: "a test".into(),
+        ..RuleRequest::default()
+    };
+    let rule =
+        with_rule_request(event(&operator, 0, 1, BEGIN_MS, "ip", "203.0.113.7"), "Rule.Deny.v1", &request);
+    assert_eq!(node.submit(signed(&operator, &rule)), Admission::Accepted);
+    let change = parameters(&[("half_life_ms", 1)]);
+    let item = governance(node.registry.rules.chain, 2000, 1, change, &["admin-1", "admin-2"]);
+    assert_eq!(node.submit(item), Admission::Accepted);
+}

@@ -1,0 +1,78 @@
+//! The options of a running agent, which `cybermesh agent` and `cybermesh-agent` share.
+
+use std::net::SocketAddr;
+use std::path::PathBuf;
+
+use crate::outputs::OutputArgs;
+
+/// The options of a running agent.
+#[derive(clap::Args)]
+pub struct RunArgs {
+    /// Folder with the agent's key and its proven rules.
+    // The option is global, so `--home` may stand before or after a `HostCommand`.
+    #[arg(
+        long,
+        global = true,
+        value_name = "DIR",
+        env = "CYBERMESH_AGENT_HOME",
+        default_value = "/var/lib/cybermesh-agent"
+    )]
+    pub home: PathBuf,
+    /// Enrol with the ticket in this file, unless the home is enrolled in that chain already.
+    #[arg(long, value_name = "FILE")]
+    pub join: Option<PathBuf>,
+    /// Name of the agent below the ticket's scope. The default is the host's name.
+    #[arg(long, requires = "join")]
+    pub name: Option<String>,
+    /// Attribute of the agent's record, such as `mesh_ip=10.1.0.7` (repeatable).
+    #[arg(long = "attribute", value_name = "KEY=VALUE", value_parser = attribute, requires = "join")]
+    pub attributes: Vec<(String, String)>,
+    /// Serve Prometheus metrics on this address, such as `127.0.0.1:7480`.
+    #[arg(long, value_name = "ADDRESS")]
+    pub metrics: Option<SocketAddr>,
+    /// The outputs.
+    #[command(flatten)]
+    pub outputs: OutputArgs,
+    /// Log level: `error`, `warn`, `info` or `debug`.
+    #[arg(long, default_value = "info", value_name = "LEVEL")]
+    pub log: String,
+}
+
+fn attribute(text: &str) -> Result<(String, String), &'static str> {
+    let (name, value) = text.split_once('=').ok_or("write KEY=VALUE, such as mesh_ip=10.1.0.7")?;
+    Ok((name.to_owned(), value.to_owned()))
+}
+
+#[cfg(test)]
+pub(crate) mod tests {
+    use clap::Parser;
+
+    use super::*;
+
+    #[derive(Parser)]
+    struct Line {
+        #[command(flatten)]
+        run: RunArgs,
+    }
+
+    /// Parses a command line in which single quotes group words.
+    pub(crate) fn parse(line: &str) -> RunArgs {
+        let words = line.split('\'').enumerate().flat_map(|(index, part)| {
+            if index % 2 == 0 { part.split_whitespace().collect() } else { vec![part] }
+        });
+        Line::try_parse_from(words).unwrap().run
+    }
+
+    #[test]
+    fn systemd_unit_parses_and_the_drop_in_of_the_guide_keeps_its_options() {
+        let start =
+            |text: &'static str| text.lines().rev().find_map(|line| line.strip_prefix("ExecStart=")).unwrap();
+        let unit = start(include_str!("../../../deploy/cybermesh-agent.service"));
+        let drop_in = start(include_str!("../../../docs/guides/agent.md"));
+        assert!(drop_in.starts_with(unit), "{drop_in}");
+        for args in [unit, drop_in].map(parse) {
+            assert!(args.join.is_some() && !args.outputs.is_empty());
+            args.outputs.check().unwrap();
+        }
+    }
+}

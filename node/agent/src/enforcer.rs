@@ -1,0 +1,354 @@
+//! The main loop: gives the outputs each new set of rules, repairs them, and acknowledges what they have.
+//!
+//! The loop waits only for the outputs. The link, the acknowledgements and the files have their own tasks.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use cybermesh_client::ClientError;
+use cybermesh_executor::rows::RuleAction;
+use cybermesh_proto::message::{Enforcement, EnforcementFailure};
+use cybermesh_proto::wire::{List, Text};
+use cybermesh_proto::{Code, Height};
+use cybermesh_service::time::now_ms;
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, timeout};
+
+use crate::acknowledger::Acknowledgement;
+use crate::follower::RuleSet;
+use crate::home::Home;
+use crate::link::{Followed, describe};
+use crate::membership::Member;
+use crate::metrics::{self, Metrics};
+use crate::outputs::{Applied, FailureLog, Outputs};
+use crate::schedule::Schedule;
+use crate::status::Status;
+
+/// The loop reads the pause and the wall clock at least every 200 ms.
+const TICK_MS: u64 = 200;
+/// The loop asks the outputs every 3 s whether something else has changed them.
+const REPAIR_INTERVAL: Duration = Duration::from_secs(3);
+
+/// The parts of an agent that the loop drives.
+pub(crate) struct Parts {
+    pub(crate) home: Home,
+    pub(crate) member: Member,
+    pub(crate) outputs: Outputs,
+    pub(crate) metrics: Metrics,
+    pub(crate) followed: watch::Receiver<Followed>,
+    /// The rows for the file `rules`.
+    pub(crate) stored: watch::Sender<RuleSet>,
+    /// The content of `status.json`.
+    pub(crate) status: watch::Sender<Status>,
+}
+
+/// What the outputs were given last, and their answer.
+struct InForce {
+    set: RuleSet,
+    /// The number of `allow` rules and kill switches in `set`.
+    exceptions: u32,
+    /// The scope and the end in ms of each kill switch in `set`.
+    kill_switches: Vec<(String, u64)>,
+    paused_until_ms: u64,
+    applied: Applied,
+}
+
+/// The state of the main loop.
+pub(crate) struct Enforcer {
+    parts: Parts,
+    in_force: Option<InForce>,
+    failure_log: FailureLog,
+    checked: Instant,
+    started: Instant,
+    schedule: Schedule,
+    /// The index of the node that gets the next acknowledgement.
+    node: usize,
+    signed_ms: u64,
+    /// A due statement that waits for the files, with the time at which the outputs got its rules.
+    unwritten: Option<(Instant, Enforcement)>,
+    /// The one acknowledgement that may be on its way.
+    sending: JoinSet<(Acknowledgement, Result<(), ClientError>)>,
+}
+
+impl Enforcer {
+    pub(crate) fn new(parts: Parts, node: usize) -> Self {
+        let (started, schedule, sending) = (Instant::now(), Schedule::default(), JoinSet::new());
+        Self {
+            parts,
+            in_force: None,
+            failure_log: FailureLog::default(),
+            checked: started,
+            started,
+            schedule,
+            node,
+            signed_ms: 0,
+            unwritten: None,
+            sending,
+        }
+    }
+
+    /// Applies the rules of an earlier run.
+    pub(crate) async fn restore(&mut self, set: RuleSet) {
+        self.apply(set, self.parts.home.paused_until_ms(now_ms())).await;
+        self.report();
+    }
+
+    /// Waits until the loop may have work. The caller may cancel the call.
+    pub(crate) async fn wait(&mut self) {
+        let next_change_ms = self.in_force.as_ref().and_then(|in_force| in_force.applied.next_change_ms);
+        let pause_ms = next_change_ms.map_or(TICK_MS, |at_ms| at_ms.saturating_sub(now_ms()).min(TICK_MS));
+        let event = async {
+            tokio::select! {
+                Ok(()) = self.parts.followed.changed() => None,
+                Some(Ok(sent)) = self.sending.join_next() => Some(sent),
+                else => std::future::pending().await,
+            }
+        };
+        if let Ok(Some((acknowledgement, result))) = timeout(Duration::from_millis(pause_ms), event).await {
+            self.on_sent(acknowledgement, result);
+        }
+    }
+
+    /// Brings the outputs up to date, and then acknowledges if that is due.
+    pub(crate) async fn step(&mut self) {
+        let proven = self.parts.followed.borrow_and_update().set.clone();
+        // The write begins before the outputs change, so that a killed agent seldom restarts with older rules.
+        if proven.as_ref().is_some_and(|set| self.store(set)) {
+            tokio::task::yield_now().await;
+        }
+        let paused_until_ms = self.parts.home.paused_until_ms(now_ms());
+        let set = match (&proven, &self.in_force) {
+            (Some(set), _) | (None, Some(InForce { set, .. })) => set.clone(),
+            // Without any rules, the outputs keep what an earlier run has left there, except during a pause.
+            (None, None) if paused_until_ms == 0 => return self.report(),
+            (None, None) => RuleSet::default(),
+        };
+        if self.is_outdated(&set, paused_until_ms) {
+            self.apply(set, paused_until_ms).await;
+        } else if let Some(in_force) = &mut self.in_force {
+            in_force.set = set;
+        }
+        // The stored height may be lower than one that an earlier run has acknowledged.
+        let is_due = proven.is_some() && self.is_acknowledgement_due();
+        let written = if is_due { self.written() } else { None };
+        if written.is_some() || self.checked.elapsed() >= REPAIR_INTERVAL {
+            self.repair().await;
+        }
+        if let Some(written) = written {
+            self.acknowledge(&written);
+        }
+        self.report();
+    }
+
+    fn is_outdated(&self, set: &RuleSet, paused_until_ms: u64) -> bool {
+        let Some(in_force) = &self.in_force else { return true };
+        !Arc::ptr_eq(&in_force.set.rules, &set.rules)
+            || in_force.paused_until_ms != paused_until_ms
+            || in_force.applied.next_change_ms.is_some_and(|at_ms| at_ms <= now_ms())
+    }
+
+    async fn apply(&mut self, set: RuleSet, paused_until_ms: u64) {
+        let Parts { outputs, member, metrics, .. } = &mut self.parts;
+        let began = Instant::now();
+        let applied = outputs.apply(&set.rules, &member.membership.path, paused_until_ms, now_ms()).await;
+        metrics.apply_seconds.observe(began.elapsed().as_secs_f64());
+        self.failure_log.update(&applied.failures);
+        let before = self.in_force.as_ref();
+        if before.is_none_or(|before| before.set.changed_height != set.changed_height) {
+            let (height, rules, failures) = (set.height.get(), set.rules.len(), applied.failures.len());
+            tracing::info!(event = "agent_enforces", height, rules, failures);
+        }
+        if before.map_or(0, |before| before.paused_until_ms) != paused_until_ms {
+            tracing::warn!(
+                event = if paused_until_ms == 0 { "agent_resumed" } else { "agent_paused" },
+                paused_until_ms
+            );
+        }
+        let exceptions = set.rules.iter().filter(|rule| !rule.action.blocks()).count();
+        let exceptions = u32::try_from(exceptions).unwrap_or(u32::MAX);
+        let switches = set.rules.iter().filter(|rule| rule.action == RuleAction::Suspend);
+        let kill_switches = switches.map(|rule| (rule.scope.as_str().to_owned(), rule.expires_ms)).collect();
+        self.in_force = Some(InForce { set, exceptions, kill_switches, paused_until_ms, applied });
+    }
+
+    async fn repair(&mut self) {
+        if self.parts.outputs.needs_repair().await
+            && let Some(in_force) = &self.in_force
+        {
+            self.apply(in_force.set.clone(), in_force.paused_until_ms).await;
+        }
+        self.checked = Instant::now();
+    }
+
+    /// Hands changed rows to their writer, and returns whether there are any. A newer proof changes only the status.
+    fn store(&self, set: &RuleSet) -> bool {
+        self.parts.stored.send_if_modified(|stored| {
+            let is_same =
+                stored.changed_height == set.changed_height && Arc::ptr_eq(&stored.peers, &set.peers);
+            stored.clone_from(set);
+            !is_same
+        })
+    }
+
+    fn is_acknowledgement_due(&self) -> bool {
+        let Some(in_force) = &self.in_force else { return false };
+        let periods = self.parts.followed.borrow().periods;
+        self.sending.is_empty() && self.schedule.due_ms(&in_force.enforcement(), periods) <= self.uptime_ms()
+    }
+
+    /// Returns a statement whose rules have reached the files, which follow the other outputs with a delay. Under a
+    /// stream of changes, that is the statement of the moment at which the acknowledgement became due.
+    fn written(&mut self) -> Option<Enforcement> {
+        let (outputs, current) = (&self.parts.outputs, self.in_force.as_ref()?.enforcement());
+        if outputs.has_written(outputs.changed_at()) {
+            self.unwritten = None;
+            return Some(current);
+        }
+        self.unwritten.get_or_insert((outputs.changed_at(), current));
+        let (_, earlier) = self.unwritten.take_if(|(changed_at, _)| outputs.has_written(*changed_at))?;
+        Some(earlier)
+    }
+
+    /// Acknowledges the heights of `written`, with the failures that the outputs have now.
+    fn acknowledge(&mut self, written: &Enforcement) {
+        let member = self.parts.member.clone();
+        let node = member.membership.ticket.nodes.get(self.node).cloned();
+        let (Some(in_force), Some(node)) = (&self.in_force, node) else { return };
+        self.signed_ms = now_ms().max(self.signed_ms.saturating_add(1));
+        let acknowledgement = Acknowledgement {
+            node,
+            enforcement: Enforcement {
+                height: written.height,
+                changed_height: written.changed_height,
+                exceptions: written.exceptions,
+                paused_until_ms: written.paused_until_ms.max(in_force.paused_until_ms),
+                ..in_force.enforcement()
+            },
+            signed_ms: self.signed_ms,
+            wait_ms: self.parts.followed.borrow().periods.receipt_wait_ms(),
+        };
+        self.sending.spawn(async move {
+            let result = acknowledgement.send(&member).await;
+            (acknowledgement, result)
+        });
+    }
+
+    fn on_sent(&mut self, sent: Acknowledgement, result: Result<(), ClientError>) {
+        let outcomes = &self.parts.metrics.acknowledgements;
+        let Err(error) = result else {
+            let height = sent.enforcement.height;
+            tracing::debug!(event = "agent_acknowledged", node = %sent.node.name, height = height.get());
+            outcomes.with_label_values(&[Code::AgentApplied.name()]).inc();
+            self.parts.status.send_modify(|status| status.acknowledged = Some((height, now_ms())));
+            return self.schedule.applied(sent.enforcement, self.uptime_ms());
+        };
+        let (code, cause) = describe(&error);
+        // A restarted agent does not know how recent its last acknowledgement is.
+        if code == Code::AgentTooOften.name() {
+            tracing::debug!(event = "agent_not_acknowledged", node = %sent.node.name, code, cause);
+        } else {
+            tracing::warn!(event = "agent_not_acknowledged", node = %sent.node.name, code, cause);
+        }
+        outcomes.with_label_values(&[code]).inc();
+        self.schedule.failed(self.uptime_ms());
+        // No refusal has a proof, so each failure moves on to the next node.
+        self.node = (self.node + 1) % self.parts.member.membership.ticket.nodes.len();
+    }
+
+    fn uptime_ms(&self) -> u64 {
+        u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX)
+    }
+
+    /// Updates the status and the metrics.
+    fn report(&self) {
+        let Parts { followed, status: sender, metrics, .. } = &self.parts;
+        let Followed { node, problem, reachability, .. } = followed.borrow().clone();
+        let mut status = Status { node, problem, reachability, ..sender.borrow().clone() };
+        status.is_removed &= status.node.is_none();
+        if let Some(in_force) = &self.in_force {
+            in_force.describe(&mut status);
+            metrics::set(&metrics.height, in_force.set.height.get());
+            metrics::set(&metrics.proof_time, in_force.set.time_ms / 1000);
+            metrics::set(&metrics.rules, status.rules as u64);
+            metrics.failures.set(status.failed.into());
+            metrics.paused.set((in_force.paused_until_ms != 0).into());
+        }
+        if *sender.borrow() != status {
+            sender.send_replace(status);
+        }
+    }
+}
+
+impl InForce {
+    fn enforcement(&self) -> Enforcement {
+        let Applied { outputs, kinds, failures, .. } = &self.applied;
+        Enforcement {
+            height: self.set.height,
+            changed_height: self.set.changed_height,
+            outputs: List::truncated(outputs.iter().cloned()),
+            kinds: List::truncated(kinds.iter().cloned()),
+            failed: u32::try_from(failures.len()).unwrap_or(u32::MAX),
+            failures: List::truncated(failures.iter().cloned()),
+            paused_until_ms: self.paused_until_ms,
+            exceptions: self.exceptions,
+        }
+    }
+
+    fn describe(&self, status: &mut Status) {
+        let Enforcement { height, changed_height, outputs, failed, failures, .. } = self.enforcement();
+        // The height of the status is the floor of the next start, so it never falls.
+        if height >= status.height && height != Height::ZERO {
+            (status.height, status.changed_height, status.proof_ms) =
+                (height, changed_height, self.set.time_ms);
+        }
+        (status.rules, status.paused_until_ms) = (self.set.rules.len(), self.paused_until_ms);
+        status.kill_switches.clone_from(&self.kill_switches);
+        status.has_broken_output = self.applied.has_broken_output();
+        status.outputs = outputs.iter().map(Text::to_string).collect();
+        (status.failed, status.failures) = (failed, failures.iter().map(describe_failure).collect());
+    }
+}
+
+/// Describes a failure in one line.
+pub(crate) fn describe_failure(
+    EnforcementFailure { output, kind, value, reason }: &EnforcementFailure,
+) -> String {
+    if kind.as_str().is_empty() {
+        format!("{output}: {reason}")
+    } else {
+        format!("{output}: {kind} {value}: {reason}")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt as _;
+    use prometheus::Registry;
+
+    use super::*;
+    use crate::args::tests::parse;
+    use crate::ticket::tests::ticket;
+
+    #[tokio::test]
+    async fn writer_gets_new_rules_before_the_outputs() {
+        let (folder, registry) = (tempfile::tempdir().unwrap(), Registry::new());
+        let home = Home::create(folder.path()).unwrap();
+        let args = parse(&format!("agent --file '{}/list' --format plain", folder.path().display()));
+        let set = RuleSet { height: Height::new(2), changed_height: Height::new(2), ..RuleSet::default() };
+        let (_link, followed) = watch::channel(Followed { set: Some(set.clone()), ..Followed::default() });
+        let (stored, writer) = watch::channel(RuleSet::default());
+        let parts = Parts {
+            member: Member::join(&home, &ticket(1), Some("a"), &[]).unwrap(),
+            outputs: Outputs::start(&args.outputs, home.path(), &[], &registry).await.unwrap(),
+            metrics: Metrics::register(&registry).unwrap(),
+            status: watch::Sender::new(Status::default()),
+            home,
+            followed,
+            stored,
+        };
+        let mut enforcer = Enforcer::new(parts, 0);
+        assert!(enforcer.step().now_or_never().is_none() && enforcer.in_force.is_none());
+        assert!(writer.has_changed().unwrap() && *writer.borrow() == set);
+    }
+}

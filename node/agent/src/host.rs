@@ -1,0 +1,183 @@
+//! The commands on the agent's host: `pause`, `resume` and `status`. They need no node.
+//!
+//! A running agent reads the pause from its home. While no agent runs, the command itself gives the stored rules to the
+//! outputs of the last run.
+
+use std::fmt;
+use std::path::Path;
+use std::time::Duration;
+
+use cybermesh_client::Backoff;
+use cybermesh_proto::message::FAILURES_MAX;
+use cybermesh_service::process::block_on;
+use cybermesh_service::time::{duration_ms, format_duration, now_ms, utc_from_ms};
+use cybermesh_service::{Exit, Failure};
+use prometheus::Registry;
+use tokio::time::Instant;
+
+use crate::enforcer::describe_failure;
+use crate::enrolment::{AFTER_REMOVAL, END_BLOCKS};
+use crate::home::{Home, OUTPUTS, STATUS, dropping_damage};
+use crate::membership::{Member, Membership};
+use crate::outputs::Outputs;
+use crate::run::LastOutputs;
+use crate::status::Status;
+use crate::stored;
+
+/// A pause lasts at most 30 days, so that a forgotten pause ends.
+const PAUSE_MAX_MS: u64 = 30 * 86_400_000;
+/// A running agent gets 30 s to confirm, which covers the largest set of rules and a slow `--reload`.
+const CONFIRM_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// A command for the agent of this host.
+#[derive(clap::Subcommand)]
+pub enum HostCommand {
+    /// End all blocks on this host for a while. The command needs no node.
+    Pause {
+        /// Length of the pause, such as 15m, at most 30d.
+        #[arg(long, value_name = "DURATION", value_parser = pause_ms)]
+        ttl: u64,
+    },
+    /// End the pause of this host.
+    Resume,
+    /// Show what the agent of this host enforces.
+    Status,
+}
+
+/// The result of a command, for people.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Report {
+    /// The summary.
+    pub headline: String,
+    /// The details, each with its label.
+    pub fields: Vec<(&'static str, String)>,
+    /// The exit code, unless it is 0.
+    pub exit: Option<Exit>,
+}
+
+fn pause_ms(text: &str) -> Result<u64, &'static str> {
+    match duration_ms(text)? {
+        ttl_ms @ ..=PAUSE_MAX_MS => Ok(ttl_ms),
+        _ => Err("a pause lasts at most 30d"),
+    }
+}
+
+impl HostCommand {
+    /// Runs the command for the agent with this home. The call blocks, and may change the working directory.
+    pub fn run(&self, home: &Path) -> Result<Report, Failure> {
+        let home = Home::open(home)?;
+        let membership = Member::read(&home)?.membership;
+        let until_ms = match self {
+            Self::Pause { ttl } => now_ms().saturating_add(*ttl),
+            Self::Resume => 0,
+            Self::Status => return status(&home, &membership),
+        };
+        home.pause(until_ms)?;
+        let failures = block_on(take_effect(&home, &membership, until_ms))?;
+        let headline = match until_ms {
+            0 => format!("{} blocks again", membership.path),
+            _ => format!("{} blocks nothing until {}", membership.path, utc_from_ms(until_ms)),
+        };
+        Ok(Report { headline, fields: failures_field(failures).into_iter().collect(), exit: None })
+    }
+}
+
+/// Returns when the outputs have the pause, with their failures.
+async fn take_effect(home: &Home, membership: &Membership, until_ms: u64) -> Result<Vec<String>, Failure> {
+    let (deadline, mut backoff) = (Instant::now() + CONFIRM_TIMEOUT, Backoff::default());
+    loop {
+        if let Some(_lock) = home.try_lock()? {
+            return apply_alone(home, membership, until_ms).await;
+        }
+        let status = Status::read(home, membership.ticket.genesis);
+        if status.paused_until_ms == home.paused_until_ms(now_ms()) {
+            return Ok(status.failures);
+        }
+        if Instant::now() >= deadline {
+            let what = "the change is stored, but the running agent has not confirmed it";
+            return Err(Failure::unhealthy(
+                what,
+                "read the agent's log, or stop the agent and repeat the command",
+            ));
+        }
+        backoff.wait().await;
+    }
+}
+
+async fn apply_alone(home: &Home, membership: &Membership, until_ms: u64) -> Result<Vec<String>, Failure> {
+    let Some(LastOutputs { directory, outputs }) = home.read_json(OUTPUTS)? else { return Ok(Vec::new()) };
+    // The file names commands and paths, which another user must not choose for this one.
+    if !home.is_own() {
+        let what = "the change is stored, but no agent runs, and the home belongs to another user";
+        return Err(Failure::usage(what, "start the agent, or repeat the command as the owner of the home"));
+    }
+    std::env::set_current_dir(&directory).map_err(|error| Failure::file(&directory, &error))?;
+    let set = dropping_damage(stored::read(home, membership)).unwrap_or_default();
+    let addresses = membership.ticket.addresses();
+    let outputs = Outputs::start(&outputs, home.path(), &addresses, &Registry::new()).await?;
+    let applied = outputs.apply_once(&set.rules, &membership.path, until_ms, now_ms()).await;
+    let failures: Vec<_> = applied.failures.iter().map(describe_failure).collect();
+    let status = Status::read(home, membership.ticket.genesis);
+    home.write_json(STATUS, &Status { paused_until_ms: until_ms, ..status })?;
+    Ok(failures)
+}
+
+fn failures_field(failures: Vec<String>) -> Option<(&'static str, String)> {
+    let shown = failures.get(..FAILURES_MAX).unwrap_or(&failures);
+    if shown.is_empty() { None } else { Some(("failed", shown.join("; "))) }
+}
+
+fn status(home: &Home, membership: &Membership) -> Result<Report, Failure> {
+    let is_running = home.try_lock()?.is_none();
+    let (status, now_ms) = (Status::read(home, membership.ticket.genesis), now_ms());
+    let paused_until_ms = home.paused_until_ms(now_ms);
+    let is_broken = is_running && status.has_broken_output;
+    let state = match status.problem {
+        _ if status.is_removed => "was removed",
+        _ if !is_running => "is not running",
+        _ if is_broken => "has an output that fails",
+        _ if paused_until_ms != 0 => "is paused",
+        _ if !membership.enrolled => "is enrolling",
+        None if status.node.is_some() => "is running",
+        _ => "is running without a fresh proof",
+    };
+    let ago = |at_ms: u64| format!("{} ago", format_duration(now_ms.saturating_sub(at_ms)));
+    let mut fields = vec![("rules", status.rules.to_string())];
+    if status.proof_ms != 0 {
+        fields.push(("height", status.height.to_string()));
+        fields.push(("proven", ago(status.proof_ms)));
+    }
+    if !status.outputs.is_empty() {
+        fields.push(("outputs", status.outputs.join(", ")));
+    }
+    if paused_until_ms != 0 {
+        fields.push(("paused until", utc_from_ms(paused_until_ms)));
+    }
+    let switches = status.kill_switches.iter().filter(|(_, until_ms)| *until_ms > now_ms);
+    let switches: Vec<_> =
+        switches.map(|(scope, until_ms)| format!("for {scope} until {}", utc_from_ms(*until_ms))).collect();
+    if !switches.is_empty() {
+        fields.push(("kill switch", format!("automatic rules are suspended {}", switches.join(", and "))));
+    }
+    fields.extend(failures_field(status.failures));
+    if is_running {
+        let seen =
+            [("node", status.node), ("reachability", status.reachability), ("problem", status.problem)];
+        fields.extend(seen.into_iter().filter_map(|(label, text)| Some((label, text?))));
+    }
+    let acknowledged = status.acknowledged.map(|(height, at_ms)| format!("height {height}, {}", ago(at_ms)));
+    fields.push(("acknowledged", acknowledged.unwrap_or_else(|| "not yet".into())));
+    if status.is_removed && paused_until_ms == 0 {
+        fields.extend([("warning", AFTER_REMOVAL.into()), ("do", END_BLOCKS.into())]);
+    }
+    let exit = is_broken.then_some(Exit::Unhealthy);
+    Ok(Report { headline: format!("{} {state}", membership.path), fields, exit })
+}
+
+impl fmt::Display for Report {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let width = self.fields.iter().map(|(label, _)| label.len()).max().unwrap_or_default();
+        writeln!(formatter, "{}", self.headline)?;
+        self.fields.iter().try_for_each(|(label, text)| writeln!(formatter, "  {label:width$}  {text}"))
+    }
+}

@@ -1,0 +1,263 @@
+//! The identity of an agent: its key, its path, the public parts of its ticket, and its signed enrolment.
+//!
+//! The home never gets the ticket's private key. The home of an enrolled agent keeps its key and path with every
+//! further ticket, and takes only the ticket's chain, nodes and CA.
+
+use std::path::Path;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
+use cybermesh_client::{Channels, ClientError};
+use cybermesh_keys::SignError;
+use cybermesh_proto::event_type::AGENT_ENROL;
+use cybermesh_proto::message::pb::event::v1 as pb;
+use cybermesh_proto::message::{AgentEvent, Enrolment, agent_event, login_signing_bytes};
+use cybermesh_proto::scope::is_agent_path;
+use cybermesh_proto::wire::encode_canonical;
+use cybermesh_proto::{ChainId, Code, Refusal};
+use cybermesh_service::time::now_ms;
+use cybermesh_service::{Failure, files};
+use prost::Message as _;
+use serde::{Deserialize, Serialize};
+
+use crate::home::{Home, KEY, MEMBERSHIP};
+use crate::secret::SecretKey;
+use crate::ticket::{Ticket, TicketInfo};
+
+/// The content of `agent.json`.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct Membership {
+    pub(crate) path: String,
+    /// Whether a node has confirmed the enrolment. Until then, another ticket or name replaces this one.
+    pub(crate) enrolled: bool,
+    pub(crate) attributes: Vec<(String, String)>,
+    pub(crate) ticket: TicketInfo,
+    /// The signed `Agent.Enrol.v1` in base64.
+    pub(crate) enrolment: String,
+}
+
+/// An agent with its key.
+#[derive(Clone, Debug)]
+pub(crate) struct Member {
+    pub(crate) membership: Membership,
+    pub(crate) key: SecretKey,
+}
+
+/// Returns the token with which the agent at `path` logs in at the node with this name, for five minutes around `at_ms`.
+pub fn login_token(
+    key: &SecretKey,
+    chain: ChainId,
+    path: &str,
+    node: &str,
+    at_ms: u64,
+) -> Result<String, SignError> {
+    let mut login = pb::AgentLogin { path: path.into(), node: node.into(), at_ms, signatures: Vec::new() };
+    login.signatures = key.sign(&login_signing_bytes(chain, &login))?;
+    Ok(format!("cma_{}", URL_SAFE_NO_PAD.encode(login.encode_to_vec())))
+}
+
+impl Membership {
+    pub(crate) fn read(home: &Home) -> Result<Option<Self>, Failure> {
+        let Some(membership) = home.read_json::<Self>(MEMBERSHIP)? else { return Ok(None) };
+        membership.ticket.check().map_err(|refusal| home.damaged(MEMBERSHIP, &refusal))?;
+        Ok(Some(membership))
+    }
+}
+
+impl Member {
+    /// Reads the member of a home that has been given a ticket.
+    pub(crate) fn read(home: &Home) -> Result<Self, Failure> {
+        let membership =
+            Membership::read(home)?.ok_or_else(|| home.damaged(MEMBERSHIP, &"the file is missing"))?;
+        let key = read_key(home)?.ok_or_else(|| home.damaged(KEY, &"the file is missing"))?;
+        Ok(Self { membership, key })
+    }
+
+    /// Prepares a home for the chain of a ticket. `name` defaults to the host's name.
+    pub(crate) fn join(
+        home: &Home,
+        ticket: &Ticket,
+        name: Option<&str>,
+        attributes: &[(String, String)],
+    ) -> Result<Self, Failure> {
+        let mut info = ticket.info.clone();
+        let (key, path, attributes, enrolled) = if Membership::read(home)?.is_some_and(|known| known.enrolled)
+        {
+            let Self { membership: known, key } = Self::read(home)?;
+            if known.ticket.genesis != info.genesis && known.ticket.peers != info.peers {
+                let what = "the ticket of the new chain differs in --peers from the agent's first ticket";
+                return Err(Failure::usage(what, "make a ticket that agrees with the first one"));
+            }
+            if name.is_some_and(|name| path_of(&info, name) != known.path) {
+                tracing::warn!(event = "agent_keeps_its_path", path = %known.path);
+            }
+            info.peers = known.ticket.peers;
+            (key, known.path, known.attributes, true)
+        } else {
+            let name = name.map_or_else(host_name, |name| Ok(name.to_owned()))?;
+            let mut attributes = attributes.to_vec();
+            attributes.sort();
+            (key_of_new_agent(home)?, path_of(&info, &name), attributes, false)
+        };
+        let enrolment = STANDARD.encode(sign_enrolment(ticket, &key, &path, &attributes)?);
+        let membership = Membership { path, enrolled, attributes, ticket: info, enrolment };
+        home.write_json(MEMBERSHIP, &membership)?;
+        Ok(Self { membership, key })
+    }
+
+    /// Notes that a node knows the agent.
+    pub(crate) fn confirm(&mut self, home: &Home) -> Result<(), Failure> {
+        if std::mem::replace(&mut self.membership.enrolled, true) {
+            return Ok(());
+        }
+        home.write_json(MEMBERSHIP, &self.membership)
+    }
+
+    /// Returns the transport with a new login for one node.
+    pub(crate) fn log_in(&self, node: &str) -> Result<Channels, ClientError> {
+        let Membership { path, ticket, .. } = &self.membership;
+        let token = login_token(&self.key, ticket.genesis, path, node, now_ms());
+        let token = token.map_err(|error| own_error(Refusal::new(Code::AgentKey, error.to_string())))?;
+        ticket.channels().and_then(|channels| channels.with_token(&token)).map_err(own_error)
+    }
+}
+
+/// Returns the error for a request that the agent could not make.
+pub(crate) fn own_error(refusal: Refusal) -> ClientError {
+    ClientError::Refused { node: "this program".into(), refusal }
+}
+
+/// Reads a file with a ticket.
+pub(crate) fn read_ticket(path: &Path) -> Result<Ticket, Failure> {
+    let bytes = zeroize::Zeroizing::new(files::read(path, Ticket::BYTES_MAX)?);
+    String::from_utf8_lossy(&bytes).parse().map_err(|refusal| {
+        let what = format!("{} has no valid ticket", path.display());
+        Failure {
+            because: Some(refusal),
+            ..Failure::usage(what, "copy the whole output of `cybermesh agent ticket`")
+        }
+    })
+}
+
+fn path_of(ticket: &TicketInfo, name: &str) -> String {
+    format!("{}/{name}", ticket.scope)
+}
+
+fn host_name() -> Result<String, Failure> {
+    let name = std::fs::read_to_string("/proc/sys/kernel/hostname");
+    let unknown = |error| Failure::usage(format!("the host's name is unknown: {error}"), "set --name");
+    Ok(name.map_err(unknown)?.trim().to_owned())
+}
+
+fn read_key(home: &Home) -> Result<Option<SecretKey>, Failure> {
+    let Some(bytes) = home.read(KEY)?.map(zeroize::Zeroizing::new) else { return Ok(None) };
+    let key = SecretKey::from_hex(String::from_utf8_lossy(&bytes).trim());
+    key.map(Some).ok_or_else(|| home.damaged(KEY, &"a key has 64 hex digits"))
+}
+
+/// Keeps the key of an earlier attempt, which may have enrolled although its answer was lost.
+fn key_of_new_agent(home: &Home) -> Result<SecretKey, Failure> {
+    if let Some(key) = read_key(home)? {
+        return Ok(key);
+    }
+    let key = SecretKey::generate()?;
+    home.write(KEY, key.to_hex().as_bytes())?;
+    Ok(key)
+}
+
+fn sign_enrolment(
+    ticket: &Ticket,
+    key: &SecretKey,
+    path: &str,
+    attributes: &[(String, String)],
+) -> Result<Vec<u8>, Failure> {
+    if !is_agent_path(path) {
+        let remedy = "choose a --name of at most 64 letters, digits, `.`, `_` and `-`";
+        return Err(Failure::usage(format!("{path:?} cannot be the path of an agent"), remedy));
+    }
+    let attribute =
+        |(name, value): &(String, String)| pb::Attribute { name: name.clone(), value: value.clone() };
+    let (info, signer) = (&ticket.info, ticket.key.kid());
+    let enrolment = pb::Enrolment {
+        bundle: encode_canonical(key.bundle()),
+        attributes: attributes.iter().map(attribute).collect(),
+        signatures: key.sign(&Enrolment::signing_bytes(info.genesis, signer, path))?,
+    };
+    let event = agent_event(AGENT_ENROL, &info.network, signer, path, now_ms(), enrolment.encode_to_vec());
+    if AgentEvent::read(&event).is_err() {
+        let remedy = "give at most 16 attributes with different names of 1 to 32 letters, digits, `.`, `_` and `-`, \
+                      and values of 1 to 256 bytes of printable ASCII";
+        return Err(Failure::usage("an --attribute is invalid", remedy));
+    }
+    Ok(ticket.key.sign_event(&event)?.bytes().to_vec())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::PermissionsExt as _;
+
+    use cybermesh_proto::message::agent_login;
+
+    use super::*;
+    use crate::ticket::tests::ticket;
+
+    fn home() -> (tempfile::TempDir, Home) {
+        let folder = tempfile::tempdir().unwrap();
+        let home = Home::create(&folder.path().join("agent")).unwrap();
+        (folder, home)
+    }
+
+    #[test]
+    fn home_is_private_and_never_gets_the_key_of_the_ticket() {
+        let ((_folder, home), ticket) = (home(), ticket(1));
+        let member = Member::join(&home, &ticket, Some("fra-7"), &[]).unwrap();
+        assert_eq!(member.membership.path, "acme/edge/fra-7");
+        let mode = |path: &Path| std::fs::metadata(path).unwrap().permissions().mode() & 0o777;
+        assert_eq!((mode(home.path()), mode(&home.path().join(KEY))), (0o700, 0o600));
+        for file in std::fs::read_dir(home.path()).unwrap() {
+            let text = std::fs::read_to_string(file.unwrap().path()).unwrap();
+            assert!(!text.contains(ticket.key.to_hex().as_str()) && !text.contains("cmt_"));
+        }
+        let read = Member::read(&home).unwrap();
+        assert_eq!((read.membership, read.key.kid()), (member.membership, member.key.kid()));
+    }
+
+    #[test]
+    fn refused_host_joins_again_under_another_name() {
+        let (_folder, home) = home();
+        let first = Member::join(&home, &ticket(1), Some("taken"), &[]).unwrap();
+        let second = Member::join(&home, &ticket(1), Some("free"), &[]).unwrap();
+        assert_eq!((second.membership.path.as_str(), second.key.kid()), ("acme/edge/free", first.key.kid()));
+    }
+
+    #[test]
+    fn enrolled_home_keeps_key_and_path_with_a_ticket_of_any_chain() {
+        let (_folder, home) = home();
+        let mut first = Member::join(&home, &ticket(1), Some("fra-7"), &[]).unwrap();
+        first.confirm(&home).unwrap();
+        for genesis in [1, 2] {
+            let mut ticket = ticket(genesis);
+            ticket.info.nodes.pop();
+            let Member { membership, key } = Member::join(&home, &ticket, Some("other"), &[]).unwrap();
+            assert_eq!((membership.path.as_str(), key.kid()), ("acme/edge/fra-7", first.key.kid()));
+            assert_eq!((membership.enrolled, membership.ticket), (true, ticket.info));
+        }
+    }
+
+    #[test]
+    fn invalid_name_or_attribute_is_refused_before_a_node_is_asked() {
+        let (_folder, home) = home();
+        assert!(Member::join(&home, &ticket(1), Some("a b"), &[]).unwrap_err().what.contains("path"));
+        let twice = [("k".to_owned(), "1".to_owned()), ("k".to_owned(), "2".to_owned())];
+        assert!(Member::join(&home, &ticket(1), Some("a"), &twice).unwrap_err().what.contains("--attribute"));
+    }
+
+    #[test]
+    fn login_names_its_node() {
+        let ticket = ticket(1);
+        let token = login_token(&ticket.key, ticket.info.genesis, "acme/a", "node-2", 7).unwrap();
+        let login = agent_login(&URL_SAFE_NO_PAD.decode(&token["cma_".len()..]).unwrap()).unwrap();
+        assert_eq!((login.path.as_str(), login.node.as_str(), login.at_ms), ("acme/a", "node-2", 7));
+    }
+}

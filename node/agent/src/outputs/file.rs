@@ -1,0 +1,164 @@
+//! Keeps one file equal to the effective set, and reloads its reader. Each file has its own task, so a slow reload
+//! delays no other output.
+//!
+//! A marker in the home stands from before a write until the reload has succeeded, so a crash loses no reload.
+
+use std::fs;
+use std::io::ErrorKind;
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+use std::sync::Arc;
+use std::time::Duration;
+
+use cybermesh_proto::hash::sha256;
+use cybermesh_service::time::now_ms;
+use cybermesh_service::{files, process};
+use rustix::process::{Pid, Signal, kill_process_group};
+use tokio::process::Command;
+use tokio::sync::watch;
+use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
+
+use super::args::FileSettings;
+use crate::effective::Effective;
+
+/// A file changes at most once a second, because a reload is expensive for its reader.
+const CHANGE_PERIOD: Duration = Duration::from_secs(1);
+/// A failed write or reload is repeated after 5 s.
+const RETRY_DELAY: Duration = Duration::from_secs(5);
+/// The file is compared every 30 s, to find changes by other programs.
+const CHECK_PERIOD: Duration = Duration::from_secs(30);
+/// A reload has 30 s.
+const RELOAD_TIMEOUT: Duration = Duration::from_secs(30);
+/// Readers such as BIND run as other users.
+const MODE: u32 = 0o644;
+
+/// The start and the result of the last update, or `None` before the first. Only a new result wakes a receiver.
+pub(super) type Status = Option<(Instant, Result<(), String>)>;
+
+#[derive(Clone)]
+pub(super) struct FileWriter {
+    settings: FileSettings,
+    marker: PathBuf,
+}
+
+impl FileWriter {
+    pub fn new(settings: FileSettings, home: &Path) -> Self {
+        let name = sha256(&[settings.path.as_os_str().as_encoded_bytes()]);
+        Self { marker: home.join(format!("reload-{name}")), settings }
+    }
+
+    /// Follows the effective set, until the future is dropped.
+    pub async fn run(self, mut effective: watch::Receiver<Arc<Effective>>, status: watch::Sender<Status>) {
+        let mut period = interval(CHANGE_PERIOD);
+        period.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        loop {
+            period.tick().await;
+            // The next tick is then a whole period away, also after a long wait.
+            period.reset();
+            let (began, current) = (Instant::now(), Arc::clone(&effective.borrow_and_update()));
+            let result = self.update(current, RELOAD_TIMEOUT).await;
+            let delay = if result.is_ok() { CHECK_PERIOD } else { RETRY_DELAY };
+            status.send_if_modified(|last| {
+                last.replace((began, result.clone())).is_none_or(|(_, before)| before != result)
+            });
+            if let Ok(Err(_closed)) = timeout(delay, effective.changed()).await {
+                return;
+            }
+        }
+    }
+
+    async fn update(&self, effective: Arc<Effective>, reload_timeout: Duration) -> Result<(), String> {
+        let writer = self.clone();
+        let written =
+            process::blocking(move || writer.write(&effective)).await.map_err(|cause| cause.what)?;
+        let path = self.settings.path.display();
+        written.map_err(|cause| format!("cannot write: {cause}: {path}"))?;
+        if let Some(command) = &self.settings.reload
+            && self.marker.exists()
+        {
+            reload(command, reload_timeout).await.map_err(|cause| format!("the reload {cause}: {path}"))?;
+            fs::remove_file(&self.marker).map_err(|cause| format!("cannot write to the home: {cause}"))?;
+        }
+        Ok(())
+    }
+
+    fn write(&self, effective: &Effective) -> std::io::Result<()> {
+        let FileSettings { path, format, reload } = &self.settings;
+        let old = match fs::read(path) {
+            Err(cause) if cause.kind() == ErrorKind::NotFound => None,
+            old => Some(old?),
+        };
+        let Some(text) = format.revise(effective, old.as_deref(), now_ms()) else { return Ok(()) };
+        if reload.is_some() {
+            fs::write(&self.marker, [])?;
+        }
+        files::replace_with_mode(path, &text, MODE)?;
+        if old.is_none() {
+            // The umask of a service usually hides new files.
+            fs::set_permissions(path, fs::Permissions::from_mode(MODE))?;
+        }
+        Ok(())
+    }
+}
+
+/// Runs the operator's command. It gets no argument and no input, so no subject can reach the shell.
+async fn reload(command: &str, limit: Duration) -> Result<(), String> {
+    let mut shell = Command::new("sh");
+    shell.args(["-c", command]).stdin(Stdio::null()).process_group(0);
+    let mut child = shell.spawn().map_err(|cause| format!("did not start: {cause}"))?;
+    match timeout(limit, child.wait()).await {
+        Ok(Ok(status)) if status.success() => Ok(()),
+        Ok(Ok(status)) => Err(format!("ended with {status}")),
+        Ok(Err(cause)) => Err(format!("failed: {cause}")),
+        Err(_) => {
+            if let Some(group) = child.id().and_then(|id| Pid::from_raw(id.cast_signed()))
+                && let Err(cause) = kill_process_group(group, Signal::KILL)
+            {
+                tracing::warn!(event = "agent_reload_not_killed", %cause);
+            }
+            Err(format!("took more than {} s", limit.as_secs()))
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::effective::tests::{deny, effective};
+    use crate::outputs::render::Format;
+
+    fn writer(home: &Path, reload: &str) -> FileWriter {
+        let reload = Some(format!("cd '{}' && {reload}", home.display()));
+        FileWriter::new(FileSettings { path: home.join("list"), format: Format::Plain, reload }, home)
+    }
+
+    async fn update(writer: &FileWriter, subjects: &[&str]) -> Result<(), String> {
+        let rules: Vec<_> = subjects.iter().map(|subject| deny(subject, 9)).collect();
+        writer.update(Arc::new(effective(&rules)), RELOAD_TIMEOUT).await
+    }
+
+    #[tokio::test]
+    async fn reload_runs_only_after_the_file_has_changed() {
+        let home = tempfile::tempdir().unwrap();
+        for subjects in [&["192.0.2.1"][..], &["192.0.2.1"], &["192.0.2.1", "user=eve"], &["192.0.2.2"]] {
+            update(&writer(home.path(), "cat list >> seen"), subjects).await.unwrap();
+        }
+        assert_eq!(fs::read_to_string(home.path().join("seen")).unwrap(), "192.0.2.1\n192.0.2.2\n");
+        assert_eq!(fs::metadata(home.path().join("list")).unwrap().permissions().mode() & 0o777, MODE);
+    }
+
+    #[tokio::test]
+    async fn failed_reload_is_named_and_repeated_after_a_restart() {
+        let home = tempfile::tempdir().unwrap();
+        let cause = update(&writer(home.path(), "exit 3"), &["192.0.2.1"]).await.unwrap_err();
+        assert!(cause.starts_with("the reload ended with exit status: 3"), "{cause}");
+        update(&writer(home.path(), "touch seen"), &["192.0.2.1"]).await.unwrap();
+        assert!(home.path().join("seen").exists());
+    }
+
+    #[tokio::test]
+    async fn endless_reload_is_ended() {
+        assert_eq!(reload("tail -f /dev/null", Duration::ZERO).await.unwrap_err(), "took more than 0 s");
+    }
+}

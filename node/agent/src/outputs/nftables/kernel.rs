@@ -1,0 +1,246 @@
+//! Runs `nft`, and notices when another program changes the table.
+//!
+//! Between its transactions, the agent receives the kernel's notifications, which name the changed table. It does not
+//! listen during its own transaction, whose notifications would overflow the socket. The generation of the ruleset
+//! counts all transactions, and tells whether another one ran in that time.
+
+use std::fs::File;
+use std::io::{self, Seek as _, Write as _};
+use std::os::fd::OwnedFd;
+use std::time::Duration;
+
+use rustix::io::Errno;
+use rustix::net::{self, RecvFlags, SendFlags};
+use tokio::process::Command;
+use tokio::time::timeout;
+
+/// `nft` has 60 s. It loads 100,000 elements in about one.
+const NFT_TIMEOUT: Duration = Duration::from_secs(60);
+/// A datagram of notifications has at most 64 KiB.
+const DATAGRAM_BYTES_MAX: usize = 64 << 10;
+/// One look reads at most 4,096 datagrams. More count as a change.
+const DATAGRAMS_MAX: usize = 4096;
+
+// The numbers are those of `linux/netfilter/nfnetlink.h` and `nf_tables.h`.
+const SUBSYSTEM_NFTABLES: u16 = 10;
+const NEW_GENERATION: u16 = SUBSYSTEM_NFTABLES << 8 | 15;
+const GET_GENERATION: u16 = SUBSYSTEM_NFTABLES << 8 | 16;
+const FLAG_REQUEST: u16 = 1;
+const FAMILY_INET: u8 = 1;
+/// The size of the headers of netlink and of netfilter.
+const HEADER_BYTES: u8 = 20;
+
+/// The receiver of scripts.
+pub(in crate::outputs) trait Kernel {
+    /// Runs a script as one transaction.
+    async fn commit(&mut self, script: &str) -> Result<(), String>;
+    /// Tries a script without effect.
+    async fn check(&mut self, script: &str) -> Result<(), String>;
+    /// Returns whether another program may have changed the table since the last call.
+    fn take_foreign_change(&mut self) -> bool;
+}
+
+/// The kernel of this host, or standard output.
+pub(in crate::outputs) enum Nft {
+    DryRun,
+    /// The monitor is missing during a transaction, and if it could not be opened again.
+    Real(Option<Monitor>),
+}
+
+impl Nft {
+    /// Fails if `nft` is missing, or if the process may not change the firewall.
+    pub async fn open() -> Result<Self, String> {
+        let monitor = Monitor::open().map_err(|cause| cause.to_string())?;
+        run(&["-c", "-f", "-"], "add table inet cybermesh\n").await?;
+        Ok(Self::Real(Some(monitor)))
+    }
+}
+
+impl Kernel for Nft {
+    async fn commit(&mut self, script: &str) -> Result<(), String> {
+        let Self::Real(monitor) = self else {
+            return io::stdout().write_all(script.as_bytes()).map_err(|cause| cause.to_string());
+        };
+        let before = monitor.take().map(|mut monitor| {
+            monitor.receive();
+            monitor.seen
+        });
+        let result = run(&["-f", "-"], script).await;
+        let seen = &mut monitor.insert(Monitor::open().map_err(|cause| cause.to_string())?).seen;
+        seen.is_changed |= before.is_some_and(|before| before.is_disturbed(seen, result.is_ok()));
+        result
+    }
+
+    async fn check(&mut self, script: &str) -> Result<(), String> {
+        run(&["-c", "-f", "-"], script).await
+    }
+
+    fn take_foreign_change(&mut self) -> bool {
+        match self {
+            Self::DryRun => false,
+            Self::Real(None) => true,
+            Self::Real(Some(monitor)) => {
+                monitor.receive();
+                std::mem::take(&mut monitor.seen.is_changed)
+            }
+        }
+    }
+}
+
+async fn run(arguments: &[&str], script: &str) -> Result<(), String> {
+    let output = async {
+        // From a pipe, `nft` would commit the first part of the script if the agent died while writing.
+        let mut input = File::from(memory_file()?);
+        input.write_all(script.as_bytes())?;
+        input.rewind()?;
+        // The table reads the text of one error.
+        timeout(
+            NFT_TIMEOUT,
+            Command::new("nft").args(arguments).env("LC_ALL", "C").stdin(input).kill_on_drop(true).output(),
+        )
+        .await?
+    };
+    let output = output.await.map_err(|cause: io::Error| format!("cannot run nft: {cause}"))?;
+    if output.status.success() {
+        return Ok(());
+    }
+    let errors = String::from_utf8_lossy(&output.stderr);
+    match errors.lines().next() {
+        Some(line) => Err(format!("nft: {}", line.split_once("Error: ").map_or(line, |(_, cause)| cause))),
+        None => Err(format!("nft ended with {}", output.status)),
+    }
+}
+
+#[cfg(target_os = "linux")]
+fn memory_file() -> io::Result<OwnedFd> {
+    Ok(rustix::fs::memfd_create("script", rustix::fs::MemfdFlags::CLOEXEC)?)
+}
+
+#[cfg(target_os = "linux")]
+fn subscribe() -> io::Result<OwnedFd> {
+    use rustix::net::netlink::{NETFILTER, SocketAddrNetlink};
+    use rustix::net::{AddressFamily, SocketFlags, SocketType, sockopt};
+
+    /// The socket holds 4 MiB of notifications. An overflow counts as a change.
+    const SOCKET_BYTES: usize = 4 << 20;
+    const GROUP_NFTABLES: u32 = 1 << 6;
+
+    let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
+    let socket = net::socket_with(AddressFamily::NETLINK, SocketType::RAW, flags, Some(NETFILTER))?;
+    sockopt::set_socket_recv_buffer_size_force(&socket, SOCKET_BYTES)
+        .or_else(|_| sockopt::set_socket_recv_buffer_size(&socket, SOCKET_BYTES))?;
+    net::bind(&socket, &SocketAddrNetlink::new(0, GROUP_NFTABLES))?;
+    Ok(socket)
+}
+
+#[cfg(not(target_os = "linux"))]
+fn subscribe() -> io::Result<OwnedFd> {
+    Err(io::Error::other("only Linux has nftables"))
+}
+
+#[cfg(not(target_os = "linux"))]
+use self::subscribe as memory_file;
+
+/// A subscription to the changes of the ruleset.
+pub(in crate::outputs) struct Monitor {
+    socket: OwnedFd,
+    seen: Seen,
+}
+
+/// What the notifications have said.
+#[derive(Default, PartialEq, Eq, Debug)]
+struct Seen {
+    generation: Option<u32>,
+    is_changed: bool,
+}
+
+impl Monitor {
+    fn open() -> io::Result<Self> {
+        let socket = subscribe()?;
+        let length = u32::from(HEADER_BYTES).to_ne_bytes();
+        let request = [&length[..], &GET_GENERATION.to_ne_bytes(), &FLAG_REQUEST.to_ne_bytes(), &[0; 12]];
+        // The kernel has answered when the call returns.
+        net::send(&socket, &request.concat(), SendFlags::empty())?;
+        let mut monitor = Self { socket, seen: Seen::default() };
+        monitor.receive();
+        if monitor.seen.generation.is_none() {
+            return Err(io::Error::other("the kernel has no nftables"));
+        }
+        Ok(monitor)
+    }
+
+    fn receive(&mut self) {
+        let mut buffer = vec![0; DATAGRAM_BYTES_MAX];
+        for _ in 0..DATAGRAMS_MAX {
+            match net::recv(&self.socket, &mut buffer[..], RecvFlags::empty()) {
+                Ok((length, _)) => self.seen.is_changed |= self.seen.read(&buffer[..length]).is_none(),
+                Err(Errno::AGAIN) => return,
+                Err(_) => self.seen.is_changed = true,
+            }
+        }
+        self.seen.is_changed = true;
+    }
+}
+
+impl Seen {
+    /// Reads the messages of one datagram. Returns `None` if one is malformed.
+    fn read(&mut self, mut datagram: &[u8]) -> Option<()> {
+        while !datagram.is_empty() {
+            let length = usize::try_from(u32::from_ne_bytes(*datagram.first_chunk()?)).ok()?;
+            let (header, attributes) = datagram.get(..length)?.split_at_checked(HEADER_BYTES.into())?;
+            // The first attribute is the generation, or else the name of the table.
+            let first = attributes.get(4..usize::from(u16::from_ne_bytes(*attributes.first_chunk()?)))?;
+            if u16::from_ne_bytes([header[4], header[5]]) == NEW_GENERATION {
+                self.generation = Some(u32::from_be_bytes(*first.first_chunk()?));
+            } else if header[16] == FAMILY_INET && first == b"cybermesh\0" {
+                self.is_changed = true;
+            }
+            datagram = datagram.get(length.next_multiple_of(4)..).unwrap_or(&[]);
+        }
+        Some(())
+    }
+
+    /// Returns whether anything but the agent's own transaction may have changed the table until `after`.
+    fn is_disturbed(&self, after: &Self, has_committed: bool) -> bool {
+        let transactions =
+            self.generation.zip(after.generation).map(|(before, after)| after.wrapping_sub(before));
+        self.is_changed || transactions.is_none_or(|count| count > u32::from(has_committed))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const DELETE_ELEMENT: u16 = SUBSYSTEM_NFTABLES << 8 | 14;
+
+    fn message(kind: u16, first: &[u8]) -> Vec<u8> {
+        let size = 4 + u16::try_from(first.len()).unwrap();
+        let length = 20 + u32::from(size).next_multiple_of(4);
+        let header =
+            [&length.to_ne_bytes()[..], &kind.to_ne_bytes(), &[0; 10], &[FAMILY_INET, 0, 0, 0]].concat();
+        let mut message = [&header[..], &size.to_ne_bytes(), &1_u16.to_ne_bytes(), first].concat();
+        message.resize(length.try_into().unwrap(), 0);
+        message
+    }
+
+    #[test]
+    fn only_a_notification_about_the_own_table_is_a_change() {
+        for (table, is_changed) in [("cybermesh\0", true), ("cybermesh2\0", false)] {
+            let datagram =
+                [message(DELETE_ELEMENT, table.as_bytes()), message(NEW_GENERATION, &[0, 0, 1, 2])];
+            let mut seen = Seen::default();
+            seen.read(&datagram.concat()).unwrap();
+            assert_eq!(seen, Seen { generation: Some(258), is_changed });
+        }
+        assert_eq!(Seen::default().read(&[0; 24]), None);
+    }
+
+    #[test]
+    fn own_transaction_is_no_change_but_one_more_is() {
+        let at = |generation| Seen { generation: Some(generation), is_changed: false };
+        assert!(!at(7).is_disturbed(&at(8), true));
+        assert!(at(7).is_disturbed(&at(9), true));
+        assert!(at(7).is_disturbed(&at(8), false));
+    }
+}

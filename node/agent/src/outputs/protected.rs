@@ -1,0 +1,214 @@
+//! Finds the addresses that the agent never blocks: those of its nodes, and of the host, its gateways and resolvers.
+//!
+//! The home keeps the last answer for each node's name, so a node stays reachable after a restart without DNS.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::File;
+use std::io::{BufRead as _, BufReader};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use cybermesh_executor::subject::{Net, Subject};
+use cybermesh_service::{Failure, files, process};
+use futures::future::join_all;
+use tokio::sync::watch;
+use tokio::time::{Instant, MissedTickBehavior, interval_at, timeout};
+
+use super::args::parse_net;
+use crate::effective::{MAPPED, NeverBlock};
+
+/// The agent looks for new addresses every 10 s.
+const REFRESH_PERIOD: Duration = Duration::from_secs(10);
+/// A name has 2 s to resolve, because the first enforcement waits for it.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
+/// The file of the last answers has at most 1 MiB.
+const ANSWERS_BYTES_MAX: usize = 1 << 20;
+/// The files that name resolvers. The others have the upstream servers of a local stub.
+const RESOLVER_FILES: [&str; 4] = [
+    "etc/resolv.conf",
+    "run/systemd/resolve/resolv.conf",
+    "run/NetworkManager/no-stub-resolv.conf",
+    "run/dnsmasq/resolv.conf",
+];
+
+/// The sources of the protected addresses.
+pub(super) struct Protector {
+    /// The part that never changes.
+    fixed: NeverBlock,
+    answers: BTreeMap<String, BTreeSet<IpAddr>>,
+    answers_file: PathBuf,
+}
+
+impl Protector {
+    /// `nodes` are URLs, or hosts with an optional port.
+    pub fn new(never_block: &[Subject], nodes: &[String], home: &Path) -> Self {
+        let mut fixed = NeverBlock::default();
+        let loopback = [Net::new(MAPPED.bits | 127 << 24, 104), net(Ipv6Addr::LOCALHOST.into())];
+        fixed.nets.extend(loopback.map(|net| (net, "loopback")));
+        fixed.nets.extend(never_block.iter().filter_map(Subject::net).map(|net| (net, "in --never-block")));
+        for node in nodes.iter().filter_map(|node| Subject::parse("host", host_of(node))) {
+            match node.net() {
+                Some(net) => fixed.nets.extend([(net, "a node")]),
+                None => fixed.hosts.extend([node]),
+            }
+        }
+        let answers_file = home.join("node-addresses.json");
+        // Without the file, the names are only resolved again.
+        let stored = files::read(&answers_file, ANSWERS_BYTES_MAX).unwrap_or_default();
+        let mut answers: BTreeMap<String, _> = serde_json::from_slice(&stored).unwrap_or_default();
+        answers.retain(|name, _| fixed.hosts.iter().any(|host| host.value.as_str() == name));
+        Self { fixed, answers, answers_file }
+    }
+
+    /// Returns the protected subjects of this moment.
+    pub async fn find(&mut self) -> Result<NeverBlock, Failure> {
+        let mut is_changed = false;
+        let names = self.fixed.hosts.iter().map(|host| host.value.as_str());
+        for (name, addresses) in join_all(names.map(resolve)).await.into_iter().flatten() {
+            is_changed |= self.answers.insert(name, addresses.clone()) != Some(addresses);
+        }
+        let (file, answers) = (self.answers_file.clone(), serde_json::json!(self.answers).to_string());
+        let mut never = self.fixed.clone();
+        let local = process::blocking(move || {
+            if is_changed && let Err(cause) = files::replace(&file, answers.as_bytes()) {
+                tracing::warn!(event = "agent_node_addresses_not_saved", %cause);
+            }
+            local_addresses(Path::new("/"))
+        });
+        let nodes = self.answers.values().flatten().map(|address| (net(*address), "a node"));
+        for (net, what) in nodes.chain(local.await?) {
+            never.nets.entry(net).or_insert(what);
+        }
+        Ok(never)
+    }
+
+    /// Publishes each change, until the future is dropped.
+    pub async fn refresh(mut self, published: watch::Sender<NeverBlock>) {
+        let mut period = interval_at(Instant::now() + REFRESH_PERIOD, REFRESH_PERIOD);
+        period.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        loop {
+            period.tick().await;
+            if let Ok(never) = self.find().await
+                && *published.borrow() != never
+            {
+                published.send_replace(never);
+            }
+        }
+    }
+}
+
+async fn resolve(name: &str) -> Option<(String, BTreeSet<IpAddr>)> {
+    let answer = timeout(LOOKUP_TIMEOUT, tokio::net::lookup_host((name, 0))).await.ok()?.ok()?;
+    Some((name.to_owned(), answer.map(|address| address.ip()).collect()))
+}
+
+fn host_of(node: &str) -> &str {
+    let rest = node.split_once("://").map_or(node, |(_, rest)| rest);
+    let authority = rest.split_once('/').map_or(rest, |(authority, _)| authority);
+    match authority.strip_prefix('[') {
+        Some(address) => address.split([']', '%']).next().unwrap_or(address),
+        None if authority.parse::<IpAddr>().is_ok() => authority,
+        None => authority.split_once(':').map_or(authority, |(host, _)| host),
+    }
+}
+
+fn net(address: IpAddr) -> Net {
+    match address {
+        IpAddr::V4(address) => Net::new(address.to_ipv6_mapped().to_bits(), 128),
+        IpAddr::V6(address) => Net::new(address.to_bits(), 128),
+    }
+}
+
+/// Reads the host's addresses, gateways and resolvers below `root`. A missing file has none.
+fn local_addresses(root: &Path) -> BTreeMap<Net, &'static str> {
+    // A router's tables are too large to read at once.
+    let lines = |file: &str| {
+        let file = File::open(root.join(file)).into_iter();
+        file.flat_map(|file| BufReader::new(file).split(b'\n').map_while(Result::ok))
+            .map(|line| String::from_utf8_lossy(&line).into_owned())
+    };
+    let hex_field = |line: &str, field: usize| {
+        u128::from_str_radix(line.split_whitespace().nth(field)?, 16).ok().filter(|bits| *bits != 0)
+    };
+    let mut found = BTreeMap::new();
+    for line in RESOLVER_FILES.into_iter().flat_map(lines) {
+        let mut words = line.split([' ', '\t', '\r', '%', '#', ';']).filter(|word| !word.is_empty());
+        if line.starts_with("nameserver") {
+            found.extend(words.nth(1).and_then(parse_net).map(|net| (net, "a resolver")));
+        }
+    }
+    for bits in lines("proc/net/route").filter_map(|line| u32::try_from(hex_field(&line, 2)?).ok()) {
+        found.insert(net(Ipv4Addr::from(bits.to_ne_bytes()).into()), "a gateway");
+    }
+    for bits in lines("proc/net/ipv6_route").filter_map(|line| hex_field(&line, 4)) {
+        found.insert(Net::new(bits, 128), "a gateway");
+    }
+    for bits in lines("proc/net/if_inet6").filter_map(|line| hex_field(&line, 0)) {
+        found.insert(Net::new(bits, 128), "an address of this host");
+    }
+    let mut leaf = None;
+    for line in lines("proc/net/fib_trie") {
+        if let Some(address) = line.trim().strip_prefix("|-- ") {
+            leaf = parse_net(address);
+        } else if line.trim() == "/32 host LOCAL" {
+            found.extend(leaf.map(|net| (net, "an address of this host")));
+        }
+    }
+    found
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::effective::tests::subject;
+
+    #[test]
+    fn addresses_gateways_and_upstream_resolvers_are_found() {
+        let root = tempfile::tempdir().unwrap();
+        let gateway = u32::from_ne_bytes([10, 1, 1, 9]);
+        let route =
+            format!("Iface\tDestination\tGateway\neth0\t00000000\t{gateway:08X}\neth0\t0001010A\t00000000\n");
+        let route6 = format!("{0:032} 00 {0:032} 00 fe800000000000000000000000000001 00000400\n", 0);
+        let trie = " |-- 10.1.1.0\n  /24 link UNICAST\n |-- 10.1.1.1\n  /32 host LOCAL\n |-- 10.7.0.0\n  /16 host LOCAL\n";
+        for (file, text) in [
+            ("etc/resolv.conf", "# nameserver 192.0.2.1\nnameserver 127.0.0.53\nsearch example\n"),
+            ("run/systemd/resolve/resolv.conf", "nameserver 9.9.9.9 # upstream\nnameserver fe80::53%eth0\n"),
+            ("proc/net/route", &route),
+            ("proc/net/ipv6_route", &route6),
+            ("proc/net/if_inet6", "20010db8000000000000000000000007 02 40 00 80 eth0\n"),
+            ("proc/net/fib_trie", trie),
+        ] {
+            let file = root.path().join(file);
+            std::fs::create_dir_all(file.parent().unwrap()).unwrap();
+            std::fs::write(file, text).unwrap();
+        }
+        let found: Vec<_> =
+            local_addresses(root.path()).iter().map(|(net, what)| format!("{net} {what}")).collect();
+        let expected = [
+            "9.9.9.9 a resolver",
+            "10.1.1.1 an address of this host",
+            "10.1.1.9 a gateway",
+            "127.0.0.53 a resolver",
+            "2001:db8::7 an address of this host",
+            "fe80::1 a gateway",
+            "fe80::53 a resolver",
+        ];
+        assert_eq!(found, expected);
+    }
+
+    #[tokio::test]
+    async fn node_whose_name_does_not_resolve_keeps_its_last_address() {
+        let home = tempfile::tempdir().unwrap();
+        let stored = r#"{"node.invalid": ["198.18.0.1"], "former.invalid": ["198.18.0.2"]}"#;
+        std::fs::write(home.path().join("node-addresses.json"), stored).unwrap();
+        let nodes = ["https://Node.invalid:7000/", "[2001:db8::9]:7000", "198.18.0.3:7000", "localhost:1"];
+        let never = Protector::new(&[], &nodes.map(String::from), home.path()).find().await.unwrap();
+        let what = |address| never.nets.get(&parse_net(address).unwrap()).copied();
+        assert_eq!(["198.18.0.1", "2001:db8::9", "198.18.0.3"].map(what), [Some("a node"); 3]);
+        assert_eq!(what("198.18.0.2"), None);
+        assert!(never.hosts.contains(&subject("node.invalid")));
+        let restarted = Protector::new(&[], &nodes.map(String::from), home.path());
+        assert!(restarted.answers.keys().eq(["localhost", "node.invalid"]));
+    }
+}

@@ -1,0 +1,192 @@
+//! The formats of files and lists. A text has the subjects whose block has begun.
+
+use std::net::Ipv6Addr;
+
+use cybermesh_executor::subject::{Kind, Net, Subject};
+use serde_json::json;
+
+use crate::effective::{Effective, MAPPED};
+
+/// A host name in a zone has at most 220 bytes, which leaves 32 for the name of the zone.
+const ZONE_HOST_BYTES_MAX: usize = 220;
+/// The start of the record that precedes the serial.
+const SOA_START: &str = "@ 5 IN SOA localhost. hostmaster.localhost. ";
+/// A resolver polls every 5 s, also after a failure, and keeps the zone for 30 days without an answer.
+const SOA_END: &str = " 5 5 2592000 5\n";
+
+/// The format of a file or a list.
+#[derive(clap::ValueEnum, Clone, Copy, PartialEq, Eq, Debug, serde::Serialize, serde::Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(super) enum Format {
+    /// One address or prefix on each line.
+    Plain,
+    /// The entries of a `geo` block.
+    Nginx,
+    /// A response policy zone with host names and addresses.
+    Rpz,
+    /// The subjects of all kinds.
+    Json,
+    /// One host name on each line.
+    Hosts,
+}
+
+impl Format {
+    pub const ALL: [Self; 5] = [Self::Plain, Self::Nginx, Self::Rpz, Self::Json, Self::Hosts];
+
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Plain => "plain",
+            Self::Nginx => "nginx",
+            Self::Rpz => "rpz",
+            Self::Json => "json",
+            Self::Hosts => "hosts",
+        }
+    }
+
+    /// Returns the kinds of subjects that the format has.
+    pub const fn kinds(self) -> &'static [&'static str] {
+        match self {
+            Self::Plain | Self::Nginx => &["ip", "cidr"],
+            Self::Rpz => &["ip", "cidr", "host"],
+            Self::Json => &["ip", "cidr", "host", "user", "service", "process", "file", "device"],
+            Self::Hosts => &["host"],
+        }
+    }
+
+    /// Returns the text that replaces `old`, or `None` if `old` has the same subjects. A zone gets a higher serial.
+    pub fn revise(self, effective: &Effective, old: Option<&[u8]>, now_ms: u64) -> Option<Vec<u8>> {
+        let body = self.body(effective);
+        if self != Self::Rpz {
+            return (old != Some(body.as_bytes())).then(|| body.into_bytes());
+        }
+        let serial = match old.and_then(split_zone) {
+            Some((_, old_body)) if old_body == body => return None,
+            Some((serial, _)) => u64::from(serial) + 1,
+            None => 0,
+        };
+        let serial = serial.max(now_ms / 1000) % (1 << 32);
+        Some(format!("{SOA_START}{serial}{SOA_END}{body}").into_bytes())
+    }
+
+    fn body(self, effective: &Effective) -> String {
+        let nets = effective.blocked_nets().map(|(net, _)| net);
+        match self {
+            Self::Plain => nets.map(|net| format!("{net}\n")).collect(),
+            Self::Nginx => nets.map(|net| format!("{net} 1;\n")).collect(),
+            Self::Hosts => hosts(effective)
+                .filter(|host| is_canonical(host))
+                .map(|host| format!("{}\n", host.value))
+                .collect(),
+            Self::Rpz => {
+                let hosts = hosts(effective).filter(|host| zone_refusal(host).is_none());
+                let names = hosts.map(|host| host.value.to_string()).chain(nets.map(address_trigger));
+                let records = names.map(|name| name + " CNAME .\n");
+                std::iter::once("$TTL 5\n@ NS localhost.\n".to_owned()).chain(records).collect()
+            }
+            Self::Json => {
+                let nets = effective.blocked_nets().filter_map(|(net, time)| Some((Subject::of(net)?, time)));
+                let blocks = nets.chain(effective.blocked_subjects().cloned()).map(|(subject, time)| {
+                    json!({ "kind": subject.kind, "until_ms": time.until_ms, "value": subject.value })
+                        .to_string()
+                });
+                format!("{{\"blocks\":[{}]}}\n", blocks.collect::<Vec<_>>().join(",\n"))
+            }
+        }
+    }
+}
+
+/// Returns the serial of a zone, and the text after its first line.
+fn split_zone(zone: &[u8]) -> Option<(u32, &str)> {
+    let (serial, body) = str::from_utf8(zone).ok()?.strip_prefix(SOA_START)?.split_once(SOA_END)?;
+    Some((serial.parse().ok()?, body))
+}
+
+/// Returns the blocked host names.
+pub(super) fn hosts(effective: &Effective) -> impl Iterator<Item = &Subject> {
+    effective.blocked_subjects().map(|(subject, _)| subject).filter(|subject| subject.kind() == Kind::Host)
+}
+
+fn is_canonical(host: &Subject) -> bool {
+    Subject::parse("host", host.value.as_str()).as_ref() == Some(host)
+}
+
+/// Returns why a zone cannot have this host name.
+pub(super) fn zone_refusal(host: &Subject) -> Option<&'static str> {
+    let name = host.value.as_str();
+    if !is_canonical(host) {
+        Some("the name is not a valid host name")
+    } else if name.len() > ZONE_HOST_BYTES_MAX {
+        Some("the name is too long for a policy zone")
+    } else if name.rsplit('.').next().is_some_and(|last| last.starts_with("rpz-")) {
+        // A name such as `1.0.0.0.0.rpz-client-ip` would block the resolver's clients.
+        Some("the name is a trigger of policy zones")
+    } else {
+        None
+    }
+}
+
+/// Returns the name that matches answers with an address in `net`.
+fn address_trigger(net: Net) -> String {
+    let address = Ipv6Addr::from_bits(net.bits);
+    let (length, text) = match address.to_ipv4_mapped() {
+        Some(address) => (net.length - MAPPED.length, address.to_string()),
+        None => (net.length, address.to_string().replace("::", ":zz:")),
+    };
+    let labels: Vec<_> = text.rsplit(['.', ':']).filter(|label| !label.is_empty()).collect();
+    format!("{length}.{}.rpz-ip", labels.join("."))
+}
+
+#[cfg(test)]
+mod tests {
+    use cybermesh_proto::wire::Text;
+
+    use super::*;
+    use crate::effective::tests::{allow, deny, effective};
+
+    fn text(format: Format, effective: &Effective) -> String {
+        String::from_utf8(format.revise(effective, None, 7000).unwrap()).unwrap()
+    }
+
+    #[test]
+    fn each_format_has_its_kinds_and_no_block_of_the_future() {
+        let subjects =
+            ["192.0.2.1", "10.0.0.0/8", "2001:db8::/32", "bad.example", "user=\"eve\"", "later.example"];
+        let mut rules = Vec::from(subjects.map(|subject| deny(subject, 9)));
+        rules.extend([allow("later.example", 5), deny("192.0.2.9", 9), allow("192.0.2.9", 5)]);
+        let set = effective(&rules);
+        assert_eq!(text(Format::Plain, &set), "10.0.0.0/8\n192.0.2.1\n2001:db8::/32\n");
+        assert_eq!(text(Format::Nginx, &set), "10.0.0.0/8 1;\n192.0.2.1 1;\n2001:db8::/32 1;\n");
+        assert_eq!(text(Format::Hosts, &set), "bad.example\n");
+        let zone = "@ 5 IN SOA localhost. hostmaster.localhost. 7 5 5 2592000 5\n$TTL 5\n@ NS localhost.\n\
+            bad.example CNAME .\n8.0.0.0.10.rpz-ip CNAME .\n32.1.2.0.192.rpz-ip CNAME .\n\
+            32.zz.db8.2001.rpz-ip CNAME .\n";
+        assert_eq!(text(Format::Rpz, &set), zone);
+        let json: serde_json::Value = serde_json::from_str(&text(Format::Json, &set)).unwrap();
+        assert_eq!(json["blocks"].as_array().unwrap().len(), 5);
+        assert_eq!(json["blocks"][4], json!({ "kind": "user", "value": "\"eve\"", "until_ms": 9 }));
+    }
+
+    #[test]
+    fn serial_rises_with_each_change_even_if_the_clock_goes_back() {
+        let (empty, set) = (Effective::default(), effective(&[deny("bad.example", 9)]));
+        let first = Format::Rpz.revise(&empty, None, 50_000).unwrap();
+        assert_eq!(Format::Rpz.revise(&empty, Some(&first), 90_000), None);
+        for (now_ms, serial) in [(1000, 51), (90_000, 90)] {
+            assert_eq!(
+                split_zone(&Format::Rpz.revise(&set, Some(&first), now_ms).unwrap()).unwrap().0,
+                serial
+            );
+        }
+    }
+
+    #[test]
+    fn zone_has_no_trigger_no_directive_and_no_overlong_name_of_a_rule() {
+        let long = format!("{0}.{0}.{0}.{0}", "x".repeat(60));
+        for name in ["1.0.0.0.0.rpz-client-ip", "*", "$INCLUDE secret", "a A 192.0.2.1 ;", &long] {
+            let mut rule = deny("bad.example", 9);
+            rule.subject.value = Text::new(name).unwrap();
+            assert!(zone_refusal(&rule.subject).is_some(), "{name}");
+            assert_eq!(text(Format::Rpz, &effective(&[rule])), text(Format::Rpz, &Effective::default()));
+        }
+    }
+}

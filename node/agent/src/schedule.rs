@@ -1,0 +1,139 @@
+//! Decides when the agent acknowledges. The logic is pure, and all times are in ms on the caller's monotonic clock.
+//!
+//! The agent acknowledges at once after a change, but at most once in `agent_ack_min_ms`, and otherwise once in
+//! `agent_ack_quiet_ms`. Both periods begin with the receipt, which is later than the block that the chain counts from.
+
+use cybermesh_executor::parameters::Parameters;
+use cybermesh_proto::message::Enforcement;
+
+/// The first repetition of a failed acknowledgement follows after 250 ms, and each further one takes twice as long.
+const RETRY_MIN_MS: u64 = 250;
+/// Repetitions are at most a minute apart, which keeps a fleet from flooding the nodes of a stalled chain.
+const RETRY_MAX_MS: u64 = 60_000;
+
+/// The periods of acknowledgements.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct Periods {
+    min_ms: u64,
+    quiet_ms: u64,
+}
+
+impl Periods {
+    /// Takes a node's unproven periods, within the bounds of the parameters.
+    pub(crate) fn new(min_ms: u64, quiet_ms: u64) -> Self {
+        let min_ms = within_bounds("agent_ack_min_ms", min_ms);
+        Self { min_ms, quiet_ms: within_bounds("agent_ack_quiet_ms", quiet_ms).max(min_ms) }
+    }
+
+    /// Returns the time that a node gets for a receipt: 2 to 10 s, so that other nodes get their turn before the agent
+    /// is stale.
+    pub(crate) fn receipt_wait_ms(self) -> u64 {
+        (self.quiet_ms / 2).clamp(2000, 10_000)
+    }
+}
+
+impl Default for Periods {
+    fn default() -> Self {
+        let parameters = Parameters::default();
+        Self::new(parameters.agent_ack_min_ms, parameters.agent_ack_quiet_ms)
+    }
+}
+
+fn within_bounds(parameter: &str, value: u64) -> u64 {
+    let bounds = Parameters::TABLE.iter().find(|(name, ..)| *name == parameter);
+    bounds.map_or(value, |(_, _, min, max)| value.clamp(*min, *max))
+}
+
+/// The last acknowledgement, and the failures since then.
+#[derive(Default)]
+pub(crate) struct Schedule {
+    /// The time of the last receipt, with the acknowledged statement.
+    last: Option<(u64, Enforcement)>,
+    /// The time of the last failure, and the number of failures since the last receipt.
+    failed: Option<(u64, u32)>,
+}
+
+impl Schedule {
+    /// Returns the time from which the agent should acknowledge `current`.
+    pub(crate) fn due_ms(&self, current: &Enforcement, periods: Periods) -> u64 {
+        let regular = match &self.last {
+            None => 0,
+            Some((at_ms, last)) if says_the_same(last, current) => at_ms.saturating_add(periods.quiet_ms),
+            Some((at_ms, _)) => at_ms.saturating_add(periods.min_ms),
+        };
+        let Some((at_ms, failures)) = self.failed else { return regular };
+        let longest = (periods.min_ms / 4).clamp(RETRY_MIN_MS, RETRY_MAX_MS);
+        let pause = RETRY_MIN_MS.saturating_mul(2_u64.saturating_pow(failures.saturating_sub(1)));
+        regular.max(at_ms.saturating_add(pause.min(longest)))
+    }
+
+    /// Notes the receipt of an applied acknowledgement.
+    pub(crate) fn applied(&mut self, enforcement: Enforcement, now_ms: u64) {
+        *self = Self { last: Some((now_ms, enforcement)), failed: None };
+    }
+
+    /// Notes an acknowledgement that was refused or got no receipt.
+    pub(crate) fn failed(&mut self, now_ms: u64) {
+        let failures = self.failed.map_or(0, |(_, failures)| failures);
+        self.failed = Some((now_ms, failures.saturating_add(1)));
+    }
+}
+
+/// A newer proof of the same rules is no change.
+fn says_the_same(last: &Enforcement, current: &Enforcement) -> bool {
+    *last == Enforcement { height: last.height, ..current.clone() }
+}
+
+#[cfg(test)]
+mod tests {
+    use cybermesh_proto::Height;
+
+    use super::*;
+
+    fn at(height: u64, changed_height: u64) -> Enforcement {
+        let (height, changed_height) = (Height::new(height), Height::new(changed_height));
+        Enforcement { height, changed_height, ..Enforcement::default() }
+    }
+
+    fn acknowledged_at_1000() -> Schedule {
+        let mut schedule = Schedule::default();
+        assert_eq!(schedule.due_ms(&at(5, 5), Periods::default()), 0);
+        schedule.applied(at(5, 5), 1000);
+        schedule
+    }
+
+    #[test]
+    fn newer_proof_of_the_same_rules_waits_for_the_quiet_period() {
+        assert_eq!(acknowledged_at_1000().due_ms(&at(9, 5), Periods::default()), 601_000);
+    }
+
+    #[test]
+    fn changed_rules_failures_or_pause_wait_only_for_the_shortest_period() {
+        let failed = Enforcement { failed: 1, ..at(5, 5) };
+        let paused = Enforcement { paused_until_ms: 7, ..at(5, 5) };
+        for changed in [at(9, 9), failed, paused] {
+            assert_eq!(acknowledged_at_1000().due_ms(&changed, Periods::default()), 61_000);
+        }
+    }
+
+    #[test]
+    fn failed_acknowledgement_is_repeated_with_growing_pauses_until_a_receipt() {
+        let mut schedule = acknowledged_at_1000();
+        let mut pauses = Vec::new();
+        for _ in 0..100 {
+            schedule.failed(100_000);
+            pauses.push(schedule.due_ms(&at(9, 9), Periods::default()) - 100_000);
+        }
+        assert_eq!((&pauses[..3], pauses[99]), (&[250, 500, 1000][..], 15_000));
+        schedule.applied(at(9, 9), 100_000);
+        schedule.failed(160_000);
+        assert_eq!(schedule.due_ms(&at(10, 10), Periods::default()), 160_250);
+    }
+
+    #[test]
+    fn periods_of_a_node_stay_within_the_bounds_of_the_parameters() {
+        assert_eq!(Periods::new(0, 0), Periods { min_ms: 100, quiet_ms: 1000 });
+        assert_eq!(Periods::new(u64::MAX, u64::MAX), Periods { min_ms: 3_600_000, quiet_ms: 86_400_000 });
+        assert_eq!(Periods::new(9000, 2000), Periods { min_ms: 9000, quiet_ms: 9000 });
+    }
+}

@@ -1,0 +1,280 @@
+//! The ticket: one string with which a host finds the cluster, verifies it, and enrols.
+//!
+//! The string is `cmt_` and, in unpadded base64url, the JSON of [`TicketInfo`] with the private key.
+//!
+//! ```
+//! use cybermesh_agent::{SecretKey, Ticket, TicketInfo, TicketNode};
+//! # let genesis = cybermesh_proto::ChainId(cybermesh_proto::Digest::ZERO);
+//!
+//! let node = TicketNode { name: "node-1".into(), grpc: "127.0.0.1:7401".into(), http: "127.0.0.1:7402".into() };
+//! let info = TicketInfo {
+//!     scope: "acme/edge".into(),
+//!     peers: false,
+//!     genesis,
+//!     network: "dev".into(),
+//!     // An administrator takes the ends from `client.light_client().memory()`.
+//!     epoch_ends: Vec::new(),
+//!     nodes: vec![node],
+//!     authority: None,
+//! };
+//! // The chain must register `ticket.key.bundle()`.
+//! let ticket = Ticket::new(info, SecretKey::generate()?)?;
+//! assert_eq!(ticket.to_string().parse::<Ticket>()?.info, ticket.info);
+//! # Ok::<(), Box<dyn std::error::Error>>(())
+//! ```
+
+use std::collections::BTreeSet;
+use std::fmt;
+use std::str::FromStr;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use cybermesh_client::{Channels, Endpoint, is_loopback};
+use cybermesh_proto::access::ALL_TENANTS;
+use cybermesh_proto::scope::is_scope;
+use cybermesh_proto::wire::{List, Text};
+use cybermesh_proto::{ChainId, Code, Refusal};
+use cybermesh_verify::{EpochEnd, EpochMemory};
+use serde::{Deserialize, Serialize};
+
+use crate::secret::SecretKey;
+
+const PREFIX: &str = "cmt_";
+/// A ticket names at most 128 nodes, which is more than a chain has validators.
+const NODES_MAX: usize = 128;
+
+/// A ticket. Its text is a secret.
+#[derive(Clone, Debug)]
+pub struct Ticket {
+    /// The public parts.
+    pub info: TicketInfo,
+    /// The key that signs enrolments.
+    pub key: SecretKey,
+}
+
+/// The public parts of a ticket, which an agent keeps.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct TicketInfo {
+    /// The scope below which agents enrol.
+    pub scope: String,
+    /// Whether the ticket's agents read each other's records.
+    pub peers: bool,
+    /// The genesis hash.
+    #[serde(with = "as_hex")]
+    pub genesis: ChainId,
+    /// The name of the network in the genesis.
+    pub network: String,
+    /// The ends of the epochs before the ticket's epoch, so that retired keys cannot deceive a new agent.
+    #[serde(with = "ends_as_hex")]
+    pub epoch_ends: Vec<EpochEnd>,
+    /// The nodes.
+    pub nodes: Vec<TicketNode>,
+    /// The nodes' CA certificates in PEM. Without them, all nodes must be on loopback.
+    pub authority: Option<String>,
+}
+
+/// A node of a ticket.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct TicketNode {
+    /// The name that the node expects in a login.
+    pub name: String,
+    /// Host and port of the gRPC API.
+    pub grpc: String,
+    /// Host and port of the HTTP API.
+    pub http: String,
+}
+
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Encoded {
+    ticket: TicketInfo,
+    key: String,
+}
+
+impl Ticket {
+    /// The text has at most 256 KiB, which fit the ends of 1,024 epochs, the nodes and several CAs.
+    pub const BYTES_MAX: usize = 256 * 1024;
+
+    /// Creates a ticket, and refuses one that no agent could use.
+    pub fn new(info: TicketInfo, key: SecretKey) -> Result<Self, Refusal> {
+        info.check()?;
+        Ok(Self { info, key })
+    }
+}
+
+impl TicketInfo {
+    pub(crate) fn check(&self) -> Result<(), Refusal> {
+        if !is_scope(&self.scope) || self.scope == ALL_TENANTS {
+            return Err(invalid("the scope is not a tenant, or a path below a tenant"));
+        }
+        if !(1..=NODES_MAX).contains(&self.nodes.len()) {
+            return Err(invalid(format!("a ticket names 1 to {NODES_MAX} nodes")));
+        }
+        let mut names = BTreeSet::new();
+        for TicketNode { name, grpc, http } in &self.nodes {
+            // A node could use the agent's login at another node of the same name.
+            if name.is_empty() || Text::<64>::new(name).is_none() || !names.insert(name) {
+                return Err(invalid(format!("the node name {name:?} is invalid or occurs twice")));
+            }
+            if self.authority.is_none() && !(is_loopback(grpc) && is_loopback(http)) {
+                let note = format!("{name} is not on loopback, so the ticket needs the nodes' CA");
+                return Err(Refusal::new(Code::ConfigUnsafe, note));
+            }
+        }
+        self.channels().map(drop)
+    }
+
+    /// Returns the transport to the nodes, without a login.
+    pub(crate) fn channels(&self) -> Result<Channels, Refusal> {
+        match &self.authority {
+            Some(authority) => Channels::trusting_pem(authority.as_bytes()),
+            None => Ok(Channels::default()),
+        }
+    }
+
+    /// Returns what the ticket knows about past epochs.
+    pub(crate) fn epochs(&self) -> EpochMemory {
+        let ends = List::truncated(self.epoch_ends.iter().copied());
+        EpochMemory { ends, ..EpochMemory::new(self.genesis) }
+    }
+
+    /// Returns the gRPC and HTTP addresses of all nodes, which the outputs never block.
+    pub(crate) fn addresses(&self) -> Vec<String> {
+        self.nodes.iter().flat_map(|node| [node.grpc.clone(), node.http.clone()]).collect()
+    }
+}
+
+impl TicketNode {
+    pub(crate) fn endpoint(&self) -> Endpoint {
+        let Self { name, grpc, http } = self.clone();
+        Endpoint { name, grpc, http: Some(http), admin: None, p2p: None, pid: None }
+    }
+}
+
+impl fmt::Display for Ticket {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let encoded = Encoded { ticket: self.info.clone(), key: self.key.to_hex().to_string() };
+        let json = serde_json::to_vec(&encoded).map_err(|_| fmt::Error)?;
+        write!(formatter, "{PREFIX}{}", URL_SAFE_NO_PAD.encode(json))
+    }
+}
+
+impl FromStr for Ticket {
+    type Err = Refusal;
+
+    /// Parses a ticket, with any white space around it. No refusal quotes the key.
+    fn from_str(text: &str) -> Result<Self, Refusal> {
+        let Some(text) = text.trim().strip_prefix(PREFIX) else {
+            return Err(invalid(format!("a ticket begins with {PREFIX}")));
+        };
+        let damaged = || invalid("the ticket is incomplete or damaged");
+        let json = URL_SAFE_NO_PAD.decode(text).map_err(|_| damaged())?;
+        let Encoded { ticket, key } = serde_json::from_slice(&json).map_err(|_| damaged())?;
+        Self::new(ticket, SecretKey::from_hex(&key).ok_or_else(damaged)?)
+    }
+}
+
+fn invalid(note: impl Into<String>) -> Refusal {
+    Refusal::new(Code::ConfigField, note.into())
+}
+
+mod as_hex {
+    use cybermesh_proto::{ChainId, Digest};
+    use serde::de::Error as _;
+    use serde::{Deserialize as _, Deserializer, Serializer};
+
+    pub(super) fn serialize<S: Serializer>(chain: &ChainId, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_str(&chain.0)
+    }
+
+    pub(super) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<ChainId, D::Error> {
+        let digest = Digest::from_hex(&String::deserialize(deserializer)?);
+        digest.map(ChainId).ok_or_else(|| D::Error::custom("a hash has 64 hex digits"))
+    }
+}
+
+/// Writes each end as `[height, "hash of the decision", size of the audit log]`.
+mod ends_as_hex {
+    use cybermesh_proto::{Count, DecisionHash, Digest, Height};
+    use cybermesh_verify::EpochEnd;
+    use serde::de::Error as _;
+    use serde::{Deserialize as _, Deserializer, Serializer};
+
+    pub(super) fn serialize<S: Serializer>(ends: &[EpochEnd], serializer: S) -> Result<S::Ok, S::Error> {
+        serializer
+            .collect_seq(ends.iter().map(|end| (end.height, end.decision.0.to_string(), end.audit_log_size)))
+    }
+
+    pub(super) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<EpochEnd>, D::Error> {
+        let mut ends = Vec::new();
+        for (height, hash, audit_log_size) in Vec::<(Height, String, Count)>::deserialize(deserializer)? {
+            let hash = Digest::from_hex(&hash).ok_or_else(|| D::Error::custom("a hash has 64 hex digits"))?;
+            ends.push(EpochEnd { height, decision: DecisionHash(hash), audit_log_size });
+        }
+        Ok(ends)
+    }
+}
+
+#[cfg(test)]
+pub(crate) mod tests {
+    use cybermesh_proto::{Count, DecisionHash, Digest, Height};
+
+    use super::*;
+
+    /// Returns a new ticket for `acme/edge`, with two nodes on loopback.
+    pub(crate) fn ticket(genesis: u8) -> Ticket {
+        let node = |n| TicketNode {
+            name: format!("node-{n}"),
+            grpc: format!("127.0.0.{n}:1"),
+            http: format!("127.0.0.{n}:2"),
+        };
+        let decision = DecisionHash(Digest::new([9; 32]));
+        let info = TicketInfo {
+            scope: "acme/edge".into(),
+            peers: true,
+            genesis: ChainId(Digest::new([genesis; 32])),
+            network: "dev".into(),
+            epoch_ends: vec![EpochEnd { height: Height::new(5), decision, audit_log_size: Count::new(3) }],
+            nodes: vec![node(1), node(2)],
+            authority: None,
+        };
+        Ticket::new(info, SecretKey::generate().unwrap()).unwrap()
+    }
+
+    fn refusal_after(change: impl Fn(&mut TicketInfo)) -> Code {
+        let mut ticket = ticket(1);
+        change(&mut ticket.info);
+        ticket.to_string().parse::<Ticket>().unwrap_err().code
+    }
+
+    #[test]
+    fn ticket_is_one_word_that_keeps_its_fields_and_its_key() {
+        let ticket = ticket(1);
+        let text = ticket.to_string();
+        assert!(text.starts_with("cmt_") && text.bytes().all(|byte| byte.is_ascii_graphic()));
+        let parsed: Ticket = format!("{text}\n").parse().unwrap();
+        assert_eq!((&parsed.info, parsed.key.kid()), (&ticket.info, ticket.key.kid()));
+        assert!(!format!("{ticket:?}").contains(ticket.key.to_hex().as_str()));
+        assert_eq!(text[..text.len() - 8].parse::<Ticket>().unwrap_err().code, Code::ConfigField);
+    }
+
+    #[test]
+    fn ticket_with_two_nodes_of_one_name_is_refused() {
+        assert_eq!(refusal_after(|info| info.nodes[1].name = "node-1".into()), Code::ConfigField);
+    }
+
+    #[test]
+    fn ticket_without_a_ca_reaches_only_loopback() {
+        assert_eq!(refusal_after(|info| info.nodes[1].grpc = "192.0.2.1:1".into()), Code::ConfigUnsafe);
+        assert_eq!(refusal_after(|info| info.nodes[1].http = "192.0.2.1:2".into()), Code::ConfigUnsafe);
+        assert_eq!(refusal_after(|info| info.authority = Some("no PEM".into())), Code::ConfigField);
+    }
+
+    #[test]
+    fn ticket_needs_a_tenant_and_a_node() {
+        assert_eq!(refusal_after(|info| info.scope = "*".into()), Code::ConfigField);
+        assert_eq!(refusal_after(|info| info.nodes.clear()), Code::ConfigField);
+    }
+}

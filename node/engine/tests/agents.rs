@@ -1,0 +1,54 @@
+//! Tests the admission of agents' events on four engines.
+
+use cybermesh_engine::Submitter;
+use cybermesh_fixtures::agents::{acknowledgement, enforcement, enrolment, issue_ticket};
+use cybermesh_fixtures::events::signed;
+use cybermesh_fixtures::keys::NamedSigner;
+use cybermesh_keys::Signer as _;
+use cybermesh_proto::consensus::ItemKind;
+use cybermesh_proto::{Code, Height, ItemId};
+
+use crate::common::{Cluster, now};
+
+/// Waits until all nodes have certified the final outcome of an item.
+async fn decided(cluster: &Cluster, id: ItemId) {
+    for index in 0..4 {
+        let state = cluster.node(index).handle().state.clone();
+        let height = || state.positions_of(&id).unwrap().first().map(|position| position.height);
+        cluster.until(index, |certified| height().is_some_and(|height| height <= certified.height)).await;
+        assert!(state.has_final_outcome(&id).unwrap());
+    }
+}
+
+/// The consumer of Kafka submits in the same way, and goes on after a final outcome or a lasting refusal.
+#[test]
+fn admission_refuses_the_agent_events_that_a_block_would_refuse() {
+    let cluster = Cluster::start();
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    runtime.block_on(async {
+        let [ticket, agent, late] = ["ticket", "agent", "late"].map(NamedSigner::validator);
+        let (genesis, now_ms) = (&cluster.genesis, now().get() / 1000);
+        decided(&cluster, cluster.govern(issue_ticket(ticket.bundle(), "acme", 1, 2 * now_ms, false)).await)
+            .await;
+        let enrol =
+            |key, path| signed(&enrolment(genesis, ticket.bundle().kid(), key, path, &[], now_ms), &ticket);
+        let acknowledge = |at_ms| {
+            let statement = enforcement(Height::new(1));
+            signed(&acknowledgement(genesis, agent.bundle().kid(), "acme/a", &statement, at_ms), &agent)
+        };
+        let submit = async |bytes| {
+            let admitted = cluster.node(0).handle().submit(Submitter::Bus, ItemKind::Event, bytes).await;
+            admitted.map_err(|refusal| refusal.code)
+        };
+        // The node now remembers that the key is unknown, and the enrolment must end that.
+        assert_eq!(submit(acknowledge(now_ms)).await, Err(Code::AuthnDenyUnknownKey));
+        decided(&cluster, submit(enrol(&agent, "acme/a")).await.unwrap().id).await;
+        assert_eq!(submit(enrol(&late, "acme/b")).await, Err(Code::TicketUsedUp));
+        assert_eq!(submit(acknowledge(now_ms - 3_600_000)).await, Err(Code::AgentClock));
+        decided(&cluster, submit(acknowledge(now_ms)).await.unwrap().id).await;
+        assert!(submit(acknowledge(now_ms)).await.unwrap().known);
+        assert_eq!(submit(acknowledge(now_ms - 1)).await, Err(Code::AgentRepeated));
+        assert_eq!(submit(acknowledge(now_ms + 1)).await, Err(Code::AgentTooOften));
+    });
+    cluster.stop();
+}

@@ -1,0 +1,66 @@
+//! `cybermesh agent`: runs the agent, controls it on its host, and manages tickets and the fleet.
+
+mod dev;
+mod fleet;
+mod ticket;
+
+use clap::{Args, Subcommand};
+use cybermesh_agent::{AFTER_REMOVAL, END_BLOCKS, HostCommand, RunArgs};
+use cybermesh_service::Failure;
+use cybermesh_service::process::block_on;
+
+use super::output::Answer;
+
+pub(super) use dev::prepare;
+
+#[derive(Args)]
+pub(super) struct Agent {
+    #[command(flatten)]
+    run: RunArgs,
+    #[command(subcommand)]
+    command: Option<Command>,
+}
+
+#[derive(Subcommand)]
+enum Command {
+    #[command(flatten)]
+    Host(HostCommand),
+    /// Make a ticket, with which hosts enrol their agents. A quorum of administrators must sign.
+    ///
+    /// The ticket is a secret. It names the nodes of endpoints.json and their CA, and works once the chain has applied the change.
+    Ticket(ticket::Issue),
+    /// List the tickets, with the proof that none is missing.
+    Tickets(fleet::List),
+    /// Withdraw a ticket, so that no further agent can enrol with it. One administrator suffices.
+    Withdraw(ticket::Withdraw),
+    /// List the agents, with the proof that none is missing.
+    List(fleet::List),
+    /// Show an agent's record and its last acknowledgement.
+    Show(fleet::Show),
+    /// Remove an agent, and revoke its key. One administrator suffices.
+    ///
+    /// The host keeps each of its rules until that rule expires. Another agent can then take the path.
+    Remove(fleet::Remove),
+}
+
+pub(super) fn run(Agent { run, command }: Agent) -> Result<Answer, Failure> {
+    match &command {
+        None => cybermesh_agent::run(run).map(|()| Answer::empty()),
+        Some(Command::Host(command)) => {
+            let report = command.run(&run.home)?;
+            let answer = report.exit.into_iter().fold(Answer::new(report.headline), Answer::with_exit);
+            Ok(report.fields.into_iter().fold(answer, |answer, (name, text)| answer.field(name, text)))
+        }
+        Some(Command::Ticket(arguments)) => block_on(ticket::issue(arguments)),
+        Some(Command::Tickets(list)) => block_on(fleet::tickets(list)),
+        Some(Command::Withdraw(arguments)) => block_on(ticket::withdraw(arguments)),
+        Some(Command::List(list)) => block_on(fleet::agents(list)),
+        Some(Command::Show(arguments)) => block_on(fleet::show(arguments)),
+        Some(Command::Remove(arguments)) => block_on(fleet::remove(arguments)),
+    }
+}
+
+/// Adds what a removal leaves on the hosts.
+fn with_remaining_blocks(answer: Answer) -> Answer {
+    answer.field("warning", format!("{AFTER_REMOVAL}; {END_BLOCKS}"))
+}

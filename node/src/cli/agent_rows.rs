@@ -1,0 +1,64 @@
+//! Formats what agents have signed.
+
+use cybermesh_proto::genesis::Role;
+use cybermesh_proto::message::pb::event::v1::Event;
+use cybermesh_proto::message::{AgentEvent, Attributes, Enforcement, EnforcementFailure};
+use cybermesh_proto::wire::Text;
+use cybermesh_service::time::utc_from_ms;
+
+use super::output::Answer;
+
+/// Adds the content of an enrolment or an acknowledgement. Any other event adds nothing.
+pub(super) fn with_agent_content(answer: Answer, event: &Event) -> Answer {
+    if Role::of_event(&event.r#type) != Role::Agent {
+        return answer;
+    }
+    match AgentEvent::read(event) {
+        Ok((_, AgentEvent::Enrol(enrolment))) => with_attributes(
+            answer.field("agent's key", enrolment.bundle.kid().to_string()),
+            &enrolment.attributes,
+        ),
+        Ok((_, AgentEvent::Enforced(_, enforcement))) => with_enforcement(answer, &enforcement),
+        Err(refusal) => answer.field("invalid", refusal.to_string()),
+    }
+}
+
+pub(super) fn with_attributes(answer: Answer, attributes: &Attributes) -> Answer {
+    let lines = attributes.iter().map(|(name, value)| vec![name.to_string(), value.to_string()]);
+    answer.table("attributes", &["attribute", "value"], lines.collect())
+}
+
+pub(super) fn with_enforcement(answer: Answer, enforcement: &Enforcement) -> Answer {
+    let Enforcement { height, outputs, kinds, failed, failures, paused_until_ms, .. } = enforcement;
+    let names = |list: &[Text<32>]| list.iter().map(Text::to_string).collect::<Vec<_>>();
+    let mut answer = answer
+        .field_as("enforced height", height.to_string(), height.get())
+        .field_as("outputs", joined(outputs), names(outputs))
+        .field_as("kinds", joined(kinds), names(kinds))
+        .field_as("failed", failed.to_string(), *failed);
+    if *paused_until_ms != 0 {
+        answer = answer.field_as("paused until", utc_from_ms(*paused_until_ms), *paused_until_ms);
+    }
+    answer.table(
+        "failures",
+        &["failure"],
+        failures.iter().map(|failure| vec![failure_label(failure)]).collect(),
+    )
+}
+
+pub(super) fn failure_label(
+    EnforcementFailure { output, kind, value, reason }: &EnforcementFailure,
+) -> String {
+    if kind.as_str().is_empty() {
+        format!("{output}: {reason}")
+    } else {
+        format!("{output}, {kind} {value}: {reason}")
+    }
+}
+
+pub(super) fn joined(names: &[Text<32>]) -> String {
+    if names.is_empty() {
+        return "none".into();
+    }
+    names.iter().map(Text::as_str).collect::<Vec<_>>().join(", ")
+}

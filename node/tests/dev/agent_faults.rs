@@ -1,0 +1,221 @@
+//! Runs an agent against a real cluster, through proxies that lie, fall silent or fail.
+
+mod proxy;
+
+use std::fs::{self, File};
+use std::process::Command;
+use std::time::Instant;
+
+use cybermesh_agent::Ticket;
+use rustix::process::{Pid, Signal, kill_process};
+use serde_json::Value;
+use tokio::runtime::Runtime;
+
+use self::proxy::{FORGED, Fault, Proxy};
+use super::agents::{Agent, ONE_KEY};
+use super::{Dev, TIMEOUT};
+
+const RUN: &str = "agent --home fra --join fra.ticket --name fra-7 --file fra.txt --format plain";
+
+/// A cluster with a proxy for each node, and the ticket `fra.ticket`, which names the proxies.
+struct Site {
+    dev: Dev,
+    proxies: Vec<Proxy>,
+    _runtime: Runtime,
+}
+
+impl Site {
+    fn start(port: &str) -> Self {
+        let (dev, runtime) = (Dev::start_with(port, &["--bus", "none"]), Runtime::new().unwrap());
+        let mut ticket: Ticket = fs::read_to_string(dev.path("agent.ticket")).unwrap().parse().unwrap();
+        let proxies = runtime.block_on(proxy::start(ticket.info.nodes.iter().map(|node| &node.grpc)));
+        for (node, proxy) in ticket.info.nodes.iter_mut().zip(&proxies) {
+            node.grpc.clone_from(&proxy.address);
+        }
+        fs::write(dev.path("fra.ticket"), ticket.to_string()).unwrap();
+        Self { dev, proxies, _runtime: runtime }
+    }
+
+    /// Starts the agent with a new log. The file `seen` collects every version of its list.
+    fn agent(&self) -> Agent {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_cybermesh"));
+        command.args(RUN.split_whitespace()).args(["--reload", "cat fra.txt >>seen"]);
+        let log = File::create(self.dev.path("fra.log")).unwrap();
+        Agent(command.current_dir(self.dev.path("")).stderr(log).spawn().unwrap())
+    }
+
+    fn read(&self, name: &str) -> String {
+        fs::read_to_string(self.dev.path(name)).unwrap_or_default()
+    }
+
+    fn set_all(&self, fault: Fault) {
+        self.proxies.iter().for_each(|proxy| proxy.set(fault));
+    }
+
+    fn deny(&self, address: &str) {
+        self.dev.exits(0, &format!("rule deny {address} --reason test"));
+    }
+
+    /// Returns the name and the proxy of the node that the agent follows.
+    fn followed(&self) -> (String, &Proxy) {
+        let status = self.dev.until_line("agent status --home fra", |status| status["node"].is_string());
+        let name = status["node"].as_str().unwrap().to_owned();
+        let index = self.dev.endpoints.nodes.iter().position(|node| node.name == name).unwrap();
+        (name, &self.proxies[index])
+    }
+
+    /// Waits for a line of the agent's log, from byte `from` on, that has all these values.
+    fn until_logged(&self, from: usize, values: &[&str]) {
+        let begun = Instant::now();
+        let matches = |line: &str| values.iter().all(|value| line.contains(&format!("\"{value}\"")));
+        while !self.read("fra.log")[from..].lines().any(matches) {
+            assert!(begun.elapsed() < TIMEOUT, "{values:?}: {}", self.read("fra.log"));
+            self.dev.line("status");
+        }
+    }
+
+    fn until_covered(&self, address: &str, state: &str) {
+        let has_state = |covered: &Value| covered["agents"][0]["state"] == state;
+        self.dev.until_line(&format!("rule coverage {address} --scope acme/fra-7"), has_state);
+    }
+}
+
+fn terminate(mut agent: Agent) {
+    kill_process(Pid::from_child(&agent.0), Signal::TERM).unwrap();
+    assert!(agent.0.wait().unwrap().success());
+}
+
+#[test]
+fn agent_keeps_its_rules_and_leaves_a_node_that_lies_or_falls_silent() {
+    let site = Site::start("23600");
+    let _agent = site.agent();
+    site.followed();
+    site.deny("198.51.100.1");
+    site.dev.until_listed("fra", "198.51.100.1", true);
+    for (number, fault, code) in [
+        (2, Fault::OmitsRule, "state_proof.root"),
+        (3, Fault::AltersRule, "state_proof.root"),
+        (4, Fault::AddsRule, "state_proof.root"),
+        (5, Fault::HidesScope, "state_proof.form"),
+        (6, Fault::OldProof, "node.old_proof"),
+        (7, Fault::Silent, "node.silent"),
+    ] {
+        let (logged, (liar, proxy)) = (site.read("fra.log").len(), site.followed());
+        let address = format!("198.51.{number}.1");
+        proxy.set(fault);
+        site.deny(&address);
+        site.until_logged(logged, &["agent_left_node", &liar, code]);
+        site.until_covered(&address, "enforcing");
+        assert_ne!(site.followed().0, liar);
+        proxy.set(Fault::None);
+    }
+    let seen = site.read("seen");
+    assert!(seen.contains("198.51.7.1") && !seen.contains(FORGED), "{seen}");
+    acknowledgement_finds_the_one_node_that_passes_it_on(&site);
+}
+
+fn acknowledgement_finds_the_one_node_that_passes_it_on(site: &Site) {
+    let logged = site.read("fra.log").len();
+    site.set_all(Fault::SwallowsAcknowledgements);
+    site.until_logged(logged, &["agent_not_acknowledged", "node.silent"]);
+    site.deny("198.51.100.20");
+    site.dev.until_listed("fra", "198.51.100.20", true);
+    site.proxies[0].set(Fault::None);
+    site.until_covered("198.51.100.20", "enforcing");
+}
+
+#[test]
+fn agent_needs_no_node_to_start_or_pause_and_ends_only_when_the_nodes_refuse_it() {
+    let site = Site::start("23800");
+    let agent = site.agent();
+    site.deny("198.51.100.1");
+    site.until_covered("198.51.100.1", "enforcing");
+    assert!(site.dev.exits(1, RUN)["error"].as_str().unwrap().contains("another process has locked"));
+    broken_output_is_logged_and_fails_the_status(&site);
+    agent_follows_an_epoch_change(&site);
+    terminate(agent);
+    pause_needs_neither_a_node_nor_an_agent(&site);
+
+    fs::write(site.dev.path("fra/rules"), "damaged").unwrap();
+    let mut agent = site.agent();
+    site.until_logged(0, &["agent_file_dropped"]);
+    site.until_logged(0, &["agent_left_node"]);
+    assert!(site.read("fra.txt").contains("198.51.100.1"));
+    site.set_all(Fault::None);
+    site.deny("198.51.100.9");
+    site.until_covered("198.51.100.9", "enforcing");
+
+    site.dev.exits(0, &format!("agent remove acme/fra-7 {ONE_KEY}"));
+    site.dev.until_line("agent status --home fra", |status| status["result"] == "acme/fra-7 was removed");
+    site.dev.expect("agent status --home fra", "do", "nft delete table inet cybermesh");
+    assert_eq!(agent.0.wait().unwrap().code(), Some(4));
+    let log = site.read("fra.log");
+    for part in ["error: acme/fra-7 was removed", "until they expire", "(agent.key)", "agent pause"] {
+        assert!(log.contains(part), "{part}: {log}");
+    }
+    assert!(site.read("fra.txt").contains("198.51.100.9"));
+    site.dev.exits(0, "agent pause --ttl 30d --home fra");
+    assert_eq!(site.read("fra.txt"), "");
+}
+
+fn broken_output_is_logged_and_fails_the_status(site: &Site) {
+    let logged = site.read("fra.log").len();
+    // The reload appends to `seen`, and fails on a folder.
+    fs::remove_file(site.dev.path("seen")).unwrap();
+    fs::create_dir(site.dev.path("seen")).unwrap();
+    site.deny("198.51.100.30");
+    site.until_logged(logged, &["agent_output_failed", "file-plain", "cause"]);
+    site.dev.until_line("agent status --home fra", |status| status["failed"].is_string());
+    site.dev.exits(3, "agent status --home fra");
+    fs::remove_dir(site.dev.path("seen")).unwrap();
+    site.until_logged(logged, &["agent_failure_ended", "file-plain"]);
+    site.dev.until_line("agent status --home fra", |status| status["failed"].is_null());
+    site.dev.exits(0, "agent status --home fra");
+    assert_eq!(site.read("fra.log")[logged..].matches("agent_output_failed").count(), 1);
+}
+
+fn agent_follows_an_epoch_change(site: &Site) {
+    site.dev.exits(0, "keys create node-5.key --role validator --open-keys");
+    site.dev.govern(&["gov", "propose", "change-validators", "--add", "node-5=node-5.key.pub"]);
+    site.until_logged(0, &["agent_epoch"]);
+    site.deny("198.51.100.4");
+    site.until_covered("198.51.100.4", "enforcing");
+    assert!(site.dev.path("fra/epochs").exists());
+}
+
+fn pause_needs_neither_a_node_nor_an_agent(site: &Site) {
+    site.set_all(Fault::Down);
+    assert!(site.read("fra.txt").contains("198.51.100.1"));
+    site.dev.exits(0, "agent pause --ttl 15m --home fra");
+    assert_eq!(site.read("fra.txt"), "");
+
+    // The pause outlasts the start, and the stored rules return with `resume`.
+    fs::remove_file(site.dev.path("fra.txt")).unwrap();
+    let agent = site.agent();
+    site.until_logged(0, &["agent_left_node"]);
+    site.dev.until_listed("fra", "198.51.100.1", false);
+    site.dev.expect("agent status --home fra", "result", "is paused");
+    site.dev.exits(0, "agent resume --home fra");
+    site.dev.until_listed("fra", "198.51.100.1", true);
+    site.dev.expect("agent status --home fra", "result", "without a fresh proof");
+    terminate(agent);
+}
+
+#[test]
+fn mistakes_on_the_host_are_explained() {
+    let folder = tempfile::tempdir().unwrap();
+    fs::write(folder.path().join("half.ticket"), "cmt_eyJ").unwrap();
+    for (line, exit, part) in [
+        ("agent --home new", 2, "has no output"),
+        ("agent --home new --file a --format plain", 5, "enrol this host with --join"),
+        ("agent --home new --file a --format plain --join half.ticket", 2, "incomplete or damaged"),
+        ("agent --file y", 2, "--file y needs a --format\n"),
+        ("agent status --home new", 5, "not the home of an agent"),
+        ("agent --home new pause --ttl 31d", 2, "at most 30d"),
+    ] {
+        let output = crate::common::run(folder.path(), &line.split_whitespace().collect::<Vec<_>>(), &[]);
+        let error = String::from_utf8_lossy(&output.stderr);
+        assert!(output.status.code() == Some(exit) && error.contains(part), "{line}: {error}");
+    }
+    assert!(!folder.path().join("new").exists());
+}

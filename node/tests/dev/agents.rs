@@ -1,0 +1,218 @@
+//! Tests the commands for tickets, agents, scopes and coverage with real agents.
+
+use std::os::unix::fs::PermissionsExt as _;
+use std::process::{Child, Command};
+use std::time::Instant;
+
+use serde_json::{Value, json};
+
+use super::{Dev, TIMEOUT};
+
+pub(super) const ONE_KEY: &str = "--key administrators/admin-1.key";
+pub(super) const TWO_KEYS: &str = "--key administrators/admin-1.key --key administrators/admin-2.key";
+
+pub(super) struct Agent(pub(super) Child);
+
+impl Drop for Agent {
+    fn drop(&mut self) {
+        drop(self.0.kill());
+        drop(self.0.wait());
+    }
+}
+
+impl Dev {
+    /// Runs an agent with the home `name`, which writes its list to `name.txt`.
+    fn agent(&self, name: &str, options: &str) -> Agent {
+        let line = format!("agent --home {name} --file {name}.txt --format plain --log warn {options}");
+        let mut command = Command::new(env!("CARGO_BIN_EXE_cybermesh"));
+        Agent(command.args(line.split_whitespace()).current_dir(self.path("")).spawn().unwrap())
+    }
+
+    #[track_caller]
+    pub(super) fn exits(&self, exit: i32, line: &str) -> Value {
+        let (found, answer) = self.ask_with_exit(&line.split_whitespace().collect::<Vec<_>>());
+        assert_eq!(found, Some(exit), "{line}: {answer}");
+        answer
+    }
+
+    pub(super) fn until_line(&self, line: &str, condition: impl Fn(&Value) -> bool) -> Value {
+        self.until(&line.split_whitespace().collect::<Vec<_>>(), condition)
+    }
+
+    /// Waits until the list of the agent with the home `name` has an address, or lacks it.
+    pub(super) fn until_listed(&self, name: &str, address: &str, is_listed: bool) {
+        let begun = Instant::now();
+        let file = self.path(&format!("{name}.txt"));
+        while !std::fs::read_to_string(&file).is_ok_and(|list| list.contains(address) == is_listed) {
+            assert!(begun.elapsed() < TIMEOUT, "{name} and {address}");
+            self.line("status");
+        }
+    }
+}
+
+fn column<'a>(answer: &'a Value, table: &str, name: &str) -> Vec<&'a str> {
+    answer[table].as_array().unwrap().iter().map(|row| row[name].as_str().unwrap()).collect()
+}
+
+#[test]
+fn administrators_enrol_watch_and_remove_a_fleet() {
+    let dev = Dev::start_with("23400", &["--bus", "none"]);
+    assert!(dev.printed.contains("cybermesh agent --home $CYBERMESH_HOME/agent"), "{}", dev.printed);
+    let ready = dev.agent("agent", "");
+    ticket_waits_for_its_quorum(&dev);
+    refused_ticket_leaves_no_file(&dev);
+    let edge = dev.agent("fra", "--join edge.ticket --name fra-7 --attribute mesh_ip=10.1.0.7");
+    dev.until_line("agent list", |list| list["result"] == "2 agents");
+    rule_of_a_path_binds_only_its_agents(&dev);
+    kill_switch_suspends_automatic_rules_of_its_scope(&dev);
+    pause_shows_in_coverage(&dev);
+    drop(edge);
+    stopped_agent_falls_silent(&dev);
+    drop(ready);
+    allow_that_loses_names_the_priority_that_wins(&dev);
+    one_administrator_removes_agents_and_tickets(&dev);
+}
+
+fn ticket_waits_for_its_quorum(dev: &Dev) {
+    let issue =
+        "agent ticket --scope acme/edge --count 2 --ttl 1h --peers --out edge.ticket --proposal edge.gov";
+    let proposed = dev.expect(&format!("{issue} {ONE_KEY} --node node-2"), "result", "not in force yet");
+    assert_eq!(column(&proposed, "nodes", "node"), ["node-1", "node-2", "node-3", "node-4"]);
+    for file in ["edge.ticket", "agent.ticket"] {
+        assert_eq!(std::fs::metadata(dev.path(file)).unwrap().permissions().mode() & 0o777, 0o600);
+    }
+    let shown = dev.expect("gov show edge.gov", "result", "issue a ticket for 2 agents below acme/edge");
+    assert_eq!((&shown["peers"], &shown["ticket_id"]), (&json!(true), &proposed["ticket_id"]));
+    dev.expect("agent tickets --scope acme/edge", "result", "0 tickets");
+    dev.exits(0, "gov sign edge.gov --key administrators/admin-2.key");
+    dev.exits(0, "gov submit edge.gov");
+    let list = dev.until_line("agent tickets --scope acme/edge", |list| list["result"] == "1 ticket");
+    assert_eq!(
+        (&list["tickets"][0]["id"], &list["tickets"][0]["state"]),
+        (&shown["ticket_id"], &json!("open"))
+    );
+}
+
+fn refused_ticket_leaves_no_file(dev: &Dev) {
+    for (exit, options, error) in [
+        (5, "--scope acne/edge", "no tenant acne"),
+        (2, "--scope acme --node-address node-9=127.0.0.1:1,127.0.0.1:2", "no node node-9"),
+        (2, "--scope acme --node-address node-1=192.0.2.1:1,192.0.2.1:2", "needs the nodes' CA"),
+        (2, "--scope acme --key operator.key", "contains producer keys"),
+    ] {
+        let answer =
+            dev.exits(exit, &format!("agent ticket --count 1 --ttl 1h --out no.ticket {TWO_KEYS} {options}"));
+        assert!(answer["error"].as_str().unwrap().contains(error), "{answer}");
+        assert!(!dev.path("no.ticket").exists());
+    }
+}
+
+fn rule_of_a_path_binds_only_its_agents(dev: &Dev) {
+    let created =
+        dev.expect("rule deny 198.51.100.7 --scope acme/edge --reason test", "result", "for scope acme/edge");
+    assert!(created["warning"].is_null(), "{created}");
+    let covered = dev.exits(0, "rule coverage 198.51.100.7 --wait 120s");
+    assert_eq!(column(&covered, "agents", "agent"), ["acme/edge/fra-7"]);
+    assert!(
+        covered["enforcing"] == 1 && covered["height"].as_u64() > created["height"].as_u64(),
+        "{covered}"
+    );
+    dev.until_listed("fra", "198.51.100.7", true);
+
+    let id = covered["agents"][0]["acknowledgement"].as_str().unwrap();
+    assert_eq!(dev.exits(0, &format!("receipt save {id} --out ack.cmr"))["outcome"], "agent.applied");
+    assert_eq!(dev.exits(0, "verify receipt ack.cmr")["outcome"], "agent.applied");
+    let signed = dev.exits(0, &format!("event why {id}"));
+    assert!(signed["enforced_height"].as_u64() >= created["height"].as_u64(), "{signed}");
+    let shown = dev.exits(0, "agent show acme/edge/fra-7");
+    assert_eq!(shown["attributes"], json!([{"attribute": "mesh_ip", "value": "10.1.0.7"}]));
+
+    dev.expect("rule deny 198.51.100.8 --scope acme/edge-2 --reason typo", "warning", "binds no agent");
+    dev.exits(3, "rule coverage 198.51.100.8 --wait 1s");
+    let both = ["scope acme/edge", "scope acme/edge-2"];
+    for (scope, expected) in
+        [("acme", &both[..]), ("acme/edge/fra-7", &both[..1]), ("acme/dev", &[]), ("*", &[])]
+    {
+        let list = dev.exits(0, &format!("rule list --scope {scope}"));
+        assert!(column(&list, "rules", "for") == expected && list["height"].is_u64(), "{scope}: {list}");
+    }
+    assert_eq!(column(&dev.line("rule list"), "rules", "for"), both);
+    dev.expect("rule explain 198.51.100.7", "result", "is blocked for scope acme/edge");
+    dev.expect("rule explain 198.51.100.7 --scope acme/edge/fra-7", "result", "is blocked");
+    let wider = dev.expect("rule explain 198.51.100.7 --scope acme", "result", "no rule");
+    assert_eq!(column(&wider, "narrower_rules", "for"), both[..1]);
+    dev.expect("rule lift 198.51.100.8 --scope acme/edge-2 --reason typo", "result", "lifted");
+}
+
+fn kill_switch_suspends_automatic_rules_of_its_scope(dev: &Dev) {
+    dev.report("edge-1", "acme");
+    dev.report("edge-2", "acme");
+    assert_eq!(dev.exits(0, "rule coverage 203.0.113.7 --wait 120s")["enforcing"], 2);
+    dev.exits(0, "rule suspend --scope acme/edge --ttl 1h");
+    dev.until_listed("fra", "203.0.113.7", false);
+    dev.until_line("agent status --home fra", |status| {
+        status["kill_switch"].to_string().contains("acme/edge")
+    });
+    dev.until_listed("fra", "198.51.100.7", true);
+    let covered = dev.exits(0, "rule coverage 203.0.113.7 --wait 120s");
+    assert_eq!(column(&covered, "agents", "state"), ["enforcing", "suspended"]);
+    dev.expect("rule explain 203.0.113.7 --scope acme/edge", "result", "a kill switch suspends");
+    let elsewhere = dev.expect("rule explain 203.0.113.7 --scope acme/dev", "result", "is blocked");
+    assert_eq!(elsewhere["suspensions"], json!([]));
+    let list = dev.line("rule list");
+    assert_eq!(column(&list, "rules", "action"), ["deny", "deny", "suspend"]);
+    assert_eq!(column(&list, "rules", "suspended_for"), ["acme/edge", "", ""]);
+
+    dev.exits(0, "rule suspend --scope * --reason everywhere");
+    dev.expect("rule resume --scope acme/edge", "still_in_force", "the kill switch for all tenants");
+    dev.exits(0, "rule resume --scope *");
+    let again = dev.exits(1, "rule resume --scope *");
+    assert_eq!(again["outcome"], "rule.unknown");
+    assert_eq!(again["result"], "no kill switch stands for all tenants");
+    dev.until_line("agent status --home fra", |status| status["kill_switch"].is_null());
+    dev.until_listed("fra", "203.0.113.7", true);
+}
+
+fn pause_shows_in_coverage(dev: &Dev) {
+    dev.exits(0, "agent pause --ttl 15m --home fra");
+    dev.until_line("rule coverage 198.51.100.7", |covered| covered["agents"][0]["state"] == "paused");
+    dev.exits(0, "agent resume --home fra");
+    dev.exits(0, "rule coverage 198.51.100.7 --wait 120s");
+}
+
+fn stopped_agent_falls_silent(dev: &Dev) {
+    dev.until_line("rule coverage 198.51.100.7", |covered| covered["agents"][0]["state"] == "silent");
+    dev.exits(3, "rule coverage 198.51.100.7 --wait 1s");
+    let audit = dev.line("audit list --limit 100000");
+    let lines = audit["lines"].as_array().unwrap().iter();
+    let lines: Vec<_> =
+        lines.filter(|line| line["log"] == "(chain)" && line["object"] == "acme/edge/fra-7").collect();
+    assert!(lines[0].to_string().contains("agent.enrolled"), "{lines:?}");
+    let is_transition = |line: &String| {
+        line.contains("node_reachability.transition") && line.contains("healthy to stale, by silence")
+    };
+    assert!(lines.iter().map(ToString::to_string).any(|line| is_transition(&line)), "{lines:?}");
+}
+
+fn allow_that_loses_names_the_priority_that_wins(dev: &Dev) {
+    dev.exits(0, "rule deny 192.0.2.0/24 --reason test");
+    dev.expect("rule allow 192.0.2.9 --reason test", "result", "--priority 501");
+    dev.expect("rule allow 192.0.2.9 --reason test --priority 501", "result", "rule created: allow");
+}
+
+fn one_administrator_removes_agents_and_tickets(dev: &Dev) {
+    let removed = dev.expect(
+        &format!("agent remove acme/dev {ONE_KEY}"),
+        "result",
+        "applied: remove the agent acme/dev",
+    );
+    assert!(removed["warning"].to_string().contains("agent pause"), "{removed}");
+    dev.exits(5, "agent show acme/dev");
+    assert!(dev.exits(0, &format!("agent withdraw agent.ticket {ONE_KEY}"))["warning"].is_null());
+    assert_eq!(column(&dev.line("agent list"), "agents", "agent"), ["acme/edge/fra-7"]);
+    let id = dev.line("agent tickets --scope acme/edge")["tickets"][0]["id"].as_str().unwrap().to_owned();
+    let withdrawn = dev.exits(0, &format!("agent withdraw {id} --with-agents {ONE_KEY}"));
+    assert!(withdrawn["warning"].to_string().contains("until they expire"), "{withdrawn}");
+    dev.expect("agent list", "result", "0 agents");
+    assert_eq!(column(&dev.line("agent tickets"), "tickets", "state"), ["withdrawn", "withdrawn"]);
+}

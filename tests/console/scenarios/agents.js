@@ -1,0 +1,132 @@
+// Real agents enforce a rule, and the pages show the fleet, the coverage and the kill switch.
+
+import assert from 'node:assert/strict';
+import { readFileSync } from 'node:fs';
+import { join } from 'node:path';
+import { expectAccessible } from '../support/accessibility.js';
+import { openConsole } from '../support/browser.js';
+import { start } from '../support/processes.js';
+import { startProxy } from '../support/proxy.js';
+import { ATTACKER, shared } from '../support/shared.js';
+import { eventually, lazy } from '../support/wait.js';
+
+const SCOPE = 'acme/pop';
+const [RUNNING, STOPPED] = ['fra-7', 'ams-1'];
+/** A rule for the path of the two agents blocks this address. */
+const SOURCE = '198.51.100.99';
+const COVERAGE = `/coverage/ip/${SOURCE}`;
+const MARKUP = '<img src=x onerror=alert(1)>';
+
+const fleet = lazy(async () => {
+  const { cluster } = await shared();
+  const keys = ['--key', 'administrators/admin-1.key', '--key', 'administrators/admin-2.key'];
+  await cluster.ask('agent', 'ticket', '--scope', SCOPE, '--count', '2', '--ttl', '1h', '--out', 'pop.ticket', ...keys);
+  const agents = Object.fromEntries([RUNNING, STOPPED].map((name) => {
+    const identity = ['--home', name, '--join', 'pop.ticket', '--name', name, '--attribute', `site=${name}${MARKUP}`];
+    return [name, start(name, cluster.folder, ['agent', ...identity, '--file', `${name}.txt`, '--format', 'plain'])];
+  }));
+  await cluster.ask('rule', 'deny', SOURCE, '--scope', SCOPE, '--reason', 'scans', '--ttl', '1h');
+  const hasRule = (name) => assert.ok(readFileSync(join(cluster.folder, `${name}.txt`), 'utf8').includes(SOURCE));
+  await eventually(() => Object.keys(agents).forEach(hasRule));
+  return { cluster, agents };
+});
+
+function row(tab, text) {
+  return tab.page.locator('tbody tr', { hasText: text });
+}
+
+/** Loads a route again and again, until the page has the text or pattern. */
+function loadUntil(tab, route, pattern) {
+  return eventually(async () => {
+    await tab.visit(route);
+    assert.match(await tab.text(), pattern);
+  });
+}
+
+export const tests = {
+  async 'coverage shows the agents that enforce a rule, and an acknowledgement has a verified receipt'() {
+    const { cluster, agents } = await fleet();
+    const tab = await openConsole(cluster.origin, cluster.genesis);
+    await loadUntil(tab, COVERAGE, /2 of 2 agents block ip/);
+    // The agent falls silent while the next tests run.
+    await agents[STOPPED].kill();
+    await tab.shows('2 enforcing', /enforcing since .*\d\d:\d\d/, 'what the agents have signed', 'rules and agents is proven complete for all tenants');
+    await tab.visit('/rules');
+    assert.match(await row(tab, SOURCE).innerText(), /path acme\/pop/);
+    await row(tab, SOURCE).getByRole('link', { name: SOURCE }).click();
+    await tab.shows(`ip ${SOURCE} is blocked for path ${SCOPE} until`);
+    await tab.page.getByRole('link', { name: 'Show which agents block' }).click();
+    await tab.settled('coverage');
+    await row(tab, RUNNING).locator('[data-label=Acknowledged] a').click();
+    await tab.shows(`Agent ${SCOPE}/${RUNNING} acknowledged the rules of height`, 'Verified in this browser', 'agent.applied', /Outputs\s+file/);
+  },
+
+  async 'a node that hides an agent or a path fails the proof'() {
+    const { cluster } = await fleet();
+    const proxy = await startProxy(cluster.origin);
+    const tab = await openConsole(proxy.origin, cluster.genesis);
+    for (const [route, kind] of [['/agents', 'agents'], [COVERAGE, 'agents'], ['/rules', 'scopes']]) {
+      proxy.rewrite = ({ path, json }) => path.startsWith(`/v1/subtrees/${kind}/acme`) && json.rows.pop();
+      await tab.visit(route);
+      await tab.shows('state_proof.root');
+      assert.ok(!(await tab.text()).includes(SCOPE));
+    }
+  },
+
+  async 'a kill switch shows with the rules that it suspends'() {
+    const { cluster } = await fleet();
+    const tab = await openConsole(cluster.origin, cluster.genesis);
+    await cluster.ask('rule', 'suspend', '--scope', SCOPE, '--ttl', '1h', '--reason', 'false alarms');
+    await loadUntil(tab, '/rules', /A kill switch stands\./);
+    await tab.shows(`The agents of path ${SCOPE} ignore automatic rules until`, 'false alarms');
+    assert.match(await row(tab, ATTACKER).innerText(), /suspended for acme\/pop/);
+    assert.doesNotMatch(await row(tab, SOURCE).innerText(), /suspended/);
+    await row(tab, ATTACKER).getByRole('link', { name: 'coverage' }).click();
+    await tab.shows('2 suspended', 'The switch suspends 1 rule about this subject.');
+    await tab.visit(`/subject/ip/${ATTACKER}`);
+    await tab.shows('A kill switch stands.', `A kill switch suspends the rule for path ${SCOPE}.`);
+    await cluster.ask('rule', 'resume', '--scope', SCOPE);
+    await loadUntil(tab, `/subject/ip/${ATTACKER}`, /^(?!.*kill switch).*is blocked for/s);
+  },
+
+  async 'a stopped agent turns silent, and both pages filter and are accessible'() {
+    const { cluster, agents } = await fleet();
+    await agents[STOPPED].kill();
+    const tab = await openConsole(cluster.origin, cluster.genesis);
+    await loadUntil(tab, COVERAGE, /1 enforcing.*1 silent/s);
+    assert.equal(await tab.heading(), `1 of 2 agents blocks ip ${SOURCE}.`);
+    assert.match(await tab.page.locator('tbody tr').first().innerText(), /ams-1.*silent since/s);
+    await expectAccessible(tab, 'coverage');
+    await tab.visit('/agents');
+    await tab.shows(`site=${RUNNING}${MARKUP}`, 'The list of agents is proven complete for all tenants.');
+    assert.match(await row(tab, STOPPED).innerText(), /stale|unreachable/);
+    assert.doesNotMatch(await tab.text(), /\b(undefined|null|NaN)\b|\[object/);
+    await expectAccessible(tab, 'agents');
+    await tab.page.getByLabel('Path, attribute or output').fill(`SITE=${STOPPED}`);
+    assert.deepEqual(await tab.page.locator('[data-label=Agent] strong').allInnerTexts(), [`${SCOPE}/${STOPPED}`]);
+    await tab.page.getByLabel('State').selectOption('healthy');
+    await tab.shows('No agent matches.');
+  },
+
+  async 'the page turns through 5,000 agents'() {
+    const { cluster } = await fleet();
+    const tab = await openConsole(cluster.origin, cluster.genesis);
+    await tab.visit('/health');
+    // The test multiplies one proven agent behind the verifier.
+    await tab.page.evaluate(async () => {
+      const { prototype } = (await import('/console/chain.js')).Chain;
+      const { agents } = prototype;
+      prototype.agents = async function multiplied() {
+        const result = await agents.call(this);
+        result.value.agents = Array.from({ length: 5000 }, (_, index) => ({ ...result.value.agents[0], path: `acme/host-${index}` }));
+        return result;
+      };
+    });
+    await tab.page.getByRole('link', { name: 'Agents' }).click();
+    await tab.button('Next').click();
+    await tab.shows('101 to 200 of 5,000 agents', 'acme/host-199');
+    assert.equal(await tab.page.locator('tbody tr').count(), 100);
+    await tab.page.getByLabel('Path, attribute or output').fill('host-4999');
+    await tab.shows('acme/host-4999', /^1 agent$/m);
+  },
+};

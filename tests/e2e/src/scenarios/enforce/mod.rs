@@ -1,0 +1,28 @@
+//! Shows that rules stop real packets, and measures the agent. `docs/internals/enforcement.md` lists the scenarios.
+//!
+//! Each scenario runs under [`isolate`](crate::machines::isolate). The namespace of this process is the protected
+//! host, so agents and stock programs change no other firewall, and reach no other network.
+
+pub mod benchmarks;
+pub mod churn;
+pub mod differential;
+pub mod fleet;
+pub mod isolation;
+mod lists;
+mod network;
+pub mod packets;
+mod readers;
+pub mod silence;
+mod site;
+pub mod stock;
+
+use std::fmt::Display;
+
+use crate::TestError;
+
+/// The lines that a scenario prints after a pass.
+pub type Table = Vec<(&'static str, String)>;
+
+fn violation(cause: impl Display) -> TestError {
+    TestError::Violation(cause.to_string())
+}

@@ -1,0 +1,37 @@
+//! Builders for the events of tickets and agents whose keys are derived from names, with dummy signatures.
+
+use cybermesh_fixtures::fake::{ZeroSigner, bundle};
+use cybermesh_fixtures::{agents, events};
+use cybermesh_proto::Kid;
+use cybermesh_proto::consensus::{Item, ItemKind};
+use cybermesh_proto::message::Enforcement;
+use cybermesh_proto::message::pb::event::v1::Event;
+
+use crate::chain::TestChain;
+
+/// Returns the id of the key with this name.
+#[must_use]
+pub fn kid(name: &str) -> Kid {
+    bundle(name).kid()
+}
+
+/// Signs an event with the key of this name.
+#[must_use]
+pub fn signed_by(name: &str, event: &Event) -> Item {
+    ItemKind::Event.item(events::signed(event, &ZeroSigner(bundle(name)))).unwrap()
+}
+
+impl TestChain {
+    /// Returns the unsigned event by which `ticket` enrols `key` under `path`, with one attribute.
+    #[must_use]
+    pub fn enrolment(&self, ticket: &str, key: &str, path: &str, now_ms: u64) -> Event {
+        let attributes = [("mesh_ip", "100.64.0.7")];
+        agents::enrolment(&self.trusted, kid(ticket), &ZeroSigner(bundle(key)), path, &attributes, now_ms)
+    }
+
+    /// Returns the unsigned acknowledgement of `key`.
+    #[must_use]
+    pub fn acknowledgement(&self, key: &str, path: &str, enforcement: &Enforcement, now_ms: u64) -> Event {
+        agents::acknowledgement(&self.trusted, kid(key), path, enforcement, now_ms)
+    }
+}

@@ -1,0 +1,158 @@
+//! The tickets and agents of a [random scenario](crate::scenario). Agents enrol, acknowledge, fall silent and are
+//! removed, and some of their events are hostile.
+
+use cybermesh_executor::rows::{AgentRow, keys};
+use cybermesh_fixtures::agents::{enforcement, issue_ticket, remove_agent, withdraw_ticket};
+use cybermesh_fixtures::fake::bundle;
+use cybermesh_fixtures::rng::Rng;
+use cybermesh_proto::Height;
+use cybermesh_proto::consensus::Item;
+use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
+use cybermesh_proto::message::pb::event::v1::Event;
+use cybermesh_proto::message::{AGENT_PAYLOAD_TYPE, Enforcement, EnforcementFailure};
+use cybermesh_proto::wire::{List, Text};
+
+use crate::agents::{kid, signed_by};
+use crate::chain::TestChain;
+use crate::items::with_payload;
+use crate::system_items::parameters;
+
+/// The scopes of tickets. The last tenant exists only after a grant has named it.
+const SCOPES: [&str; 6] = ["acme", "acme/edge", "acme/edge", "acme/edge-2", "globex/edge", "hooli/edge"];
+/// The ends of the paths of agents. Some of them are prefixes of others.
+const NAMES: [&str; 9] = ["a", "a/x", "ab", "b", "c", "d", "e", "edge", "edge/a"];
+
+/// A key that an item has named, with the scope of a ticket or the path of an agent.
+#[derive(Clone)]
+struct Named {
+    key: String,
+    scope: String,
+}
+
+/// The next step of a fleet.
+pub(crate) enum Step {
+    /// Administrators sign this action.
+    Govern(Action),
+    /// A host sends this event.
+    Send(Item),
+}
+
+/// All keys that a scenario has tried to register or to enrol.
+#[derive(Default)]
+pub(crate) struct Fleet {
+    tickets: Vec<Named>,
+    agents: Vec<Named>,
+}
+
+impl Fleet {
+    pub(crate) fn step(&mut self, rng: &mut Rng, chain: &TestChain, now_ms: u64) -> Step {
+        if self.tickets.is_empty() || rng.once_in(20) {
+            return Step::Govern(self.issue(rng, now_ms));
+        }
+        if self.agents.is_empty() || rng.once_in(3) {
+            return Step::Send(self.enrol(rng, chain, now_ms));
+        }
+        let agent = self.agent(rng, chain);
+        match rng.below(40) {
+            0 => Step::Govern(withdraw_ticket(kid(&recent(rng, &self.tickets, 5).key), rng.once_in(2))),
+            1 | 2 => Step::Govern(remove_agent(&agent.scope, kid(&agent.key))),
+            3..6 => {
+                let min = ("agent_ack_min_ms", *rng.pick(&[100, 1000, 5000, 60_000]));
+                let quiet = ("agent_ack_quiet_ms", *rng.pick(&[1000, 1000, 5000, 70_000]));
+                Step::Govern(parameters(&[min, quiet]))
+            }
+            _ => Step::Send(self.acknowledge(rng, chain, &agent, now_ms)),
+        }
+    }
+
+    fn issue(&mut self, rng: &mut Rng, now_ms: u64) -> Action {
+        let is_reused = !self.tickets.is_empty() && rng.once_in(10);
+        let key = format!("ticket-{}", self.tickets.len() - usize::from(is_reused));
+        let scope = *rng.pick(&SCOPES);
+        let expires_ms = now_ms + *rng.pick(&[60_000, 1 << 34, 1 << 34, 1 << 34]);
+        let action = issue_ticket(&bundle(&key), scope, *rng.pick(&[1, 3, 50]), expires_ms, rng.once_in(2));
+        if !is_reused {
+            self.tickets.push(Named { key, scope: scope.into() });
+        }
+        action
+    }
+
+    fn enrol(&mut self, rng: &mut Rng, chain: &TestChain, now_ms: u64) -> Item {
+        let ticket = recent(rng, &self.tickets, 3);
+        let group = if rng.once_in(10) { *rng.pick(&SCOPES) } else { ticket.scope.as_str() };
+        let scope = if rng.once_in(20) { group.into() } else { format!("{group}/{}", rng.pick(&NAMES)) };
+        let mut agent = Named { key: format!("agent-{}", self.agents.len()), scope };
+        match rng.below(12) {
+            0 if !self.agents.is_empty() => agent = self.agent(rng, chain),
+            1 if !self.agents.is_empty() => agent.key = self.agent(rng, chain).key,
+            2 => agent.key.clone_from(&ticket.key),
+            _ => {}
+        }
+        let event = chain.enrolment(&ticket.key, &agent.key, &agent.scope, now_ms);
+        self.agents.push(agent);
+        signed_by(&ticket.key, &spoil(rng, event))
+    }
+
+    /// Mostly returns one of the newest enrolled agents, so that the older agents fall silent.
+    fn agent(&self, rng: &mut Rng, chain: &TestChain) -> Named {
+        let is_enrolled = |agent: &&Named| {
+            let row = chain.row::<AgentRow>(&keys::agent(&agent.scope));
+            row.is_some_and(|row| row.peer.kid == kid(&agent.key))
+        };
+        let enrolled: Vec<_> = self.agents.iter().rev().take(40).filter(is_enrolled).collect();
+        let among = if rng.once_in(5) { enrolled.len() } else { enrolled.len().min(3) };
+        if among == 0 || rng.once_in(10) {
+            let with_paths: Vec<_> = self.agents.iter().filter(|one| one.scope.contains('/')).collect();
+            let stranger = Named { key: "stranger".into(), scope: "acme/stranger".into() };
+            return if with_paths.is_empty() { stranger } else { Named::clone(*rng.pick(&with_paths)) };
+        }
+        enrolled[rng.index(among)].clone()
+    }
+
+    fn acknowledge(&self, rng: &mut Rng, chain: &TestChain, agent: &Named, now_ms: u64) -> Item {
+        let height = chain.parent.height.get() + u64::from(rng.once_in(20));
+        let changed_height = Height::new(height.saturating_sub(rng.below(3)));
+        let mut signed = Enforcement { changed_height, ..enforcement(Height::new(height)) };
+        match rng.below(16) {
+            0 => signed.paused_until_ms = now_ms + 60_000,
+            1 => signed.kinds = List::default(),
+            2 => (signed.failed, signed.failures) = (2, List::from([failure("ip", "198.51.100.1")])),
+            3 => signed.exceptions = 1,
+            _ => {}
+        }
+        let signed_ms = match rng.below(16) {
+            0 => now_ms + 299_999 + rng.below(3),
+            1 => now_ms - 299_999 - rng.below(3),
+            _ => now_ms - rng.below(50),
+        };
+        let path = if rng.once_in(15) { self.agent(rng, chain).scope } else { agent.scope.clone() };
+        signed_by(&agent.key, &spoil(rng, chain.acknowledgement(&agent.key, &path, &signed, signed_ms)))
+    }
+}
+
+/// Returns the failure of nftables to block a subject, or to run at all if `kind` and `value` are empty.
+#[must_use]
+pub fn failure(kind: &str, value: &str) -> EnforcementFailure {
+    EnforcementFailure {
+        output: Text::new("nftables").unwrap(),
+        kind: Text::new(kind).unwrap(),
+        value: Text::new(value).unwrap(),
+        reason: Text::new("refused").unwrap(),
+    }
+}
+
+fn recent(rng: &mut Rng, all: &[Named], count: usize) -> Named {
+    rng.pick(&all[all.len().saturating_sub(count)..]).clone()
+}
+
+/// Sometimes makes one field of an event invalid.
+fn spoil(rng: &mut Rng, event: Event) -> Event {
+    match rng.below(80) {
+        0 => Event { seq: 2, ..event },
+        1 => Event { entity_kind: "host".into(), ..event },
+        2 => Event { content_type: "text/plain".into(), ..event },
+        3 => Event { tenant: "initech".into(), ..event },
+        4 => with_payload(event, AGENT_PAYLOAD_TYPE, Vec::new()),
+        _ => event,
+    }
+}

@@ -1,0 +1,172 @@
+"""Tickets, enrolments and acknowledgements (section "Agents").
+
+A trace has dummy signatures, so the reference checks only that an agent has signed with each of its keys.
+"""
+
+from dataclasses import dataclass, field
+from types import SimpleNamespace
+
+from cybermesh.access import tenant_of
+from cybermesh.agents import ENFORCED, ENROL, read_payload
+from cybermesh.keys import ED25519, KeyBundle
+from cybermesh.refusal import Refusal
+from cybermesh.schema import decode_canonical
+
+from .keys import Key
+from .silence import ABSENT, Silence
+
+STEPS_MAX = 16
+APPLIED, UNKNOWN_KEY = "agent.applied", "governance.key_unknown"
+
+
+@dataclass
+class Ticket:
+    """The right to enrol `count` agents below a scope."""
+
+    scope: str
+    count: int
+    expires_ms: int
+    peers: bool
+    used: int = 0
+    withdrawn: bool = False
+
+
+@dataclass
+class Acknowledgement:
+    """An applied acknowledgement with its decoded `Enforcement`."""
+
+    id: bytes
+    signed_ms: int
+    at_ms: int
+    enforcement: SimpleNamespace
+
+
+@dataclass
+class Agent:
+    """An enrolled agent. `deadline_ms` and `queued_ms` are times on the clock of `Silence`."""
+
+    path: str
+    bundle: KeyBundle
+    attributes: list
+    ticket: bytes
+    enrolled_ms: int
+    reachability: str = ABSENT
+    deadline_ms: int = 0
+    queued_ms: int | None = None
+    last: Acknowledgement | None = None
+    steps: list = field(default_factory=list)
+
+
+def is_below(path: str, scope: str) -> bool:
+    """Returns whether a path has all segments of a scope, and at least one more."""
+    return path.startswith(scope + "/")
+
+
+class Fleet:
+    """The tickets by key id and the agents by path. Each governance action returns its refusal, or None."""
+
+    def __init__(self, state):
+        self.state = state
+        self.tickets, self.agents = {}, {}
+        self.silence = Silence(self.agents, state.parameters)
+
+    def any_within(self, scope: str) -> bool:
+        """Returns whether a scope other than `*` binds an agent."""
+        return any(path == scope or is_below(path, scope) for path in self.agents)
+
+    def issue_ticket(self, kid: bytes, algorithms: list, ticket: Ticket):
+        """Registers the key of a ticket."""
+        if tenant_of(ticket.scope) not in self.state.tenants():
+            return "rule.tenant"
+        if not _is_hybrid(algorithms):
+            return "governance.key_unsound"
+        if kid in self.state.keys:
+            return "governance.key_exists"
+        self._register(kid, ticket.scope, ENROL, algorithms)
+        self.tickets[kid] = ticket
+        return None
+
+    def withdraw_ticket(self, kid: bytes, with_agents: bool):
+        """Withdraws a ticket, whose key stays registered."""
+        if kid not in self.tickets:
+            return UNKNOWN_KEY
+        self.tickets[kid].withdrawn = True
+        for path, agent in sorted(self.agents.items()):
+            if with_agents and agent.ticket == kid:
+                self.remove_agent(path, agent.bundle.kid())
+        return None
+
+    def remove_agent(self, path: str, kid: bytes):
+        """Removes an agent and ends its key."""
+        if self._holder(path) != kid:
+            return UNKNOWN_KEY
+        self.state.keys[kid].ended = True
+        self.silence.change(self.agents.pop(path), ABSENT)
+        return None
+
+    def apply(self, event, now: int) -> str:
+        """Applies the event of a registered ticket or agent, and returns its outcome."""
+        try:
+            payload = read_payload(SimpleNamespace(**vars(event), encryption=event.encrypted or None, custody=[]))
+        except Refusal as refusal:
+            return refusal.code
+        return self._enrol(event, payload, now) if event.type == ENROL else self._acknowledge(event, payload, now)
+
+    def _holder(self, path: str):
+        return self.agents[path].bundle.kid() if path in self.agents else None
+
+    def _register(self, kid: bytes, scope: str, event_type: str, algorithms: list) -> None:
+        key = Key(kid, tenant_of(scope), [event_type], algorithms, "whole", 0, False, False, of_agent=True)
+        self.state.keys[kid] = key
+
+    def _enrol(self, event, enrolment, now: int) -> str:
+        path, ticket = event.entity_value, self.tickets.get(event.producer)
+        bundle = decode_canonical(KeyBundle, enrolment.bundle)
+        kid, algorithms = bundle.kid(), bundle.algorithms()
+        if ticket is None:
+            return "ticket.unknown"
+        has_signed = [(one.kid, one.alg) for one in enrolment.signatures] == [(kid, one) for one in algorithms]
+        refusals = {
+            "ticket.scope": not is_below(path, ticket.scope),
+            "agent.repeated": self._holder(path) == kid,
+            "ticket.withdrawn": ticket.withdrawn,
+            "ticket.expired": now >= ticket.expires_ms,
+            "ticket.used_up": ticket.used >= ticket.count,
+            "agent.name_taken": self.any_within(path) or any(is_below(path, other) for other in self.agents),
+            "agent.key": kid in self.state.keys or not _is_hybrid(algorithms) or not has_signed,
+        }
+        if any(refusals.values()):
+            return next(code for code, applies in refusals.items() if applies)
+        ticket.used += 1
+        self._register(kid, path, ENFORCED, algorithms)
+        attributes = [(one.name, one.value) for one in enrolment.attributes]
+        self.agents[path] = Agent(path, bundle, attributes, event.producer, now)
+        self.silence.hear(self.agents[path])
+        return APPLIED
+
+    def _acknowledge(self, event, enforcement, now: int) -> str:
+        parameters = self.state.parameters
+        if enforcement.chain != self.state.chain or enforcement.height >= self.state.height:
+            return "agent.request"
+        if self._holder(event.entity_value) != event.producer:
+            return "agent.unknown"
+        agent = self.agents[event.entity_value]
+        if agent.last and event.created_at_ms <= agent.last.signed_ms:
+            return "agent.repeated"
+        if not -parameters["max_age_ms"] <= event.created_at_ms - now <= parameters["ahead_ms"]:
+            return "agent.clock"
+        if agent.last and now - agent.last.at_ms < parameters["agent_ack_min_ms"]:
+            return "agent.too_often"
+        before = agent.last and agent.last.enforcement
+        was_whole = before and not before.failed and not before.paused_until_ms
+        if not was_whole or before.exceptions > enforcement.exceptions or before.kinds != enforcement.kinds:
+            agent.steps = []
+        if all(height < enforcement.changed_height for height, _ in agent.steps):
+            agent.steps = [*agent.steps, (enforcement.changed_height, now)][-STEPS_MAX:]
+        agent.last = Acknowledgement(event.id, event.created_at_ms, now, enforcement)
+        self.silence.hear(agent)
+        return APPLIED
+
+
+def _is_hybrid(algorithms: list) -> bool:
+    return ED25519 in algorithms and len(algorithms) > 1
