@@ -5,7 +5,6 @@ use std::process::ExitCode;
 
 use clap::Parser;
 use cybermesh_agent::{HostCommand, RunArgs};
-use cybermesh_proto::Code;
 use cybermesh_service::Failure;
 
 /// Enforce the proven rules of a CyberMesh cluster on this host.
@@ -29,7 +28,7 @@ fn main() -> ExitCode {
     match run(Cli::parse()) {
         Ok(exit) => exit,
         Err(failure) => {
-            print_failure(&failure);
+            eprintln!("{}", failure.explanation());
             ExitCode::from(failure.exit as u8)
         }
     }
@@ -41,16 +40,4 @@ fn run(Cli { run, command }: Cli) -> Result<ExitCode, Failure> {
     write!(std::io::stdout(), "{report}")
         .map_err(|error| Failure::file("standard output".as_ref(), &error))?;
     Ok(report.exit.map_or(ExitCode::SUCCESS, |exit| ExitCode::from(exit as u8)))
-}
-
-fn print_failure(failure: &Failure) {
-    eprintln!("error: {}", failure.what);
-    if let Some(refusal) = &failure.because {
-        eprintln!("  code     {} ({})", refusal.code, refusal.code.number());
-        eprintln!("  meaning  {}", refusal.code.meaning());
-        eprintln!("  because  {}", refusal.note);
-    }
-    if let Some(remedy) = failure.remedy.as_deref().or(failure.refusal_code().map(Code::remedy)) {
-        eprintln!("  do       {remedy}");
-    }
 }

@@ -66,6 +66,25 @@ impl Failure {
         Self { exit: Exit::Usage, what: what.into(), because: None, remedy: Some(remedy.into()) }
     }
 
+    /// Returns the next step: the failure's own, or else that of its code, or else no text.
+    pub fn next_step(&self) -> &str {
+        self.remedy.as_deref().or(self.refusal_code().map(Code::remedy)).unwrap_or_default()
+    }
+
+    /// Returns the lines with which a program explains this failure to a person.
+    pub fn explanation(&self) -> String {
+        let mut lines = vec![format!("error: {}", self.what)];
+        if let Some(Refusal { code, note }) = &self.because {
+            lines.push(format!("  code     {code} ({})", code.number()));
+            lines.push(format!("  meaning  {}", code.meaning()));
+            lines.push(format!("  because  {note}"));
+        }
+        if !self.next_step().is_empty() {
+            lines.push(format!("  do       {}", self.next_step()));
+        }
+        lines.join("\n")
+    }
+
     /// Creates an error for a failed verification.
     pub fn refused(what: impl Into<String>, refusal: Refusal) -> Self {
         Self { exit: Exit::VerificationFailed, what: what.into(), because: Some(refusal), remedy: None }

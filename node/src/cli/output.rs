@@ -169,24 +169,13 @@ fn field_name(label: &str) -> String {
 
 /// Prints a failure to standard error and returns its exit code.
 pub(super) fn print_failure(failure: &Failure, format: Format) -> ExitCode {
-    let code = failure.refusal_code();
-    let remedy = failure.remedy.as_deref().or(code.map(Code::remedy)).unwrap_or_default();
     match format {
         _ if failure.exit == Exit::ClosedPipe => {}
-        Format::Table => {
-            eprintln!("error: {}", failure.what);
-            if let Some(refusal) = &failure.because {
-                eprintln!("  code     {} ({})", refusal.code, refusal.code.number());
-                eprintln!("  meaning  {}", refusal.code.meaning());
-                eprintln!("  because  {}", refusal.note);
-            }
-            if !remedy.is_empty() {
-                eprintln!("  do       {remedy}");
-            }
-        }
+        Format::Table => eprintln!("{}", failure.explanation()),
         Format::Json => {
             let note = failure.because.as_ref().map(|refusal| refusal.note.as_ref());
-            let code = code.map(Code::name);
+            let code = failure.refusal_code().map(Code::name);
+            let remedy = failure.next_step();
             eprintln!("{}", json!({ "error": failure.what, "code": code, "because": note, "do": remedy }));
         }
     }
