@@ -14,7 +14,7 @@ MAKEFLAGS += --no-print-directory
 .DEFAULT_GOAL := help
 .NOTPARALLEL:
 .PHONY: help setup warm quick test gate nightly coverage check demo bless sim faults model crash costs counts speed bench mutate mutants fuzz sizes differential effects \
-    cluster hosts enforce kafka keycloak openapi console forward up up-local down logs image
+    conditions cluster hosts enforce kafka keycloak openapi console forward up up-local down logs image
 
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-13s %s\n", $$1, $$2 }' Makefile
@@ -106,6 +106,9 @@ costs: ## writes docs/internals/consensus-costs.md: messages, bytes, signatures 
 
 effects: ## compare the Rust and Python implementations of the effects (SEEDS=8 EVENTS=3000)
 	@bash scripts/effects.sh
+
+conditions: ## compare random conditions of policies with the CEL runtime of Google (CONDITIONS=100000 SEED=1)
+	@bash scripts/conditions.sh
 
 counts: ## count and time the work of one replica for each event (ARGS='--subjects zipf:1000000')
 	@bash scripts/run.sh counts cargo run -q --release -p cybermesh-counts $(LOCKED) -- $(ARGS)

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# `make bench` measures signatures, consensus, execution, the tree, the stores, API reads and access control.
+# `make bench` measures signatures, consensus, execution, policies, the tree, the stores, API reads and access control.
 # EVENTS (100000) is the number of events that are stored before the benchmarks of stores, reads and pruning.
 . "$(dirname "$0")/steps.sh"
 begin bench
@@ -10,6 +10,8 @@ step messages bench -p cybermesh-fixtures --bench messages
 step consensus bench -p cybermesh-fixtures --bench consensus
 step tree bench -p cybermesh-effects --bench tree
 step effects bench -p cybermesh-effects --bench blocks
+step whatif bench -p cybermesh-effects --bench blocks -- whatif
+step policies bench -p cybermesh-effects --bench policies
 step blocks bench -p cybermesh-state --bench blocks
 step reads bench -p cybermesh --bench reads
 step access bench -p cybermesh --bench access

@@ -10,6 +10,7 @@ runs=(
     'model DEEP=1'
     crash
     'effects SEEDS=34'
+    conditions
     mutate
     fuzz
     differential

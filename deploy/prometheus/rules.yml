@@ -136,6 +136,16 @@ groups:
         for: 0s
         labels: {severity: warning}
         annotations: {summary: "{{ $labels.node }}: a scope has reached rules_max, so new attackers are not blocked; rules left out in five minutes: {{ $value | printf `%.0f` }}", runbook: docs/operating/runbooks.md#rulesleftout}
+      - alert: RulesHeldBack
+        expr: increase(cybermesh_policy_held_back_total[5m]) > 0
+        for: 0s
+        labels: {severity: warning}
+        annotations: {summary: "{{ $labels.node }}: automatic rules were too wide or beyond max_blocks, and are only proposed; rules in five minutes: {{ $value | printf `%.0f` }}", runbook: docs/operating/runbooks.md#rulesheldback}
+      - alert: QuotaNearlyUsed
+        expr: cybermesh_quota_usage_max_percent >= 80
+        for: 60s
+        labels: {severity: warning}
+        annotations: {summary: "{{ $labels.node }}: a producer or tenant uses {{ $value | printf `%.0f` }} % of its quota", runbook: docs/operating/runbooks.md#quotanearlyused}
       - alert: AgentsSilent
         expr: cybermesh_agents_silent > 0
         for: 0s

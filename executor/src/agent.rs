@@ -184,6 +184,7 @@ fn candidate(
         demand: Demand::WholeBundle,
         standing_bp: 0,
         reach: Reach::default(),
+        groups: List::default(),
     })
 }
 

@@ -21,7 +21,8 @@ use crate::secret::{Purpose, Secret};
 use crate::tree::{Tree, TreeView};
 use crate::view::{View, ViewError};
 use crate::{
-    event, finding, governance, members, outbound, publisher, reachability, redrive, rule, subject_expiry,
+    due, event, finding, governance, members, outbound, policy_change, publisher, reachability, redrive,
+    rule, subject_expiry,
 };
 
 /// The result of the previous block, on which the next block builds.
@@ -162,8 +163,12 @@ fn look_ahead(
 ) -> Result<Outlook, ViewError> {
     let next = members::next_set(ctx, set)?;
     let quarantines = members::prune_and_list_quarantines(ctx, next.as_ref().unwrap_or(set))?;
-    let due =
-        earliest([rule::next_due(ctx)?, publisher::next_due(ctx, heads)?, reachability::next_due(ctx)?]);
+    let due = earliest([
+        due::next(ctx)?,
+        policy_change::next_due(ctx)?,
+        publisher::next_due(ctx, heads)?,
+        reachability::next_due(ctx)?,
+    ]);
     Ok(Outlook { next, quarantines, due })
 }
 
@@ -206,11 +211,14 @@ fn execute(
     members::check_epoch(&mut ctx)?;
     ctx.secret = ctx.secret.extend(batches);
     ctx.state.put(keys::single(Space::Secret), ctx.secret)?;
-    rule::expire(&mut ctx)?;
+    ctx.settled_ms =
+        ctx.state.get::<RecentRoots>(&keys::recent(parent.height))?.map_or(0, |row| row.settled_ms);
+    due::run(&mut ctx)?;
     reachability::tick(&mut ctx)?;
     publisher::rotate_term(&mut ctx)?;
     governance::prune(&mut ctx)?;
     let (items, tx) = execute_items(&mut ctx, view.tree(), batches)?;
+    policy_change::review(&mut ctx)?;
     rule::report_left_out(&mut ctx);
     reachability::expire(&mut ctx)?;
     let evicted = subject_expiry::run(&mut ctx, view)?;
@@ -422,6 +430,6 @@ fn log_state(log: &Frontier) -> LogState {
     LogState { size: Count::new(log.size()), root: log.root() }
 }
 
-fn earliest(times_ms: [Option<u64>; 3]) -> Option<TimeUs> {
+fn earliest(times_ms: [Option<u64>; 4]) -> Option<TimeUs> {
     times_ms.into_iter().flatten().min().map(|ms| TimeUs::new(ms.saturating_mul(1000)))
 }

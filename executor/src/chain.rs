@@ -2,7 +2,7 @@
 
 use cybermesh_proto::genesis::{Bus, Genesis, Limits, TrustedGenesis};
 use cybermesh_proto::keys::Scheme;
-use cybermesh_proto::{ChainId, DecisionHash, TimeUs};
+use cybermesh_proto::{ChainId, DecisionHash, Digest, PROTOCOL_VERSION, TimeUs};
 
 use crate::protected::Protected;
 
@@ -65,6 +65,22 @@ impl Chain {
             time_us: genesis.time_us,
             partitions: TOPICS.map(|topic| partitions(genesis, topic)),
             protected: Protected::new(&genesis.protected),
+        }
+    }
+
+    /// Returns constants for a [replay](crate::replay) without a chain, which protect only what every chain protects.
+    #[must_use]
+    pub fn without_genesis() -> Self {
+        Self {
+            id: ChainId(Digest::ZERO),
+            network: String::new(),
+            scheme: Scheme::Hybrid,
+            bus: Bus::None,
+            limits: Limits::default(),
+            protocol_version: PROTOCOL_VERSION,
+            time_us: TimeUs::ZERO,
+            partitions: [1; TOPICS.len()],
+            protected: Protected::new(&[]),
         }
     }
 

@@ -2,9 +2,11 @@
 //!
 //! Each item runs atomically: a panic rolls back the item's writes, records and log entries.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
 
+use cybermesh_proto::access::ALL_TENANTS;
 use cybermesh_proto::audit::AuditEntry;
 use cybermesh_proto::consensus::Header;
 use cybermesh_proto::event::{Demand, SignedEvent};
@@ -14,9 +16,11 @@ use cybermesh_proto::wire::Text;
 use cybermesh_proto::{Code, Epoch, Height, ItemId, Kid, TimeUs};
 
 use crate::chain::{Chain, Topic};
+use crate::condition::Facts;
+use crate::in_force::InForce;
 use crate::parameters::Parameters;
 use crate::rows::keys;
-use crate::rows::{Administrators, ProducerId, Space};
+use crate::rows::{Administrators, Groups, KeyRow, Policies, ProducerId, Space, Terms};
 use crate::secret::{Purpose, Secret};
 use crate::state::State;
 use crate::subject::Subject;
@@ -44,9 +48,21 @@ pub(crate) struct Producer {
     pub(crate) demand: Demand,
     pub(crate) standing_bp: u16,
     pub(crate) reach: Reach,
+    pub(crate) owner: Text<64>,
+    groups: Groups,
 }
 
 impl Producer {
+    pub(crate) fn new(kid: Kid, row: &KeyRow, terms: &Terms) -> Self {
+        let Terms { demand, standing_bp, reach, .. } = *terms;
+        let (tenant, owner) = (row.tenant.clone(), row.subject.clone());
+        Self { kid, tenant, demand, standing_bp, reach, owner, groups: terms.groups.clone() }
+    }
+
+    pub(crate) fn facts<'a>(&'a self, signed: &'a SignedEvent, subject: Option<&'a Subject>) -> Facts<'a> {
+        Facts::new(signed.event(), subject, self.owner.as_str(), &self.groups, self.standing_bp)
+    }
+
     pub(crate) fn id(&self) -> ProducerId<'_> {
         ProducerId { tenant: self.tenant.as_str(), kid: self.kid }
     }
@@ -84,6 +100,8 @@ pub(crate) struct BlockContext<'a> {
     pub(crate) left_out: BTreeSet<(Text<64>, Subject)>,
     /// Topics and partitions whose confirmed cursor may have moved.
     pub(crate) reported: BTreeSet<(u16, u32)>,
+    /// The policies of the tenants that this block has needed so far.
+    in_force: BTreeMap<String, Arc<InForce>>,
 }
 
 std::thread_local! {
@@ -105,18 +123,33 @@ impl<'a> BlockContext<'a> {
         view: &'a dyn View,
         header: &Header,
     ) -> Result<Self, ViewError> {
-        let mut state = State::new(view);
+        Ok(Self {
+            epoch: header.epoch,
+            height: header.height,
+            anchor: header.anchor_height,
+            time_us: header.time_us,
+            now_ms: header.time_us.get() / 1000,
+            ..Self::of_state(chain, signatures, State::new(view))?
+        })
+    }
+
+    /// Creates a context at height 0 and time 0.
+    pub(crate) fn of_state(
+        chain: &'a Chain,
+        signatures: &'a dyn SignatureCheck,
+        mut state: State<'a>,
+    ) -> Result<Self, ViewError> {
         let parameters = state.parameters()?;
         let secret = *state.get_required(&keys::single(Space::Secret))?;
         Ok(Self {
             chain,
             signatures,
             state,
-            epoch: header.epoch,
-            height: header.height,
-            anchor: header.anchor_height,
-            time_us: header.time_us,
-            now_ms: header.time_us.get() / 1000,
+            epoch: Epoch::ZERO,
+            height: Height::ZERO,
+            anchor: Height::ZERO,
+            time_us: TimeUs::ZERO,
+            now_ms: 0,
             parameters,
             secret,
             settled_ms: 0,
@@ -126,7 +159,41 @@ impl<'a> BlockContext<'a> {
             touched: BTreeSet::new(),
             left_out: BTreeSet::new(),
             reported: BTreeSet::new(),
+            in_force: BTreeMap::new(),
         })
+    }
+
+    /// Returns the policies that apply to a tenant, or those of `*` alone.
+    pub(crate) fn in_force(&mut self, tenant: &str) -> Result<Arc<InForce>, ViewError> {
+        if let Some(known) = self.in_force.get(tenant) {
+            return Ok(Arc::clone(known));
+        }
+        let mut rows = vec![self.state.get_or_default::<Policies>(&keys::single(Space::Policies))?];
+        if tenant != ALL_TENANTS {
+            rows.push(self.state.get_or_default(&keys::subtree(Space::Policies, tenant))?);
+        }
+        let in_force = Arc::new(InForce::new(rows));
+        self.in_force.insert(tenant.into(), Arc::clone(&in_force));
+        Ok(in_force)
+    }
+
+    /// Returns the policies of all tenants together. They are cached under the empty name, which no tenant has.
+    pub(crate) fn in_force_anywhere(&mut self) -> Result<Arc<InForce>, ViewError> {
+        if !self.in_force.contains_key("") {
+            let (mut from, below) = keys::whole_space(Space::Policies);
+            let mut rows = Vec::new();
+            while let Some(key) = self.state.first::<Policies>((&from, &below))? {
+                rows.push(self.state.get_or_default(&key)?);
+                from = keys::successor(&key);
+            }
+            self.in_force.insert(String::new(), Arc::new(InForce::new(rows)));
+        }
+        self.in_force("")
+    }
+
+    /// Makes [`Self::in_force`] read the rows again.
+    pub(crate) fn forget_policies(&mut self) {
+        self.in_force.clear();
     }
 
     /// Runs `work` for one item. If `work` panics or breaks a bound, its changes are rolled back and the result
@@ -148,6 +215,7 @@ impl<'a> BlockContext<'a> {
         self.state.roll_back();
         self.records.truncate(records);
         self.audit.truncate(audit);
+        self.forget_policies();
         self.parameters = self.state.parameters()?;
         Ok(None)
     }

@@ -3,7 +3,7 @@
 //! The order of the checks determines the outcome code. See `docs/reference/effects.md`, sections 1 and 2.
 
 use cybermesh_proto::event::{Demand, SignedEvent};
-use cybermesh_proto::event_type::is_reserved;
+use cybermesh_proto::event_type::{is_exempt, is_reserved};
 use cybermesh_proto::genesis::Role;
 use cybermesh_proto::keys::Algorithm;
 use cybermesh_proto::planted::{Fault, planted};
@@ -12,19 +12,20 @@ use cybermesh_proto::{Class, Code, Kid};
 use crate::chain::Topic;
 use crate::context::{BlockContext, EventContext, ItemResult, PendingRecord, Producer};
 use crate::decoded::DecodedEvent;
-use crate::rows::{Bundle, KeyRow, RuleAction, Space, Terms, keys};
+use crate::policy_effect::Judgement;
+use crate::request::{self, Request};
+use crate::rows::{Bundle, Conduct, KeyRow, RuleAction, Space, keys};
 use crate::score::ReviewStatus;
 use crate::view::ViewError;
 use crate::window::{self, SeqClaim};
-use crate::{agent, finding, rule};
+use crate::{agent, finding, outbound, policy_effect};
 
 /// The kind of effect that an event type has.
 enum EventKind {
     Finding,
     Evidence,
     Verdict(ReviewStatus),
-    Request(RuleAction),
-    Lift,
+    Request(Request),
     Unknown,
 }
 
@@ -45,7 +46,16 @@ pub(crate) fn apply(ctx: &mut BlockContext<'_>, decoded: &DecodedEvent) -> ItemR
         SeqClaim::BeyondWindow => return Ok(Code::EventBeyondSpan),
         SeqClaim::TooManyStreams => return Ok(Code::EventTooManyStreams),
     }
-    apply_effect(ctx, decoded, &producer)
+    if !is_exempt(&event.r#type) {
+        let facts = producer.facts(&decoded.signed, decoded.subject.as_ref());
+        let bytes = decoded.signed.received().len() as u64;
+        policy_effect::charge(ctx, producer.tenant.as_str(), &facts, producer.kid, bytes)?;
+    }
+    let (code, denial) = apply_effect(ctx, decoded, &producer)?;
+    if let Some(message) = denial {
+        outbound::emit_denial(ctx, decoded, message);
+    }
+    Ok(code)
 }
 
 /// Returns whether an event is an enrolment or an acknowledgement. Such an event uses no sequence number, and has no
@@ -64,38 +74,48 @@ pub(crate) fn consume_seq(ctx: &mut BlockContext<'_>, signed: &SignedEvent) -> R
     Ok(())
 }
 
-/// Applies the effect of an authorized event. Redrives enter here, because they claim no sequence number.
+/// Applies the effect of an authorized event. Returns the outcome, and the message if a policy denies the event.
+/// Redrives enter here, because they claim no sequence number.
 pub(crate) fn apply_effect(
     ctx: &mut BlockContext<'_>,
     decoded: &DecodedEvent,
     producer: &Producer,
-) -> ItemResult {
+) -> Result<(Code, Option<String>), ViewError> {
     let event = decoded.signed.event();
     if event.created_at_ms > ctx.now_ms.saturating_add(ctx.parameters.ahead_ms) {
-        return Ok(Code::EventDatedAhead);
+        return Ok((Code::EventDatedAhead, None));
     }
     let kind = kind_of(&event.r#type);
     if matches!(kind, EventKind::Unknown) {
-        return Ok(Code::EventTypeReserved);
+        return Ok((Code::EventTypeReserved, None));
     }
-    let Some(subject) = &decoded.subject else { return Ok(Code::EventSubject) };
+    let Some(subject) = &decoded.subject else { return Ok((Code::EventSubject, None)) };
     let input = EventContext { signed: &decoded.signed, id: decoded.id, subject };
     let code = match kind {
-        EventKind::Finding => finding::apply(ctx, &input, producer)?,
-        EventKind::Evidence => {
-            ctx.records.push(PendingRecord::Item { topic: Topic::Evidence, index: ctx.index });
-            Code::EventApplied
+        EventKind::Finding | EventKind::Evidence => {
+            let is_finding = matches!(kind, EventKind::Finding);
+            let conduct: Conduct = ctx.state.get_or_default(&keys::conduct(producer.id()))?;
+            let is_trusted = conduct.quarantined == 0 && producer.standing_bp > 0;
+            let is_counted = is_finding && is_trusted && subject.kind().takes_rules();
+            match policy_effect::judge(ctx, &input, producer, is_counted)? {
+                Judgement::Denied(message) => return Ok((Code::PolicyDenied, Some(message))),
+                Judgement::Passed if is_finding => finding::apply(ctx, &input, producer, conduct)?,
+                Judgement::Ignored if is_finding => Code::EventApplied,
+                Judgement::Passed | Judgement::Ignored => {
+                    ctx.records.push(PendingRecord::Item { topic: Topic::Evidence, index: ctx.index });
+                    Code::EventApplied
+                }
+            }
         }
         EventKind::Verdict(verdict) => finding::apply_verdict(ctx, &input, producer, verdict)?,
-        EventKind::Request(action) => rule::apply_request(ctx, &input, producer, action)?,
-        EventKind::Lift => rule::apply_lift(ctx, &input, producer)?,
+        EventKind::Request(request) => request::apply(ctx, &input, producer, request)?,
         EventKind::Unknown => Code::EventTypeReserved,
     };
     if planted(Fault::ReducerPanics) && event.r#type == "Planted.Panic.v1" {
         planted_panic();
     }
     let late = ctx.now_ms.saturating_sub(event.created_at_ms) > ctx.parameters.max_age_ms;
-    Ok(if code == Code::EventApplied && late { Code::EventAppliedLate } else { code })
+    Ok((if code == Code::EventApplied && late { Code::EventAppliedLate } else { code }, None))
 }
 
 #[allow(clippy::panic, reason = "a planted fault, which shipped builds never enable")]
@@ -119,9 +139,8 @@ pub(crate) fn authorize_producer(
     };
     let allowed = terms.allows(&event.r#type);
     let same_tenant = event.tenant == row.tenant.as_str() && event.network == ctx.chain.network;
-    let Terms { demand, standing_bp, reach, .. } = *terms;
-    let producer = Producer { kid, tenant: row.tenant.clone(), demand, standing_bp, reach };
-    if demand == Demand::WholeBundle && !has_all_signatures(ctx, signed, &kid)? {
+    let producer = Producer::new(kid, row, terms);
+    if producer.demand == Demand::WholeBundle && !has_all_signatures(ctx, signed, &kid)? {
         return Ok(Err(Code::AuthnDenyDemandRaised));
     }
     if !allowed {
@@ -151,11 +170,12 @@ fn kind_of(event_type: &str) -> EventKind {
         "Verdict.Confirm.v1" => EventKind::Verdict(ReviewStatus::Confirmed),
         "Verdict.Refute.v1" => EventKind::Verdict(ReviewStatus::Refuted),
         "Verdict.FalsePositive.v1" => EventKind::Verdict(ReviewStatus::FalsePositive),
-        "Rule.Deny.v1" => EventKind::Request(RuleAction::Deny),
-        "Rule.Allow.v1" => EventKind::Request(RuleAction::Allow),
-        "Rule.Quarantine.v1" => EventKind::Request(RuleAction::Quarantine),
-        "Rule.Suspend.v1" => EventKind::Request(RuleAction::Suspend),
-        "Rule.Lift.v1" => EventKind::Lift,
+        "Rule.Deny.v1" => EventKind::Request(Request::Make(RuleAction::Deny)),
+        "Rule.Allow.v1" => EventKind::Request(Request::Make(RuleAction::Allow)),
+        "Rule.Quarantine.v1" => EventKind::Request(Request::Make(RuleAction::Quarantine)),
+        "Rule.Suspend.v1" => EventKind::Request(Request::Make(RuleAction::Suspend)),
+        "Rule.Approve.v1" => EventKind::Request(Request::Approve),
+        "Rule.Lift.v1" => EventKind::Request(Request::Lift),
         other if is_reserved(other) || Role::of_event(other) == Role::Agent => EventKind::Unknown,
         other if other.starts_with("Evidence.") => EventKind::Evidence,
         _ => EventKind::Finding,
@@ -167,6 +187,8 @@ pub(crate) fn topics(code: Code) -> &'static [Topic] {
     match code {
         Code::EventSeqUsed => &[],
         Code::EventApplied | Code::EventAppliedLate => &[Topic::Events],
+        // The dead letter carries a message, so it cannot be rebuilt from the item.
+        Code::PolicyDenied => &[Topic::Events],
         code if code.class() == Class::Final => &[Topic::Events, Topic::Dlq],
         _ => &[],
     }

@@ -14,14 +14,18 @@ use crate::rows::{Conduct, Origin, ProducerId, RuleAction, RuleRow, keys};
 use crate::score::{BP_SCALE, Contributor, Corroboration, PublishedScore, ReviewStatus, ScoreRow, weight};
 use crate::subject::{Kind, Subject};
 use crate::view::ViewError;
-use crate::{outbound, rule};
+use crate::{outbound, proposal, rule};
 
 const URN: &str = "urn:cybermesh:event:";
 
 /// Adds a finding to the score of its subject.
-pub(crate) fn apply(ctx: &mut BlockContext<'_>, input: &EventContext<'_>, producer: &Producer) -> ItemResult {
+pub(crate) fn apply(
+    ctx: &mut BlockContext<'_>,
+    input: &EventContext<'_>,
+    producer: &Producer,
+    conduct: Conduct,
+) -> ItemResult {
     let event = input.signed.event();
-    let conduct: Conduct = ctx.state.get_or_default(&keys::conduct(producer.id()))?;
     let about_itself = input.subject.producer() == Some(producer.kid);
     let severity = ctx.parameters.severity(event.severity_id);
     let standing = u64::from(producer.standing_bp);
@@ -34,14 +38,22 @@ pub(crate) fn apply(ctx: &mut BlockContext<'_>, input: &EventContext<'_>, produc
     let scope = score_scope(ctx, producer)?;
     let key = keys::score(scope.as_str(), input.subject);
     let mut record: ScoreRow = ctx.state.get_or_default(&key)?;
+    let at = event.created_at_ms.min(ctx.now_ms);
+    let mut counts_from_ms = record.counts_from_ms;
+    if scope != producer.tenant {
+        let own = ctx.state.get::<ScoreRow>(&keys::score(producer.tenant.as_str(), input.subject))?;
+        counts_from_ms = counts_from_ms.max(own.map_or(0, |own| own.counts_from_ms));
+    }
+    if at < counts_from_ms {
+        return Ok(Code::EventApplied);
+    }
     let contributor = Contributor {
         kid: producer.kid,
         tenant: producer.tenant.clone(),
         denies_alone: producer.reach.denies_alone,
     };
-    let at = event.created_at_ms.min(ctx.now_ms);
     record.add(contributor, input.id, weight, at, ctx.now_ms, ctx.parameters.half_life_ms);
-    update_automatic_rule(ctx, &scope, input.subject, &mut record)?;
+    update_automatic_rule(ctx, &scope, input.subject, &mut record, None)?;
     ctx.state.put(key, record)?;
     Ok(Code::EventApplied)
 }
@@ -51,71 +63,84 @@ fn score_scope(ctx: &BlockContext<'_>, producer: &Producer) -> Result<Text<64>, 
     Text::new(ctx.parameters.score_scope(producer.tenant.as_str())).ok_or(ViewError::Bound("a score's scope"))
 }
 
-/// Creates, renews or lifts the automatic rule of a score whose row has changed.
+/// Renews or lifts a score's rule that has reached half of its lifetime.
+pub(crate) fn renew(ctx: &mut BlockContext<'_>, row: &RuleRow) -> Result<(), ViewError> {
+    let Some((scope, mut record)) = rule::holder(ctx, row)? else {
+        return rule::lift(ctx, row, "its time is over");
+    };
+    update_automatic_rule(ctx, &scope, &row.subject, &mut record, Some(row.due_ms()))?;
+    ctx.state.put(keys::score(scope.as_str(), &row.subject), record)
+}
+
+/// Creates, renews or lifts the rule of a score, after a change of its row or at the time `due_ms`.
 fn update_automatic_rule(
     ctx: &mut BlockContext<'_>,
     scope: &Text<64>,
     subject: &Subject,
     record: &mut ScoreRow,
+    due_ms: Option<u64>,
 ) -> Result<(), ViewError> {
-    ctx.touched.insert((scope.clone(), subject.clone()));
-    let now = ctx.now_ms;
+    if due_ms.is_none() {
+        ctx.touched.insert((scope.clone(), subject.clone()));
+    }
     let parameters = ctx.parameters;
-    let score = u64::from(record.score(now, parameters.half_life_ms));
     let existing = match &record.rule {
         Some(bound) => {
             Some(ctx.state.get_required::<RuleRow>(&keys::automatic_rule(subject, bound.as_str()))?.clone())
         }
         None => None,
     };
-    if existing.is_none() && score < parameters.deny_score {
+    let Some((thresholds, max_blocks)) = ctx.in_force(scope.as_str())?.score(&parameters, subject) else {
+        record.rule = None;
+        return existing.map_or(Ok(()), |row| rule::lift(ctx, &row, rule::SCORE_IS_OFF));
+    };
+    // Renewals keep their rhythm, so the rules do not depend on the times of empty blocks.
+    let delay_ms =
+        due_ms.and_then(|due_ms| ctx.now_ms.saturating_sub(due_ms).checked_rem(thresholds.ttl_ms / 2));
+    let at_ms = ctx.now_ms.saturating_sub(delay_ms.unwrap_or(0));
+    let score = u64::from(record.score(at_ms, parameters.half_life_ms));
+    if existing.is_none() && score < thresholds.deny {
         return Ok(());
     }
-    let found = record.corroboration(now, parameters.half_life_ms, parameters.corroboration_floor);
+    let found = record.corroboration(at_ms, parameters.half_life_ms, parameters.corroboration_floor);
     let corroborated = found.alone || u64::from(found.points) >= parameters.corroboration;
-    let qualifies = score >= parameters.deny_score && corroborated && !ctx.chain.protected.covers(subject);
-    match existing {
-        Some(row) if qualifies => {
-            let aging = row.expires_ms.saturating_sub(now) < parameters.rule_ttl_ms / 2;
-            let wider = found.tenants.len() != 1 && row.scope.as_str() != ALL_TENANTS;
-            if aging || wider { put_automatic(ctx, record, subject, &found, score) } else { Ok(()) }
-        }
-        Some(row) if score < parameters.lift_score || !corroborated => {
-            let why = if corroborated { "the score fell" } else { "too few agree any more" };
+    let bound = rule_scope(&found);
+    let lifetime = (at_ms, thresholds.ttl_ms);
+    if let Some(row) = existing {
+        if score < thresholds.lift || !corroborated {
             record.rule = None;
-            rule::lift(ctx, &row, why)
+            return rule::lift(
+                ctx,
+                &row,
+                if corroborated { "the score fell" } else { "too few agree any more" },
+            );
         }
-        None if qualifies => put_automatic(ctx, record, subject, &found, score),
-        _ => Ok(()),
+        let moves =
+            bound.as_str() != row.scope.as_str() && (due_ms.is_some() || bound.as_str() == ALL_TENANTS);
+        if due_ms.is_some() {
+            let renewed = automatic(ctx, subject, &found, score, lifetime)?;
+            rule::put(ctx, RuleRow { scope: row.scope, height: row.height, ..renewed })?;
+        }
+        if !moves || score < thresholds.deny {
+            return Ok(());
+        }
     }
-}
-
-/// Creates or renews the automatic rule of a score. If the new scope is full, the score keeps the rule that it has.
-fn put_automatic(
-    ctx: &mut BlockContext<'_>,
-    record: &mut ScoreRow,
-    subject: &Subject,
-    found: &Corroboration,
-    score: u64,
-) -> Result<(), ViewError> {
-    let scope = rule_scope(found);
-    let mut row = automatic(ctx, subject, found, score)?;
-    if rule::is_full(ctx, &row)? {
-        ctx.left_out.insert((scope, row.subject));
+    // A tenant that has turned the score off gets no rule of its own from the joint score either.
+    let is_wanted = corroborated && ctx.in_force(bound.as_str())?.score(&parameters, subject).is_some();
+    if !is_wanted || proposal::is_spared(ctx, bound.as_str(), subject)? {
         return Ok(());
     }
-    if record.rule.as_ref() == Some(&scope) {
-        row.height = ctx.state.get_required::<RuleRow>(&row.key())?.height;
-    } else {
-        // A rule lies in the scope that it binds, so a rule of the joint score moves when that scope changes. After a
-        // switch of `shared_findings`, the other score of the subject may hold the rule of the new scope.
-        let own = record.rule.replace(scope.clone()).map(|scope| (scope, "its scope changed"));
-        for (scope, why) in own.into_iter().chain([(scope, "another score replaces it")]) {
-            if let Some(old) =
-                ctx.state.get::<RuleRow>(&keys::automatic_rule(subject, scope.as_str()))?.cloned()
-            {
-                rule::lift(ctx, &old, why)?;
-            }
+    let row = automatic(ctx, subject, &found, score, lifetime)?;
+    if !proposal::admit(ctx, &row, max_blocks, None)? {
+        return Ok(());
+    }
+    // A rule lies in the scope that it binds, so a rule of the joint score moves when that scope changes. After a
+    // switch of `shared_findings`, the other score of the subject may hold the rule of the new scope.
+    let own = record.rule.replace(bound.clone()).map(|scope| (scope, "its scope changed"));
+    for (scope, why) in own.into_iter().chain([(bound, "another score replaces it")]) {
+        if let Some(old) = ctx.state.get::<RuleRow>(&keys::automatic_rule(subject, scope.as_str()))?.cloned()
+        {
+            rule::lift(ctx, &old, why)?;
         }
     }
     rule::put(ctx, row)
@@ -126,6 +151,7 @@ fn automatic(
     subject: &Subject,
     found: &Corroboration,
     score: u64,
+    (made_ms, ttl_ms): (u64, u64),
 ) -> Result<RuleRow, ViewError> {
     let denies = matches!(subject.kind(), Kind::Ip | Kind::Cidr);
     let reason = match (found.counting.len(), found.tenants.len()) {
@@ -137,16 +163,17 @@ fn automatic(
     };
     Ok(RuleRow {
         subject: subject.clone(),
-        origin: Origin::Automatic,
+        origin: Origin::Score,
         action: if denies { RuleAction::Deny } else { RuleAction::Quarantine },
         scope: rule_scope(found).widen(),
         priority: u16::try_from(ctx.parameters.automatic_priority).unwrap_or(u16::MAX),
-        made_ms: ctx.now_ms,
-        expires_ms: ctx.now_ms.saturating_add(ctx.parameters.rule_ttl_ms),
+        made_ms,
+        expires_ms: made_ms.saturating_add(ttl_ms),
         reason: Blob::new(reason.into_bytes()).ok_or(ViewError::Bound("a rule's reason"))?,
         rests_on: List::truncated(found.reasons()),
         by: None,
         height: ctx.height,
+        cause: None,
     })
 }
 
@@ -210,7 +237,7 @@ pub(crate) fn apply_verdict(
         analyst: analyst.kid,
         verdict: verdict.into(),
     }));
-    update_automatic_rule(ctx, &scope, input.subject, &mut record)?;
+    update_automatic_rule(ctx, &scope, input.subject, &mut record, None)?;
     ctx.state.put(key, record)?;
     Ok(Code::EventApplied)
 }

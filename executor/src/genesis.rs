@@ -10,7 +10,6 @@ use cybermesh_proto::genesis::{Genesis, RegisteredKey, TrustedGenesis};
 use cybermesh_proto::wire::{List, encode_canonical};
 use thiserror::Error;
 
-use crate::access;
 use crate::block::Parent;
 use crate::chain::Chain;
 use crate::parameters::Parameters;
@@ -21,7 +20,8 @@ use crate::rows::{
 use crate::secret::Secret;
 use crate::state::State;
 use crate::tree::{Tree, TreeUpdate};
-use crate::view::{Row, View, ViewError, Writes};
+use crate::view::{EmptyView, Row, ViewError, Writes};
+use crate::{access, policy_change};
 
 /// An error in building the genesis state.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
@@ -45,19 +45,6 @@ pub struct GenesisState {
     pub tree: TreeUpdate,
     /// The parent of the first block.
     pub parent: Parent,
-}
-
-/// A state without any row.
-struct EmptyView;
-
-impl View for EmptyView {
-    fn get(&self, _key: &[u8]) -> Result<Option<Vec<u8>>, ViewError> {
-        Ok(None)
-    }
-
-    fn first(&self, _from: &[u8], _below: &[u8]) -> Result<Option<Row>, ViewError> {
-        Ok(None)
-    }
 }
 
 impl GenesisState {
@@ -96,12 +83,13 @@ pub fn first_rows(genesis: &Genesis) -> Result<Writes, ViewError> {
         registry::put(&mut state, first, candidate(key))?;
     }
     access::put_first(&mut state, &genesis.principals)?;
+    policy_change::put_first(&mut state)?;
     Ok(state.writes().0)
 }
 
 /// The spaces that a continued chain takes over unchanged. Their rows contain no height, epoch or outbound
-/// number.
-const UNCHANGED: [Space; 20] = [
+/// number that the executor reads.
+const UNCHANGED: [Space; 26] = [
     Space::Parameters,
     Space::Bundles,
     Space::Conduct,
@@ -122,6 +110,12 @@ const UNCHANGED: [Space; 20] = [
     Space::Peers,
     Space::AgentDue,
     Space::AgentClock,
+    Space::Policies,
+    Space::Revisions,
+    Space::Activity,
+    Space::Usage,
+    Space::Proposals,
+    Space::Review,
 ];
 
 /// Converts a row of an old chain at `height` to the row with which the continued chain begins. Returns `None`
@@ -163,5 +157,6 @@ fn candidate(key: &RegisteredKey) -> Candidate {
         demand: key.demand,
         standing_bp: key.standing_bp,
         reach: key.reach,
+        groups: List::default(),
     }
 }

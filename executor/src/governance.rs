@@ -14,10 +14,11 @@ use cybermesh_proto::wire::{Blob, List, Text, decode_canonical};
 use cybermesh_proto::{Code, Digest, Height, Kid};
 
 use crate::context::{ActionResult, BlockContext, ItemResult};
+use crate::policy::Policy;
 use crate::registry::{self, Candidate};
 use crate::rows::{Bundle, KeyRow, ProducerId, SeenTransaction, Space, Terms, keys};
 use crate::view::ViewError;
-use crate::{access, agent, members};
+use crate::{access, agent, members, policy_change};
 
 /// The longest validity of a transaction, in heights. The state stores the transaction's id for that long to
 /// detect replays.
@@ -50,7 +51,7 @@ pub(crate) fn apply(ctx: &mut BlockContext<'_>, signed: &SignedGovernance) -> It
     if until > height.saturating_add(VALID_MAX) {
         return Ok(Code::GovernanceExpired);
     }
-    let (action, refused) = apply_action(ctx, transaction)?;
+    let (action, refused) = apply_action(ctx, signed)?;
     if let Some(code) = refused {
         return Ok(code);
     }
@@ -60,7 +61,7 @@ pub(crate) fn apply(ctx: &mut BlockContext<'_>, signed: &SignedGovernance) -> It
             action: Text::new(action).ok_or(ViewError::Bound("an action's name"))?,
             reason: Blob::new(transaction.reason.clone().into_bytes())
                 .ok_or(ViewError::Bound("a transaction's reason"))?,
-            name: Text::new(name).ok_or(ViewError::Bound("a role's or principal's name"))?,
+            name: Text::new(&name).ok_or(ViewError::Bound("a role's or principal's name"))?,
         }));
     }
     Ok(Code::GovernanceApplied)
@@ -88,8 +89,9 @@ pub(crate) fn prune(ctx: &mut BlockContext<'_>) -> Result<(), ViewError> {
 
 fn apply_action(
     ctx: &mut BlockContext<'_>,
-    transaction: &pb::GovernanceTransaction,
+    signed: &SignedGovernance,
 ) -> Result<(&'static str, Option<Code>), ViewError> {
+    let transaction = signed.transaction();
     Ok(match &transaction.action {
         Some(Action::RegisterKey(key)) => ("register_key", register(ctx, key)?),
         Some(Action::RenewKey(key)) => ("renew_key", renew(ctx, key)?),
@@ -109,6 +111,9 @@ fn apply_action(
         Some(Action::IssueTicket(ticket)) => ("issue_ticket", agent::issue_ticket(ctx, ticket)?),
         Some(Action::WithdrawTicket(ticket)) => ("withdraw_ticket", agent::withdraw_ticket(ctx, ticket)?),
         Some(Action::RemoveAgent(request)) => ("remove_agent", agent::remove_agent(ctx, request)?),
+        Some(Action::SetPolicy(change)) => {
+            ("set_policy", policy_change::set(ctx, change, signed.id(), &transaction.reason)?)
+        }
         // The decoder refuses a transaction without an action.
         None => ("none", Some(Code::ExecutorFault)),
     })
@@ -119,32 +124,40 @@ fn apply_action(
 fn audited_changes<'a>(
     action: &'a str,
     transaction: &'a pb::GovernanceTransaction,
-) -> Vec<(&'a str, &'a str)> {
+) -> Vec<(&'a str, String)> {
     match &transaction.action {
         Some(Action::SetRights(rights)) => {
-            let roles = rights.roles.iter().map(|role| ("set_role", role.name.as_str()));
+            let roles = rights.roles.iter().map(|role| ("set_role", role.name.clone()));
             let principals =
-                rights.principals.iter().map(|principal| ("set_principal", principal.name.as_str()));
+                rights.principals.iter().map(|principal| ("set_principal", principal.name.clone()));
             roles.chain(principals).collect()
         }
-        Some(Action::RevokePrincipal(principal)) => vec![(action, principal.name.as_str())],
-        Some(Action::IssueTicket(ticket)) => vec![(action, ticket.scope.as_str())],
-        Some(Action::RemoveAgent(agent)) => vec![(action, agent.path.as_str())],
-        _ => vec![(action, "")],
+        Some(Action::RevokePrincipal(principal)) => vec![(action, principal.name.clone())],
+        Some(Action::IssueTicket(ticket)) => vec![(action, ticket.scope.clone())],
+        Some(Action::RemoveAgent(agent)) => vec![(action, agent.path.clone())],
+        Some(Action::SetPolicy(change)) => Vec::from_iter(
+            decode_canonical(&change.policy).map(|policy: Policy| (action, policy.id.to_string())),
+        ),
+        _ => vec![(action, String::new())],
     }
 }
 
 fn register(ctx: &mut BlockContext<'_>, key: &pb::RegisterKey) -> ActionResult {
     let role = u8::try_from(key.role).ok().and_then(|role| Role::try_from(role).ok());
-    let parts = (role, decode_canonical::<KeyBundle>(&key.bundle).ok(), types(&key.types));
+    let parts = (role, decode_canonical::<KeyBundle>(&key.bundle).ok(), texts(&key.types));
     let (Some(role), Some(bundle), Some(types)) = parts else { return Ok(Some(Code::GovernanceKeyUnsound)) };
-    let (Some(tenant), Some(subject)) = (Text::new(&key.tenant), Text::new(&key.subject)) else {
+    let (Some(tenant), Some(subject), Some(groups)) =
+        (Text::new(&key.tenant), Text::new(&key.subject), texts(&key.groups))
+    else {
         return Ok(Some(Code::GovernanceKeyUnsound));
     };
     let demand = demand(key.ed25519_only);
     let reach = Reach { denies_alone: key.denies_alone, all_tenants: key.all_tenants };
     let standing_bp = u16::try_from(key.standing_bp).unwrap_or(u16::MAX);
-    registry::register(ctx, Candidate { role, tenant, subject, bundle, types, demand, standing_bp, reach })
+    registry::register(
+        ctx,
+        Candidate { role, tenant, subject, bundle, types, demand, standing_bp, reach, groups },
+    )
 }
 
 fn renew(ctx: &mut BlockContext<'_>, key: &pb::RenewKey) -> ActionResult {
@@ -167,6 +180,7 @@ fn renew(ctx: &mut BlockContext<'_>, key: &pb::RenewKey) -> ActionResult {
         demand: terms.demand,
         standing_bp: terms.standing_bp,
         reach: terms.reach,
+        groups: terms.groups,
     };
     if let Some(code) = registry::register(ctx, candidate)? {
         return Ok(Some(code));
@@ -195,7 +209,8 @@ fn amend(ctx: &mut BlockContext<'_>, key: &pb::AmendKey) -> ActionResult {
     } else {
         registry::is_hybrid(&ctx.state.get_required::<Bundle>(&keys::by_kid(Space::Bundles, &kid))?.0)
     };
-    let Some(types) = types(&key.types).filter(|_| has_types && valid) else {
+    let (Some(types), Some(groups), true) = (texts(&key.types), texts(&key.groups), has_types && valid)
+    else {
         return Ok(Some(Code::GovernanceKeyUnsound));
     };
     let new = Terms {
@@ -204,6 +219,7 @@ fn amend(ctx: &mut BlockContext<'_>, key: &pb::AmendKey) -> ActionResult {
         demand: demand(key.ed25519_only),
         standing_bp: u16::try_from(key.standing_bp).unwrap_or(u16::MAX),
         reach: Reach { denies_alone: key.denies_alone, all_tenants: key.all_tenants },
+        groups,
     };
     // A batch is verified at an older registry height, so old terms stay while a batch can refer to them.
     let kept = ctx.height.get().saturating_sub(u64::from(ctx.chain.limits.registry_lag).saturating_mul(2));
@@ -232,8 +248,8 @@ fn kid(bytes: &[u8]) -> Option<Kid> {
     Digest::from_slice(bytes).map(Kid)
 }
 
-fn types(patterns: &[String]) -> Option<List<Text<256>, 64>> {
-    patterns.iter().map(|pattern| Text::new(pattern)).collect::<Option<Vec<_>>>().and_then(List::new)
+fn texts<const BYTES: usize, const MAX: usize>(texts: &[String]) -> Option<List<Text<BYTES>, MAX>> {
+    texts.iter().map(|text| Text::new(text)).collect::<Option<Vec<_>>>().and_then(List::new)
 }
 
 const fn demand(ed25519_only: bool) -> Demand {

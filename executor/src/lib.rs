@@ -59,11 +59,14 @@
 //! | `event`, [`window`], `marks` | the checks of an event, and replay protection |
 //! | `finding`, [`score`], [`subject`], `subject_expiry` | findings, verdicts and scores, and the expiry of subjects |
 //! | `rule`, [`winner`], [`protected`] | rules, which of them wins, and the subjects that no rule may deny |
+//! | `request`, `proposal`, `due` | operators' requests, proposed rules and the limits of automatic ones, expiry |
+//! | [`policy`], [`condition`], [`counter`], [`in_force`] | compiled policies, and those that apply to a tenant |
+//! | `policy_effect`, `policy_change`, [`replay`] | policies and quotas for one event, their change, and trials in memory |
 //! | `governance`, [`registry`], `members`, `access` | changes of keys, administrators, validators and rights |
 //! | [`agent`], [`reachability`], [`coverage`] | tickets and agents, their silence, and which rules they enforce |
 //! | [`redrive`] | retries of rejected events |
 //! | [`outbound`], [`publisher`] | outbound records, and the validator that publishes them |
-//! | [`rows`], [`parameters`], `state` | the schema of the state, and the write buffer of a block |
+//! | [`rows`], [`parameters`], `numbered`, `state` | the schema of the state, and the write buffer of a block |
 //! | [`view`], [`tree`], [`secret`], [`memory`] | the store interface, the Merkle tree, its salts and an in-memory store |
 //! | [`genesis`], [`chain`] | the initial state and the constants of a chain |
 #![cfg_attr(
@@ -84,23 +87,34 @@ pub mod agent;
 pub mod applied;
 pub mod block;
 pub mod chain;
+pub mod condition;
 mod context;
+pub mod counter;
 pub mod coverage;
 mod decoded;
+mod due;
 mod event;
 mod finding;
 pub mod genesis;
 mod governance;
+pub mod in_force;
 mod marks;
 mod members;
 pub mod memory;
+mod numbered;
 pub mod outbound;
 pub mod parameters;
+pub mod policy;
+mod policy_change;
+mod policy_effect;
+mod proposal;
 pub mod protected;
 pub mod publisher;
 pub mod reachability;
 pub mod redrive;
 pub mod registry;
+pub mod replay;
+mod request;
 pub mod rows;
 mod rule;
 pub mod score;

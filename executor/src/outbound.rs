@@ -20,7 +20,7 @@ use crate::applied::{OutboundBody, OutboundRow};
 use crate::chain::{COMMITS, Chain, EPOCHS, TOPICS, Topic};
 use crate::context::{BlockContext, PendingRecord};
 use crate::decoded::DecodedEvent;
-use crate::rows::{AgentRow, Heads, Logs, Origin, RuleRow, Space, keys};
+use crate::rows::{AgentRow, Heads, Logs, RuleRow, Space, keys};
 use crate::score::ScoreRow;
 use crate::secret::{Purpose, Secret};
 use crate::state::State;
@@ -88,7 +88,8 @@ pub(crate) fn leaf_of_event(
             .encode_to_vec()
     } else if topic == Topic::Dlq as u16 {
         let original = signed.received().to_vec();
-        pb::DeadLetter { event_id, outcome: outcome_number, decided_at_ms, original }.encode_to_vec()
+        pb::DeadLetter { event_id, outcome: outcome_number, decided_at_ms, original, message: String::new() }
+            .encode_to_vec()
     } else {
         let item_id = event_id;
         let item = signed.received().to_vec();
@@ -108,6 +109,20 @@ fn key(tenant: &str, entity: &str) -> Vec<u8> {
 
 fn subject_message(subject: &Subject) -> pb::Subject {
     pb::Subject { kind: subject.kind.as_str().into(), value: subject.value.as_str().into() }
+}
+
+/// Queues the dead letter of an event that a policy denies.
+pub(crate) fn emit_denial(ctx: &mut BlockContext<'_>, decoded: &DecodedEvent, message: String) {
+    let DecodedEvent { signed, id, subject } = decoded;
+    let record = pb::DeadLetter {
+        event_id: id.0.as_bytes().to_vec(),
+        outcome: Code::PolicyDenied.number().into(),
+        decided_at_ms: ctx.now_ms,
+        original: signed.received().to_vec(),
+        message,
+    };
+    let key = key(&signed.event().tenant, subject.as_ref().map_or("", |subject| subject.value.as_str()));
+    ctx.records.push(PendingRecord::Inline { topic: Topic::Dlq, key, value: record.encode_to_vec() });
 }
 
 /// Queues the record of a validator's proven offense.
@@ -130,7 +145,7 @@ pub(crate) fn emit_rule(ctx: &mut BlockContext<'_>, row: &RuleRow, lifted: Optio
         subject: Some(subject_message(&row.subject)),
         action: u8::from(row.action).into(),
         scope: row.scope.as_str().into(),
-        automatic: row.origin == Origin::Automatic,
+        origin: u8::from(row.origin).into(),
         lifted: lifted.is_some(),
         priority: row.priority.into(),
         made_at_ms: row.made_ms,

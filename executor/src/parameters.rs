@@ -108,6 +108,8 @@ parameters! {
     agent_ack_min_ms: 60_000 in 100..=3_600_000,
     /// The time after which an agent acknowledges although nothing has changed.
     agent_ack_quiet_ms: 600_000 in 1_000..=86_400_000,
+    /// The number of operators that a rule for `*`, or for a prefix shorter than /16 (IPv6: /48), needs.
+    approvals: 1 in 1..=2,
 }
 
 impl Parameters {

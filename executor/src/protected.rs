@@ -67,10 +67,15 @@ impl Protected {
     /// An entry that is invalid for its kind protects a subject with exactly that text.
     #[must_use]
     pub fn new(entries: &[genesis::Protected]) -> Self {
+        let always = ALWAYS.iter().filter_map(|text| Subject::parse("cidr", text));
+        Self::of(entries.iter().map(read).chain(always).collect())
+    }
+
+    /// Indexes a list of subjects.
+    pub(crate) fn of(subjects: Vec<Subject>) -> Self {
         let mut nets = Vec::new();
         let mut exact = Vec::new();
-        let always = ALWAYS.iter().filter_map(|text| Subject::parse("cidr", text));
-        for subject in entries.iter().map(read).chain(always) {
+        for subject in subjects {
             match subject.net() {
                 Some(net) => nets.extend(equivalents(net)),
                 None => exact.push(subject),
@@ -86,9 +91,16 @@ impl Protected {
     /// Returns whether the subject is protected.
     #[must_use]
     pub fn covers(&self, subject: &Subject) -> bool {
+        subject.kind() == Kind::Validator
+            || is_wider(subject, IPV4_LENGTH_MIN, IPV6_LENGTH_MIN)
+            || self.lists(subject)
+    }
+
+    /// Returns whether the subject is in the list, or shares an address with an entry.
+    pub(crate) fn lists(&self, subject: &Subject) -> bool {
         match subject.net() {
-            Some(net) => is_too_wide(net) || equivalents(net).into_iter().any(|net| self.overlaps(net)),
-            None => subject.kind() == Kind::Validator || self.exact.binary_search(subject).is_ok(),
+            Some(net) => equivalents(net).into_iter().any(|net| self.overlaps(net)),
+            None => self.exact.binary_search(subject).is_ok(),
         }
     }
 
@@ -134,6 +146,9 @@ fn equivalents(net: Net) -> Vec<Net> {
         .map_or_else(|| vec![net], |ipv4| EMBEDDINGS.iter().map(|embedding| embedding.embed(ipv4)).collect())
 }
 
-fn is_too_wide(net: Net) -> bool {
-    net.length < IPV6_LENGTH_MIN || ipv4(net).is_some_and(|ipv4| ipv4.length < IPV4_LENGTH_MIN)
+/// Returns whether a subject is a prefix that is shorter than these lengths, in any of its notations.
+pub(crate) fn is_wider(subject: &Subject, ipv4_length: u8, ipv6_length: u8) -> bool {
+    let is_wide =
+        |net: Net| net.length < ipv6_length || ipv4(net).is_some_and(|ipv4| ipv4.length < ipv4_length);
+    subject.kind() == Kind::Cidr && subject.net().is_some_and(is_wide)
 }

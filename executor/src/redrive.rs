@@ -84,6 +84,10 @@ fn check_operator(
 
 /// Executes the embedded event and returns whether it was applied.
 fn attempt(ctx: &mut BlockContext<'_>, origin: &SignedEvent) -> Result<bool, ViewError> {
+    // A proof of rejection never expires, so a service key could otherwise replay an operator's old command.
+    if origin.event().r#type.starts_with("Rule.") {
+        return Ok(false);
+    }
     let Ok(producer) = event::authorize_producer(ctx, origin)? else { return Ok(false) };
     // Reading the view is enough: a key registered in this block has no earlier event to redrive.
     let Some(known) = active_key_at(ctx.state.view, &producer.kid, ctx.height)? else { return Ok(false) };
@@ -94,7 +98,7 @@ fn attempt(ctx: &mut BlockContext<'_>, origin: &SignedEvent) -> Result<bool, Vie
     if origin.clone().verify(signer, ctx.signatures).is_err() {
         return Ok(false);
     }
-    let code = event::apply_effect(ctx, &DecodedEvent::new(origin.clone()), &producer)?;
+    let (code, _) = event::apply_effect(ctx, &DecodedEvent::new(origin.clone()), &producer)?;
     Ok(matches!(code, Code::EventApplied | Code::EventAppliedLate))
 }
 

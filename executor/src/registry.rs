@@ -8,7 +8,9 @@ use cybermesh_proto::wire::{List, Text};
 use cybermesh_proto::{Code, Height, Kid};
 
 use crate::context::BlockContext;
-use crate::rows::{Bundle, Conduct, KeyPart, KeyRow, ProducerId, RuleCounts, Space, Tenant, Terms, keys};
+use crate::rows::{
+    Bundle, Conduct, Groups, KeyPart, KeyRow, ProducerId, RuleCounts, Space, Tenant, Terms, keys,
+};
 use crate::state::State;
 use crate::view::{View, ViewError};
 
@@ -19,6 +21,8 @@ pub struct ActiveKey {
     pub role: Role,
     /// The tenant that owns the key.
     pub tenant: Text<64>,
+    /// The name of the key's owner.
+    pub owner: Text<64>,
     /// The key's permissions.
     pub terms: Terms,
     /// The public keys.
@@ -33,7 +37,13 @@ pub fn active_key_at(view: &dyn View, kid: &Kid, height: Height) -> Result<Optio
     let Some(terms) = row.at(height).cloned() else { return Ok(None) };
     let bundle = crate::rows::read::<Bundle>(view, &keys::by_kid(Space::Bundles, kid))?;
     let missing = || ViewError::Fault(format!("the key {kid} has no bundle"));
-    Ok(Some(ActiveKey { role: row.role, tenant: row.tenant, terms, bundle: bundle.ok_or_else(missing)?.0 }))
+    Ok(Some(ActiveKey {
+        role: row.role,
+        tenant: row.tenant,
+        owner: row.subject,
+        terms,
+        bundle: bundle.ok_or_else(missing)?.0,
+    }))
 }
 
 /// Returns the height at which a key ends, if an end is set.
@@ -51,6 +61,7 @@ pub(crate) struct Candidate {
     pub(crate) demand: Demand,
     pub(crate) standing_bp: u16,
     pub(crate) reach: Reach,
+    pub(crate) groups: Groups,
 }
 
 /// Registers a key, or returns the code of the refusal.
@@ -74,6 +85,7 @@ pub(crate) fn put(state: &mut State<'_>, height: Height, key: Candidate) -> Resu
         demand: key.demand,
         standing_bp: key.standing_bp,
         reach: key.reach,
+        groups: key.groups,
     };
     let terms = List::from([terms]);
     add_tenant(state, &key.tenant)?;

@@ -13,10 +13,13 @@
 
 use std::sync::Arc;
 
+use cybermesh_proto::scope::binds;
 use cybermesh_proto::wire::{List, Text, Wire};
 use cybermesh_proto::{Code, ItemId, Kid, Refusal};
 use serde::{Deserialize, Deserializer};
 use serde_tuple::{Deserialize_tuple, Serialize_tuple};
+
+use crate::counter::Counter;
 
 /// The maximum number of findings for a subject. The limit fits five findings of a dozen producers in a row
 /// below 10 KiB.
@@ -82,8 +85,8 @@ pub struct Contribution {
 /// The state row of a subject.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize_tuple, Deserialize_tuple)]
 pub struct ScoreRow {
-    /// The block time at which the last finding was added. No contribution or residue has a later time.
-    pub last_finding_ms: u64,
+    /// The time from which the row ages: that of its last change, or a later one if its offences must be kept longer.
+    pub ages_from_ms: u64,
     /// The scope of the automatic rule that this score holds, if any. Such a score is never deleted.
     pub rule: Option<Text<64>>,
     /// The contributing producers, sorted by key id. The list rarely changes, so clones of the row share it.
@@ -100,6 +103,10 @@ pub struct ScoreRow {
     pub folded: bool,
     /// The score as it was last published.
     pub published: PublishedScore,
+    /// The time of the last lift. Events that are dated earlier do not count.
+    pub counts_from_ms: u64,
+    /// The counters of policy rules, ascending by id. The bounds of policies limit them. Clones of the row share them.
+    pub counters: Arc<[Counter]>,
 }
 
 /// The producers whose findings about a subject are heavy enough to count.
@@ -149,7 +156,7 @@ pub fn decayed(weight: u16, age_ms: u64, half_life_ms: u64) -> u16 {
 }
 
 impl ScoreRow {
-    /// Returns the time of the last finding in an encoded row, unless the score holds a rule. The tree calls this
+    /// Returns the time from which an encoded row ages, unless the score holds a rule. The tree calls this
     /// function for every written score, and decoding the whole row would cost as much as the finding.
     pub(crate) fn peek_unheld(value: &[u8]) -> Option<u64> {
         const CBOR_NULL: u8 = 0xf6;
@@ -177,7 +184,7 @@ impl ScoreRow {
             self.fold(now_ms, half_life_ms);
         }
         let contributor = self.insert_contributor(contributor);
-        self.last_finding_ms = now_ms;
+        self.keep_from(now_ms);
         let at_ms = at_ms.min(now_ms);
         self.contributions.push(Contribution {
             contributor,
@@ -186,6 +193,22 @@ impl ScoreRow {
             at_ms,
             verdict: ReviewStatus::None,
         });
+    }
+
+    /// Lets the row age from this time at the earliest.
+    pub(crate) fn keep_from(&mut self, time_ms: u64) {
+        self.ages_from_ms = self.ages_from_ms.max(time_ms);
+    }
+
+    /// Forgets the weights of a tenant or of `*`. The findings stay, so that analysts can still judge them.
+    pub(crate) fn forget(&mut self, tenant: &str, now_ms: u64) {
+        self.keep_from(now_ms);
+        for contribution in &mut self.contributions {
+            let contributor = self.contributors.get(usize::from(contribution.contributor));
+            if contributor.is_some_and(|contributor| binds(tenant, contributor.tenant.as_str())) {
+                contribution.weight = 0;
+            }
+        }
     }
 
     /// The score in basis points.
@@ -394,9 +417,9 @@ impl PublishedScore {
 
 impl Wire for ScoreRow {
     const NAME: &'static str = "score row";
-    /// The size limit: 64 contributors of at most 104 bytes, 64 contributions of at most 51 bytes, and 171
-    /// other bytes.
-    const BYTES_MAX: usize = 12 * 1024;
+    /// The size limit: 64 contributors of at most 104 bytes, 64 contributions of at most 51 bytes, 128
+    /// counters of 30 bytes with 1,600 times of 15 bytes, and 200 other bytes.
+    const BYTES_MAX: usize = 40 * 1024;
 
     fn check_shape(&self) -> Result<(), Refusal> {
         let ascending = self.contributors.is_sorted_by(|a, b| a.kid < b.kid);

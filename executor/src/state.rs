@@ -9,10 +9,11 @@ use cybermesh_proto::wire::{Wire, encode_canonical};
 
 use crate::parameters::Parameters;
 use crate::rows::{
-    Administrators, AgentClock, AgentDue, AgentRow, Bundle, Chunk, Conduct, Confirmed, Due, EpochRow, Heads,
-    Key, KeyPart, KeyRow, Logs, Marks, Offense, Peer, PrincipalRow, Publisher, RecentRoots, Redriven,
-    Reported, RightsRevision, RoleRow, Row, RuleCounts, RuleRow, Runs, ScopeRow, SeenTransaction, Stream,
-    Tenant, TicketRow, ValidatorQuarantine, decode, keys,
+    Activity, Administrators, AgentClock, AgentDue, AgentRow, Bundle, Chunk, Conduct, Confirmed, Due,
+    EpochRow, Heads, Key, KeyPart, KeyRow, Logs, Marks, Offense, Peer, Policies, PrincipalRow, Proposal,
+    Publisher, RecentRoots, Redriven, Reported, Review, Revision, RightsRevision, RoleRow, Row, RuleCounts,
+    RuleRow, Runs, ScopeRow, SeenTransaction, Stream, Tenant, TicketRow, Usage, ValidatorQuarantine, decode,
+    keys,
 };
 use crate::score::ScoreRow;
 use crate::secret::Secret;
@@ -40,6 +41,11 @@ macro_rules! state {
             /// Undoes all changes since [`Self::begin`].
             pub(crate) fn roll_back(&mut self) {
                 $(self.$field.roll_back();)+
+            }
+
+            /// Forgets the absent rows, and counts the others. The view must be empty, or deleted rows would return.
+            pub(crate) fn compact(&mut self) -> usize {
+                [$(self.$field.compact(),)+].into_iter().sum()
             }
 
             /// Returns the changed rows, sorted by key, and their values before the block.
@@ -101,6 +107,12 @@ state! {
     peers: Peer,
     agent_due: AgentDue,
     agent_clock: AgentClock,
+    policies: Policies,
+    revisions: Revision,
+    activity: Activity,
+    usage: Usage,
+    proposals: Proposal,
+    review: Review,
 }
 
 impl State<'_> {
@@ -247,6 +259,17 @@ impl<R: Row> Table<R> {
                 slot.now = before;
             }
         }
+    }
+
+    fn compact(&mut self) -> usize {
+        let mut old = std::mem::take(self);
+        for (key, index) in old.indices {
+            if let Some(row) = old.slots.get_mut(index).and_then(|slot| slot.now.take()) {
+                self.indices.insert(key, self.slots.len());
+                self.slots.push(Slot { now: Some(row), stored: None, changed: true });
+            }
+        }
+        self.slots.len()
     }
 
     /// Appends the rows whose bytes have changed, sorted by key.

@@ -11,7 +11,7 @@
 use core::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use cybermesh_proto::wire::Text;
+use cybermesh_proto::wire::{Fixed, Text};
 use cybermesh_proto::{Digest, Kid};
 use serde_tuple::{Deserialize_tuple, Serialize_tuple};
 
@@ -61,7 +61,8 @@ pub struct Subject {
 }
 
 /// An IPv6 prefix whose host bits are zero.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, serde::Serialize, serde::Deserialize)]
+#[serde(from = "(Fixed<16>, u8)", into = "(Fixed<16>, u8)")]
 pub struct Net {
     /// The first address.
     pub bits: u128,
@@ -178,6 +179,18 @@ impl Net {
         (self.bits ^ other.bits) & mask(self.length.min(other.length)) == 0
     }
 
+    /// Returns whether `other` lies in this prefix. An IPv6 prefix such as `::/0` encloses no IPv4 address.
+    #[must_use]
+    pub fn encloses(self, other: Self) -> bool {
+        self.is_ipv4() == other.is_ipv4() && self.length <= other.length && self.overlaps(other)
+    }
+
+    /// Returns the sort key of lists in which IPv6 prefixes come before IPv4 prefixes.
+    #[must_use]
+    pub const fn place(self) -> (bool, u128) {
+        (self.is_ipv4(), self.bits)
+    }
+
     /// Returns whether the prefix stands for IPv4 addresses.
     #[must_use]
     pub const fn is_ipv4(self) -> bool {
@@ -200,6 +213,19 @@ impl Net {
         let (before, most) = if address.is_ipv4() { (96, 32) } else { (0, 128) };
         let length = parse_length(length).filter(|length| *length <= most)?;
         Some(Self::new(bits(address), length.saturating_add(before)))
+    }
+}
+
+impl From<Net> for (Fixed<16>, u8) {
+    fn from(net: Net) -> Self {
+        (Fixed(net.bits.to_be_bytes()), net.length)
+    }
+}
+
+/// The canonical decoder refuses host bits and a length above 128, because the encoding would differ.
+impl From<(Fixed<16>, u8)> for Net {
+    fn from((bits, length): (Fixed<16>, u8)) -> Self {
+        Self::new(u128::from_be_bytes(bits.0), length)
     }
 }
 

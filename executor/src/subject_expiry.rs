@@ -32,7 +32,7 @@ pub(crate) fn run(ctx: &mut BlockContext<'_>, store: &dyn TreeView) -> Result<u6
         for score in
             store.tree().oldest_scores(scope.as_str()).take(changed.saturating_mul(SCORES_PER_CHANGE))
         {
-            let is_expired = ctx.now_ms.saturating_sub(score.last_finding_ms) >= lifetime_ms;
+            let is_expired = ctx.now_ms.saturating_sub(score.ages_from_ms) >= lifetime_ms;
             if !is_expired && scores <= ctx.parameters.scores_max {
                 break;
             }

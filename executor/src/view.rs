@@ -50,6 +50,19 @@ impl<V: View + ?Sized> View for &V {
     }
 }
 
+/// A state without any row.
+pub(crate) struct EmptyView;
+
+impl View for EmptyView {
+    fn get(&self, _key: &[u8]) -> Result<Option<Vec<u8>>, ViewError> {
+        Ok(None)
+    }
+
+    fn first(&self, _from: &[u8], _below: &[u8]) -> Result<Option<Row>, ViewError> {
+        Ok(None)
+    }
+}
+
 /// Rows to write (`Some`) or delete (`None`). The keys are strictly ascending, and every entry changes its
 /// row.
 pub type Writes = Vec<(Vec<u8>, Option<Vec<u8>>)>;

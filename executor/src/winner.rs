@@ -15,9 +15,7 @@ use crate::subject::Subject;
 #[must_use]
 pub fn matches(rule: &RuleRow, subject: &Subject) -> bool {
     let encloses = match rule.subject.net().zip(subject.net()) {
-        Some((own, other)) => {
-            own.is_ipv4() == other.is_ipv4() && own.length <= other.length && own.overlaps(other)
-        }
+        Some((own, other)) => own.encloses(other),
         None => rule.subject == *subject,
     };
     encloses || rule.action == RuleAction::Suspend

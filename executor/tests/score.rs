@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use cybermesh_executor::counter::{Counter, CounterId};
 use cybermesh_executor::score::{
     CONTRIBUTIONS_MAX, Contribution, Contributor, PublishedScore, REASONS_MAX, ReviewStatus, ScoreRow,
     decayed, weight,
@@ -349,7 +350,7 @@ fn row_is_read_as_it_was_written() {
     record.published = PublishedScore::new(3, HALF_LIFE_MS, |_| 500);
     assert_eq!(decode_canonical::<ScoreRow>(&encode_canonical(&record)).unwrap(), record);
     let largest = ScoreRow {
-        last_finding_ms: u64::MAX,
+        ages_from_ms: u64::MAX,
         rule: cybermesh_proto::wire::Text::new(&"t".repeat(64)),
         contributors: Arc::new((0..64).map(|number| producer(number, &"t".repeat(64))).collect()),
         contributions: (0..64).map(|index| contribution(index, u64::MAX)).collect(),
@@ -357,8 +358,16 @@ fn row_is_read_as_it_was_written() {
         residue_at_ms: u64::MAX,
         folded: true,
         published: PublishedScore::new(u64::MAX, HALF_LIFE_MS, |_| u16::MAX),
+        counters: (0..128).map(|number| counter(12 + usize::from(number % 2 == 0))).collect(),
+        counts_from_ms: u64::MAX,
     };
     assert_eq!(decode_canonical::<ScoreRow>(&encode_canonical(&largest)).unwrap(), largest);
+}
+
+/// A tenant and `*` have 64 counters each, which keep twice their 400 times.
+fn counter(times: usize) -> Counter {
+    let id = CounterId { is_own: true, revision: u64::MAX, rule: 63 };
+    Counter { id, offences: u32::MAX, until_ms: u64::MAX, events: vec![(u64::MAX, u32::MAX); times] }
 }
 
 fn contribution(contributor: u8, at_ms: u64) -> Contribution {

@@ -13,7 +13,7 @@ fn rule(base: &Value, changes: &Value) -> RuleRow {
     let number = |name| field(name).as_u64().unwrap();
     RuleRow {
         subject: Subject::parse(text("kind"), text("value")).unwrap(),
-        origin: if field("automatic") == true { Origin::Automatic } else { Origin::Requested },
+        origin: Origin::try_from(u8::try_from(number("origin")).unwrap()).unwrap(),
         action: RuleAction::try_from(u8::try_from(number("action")).unwrap()).unwrap(),
         scope: Text::new(text("scope")).unwrap(),
         priority: number("priority").try_into().unwrap(),
@@ -23,6 +23,7 @@ fn rule(base: &Value, changes: &Value) -> RuleRow {
         rests_on: List::default(),
         by: None,
         height: Height::ZERO,
+        cause: None,
     }
 }
 

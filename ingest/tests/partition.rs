@@ -361,3 +361,83 @@ fn reading_pauses_at_the_read_ahead_limit() {
     assert_eq!(paused, Some(128 * 1024 + 1));
     assert!(partition.step(Input::Decided(id(1))).contains(&Effect::Resume));
 }
+
+fn over_quota(offset: u64, id: ItemId, wait_ms: u64) -> Input {
+    Input::Refused(
+        offset,
+        id,
+        Refusal { retry_after_ms: Some(wait_ms), ..Refusal::new(Code::QuotaExceeded, "") },
+    )
+}
+
+#[test]
+fn event_over_quota_is_retried_with_growing_delays_and_then_becomes_a_dead_letter() {
+    let mut partition = PartitionState::new(LIMITS);
+    assert_eq!(submitted(&partition.step(read(0, 3, 0))), [0]);
+    assert!(partition.step(over_quota(0, id(3), 150)).is_empty());
+    assert_eq!(
+        submitted(&partition.step(read(1, 6, 0))),
+        [1],
+        "another quota may apply to the producer's next event"
+    );
+    let (mut attempts, mut dead_letters) = (Vec::new(), Vec::new());
+    for now in 1..=1000 {
+        if submitted(&partition.step(Input::Block(now))).contains(&0) {
+            attempts.push(now);
+            dead_letters.extend(dead_lettered(&partition.step(over_quota(0, id(3), 1))));
+        }
+    }
+    assert_eq!(attempts, [150, 300, 600, 1000]);
+    assert_eq!(dead_letters, [(0, Code::QuotaExceeded)]);
+}
+
+#[test]
+fn event_whose_quota_frees_too_late_becomes_a_dead_letter_at_once() {
+    let mut partition = PartitionState::new(LIMITS);
+    assert_eq!(submitted(&partition.step(read(0, 3, 0))), [0]);
+    assert_eq!(dead_lettered(&partition.step(over_quota(0, id(3), 1000))), [(0, Code::QuotaExceeded)]);
+}
+
+/// Four nodes read one partition, in which each 20th record is within its quota. Admission refuses all others.
+#[test]
+fn lasting_flood_pauses_no_node_and_loses_no_record() {
+    const RECORDS: u64 = 5000;
+    let id_of = |offset: u64| ItemId(cybermesh_proto::hash::sha256(&[&offset.to_be_bytes()]));
+    let mut nodes = [(); 4].map(|()| PartitionState::new(LIMITS));
+    let (mut decided, mut dead_letters, mut positions) = (Vec::new(), Vec::new(), [0; 4]);
+    for now in 0..RECORDS + 2 * LIMITS.retry_ms {
+        let mut inputs = std::collections::VecDeque::new();
+        for rank in 0..4 {
+            inputs.push_back((rank, Input::Block(now)));
+            let meta = meta(0).map(|meta| EventMeta { id: id_of(now), ..meta });
+            let read = Input::Read { record: record(now, 0), meta, decided: false, rank };
+            inputs.extend((now < RECORDS).then_some((rank, read)));
+        }
+        while let Some((rank, input)) = inputs.pop_front() {
+            for effect in nodes[rank].step(input) {
+                match effect {
+                    Effect::Submit(Record { offset, .. }) if offset % 20 == 0 => {
+                        decided.push((offset, now));
+                        inputs.extend((0..4).map(|node| (node, Input::Decided(id_of(offset)))));
+                    }
+                    Effect::Submit(Record { offset, .. }) => {
+                        inputs.push_back((rank, over_quota(offset, id_of(offset), 10)));
+                    }
+                    Effect::DeadLetter(record, _) => {
+                        dead_letters.push(record.offset);
+                        inputs.extend(
+                            (0..4).map(|node| (node, Input::DeadLetterSeen(record.offset, record.hash()))),
+                        );
+                    }
+                    Effect::Advanced(position) => positions[rank] = position.offset.get(),
+                    Effect::Pause | Effect::Resume => panic!("the node of rank {rank} pauses at {now} ms"),
+                }
+            }
+        }
+    }
+    assert_eq!(decided, Vec::from_iter((0..RECORDS).step_by(20).map(|offset| (offset, offset))));
+    dead_letters.sort_unstable();
+    dead_letters.dedup();
+    assert_eq!(dead_letters, Vec::from_iter((0..RECORDS).filter(|offset| offset % 20 != 0)));
+    assert_eq!(positions, [RECORDS - 1; 4]);
+}

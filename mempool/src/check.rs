@@ -303,14 +303,8 @@ impl RegistryView<'_> {
         } else {
             (Lane::of(ItemKind::Event, signed.event().severity_id), Owner::Key(tenant, kid))
         };
-        Ok(ItemInfo {
-            id: signed.id(),
-            lane,
-            owner,
-            event: Some(Arc::new(signed)),
-            has_custody,
-            reg: self.reg,
-        })
+        let info = ItemInfo::new(signed.id(), lane, owner, self.reg);
+        Ok(ItemInfo { event: Some(Arc::new(signed)), has_custody, ..info })
     }
 
     /// Checks the chain of custody and returns whether the event has one. A custodian is a registered key of
@@ -363,7 +357,7 @@ impl RegistryView<'_> {
         // revoked since.
         let is_new = matches!(signed.redrive().proof, Some(Proof::Gap(_)));
         let has_custody = is_new && self.check_custody(&origin)?;
-        Ok(ItemInfo { id: signed.id(), lane, owner, event: None, has_custody, reg: self.reg })
+        Ok(ItemInfo { has_custody, ..ItemInfo::new(signed.id(), lane, owner, self.reg) })
     }
 
     /// Verifies a message that validators signed. The message's epoch must have begun by `reg`, and ended at
@@ -388,7 +382,7 @@ impl RegistryView<'_> {
     }
 
     fn system_info(&self, id: ItemId, owner: Owner) -> ItemInfo {
-        ItemInfo { id, lane: Lane::System, owner, event: None, has_custody: false, reg: self.reg }
+        ItemInfo::new(id, Lane::System, owner, self.reg)
     }
 
     /// Returns the key if it is registered for this role.
@@ -417,7 +411,7 @@ fn refused(code: Code, note: impl Into<std::borrow::Cow<'static, str>>) -> Check
 
 fn at_item(error: CheckError, number: usize) -> CheckError {
     match error {
-        CheckError::Refused(Refusal { code, note }) => refused(code, format!("item {number}: {note}")),
+        CheckError::Refused(Refusal { code, note, .. }) => refused(code, format!("item {number}: {note}")),
         other => other,
     }
 }

@@ -4,6 +4,7 @@
 
 use std::sync::Arc;
 
+use cybermesh_executor::rows::{Key, Usage};
 use cybermesh_proto::consensus::{Batch, BatchHeader, BatchRef, Item, ItemKind, Signed};
 use cybermesh_proto::event::SignedEvent;
 use cybermesh_proto::genesis::Role;
@@ -29,6 +30,18 @@ pub enum Lane {
 }
 
 impl Lane {
+    /// Returns the name that metrics use.
+    #[must_use]
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::System => "system",
+            Self::Critical => "critical",
+            Self::High => "high",
+            Self::Normal => "normal",
+            Self::Low => "low",
+        }
+    }
+
     /// The lane of an item, by its kind and, for an event, by its OCSF severity.
     pub(crate) const fn of(kind: ItemKind, severity: u32) -> Self {
         match (kind, severity) {
@@ -66,7 +79,7 @@ impl Lane {
 #[derive(Clone, Debug)]
 pub struct CheckedItem(Arc<Checked>);
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 struct Checked {
     item: Item,
     info: ItemInfo,
@@ -84,6 +97,26 @@ pub(crate) struct ItemInfo {
     pub(crate) has_custody: bool,
     /// The registry height against which the item was checked.
     pub(crate) reg: Height,
+    /// The weight of the tenant in the fair queue.
+    pub(crate) weight: u8,
+    /// The quotas of policies that apply to the event. Only submitted events have any.
+    pub(crate) charges: Vec<Charge>,
+}
+
+impl ItemInfo {
+    /// Describes an item that is no event, and to which no policy applies.
+    pub(crate) const fn new(id: ItemId, lane: Lane, owner: Owner, reg: Height) -> Self {
+        Self { id, lane, owner, event: None, has_custody: false, reg, weight: 1, charges: Vec::new() }
+    }
+}
+
+/// A quota that applies to an event, with the chain's usage at the time of the submission.
+#[derive(Clone, Debug)]
+pub(crate) struct Charge {
+    /// The key of the usage in the state.
+    pub(crate) key: Key,
+    pub(crate) usage: Usage,
+    pub(crate) now_ms: u64,
 }
 
 /// The party whose quota an item uses.
@@ -126,6 +159,10 @@ impl CheckedItem {
 
     pub(crate) fn info(&self) -> &ItemInfo {
         &self.0.info
+    }
+
+    pub(crate) fn info_mut(&mut self) -> &mut ItemInfo {
+        &mut Arc::make_mut(&mut self.0).info
     }
 
     /// The item as it was received.

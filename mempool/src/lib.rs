@@ -18,9 +18,9 @@
 //!   blocks.
 //! - Every voter accepts the payload that an honest leader chooses, however far either of them lags.
 //!
-//! **Refusals.** An invalid item gets the code of the rule that it breaks. An item beyond a quota gets
-//! `mempool.full` or `mempool.share`. A block with too many bytes, or with stale batches or batches of
-//! another epoch, gets `block.share`.
+//! **Refusals.** An invalid item gets the code of the rule that it breaks. An item beyond the pool's memory gets
+//! `mempool.full` or `mempool.share`, and an event beyond a policy's quota gets `quota.exceeded`. A block with too many
+//! bytes, or with stale batches or batches of another epoch, gets `block.share`.
 //!
 //! **Limits** are declared beside the data that they bound. `docs/internals/mempool.md` lists them.
 //!
@@ -34,6 +34,7 @@
 //! | `check`, `checked`, `rules` | the checks, their results and their inputs |
 //! | `pool` | the items and available batches in memory, made of `own` and `index` |
 //! | `queue`, `quota` | fairness, and the limits of memory and disk |
+//! | `allowance` | the quotas, priorities and weights that policies set |
 //! | `block` | the rules for the payload of a block |
 //! | `disk` | the limits on free disk space |
 #![cfg_attr(
@@ -49,6 +50,7 @@
     )
 )]
 
+mod allowance;
 mod block;
 mod check;
 mod checked;

@@ -12,7 +12,7 @@ use cybermesh_proto::planted::{Fault, planted};
 use cybermesh_proto::{BatchId, Code, Epoch, Height, ItemId, Refusal, TimeUs};
 
 use crate::checked::{CheckedBatch, CheckedItem, Lane};
-use crate::queue::{Arrival, Queue, QueueEntry};
+use crate::queue::{Arrival, Lanes, Queue, QueueEntry};
 use crate::quota::{PoolSettings, Quota};
 
 /// At most 65,536 dropped items wait for the caller to collect them. Beyond that, the pool accepts no items.
@@ -123,7 +123,7 @@ impl OwnItems {
         *items = items.saturating_add(1);
         *bytes = bytes.saturating_add(item.bytes());
         if stage == Stage::Waiting {
-            self.queue.push(item.info(), QueueEntry { number, id, bytes: item.bytes() });
+            self.queue.push(item.info(), QueueEntry::new(number, &item));
         }
         self.entries.insert(id, Entry { item, number, since: now, stage });
     }
@@ -138,19 +138,14 @@ impl OwnItems {
     }
 
     /// Takes items for a draft from the queue, up to the given count and bytes.
-    pub(crate) fn pack(
-        &mut self,
-        system: bool,
-        (count, bytes): (usize, u64),
-        weight: impl Fn(&str) -> u32,
-    ) -> Vec<CheckedItem> {
+    pub(crate) fn pack(&mut self, lanes: Lanes, (count, bytes): (usize, u64)) -> Vec<CheckedItem> {
         let draft = self.number();
         let mut items = Vec::new();
         let mut free = bytes;
         while items.len() < count {
-            let mut next = if system { self.queue.pop_system(free) } else { self.queue.pop(free, &weight) };
+            let mut next = self.queue.pop(lanes, free);
             if next.is_none() && planted(Fault::SystemItemsBehindEvents) {
-                next = self.queue.pop(free, &weight);
+                next = self.queue.pop(Lanes::Events, free);
             }
             let Some(queued) = next else { break };
             free = free.saturating_sub(queued.bytes);
@@ -160,7 +155,7 @@ impl OwnItems {
             }
         }
         if !items.is_empty() {
-            self.drafts.insert(draft, (system, items.len()));
+            self.drafts.insert(draft, (lanes == Lanes::System, items.len()));
         }
         items
     }
@@ -245,7 +240,7 @@ impl OwnItems {
     fn move_to(&mut self, id: &ItemId, stage: Stage) -> bool {
         let Some(entry) = self.entries.get_mut(id) else { return false };
         let before = std::mem::replace(&mut entry.stage, stage);
-        let queued = QueueEntry { number: entry.number, id: *id, bytes: entry.item.bytes() };
+        let queued = QueueEntry::new(entry.number, &entry.item);
         if before != Stage::Waiting && stage == Stage::Waiting {
             self.queue.push(entry.item.info(), queued);
         }
@@ -280,6 +275,13 @@ impl OwnItems {
         *bytes = bytes.saturating_sub(entry.item.bytes());
         self.leave_stage(entry.stage);
         true
+    }
+
+    /// Counts a pooled event against its quotas, although the chain did not.
+    pub(crate) fn bill(&mut self, id: &ItemId) {
+        if let Some(entry) = self.entries.get(id) {
+            self.events.undecided.bill(&entry.item);
+        }
     }
 
     /// Removes an item without a final outcome, and records it for its submitter.

@@ -2,12 +2,13 @@
 //!
 //! **Packing.** A node without undecided batches packs an item at once. Each undecided own batch delays the
 //! next one by another [`PoolSettings::linger`], unless that batch is full. Batches are therefore small on an
-//! idle node and large under load.
+//! idle node and large under load. A few critical events shorten this wait to 5 ms, and pass a full window.
 //!
 //! **Time.** The caller passes the microseconds of a monotonic clock. The pool uses only differences.
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use cybermesh_executor::view::{View, ViewError};
 use cybermesh_proto::consensus::{Batch, BatchRef, Evidence};
 use cybermesh_proto::limits::BATCH_ITEMS_MAX;
 use cybermesh_proto::planted::{Fault, planted};
@@ -16,17 +17,27 @@ use cybermesh_proto::{
     BatchId, BlockId, Class, Code, Epoch, Height, ItemId, Refusal, TimeUs, ValidatorIndex,
 };
 
+use crate::allowance::Allowances;
 use crate::block::{Availability, BlockParams, PayloadPolicy, choose, may_order, validate};
 use crate::checked::{BatchDraft, CheckedBatch, CheckedItem, Lane};
 use crate::disk::DiskSpace;
 use crate::index::{BatchIndex, RecentIds, Status};
 use crate::own::{Admission, DroppedItem, OwnItems, later};
+use crate::queue::Lanes;
 use crate::quota::{PoolSettings, micros};
 use crate::rules::{batch_bytes_max, fresh_until, push_horizon};
 
 /// At most 32 own event batches are undecided. This limit is half of the push window, so peers never decline
 /// a push because the window is full.
 const EVENT_BATCHES_MAX: usize = 32;
+/// Critical events may raise the number of undecided event batches to 56. With the system batches, that number still fits
+/// into the push window.
+const URGENT_BATCHES_MAX: usize = 56;
+/// A critical event waits at most 5 ms for its batch. A shorter wait would cost more batches under load.
+const URGENT_WAIT_US: u64 = 5000;
+/// The critical lane is urgent while it has at most 256 KiB of undecided events. Producers choose the severity, so a flood
+/// of critical events gets only the lane's weight.
+const URGENT_BYTES_MAX: u64 = 256 * 1024;
 /// At most 4 own system batches are undecided, independently of the event batches.
 const SYSTEM_BATCHES_MAX: usize = 4;
 /// A node accepts 64 undecided pushed batches per author. The node fetches further batches when a block names
@@ -67,7 +78,7 @@ pub struct PoolLoad {
 }
 
 /// The items that this node has accepted, and the available batches of all authors.
-#[derive(Clone, Debug)]
+#[derive(Debug)]
 pub struct Pool {
     settings: PoolSettings,
     epoch: Epoch,
@@ -79,6 +90,7 @@ pub struct Pool {
     pub(crate) last_block: TimeUs,
     pub(crate) disk: DiskSpace,
     pub(crate) own: OwnItems,
+    allowances: Allowances,
     index: BatchIndex,
     /// The batches of the blocks that are decided but not applied. Consensus bounds the number of these blocks.
     pub(crate) decided: BTreeSet<BatchId>,
@@ -101,12 +113,24 @@ impl Pool {
             last_block: TimeUs::ZERO,
             disk: DiskSpace::Ample,
             own: OwnItems::default(),
+            allowances: Allowances::default(),
             index: BatchIndex::default(),
             decided: BTreeSet::new(),
             finals: RecentIds::new(DECIDED_MAX),
             ordered: RecentIds::new(DECIDED_MAX),
             refused: BTreeMap::new(),
         }
+    }
+
+    /// Applies the policies to items that are about to be admitted. `view` shows the state after the pool's last
+    /// applied block, and `now_ms` is the wall-clock time.
+    pub fn limit(
+        &mut self,
+        view: &dyn View,
+        now_ms: u64,
+        items: &mut [CheckedItem],
+    ) -> Result<(), ViewError> {
+        self.allowances.attach(view, self.applied, now_ms, items)
     }
 
     /// Accepts an item if its quota and the disk allow it.
@@ -131,7 +155,7 @@ impl Pool {
     /// input.
     #[must_use]
     pub fn pack_at(&self) -> Option<TimeUs> {
-        self.due(true).into_iter().chain(self.due(false)).min()
+        [Lanes::System, Lanes::Events, Lanes::Critical].into_iter().filter_map(|lanes| self.due(lanes)).min()
     }
 
     /// Returns the draft of the next own batch, if one is due. The caller must give each item back through
@@ -145,15 +169,24 @@ impl Pool {
             }
         }
         let author = self.me?;
-        let system =
-            [true, false].into_iter().find(|system| self.due(*system).is_some_and(|due| due <= now))?;
+        let is_due = |lanes: &Lanes| self.due(*lanes).is_some_and(|due| due <= now);
+        let lanes = match [Lanes::System, Lanes::Events, Lanes::Critical].into_iter().find(is_due)? {
+            // The other events come along if the window has room, which saves their own batch.
+            Lanes::Critical if self.own.in_flight(false).bytes < self.window() => Lanes::Events,
+            lanes => lanes,
+        };
         let max = (BATCH_ITEMS_MAX, batch_bytes_max(&self.settings.limits, self.n));
-        let items = self.own.pack(system, max, |tenant| self.settings.weight(tenant));
+        let items = self.own.pack(lanes, max);
         (!items.is_empty()).then_some(BatchDraft { epoch: self.epoch, author, reg: self.certified, items })
     }
 
-    /// Returns the time at which a batch of system items, or of events, is due.
-    fn due(&self, system: bool) -> Option<TimeUs> {
+    /// Returns the bytes of events that may be in undecided own batches.
+    fn window(&self) -> u64 {
+        self.own.window().min(self.settings.limits.block_bytes.into())
+    }
+
+    /// Returns the time at which these lanes need a batch.
+    fn due(&self, lanes: Lanes) -> Option<TimeUs> {
         let limits = &self.settings.limits;
         // If certification lags by half a batch's lifetime, a new batch would be too old before it is
         // ordered.
@@ -162,13 +195,19 @@ impl Pool {
         if self.me.is_none() || is_stalled || self.disk == DiskSpace::Full {
             return None;
         }
-        let in_flight = self.own.in_flight(system);
-        if system {
+        let in_flight = self.own.in_flight(lanes == Lanes::System);
+        if lanes == Lanes::System {
             let since = self.own.since(self.own.queue.oldest_system()?)?;
             return (in_flight.batches < SYSTEM_BATCHES_MAX).then_some(since);
         }
-        let window = self.own.window().min(limits.block_bytes.into());
-        if in_flight.batches >= EVENT_BATCHES_MAX || in_flight.bytes >= window {
+        if lanes == Lanes::Critical {
+            let since = self.own.since(self.own.queue.oldest_critical()?)?;
+            let (_, bytes) = self.own.lanes.get(&Lane::Critical)?;
+            let is_urgent = *bytes <= URGENT_BYTES_MAX.min(self.window() / 2);
+            return (is_urgent && in_flight.batches < URGENT_BATCHES_MAX)
+                .then_some(later(since, URGENT_WAIT_US));
+        }
+        if in_flight.batches >= EVENT_BATCHES_MAX || in_flight.bytes >= self.window() {
             return None;
         }
         let since = self.own.since(self.own.queue.oldest()?)?;
@@ -307,6 +346,16 @@ impl Pool {
     /// item only if the failed copy was in this node's own batch.
     pub fn applied(&mut self, height: Height, batches: &[BatchRef], outcomes: &[ItemOutcome]) {
         for one in outcomes {
+            match one.code {
+                Code::GovernanceApplied => self.allowances = Allowances::default(),
+                Code::EventSeqUsed
+                | Code::EventSeqTaken
+                | Code::EventBeyondSpan
+                | Code::EventTooManyStreams => {
+                    self.own.bill(&one.id);
+                }
+                _ => {}
+            }
             if one.code.class() == Class::Final {
                 self.finals.insert(one.id);
                 self.own.remove(&one.id);

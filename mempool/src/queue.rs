@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use cybermesh_proto::{ItemId, Kid};
 
-use crate::checked::{ItemInfo, Lane, Owner};
+use crate::checked::{CheckedItem, ItemInfo, Lane, Owner};
 
 /// The arrival number of an item. A requeued item keeps its number and therefore its position.
 pub(crate) type Arrival = u64;
@@ -20,6 +20,22 @@ pub(crate) struct QueueEntry {
     pub(crate) number: Arrival,
     pub(crate) id: ItemId,
     pub(crate) bytes: u64,
+    /// The weight that the item's tenant had at the item's admission.
+    weight: u8,
+}
+
+impl QueueEntry {
+    pub(crate) fn new(number: Arrival, item: &CheckedItem) -> Self {
+        Self { number, id: item.id(), bytes: item.bytes(), weight: item.info().weight }
+    }
+}
+
+/// The lanes from which a batch takes its items.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Lanes {
+    System,
+    Events,
+    Critical,
 }
 
 type Fifo = BTreeMap<Arrival, QueueEntry>;
@@ -33,6 +49,8 @@ pub(crate) struct Queue {
     system: Fifo,
     /// Events and redrives by age.
     ages: BTreeMap<Arrival, ItemId>,
+    /// The events of the critical lane by age.
+    critical: BTreeMap<Arrival, ItemId>,
     /// Bytes of events and redrives.
     bytes: u64,
 }
@@ -46,6 +64,9 @@ impl Queue {
         let fifo = self.events.entry(&info.lane).entry(tenant).entry(kid);
         fifo.insert(queued.number, queued);
         self.ages.insert(queued.number, queued.id);
+        if info.lane == Lane::Critical {
+            self.critical.insert(queued.number, queued.id);
+        }
         self.bytes = self.bytes.saturating_add(queued.bytes);
     }
 
@@ -61,22 +82,19 @@ impl Queue {
         self.on_removed(found);
     }
 
-    /// Takes the next system item, unless it is larger than `max` bytes.
-    pub(crate) fn pop_system(&mut self, max: u64) -> Option<QueueEntry> {
-        let next = self.system.first_entry()?;
-        if next.get().bytes > max { None } else { Some(next.remove()) }
-    }
-
-    /// Takes the next event or redrive, unless it is larger than `max` bytes.
-    pub(crate) fn pop(&mut self, max: u64, weight: impl Fn(&str) -> u32) -> Option<QueueEntry> {
-        let (_, next) = self.events.peek()?.peek()?.peek()?.first_key_value()?;
-        if next.bytes > max {
-            return None;
-        }
-        let first = |fifo: &mut Fifo| fifo.pop_first().map(|(_, queued)| (queued, queued.bytes));
-        let from_tenant = |producers: &mut Producers| producers.serve(|_| 1, first);
-        let from_lane = |tenants: &mut Tenants| tenants.serve(|tenant| weight(tenant), from_tenant);
-        let found = self.events.serve(|lane| lane.weight(), from_lane).map(|(queued, _)| queued);
+    /// Takes the next item of these lanes, unless it is larger than `max` bytes.
+    pub(crate) fn pop(&mut self, lanes: Lanes, max: u64) -> Option<QueueEntry> {
+        let first = |fifo: &mut Fifo| {
+            let next = fifo.first_entry()?;
+            if next.get().bytes > max { None } else { Some(next.remove()) }
+        };
+        let from_tenant = |producers: &mut Producers| producers.serve(|_, _| 1, first);
+        let from_lane = |tenants: &mut Tenants| tenants.serve(|_, queued| queued.weight.into(), from_tenant);
+        let found = match lanes {
+            Lanes::System => return first(&mut self.system),
+            Lanes::Events => self.events.serve(|lane, _| lane.weight(), from_lane),
+            Lanes::Critical => self.events.withdraw(&Lane::Critical, from_lane),
+        };
         self.on_removed(found);
         found
     }
@@ -84,6 +102,7 @@ impl Queue {
     fn on_removed(&mut self, queued: Option<QueueEntry>) {
         if let Some(queued) = queued {
             self.ages.remove(&queued.number);
+            self.critical.remove(&queued.number);
             self.bytes = self.bytes.saturating_sub(queued.bytes);
         }
     }
@@ -91,6 +110,11 @@ impl Queue {
     /// The oldest event or redrive.
     pub(crate) fn oldest(&self) -> Option<ItemId> {
         self.ages.first_key_value().map(|(_, id)| *id)
+    }
+
+    /// The oldest event of the critical lane.
+    pub(crate) fn oldest_critical(&self) -> Option<ItemId> {
+        self.critical.first_key_value().map(|(_, id)| *id)
     }
 
     /// The oldest system item.
@@ -162,22 +186,17 @@ impl<K: Ord + Clone, V: Default + Subqueue> FairQueue<K, V> {
         queue
     }
 
-    /// Returns the subqueue that is served next.
-    pub(crate) fn peek(&self) -> Option<&V> {
-        let (_, key) = self.order.first()?;
-        self.waiting.get(key).map(|(_, queue)| queue)
-    }
-
-    /// Serves the next subqueue. `take` removes an item from it and returns the item with its cost.
-    pub(crate) fn serve<T>(
+    /// Serves the next subqueue, unless `take` removes no item from it.
+    pub(crate) fn serve(
         &mut self,
-        weight: impl Fn(&K) -> u32,
-        take: impl FnOnce(&mut V) -> Option<(T, u64)>,
-    ) -> Option<(T, u64)> {
+        weight: impl Fn(&K, &QueueEntry) -> u32,
+        take: impl FnOnce(&mut V) -> Option<QueueEntry>,
+    ) -> Option<QueueEntry> {
         let (virtual_time, key) = self.order.first()?.clone();
         let (at, queue) = self.waiting.get_mut(&key)?;
-        let (taken, cost) = take(queue)?;
-        let steps = cost.saturating_mul(STEPS).checked_div(weight(&key).into()).unwrap_or(u64::MAX);
+        let taken = take(queue)?;
+        let steps =
+            taken.bytes.saturating_mul(STEPS).checked_div(weight(&key, &taken).into()).unwrap_or(u64::MAX);
         *at = virtual_time.saturating_add(steps);
         self.order.remove(&(virtual_time, key.clone()));
         if queue.has_waiting() {
@@ -186,7 +205,7 @@ impl<K: Ord + Clone, V: Default + Subqueue> FairQueue<K, V> {
             self.waiting.remove(&key);
         }
         self.served_at = virtual_time;
-        Some((taken, cost))
+        Some(taken)
     }
 
     /// Removes an item from a key's subqueue without advancing the virtual time.

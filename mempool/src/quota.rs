@@ -12,6 +12,7 @@ use cybermesh_proto::genesis::Limits;
 use cybermesh_proto::planted::{Fault, planted};
 use cybermesh_proto::{BatchId, Code, Epoch, Height, Kid, Refusal, ValidatorIndex};
 
+use crate::allowance::Undecided;
 use crate::checked::{CheckedItem, Lane, Owner};
 use crate::rules::readable_until;
 
@@ -49,8 +50,6 @@ pub struct PoolSettings {
     pub ttl: Duration,
     /// The delay before an undecided batch is pushed again. The delay doubles with each push.
     pub resend: Duration,
-    /// The weights of tenants by name. The default weight is 1.
-    pub weights: BTreeMap<String, u32>,
 }
 
 impl PoolSettings {
@@ -65,13 +64,7 @@ impl PoolSettings {
             after_block: AFTER_BLOCK,
             ttl: TTL,
             resend: RESEND,
-            weights: BTreeMap::new(),
         }
-    }
-
-    pub(crate) fn weight(&self, tenant: &str) -> u32 {
-        // A tenant with weight zero would never be served.
-        self.weights.get(tenant).copied().unwrap_or(1).max(1)
     }
 }
 
@@ -107,6 +100,7 @@ pub(crate) struct Quota {
     tenants: BTreeMap<Arc<str>, u64>,
     /// The number of items of each ticket and each agent.
     agent_events: BTreeMap<Kid, u64>,
+    pub(crate) undecided: Undecided,
 }
 
 /// Returns the bytes that an item counts against the quota.
@@ -116,8 +110,9 @@ fn cost(item: &CheckedItem) -> u64 {
 }
 
 impl Quota {
-    /// Checks whether an item fits into a pool of `max` bytes.
+    /// Checks whether an item fits into the quotas of its policies, and into a pool of `max` bytes.
     pub(crate) fn check(&self, max: u64, item: &CheckedItem) -> Result<(), Refusal> {
+        self.undecided.check(item)?;
         self.check_count(item)?;
         let (info, cost) = (item.info(), cost(item));
         // Acknowledgements leave half of the pool to the other system items.
@@ -171,6 +166,7 @@ impl Quota {
 
     pub(crate) fn charge(&mut self, item: &CheckedItem) {
         let (owner, cost) = (&item.info().owner, cost(item));
+        self.undecided.charge(item);
         add(&mut self.lanes, &item.lane(), cost);
         add(&mut self.owners, owner, cost);
         if let Owner::Key(tenant, _) | Owner::Agent(tenant, _) = owner {
@@ -183,6 +179,7 @@ impl Quota {
 
     pub(crate) fn release(&mut self, item: &CheckedItem) {
         let (owner, cost) = (&item.info().owner, cost(item));
+        self.undecided.release(item);
         subtract(&mut self.lanes, &item.lane(), cost);
         subtract(&mut self.owners, owner, cost);
         if let Owner::Key(tenant, _) | Owner::Agent(tenant, _) = owner {

@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used, clippy::panic)]
 
 mod agents;
+mod allowances;
 mod blocks;
 mod checks;
 mod common;

@@ -3,7 +3,7 @@
 use cybermesh_effects::items::governance;
 use cybermesh_effects::system_items::{parameters, two_votes};
 use cybermesh_effects::{Account, Setup, TestChain};
-use cybermesh_mempool::{Admission, CheckedBatch, DroppedItem};
+use cybermesh_mempool::{Admission, CheckedBatch, DroppedItem, Lane};
 use cybermesh_proto::event::Demand;
 use cybermesh_proto::{BatchSeq, Code, Epoch, Height, TimeUs, ValidatorIndex};
 
@@ -70,13 +70,13 @@ fn system_items_are_packed_separately_even_when_events_are_blocked() {
     let account = test_sensor();
     let test_chain = TestChain::new(&Setup::default());
     let mut node = Node::new(&[&account]);
-    // The node reaches its limit of undecided event batches.
-    for seq in 1..=32 {
+    // The node reaches its limit of undecided event batches, which is highest for critical events.
+    for seq in 1..=56 {
         node.submit(small_event(&account, seq, 6));
         node.wait(1_000_000);
         assert!(node.pack().is_some());
     }
-    node.submit(small_event(&account, 33, 6));
+    node.submit(small_event(&account, 57, 6));
     assert_eq!(node.pool.pack_at(), None);
     node.submit(two_votes(&test_chain, 2, 0, 5));
     let change = governance(
@@ -292,4 +292,48 @@ fn undecided_batch_is_resent_with_backoff() {
     node.apply(&[&batch], Code::EventApplied);
     node.wait(600_000_000);
     assert_eq!(node.pool.due_resends(node.now), []);
+}
+
+/// Runs 2 s of a low flood in steps of 1 ms, with a block every 200 ms and a critical event every `pause_ms`. Returns the
+/// longest wait of a critical event for its batch in ms, and the number of low events in batches.
+fn flood_with_critical_events(pause_ms: u64, critical_bytes: usize) -> (u64, usize) {
+    let (flooder, urgent) = (test_sensor(), sensor("urgent", "acme"));
+    let mut node = Node::new(&[&flooder, &urgent]);
+    let (mut undecided, mut longest, mut low) = (Vec::new(), 0, 0);
+    for ms in 1..=2000 {
+        node.submit(event_of(&flooder, ms, 1, 30_000));
+        if ms % pause_ms == 0 {
+            node.submit(event_of(&urgent, ms, 5, critical_bytes));
+        }
+        while let Some(batch) = node.pack() {
+            for item in batch.items() {
+                match item.lane() {
+                    Lane::Critical => longest = longest.max(ms - item.position().unwrap().seq),
+                    _ => low += 1,
+                }
+            }
+            undecided.push(batch);
+        }
+        if ms % 200 == 0 {
+            node.apply(&Vec::from_iter(&std::mem::take(&mut undecided)), Code::EventApplied);
+        }
+        node.wait(1000);
+    }
+    (longest, low)
+}
+
+#[test]
+fn critical_events_pass_a_window_that_a_flood_has_filled() {
+    let (_, alone) = flood_with_critical_events(u64::MAX, 0);
+    for pause_ms in [7, 53] {
+        let (longest, low) = flood_with_critical_events(pause_ms, 0);
+        assert_eq!(longest, 5, "a critical event every {pause_ms} ms");
+        assert!(low >= alone * 3 / 4, "the low lane gets {low} instead of {alone}");
+    }
+}
+
+#[test]
+fn flood_of_critical_events_waits_for_the_window_and_leaves_room_for_the_low_lane() {
+    let (longest, low) = flood_with_critical_events(1, 30_000);
+    assert!(longest > 100 && low > 10, "{longest} ms, {low} low events");
 }

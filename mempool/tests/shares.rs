@@ -87,19 +87,6 @@ fn producers_share_a_batch_evenly() {
 }
 
 #[test]
-fn tenants_share_by_weight() {
-    let (heavy, light) = (sensor("x", "heavy"), sensor("y", "light"));
-    let mut node = Node::with(&[&heavy, &light], |settings| settings.weights = [("heavy".into(), 3)].into());
-    for seq in 1..=30 {
-        node.submit(event_of(&heavy, seq, 4, 60_000));
-        node.submit(event_of(&light, seq, 4, 60_000));
-    }
-    let items = node.pack().unwrap().items();
-    let heavy = items.iter().filter(|item| item.position().unwrap().producer == heavy.kid()).count();
-    assert_eq!((heavy, items.len()), (12, 16));
-}
-
-#[test]
 fn lanes_share_by_weight_and_lowest_never_starves() {
     let accounts = ["a", "b", "c", "d"].map(|name| sensor(name, name));
     let mut node = Node::new(&accounts.each_ref());

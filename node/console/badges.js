@@ -79,7 +79,7 @@ export function scopeName(scope) {
 
 /** @param {Rule} rule @returns {Content} */
 function reason(rule) {
-  const [, score, producers] = (rule.automatic && /^score (\d+) of 10000, (by .*)$/.exec(rule.reason)) || [];
+  const [, score, producers] = (rule.origin === 'score' && /^score (\d+) of 10000, (by .*)$/.exec(rule.reason)) || [];
   if (score) return `score ${percent(Number(score))}, ${producers}`;
   const operator = rule.by_name ?? (rule.by && short(rule.by, 8));
   return [operator && ['requested by ', lookedUp(operator), rule.reason && ': '], isolated(rule.reason)];
@@ -135,6 +135,6 @@ export function rulesTable(rules, { evidence = false } = {}) {
     [h('span', {}, reason(rule)), evidence && rule.rests_on.length > 0 && cited(rule)],
     (rule.action === 'deny' || rule.action === 'quarantine')
       && h('a', { href: href(['coverage', rule.kind, rule.value], { tenant: tenantOf(rule.scope) }) }, 'coverage'),
-  ], [rule.kind, rule.value, rule.scope, rule.action, rule.automatic].join(' ')));
+  ], [rule.kind, rule.value, rule.scope, rule.action, rule.origin].join(' ')));
   return tableAround(columns, h('tbody', {}, rows));
 }

@@ -12,6 +12,8 @@ const TEMPLATES = [
   'cybermesh dlq retry --all --code {code} --key SERVICE_KEY_FILE',
   'cybermesh dlq stats',
   'cybermesh doctor --home {home}',
+  'cybermesh quota show',
+  'cybermesh rule list --proposed',
   'cybermesh keys certificate --help',
   'cybermesh peers list',
   'cybermesh status',

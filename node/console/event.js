@@ -42,12 +42,14 @@ function outcomeStep({ outcome, records }) {
 }
 
 /** @param {OutboundRecord} record */
-function effect({ score, rule }) {
+function effect({ score, rule, message }) {
+  if (message) return h('p', {}, 'Denied by ', isolated(message));
   if (score) return h('p', {}, 'The block published the score of ', subjectLink(score.kind, score.value, score.scope), `: ${percent(score.score_bp)}.`);
   if (!rule) return null;
   const verb = rule.lifted ? 'lifted' : 'made';
   if (rule.action === 'suspend') return h('p', {}, `The block ${verb} a kill switch for ${scopeName(rule.scope)}.`);
-  return h('p', {}, `The block ${verb} a rule: ${rule.action} `, subjectLink(rule.kind, rule.value), ` for ${scopeName(rule.scope)}.`);
+  return h('p', {}, `The block ${verb} a rule: ${rule.action} `, subjectLink(rule.kind, rule.value), ` for ${scopeName(rule.scope)}.`,
+    rule.origin === 'policy' && !rule.lifted && [' The cause is ', isolated(rule.reason), '.']);
 }
 
 /** @param {OutboundRecord[]} records @param {Kafka | ApiError} kafka */
@@ -94,8 +96,11 @@ function content(event) {
   const payload = event.payload_text?.slice(0, PAYLOAD_CHARS_MAX);
   const size = event.payload_bytes ? `${plural(event.payload_bytes, 'byte')}${event.encrypted ? ', encrypted' : ''}` : null;
   const lines = payload?.split('\n').map((line) => h('div', {}, isolated(line)));
+  const labels = Object.entries(event.labels ?? {}).map(([name, value]) => h('div', {}, `${name}: `, isolated(value)));
   return card('Content', facts([
     ['Subject', event.entity_value && subjectLink(event.entity_kind, event.entity_value)],
+    ['Title', text(event.title)],
+    ['Labels', labels.length ? labels : null],
     ['Enforced height', signed && number(signed.height)],
     ['Outputs', signed && isolated(signed.outputs.join(', ') || 'none')],
     ['Failures', signed && (failures(signed) || 'none')],

@@ -31,7 +31,7 @@ export function reportedEpochs(reply) {
  */
 export function reportedItem({ id, kind, outcome, event, height, index, records = [] }) {
   const unknown = { time_ms: null, view: null, author: null, proposer: null, producer_name: null };
-  const record = (/** @type {any} */ { topic, partition, seq }) => ({ topic, partition, seq, score: null, rule: null });
+  const record = (/** @type {any} */ { topic, partition, seq }) => ({ topic, partition, seq, score: null, rule: null, message: null });
   return { id, kind, outcome, event, height, index, records: records.map(record), ...unknown };
 }
 
@@ -40,7 +40,7 @@ export function reportedItem({ id, kind, outcome, event, height, index, records 
  * @returns {RuleList}
  */
 export function reportedRuleList(reply) {
-  const unknown = { automatic: null, by: null, by_name: null };
+  const unknown = { by: null, by_name: null };
   /** @type {Rule[]} */
   const rules = reply.rules.flatMap((/** @type {any} */ { rule }) => (rule ? [{ ...rule, ...unknown }] : []));
   const first = rules.filter(({ action }) => action === 'suspend').map((rule) => ({ rule, suspends: null }));

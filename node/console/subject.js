@@ -22,7 +22,7 @@ const VERDICTS = { none: null, confirmed: 'confirmed', refuted: 'refuted', false
 
 /** Returns the conclusion and the sentences below it. @param {Subject} subject @param {string | null} tenant @returns {[Content, Content]} */
 function conclusion(subject, tenant) {
-  const { kind, value, rules, effective, exceptions, deny_bp, lift_bp, score_bp } = subject;
+  const { kind, value, rules, effective, exceptions, score_bp } = subject;
   const name = [kind, ' ', quoted(value)];
   const oneTenant = tenant !== '*' && tenant;
   if (!effective && score_bp === null && rules.length > 0) {
@@ -49,9 +49,11 @@ function conclusion(subject, tenant) {
       others,
       wider && `The rule covers ${effective.kind} ${effective.value}. `,
       `The rule ${effective.expires_at_ms > Date.now() ? 'expires' : 'expired'} ${relative(effective.expires_at_ms)}. `,
-      effective.automatic
-        ? `A new finding can renew it at a score of ${percent(deny_bp)} or more, or lift it below ${percent(lift_bp)}.`
-        : 'An operator requested it.',
+      {
+        score: 'The chain renews it while the score stays high enough.',
+        policy: ['The cause is ', isolated(effective.reason), '.'],
+        requested: 'An operator requested it.',
+      }[effective.origin],
     ],
   ];
 }
@@ -104,6 +106,7 @@ function scoreCard(subject, asked) {
     }),
     h('p', {}, summary),
     note('This browser computed the curve from the findings below, with their present verdicts. The dashed part assumes that no event arrives.',
+      ' The thresholds are those of the chain, and a policy can set others.',
       folded && ' Older findings have left the list, so the past may have been higher.'));
 }
 

@@ -109,6 +109,8 @@
  * @property {number} [payload_bytes]
  * @property {boolean} [encrypted]
  * @property {string[]} [algorithms] The producer's signatures, such as `Ed25519` and `ML-DSA-65`.
+ * @property {string} [title]
+ * @property {Record<string, string>} [labels]
  * @property {string} [resource]
  * @property {string} [device_id]
  * @property {string} [user]
@@ -176,6 +178,7 @@
  * @property {number} seq
  * @property {{kind: string, value: string, scope: string, score_bp: number, corroboration: number}|null} score
  * @property {(Rule & {lifted: boolean})|null} rule
+ * @property {string|null} message The message of a dead letter, which names the denying policy.
  */
 /**
  * @typedef {object} ItemDetails
@@ -209,7 +212,7 @@
  * @property {number} expires_at_ms
  * @property {string} reason
  * @property {string[]} rests_on Event ids.
- * @property {boolean|null} automatic
+ * @property {'score'|'policy'|'requested'} origin
  * @property {string|null} by The key id of the operator.
  * @property {Lookup} by_name
  * @property {string[]} [suspended_for] The first scopes in which a kill switch suspends the rule.

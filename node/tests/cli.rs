@@ -139,6 +139,20 @@ fn a_signed_event_is_verified_and_shown() {
 }
 
 #[test]
+fn title_and_labels_are_signed_and_shown() {
+    let home = Home::new();
+    home.json(&["keys", "create", "det-1.key", "--open-keys"]);
+    let sign = ["event", "sign", "event.json", "--key", "det-1.key", "--out", "event.bin"];
+    home.draft("event.json", r#""seq": 1, "labels": {"User": "root"}"#);
+    assert_eq!(home.fails(&sign).1, "event.field");
+    home.draft("event.json", r#""seq": 1, "title": "Login", "labels": {"user": "root", "port": "22"}"#);
+    home.json(&sign);
+    let shown = home.json(&["event", "show", "event.bin"]);
+    assert_eq!(shown["title"], "Login");
+    assert_eq!(shown["labels"], serde_json::json!({ "port": "22", "user": "root" }));
+}
+
+#[test]
 fn a_finding_without_confidence_gets_a_warning_and_force_replaces_it() {
     let home = Home::new();
     home.json(&["keys", "create", "det-1.key", "--open-keys"]);

@@ -14,19 +14,19 @@ use tempfile::TempDir;
 
 /// The timeout for every wait is generous, so that only a stall fails the test on a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(120);
-const ONE_KEY: &str = "--key administrators/admin-1.key";
-const TWO_KEYS: &str = "--key administrators/admin-1.key --key administrators/admin-2.key";
+pub(crate) const ONE_KEY: &str = "--key administrators/admin-1.key";
+pub(crate) const TWO_KEYS: &str = "--key administrators/admin-1.key --key administrators/admin-2.key";
 
 /// Four running validators. Commands use the certificate `cert:client`, unless they name another credential.
-struct Cluster {
+pub(crate) struct Cluster {
     processes: Vec<Child>,
     folder: TempDir,
     first_port: u16,
 }
 
 impl Cluster {
-    fn start() -> Self {
-        let port = free_ports(25_400, 4).unwrap();
+    pub(crate) fn start(preferred_port: u16) -> Self {
+        let port = free_ports(preferred_port, 4).unwrap();
         let mut cluster = Self { processes: Vec::new(), folder: TempDir::new().unwrap(), first_port: port };
         let addresses = "--host 127.0.0.1 ".repeat(4);
         cluster.ok(&format!(
@@ -41,7 +41,7 @@ impl Cluster {
         cluster
     }
 
-    fn path(&self, name: &str) -> PathBuf {
+    pub(crate) fn path(&self, name: &str) -> PathBuf {
         self.folder.path().join(name)
     }
 
@@ -65,12 +65,12 @@ impl Cluster {
     }
 
     #[track_caller]
-    fn ok(&self, line: &str) -> Value {
+    pub(crate) fn ok(&self, line: &str) -> Value {
         self.exits(0, line)
     }
 
     #[track_caller]
-    fn exits(&self, exit: i32, line: &str) -> Value {
+    pub(crate) fn exits(&self, exit: i32, line: &str) -> Value {
         let (found, answer) = self.ask(line, &[]);
         assert_eq!(found, exit, "{line}: {answer}");
         answer
@@ -78,7 +78,7 @@ impl Cluster {
 
     /// Checks that the command ends with the exit code for access, and with this code.
     #[track_caller]
-    fn denied(&self, line: &str, code: &str) {
+    pub(crate) fn denied(&self, line: &str, code: &str) {
         assert_eq!(self.exits(4, line)["code"], code, "{line}");
     }
 
@@ -94,7 +94,7 @@ impl Cluster {
 
     /// Runs a command with enough keys, and checks that the chain applies the change.
     #[track_caller]
-    fn change(&self, line: &str) -> Value {
+    pub(crate) fn change(&self, line: &str) -> Value {
         let answer = self.ok(&format!("{line} {TWO_KEYS}"));
         assert_eq!(answer["outcome"], "governance.applied", "{line}: {answer}");
         answer
@@ -112,7 +112,7 @@ impl Drop for Cluster {
 
 #[test]
 fn administrators_manage_credentials_roles_and_grants() {
-    let mut cluster = Cluster::start();
+    let mut cluster = Cluster::start(25_400);
     assert_eq!(cluster.ok("auth verify")["principal"], "cert:client");
     producer_sends_events_and_nothing_else(&cluster);
     signer_begins_above_the_numbers_of_the_chain(&mut cluster);

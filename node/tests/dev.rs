@@ -4,6 +4,7 @@ mod agent_faults;
 mod agents;
 mod gateway_http;
 mod monitoring;
+mod proposals;
 mod walkthrough;
 
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};

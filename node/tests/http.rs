@@ -215,7 +215,7 @@ async fn a_streamed_record_is_proven_by_the_decision_of_its_height() {
     assert_eq!(record.height, decision.height.get());
     check_in_outbox(&record, &decision.outbox).unwrap();
     let (streamed, stored) = (&records[0].1["rule"], get(address, "/v1/rules").await.1);
-    assert_eq!((&streamed["lifted"], &streamed["automatic"]), (&false.into(), &true.into()));
+    assert_eq!((&streamed["lifted"], &streamed["origin"]), (&false.into(), &"score".into()));
     for name in ["kind", "value", "action", "scope", "priority", "expires_at_ms"] {
         assert_eq!(streamed[name], stored["rules"][0]["rule"][name], "{name}");
     }

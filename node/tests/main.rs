@@ -8,6 +8,7 @@ mod api_tls;
 mod audit;
 mod cli;
 mod cli_access;
+mod cli_policies;
 mod cli_queries;
 mod common;
 mod dev;

@@ -38,7 +38,7 @@ pub struct GovernanceChange {
     pub action: Text<32>,
     /// The reason stated in the transaction (UTF-8).
     pub reason: Blob<VALUE_BYTES_MAX>,
-    /// The changed role or principal, the scope of a new ticket, or the removed agent. The name is empty for all other actions.
+    /// The changed role or principal, the scope of a new ticket, the removed agent, or a policy as `tenant/name`. The name is empty for all other actions.
     pub name: PrincipalName,
 }
 
@@ -53,9 +53,9 @@ pub struct RuleChange {
     pub action: u8,
     /// The scope that the rule binds.
     pub scope: Scope,
-    /// The origin of the rule: 1 the score, 2 a request.
+    /// The origin of the rule: 1 the score, 2 a request, 3 a policy.
     pub origin: u8,
-    /// The kind of change: 1 created or renewed, 2 lifted.
+    /// The kind of change: 1 created or renewed, 2 lifted, 3 proposed, 4 no longer proposed.
     pub change: u8,
 }
 

@@ -38,6 +38,12 @@ pub fn is_reserved(event_type: &str) -> bool {
     RESERVED.iter().any(|word| event_type.starts_with(word))
 }
 
+/// Returns whether policies and quotas never see events of this type, so that they cannot lock out operators or agents.
+#[must_use]
+pub fn is_exempt(event_type: &str) -> bool {
+    is_reserved(event_type) || [AGENT_ENROL, AGENT_ENFORCED].contains(&event_type)
+}
+
 /// Returns whether any of these patterns lets a key sign events of this type.
 #[must_use]
 pub fn is_covered<'a>(patterns: impl IntoIterator<Item = &'a str>, event_type: &str) -> bool {

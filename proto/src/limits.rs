@@ -126,3 +126,15 @@ pub const PARAMETERS_MAX: usize = 64;
 
 /// A rule request contains a scope, a reason of up to 256 bytes and three numbers.
 pub const RULE_REQUEST_BYTES_MAX: usize = 1024;
+
+/// The number of labels of an event. A condition searches them for each label that it reads.
+pub const LABELS_MAX: usize = 16;
+
+/// The names and values of an event's labels. Longer data belongs in the payload.
+pub const LABELS_BYTES_MAX: usize = 1024;
+
+/// The number of groups of one key.
+pub const GROUPS_MAX: usize = 8;
+
+/// The compiled policies of one tenant. A block decodes them once, and one policy fits a governance transaction.
+pub const POLICY_BYTES_MAX: usize = 64 * 1024;

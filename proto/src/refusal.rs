@@ -13,12 +13,14 @@ pub struct Refusal {
     pub code: Code,
     /// The details. The text is not stable, so programs must not match on it.
     pub note: Cow<'static, str>,
+    /// The time after which the same input may succeed, if the refusing side knows that time.
+    pub retry_after_ms: Option<u64>,
 }
 
 impl Refusal {
     /// A refusal with its note.
     pub fn new(code: Code, note: impl Into<Cow<'static, str>>) -> Self {
-        Self { code, note: note.into() }
+        Self { code, note: note.into(), retry_after_ms: None }
     }
 }
 

@@ -53,7 +53,7 @@ fn commit(
     certified: u64,
     changes: impl IntoIterator<Item = (u64, Option<u64>)>,
 ) {
-    let score = |last_finding_ms| encode_canonical(&ScoreRow { last_finding_ms, ..ScoreRow::default() });
+    let score = |ages_from_ms| encode_canonical(&ScoreRow { ages_from_ms, ..ScoreRow::default() });
     let rows = changes.into_iter().map(|(subject, time)| (key(subject), time.map(score)));
     let mut writes: Writes = rows.filter(|(key, value)| memory.get(key).unwrap() != *value).collect();
     writes.sort();
@@ -67,6 +67,8 @@ fn commit(
 }
 
 fn expect_equal_rows(found: &dyn View, expected: &dyn View) {
+    let (from, below) = keys::whole_space(Space::Rules);
+    assert_eq!(found.first(&from, &below), expected.first(&from, &below));
     for subject in 0..SUBJECTS {
         let from = key(subject);
         assert_eq!(found.get(&from), expected.get(&from));

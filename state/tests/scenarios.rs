@@ -1,17 +1,22 @@
 //! Runs the real executor on the in-memory store and on RocksDB. Both stores must produce identical
 //! decisions, also after a restart or a full replay. Every proof from the RocksDB store must verify.
 
-use cybermesh_effects::TestChain;
+use cybermesh_effects::items::{event, governance, signed};
 use cybermesh_effects::scenario::Scenario;
+use cybermesh_effects::system_items::set_policy;
+use cybermesh_effects::{Account, BEGIN_MS, Setup, TestChain};
 use cybermesh_executor::block::{DecodedBatch, Parent, apply};
 use cybermesh_executor::genesis::GenesisState;
 use cybermesh_executor::outbound::{leaf_of_item, name};
-use cybermesh_executor::rows::{Space, keys};
+use cybermesh_executor::policy::Policy;
+use cybermesh_executor::rows::{Mode, Space, keys};
+use cybermesh_executor::subject::Subject;
 use cybermesh_fixtures::fake::AcceptAll;
 use cybermesh_proto::Height;
 use cybermesh_proto::consensus::{Batch, BatchRef, Decision, Header};
 use cybermesh_proto::merkle::{leaf_hash, verify_inclusion};
 use cybermesh_proto::message::pb::control::v1::Leaf;
+use cybermesh_proto::message::pb::event::v1::Event;
 use cybermesh_proto::wire::encode_canonical;
 use cybermesh_state::{Commit, InitialState, InstanceId, Owner, StateError, StateStore};
 use cybermesh_verify::check_state;
@@ -186,4 +191,34 @@ fn receipt_and_record_proofs_verify() {
             verify_inclusion(&hash, leaf.position.into(), outbox.count.get(), &path, &outbox.root).unwrap();
         }
     }
+}
+
+#[test]
+fn review_of_the_rules_of_several_tenants_is_the_same_on_disk_and_in_memory() {
+    let accounts = ["a", "a-b", "ab"].map(|tenant| Account::producer(tenant, tenant).denies_alone());
+    let first = TestChain::new(&Setup { accounts: accounts.to_vec(), ..Setup::default() });
+    let users =
+        (0..1100).map(|number| Subject::parse("user", &number.to_string()).unwrap()).collect::<Vec<_>>();
+    let mut findings = Vec::new();
+    for (account, count) in accounts.iter().zip([1, 1100, 1050]) {
+        for (user, seq) in users.iter().take(count).zip(1..) {
+            let event = event(account, 0, seq, BEGIN_MS, "user", user.value.as_str());
+            findings.push(signed(account, &Event { severity_id: 6, ..event }));
+        }
+    }
+    // The policy spares all users but the second and the last.
+    let never_block = [&users[..1], &users[2..1099]].concat();
+    let action = set_policy(&Policy { never_block, ..Policy::defaults() }, 1, Mode::Enabled);
+    let change = governance(first.chain.id, 10, 1, action, &["admin-1", "admin-2"]);
+    let dir = TestDir::new(&first);
+    let mut chain = first.clone();
+    let mut left = Vec::new();
+    for items in [findings, vec![change], vec![], vec![]] {
+        let (parent, header, batch) = (chain.parent, chain.header(BEGIN_MS), chain.batch(items.clone()));
+        let decision = chain.batches(BEGIN_MS, vec![items]).decision;
+        let block = RecordedBlock { header, batch, decision, now_ms: BEGIN_MS };
+        assert_eq!(commit(&mut dir.open(), &first, &parent, &block), block.decision);
+        left.push([Space::Rules, Space::Proposals, Space::Review].map(|space| chain.rows(space).len()));
+    }
+    assert_eq!((left[0], left[1], left[3]), ([2001, 150, 0], [979, 150, 1], [2, 1, 0]));
 }

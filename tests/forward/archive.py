@@ -92,7 +92,8 @@ def tables(setup: Setup) -> str:
     """Items, evidence, snapshots and validators equal the chain's, in a database of the first version, which the sink upgrades."""
     cluster, postgres, name = setup.cluster, setup.postgres, "tables"
     sink, kind = postgres.sink(name), "Evidence.Captured.v1"
-    evidence, repeated, rejected = cluster.sign(type=kind), cluster.sign(), cluster.sign(entity_value="no address")
+    described = {"title": "Login of Zoë", "labels": {"user": "Zoë"}}
+    evidence, repeated, rejected = cluster.sign(type=kind, **described), cluster.sign(), cluster.sign(entity_value="no address")
     cluster.submit([rejected])
     cluster.apply([evidence, repeated, cluster.sign()])
     height = until("the outcome of the invalid event", lambda: cluster.outcomes.get(rejected[0]))["height"]
@@ -126,6 +127,9 @@ def tables(setup: Setup) -> str:
             content_hash = sha256(b64decode(one["event"]["payload"])).digest()
             expected = (one["height"], one["event"]["type"], one["outcome"]["code"], content_hash)
         assert_equal(items[key][: len(expected)], expected, f"event {key}")
+
+    query = "SELECT convert_from(title, 'UTF8') FROM transactions WHERE convert_from(labels, 'UTF8')::jsonb ->> 'user' = 'Zoë'"
+    assert_equal(postgres.query(name, query), [(described["title"],)], "the title of the event with the label")
 
     query = """SELECT encode(evidence_id, 'hex'), proof, e.type, height, reporter_id, status, offender_id, "view",
         e.signature = t.signature AND e.created_at = t.created_at

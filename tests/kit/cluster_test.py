@@ -19,7 +19,7 @@ from threading import Event, Thread
 from unittest.mock import patch
 
 import clusters
-from cybermesh import cbor
+from cybermesh import cbor, winner
 from cybermesh.kafka import follow
 from cybermesh.messages import AGENT_RECORD
 from cybermesh.protobuf import decode
@@ -262,6 +262,21 @@ def the_agent_enforces_prefixes_and_their_exceptions(cluster: Cluster) -> None:
         until("the prefixes", lambda: denied.read_text() == "192.0.2.0\n192.0.2.2/31\n2001:db8::/64\n")
 
 
+def a_label_of_the_detector_fires_a_policy_whose_rule_is_loaded(cluster: Cluster) -> None:
+    file, address = cluster.home / "scans.yaml", "198.51.100.77"
+    rule = {"name": "ssh", "condition": 'event.labels.service == "ssh"', "action": "block", "for": "1h"}
+    file.write_text(json.dumps({"policy": {"name": "scans", "version": "1.0.0", "tenant": "acme", "rules": [rule]}}))
+    keys = [f"--key={cluster.home}/administrators/admin-{number}.key" for number in (1, 2)]
+    cluster.cli("policy", "add", file, *keys, cwd=cluster.home)
+    cluster.detector(shown("detector.py").replace("198.51.100.7", address))
+
+    def origins() -> list:
+        rules = load_rules(RecordVerifier(*cluster.trust, [POLICY]), cluster.urls) or {}
+        return [rule.origin for rule in rules.values() if rule.subject.value == address]
+
+    until("the policy's rule", lambda: origins() == [winner.POLICY])
+
+
 def main() -> int:
     """Runs all checks in order on one cluster and returns the exit code."""
     checks = (
@@ -274,6 +289,7 @@ def main() -> int:
         an_old_height_is_refused,
         an_endless_answer_does_not_stop_the_load,
         the_agent_enforces_prefixes_and_their_exceptions,
+        a_label_of_the_detector_fires_a_policy_whose_rule_is_loaded,
     )
     with clusters.dev(f"{sys.argv[1]}/cybermesh", kind=Cluster) as cluster:
         return run_checks(checks, cluster)

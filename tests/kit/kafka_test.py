@@ -25,7 +25,7 @@ from cybermesh.records import COMMITS, EPOCHS, GAP, NEXT, REFUSED, CommitsRecord
 from cybermesh.saved import read_saved
 from cybermesh.schema import decode_canonical
 from cybermesh.seqs import Seqs
-from cybermesh.winner import ALLOW, DENY, QUARANTINE
+from cybermesh.winner import ALLOW, DENY, QUARANTINE, REQUESTED
 from support import KIT, ROOT, Process, assert_equal, run_checks
 
 VECTORS = ROOT / "proto" / "vectors" / "saved.json"
@@ -240,7 +240,7 @@ def the_agent_denies(settings: dict, folder: Path) -> None:
 
 def the_agent_blocks_a_quarantine(_settings: dict, folder: Path) -> None:
     """Only an `allow` frees an address."""
-    common = {"scope": "acme", "automatic": False, "priority": 500, "expires_at_ms": 2**62}
+    common = {"scope": "acme", "origin": REQUESTED, "priority": 500, "expires_at_ms": 2**62}
     rules = [
         SimpleNamespace(action=action, subject=SimpleNamespace(kind="ip", value=f"203.0.113.{number}"), **common)
         for number, action in enumerate((DENY, QUARANTINE, ALLOW), 1)

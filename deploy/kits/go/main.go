@@ -33,6 +33,9 @@ type finding struct {
 	EntityValue  string `json:"entity_value"`
 	SeverityID   int    `json:"severity_id"`
 	ConfidenceBP int    `json:"confidence_bp"`
+	Title        string `json:"title,omitempty"`
+	// Policies read the labels.
+	Labels map[string]string `json:"labels,omitempty"`
 }
 
 func main() {
@@ -57,6 +60,7 @@ func main() {
 		signed, id, err := sign(signer, finding{
 			Type: "Anomaly.Detected.v1", Network: *network, Tenant: *tenant,
 			EntityKind: "ip", EntityValue: address, SeverityID: 4, ConfidenceBP: 9000,
+			Title: "Password guessing", Labels: map[string]string{"service": "ssh"},
 		})
 		if err != nil {
 			log.Fatalf("cannot sign the finding about %s: %v", address, err)

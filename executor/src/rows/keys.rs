@@ -10,16 +10,12 @@ use cybermesh_proto::scope::{prefixes, tenant_of};
 use cybermesh_proto::state_proof::{scope_of, subtree_of};
 use cybermesh_proto::{Epoch, Height, ItemId, Kid};
 
-use super::{Origin, RuleRow, Space, TicketRow};
+use super::{Account, Origin, RuleRow, Space, TicketRow};
+use crate::policy::PolicyId;
 use crate::subject::{Kind, Subject};
 
 /// The key of a row.
 pub type Key = Vec<u8>;
-
-/// The byte that follows the subject in the key of an automatic rule.
-const AUTOMATIC: u8 = Origin::Automatic as u8;
-/// The byte that follows the subject in the key of a requested rule.
-const REQUESTED: u8 = Origin::Requested as u8;
 
 /// A key range with an inclusive start and an exclusive end.
 pub type Bounds = (Key, Key);
@@ -163,27 +159,87 @@ pub fn score(scope: &str, subject: &Subject) -> Key {
     about(Space::Subjects, scope, subject, &[])
 }
 
-/// Returns the key of the automatic rule that binds a scope.
+/// Returns the key of a rule. A score has one rule for a scope, whatever its action.
+#[must_use]
+pub fn rule(subject: &Subject, scope: &str, origin: Origin, action: u8) -> Key {
+    match origin {
+        Origin::Score => automatic_rule(subject, scope),
+        Origin::Requested | Origin::Policy => {
+            about(Space::Rules, scope, subject, &[0, origin.into(), action])
+        }
+    }
+}
+
+/// Returns the key of the score's rule that binds a scope.
 #[must_use]
 pub fn automatic_rule(subject: &Subject, scope: &str) -> Key {
-    about(Space::Rules, scope, subject, &[0, AUTOMATIC])
+    about(Space::Rules, scope, subject, &[0, Origin::Score.into()])
 }
 
 /// Returns the key of a requested rule.
 #[must_use]
 pub fn requested_rule(subject: &Subject, scope: &str, action: u8) -> Key {
-    about(Space::Rules, scope, subject, &[0, REQUESTED, action])
+    rule(subject, scope, Origin::Requested, action)
 }
 
 impl RuleRow {
     /// Returns the key of the rule's row.
     #[must_use]
     pub fn key(&self) -> Key {
-        match self.origin {
-            Origin::Automatic => automatic_rule(&self.subject, self.scope.as_str()),
-            Origin::Requested => requested_rule(&self.subject, self.scope.as_str(), self.action.into()),
-        }
+        rule(&self.subject, self.scope.as_str(), self.origin, self.action.into())
     }
+}
+
+/// Returns the range of the proposals for one subject, scope and action.
+#[must_use]
+pub fn proposals(subject: &Subject, scope: &str, action: u8) -> Bounds {
+    let name = sha256(&[&requested_rule(subject, scope, action)]);
+    let bound = |end| scoped(Space::Proposals, tenant_of(scope), &[name.as_bytes(), &[end]]);
+    (bound(0), bound(1))
+}
+
+/// Returns the key under which a rule is proposed. Operators, the score and each policy have one key each.
+#[must_use]
+pub fn proposal(rule: &RuleRow) -> Key {
+    let mut key = proposals(&rule.subject, rule.scope.as_str(), rule.action.into()).0;
+    key.push(rule.origin.into());
+    if let (Origin::Policy, Some(cause)) = (rule.origin, &rule.cause) {
+        key.extend(cause.policy.to_string().bytes());
+    }
+    key
+}
+
+/// Returns the key of a revision of a tenant's policies.
+#[must_use]
+pub fn revision(tenant: &str, number: u64) -> Key {
+    scoped(Space::Revisions, tenant, &[&number.to_be_bytes()])
+}
+
+/// Returns the key of a policy's activity for a tenant.
+#[must_use]
+pub fn activity(tenant: &str, policy: &PolicyId) -> Key {
+    of_policy(Space::Activity, tenant, policy)
+}
+
+/// Returns the key of an account's usage.
+#[must_use]
+pub fn usage(tenant: &str, account: &Account) -> Key {
+    let mut key = of_policy(Space::Usage, tenant, &account.policy);
+    key.extend([0, account.quota]);
+    if let Some(kid) = &account.kid {
+        key.extend_from_slice(kid.0.as_bytes());
+    }
+    key
+}
+
+fn of_policy(space: Space, tenant: &str, policy: &PolicyId) -> Key {
+    scoped(space, tenant, &[policy.tenant.as_str().as_bytes(), b"/", policy.name.as_str().as_bytes()])
+}
+
+/// Returns the range of all keys of a space, in all scopes.
+#[must_use]
+pub fn whole_space(space: Space) -> Bounds {
+    (vec![space as u8], vec![(space as u8).saturating_add(1)])
 }
 
 /// Returns the key ranges of the rules of one scope that match `subject`, most specific subject first. A rule matches

@@ -8,6 +8,7 @@ mod agent;
 pub mod keys;
 mod log;
 mod name;
+mod policy;
 mod publisher;
 mod registry;
 mod rule;
@@ -18,12 +19,13 @@ pub use agent::{Acknowledgement, AgentClock, AgentDue, AgentRow, Peer, STEPS_MAX
 pub use keys::{Key, ProducerId};
 pub use log::{Heads, LogRow, Logs, RecentRoots};
 pub use name::RowName;
+pub use policy::{Account, Activity, Meter, Mode, Policies, Review, Revision, Usage};
 pub use publisher::{Confirmed, ConfirmedEnd, Publisher, Reported, Runs};
 pub use registry::{
-    Administrators, Bundle, Conduct, EpochRow, KeyPart, KeyRow, Offense, Redriven, SeenTransaction, Tenant,
-    Terms, ValidatorQuarantine,
+    Administrators, Bundle, Conduct, EpochRow, Groups, KeyPart, KeyRow, Offense, Redriven, SeenTransaction,
+    Tenant, Terms, ValidatorQuarantine,
 };
-pub use rule::{Due, Origin, RuleAction, RuleCounts, RuleRow, SCOPES_MAX, ScopeRow};
+pub use rule::{Cause, Due, Held, Origin, Proposal, RuleAction, RuleCounts, RuleRow, SCOPES_MAX, ScopeRow};
 pub use stream::{CHUNK_SEQS, Chunk, GROUP_SEQS, Marks, STREAMS_MAX, Stream};
 
 use cybermesh_proto::wire::{Wire, decode_canonical};
@@ -106,11 +108,23 @@ pub enum Space {
     AgentDue = 35,
     /// The clock of these deadlines.
     AgentClock = 36,
+    /// The policies of each tenant, in one row.
+    Policies = 37,
+    /// All revisions of the policies of each tenant, by number.
+    Revisions = 38,
+    /// What each policy has done for each tenant.
+    Activity = 39,
+    /// The usage of quotas.
+    Usage = 40,
+    /// Proposed rules.
+    Proposals = 41,
+    /// The position of the review that follows a change of policies.
+    Review = 42,
 }
 
 impl Space {
     /// All spaces, ascending.
-    pub const ALL: [Self; 36] = [
+    pub const ALL: [Self; 42] = [
         Self::Parameters,
         Self::Epochs,
         Self::Administrators,
@@ -147,6 +161,12 @@ impl Space {
         Self::Peers,
         Self::AgentDue,
         Self::AgentClock,
+        Self::Policies,
+        Self::Revisions,
+        Self::Activity,
+        Self::Usage,
+        Self::Proposals,
+        Self::Review,
     ];
 
     /// Returns the space of a key or of a subtree id.

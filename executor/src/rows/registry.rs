@@ -5,7 +5,9 @@ use cybermesh_proto::event::Demand;
 use cybermesh_proto::event_type::is_covered;
 use cybermesh_proto::genesis::{Reach, Role};
 use cybermesh_proto::keys::KeyBundle;
-use cybermesh_proto::limits::{ADMINISTRATORS_MAX, EVENT_TEXT_MAX, KEY_TYPES_MAX, NAME_BYTES_MAX};
+use cybermesh_proto::limits::{
+    ADMINISTRATORS_MAX, EVENT_TEXT_MAX, GROUPS_MAX, KEY_TYPES_MAX, NAME_BYTES_MAX,
+};
 use cybermesh_proto::wire::{Fixed, List, Text};
 use cybermesh_proto::{Height, ItemId};
 use serde_tuple::{Deserialize_tuple, Serialize_tuple};
@@ -28,7 +30,12 @@ pub struct Terms {
     pub standing_bp: u16,
     /// The key's authority to deny without corroboration and to request rules for other tenants.
     pub reach: Reach,
+    /// The groups by which policies know the key.
+    pub groups: Groups,
 }
+
+/// The groups of a key, ascending.
+pub type Groups = List<Text<NAME_BYTES_MAX>, GROUPS_MAX>;
 
 impl Terms {
     /// Returns whether the key may sign events of this type.

@@ -95,7 +95,7 @@ pub struct OldScore<'a> {
     /// The hash of the score's key.
     pub hash: Digest,
     /// The time of the score's last finding, in ms.
-    pub last_finding_ms: u64,
+    pub ages_from_ms: u64,
 }
 
 impl Tree {
@@ -153,11 +153,7 @@ impl Tree {
     pub fn oldest_scores(&self, scope: &str) -> impl Iterator<Item = OldScore<'_>> + use<'_> {
         self.subtree(&keys::subtree(Space::Subjects, scope)).into_iter().flat_map(|found| {
             let leaves = found.rows.oldest();
-            leaves.map(|(hash, leaf)| OldScore {
-                subtree: &found.id,
-                hash: *hash,
-                last_finding_ms: leaf.stamp,
-            })
+            leaves.map(|(hash, leaf)| OldScore { subtree: &found.id, hash: *hash, ages_from_ms: leaf.stamp })
         })
     }
 

@@ -54,7 +54,7 @@ fn value(key: &[u8], number: u8) -> Vec<u8> {
         return vec![number; usize::from(number) % 40];
     }
     let rule = number.is_multiple_of(5).then(all_tenants);
-    encode_canonical(&ScoreRow { last_finding_ms: (1 << (number % 48)) - 1, rule, ..ScoreRow::default() })
+    encode_canonical(&ScoreRow { ages_from_ms: (1 << (number % 48)) - 1, rule, ..ScoreRow::default() })
 }
 
 pub fn height(number: usize) -> Height {

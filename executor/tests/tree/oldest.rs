@@ -20,12 +20,12 @@ proptest! {
                 for (key, value) in state.rows.iter().filter(|(key, _)| key.starts_with(&subtree)) {
                     let score: ScoreRow = decode(key, value).unwrap();
                     if score.rule.is_none() {
-                        expected.push((score.last_finding_ms, key_hash(key)));
+                        expected.push((score.ages_from_ms, key_hash(key)));
                     }
                 }
                 expected.sort();
                 let tree = history.tree(number);
-                let found: Vec<_> = tree.oldest_scores(scope).map(|old| (old.last_finding_ms, old.hash)).collect();
+                let found: Vec<_> = tree.oldest_scores(scope).map(|old| (old.ages_from_ms, old.hash)).collect();
                 prop_assert_eq!(found, expected);
             }
         }

@@ -152,6 +152,18 @@ mod tests {
     }
 
     #[test]
+    fn envelopes_carry_title_and_labels() {
+        let mut record = event();
+        let labels = json!({ "service": "ssh" });
+        record["event"]["title"] = "Failed login".into();
+        record["event"]["labels"] = labels.clone();
+        let ocsf = render("ocsf", &record);
+        assert_eq!(ocsf["finding_info"]["title"], "Failed login");
+        assert_eq!(ocsf["unmapped"]["cybermesh"]["event"]["labels"], labels);
+        assert_eq!(render("cloudevents", &record)["data"]["event"]["labels"], labels);
+    }
+
+    #[test]
     fn values_keep_their_type_and_missing_values_are_left_out() {
         let template = json!({
             "constants": [true, null, -1.5, "text"],

@@ -5,8 +5,11 @@
 use std::collections::BTreeMap;
 
 use cybermesh_ingest::source::Record;
+use cybermesh_proto::event::is_label_name;
 use cybermesh_proto::hash::sha256;
-use cybermesh_proto::message::pb::event::v1::{Event, Tlp, Trace};
+use cybermesh_proto::limits::{EVENT_TEXT_MAX, LABELS_MAX};
+use cybermesh_proto::message::pb::event::v1::{Event, Label, Tlp, Trace};
+use cybermesh_proto::message::text_is_clean;
 use cybermesh_proto::{Code, Refusal};
 use cybermesh_service::mapping::Rule;
 use serde::{Deserialize, Serialize};
@@ -35,6 +38,7 @@ pub enum Field {
     Tlp,
     Layer,
     Clearance,
+    Title,
 }
 
 /// The fields that need a rule, because they give an event its subject and its weight.
@@ -48,6 +52,7 @@ pub struct Mapping {
     tenant: String,
     format: Format,
     rules: BTreeMap<Field, Rule>,
+    labels: BTreeMap<String, Rule>,
     /// Whether the record's value becomes the event's payload.
     payload: bool,
     fingerprint: String,
@@ -59,6 +64,7 @@ impl Mapping {
         (network, tenant): (&str, &str),
         format: Format,
         rules: BTreeMap<Field, Rule>,
+        labels: BTreeMap<String, Rule>,
         payload: bool,
     ) -> Result<Self, Refusal> {
         let presets = match format {
@@ -78,12 +84,13 @@ impl Mapping {
         {
             return Err(invalid(format!("{} {fault}", name(field))));
         }
-        let text = serde_json::to_vec(&(network, tenant, format, &all, payload));
+        check_labels(&labels).map_err(invalid)?;
+        let text = serde_json::to_vec(&(network, tenant, format, &all, &labels, payload));
         let hash = sha256(&[&[VERSION], &text.map_err(|error| invalid(error.to_string()))?]).to_string();
         let fingerprint = hash.chars().take(16).collect();
         let network = network.to_owned();
         let tenant = tenant.to_owned();
-        Ok(Self { network, tenant, format, rules: all, payload, fingerprint })
+        Ok(Self { network, tenant, format, rules: all, labels, payload, fingerprint })
     }
 
     /// Returns a short hash that identifies this mapping.
@@ -120,8 +127,19 @@ impl Mapping {
             content_type: if payload.is_empty() { "" } else { "application/json" }.into(),
             content_sha256: sha256(&[&payload]).as_bytes().to_vec(),
             payload: payload.into(),
+            labels: self.labels(&document),
+            title: cleaned(&self.text(Field::Title, &document)),
             ..Event::default()
         })
+    }
+
+    /// Returns the labels that have a value.
+    fn labels(&self, document: &Value) -> Vec<Label> {
+        let labels = self.labels.iter().map(|(name, rule)| Label {
+            name: name.clone(),
+            value: cleaned(&rule.value(document).unwrap_or_default()),
+        });
+        labels.filter(|label| !label.value.is_empty()).collect()
     }
 
     fn lookup(&self, field: Field, document: &Value) -> Option<String> {
@@ -167,6 +185,28 @@ impl Mapping {
         let tlp = Tlp::from_str_name(&format!("TLP_{word}"));
         tlp.map(i32::from).ok_or_else(|| field_error(Field::Tlp, "is not a TLP marking"))
     }
+}
+
+fn check_labels(labels: &BTreeMap<String, Rule>) -> Result<(), String> {
+    if labels.len() > LABELS_MAX {
+        return Err(format!("an event has at most {LABELS_MAX} labels"));
+    }
+    for (name, rule) in labels {
+        if !is_label_name(name) {
+            return Err(format!("the label {name} needs a name of a-z, 0-9 and _ that begins with a letter"));
+        }
+        if let Some(fault) = rule.validation_error() {
+            return Err(format!("the label {name} {fault}"));
+        }
+    }
+    Ok(())
+}
+
+/// Shortens a text and replaces its invisible characters. Attackers choose texts such as user names, so a refusal would
+/// hide their records from all policies.
+fn cleaned(text: &str) -> String {
+    let is_invisible = |character: char| !text_is_clean(character.encode_utf8(&mut [0; 4]), 1, 4);
+    text.split_at(text.floor_char_boundary(EVENT_TEXT_MAX)).0.replace(is_invisible, "?")
 }
 
 /// Returns the field's name in the configuration file.

@@ -172,6 +172,8 @@ struct SourceTable {
     payload: Option<bool>,
     #[serde(default)]
     event: BTreeMap<Field, Rule>,
+    #[serde(default)]
+    labels: BTreeMap<String, Rule>,
 }
 
 fn group() -> String {
@@ -250,19 +252,20 @@ impl Settings {
             counter,
             payload,
             event,
+            labels,
         } = table;
         if number >= NUMBER_MAX {
             return Err(invalid("`number` must be below 2^20"));
         }
         let has_counter = http.is_some() || socket.is_some();
-        let has_mapping = format.is_some() || payload.is_some() || !event.is_empty();
+        let has_mapping = format.is_some() || payload.is_some() || !event.is_empty() || !labels.is_empty();
         let misplaced = [
             (to.is_some() && topic.is_none(), "`to` applies only to a Kafka topic"),
             (begin.is_some() && has_counter, "`begin` does not apply to an HTTP path or a socket"),
             (counter.is_some() && !has_counter, "`counter` applies only to an HTTP path or a socket"),
             (
                 has_mapping && socket.is_some(),
-                "a socket takes event files, so it has no `format`, `payload` or `event`",
+                "a socket takes event files, so it has no `format`, `payload`, `event` or `labels`",
             ),
             (types.is_some() && socket.is_none(), "`types` applies only to a socket"),
             (group_access.is_some() && socket.is_none(), "`group_access` applies only to a socket"),
@@ -285,6 +288,7 @@ impl Settings {
             (self.network.as_str(), self.tenant.as_str()),
             format,
             event,
+            labels,
             payload.unwrap_or(true),
         )?;
         let begin = begin.unwrap_or_default();

@@ -86,6 +86,23 @@ fn findings_of_ocsf_and_cloud_events_need_few_rules() {
 }
 
 #[test]
+fn labels_and_title_are_mapped_and_a_hostile_value_cannot_hide_its_record() {
+    let rules = "title = { at = '/text' }\n[source.labels]\nuser = { at = '/user' }\nservice = 'ssh'";
+    let settings = settings("json", &format!("{PLAIN}{rules}")).unwrap();
+    let mapped = |text: &str| {
+        let value = serde_json::json!({ "who": "203.0.113.7", "score": 1, "user": text, "text": text });
+        let (event, _) = map_record(&settings, &record(value.to_string())).unwrap();
+        let labels = event.labels.iter().map(|label| format!("{}={}", label.name, label.value));
+        (labels.collect::<Vec<_>>().join(" "), event.title)
+    };
+    assert_eq!(mapped("root"), ("service=ssh user=root".into(), "root".into()));
+    assert_eq!(mapped(""), ("service=ssh".into(), String::new()));
+    assert_eq!(mapped("a\n\u{202e}b"), ("service=ssh user=a??b".into(), "a??b".into()));
+    let kept = "€".repeat(85);
+    assert_eq!(mapped(&"€".repeat(1000)), (format!("service=ssh user={kept}"), kept));
+}
+
+#[test]
 fn a_hostile_record_is_refused_and_uses_no_number() {
     let settings = settings("json", PLAIN).unwrap();
     let with = |score: &str, who: &str| format!(r#"{{"who":{who},"score":{score}}}"#).into_bytes();
@@ -117,6 +134,12 @@ fn invalid_configuration_is_refused_with_its_reason() {
         (format!("type = 'A.B.v1'\nseverity_id = {{ at = 'level' }}{rest}"), "severity_id has level"),
         (format!("type = 'A.B.v1'\nseverity_id = {{ at = [] }}{rest}"), "severity_id has no JSON pointer"),
         (format!("type = 'A.B.v1'\nseverity_id = {{ att = '/a' }}{rest}"), "expected a string, a number, or"),
+        (format!("{PLAIN}[source.labels]\nUser = 'a'"), "the label User needs a name"),
+        (format!("{PLAIN}[source.labels]\nuser = {{ at = 'a' }}"), "the label user has a"),
+        (
+            ('a'..='q').fold(format!("{PLAIN}[source.labels]"), |text, name| format!("{text}\n{name} = 1")),
+            "at most 16",
+        ),
         ("sevrity_id = 1".to_owned(), "unknown variant `sevrity_id`"),
     ];
     for (rules, why) in cases {

@@ -16,7 +16,7 @@ use super::{Connection, KafkaError, PollError, Sender, TopicPartition};
 use crate::relay::StoreReadError;
 use crate::source::{
     Effect, EventMeta, Input, Limits, LogAnomaly, PartitionState, Position, Record, dead_letter,
-    dead_letter_ref, event_meta, resume_point, signed_event,
+    dead_letter_ref, event_meta, parse_dead_letter, resume_point, signed_event,
 };
 
 /// The maximum number of records read in one poll, so that the node's notifications are handled regularly.
@@ -223,6 +223,10 @@ impl InboundConsumer {
             let Polled::Record(tp, record) = self.dlq_reader.poll(Duration::ZERO)? else { break };
             let topic = tp.topic.strip_suffix(DLQ_SUFFIX).unwrap_or_default().to_owned();
             let Some(source_ref) = dead_letter_ref(&record) else { continue };
+            // A dead letter that `dlq retry` would discard must not replace this node's own.
+            if parse_dead_letter(record).is_none_or(|parsed| parsed.topic != topic) {
+                continue;
+            }
             let tp = TopicPartition { topic, partition: source_ref.partition };
             self.step(&tp, Input::DeadLetterSeen(source_ref.offset, source_ref.hash), handler);
         }

@@ -83,6 +83,9 @@ pub(super) enum Retry {
     /// The node accepts no events now. Retry after each block, indefinitely.
     NodeBusy,
     /// The producer has used its mempool share. Retry after each block, for [`Limits::retry_ms`].
+    OverShare,
+    /// The event exceeds a policy's quota. Retry with growing delays, for [`Limits::retry_ms`], while the partition has
+    /// room.
     OverQuota,
     /// The chain's state must change first. Retry after each takeover delay, for [`Limits::retry_ms`].
     AfterStateChange,
@@ -97,7 +100,8 @@ pub(super) const fn retry_policy(code: Code) -> Retry {
         | Code::NodeNotReady
         | Code::NodeStopping
         | Code::NodeHalted => Retry::NodeBusy,
-        Code::MempoolShare => Retry::OverQuota,
+        Code::MempoolShare => Retry::OverShare,
+        Code::QuotaExceeded => Retry::OverQuota,
         // The key's registration may not be certified on this node yet, or the stream's window may advance.
         Code::AuthnDenyUnknownKey | Code::EventBeyondSpan => Retry::AfterStateChange,
         _ => Retry::Never,

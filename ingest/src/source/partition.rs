@@ -16,7 +16,8 @@
 //! have been decided.
 //!
 //! **Limits**: the partition pauses at 80 % of its [`Limits`] and resumes at 50 %. The gap keeps pauses rare,
-//! because each pause discards the client's prefetched records.
+//! because each pause discards the client's prefetched records. Events wait for a quota only below 25 %, so a producer
+//! that exceeds its quota never pauses the partition.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -151,11 +152,15 @@ impl PartitionState {
             self.early_dead_letters.insert(offset, hash);
         }
         let Some(entry) = self.window.get_mut(offset).filter(|entry| entry.hash == hash) else { return };
-        entry.has_dead_letter = true;
+        let is_first = !std::mem::replace(&mut entry.has_dead_letter, true);
         // A dead letter counts only if this node has rejected the record, too. The dead letter's writer may
         // be Byzantine.
         if matches!(entry.stage, Stage::Rejected(_)) || planted(Fault::DeadLettersTrusted) {
             self.window.finish(offset);
+        } else if is_first && entry.stage == Stage::Waiting && self.is_crowded() {
+            // The node judges the record at once. A flood of refused records would otherwise fill the window of a node
+            // that waits for its turn.
+            self.window.schedule(offset, Some(0));
         }
     }
 
@@ -169,9 +174,12 @@ impl PartitionState {
         // A refusal by a busy node says nothing about the event, so only other refusals start the retry
         // period.
         let no_slot = retry == Retry::AfterStateChange && !self.reserve_retry_slot(offset);
+        let is_crowded = self.is_crowded();
         let Some(entry) = self.window.get_mut(offset) else { return };
         let since = if retry == Retry::NodeBusy { now } else { *entry.first_refused.get_or_insert(now) };
-        let may_retry = now.saturating_sub(since) < limits.retry_ms && !no_slot;
+        let (waited, wait) = (now.saturating_sub(since), refusal.retry_after_ms.unwrap_or(0));
+        let must_leave = retry == Retry::OverQuota && (is_crowded || entry.has_dead_letter);
+        let may_retry = waited.saturating_add(wait) < limits.retry_ms && !no_slot && !must_leave;
         if retry == Retry::Never || (retry != Retry::NodeBusy && !may_retry) {
             entry.stage = Stage::Rejected(refusal.clone());
             self.queued.remove(&offset);
@@ -191,9 +199,14 @@ impl PartitionState {
                 self.mempool_full = true;
                 0
             }
-            Retry::OverQuota => {
+            Retry::OverShare => {
                 self.throttled.extend(producer);
                 0
+            }
+            // Each attempt costs a check of the signatures, so the delay doubles.
+            Retry::OverQuota => {
+                let delay = wait.max(waited).max(limits.takeover_ms);
+                now.saturating_add(delay).min(since.saturating_add(limits.retry_ms))
             }
             Retry::AfterStateChange | Retry::Never => now.saturating_add(limits.takeover_ms),
         };
@@ -249,14 +262,21 @@ impl PartitionState {
         effects
     }
 
+    /// Returns whether the window uses more than this share of its records or bytes.
+    fn is_above(&self, percent: usize) -> bool {
+        self.window.entries.len().saturating_mul(100) > self.limits.records.saturating_mul(percent)
+            || self.window.bytes.saturating_mul(100) > self.limits.bytes.saturating_mul(percent)
+    }
+
+    /// Returns whether the partition uses more than a quarter of a limit, so that refused records must not wait.
+    fn is_crowded(&self) -> bool {
+        self.is_above(25) || self.window.read_ahead() > READ_AHEAD_MAX / 4
+    }
+
     fn backpressure(&mut self) -> Option<Effect> {
         let read_ahead = self.window.read_ahead();
-        let above = |percent: usize| {
-            self.window.entries.len().saturating_mul(100) > self.limits.records.saturating_mul(percent)
-                || self.window.bytes.saturating_mul(100) > self.limits.bytes.saturating_mul(percent)
-        };
         let read_ahead_max = if self.paused { READ_AHEAD_MAX / 2 } else { READ_AHEAD_MAX };
-        let pause = if self.paused { above(50) } else { above(80) } || read_ahead > read_ahead_max;
+        let pause = self.is_above(if self.paused { 50 } else { 80 }) || read_ahead > read_ahead_max;
         if pause == self.paused {
             return None;
         }

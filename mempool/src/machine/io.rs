@@ -77,7 +77,7 @@ pub enum Input {
     Poll,
     /// The free space of the disk has crossed a limit. The machine starts with [`DiskSpace::Ample`].
     Disk(DiskSpace),
-    /// Submitted items have passed their check. The answer is [`Effect::Admitted`].
+    /// Submitted items have passed their check and [`crate::BatchMachine::limit`]. The answer is [`Effect::Admitted`].
     Submit(Vec<CheckedItem>),
     /// A peer has pushed a batch or answered a request.
     Received {

@@ -18,6 +18,7 @@ mod pipeline;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use cybermesh_executor::view::{View, ViewError};
 use cybermesh_proto::consensus::{Block, Committee, Evidence};
 use cybermesh_proto::genesis::Limits;
 use cybermesh_proto::planted::{Fault, planted};
@@ -244,6 +245,22 @@ impl BatchMachine {
             Input::Written(id) => self.on_written(id),
         }
         std::mem::take(&mut self.effects)
+    }
+
+    /// Prepares items for [`Input::Submit`], as [`Pool::limit`] describes. No block may be applied in between.
+    pub fn limit(
+        &mut self,
+        view: &dyn View,
+        now_ms: u64,
+        items: &mut [CheckedItem],
+    ) -> Result<(), ViewError> {
+        self.pool.limit(view, now_ms, items)
+    }
+
+    /// Returns the height of the last [`Input::Applied`].
+    #[must_use]
+    pub const fn applied_height(&self) -> Height {
+        self.pool.applied_height()
     }
 
     /// Returns the time at which the driver must send [`Input::Poll`] if no other input arrives.

@@ -6,6 +6,9 @@ use std::time::Duration;
 const BACKOFF_MIN: Duration = Duration::from_millis(50);
 /// Maximum delay between attempts.
 const BACKOFF_MAX: Duration = Duration::from_secs(2);
+/// The delay that a node names counts for at least 500 ms, so that a batch is not resent for each single event. The delay
+/// counts for at most 10 s, because the node may lie.
+const NAMED_MS: (u64, u64) = (500, 10_000);
 
 /// Exponential backoff with jitter, so that clients do not all retry at once.
 #[derive(Clone, Copy, Debug)]
@@ -19,11 +22,23 @@ impl Default for Backoff {
 
 impl Backoff {
     /// Sleeps, and doubles the next delay up to the maximum.
-    #[allow(clippy::disallowed_methods, reason = "backoff between retries needs a sleep")]
     pub async fn wait(&mut self) {
+        self.wait_for(None).await;
+    }
+
+    /// Sleeps for the time that a node has named. Without such a time, the call equals [`Self::wait`].
+    #[allow(clippy::disallowed_methods, reason = "backoff between retries needs a sleep")]
+    pub(crate) async fn wait_for(&mut self, retry_after_ms: Option<u64>) {
+        tokio::time::sleep(self.next_pause(retry_after_ms)).await;
+    }
+
+    fn next_pause(&mut self, retry_after_ms: Option<u64>) -> Duration {
         let pause = self.0;
         self.0 = pause.saturating_mul(2).min(BACKOFF_MAX);
-        tokio::time::sleep(jittered(pause)).await;
+        match retry_after_ms {
+            Some(ms) => Duration::from_millis(ms.clamp(NAMED_MS.0, NAMED_MS.1)),
+            None => jittered(pause),
+        }
     }
 }
 
@@ -38,6 +53,12 @@ fn jittered(pause: Duration) -> Duration {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn named_delay_replaces_the_backoff_within_bounds() {
+        let pauses = [1, 4200, u64::MAX].map(|ms| Backoff::default().next_pause(Some(ms)).as_millis());
+        assert_eq!(pauses, [500, 4200, 10_000]);
+    }
 
     #[test]
     fn jitter_stays_between_half_and_full_delay() {

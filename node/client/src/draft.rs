@@ -3,11 +3,13 @@
 //! The producer is derived from the key and the content hash from the payload. The time defaults to now. The
 //! Python kit reads the same format, and `tests/conformance/event_files.json` tests both parsers.
 
+use std::collections::BTreeMap;
+
 use cybermesh_keys::{KeySet, Signer as _};
 use cybermesh_proto::event::{SignedEvent, event_signing_bytes};
 use cybermesh_proto::hash::sha256;
 use cybermesh_proto::limits::EVENT_BYTES_MAX;
-use cybermesh_proto::message::pb::event::v1::{Event, Tlp, Trace};
+use cybermesh_proto::message::pb::event::v1::{Event, Label, Tlp, Trace};
 use cybermesh_proto::message::signature_list;
 use cybermesh_service::Failure;
 use cybermesh_service::time::now_ms;
@@ -51,6 +53,10 @@ pub struct Draft {
     tlp: Option<String>,
     #[serde(default)]
     content_type: Option<String>,
+    #[serde(default)]
+    labels: BTreeMap<String, String>,
+    #[serde(default)]
+    title: String,
     payload_text: Option<String>,
     payload_hex: Option<String>,
     /// This field is always refused, because "beef" could be text or hex.
@@ -129,6 +135,8 @@ impl Draft {
             payload: payload.into(),
             encryption: None,
             custody: Vec::new(),
+            labels: self.labels.into_iter().map(|(name, value)| Label { name, value }).collect(),
+            title: self.title,
         })
     }
 }

@@ -208,7 +208,7 @@ fn unavailable(wanted: &str, failures: &[(Endpoint, ClientError)]) -> SourceErro
     let is_denied = failures.iter().any(|(_, error)| error.is_denial());
     // The advice comes first, because the log cuts long texts.
     let advice = if is_denied {
-        " (forwarding needs a valid credential with the role auditor for tenant `*`, without limits)"
+        " (whole heights need a valid credential with the role auditor for tenant `*`, without limits)"
     } else {
         ""
     };

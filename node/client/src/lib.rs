@@ -59,4 +59,4 @@ pub use rpc::{Client, ProvenBlock, ProvenItem, ProvenRow};
 pub use send::{Sent, send};
 pub use source::{Contents, ProvenHeight, Source, SourceError};
 pub use stored::{next_seq, read_row};
-pub use subtrees::{ProvenRules, ProvenSubtree};
+pub use subtrees::{ProvenProposals, ProvenRules, ProvenSubtree};

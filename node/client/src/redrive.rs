@@ -78,6 +78,10 @@ pub async fn build(
 ) -> Result<Option<Item>, Failure> {
     let refused = |refusal| Failure::refused("cannot redrive the event", refusal);
     let event = &candidate.event;
+    if event.event().r#type.starts_with("Rule.") {
+        let note = "the chain never retries a request about a rule: run the `cybermesh rule` command again";
+        return Err(refused(Refusal::new(Code::RedriveRejected, note)));
+    }
     let stream = event.event().stream;
     let seq = event.event().seq;
     let producer = ProducerId { tenant: &event.event().tenant, kid: event.producer() };

@@ -25,7 +25,7 @@ pub struct Sent {
 }
 
 /// Sends an item until its outcome is proven, every reachable node has refused it, or `within` has elapsed.
-/// An outcome that is not final is returned only at the deadline.
+/// An outcome that is not final is returned only at the deadline. The function waits for a quota that frees in time.
 pub async fn send(
     channels: &Channels,
     nodes: &[Endpoint],
@@ -42,9 +42,11 @@ pub async fn send(
         Err(ClientError::Unreachable { node: "the cluster".into(), cause: "no node is configured".into() });
     for (attempts, node) in (1..).zip(nodes.iter().cycle()) {
         let attempt = try_node(channels, node, chain, item).await;
-        refusals = if is_permanent_refusal(&attempt) { refusals + 1 } else { 0 };
+        let wait_ms = wait_within(&attempt, until.saturating_duration_since(Instant::now()));
+        let is_refused = is_permanent_refusal(&attempt) && wait_ms.is_none();
+        refusals = if is_refused { refusals + 1 } else { 0 };
         let is_unreachable = matches!(attempt, Err(ClientError::Unreachable { .. }));
-        failures = if is_unreachable || is_permanent_refusal(&attempt) { failures + 1 } else { 0 };
+        failures = if is_unreachable || is_refused { failures + 1 } else { 0 };
         let is_final = attempt.as_ref().is_ok_and(|proven| proven.verified.outcome.class() == Class::Final);
         let attempt = attempt.map(|proven| Sent { proven, node: node.name.clone(), attempts });
         // The item itself may have ended the client's access, so this refusal says nothing about its outcome.
@@ -60,9 +62,15 @@ pub async fn send(
         if Instant::now() >= until || (failures >= nodes.len() && is_permanent_refusal(&best)) {
             break;
         }
-        backoff.wait().await;
+        backoff.wait_for(wait_ms).await;
     }
     best
+}
+
+/// Returns the wait that a refusal names, if the wait ends within the remaining time.
+fn wait_within(attempt: &Result<ProvenItem, ClientError>, remaining: Duration) -> Option<u64> {
+    let Err(ClientError::Refused { refusal, .. }) = attempt else { return None };
+    refusal.retry_after_ms.filter(|ms| Duration::from_millis(*ms) < remaining)
 }
 
 /// Ranks results by how informative they are. An unreachable node must not hide the reply of another node.

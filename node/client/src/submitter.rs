@@ -89,6 +89,8 @@ struct InFlight<'a> {
     reported: Option<(Code, u64)>,
     /// The nodes that found the event outside the limits of the gateway's grant.
     denied_by: BTreeSet<usize>,
+    /// The time for which the last attempt found the event's quota used up.
+    retry_after_ms: Option<u64>,
     fate: Option<Fate>,
 }
 
@@ -137,13 +139,22 @@ impl Submitter {
         let signed = blocking(sign).await??;
         let mut batch = Vec::new();
         for (event, signed) in events.iter().zip(signed) {
-            batch.push(InFlight { event, signed, reported: None, denied_by: BTreeSet::new(), fate: None });
+            batch.push(InFlight {
+                event,
+                signed,
+                reported: None,
+                denied_by: BTreeSet::new(),
+                retry_after_ms: None,
+                fate: None,
+            });
         }
         let mut backoff = Backoff::default();
         while batch.iter().any(|event| event.fate.is_none()) {
             if let Err(error) = within_timeout(self.attempt(&mut batch)).await {
                 self.change_node(&error.to_string());
-                backoff.wait().await;
+                backoff
+                    .wait_for(batch.iter_mut().filter_map(|event| event.retry_after_ms.take()).min())
+                    .await;
             }
         }
         Ok(batch.into_iter().filter_map(|event| event.fate).collect())
@@ -260,9 +271,12 @@ async fn load(client: &mut Client, node: usize, open: &mut [&mut InFlight<'_>]) 
     while let Some(reply) = replies.message().await.map_err(failed)? {
         for refused in reply.refused {
             let code = code_of(refused.code);
-            if let (Some(event), Some(Code::AuthzDenyLimits)) = (open.get_mut(index_of(refused.number)), code)
-            {
-                event.denied_by.insert(node);
+            match (open.get_mut(index_of(refused.number)), code) {
+                (Some(event), Some(Code::AuthzDenyLimits)) => event.denied_by.extend([node]),
+                (Some(event), Some(Code::QuotaExceeded)) => {
+                    event.retry_after_ms = Some(refused.retry_after_ms)
+                }
+                _ => {}
             }
             last_refusal = Some(format!("{}: {}", code.map_or("unknown code", Code::name), refused.note));
         }
@@ -404,6 +418,7 @@ mod tests {
             demand: Demand::WholeBundle,
             standing_bp: 0,
             reach: Reach::default(),
+            groups: Default::default(),
         };
         StreamState {
             height: 9,
@@ -420,7 +435,14 @@ mod tests {
         let event = unsigned(event_type, 0);
         let reported = Some((Code::EventApplied, 7));
         let denied_by = (0..denials).collect();
-        let event = InFlight { event: &event, signed: Vec::new(), reported, denied_by, fate: None };
+        let event = InFlight {
+            event: &event,
+            signed: Vec::new(),
+            reported,
+            denied_by,
+            retry_after_ms: None,
+            fate: None,
+        };
         event.fate_of(user, &state(), 4)
     }
 
@@ -459,6 +481,7 @@ mod tests {
             signed: vec![0; 65_536],
             reported: None,
             denied_by: BTreeSet::new(),
+            retry_after_ms: None,
             fate: None,
         });
         for expected in [32, 8, 0] {

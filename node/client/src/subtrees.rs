@@ -5,7 +5,7 @@
 
 use cybermesh_api::pb::node_client::NodeClient;
 use cybermesh_api::{pb, status};
-use cybermesh_executor::rows::{AgentRow, Row, RuleRow, ScopeRow, Space, Tenant, TicketRow, keys};
+use cybermesh_executor::rows::{AgentRow, Proposal, Row, RuleRow, ScopeRow, Space, Tenant, TicketRow, keys};
 use cybermesh_executor::subject::Subject;
 use cybermesh_executor::winner::matches;
 use cybermesh_proto::Code;
@@ -49,6 +49,17 @@ pub struct ProvenRules {
     pub has_every_tenant: bool,
     /// The rules, including those that have expired and are not lifted yet.
     pub rules: Vec<RuleRow>,
+}
+
+/// All proposals of some tenants with their paths, at one height.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct ProvenProposals {
+    /// The decision at which the list is complete.
+    pub decision: Decision,
+    /// The tenants whose proposals the list contains, with `*` if the client may read those.
+    pub tenants: Vec<String>,
+    /// The proposals whose day is not over.
+    pub proposals: Vec<Proposal>,
 }
 
 impl ProvenRules {
@@ -102,7 +113,7 @@ impl Client {
     }
 
     /// Reads and decodes all rows of one space in these scopes, at the height of a proven decision.
-    async fn rows_of<R: Row>(
+    pub async fn rows_of<R: Row>(
         &mut self,
         space: Space,
         scopes: &[&str],
@@ -197,6 +208,31 @@ impl Client {
         let path = scope.filter(|scope| tenant_of(scope) != *scope).map(str::to_owned);
         let has_every_tenant = path.is_none() && tenants.len() == known.len();
         Ok(ProvenRules { decision, tenants, path, has_every_tenant, rules })
+    }
+
+    /// Reads the proposals that would bind `scope` or a path below it, or without a scope all proposals. The list leaves
+    /// out what the client may not read, but the call fails if that is everything, or the tenant of `scope`.
+    pub async fn proposals(&mut self, scope: Option<&str>) -> Result<ProvenProposals, Failure> {
+        let read = async |client: &mut Self| {
+            let (decision, mut known) = client.tenants_with(scope).await?;
+            known.retain(|name| scope.is_none_or(|scope| tenant_of(scope) == name));
+            known.push(ALL_TENANTS.into());
+            let (mut tenants, mut proposals) = (Vec::new(), Vec::<Proposal>::new());
+            for name in known {
+                let is_optional = !tenants.is_empty() || scope.is_none() && name != ALL_TENANTS;
+                match client.rows_of(Space::Proposals, &[&name], &decision).await {
+                    Err(failure) if is_optional && failure.exit == Exit::Access => continue,
+                    found => proposals.extend(found?),
+                }
+                tenants.push(name);
+            }
+            let meets = |own: &str| scope.is_none_or(|scope| binds(own, scope) || binds(scope, own));
+            let now_ms = decision.time_us.get() / 1000;
+            proposals.retain(|proposal| proposal.expires_ms > now_ms && meets(proposal.rule.scope.as_str()));
+            proposals.sort_by_key(|proposal| proposal.expires_ms);
+            Ok(ProvenProposals { decision, tenants, proposals })
+        };
+        self.at_one_height(read).await
     }
 
     /// Reads the rules of a scope's tenant, and of the tenant's paths above, at and below the scope.

@@ -2,7 +2,8 @@
 
 use prometheus::core::Collector;
 use prometheus::{
-    Gauge, Histogram, HistogramOpts, IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Opts, Registry,
+    Gauge, Histogram, HistogramOpts, HistogramVec, IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Opts,
+    Registry,
 };
 
 /// The histogram buckets, from 50 µs to 3 s.
@@ -37,6 +38,8 @@ pub(crate) struct Metrics {
     pub(crate) misbehaved: IntCounter,
     pub(crate) alarms: IntCounter,
     pub(crate) pool: IntGaugeVec,
+    pub(crate) lane_depth: IntGaugeVec,
+    pub(crate) lane_wait: HistogramVec,
 }
 
 impl Metrics {
@@ -53,6 +56,9 @@ impl Metrics {
         let dropped = options("dropped_total", "Items dropped by a full queue");
         let depth = options("queue_depth", "Queued items, by queue");
         let pool = options("pool", "Contents of the mempool");
+        let lane_depth = options("lane_depth", "Admitted items without a final outcome, by lane");
+        let lane_wait = options("lane_wait_seconds", "Time from an item's admission to its batch, by lane");
+        let lane_wait = HistogramOpts::from(lane_wait).buckets(SECONDS.to_vec());
         let finality =
             options("finality_seconds", "Time from an event's admission at this node to its certificate");
         let finality = HistogramOpts::from(finality).buckets(FINALITY_SECONDS.to_vec());
@@ -79,6 +85,8 @@ impl Metrics {
             misbehaved: counter("misbehaved_total", "Protocol violations by validators")?,
             alarms: counter("alarms_total", "Alarms that need an operator; see the log")?,
             pool: register(registry, IntGaugeVec::new(pool, &["what"]))?,
+            lane_depth: register(registry, IntGaugeVec::new(lane_depth, &["lane"]))?,
+            lane_wait: register(registry, HistogramVec::new(lane_wait, &["lane"]))?,
         })
     }
 }

@@ -74,7 +74,7 @@ impl Failure {
     /// Returns the lines with which a program explains this failure to a person.
     pub fn explanation(&self) -> String {
         let mut lines = vec![format!("error: {}", self.what)];
-        if let Some(Refusal { code, note }) = &self.because {
+        if let Some(Refusal { code, note, .. }) = &self.because {
             lines.push(format!("  code     {code} ({})", code.number()));
             lines.push(format!("  meaning  {}", code.meaning()));
             lines.push(format!("  because  {note}"));

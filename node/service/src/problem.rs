@@ -62,7 +62,7 @@ impl Problem {
 
     /// Returns the problem document.
     pub fn document(&self) -> serde_json::Value {
-        let (status, Refusal { code, note }) = (self.status(), &self.refusal);
+        let (status, Refusal { code, note, .. }) = (self.status(), &self.refusal);
         json!(ProblemDocument {
             r#type: format!("urn:cybermesh:code:{}", code.name()),
             title: code.meaning(),
@@ -82,7 +82,8 @@ impl IntoResponse for Problem {
         let body = self.document();
         let kind = (header::CONTENT_TYPE, "application/problem+json");
         let again = status == StatusCode::SERVICE_UNAVAILABLE || status == StatusCode::TOO_MANY_REQUESTS;
-        let wait = again.then_some([(header::RETRY_AFTER, "1")]);
+        let seconds = self.refusal.retry_after_ms.map_or(1, |ms| ms.div_ceil(1000));
+        let wait = again.then_some([(header::RETRY_AFTER, seconds.to_string())]);
         let login = (status == StatusCode::UNAUTHORIZED).then_some([(header::WWW_AUTHENTICATE, "Bearer")]);
         // A proxy may cache 404 and 410 by default, but an event can still get its outcome.
         (status, [kind, (header::CACHE_CONTROL, "no-store")], wait, login, format!("{body}\n"))
@@ -139,5 +140,13 @@ mod tests {
         assert_eq!(statuses(Code::AuthnDenyToken), (tonic::Code::Unauthenticated, 401));
         assert_eq!(statuses(Code::NodeAuditLog), (tonic::Code::Unavailable, 503));
         assert_eq!(statuses(Code::ApiFull), (tonic::Code::ResourceExhausted, 429));
+    }
+
+    #[test]
+    fn exceeded_quota_is_429_with_its_wait_rounded_up_to_seconds() {
+        let refusal = Refusal { retry_after_ms: Some(41_001), ..Refusal::new(Code::QuotaExceeded, "") };
+        let response = Problem::from(status::from_refusal(&refusal)).into_response();
+        assert_eq!(response.status(), StatusCode::TOO_MANY_REQUESTS);
+        assert_eq!(response.headers()[header::RETRY_AFTER], "42");
     }
 }

@@ -1,4 +1,4 @@
-//! Formats what agents have signed.
+//! Formats the title and labels of an event, and what agents have signed.
 
 use cybermesh_proto::genesis::Role;
 use cybermesh_proto::message::pb::event::v1::Event;
@@ -8,8 +8,16 @@ use cybermesh_service::time::utc_from_ms;
 
 use super::output::Answer;
 
-/// Adds the content of an enrolment or an acknowledgement. Any other event adds nothing.
-pub(super) fn with_agent_content(answer: Answer, event: &Event) -> Answer {
+/// Adds an event's title and labels, and the content of an enrolment or an acknowledgement.
+pub(super) fn with_content(mut answer: Answer, event: &Event) -> Answer {
+    if !event.title.is_empty() {
+        answer = answer.field("title", event.title.as_str());
+    }
+    if !event.labels.is_empty() {
+        let labels = event.labels.iter().map(|label| (&label.name, label.value.as_str()));
+        let texts: Vec<_> = labels.clone().map(|(name, value)| format!("{name}={value:?}")).collect();
+        answer = answer.field_as("labels", texts.join(" "), labels.collect::<serde_json::Value>());
+    }
     if Role::of_event(&event.r#type) != Role::Agent {
         return answer;
     }

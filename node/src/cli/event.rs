@@ -12,7 +12,7 @@ use cybermesh_proto::message::pb::event::v1::{Event, Tlp};
 use cybermesh_service::time::utc_from_ms;
 use cybermesh_service::{Failure, files};
 
-use super::agent_rows::with_agent_content;
+use super::agent_rows::with_content;
 use super::operator;
 use super::outcome;
 use super::output::{Answer, plural};
@@ -28,7 +28,7 @@ pub(super) enum Command {
     /// The required fields are type, network, tenant, seq, entity_kind and entity_value. The command fills in
     /// the producer, the content hash and a missing time. The weight of a finding depends on severity_id (1
     /// to 6) and confidence_bp (1 to 10000). The payload is `payload_text` or `payload_hex`. Each event of a
-    /// key needs the next seq.
+    /// key needs the next seq. Policies read `labels`, such as `{"service": "ssh"}`, and `title` is one line for people.
     ///
     /// This example works with `cybermesh dev` (producers/edge-1.key) and `docker compose up` (producers/det-1.key):
     /// `{"type": "Anomaly.Detected.v1", "network": "cybermesh", "tenant": "acme", "seq": 1, "entity_kind":
@@ -163,7 +163,7 @@ fn describe(answer: Answer, signed: &SignedEvent) -> Answer {
         .field_as("created at", utc_from_ms(event.created_at_ms), event.created_at_ms)
         .field("marking", marking(event))
         .field_as("payload", payload(event), event.payload.len());
-    let answer = with_agent_content(answer, event);
+    let answer = with_content(answer, event);
     let hops = event.custody.len();
     let answer = if hops == 0 {
         answer

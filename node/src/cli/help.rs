@@ -11,6 +11,7 @@ use super::Arguments;
 const GROUPS: &[(&str, &[&str])] = &[
     ("Try and watch", &["dev", "status", "console"]),
     ("Events, rules and proofs", &["event", "rule", "state", "block", "receipt", "verify", "records"]),
+    ("Policies and quotas", &["policy", "quota"]),
     ("Enforce rules", &["agent"]),
     ("Connect other systems", &["gateway", "forward", "dlq"]),
     ("Run a node", &["start", "health", "doctor", "config", "snapshot", "debug"]),

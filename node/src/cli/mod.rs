@@ -28,9 +28,12 @@ mod man;
 mod node_home;
 mod nodes;
 mod operator;
+mod operator_session;
 mod outcome;
 mod output;
 mod passphrase;
+mod policy;
+mod proposals;
 mod records;
 mod recover;
 mod rows;
@@ -140,6 +143,12 @@ enum Command {
     /// Create, lift, list and explain rules, and show which agents enforce them.
     #[command(subcommand)]
     Rule(rules::Command),
+    /// Write, test and add the policies that say what gets blocked.
+    #[command(subcommand)]
+    Policy(policy::Command),
+    /// Show the usage of the quotas that policies set.
+    #[command(subcommand)]
+    Quota(policy::quota::Command),
     /// Enforce rules on this host, or manage tickets and agents.
     ///
     /// Without a subcommand, the command runs the agent until Ctrl-C, like the small program `cybermesh-agent`.
@@ -203,6 +212,8 @@ pub(crate) fn run(arguments: Arguments) -> ExitCode {
         Command::State(command) => state::run(&command),
         Command::Snapshot(command) => snapshot::run(&command),
         Command::Rule(command) => rules::run(&command),
+        Command::Policy(command) => policy::run(&command, format),
+        Command::Quota(command) => policy::quota::run(&command),
         Command::Agent(arguments) => agent::run(*arguments),
         Command::Dlq(command) => dlq::run(&command),
         Command::Records(command) => records::run(&command),

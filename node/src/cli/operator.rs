@@ -1,40 +1,26 @@
-//! `cybermesh rule deny|allow|quarantine|lift|suspend|resume` and `cybermesh event judge`: sends an operator's events.
-//!
-//! Each command builds one event, signs it, sends it and waits for its proven outcome. Network, tenant and
-//! sequence number come from the cluster, so the commands keep no state. The events use a reserved stream.
-
-use std::path::PathBuf;
+//! `cybermesh rule deny|allow|quarantine|approve|lift|suspend|resume` and `cybermesh event judge`: each command builds
+//! one event of an operator.
 
 use clap::{Args, ValueEnum};
-use cybermesh_client::{Client, Cluster, next_seq};
-use cybermesh_executor::rows::{Origin, ProducerId, RuleAction, RuleRow, keys};
+use cybermesh_client::Client;
+use cybermesh_executor::rows::{Origin, RuleAction, RuleRow, keys};
 use cybermesh_executor::subject::Subject;
 use cybermesh_executor::winner::overrides;
-use cybermesh_keys::Signer as _;
 use cybermesh_proto::Code;
 use cybermesh_proto::access::ALL_TENANTS;
-use cybermesh_proto::consensus::ItemKind;
 use cybermesh_proto::message::pb::event::v1::{Event, RuleRequest};
-use cybermesh_proto::message::{RULE_REQUEST_TYPE, rule_request};
-use cybermesh_server::home::OPERATOR_KEY;
-use cybermesh_service::Failure;
 use cybermesh_service::process::block_on;
-use cybermesh_service::time::{format_duration, now_ms};
-use prost::Message as _;
+use cybermesh_service::time::format_duration;
+use cybermesh_service::{Exit, Failure};
 
-use super::nodes::NodeArgs;
-use super::outcome;
+use super::operator_session::{Operator, OperatorSession, rule_event};
 use super::output::Answer;
-use super::passphrase::PassphraseFile;
-use super::rows::{parameters, registered};
+use super::rows::read;
 use super::rule_rows::{
     Target, binds_no_agent, describe_rule, parse_scope, scope_label, strongest, wider_switch,
 };
-use crate::produce::{OPERATOR_STREAM, Producer};
+use super::{outcome, proposals};
 
-/// Maximum number of sequence numbers tried for one event. Up to 8 commands can therefore use one key
-/// concurrently.
-const ATTEMPTS_MAX: u32 = 8;
 /// The highest priority of a rule is 1000.
 const PRIORITY_MAX: u32 = 1000;
 
@@ -60,6 +46,19 @@ pub(super) struct Lift {
     /// The rule to lift, if the subject has several.
     #[arg(long, value_enum)]
     action: Option<ActionArg>,
+    #[command(flatten)]
+    operator: Operator,
+}
+
+#[derive(Args)]
+pub(super) struct Approve {
+    #[command(flatten)]
+    target: Target,
+    /// The id that `rule list --proposed` shows. With it, the command fails if the proposal has changed since.
+    #[arg(long)]
+    id: Option<String>,
+    #[command(flatten)]
+    scope: ScopeArg,
     #[command(flatten)]
     operator: Operator,
 }
@@ -114,20 +113,6 @@ struct ScopeArg {
     scope: Option<String>,
 }
 
-#[derive(Args)]
-struct Operator {
-    /// The operator's key file. The default is `operator.key` beside endpoints.json.
-    #[arg(long)]
-    key: Option<PathBuf>,
-    /// Seconds to wait for the outcome.
-    #[arg(long, default_value_t = 60)]
-    within: u64,
-    #[command(flatten)]
-    passphrase: PassphraseFile,
-    #[command(flatten)]
-    nodes: NodeArgs,
-}
-
 #[derive(Clone, Copy, ValueEnum)]
 enum ActionArg {
     Deny,
@@ -168,7 +153,7 @@ pub(super) fn create(arguments: &Create, action: RuleAction) -> Result<Answer, F
             Some(rule) => format!("warning: rule created, but overridden; {}", way_to_win(rule, action)),
         };
         let warning = request.scope.warning(&mut sender.client).await;
-        let mut answer = sender.send(rule_event(Some(action), &subject, &payload)?, done).await?;
+        let mut answer = sender.request(Some(action), &subject, &payload, done).await?;
         if let Some(warning) = warning {
             answer = answer.field("warning", warning);
         }
@@ -185,6 +170,30 @@ fn way_to_win(stronger: &RuleRow, action: RuleAction) -> String {
     }
 }
 
+/// Runs `cybermesh rule approve`.
+pub(super) fn approve(Approve { target, id, scope, operator }: &Approve) -> Result<Answer, Failure> {
+    let subject = target.read()?;
+    block_on(async {
+        let mut sender = operator.connect().await?;
+        let mut payload = scope.payload("approved", &sender);
+        let mut found = sender.proposals(&subject, &payload.scope).await?;
+        found.retain(|proposal| id.as_ref().is_none_or(|id| *id == proposals::short_id(proposal)));
+        let [proposal] = found.as_slice() else {
+            let name = format!("{} for {}", subject.value, scope_label(&payload.scope));
+            let remedy = "take --scope and --id from `cybermesh rule list --proposed`";
+            return Err(match found.len() {
+                0 => Failure::not_found(format!("{name} has no such proposal")).with_remedy(remedy),
+                count => Failure::usage(format!("{name} has {count} proposals"), remedy),
+            });
+        };
+        payload.action = u8::from(proposal.rule.action).into();
+        payload.proposal = proposal.id().as_bytes().to_vec();
+        let done = format!("approved: {}", proposals::effect(proposal));
+        let answer = sender.request(None, &subject, &payload, done).await?;
+        proposals::with_table(&mut sender.client, answer, &found).await
+    })
+}
+
 /// Runs `cybermesh rule lift`.
 pub(super) fn lift(arguments: &Lift) -> Result<Answer, Failure> {
     let subject = arguments.request.target.read()?;
@@ -195,17 +204,15 @@ pub(super) fn lift(arguments: &Lift) -> Result<Answer, Failure> {
             Some(ActionArg::Deny) => RuleAction::Deny,
             Some(ActionArg::Allow) => RuleAction::Allow,
             Some(ActionArg::Quarantine) => RuleAction::Quarantine,
-            None => only_rule(&mut sender.client, &subject, &payload.scope).await?,
+            None => only_rule(&mut sender, &subject, &payload.scope).await?,
         };
         payload.action = u8::from(action).into();
         let done = format!("rule lifted: {}", describe(action, &subject, &payload.scope));
         let remaining = strongest(&mut sender.client, &subject, &payload.scope, |rule| {
-            let is_same =
-                rule.subject == subject && rule.scope.as_str() == payload.scope && rule.action == action;
-            !is_same || rule.origin == Origin::Automatic
+            rule.subject != subject || rule.scope.as_str() != payload.scope || rule.action != action
         })
         .await;
-        let answer = sender.send(rule_event(None, &subject, &payload)?, done).await?;
+        let answer = sender.request(None, &subject, &payload, done).await?;
         let Some(rule) = remaining else { return Ok(answer) };
         Ok(answer.field("still in force", describe_rule(&rule)))
     })
@@ -272,22 +279,31 @@ pub(super) fn judge(arguments: &Judge) -> Result<Answer, Failure> {
     })
 }
 
-/// Returns the action of the subject's operator rule in `scope`. The function fails unless exactly one such
-/// rule exists.
-async fn only_rule(client: &mut Client, subject: &Subject, scope: &str) -> Result<RuleAction, Failure> {
-    let mut found = Vec::new();
+/// Returns the action of the subject's rules and proposals in `scope`. The function fails unless they have exactly one.
+async fn only_rule(
+    sender: &mut OperatorSession,
+    subject: &Subject,
+    scope: &str,
+) -> Result<RuleAction, Failure> {
+    let mut found = match sender.proposals(subject, scope).await {
+        Err(failure) if failure.exit == Exit::Access => Vec::new(),
+        proposals => proposals?.iter().map(|proposal| proposal.rule.action).collect(),
+    };
     for action in [RuleAction::Deny, RuleAction::Allow, RuleAction::Quarantine] {
-        if client.row(keys::requested_rule(subject, scope, action.into()), 0).await?.proof.value.is_some() {
-            found.push(action);
+        for &origin in Origin::ALL {
+            let row = sender.client.row(keys::rule(subject, scope, origin, action.into()), 0).await?;
+            if let Some(value) = row.proof.value {
+                found.push(read::<RuleRow>(value.as_slice())?.action);
+            }
         }
     }
+    found.sort_unstable();
+    found.dedup();
     let name = subject.value.as_str();
     match found.as_slice() {
         [action] => Ok(*action),
-        [] => Err(Failure::not_found(format!("{name} has no operator rule for {}", scope_label(scope))).with_remedy(
-            "see `cybermesh rule explain`; name another scope with --scope, or override an automatic rule \
-             with `cybermesh rule allow`",
-        )),
+        [] => Err(Failure::not_found(format!("{name} has no rule for {}", scope_label(scope)))
+            .with_remedy("see `cybermesh rule explain`, and name another scope with --scope")),
         several => {
             let actions: Vec<_> = several.iter().map(|action| action.name()).collect();
             let what = format!("{name} has several rules: {}", actions.join(", "));
@@ -299,35 +315,6 @@ async fn only_rule(client: &mut Client, subject: &Subject, scope: &str) -> Resul
 fn describe(action: RuleAction, subject: &Subject, scope: &str) -> String {
     let scope_label = scope_label(scope);
     format!("{} {} {}, for {scope_label}", action.name(), subject.kind.as_str(), subject.value.as_str())
-}
-
-/// Builds the request for a rule with this action, or with `None` the request to lift a rule.
-fn rule_event(
-    action: Option<RuleAction>,
-    subject: &Subject,
-    request: &RuleRequest,
-) -> Result<Event, Failure> {
-    let event_type = match action {
-        Some(RuleAction::Deny) => "Rule.Deny.v1",
-        Some(RuleAction::Allow) => "Rule.Allow.v1",
-        Some(RuleAction::Quarantine) => "Rule.Quarantine.v1",
-        Some(RuleAction::Suspend) => "Rule.Suspend.v1",
-        None => "Rule.Lift.v1",
-    };
-    let payload = request.encode_to_vec();
-    // The chain would also reject an invalid request, but without naming the field.
-    rule_request(&payload, action.is_none()).map_err(|refusal| {
-        let remedy = "give a --reason of one line and 1 to 256 bytes, and a --ttl above 0";
-        Failure::usage(format!("invalid rule request: {}", refusal.note), remedy)
-    })?;
-    Ok(Event {
-        r#type: event_type.into(),
-        entity_kind: subject.kind.as_str().into(),
-        entity_value: subject.value.as_str().into(),
-        content_type: RULE_REQUEST_TYPE.into(),
-        payload: payload.into(),
-        ..Event::default()
-    })
 }
 
 impl ScopeArg {
@@ -343,74 +330,5 @@ impl ScopeArg {
             return None;
         }
         Some(format!("the scope {scope} binds no agent; compare it with `cybermesh agent list`"))
-    }
-}
-
-impl Operator {
-    async fn connect(&self) -> Result<OperatorSession, Failure> {
-        let cluster = self.nodes.find()?;
-        let file = self.key.clone().unwrap_or_else(|| cluster.folder.join(OPERATOR_KEY));
-        if !file.exists() {
-            let remedy = "pass a registered key with --key; `cybermesh dev` and `init --operator` create one";
-            return Err(
-                Failure::not_found(format!("no operator key at {}", file.display())).with_remedy(remedy)
-            );
-        }
-        let keys = match self.key {
-            Some(_) => self.passphrase.open(&file)?,
-            None => self.passphrase.or_of_cluster(&cluster.folder).open(&file)?,
-        };
-        let mut client = cluster.client().await?;
-        let producer = registered(&mut client, keys, &file, OPERATOR_STREAM).await?;
-        Ok(OperatorSession { cluster, client, producer, within_s: self.within })
-    }
-}
-
-/// A decrypted operator key and a connection to its cluster.
-struct OperatorSession {
-    cluster: Cluster,
-    client: Client,
-    producer: Producer,
-    within_s: u64,
-}
-
-impl OperatorSession {
-    /// Refuses a lifetime that the chain would refuse.
-    async fn check_ttl(&mut self, ttl_ms: u64) -> Result<(), Failure> {
-        let ttl_max = parameters(&mut self.client, 0).await?.1.requested_ttl_max_ms;
-        if ttl_ms > ttl_max {
-            let what = format!("a rule on this chain can last at most {}", format_duration(ttl_max));
-            return Err(Failure::usage(what, "choose a shorter --ttl"));
-        }
-        Ok(())
-    }
-
-    /// Sends an event until it has an outcome. The answer begins with `done` if the event was applied.
-    async fn send(&mut self, event: Event, done: String) -> Result<Answer, Failure> {
-        let event = Event { stream: OPERATOR_STREAM, created_at_ms: now_ms(), ..event };
-        let mut attempts = 1;
-        loop {
-            let bytes = self.producer.sign(event.clone())?;
-            let sent = outcome::deliver(&self.cluster, ItemKind::Event, bytes, self.within_s).await;
-            let code = match &sent {
-                Ok(sent) => Some(sent.proven.verified.outcome),
-                Err(failure) => failure.refusal_code(),
-            };
-            match code {
-                Some(Code::EventApplied | Code::EventAppliedLate) => {
-                    let proven = sent?.proven;
-                    return Ok(outcome::describe(&proven)
-                        .with_headline(done)
-                        .field("event id", proven.verified.item.to_string()));
-                }
-                // Another command took the number first, so this event had no effect.
-                Some(Code::EventSeqTaken | Code::EventSeqUsed) if attempts < ATTEMPTS_MAX => attempts += 1,
-                _ => return Ok(outcome::describe(&sent?.proven)),
-            }
-            let producer =
-                ProducerId { tenant: &self.producer.tenant, kid: self.producer.keys.bundle().kid() };
-            let next = next_seq(&mut self.client, producer, OPERATOR_STREAM).await?;
-            self.producer.seq = self.producer.seq.max(next);
-        }
     }
 }

@@ -12,12 +12,13 @@ use cybermesh_proto::consensus::{Item, ItemKind};
 use cybermesh_proto::event::SignedEvent;
 use cybermesh_proto::limits::ITEM_BYTES_MAX;
 use cybermesh_proto::{Class, Code, Digest, ItemId, Refusal};
+use cybermesh_server::bus::dlq_entry::{INBOUND_DLQ_TOPICS, REJECTED_TOPIC};
 use cybermesh_service::process::block_on;
 use cybermesh_service::time::utc_from_ms;
 use cybermesh_service::{Exit, Failure, files};
 use cybermesh_verify::Assurance;
 
-use super::agent_rows::with_agent_content;
+use super::agent_rows::with_content;
 use super::dlq;
 use super::nodes::{BrokerArgs, NodeArgs};
 use super::output::Answer;
@@ -144,13 +145,17 @@ pub(super) fn why(arguments: &Why) -> Result<Answer, Failure> {
     let id = identity(&arguments.event)?;
     let decided = block_on(cluster.query(async |mut client| {
         let proven = find(&mut client, id).await?;
-        decided(&mut client, proven, id).await
+        Ok((proven.verified.outcome, decided(&mut client, proven, id).await?))
     }));
     let failure = match decided {
         Err(failure) if failure.exit == Exit::NotFound && arguments.brokers.are_known(&cluster) => failure,
-        result => return result,
+        Ok((Code::PolicyDenied, answer)) => {
+            return Ok(answer.field("because", denial(&arguments.brokers, &cluster, id)));
+        }
+        result => return Ok(result?.1),
     };
-    let Some(dead_letter) = dlq::find_by_event(&arguments.brokers.find(&cluster)?, id)? else {
+    let Some(dead_letter) = dlq::find_by_event(&arguments.brokers.find(&cluster)?, &INBOUND_DLQ_TOPICS, id)?
+    else {
         if failure.refusal_code() == Some(Code::ApiPruned) {
             return Err(failure);
         }
@@ -159,6 +164,16 @@ pub(super) fn why(arguments: &Why) -> Result<Answer, Failure> {
     let answer = Answer::new(format!("event {id} was refused before it reached a block"))
         .json_field("event_id", id.to_string());
     Ok(dlq::describe(answer.field("dead letter", dead_letter.name()), &dead_letter).with_exit(Exit::Error))
+}
+
+/// Returns the message in the dead letter of a denied event. The proven outcome does not depend on a broker.
+fn denial(brokers: &BrokerArgs, cluster: &Cluster, id: ItemId) -> String {
+    match brokers.find(cluster).map(|connection| dlq::find_by_event(&connection, &[REJECTED_TOPIC], id)) {
+        Ok(Ok(Some(dead_letter))) => format!("{} (from the broker, not proven)", dead_letter.note),
+        _ => {
+            "no broker has the dead letter; the event's page in `cybermesh console` shows its message".into()
+        }
+    }
 }
 
 /// Describes the outcome of a decided event and its weight.
@@ -173,7 +188,7 @@ async fn decided(client: &mut Client, proven: ProvenItem, id: ItemId) -> Result<
             "producer",
             Digest::from_slice(&event.producer).map(|kid| kid.to_string()).unwrap_or_default(),
         );
-    let answer = with_agent_content(answer, event);
+    let answer = with_content(answer, event);
     match Subject::parse(&event.entity_kind, &event.entity_value).filter(|subject| subject.kind().has_score())
     {
         Some(subject) if proven.verified.outcome.class() == Class::Final => {

@@ -31,7 +31,11 @@ pub(super) struct Answer {
     fields: Vec<(&'static str, String, Value)>,
     /// Fields that appear only in JSON.
     json_fields: Map<String, Value>,
+    /// The lines of a file, which follow the fields.
+    document: String,
     tables: Vec<Table>,
+    /// The text after the tables.
+    ending: String,
     exit: Option<Exit>,
 }
 
@@ -42,7 +46,9 @@ impl Answer {
             headline: headline.into(),
             fields: Vec::new(),
             json_fields: Map::new(),
+            document: String::new(),
             tables: Vec::new(),
+            ending: String::new(),
             exit: None,
         }
     }
@@ -76,6 +82,11 @@ impl Answer {
         self
     }
 
+    /// Adds the text of a file, which JSON has under `name`.
+    pub(super) fn document(self, name: &'static str, text: String) -> Self {
+        Self { document: format!("\n{text}"), ..self.json_field(name, text) }
+    }
+
     /// Replaces the headline.
     pub(super) fn with_headline(self, headline: String) -> Self {
         Self { headline, ..self }
@@ -90,6 +101,11 @@ impl Answer {
     ) -> Self {
         self.tables.push(Table { name, columns: columns.to_vec(), rows });
         self
+    }
+
+    /// Ends the text with this line, which JSON has as `summary`.
+    pub(super) fn with_summary(self, summary: String) -> Self {
+        Self { ending: format!("\n{summary}\n"), ..self }.json_field("summary", summary)
     }
 
     /// Sets a non-zero exit code. The answer is still printed.
@@ -118,7 +134,8 @@ impl Answer {
         let width = self.fields.iter().map(|(name, ..)| name.len()).max().unwrap_or_default();
         let lines = self.fields.iter().map(|(name, text, _)| format!("  {name:width$}  {text}\n"));
         let tables = self.tables.iter().filter(|table| !table.rows.is_empty()).map(Table::to_text);
-        std::iter::once(format!("{}\n", self.headline)).chain(lines).chain(tables).collect()
+        let body = String::from_iter(lines.chain([self.document.clone()]).chain(tables));
+        format!("{}\n{body}{}", self.headline, self.ending)
     }
 
     /// The answer as one JSON object.

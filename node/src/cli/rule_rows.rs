@@ -176,7 +176,10 @@ pub(super) fn scope_label(scope: &str) -> String {
 
 pub(super) fn creator(rule: &RuleRow) -> String {
     match (rule.origin, rule.by) {
-        (Origin::Automatic, _) => "the score of its subject".into(),
+        (Origin::Score, _) => "the score of its subject".into(),
+        (Origin::Policy, _) => {
+            rule.cause.as_ref().map_or("a policy".into(), |cause| format!("policy {}", cause.policy))
+        }
         (Origin::Requested, Some(kid)) => {
             format!("operator {}", kid.to_string().chars().take(16).collect::<String>())
         }

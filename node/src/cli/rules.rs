@@ -1,25 +1,27 @@
-//! `cybermesh rule`: lists the active rules, and explains why a subject is blocked.
+//! `cybermesh rule`: lists the active and the proposed rules, and explains why a subject is blocked.
 
 use clap::{Args, Subcommand};
 use cybermesh_client::{Client, ProvenRules};
+use cybermesh_executor::in_force::InForce;
 use cybermesh_executor::protected::Protected;
-use cybermesh_executor::rows::{Origin, RuleAction, RuleRow};
+use cybermesh_executor::rows::{Origin, Policies, Proposal, RuleAction, RuleRow, Space, keys};
 use cybermesh_executor::score::Corroboration;
 use cybermesh_executor::subject::Subject;
-use cybermesh_executor::winner::ranked;
+use cybermesh_executor::winner::{matches, ranked};
 use cybermesh_proto::ItemId;
 use cybermesh_proto::access::ALL_TENANTS;
 use cybermesh_proto::scope::{binds, tenant_of};
-use cybermesh_service::Failure;
 use cybermesh_service::process::block_on;
 use cybermesh_service::time::utc_from_ms;
+use cybermesh_service::{Exit, Failure};
 
 use super::coverage;
-use super::nodes::NodeArgs;
+use super::nodes::{NodeArgs, as_of};
 use super::operator;
 use super::outcome::event_of;
 use super::output::{Answer, plural};
-use super::rows::{Score, format_bp, parameters, scores, verdict_label};
+use super::proposals;
+use super::rows::{Score, format_bp, parameters, read, scores, verdict_label};
 use super::rule_rows::{
     COLUMNS, Target, creator, describe_switch, line, parse_scope, reason, scope_label, subject_label,
     suspending, switches, until, with_proof,
@@ -45,15 +47,18 @@ pub(super) enum Command {
     Allow(operator::Create),
     /// Put a subject in quarantine.
     Quarantine(operator::Create),
-    /// Remove a rule that an operator created.
+    /// Turn a proposed rule into a real one, whose lifetime begins now.
     ///
-    /// An automatic rule cannot be lifted: override it with `rule allow`, or refute its findings with `event
-    /// judge`.
+    /// An operator's proposal needs the key of another owner. `rule list --proposed` shows what is proposed, and why.
+    Approve(operator::Approve),
+    /// Remove a rule or a proposal, whether an operator, a policy or the score made it.
+    ///
+    /// After the lift of a deny or a quarantine for a whole tenant, earlier events no longer count against the subject.
     Lift(operator::Lift),
     /// Set the kill switch: the agents of a scope ignore all automatic rules.
     ///
-    /// The rules of operators stay in force, and scores go on making automatic rules. These rules apply again when the
-    /// switch ends.
+    /// The rules of operators stay in force, and scores and policies go on making automatic rules. These rules apply
+    /// again when the switch ends. The switch never needs an approval.
     Suspend(operator::Suspend),
     /// Lift the kill switch of a scope.
     Resume(operator::Switch),
@@ -65,6 +70,9 @@ pub(super) struct List {
     /// the command lists all rules that you may read.
     #[arg(long, alias = "tenant", value_parser = parse_scope)]
     scope: Option<String>,
+    /// List the proposed rules instead, which bind no agent until `rule approve`.
+    #[arg(long)]
+    proposed: bool,
     #[command(flatten)]
     nodes: NodeArgs,
 }
@@ -82,11 +90,13 @@ pub(super) struct Explain {
 
 pub(super) fn run(command: &Command) -> Result<Answer, Failure> {
     match command {
+        Command::List(list) if list.proposed => list_proposals(list),
         Command::List(list) => list_rules(list),
         Command::Explain(explain) => explain_subject(explain),
         Command::Deny(create) => operator::create(create, RuleAction::Deny),
         Command::Allow(create) => operator::create(create, RuleAction::Allow),
         Command::Quarantine(create) => operator::create(create, RuleAction::Quarantine),
+        Command::Approve(approve) => operator::approve(approve),
         Command::Lift(lift) => operator::lift(lift),
         Command::Suspend(suspend) => operator::suspend(suspend),
         Command::Resume(switch) => operator::resume(switch),
@@ -111,6 +121,18 @@ fn list_rules(list: &List) -> Result<Answer, Failure> {
     })
 }
 
+fn list_proposals(list: &List) -> Result<Answer, Failure> {
+    let cluster = list.nodes.find()?;
+    block_on(async {
+        let mut client = cluster.client().await?;
+        let proven = client.proposals(list.scope.as_deref()).await?;
+        let answer = Answer::new(plural(proven.proposals.len(), "proposed rule"))
+            .field("proven", as_of(&proven.decision))
+            .field("read from", proven.tenants.join(", "));
+        proposals::with_table(&mut client, answer, &proven.proposals).await
+    })
+}
+
 fn explain_subject(explain: &Explain) -> Result<Answer, Failure> {
     let subject = explain.target.read()?;
     let named = format!("{} {}", subject.kind.as_str(), subject.value.as_str());
@@ -124,9 +146,16 @@ fn explain_subject(explain: &Explain) -> Result<Answer, Failure> {
             let scores = scores(client, &subject, scope.map(tenant_of), height).await?;
             let is_of_tenants =
                 scope == Some(ALL_TENANTS) && parameters(client, height).await?.1.shared_findings == 0;
-            Ok((list, scores, is_of_tenants))
+            let tenant = scope.map(tenant_of).or(scores.first().map(|score| score.scope.as_str()));
+            let policies = policies(client, tenant.unwrap_or(ALL_TENANTS), height).await?;
+            Ok((list, scores, policies, is_of_tenants))
         };
-        let (list, scores, is_of_tenants) = client.at_one_height(read).await?;
+        let (list, scores, policies, is_of_tenants) = client.at_one_height(read).await?;
+        let mut proposed = match client.proposals(scope).await {
+            Err(failure) if failure.exit == Exit::Access => Vec::new(),
+            proven => proven?.proposals,
+        };
+        proposed.retain(|proposal| matches(&proposal.rule, &subject));
         let now_ms = list.decision.time_us.get() / 1000;
         let rules = ranked(list.matching(&subject), scope, now_ms);
         let mut unsuspended =
@@ -146,14 +175,25 @@ fn explain_subject(explain: &Explain) -> Result<Answer, Failure> {
             None if !unsuspended.is_empty() => Answer::new(format!(
                 "{named} is not blocked, because a kill switch suspends its automatic rule"
             )),
-            None => explain_no_rule(&client, scope, &subject, &scores, is_of_tenants),
+            None => explain_no_rule(&client, scope, &subject, &scores, &policies, &proposed, is_of_tenants),
         };
+        let answer = proposals::with_table(&mut client, answer, &proposed).await?;
         Ok(with_proof(with_suspensions(answer, &unsuspended, &list), &list).table(
             "narrower rules",
             &NARROWER,
             narrower,
         ))
     })
+}
+
+/// Reads the policies of `*` and of a tenant, in this order.
+async fn policies(client: &mut Client, tenant: &str, height: u64) -> Result<Vec<Policies>, Failure> {
+    let mut rows = Vec::new();
+    for scope in [ALL_TENANTS, tenant] {
+        let row = client.row(keys::subtree(Space::Policies, scope), height).await?.proof.value;
+        rows.extend(row.map(|value| read(value.as_slice())).transpose()?);
+    }
+    Ok(rows)
 }
 
 /// The columns of the rules that bind only a part of the scope.
@@ -186,13 +226,14 @@ async fn explain_rule(
     let mut answer = answer
         .field("rule", summary(rule))
         .field("made by", creator(rule))
+        .json_field("origin", rule.origin.name())
         .field("reason", reason(rule))
         .field_as("since", utc_from_ms(rule.made_ms), rule.made_ms)
         .field_as("until", until(rule, now_ms), rule.expires_ms);
     let score = score_behind(rule, scores);
     if let Some(score) = score {
         answer = with_score(answer, score);
-        if rule.origin == Origin::Automatic {
+        if rule.origin == Origin::Score {
             // The reason dates from when the rule was made; verdicts may have come since.
             answer = answer.field("support now", support(score));
         }
@@ -235,6 +276,8 @@ fn explain_no_rule(
     scope: Option<&str>,
     subject: &Subject,
     scores: &[Score],
+    policies: &[Policies],
+    proposed: &[Proposal],
     is_of_tenants: bool,
 ) -> Answer {
     let tenant = scope.map(tenant_of);
@@ -243,36 +286,70 @@ fn explain_no_rule(
     let bound = score.and_then(|score| score.record.rule.as_ref()).map(|scope| scope.as_str());
     let binds_another =
         bound.zip(tenant).is_some_and(|(bound, tenant)| bound != tenant && bound != ALL_TENANTS);
-    let because = if binds_another && tenant == Some(ALL_TENANTS) {
+    let sparing = policies.iter().flat_map(|row| &row.current).find(|revision| {
+        InForce::new([Policies { changes: 0, current: vec![(*revision).clone()] }]).spares(subject)
+    });
+    let because = if let Some(proposal) = proposed.iter().find(|proposal| proposal.rule.subject == *subject) {
+        format!("its rule is only proposed ({}); see `cybermesh rule approve`", proposal.held.name())
+    } else if binds_another && tenant == Some(ALL_TENANTS) {
         "the automatic rule applies to only one tenant".to_owned()
     } else if binds_another {
         "the automatic rule applies to another tenant".to_owned()
     } else if Protected::new(&client.light_client().genesis().genesis().protected).covers(subject) {
         "the subject is protected".to_owned()
+    } else if let Some(revision) = sparing {
+        format!("policy {} revision {} has the subject in never_block", revision.policy.id, revision.number)
     } else if is_of_tenants {
         "only an operator makes a rule for all tenants, because each tenant has its own score (shared_findings is 0)".to_owned()
     } else {
-        score.map_or_else(|| "this client can read no score of the subject".to_owned(), missing_condition)
+        let missing = |score| missing_condition(score, &InForce::new(policies.to_vec()), subject);
+        score.map_or_else(|| "this client can read no score of the subject".to_owned(), missing)
     };
     let mut answer =
         Answer::new(format!("no rule about {} {}", subject.kind.as_str(), subject.value.as_str()));
     if let Some(score) = score {
         answer = with_score(answer, score);
     }
-    answer.field("because", because)
+    let answer = answer.field("because", because);
+    let counted = Vec::from_iter(scores.iter().flat_map(|score| counters(score, policies)));
+    if counted.is_empty() {
+        return answer;
+    }
+    answer.table("counters", &["policy", "policy rule", "counted", "within", "last rule ended"], counted)
+}
+
+/// Lists how close the subject is to each policy rule that has counted it.
+fn counters<'a>(score: &'a Score, policies: &'a [Policies]) -> impl Iterator<Item = Vec<String>> + 'a {
+    score.record.counters.iter().filter_map(|counter| {
+        let tenant = if counter.id.is_own { score.scope.as_str() } else { ALL_TENANTS };
+        let mut revisions = policies.iter().flat_map(|row| &row.current);
+        let found = revisions
+            .find(|found| found.number == counter.id.revision && found.policy.id.tenant.as_str() == tenant)?;
+        let rule = found.policy.rules.get(usize::from(counter.id.rule))?;
+        let trigger = rule.trigger.as_ref()?;
+        let is_recent = |(at_ms, _): &&(u64, u32)| at_ms.saturating_add(trigger.within_ms) >= score.now_ms;
+        let counted = format!("{} of {}", counter.events.iter().filter(is_recent).count(), trigger.count);
+        let has_ended = (1..=score.now_ms).contains(&counter.until_ms);
+        let ended = if has_ended { utc_from_ms(counter.until_ms) } else { "–".into() };
+        let within = cybermesh_policy::duration(trigger.within_ms);
+        Some(vec![found.policy.id.to_string(), rule.name.to_string(), counted, within, ended])
+    })
 }
 
 /// Names the first condition of an automatic rule that a score does not meet.
-fn missing_condition(score: &Score) -> String {
+fn missing_condition(score: &Score, policies: &InForce, subject: &Subject) -> String {
+    let Some((thresholds, _)) = policies.score(&score.parameters, subject) else {
+        return "no policy rule blocks the subject now, and a policy has turned the score off".into();
+    };
     let found = corroboration(score);
-    if u64::from(score.basis_points()) < score.parameters.deny_score {
-        let needed = format_bp(u16::try_from(score.parameters.deny_score).unwrap_or(u16::MAX));
+    if u64::from(score.basis_points()) < thresholds.deny {
+        let needed = format_bp(u16::try_from(thresholds.deny).unwrap_or(u16::MAX));
         format!("an automatic rule needs a score of {needed}")
     } else if !found.alone && u64::from(found.points) < score.parameters.corroboration {
         format!("too few producers agree: {}", support(score))
     } else {
         format!(
-            "only a new finding or verdict creates an automatic rule or renews an expired rule, and only while \
+            "only a new finding or verdict creates a rule from the score, and only while \
              its scope has fewer than {} automatic rules (rules_max)",
             score.parameters.rules_max
         )

@@ -201,11 +201,12 @@ fn key(answer: Answer, row: &KeyRow) -> Answer {
             format!("{:?}", terms.demand),
             terms.reach.denies_alone.to_string(),
             terms.reach.all_tenants.to_string(),
+            Vec::from_iter(terms.groups.iter().map(|group| group.as_str())).join(", "),
         ]
     };
     answer.table(
         "terms",
-        &["from height", "may sign", "standing", "signatures", "denies alone", "all tenants"],
+        &["from height", "may sign", "standing", "signatures", "denies alone", "all tenants", "groups"],
         row.terms.iter().map(line).collect(),
     )
 }

@@ -16,9 +16,10 @@ use cybermesh_proto::consensus::{Evidence, Item, ItemKind, Pair, Signed, VoteSta
 use cybermesh_proto::event::SignedEvent;
 use cybermesh_proto::keys::{Algorithm, ValidatorSignature};
 use cybermesh_proto::message::SignedRedrive;
+use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
 use cybermesh_proto::message::pb::control::v1::redrive::Proof;
-use cybermesh_proto::message::pb::control::v1::{GapProof, Grant, Redrive};
-use cybermesh_proto::message::pb::event::v1::{Event, RuleRequest, Trace};
+use cybermesh_proto::message::pb::control::v1::{GapProof, Grant, PolicyMode, Redrive, SetPolicy};
+use cybermesh_proto::message::pb::event::v1::{Event, Label, RuleRequest, Trace};
 use cybermesh_proto::wire::encode_canonical;
 use cybermesh_proto::{BlockId, Digest, Epoch, Height, ValidatorIndex, View};
 
@@ -121,12 +122,16 @@ impl Member {
             Space::Subjects | Space::Scopes | Space::Tickets | Space::Agents | Space::Peers => {
                 self.has_for("rules", scope)
             }
-            Space::Rules | Space::RuleCounts => self.sees_rule(scope),
+            Space::Activity => self.has_for("rules", scope),
+            Space::Proposals => self.has_for("rules", scope) && self.has_for("events", scope),
+            Space::Rules | Space::RuleCounts | Space::Revisions => self.sees_rule(scope),
+            Space::Policies | Space::Usage if scope == "*" => self.has("rules") || self.has("submit"),
+            Space::Policies | Space::Usage => self.has_for("rules", scope) || self.has_for("submit", scope),
             Space::Conduct | Space::Streams | Space::Chunks | Space::Marks | Space::Redriven => {
                 self.sees_streams_of(scope)
             }
             _ if scope != "*" => self.has_unlimited("events"),
-            Space::Due | Space::AgentDue | Space::AgentClock => self.has_for("rules", "*"),
+            Space::Due | Space::AgentDue | Space::AgentClock | Space::Review => self.has_for("rules", "*"),
             Space::Roles | Space::Principals | Space::RightsRevision => self.has_for("audit", "*"),
             Space::Offenses | Space::Reported | Space::Runs => self.has("node"),
             Space::Secret => self.sees_snapshots(),
@@ -188,6 +193,7 @@ impl Producers {
                 (event.entity_kind, event.entity_value) = ("cidr".into(), PREFIX.into());
                 event = items::with_rule_request(event, "Rule.Allow.v1", &request);
             }
+            5 => event.labels = vec![Label { name: "pii".into(), value: "true".into() }],
             _ => {}
         }
         // Only admission verifies signatures, and the test node has none.
@@ -229,6 +235,24 @@ fn all_grants(rng: &mut Rng) -> Vec<Vec<Grant>> {
         all.push((0..count).map(|_| random_grant(rng)).collect());
     }
     all
+}
+
+/// Returns the action that gives a tenant denied events, proposals and the usage of a quota.
+fn set_policy(tenant: &str) -> Action {
+    let file = format!(
+        r#"policy:
+  name: model
+  version: 1.0.0
+  tenant: {tenant}
+  rules:
+    - {{name: pii, condition: event.labels.pii == "true", action: deny, message: No personal data}}
+    - {{name: all, condition: event.labels.pii != "true", action: propose, for: 1h}}
+  quotas:
+    - {{per: tenant, events: 1000/min}}
+"#
+    );
+    let policy = encode_canonical(&cybermesh_policy::parse(&file).unwrap().policy);
+    Action::SetPolicy(SetPolicy { policy, revision: 0, mode: PolicyMode::Enabled.into() })
 }
 
 /// Returns a redrive that the chain rejects, but that contains the event.
@@ -281,6 +305,7 @@ impl Model {
         }
         let mut producers = Producers::new(rng);
         actions.extend(producers.accounts.iter().map(system_items::register));
+        actions.extend(TENANTS.map(set_policy));
         let rights: Vec<_> = actions.into_iter().map(|action| node.governance_item(action)).collect();
         // The last block has joint scores, whose rules bind one tenant or all.
         let sharing = vec![node.governance_item(system_items::parameters(&[("shared_findings", 1)]))];

@@ -153,9 +153,10 @@ async fn rows_are_listed_and_given_only_if_visible() {
     let model = Model::new(3);
     let rows = model.rows();
     let spaces: BTreeSet<_> = rows.iter().map(|(key, _)| key[0]).collect();
-    for space in
-        [Space::Subjects, Space::Rules, Space::Due, Space::Streams, Space::Offenses, Space::Principals]
-    {
+    let common =
+        [Space::Subjects, Space::Rules, Space::Due, Space::Streams, Space::Offenses, Space::Principals];
+    let of_policies = [Space::Policies, Space::Revisions, Space::Activity, Space::Usage, Space::Proposals];
+    for space in common.into_iter().chain(of_policies) {
         assert!(spaces.contains(&(space as u8)), "the chain has no row of {space:?}");
     }
     for member in model.serve().await.1 {
@@ -331,6 +332,9 @@ async fn streams_of_every_topic_carry_only_visible_records() {
         let path = format!("{path}from=start");
         let everything = local.get(&path).await.messages().await;
         assert!(!everything.is_empty(), "{path}");
+        let is_denial =
+            |message: &StreamMessage| message.data["message"].to_string().contains("No personal data");
+        assert_eq!(everything.iter().any(is_denial), topic == Topic::Dlq, "{path}");
         records += everything.iter().filter(|message| message.name == "record").count() as u64;
         for member in &members {
             let reply = member.client.get(&path).await;

@@ -87,7 +87,7 @@ fn rules_are_created_and_lifted(dev: &Dev) {
     dev.expect("rule lift eve --kind user --tenant * --reason done", "result", "lifted: quarantine");
 
     // The demo has already created an automatic rule for its attacker.
-    dev.expect("rule lift 203.0.113.66 --reason ours", "do", "rule allow");
+    dev.expect("rule lift 203.0.113.66 --scope acme/edge --reason ours", "error", "has no rule");
     let allowed = dev.expect("rule allow 203.0.113.66 --reason ours", "result", "created");
     assert!(allowed["overridden_by"].is_null(), "{allowed}");
     dev.expect("rule deny 203.0.113.66 --priority 499 --reason weaker", "overridden_by", "allow ip");

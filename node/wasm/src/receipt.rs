@@ -187,11 +187,15 @@ fn record(bytes: &[u8], ids: &[ItemId], decision: &Decision) -> Result<Value, Re
         "seq": leaf.seq,
         "score": Value::Null,
         "rule": Value::Null,
+        "message": Value::Null,
     });
     let mut named = None;
     match Topic::ALL.into_iter().find(|topic| TOPICS.get(*topic as usize) == Some(&leaf.topic.as_str())) {
         Some(Topic::Events) => named = Some(content::<EventRecord>(&leaf.value)?.event_id),
-        Some(Topic::Dlq) => named = Some(content::<DeadLetter>(&leaf.value)?.event_id),
+        Some(Topic::Dlq) => {
+            let DeadLetter { event_id, message, .. } = content(&leaf.value)?;
+            (named, view["message"]) = (Some(event_id), message.into());
+        }
         Some(Topic::Policy) => view["rule"] = rules::record_view(content::<PolicyRule>(&leaf.value)?),
         Some(Topic::Reputation) => {
             let score: Reputation = content(&leaf.value)?;

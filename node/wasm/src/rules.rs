@@ -183,7 +183,7 @@ pub(crate) fn view(rule: &RuleRow) -> Value {
         "expires_at_ms": rule.expires_ms,
         "reason": String::from_utf8_lossy(rule.reason.as_slice()),
         "rests_on": rule.rests_on.iter().map(ToString::to_string).collect::<Value>(),
-        "automatic": rule.origin == Origin::Automatic,
+        "origin": rule.origin.name(),
         "by": rule.by.map(|kid| kid.to_string()),
         "by_name": Value::Null,
     })
@@ -203,7 +203,7 @@ pub(crate) fn record_view(rule: PolicyRule) -> Value {
         "expires_at_ms": rule.expires_at_ms,
         "reason": rule.reason,
         "rests_on": rule.rests_on.iter().map(hex::encode).collect::<Value>(),
-        "automatic": rule.automatic,
+        "origin": u8::try_from(rule.origin).ok().and_then(|origin| Origin::try_from(origin).ok()).map(Origin::name),
         "lifted": rule.lifted,
         "by": Value::Null,
         "by_name": Value::Null,
@@ -230,6 +230,7 @@ mod tests {
             rests_on: List::default(),
             by: None,
             height: Height::ZERO,
+            cause: None,
         }
     }
 
@@ -278,8 +279,7 @@ mod tests {
 
     #[test]
     fn kill_switch_suspends_only_the_automatic_rules_that_share_agents_with_it() {
-        let automatic =
-            |scope| RuleRow { origin: Origin::Automatic, ..rule(RuleAction::Deny, scope, 100, 20) };
+        let automatic = |scope| RuleRow { origin: Origin::Score, ..rule(RuleAction::Deny, scope, 100, 20) };
         let (own, foreign) = (automatic("acme"), automatic("globex"));
         let requested = rule(RuleAction::Deny, "acme", 100, 20);
         let [edge, everywhere] = ["acme/edge", "*"].map(|scope| rule(RuleAction::Suspend, scope, 0, 15));

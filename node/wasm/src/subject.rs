@@ -1,6 +1,6 @@
 //! Verifies the score row, the parameters and the rules of a subject at one height, and draws the score.
 
-use std::collections::BTreeSet;
+use std::collections::BinaryHeap;
 
 use cybermesh_executor::parameters::Parameters;
 use cybermesh_executor::rows::{RuleAction, Space, keys};
@@ -110,10 +110,10 @@ fn findings(row: &ScoreRow, now_ms: u64, half_life_ms: u64) -> Value {
 fn curve(row: &ScoreRow, now_ms: u64, half_life_ms: u64) -> Vec<(u64, u16)> {
     let span = now_ms.saturating_sub(SPAN_MS)..=now_ms.saturating_add(SPAN_MS);
     let jumps = row.contributions.iter().flat_map(|finding| [finding.at_ms.saturating_sub(1), finding.at_ms]);
-    let mut times = BTreeSet::new();
-    for time_ms in span.clone().step_by(STEP_MS).chain(jumps).filter(|time_ms| span.contains(time_ms)) {
-        times.insert(time_ms);
-    }
+    let times = span.clone().step_by(STEP_MS).chain(jumps).filter(|time_ms| span.contains(time_ms));
+    // A heap needs much less code than a sort or a set.
+    let mut times = BinaryHeap::from_iter(times).into_sorted_vec();
+    times.dedup();
     let point = |time_ms: u64| {
         // `ScoreRow::score` gives a later finding its full weight.
         let mut past = row.clone();

@@ -6,9 +6,9 @@ use cybermesh_proto::event_type::AGENT_ENFORCED;
 use cybermesh_proto::message::pb::event::v1::{Enforcement, Event};
 use cybermesh_proto::{Code, Refusal, ValidatorIndex};
 use prost::Message as _;
-use serde_json::Value;
+use serde_json::{Map, Value};
 
-use crate::object::object;
+use crate::object::{insert, object};
 
 /// The markings of the Traffic Light Protocol, by their number from 1.
 const TLP: [&str; 5] = ["CLEAR", "GREEN", "AMBER", "AMBER+STRICT", "RED"];
@@ -26,7 +26,7 @@ pub(crate) fn name(set: &ValidatorSet, index: ValidatorIndex) -> Option<&str> {
     set.get(index).ok().map(|validator| validator.name.as_str())
 }
 
-pub(crate) fn failure(Refusal { code, note }: &Refusal) -> Value {
+pub(crate) fn failure(Refusal { code, note, .. }: &Refusal) -> Value {
     object!({ "code": code.name(), "meaning": code.meaning(), "remedy": code.remedy(), "detail": note.as_ref() })
 }
 
@@ -75,6 +75,11 @@ pub(crate) fn event(signed: &SignedEvent) -> Value {
         .custody
         .iter()
         .map(|hop| object!({ "kid": hex::encode(&hop.kid), "at_ms": hop.at_ms, "note": hop.note.as_str() }));
+    // Collecting into a map would add a sort to the module.
+    let mut labels = Map::new();
+    for label in &event.labels {
+        insert(&mut labels, &label.name, label.value.as_str());
+    }
     object!({
         "id": signed.id().to_string(),
         "type": event.r#type.as_str(),
@@ -85,6 +90,8 @@ pub(crate) fn event(signed: &SignedEvent) -> Value {
         "created_at_ms": event.created_at_ms,
         "entity_kind": event.entity_kind.as_str(),
         "entity_value": event.entity_value.as_str(),
+        "title": event.title.as_str(),
+        "labels": labels,
         "severity_id": event.severity_id,
         "confidence_bp": event.confidence_bp,
         "correlation_id": trace.correlation_id,

@@ -10,7 +10,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use cybermesh_executor::chain::Topic;
 use cybermesh_executor::outbound::name;
-use cybermesh_executor::rows::RuleAction;
+use cybermesh_executor::rows::{Origin, RuleAction};
 use cybermesh_proto::audit::{AgentChange, AuditLeaf, Reachability};
 use cybermesh_proto::event::SignedEvent;
 use cybermesh_proto::message::pb::control::v1 as control;
@@ -66,6 +66,7 @@ fn content(topic: Topic, value: &[u8]) -> Option<Record> {
             let record = control::DeadLetter::decode(value).ok()?;
             found.decided = Some(decided(&record.event_id, record.outcome));
             found.rejected_event = Some(encoded_event(&record.original));
+            found.message = optional(&record.message);
         }
         Topic::Policy => found.rule = Some(rule(control::PolicyRule::decode(value).ok()?)),
         Topic::Reputation => found.score = Some(score(control::Reputation::decode(value).ok()?)),
@@ -113,6 +114,8 @@ pub fn event(signed: &SignedEvent) -> types::Event {
         created_at_ms: event.created_at_ms,
         entity_kind: event.entity_kind.clone(),
         entity_value: event.entity_value.clone(),
+        title: optional(&event.title),
+        labels: event.labels.iter().map(|label| (label.name.clone(), label.value.clone())).collect(),
         resource: optional(&event.resource),
         severity_id: event.severity_id,
         confidence_bp: event.confidence_bp,
@@ -166,9 +169,11 @@ fn is_within_limits(text: &[u8]) -> bool {
     true
 }
 
-fn rule(change: control::PolicyRule) -> RuleChange {
+/// Converts a record of `control.policy.v1`.
+pub fn rule(change: control::PolicyRule) -> RuleChange {
     let subject = change.subject.unwrap_or_default();
     let action = u8::try_from(change.action).ok().and_then(|action| RuleAction::try_from(action).ok());
+    let origin = u8::try_from(change.origin).ok().and_then(|origin| Origin::try_from(origin).ok());
     let rule = Rule {
         kind: subject.kind,
         value: subject.value,
@@ -179,8 +184,9 @@ fn rule(change: control::PolicyRule) -> RuleChange {
         expires_at_ms: change.expires_at_ms,
         reason: change.reason,
         rests_on: change.rests_on.iter().filter_map(|id| hex(id)).collect(),
+        origin: origin.map(Origin::name),
     };
-    RuleChange { rule, automatic: change.automatic, lifted: change.lifted }
+    RuleChange { rule, lifted: change.lifted }
 }
 
 fn agent(record: control::AgentRecord) -> Option<types::AgentChange> {
@@ -247,7 +253,7 @@ mod tests {
     use cybermesh_proto::consensus::ItemKind;
     use cybermesh_proto::hash::sha256;
     use cybermesh_proto::keys::Algorithm;
-    use cybermesh_proto::message::pb::event::v1::Encryption;
+    use cybermesh_proto::message::pb::event::v1::{Encryption, Label};
     use cybermesh_proto::wire::{Fixed, encode_canonical};
     use cybermesh_proto::{ItemId, TimeUs};
 
@@ -266,7 +272,9 @@ mod tests {
     /// Renders the executor's record about an event.
     fn about_event(topic: Topic, outcome: Code) -> Value {
         let producer = producer("det-1", Algorithm::MlDsa44);
-        let event = Event { layer: 3, tlp: 4, trace: None, ..anomaly(&producer, 1) };
+        let labels = vec![Label { name: "service".into(), value: "ssh".into() }];
+        let title = "Port scan".into();
+        let event = Event { layer: 3, tlp: 4, trace: None, labels, title, ..anomaly(&producer, 1) };
         let item = ItemKind::Event.item(signed(&event, &producer)).unwrap();
         rendered(topic, leaf_of_item(topic as u16, &item, outcome.number(), 1500).unwrap().1)
     }
@@ -287,6 +295,7 @@ mod tests {
         let applied = about_event(Topic::Events, Code::EventApplied);
         let event = &applied["event"];
         assert_eq!((&event["layer"], &event["tlp"]), (&json!(3), &json!("AMBER+STRICT")));
+        assert_eq!((&event["title"], &event["labels"]), (&json!("Port scan"), &json!({ "service": "ssh" })));
         assert_eq!(event["trace"].get("user"), Some(&Value::Null));
         assert_eq!((&applied["id"], &applied["subject"]["kind"]), (&event["id"], &event["entity_kind"]));
 
@@ -295,6 +304,13 @@ mod tests {
         assert_eq!(rejected["outcome"]["code"], Code::EventSubject.name());
         assert_eq!([&dlq["rejected_event"], &evidence["evidence"]["event"]], [event; 2]);
         assert_eq!([&rejected, &dlq, &evidence].map(|record| record.get("event")), [None; 3]);
+    }
+
+    #[test]
+    fn dead_letter_has_a_message_only_if_a_policy_denied_the_event() {
+        let denied = control::DeadLetter { message: "no personal data".into(), ..Default::default() };
+        assert_eq!(rendered(Topic::Dlq, denied.encode_to_vec())["message"], "no personal data");
+        assert_eq!(about_event(Topic::Dlq, Code::EventSubject).get("message"), None);
     }
 
     #[test]

@@ -9,6 +9,8 @@ use tonic::Status;
 /// The `ErrorInfo` domain of CyberMesh's codes.
 const DOMAIN: &str = "cybermesh";
 const ERROR_INFO: &str = "type.googleapis.com/google.rpc.ErrorInfo";
+/// The entry of the `ErrorInfo`'s metadata that carries [`Refusal::retry_after_ms`].
+const RETRY_AFTER_MS: &str = "retry_after_ms";
 
 /// The `google.rpc.Status` message, which standard gRPC tools can decode.
 #[derive(Clone, PartialEq, prost::Message)]
@@ -45,7 +47,8 @@ struct ErrorInfo {
 pub fn from_refusal(refusal: &Refusal) -> Status {
     let code = refusal.code;
     let metadata = [("number", code.number().to_string()), ("remedy", code.remedy().to_owned())];
-    let metadata = metadata.into_iter().map(|(key, value)| (key.to_owned(), value)).collect();
+    let wait = refusal.retry_after_ms.map(|ms| (RETRY_AFTER_MS, ms.to_string()));
+    let metadata = metadata.into_iter().chain(wait).map(|(key, value)| (key.to_owned(), value)).collect();
     let info = ErrorInfo { reason: code.name().to_owned(), domain: DOMAIN.to_owned(), metadata };
     let details = vec![Any { type_url: ERROR_INFO.to_owned(), value: info.encode_to_vec() }];
     let grpc = kind(code);
@@ -61,7 +64,8 @@ pub fn to_refusal(status: &Status) -> Option<Refusal> {
     let info = ErrorInfo::decode(info.value.as_slice()).ok()?;
     let number = info.metadata.get("number").filter(|_| info.domain == DOMAIN)?;
     let code = Code::from_number(number.parse().ok()?)?;
-    Some(Refusal::new(code, status.message().to_owned()))
+    let retry_after_ms = info.metadata.get(RETRY_AFTER_MS).and_then(|ms| ms.parse().ok());
+    Some(Refusal { retry_after_ms, ..Refusal::new(code, status.message().to_owned()) })
 }
 
 /// Maps a code to the gRPC code that tells a generic client whether and where to retry.
@@ -76,6 +80,7 @@ pub fn kind(code: Code) -> tonic::Code {
         Code::MempoolFull | Code::MempoolShare | Code::ApiFull | Code::ApiRate | Code::AgentTooOften => {
             tonic::Code::ResourceExhausted
         }
+        Code::QuotaExceeded => tonic::Code::ResourceExhausted,
         Code::SignedEventBusNotProvisioned => tonic::Code::Unimplemented,
         Code::AgentNameTaken => tonic::Code::AlreadyExists,
         Code::AuthnDenyNoCredential

@@ -1,8 +1,10 @@
 //! Stateless validation of an event's fields.
 
 use crate::event_type::is_event_type;
-use crate::limits::{CUSTODY_HOPS_MAX, EVENT_TEXT_MAX, SIGNATURES_MAX};
-use crate::message::pb::event::v1::{Event, Tlp};
+use crate::limits::{
+    CUSTODY_HOPS_MAX, EVENT_TEXT_MAX, LABELS_BYTES_MAX, LABELS_MAX, NAME_BYTES_MAX, SIGNATURES_MAX,
+};
+use crate::message::pb::event::v1::{Event, Label, Tlp};
 use crate::message::{name_is_valid, signature_halves, text_is_clean, value_is_valid};
 use crate::refusal::ensure;
 use crate::{Code, Digest, Refusal};
@@ -43,7 +45,27 @@ pub(super) fn check_fields(event: &Event) -> Result<(), Refusal> {
     let min = usize::from(!event.payload.is_empty());
     field(text_is_clean(&event.content_type, min, MEDIA_TYPE_MAX), "content_type")?;
     field(event.content_sha256.len() == 32, "content_sha256")?;
+    field(text_is_clean(&event.title, 0, EVENT_TEXT_MAX), "title")?;
+    field(labels_are_valid(&event.labels), "labels")?;
     check_parts(event)
+}
+
+fn labels_are_valid(labels: &[Label]) -> bool {
+    let bytes: usize = labels.iter().flat_map(|label| [label.name.len(), label.value.len()]).sum();
+    labels.len() <= LABELS_MAX
+        && bytes <= LABELS_BYTES_MAX
+        && labels.is_sorted_by(|a, b| a.name < b.name)
+        && labels
+            .iter()
+            .all(|label| is_label_name(&label.name) && text_is_clean(&label.value, 1, EVENT_TEXT_MAX))
+}
+
+/// Returns whether a text can name a label: 1 to 64 characters of `[a-z0-9_]`, of which the first is a letter.
+#[must_use]
+pub fn is_label_name(name: &str) -> bool {
+    name.len() <= NAME_BYTES_MAX
+        && name.starts_with(|first: char| first.is_ascii_lowercase())
+        && name.bytes().all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'_')
 }
 
 fn check_parts(event: &Event) -> Result<(), Refusal> {

@@ -37,7 +37,7 @@ pub struct AdministratorSet {
 }
 
 /// The limits of this chain, which must not exceed the protocol's [`crate::limits`].
-#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize_tuple, Deserialize_tuple)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default, Serialize_tuple, Deserialize_tuple)]
 pub struct Limits {
     /// The maximum size of an event, in bytes.
     pub event_bytes: u32,

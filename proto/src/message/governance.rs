@@ -20,7 +20,8 @@ use crate::genesis::STANDING_MAX;
 use crate::hash::tagged;
 use crate::keys::{Algorithm, KeyBundle, SignatureCheck};
 use crate::limits::{
-    ADMINISTRATORS_MAX, GOVERNANCE_BYTES_MAX, KEY_TYPES_MAX, PARAMETERS_MAX, VALUE_BYTES_MAX,
+    ADMINISTRATORS_MAX, GOVERNANCE_BYTES_MAX, GROUPS_MAX, KEY_TYPES_MAX, PARAMETERS_MAX, POLICY_BYTES_MAX,
+    VALUE_BYTES_MAX,
 };
 use crate::pae::pae;
 use crate::refusal::ensure;
@@ -167,6 +168,7 @@ fn check_shape(transaction: &pb::GovernanceTransaction) -> Result<(), Refusal> {
             field(name_is_valid(&key.subject), "subject")?;
             field(key.role != i32::from(pb::Role::Producer) || !key.types.is_empty(), "types")?;
             field(types_are_valid(&key.types), "types")?;
+            field(groups_are_valid(&key.groups), "groups")?;
             field(standing_is_valid(key.standing_bp), "standing_bp")
         }
         Some(Action::RenewKey(key)) => {
@@ -186,6 +188,7 @@ fn check_shape(transaction: &pb::GovernanceTransaction) -> Result<(), Refusal> {
         Some(Action::AmendKey(key)) => {
             field(is_kid(&key.kid), "kid")?;
             field(types_are_valid(&key.types), "types")?;
+            field(groups_are_valid(&key.groups), "groups")?;
             field(standing_is_valid(key.standing_bp), "standing_bp")
         }
         Some(Action::ChangeAdministrators(change)) => {
@@ -215,6 +218,14 @@ fn check_shape(transaction: &pb::GovernanceTransaction) -> Result<(), Refusal> {
         Some(Action::RemoveAgent(agent)) => {
             field(is_agent_path(&agent.path), "path")?;
             field(is_kid(&agent.kid), "kid")
+        }
+        Some(Action::SetPolicy(change)) => {
+            field((1..=POLICY_BYTES_MAX).contains(&change.policy.len()), "policy")?;
+            field(number_is_valid(change.revision), "revision")?;
+            field(
+                pb::PolicyMode::try_from(change.mode).is_ok_and(|mode| mode != pb::PolicyMode::Unspecified),
+                "mode",
+            )
         }
         None => field(false, "action"),
     }
@@ -249,6 +260,10 @@ fn check_principal(principal: &pb::SetPrincipal) -> Result<(), Refusal> {
 
 fn types_are_valid(types: &[String]) -> bool {
     types.len() <= KEY_TYPES_MAX && ascends(types) && types.iter().all(|pattern| is_type_pattern(pattern))
+}
+
+fn groups_are_valid(groups: &[String]) -> bool {
+    groups.len() <= GROUPS_MAX && ascends(groups) && groups.iter().all(|name| is_short_name(name))
 }
 
 fn standing_is_valid(standing: u32) -> bool {

@@ -16,7 +16,7 @@ pub const PRIORITY_MAX: u32 = 1000;
 const CODES: StrictCodes =
     StrictCodes { name: "a rule request", too_large: Code::RuleRequest, malformed: Code::RuleRequest };
 
-/// Decodes a request and checks its fields. `lift` is true for a request to lift a rule.
+/// Decodes a request and checks its fields. `lift` is true for a request to lift or approve a rule.
 pub fn rule_request(bytes: &[u8], lift: bool) -> Result<RuleRequest, Refusal> {
     let request: RuleRequest = decode_strict(bytes, RULE_REQUEST_BYTES_MAX, &CODES)?;
     let field = |valid: bool, name: &'static str| ensure(valid, Code::RuleRequest, || name.into());
@@ -26,5 +26,6 @@ pub fn rule_request(bytes: &[u8], lift: bool) -> Result<RuleRequest, Refusal> {
     field(text_is_clean(&request.reason, 1, VALUE_BYTES_MAX), "reason")?;
     let action = RuleAction::try_from(request.action);
     field(action.is_ok_and(|action| (action == RuleAction::Unspecified) != lift), "action")?;
+    field(matches!(request.proposal.len(), 0 | 32), "proposal")?;
     Ok(request)
 }

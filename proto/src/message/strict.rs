@@ -56,7 +56,8 @@ pub(crate) fn value_is_valid(text: &str) -> bool {
 
 /// Returns whether a text is safe to log or display: the text is bounded and has no invisible or reordering
 /// characters.
-pub(crate) fn text_is_clean(text: &str, bytes_min: usize, bytes_max: usize) -> bool {
+#[must_use]
+pub fn text_is_clean(text: &str, bytes_min: usize, bytes_max: usize) -> bool {
     (bytes_min..=bytes_max).contains(&text.len()) && !text.chars().any(is_invisible)
 }
 

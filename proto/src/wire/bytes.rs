@@ -28,6 +28,13 @@ impl<const MAX: usize> Blob<MAX> {
         (bytes.len() <= MAX).then(|| Self(bytes.into()))
     }
 
+    /// Takes the first `MAX` bytes, for a text that only people read.
+    #[must_use]
+    pub fn truncated(mut bytes: Vec<u8>) -> Self {
+        bytes.truncate(MAX);
+        Self(bytes.into())
+    }
+
     /// The bytes.
     #[must_use]
     pub fn as_slice(&self) -> &[u8] {

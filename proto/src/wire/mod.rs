@@ -19,5 +19,5 @@ pub use part::{ends, nth, part};
 pub use prost::bytes::Bytes;
 pub use trust::{Checked, Decoded, Received, Verified};
 
+pub(crate) use crate::union;
 pub(crate) use number::{NUMBER_MAX, number_newtype};
-pub(crate) use union::union;

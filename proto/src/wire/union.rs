@@ -1,6 +1,7 @@
 //! Tagged unions, encoded as `[tag, content]`. A tag is a small number that never changes.
 
 /// Implements the encoding of an enum whose variants have one field each.
+#[macro_export]
 macro_rules! union {
     ($name:ident { $($tag:literal => $variant:ident($content:ty)),+ $(,)? }) => {
         impl serde::Serialize for $name {
@@ -47,4 +48,3 @@ macro_rules! union {
         }
     };
 }
-pub(crate) use union;

@@ -1,7 +1,7 @@
 // Every page shows its data, is accessible, and shows hostile text as text.
 
 import assert from 'node:assert/strict';
-import { readFileSync } from 'node:fs';
+import { readFileSync, writeFileSync } from 'node:fs';
 import { join } from 'node:path';
 import { expectAccessible } from '../support/accessibility.js';
 import { openConsole } from '../support/browser.js';
@@ -12,6 +12,15 @@ import { ATTACKER, BYSTANDER, CASE, DENIED, REASON, TYPE, routes, shared } from 
 import { eventually } from '../support/wait.js';
 
 const MARKUP = '<img src=x onerror=alert(1)>';
+
+const POLICY = `policy:
+  name: ssh
+  version: 1.0.0
+  tenant: acme
+  rules:
+    - {name: guessing, condition: event.labels.service == "ssh", action: block, for: 1h}
+    - {name: pii, condition: event.labels.service == "crm", action: deny, message: No <b>personal</b> data}
+`;
 
 const COMPLETE = 'The list of rules is proven complete for all tenants.';
 
@@ -103,6 +112,25 @@ export const tests = {
     assert.ok(!proxy.requests.some(({ path }) => path.includes('acme')));
   },
 
+  async 'a rule and a denied event name their policy'(t) {
+    const cluster = await ownCluster(t);
+    writeFileSync(join(cluster.folder, 'ssh.yaml'), POLICY);
+    await cluster.ask('policy', 'add', 'ssh.yaml', '--key', 'administrators/admin-1.key', '--key', 'administrators/admin-2.key');
+    const fired = await cluster.send({ entity_value: DENIED, labels: { service: 'ssh' } });
+    const denied = await cluster.send({ entity_value: DENIED, labels: { service: 'crm' } }, 'edge-1', 'policy.denied');
+    const cause = 'policy acme/ssh revision 1, rule guessing: 1 event, offence 1';
+    const tab = await openConsole(cluster.origin, cluster.genesis);
+    for (const [route, text] of [
+      ['/rules', cause],
+      [`/subject/ip/${DENIED}`, `The cause is ${cause}.`],
+      [`/event/${fired.id}`, `The cause is ${cause}.`],
+      [`/event/${denied.id}`, 'Denied by policy acme/ssh revision 1, rule pii: No <b>personal</b> data'],
+    ]) {
+      await tab.visit(route);
+      await tab.shows(text);
+    }
+  },
+
   async 'a subject that a path cannot carry gets an explanation'() {
     const { cluster } = await shared();
     const tab = await openConsole(cluster.origin, cluster.genesis);
@@ -191,6 +219,8 @@ export const tests = {
       entity_value: marked('subject'),
       resource: marked('urn:'),
       device_id: marked('device_id'),
+      title: marked('title'),
+      labels: { service: marked('label') },
       content_type: marked('text/'),
       payload_text: marked('payload'),
       trace: { ...trace, traceparent: marked('traceparent').padEnd(55, '0') },
@@ -198,7 +228,7 @@ export const tests = {
     await expectText('subject');
     await cluster.ask('rule', 'deny', marked('subject'), '--kind', 'process', '--reason', marked('reason'));
     for (const [route, ...fields] of [
-      [`/event/${event.id}`, 'subject', 'correlation_id', 'payload', 'urn:', 'user', 'tenant_user', 'device', 'device_id', 'traceparent', 'text/'],
+      [`/event/${event.id}`, 'subject', 'correlation_id', 'payload', 'urn:', 'user', 'tenant_user', 'device', 'device_id', 'title', 'label', 'traceparent', 'text/'],
       [`/subject/process/${encodeURIComponent(marked('subject'))}`, 'subject', 'reason'],
       [`/case/${encodeURIComponent(marked('correlation_id'))}`, 'correlation_id', 'subject'],
       [`/block/${event.height}`, 'subject'],

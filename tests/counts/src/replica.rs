@@ -5,12 +5,13 @@ use std::path::Path;
 use std::sync::Arc;
 
 use cybermesh_effects::items::{NETWORK, signed_with};
+use cybermesh_effects::policy_load::{for_typical, typical};
 use cybermesh_effects::{Account, BEGIN_MS, Setup, TestChain};
 use cybermesh_executor::applied::Writes;
 use cybermesh_executor::block::{DecodedBatch, Parent, apply};
 use cybermesh_executor::genesis::GenesisState;
 use cybermesh_executor::parameters::Parameters;
-use cybermesh_executor::rows::{Space, keys};
+use cybermesh_executor::rows::{Mode, Policies, Space, keys};
 use cybermesh_executor::score::{Contributor, ScoreRow};
 use cybermesh_executor::secret::Secret;
 use cybermesh_executor::subject::Subject;
@@ -66,11 +67,16 @@ pub(crate) fn owner() -> Owner {
 }
 
 /// Returns the rows of the genesis with the highest limit of scores, and `stored` scores of one finding each.
-fn first_rows(chain: &TestChain, accounts: &[Account], stored: u64) -> Writes {
+fn first_rows(chain: &TestChain, accounts: &[Account], options: &Options) -> Writes {
     let mut rows = BTreeMap::from_iter(GenesisState::new(&chain.trusted).unwrap().writes);
     let parameters = Parameters { scores_max: 100_000_000, ..Parameters::default() };
     rows.insert(keys::single(Space::Parameters), Some(encode_canonical(&parameters)));
-    for (subject, account) in (0..stored).zip(accounts.iter().cycle()) {
+    if options.policy {
+        let none = Policies::default();
+        let policies = none.with(none.next(typical(), Mode::Enabled)).unwrap();
+        rows.insert(keys::subtree(Space::Policies, TENANT), Some(encode_canonical(&policies)));
+    }
+    for (subject, account) in (0..options.stored).zip(accounts.iter().cycle()) {
         let tenant = account.key.tenant.clone();
         let contributor = Contributor { kid: account.kid(), tenant, denies_alone: false };
         let event = ItemId(sha256(&[&subject.to_be_bytes()]));
@@ -87,7 +93,7 @@ impl<'a> Replica<'a> {
     pub(crate) fn create(folder: &Path, options: &'a Options) -> Self {
         let accounts = accounts();
         let mut chain = chain();
-        let writes = first_rows(&chain, &accounts, options.stored);
+        let writes = first_rows(&chain, &accounts, options);
         let tree = Tree::default().update(&writes, |id| Secret::FIRST.salt(Height::ZERO, id)).unwrap();
         chain.parent.state_root = tree.tree.root();
         let block = chain.trusted.genesis().first_header().id();
@@ -113,6 +119,12 @@ impl<'a> Replica<'a> {
         let execute = || apply(&self.state, chain, &CountSignatures, parent, &header, &batches).unwrap();
         let applied = meter.measure(Stage::Execute, execute);
         assert!(applied.items.iter().all(|item| item.outcome == Code::EventApplied.number()));
+        if let Some((_, Some(value))) =
+            applied.writes.iter().find(|(key, _)| Space::of(key) == Some(Space::Subjects))
+        {
+            let row: ScoreRow = decode_canonical(value).unwrap();
+            assert_eq!(row.counters.len(), usize::from(self.options.policy));
+        }
         let certified = parent.height;
         self.chain.parent = Parent::of(&applied.decision);
         meter.measure(Stage::Write, || {
@@ -134,6 +146,7 @@ impl<'a> Replica<'a> {
         let Options { subjects, stored, .. } = *self.options;
         let account = &self.accounts[(self.events % PRODUCERS) as usize];
         let event = finding(subjects, stored + self.events, now_ms, PAYLOAD_BYTES);
+        let event = if self.options.policy { for_typical(event, self.events) } else { event };
         let event = Event {
             schema_version: 1,
             network: NETWORK.into(),

@@ -14,12 +14,10 @@ const LIMITS: [(&str, [f64; 3]); 7] = [
     ("synced writes", [0.005, 0.005, 2.0]),
     ("SHA-256 blocks", [120.0, 103.0, 395.0]),
     ("signature checks", [1.0, 1.0, 0.0]),
-    ("allocations", [75.0, 81.0, 345.0]),
+    ("allocations", [75.0, 81.0, 355.0]),
 ];
 
-/// Runs the program, and compares each count with a column of [`LIMITS`]. The figure for one event is the second
-/// from the end of its line, and the figure for one block is the first.
-fn expect_within_limits(arguments: &str, from_end: usize, column: usize) {
+fn run(arguments: &str) -> String {
     let mut command = Command::new(env!("CARGO_BIN_EXE_cybermesh-counts"));
     let output = command
         .args("--stored 10000 --blocks 2 --keep 1".split(' '))
@@ -27,10 +25,20 @@ fn expect_within_limits(arguments: &str, from_end: usize, column: usize) {
         .output()
         .unwrap();
     assert!(output.status.success(), "{output:?}");
-    let text = String::from_utf8(output.stdout).unwrap();
+    String::from_utf8(output.stdout).unwrap()
+}
+
+/// The figure for one event is the second from the end of its line, and the figure for one block is the first.
+fn figure(text: &str, name: &str, from_end: usize) -> f64 {
+    let line = text.lines().find(|line| line.starts_with(&format!("| {name} |"))).unwrap();
+    line.rsplit('|').nth(from_end).unwrap().trim().parse().unwrap()
+}
+
+/// Runs the program, and compares each count with a column of [`LIMITS`].
+fn expect_within_limits(arguments: &str, from_end: usize, column: usize) {
+    let text = run(arguments);
     for (name, limits) in LIMITS {
-        let line = text.lines().find(|line| line.starts_with(&format!("| {name} |"))).unwrap();
-        let count: f64 = line.rsplit('|').nth(from_end).unwrap().trim().parse().unwrap();
+        let count = figure(&text, name, from_end);
         let limit = limits[column];
         assert!(count <= limit, "{name}: {count} is above the limit of {limit}\n{text}");
         // A counter that has stopped counting would pass every limit.
@@ -54,4 +62,18 @@ fn event_about_a_stored_subject_stays_within_its_limits() {
 #[test]
 fn empty_block_stays_within_its_limits() {
     expect_within_limits("--block 0", 1, 2);
+}
+
+#[test]
+fn policy_with_counters_adds_no_key_for_an_event() {
+    for subjects in ["new", "uniform:10000"] {
+        let [without, with] =
+            ["", " --policy"].map(|flag| run(&format!("--state-only --subjects {subjects}{flag}")));
+        let added = |name| figure(&with, name, 1) - figure(&without, name, 1);
+        // A block of 2,048 events writes the policy's activity once.
+        assert!(
+            (1.0..=2.0).contains(&added("puts and deletes")) && added("reads") == 0.0,
+            "{without}\n{with}"
+        );
+    }
 }

@@ -83,6 +83,18 @@ impl ChainSummary {
         self.leaves.contains(told)
     }
 
+    /// Counts a producer's applied events in the blocks from `start` to `end`. Both times count from the Unix epoch.
+    pub(crate) fn applied_between(&self, producer: Digest, start: Duration, end: Duration) -> usize {
+        let is_within = |height| {
+            let time = |(decision, _): &(Decision, _)| Duration::from_micros(decision.time_us.get());
+            self.decisions.get(&height).is_some_and(|block| (start..end).contains(&time(block)))
+        };
+        let applied = [Code::EventApplied, Code::EventAppliedLate].map(|code| u32::from(code.number()));
+        let events =
+            self.leaves.iter().filter(|told| told.producer == producer && applied.contains(&told.outcome));
+        events.filter(|told| is_within(told.height)).count()
+    }
+
     /// Returns whether the chain has this decision at its height.
     pub(crate) fn has_decision(&self, decision: &Decision) -> bool {
         self.decisions.get(&decision.height.get()).is_some_and(|(decided, _)| decided == decision)

@@ -16,9 +16,9 @@ use cybermesh_e2e::scenarios::node_outage::{self, Down};
 use cybermesh_e2e::scenarios::{
     alerts, broker_outage, byzantine_publisher, censoring_validator, clock_skew, commits_only,
     connection_flood, consumer_acls, drill, enforce, event_flood, full, gateway_kills, go_detector,
-    governance, hosts, idle, join, kafka, kills, latency, leader_kills, long_outage, missing_acls,
-    missing_records, paused_publisher, removal, retention, retired_keys, scrub, steady_load, stream_failover,
-    stream_fanout, topic_changes, wrong_password,
+    governance, hosts, idle, join, kafka, kills, lanes, latency, leader_kills, long_outage, missing_acls,
+    missing_records, paused_publisher, policies, quotas, removal, retention, retired_keys, scrub,
+    steady_load, stream_failover, stream_fanout, topic_changes, wrong_password,
 };
 use libtest_mimic::{Arguments, Trial};
 
@@ -51,6 +51,9 @@ fn short() -> Vec<Trial> {
         }),
         scenario(&[Short], "removed_validator_gets_no_later_data_even_after_restarts", async |plan| {
             removal::run(&Plan { producers: 8, port: 27_600, ..plan }, false).await.map(tables::removal)
+        }),
+        scenario(&[Short], "policies", async |plan| {
+            Ok(vec![("what-if", policies::run(&Plan { port: 27_800, ..plan }).await?)])
         }),
     ]
 }
@@ -127,6 +130,9 @@ fn operation() -> Vec<Trial> {
         scenario(&[Cluster], "connection-flood", async |plan| {
             Ok(tables::connection_flood(&connection_flood::run(&plan).await?))
         }),
+        scenario(&[Cluster, Release], "lanes", async |plan| {
+            lanes::run(&plan, size("CRITICAL_EVENTS", 1000)).await
+        }),
         // Two minutes cover two publisher terms.
         scenario(&[Cluster, Release], "idle", async |plan| idle::run(&plan, 120, 20).await),
         scenario(&[Kafka, Release], "idle", async |plan| idle::run(&plan, 120, 20).await),
@@ -174,6 +180,9 @@ fn bus_attacks() -> Vec<Trial> {
         }),
         scenario(&[Kafka], "event-flood", async |plan| {
             Ok(tables::event_flood(&event_flood::run(&plan, 50_000).await?))
+        }),
+        scenario(&[Kafka], "quotas", async |plan| {
+            quotas::run(&Plan { producers: 50, ..plan }, size("PHASE_SECONDS", 60)).await
         }),
         scenario(&[Kafka], "byzantine-publisher", async |plan| {
             Ok(tables::byzantine_publisher(&byzantine_publisher::run(&plan).await?))

@@ -5,6 +5,8 @@
 //! signatures.
 #![allow(clippy::unwrap_used, clippy::print_stdout, reason = "a bench prints its table")]
 
+mod whatif;
+
 use cybermesh_effects::chain::BEGIN_MS;
 use cybermesh_effects::clock::measured;
 use cybermesh_effects::load::{Load, Subjects};
@@ -24,6 +26,9 @@ struct Cost {
 }
 
 fn main() {
+    if std::env::args().any(|word| word == "whatif") {
+        return whatif::run();
+    }
     println!(
         "subjects      events  block   decode  execute   tree    sum µs/event   keys/event   state bytes/event"
     );

@@ -5,7 +5,8 @@ use cybermesh_executor::block::{DecodedBatch, Parent, apply};
 use cybermesh_executor::chain::Chain;
 use cybermesh_executor::genesis::GenesisState;
 use cybermesh_executor::memory::MemoryStore;
-use cybermesh_executor::rows::{Row, Space, read};
+use cybermesh_executor::policy::PolicyId;
+use cybermesh_executor::rows::{Policies, Row, Space, keys, read};
 use cybermesh_executor::tree::TreeView as _;
 use cybermesh_fixtures::fake::{AcceptAll, bundle, validators};
 use cybermesh_proto::consensus::{Batch, BatchHeader, Header, IndexSet, Item};
@@ -115,6 +116,13 @@ impl TestChain {
         codes(&self.batches(now_ms, vec![items]))
     }
 
+    /// Returns the current revision of a policy, or 0.
+    #[must_use]
+    pub fn revision_of(&self, id: &PolicyId) -> u64 {
+        let row: Option<Policies> = self.row(&keys::subtree(Space::Policies, id.tenant.as_str()));
+        row.unwrap_or_default().named(id.name.as_str()).map_or(0, |revision| revision.number)
+    }
+
     /// Reads a row of the current state.
     #[must_use]
     pub fn row<R: Row>(&self, key: &[u8]) -> Option<R> {
@@ -199,7 +207,7 @@ pub fn genesis(setup: &Setup) -> Genesis {
         principals: List::default(),
         protected: List::new(protected).unwrap(),
         // The last version that changed the rules of execution. The golden decisions depend on this number.
-        protocol_version: 10,
+        protocol_version: 11,
         continues: None,
     }
 }

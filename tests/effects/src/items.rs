@@ -47,6 +47,15 @@ pub fn with_payload(mut event: pb::Event, content_type: &str, payload: Vec<u8>) 
     event
 }
 
+/// Sets the labels. The function sorts them.
+#[must_use]
+pub fn with_labels(mut event: pb::Event, labels: &[(&str, &str)]) -> pb::Event {
+    let label = |&(name, value): &(&str, &str)| pb::Label { name: name.into(), value: value.into() };
+    event.labels = labels.iter().map(label).collect();
+    event.labels.sort_by(|a, b| a.name.cmp(&b.name));
+    event
+}
+
 /// Turns an event into a rule request.
 #[must_use]
 pub fn with_rule_request(mut event: pb::Event, event_type: &str, request: &pb::RuleRequest) -> pb::Event {

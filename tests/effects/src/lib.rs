@@ -12,12 +12,16 @@
 
 pub mod accounts;
 pub mod agents;
+pub mod attacks;
 pub mod clock;
 pub mod fleet;
 pub mod golden;
 pub mod items;
 pub mod load;
+pub mod policies;
+pub mod policy_load;
 pub mod proofs;
+pub mod random_policy;
 pub mod scenario;
 pub mod system_items;
 pub mod trace;

@@ -1,7 +1,8 @@
-//! A seeded random scenario with valid and hostile events, replays, gaps, verdicts, rules, agents and governance
-//! changes.
+//! A seeded random scenario with valid and hostile events, replays, gaps, verdicts, rules, attacks, agents,
+//! policies and governance changes.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 
 use cybermesh_executor::parameters::Parameters;
 use cybermesh_executor::rows::{PrincipalRow, RoleRow, Space, keys};
@@ -18,11 +19,13 @@ use cybermesh_proto::wire::{List, Text, encode_canonical};
 use cybermesh_proto::{Digest, ItemId, Kid};
 
 use crate::accounts::Account;
+use crate::attacks::{Attack, answer, attacker, has_proposed};
 use crate::chain::{BEGIN_MS, Setup, TestChain, genesis};
 use crate::fleet::{Fleet, Step};
 use crate::items::{event, governance, signed_with_byte, with_payload, with_rule_request, with_verdict};
+use crate::random_policy::{Authors, describe, groups};
 use crate::system_items::{
-    chain_of, grant, parameters, principal_change, revoke_principal, role_change, set_rights,
+    chain_of, grant, parameters, principal_change, revoke, revoke_principal, role_change, set_rights,
 };
 
 /// A generator of random blocks.
@@ -34,6 +37,9 @@ pub struct Scenario {
     replay: Vec<Item>,
     nonce: u64,
     fleet: Fleet,
+    attack: Attack,
+    /// The authors of the policies, who keep their files.
+    pub authors: Authors,
     /// The time of the next block, in ms.
     pub now_ms: u64,
 }
@@ -75,6 +81,15 @@ const SUBJECTS: [(&str, &str); 34] = [
     ("ip", "::1"),
 ];
 
+/// The first accounts are detectors.
+const DETECTORS: usize = 14;
+/// The positions of the accounts that sign verdicts or rules. The last three may request the rules of all tenants.
+const STAFF: Range<usize> = DETECTORS..22;
+/// The position of the operator that detectors often accuse.
+const INSIDER: usize = DETECTORS + 2;
+/// The position of the second key of one owner. Administrators revoke it while its proposal waits.
+const SPARE: usize = STAFF.end - 2;
+
 /// A tenant that exists only after a grant has named it.
 const NEW_TENANT: &str = "hooli";
 
@@ -103,7 +118,7 @@ impl Scenario {
     pub fn new(seed: u64) -> (Self, TestChain) {
         let mut rng = Rng::new(seed);
         let mut accounts = Vec::new();
-        for (number, tenant) in (0..14).zip(["acme", "globex", "initech"].into_iter().cycle()) {
+        for (number, tenant) in (0..DETECTORS).zip(["acme", "globex", "initech"].into_iter().cycle()) {
             let account = Account::producer(&format!("det-{number}"), tenant);
             let standing = *rng.pick(&[0, 2000, 5000, 8000, 10_000]);
             let account = account.standing(standing);
@@ -116,7 +131,11 @@ impl Scenario {
             accounts.push(Account::analyst(&format!("ana-{tenant}"), tenant));
             accounts.push(Account::operator(&format!("op-{tenant}"), tenant));
         }
-        accounts.push(Account::operator("chief", "initech").all_tenants());
+        for (name, owner) in [("chief", "chief"), ("chief-spare", "chief"), ("deputy", "deputy")] {
+            let mut account = Account::operator(name, "initech").all_tenants();
+            account.key.subject = Text::new(owner).unwrap();
+            accounts.push(account);
+        }
         let protected = vec![("cidr", "192.0.2.0/24"), ("host", "vault.example"), ("user", "root")];
         let setup = Setup { accounts: accounts.clone(), protected, ..Setup::default() };
         let client = FirstPrincipal {
@@ -126,6 +145,8 @@ impl Scenario {
         };
         let fixture = chain_of(Genesis { principals: List::new(vec![client]).unwrap(), ..genesis(&setup) });
         let scenario = Self {
+            attack: Attack::new(&mut rng, DETECTORS, accounts[INSIDER].kid()),
+            authors: Authors::default(),
             rng,
             accounts,
             next: BTreeMap::new(),
@@ -149,8 +170,12 @@ impl Scenario {
     }
 
     fn item(&mut self, fixture: &TestChain) -> Item {
-        if self.rng.once_in(60) {
+        if self.rng.once_in(45) {
             let action = self.action(fixture);
+            return self.govern(fixture, action);
+        }
+        if self.rng.once_in(if fixture.parent.height.get() < 4 { 10 } else { 70 }) {
+            let action = self.authors.change(&mut self.rng, fixture);
             return self.govern(fixture, action);
         }
         if self.rng.once_in(7) {
@@ -162,28 +187,48 @@ impl Scenario {
         if !self.replay.is_empty() && self.rng.once_in(15) {
             return self.rng.pick(&self.replay).clone();
         }
-        let among = if self.rng.once_in(3) { 14..20 } else { 0..self.accounts.len() };
+        if self.attack.left == 0 && self.rng.once_in(15) {
+            self.attack = Attack::new(&mut self.rng, DETECTORS, self.accounts[INSIDER].kid());
+        }
+        if self.attack.left > 0 && !self.rng.once_in(4) {
+            return self.attack_finding();
+        }
+        let among = if self.rng.once_in(2) { STAFF } else { 0..self.accounts.len() };
         let account = self.rng.pick(&self.accounts[among]).clone();
         let (mut kind, mut value) = *self.rng.pick(&SUBJECTS);
-        if self.rng.once_in(8) {
-            (kind, value) = SUBJECTS[0];
+        if self.rng.once_in(5) {
+            (kind, value) = attacker(&mut self.rng);
         }
         let stream = if self.rng.once_in(12) { self.rng.below(70) as u32 } else { 0 };
         let seq = self.seq(account.kid(), stream);
         let mut event = event(&account, stream, seq, self.now_ms, kind, value);
-        if self.rng.once_in(40) {
+        if self.rng.once_in(20) {
             event.entity_kind = "producer".into();
-            // Half of these findings concern three producers, so that their quarantines overlap.
-            let suspects = if self.rng.once_in(2) { 3 } else { self.accounts.len() };
-            event.entity_value = self.rng.pick(&self.accounts[..suspects]).kid().0.to_string();
+            // Most of these findings concern a detector and two operators, so that their quarantines overlap.
+            let anybody = self.rng.index(self.accounts.len());
+            let suspect = *self.rng.pick(&[0, INSIDER, SPARE, anybody]);
+            event.entity_value = self.accounts[suspect].kid().0.to_string();
         }
         self.vary(&mut event);
-        let event = self.shape(&account, event);
+        let event = self.shape(fixture, &account, event);
+        self.sign(&account, event)
+    }
+
+    fn attack_finding(&mut self) -> Item {
+        let producer = if self.rng.once_in(4) { self.rng.index(DETECTORS) } else { self.attack.producer };
+        let account = self.accounts[producer].clone();
+        let (seq, (kind, value)) = (self.seq(account.kid(), 0), self.attack.subject.clone());
+        let at_ms = self.attack.next_ms(&mut self.rng, self.now_ms);
+        self.sign(&account, event(&account, 0, seq, at_ms, kind, &value))
+    }
+
+    fn sign(&mut self, account: &Account, event: Event) -> Item {
+        let event = describe(&mut self.rng, event);
         let id = crate::items::id(&event);
         self.past_events.push((id, event.entity_kind.clone(), event.entity_value.clone()));
         let both = [Algorithm::Ed25519, Algorithm::MlDsa44];
         let algorithms = if self.rng.once_in(20) { &both[..1] } else { &both };
-        let item = signed_with_byte(&account, &event, algorithms, id.0.as_bytes()[0]);
+        let item = signed_with_byte(account, &event, algorithms, id.0.as_bytes()[0]);
         self.remember(item)
     }
 
@@ -238,14 +283,22 @@ impl Scenario {
     }
 
     /// Turns analysts' events into verdicts and operators' events into rule requests.
-    fn shape(&mut self, account: &Account, event: Event) -> Event {
+    fn shape(&mut self, fixture: &TestChain, account: &Account, event: Event) -> Event {
         let may = |word: &str| account.key.types.iter().any(|pattern| pattern.as_str().starts_with(word));
         let is_verdict = may("Verdict") && (!may("Anomaly") || self.rng.once_in(2));
         if is_verdict && !self.past_events.is_empty() {
             return self.verdict(event);
         }
         let asks = may("Rule") && (!may("Anomaly") || self.rng.once_in(2));
-        if asks { self.rule_request(event) } else { event }
+        if !asks {
+            return event;
+        }
+        if self.rng.once_in(2)
+            && let Some(answer) = answer(&mut self.rng, fixture, event.clone())
+        {
+            return answer;
+        }
+        self.rule_request(event)
     }
 
     fn verdict(&mut self, mut event: Event) -> Event {
@@ -277,15 +330,16 @@ impl Scenario {
         }
         let lift = word == "Rule.Lift.v1";
         let mut request = RuleRequest {
-            scope: (*self.rng.pick(&["", "", "", "acme", "globex", "*", NEW_TENANT])).into(),
-            priority: *self.rng.pick(&[0, 100, 1000, 1001]),
+            scope: (*self.rng.pick(&["", "", "", "acme", "globex", "*", "*", NEW_TENANT])).into(),
+            priority: *self.rng.pick(&[0, 0, 100, 100, 1000, 1000, 1001]),
             ttl_ms: if lift {
                 0
             } else {
-                *self.rng.pick(&[1, 60_000, 3_600_000, 2_592_000_000, 2_592_000_001])
+                *self.rng.pick(&[1, 60_000, 3_600_000, 400_000_000, 2_592_000_000, 2_592_000_001])
             },
-            reason: (*self.rng.pick(&["because", "ticket 7", "", "grüße"])).into(),
+            reason: (*self.rng.pick(&["because", "because", "ticket 7", "ticket 7", "", "grüße"])).into(),
             action: if lift { *self.rng.pick(&[1, 2, 3]) } else { 0 },
+            proposal: Vec::new(),
         };
         if self.rng.once_in(3) {
             request.scope = (*self.rng.pick(&PATHS)).into();
@@ -320,24 +374,29 @@ impl Scenario {
     }
 
     fn action(&mut self, fixture: &TestChain) -> Action {
+        if self.rng.once_in(4) && has_proposed(fixture, self.accounts[SPARE].kid()) {
+            return revoke(self.accounts[SPARE].kid());
+        }
         let account = self.rng.pick(&self.accounts).clone();
         let kid = account.kid().0.as_bytes().to_vec();
-        match self.rng.below(39) {
+        match self.rng.below(52) {
             0 => Action::RevokeKey(control::RevokeKey { kid }),
-            1..4 => Action::AmendKey(control::AmendKey {
+            1..4 | 45.. => Action::AmendKey(control::AmendKey {
                 kid,
                 types: account.key.types.iter().map(|one| one.as_str().to_owned()).collect(),
                 ed25519_only: self.rng.once_in(3),
                 standing_bp: self.rng.below(10_001) as u32,
                 denies_alone: self.rng.once_in(5),
                 all_tenants: self.rng.once_in(3),
+                groups: groups(&mut self.rng),
             }),
             4..6 => self.join(),
             6..10 => Action::ChangeParameters(control::ChangeParameters { parameters: self.parameters() }),
             10..17 => parameters(&[("shared_findings", self.rng.below(2))]),
             17..30 => self.change_rights(fixture),
-            30..33 => parameters(&[("scores_max", *self.rng.pick(&[3, 12, 1000]))]),
-            33..36 => parameters(&[("rules_max", *self.rng.pick(&[1, 3, 1000]))]),
+            30..33 => parameters(&[("scores_max", *self.rng.pick(&[3, 12, 1000, 1000]))]),
+            33..36 => parameters(&[("rules_max", *self.rng.pick(&[1, 3, 12, 1000, 1000, 1000]))]),
+            36..42 => parameters(&[("approvals", *self.rng.pick(&[1, 2, 2, 2]))]),
             _ => revoke_principal(PRINCIPALS[self.rng.index(PRINCIPALS.len())]),
         }
     }
@@ -405,6 +464,7 @@ impl Scenario {
             standing_bp,
             denies_alone: false,
             all_tenants: false,
+            groups: groups(&mut self.rng),
         };
         self.accounts.push(account);
         Action::RegisterKey(key)

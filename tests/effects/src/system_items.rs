@@ -5,6 +5,8 @@ use cybermesh_executor::block::{DecodedBatch, DecodedItem, Parent, apply};
 use cybermesh_executor::chain::Chain;
 use cybermesh_executor::genesis::GenesisState;
 use cybermesh_executor::memory::MemoryStore;
+use cybermesh_executor::policy::Policy;
+use cybermesh_executor::rows::Mode;
 use cybermesh_executor::view::ViewError;
 use cybermesh_fixtures::fake::AcceptAll;
 use cybermesh_proto::access::{Grant, Permission, Permissions};
@@ -54,6 +56,12 @@ pub fn decide(
 /// Returns the action that registers an account.
 #[must_use]
 pub fn register(account: &Account) -> Action {
+    register_in(account, &[])
+}
+
+/// Returns the action that registers an account with these groups, which ascend.
+#[must_use]
+pub fn register_in(account: &Account, groups: &[&str]) -> Action {
     let key = &account.key;
     Action::RegisterKey(control::RegisterKey {
         role: i32::from(u8::from(key.role)),
@@ -65,6 +73,7 @@ pub fn register(account: &Account) -> Action {
         standing_bp: key.standing_bp.into(),
         denies_alone: key.reach.denies_alone,
         all_tenants: key.reach.all_tenants,
+        groups: groups.iter().map(|&group| group.into()).collect(),
     })
 }
 
@@ -78,7 +87,22 @@ pub fn amend(account: &Account, standing_bp: u32) -> control::AmendKey {
         standing_bp,
         denies_alone: account.key.reach.denies_alone,
         all_tenants: account.key.reach.all_tenants,
+        groups: Vec::new(),
     }
+}
+
+/// Puts a registered account into these groups, which ascend.
+#[must_use]
+pub fn set_groups(account: &Account, groups: &[&str]) -> Action {
+    let groups = groups.iter().map(|&group| group.into()).collect();
+    Action::AmendKey(control::AmendKey { groups, ..amend(account, account.key.standing_bp.into()) })
+}
+
+/// Replaces a revision of a policy, or creates the policy if `revision` is 0.
+#[must_use]
+pub fn set_policy(policy: &Policy, revision: u64, mode: Mode) -> Action {
+    let mode = u8::from(mode).into();
+    Action::SetPolicy(control::SetPolicy { policy: encode_canonical(policy), revision, mode })
 }
 
 /// Replaces a key.

@@ -1,13 +1,14 @@
 //! Exports a scenario as JSON lines for the Python reference executor: items, outcomes, changed rows and roots.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
-use cybermesh_executor::applied::Applied;
+use cybermesh_executor::applied::{Applied, OutboundBody};
+use cybermesh_executor::chain::Topic;
 use cybermesh_executor::genesis::first_rows;
 use cybermesh_executor::parameters::Parameters;
 use cybermesh_executor::rows::{
-    CHUNK_SEQS, Chunk, Conduct, PrincipalRow, ProducerId, RightsRevision, RoleRow, RuleRow, Space, Stream,
-    decode, keys,
+    CHUNK_SEQS, Chunk, Conduct, Mode, Origin, PrincipalRow, ProducerId, RightsRevision, RoleRow, RuleAction,
+    RuleRow, Space, Stream, decode, keys,
 };
 use cybermesh_executor::score::{ReviewStatus, ScoreRow};
 use cybermesh_executor::view::Writes;
@@ -20,14 +21,17 @@ use cybermesh_proto::genesis::RegisteredKey;
 use cybermesh_proto::keys::KeyBundle;
 use cybermesh_proto::message::SignedGovernance;
 use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
-use cybermesh_proto::message::pb::control::v1::{SetPrincipal, SetRole};
+use cybermesh_proto::message::pb::control::v1::{DeadLetter, Leaf, SetPrincipal, SetRole};
 use cybermesh_proto::state_proof::scope_of;
 use cybermesh_proto::wire::decode_canonical;
 use cybermesh_proto::{Digest, Kid};
+use prost::Message as _;
 use serde_json::{Value, json};
 
 use crate::TestChain;
 use crate::chain::codes;
+use crate::random_policy::{Authors, first_file};
+use crate::scenario::Scenario;
 
 /// Returns the trace line for the genesis.
 #[must_use]
@@ -45,6 +49,7 @@ pub fn genesis(fixture: &TestChain) -> Value {
         "keys": genesis.registry.iter().map(key).collect::<Vec<_>>(),
         "principals": genesis.principals.iter().map(first_principal).collect::<Vec<_>>(),
         "parameters": parameters,
+        "policies": [first_file()],
         "tree": tree(&first_rows(genesis).unwrap(), fixture.parent.state_root, &[]),
     }})
 }
@@ -96,14 +101,17 @@ fn key(key: &RegisteredKey) -> Value {
         "standing_bp": key.standing_bp,
         "denies_alone": key.reach.denies_alone,
         "all_tenants": key.reach.all_tenants,
+        "owner": key.subject.as_str(),
+        "groups": [],
     })
 }
 
 /// Returns the trace line for a block that was just decided.
 #[must_use]
-pub fn block(fixture: &TestChain, now_ms: u64, items: &[Item], applied: &Applied) -> Value {
+pub fn block(fixture: &TestChain, scenario: &Scenario, items: &[Item], applied: &Applied) -> Value {
+    let now_ms = scenario.now_ms;
     let items = items.iter().zip(codes(applied)).map(|(item, code)| {
-        let mut line = self::item(item);
+        let mut line = self::item(item, &scenario.authors);
         line["outcome"] = code.name().into();
         line
     });
@@ -116,19 +124,21 @@ pub fn block(fixture: &TestChain, now_ms: u64, items: &[Item], applied: &Applied
     }})
 }
 
-fn item(item: &Item) -> Value {
+fn item(item: &Item, authors: &Authors) -> Value {
     match item {
-        Item::Event(bytes) => event(&SignedEvent::decode(bytes.as_slice()).unwrap()),
+        Item::Event(bytes) => event(&SignedEvent::decode(bytes.as_slice()).unwrap(), bytes.as_slice().len()),
         Item::Governance(bytes) => {
             let signed = SignedGovernance::decode(bytes.as_slice()).unwrap();
-            json!({"governance": action(signed.transaction().action.as_ref().unwrap()), "signed": hex::encode(bytes.as_slice())})
+            let action = action(signed.transaction().action.as_ref().unwrap(), authors);
+            json!({"governance": action, "signed": hex::encode(bytes.as_slice())})
         }
         other => panic!("a trace cannot contain a {} item", other.kind().name()),
     }
 }
 
-fn event(signed: &SignedEvent) -> Value {
+fn event(signed: &SignedEvent, size: usize) -> Value {
     let event = signed.event();
+    let labels: BTreeMap<_, _> = event.labels.iter().map(|label| (&label.name, &label.value)).collect();
     json!({
         "id": signed.id().0.to_string(),
         "type": event.r#type,
@@ -147,16 +157,19 @@ fn event(signed: &SignedEvent) -> Value {
         "payload": hex::encode(&event.payload),
         "algorithms": signed.algorithms().map(u8::from).collect::<Vec<_>>(),
         "signed": hex::encode(signed.signature()),
+        "size": size, "title": event.title, "labels": labels, "device_id": event.device_id, "layer": event.layer,
+        "schema_version": event.schema_version, "clearance": event.clearance, "tlp": event.tlp,
     })
 }
 
-fn action(action: &Action) -> Value {
+fn action(action: &Action, authors: &Authors) -> Value {
     let word = |only: bool| if only { "ed25519" } else { "whole" };
     match action {
         Action::RevokeKey(key) => json!({"action": "revoke_key", "kid": hex::encode(&key.kid)}),
         Action::AmendKey(key) => json!({
             "action": "amend_key", "kid": hex::encode(&key.kid), "types": key.types, "demand": word(key.ed25519_only),
             "standing_bp": key.standing_bp, "denies_alone": key.denies_alone, "all_tenants": key.all_tenants,
+            "groups": key.groups,
         }),
         Action::RegisterKey(key) => {
             let bundle: KeyBundle = decode_canonical(&key.bundle).unwrap();
@@ -164,6 +177,7 @@ fn action(action: &Action) -> Value {
                 "action": "register_key", "kid": hex::encode(bundle.kid().0.as_bytes()), "tenant": key.tenant,
                 "types": key.types, "algorithms": algorithms(&bundle), "demand": word(key.ed25519_only),
                 "standing_bp": key.standing_bp, "denies_alone": key.denies_alone, "all_tenants": key.all_tenants,
+                "owner": key.subject, "groups": key.groups,
             })
         }
         Action::ChangeParameters(change) => {
@@ -190,6 +204,10 @@ fn action(action: &Action) -> Value {
         Action::RemoveAgent(agent) => {
             json!({"action": "remove_agent", "path": agent.path, "kid": hex::encode(&agent.kid)})
         }
+        Action::SetPolicy(change) => json!({
+            "action": "set_policy", "file": authors.file_of(&change.policy), "revision": change.revision,
+            "mode": Mode::try_from(change.mode as u8).unwrap().name(),
+        }),
         other => panic!("no such action in a trace: {other:?}"),
     }
 }
@@ -241,12 +259,14 @@ fn after(fixture: &TestChain, now_ms: u64, applied: &Applied) -> Value {
     let leaves = audit_leaves(applied);
     let audit: Vec<_> = leaves.iter().filter_map(gap).collect();
     let left_out: Vec<_> = leaves.iter().filter_map(left_out).collect();
+    let mut rule_changes: Vec<_> = leaves.iter().filter_map(rule_change).collect();
+    rule_changes.sort();
     let rights: RightsRevision = fixture.row(&keys::single(Space::RightsRevision)).unwrap();
     json!({
         "subjects": subjects, "rules": rules, "conduct": conduct, "streams": streams, "audit": audit,
         "roles": roles, "principals": principals, "rights_revision": rights.changes, "left_out": left_out,
         "evicted": applied.evicted, "transitions": leaves.iter().filter_map(transition).collect::<Vec<_>>(),
-        "due_ms": applied.due.map(|due| due.get() / 1000),
+        "due_ms": applied.due.map(|due| due.get() / 1000), "rule_changes": rule_changes, "denials": denials(applied),
     })
 }
 
@@ -283,26 +303,23 @@ fn subject(key: &[u8], record: &ScoreRow, now_ms: u64, parameters: &Parameters) 
             "at_ms": one.at_ms, "verdict": verdict,
         })
     });
+    let counters = record.counters.iter().map(|one| {
+        json!([one.id.is_own, one.id.revision, one.id.rule, one.offences, one.until_ms, one.events])
+    });
     json!({
         "scope": scope, "kind": kind, "value": value, "score": record.score(now_ms, parameters.half_life_ms),
         "points": corroboration.points, "contributions": contributions.collect::<Vec<_>>(),
         "residue": record.residue, "residue_at_ms": record.residue_at_ms, "folded": record.folded,
-        "holds": record.rule.as_ref().map(|scope| scope.as_str()),
+        "holds": record.rule.as_ref().map(|scope| scope.as_str()), "ages_from_ms": record.ages_from_ms,
+        "counts_from_ms": record.counts_from_ms, "counters": counters.collect::<Vec<_>>(),
     })
 }
 
 fn rule(key: &[u8], row: Option<RuleRow>) -> Value {
     let (kind, value, rest) = named(keys::name_of(key));
-    let actions = ["", "deny", "allow", "quarantine", "suspend"];
-    let requested = rest[0] == 2;
-    let scope = scope_of(key).unwrap();
-    let action = if requested {
-        actions[usize::from(rest[1])]
-    } else if kind == "ip" || kind == "cidr" {
-        "deny"
-    } else {
-        "quarantine"
-    };
+    let (origin, scope) = (Origin::try_from(rest[0]).unwrap().name(), scope_of(key).unwrap());
+    // The key of a score's rule has no action.
+    let action = rest.get(1).map_or("", |action| RuleAction::try_from(*action).unwrap().name());
     let row = row.map(|row| {
         json!({
             "scope": row.scope.as_str(), "action": row.action.name(), "priority": row.priority, "made_ms": row.made_ms,
@@ -311,7 +328,7 @@ fn rule(key: &[u8], row: Option<RuleRow>) -> Value {
         })
     });
     json!({
-        "kind": kind, "value": value, "origin": if requested { "requested" } else { "automatic" }, "scope": scope,
+        "kind": kind, "value": value, "origin": origin, "scope": scope,
         "action": action, "rule": row,
     })
 }
@@ -338,6 +355,26 @@ fn stream(fixture: &TestChain, tenant: &str, name: &[u8]) -> Value {
     let above: u64 = used.iter().map(|[first, last]| last - first + 1).sum();
     assert_eq!(row.above, above, "the count of used sequence numbers of stream {number}");
     json!({"kid": hex::encode(kid.0.as_bytes()), "stream": number, "low": row.low, "used": used})
+}
+
+/// Returns the kind, value, origin, scope, action and change of an audit entry about a rule or proposal.
+fn rule_change(leaf: &AuditLeaf) -> Option<(&str, &str, &str, &str, &str, u8)> {
+    let AuditEntry::Rule(rule) = &leaf.entry else { return None };
+    let origin = Origin::try_from(rule.origin).unwrap().name();
+    let action = RuleAction::try_from(rule.action).unwrap().name();
+    Some((rule.kind.as_str(), rule.value.as_str(), origin, rule.scope.as_str(), action, rule.change))
+}
+
+/// Returns the messages of the dead letters of denied events. Only those dead letters are inline.
+fn denials(applied: &Applied) -> Vec<String> {
+    let mut messages = Vec::new();
+    for row in applied.outbound.iter().filter(|row| row.topic == Topic::Dlq as u16) {
+        if let OutboundBody::Inline(leaf) = &row.body {
+            let value = Leaf::decode(leaf.as_slice()).unwrap().value;
+            messages.push(DeadLetter::decode(value.as_slice()).unwrap().message);
+        }
+    }
+    messages
 }
 
 fn left_out(leaf: &AuditLeaf) -> Option<Value> {

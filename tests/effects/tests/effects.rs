@@ -131,16 +131,18 @@ fn unprotected_address_is_denied_in_any_notation() {
 
 #[test]
 fn a_rules_expiry_lifts_it_at_its_header_time() {
-    let det = Account::producer("det-1", "acme").denies_alone();
-    let mut fixture = fixture(&[&det]);
-    let applied =
-        fixture.batches(NOW, vec![vec![signed(&det, &critical(&det, 1, NOW, "ip", "198.51.100.9"))]]);
-    let end = automatic(&fixture, "ip", "198.51.100.9").unwrap().expires_ms;
+    let op = Account::operator("op", "acme");
+    let mut fixture = fixture(&[&op]);
+    let request = RuleRequest { ttl_ms: DAY, reason: "test".into(), ..RuleRequest::default() };
+    let deny = with_rule_request(event(&op, 0, 1, NOW, "ip", "198.51.100.9"), "Rule.Deny.v1", &request);
+    let applied = fixture.batches(NOW, vec![vec![signed(&op, &deny)]]);
+    let key = keys::requested_rule(&subject("ip", "198.51.100.9"), "acme", 1);
+    let end = NOW + DAY;
     assert_eq!(applied.due.unwrap().get(), end * 1000, "the result reports the expiry time");
     fixture.block(end - 1, vec![]);
-    assert!(automatic(&fixture, "ip", "198.51.100.9").is_some());
+    assert!(fixture.row::<RuleRow>(&key).is_some());
     let applied = fixture.batches(end, vec![vec![]]);
-    assert_eq!(automatic(&fixture, "ip", "198.51.100.9"), None);
+    assert_eq!(fixture.row::<RuleRow>(&key), None);
     assert_eq!(
         (applied.due, applied.outbound.len()),
         (None, 2),

@@ -5,7 +5,9 @@ use std::collections::BTreeMap;
 use cybermesh_effects::codes;
 use cybermesh_effects::scenario::Scenario;
 use cybermesh_executor::applied::Applied;
-use cybermesh_executor::rows::{Origin, RuleAction, RuleCounts, RuleRow, ScopeRow, Space, decode, keys};
+use cybermesh_executor::rows::{
+    Origin, Proposal, RuleAction, RuleCounts, RuleRow, ScopeRow, Space, decode, keys,
+};
 use cybermesh_executor::score::ScoreRow;
 use cybermesh_proto::Code;
 use cybermesh_proto::audit::{AuditEntry, AuditLeaf};
@@ -93,11 +95,11 @@ fn block_writes_one_audit_entry_for_all_automatic_rules_above_the_limit() {
     assert_eq!(left_out(&applied), ["3 of a b"]);
     assert_eq!((tenants.rules().concat(), tenants.holders(&user("x")).len()), ("ab".into(), 0));
 
-    tenants.wait(HOUR / 2 + 1);
+    tenants.wait(24 * HOUR);
     assert!(left_out(&report(&mut tenants, &[(A, "first")])).is_empty(), "a renewal needs no room");
-    tenants.wait(HOUR / 2);
+    tenants.wait(24 * HOUR);
     assert_eq!(left_out(&report(&mut tenants, &[(A, "x"), (B, "x")])), ["1 of a"]);
-    assert_eq!(tenants.holders(&user("x")), ["b>b"], "the expired rule made room");
+    assert_eq!(tenants.holders(&user("x")), ["b>b"], "the rule of the faded score made room");
 }
 
 #[test]
@@ -147,6 +149,8 @@ fn counts_and_holders_match_the_rules_after_every_block_of_a_hostile_scenario() 
             chain.block(scenario.now_ms, items);
             let rules: Vec<RuleRow> =
                 chain.rows(Space::Rules).iter().map(|(key, value)| decode(key, value).unwrap()).collect();
+            let proposals: Vec<Proposal> =
+                chain.rows(Space::Proposals).iter().map(|(key, value)| decode(key, value).unwrap()).collect();
             let mut paths = BTreeMap::new();
             for rule in rules.iter().filter(|rule| rule.scope.as_str().contains('/')) {
                 *paths.entry(rule.scope.clone()).or_insert(0) += 1;
@@ -158,10 +162,11 @@ fn counts_and_holders_match_the_rules_after_every_block_of_a_hostile_scenario() 
                 let is_own = |scope: &str| Some(tenant_of(scope)) == scope_of(&key);
                 let own = rules
                     .iter()
+                    .chain(proposals.iter().map(|proposal| &proposal.rule))
                     .filter(|rule| is_own(rule.scope.as_str()) && rule.action != RuleAction::Suspend);
                 let count = |origin| own.clone().filter(|rule| rule.origin == origin).count() as u64;
                 let expected = RuleCounts {
-                    automatic: count(Origin::Automatic),
+                    automatic: count(Origin::Score) + count(Origin::Policy),
                     requested: count(Origin::Requested),
                     scopes: paths.keys().filter(|path| is_own(path.as_str())).count() as u64,
                 };
@@ -176,7 +181,7 @@ fn counts_and_holders_match_the_rules_after_every_block_of_a_hostile_scenario() 
                 }
             }
             held.sort();
-            let expected = rules.iter().filter(|rule| rule.origin == Origin::Automatic).map(RuleRow::key);
+            let expected = rules.iter().filter(|rule| rule.origin == Origin::Score).map(RuleRow::key);
             assert_eq!(held, expected.collect::<Vec<_>>(), "seed {seed}");
             automatic += held.len();
         }

@@ -312,7 +312,7 @@ fn scope_change_lifts_the_rule_of_the_old_scope() {
         (NOW + minute, Some(signed(&globex, &second))),
         (NOW + 2 * minute, Some(signed(&analyst, &refuted))),
         (NOW + hour - minute, Some(signed(&acme, &finding(&acme, 2, NOW + hour - minute)))),
-        (NOW + 3 * hour, None),
+        (NOW + 72 * hour, None),
     ];
     let (mut active, mut scopes) = (BTreeMap::new(), Vec::new());
     for (now, item) in steps {
@@ -329,8 +329,16 @@ fn scope_change_lifts_the_rule_of_the_old_scope() {
     }
     let created = |scope: &str| (scope.to_owned(), false);
     let lifted = |scope: &str| (scope.to_owned(), true);
-    let expected =
-        [created("acme"), lifted("acme"), created("*"), lifted("*"), created("acme"), lifted("acme")];
+    // The rule for `*` is renewed before it moves.
+    let expected = [
+        created("acme"),
+        lifted("acme"),
+        created("*"),
+        created("*"),
+        lifted("*"),
+        created("acme"),
+        lifted("acme"),
+    ];
     assert_eq!(scopes, expected);
     assert_eq!(active, BTreeMap::new());
 }

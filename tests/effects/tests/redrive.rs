@@ -331,7 +331,7 @@ fn redriven_event_is_checked_against_the_current_registry() {
 }
 
 #[test]
-fn redriven_verdicts_and_rule_requests_take_effect() {
+fn redriven_verdict_takes_effect_but_a_rule_request_never_does() {
     let [det, requester] = [Account::producer("det-1", "acme"), Account::operator("op", "acme")];
     let analyst = Account::analyst("ana", "acme");
     let mut history = history(&[&det, &requester, &analyst, &operator()]);
@@ -353,14 +353,9 @@ fn redriven_verdicts_and_rule_requests_take_effect() {
     let items = vec![ask(0, 0), ask(0, 1), reach, ask(1, 1), ask(1, 0)];
     let applied = history.block(NOW + 2, items);
     let (done, rejected) = (Code::RedriveApplied, Code::RedriveRejected);
-    assert_eq!(codes(&applied), [done, rejected, Code::GovernanceApplied, done, Code::RedriveRepeated]);
+    assert_eq!(codes(&applied), [done, rejected, Code::GovernanceApplied, rejected, Code::RedriveRepeated]);
     let subject = Subject::parse("user", "mallory").unwrap();
-    let row: RuleRow = history.fixture.row(&keys::requested_rule(&subject, "*", 1)).unwrap();
-    assert_eq!(
-        (row.by, row.made_ms, row.expires_ms),
-        (Some(requester.kid()), NOW + 2, NOW + 9002),
-        "the lifetime starts at the redrive"
-    );
+    assert_eq!(history.fixture.row::<RuleRow>(&keys::requested_rule(&subject, "*", 1)), None);
     assert_eq!(
         history.fixture.row::<ScoreRow>(&keys::score("acme", &subject)).unwrap().score(NOW + 2, 86_400_000),
         0

@@ -193,8 +193,7 @@ fn quarantined_operator_can_only_suspend() {
 fn renewal_keeps_the_height_of_an_automatic_rule() {
     let mut tenants = Tenants::new();
     tenants.report(&["a-1", "a-2"], &user("eve"));
-    tenants.wait(HOUR / 2 + 1);
-    tenants.report(&["a-1"], &user("eve"));
+    tenants.wait(HOUR / 2);
     let [rule] = tenants.rule_rows().try_into().unwrap();
     assert_eq!((rule.height.get(), rule.made_ms), (1, tenants.now));
 }

@@ -78,7 +78,7 @@ fn one_unknown_signature_hides_all_later_salts_and_nonces() {
         let mut items = tenants.items(&["a-1", "a-2"], &user("eve"));
         items.extend(tenants.items(&["a-1", "a-2"], &user("mallory")));
         let created = tenants.chain.batches(tenants.now, vec![items]);
-        [created, tenants.chain.batches(tenants.now + HOUR, vec![vec![]])]
+        [created, tenants.chain.batches(tenants.now + 72 * HOUR, vec![vec![]])]
     });
     let scores = keys::subtree(Space::Subjects, "a");
     for ((one, other), count) in first.iter().zip(&second).zip([6, 4]) {

@@ -87,7 +87,14 @@ impl Tenants {
             "Unallow" => ("Lift", 0, 2),
             _ => (word, HOUR, 0),
         };
-        let request = RuleRequest { scope: scope.into(), ttl_ms, action, reason: "test".into(), priority: 0 };
+        let request = RuleRequest {
+            scope: scope.into(),
+            ttl_ms,
+            action,
+            reason: "test".into(),
+            priority: 0,
+            proposal: Vec::new(),
+        };
         let event = with_rule_request(self.event(operator, subject), &format!("Rule.{word}.v1"), &request);
         self.chain.block(self.now, vec![signed(&account(operator), &event)])[0]
     }
@@ -207,9 +214,9 @@ fn only_a_rule_for_all_tenants_quarantines_a_foreign_producer() {
 fn end_of_a_foreign_rule_does_not_end_a_quarantine() {
     let mut tenants = Tenants::new();
     tenants.report(&["a-1", "a-2"], &producer("b-analyst"));
-    tenants.wait(HOUR / 2);
+    tenants.wait(DAY);
     tenants.report(&["b-1", "b-2"], &producer("b-analyst"));
-    tenants.wait(HOUR / 2);
+    tenants.wait(DAY);
     assert_eq!(tenants.rules(), ["b"]);
     assert!(tenants.is_quarantined("b-analyst"));
 }
@@ -223,10 +230,10 @@ fn quarantine_from_two_scores_ends_with_the_second_rule() {
             tenants.set("shared_findings", shared);
             let reporters = if shared == 0 { ["b-1", "b-2"] } else { ["a-1", "c-1"] };
             tenants.report(&reporters, &producer("b-analyst"));
-            tenants.wait(HOUR / 2);
+            tenants.wait(DAY);
         }
         assert_eq!((tenants.rules().len(), tenants.is_quarantined("b-analyst")), (1, true));
-        tenants.wait(HOUR / 2);
+        tenants.wait(DAY);
         assert_eq!((tenants.rules().len(), tenants.is_quarantined("b-analyst")), (0, false));
     }
 }
@@ -250,7 +257,7 @@ fn rule_of_the_joint_score_moves_to_the_scope_that_it_binds() {
     assert_eq!([tenants.rules(), tenants.holders(&user("eve"))], [["a"], ["*>a"]]);
     tenants.report(&["b-1"], &user("eve"));
     assert_eq!([tenants.rules(), tenants.holders(&user("eve"))], [["*"], ["*>*"]]);
-    tenants.wait(HOUR);
+    tenants.wait(3 * DAY);
     assert_eq!((tenants.rules().len(), tenants.holders(&user("eve")).len()), (0, 0));
 }
 
@@ -274,7 +281,7 @@ fn only_the_findings_of_a_tenant_delete_its_expired_scores() {
 #[test]
 fn automatic_rule_keeps_its_own_score_until_it_ends() {
     let mut tenants = Tenants::new();
-    tenants.set("rule_ttl_ms", 15 * DAY);
+    tenants.set("rule_ttl_ms", 30 * DAY);
     tenants.report(&["a-1", "a-2", "b-1"], &user("eve"));
     tenants.wait(14 * DAY);
     tenants.report(&["a-1", "b-1"], &user("new"));

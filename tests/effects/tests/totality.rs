@@ -6,7 +6,10 @@ use cybermesh_effects::chain::BEGIN_MS;
 use cybermesh_effects::items::{event, signed};
 use cybermesh_effects::scenario::Scenario;
 use cybermesh_effects::{Account, Setup, TestChain, codes};
-use cybermesh_executor::rows::{RuleRow, Space, decode};
+use cybermesh_executor::rows::{
+    Activity, Mode, Origin, Proposal, Revision, Row, RuleRow, Space, Usage, decode,
+};
+use cybermesh_executor::score::ScoreRow;
 use cybermesh_proto::audit::{AuditEntry, AuditLeaf};
 use cybermesh_proto::consensus::{Evidence, Item, ItemKind, Pair, RunReportStatement, Signed, VoteStatement};
 use cybermesh_proto::keys::ValidatorSignature;
@@ -183,4 +186,53 @@ fn hostile_scenarios_reach_the_codes_and_transitions_of_agents() {
         suspend@acme suspend@acme/edge";
     let missing: Vec<_> = wanted.split(' ').filter(|name| !reached.contains(*name)).collect();
     assert_eq!(missing, [""; 0]);
+}
+
+#[test]
+fn hostile_scenarios_reach_the_codes_and_paths_of_policies() {
+    let mut reached = BTreeSet::new();
+    for seed in 1..=4 {
+        let (mut scenario, mut fixture) = Scenario::new(seed);
+        for _ in 0..150 {
+            let items = scenario.block(&fixture, 60);
+            let applied = fixture.batches(scenario.now_ms, vec![items]);
+            reached.extend(codes(&applied).iter().map(|code| code.name()));
+            for (key, value) in &applied.writes {
+                let paths = value.as_ref().map(|value| paths_of(key, value, &fixture)).unwrap_or_default();
+                reached.extend(paths.into_iter().filter(|(_, is_taken)| *is_taken).map(|(name, _)| name));
+            }
+        }
+    }
+    let wanted = "policy.denied, governance.policy, rule.proposal_unknown, rule.own_proposal, shadow policy, disabled, \
+        removed, proposed by its policy, shadow, too wide, beyond max_blocks, needs a second operator, \
+        lift needs a second operator, renewal, second offence, distinct, approved, late, forgotten, quota";
+    let missing: Vec<_> = wanted.split(", ").filter(|name| !reached.contains(name)).collect();
+    assert_eq!(missing, [""; 0]);
+}
+
+/// Returns the paths that can have written a row, each with whether it did.
+fn paths_of(key: &[u8], value: &[u8], fixture: &TestChain) -> Vec<(&'static str, bool)> {
+    fn row<R: Row>(key: &[u8], value: &[u8]) -> R {
+        decode(key, value).unwrap()
+    }
+    match Space::of(key).unwrap() {
+        Space::Revisions => match row::<Revision>(key, value).mode {
+            Mode::Shadow => vec![("shadow policy", true)],
+            mode => vec![(mode.name(), true)],
+        },
+        Space::Proposals => vec![(row::<Proposal>(key, value).held.name(), true)],
+        Space::Activity => vec![("late", row::<Activity>(key, value).late > 0)],
+        Space::Usage => vec![("quota", row::<Usage>(key, value).bytes.is_some())],
+        Space::Subjects => vec![("forgotten", row::<ScoreRow>(key, value).counts_from_ms > 0)],
+        Space::Rules => {
+            let rule: RuleRow = row(key, value);
+            vec![
+                ("renewal", rule.origin == Origin::Score && rule.height < fixture.parent.height),
+                ("approved", rule.origin == Origin::Requested && rule.cause.is_some()),
+                ("distinct", String::from_utf8_lossy(rule.reason.as_slice()).contains("distinct values")),
+                ("second offence", rule.cause.is_some_and(|cause| cause.offence > 1)),
+            ]
+        }
+        _ => Vec::new(),
+    }
 }

@@ -139,7 +139,12 @@ pub fn continued_after(mut old: TestChain, items: Vec<Item>) -> TestChain {
     for _ in 1..10 {
         old.block(NOW, vec![]);
     }
-    let last: Decision = old.batches(NOW, vec![items]).decision;
+    let last = old.batches(NOW, vec![items]).decision;
+    continued(old, last)
+}
+
+/// Returns a chain that continues the newest decision of another.
+pub fn continued(old: TestChain, last: Decision) -> TestChain {
     let genesis = Genesis {
         time_us: TimeUs::new(last.time_us.get() + 1),
         registry: List::default(),

@@ -2,7 +2,7 @@
 
 After each block, every row in the trace must match the reference, and every row that the reference changed must be
 in the trace. The audit leaves of a block are compared as one list. The exact rows of the trace, with the reference's
-own secret and salts, must give the state root. The rows about paths, tickets and agents are compared byte by byte.
+own secret and salts, must give the state root. The rows of `exact` are compared byte by byte.
 """
 
 import json
@@ -16,6 +16,7 @@ from .tree import Tree
 GOVERNED = "governance.applied"
 # These outcomes depend on heights and signatures, which a trace lacks.
 UNCHECKED = ("governance.expired", "governance.repeated", "governance.quorum_lost")
+VALUES = ("rights_revision", "left_out", "evicted", "transitions", "due_ms", "rule_changes", "denials")
 ROWS = {
     "subjects": rows.subject_row,
     "rules": lambda state, key, _: rows.rule_row(state, key),
@@ -71,18 +72,21 @@ class Comparison:
         self.outcomes[found] += 1
 
     def _govern(self, where: str, action, found: str, now: int) -> None:
-        """Decides the outcome of a change of rights or of the fleet. Any other action has the trace's outcome."""
+        """Decides the outcome of a change of rights, the fleet or a policy. Other actions have the trace's outcome."""
         if action.get("action") in trace.RIGHTS_ACTIONS and found not in UNCHECKED:
             _agree(where, trace.change_rights(self.state.rights, action, now) or GOVERNED, found)
             self.outcomes[found] += 1
         elif action.get("action") in trace.FLEET_ACTIONS and found not in UNCHECKED:
             _agree(where, trace.change_fleet(self.state.fleet, action) or GOVERNED, found)
             self.outcomes[found] += 1
+        elif action.get("action") == "set_policy" and found not in UNCHECKED:
+            _agree(where, trace.change_policy(self.state, action) or GOVERNED, found)
+            self.outcomes[found] += 1
         elif found == GOVERNED:
             trace.govern(self.state, action)
 
     def _after(self, where: str, after, now: int) -> None:
-        unknown = sorted(after.keys() - {*trace.TABLES, "rights_revision", "left_out", "evicted", "transitions", "due_ms"})
+        unknown = sorted(after.keys() - {*trace.TABLES, *VALUES})
         if unknown:
             raise TraceError(f"{where}: no table is called {', '.join(unknown)}")
         listed = set()
@@ -94,7 +98,7 @@ class Comparison:
                 self.rows[name] += 1
         self._unlisted(where, listed, now)
         _agree(f"{where}, rights revision", self.state.rights.revision, trace.take(after, "rights_revision", int))
-        _agree_on_row(where, rows.limits(self.state), after)
+        _agree_on_row(where, rows.limits(self.state) | rows.reports(self.state), after)
         self.rows += Counter({"evicted": self.state.evicted, "left-out rules": len(self.state.rules.left_out)})
         _agree_on_row(where, {"transitions": rows.transitions(self.state), "due_ms": self.state.due_ms()}, after)
         self.rows.update(f"{change['to']} agents" for change in after["transitions"])
@@ -109,12 +113,12 @@ class Comparison:
                 _agree(f"{where}, {name} {shown(key)}", ROWS[name](self.state, key, now), "no row")
 
     def summary(self) -> str:
-        """Returns the counts of compared events, rows and outcomes."""
-        rows_seen, outcomes = (
+        """Returns the counts of compared events, rows, outcomes and paths."""
+        rows_seen, outcomes, paths = (
             ", ".join(f"{count} {name}" for name, count in sorted(counted.items()))
-            for counted in (self.rows, self.outcomes)
+            for counted in (self.rows, self.outcomes, +self.state.reached)
         )
-        return f"{self.events} events, {self.blocks} blocks; rows: {rows_seen}; outcomes: {outcomes}"
+        return f"{self.events} events, {self.blocks} blocks; rows: {rows_seen}; outcomes: {outcomes}; paths: {paths}"
 
 
 def shown(key) -> str:

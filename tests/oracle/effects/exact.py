@@ -1,23 +1,28 @@
-"""The exact keys and values of the rows about paths, tickets and agents (`docs/reference/state.md`)."""
+"""The exact rows about rules, proposals, activity, usage, paths, tickets and agents (`docs/reference/state.md`)."""
+
+from hashlib import sha256
 
 from cybermesh import cbor
 from cybermesh.access import tenant_of
 from cybermesh.keys import ED25519
 
-from .rules import AUTOMATIC, REQUESTED
+from .automatic import Activity
+from .rules import REQUESTED, SCORE, row_key
 from .silence import REACHABILITY
 
-SPACES = COUNTS, SCOPES, TICKETS, AGENTS, PEERS, AGENT_DUE, AGENT_CLOCK = 29, 31, 32, 33, 34, 35, 36
+RULES, DUE, COUNTS, SCOPES, TICKETS, AGENTS, PEERS, AGENT_DUE, AGENT_CLOCK = 11, 12, 29, 31, 32, 33, 34, 35, 36
+ACTIVITY, USAGE, PROPOSALS, REVIEW = 39, 40, 41, 42
+SPACES = RULES, DUE, COUNTS, SCOPES, TICKETS, AGENTS, PEERS, AGENT_DUE, AGENT_CLOCK, ACTIVITY, USAGE, PROPOSALS, REVIEW
 # The kit's CBOR has no booleans.
 BOOLEANS = {False: b"\xf4", True: b"\xf5"}
 
 
 def exact_rows(state) -> dict:
     """Returns all rows of `SPACES`."""
-    rows, rules, fleet = {}, state.rules, state.fleet
+    rows, rules, fleet = _rule_rows(state.rules) | _policy_rows(state), state.rules, state.fleet
     for tenant in state.tenants():
         paths = rules.paths(tenant)
-        counts = rules.count(tenant, AUTOMATIC), rules.count(tenant, REQUESTED), len(paths)
+        counts = rules.count(tenant, SCORE), rules.count(tenant, REQUESTED), len(paths)
         rows[_key(COUNTS, tenant)] = cbor.encode(counts)
         rows |= {_key(SCOPES, tenant, path.encode()): cbor.encode([path, count]) for path, count in paths.items()}
     for kid, ticket in fleet.tickets.items():
@@ -33,6 +38,30 @@ def exact_rows(state) -> dict:
         rows[_key(AGENT_DUE, "*", at_ms.to_bytes(8, "big") + path.encode())] = cbor.encode([at_ms, path])
     if clock.set_ms is not None:
         rows[_key(AGENT_CLOCK, "*")] = cbor.encode([clock.now_ms, clock.set_ms, clock.next_ms])
+    return rows
+
+
+def _rule_rows(rules) -> dict:
+    rows = {row_key(key): cbor.encode(rule.row(key)) for key, rule in rules.active.items()}
+    rows |= {row_key(key): proposal.row(key) for key, proposal in rules.proposals.items()}
+    for key, at_ms in rules.queue().items():
+        name = at_ms.to_bytes(8, "big") + sha256(row_key(key)).digest()
+        rows[_key(DUE, "*", name)] = cbor.encode([at_ms, row_key(key)])
+    return rows
+
+
+def _policy_rows(state) -> dict:
+    rows = {}
+    for (tenant, policy), one in state.activity.items():
+        if one != Activity():
+            numbers = one.revision, one.matches, one.blocks, one.late, one.too_wide, one.too_many
+            row = [policy, *numbers, sorted(one.recent.items())]
+            rows[_key(ACTIVITY, tenant, "/".join(policy).encode())] = cbor.encode(row)
+    for (tenant, policy, position, kid), meters in state.usage.items():
+        name = "/".join(policy).encode() + bytes([0, position]) + (kid or b"")
+        rows[_key(USAGE, tenant, name)] = cbor.encode([[policy, position, kid], *meters])
+    if state.review_from is not None:
+        rows[_key(REVIEW, "*")] = cbor.encode([state.review_from])
     return rows
 
 

@@ -1,6 +1,6 @@
 """A registered key, and the events that it may sign (section 2)."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 # First words that the pattern `*` does not cover.
 RESERVED = ("Verdict", "Rule")
@@ -19,6 +19,8 @@ class Key:
     standing_bp: int
     denies_alone: bool
     all_tenants: bool
+    owner: str = ""
+    groups: list = field(default_factory=list)
     ended: bool = False
     # Whether the key has the role `agent`, like the keys of tickets and agents.
     of_agent: bool = False

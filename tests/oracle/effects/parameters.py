@@ -40,6 +40,7 @@ PARAMETERS = {
     "redrives_max": (100_000, 1, 100_000_000),
     "agent_ack_min_ms": (60_000, 100, 3_600_000),
     "agent_ack_quiet_ms": (600_000, 1_000, 86_400_000),
+    "approvals": (1, 1, 2),
 }
 
 DEFAULTS = {name: default for name, (default, _, _) in PARAMETERS.items()}

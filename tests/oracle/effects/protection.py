@@ -1,5 +1,6 @@
 """Protected subjects: fixed ranges, the genesis list, and all IPv6 embeddings of their IPv4 addresses."""
 
+from functools import cache
 from ipaddress import IPv4Network, IPv6Network, ip_network
 
 from .subjects import network, normalize
@@ -35,8 +36,9 @@ class Protection:
         fitting = [subject for subject in subjects if normalize(*subject) is not None]
         listed_networks = [found for found in map(network, fitting) if found is not None]
         self.networks = [every for found in FIXED + listed_networks for every in (found, *inside(found))]
+        self.covers = cache(self._covers)
 
-    def covers(self, subject) -> bool:
+    def _covers(self, subject) -> bool:
         """Returns whether a canonical subject is protected."""
         if subject[0] == "validator" or subject in self.named:
             return True
@@ -47,6 +49,12 @@ class Protection:
         if own.prefixlen < SHORTEST[own.version]:
             return True
         return any(own.overlaps(other) for other in self.networks)
+
+
+def is_wider(subject, ipv4: int, ipv6: int) -> bool:
+    """Returns whether a subject is a prefix shorter than these lengths, also in an embedding of IPv4."""
+    own = network(subject)
+    return own is not None and any(one.prefixlen < {4: ipv4, 6: ipv6}[one.version] for one in (own, *inside(own)))
 
 
 def inside(found) -> list:

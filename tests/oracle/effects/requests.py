@@ -1,16 +1,35 @@
-"""Validates and applies operators' rule requests (section 7)."""
+"""Operators' rule requests, lifts and approvals (sections 7 and 12)."""
+
+import math
+from dataclasses import replace
+from hashlib import sha256
 
 from cybermesh.access import ALL_TENANTS, is_path, tenant_of
 from cybermesh.messages import text_is_clean
-from cybermesh.protobuf import ENUM, STRING, UINT32, UINT64, Field, Message, DecodeError, decode
+from cybermesh.protobuf import BYTES, ENUM, STRING, UINT32, UINT64, Field, Message, DecodeError, decode
 
-from .rules import SUSPEND, Rule, requested_key
+from .protection import is_wider
+from .rules import (
+    ACTIONS,
+    HELD_APPROVAL,
+    HELD_LIFT,
+    ORIGINS,
+    REQUESTED,
+    RESTS_ON_MAX,
+    SCORE,
+    SUSPEND,
+    Rule,
+    proposal_key,
+    rule_key,
+)
+from .scores import Subject
 from .subjects import RULED
 
 MEDIA_TYPE = "application/vnd.cybermesh.rule.v1+protobuf"
 REQUEST_BYTES_MAX = 1_024
 REASON_MAX, PRIORITY_MAX = 256, 1_000
-ACTIONS = {1: "deny", 2: "allow", 3: "quarantine", 4: SUSPEND}
+ACTION_NAMES = {number: name for name, number in ACTIONS.items()}
+BLOCKING = ("deny", "quarantine")
 SWITCH = ("rules", "automatic")
 
 RULE_REQUEST = Message(
@@ -20,15 +39,16 @@ RULE_REQUEST = Message(
     Field(3, "ttl_ms", UINT64),
     Field(4, "reason", STRING),
     Field(5, "action", ENUM),
+    Field(6, "proposal", BYTES),
 )
 
 
 def request(state, event, key, name, now: int):
-    """Creates, replaces or lifts a requested rule. The function returns the rejection, or None."""
-    if state.rules.in_quarantine(event.producer) and event.type != "Rule.Suspend.v1":
+    """Creates, replaces, lifts or approves a rule. The function returns the rejection, or None."""
+    verb = event.type.split(".")[1].lower()
+    if state.rules.in_quarantine(key.kid) and verb not in (SUSPEND, "lift"):
         return "producer.quarantined"
-    lifts = event.type == "Rule.Lift.v1"
-    asked = _read(event, lifts, state.parameters["requested_ttl_max_ms"])
+    asked = _read(event, verb, state.parameters["requested_ttl_max_ms"])
     if asked is None:
         return "rule.request"
     scope = asked.scope or key.tenant
@@ -36,31 +56,115 @@ def request(state, event, key, name, now: int):
         return "rule.scope"
     if tenant_of(scope) not in state.tenants():
         return "rule.tenant"
-    action = ACTIONS[asked.action] if lifts else event.type.split(".")[1].lower()
-    if not (name == SWITCH if action == SUSPEND else name[0] in RULED):
+    action = verb if verb in ACTIONS else ACTION_NAMES[asked.action]
+    frees_key = (verb, action, name[0]) == ("lift", "quarantine", "producer")
+    if not (name == SWITCH if action == SUSPEND else name[0] in RULED or frees_key):
         return "rule.subject"
-    if not lifts and action in ("deny", "quarantine") and state.protection.covers(name):
+    if verb in BLOCKING and state.protection.covers(name):
         return "rule.protected"
-    active, rule_key = state.rules.active, requested_key(name, scope, action)
-    if lifts and rule_key not in active:
-        return "rule.unknown"
-    if lifts:
-        del active[rule_key]
-    elif _is_full(state, rule_key, scope, action):
-        return "rule.full"
+    target = rule_key(name, REQUESTED, scope, action)
+    if verb == "lift":
+        return _ask_lift(state, target, key, asked.reason, now)
+    if verb == "approve":
+        return _approve(state, target, event, key, asked.proposal, now)
+    rule = Rule(scope, action, asked.priority, now, now + asked.ttl_ms, [event.id], asked.reason, state.height, key.kid)
+    if _needs_four_eyes(state, target):
+        return _propose(state, target, rule, HELD_APPROVAL, now)
+    return _put(state, target, rule)
+
+
+def _needs_four_eyes(state, target) -> bool:
+    is_wide = target[3] == ALL_TENANTS or is_wider(target[:2], 16, 48)
+    return state.parameters["approvals"] == 2 and is_wide and target[4] != SUSPEND
+
+
+def _put(state, target, rule: Rule, has_room: bool = False):
+    if rule.action == SUSPEND:
+        is_full = state.rules.lacks_room(rule.scope) and not state.fleet.any_within(rule.scope)
     else:
-        ends = now + asked.ttl_ms
-        active[rule_key] = Rule(scope, action, asked.priority, now, ends, [event.id], asked.reason, state.height)
-    return None
+        is_full = state.rules.is_full(target, math.inf if has_room else state.parameters["rules_max"])
+    return "rule.full" if is_full else state.rules.put(target, rule)
 
 
-def _is_full(state, rule_key, scope: str, action: str) -> bool:
-    if action == SUSPEND:
-        return state.rules.lacks_room(scope) and not state.fleet.any_within(scope)
-    return state.rules.is_full(rule_key, state.parameters["rules_max"])
+def _propose(state, target, rule: Rule, held: int, now: int):
+    key = proposal_key(target, rule)
+    if state.rules.is_full(key, state.parameters["rules_max"]):
+        return "rule.full"
+    return state.rules.propose(key, rule, held, now)
 
 
-def _read(event, lifts: bool, ttl_max: int):
+def _ask_lift(state, target, key, reason: str, now: int):
+    if state.rules.in_quarantine(key.kid):
+        is_allowed = target[0] != "producer" and target[4] in BLOCKING
+        return None if is_allowed and _lift(state, target, now, only_automatic=True) else "producer.quarantined"
+    rule = state.rules.active.get(target)
+    if rule is not None and rule.action == "allow" and _needs_four_eyes(state, target):
+        return _propose(state, target, replace(rule, by=key.kid, reason=reason), HELD_LIFT, now)
+    return None if _lift(state, target, now) else "rule.unknown"
+
+
+def _lift(state, target, now: int, only_automatic=False) -> bool:
+    """Ends the rules and proposals of a subject, scope and action, and returns whether there were any."""
+    rules, name, (scope, action) = state.rules, target[:2], target[3:]
+    origins = [origin for origin in ORIGINS if origin != REQUESTED or not only_automatic]
+    keys = [rule_key(name, origin, scope, action) for origin in origins]
+    lifted = [key for key in keys if key in rules.active and rules.active[key].action == action]
+    ended = [key for key in rules.proposed(name, scope, action) if key[2] in origins]
+    for key in lifted:
+        rules.lift(key)
+    for key in ended:
+        rules.end_proposal(key)
+    found = {key[2] for key in lifted + ended}
+    state.reached["lifts of automatic rules"] += bool(found - {REQUESTED})
+    if found and action in BLOCKING and "/" not in scope:
+        if scope != ALL_TENANTS:
+            _forget(state, scope, name, scope, now)
+        if state.parameters["shared_findings"] or (SCORE in found and scope == ALL_TENANTS):
+            _forget(state, ALL_TENANTS, name, scope, now)
+    return bool(found)
+
+
+def _forget(state, row: str, name, scope: str, now: int) -> None:
+    state.touch((row, *name))
+    subject = state.subjects.setdefault((row, *name), Subject())
+    if row == scope:
+        subject.counters, subject.residue, subject.counts_from_ms = {}, 0, now
+    for contribution in subject.contributions:
+        if scope in (ALL_TENANTS, contribution.tenant):
+            contribution.weight = 0
+    subject.ages_from_ms = max(subject.ages_from_ms, now)
+
+
+def _approve(state, target, event, approver, wanted: bytes, now: int):
+    rules = state.rules
+    keys = rules.proposed(target[:2], *target[3:])
+    key = next((key for key in keys if sha256(rules.proposals[key].row(key)).digest() == wanted), None)
+    if key is None or rules.proposals[key].expires_ms <= now:
+        return "rule.proposal_unknown"
+    proposed, held = rules.proposals[key].rule, rules.proposals[key].held
+    proposer = state.keys.get(proposed.by)
+    if proposer is not None and proposer.ended:
+        return "rule.proposal_unknown"
+    if proposer is not None and proposer.owner == approver.owner:
+        return "rule.own_proposal"
+    if held == HELD_LIFT:
+        _lift(state, target, now)
+        state.reached["approved lifts"] += 1
+        return None
+    lifetime = min(proposed.expires_ms - proposed.made_ms, state.parameters["requested_ttl_max_ms"])
+    cited, by = [event.id, *proposed.rests_on][:RESTS_ON_MAX], (proposer or approver).kid
+    rule = replace(proposed, made_ms=now, expires_ms=now + lifetime, rests_on=cited, height=state.height, by=by)
+    if proposer is None and _needs_four_eyes(state, target):
+        refused = _propose(state, target, rule, HELD_APPROVAL, now)
+    else:
+        refused = _put(state, target, rule, has_room=proposer is not None)
+    if refused is None:
+        rules.end_proposal(key)
+        state.reached["approvals"] += 1
+    return refused
+
+
+def _read(event, verb: str, ttl_max: int):
     """Decodes the request. The function returns None if the payload or a field is invalid."""
     payload = event.payload
     if event.content_type != MEDIA_TYPE or event.encrypted or len(payload) > REQUEST_BYTES_MAX:
@@ -71,7 +175,7 @@ def _read(event, lifts: bool, ttl_max: int):
         return None
     scope_fits = asked.scope in ("", ALL_TENANTS) or is_path(asked.scope)
     reason_fits = text_is_clean(asked.reason, 1, REASON_MAX)
-    ttl_fits = asked.ttl_ms == 0 if lifts else 1 <= asked.ttl_ms <= ttl_max
-    action_fits = asked.action in ACTIONS if lifts else asked.action == 0
+    ttl_fits = 1 <= asked.ttl_ms <= ttl_max if verb in ACTIONS else asked.ttl_ms == 0
+    action_fits = asked.action == 0 if verb in ACTIONS else asked.action in ACTION_NAMES
     fits = scope_fits and asked.priority <= PRIORITY_MAX and ttl_fits and reason_fits and action_fits
-    return asked if fits else None
+    return asked if fits and len(asked.proposal) == (32 if verb == "approve" else 0) else None

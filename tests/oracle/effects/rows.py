@@ -1,10 +1,9 @@
 """Formats subjects, rules, conduct, streams and rights as the rows of a trace."""
 
-from dataclasses import asdict
+from dataclasses import asdict, astuple
 
 from . import scores
 from .parameters import BP_SCALE
-from .rules import AUTOMATIC
 from .scores import Subject
 
 LEFT_OUT_SCOPES_MAX = 8
@@ -38,6 +37,9 @@ def _stored(state, key) -> dict:
         "residue": subject.residue,
         "residue_at_ms": subject.residue_at_ms,
         "folded": subject.folded,
+        "ages_from_ms": subject.ages_from_ms,
+        "counts_from_ms": subject.counts_from_ms,
+        "counters": [[*name, *astuple(counter)] for name, counter in sorted(subject.counters.items())],
         "holds": state.rules.held.get(key),
     }
 
@@ -49,10 +51,7 @@ def rule_row(state, key) -> dict:
         return {"rule": None}
     columns = "scope", "action", "priority", "made_ms", "expires_ms", "reason", "height"
     row = {name: getattr(rule, name) for name in columns}
-    if key[2] == AUTOMATIC:
-        return {"rule": row | {"rests_on": [event.hex() for event in rule.rests_on]}}
-    # The specification defines `rests_on` only for automatic rules.
-    return {"rule": row}
+    return {"rule": row | {"rests_on": [event.hex() for event in rule.rests_on]}}
 
 
 def conduct_row(state, kid: bytes) -> dict:
@@ -87,8 +86,13 @@ def audit_row(leaf) -> dict:
 def limits(state) -> dict:
     """Returns the effects of the limits in the current block: the audit entry of left-out rules, and the evictions."""
     keys = state.rules.left_out
-    entry = {"rules": len(keys), "scopes": sorted({key[3] for key in keys})[:LEFT_OUT_SCOPES_MAX]}
+    entry = {"rules": len(keys), "scopes": sorted({scope for scope, _ in keys})[:LEFT_OUT_SCOPES_MAX]}
     return {"left_out": [entry] if keys else [], "evicted": state.evicted}
+
+
+def reports(state) -> dict:
+    """Returns the block's audit entries about rules and proposals, and the messages of its denied events."""
+    return {"rule_changes": sorted(state.rules.changes), "denials": state.denials}
 
 
 def transitions(state) -> list:

@@ -49,14 +49,17 @@ class Subject:
     residue: int = 0
     residue_at_ms: int = 0
     folded: bool = False
-    last_finding_ms: int = 0
+    ages_from_ms: int = 0
+    counts_from_ms: int = 0
+    # The counters by (is the tenant's own policy, revision, position of the policy rule).
+    counters: dict = field(default_factory=dict)
 
     def add(self, contribution: Contribution, now: int, half_life: int) -> None:
         """Appends a contribution. A full list folds one contribution first."""
         if len(self.contributions) == CONTRIBUTIONS_MAX:
             self._fold(now, half_life)
         self.contributions.append(contribution)
-        self.last_finding_ms = now
+        self.ages_from_ms = max(self.ages_from_ms, now)
 
     def _fold(self, now: int, half_life: int) -> None:
         by = self.by_producer()

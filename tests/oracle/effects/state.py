@@ -2,15 +2,18 @@
 
 from collections import Counter
 from copy import deepcopy
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from hashlib import sha256
 
 from cybermesh.access import ALL_TENANTS
 from cybermesh.agents import ENFORCED, ENROL
 
+from . import automatic, counting, quotas
+from .conditions import Facts
 from .fleet import Fleet
 from .keys import RESERVED, Key
 from .parameters import UNIT_OF_WEIGHT, BP_SCALE
+from .policies import ENABLED, Policies, Policy
 from .protection import Protection
 from .requests import request
 from .rights import Rights
@@ -21,7 +24,7 @@ from .subjects import SCORED, normalize
 from .verdicts import VERDICTS, apply_verdict
 from .window import Windows
 
-RULES = ("Rule.Deny.v1", "Rule.Allow.v1", "Rule.Quarantine.v1", "Rule.Suspend.v1", "Rule.Lift.v1")
+RULES = ("Rule.Deny.v1", "Rule.Allow.v1", "Rule.Quarantine.v1", "Rule.Suspend.v1", "Rule.Lift.v1", "Rule.Approve.v1")
 SCORES_PER_CHANGE = 2
 APPLIED, LATE = "event.applied", "event.applied_late"
 
@@ -46,18 +49,29 @@ class Event:
     encrypted: bool
     payload: bytes
     algorithms: list
+    # The bytes of the signed event.
+    size: int = 0
+    title: str = ""
+    labels: dict = field(default_factory=dict)
+    device_id: str = ""
+    schema_version: int = 1
+    layer: int = 0
+    clearance: int = 0
+    tlp: int = 0
 
 
 class State:
     """The state of the effects."""
 
-    def __init__(self, parameters: dict, protected, keys, principals=(), chain=bytes(32)):
+    def __init__(self, parameters: dict, protected, keys, principals=(), chain=bytes(32), policies=()):
         self.chain, self.height = chain, 0
         self.parameters = dict(parameters)
         self.protection = Protection(protected)
         self.keys = {key.kid: key for key in keys}
         self.windows = Windows()
-        self.rules = Rules(self.keys)
+        # How often the replay has taken each path that a comparison should cover.
+        self.reached = Counter()
+        self.rules = Rules(self.keys, self.reached)
         self.rights = Rights(principals)
         self.fleet = Fleet(self)
         # The scores by (scope, kind, value).
@@ -71,20 +85,29 @@ class State:
         self.touched = {}
         # The number of scores that the current block has deleted before their expiry.
         self.evicted = 0
+        self.policies = Policies(self.protection)
+        for text in policies:
+            self.policies.set(Policy(text, ENABLED), 0, self.tenants())
+        # The activity by (tenant, policy id), and the meters by (tenant, policy id, quota, kid or None).
+        self.activity, self.usage = {}, {}
+        # The lowest key that the running review has not looked at, or None.
+        self.review_from = None
+        # The messages of the current block's denied events.
+        self.denials = []
 
     def begin_block(self, now: int) -> None:
         """Starts a block, lifts the expired rules, and advances the agents' clock."""
         self.height += 1
-        self.rules.height = self.height
         self.audit, self.touched, self.evicted = [], {}, 0
-        self.unheld = {key: one.last_finding_ms for key, one in self.subjects.items() if key not in self.rules.held}
-        self.rules.left_out = set()
-        self.rules.expire(now)
+        self.unheld = {key: one.ages_from_ms for key, one in self.subjects.items() if key not in self.rules.held}
+        self.rules.left_out, self.rules.changes, self.denials = set(), [], []
+        automatic.handle_due(self, now)
         self.fleet.silence.begin_block(now)
 
     def end_block(self, now: int) -> None:
         """Ends a block, and deletes the oldest scores of each changed scope if they are expired or too many."""
         self.fleet.silence.end_block()
+        automatic.review(self)
         for scope, changes in Counter(key[0] for key in self.touched).items():
             oldest = sorted((at_ms, key_hash(key), key) for key, at_ms in self.unheld.items() if key[0] == scope)
             for at_ms, _, key in oldest[: SCORES_PER_CHANGE * changes]:
@@ -97,7 +120,7 @@ class State:
 
     def due_ms(self):
         """Returns the time by which a rule or the agents' clock needs a block, or None."""
-        return earliest(self.fleet.silence.due_ms(), *(rule.expires_ms for rule in self.rules.active.values()))
+        return earliest(self.fleet.silence.due_ms(), *self.rules.queue().values())
 
     def touch(self, key) -> None:
         """Notes that an item is about to change a score."""
@@ -107,6 +130,22 @@ class State:
     def tenants(self) -> set:
         """Returns `*` and the tenants that have ever had a key or a grant."""
         return {ALL_TENANTS} | {key.tenant for key in self.keys.values()} | self.rights.tenants
+
+    def set_policy(self, policy: Policy, replaced: int):
+        """Applies `SetPolicy`, and returns its refusal, or None."""
+        refused = self.policies.set(policy, replaced, self.tenants())
+        if refused is None:
+            self.review_from = b""
+            self.reached["policies"] += 1
+        return refused
+
+    def activity_of(self, tenant: str, policy):
+        """Returns the activity of a policy, or of the score for None."""
+        return self.activity.setdefault((tenant, policy.id if policy else ("", "")), automatic.Activity())
+
+    def counts_from(self, scope: str, name) -> int:
+        """Returns the time of the last lift that a subject's row remembers."""
+        return self.subjects.get((scope, *name), Subject()).counts_from_ms
 
     def apply(self, event: Event, now: int) -> str:
         """Applies an event and returns its outcome."""
@@ -120,26 +159,35 @@ class State:
         self.audit += [(kind, event.producer, event.stream, *rest) for kind, *rest in leaves]
         if refused is not None:
             return refused
+        name = normalize(event.entity_kind, event.entity_value)
+        facts = Facts(event, key, name)
+        if event.type.split(".")[0] not in RESERVED:
+            quotas.charge(self, event, facts, now)
         if event.created_at_ms > now + self.parameters["ahead_ms"]:
             return "event.dated_ahead"
-        refused = self._effect(event, key, now)
+        refused = self._effect(event, key, name, facts, now)
         if refused is not None:
             return refused
         return LATE if now - event.created_at_ms > self.parameters["max_age_ms"] else APPLIED
 
-    def _effect(self, event: Event, key: Key, now: int):
+    def _effect(self, event: Event, key: Key, name, facts: Facts, now: int):
         word = event.type.split(".")[0]
         if word in RESERVED and event.type not in VERDICTS and event.type not in RULES:
             return "event.type_reserved"
-        name = normalize(event.entity_kind, event.entity_value)
         if name is None:
             return "event.subject"
         if word == "Verdict":
             return apply_verdict(self, event, key, name, now)
         if word == "Rule":
             return request(self, event, key, name, now)
+        matches = counting.match(self, event, facts)
+        for policy, _, rule in counting.having(matches, "deny"):
+            self.denials.append(policy.describe(rule) + (f": {rule.message}" if rule.message else ""))
+            return "policy.denied"
         if word != "Evidence":
-            self._apply_finding(event, key, name, now)
+            counting.count(self, event, name, facts, matches, now)
+            if not counting.having(matches, "ignore"):
+                self._apply_finding(event, key, name, now)
         return None
 
     def _apply_finding(self, event: Event, key: Key, name, now: int) -> None:
@@ -152,19 +200,16 @@ class State:
         at_ms = min(event.created_at_ms, now)
         added = Contribution(event.id, key.kid, key.tenant, key.denies_alone, weight, at_ms)
         scope = self.score_scope(key)
+        if at_ms < max(self.counts_from(scope, name), self.counts_from(key.tenant, name)):
+            return
         self.touch((scope, *name))
         subject = self.subjects.setdefault((scope, *name), Subject())
         subject.add(added, now, self.parameters["half_life_ms"])
-        self.update_automatic_rule(scope, name, now)
+        automatic.evaluate(self, scope, name, now)
 
     def score_scope(self, key: Key) -> str:
         """Returns the scope of the scores that a key's findings and verdicts change."""
         return ALL_TENANTS if self.parameters["shared_findings"] else key.tenant
-
-    def update_automatic_rule(self, scope: str, name, now: int) -> None:
-        """Updates the automatic rule of a score."""
-        subject, is_protected = self.subjects[scope, *name], self.protection.covers(name)
-        self.rules.update_automatic_rule(scope, name, subject, is_protected, now, self.parameters)
 
     def conduct_of(self, kid: bytes) -> int:
         """A producer's conduct."""

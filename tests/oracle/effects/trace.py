@@ -11,8 +11,9 @@ from .errors import TraceError
 from .fleet import Ticket
 from .keys import Key
 from .parameters import check, check_all
+from .policies import MODES, Policy
 from .rights import Grant, Principal, Role
-from .rules import AUTOMATIC, REQUESTED, automatic_key, requested_key
+from .rules import ORIGINS, rule_key
 from .state import Event
 from .subjects import normalize
 
@@ -70,7 +71,7 @@ def take_list(plain, name: str, kind) -> list:
 
 
 def read_genesis(plain):
-    """Returns the parameters, protected subjects, keys, principals and chain id of a genesis."""
+    """Returns the parameters, protected subjects, keys, principals, chain id and policy files of a genesis."""
     parameters = take(plain, "parameters", dict)
     check_all(parameters)
     protected = [
@@ -78,7 +79,7 @@ def read_genesis(plain):
     ]
     keys = [read_key(one) for one in take_list(plain, "keys", dict)]
     principals = [(take(one, "name", str), *_grants_and_keys(one)) for one in take_list(plain, "principals", dict)]
-    return parameters, protected, keys, principals, take_bytes(plain, "chain", 32)
+    return parameters, protected, keys, principals, take_bytes(plain, "chain", 32), take_list(plain, "policies", str)
 
 
 def _grants_and_keys(plain):
@@ -108,6 +109,8 @@ def read_key(plain) -> Key:
         standing_bp=take(plain, "standing_bp", int),
         denies_alone=take(plain, "denies_alone", bool),
         all_tenants=take(plain, "all_tenants", bool),
+        owner=take(plain, "owner", str),
+        groups=take_list(plain, "groups", str),
     )
     _check_key(key)
     return key
@@ -155,6 +158,14 @@ def change_fleet(fleet, plain):
     return fleet.issue_ticket(kid, take_list(plain, "algorithms", int), ticket)
 
 
+def change_policy(state, plain):
+    """Applies `set_policy`, and returns its refusal, or None."""
+    mode = take(plain, "mode", str)
+    if mode not in MODES:
+        raise TraceError(f"unknown mode {mode}")
+    return state.set_policy(Policy(take(plain, "file", str), mode), take(plain, "revision", int))
+
+
 def _role(plain) -> Role:
     inherits = tuple(take_list(plain, "inherits", str))
     return Role(take(plain, "revision", int), take(plain, "permissions", int), inherits)
@@ -187,7 +198,7 @@ def govern(state, plain) -> None:
 def _amend(key: Key, plain) -> None:
     key.types, key.demand = take_list(plain, "types", str), take(plain, "demand", str)
     key.standing_bp, key.denies_alone = take(plain, "standing_bp", int), take(plain, "denies_alone", bool)
-    key.all_tenants = take(plain, "all_tenants", bool)
+    key.all_tenants, key.groups = take(plain, "all_tenants", bool), take_list(plain, "groups", str)
     _check_key(key)
 
 
@@ -222,11 +233,9 @@ def row_key(name: str, row):
 
 def _rule_key(row):
     name, origin = _subject(row), take(row, "origin", str)
-    if origin == AUTOMATIC:
-        return automatic_key(name, take(row, "scope", str))
-    if origin != REQUESTED:
+    if origin not in ORIGINS:
         raise TraceError(f"unknown rule origin {origin}")
-    return requested_key(name, take(row, "scope", str), take(row, "action", str))
+    return rule_key(name, origin, take(row, "scope", str), take(row, "action", str))
 
 
 def _subject(row):

@@ -2,6 +2,7 @@
 
 import re
 
+from .automatic import evaluate
 from .parameters import BP_SCALE, bp_of
 from .scores import CONFIRMED, FALSE_POSITIVE, REFUTED
 
@@ -37,7 +38,7 @@ def apply_verdict(state, event, key, name, now: int):
     found.verdict = verdict
     conduct = state.conduct_of(found.producer)
     state.conduct[found.producer] = updated_conduct(conduct, verdict, state.parameters)
-    state.update_automatic_rule(scope, name, now)
+    evaluate(state, scope, name, now)
     return None
 
 

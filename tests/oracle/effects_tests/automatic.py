@@ -1,7 +1,6 @@
 """Section 7: rules that follow from scores, quarantine of producers, and expiry."""
 
-from effects import rules
-from effects.parameters import DEFAULTS
+from effects import automatic
 from effects.rules import Rule
 from effects.scores import Contribution, Subject
 
@@ -64,24 +63,20 @@ def protected_subjects_get_no_rule():
         assert_equal((fixture.score(about), fixture.automatic(about)), (9_990, None))
 
 
-def a_rule_is_renewed_when_less_than_half_is_left():
+def a_rule_is_renewed_halfway():
     fixture = Fixture()
     report(fixture, "a1", "a2")
-    fixture.at(HALF).submit("a1", confidence_bp=9_500)
+    fixture.at(HALF - 1).submit("a1", confidence_bp=9_500)
     assert_equal((fixture.automatic().made_ms, fixture.automatic().rests_on), (T0, [event_id(1), event_id(2)]))
-    fixture.at(HALF + 1).submit("a1", confidence_bp=9_600)
-    renewed = fixture.automatic()
-    assert_equal((renewed.made_ms, renewed.expires_ms), (T0 + HALF + 1, T0 + HALF + 1 + HOUR))
-    assert_equal(renewed.rests_on, [event_id(4), event_id(2)])
+    renewed = fixture.at(HALF).automatic()
+    assert_equal((renewed.made_ms, renewed.expires_ms), (T0 + HALF, T0 + HALF + HOUR))
+    assert_equal(renewed.rests_on, [event_id(3), event_id(2)])
 
 
-def half_of_an_odd_time_is_rounded_down():
+def a_late_check_keeps_the_rhythm_of_half_the_lifetime():
     fixture = Fixture(rule_ttl_ms=60_001)
     report(fixture, "a1", "a2")
-    fixture.at(30_001).submit("a1")
-    assert_equal(fixture.automatic().made_ms, T0)
-    fixture.at(30_002).submit("a1")
-    assert_equal(fixture.automatic().made_ms, T0 + 30_002)
+    assert_equal(fixture.at(100_000).automatic().made_ms, T0 + 90_000)
 
 
 def a_wider_scope_makes_the_rule_anew_and_a_narrower_does_not():
@@ -107,12 +102,12 @@ def renewal_uses_the_current_priority():
     assert_equal(fixture.automatic().priority, 7)
 
 
-def between_both_scores_nothing_changes():
+def between_both_scores_a_rule_goes_on():
     fixture = Fixture(deny_score=9_990)
     report(fixture, "a1", "a2", "a3")
     assert_equal(fixture.score(), 9_990)
-    fixture.at(HALF + 1).submit("a1", confidence_bp=1)
-    assert_equal((fixture.score() < 9_990, fixture.automatic().made_ms), (True, T0))
+    fixture.at(HALF).submit("a1", confidence_bp=1)
+    assert_equal((fixture.score() < 9_990, fixture.automatic().made_ms), (True, T0 + HALF))
 
 
 def a_rule_is_lifted_below_the_lift_score_or_without_corroboration():
@@ -138,14 +133,15 @@ def a_rule_is_lifted_below_the_lift_score_or_without_corroboration():
 
 
 def a_rule_rests_on_16_events_heaviest_first_then_by_identity():
-    subject_rules, subject = rules.Rules({}), Subject()
+    fixture = Fixture()
+    subject = fixture.state.subjects["acme", *IP] = Subject()
     for number in range(20):
         producer, weight = bytes([number]) * 32, 5_000 + 100 * (number // 2)
         # The ids descend, so that ties are not in order of application.
         for event in (event_id(900 - number), event_id(number)):
             subject.add(Contribution(event, producer, "acme", False, weight, T0), T0, DAY)
-    subject_rules.update_automatic_rule("acme", IP, subject, False, T0, DEFAULTS)
-    found = subject_rules.active[*IP, "automatic", "acme", ""].rests_on
+    automatic.evaluate(fixture.state, "acme", IP, T0)
+    found = fixture.automatic().rests_on
     expected = [event_id(900 - number) for pair in range(9, 1, -1) for number in (2 * pair + 1, 2 * pair)]
     assert_equal(found, expected)
 
@@ -161,30 +157,26 @@ def quarantined_producer_has_no_effect():
     assert_equal(fixture.submit("a3", type="Verdict.Confirm.v1"), "producer.quarantined")
     assert_equal(fixture.submit("a3", type="Rule.Deny.v1"), "producer.quarantined")
     assert_equal(fixture.submit("a3", ("ip", "x"), type="Rule.Deny.v1"), "event.subject")
-    fixture.at(HOUR).submit("a3")
+    fixture.at(2 * DAY).submit("a3")
     assert_equal(fixture.weights(), [5_000])
 
 
-def a_rule_ends_before_the_items_of_its_block():
-    fixture = Fixture()
+def a_check_lifts_a_faded_rule_before_the_items_of_its_block():
+    fixture = Fixture(half_life_ms=HALF // 2)
     report(fixture, "a1", "a2")
-    assert_equal(fixture.at(HOUR - 1).automatic() is None, False)
-    assert_equal(fixture.at(HOUR).automatic(), None)
-    fixture.submit("a1", confidence_bp=1)
-    assert_equal(fixture.automatic().made_ms, T0 + HOUR)
+    assert_equal(fixture.at(HALF - 1).automatic() is None, False)
+    assert_equal(fixture.at(HALF).automatic(), None)
 
 
 def rules_expire_oldest_first():
-    table = rules.Rules({})
+    fixture = Fixture()
+    active = fixture.state.rules.active
     for number in range(5_000):
-        ends = T0 - number
-        table.active["ip", str(number), "requested", "t", "deny"] = Rule("t", "deny", 1, 0, ends, [], "scan")
-    table.expire(T0 - 5_000)
-    assert_equal(len(table.active), 5_000)
-    table.expire(T0)
-    assert_equal(sorted(int(key[1]) for key in table.active), list(range(904)))
-    table.expire(T0)
-    assert_equal(table.active, {})
+        active["ip", str(number), "requested", "t", "deny"] = Rule("t", "deny", 1, 0, T0 - number, [], "scan")
+    assert_equal(len(fixture.at(-5_000).state.rules.active), 5_000)
+    fixture.at(0)
+    assert_equal(sorted(int(key[1]) for key in active), list(range(904)))
+    assert_equal(fixture.at(0).state.rules.active, {})
 
 
 def a_rule_above_the_limit_is_left_out_until_there_is_room():
@@ -192,6 +184,6 @@ def a_rule_above_the_limit_is_left_out_until_there_is_room():
     jo = ("user", "jo")
     report(fixture, "a1", "a2")
     report(fixture, "a1", "a2", "a3", about=jo)
-    assert_equal((fixture.automatic(jo), fixture.state.rules.left_out), (None, {rules.automatic_key(jo, "acme")}))
-    report(fixture.at(HOUR), "a1", about=jo)
-    assert_equal((fixture.automatic(jo).made_ms, fixture.state.rules.left_out), (T0 + HOUR, set()))
+    assert_equal((fixture.automatic(jo), fixture.state.rules.left_out), (None, {("acme", jo)}))
+    report(fixture.at(2 * DAY), "a1", "a2", about=jo)
+    assert_equal((fixture.automatic(jo).made_ms, fixture.state.rules.left_out), (T0 + 2 * DAY, set()))

@@ -41,7 +41,7 @@ def key(name: str, **changed) -> Key:
     """Returns an account's key."""
     tenant, alone = ACCOUNTS[name]
     values = {"types": list(LISTED), "algorithms": [1, 3], "demand": "whole", "standing_bp": 10_000}
-    rights = {"denies_alone": alone, "all_tenants": name == "root"}
+    rights = {"denies_alone": alone, "all_tenants": name == "root", "owner": name}
     return Key(kid(name), **values | {"tenant": tenant} | rights | changed)
 
 

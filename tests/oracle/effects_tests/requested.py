@@ -7,7 +7,7 @@ from effects.requests import MEDIA_TYPE, RULE_REQUEST, SWITCH
 from effects.rules import Rule
 
 from .agents import PATH, enrolled
-from .fixture import HOUR, IP, T0, Fixture, event_id, assert_equal
+from .fixture import HOUR, IP, T0, Fixture, event_id, kid, assert_equal
 
 TTL_MAX = 2_592_000_000
 
@@ -34,7 +34,7 @@ def request_creates_a_rule_with_its_action():
     fixture = Fixture()
     for action_name, action in (("Deny", "deny"), ("Allow", "allow"), ("Quarantine", "quarantine")):
         assert_equal(request_rule(fixture, "ops", action_name, priority=1_000), "event.applied")
-        expected = Rule("acme", action, 1_000, T0, T0 + HOUR, [event_id(fixture.submitted)], "scan")
+        expected = Rule("acme", action, 1_000, T0, T0 + HOUR, [event_id(fixture.submitted)], "scan", by=kid("ops"))
         assert_equal(fixture.requested(action=action), expected)
 
 
@@ -155,13 +155,13 @@ def rejections_come_in_order():
     assert_equal(lift(fixture, "ops", 1, about=("validator", "x")), "rule.subject")
 
 
-def a_lift_leaves_the_automatic_rule():
+def a_lift_ends_the_automatic_rule_and_its_weights():
     fixture = Fixture()
     fixture.submit("a1", confidence_bp=9_000)
     fixture.submit("a2", confidence_bp=9_000)
     assert_equal(fixture.automatic() is None, False)
-    assert_equal(lift(fixture, "ops", 1), "rule.unknown")
-    assert_equal(fixture.automatic() is None, False)
+    assert_equal(lift(fixture, "ops", 1), "event.applied")
+    assert_equal((fixture.automatic(), fixture.weights()), (None, [0, 0]))
 
 
 def a_full_scope_takes_only_replacements():

@@ -16,14 +16,15 @@ from .fixture import CHAIN, HOUR, LISTED, ACCOUNTS, T0, event_id, kid, urn
 OTHER_KID = bytes([99]) * 32
 REQUEST = encode(RULE_REQUEST, RULE_REQUEST.new(ttl_ms=HOUR, reason="scan"))
 GRANT = {"role": "reader", "tenant": "acme", "clearance": 2, "layer": 0, "device": None, "expires_ms": T0}
+ATTRIBUTES = dict(size=99, title="", labels={}, device_id="", schema_version=1, layer=0, clearance=0, tlp=0)
 
 
 def key_row(name: str, **changed) -> dict:
     """A key as a trace writes it."""
     tenant, alone = ACCOUNTS[name]
     row = {"kid": kid(name).hex(), "tenant": tenant, "types": LISTED, "algorithms": [1, 3]}
-    rest = {"demand": "whole", "standing_bp": 10_000, "denies_alone": alone, "all_tenants": False, "validator": False}
-    return row | rest | changed
+    rest = {"demand": "whole", "standing_bp": 10_000, "denies_alone": alone, "all_tenants": False, "owner": name}
+    return row | rest | {"groups": []} | changed
 
 
 def genesis() -> dict:
@@ -32,7 +33,7 @@ def genesis() -> dict:
     protected = [{"kind": "user", "value": "root"}]
     principals = [{"name": "cert:client", "grants": [GRANT], "api_keys": []}]
     content = {"protected": protected, "keys": keys, "principals": principals, "parameters": dict(DEFAULTS)}
-    content["chain"] = CHAIN.hex()
+    content |= {"chain": CHAIN.hex(), "policies": []}
     tree = tree_line(Tree(), exact_rows(State(*trace.read_genesis(content))), 0)
     return {"genesis": {"network": "lab", "tree": tree} | content}
 
@@ -67,7 +68,7 @@ def item(number: int, name: str, outcome="event.applied", **changed) -> dict:
         "outcome": outcome,
         "signed": bytes([number] * 64).hex(),
     }
-    return row | changed
+    return row | ATTRIBUTES | changed
 
 
 def govern(action: str, outcome="governance.applied", **rest) -> dict:
@@ -93,7 +94,7 @@ def items() -> list:
     second = [
         govern("register_key", **key_row("a1", kid=OTHER_KID.hex(), standing_bp=5_000)),
         item(7, "a1", producer=OTHER_KID.hex()),
-        govern("amend_key", **own, **amended),
+        govern("amend_key", **own, **amended, groups=["edge"]),
         item(8, "b2", algorithms=[1]),
         govern("revoke_key", "governance.key_unknown", **own),
         item(9, "b2", algorithms=[1]),
@@ -123,7 +124,7 @@ def sample_trace(blocks=None) -> list:
         after = changed_rows(comparison.state, before, now)
         comparison.tree.begin_block([bytes.fromhex(one["signed"]) for one in content])
         writes = dict.fromkeys(comparison.tree.rows(SPACES)) | exact_rows(comparison.state)
-        tree = tree_line(comparison.tree, writes | {b"\x0bacme\0rule": None if height == 3 else bytes([height])}, 2)
+        tree = tree_line(comparison.tree, writes | {b"\x0aacme\0score": None if height == 3 else bytes([height])}, 2)
         lines.append({"block": {"height": height, "now_ms": now, "items": content, "after": after, "tree": tree}})
     return lines
 
@@ -149,6 +150,6 @@ def changed_rows(state, before, now: int) -> dict:
             row = {"kid": key[0].hex(), "stream": key[1]} | rows.stream_row(state, key)
         tables[name].append(row)
     tables["audit"] = [rows.audit_row(leaf) for leaf in state.audit]
-    tables |= {"transitions": rows.transitions(state), "due_ms": state.due_ms()}
+    tables |= {"transitions": rows.transitions(state), "due_ms": state.due_ms()} | rows.reports(state)
     # The rows take the form of parsed JSON, which has no tuples.
     return json.loads(json.dumps(tables)) | {"rights_revision": state.rights.revision} | rows.limits(state)

@@ -2,7 +2,7 @@
 
 from .automatic import report
 from .fixture import DAY, HOUR, IP, T0, Fixture, assert_equal, key, kid, urn
-from .requested import request_rule
+from .requested import lift, request_rule
 
 ACCUSED = ("producer", kid("a3").hex())
 
@@ -69,8 +69,10 @@ def a_quarantine_lasts_until_both_rules_have_ended():
     report(fixture, "a1", "b1", about=ACCUSED)
     share(fixture.at(1), 0)
     report(fixture, "a1", "a2", about=ACCUSED)
-    assert_equal(fixture.at(HOUR).state.rules.quarantined, {kid("a3")})
-    assert_equal(fixture.at(HOUR + 1).state.rules.quarantined, set())
+    lift(fixture, "root", 3, about=ACCUSED, scope="*")
+    assert_equal(fixture.state.rules.quarantined, {kid("a3")})
+    lift(fixture, "ops", 3, about=ACCUSED)
+    assert_equal(fixture.state.rules.quarantined, set())
 
 
 def a_rule_from_before_the_registration_quarantines_at_its_renewal():

@@ -25,8 +25,8 @@ def result_of(lines) -> str:
 
 def correct_trace_agrees():
     outcomes = "2 authn.deny.revoked, 8 event.applied, 3 event.applied_late"
-    outcomes += ", 2 governance.applied, 1 governance.stale_revision"
-    rows = "1 conduct, 1 gap, 2 principals, 1 roles, 6 rules, 9 streams, 6 subjects"
+    outcomes += ", 2 governance.applied, 1 governance.stale_revision; paths: 2 renewals"
+    rows = "1 conduct, 1 gap, 2 principals, 1 roles, 6 rules, 9 streams, 5 subjects"
     assert_equal(result_of(sample_trace()), f"agree: 13 events, 3 blocks; rows: {rows}; outcomes: {outcomes}")
 
 
@@ -70,8 +70,8 @@ def paths(plain, path=()):
     """Yields the path to each compared scalar of a structure."""
     if isinstance(plain, dict) and plain:
         for name, part in plain.items():
-            # The key of an automatic rule has no action.
-            if plain.get("origin") != "automatic" or name != "action":
+            # The key of a score's rule has no action.
+            if plain.get("origin") != "score" or name != "action":
                 yield from paths(part, (*path, name))
     elif isinstance(plain, list) and plain:
         for index, part in enumerate(plain):
@@ -137,7 +137,7 @@ def a_row_has_every_column_and_may_have_more():
         assert_equal((table, result_of(lines)[:10]), (table, "unreadable"))
     lines = sample_trace()
     for row in lines[1]["block"]["after"]["rules"]:
-        row["rule"] |= {"by": None} if row["origin"] == "automatic" else {"rests_on": []}
+        row["rule"] |= {"by": None}
     assert_equal(result_of(lines)[:5], "agree")
     lines[1]["block"]["after"]["nonsense"] = []
     assert_equal(result_of(lines)[:10], "unreadable")
@@ -145,9 +145,9 @@ def a_row_has_every_column_and_may_have_more():
 
 def a_missing_rule_is_not_a_rule():
     lines = sample_trace()
-    lines[1]["block"]["after"]["rules"][0]["rule"] = None
+    lines[1]["block"]["after"]["rules"][-1]["rule"] = None
     found = result_of(lines)
-    assert_equal(found.startswith("disagree: block 1, after, rules ip 203.0.113.9 automatic acme , rule: the"), True)
+    assert_equal(found.startswith("disagree: block 1, after, rules ip 203.0.113.9 score acme , rule: the"), True)
 
 
 def equal_values_of_different_types_disagree():
@@ -169,7 +169,7 @@ def malformed_trace_is_unreadable():
         lines = copy.deepcopy(good)
         del lines[1]["block"]["items"][0][name]
         assert_equal((name, result_of(lines)[:10]), (name, "unreadable"))
-    for name in ("network", "chain", "protected", "keys", "principals", "parameters", "tree"):
+    for name in ("network", "chain", "protected", "keys", "principals", "parameters", "policies", "tree"):
         lines = copy.deepcopy(good)
         del lines[0]["genesis"][name]
         assert_equal((name, result_of(lines)[:10]), (name, "agree: 13 " if name == "network" else "unreadable"))

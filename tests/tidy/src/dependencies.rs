@@ -11,8 +11,10 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("cybermesh-keys", &["cybermesh-proto"]),
     ("cybermesh-fixtures", &["cybermesh-proto", "cybermesh-verify", "cybermesh-keys"]),
     ("cybermesh-consensus", &["cybermesh-proto"]),
-    ("cybermesh-mempool", &["cybermesh-proto"]),
     ("cybermesh-executor", &["cybermesh-proto"]),
+    ("cybermesh-policy", &["cybermesh-proto", "cybermesh-keys", "cybermesh-executor"]),
+    // The mempool enforces the quotas that the executor counts, so both must pick them with the same code.
+    ("cybermesh-mempool", &["cybermesh-proto", "cybermesh-executor"]),
     // The executor defines the trait for reading state, and the mempool the trait for admission.
     // The stores use the fixtures only under their test feature `fixtures`.
     ("cybermesh-state", &["cybermesh-fixtures", "cybermesh-proto", "cybermesh-verify", "cybermesh-executor"]),
@@ -106,6 +108,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     (
         "cybermesh",
         &[
+            "cybermesh-policy",
             "cybermesh-api",
             "cybermesh-service",
             "cybermesh-client",
@@ -142,7 +145,10 @@ const ALLOWED: &[(&str, &[&str])] = &[
     // The model checker explores the consensus core alone.
     ("cybermesh-model", &["cybermesh-fixtures", "cybermesh-proto", "cybermesh-consensus"]),
     // The test chain of the executor also serves the tests of the stores.
-    ("cybermesh-effects", &["cybermesh-fixtures", "cybermesh-proto", "cybermesh-executor"]),
+    (
+        "cybermesh-effects",
+        &["cybermesh-fixtures", "cybermesh-proto", "cybermesh-executor", "cybermesh-policy"],
+    ),
     (
         "cybermesh-counts",
         &[

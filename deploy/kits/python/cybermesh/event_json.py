@@ -1,7 +1,8 @@
 """Reads events from JSON objects that use the field names of `event.proto`.
 
 The payload is `payload_text` or `payload_hex`, and other byte fields are hex. `tlp` is a name such as `amber` or
-`TLP_AMBER`. `producer`, `content_sha256`, `schema_version`, `created_at_ms` and `content_type` have defaults.
+`TLP_AMBER`. `labels` is an object of texts. `producer`, `content_sha256`, `schema_version`, `created_at_ms` and
+`content_type` have defaults.
 `cybermesh event sign` reads the same files, and `tests/conformance/event_files.json` tests both readers.
 
 Unknown fields and wrong types raise `ValueError`. `event_rules` validates the values.
@@ -47,6 +48,8 @@ def event_from_fields(content: dict, producer: bytes):
         content.setdefault("content_type", "application/octet-stream")
     if "tlp" in content:
         content["tlp"] = _marking(_typed(content["tlp"], str, "tlp"))
+    labels = _typed(content.get("labels", {}), dict, "labels")
+    content["labels"] = [{"name": name, "value": labels[name]} for name in sorted(labels)]
     event = _message(EVENT, content, "event")
     event.producer = event.producer or producer
     event.content_sha256 = event.content_sha256 or hashes.sha256(event.payload)

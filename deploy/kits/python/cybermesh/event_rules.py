@@ -5,9 +5,10 @@ An invalid event is refused as `event.field`, and the note names the first inval
 
 import re
 
-from .limits import CUSTODY_HOPS_MAX, EVENT_TEXT_MAX, NUMBER_MAX, SIGNATURES_MAX
+from .limits import CUSTODY_HOPS_MAX, EVENT_TEXT_MAX, LABELS_BYTES_MAX, LABELS_MAX, NUMBER_MAX, SIGNATURES_MAX
 from .messages import name_is_valid, text_is_clean, value_is_valid
 from .refusal import Refusal, ensure
+from .schema import ascending
 from .signatures import halves
 
 # The largest integer that JavaScript and JSON represent exactly.
@@ -22,6 +23,7 @@ TLP = range(6)
 EVENT_TYPE = re.compile(r"[A-Z][A-Za-z0-9]*\.[A-Z][A-Za-z0-9]*\.v[1-9][0-9]{0,4}\Z")
 ENTITY_PATTERN = re.compile(r"[A-Z][A-Za-z0-9]*\.\*\Z")
 KIND = re.compile(r"[a-z0-9_]{1,32}\Z")
+LABEL_NAME = re.compile(r"[a-z][a-z0-9_]{0,63}\Z")
 
 
 def is_event_type(text: str) -> bool:
@@ -42,7 +44,7 @@ def kind_is_valid(text: str) -> bool:
 
 
 def check_fields(event) -> None:
-    """Checks every field, in the order of their numbers."""
+    """Checks every field, in the same order as a node."""
     for name, valid in _rules(event):
         ensure(valid, "event.field", name)
 
@@ -66,6 +68,8 @@ def _rules(event):
     yield "tlp", event.tlp in TLP
     yield "content_type", text_is_clean(event.content_type, 1 if event.payload else 0, MEDIA_TYPE_MAX)
     yield "content_sha256", len(event.content_sha256) == 32
+    yield "title", text_is_clean(event.title, 0, EVENT_TEXT_MAX)
+    yield from _label_rules(event.labels)
     if event.trace is not None:
         yield from _trace_rules(event.trace)
     if event.encryption is not None:
@@ -73,6 +77,13 @@ def _rules(event):
     yield "custody", len(event.custody) <= CUSTODY_HOPS_MAX
     for hop in event.custody:
         yield from _hop_rules(hop)
+
+
+def _label_rules(labels):
+    yield "labels", len(labels) <= LABELS_MAX and ascending([label.name for label in labels])
+    yield "labels", sum(len((label.name + label.value).encode("utf-8")) for label in labels) <= LABELS_BYTES_MAX
+    for label in labels:
+        yield "labels", LABEL_NAME.match(label.name) is not None and text_is_clean(label.value, 1, EVENT_TEXT_MAX)
 
 
 def _trace_rules(trace):

@@ -48,6 +48,8 @@ CUSTODY_HOP = Message(
     Field(4, "signatures", MESSAGE, SIGNATURE, repeated=True),
 )
 
+LABEL = Message("Label", Field(1, "name", STRING), Field(2, "value", STRING))
+
 EVENT = Message(
     "Event",
     Field(1, "type", STRING),
@@ -73,6 +75,8 @@ EVENT = Message(
     Field(21, "content_sha256", BYTES),
     Field(22, "encryption", MESSAGE, ENCRYPTION),
     Field(23, "custody", MESSAGE, CUSTODY_HOP, repeated=True),
+    Field(24, "labels", MESSAGE, LABEL, repeated=True),
+    Field(25, "title", STRING),
 )
 
 SIGNED_EVENT = Message(
@@ -130,6 +134,7 @@ REGISTER_KEY = Message(
     Field(7, "standing_bp", UINT32),
     Field(8, "denies_alone", BOOL),
     Field(9, "all_tenants", BOOL),
+    Field(10, "groups", STRING, repeated=True),
 )
 
 AMEND_KEY = Message(
@@ -140,6 +145,7 @@ AMEND_KEY = Message(
     Field(4, "standing_bp", UINT32),
     Field(5, "denies_alone", BOOL),
     Field(6, "all_tenants", BOOL),
+    Field(7, "groups", STRING, repeated=True),
 )
 
 CHANGE_ADMINISTRATORS = Message(
@@ -215,6 +221,8 @@ WITHDRAW_TICKET = Message("WithdrawTicket", Field(1, "kid", BYTES), Field(2, "wi
 
 REMOVE_AGENT = Message("RemoveAgent", Field(1, "path", STRING), Field(2, "kid", BYTES))
 
+SET_POLICY = Message("SetPolicy", Field(1, "policy", BYTES), Field(2, "revision", UINT64), Field(3, "mode", ENUM))
+
 GOVERNANCE_TRANSACTION = Message(
     "GovernanceTransaction",
     Field(1, "chain", BYTES),
@@ -233,6 +241,7 @@ GOVERNANCE_TRANSACTION = Message(
     Field(19, "issue_ticket", MESSAGE, ISSUE_TICKET, choice="action"),
     Field(20, "withdraw_ticket", MESSAGE, WITHDRAW_TICKET, choice="action"),
     Field(21, "remove_agent", MESSAGE, REMOVE_AGENT, choice="action"),
+    Field(22, "set_policy", MESSAGE, SET_POLICY, choice="action"),
 )
 
 SIGNED_GOVERNANCE = Message(
@@ -299,7 +308,7 @@ POLICY_RULE = Message(
     Field(1, "subject", MESSAGE, SUBJECT),
     Field(2, "action", ENUM),
     Field(3, "scope", STRING),
-    Field(4, "automatic", BOOL),
+    Field(4, "origin", ENUM),
     Field(5, "lifted", BOOL),
     Field(6, "priority", UINT32),
     Field(7, "made_at_ms", UINT64),

@@ -30,7 +30,7 @@ from .protobuf import decode
 from .receipt import CERTIFICATE, HISTORY, PATH, HistoryProof, prove
 from .records import GAP, NEXT, REFUSED, RecordVerifier
 from .refusal import Refusal, ensure
-from .schema import HASH, NUMBER, U8, U16, Blob, ListOf, Maybe, Record, Row, Text, decode_canonical
+from .schema import HASH, NUMBER, U8, U16, U32, Blob, ListOf, Maybe, Record, Row, Text, decode_canonical
 from .state import EntryProof, StateProof, SubtreeList, check_state
 from .tokens import token_headers
 from .winner import prefixes
@@ -39,7 +39,6 @@ POLICY = "control.policy.v1"
 # The key of the newest numbers of the rules' topic, and the spaces of `/v1/subtrees` (docs/reference/state.md).
 HEADS_KEY = b"\x11*\0\0\x06"
 SPACES = {"rules": 11, "tenants": 28, "scopes": 31}
-AUTOMATIC = 1
 # The number of old offsets to read. These offsets include a commits record, which reveals a lagging node.
 TAIL = 16
 # The size limit of an answer. A page has at most 2 MiB of rows, or 200 rows with their proofs.
@@ -70,14 +69,15 @@ class RuleRow(Record):
         "rests_on": ListOf(HASH, 16),
         "by": Maybe(HASH),
         "height": NUMBER,
+        # The tenant and name of the policy, its revision, the policy rule, the count and the offence.
+        "cause": Maybe(Row(Row(Text(64), Text(64)), NUMBER, Text(64), U8, U32)),
     }
 
     def as_record(self, key: bytes):
         """The same rule as a `PolicyRule`."""
-        same = ("action", "scope", "priority", "made_at_ms", "expires_at_ms", "rests_on")
+        same = ("origin", "action", "scope", "priority", "made_at_ms", "expires_at_ms", "rests_on")
         return POLICY_RULE.new(
             subject=SUBJECT.new(kind=self.subject[0], value=self.subject[1]),
-            automatic=self.origin == AUTOMATIC,
             reason=self.reason.decode("utf-8", "replace"),
             row_key=key,
             row_value=self.encoded(),

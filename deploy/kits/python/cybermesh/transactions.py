@@ -25,6 +25,7 @@ from .limits import (
     DECISION_BYTES_MAX,
     GOVERNANCE_BYTES_MAX,
     GRANTS_MAX,
+    GROUPS_MAX,
     INHERITS_MAX,
     ITEM_BYTES_MAX,
     KEY_TYPES_MAX,
@@ -32,6 +33,7 @@ from .limits import (
     NAME_BYTES_MAX,
     NUMBER_MAX,
     PARAMETERS_MAX,
+    POLICY_BYTES_MAX,
     PROOF_STEPS_MAX,
     RIGHTS_CHANGES_MAX,
     SIGNATURES_MAX,
@@ -62,6 +64,7 @@ VALUE_MAX = 128 * KIB
 KEY_MAX = 512
 ROLE_PRODUCER = 1
 ROLES = (ROLE_PRODUCER, 2, 3)
+POLICY_MODES = (1, 2, 3, 4)
 
 
 class SignedGovernance:
@@ -158,6 +161,7 @@ def _governance_rules(transaction):
         yield "subject", name_is_valid(key.subject)
         has_types = key.role != ROLE_PRODUCER or bool(key.types)
         yield "types", has_types and _types_are_valid(key.types)
+        yield "groups", _groups_are_valid(key.groups)
         yield "standing_bp", key.standing_bp <= STANDING_MAX
     elif transaction.renew_key is not None:
         yield "kid", len(transaction.renew_key.kid) == 32
@@ -174,6 +178,7 @@ def _governance_rules(transaction):
         key = transaction.amend_key
         yield "kid", len(key.kid) == 32
         yield "types", _types_are_valid(key.types)
+        yield "groups", _groups_are_valid(key.groups)
         yield "standing_bp", key.standing_bp <= STANDING_MAX
     elif transaction.change_administrators is not None:
         change = transaction.change_administrators
@@ -202,6 +207,10 @@ def _governance_rules(transaction):
     elif transaction.remove_agent is not None:
         yield "path", is_agent_path(transaction.remove_agent.path)
         yield "kid", len(transaction.remove_agent.kid) == 32
+    elif transaction.set_policy is not None:
+        yield "policy", 1 <= len(transaction.set_policy.policy) <= POLICY_BYTES_MAX
+        yield "revision", transaction.set_policy.revision <= NUMBER_MAX
+        yield "mode", transaction.set_policy.mode in POLICY_MODES
     else:
         yield "action", False
 
@@ -232,6 +241,10 @@ def _rights_rules(roles, principals):
 
 def _types_are_valid(types) -> bool:
     return len(types) <= KEY_TYPES_MAX and ascending(types) and all(map(is_type_pattern, types))
+
+
+def _groups_are_valid(groups) -> bool:
+    return len(groups) <= GROUPS_MAX and ascending(groups) and all(map(is_short_name, groups))
 
 
 def _redrive_rules(redrive):

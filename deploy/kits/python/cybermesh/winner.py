@@ -1,6 +1,8 @@
 """Decides which rule wins, as section 7 of docs/reference/effects.md specifies."""
 
 DENY, ALLOW, QUARANTINE, SUSPEND = 1, 2, 3, 4
+# The origins of a rule. The rules of scores and of policies are automatic.
+SCORE, REQUESTED, POLICY = 1, 2, 3
 _ACTIONS_STRONGEST_FIRST = DENY, QUARANTINE, ALLOW
 
 
@@ -23,7 +25,7 @@ def ranked(rules, path: str | None, now_ms: float) -> list:
 
     def counts(rule) -> bool:
         scopes = prefixes(rule.scope if path is None else path)
-        is_suspended = rule.automatic and not suspended.isdisjoint(scopes)
+        is_suspended = rule.origin != REQUESTED and not suspended.isdisjoint(scopes)
         return rule.scope in scopes and rule.action != SUSPEND and not is_suspended
 
     return sorted(filter(counts, active), key=_rank)
@@ -31,4 +33,4 @@ def ranked(rules, path: str | None, now_ms: float) -> list:
 
 def _rank(rule) -> tuple:
     strength = -rule.priority, _ACTIONS_STRONGEST_FIRST.index(rule.action), -rule.expires_at_ms
-    return *strength, rule.subject.kind, rule.subject.value, rule.scope, not rule.automatic
+    return *strength, rule.subject.kind, rule.subject.value, rule.scope, rule.origin

@@ -17,8 +17,9 @@ producer = SignedProducer({"bootstrap.servers": broker}, "ai.anomalies.v1", keys
 for address in sys.stdin:
     finding = {"type": "Anomaly.Detected.v1", "network": "cybermesh", "tenant": "acme", "tlp": "TLP_AMBER"}
     about = {"entity_kind": "ip", "entity_value": address.strip(), "severity_id": 4, "confidence_bp": 9000}
+    details = {"title": "Port scan", "labels": {"service": "ssh"}, "payload_text": "ports 22, 23 and 3389"}
     try:
-        producer.send({**finding, **about, "content_type": "text/plain", "payload_text": "port scan"})
+        producer.send({**finding, **about, **details})
     except Refusal as refusal:
         print(f"skipped {address!r}: {refusal}", file=sys.stderr)
 if left := producer.flush():

@@ -91,6 +91,9 @@ fn transaction(decision: &Decision, validators: &ValidatorSet, leaf: &TxLeaf) ->
         row.content_hash = Some(event.content_sha256.to_vec());
         row.producer_id = Some(signed.producer().to_string());
         row.created_at = time(Duration::from_millis(event.created_at_ms));
+        row.title = Some(event.title.clone().into_bytes());
+        let labels: BTreeMap<_, _> = event.labels.iter().map(|label| (&label.name, &label.value)).collect();
+        row.labels = serde_json::to_vec(&labels).ok();
     } else {
         row.tx_id = leaf.item.identity().ok().map(|id| bytes(id.0));
     }

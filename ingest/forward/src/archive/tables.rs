@@ -96,6 +96,8 @@ table!(TransactionRow, "transactions", "WHERE (SELECT 1 FROM transactions t WHER
     created_at: Option<SystemTime>,
     signature: Option<Vec<u8>>,
     outcome: String,
+    title: Option<Vec<u8>>,
+    labels: Option<Vec<u8>>,
 });
 
 table!(EvidenceRow, "evidence", "WHERE (SELECT 1 FROM evidence t WHERE t.evidence_id = v.evidence_id) IS NULL", {

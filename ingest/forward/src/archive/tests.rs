@@ -82,7 +82,11 @@ fn rows_of(proven: &ProvenHeight) -> HeightRows {
 #[test]
 fn repeated_event_has_one_row_that_restores_the_item() {
     let finding = event(&producer(), 0, 1, NOW_MS, "ip", "10.0.0.5");
-    let finding = with_payload(finding, "text/plain", b"a\0b".to_vec());
+    let mut finding = with_payload(finding, "text/plain", b"a\0b".to_vec());
+    finding.title = "Failed login".into();
+    finding
+        .labels
+        .push(cybermesh_proto::message::pb::event::v1::Label { name: "user".into(), value: "Zoë".into() });
     let item = signed(&producer(), &finding);
     let rows = rows_of(&decide(&mut new_chain(), vec![item.clone(), item.clone()]));
 
@@ -93,6 +97,7 @@ fn repeated_event_has_one_row_that_restores_the_item() {
         (row.idx, row.r#type.as_str(), row.outcome.as_str()),
         (0, "Anomaly.Found.v1", "event.applied")
     );
+    assert_eq!((row.title, row.labels), (Some("Failed login".into()), Some(r#"{"user":"Zoë"}"#.into())));
     assert_eq!(row.tx_id.unwrap(), id(&finding).0.as_bytes());
     assert_eq!(row.producer_id, Some(producer().kid().to_string()));
     assert_eq!(row.created_at, Some(SystemTime::UNIX_EPOCH + Duration::from_millis(NOW_MS)));

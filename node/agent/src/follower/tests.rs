@@ -33,6 +33,7 @@ pub(crate) fn rule(scope: &str, number: u32) -> RuleRow {
         rests_on: List::default(),
         by: None,
         height: Height::new(1),
+        cause: None,
     }
 }
 

@@ -23,7 +23,7 @@ use cybermesh_proto::network::Destination;
 use cybermesh_proto::peer::Kind;
 use cybermesh_proto::wire::{decode_canonical, encode_canonical};
 use cybermesh_proto::{BatchId, BatchSeq, Code, Height, ItemId};
-use cybermesh_state::is_final;
+use cybermesh_state::{StateError, is_final};
 
 use crate::admission::refuse;
 use crate::backlog::{backlog, backlogs};
@@ -101,9 +101,15 @@ impl MempoolTask {
         match message {
             MempoolMsg::Input(input) => self.step(input),
             MempoolMsg::Admit(submissions, _done) => {
-                let (items, submitters) = submissions.into_iter().unzip();
-                self.submitters = submitters;
-                self.step(Input::Submit(items));
+                let (mut items, submitters): (Vec<_>, _) = submissions.into_iter().unzip();
+                // The store may be ahead of the pool, whose undecided events would then count twice.
+                let state = &self.shared.state;
+                let rows = state.at(self.machine.applied_height()).unwrap_or_else(|_| state.current());
+                let limited = self.machine.limit(&rows, clock::now().get() / 1000, &mut items);
+                if self.shared.or_halt(limited.map_err(StateError::from)).is_some() {
+                    self.submitters = submitters;
+                    self.step(Input::Submit(items));
+                }
             }
             MempoolMsg::Received(batch) => {
                 if let Some(stored) = self.is_stored(&batch.get().header.id()) {
@@ -242,6 +248,11 @@ impl MempoolTask {
     }
 
     fn sign(&self, draft: &BatchDraft, number: BatchSeq) -> Input {
+        let now = clock::monotonic();
+        for item in &draft.items {
+            let waited = seconds_between(self.machine.admitted_at(item.id()).unwrap_or(now), now);
+            self.shared.metrics.lane_wait.with_label_values(&[item.lane().name()]).observe(waited);
+        }
         let registry = StateRegistry::new(&self.shared);
         match registry.checker().recheck(draft, number) {
             Ok(Rechecked { unsigned, refused }) => {
@@ -312,6 +323,10 @@ impl MempoolTask {
             shared.metrics.depth.with_label_values(&[queue]).set(i64::try_from(depth).unwrap_or(i64::MAX));
         }
         let load = self.machine.load();
+        for (lane, (items, _)) in &load.lanes {
+            let depth = shared.metrics.lane_depth.with_label_values(&[lane.name()]);
+            depth.set(i64::try_from(*items).unwrap_or(i64::MAX));
+        }
         let items = load.lanes.values().map(|(items, _)| items).sum();
         let contents = [
             ("items", items),

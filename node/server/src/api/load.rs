@@ -348,8 +348,9 @@ fn refusals(refused: Vec<pb::Refused>) -> Option<pb::LoadReply> {
     Some(pb::LoadReply { refused, ..pb::LoadReply::default() })
 }
 
-fn refused(number: u64, Refusal { code, note }: Refusal) -> pb::Refused {
-    pb::Refused { number, code: code.number().into(), note: note.into_owned() }
+fn refused(number: u64, Refusal { code, note, retry_after_ms }: Refusal) -> pb::Refused {
+    let retry_after_ms = retry_after_ms.unwrap_or(0);
+    pb::Refused { number, code: code.number().into(), note: note.into_owned(), retry_after_ms }
 }
 
 impl CertifiedView {

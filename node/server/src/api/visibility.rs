@@ -8,7 +8,7 @@ use cybermesh_proto::access::{ALL_TENANTS, Label, Permission};
 use cybermesh_proto::consensus::{Item, ItemKind};
 use cybermesh_proto::event::SignedEvent;
 use cybermesh_proto::message::SignedRedrive;
-use cybermesh_proto::message::pb::control::v1::{AgentRecord, PolicyRule, Reputation};
+use cybermesh_proto::message::pb::control::v1::{AgentRecord, DeadLetter, PolicyRule, Reputation};
 use cybermesh_proto::scope::tenant_of;
 use cybermesh_proto::state_proof::scope_of;
 use prost::Message as _;
@@ -35,6 +35,8 @@ enum Owner {
         layer: u32,
         device: String,
     },
+    /// A tenant's proposals. A client also needs `events`, which the role `agent` lacks, so that it cannot enforce them.
+    Proposals(String),
     /// The object discloses all others, so a client needs all rights of a snapshot.
     Snapshot,
 }
@@ -62,7 +64,7 @@ impl Audience {
         match &self.owner {
             Owner::Fixed(label) => *label,
             Owner::Snapshot => Label::Everything,
-            Owner::Tenant(tenant) => Label::Tenant(tenant),
+            Owner::Tenant(tenant) | Owner::Proposals(tenant) => Label::Tenant(tenant),
             Owner::Event { tenant, clearance, layer, device } => {
                 Label::Event { tenant, clearance: *clearance, layer: *layer, device }
             }
@@ -70,18 +72,24 @@ impl Audience {
     }
 
     pub(super) fn includes(&self, grants: &Grants) -> bool {
-        if matches!(self.owner, Owner::Snapshot) {
-            return missing_for_snapshot(grants).is_none();
-        }
-        self.permissions.iter().any(|permission| grants.allow(*permission, self.label()))
+        self.missing(grants).is_none()
+            && self.permissions.iter().any(|permission| grants.allow(*permission, self.label()))
+    }
+
+    /// Returns a right that the client needs beside one of the permissions, and lacks.
+    fn missing(&self, grants: &Grants) -> Option<(Permission, Label<'_>)> {
+        let needed = match &self.owner {
+            Owner::Snapshot => SNAPSHOT,
+            Owner::Proposals(tenant) => &[(Permission::Events, Label::Tenant(tenant))],
+            Owner::Fixed(_) | Owner::Tenant(_) | Owner::Event { .. } => &[],
+        };
+        needed.iter().copied().find(|(permission, label)| !grants.allow(*permission, *label))
     }
 
     /// Returns the right by which the client sees the object. Otherwise, the result has a permission that the client
     /// has only within other limits, or else the first one that would suffice.
     pub(super) fn right(&self, grants: &Grants) -> (Permission, Label<'_>) {
-        if matches!(self.owner, Owner::Snapshot)
-            && let Some(missing) = missing_for_snapshot(grants)
-        {
+        if let Some(missing) = self.missing(grants) {
             return missing;
         }
         let granted = |label| self.permissions.iter().find(|permission| grants.allow(**permission, label));
@@ -112,7 +120,7 @@ impl Audience {
     /// admission refuses an undecodable one, so every submitter may send these.
     pub(super) fn of_submission(kind: ItemKind, bytes: &[u8]) -> Self {
         let owner = match Self::of_bytes(kind, bytes).owner {
-            Owner::Fixed(_) | Owner::Snapshot => Owner::Fixed(Label::Common),
+            Owner::Fixed(_) | Owner::Proposals(_) | Owner::Snapshot => Owner::Fixed(Label::Common),
             owner @ (Owner::Tenant(_) | Owner::Event { .. }) => owner,
         };
         Self { permissions: &[Permission::Submit], owner }
@@ -121,6 +129,9 @@ impl Audience {
     /// Returns the audience of an outbound record. `item` is the item that the record describes, if any.
     pub(super) fn of_record(topic: Topic, value: &[u8], item: Option<&Item>) -> Self {
         match topic {
+            // The dead letter of a denied event is stored whole, and refers to no item.
+            Topic::Dlq if item.is_none() => DeadLetter::decode(value)
+                .map_or(UNKNOWN, |dead_letter| Self::of_bytes(ItemKind::Event, &dead_letter.original)),
             Topic::Events | Topic::Dlq => item.map_or(UNKNOWN, Self::of_item),
             Topic::Evidence => item.map_or(NODE, Self::of_item),
             Topic::Policy => PolicyRule::decode(value).map_or(UNKNOWN, |rule| Self::of_rule(&rule.scope)),
@@ -163,8 +174,18 @@ impl Audience {
         }
         let common = match space {
             Space::Scopes | Space::Tickets | Space::Agents | Space::Peers => return Self::of_fleet(scope),
-            Space::Subjects => return Self::of_score(scope),
-            Space::Rules | Space::RuleCounts => return Self::of_rule(scope),
+            Space::Subjects | Space::Activity => return Self::of_score(scope),
+            Space::Rules | Space::RuleCounts | Space::Revisions => return Self::of_rule(scope),
+            // A producer reads its quotas and their usage, so `submit` suffices.
+            Space::Policies | Space::Usage => {
+                return Self {
+                    permissions: &[Permission::Rules, Permission::Submit],
+                    ..Self::of_rule(scope)
+                };
+            }
+            Space::Proposals => {
+                return Self { permissions: &[Permission::Rules], owner: Owner::Proposals(scope.into()) };
+            }
             // A producer reads its own sequence numbers, so `submit` suffices.
             Space::Conduct | Space::Streams | Space::Chunks | Space::Marks | Space::Redriven => {
                 let owner = Owner::Tenant(scope.into());
@@ -186,7 +207,7 @@ impl Audience {
             Space::Tenants => Self::fixed(&[Permission::Chain, Permission::Rules], Label::Common),
             Space::Offenses | Space::Reported | Space::Runs => NODE,
             Space::Roles | Space::Principals | Space::RightsRevision => AUDIT,
-            Space::Due | Space::AgentDue | Space::AgentClock => {
+            Space::Due | Space::AgentDue | Space::AgentClock | Space::Review => {
                 Self::fixed(&[Permission::Rules], Label::Mixed)
             }
             Space::Secret => Self { permissions: &[Permission::Audit], owner: Owner::Snapshot },
@@ -194,8 +215,4 @@ impl Audience {
         // These spaces have no rows in a tenant's scope, but a proof of that would show which subtrees the tenant has.
         if scope == ALL_TENANTS { common } else { UNKNOWN }
     }
-}
-
-fn missing_for_snapshot(grants: &Grants) -> Option<(Permission, Label<'static>)> {
-    SNAPSHOT.iter().copied().find(|(permission, label)| !grants.allow(*permission, *label))
 }

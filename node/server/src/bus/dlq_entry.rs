@@ -77,7 +77,9 @@ impl DlqEntry {
         let dead_letter = DeadLetter::decode(leaf.value.as_slice()).ok()?;
         let code = u16::try_from(dead_letter.outcome).ok().and_then(Code::from_number)?;
         let event = SignedEvent::decode(&dead_letter.original).ok();
-        let (code, note) = (code.name().to_owned(), code.meaning().to_owned());
+        let note =
+            if dead_letter.message.is_empty() { code.meaning().to_owned() } else { dead_letter.message };
+        let code = code.name().to_owned();
         let time_ms = dead_letter.decided_at_ms;
         let source = Source::Rejected(dead_letter.original);
         Some(Self { topic_partition, offset, time_ms, code, note, event, source })

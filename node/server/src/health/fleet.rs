@@ -21,7 +21,7 @@ pub(super) fn counter(
     Ok(move || {
         let mut counts =
             [Reachability::Healthy, Reachability::Stale, Reachability::Unreachable].map(|one| (one, 0));
-        let counted = for_each_row(&state.current(), |agent: AgentRow| {
+        let counted = for_each_row(&state.current(), |_, agent: AgentRow| {
             for (reachability, count) in &mut counts {
                 *count += i64::from(*reachability == agent.reachability);
             }

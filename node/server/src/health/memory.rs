@@ -61,7 +61,7 @@ impl TreeLimits {
         let scopes = version.tree().entry(&keys::single(Space::Tenants))?.rows;
         let mut keys = version.tree().entry(&keys::single(Space::Keys)).map_or(0, |entry| entry.rows);
         let mut agents = 0;
-        let add = |ticket: TicketRow| {
+        let add = |_: &str, ticket: TicketRow| {
             keys = keys.saturating_sub(1 + u64::from(ticket.used));
             agents += u64::from(if ticket.withdrawn { ticket.used } else { ticket.count });
         };
@@ -109,13 +109,18 @@ pub(super) fn size(bytes: u64) -> String {
     if bytes < 10 * GIB { format!("{} MiB", bytes / MIB) } else { format!("{} GiB", bytes / GIB) }
 }
 
-/// Visits the rows of a space in all tenants.
-pub(super) fn for_each_row<R: Row>(version: &Version, mut visit: impl FnMut(R)) -> Result<(), ViewError> {
-    let subtrees = version.tree().tenants().map(|tenant| keys::subtree(R::SPACE, tenant));
-    for subtree in subtrees.filter(|subtree| version.tree().entry(subtree).is_some()) {
-        for row in version.rows_from(&subtree, Digest::ZERO)? {
-            let (key, value) = row?;
-            visit(decode(&key, &value)?);
+/// Visits the rows of a space in all tenants, each with its tenant.
+pub(super) fn for_each_row<R: Row>(
+    version: &Version,
+    mut visit: impl FnMut(&str, R),
+) -> Result<(), ViewError> {
+    for tenant in version.tree().tenants() {
+        let subtree = keys::subtree(R::SPACE, tenant);
+        if version.tree().entry(&subtree).is_some() {
+            for row in version.rows_from(&subtree, Digest::ZERO)? {
+                let (key, value) = row?;
+                visit(tenant, decode(&key, &value)?);
+            }
         }
     }
     Ok(())

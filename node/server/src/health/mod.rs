@@ -21,6 +21,7 @@ pub mod home;
 mod kafka;
 mod memory;
 mod monitor;
+mod policies;
 mod sample;
 pub(crate) mod sampler;
 mod tracker;

@@ -10,6 +10,8 @@ pub(super) const FINALITY: &str = "cybermesh_engine_finality_seconds";
 pub(super) const DISK_FREE: &str = "cybermesh_disk_free_bytes";
 pub(super) const EVENTS_KEPT: &str = r#"cybermesh_storage_kept_seconds{window="events"}"#;
 pub(super) const SILENT_AGENTS: &str = "cybermesh_agents_silent";
+pub(super) const HELD_BACK: &str = "cybermesh_policy_held_back_total";
+pub(super) const QUOTA_USED: &str = "cybermesh_quota_usage_max_percent";
 
 pub(super) const MINUTE_MS: u64 = 60_000;
 pub(super) const HOUR_MS: u64 = 60 * MINUTE_MS;

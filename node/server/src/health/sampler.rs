@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use cybermesh_service::time::now_ms;
 use cybermesh_state::StateReader;
 use prometheus::Registry;
 use tokio::sync::watch;
@@ -11,13 +12,14 @@ use tokio::time::timeout;
 use super::fleet;
 use super::home::HomeChecks;
 use super::monitor::Monitor;
+use super::policies::{Gauges, Rows};
 
 /// The metrics are read once a second, which is far below the shortest duration of an alert.
 pub(crate) const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 /// The home is checked every 5 s. The metrics report a full disk sooner.
 const HOME_INTERVAL: Duration = Duration::from_secs(5);
-/// The count of agents reads the row of each, so it runs only every 5 s.
-const AGENTS_INTERVAL: Duration = Duration::from_secs(5);
+/// The metrics of agents and quotas read a row for each, so they are updated only every 5 s.
+const ROWS_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Samples the metrics.
 pub(crate) async fn sample_metrics(
@@ -38,13 +40,21 @@ pub(crate) fn check_home(
     repeat(HOME_INTERVAL, stopped, move || monitor.on_home_checked(checks.run()))
 }
 
-/// Registers the metrics of agents, and returns the task that updates them.
-pub(crate) fn count_agents(
+/// Registers the metrics of agents, policies and quotas, and returns the task that updates them.
+pub(crate) fn count_rows(
     state: &StateReader,
     registry: &Registry,
     stopped: watch::Receiver<bool>,
 ) -> prometheus::Result<impl Future<Output = Result<(), String>> + use<>> {
-    Ok(repeat(AGENTS_INTERVAL, stopped, fleet::counter(state, registry)?))
+    let (count_agents, gauges, state) =
+        (fleet::counter(state, registry)?, Gauges::new(registry)?, state.clone());
+    Ok(repeat(ROWS_INTERVAL, stopped, move || {
+        count_agents();
+        // On an error the gauges keep their values. The engine handles failed stores.
+        if let Ok(rows) = Rows::read(&state.current()) {
+            gauges.set(&rows, now_ms());
+        }
+    }))
 }
 
 /// Runs `measure` on a blocking thread after each pause. A slow call delays only its own next call.

@@ -272,8 +272,8 @@ impl RunningNode {
         let Some(engine) = self.engine.as_ref().map(Engine::handle) else { return Ok(()) };
         let memory = StoresMemory::new(engine).and_then(|memory| registry.register(Box::new(memory)));
         memory.map_err(|error| unregistered(&error))?;
-        let agents = sampler::count_agents(&engine.state, registry, self.stop.subscribe());
-        self.tasks.spawn(agents.map_err(|error| unregistered(&error))?);
+        let counting = sampler::count_rows(&engine.state, registry, self.stop.subscribe());
+        self.tasks.spawn(counting.map_err(|error| unregistered(&error))?);
         let handle = engine.clone();
         let served = api::serve(engine.clone(), self.peers(), grpc, self.stopped());
         let served = served.map_err(move |error| match error {

@@ -49,7 +49,7 @@ impl GrantArgs {
 }
 
 /// Refuses an empty text, because a transaction reads an empty device as all devices.
-pub(super) fn text<const MAX: usize>(option: &str, value: &str) -> Result<Text<MAX>, Failure> {
+pub(in crate::cli) fn text<const MAX: usize>(option: &str, value: &str) -> Result<Text<MAX>, Failure> {
     match Text::new(value) {
         Some(text) if !value.is_empty() => Ok(text),
         _ => Err(Failure::usage(
@@ -68,7 +68,7 @@ pub(super) fn describe(grant: &Grant) -> String {
 }
 
 /// Parses the name of a role.
-pub(super) fn parse_name(text: &str) -> Result<String, &'static str> {
+pub(in crate::cli) fn parse_name(text: &str) -> Result<String, &'static str> {
     if is_short_name(text) {
         Ok(text.to_owned())
     } else {

@@ -11,4 +11,4 @@ mod credential;
 mod grant;
 mod rights;
 
-pub(super) use grant::parse_tenant;
+pub(super) use grant::{parse_name, parse_tenant, text};

@@ -69,7 +69,9 @@ fn classify(record: &Record) -> (u32, u32) {
         }
         ("decision", _) => (API_ACTIVITY, READ),
         ("rule", "set") => (ENTITY_MANAGEMENT, CREATE),
-        ("rule", _) => (ENTITY_MANAGEMENT, DELETE),
+        ("rule", "lift") => (ENTITY_MANAGEMENT, DELETE),
+        // A proposal creates and deletes no rule.
+        ("rule", _) => (ENTITY_MANAGEMENT, OTHER),
         ("agent", "agent.enrolled") => (ENTITY_MANAGEMENT, CREATE),
         ("agent", "agent.removed") => (ENTITY_MANAGEMENT, DELETE),
         ("validator", _) => (ENTITY_MANAGEMENT, SUSPEND),
@@ -134,6 +136,7 @@ mod tests {
             ("rule", "set", "ok", "", 300_401),
             ("governance", "set_role", "ok", "", 300_403),
             ("rule", "lift", "ok", "", 300_404),
+            ("rule", "propose", "ok", "", 300_499),
             ("agent", "agent.enrolled", "ok", "", 300_401),
             ("agent", "node_reachability.transition", "ok", "", 300_403),
             ("agent", "agent.removed", "ok", "", 300_404),

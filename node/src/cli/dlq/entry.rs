@@ -58,13 +58,15 @@ impl Filter {
     }
 }
 
-/// Returns the newest dead letter on the inbound dead-letter topics that contains the event `id`.
+/// Returns the newest dead letter on these topics that contains the event `id`.
 pub(in crate::cli) fn find_by_event(
     connection: &Connection,
+    topics: &[&str],
     id: ItemId,
 ) -> Result<Option<DlqEntry>, KafkaError> {
     let mut newest: Option<DlqEntry> = None;
-    scan(connection, &INBOUND_DLQ_TOPICS.map(str::to_owned), |topic_partition, record| {
+    let topics = Vec::from_iter(topics.iter().copied().map(str::to_owned));
+    scan(connection, &topics, |topic_partition, record| {
         let entry = DlqEntry::read(topic_partition, record)
             .filter(|entry| entry.event.as_ref().is_some_and(|event| event.id() == id));
         if let Some(entry) = entry

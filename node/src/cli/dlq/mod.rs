@@ -16,6 +16,7 @@ use std::collections::BTreeMap;
 
 use clap::{Args, Subcommand};
 use cybermesh_ingest::kafka::{is_embedded, purge};
+use cybermesh_proto::Code;
 use cybermesh_server::bus::dlq_entry::{DlqEntry, INBOUND_DLQ_TOPICS};
 use cybermesh_service::Failure;
 use cybermesh_service::process::block_on;
@@ -124,10 +125,20 @@ fn list(arguments: &List) -> Result<Answer, Failure> {
             (Some(_), Err(_)) => "unknown",
             (Some(event), Ok(outcomes)) => outcomes.get(&event.id()).map_or("none known", |code| code.name()),
         };
-        vec![utc_from_ms(entry.time_ms), entry.code.clone(), now.to_owned(), subject, entry.name(), id]
+        let message =
+            if entry.code == Code::PolicyDenied.name() { entry.note.clone() } else { String::new() };
+        vec![
+            utc_from_ms(entry.time_ms),
+            entry.code.clone(),
+            now.to_owned(),
+            subject,
+            entry.name(),
+            id,
+            message,
+        ]
     };
     let rows = newest.values().rev().map(row).collect();
-    let columns = ["time", "code", "outcome", "subject", "name", "event"];
+    let columns = ["time", "code", "outcome", "subject", "name", "event", "message"];
     Ok(Answer::new(plural(count, "dead letter")).table("dead letters", &columns, rows))
 }
 

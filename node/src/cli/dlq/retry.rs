@@ -193,10 +193,12 @@ impl Retries {
             self.rejected.push(Candidate { event, code: entry.code, gap: None });
             return;
         }
+        // Each retry lets one more burst pass a quota, so a large backlog needs many retries.
+        let is_limited = entry.code != Code::QuotaExceeded.name();
         match entry.source {
             Source::Rejected(_) => self.unreadable = self.unreadable.saturating_add(1),
             Source::Record { full_length: Some(_), .. } => self.truncated = self.truncated.saturating_add(1),
-            Source::Record { record, .. } if attempts(&record) >= ATTEMPTS_MAX => {
+            Source::Record { record, .. } if is_limited && attempts(&record) >= ATTEMPTS_MAX => {
                 self.exhausted = self.exhausted.saturating_add(1)
             }
             Source::Record { origin, mut record, .. } => {

@@ -1,5 +1,6 @@
 //! The arguments of each governance change, and their conversion to a transaction action.
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use clap::Args;
@@ -9,6 +10,7 @@ use cybermesh_proto::Digest;
 use cybermesh_proto::event_type::is_type_pattern;
 use cybermesh_proto::genesis::STANDING_MAX;
 use cybermesh_proto::keys::KeyBundle;
+use cybermesh_proto::limits::GROUPS_MAX;
 use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
 use cybermesh_proto::message::pb::control::v1::{self as pb, Parameter, Role};
 use cybermesh_proto::wire::encode_canonical;
@@ -55,6 +57,9 @@ struct KeyTerms {
     /// Let the key request and lift the rules of other tenants, and rules for all tenants.
     #[arg(long)]
     all_tenants: bool,
+    /// Group by which policies and quotas know the key (repeatable), as `producer.groups`.
+    #[arg(long = "group", value_name = "GROUP", value_parser = crate::cli::access::parse_name)]
+    groups: Vec<String>,
 }
 
 /// Arguments to replace a key.
@@ -134,11 +139,12 @@ impl Change for RegisterKey {
             bundle: encode_canonical(&public.bundle()?),
             tenant: self.tenant.clone(),
             subject: self.owner.clone(),
-            types: self.terms.types(),
+            types: sorted(&self.terms.types),
             ed25519_only: self.terms.ed25519_only,
             standing_bp: self.terms.standing_bp,
             denies_alone: self.terms.alone,
             all_tenants: self.terms.all_tenants,
+            groups: sorted(&self.terms.groups),
         }))
     }
 }
@@ -161,15 +167,18 @@ impl KeyTerms {
             let what = format!("--standing-bp {} is out of bounds", self.standing_bp);
             return Err(Failure::usage(what, format!("give a number from 0 to {STANDING_MAX}")));
         }
+        if sorted(&self.groups).len() > GROUPS_MAX {
+            return Err(Failure::usage(
+                format!("a key has at most {GROUPS_MAX} groups"),
+                "leave a --group out",
+            ));
+        }
         Ok(())
     }
+}
 
-    fn types(&self) -> Vec<String> {
-        let mut types = self.types.clone();
-        types.sort();
-        types.dedup();
-        types
-    }
+fn sorted(names: &[String]) -> Vec<String> {
+    BTreeSet::from_iter(names).into_iter().cloned().collect()
 }
 
 impl Change for RenewKey {
@@ -194,11 +203,12 @@ impl Change for AmendKey {
         self.terms.check(role)?;
         Ok(Action::AmendKey(pb::AmendKey {
             kid: kid(&self.key)?,
-            types: self.terms.types(),
+            types: sorted(&self.terms.types),
             ed25519_only: self.terms.ed25519_only,
             standing_bp: self.terms.standing_bp,
             denies_alone: self.terms.alone,
             all_tenants: self.terms.all_tenants,
+            groups: sorted(&self.terms.groups),
         }))
     }
 }

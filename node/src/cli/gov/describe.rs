@@ -1,5 +1,7 @@
 //! Describes a proposal for an administrator to review.
 
+use cybermesh_executor::policy::Policy;
+use cybermesh_executor::rows::Mode;
 use cybermesh_proto::Digest;
 use cybermesh_proto::access::{Grant, Permission, Permissions};
 use cybermesh_proto::consensus::Validator;
@@ -8,8 +10,8 @@ use cybermesh_proto::keys::KeyBundle;
 use cybermesh_proto::message::SignedGovernance;
 use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
 use cybermesh_proto::message::pb::control::v1::{
-    AmendKey, ChangeParameters, ChangeValidators, IssueTicket, RegisterKey, Role, SetPrincipal, SetRights,
-    SetRole,
+    AmendKey, ChangeParameters, ChangeValidators, IssueTicket, RegisterKey, Role, SetPolicy, SetPrincipal,
+    SetRights, SetRole,
 };
 use cybermesh_proto::wire::decode_canonical;
 use cybermesh_service::time::utc_from_ms;
@@ -46,6 +48,10 @@ pub(super) fn headline(proposal: &SignedGovernance) -> String {
             format!("withdraw the ticket {}, and {agents} its agents", hex(&ticket.kid))
         }
         Some(Action::RemoveAgent(agent)) => format!("remove the agent {}", agent.path),
+        Some(Action::SetPolicy(change)) => match checked_policy(change) {
+            Ok((policy, mode)) => format!("set the policy {} to {}", policy.id, mode.name()),
+            Err(problem) => format!("set an invalid policy, which the chain refuses: {problem}"),
+        },
         None => "nothing".to_owned(),
     }
 }
@@ -72,6 +78,12 @@ pub(super) fn details(answer: Answer, proposal: &SignedGovernance) -> Answer {
         }
         Some(Action::SetRights(change)) => rights(answer, change),
         Some(Action::IssueTicket(change)) => ticket(answer, change),
+        Some(Action::SetPolicy(change)) => match checked_policy(change) {
+            Ok((policy, _)) => answer
+                .field("replaces", replaced(change.revision))
+                .document("text", cybermesh_policy::print(&policy)),
+            Err(_) => answer,
+        },
         Some(Action::RemoveAgent(agent)) => answer.field("key", hex(&agent.kid)),
         Some(Action::RevokeKey(_) | Action::RevokePrincipal(_) | Action::WithdrawTicket(_)) | None => answer,
     };
@@ -84,6 +96,14 @@ pub(super) fn details(answer: Answer, proposal: &SignedGovernance) -> Answer {
         )
         .field("chain", hex(&transaction.chain))
         .field("id", proposal.id().to_string())
+}
+
+/// Decodes the policy of a change. Only a checked tree has a text that says what runs.
+fn checked_policy(change: &SetPolicy) -> Result<(Policy, Mode), String> {
+    let policy: Policy = decode_canonical(&change.policy).map_err(|refusal| refusal.to_string())?;
+    policy.check().map_err(|invalid| invalid.to_string())?;
+    let mode = Mode::ALL.iter().find(|mode| i32::from(u8::from(**mode)) == change.mode);
+    Ok((policy, *mode.ok_or("unknown mode")?))
 }
 
 fn parameters(change: &ChangeParameters) -> Vec<String> {
@@ -99,7 +119,7 @@ fn register(answer: Answer, key: &RegisterKey) -> Answer {
     };
     let answer = answer.field("key", kid_of(&key.bundle)).field("role", role);
     let reach = Reach { denies_alone: key.denies_alone, all_tenants: key.all_tenants };
-    terms(answer, &key.types, key.ed25519_only, key.standing_bp, reach)
+    groups(terms(answer, &key.types, key.ed25519_only, key.standing_bp, reach), &key.groups)
 }
 
 fn ticket(answer: Answer, ticket: &IssueTicket) -> Answer {
@@ -112,7 +132,7 @@ fn ticket(answer: Answer, ticket: &IssueTicket) -> Answer {
 
 fn amend(answer: Answer, key: &AmendKey) -> Answer {
     let reach = Reach { denies_alone: key.denies_alone, all_tenants: key.all_tenants };
-    terms(answer, &key.types, key.ed25519_only, key.standing_bp, reach)
+    groups(terms(answer, &key.types, key.ed25519_only, key.standing_bp, reach), &key.groups)
 }
 
 fn terms(answer: Answer, types: &[String], ed25519_only: bool, standing_bp: u32, reach: Reach) -> Answer {
@@ -125,6 +145,10 @@ fn terms(answer: Answer, types: &[String], ed25519_only: bool, standing_bp: u32,
         .field_as("standing", format!("{standing_bp} of 10000"), standing_bp)
         .field("findings", findings)
         .field("requested rules", scope)
+}
+
+fn groups(answer: Answer, groups: &[String]) -> Answer {
+    answer.field_as("groups", if groups.is_empty() { "none".into() } else { groups.join(", ") }, groups)
 }
 
 fn validators(answer: Answer, change: &ChangeValidators) -> Answer {

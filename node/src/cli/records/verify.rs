@@ -1,5 +1,6 @@
 //! `cybermesh verify records`: verifies saved `control.*` topics offline.
 
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::Read as _;
 use std::path::{Path, PathBuf};
@@ -8,9 +9,13 @@ use std::process::ExitCode;
 use clap::Args;
 use cybermesh_ingest::kafka::outcome;
 use cybermesh_keys::Fast;
+use cybermesh_proto::message::pb::control::v1::PolicyRule;
+use cybermesh_proto::message::record_from_bytes;
 use cybermesh_proto::{ChainId, Code, Height, ItemId};
+use cybermesh_service::time::utc_from_ms;
 use cybermesh_service::{Exit, Failure};
 use cybermesh_verify::{Defect, Pass, Report, SavedCheck, Scope};
+use prost::Message as _;
 
 use super::{GENESIS_FILE, for_each_record, open_genesis, segments, show_progress};
 use crate::cli::outcome::identity;
@@ -28,6 +33,10 @@ pub(in crate::cli) struct Records {
     /// Also print the outcome of this event, given by its id or as the file of the signed event.
     #[arg(long, value_name = "ID")]
     event: Option<String>,
+    /// Also list the rules about this subject that were made and lifted, with the policy and revision behind each.
+    /// Write the subject as `rule list` shows it.
+    #[arg(long, value_name = "VALUE")]
+    subject: Option<String>,
     /// Require only this topic to be complete (repeatable).
     #[arg(long = "topic", value_name = "TOPIC")]
     topics: Vec<String>,
@@ -72,43 +81,64 @@ pub(in crate::cli) fn check(arguments: &Records, chain: ChainId) -> Result<Answe
     };
     let named = arguments.topics.iter().map(index).collect::<Result<_, _>>()?;
     let mut check = SavedCheck::new(trusted, topics, Scope { topics: named, partial: arguments.part });
-    let mut found = None;
+    let (mut found, mut rules) = (None, BTreeMap::new());
     for files in groups {
-        // A redrive follows the rejection in the same partition, so the last outcome counts.
-        found = check_segment(&mut check, &files, event)?.or(found);
+        check_segment(&mut check, &files, |topic, height, value| match (topic, event, &arguments.subject) {
+            // A redrive follows the rejection in the same partition, so the last outcome counts.
+            ("control.events.v1", Some(wanted), _) => {
+                found =
+                    outcome(value).filter(|(id, _)| *id == wanted).map(|(_, code)| (code, height)).or(found);
+            }
+            ("control.policy.v1", _, Some(subject)) => {
+                rules.extend(rule_row(value, subject, height).map(|row| ((height, value.to_vec()), row)));
+            }
+            _ => {}
+        })?;
     }
     let report = check.finish();
-    let answer = answer(&report, arguments);
+    let mut answer = answer(&report, arguments);
+    if arguments.subject.is_some() && report.defects.is_empty() {
+        let columns = ["height", "change", "rule", "scope", "until", "reason"];
+        answer = answer.table("rules", &columns, rules.into_values().collect());
+    }
     Ok(match event {
         Some(id) if report.defects.is_empty() => with_outcome(answer, id, found),
         _ => answer,
     })
 }
 
-/// Runs all passes over the files of one segment, and returns the last proven outcome of `event` in them.
+/// Runs all passes over the files of one segment, and visits the topic, height and bytes of each proven record.
 fn check_segment(
     check: &mut SavedCheck,
     files: &[PathBuf],
-    event: Option<ItemId>,
-) -> Result<Option<(Code, Height)>, Failure> {
+    mut visit: impl FnMut(&str, Height, &[u8]),
+) -> Result<(), Failure> {
     files.iter().for_each(|path| show_progress("verifying", path));
-    let mut found = None;
     for pass in Pass::ALL {
         for path in files {
             for_each_record(path, |record| {
-                let is_searched = event.is_some() && record.topic == "control.events.v1";
-                if let Some(proven) = check.push(pass, record, &Fast)
-                    && is_searched
-                    && let Some((id, code)) = outcome(&proven.value)
-                    && event == Some(id)
-                {
-                    found = Some((code, proven.height));
+                let topic = record.topic.clone();
+                if let Some(proven) = check.push(pass, record, &Fast) {
+                    visit(&topic, proven.height, &proven.value);
                 }
             })?;
         }
     }
     check.end_segment();
-    Ok(found)
+    Ok(())
+}
+
+/// Describes a record of `control.policy.v1`, if it is about this subject.
+fn rule_row(value: &[u8], subject: &str, height: Height) -> Option<Vec<String>> {
+    let leaf = record_from_bytes(value).ok()?.leaf?;
+    let change = cybermesh_api::json::rule(PolicyRule::decode(leaf.value.as_slice()).ok()?);
+    let rule = change.rule;
+    if rule.value != subject {
+        return None;
+    }
+    let what = format!("{} {} {}", rule.action?, rule.kind, rule.value);
+    let how = if change.lifted { "lifted" } else { "made" };
+    Some(vec![height.to_string(), how.into(), what, rule.scope, utc_from_ms(rule.expires_at_ms), rule.reason])
 }
 
 fn with_outcome(answer: Answer, id: ItemId, found: Option<(Code, Height)>) -> Answer {

@@ -100,11 +100,11 @@ fn rule(rule: &RuleChange) -> AuditFields {
     let action = word(rule.action, &["deny", "allow", "quarantine", "suspend"]);
     let tenant = tenant_of(rule.scope.as_str());
     let path = if tenant == rule.scope.as_str() { String::new() } else { format!(" in {}", rule.scope) };
-    let reason = format!("{action}{path}, by {}", word(rule.origin, &["the score", "a request"]));
+    let reason = format!("{action}{path}, by {}", word(rule.origin, &["the score", "a request", "a policy"]));
     let subject = format!("{} {}", rule.kind, rule.value);
     AuditFields {
         tenant: tenant.to_owned(),
-        ..fields("rule", word(rule.change, &["set", "lift"]), subject, reason)
+        ..fields("rule", word(rule.change, &["set", "lift", "propose", "end_proposal"]), subject, reason)
     }
 }
 

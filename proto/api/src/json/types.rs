@@ -2,6 +2,8 @@
 //! document, so a field whose name says everything has none.
 #![allow(missing_docs)]
 
+use std::collections::BTreeMap;
+
 use serde::Serialize;
 use serde_json::Value;
 use utoipa::ToSchema;
@@ -34,6 +36,9 @@ pub struct Record {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<Event>)]
     pub rejected_event: Option<Option<Event>>,
+    /// For a dead letter with `policy.denied`: the policy, its revision, the policy rule and its message.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub message: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub rule: Option<RuleChange>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -77,6 +82,10 @@ pub struct Event {
     pub created_at_ms: u64,
     pub entity_kind: String,
     pub entity_value: String,
+    /// One line for people.
+    pub title: Option<String>,
+    /// The attributes that policies can read, by name.
+    pub labels: BTreeMap<String, String>,
     pub resource: Option<String>,
     /// The severity, as OCSF numbers it.
     pub severity_id: u32,
@@ -130,6 +139,8 @@ pub struct Rule {
     pub reason: String,
     /// The IDs of the events that caused the rule.
     pub rests_on: Vec<String>,
+    /// `score`, `policy`, or `requested` if an operator made or approved the rule.
+    pub origin: Option<&'static str>,
 }
 
 /// A rule that was set or lifted.
@@ -137,8 +148,6 @@ pub struct Rule {
 pub struct RuleChange {
     #[serde(flatten)]
     pub rule: Rule,
-    /// Whether a score caused the rule.
-    pub automatic: bool,
     pub lifted: bool,
 }
 

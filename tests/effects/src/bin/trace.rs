@@ -30,7 +30,7 @@ fn main() -> std::io::Result<()> {
         let items = scenario.block(&fixture, arguments.block);
         written += items.len();
         let applied = fixture.batches(scenario.now_ms, vec![items.clone()]);
-        writeln!(out, "{}", trace::block(&fixture, scenario.now_ms, &items, &applied))?;
+        writeln!(out, "{}", trace::block(&fixture, &scenario, &items, &applied))?;
     }
     out.flush()
 }

@@ -17,7 +17,7 @@ use cybermesh_executor::block::{DecodedBatch, Parent, apply};
 use cybermesh_executor::chain::Chain;
 use cybermesh_executor::genesis::GenesisState;
 use cybermesh_executor::rows::keys;
-use cybermesh_executor::view::{View as _, ViewError};
+use cybermesh_executor::view::{View, ViewError};
 use cybermesh_proto::audit::{AgentChange, AuditEntry, AuditLeaf};
 use cybermesh_proto::consensus::{Batch, BatchHeader, Block};
 use cybermesh_proto::genesis::TrustedGenesis;
@@ -70,9 +70,14 @@ impl State {
     #[must_use]
     pub fn is_quarantined(&self, key: &[u8; 32]) -> bool {
         let (from, below) = keys::quarantines_after(key, self.height().next());
+        self.read(|view| view.first(&from, &below)).is_some()
+    }
+
+    /// Reads the rows of this state.
+    pub(crate) fn read<T>(&self, read: impl FnOnce(&dyn View) -> Result<T, ViewError>) -> T {
         let branch = self.branch.borrow();
-        let row = branch.store().at(self.height()).and_then(|view| view.first(&from, &below));
-        row.expect("the state in memory is readable").is_some()
+        let result = branch.store().at(self.height()).and_then(|view| read(&view));
+        result.expect("the state in memory is readable")
     }
 
     /// Returns the height of this state.

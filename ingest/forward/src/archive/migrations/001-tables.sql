@@ -25,6 +25,8 @@ CREATE TABLE transactions (
     signature    BYTEA,
     pubkey       BYTEA,
     outcome      TEXT NOT NULL,
+    title        BYTEA,
+    labels       BYTEA,
     PRIMARY KEY (block_height, idx)
 );
 

@@ -13,7 +13,7 @@ use cybermesh_executor::subject::Subject;
 use cybermesh_executor::tree::TreeView as _;
 use cybermesh_proto::access::Permission;
 use cybermesh_proto::consensus::ItemKind;
-use cybermesh_proto::message::pb::control::v1::PolicyRule;
+use cybermesh_proto::message::pb::control::v1::{DeadLetter, PolicyRule};
 use cybermesh_proto::{Digest, Height};
 use cybermesh_service::problem::Problem;
 use cybermesh_state::{ItemPosition, Page, StateError, is_final};
@@ -207,6 +207,9 @@ fn records_of(view: &ClientView, position: ItemPosition, id: &Digest) -> Result<
         let leaf = &sent.leaf;
         let is_caused = match topic {
             Topic::Policy => PolicyRule::decode(leaf.value.as_slice()).is_ok_and(rests_on_item),
+            // The dead letter of a denied event refers to no item.
+            Topic::Dlq if sent.item.is_none() => DeadLetter::decode(leaf.value.as_slice())
+                .is_ok_and(|dead_letter| dead_letter.event_id == id.as_bytes()),
             _ => sent.item == Some(position.index),
         };
         let item = sent.item.and_then(|index| items.get(index as usize)).map(|leaf| &leaf.item);

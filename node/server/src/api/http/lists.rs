@@ -9,7 +9,7 @@ use cybermesh_api::json::types::Rule;
 use cybermesh_api::pb;
 use cybermesh_executor::chain::Topic;
 use cybermesh_executor::rows::keys::{Bounds, Key};
-use cybermesh_executor::rows::{RuleRow, ScopeRow, Space, decode, keys};
+use cybermesh_executor::rows::{Cause, RuleRow, ScopeRow, Space, decode, keys};
 use cybermesh_executor::subject::Subject;
 use cybermesh_executor::tree::TreeView as _;
 use cybermesh_executor::view::View as _;
@@ -157,7 +157,22 @@ pub(super) struct Rules {
 #[derive(Serialize, ToSchema)]
 struct ProvenRule {
     rule: Option<Rule>,
+    cause: Option<RuleCause>,
     proof: String,
+}
+
+/// The policy rule that made a rule, or that proposed an approved rule.
+#[derive(Serialize, ToSchema)]
+struct RuleCause {
+    /// The tenant and the name, such as `acme/ssh`.
+    policy: String,
+    revision: u64,
+    /// The name of the policy rule.
+    rule: String,
+    /// The number of counted events.
+    count: u8,
+    /// The number of the subject's offence, from 1.
+    offence: u32,
 }
 
 /// Returns all active rules, or the rules that match a subject.
@@ -221,7 +236,8 @@ pub(super) async fn rules(
     let rules = reply.proofs.iter().map(|proof| {
         let row: StateProof = decode_or_problem(proof)?;
         let rule = row.value.and_then(|value| decode::<RuleRow>(&[], value.as_slice()).ok());
-        Ok(ProvenRule { rule: rule.as_ref().map(rule_view), proof: base64(proof) })
+        let cause = rule.as_ref().and_then(|rule| rule.cause.as_ref()).map(cause_view);
+        Ok(ProvenRule { rule: rule.as_ref().map(rule_view), cause, proof: base64(proof) })
     });
     Ok(Json(Rules {
         as_of: AsOf::of(reply.decision.as_ref())?,
@@ -312,5 +328,10 @@ fn rule_view(rule: &RuleRow) -> Rule {
         expires_at_ms: rule.expires_ms,
         reason: String::from_utf8_lossy(rule.reason.as_slice()).into(),
         rests_on: rule.rests_on.iter().map(ToString::to_string).collect(),
+        origin: Some(rule.origin.name()),
     }
+}
+
+fn cause_view(&Cause { ref policy, revision, ref rule, count, offence }: &Cause) -> RuleCause {
+    RuleCause { policy: policy.to_string(), revision, rule: rule.to_string(), count, offence }
 }

@@ -95,6 +95,8 @@ struct RegisteredKey {
     tenant: String,
     /// The owner of the key.
     subject: String,
+    /// The groups by which policies know the key.
+    groups: Vec<String>,
     ended_at_height: Option<u64>,
 }
 
@@ -236,6 +238,7 @@ fn describe(row: &RowName, value: &[u8]) -> Option<RowContent> {
                 role: format!("{:?}", key.role).to_lowercase(),
                 tenant: key.tenant.to_string(),
                 subject: key.subject.to_string(),
+                groups: key.terms.last()?.groups.iter().map(ToString::to_string).collect(),
                 ended_at_height: key.end.map(|end| end.get()),
             })
         }

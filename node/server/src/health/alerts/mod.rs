@@ -6,7 +6,9 @@
 use std::collections::BTreeMap;
 
 use super::checks::{Check, DEBUG_BUNDLE, DOCTOR, FREE_SPACE, SETTINGS, STATUS, Severity};
-use super::sample::{DAY_MS, EVENTS_KEPT, HEIGHT, MINUTE_MS, SILENT_AGENTS, Samples, WINDOW_MS};
+use super::sample::{
+    DAY_MS, EVENTS_KEPT, HEIGHT, HELD_BACK, MINUTE_MS, QUOTA_USED, SILENT_AGENTS, Samples, WINDOW_MS,
+};
 
 const MISSING_RECORDS: &str = "cybermesh_storage_missing_records";
 const DEAD_LETTERS: &str = "cybermesh_bus_dead_letters";
@@ -273,6 +275,29 @@ const ALERTS: &[Alert] = &[
         ],
         remedy: "find the scope in the entry rules_left_out, and the producer that fills it",
         command: "cybermesh audit list",
+    },
+    Alert {
+        name: "RulesHeldBack",
+        check: "rules",
+        condition: Condition::Increase(HELD_BACK, 0.0),
+        for_s: 0,
+        severity: Severity::Warning,
+        seen: [
+            "no limit held an automatic rule back",
+            "automatic rules were too wide or beyond max_blocks, and are only proposed; rules in five minutes: {}",
+        ],
+        remedy: "approve the right proposals, and check the producer behind the others",
+        command: "cybermesh rule list --proposed",
+    },
+    Alert {
+        name: "QuotaNearlyUsed",
+        check: "quotas",
+        condition: Condition::AtLeast(QUOTA_USED, 80.0),
+        for_s: 60,
+        severity: Severity::Warning,
+        seen: ["the highest usage of a quota is {} %", "a producer or tenant uses {} % of its quota"],
+        remedy: "slow the producer down, or raise its quota",
+        command: "cybermesh quota show",
     },
     Alert {
         name: "AgentsSilent",

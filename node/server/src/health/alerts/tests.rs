@@ -166,3 +166,9 @@ fn silent_agent_warns_until_it_acknowledges() {
     let silent = |second: u64| values(&[(SILENT_AGENTS, u64::from((100..200).contains(&second)))]);
     assert_eq!(changes("agents", 300, silent), [(100, Severity::Warning), (200, Severity::Ok)]);
 }
+
+#[test]
+fn quota_warns_after_a_minute_at_80_percent() {
+    let used = |second: u64| values(&[(QUOTA_USED, if (100..200).contains(&second) { 80 } else { 79 })]);
+    assert_eq!(changes("quotas", 300, used), [(160, Severity::Warning), (200, Severity::Ok)]);
+}

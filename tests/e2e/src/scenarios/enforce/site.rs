@@ -104,7 +104,8 @@ pub(super) fn request(action: RuleAction, subject: impl Display, scope: &str, tt
         RuleAction::Suspend => "Rule.Suspend.v1",
     };
     let action = if ttl_ms == 0 { u8::from(action).into() } else { 0 };
-    let payload = RuleRequest { scope: scope.into(), priority: 500, ttl_ms, reason: "test".into(), action };
+    let (reason, proposal) = ("test".into(), Vec::new());
+    let payload = RuleRequest { scope: scope.into(), priority: 500, ttl_ms, reason, action, proposal };
     let value = subject.to_string();
     Event {
         r#type: event_type.into(),

@@ -1,0 +1,49 @@
+# yaml-language-server: $schema=policy.schema.json
+#
+# An example for events that their producer labels `pii: "true"`. The policy does not make a system comply with the
+# GDPR: it trusts the label, and a denied event is still stored, and published as a dead letter.
+policy:
+  name: gdpr
+  version: 1.0.0
+  tenant: "*"
+  rules:
+    - name: processor
+      condition: event.labels.pii == "true"
+      require: '"data_processor" in producer.groups'
+      action: deny
+      message: Personal data needs a key in the group data_processor
+    - name: lawful-basis
+      condition: event.labels.pii == "true"
+      require: >-
+        event.labels.lawful_basis in
+        ["consent", "contract", "legal_obligation", "vital_interests", "public_task", "legitimate_interests"]
+      action: deny
+      message: Personal data needs the label lawful_basis, such as legitimate_interests
+    # `cybermesh policy show` tells how much personal data arrives unencrypted.
+    - name: unencrypted
+      condition: event.labels.pii == "true" && !event.encrypted
+      action: count
+  tests:
+    - name: a key outside the group is denied
+      event: {type: Login.Fail.v1, entity_kind: user, entity_value: u-17, labels: {pii: "true", lawful_basis: contract}}
+      expect: deny
+    - name: a missing basis is denied
+      groups: [data_processor]
+      event: {type: Login.Fail.v1, entity_kind: user, entity_value: u-17, labels: {pii: "true"}}
+      expect: deny
+    - name: unencrypted data is counted
+      groups: [data_processor]
+      event: {type: Login.Fail.v1, entity_kind: user, entity_value: u-17, labels: {pii: "true", lawful_basis: contract}}
+      expect: count
+    - name: encrypted data passes
+      groups: [data_processor]
+      event:
+        type: Login.Fail.v1
+        entity_kind: user
+        entity_value: u-17
+        labels: {pii: "true", lawful_basis: contract}
+        encrypted: true
+      expect: nothing
+    - name: other events pass
+      event: {type: Login.Fail.v1, entity_kind: ip, entity_value: 203.0.113.7}
+      expect: nothing

@@ -1,0 +1,126 @@
+//! Reads the fields of a policy file. The bounds are those of [`Policy::check`], to which this module adds positions.
+
+use cybermesh_executor::condition::Condition;
+use cybermesh_executor::policy::{
+    Action, Invalid, MAX_BLOCKS_DEFAULT, Per, Policy, PolicyId, PolicyRule, Priority, Quota, Rate, Score,
+    Thresholds, Trigger,
+};
+use cybermesh_executor::subject::Subject;
+use cybermesh_proto::wire::Text;
+
+use crate::compile::{ConditionError, address, compile, compile_operand};
+use crate::units::{parse_duration, parse_rate};
+use crate::yaml::{FileError, Form, Result, Yaml};
+
+const KINDS: [&str; 10] =
+    ["ip", "cidr", "host", "user", "service", "process", "file", "device", "producer", "validator"];
+
+pub(crate) fn policy(yaml: &Yaml<'_>) -> Result<Policy> {
+    yaml.allow("name version tenant score never_block max_blocks weight rules quotas tests")?;
+    let policy = Policy {
+        id: PolicyId { name: name(yaml.required("name")?)?, tenant: name(yaml.required("tenant")?)? },
+        version: yaml.required("version")?.text()?.into(),
+        score: yaml.optional("score", score)?,
+        never_block: yaml.each("never_block", subject)?,
+        max_blocks: yaml.optional("max_blocks", Yaml::number)?.unwrap_or(MAX_BLOCKS_DEFAULT),
+        rules: yaml.each("rules", rule)?,
+        quotas: yaml.each("quotas", quota)?,
+        weight: yaml.optional("weight", Yaml::number)?,
+    };
+    policy.check().map_err(|invalid| locate(yaml, &invalid))?;
+    Ok(policy)
+}
+
+/// Points at the entry that breaks a bound, and there at the first field that the problem names.
+fn locate(policy: &Yaml<'_>, &Invalid { field, index, problem }: &Invalid) -> FileError {
+    let Some(value) = policy.get(field) else { return policy.error(problem) };
+    let entry = index.and_then(|index| value.list().ok()?.get(index)).unwrap_or(value);
+    problem.split([' ', '`']).find_map(|word| entry.get(word)).unwrap_or(entry).error(problem)
+}
+
+pub(crate) fn name(yaml: &Yaml<'_>) -> Result<Text<64>> {
+    Text::new(yaml.text()?).ok_or_else(|| yaml.error("a name has at most 64 characters, all of them ASCII"))
+}
+
+pub(crate) fn time(yaml: &Yaml<'_>) -> Result<u64> {
+    let problem = "expected a time; write a whole number with a unit, such as 90s, 10m, 12h or 7d";
+    parse_duration(yaml.text()?).ok_or_else(|| yaml.error(problem))
+}
+
+fn cel<T>(yaml: &Yaml<'_>, compile: fn(&str) -> std::result::Result<T, ConditionError>) -> Result<T> {
+    compile(yaml.text()?).map_err(|error| yaml.error_within(error.offset, &error.message))
+}
+
+fn condition(yaml: &Yaml<'_>) -> Result<Condition> {
+    cel(yaml, compile)
+}
+
+fn score(yaml: &Yaml<'_>) -> Result<Score> {
+    match &yaml.form {
+        Form::Text(word) if word == "off" => return Ok(Score::Off(())),
+        Form::Map(_) => yaml.allow("deny lift ttl")?,
+        _ => return Err(yaml.error("write `off`, or thresholds such as `{deny: 7000, lift: 5000, ttl: 2h}`")),
+    }
+    let (deny, lift) = (yaml.required("deny")?.number()?, yaml.required("lift")?.number()?);
+    Ok(Score::On(Thresholds { deny, lift, ttl_ms: time(yaml.required("ttl")?)? }))
+}
+
+fn subject(yaml: &Yaml<'_>) -> Result<Subject> {
+    if let Ok([(kind, value)]) = yaml.map() {
+        let kind = kind.choice("kind", &KINDS, |kind| kind)?;
+        return Subject::parse(kind, value.text()?)
+            .ok_or_else(|| value.error(format!("this is no valid {kind}")));
+    }
+    let problem =
+        "write an address, a prefix such as 10.0.0.0/8, or one kind and value, such as `{user: alice}`";
+    yaml.text().ok().and_then(address).ok_or_else(|| yaml.error(problem))
+}
+
+fn rule(yaml: &Yaml<'_>) -> Result<PolicyRule> {
+    yaml.allow("name condition require count distinct within action for message")?;
+    let counts = ["count", "distinct", "within", "for"].iter().any(|field| yaml.get(field).is_some());
+    Ok(PolicyRule {
+        name: name(yaml.required("name")?)?,
+        condition: condition(yaml.required("condition")?)?,
+        require: yaml.optional("require", condition)?,
+        action: yaml.required("action")?.choice("action", Action::ALL, Action::name)?,
+        trigger: if counts { Some(trigger(yaml)?) } else { None },
+        message: yaml.text_or("message", "")?,
+    })
+}
+
+fn trigger(rule: &Yaml<'_>) -> Result<Trigger> {
+    Ok(Trigger {
+        count: rule
+            .optional("count", Yaml::number::<u64>)?
+            .map_or(1, |count| count.try_into().unwrap_or(u8::MAX)),
+        distinct: rule.optional("distinct", |yaml| cel(yaml, compile_operand))?,
+        within_ms: rule.optional("within", time)?.unwrap_or(0),
+        for_ms: match rule.get("for") {
+            Some(single) if single.list().is_err() => vec![time(single)?],
+            _ => rule.each("for", time)?,
+        },
+    })
+}
+
+fn quota(yaml: &Yaml<'_>) -> Result<Quota> {
+    let is_remote = |name: &str| name.starts_with("cpu") || name.starts_with("memory");
+    if let Some((key, _)) = yaml.map()?.iter().find(|(key, _)| key.text().is_ok_and(is_remote)) {
+        let reason = "producers run elsewhere, so the chain cannot measure or limit their CPU and memory";
+        return Err(key.error(format!("{reason}; limit their `events` or `bytes`")));
+    }
+    yaml.allow("condition per events bytes priority")?;
+    Ok(Quota {
+        condition: yaml.optional("condition", condition)?.unwrap_or_default(),
+        per: yaml.required("per")?.choice("holder", Per::ALL, Per::name)?,
+        events: yaml.optional("events", |yaml| rate(yaml, false))?,
+        bytes: yaml.optional("bytes", |yaml| rate(yaml, true))?,
+        priority: yaml.optional("priority", |yaml| yaml.choice("priority", Priority::ALL, Priority::name))?,
+    })
+}
+
+fn rate(yaml: &Yaml<'_>, is_bytes: bool) -> Result<Rate> {
+    let examples = if is_bytes { "512KiB/s, 5MiB/min or 50GiB/30d" } else { "10/s, 100/min or 5000/12h" };
+    parse_rate(yaml.text()?, is_bytes)
+        .ok_or_else(|| yaml.error(format!("expected a rate, such as {examples}")))
+}

@@ -1,0 +1,158 @@
+//! Prints a policy as a file. Administrators sign this text.
+//!
+//! For every policy that passes its check, the text parses to a policy with the same meaning. Only redundant operators
+//! of a hand-made tree are lost. No string can end its quotes or its line.
+
+use cybermesh_executor::condition::{Condition, Likeness, Node, Operand, Order, trees};
+use cybermesh_executor::policy::{Policy, PolicyRule, Quota, Score, Thresholds};
+use cybermesh_executor::subject::Subject;
+use cybermesh_proto::message::text_is_clean;
+
+use crate::units::{duration, print_rate};
+
+/// CEL does not allow these words after a dot.
+const RESERVED: &str = "as break const continue else false for function if import in let loop namespace null package \
+    return true var void while";
+
+/// Prints a policy as a YAML file without tests.
+#[must_use]
+pub fn print(policy: &Policy) -> String {
+    let mut lines = vec![
+        "policy:".into(),
+        format!("name: {}", scalar(policy.id.name.as_str())),
+        format!("version: {}", scalar(&policy.version)),
+        format!("tenant: {}", scalar(policy.id.tenant.as_str())),
+    ];
+    lines.extend(policy.score.map(|score| match score {
+        Score::Off(()) => "score: off".into(),
+        Score::On(Thresholds { deny, lift, ttl_ms }) => {
+            format!("score: {{deny: {deny}, lift: {lift}, ttl: {}}}", duration(ttl_ms))
+        }
+    }));
+    lines.push(format!("max_blocks: {}", policy.max_blocks));
+    lines.extend(policy.weight.map(|weight| format!("weight: {weight}")));
+    let lists = [
+        ("never_block", Vec::from_iter(policy.never_block.iter().map(subject))),
+        ("rules", policy.rules.iter().map(rule).collect()),
+        ("quotas", policy.quotas.iter().map(quota).collect()),
+    ];
+    for (name, entries) in lists.iter().filter(|(_, entries)| !entries.is_empty()) {
+        lines.push(format!("{name}:\n    - {}", entries.join("\n    - ")));
+    }
+    lines.join("\n  ") + "\n"
+}
+
+fn subject(subject: &Subject) -> String {
+    let value = scalar(subject.value.as_str());
+    if subject.net().is_some() { value } else { format!("{{{}: {value}}}", scalar(subject.kind.as_str())) }
+}
+
+fn rule(rule: &PolicyRule) -> String {
+    let mut lines = vec![format!("name: {}", scalar(rule.name.as_str()))];
+    lines.push(format!("condition: {}", quoted(&print_condition(&rule.condition))));
+    lines
+        .extend(rule.require.iter().map(|require| format!("require: {}", quoted(&print_condition(require)))));
+    if let Some(trigger) = rule.trigger.as_ref().filter(|trigger| trigger.count != 1) {
+        lines.push(format!("count: {}", trigger.count));
+        lines.extend(trigger.distinct.iter().map(|text| format!("distinct: {}", scalar(&operand(text)))));
+        lines.push(format!("within: {}", duration(trigger.within_ms)));
+    }
+    lines.push(format!("action: {}", rule.action.name()));
+    lines.extend(
+        rule.trigger.iter().map(|trigger| format!("for: {}", list(&trigger.for_ms, |ms| duration(*ms)))),
+    );
+    if !rule.message.is_empty() {
+        lines.push(format!("message: {}", quoted(&rule.message)));
+    }
+    lines.join("\n      ")
+}
+
+fn quota(quota: &Quota) -> String {
+    let mut lines = vec![format!("per: {}", quota.per.name())];
+    if !quota.condition.0.is_empty() {
+        lines.push(format!("condition: {}", quoted(&print_condition(&quota.condition))));
+    }
+    lines.extend(quota.events.map(|rate| format!("events: {}", print_rate(rate, false))));
+    lines.extend(quota.bytes.map(|rate| format!("bytes: {}", print_rate(rate, true))));
+    lines.extend(quota.priority.map(|priority| format!("priority: {}", priority.name())));
+    lines.join("\n      ")
+}
+
+/// Prints a condition as CEL, in ASCII. A condition that fails its check gives the reason, which is no CEL.
+#[must_use]
+pub fn print_condition(condition: &Condition) -> String {
+    match condition.check() {
+        Ok(()) => trees(&condition.0).next().map_or_else(|| "true".into(), tree),
+        Err(problem) => format!("<invalid: {problem}>"),
+    }
+}
+
+fn tree((root, below): (&Node, &[Node])) -> String {
+    let child = |child: (&Node, &[Node])| match child.0 {
+        Node::All(1..) | Node::Any(1..) => format!("({})", tree(child)),
+        _ => tree(child),
+    };
+    match (root, below) {
+        (Node::All(_), []) => "true".into(),
+        (Node::Any(_), []) => "false".into(),
+        (Node::All(_), _) => Vec::from_iter(trees(below).map(child)).join(" && "),
+        (Node::Any(_), _) => Vec::from_iter(trees(below).map(child)).join(" || "),
+        (Node::Not(_), [Node::Number((field, Order::Equal, number))]) => {
+            format!("{} != {number}", field.name())
+        }
+        (Node::Not(_), [Node::Text((left, Likeness::Equal, right))]) => {
+            format!("{} != {}", operand(left), operand(right))
+        }
+        (Node::Not(_), _) => format!("!({})", String::from_iter(trees(below).map(tree))),
+        (Node::Flag(field), _) => field.name().into(),
+        (Node::Number((field, order, number)), _) => format!("{} {} {number}", field.name(), order.name()),
+        (Node::Text((left, Likeness::Equal, right)), _) => format!("{} == {}", operand(left), operand(right)),
+        (Node::Text((left, method, right)), _) => {
+            format!("{}.{}({})", operand(left), method.name(), operand(right))
+        }
+        (Node::OneOf((text, constants)), _) => {
+            format!("{} in {}", operand(text), list(constants, |c| escaped(c)))
+        }
+        (Node::Group(name), _) => format!("{} in producer.groups", escaped(name)),
+        (Node::Within(prefixes), _) => {
+            format!("subject.within({})", list(prefixes, |net| format!("\"{net}\"")))
+        }
+    }
+}
+
+fn operand(operand: &Operand) -> String {
+    match operand {
+        Operand::Field(field) => field.name().into(),
+        Operand::Label(name) if RESERVED.split(' ').any(|word| word == name) => {
+            format!("event.labels[\"{name}\"]")
+        }
+        Operand::Label(name) => format!("event.labels.{name}"),
+        Operand::Literal(text) => escaped(text),
+    }
+}
+
+fn list<T>(entries: &[T], print: impl Fn(&T) -> String) -> String {
+    format!("[{}]", Vec::from_iter(entries.iter().map(print)).join(", "))
+}
+
+/// Returns a string of CEL or YAML in ASCII, so that no character passes for a quote or for another letter.
+fn escaped(text: &str) -> String {
+    let escape = |character| match character {
+        '"' | '\\' => format!("\\{character}"),
+        ' '..='~' => String::from(character),
+        '\0'..='\u{ffff}' => format!("\\u{:04x}", u32::from(character)),
+        _ => format!("\\U{:08x}", u32::from(character)),
+    };
+    format!("\"{}\"", String::from_iter(text.chars().map(escape)))
+}
+
+fn quoted(text: &str) -> String {
+    if text_is_clean(text, 0, usize::MAX) { format!("'{}'", text.replace('\'', "''")) } else { escaped(text) }
+}
+
+/// Returns a YAML scalar, which has quotes unless it is a plain word.
+fn scalar(text: &str) -> String {
+    let is_word = text.starts_with(|first: char| first.is_ascii_alphanumeric())
+        && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-/".contains(&byte));
+    if is_word { text.into() } else { quoted(text) }
+}

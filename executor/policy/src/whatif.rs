@@ -1,0 +1,267 @@
+//! Replays decided blocks with the present policies and with a candidate, and compares the two runs.
+//!
+//! Both runs start without scores and rules, and keep their parameters and policies throughout. They take only the
+//! events that took effect or that a policy denied, each of them once. The caller verifies the blocks.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use cybermesh_executor::chain::Chain;
+use cybermesh_executor::parameters::Parameters;
+use cybermesh_executor::policy::{Invalid, Policy};
+use cybermesh_executor::replay::Replay;
+use cybermesh_executor::rows::{KeyRow, Mode, Policies, RuleAction};
+use cybermesh_executor::subject::Subject;
+use cybermesh_executor::view::ViewError;
+use cybermesh_proto::access::ALL_TENANTS;
+use cybermesh_proto::audit::AuditEntry;
+use cybermesh_proto::consensus::{Decision, Item};
+use cybermesh_proto::event::SignedEvent;
+use cybermesh_proto::keys::SignatureCheck;
+use cybermesh_proto::message::SignedRedrive;
+use cybermesh_proto::message::pb::control::v1::PolicyRule;
+use cybermesh_proto::receipt::TxLeaf;
+use cybermesh_proto::wire::Text;
+use cybermesh_proto::{Code, ItemId, Kid, Refusal};
+use thiserror::Error;
+
+/// The value of `change` in the audit entry of a proposal.
+const PROPOSED: u8 = 3;
+/// At least 1,024 events and changes lie between two compactions, because each one visits all rows.
+const COMPACTION_PERIOD_MIN: usize = 1024;
+
+/// The reason why a replay cannot go on.
+#[derive(Debug, Error)]
+pub enum WhatIfError {
+    /// The chain would refuse the candidate.
+    #[error("the policy does not fit beside the tenant's other policies: {0}")]
+    Candidate(#[from] Invalid),
+    /// The period has more subjects than [`Limits::entries`] allows.
+    #[error("the replay needs more than {0} rows in memory")]
+    TooLarge(usize),
+    /// A decided event has a format that this program does not know.
+    #[error("cannot decode a decided event: {0}")]
+    Event(#[from] Refusal),
+    /// The executor has failed.
+    #[error(transparent)]
+    Executor(#[from] ViewError),
+}
+
+/// The rows of a chain with which both runs start.
+#[derive(Clone, Debug, Default)]
+pub struct Present {
+    /// The parameters.
+    pub parameters: Parameters,
+    /// All keys, including those that have ended.
+    pub keys: Vec<(Kid, KeyRow)>,
+    /// The policies of `*` and of every tenant.
+    pub policies: BTreeMap<Text<64>, Policies>,
+}
+
+/// The limits of a replay's memory.
+#[derive(Clone, Copy, Debug)]
+pub struct Limits {
+    /// The rows of both runs and the subjects of the report, beyond which the replay fails.
+    pub entries: usize,
+    /// The changes of rules that each run keeps.
+    pub rules: usize,
+}
+
+/// What one run has done to one subject.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Tally {
+    /// The number of unbroken periods with a deny or a quarantine. A renewal or a second rule begins no period.
+    pub blocks: u64,
+    /// The length of these periods. A rule that still stands counts until its expiry.
+    pub blocked_ms: u64,
+    /// The number of proposals.
+    pub proposals: u64,
+    /// The expiries of the standing rules, by origin and action.
+    standing: BTreeMap<(i32, i32), u64>,
+}
+
+/// The history of one subject in one scope.
+#[derive(Clone, Debug, Default)]
+pub struct History {
+    /// The tallies with the present policies, and with the candidate.
+    pub runs: [Tally; 2],
+    /// The subject's findings whose newest verdict is "false positive", each as its URN.
+    pub false_positives: BTreeSet<String>,
+}
+
+/// The scope, the kind and the value of a subject.
+pub type Target = [String; 3];
+
+/// One of the two runs.
+pub struct Run<'a> {
+    /// The first records of `control.policy.v1`, up to [`Limits::rules`].
+    pub rules: Vec<PolicyRule>,
+    /// The number of all such records.
+    pub changes: usize,
+    /// The number of events that only this run has denied.
+    pub denied_alone: u64,
+    replay: Replay<'a>,
+    /// The events that the chain has denied and this run has applied, so that their redrives must not count again.
+    applied_early: BTreeSet<ItemId>,
+}
+
+/// The two runs, and their differences so far.
+pub struct WhatIf<'a> {
+    /// The run with the present policies, and the run with the candidate.
+    pub runs: [Run<'a>; 2],
+    /// The number of replayed events.
+    pub events: u64,
+    subjects: BTreeMap<Target, History>,
+    limits: Limits,
+    /// The number of events and changes until the next compaction.
+    until_compaction: usize,
+}
+
+impl<'a> WhatIf<'a> {
+    /// Prepares both runs. In the second, the candidate is enabled, and replaces the policy of the same name.
+    pub fn new(
+        chain: &'a Chain,
+        signatures: &'a dyn SignatureCheck,
+        present: &Present,
+        candidate: Policy,
+        limits: Limits,
+    ) -> Result<Self, WhatIfError> {
+        let mut changed = present.policies.clone();
+        let row = changed.entry(candidate.id.tenant.clone()).or_default();
+        let replaced = row.named(candidate.id.name.as_str()).map(|revision| revision.number);
+        let mut revision = row.next(candidate, Mode::Enabled);
+        // The id of a proposal covers the revision, so past approvals fit only under the old number.
+        revision.number = replaced.unwrap_or(revision.number);
+        *row = row.with(revision)?;
+        let run = |policies| {
+            let replay = Replay::new(chain, signatures, present.parameters, present.keys.clone(), policies)?;
+            let applied_early = BTreeSet::new();
+            Ok::<_, ViewError>(Run { rules: Vec::new(), changes: 0, denied_alone: 0, replay, applied_early })
+        };
+        let runs = [run(present.policies.clone())?, run(changed)?];
+        Ok(Self { runs, events: 0, subjects: BTreeMap::new(), limits, until_compaction: 0 })
+    }
+
+    /// Replays the next block. The caller also passes the empty blocks, because rules end in them.
+    pub fn block(&mut self, decision: &Decision, items: &[TxLeaf]) -> Result<(), WhatIfError> {
+        let now_ms = decision.time_us.get() / 1000;
+        for run in &mut self.runs {
+            run.replay.advance(decision.height, now_ms)?;
+        }
+        for leaf in items {
+            let outcome = Code::from_number(leaf.outcome);
+            let signed = match (&leaf.item, outcome) {
+                (
+                    Item::Event(bytes),
+                    Some(Code::EventApplied | Code::EventAppliedLate | Code::PolicyDenied),
+                ) => SignedEvent::decode_shared(bytes.share())?,
+                (Item::Redrive(bytes), Some(Code::RedriveApplied)) => {
+                    SignedRedrive::decode(bytes.as_slice())?.origin()?
+                }
+                _ => continue,
+            };
+            self.event(&Arc::new(signed), outcome == Some(Code::PolicyDenied))?;
+        }
+        self.tally(now_ms);
+        if self.until_compaction == 0 {
+            let rows = self.runs.iter_mut().map(|run| run.replay.compact() + run.applied_early.len());
+            let entries = rows.sum::<usize>() + self.subjects.len();
+            if entries > self.limits.entries {
+                return Err(WhatIfError::TooLarge(self.limits.entries));
+            }
+            self.until_compaction = COMPACTION_PERIOD_MIN.max(entries / 8);
+        }
+        Ok(())
+    }
+
+    fn event(&mut self, signed: &Arc<SignedEvent>, was_denied: bool) -> Result<(), ViewError> {
+        let mut denials = [false; 2];
+        for (run, denies) in self.runs.iter_mut().zip(&mut denials) {
+            if run.applied_early.remove(&signed.id()) {
+                continue;
+            }
+            *denies = run.replay.event(Arc::clone(signed))?.0 == Code::PolicyDenied;
+            if was_denied && !*denies {
+                run.applied_early.insert(signed.id());
+            }
+        }
+        for (run, denies) in self.runs.iter_mut().zip(denials) {
+            run.denied_alone += u64::from(denies && denials != [true; 2]);
+        }
+        self.events += 1;
+        self.until_compaction = self.until_compaction.saturating_sub(1);
+        // The chain has accepted the verdict, so it holds even if neither run knows the finding.
+        let event = signed.event();
+        if event.r#type.starts_with("Verdict.")
+            && let Some(subject) = Subject::parse(&event.entity_kind, &event.entity_value)
+        {
+            for scope in [&event.tenant, ALL_TENANTS] {
+                let target = [scope, subject.kind.as_str(), subject.value.as_str()].map(String::from);
+                let judged = &mut self.subjects.entry(target).or_default().false_positives;
+                judged.remove(&event.resource);
+                if event.r#type == "Verdict.FalsePositive.v1" {
+                    judged.insert(event.resource.clone());
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Adds the rules and proposals of the current block to the tallies.
+    fn tally(&mut self, now_ms: u64) {
+        for (side, run) in self.runs.iter_mut().enumerate() {
+            let changes = run.replay.take_changes();
+            self.until_compaction = self.until_compaction.saturating_sub(changes.audit.len());
+            for entry in changes.audit {
+                if let AuditEntry::Rule(rule) = entry
+                    && rule.change == PROPOSED
+                {
+                    let target = [rule.scope.to_string(), rule.kind.to_string(), rule.value.to_string()];
+                    self.subjects.entry(target).or_default().runs[side].proposals += 1;
+                }
+            }
+            for rule in &changes.rules {
+                let action = u8::try_from(rule.action).ok().and_then(|action| action.try_into().ok());
+                if let Some(subject) = &rule.subject
+                    && action.is_some_and(RuleAction::blocks)
+                {
+                    let target = [&rule.scope, &subject.kind, &subject.value].map(String::clone);
+                    self.subjects.entry(target).or_default().runs[side].add(rule, now_ms);
+                }
+            }
+            run.changes += changes.rules.len();
+            let room = self.limits.rules.saturating_sub(run.rules.len());
+            run.rules.extend(changes.rules.into_iter().take(room));
+        }
+    }
+
+    /// Returns the subjects that the runs treat differently. Those with a judged false positive come first, and then
+    /// those whose blocked time changes most.
+    #[must_use]
+    pub fn differences(&self) -> Vec<(&Target, &History)> {
+        let counts = |tally: &Tally| (tally.blocks, tally.blocked_ms, tally.proposals);
+        let mut found = Vec::from_iter(&self.subjects);
+        found.retain(|(_, history)| counts(&history.runs[0]) != counts(&history.runs[1]));
+        found.sort_by_key(|(_, History { runs: [present, candidate], false_positives })| {
+            (false_positives.is_empty(), std::cmp::Reverse(present.blocked_ms.abs_diff(candidate.blocked_ms)))
+        });
+        found
+    }
+}
+
+impl Tally {
+    /// Returns how many more blocks this run has. Periods that the other run joins into a longer one are no loss to it.
+    #[must_use]
+    pub const fn blocks_beyond(&self, other: &Self) -> u64 {
+        if self.blocked_ms < other.blocked_ms { 0 } else { self.blocks.saturating_sub(other.blocks) }
+    }
+
+    fn add(&mut self, rule: &PolicyRule, now_ms: u64) {
+        let end_ms = |tally: &Self| tally.standing.values().copied().fold(now_ms, u64::max);
+        let before_ms = end_ms(self);
+        self.standing.insert((rule.origin, rule.action), if rule.lifted { 0 } else { rule.expires_at_ms });
+        let after_ms = end_ms(self);
+        self.blocks += u64::from(before_ms == now_ms && after_ms > now_ms);
+        self.blocked_ms = self.blocked_ms.saturating_add(after_ms).saturating_sub(before_ms);
+    }
+}

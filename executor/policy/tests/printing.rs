@@ -1,0 +1,196 @@
+//! The printed text of every legal policy parses to the same policy, also if no file could have made its trees.
+
+use cybermesh_executor::condition::{
+    Condition, FlagField, Likeness, Node, NumberField, Operand, Order, TextField, trees,
+};
+use cybermesh_executor::policy::{
+    Action, DAY_MS, Per, Policy, PolicyId, PolicyRule, Priority, Quota, Rate, Score, Thresholds, Trigger,
+};
+use cybermesh_executor::subject::{Net, Subject};
+use cybermesh_policy::{compile, parse, print, print_condition};
+use cybermesh_proto::wire::Text;
+use proptest::collection::{btree_set, vec};
+use proptest::option;
+use proptest::prelude::*;
+use proptest::sample::select;
+
+/// Printable ASCII, with many characters and words that mean something in YAML or CEL.
+const ASCII: &str = r#"([ -~]|['"\\ #:,{}\[\]&*!|>%-]|null|true|off|---|: | #|" \|\| "){1,6}"#;
+
+fn text() -> impl Strategy<Value = String> {
+    prop_oneof![ASCII, "[a'\" é\u{a0}\u{3000}”😀]{1,4}"]
+}
+
+fn operand() -> impl Strategy<Value = Operand> {
+    prop_oneof![
+        select(TextField::ALL).prop_map(Operand::Field),
+        "[a-z][a-z0-9_]{0,2}|in|true|false|null|for|package|return|has|all|size".prop_map(Operand::Label),
+        text().prop_map(Operand::Literal),
+        Just(Operand::Literal(String::new())),
+    ]
+}
+
+fn net() -> impl Strategy<Value = Net> {
+    let bits = prop_oneof![any::<u128>(), any::<u32>().prop_map(|bits| 0xffff << 32 | u128::from(bits))];
+    (bits, prop_oneof![0..=128_u8, 94..=128_u8]).prop_map(|(bits, length)| Net::new(bits, length))
+}
+
+fn parent(operator: fn(u16) -> Node, below: Vec<Node>) -> Vec<Node> {
+    [vec![operator(below.len().try_into().unwrap())], below].concat()
+}
+
+fn condition() -> impl Strategy<Value = Condition> {
+    let number = prop_oneof![any::<i64>(), Just(i64::MIN), -1..2_i64];
+    let leaf = prop_oneof![
+        select(FlagField::ALL).prop_map(Node::Flag),
+        (select(NumberField::ALL), select(Order::ALL), number).prop_map(Node::Number),
+        (operand(), select(Likeness::ALL), operand()).prop_map(Node::Text),
+        (operand(), btree_set(text(), 0..3).prop_map(Vec::from_iter)).prop_map(Node::OneOf),
+        "[a-z._-]{1,3}".prop_map(Node::Group),
+        vec(net(), 0..3).prop_map(|mut nets| {
+            nets.sort_by_key(|net| (net.place(), net.length));
+            nets.dedup_by(|later, earlier| earlier.encloses(*later));
+            Node::Within(nets)
+        }),
+    ];
+    let tree = leaf.prop_map(|leaf| vec![leaf]).prop_recursive(4, 12, 3, |tree| {
+        prop_oneof![
+            vec(tree.clone(), 0..4).prop_map(|below| parent(Node::All, below.concat())),
+            vec(tree.clone(), 0..4).prop_map(|below| parent(Node::Any, below.concat())),
+            tree.prop_map(|below| parent(Node::Not, below)),
+        ]
+    });
+    option::weighted(0.9, tree).prop_map(|nodes| Condition(nodes.unwrap_or_default()))
+}
+
+fn time(least: u64, most: u64) -> impl Strategy<Value = u64> {
+    (least..=most, select(&[1, 1000, 60_000, 3_600_000][..]))
+        .prop_map(move |(ms, unit)| (ms / unit * unit).max(least))
+}
+
+fn rule() -> impl Strategy<Value = PolicyRule> {
+    let distinct =
+        option::of(operand()).prop_map(|text| text.filter(|text| !matches!(text, Operand::Literal(_))));
+    let trigger = (1..4_u8, distinct, time(1000, DAY_MS), vec(time(1000, 30 * DAY_MS), 1..4)).prop_map(
+        |(count, distinct, within_ms, for_ms)| match count {
+            1 => Trigger { count, distinct: None, within_ms: 0, for_ms },
+            _ => Trigger { count, distinct, within_ms, for_ms },
+        },
+    );
+    ("[a-z0-9._-]{1,3}|---", condition(), option::of(condition()), select(Action::ALL), trigger, text())
+        .prop_map(|(name, condition, require, action, trigger, message)| PolicyRule {
+            name: Text::new(&name).unwrap(),
+            condition,
+            require,
+            action,
+            trigger: action.has_trigger().then_some(trigger),
+            message: if action == Action::Deny { message } else { String::new() },
+        })
+}
+
+fn quota() -> impl Strategy<Value = Quota> {
+    let rate = || {
+        (1..2000_u64, 0..40, time(1000, 31 * DAY_MS))
+            .prop_map(|(amount, shift, period_ms)| Rate { amount: amount << shift, period_ms })
+    };
+    (condition(), select(Per::ALL), option::of(rate()), option::of(rate()), option::of(select(Priority::ALL)))
+        .prop_map(|(condition, per, events, bytes, priority)| Quota {
+            condition,
+            per,
+            events,
+            bytes,
+            priority,
+        })
+}
+
+fn policy() -> impl Strategy<Value = Policy> {
+    let subject =
+        prop_oneof![net().prop_map(Subject::of), ASCII.prop_map(|name| Subject::parse("user", &name))];
+    let thresholds =
+        time(60_000, DAY_MS).prop_map(|ttl_ms| Score::On(Thresholds { deny: 7000, lift: 0, ttl_ms }));
+    let score = option::of(prop_oneof![Just(Score::Off(())), thresholds]);
+    let lists = (vec(subject, 0..4), vec(rule(), 0..3), vec(quota(), 0..2));
+    (ASCII, text(), score, 0..2000_u32, option::of(1..=100_u8), lists)
+        .prop_map(|(tenant, version, score, max_blocks, weight, (subjects, rules, quotas))| Policy {
+            id: PolicyId { tenant: Text::new(&tenant).unwrap(), name: Text::of_bytes(b"-") },
+            version,
+            score,
+            never_block: subjects.into_iter().flatten().collect(),
+            max_blocks,
+            rules,
+            quotas,
+            weight,
+        })
+        .prop_filter("the chain would refuse the policy", |policy| policy.check().is_ok())
+}
+
+/// Removes the operators that change no meaning: those with one operand, and those below the same operator.
+fn simplified((root, below): (&Node, &[Node])) -> Vec<Node> {
+    let children = Vec::from_iter(trees(below).map(simplified));
+    let operator = match root {
+        Node::Not(_) => return parent(Node::Not, children.concat()),
+        Node::All(_) | Node::Any(_) if children.len() == 1 => return children.concat(),
+        Node::All(_) => Node::All,
+        Node::Any(_) => Node::Any,
+        leaf => return vec![leaf.clone()],
+    };
+    let spliced = children.iter().flat_map(|child| {
+        let is_same = child.len() > 1 && *child == parent(operator, child[1..].to_vec());
+        &child[usize::from(is_same)..]
+    });
+    parent(operator, spliced.cloned().collect())
+}
+
+proptest! {
+    #[test]
+    fn printed_policy_parses_to_the_same_policy(mut policy in policy()) {
+        let text = print(&policy);
+        let of_rules = policy.rules.iter_mut().flat_map(|rule| rule.require.iter_mut().chain([&mut rule.condition]));
+        for condition in of_rules.chain(policy.quotas.iter_mut().map(|quota| &mut quota.condition)) {
+            let nodes = trees(&condition.0).next().map(simplified);
+            condition.0 = nodes.filter(|nodes| *nodes != [Node::All(0)]).unwrap_or_default();
+        }
+        prop_assert_eq!(parse(&text).map(|file| file.policy), Ok(policy), "{}", text);
+    }
+}
+
+#[test]
+fn deepest_legal_tree_compiles_from_its_text() {
+    let label = Operand::Label("in".into());
+    let mut nodes = vec![Node::Text((label.clone(), Likeness::Contains, label))];
+    for operator in [Node::All, Node::Any].into_iter().cycle().take(15) {
+        nodes = parent(operator, [vec![Node::Flag(FlagField::Encrypted)], nodes].concat());
+    }
+    let condition = Condition(nodes);
+    assert_eq!(compile(&print_condition(&condition)), Ok(condition));
+}
+
+#[test]
+fn largest_legal_policy_parses_from_its_text() {
+    let mark = |digit: usize| char::from(b"\"\\'#$%&*"[digit % 8]);
+    let constant = |n: usize| String::from_iter([n >> 9, n >> 6, n >> 3, n].map(mark)) + "\"\"\"\"\"\"\"\"\"";
+    let mut constants = Vec::from_iter((0..4096).map(constant));
+    constants.sort();
+    let mut nodes = vec![Node::Number((NumberField::Severity, Order::AtMost, -1)); 1022];
+    nodes.push(Node::OneOf((Operand::Field(TextField::Title), constants)));
+    let (condition, priority) = (Condition(parent(Node::Any, nodes)), Some(Priority::Low));
+    let quotas = vec![Quota { condition, per: Per::Tenant, events: None, bytes: None, priority }];
+    let policy = Policy { quotas, never_block: Vec::new(), ..Policy::defaults() };
+    assert!(cybermesh_proto::wire::encode_canonical(&policy).len() > 60_000);
+    assert!(parse(&print(&policy)).unwrap().policy == policy);
+}
+
+#[test]
+fn letters_that_look_like_others_are_printed_as_escapes() {
+    let condition = compile("subject.value == 'аdmin” || “'").unwrap();
+    assert_eq!(print_condition(&condition), r#"subject.value == "\u0430dmin\u201d || \u201c""#);
+}
+
+#[test]
+fn policy_that_fails_its_check_still_prints_no_further_line() {
+    let mut policy = Policy { version: "1\n  score: off".into(), ..Policy::defaults() };
+    let condition = Condition((0..=u16::MAX).rev().map(Node::Not).collect());
+    policy.quotas.push(Quota { condition, per: Per::Tenant, events: None, bytes: None, priority: None });
+    let text = print(&policy);
+    assert!(!text.contains("\n  score") && text.contains("<invalid: "), "{text}");
+}

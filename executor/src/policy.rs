@@ -1,0 +1,357 @@
+//! A compiled policy, and its bounds. See `docs/reference/effects.md`, section "Policies".
+//!
+//! The command line and the executor run the same checks. No event can make a policy fail that has passed them.
+
+use cybermesh_proto::access::ALL_TENANTS;
+use cybermesh_proto::limits::{NAME_BYTES_MAX, POLICY_BYTES_MAX, VALUE_BYTES_MAX};
+use cybermesh_proto::message::text_is_clean;
+use cybermesh_proto::scope::{is_short_name, is_tenant};
+use cybermesh_proto::union;
+use cybermesh_proto::wire::{Text, Wire, encode_canonical};
+use serde_tuple::{Deserialize_tuple, Serialize_tuple};
+use thiserror::Error;
+
+use crate::condition::{Condition, Facts, Likeness, Node, Operand};
+use crate::numbered::numbered;
+use crate::subject::Subject;
+
+/// The policy rules of a tenant.
+pub const RULES_MAX: usize = 64;
+/// The policies of a tenant, including the disabled ones.
+pub const POLICIES_MAX: usize = 16;
+/// The events that one policy rule can wait for.
+pub const COUNT_MAX: u8 = 100;
+/// The new automatic rules of a policy in an hour, unless the policy sets `max_blocks`.
+pub const MAX_BLOCKS_DEFAULT: u32 = 1000;
+
+const SECOND_MS: u64 = 1000;
+const MINUTE_MS: u64 = 60 * SECOND_MS;
+/// A day, in ms.
+pub const DAY_MS: u64 = 24 * 60 * MINUTE_MS;
+
+/// The private and shared address ranges, and the resolvers of Google, Cloudflare, Quad9 and OpenDNS.
+const NEVER_BLOCKED: &str = "10.0.0.0/8 100.64.0.0/10 172.16.0.0/12 192.168.0.0/16 fc00::/7 \
+    8.8.8.8/32 8.8.4.4/32 2001:4860:4860::8888/128 2001:4860:4860::8844/128 \
+    1.1.1.1/32 1.0.0.1/32 2606:4700:4700::1111/128 2606:4700:4700::1001/128 \
+    9.9.9.9/32 149.112.112.112/32 2620:fe::fe/128 2620:fe::9/128 \
+    208.67.222.222/32 208.67.220.220/32 2620:119:35::35/128 2620:119:53::53/128";
+
+numbered! {
+    /// What a matching policy rule does.
+    Action {
+        /// Makes a rule that denies the subject.
+        Block = 1 "block",
+        /// Makes a rule that quarantines the subject.
+        Quarantine = 2 "quarantine",
+        /// Proposes a rule that denies the subject.
+        Propose = 3 "propose",
+        /// Rejects the event.
+        Deny = 4 "deny",
+        /// Keeps the finding out of the score.
+        Ignore = 5 "ignore",
+        /// Only counts the match.
+        Count = 6 "count",
+    }
+}
+
+numbered! {
+    /// Who shares a quota.
+    Per {
+        Producer = 1 "producer",
+        Tenant = 2 "tenant",
+    }
+}
+
+numbered! {
+    /// The most urgent lane of the mempool that a producer's events may use.
+    Priority {
+        Critical = 1 "critical",
+        High = 2 "high",
+        Normal = 3 "normal",
+        Low = 4 "low",
+    }
+}
+
+/// The name of a policy.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize_tuple, Deserialize_tuple)]
+pub struct PolicyId {
+    /// The tenant to whose events the policy applies, or `*`.
+    pub tenant: Text<NAME_BYTES_MAX>,
+    /// The name within the tenant.
+    pub name: Text<NAME_BYTES_MAX>,
+}
+
+/// A policy.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize_tuple, Deserialize_tuple)]
+pub struct Policy {
+    /// The tenant and the name.
+    pub id: PolicyId,
+    /// The author's own version, which has no effect.
+    pub version: String,
+    /// The thresholds of the score, if the policy sets them.
+    pub score: Option<Score>,
+    /// The subjects that get no automatic rule.
+    pub never_block: Vec<Subject>,
+    /// The number of new rules in an hour beyond which the policy only proposes.
+    pub max_blocks: u32,
+    /// The policy rules, in the order in which they act.
+    pub rules: Vec<PolicyRule>,
+    /// The quotas. For each [`Per`], the first match wins.
+    pub quotas: Vec<Quota>,
+    /// The tenant's share of a full mempool, if the policy sets it.
+    pub weight: Option<u8>,
+}
+
+/// Whether the score makes rules.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Score {
+    /// The score makes no rule.
+    Off(()),
+    /// The score makes rules at these thresholds.
+    On(Thresholds),
+}
+
+union!(Score { 1 => Off(()), 2 => On(Thresholds) });
+
+/// The thresholds of the score.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize_tuple, Deserialize_tuple)]
+pub struct Thresholds {
+    /// The score at which a rule is made.
+    pub deny: u64,
+    /// The score below which the rule is lifted.
+    pub lift: u64,
+    /// The lifetime of the rule, unless it is renewed.
+    pub ttl_ms: u64,
+}
+
+/// One entry of a policy's `rules`.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize_tuple, Deserialize_tuple)]
+pub struct PolicyRule {
+    /// The name, which is unique in the policy.
+    pub name: Text<NAME_BYTES_MAX>,
+    /// The events that the policy rule is about.
+    pub condition: Condition,
+    /// The events among them that are in order, and therefore do not match.
+    pub require: Option<Condition>,
+    /// The action.
+    pub action: Action,
+    /// The counting, which exactly the actions `block`, `quarantine` and `propose` have.
+    pub trigger: Option<Trigger>,
+    /// The text for the dead letter of a denied event.
+    pub message: String,
+}
+
+/// Says after how many matches a subject gets a rule, and for how long.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize_tuple, Deserialize_tuple)]
+pub struct Trigger {
+    /// The number of matching events.
+    pub count: u8,
+    /// If set, only different values of this string count.
+    pub distinct: Option<Operand>,
+    /// The longest time between the first and the last of these events. The value is 0 if `count` is 1.
+    pub within_ms: u64,
+    /// The lifetimes of the rules for the first, the second and later offences.
+    pub for_ms: Vec<u64>,
+}
+
+/// A limit of the events that admission accepts.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize_tuple, Deserialize_tuple)]
+pub struct Quota {
+    /// The events to which the quota applies.
+    pub condition: Condition,
+    /// Who shares the limits.
+    pub per: Per,
+    /// The limit of the number of events.
+    pub events: Option<Rate>,
+    /// The limit of the bytes of signed events.
+    pub bytes: Option<Rate>,
+    /// The most urgent lane.
+    pub priority: Option<Priority>,
+}
+
+/// An amount in a period, all of which may be used at once.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize_tuple, Deserialize_tuple)]
+pub struct Rate {
+    /// The amount.
+    pub amount: u64,
+    /// The period.
+    pub period_ms: u64,
+}
+
+/// The reason why a policy is refused.
+#[derive(Clone, PartialEq, Eq, Debug, Error)]
+#[error("{problem}")]
+pub struct Invalid {
+    /// The field of the policy file, such as `rules`. The text is empty for a bound of all policies of a tenant.
+    pub field: &'static str,
+    /// The entry of that field, if it is a list.
+    pub index: Option<usize>,
+    /// The broken rule.
+    pub problem: &'static str,
+}
+
+impl Action {
+    /// Returns whether the action makes or proposes a rule.
+    #[must_use]
+    pub const fn has_trigger(self) -> bool {
+        matches!(self, Self::Block | Self::Quarantine | Self::Propose)
+    }
+}
+
+impl core::fmt::Display for PolicyId {
+    fn fmt(&self, formatter: &mut core::fmt::Formatter<'_>) -> core::fmt::Result {
+        write!(formatter, "{}/{}", self.tenant, self.name)
+    }
+}
+
+impl Wire for Policy {
+    const NAME: &'static str = "policy";
+    const BYTES_MAX: usize = POLICY_BYTES_MAX;
+}
+
+fn demand(holds: bool, problem: &'static str) -> Result<(), &'static str> {
+    if holds { Ok(()) } else { Err(problem) }
+}
+
+const NAME_RULE: &str = "a name has 1 to 64 letters, digits, `.`, `_` and `-`";
+
+impl Policy {
+    /// Returns the policy with which a chain begins.
+    #[must_use]
+    pub fn defaults() -> Self {
+        Self {
+            id: PolicyId { tenant: Text::of_char::<'*'>(), name: Text::of_bytes(b"defaults") },
+            version: "1.0.0".into(),
+            score: None,
+            never_block: NEVER_BLOCKED.split(' ').filter_map(|net| Subject::parse("cidr", net)).collect(),
+            max_blocks: MAX_BLOCKS_DEFAULT,
+            rules: Vec::new(),
+            quotas: Vec::new(),
+            weight: None,
+        }
+    }
+
+    /// Checks every field, and the bounds that a tenant's policies share.
+    pub fn check(&self) -> Result<(), Invalid> {
+        let at = |field, index| move |problem| Invalid { field, index, problem };
+        let field = |name, holds, problem| demand(holds, problem).map_err(at(name, None));
+        let tenant = self.id.tenant.as_str();
+        field("name", is_short_name(self.id.name.as_str()), NAME_RULE)?;
+        field(
+            "tenant",
+            tenant == ALL_TENANTS || is_tenant(tenant),
+            "the tenant is `*`, or a name without `/`",
+        )?;
+        field("version", text_is_clean(&self.version, 1, 32), "a version has 1 to 32 visible bytes")?;
+        field("max_blocks", self.max_blocks <= 1_000_000, "`max_blocks` is at most 1,000,000")?;
+        field("weight", matches!(self.weight, None | Some(1..=100)), "a weight is between 1 and 100")?;
+        if let Some(Score::On(Thresholds { deny, lift, ttl_ms })) = self.score {
+            field("score", (1000..=10_000).contains(&deny), "`deny` is between 1,000 and 10,000")?;
+            field("score", lift <= deny, "`lift` is at most `deny`")?;
+            field("score", (MINUTE_MS..=30 * DAY_MS).contains(&ttl_ms), "`ttl` is between 1m and 30d")?;
+        }
+        for (index, subject) in self.never_block.iter().enumerate() {
+            let parsed = Subject::parse(subject.kind.as_str(), subject.value.as_str());
+            let is_valid = parsed.as_ref() == Some(subject) && subject.kind().has_score();
+            demand(is_valid, "no automatic rule can name this subject")
+                .map_err(at("never_block", Some(index)))?;
+        }
+        for (index, quota) in self.quotas.iter().enumerate() {
+            quota.check().map_err(at("quotas", Some(index)))?;
+        }
+        // The totals come first, because they bound the search for equal names.
+        check_totals(&[self])?;
+        for (index, rule) in self.rules.iter().enumerate() {
+            let is_new = self.rules.iter().take(index).all(|earlier| earlier.name != rule.name);
+            let checked = demand(is_new, "two policy rules have this name").and_then(|()| rule.check());
+            checked.map_err(at("rules", Some(index)))?;
+        }
+        Ok(())
+    }
+
+    fn nodes(&self) -> impl Iterator<Item = &Node> {
+        let of_rules = self.rules.iter().flat_map(|rule| rule.require.iter().chain([&rule.condition]));
+        of_rules.chain(self.quotas.iter().map(|quota| &quota.condition)).flat_map(|condition| &condition.0)
+    }
+}
+
+/// Checks the bounds that all policies of a tenant share. They limit the work for an event and the size of a row.
+pub fn check_totals(policies: &[&Policy]) -> Result<(), Invalid> {
+    let nodes = || policies.iter().flat_map(|policy| policy.nodes());
+    let rules = || policies.iter().flat_map(|policy| &policy.rules);
+    let sum = |size: fn(&Policy) -> usize| policies.iter().map(|policy| size(policy)).sum::<usize>();
+    let searches = nodes().filter(|node| matches!(node, Node::Text((_, Likeness::Contains, _)))).count();
+    let lookups = nodes()
+        .filter(|node| matches!(node, Node::Text(_) | Node::OneOf(_) | Node::Group(_) | Node::Within(_)));
+    let triggers = || rules().filter_map(|rule| rule.trigger.as_ref());
+    let counts = triggers().map(|trigger| usize::from(trigger.count));
+    let hashes = triggers().filter(|trigger| trigger.distinct.is_some()).count();
+    let entries = nodes().map(|node| match node {
+        Node::OneOf((_, constants)) => constants.len(),
+        Node::Within(prefixes) => prefixes.len(),
+        _ => 0,
+    });
+    let entries = entries.sum::<usize>().saturating_add(sum(|policy| policy.never_block.len()));
+    let bounds = [
+        (policies.len(), POLICIES_MAX, "a tenant has at most 16 policies"),
+        (rules().count(), RULES_MAX, "a tenant has at most 64 policy rules"),
+        (nodes().count(), 1024, "the conditions of a tenant have at most 1,024 tests and operators"),
+        (lookups.count(), 256, "the conditions of a tenant have at most 256 tests of strings and addresses"),
+        (searches, 16, "the conditions of a tenant call `contains` at most 16 times"),
+        (hashes, 16, "at most 16 policy rules of a tenant have `distinct`"),
+        (entries, 4096, "the lists of a tenant have at most 4,096 entries"),
+        (counts.sum(), 400, "the `count`s of a tenant add up to at most 400"),
+        (sum(|policy| policy.quotas.len()), 16, "a tenant has at most 16 quotas"),
+        (
+            sum(|policy| encode_canonical(policy).len()),
+            POLICY_BYTES_MAX,
+            "a tenant has at most 64 KiB of policies",
+        ),
+    ];
+    match bounds.into_iter().find(|(used, most, _)| used > most) {
+        Some((_, _, problem)) => Err(Invalid { field: "", index: None, problem }),
+        None => Ok(()),
+    }
+}
+
+impl PolicyRule {
+    /// Returns whether the condition holds and the requirement does not.
+    #[must_use]
+    pub fn matches(&self, facts: &Facts<'_>) -> bool {
+        self.condition.holds(facts) && !self.require.as_ref().is_some_and(|require| require.holds(facts))
+    }
+
+    fn check(&self) -> Result<(), &'static str> {
+        demand(is_short_name(self.name.as_str()), NAME_RULE)?;
+        self.require.iter().chain([&self.condition]).try_for_each(Condition::check)?;
+        demand(text_is_clean(&self.message, 0, VALUE_BYTES_MAX), "a message has at most 256 visible bytes")?;
+        demand(self.message.is_empty() || self.action == Action::Deny, "only `deny` has a `message`")?;
+        let Some(Trigger { count, distinct, within_ms, for_ms }) = &self.trigger else {
+            return demand(!self.action.has_trigger(), "this action needs `for`, such as `for: 10m`");
+        };
+        demand(self.action.has_trigger(), "only `block`, `quarantine` and `propose` have `count` and `for`")?;
+        demand((1..=COUNT_MAX).contains(count), "`count` is between 1 and 100")?;
+        if *count == 1 {
+            demand(*within_ms == 0 && distinct.is_none(), "`within` and `distinct` need a `count` above 1")?;
+        } else {
+            demand((SECOND_MS..=DAY_MS).contains(within_ms), "`count` needs `within`, between 1s and 1d")?;
+        }
+        demand(!matches!(distinct, Some(Operand::Literal(_))), "`distinct` names a field or a label")?;
+        distinct.iter().try_for_each(Operand::check)?;
+        let is_valid = for_ms.iter().all(|time| (SECOND_MS..=30 * DAY_MS).contains(time));
+        demand(is_valid && (1..=8).contains(&for_ms.len()), "`for` has 1 to 8 times between 1s and 30d")
+    }
+}
+
+impl Quota {
+    fn check(&self) -> Result<(), &'static str> {
+        self.condition.check()?;
+        let is_set = self.events.is_some() || self.bytes.is_some() || self.priority.is_some();
+        demand(is_set, "a quota needs `events`, `bytes` or `priority`")?;
+        for rate in self.events.iter().chain(&self.bytes) {
+            demand((1..=1 << 50).contains(&rate.amount), "an amount is between 1 and 2^50")?;
+            demand((SECOND_MS..=31 * DAY_MS).contains(&rate.period_ms), "a period is between 1s and 31d")?;
+        }
+        Ok(())
+    }
+}

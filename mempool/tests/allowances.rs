@@ -1,0 +1,272 @@
+//! Tests of the quotas, priorities and weights that policies set. Real pools admit, and the real executor counts.
+
+use cybermesh_effects::items::{event, governance, signed};
+use cybermesh_effects::system_items::amend;
+use cybermesh_effects::{Account, BEGIN_MS, Setup, TestChain};
+use cybermesh_executor::condition::{Condition, Node as Test};
+use cybermesh_executor::policy::{Per, Policy, PolicyId, Priority, Quota, Rate};
+use cybermesh_executor::view::{Row, View, ViewError};
+use cybermesh_mempool::{Admission, CheckedBatch, Lane};
+use cybermesh_proto::consensus::Item;
+use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
+use cybermesh_proto::message::pb::control::v1::{AmendKey, PolicyMode, SetPolicy};
+use cybermesh_proto::message::pb::event::v1::Event;
+use cybermesh_proto::wire::{Text, encode_canonical};
+use cybermesh_proto::{Code, Refusal};
+
+use crate::common::{Node, event_of, sensor};
+
+const MINUTE_MS: u64 = 60_000;
+
+/// Four pools in front of one chain.
+struct Cluster {
+    nodes: Vec<Node>,
+    chain: TestChain,
+    now_ms: u64,
+    /// The revision of the tenant's only policy.
+    revision: u64,
+}
+
+impl Cluster {
+    fn new(accounts: &[&Account]) -> Self {
+        let setup = Setup { accounts: accounts.iter().copied().cloned().collect(), ..Setup::default() };
+        let nodes = (0..4).map(|_| Node::new(accounts)).collect();
+        Self { nodes, chain: TestChain::new(&setup), now_ms: BEGIN_MS + 1000, revision: 0 }
+    }
+
+    fn govern(&mut self, action: Action) {
+        let nonce = self.chain.parent.height.get();
+        let item = |chain| governance(chain, 2000, nonce, action.clone(), &["admin-1", "admin-2"]);
+        assert_eq!(self.chain.block(self.now_ms, vec![item(self.chain.chain.id)]), [Code::GovernanceApplied]);
+        for node in &mut self.nodes {
+            let checked = node.registry.check(item(node.registry.rules.chain)).unwrap();
+            let batch = node.registry.batch(1, nonce + 1, 1000, vec![checked]);
+            node.apply(&[&batch], Code::GovernanceApplied);
+        }
+    }
+
+    fn set_policy(&mut self, quotas: Vec<Quota>, weight: Option<u8>) {
+        let id = PolicyId { tenant: Text::new("acme").unwrap(), name: Text::new("limits").unwrap() };
+        let policy = encode_canonical(&Policy { id, quotas, weight, ..Policy::defaults() });
+        let (revision, mode) = (self.revision, PolicyMode::Enabled.into());
+        self.govern(Action::SetPolicy(SetPolicy { policy, revision, mode }));
+        self.revision += 1;
+    }
+
+    fn submit_to(&mut self, index: usize, item: Item) -> Admission {
+        let node = &mut self.nodes[index];
+        let mut items = [node.registry.check(item).unwrap()];
+        node.pool.limit(&self.chain.store, self.now_ms, &mut items).unwrap();
+        let [item] = items;
+        node.pool.admit(node.now, item)
+    }
+
+    /// Submits these events of a producer to the first node, and returns the number of accepted ones.
+    fn accepted(&mut self, account: &Account, seqs: std::ops::RangeInclusive<u64>) -> usize {
+        seqs.filter(|seq| self.submit_to(0, event_of(account, *seq, 4, 0)) == Admission::Accepted).count()
+    }
+
+    fn refusal(&mut self, item: Item) -> Refusal {
+        match self.submit_to(0, item) {
+            Admission::Refused(refusal) => refusal,
+            other => panic!("{other:?}"),
+        }
+    }
+
+    /// Decides a block with one batch of each node, and returns the number of its events.
+    fn decide(&mut self) -> usize {
+        self.nodes.iter_mut().for_each(|node| node.wait(100_000));
+        let batches: Vec<CheckedBatch> = self.nodes.iter_mut().filter_map(Node::pack).collect();
+        let items: Vec<_> = batches.iter().flat_map(|batch| batch.batch().items.to_vec()).collect();
+        let codes = self.chain.block(self.now_ms, items);
+        for node in &mut self.nodes {
+            node.apply(&Vec::from_iter(&batches), Code::EventApplied);
+        }
+        codes.len()
+    }
+}
+
+fn per_minute(per: Per, events: u64) -> Quota {
+    let events = Some(Rate { amount: events, period_ms: MINUTE_MS });
+    Quota { condition: Condition::default(), per, events, bytes: None, priority: None }
+}
+
+fn limited(accounts: &[&Account], quotas: Vec<Quota>) -> Cluster {
+    let mut cluster = Cluster::new(accounts);
+    cluster.set_policy(quotas, None);
+    cluster
+}
+
+#[test]
+fn event_over_quota_is_refused_until_exactly_the_named_time() {
+    let account = sensor("a", "acme");
+    let mut cluster = limited(&[&account], vec![per_minute(Per::Producer, 10)]);
+    assert_eq!(cluster.accepted(&account, 1..=6), 6);
+    assert_eq!(cluster.decide(), 6);
+    assert_eq!(cluster.accepted(&account, 7..=20), 4, "decided and undecided events count once each");
+    let refusal = cluster.refusal(event_of(&account, 11, 4, 0));
+    assert_eq!((refusal.code, refusal.retry_after_ms), (Code::QuotaExceeded, Some(6000)));
+    let note = "the producer has used up its quota of 10 events in 60 s (policy limits of acme); the event fits in 6000 ms";
+    assert_eq!(refusal.note, note);
+    cluster.decide();
+    cluster.now_ms += 5999;
+    assert_eq!(cluster.accepted(&account, 11..=11), 0);
+    cluster.now_ms += 1;
+    assert_eq!(cluster.accepted(&account, 11..=12), 1);
+}
+
+#[test]
+fn repeated_event_is_known_and_uses_no_quota() {
+    let account = sensor("a", "acme");
+    let mut cluster = limited(&[&account], vec![per_minute(Per::Producer, 3)]);
+    cluster.accepted(&account, 1..=1);
+    cluster.decide();
+    cluster.accepted(&account, 2..=2);
+    for (new, accepted) in [(3, 1), (4, 0)] {
+        for seq in [1, 2, 1, 2] {
+            assert_eq!(cluster.submit_to(0, event_of(&account, seq, 4, 0)), Admission::Known);
+        }
+        assert_eq!(cluster.accepted(&account, new..=new), accepted);
+    }
+}
+
+#[test]
+fn dropped_events_give_their_quota_back() {
+    let account = sensor("a", "acme");
+    let mut cluster = limited(&[&account], vec![per_minute(Per::Producer, 3)]);
+    assert_eq!(cluster.accepted(&account, 1..=9), 3);
+    let batch = cluster.nodes[0].pack().unwrap();
+    cluster.nodes[0].apply(&[&batch], Code::AuthzDenyType);
+    assert_eq!(cluster.accepted(&account, 1..=9), 3);
+}
+
+#[test]
+fn producers_have_their_own_quotas_and_share_that_of_the_tenant() {
+    let [first, second, foreign] = [("a", "acme"), ("b", "acme"), ("c", "globex")].map(|(a, b)| sensor(a, b));
+    let quotas = vec![per_minute(Per::Producer, 4), per_minute(Per::Tenant, 6)];
+    let mut cluster = limited(&[&first, &second, &foreign], quotas);
+    assert_eq!([&first, &second, &foreign].map(|account| cluster.accepted(account, 1..=9)), [4, 2, 9]);
+    let refusal = cluster.refusal(event_of(&second, 3, 4, 0));
+    assert!(refusal.note.starts_with("the tenant has used up its quota of 6 events"), "{refusal}");
+}
+
+#[test]
+fn operator_over_quota_can_still_send_commands() {
+    let account = Account::new("a", "acme", sensor("a", "acme").key.role, &["Anomaly.*", "Rule.*"]);
+    let mut cluster = limited(&[&account], vec![per_minute(Per::Producer, 1)]);
+    assert_eq!(cluster.accepted(&account, 1..=2), 1);
+    let lift =
+        Event { r#type: "Rule.Lift.v1".into(), ..event(&account, 0, 3, BEGIN_MS, "ip", "203.0.113.7") };
+    assert_eq!(cluster.submit_to(0, signed(&account, &lift)), Admission::Accepted);
+}
+
+#[test]
+fn event_larger_than_the_whole_quota_passes_an_unused_quota_and_is_paid_for() {
+    let account = sensor("a", "acme");
+    let bytes = Some(Rate { amount: 10_000, period_ms: MINUTE_MS });
+    let mut cluster =
+        limited(&[&account], vec![Quota { events: None, bytes, ..per_minute(Per::Producer, 1) }]);
+    let large = |seq| event_of(&account, seq, 4, 30_000);
+    assert_eq!(cluster.submit_to(0, large(1)), Admission::Accepted);
+    cluster.decide();
+    let wait_ms = cluster.refusal(large(2)).retry_after_ms.unwrap();
+    assert_eq!(wait_ms, 6 * large(1).bytes().len() as u64);
+    cluster.now_ms += wait_ms;
+    assert_eq!(cluster.submit_to(0, large(2)), Admission::Accepted);
+}
+
+#[test]
+fn changed_policy_and_changed_group_apply_to_the_next_event() {
+    let account = sensor("a", "acme");
+    let mut cluster = Cluster::new(&[&account]);
+    assert_eq!(cluster.accepted(&account, 1..=10), 10);
+    let bulk =
+        Quota { condition: Condition(vec![Test::Group("bulk".into())]), ..per_minute(Per::Producer, 5) };
+    cluster.set_policy(vec![bulk, per_minute(Per::Producer, 2)], None);
+    assert_eq!(cluster.accepted(&account, 11..=20), 2);
+    cluster.govern(Action::AmendKey(AmendKey { groups: vec!["bulk".into()], ..amend(&account, 10_000) }));
+    assert_eq!(cluster.accepted(&account, 21..=30), 5);
+    cluster.set_policy(Vec::new(), None);
+    assert_eq!(cluster.accepted(&account, 31..=40), 10);
+}
+
+#[test]
+fn priority_lowers_a_lane_but_never_raises_it() {
+    let account = sensor("a", "acme");
+    let quota = Quota { events: None, priority: Some(Priority::Normal), ..per_minute(Per::Producer, 1) };
+    let mut cluster = limited(&[&account], vec![quota]);
+    for severity in [6, 4, 3, 1] {
+        cluster.submit_to(0, event_of(&account, severity.into(), severity, 0));
+    }
+    let lanes = cluster.nodes[0].pool.load().lanes.into_iter().map(|(lane, (items, _))| (lane, items));
+    assert_eq!(Vec::from_iter(lanes), [(Lane::Normal, 3), (Lane::Low, 1)]);
+}
+
+#[test]
+fn tenants_share_by_weight() {
+    let (heavy, light) = (sensor("x", "acme"), sensor("y", "light"));
+    let mut cluster = Cluster::new(&[&heavy, &light]);
+    cluster.set_policy(Vec::new(), Some(3));
+    for seq in 1..=30 {
+        cluster.submit_to(0, event_of(&heavy, seq, 4, 60_000));
+        cluster.submit_to(0, event_of(&light, seq, 4, 60_000));
+    }
+    let items = cluster.nodes[0].pack().unwrap().items();
+    let heavy = items.iter().filter(|item| item.position().unwrap().producer == heavy.kid()).count();
+    assert_eq!((heavy, items.len()), (12, 16));
+}
+
+#[test]
+fn flood_through_four_restarting_nodes_gets_one_quota() {
+    let account = sensor("a", "acme");
+    let mut cluster = limited(&[&account], vec![per_minute(Per::Producer, 60)]);
+    let mut decided = 0;
+    for second in 0..300 {
+        for number in 0..10 {
+            cluster.submit_to(number % 4, event_of(&account, 10 * second + number as u64 + 1, 4, 0));
+        }
+        if second % 7 == 0 {
+            cluster.nodes[second as usize % 4] = Node::new(&[&account]);
+        }
+        decided += cluster.decide();
+        cluster.now_ms += 1000;
+    }
+    assert!((355..=365).contains(&decided), "a burst of 60, and one event a second: {decided}");
+}
+
+#[test]
+fn chain_without_quotas_is_read_only_for_the_first_event() {
+    struct Broken;
+
+    impl View for Broken {
+        fn get(&self, _: &[u8]) -> Result<Option<Vec<u8>>, ViewError> {
+            Err(ViewError::Fault("a read".into()))
+        }
+
+        fn first(&self, _: &[u8], _: &[u8]) -> Result<Option<Row>, ViewError> {
+            Err(ViewError::Fault("a scan".into()))
+        }
+    }
+
+    let account = sensor("a", "acme");
+    let mut cluster = Cluster::new(&[&account]);
+    let mut items = [cluster.nodes[0].registry.check(event_of(&account, 2, 4, 0)).unwrap()];
+    assert!(cluster.nodes[0].pool.limit(&Broken, BEGIN_MS, &mut items).is_err());
+    cluster.accepted(&account, 1..=1);
+    cluster.decide();
+    assert_eq!(cluster.nodes[0].pool.limit(&Broken, BEGIN_MS, &mut items), Ok(()));
+}
+
+#[test]
+fn ordered_events_that_use_no_sequence_number_still_use_the_quota() {
+    for code in [Code::EventBeyondSpan, Code::EventTooManyStreams, Code::EventSeqTaken, Code::EventSeqUsed] {
+        let account = sensor("a", "acme");
+        let mut cluster = limited(&[&account], vec![per_minute(Per::Producer, 3)]);
+        assert_eq!(cluster.accepted(&account, 1..=9), 3);
+        let batch = cluster.nodes[0].pack().unwrap();
+        cluster.nodes[0].apply(&[&batch], code);
+        assert_eq!(cluster.accepted(&account, 4..=9), 0, "{code:?}");
+        cluster.now_ms += MINUTE_MS;
+        assert_eq!(cluster.accepted(&account, 4..=9), 3);
+    }
+}

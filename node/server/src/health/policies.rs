@@ -1,0 +1,123 @@
+//! Turns the chain's rows about policies and quotas into metrics, for the alerts `RulesHeldBack` and `QuotaNearlyUsed`.
+//!
+//! All nodes show the same numbers. The bounds of policies limit the labels, and no label names a producer.
+
+use std::collections::BTreeMap;
+use std::sync::OnceLock;
+
+use cybermesh_executor::policy::PolicyId;
+use cybermesh_executor::rows::{Activity, Mode, Policies, Revision, Usage};
+use cybermesh_executor::view::ViewError;
+use cybermesh_state::store::Version;
+use prometheus::core::Collector;
+use prometheus::{IntCounter, IntGauge, IntGaugeVec, Opts, Registry};
+
+use super::memory::for_each_row;
+use super::sample::{HELD_BACK, QUOTA_USED};
+
+/// The metrics.
+pub(super) struct Gauges {
+    matches: IntGaugeVec,
+    rules: IntGaugeVec,
+    usage: IntGaugeVec,
+    usage_max: IntGauge,
+    held_back: IntCounter,
+    /// The chain's count at the first reading, so that a restart raises no alert.
+    held_back_before: OnceLock<u64>,
+}
+
+/// The rows of all tenants. The activity and the usage come with the tenant of their events.
+#[derive(Default)]
+pub(super) struct Rows {
+    policies: BTreeMap<PolicyId, Revision>,
+    activity: Vec<(String, Activity)>,
+    usage: Vec<(String, Usage)>,
+}
+
+impl Rows {
+    pub(super) fn read(version: &Version) -> Result<Self, ViewError> {
+        let mut rows = Self::default();
+        for_each_row(version, |_, row: Policies| {
+            rows.policies.extend(row.current.into_iter().map(|found| (found.policy.id.clone(), found)));
+        })?;
+        for_each_row(version, |tenant, row| rows.activity.push((tenant.into(), row)))?;
+        for_each_row(version, |tenant, row| rows.usage.push((tenant.into(), row)))?;
+        Ok(rows)
+    }
+}
+
+impl Gauges {
+    pub(super) fn new(registry: &Registry) -> prometheus::Result<Self> {
+        let by = |name, help, label| IntGaugeVec::new(Opts::new(name, help), &["tenant", "policy", label]);
+        let gauges = Self {
+            matches: by("cybermesh_policy_matches", "Events that matched in this revision", "rule")?,
+            rules: by("cybermesh_policy_rules", "Automatic rules that were asked for", "result")?,
+            usage: by("cybermesh_quota_usage_percent", "The highest usage of a quota", "quota")?,
+            usage_max: IntGauge::new(QUOTA_USED, "The highest usage of all quotas")?,
+            held_back: IntCounter::new(HELD_BACK, "Automatic rules that a limit turned into proposals")?,
+            held_back_before: OnceLock::new(),
+        };
+        let lists = [&gauges.matches, &gauges.rules, &gauges.usage];
+        lists.into_iter().try_for_each(|list| registry.register(Box::new(list.clone())))?;
+        let singles: [Box<dyn Collector>; 2] =
+            [Box::new(gauges.usage_max.clone()), Box::new(gauges.held_back.clone())];
+        singles.into_iter().try_for_each(|single| registry.register(single))?;
+        Ok(gauges)
+    }
+
+    pub(super) fn set(&self, rows: &Rows, now_ms: u64) {
+        for list in [&self.matches, &self.rules, &self.usage] {
+            list.reset();
+        }
+        let mut held_back = 0_u64;
+        for (tenant, activity) in &rows.activity {
+            let Activity { blocks, late, too_wide, too_many, .. } = *activity;
+            held_back = held_back.saturating_add(too_wide).saturating_add(too_many);
+            let is_score = activity.policy == PolicyId::default();
+            let policy = if is_score { "score".into() } else { activity.policy.to_string() };
+            let current = rows.policies.get(&activity.policy);
+            if current.is_none() && !is_score {
+                continue;
+            }
+            for (result, count) in
+                [("made", blocks), ("late", late), ("too_wide", too_wide), ("too_many", too_many)]
+            {
+                raise(&self.rules, [tenant, &policy, result], count);
+            }
+            let matched = current.filter(|revision| revision.number == activity.revision);
+            for (rule, count) in matched.iter().flat_map(|found| &found.policy.rules).zip(&activity.matches) {
+                raise(&self.matches, [tenant, &policy, rule.name.as_str()], *count);
+            }
+        }
+        let since_start = held_back.saturating_sub(*self.held_back_before.get_or_init(|| held_back));
+        self.held_back.inc_by(since_start.saturating_sub(self.held_back.get()));
+        self.usage_max.set(self.set_usage(rows, now_ms));
+    }
+
+    /// Returns the highest usage. A meter counts only while an enabled policy has its rate.
+    fn set_usage(&self, rows: &Rows, now_ms: u64) -> i64 {
+        let mut highest = 0;
+        for (tenant, Usage { account, events, bytes }) in &rows.usage {
+            let enabled = rows.policies.get(&account.policy).filter(|found| found.mode == Mode::Enabled);
+            let position = usize::from(account.quota);
+            let Some(quota) = enabled.and_then(|found| found.policy.quotas.get(position)) else { continue };
+            for (meter, rate) in [(events, quota.events), (bytes, quota.bytes)] {
+                let Some(meter) = meter.filter(|meter| Some(meter.rate) == rate) else { continue };
+                let (_, percent) = meter.recent(now_ms);
+                let (policy, number) = (account.policy.to_string(), (position + 1).to_string());
+                highest = highest.max(raise(&self.usage, [tenant, &policy, &number], percent));
+            }
+        }
+        highest
+    }
+}
+
+/// Raises a gauge to at least this value, and returns its value.
+fn raise(list: &IntGaugeVec, labels: [&str; 3], value: u64) -> i64 {
+    let gauge = list.with_label_values(&labels);
+    gauge.set(gauge.get().max(i64::try_from(value).unwrap_or(i64::MAX)));
+    gauge.get()
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,57 @@
+//! Reads the metrics of hand-made rows.
+
+use cybermesh_executor::condition::Condition;
+use cybermesh_executor::policy::{Action, Per, Policy, PolicyRule, Quota, Rate};
+use cybermesh_executor::rows::{Account, Meter};
+use cybermesh_proto::wire::Text;
+
+use super::*;
+
+const RATE: Rate = Rate { amount: 100, period_ms: 60_000 };
+
+fn rows(mode: Mode, rate: Rate) -> Rows {
+    let condition = Condition::default();
+    let (name, action, message) = (Text::new("all").unwrap(), Action::Count, String::new());
+    let rule =
+        PolicyRule { name, condition: condition.clone(), require: None, action, trigger: None, message };
+    let quota = Quota { condition, per: Per::Producer, events: Some(rate), bytes: None, priority: None };
+    let policy = Policy { rules: vec![rule], quotas: vec![quota], ..Policy::defaults() };
+    let account = Account { policy: policy.id.clone(), quota: 0, kid: None };
+    let usage = |events| {
+        let events = Some(Meter::of(RATE, None).charged(events, 0));
+        ("acme".into(), Usage { account: account.clone(), events, bytes: None })
+    };
+    let activity =
+        Activity { policy: policy.id.clone(), revision: 1, matches: vec![7], late: 2, ..Activity::default() };
+    Rows {
+        usage: vec![usage(90), usage(10)],
+        activity: vec![("acme".into(), activity)],
+        policies: [(policy.id.clone(), Policies::default().next(policy, mode))].into(),
+    }
+}
+
+#[test]
+fn usage_is_that_of_the_busiest_producer_and_falls_with_time() {
+    let gauges = Gauges::new(&Registry::new()).unwrap();
+    let used = |rows: Rows, now_ms| {
+        gauges.set(&rows, now_ms);
+        (gauges.usage_max.get(), gauges.usage.with_label_values(&["acme", "*/defaults", "1"]).get())
+    };
+    assert_eq!(used(rows(Mode::Enabled, RATE), 0), (90, 90));
+    assert_eq!(used(rows(Mode::Enabled, RATE), 90_000), (45, 45));
+    assert_eq!(used(rows(Mode::Disabled, RATE), 0), (0, 0));
+    assert_eq!(used(rows(Mode::Enabled, Rate { amount: 500, ..RATE }), 0), (0, 0));
+}
+
+#[test]
+fn rules_that_were_held_back_before_the_start_raise_no_alert() {
+    let gauges = Gauges::new(&Registry::new()).unwrap();
+    let mut rows = rows(Mode::Enabled, RATE);
+    for (too_many, expected) in [(5, 0), (8, 3), (8, 3)] {
+        rows.activity[0].1.too_many = too_many;
+        gauges.set(&rows, 0);
+        assert_eq!(gauges.held_back.get(), expected);
+    }
+    assert_eq!(gauges.matches.with_label_values(&["acme", "*/defaults", "all"]).get(), 7);
+    assert_eq!(gauges.rules.with_label_values(&["acme", "*/defaults", "late"]).get(), 2);
+}

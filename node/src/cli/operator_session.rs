@@ -1,0 +1,217 @@
+//! Signs an operator's events, sends them, and waits for their proven outcomes. Network, tenant and sequence number
+//! come from the cluster, so the commands keep no state. The events use a reserved stream.
+
+use std::path::PathBuf;
+
+use clap::Args;
+use cybermesh_client::{Client, Cluster, ProvenItem, next_seq};
+use cybermesh_executor::policy::DAY_MS;
+use cybermesh_executor::rows::{ProducerId, Proposal, RuleAction};
+use cybermesh_executor::subject::Subject;
+use cybermesh_keys::Signer as _;
+use cybermesh_proto::Code;
+use cybermesh_proto::consensus::ItemKind;
+use cybermesh_proto::message::pb::event::v1::{Event, RuleRequest};
+use cybermesh_proto::message::{RULE_REQUEST_TYPE, rule_request};
+use cybermesh_server::home::OPERATOR_KEY;
+use cybermesh_service::Failure;
+use cybermesh_service::time::{format_duration, now_ms};
+use prost::Message as _;
+
+use super::nodes::NodeArgs;
+use super::output::Answer;
+use super::passphrase::PassphraseFile;
+use super::rows::{parameters, registered};
+use super::{outcome, proposals};
+use crate::produce::{OPERATOR_STREAM, Producer};
+
+/// Maximum number of sequence numbers tried for one event. Up to 8 commands can therefore use one key
+/// concurrently.
+const ATTEMPTS_MAX: u32 = 8;
+/// A node gets 10 s to certify an outcome that another node has proven.
+const LAG_MS: u32 = 10_000;
+
+#[derive(Args)]
+pub(super) struct Operator {
+    /// The operator's key file. The default is `operator.key` beside endpoints.json.
+    #[arg(long)]
+    key: Option<PathBuf>,
+    /// Seconds to wait for the outcome.
+    #[arg(long, default_value_t = 60)]
+    within: u64,
+    #[command(flatten)]
+    passphrase: PassphraseFile,
+    #[command(flatten)]
+    nodes: NodeArgs,
+}
+
+impl Operator {
+    pub(super) async fn connect(&self) -> Result<OperatorSession, Failure> {
+        let cluster = self.nodes.find()?;
+        let file = self.key.clone().unwrap_or_else(|| cluster.folder.join(OPERATOR_KEY));
+        if !file.exists() {
+            let remedy = "pass a registered key with --key; `cybermesh dev` and `init --operator` create one";
+            return Err(
+                Failure::not_found(format!("no operator key at {}", file.display())).with_remedy(remedy)
+            );
+        }
+        let keys = match self.key {
+            Some(_) => self.passphrase.open(&file)?,
+            None => self.passphrase.or_of_cluster(&cluster.folder).open(&file)?,
+        };
+        let mut client = cluster.client().await?;
+        let producer = registered(&mut client, keys, &file, OPERATOR_STREAM).await?;
+        Ok(OperatorSession { cluster, client, producer, within_s: self.within })
+    }
+}
+
+/// A decrypted operator key and a connection to its cluster.
+pub(super) struct OperatorSession {
+    cluster: Cluster,
+    pub(super) client: Client,
+    pub(super) producer: Producer,
+    within_s: u64,
+}
+
+impl OperatorSession {
+    /// Refuses a lifetime that the chain would refuse.
+    pub(super) async fn check_ttl(&mut self, ttl_ms: u64) -> Result<(), Failure> {
+        let ttl_max = parameters(&mut self.client, 0).await?.1.requested_ttl_max_ms;
+        if ttl_ms > ttl_max {
+            let what = format!("a rule on this chain can last at most {}", format_duration(ttl_max));
+            return Err(Failure::usage(what, "choose a shorter --ttl"));
+        }
+        Ok(())
+    }
+
+    /// Returns the proposals for exactly this subject and scope.
+    pub(super) async fn proposals(
+        &mut self,
+        subject: &Subject,
+        scope: &str,
+    ) -> Result<Vec<Proposal>, Failure> {
+        let mut found = self.client.proposals(Some(scope)).await?.proposals;
+        found.retain(|proposal| proposal.rule.subject == *subject && proposal.rule.scope.as_str() == scope);
+        Ok(found)
+    }
+
+    /// Sends the request that [`rule_event`] builds. The answer begins with `done` only if the request needs no approval.
+    pub(super) async fn request(
+        &mut self,
+        action: Option<RuleAction>,
+        subject: &Subject,
+        payload: &RuleRequest,
+        done: String,
+    ) -> Result<Answer, Failure> {
+        let has_approvals = parameters(&mut self.client, 0).await?.1.approvals > 1;
+        let proven = self.decide(rule_event(action, subject, payload)?).await?;
+        let answer = report(&proven, done);
+        if !has_approvals || !is_applied(&proven) {
+            return Ok(answer);
+        }
+        Ok(match self.proposed_by(&proven, subject, &payload.scope).await {
+            Ok(None) => answer,
+            Ok(Some(proposal)) => answer
+                .with_headline(format!("only proposed, not in force: {}", proposals::effect(&proposal)))
+                .field("proposal", proposals::short_id(&proposal))
+                .field("needs", "the approval of another owner's key, within a day")
+                .field("next", proposals::approve_command(&proposal)),
+            Err(failure) => answer
+                .with_headline("warning: the request was applied, but may be only a proposal".into())
+                .field("because", format!("cannot read the proposals: {failure}")),
+        })
+    }
+
+    /// Returns the proposal that an applied request has made, if any.
+    async fn proposed_by(
+        &mut self,
+        request: &ProvenItem,
+        subject: &Subject,
+        scope: &str,
+    ) -> Result<Option<Proposal>, Failure> {
+        let lags = || Failure::not_found("the node has not reached the request's height");
+        self.client.item(request.verified.item, LAG_MS).await?.ok_or_else(lags)?;
+        let kid = self.producer.keys.bundle().kid();
+        let expires_ms = (request.verified.time_us.get() / 1000).saturating_add(DAY_MS);
+        let is_own = |proposal: &Proposal| proposal.rule.by == Some(kid) && proposal.expires_ms == expires_ms;
+        let found = self.client.proposals(Some(scope)).await?;
+        // An older state would hide the proposal.
+        if found.decision.height < request.verified.height {
+            return Err(lags());
+        }
+        let is_about =
+            |proposal: &Proposal| proposal.rule.subject == *subject && proposal.rule.scope.as_str() == scope;
+        Ok(found.proposals.into_iter().filter(is_about).find(is_own))
+    }
+
+    /// Sends an event. The answer begins with `done` if the event was applied.
+    pub(super) async fn send(&mut self, event: Event, done: String) -> Result<Answer, Failure> {
+        Ok(report(&self.decide(event).await?, done))
+    }
+
+    /// Sends an event until it has an outcome.
+    async fn decide(&mut self, event: Event) -> Result<ProvenItem, Failure> {
+        let event = Event { stream: OPERATOR_STREAM, created_at_ms: now_ms(), ..event };
+        let mut attempts = 1;
+        loop {
+            let bytes = self.producer.sign(event.clone())?;
+            let sent = outcome::deliver(&self.cluster, ItemKind::Event, bytes, self.within_s).await;
+            let code = match &sent {
+                Ok(sent) => Some(sent.proven.verified.outcome),
+                Err(failure) => failure.refusal_code(),
+            };
+            match code {
+                // Another command took the number first, so this event had no effect.
+                Some(Code::EventSeqTaken | Code::EventSeqUsed) if attempts < ATTEMPTS_MAX => attempts += 1,
+                _ => return Ok(sent?.proven),
+            }
+            let producer =
+                ProducerId { tenant: &self.producer.tenant, kid: self.producer.keys.bundle().kid() };
+            let next = next_seq(&mut self.client, producer, OPERATOR_STREAM).await?;
+            self.producer.seq = self.producer.seq.max(next);
+        }
+    }
+}
+
+/// Builds the request for a rule with this action, or with `None` the request to lift or approve a rule.
+pub(super) fn rule_event(
+    action: Option<RuleAction>,
+    subject: &Subject,
+    request: &RuleRequest,
+) -> Result<Event, Failure> {
+    let event_type = match action {
+        Some(RuleAction::Deny) => "Rule.Deny.v1",
+        Some(RuleAction::Allow) => "Rule.Allow.v1",
+        Some(RuleAction::Quarantine) => "Rule.Quarantine.v1",
+        Some(RuleAction::Suspend) => "Rule.Suspend.v1",
+        None if request.proposal.is_empty() => "Rule.Lift.v1",
+        None => "Rule.Approve.v1",
+    };
+    let payload = request.encode_to_vec();
+    // The chain would also reject an invalid request, but without naming the field.
+    rule_request(&payload, action.is_none()).map_err(|refusal| {
+        let remedy = "give a --reason of one line and 1 to 256 bytes, and a --ttl above 0";
+        Failure::usage(format!("invalid rule request: {}", refusal.note), remedy)
+    })?;
+    Ok(Event {
+        r#type: event_type.into(),
+        entity_kind: subject.kind.as_str().into(),
+        entity_value: subject.value.as_str().into(),
+        content_type: RULE_REQUEST_TYPE.into(),
+        payload: payload.into(),
+        ..Event::default()
+    })
+}
+
+fn is_applied(proven: &ProvenItem) -> bool {
+    matches!(proven.verified.outcome, Code::EventApplied | Code::EventAppliedLate)
+}
+
+/// Describes an outcome, under the headline `done` if the event was applied.
+fn report(proven: &ProvenItem, done: String) -> Answer {
+    let answer = outcome::describe(proven);
+    if !is_applied(proven) {
+        return answer;
+    }
+    answer.with_headline(done).field("event id", proven.verified.item.to_string())
+}

@@ -1,0 +1,104 @@
+//! `cybermesh policy add|enable|disable|remove`: changes one policy by a governance transaction.
+//!
+//! The command applies the executor's checks to the proven policies before any administrator signs. The transaction
+//! names the revision that the command has read, so two concurrent changes never overwrite each other.
+
+use clap::Args;
+use cybermesh_client::Cluster;
+use cybermesh_executor::policy::Policy;
+use cybermesh_executor::rows::Mode;
+use cybermesh_proto::message::pb::control::v1::SetPolicy;
+use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
+use cybermesh_proto::wire::encode_canonical;
+use cybermesh_service::{Exit, Failure};
+
+use super::file::{FileArgs, load, run_tests};
+use super::proven::{Name, Proven};
+use crate::cli::access::{parse_tenant, text};
+use crate::cli::gov::Signing;
+use crate::cli::nodes::as_of;
+use crate::cli::output::Answer;
+
+#[derive(Args)]
+pub(in crate::cli) struct Add {
+    #[command(flatten)]
+    source: FileArgs,
+    /// Let the policy only count its matches and propose rules, until `policy enable`.
+    #[arg(long)]
+    shadow: bool,
+    /// Add the policy for this tenant, or for `*`, instead of the file's tenant.
+    #[arg(long, value_parser = parse_tenant)]
+    tenant: Option<String>,
+    #[command(flatten)]
+    signing: Signing,
+}
+
+#[derive(Args)]
+pub(in crate::cli) struct Switch {
+    /// The policy, such as ssh or acme/ssh.
+    #[arg(value_parser = Name::parse)]
+    name: Name,
+    #[command(flatten)]
+    signing: Signing,
+}
+
+pub(super) async fn add(arguments: &Add) -> Result<Answer, Failure> {
+    let Add { source: FileArgs { file: path }, shadow, tenant, signing } = arguments;
+    let mut file = load(path)?;
+    if let Some(test) = run_tests(path, &file)?.iter().find(|test| !test.passed()) {
+        let what = format!("a test of {} fails: {test}", path.display());
+        let remedy = "correct the policy or the test; `cybermesh policy test` shows all results";
+        return Err(Failure { exit: Exit::Error, ..Failure::usage(what, remedy) });
+    }
+    // The events of the tests belong to the file's tenant, so the tests run first.
+    if let Some(tenant) = tenant {
+        file.policy.id.tenant = text("--tenant", tenant)?;
+    }
+    let cluster = signing.nodes.find()?;
+    let tenant = file.policy.id.tenant.as_str();
+    let proven = Proven::query(&cluster, Some(tenant), async |_, proven| Ok(proven)).await?;
+    let id = &file.policy.id;
+    if *shadow && proven.current().any(|old| old.policy.id == *id && old.mode == Mode::Enabled) {
+        let what = format!("{id} is enabled, and a shadow of the same name would stop it and lift its rules");
+        return Err(Failure::usage(
+            what,
+            "give the trial another name, or run `cybermesh policy disable` first",
+        ));
+    }
+    set(&cluster, signing, &proven, &file.policy, if *shadow { Mode::Shadow } else { Mode::Enabled }).await
+}
+
+pub(super) async fn switch(Switch { name, signing }: &Switch, mode: Mode) -> Result<Answer, Failure> {
+    let cluster = signing.nodes.find()?;
+    let proven = Proven::query(&cluster, name.tenant.as_deref(), async |_, proven| Ok(proven)).await?;
+    let policy = &name.find("policy", proven.current())?.policy;
+    // A refusal has no proof, so a node could hide one tenant to turn the change against another.
+    if name.tenant.is_none() && !proven.has_every_tenant {
+        let what = "the name may be ambiguous, because you may not read the policies of every tenant";
+        return Err(Failure::usage(what, format!("write the name with its tenant, such as {}", policy.id)));
+    }
+    set(&cluster, signing, &proven, policy, mode).await
+}
+
+async fn set(
+    cluster: &Cluster,
+    signing: &Signing,
+    proven: &Proven,
+    policy: &Policy,
+    mode: Mode,
+) -> Result<Answer, Failure> {
+    let before = proven.rows.get(policy.id.tenant.as_str()).cloned().unwrap_or_default();
+    let replaced = before.named(policy.id.name.as_str());
+    // A needless revision would reset the policy's counters.
+    if replaced.is_some_and(|old| old.mode == mode && *old.policy == *policy) {
+        return Ok(Answer::new("nothing to change").field("proven", as_of(&proven.decision)));
+    }
+    before.with(before.next(policy.clone(), mode)).map_err(|invalid| {
+        let field = if invalid.field.is_empty() { String::new() } else { format!(": `{}`", invalid.field) };
+        let what = format!("{} does not fit beside the tenant's other policies: {invalid}{field}", policy.id);
+        Failure::usage(what, "change this policy, or another one that `cybermesh policy list` shows")
+    })?;
+    let revision = replaced.map_or(0, |old| old.number);
+    let change = SetPolicy { policy: encode_canonical(policy), revision, mode: u8::from(mode).into() };
+    signing.approve(cluster, &mut cluster.client().await?, Action::SetPolicy(change)).await
+}

@@ -1,0 +1,59 @@
+//! `cybermesh policy validate|test`: reads a policy file, without a node.
+
+use std::path::{Path, PathBuf};
+
+use clap::Args;
+use cybermesh_policy::{FILE_BYTES_MAX, FileError, PolicyFile, TestResult};
+use cybermesh_service::{Exit, Failure, files};
+
+use crate::cli::output::{Answer, plural};
+
+#[derive(Args)]
+pub(in crate::cli) struct FileArgs {
+    /// The policy file; `-` is standard input.
+    pub(super) file: PathBuf,
+}
+
+/// Reads and checks a policy file. An error shows the line of the mistake.
+pub(super) fn load(path: &Path) -> Result<PolicyFile, Failure> {
+    let text = String::from_utf8(files::read(path, FILE_BYTES_MAX)?)
+        .map_err(|error| Failure::usage(format!("{}: {error}", path.display()), "save the file as UTF-8"))?;
+    cybermesh_policy::parse(&text).map_err(|FileError { line, column, message }| {
+        let source =
+            text.lines().nth(line.saturating_sub(1)).unwrap_or_default().replace(char::is_control, " ");
+        let indent = " ".repeat(column.saturating_sub(1));
+        let what = format!("{}:{line}:{column}: {message}\n  | {source}\n  | {indent}^", path.display());
+        Failure::usage(what, "correct the file; docs/reference/policies.md lists the fields")
+    })
+}
+
+/// Runs the tests of a file in the executor.
+pub(super) fn run_tests(path: &Path, file: &PolicyFile) -> Result<Vec<TestResult>, Failure> {
+    file.run_tests().map_err(|FileError { line, column, message }| {
+        Failure::usage(format!("{}:{line}:{column}: {message}", path.display()), "correct the test's event")
+    })
+}
+
+pub(super) fn validate(FileArgs { file: path }: &FileArgs) -> Result<Answer, Failure> {
+    let policy = load(path)?.policy;
+    Ok(Answer::new(format!("valid: the policy {} {}", policy.id, policy.version))
+        .field_as("policy rules", policy.rules.len().to_string(), policy.rules.len())
+        .field_as("quotas", policy.quotas.len().to_string(), policy.quotas.len()))
+}
+
+pub(super) fn test(FileArgs { file: path }: &FileArgs) -> Result<Answer, Failure> {
+    let results = run_tests(path, &load(path)?)?;
+    if results.is_empty() {
+        let remedy = "add `tests`; docs/guides/policies.md has examples";
+        return Err(Failure::usage(format!("{} has no tests", path.display()), remedy));
+    }
+    let line = |test: &TestResult| {
+        let result = if test.passed() { "passed" } else { "FAILED" };
+        vec![result.into(), test.name.clone(), test.expected.into(), test.got.into()]
+    };
+    let passed = results.iter().filter(|test| test.passed()).count();
+    let answer = Answer::new(format!("{passed} of {} passed", plural(results.len(), "test")));
+    let answer =
+        answer.table("tests", &["result", "test", "expected", "got"], results.iter().map(line).collect());
+    Ok(if passed == results.len() { answer } else { answer.with_exit(Exit::Error) })
+}

@@ -1,0 +1,235 @@
+//! Proposes, approves and lifts rules, and retries a denied event, all on one cluster.
+
+use serde_json::{Value, json};
+
+use super::Dev;
+
+const TWO_KEYS: &str = "--key administrators/admin-1.key --key administrators/admin-2.key";
+
+const SSH: &str = r#"policy:
+  name: ssh
+  version: 1.0.0
+  tenant: acme
+  score: {deny: 9900, lift: 5000, ttl: 1h}
+  never_block: [192.0.2.0/28]
+  max_blocks: 1
+  rules:
+    - {name: guessing, condition: event.labels.service == "ssh", count: 2, within: 1h, action: block, for: 1h}
+    - {name: pii, condition: event.labels.service == "crm", action: deny, message: No personal data}
+"#;
+
+const TRIAL: &str = r#"policy:
+  name: trial
+  version: 1.0.0
+  tenant: acme
+  rules:
+    - {name: any, condition: event.labels.service == "ssh", action: block, for: 10m}
+"#;
+
+impl Dev {
+    /// Sends a finding of `edge-1` with the label `service`, and returns its outcome.
+    fn send_finding(&self, seq: u64, subject: &str, service: &str) -> Value {
+        let kind = if subject.contains('/') { "cidr" } else { "ip" };
+        let event = json!({
+            "type": "Login.Fail.v1", "network": "cybermesh", "tenant": "acme", "seq": seq,
+            "entity_kind": kind, "entity_value": subject, "labels": {"service": service},
+        });
+        std::fs::write(self.path("event.json"), event.to_string()).unwrap();
+        self.line(&format!("event sign event.json --key producers/edge-1.key --out {seq}.bin"));
+        self.settled(self.line(&format!("event send {seq}.bin")))
+    }
+
+    /// Waits until the node that answers queries has reached the height of an outcome.
+    fn settled(&self, outcome: Value) -> Value {
+        assert!(outcome["height"].is_u64(), "{outcome}");
+        self.until(&["rule", "list"], |list| list["height"].as_u64() >= outcome["height"].as_u64());
+        outcome
+    }
+
+    /// Runs a command that sends an item, and checks its headline.
+    #[track_caller]
+    fn act(&self, line: &str, headline: &str) -> Value {
+        self.settled(self.expect(line, "result", headline))
+    }
+
+    fn administer(&self, line: &str) {
+        self.settled(self.expect(&format!("{line} {TWO_KEYS}"), "outcome", "governance.applied"));
+    }
+
+    /// Returns a column of the proposals about one subject, sorted.
+    fn proposed(&self, subject: &str, column: &str) -> Vec<String> {
+        let list = self.line("rule list --proposed");
+        let rows = list["proposals"].as_array().unwrap_or_else(|| panic!("{list}")).iter();
+        let rows = rows.filter(|row| row["proposal"].as_str().unwrap().contains(&format!(" {subject},")));
+        let mut cells: Vec<_> = rows.map(|row| row[column].as_str().unwrap().to_owned()).collect();
+        cells.sort();
+        cells
+    }
+
+    fn register(&self, name: &str, role: &str, terms: &str) {
+        self.line(&format!("keys create {name}.key --role {role} --open-keys"));
+        let line = format!("gov propose register-key {name}.key.pub --tenant acme {terms}");
+        self.govern(&Vec::from_iter(line.split_whitespace()));
+    }
+}
+
+#[test]
+fn policies_propose_and_deny_and_two_operators_approve() {
+    let dev = Dev::start("23200");
+    std::fs::write(dev.path("ssh.yaml"), SSH).unwrap();
+    std::fs::write(dev.path("trial.yaml"), TRIAL).unwrap();
+    dev.register("bob", "producer", "--owner bob --type Rule.* --all-tenants");
+    dev.register("spare", "producer", "--owner operator --type Rule.* --all-tenants");
+    dev.register("ops", "service", "--owner ops");
+    dev.administer("policy add ssh.yaml");
+    dev.administer("policy add trial.yaml --shadow");
+    dev.administer("auth register globex --role reader --tenant globex --out globex.token");
+    dev.administer("auth register firewall --role agent --tenant acme --out firewall.token");
+
+    rule_of_a_policy_names_its_cause_and_can_be_lifted(&dev);
+    limits_only_propose_and_one_operator_approves(&dev);
+    absent_rule_is_explained_by_the_policies(&dev);
+    dev.govern(&["gov", "propose", "change-parameters", "approvals=2"]);
+    dev.until(&["state", "show", "parameters"], |shown| {
+        shown["parameters"].as_array().unwrap().contains(&json!({"name": "approvals", "value": "2"}))
+    });
+    rule_for_all_needs_the_key_of_another_owner(&dev);
+    lift_of_a_wide_allow_needs_a_second_operator(&dev);
+    wide_automatic_proposal_needs_two_operators(&dev);
+    narrow_rules_and_the_kill_switch_need_no_approval(&dev);
+    denied_event_shows_its_message_and_is_retried_after_the_policy_ends(&dev);
+}
+
+fn rule_of_a_policy_names_its_cause_and_can_be_lifted(dev: &Dev) {
+    dev.send_finding(1, "203.0.113.7", "ssh");
+    dev.expect("rule explain 203.0.113.7", "because", "only proposed (shadow)");
+    let second = dev.send_finding(2, "203.0.113.7", "ssh");
+    let rule = dev.expect("rule explain 203.0.113.7", "made_by", "policy acme/ssh");
+    let reason = rule["reason"].as_str().unwrap();
+    assert!(reason.starts_with("policy acme/ssh revision 1, rule guessing: 2 events in "), "{rule}");
+    assert!(reason.ends_with("offence 1") && rule["rests_on"][0]["event"] == second["event_id"], "{rule}");
+    assert_eq!(dev.line("rule list")["rules"][0]["reason"], reason);
+    let listed = &dev.get("/v1/rules")["rules"][0];
+    let cause = json!({"policy": "acme/ssh", "revision": 1, "rule": "guessing", "count": 2, "offence": 1});
+    assert_eq!((&listed["rule"]["origin"], &listed["cause"]), (&json!("policy"), &cause));
+
+    dev.act("rule lift 203.0.113.7 --reason ours", "rule lifted: deny ip 203.0.113.7");
+    dev.expect("rule explain 203.0.113.7", "result", "no rule");
+    assert_eq!(dev.proposed("203.0.113.7", "id"), [""; 0], "the lift also ends the shadow's proposal");
+}
+
+fn limits_only_propose_and_one_operator_approves(dev: &Dev) {
+    for (seq, subject) in (3..).zip(["203.0.113.8", "203.0.113.8", "198.18.0.0/15", "198.18.0.0/15"]) {
+        dev.send_finding(seq, subject, "ssh");
+    }
+    assert_eq!(dev.proposed("203.0.113.8", "because"), ["beyond max_blocks", "shadow"]);
+    assert_eq!(dev.proposed("198.18.0.0/15", "because"), ["shadow", "too wide"]);
+    assert_eq!(dev.line("rule list")["result"], "0 active rules");
+    dev.expect("rule list --proposed --token-file globex.token", "result", "0 proposed rules");
+    dev.expect("rule list --proposed --scope acme --token-file globex.token", "code", "authz.deny.limits");
+    dev.expect("rule list --proposed --token-file firewall.token", "code", "authz.deny.permission");
+    let hidden = dev.expect("rule explain 203.0.113.8 --token-file firewall.token", "result", "no rule");
+    assert_eq!(hidden["proposals"], json!([]));
+
+    dev.expect("rule approve 203.0.113.8", "error", "has 2 proposals");
+    dev.expect("rule approve 203.0.113.9", "error", "no such proposal");
+    let id = id_of(dev, "203.0.113.8", "shadow");
+    dev.act(&format!("rule approve 203.0.113.8 --id {id}"), "approved: deny ip 203.0.113.8, for tenant acme");
+    let rule = dev.expect("rule explain 203.0.113.8", "result", "is blocked");
+    assert!(rule["origin"] == "requested" && rule["reason"].to_string().contains("acme/trial"), "{rule}");
+    assert_eq!(dev.proposed("203.0.113.8", "because"), ["beyond max_blocks"]);
+}
+
+fn id_of(dev: &Dev, subject: &str, because: &str) -> String {
+    let explained = dev.line(&format!("rule explain {subject}"));
+    let found = explained["proposals"].as_array().unwrap().iter().find(|row| row["because"] == because);
+    found.unwrap_or_else(|| panic!("{explained}"))["id"].as_str().unwrap().to_owned()
+}
+
+fn absent_rule_is_explained_by_the_policies(dev: &Dev) {
+    dev.expect("rule explain 10.1.2.3", "because", "policy */defaults revision");
+    let spared = "policy acme/ssh revision 1 has the subject in never_block";
+    dev.expect("rule explain 192.0.2.3 --scope acme", "because", spared);
+    dev.expect("rule explain 192.0.2.99 --scope acme", "because", "needs a score of 0.9900");
+    dev.expect("rule explain 192.0.2.3 --scope globex", "because", "needs a score of 0.8000");
+}
+
+/// Returns the command that the answer of a proposal suggests.
+fn next_command(proposed: &Value) -> String {
+    proposed["next"].as_str().unwrap().strip_prefix("cybermesh ").unwrap().replace('\'', "")
+}
+
+fn rule_for_all_needs_the_key_of_another_owner(dev: &Dev) {
+    let deny = "rule deny 198.51.100.7 --scope * --reason worm";
+    let first = dev.act(deny, "only proposed, not in force: deny ip 198.51.100.7, for all tenants");
+    dev.expect("rule explain 198.51.100.7", "because", "needs a second operator");
+    assert_eq!(dev.proposed("198.51.100.7", "proposed_by"), ["operator"]);
+    for key in ["operator.key", "spare.key"] {
+        dev.expect(&format!("{} --key {key}", next_command(&first)), "outcome", "rule.own_proposal");
+    }
+    let second = dev.act(&format!("{deny} --ttl 2d"), "lasting 2 days");
+    dev.expect(&format!("{} --key bob.key", next_command(&first)), "error", "no such proposal");
+    dev.act(&format!("{} --key bob.key", next_command(&second)), "approved: deny ip 198.51.100.7");
+    let rule = dev.expect("rule explain 198.51.100.7 --scope globex", "result", "is blocked");
+    assert_eq!(rule["until"].as_u64().unwrap() - rule["since"].as_u64().unwrap(), 2 * 86_400_000);
+    dev.act("rule lift 198.51.100.7 --scope * --reason over", "rule lifted");
+
+    dev.act("rule quarantine eve --kind user --scope * --reason typo", "only proposed");
+    dev.act("rule lift eve --kind user --scope * --reason typo", "lifted: quarantine");
+    assert_eq!(dev.proposed("eve", "id"), [""; 0]);
+}
+
+fn lift_of_a_wide_allow_needs_a_second_operator(dev: &Dev) {
+    let allow = dev.act("rule allow 100.64.0.0/10 --reason carrier", "only proposed");
+    dev.act(&format!("{} --key bob.key", next_command(&allow)), "approved: allow");
+    let lift = dev.act("rule lift 100.64.0.0/10 --reason over", "only proposed, not in force: lift allow");
+    dev.expect("rule explain 100.64.0.1", "result", "is allowed");
+    dev.act(&format!("{} --key bob.key", next_command(&lift)), "approved: lift allow");
+    dev.expect("rule explain 100.64.0.1", "result", "no rule");
+}
+
+fn wide_automatic_proposal_needs_two_operators(dev: &Dev) {
+    let id = id_of(dev, "198.18.0.0/15", "too wide");
+    let first = dev.act(&format!("rule approve 198.18.0.0/15 --id {id}"), "only proposed");
+    dev.expect("rule explain 198.18.0.1", "result", "no rule");
+    dev.act(&format!("{} --key bob.key", next_command(&first)), "approved: deny cidr 198.18.0.0/15");
+    dev.expect("rule explain 198.18.0.1", "result", "is blocked");
+}
+
+fn narrow_rules_and_the_kill_switch_need_no_approval(dev: &Dev) {
+    dev.act("rule deny 172.32.0.0/16 --reason scans", "rule created");
+    dev.act("rule suspend --scope *", "automatic rules are suspended for all tenants");
+    let rules = dev.line("rule list --scope *");
+    assert_eq!(rules["rules"][0]["action"], "suspend", "{rules}");
+    dev.act("rule resume --scope *", "kill switch lifted");
+}
+
+fn denied_event_shows_its_message_and_is_retried_after_the_policy_ends(dev: &Dev) {
+    const MESSAGE: &str = "policy acme/ssh revision 1, rule pii: No personal data";
+    let denied = dev.send_finding(7, "203.0.113.20", "crm");
+    assert_eq!(denied["outcome"], "policy.denied");
+    let listed =
+        dev.until(&["dlq", "list", "--code", "policy.denied"], |list| list["result"] == "1 dead letter");
+    assert_eq!(listed["dead_letters"][0]["message"], MESSAGE);
+    let name = listed["dead_letters"][0]["name"].as_str().unwrap();
+    dev.expect(&format!("dlq show {name}"), "because", MESSAGE);
+    dev.expect("event why 7.bin", "because", MESSAGE);
+    let page = dev.get(&format!("/v1/events/{}?records=true", denied["event_id"].as_str().unwrap()));
+    let mut topics: Vec<_> =
+        page["records"].as_array().unwrap().iter().map(|record| record["topic"].to_string()).collect();
+    topics.sort();
+    assert_eq!(topics, [r#""control.dlq.v1""#, r#""control.events.v1""#]);
+
+    let retry = |name: &str| dev.line(&format!("dlq retry {name} --key ops.key"))["redrives"][0].clone();
+    assert_eq!(retry(name)["outcome"], "redrive.rejected");
+    dev.administer("policy disable acme/ssh");
+    assert_eq!(retry(name)["outcome"], "redrive.applied");
+
+    let refused =
+        dev.until(&["dlq", "list", "--code", "rule.own_proposal"], |list| list["result"] == "2 dead letters");
+    let again = retry(refused["dead_letters"][0]["name"].as_str().unwrap());
+    assert!(
+        again["outcome"] == "not redriven" && again["because"].to_string().contains("never retries"),
+        "{again}"
+    );
+}

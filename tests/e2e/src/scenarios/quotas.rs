@@ -1,0 +1,251 @@
+//! One producer sends ten times its quota: by gRPC to all nodes, by Kafka, and by both. In each phase a node is killed,
+//! and in the last phase all nodes are. The other producers write to the flooded partition.
+//!
+//! **Checks**: in each phase, the blocks contain the flooder's quota within 5 %, beside one first burst. The other producers lose nothing and get
+//! no dead letter. Each record of the flood is decided or becomes a dead letter, and `dlq retry` gets all dead letters
+//! decided once the quota is gone.
+
+use std::cell::Cell;
+use std::collections::BTreeSet;
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+
+use cybermesh::produce::Producer;
+use cybermesh_api::{pb, status};
+use cybermesh_client::Client;
+use cybermesh_ingest::kafka::Sender;
+use cybermesh_ingest::source::{Record, event_meta, parse_dead_letter};
+use cybermesh_keys::Signer as _;
+use cybermesh_proto::{Code, ItemId};
+use tokio::task::JoinSet;
+use tokio::time::interval;
+
+use crate::control::ControlObserver;
+use crate::error::ensure;
+use crate::load::{Sent, finding};
+use crate::operator::{path, run_cli};
+use crate::producers::{KafkaProducers, TOPIC};
+use crate::{Plan, TestCluster, TestError, broker};
+
+const POLICY: &str = "policy:
+  name: limits
+  version: 1.0.0
+  tenant: acme
+  quotas:
+    - {per: producer, events: 300/min}
+";
+/// The events in a second that the policy allows.
+const QUOTA: u64 = 5;
+/// The flooder sends one event in each tick, and one of the other producers in every second tick.
+const TICK: Duration = Duration::from_millis(100 / QUOTA);
+/// The flood uses up the first burst of 300 events in 7 s.
+const BURST: Duration = Duration::from_secs(12);
+/// A phase goes on for this time after the restart, so that the flooder can use the quota that the outage has left.
+const AFTER_RESTART: Duration = Duration::from_secs(12);
+
+/// The way that the flood takes.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Route {
+    Grpc,
+    Kafka,
+    Both,
+}
+
+/// All producers, and the events that they have sent.
+struct Traffic {
+    flooder: Producer,
+    others: Vec<Producer>,
+    writer: Sender,
+    clients: Vec<Client>,
+    /// The gRPC calls. Each call returns whether a node refused the event for its quota and named a wait.
+    calls: JoinSet<bool>,
+    /// The flooder's events on Kafka.
+    flood: BTreeSet<ItemId>,
+    /// The events of the other producers.
+    modest: BTreeSet<ItemId>,
+}
+
+/// Runs three phases of at least `seconds` each.
+pub async fn run(plan: &Plan, seconds: u64) -> Result<Vec<(&'static str, String)>, TestError> {
+    TestCluster::run(plan, async |cluster| scenario(cluster, Duration::from_secs(seconds)).await).await
+}
+
+async fn scenario(
+    cluster: &mut TestCluster,
+    length: Duration,
+) -> Result<Vec<(&'static str, String)>, TestError> {
+    let (_, mut control) = KafkaProducers::start(cluster).await?;
+    let file = path(cluster, "limits.yaml");
+    std::fs::write(&file, POLICY)?;
+    change_policy(cluster, "add", &file).await?;
+    let mut traffic = Traffic::new(cluster).await?;
+    let route = Cell::new(Some(Route::Grpc));
+    let ((), phases) = tokio::try_join!(traffic.send(&route), run_phases(cluster, &route, length))?;
+    let refused = std::mem::take(&mut traffic.calls).join_all().await.into_iter().filter(|is| *is).count();
+    ensure(refused > 0, || "no gRPC call was refused with `quota.exceeded` and a wait".into())?;
+    let retried = traffic.settle(cluster, &mut control).await?;
+
+    let last = |producer: &Producer| (producer.keys.bundle().kid().0, producer.seq - 1);
+    let sent: Sent = traffic.others.iter().map(last).collect();
+    let chain = cluster.check_invariants(&sent).await?;
+    let mut table = Vec::new();
+    for (route, start, end) in phases {
+        let decided = chain.applied_between(traffic.flooder.keys.bundle().kid().0, start, end);
+        let decided = decided.saturating_sub(if route == Route::Grpc { 60 * QUOTA as usize } else { 0 });
+        let allowed = end.saturating_sub(start).as_secs_f64() * QUOTA as f64;
+        let percent = 100.0 * decided as f64 / allowed;
+        let figure = format!("{route:?}: {decided} events, {percent:.1} % of the quota");
+        ensure((95.0..=105.0).contains(&percent), || format!("{figure}; before: {table:?}"))?;
+        table.push(("decided of the flood", figure));
+    }
+    table.push(("refused by gRPC", refused.to_string()));
+    table.push((
+        "flood on Kafka",
+        format!("{} events; {retried} decided by `dlq retry`", traffic.flood.len()),
+    ));
+    table.push(("other producers", format!("{}; {} events, none lost", sent.len(), chain.applied)));
+    Ok(table)
+}
+
+/// Runs a `cybermesh policy` command as two administrators.
+async fn change_policy(cluster: &TestCluster, command: &str, policy: &str) -> Result<(), TestError> {
+    let keys = cluster.local.administrators.iter().take(2).filter_map(|key| key.to_str());
+    let words = ["policy", command, policy].into_iter().chain(keys.flat_map(|key| ["--key", key]));
+    run_cli(cluster, &Vec::from_iter(words)).await.map(drop)
+}
+
+/// Switches the route and restarts nodes. Returns the start and the end of each phase, since the Unix epoch.
+async fn run_phases(
+    cluster: &mut TestCluster,
+    current: &Cell<Option<Route>>,
+    length: Duration,
+) -> Result<Vec<(Route, Duration, Duration)>, TestError> {
+    let now = || SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    // Nodes with slow blocks can each admit a burst. The flooder repays that debt, so the first phase includes the burst.
+    let mut first = Some(now());
+    flood_until(cluster, Instant::now() + BURST).await?;
+    let mut phases = Vec::new();
+    for route in [Route::Grpc, Route::Kafka, Route::Both] {
+        current.set(Some(route));
+        let (started, start) = (Instant::now(), first.take().unwrap_or_else(now));
+        flood_until(cluster, started + length / 8).await?;
+        if route == Route::Both {
+            cluster.kill_all()?;
+            cluster.start_all()?;
+        } else {
+            let index = cluster.least_killed();
+            cluster.kill(index)?;
+            // The node stays down for longer than the takeover delay.
+            flood_until(cluster, Instant::now() + Duration::from_secs(3)).await?;
+            cluster.start_node(index)?;
+        }
+        cluster.ready().await?;
+        flood_until(cluster, (started + length).max(Instant::now() + AFTER_RESTART)).await?;
+        phases.push((route, start, now()));
+    }
+    current.set(None);
+    Ok(phases)
+}
+
+async fn flood_until(cluster: &mut TestCluster, end: Instant) -> Result<(), TestError> {
+    let mut ticks = interval(Duration::from_millis(100));
+    while Instant::now() < end {
+        ticks.tick().await;
+        cluster.check_alive()?;
+    }
+    Ok(())
+}
+
+impl Traffic {
+    async fn new(cluster: &TestCluster) -> Result<Self, TestError> {
+        let mut others = cluster.producers()?;
+        let flooder = others.pop().ok_or_else(|| TestError::Violation("the plan has no producer".into()))?;
+        let connection = cluster.brokers.as_ref().ok_or_else(broker::missing)?;
+        let writer = Sender::new(connection).map_err(std::io::Error::other)?;
+        let mut clients = Vec::new();
+        for node in &cluster.local.endpoints().nodes {
+            clients.push(Client::connect(&cluster.local.channels, node, cluster.local.chain).await?);
+        }
+        let (flood, modest) = (BTreeSet::new(), BTreeSet::new());
+        Ok(Self { flooder, others, writer, clients, calls: JoinSet::new(), flood, modest })
+    }
+
+    /// Sends events for as long as a route is set.
+    async fn send(&mut self, route: &Cell<Option<Route>>) -> Result<(), TestError> {
+        let mut ticks = interval(TICK);
+        for number in 0_usize.. {
+            ticks.tick().await;
+            let Some(route) = route.get() else { break };
+            let (turn, is_even) = (number / 2, number % 2 == 0);
+            let event = self.flooder.sign(finding(number as u64)).map_err(std::io::Error::other)?;
+            if route == Route::Grpc || (route == Route::Both && is_even) {
+                self.call(turn, event);
+            } else {
+                let id = self.write(event)?;
+                self.flood.insert(id);
+            }
+            let count = self.others.len();
+            if is_even && let Some(other) = self.others.get_mut(turn % count) {
+                let event = other.sign(finding(number as u64)).map_err(std::io::Error::other)?;
+                let id = self.write(event)?;
+                self.modest.insert(id);
+            }
+        }
+        Ok(())
+    }
+
+    /// Submits an event to one node, once.
+    fn call(&mut self, turn: usize, event: Vec<u8>) {
+        let count = self.clients.len();
+        let Some(client) = self.clients.get_mut(turn % count) else { return };
+        let mut node = client.raw().clone();
+        self.calls.spawn(async move {
+            let answer =
+                node.submit(pb::SubmitRequest { item: Some(pb::submit_request::Item::Event(event)) }).await;
+            let refusal = answer.err().as_ref().and_then(status::to_refusal);
+            refusal.is_some_and(|refusal| {
+                refusal.code == Code::QuotaExceeded && refusal.retry_after_ms > Some(0)
+            })
+        });
+    }
+
+    /// Writes an event to Kafka. All records have one key, and therefore one partition.
+    fn write(&mut self, event: Vec<u8>) -> Result<ItemId, TestError> {
+        let record = Record { key: Some(b"shared".to_vec()), value: Some(event), ..Record::default() };
+        self.writer.send(TOPIC, &record, 0).map_err(std::io::Error::other)?;
+        let is_written = self.writer.delivery_reports().iter().all(|(_, written)| written.is_ok());
+        ensure(is_written, || "the broker refused a record".into())?;
+        Ok(event_meta(&record).map_err(|refusal| TestError::Violation(refusal.to_string()))?.id)
+    }
+
+    /// Waits for the fate of every record, ends the quota, and retries the dead letters. Returns the number of events that
+    /// needed the retry.
+    async fn settle(
+        &self,
+        cluster: &mut TestCluster,
+        control: &mut ControlObserver,
+    ) -> Result<usize, TestError> {
+        let undecided = |control: &ControlObserver| -> BTreeSet<ItemId> {
+            self.flood.union(&self.modest).filter(|id| !control.events.contains_key(id)).copied().collect()
+        };
+        let is_settled = |control: &ControlObserver| undecided(control).is_subset(&over_quota(control));
+        control.until(cluster, "every record has an outcome or a dead letter", is_settled).await?;
+        ensure(over_quota(control).is_disjoint(&self.modest), || {
+            "another producer got a dead letter".into()
+        })?;
+        let left = undecided(control).len();
+        change_policy(cluster, "disable", "acme/limits").await?;
+        let broker = &cluster.brokers.as_ref().ok_or_else(broker::missing)?.bootstrap;
+        run_cli(cluster, &["dlq", "retry", "--all", "--code", "quota.exceeded", "--broker", broker]).await?;
+        control
+            .until(cluster, "the dead letters are decided", |control| undecided(control).is_empty())
+            .await?;
+        Ok(left)
+    }
+}
+
+/// Returns the events that have a dead letter for their quota.
+fn over_quota(control: &ControlObserver) -> BTreeSet<ItemId> {
+    let letters = control.dead_letters.iter().cloned().filter_map(parse_dead_letter);
+    let letters = letters.filter(|letter| letter.code == Code::QuotaExceeded.name());
+    letters.filter_map(|letter| Some(event_meta(&letter.record).ok()?.id)).collect()
+}

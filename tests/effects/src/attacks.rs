@@ -1,0 +1,96 @@
+//! The attacks of a [random scenario](crate::scenario), and the operators' answers to the rules that follow.
+
+use cybermesh_executor::rows::{Proposal, RuleRow, Space, decode};
+use cybermesh_fixtures::rng::Rng;
+use cybermesh_proto::Kid;
+use cybermesh_proto::message::pb::event::v1::{Event, RuleRequest};
+
+use crate::chain::TestChain;
+use crate::items::with_rule_request;
+
+/// The subjects of attacks. They return often, so offences escalate. The last six are too wide for an automatic rule.
+const ATTACKERS: [(&str, &str); 14] = [
+    ("ip", "198.51.100.1"),
+    ("ip", "203.0.113.7"),
+    ("ip", "203.0.113.7"),
+    ("ip", "10.1.2.3"),
+    ("user", "mallory"),
+    ("host", "evil.example"),
+    ("cidr", "198.51.100.0/24"),
+    ("cidr", "2001:db8:1::/64"),
+    ("cidr", "203.0.112.0/23"),
+    ("cidr", "198.18.0.0/15"),
+    ("cidr", "198.19.0.0/16"),
+    ("cidr", "2001:db8:2::/47"),
+    ("cidr", "2001:db8:4::/48"),
+    ("cidr", "64:ff9b::198.18.0.0/111"),
+];
+
+/// A burst of findings about one subject, mostly by one producer.
+pub struct Attack {
+    /// The kind and the value of the subject.
+    pub subject: (&'static str, String),
+    /// The position of the producer among the scenario's accounts.
+    pub producer: usize,
+    /// The number of findings that are still to come.
+    pub left: u64,
+    /// The age of the findings, which is large in a backlog.
+    delay_ms: u64,
+    /// The range of the findings' times, in seconds, within which they arrive in any order.
+    spread_s: u64,
+}
+
+impl Attack {
+    /// Begins an attack that one of the first `producers` accounts reports. Some attacks come from the key `insider`.
+    pub fn new(rng: &mut Rng, producers: usize, insider: Kid) -> Self {
+        let (kind, value) = attacker(rng);
+        Self {
+            subject: if rng.once_in(10) { ("producer", insider.0.to_string()) } else { (kind, value.into()) },
+            producer: rng.index(producers),
+            left: rng.between(3, 20),
+            delay_ms: *rng.pick(&[0, 0, 0, 0, 3000, 900_000]),
+            spread_s: *rng.pick(&[1, 3, 3, 100, 100]),
+        }
+    }
+
+    /// Returns the time of the next finding. Whole seconds between the times reach the bounds of `within` and `for`.
+    pub fn next_ms(&mut self, rng: &mut Rng, now_ms: u64) -> u64 {
+        self.left -= 1;
+        now_ms - self.delay_ms - 1000 * rng.below(self.spread_s)
+    }
+}
+
+/// Returns the subject of an attack.
+pub fn attacker(rng: &mut Rng) -> (&'static str, &'static str) {
+    *rng.pick(&ATTACKERS)
+}
+
+/// Returns whether a key has made a present proposal.
+#[must_use]
+pub fn has_proposed(fixture: &TestChain, kid: Kid) -> bool {
+    let rows = fixture.rows(Space::Proposals);
+    rows.iter().any(|(key, value)| decode::<Proposal>(key, value).unwrap().rule.by == Some(kid))
+}
+
+/// Turns an event into the approval of a present proposal, or into the lift of a present rule or proposal.
+pub fn answer(rng: &mut Rng, fixture: &TestChain, mut event: Event) -> Option<Event> {
+    let is_approval = rng.once_in(2);
+    let space = if is_approval || rng.once_in(4) { Space::Proposals } else { Space::Rules };
+    let rows = fixture.rows(space);
+    let (key, value) = rows.get(rng.index(rows.len().max(1)))?;
+    let mut request = RuleRequest { reason: "reviewed".into(), ..RuleRequest::default() };
+    let rule: RuleRow = if space == Space::Rules {
+        decode(key, value).unwrap()
+    } else {
+        let proposal: Proposal = decode(key, value).unwrap();
+        // A few approvals lack the id, and a few lifts have one.
+        if is_approval != rng.once_in(20) {
+            request.proposal = proposal.id().as_bytes().to_vec();
+        }
+        proposal.rule
+    };
+    (request.scope, request.action) = (rule.scope.as_str().into(), u8::from(rule.action).into());
+    event.entity_kind = rule.subject.kind.as_str().into();
+    event.entity_value = rule.subject.value.as_str().into();
+    Some(with_rule_request(event, if is_approval { "Rule.Approve.v1" } else { "Rule.Lift.v1" }, &request))
+}

@@ -1,0 +1,29 @@
+//! Sets the policies of a test chain from the text of their files.
+
+use cybermesh_executor::policy::Policy;
+use cybermesh_executor::rows::Mode;
+use cybermesh_proto::Code;
+
+use crate::chain::TestChain;
+use crate::items::governance;
+use crate::system_items::set_policy;
+
+/// Compiles a valid policy file.
+#[must_use]
+pub fn compiled(yaml: &str) -> Policy {
+    match cybermesh_policy::parse(yaml) {
+        Ok(file) => file.policy,
+        Err(error) => panic!("line {}, column {}: {}\n{yaml}", error.line, error.column, error.message),
+    }
+}
+
+impl TestChain {
+    /// Decides a block that creates or replaces the policy of this file, and returns the outcome.
+    pub fn set_policy(&mut self, now_ms: u64, yaml: &str, mode: Mode) -> Code {
+        let policy = compiled(yaml);
+        let action = set_policy(&policy, self.revision_of(&policy.id), mode);
+        let height = self.parent.height.get();
+        let item = governance(self.chain.id, height + 10, u64::MAX - height, action, &["admin-1", "admin-2"]);
+        self.block(now_ms, vec![item])[0]
+    }
+}

@@ -1,0 +1,156 @@
+//! Tests how the chain counts the usage of quotas.
+
+use cybermesh_effects::system_items::set_groups;
+use cybermesh_executor::in_force::InForce;
+use cybermesh_executor::rows::{Meter, Mode, Space, Usage};
+use cybermesh_proto::Code;
+use cybermesh_proto::message::pb::event::v1::Event;
+
+use crate::site::{EVE, HOUR, MINUTE, SECOND, Site, account, on_failure, sign};
+
+const SEVEN: &str = "quotas: [{per: producer, events: 7/min}]";
+
+/// Lists the used events of each account, as `POLICY POSITION HOLDER: USED`, ascending.
+fn used(site: &Site) -> Vec<String> {
+    let line = |usage: &Usage| {
+        let holder = ["det", "det-2", "globex"]
+            .into_iter()
+            .find(|name| Some(account(name).kid()) == usage.account.kid);
+        let used = usage.events.unwrap().used(site.now);
+        format!("{} {} {}: {used}", usage.account.policy, usage.account.quota, holder.unwrap_or("all"))
+    };
+    let mut lines = Vec::from_iter(site.all().iter().map(line));
+    lines.sort();
+    lines
+}
+
+fn meter(site: &Site) -> Meter {
+    site.all::<Usage>()[0].events.unwrap()
+}
+
+#[test]
+fn whole_amount_fits_at_once_and_returns_evenly() {
+    let mut site = Site::with(SEVEN);
+    site.fail(EVE, 6);
+    assert_eq!((meter(&site).used(site.now), meter(&site).wait_ms(1, site.now)), (6, 0));
+    site.fail(EVE, 1);
+    assert_eq!(meter(&site).wait_ms(1, site.now), MINUTE.div_ceil(7));
+    assert_eq!([0, 30 * SECOND, MINUTE].map(|ms| meter(&site).used(site.now + ms)), [7, 4, 0]);
+    site.wait(HOUR);
+    site.fail(EVE, 7);
+    assert_eq!(meter(&site).used(site.now), 7, "an idle hour saves nothing up");
+}
+
+#[test]
+fn executor_applies_events_beyond_the_quota_and_the_producer_repays_the_debt() {
+    let mut site = Site::with("quotas: [{per: producer, events: 10/min}]");
+    site.fail(EVE, 40);
+    assert_eq!((meter(&site).used(site.now), site.row(EVE).contributions.len()), (40, 40));
+    assert_eq!(meter(&site).wait_ms(1, site.now), 3 * MINUTE + 6 * SECOND);
+}
+
+#[test]
+fn bytes_are_those_of_the_signed_event() {
+    let mut site = Site::with("quotas: [{per: tenant, bytes: 50GiB/30d}]");
+    let items = ["det", "det-2"].map(|name| sign(&site.event(name, EVE)));
+    let bytes: usize = items.iter().map(|item| item.bytes().len()).sum();
+    site.block(items.into());
+    let [usage]: [Usage; 1] = site.all().try_into().unwrap();
+    assert_eq!((usage.events, usage.bytes.unwrap().used(site.now)), (None, bytes as u64));
+}
+
+#[test]
+fn only_an_event_that_uses_its_sequence_number_is_charged() {
+    let mut site = Site::with(&format!("{SEVEN}, {}", on_failure("action: deny")));
+    let denied = site.event("det", EVE);
+    let ahead = Event { created_at_ms: site.now + HOUR, ..site.event("det", EVE) };
+    assert_eq!(site.send(&[denied.clone(), ahead]), [Code::PolicyDenied, Code::EventDatedAhead]);
+    let taken = Event { severity_id: 2, ..denied.clone() };
+    let beyond = Event { seq: 1 << 40, ..denied.clone() };
+    assert_eq!(
+        site.send(&[denied, taken, beyond]),
+        [Code::EventSeqUsed, Code::EventSeqTaken, Code::EventBeyondSpan]
+    );
+    assert_eq!(used(&site), ["acme/ssh 0 det: 2"]);
+}
+
+#[test]
+fn backdated_event_is_charged_at_the_time_of_its_block() {
+    let mut site = Site::with(SEVEN);
+    site.fail_before(EVE, &[HOUR; 3]);
+    assert_eq!(used(&site), ["acme/ssh 0 det: 3"]);
+}
+
+#[test]
+fn operators_have_no_quota() {
+    let mut site = Site::with("quotas: [{per: producer, events: 1/min}, {per: tenant, events: 1/min}]");
+    assert_eq!(
+        (site.make("cy", "Deny", "acme", EVE), site.chain.rows(Space::Usage)),
+        (Code::EventApplied, vec![])
+    );
+}
+
+#[test]
+fn first_matching_quota_wins_for_the_producer_and_for_the_tenant() {
+    let mut site = Site::with(
+        r#"quotas: [{condition: '"bulk" in producer.groups', per: producer, events: 500/min},
+            {per: producer, events: 100/min}, {per: tenant, events: 1000/min}, {per: tenant, events: 1/min}]"#,
+    );
+    site.govern(set_groups(&account("det-2"), &["bulk"]));
+    let events = ["det", "det-2", "det-2"].map(|name| site.event(name, EVE));
+    site.apply(&events);
+    assert_eq!(used(&site), ["acme/ssh 0 det-2: 2", "acme/ssh 1 det: 1", "acme/ssh 2 all: 3"]);
+}
+
+#[test]
+fn own_quota_and_weight_win_over_those_of_all_tenants_and_tenants_count_apart() {
+    let mut site = Site::with(&format!("weight: 3, {SEVEN}"));
+    site.enable("*/all", "weight: 2, quotas: [{per: producer, events: 9/min}, {per: tenant, events: 9/min}]");
+    let events = ["det", "globex", "globex"].map(|name| site.event(name, EVE));
+    site.apply(&events);
+    assert_eq!(used(&site), ["*/all 0 globex: 2", "*/all 1 all: 1", "*/all 1 all: 2", "acme/ssh 0 det: 1"]);
+    assert_eq!(
+        ["acme", "globex"].map(|tenant| InForce::read(&site.chain.store, tenant).unwrap().weight()),
+        [3, 2]
+    );
+}
+
+#[test]
+fn usage_outlasts_a_new_revision_unless_the_rate_changes() {
+    let mut site = Site::with(SEVEN);
+    site.fail(EVE, 5);
+    site.enable("acme/ssh", &format!("weight: 2, {SEVEN}"));
+    site.fail(EVE, 1);
+    assert_eq!(used(&site), ["acme/ssh 0 det: 6"]);
+    site.enable("acme/ssh", "quotas: [{per: producer, events: 8/min}]");
+    site.fail(EVE, 1);
+    assert_eq!(used(&site), ["acme/ssh 0 det: 1"]);
+}
+
+#[test]
+fn shadow_quota_and_a_mere_priority_write_no_row() {
+    let mut site = Site::with("quotas: [{per: producer, priority: low}]");
+    site.put("acme/trial", "quotas: [{per: tenant, events: 1/min}]", Mode::Shadow);
+    site.fail(EVE, 3);
+    assert_eq!(site.chain.rows(Space::Usage), []);
+}
+
+#[test]
+fn debt_of_centuries_still_fits_its_row() {
+    let mut site = Site::with("quotas: [{per: producer, bytes: 1B/31d}]");
+    site.fail(EVE, 10);
+    assert_eq!(site.all::<Usage>()[0].bytes.unwrap().free_at_ns, i64::MAX.unsigned_abs());
+}
+
+#[test]
+fn steady_rate_below_the_limit_shows_as_its_share() {
+    let mut site = Site::with("quotas: [{per: producer, events: 10/min}]");
+    for _ in 0..27 {
+        site.wait(MINUTE / 9 + 1);
+        site.fail(EVE, 1);
+    }
+    let meter = site.all::<Usage>()[0].events.unwrap();
+    assert_eq!(meter.used(site.now), 1);
+    assert!((80..=100).contains(&meter.recent(site.now).1));
+    assert_eq!(meter.recent(site.now + 2 * MINUTE), (0, 0));
+}

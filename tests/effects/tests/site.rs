@@ -1,0 +1,313 @@
+//! A chain for the tests of policies, proposals and quotas, which checks its counts of rules after every block.
+
+use std::collections::BTreeMap;
+
+use cybermesh_effects::items::{event, governance, signed, with_rule_request};
+use cybermesh_effects::proofs::History;
+use cybermesh_effects::system_items::parameters;
+use cybermesh_effects::{Account, BEGIN_MS, Setup, TestChain, codes};
+use cybermesh_executor::applied::{Applied, OutboundBody};
+use cybermesh_executor::chain::Topic;
+use cybermesh_executor::policy::{Policy, PolicyId};
+use cybermesh_executor::rows::{
+    Activity, Held, Mode, Policies, Proposal, Row, RuleAction, RuleCounts, RuleRow, Space, decode, keys,
+};
+use cybermesh_executor::score::ScoreRow;
+use cybermesh_executor::subject::Subject;
+use cybermesh_proto::Code;
+use cybermesh_proto::consensus::Item;
+use cybermesh_proto::genesis::Role;
+use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
+use cybermesh_proto::message::pb::control::v1::{Leaf, SetPolicy};
+use cybermesh_proto::message::pb::event::v1::{Event, Label, RuleRequest};
+use cybermesh_proto::wire::{Text, encode_canonical};
+use prost::Message;
+
+pub const SECOND: u64 = 1000;
+pub const MINUTE: u64 = 60 * SECOND;
+pub const HOUR: u64 = 60 * MINUTE;
+pub const DAY: u64 = 24 * HOUR;
+
+/// The attacker.
+pub const EVE: &str = "203.0.113.7";
+/// The only subject that the genesis protects.
+pub const VAULT: &str = "192.0.2.7";
+
+const NAMES: [&str; 12] =
+    ["det", "det-2", "sole", "mute", "globex", "globex-2", "ann", "ann-2", "bob", "cy", "analyst", "service"];
+
+/// Returns an account. All belong to `acme`, except the detectors of `globex`.
+pub fn account(name: &str) -> Account {
+    match name {
+        "sole" => Account::producer(name, "acme").denies_alone(),
+        "mute" => Account::producer(name, "acme").standing(0),
+        "globex" | "globex-2" => Account::producer(name, "globex"),
+        "ann" | "bob" => Account::operator(name, "acme").all_tenants(),
+        "ann-2" => {
+            let mut second_key = Account::operator(name, "acme").all_tenants();
+            second_key.key.subject = Text::new("ann").unwrap();
+            second_key
+        }
+        "cy" => Account::operator(name, "acme"),
+        "analyst" => Account::analyst(name, "acme"),
+        "service" => Account::new(name, "acme", Role::Service, &[]),
+        _ => Account::producer(name, "acme"),
+    }
+}
+
+/// Parses an address, a prefix, a user's name, or `KIND VALUE`.
+pub fn subject(text: &str) -> Subject {
+    let mut readings =
+        text.split_once(' ').into_iter().chain(["ip", "cidr", "user"].map(|kind| (kind, text)));
+    readings.find_map(|(kind, value)| Subject::parse(kind, value)).unwrap()
+}
+
+/// Returns the subject of an account's key.
+pub fn key_of(name: &str) -> String {
+    format!("producer {}", account(name).kid())
+}
+
+/// Compiles the policy `TENANT/NAME` from its further fields, in YAML's flow style.
+pub fn policy(id: &str, fields: &str) -> Policy {
+    let (tenant, name) = id.split_once('/').unwrap();
+    let text = format!("policy: {{name: {name}, version: 1.0.0, tenant: '{tenant}', {fields}}}");
+    cybermesh_policy::parse(&text).unwrap_or_else(|error| panic!("{error:?} in {text}")).policy
+}
+
+/// Returns the field `rules` with one policy rule about failed logins.
+pub fn on_failure(fields: &str) -> String {
+    format!(r#"rules: [{{name: guessing, condition: 'event.type == "Login.Fail.v1"', {fields}}}]"#)
+}
+
+pub fn labelled(event: Event, name: &str, value: &str) -> Event {
+    Event { labels: vec![Label { name: name.into(), value: value.into() }], ..event }
+}
+
+pub fn sign(event: &Event) -> Item {
+    let is_producer = |account: &Account| account.kid().0.as_bytes()[..] == event.producer[..];
+    signed(&NAMES.into_iter().map(account).find(is_producer).unwrap(), event)
+}
+
+pub struct Site {
+    pub chain: TestChain,
+    pub now: u64,
+    /// The result of the newest block.
+    pub last: Applied,
+    /// The proofs of all blocks. Its own chain stays at height 0.
+    pub history: History,
+    seqs: BTreeMap<String, u64>,
+}
+
+impl Site {
+    /// Starts at the beginning of a slot of `max_blocks`.
+    pub fn new() -> Self {
+        let setup =
+            Setup { accounts: NAMES.map(account).into(), protected: vec![("ip", VAULT)], ..Setup::default() };
+        let mut chain = TestChain::new(&setup);
+        let now = BEGIN_MS.next_multiple_of(5 * MINUTE);
+        let mut history = History::new(chain.clone());
+        let last = chain.batches(now, Vec::new());
+        history.record(Vec::new(), &last);
+        Self { chain, now, last, history, seqs: BTreeMap::new() }
+    }
+
+    /// Starts with the enabled policy `acme/ssh`.
+    pub fn with(fields: &str) -> Self {
+        let mut site = Self::new();
+        site.enable("acme/ssh", fields);
+        site
+    }
+
+    pub fn block(&mut self, items: Vec<Item>) -> Vec<Code> {
+        self.last = self.chain.batches(self.now, vec![items.clone()]);
+        self.history.record(items, &self.last);
+        let entries = self.rules().len() + self.proposals().len();
+        assert_eq!(self.chain.rows(Space::Due).len(), entries, "each rule and proposal has one expiry");
+        let switches = self.rules().iter().filter(|rule| rule.action == RuleAction::Suspend).count();
+        let counts = self.all::<RuleCounts>();
+        let counted: u64 = counts.iter().map(|counts| counts.automatic + counts.requested).sum();
+        assert_eq!(counted, (entries - switches) as u64, "the tenants count each rule and proposal");
+        codes(&self.last)
+    }
+
+    pub fn wait(&mut self, ms: u64) {
+        self.now += ms;
+        self.block(Vec::new());
+    }
+
+    fn next(&mut self, name: &str) -> u64 {
+        *self.seqs.entry(name.into()).and_modify(|seq| *seq += 1).or_insert(1)
+    }
+
+    pub fn transaction(&mut self, action: Action) -> Item {
+        governance(self.chain.chain.id, 100_000, self.next("nonce"), action, &["admin-1", "admin-2"])
+    }
+
+    pub fn govern(&mut self, action: Action) -> Code {
+        let item = self.transaction(action);
+        self.block(vec![item])[0]
+    }
+
+    pub fn set(&mut self, name: &str, value: u64) {
+        assert_eq!(self.govern(parameters(&[(name, value)])), Code::GovernanceApplied);
+    }
+
+    pub fn policies(&self, tenant: &str) -> Policies {
+        self.chain.row(&keys::subtree(Space::Policies, tenant)).unwrap_or_default()
+    }
+
+    /// Returns the change that replaces the present revision of a policy.
+    pub fn change(&self, policy: &Policy, mode: Mode) -> SetPolicy {
+        let revision = self.chain.revision_of(&policy.id);
+        SetPolicy { policy: encode_canonical(policy), revision, mode: u8::from(mode).into() }
+    }
+
+    pub fn try_policy(&mut self, policy: &Policy, mode: Mode) -> Code {
+        self.govern(Action::SetPolicy(self.change(policy, mode)))
+    }
+
+    pub fn put(&mut self, id: &str, fields: &str, mode: Mode) {
+        assert_eq!(self.try_policy(&policy(id, fields), mode), Code::GovernanceApplied);
+    }
+
+    pub fn enable(&mut self, id: &str, fields: &str) {
+        self.put(id, fields, Mode::Enabled);
+    }
+
+    /// Returns a failed login, which is too light for a rule of the score.
+    pub fn event(&mut self, name: &str, about: &str) -> Event {
+        let Subject { kind, value } = subject(about);
+        let event = event(&account(name), 0, self.next(name), self.now, kind.as_str(), value.as_str());
+        Event { r#type: "Login.Fail.v1".into(), severity_id: 1, ..event }
+    }
+
+    pub fn send(&mut self, events: &[Event]) -> Vec<Code> {
+        self.block(events.iter().map(sign).collect())
+    }
+
+    /// Decides a block of events that must all take effect.
+    pub fn apply(&mut self, events: &[Event]) {
+        for code in self.send(events) {
+            assert!(matches!(code, Code::EventApplied | Code::EventAppliedLate), "{code:?}");
+        }
+    }
+
+    /// Decides a block of failed logins of this moment.
+    pub fn fail(&mut self, about: &str, count: usize) {
+        self.fail_before(about, &vec![0; count]);
+    }
+
+    /// Decides a block of failed logins with these ages.
+    pub fn fail_before(&mut self, about: &str, ages_ms: &[u64]) {
+        let dated = |age_ms: &u64| Event { created_at_ms: self.now - age_ms, ..self.event("det", about) };
+        let events: Vec<_> = ages_ms.iter().map(dated).collect();
+        self.apply(&events);
+    }
+
+    /// Decides a block with one finding of each detector. The severities 4, 5 and 6 weigh 5,000, 9,000 and 10,000.
+    pub fn report(&mut self, names: &[&str], about: &str, severity_id: u32) {
+        let found =
+            |name: &&str| Event { r#type: "Anomaly.Found.v1".into(), severity_id, ..self.event(name, about) };
+        let events: Vec<_> = names.iter().map(found).collect();
+        self.apply(&events);
+    }
+
+    pub fn request(&mut self, operator: &str, word: &str, about: &str, request: RuleRequest) -> Code {
+        let request = RuleRequest { reason: "test".into(), ..request };
+        let event = with_rule_request(self.event(operator, about), &format!("Rule.{word}.v1"), &request);
+        self.send(&[event])[0]
+    }
+
+    /// Requests a rule for an hour.
+    pub fn make(&mut self, operator: &str, word: &str, scope: &str, about: &str) -> Code {
+        self.request(
+            operator,
+            word,
+            about,
+            RuleRequest { scope: scope.into(), ttl_ms: HOUR, ..Default::default() },
+        )
+    }
+
+    pub fn lift(&mut self, operator: &str, action: RuleAction, scope: &str, about: &str) -> Code {
+        let request =
+            RuleRequest { scope: scope.into(), action: u8::from(action).into(), ..Default::default() };
+        self.request(operator, "Lift", about, request)
+    }
+
+    pub fn approve(&mut self, operator: &str, proposal: &Proposal) -> Code {
+        let RuleRow { subject, scope, action, .. } = &proposal.rule;
+        let request = RuleRequest {
+            scope: scope.to_string(),
+            action: u8::from(*action).into(),
+            proposal: proposal.id().as_bytes().to_vec(),
+            ..Default::default()
+        };
+        self.request(operator, "Approve", &format!("{} {}", subject.kind, subject.value), request)
+    }
+
+    pub fn all<R: Row>(&self) -> Vec<R> {
+        self.chain.rows(R::SPACE).iter().map(|(key, value)| decode(key, value).unwrap()).collect()
+    }
+
+    pub fn rules(&self) -> Vec<RuleRow> {
+        self.all()
+    }
+
+    pub fn proposals(&self) -> Vec<Proposal> {
+        self.all()
+    }
+
+    /// Returns the only rule.
+    #[track_caller]
+    pub fn rule(&self) -> RuleRow {
+        let [rule] = self.rules().try_into().unwrap();
+        rule
+    }
+
+    /// Returns the only proposal.
+    #[track_caller]
+    pub fn proposal(&self) -> Proposal {
+        let [proposal] = self.proposals().try_into().unwrap();
+        proposal
+    }
+
+    /// Lists the subjects of all rules.
+    pub fn ruled(&self) -> Vec<String> {
+        self.rules().iter().map(|rule| rule.subject.value.to_string()).collect()
+    }
+
+    /// Lists the reasons of all proposals, ascending.
+    pub fn held(&self) -> Vec<Held> {
+        let mut reasons: Vec<_> = self.proposals().iter().map(|proposal| proposal.held).collect();
+        reasons.sort();
+        reasons
+    }
+
+    /// Returns a subject's row in `acme`.
+    pub fn row(&self, about: &str) -> ScoreRow {
+        self.chain.row(&keys::score("acme", &subject(about))).unwrap_or_default()
+    }
+
+    pub fn score(&self, about: &str) -> u16 {
+        self.row(about).score(self.now, DAY)
+    }
+
+    /// Returns what the policy `TENANT/NAME` has done for `acme`. The id `/` stands for the score.
+    pub fn activity(&self, id: &str) -> Activity {
+        let (tenant, name) = id.split_once('/').unwrap();
+        let id = PolicyId { tenant: Text::new(tenant).unwrap(), name: Text::new(name).unwrap() };
+        self.chain.row(&keys::activity("acme", &id)).unwrap_or_default()
+    }
+
+    /// Decodes the newest block's records on a topic, except those that a node rebuilds from an item.
+    pub fn records<M: Message + Default>(&self, topic: Topic) -> Vec<M> {
+        let rows = self.last.outbound.iter().filter(|row| row.topic == topic as u16);
+        rows.filter_map(|row| match &row.body {
+            OutboundBody::Inline(leaf) => {
+                Some(M::decode(&Leaf::decode(&leaf[..]).unwrap().value[..]).unwrap())
+            }
+            OutboundBody::Item { .. } => None,
+        })
+        .collect()
+    }
+}

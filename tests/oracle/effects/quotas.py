@@ -1,0 +1,29 @@
+"""Charges events to their quotas (section 11, "Quotas")."""
+
+NS_PER_MS = 1_000_000
+FREE_AT_MAX = (1 << 63) - 1
+
+
+def charge(state, event, facts, now: int) -> None:
+    """Charges an event to the first matching quota for its producer, and to the first for its tenant."""
+    quotas = [(one, *entry) for one in state.policies.enabled(event.tenant) for entry in enumerate(one.quotas)]
+    for per, kid in (("producer", event.producer), ("tenant", None)):
+        matching = (entry for entry in quotas if entry[2].per == per and facts.value(entry[2].condition))
+        policy, position, quota = next(matching, (None, None, None))
+        if quota is None or (quota.events is None and quota.bytes is None):
+            continue
+        account = event.tenant, policy.id, position, kid
+        events, size = state.usage.get(account, (None, None))
+        state.usage[account] = _charged(events, quota.events, 1, now), _charged(size, quota.bytes, event.size, now)
+
+
+def _charged(meter, rate, amount: int, now: int):
+    """Returns the meter (rate, free_at in ns, period, the amounts of two periods) after a charge, or None without a limit."""
+    if rate is None:
+        return None
+    limit, period_ms = rate
+    _, free_at, last, amounts = meter if meter is not None and meter[0] == rate else (rate, 0, 0, (0, 0))
+    free_at = min(max(free_at, now * NS_PER_MS) + amount * period_ms * NS_PER_MS // limit, FREE_AT_MAX)
+    period = now // period_ms
+    by_period = {last - 1: amounts[0], last: amounts[1]}
+    return rate, free_at, period, (by_period.get(period - 1, 0), by_period.get(period, 0) + amount)
