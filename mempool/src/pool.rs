@@ -2,7 +2,7 @@
 //!
 //! **Packing.** A node without undecided batches packs an item at once. Each undecided own batch delays the
 //! next one by another [`PoolSettings::linger`], unless that batch is full. Batches are therefore small on an
-//! idle node and large under load. A few critical events shorten this wait to 5 ms, and pass a full window.
+//! idle node and large under load. A few critical events skip this wait, and pass a full window.
 //!
 //! **Time.** The caller passes the microseconds of a monotonic clock. The pool uses only differences.
 
@@ -33,8 +33,10 @@ const EVENT_BATCHES_MAX: usize = 32;
 /// Critical events may raise the number of undecided event batches to 56. With the system batches, that number still fits
 /// into the push window.
 const URGENT_BATCHES_MAX: usize = 56;
-/// A critical event waits at most 5 ms for its batch. A shorter wait would cost more batches under load.
-const URGENT_WAIT_US: u64 = 5000;
+/// Critical events cause one batch every 5 ms on average, because each batch costs a signature and a sync.
+const URGENT_PACE_US: u64 = 5000;
+/// Up to 4 such batches go ahead of that pace. On a busy machine, a thread that sleeps for 5 ms often wakes after 10.
+const URGENT_BURST_US: u64 = 3 * URGENT_PACE_US;
 /// The critical lane is urgent while it has at most 256 KiB of undecided events. Producers choose the severity, so a flood
 /// of critical events gets only the lane's weight.
 const URGENT_BYTES_MAX: u64 = 256 * 1024;
@@ -88,6 +90,8 @@ pub struct Pool {
     certified: Height,
     /// The time at which the newest block with payload arrived.
     pub(crate) last_block: TimeUs,
+    /// The time at which the pace allows the next batch for critical events.
+    urgent_at: TimeUs,
     pub(crate) disk: DiskSpace,
     pub(crate) own: OwnItems,
     allowances: Allowances,
@@ -111,6 +115,7 @@ impl Pool {
             applied: Height::ZERO,
             certified: Height::ZERO,
             last_block: TimeUs::ZERO,
+            urgent_at: TimeUs::ZERO,
             disk: DiskSpace::Ample,
             own: OwnItems::default(),
             allowances: Allowances::default(),
@@ -170,11 +175,14 @@ impl Pool {
         }
         let author = self.me?;
         let is_due = |lanes: &Lanes| self.due(*lanes).is_some_and(|due| due <= now);
-        let lanes = match [Lanes::System, Lanes::Events, Lanes::Critical].into_iter().find(is_due)? {
+        let mut lanes = [Lanes::System, Lanes::Events, Lanes::Critical].into_iter().find(is_due)?;
+        if lanes == Lanes::Critical {
+            self.urgent_at = later(self.urgent_at.max(now), URGENT_PACE_US);
             // The other events come along if the window has room, which saves their own batch.
-            Lanes::Critical if self.own.in_flight(false).bytes < self.window() => Lanes::Events,
-            lanes => lanes,
-        };
+            if self.own.in_flight(false).bytes < self.window() {
+                lanes = Lanes::Events;
+            }
+        }
         let max = (BATCH_ITEMS_MAX, batch_bytes_max(&self.settings.limits, self.n));
         let items = self.own.pack(lanes, max);
         (!items.is_empty()).then_some(BatchDraft { epoch: self.epoch, author, reg: self.certified, items })
@@ -204,8 +212,8 @@ impl Pool {
             let since = self.own.since(self.own.queue.oldest_critical()?)?;
             let (_, bytes) = self.own.lanes.get(&Lane::Critical)?;
             let is_urgent = *bytes <= URGENT_BYTES_MAX.min(self.window() / 2);
-            return (is_urgent && in_flight.batches < URGENT_BATCHES_MAX)
-                .then_some(later(since, URGENT_WAIT_US));
+            let allowed = TimeUs::new(self.urgent_at.get().saturating_sub(URGENT_BURST_US));
+            return (is_urgent && in_flight.batches < URGENT_BATCHES_MAX).then_some(since.max(allowed));
         }
         if in_flight.batches >= EVENT_BATCHES_MAX || in_flight.bytes >= self.window() {
             return None;

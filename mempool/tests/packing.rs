@@ -327,9 +327,26 @@ fn critical_events_pass_a_window_that_a_flood_has_filled() {
     let (_, alone) = flood_with_critical_events(u64::MAX, 0);
     for pause_ms in [7, 53] {
         let (longest, low) = flood_with_critical_events(pause_ms, 0);
-        assert_eq!(longest, 5, "a critical event every {pause_ms} ms");
+        assert_eq!(longest, 0, "a critical event every {pause_ms} ms");
         assert!(low >= alone * 3 / 4, "the low lane gets {low} instead of {alone}");
     }
+}
+
+#[test]
+fn critical_events_of_every_millisecond_share_a_batch_after_the_fourth() {
+    let (flooder, urgent) = (test_sensor(), sensor("urgent", "acme"));
+    let mut node = Node::new(&[&flooder, &urgent]);
+    for seq in 1..=100 {
+        node.submit(event_of(&flooder, seq, 1, 30_000));
+    }
+    while node.pack().is_some() {}
+    let mut sizes = Vec::new();
+    for seq in 1..=16 {
+        node.submit(event_of(&urgent, seq, 5, 0));
+        sizes.extend(node.pack().map(|batch| batch.items().len()));
+        node.wait(1000);
+    }
+    assert_eq!(sizes, [1, 1, 1, 1, 2, 5, 5]);
 }
 
 #[test]

@@ -26,7 +26,7 @@ use cybermesh_proto::wire::Fixed;
 use cybermesh_proto::{BatchId, BatchSeq, BlockId, Epoch, Height, ItemId, Refusal, TimeUs, ValidatorIndex};
 
 use crate::block::{Backlog, BlockParams, PayloadPolicy};
-use crate::checked::{CheckedBatch, CheckedItem};
+use crate::checked::{CheckedBatch, CheckedItem, Lane};
 use crate::disk::DiskSpace;
 use crate::own::later;
 use crate::pool::{ItemOutcome, Pool, PoolLoad};
@@ -308,21 +308,33 @@ impl BatchMachine {
     }
 
     fn on_submit(&mut self, items: Vec<CheckedItem>) {
+        let has_critical = items.iter().any(|item| item.lane() == Lane::Critical);
         let answers = items.into_iter().map(|item| (item.id(), self.pool.admit(self.now, item))).collect();
+        // The next poll follows all waiting inputs, and the answers wake threads that may take the processor.
+        if has_critical {
+            self.pack();
+        }
         self.effects.push(Effect::Admitted(answers));
+    }
+
+    /// Asks for the signature of the next batch if one is due, and returns whether it has asked.
+    fn pack(&mut self) -> bool {
+        self.recovering = self.recovering && self.is_reloading_own_batch();
+        if self.recovering || self.now < self.paused_until {
+            return false;
+        }
+        let Some(draft) = self.pool.pack(self.now) else { return false };
+        self.last_number = self.next_number();
+        self.signing = draft.items.iter().map(CheckedItem::id).collect();
+        self.effects.push(Effect::Sign(draft, self.last_number));
+        true
     }
 
     /// Packs the next batch if one is due, and otherwise does the periodic work.
     fn poll(&mut self) {
-        self.recovering = self.recovering && self.is_reloading_own_batch();
-        if !self.recovering
-            && self.now >= self.paused_until
-            && let Some(draft) = self.pool.pack(self.now)
-        {
-            self.last_number = self.next_number();
-            self.signing = draft.items.iter().map(CheckedItem::id).collect();
+        if self.pack() {
             // `on_signed` continues the poll.
-            return self.effects.push(Effect::Sign(draft, self.last_number));
+            return;
         }
         if self.now >= self.next_tick {
             self.next_tick = later(self.now, TICK_US);

@@ -95,8 +95,19 @@ impl Load {
         total: u64,
         make: impl Fn(u64) -> Event + Send + Sync + 'static,
     ) -> Self {
+        Self::paced_of(cluster, producer, (in_flight, u64::MAX), total, make)
+    }
+
+    /// Works like [`Self::of`], with at most `rate` events per second.
+    pub(crate) fn paced_of(
+        cluster: &TestCluster,
+        producer: Producer,
+        (in_flight, rate): (usize, u64),
+        total: u64,
+        make: impl Fn(u64) -> Event + Send + Sync + 'static,
+    ) -> Self {
         let (count, (end, ended)) = (Arc::new(Counters::default()), watch::channel(false));
-        let pace = Pace { in_flight, rate: u64::MAX, started: Instant::now() };
+        let pace = Pace { in_flight, rate, started: Instant::now() };
         let nodes = cluster.local.endpoints().nodes;
         let session = Session::new(nodes, &cluster.local, vec![producer], pace, Arc::clone(&count));
         let mut sessions = JoinSet::new();

@@ -11,8 +11,9 @@ use crate::{Plan, TestCluster, TestError};
 
 /// The undecided events of each flooder. Together they exceed the node's first window of 512 KiB many times.
 const FLOOD_IN_FLIGHT: usize = 4096;
-/// The undecided critical events.
-const CRITICAL_IN_FLIGHT: usize = 16;
+/// The critical events arrive one by one, 20 in a second, so that each wait is a sample of its own.
+const CRITICAL_RATE: u64 = 20;
+const CRITICAL_IN_FLIGHT: usize = 40;
 const WAIT: &str = "cybermesh_engine_lane_wait_seconds";
 
 /// Floods the node until `events` critical events are decided.
@@ -26,7 +27,7 @@ async fn scenario(cluster: &mut TestCluster, events: u64) -> Result<Vec<(&'stati
     let flood = |producer| Load::of(cluster, producer, FLOOD_IN_FLIGHT, u64::MAX, finding);
     let mut floods: Vec<_> = producers.take(3).map(flood).collect();
     let critical = |number| Event { severity_id: 5, ..finding(number) };
-    let mut load = Load::of(cluster, urgent, CRITICAL_IN_FLIGHT, events, critical);
+    let mut load = Load::paced_of(cluster, urgent, (CRITICAL_IN_FLIGHT, CRITICAL_RATE), events, critical);
     while load.done() < events {
         load.await_total(cluster, load.done() + 1).await?;
     }
