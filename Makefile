@@ -13,8 +13,8 @@ LONG_FIXTURES := nextest run -p cybermesh-fixtures --test fixtures --profile lon
 MAKEFLAGS += --no-print-directory
 .DEFAULT_GOAL := help
 .NOTPARALLEL:
-.PHONY: help setup warm quick test gate nightly coverage check demo bless sim faults model crash costs counts speed bench mutate mutants fuzz sizes differential effects \
-    conditions cluster hosts enforce kafka keycloak openapi console forward up up-local down logs image
+.PHONY: help setup warm quick test gate nightly coverage check demo install bless sim faults model crash costs counts speed bench mutate mutants fuzz sizes differential effects \
+    conditions cluster hosts enforce detectors guides kafka keycloak openapi console forward up up-local down logs image
 
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-13s %s\n", $$1, $$2 }' Makefile
@@ -45,6 +45,9 @@ check: ## check format, lints, documentation, repository rules and supply chain
 
 demo: ## run a local cluster and show it at work (DEMO_EXIT=1: without waiting for a key)
 	@bash scripts/demo.sh
+
+install: ## put the program into /usr/local/bin; takes seconds after `make demo` (PROFILE=release PREFIX=/usr/local)
+	@bash scripts/install.sh
 
 up: ## start four nodes, Apache Kafka, Prometheus and Grafana in containers
 	docker compose up --wait
@@ -85,6 +88,12 @@ hosts: ## test four to seven validators in network namespaces, with splits, loss
 
 enforce: ## test that agents and stock programs drop packets, and measure the agent (SCENARIOS=drop SHORT=1; Linux, Java 17, Maven)
 	@bash scripts/scenarios.sh enforce
+
+detectors: ## test that real Suricata, sshd, fail2ban and CrowdSec get an attacker blocked (SCENARIOS=suricata; Debian 12)
+	@bash scripts/scenarios.sh detectors
+
+guides: ## run the commands of the README, the start page and the main guides (Linux)
+	@bash scripts/guides.sh
 
 kafka: ## test four validators and Apache Kafka with kills under load (KILLS=100 EVENTS=100000; Java 17, Maven)
 	@bash scripts/scenarios.sh kafka

@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
-# `make bench` measures signatures, consensus, execution, policies, the tree, the stores, API reads and access control.
+# `make bench` measures signatures, consensus, execution, policies, the tree, the stores, API reads, access control and
+# the mapping of the gateway.
 # EVENTS (100000) is the number of events that are stored before the benchmarks of stores, reads and pruning.
 . "$(dirname "$0")/steps.sh"
 begin bench
@@ -15,5 +16,6 @@ step policies bench -p cybermesh-effects --bench policies
 step blocks bench -p cybermesh-state --bench blocks
 step reads bench -p cybermesh --bench reads
 step access bench -p cybermesh --bench access
+step gateway bench -p cybermesh --bench gateway
 step pruning bench -p cybermesh-state --bench pruning
 finish

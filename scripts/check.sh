@@ -20,7 +20,7 @@ step format cargo fmt --all --check
 step clippy cargo clippy --workspace --all-targets $LOCKED -- -D warnings
 step docs docs
 step tidy cargo test -p cybermesh-tidy $LOCKED -- --nocapture
-if promtool=$(command -v promtool) || promtool=$(bash scripts/prometheus.sh)/usr/bin/promtool; then
+if promtool=$(command -v promtool) || promtool=$(bash scripts/unpack.sh prometheus)/usr/bin/promtool; then
     step 'alert rules' "$promtool" test rules deploy/prometheus/rules.test.yml
 else
     not_run 'alert rules' 'promtool is not installed, and apt could not fetch it'

@@ -18,6 +18,7 @@ runs=(
     'kafka KILLS=100 EVENTS=100000'
     hosts
     enforce
+    detectors
     keycloak
     openapi
     console

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# `scenarios.sh cluster|kafka|hosts|enforce` runs one group of the scenarios that tests/e2e/tests/main.rs registers.
+# `scenarios.sh cluster|kafka|hosts|enforce|detectors` runs one group of the scenarios that tests/e2e/tests/main.rs registers.
 #
 # SCENARIOS selects by the last part of the names. In the group `kafka`, `ingest` names the tests of single crates against
 # a broker. BINARIES names a folder with the `cybermesh` program for all scenarios. SEED defaults to the current time.
@@ -9,12 +9,12 @@
 group=$1
 case $group in
     kafka) begin kafka broker ;;
-    hosts) begin hosts hosts ;;
+    hosts | detectors) begin "$group" "$group" ;;
     enforce) if [ -n "${SHORT:-}" ]; then begin enforce hosts; else begin enforce enforce; fi ;;
     *) begin "$group" ;;
 esac
 # The nodes' homes lie beside the logs, so that those of an interrupted run are deleted with them.
-case $group in hosts | enforce) export TMPDIR=$log_dir ;; esac
+case $group in hosts | enforce | detectors) export TMPDIR=$log_dir ;; esac
 case $group${SHORT:+ short} in
     'hosts short') export SCENARIOS=${SCENARIOS:-split-15 cut-link moved} SLACK=${SLACK:-2} ;;
     'enforce short') export SCENARIOS=${SCENARIOS:-drop differential stopped-agent} SETS=${SETS:-10} SLACK=${SLACK:-2} ;;
@@ -41,13 +41,14 @@ need() {
 }
 need ::go:: Go go version
 need ::chromium:: Chromium sh -c 'command -v chromium || command -v google-chrome'
-need ::prometheus:: "Debian's package of Prometheus" scripts/prometheus.sh
+need ::prometheus:: "Debian's package of Prometheus" scripts/unpack.sh prometheus
 need ::namespaces:: 'user namespaces' unshare -Urm true
 need ^hosts:: 'network namespaces with nftables' \
     unshare -Urn sh -ec 'ip link add name lan type bridge; ip link add type veth; nft add table bridge faults'
-need ^enforce:: 'network namespaces with nftables and IPv6' \
+need '^enforce::|^detectors::' 'network namespaces with nftables and IPv6' \
     unshare -Urn sh -ec 'ip link add name lan type bridge; ip link add type veth; ip address add fd00::1/64 dev lan; nft add table inet test'
-need ::stock:: "Debian's packages of the stock programs" scripts/enforcers.sh
+need ::stock:: "Debian's packages of the stock programs" scripts/unpack.sh enforcers
+need ^detectors:: "Debian's packages of the detectors" scripts/unpack.sh detectors
 need ::alone:: 'the release program, which SHORT does not build' test -z "${SHORT:-}"
 # A scenario cannot download anything from its namespace.
 ! has ^enforce::kafka:: || step 'Apache Kafka' scripts/kafka.sh fetch || finish
@@ -60,7 +61,7 @@ has . || finish
 
 if [ -z "${BINARIES:-}" ]; then
     # `cybermesh` is built alone, so that it gets no features from test crates.
-    release='::release::|^hosts::|^enforce::'
+    release='::release::|^hosts::|^enforce::|^detectors::'
     if [ -n "${SHORT:-}" ] || grep -vE "$release" <<<"$chosen" | grep -q .; then
         step program cargo build -q -p cybermesh $LOCKED || finish
     fi

@@ -3,11 +3,14 @@
 #
 #   setup.sh           everything that `make test` and `make check` need
 #   setup.sh program   only the tools that compile the program
+#   setup.sh install   as `program`, and patchelf, which points the installed program to its copy of RocksDB
 #   setup.sh broker    everything, and Maven with Java, which fetch and run Apache Kafka
 #   setup.sh browser   everything, and Chromium, a font, Node.js and the npm packages that test the console
 #   setup.sh forward   as `broker`, and Redis, PostgreSQL, rsyslog and the Python packages that test the forwarder
 #   setup.sh hosts     everything, and on Linux iproute2, nftables and VDE, which break the network between test machines
-#   setup.sh enforce   as `broker`, and on Linux iproute2, nftables and the unpacked programs of scripts/enforcers.sh
+#   setup.sh enforce   as `broker`, and on Linux iproute2, nftables and the programs of `unpack.sh enforcers`
+#   setup.sh detectors everything, and on Linux iproute2, nftables and the programs of `unpack.sh detectors`
+#   setup.sh guides    everything, and on Linux iproute2, nftables and the small tools that the guides use
 #   setup.sh openapi   everything, and the Python packages that test the OpenAPI document
 #
 # scripts/tool.sh installs the subcommands of cargo, each when a target first needs it.
@@ -19,7 +22,7 @@ cd "$(dirname "$0")/.."
 . scripts/env.sh
 . scripts/rocksdb.sh
 need=${1:-} all=true
-[ "$need" != program ] || all=false
+case $need in program | install) all=false ;; esac
 
 log=$CYBERMESH_CACHE/setup.log
 kit_pins=deploy/kits/python/pyproject.toml test_pins=scripts/requirements.txt
@@ -67,6 +70,7 @@ missing_packages() {
         have mvn || echo maven
     fi
     [ -n "$(rust_version)" ] || have curl || echo curl
+    if [ "$need" = install ] && rocksdb_published >/dev/null; then have patchelf || echo patchelf; fi
     "$all" || return 0
     have git || echo git
     have python3 || echo python3
@@ -76,11 +80,16 @@ missing_packages() {
         have initdb || any_file /usr/lib/postgresql/*/bin/initdb || echo postgresql
         any_file /usr/lib/*/rsyslog/imkafka.so /usr/lib*/rsyslog/imkafka.so || echo rsyslog-kafka
     fi
-    if { [ "$need" = hosts ] || [ "$need" = enforce ]; } && [ "$(uname)" = Linux ]; then
+    if [ "$need" = guides ]; then
+        have curl || echo curl
+        have jq || echo jq
+        have ping || echo iputils-ping
+    fi
+    if case $need in hosts | enforce | detectors | guides) [ "$(uname)" = Linux ] ;; *) false ;; esac; then
         have ip || any_file /usr/sbin/ip /sbin/ip || echo iproute2
         have nft || any_file /usr/sbin/nft /sbin/nft || echo nftables
-        [ "$need" = enforce ] || have vde_switch || echo vde-switch
-        [ "$need" = enforce ] || have wirefilter || echo vde-wirefilter
+        [ "$need" != hosts ] || have vde_switch || echo vde-switch
+        [ "$need" != hosts ] || have wirefilter || echo vde-wirefilter
     fi
     [ "$need" = browser ] || return 0
     have "${CHROMIUM:-chromium}" || echo chromium
@@ -214,10 +223,10 @@ get_npm_packages() {
     say "npm packages are ready"
 }
 
-get_enforcers() {
-    [ ! -d "$CYBERMESH_CACHE/enforcers" ] || return 0
-    doing "unpacking Debian's CrowdSec bouncer, nginx, HAProxy and Unbound into the cache"
-    scripts/enforcers.sh >>"$log" 2>&1 || say "they could not be fetched (log: $log), so their scenarios will not run"
+unpack() {
+    [ ! -d "$CYBERMESH_CACHE/$1" ] || return 0
+    doing "unpacking Debian's packages of the $1 into the cache"
+    scripts/unpack.sh "$1" >>"$log" 2>&1 || say "they could not be fetched (log: $log), so their scenarios will not run"
 }
 
 mkdir -p "$CYBERMESH_CACHE"
@@ -234,5 +243,6 @@ get_rocksdb
 [ "$need" != forward ] || make_venv "$FORWARD_VENV" "$forward_pins"
 [ "$need" != openapi ] || make_venv "$OPENAPI_VENV" tests/openapi/requirements.txt
 [ "$need" != browser ] || get_npm_packages
-[ "$need" != enforce ] || get_enforcers
+[ "$need" != enforce ] || unpack enforcers
+[ "$need" != detectors ] || unpack detectors
 [ -n "$did_something" ] || say "nothing is missing (Rust $(rust_version); environment in $CYBERMESH_CACHE)"

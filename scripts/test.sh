@@ -25,6 +25,7 @@ step kit-readme "$PY" tests/kit/readme_test.py "$BINARIES"
 step effects compare_effects
 # `make conditions` compares 100,000.
 step conditions "$PY" tests/oracle/conditions_test.py "$BINARIES" 2000
+step expressions "$PY" tests/oracle/expressions_test.py "$BINARIES"
 step interop bash scripts/interop.sh "$PY"
 
 printf '\n== closing lines\n'
@@ -38,5 +39,6 @@ tail -n 1 "$log_dir/kit-cluster.log"
 tail -n 1 "$log_dir/kit-readme.log"
 tail -n 1 "$log_dir/effects.log"
 tail -n 1 "$log_dir/conditions.log"
+tail -n 1 "$log_dir/expressions.log"
 tail -n 1 "$log_dir/interop.log"
 finish "Rust: $(tally "$log_dir/rust.log"); Python: $(tail -n 1 "$log_dir/python.log"); between them: $(tail -n 1 "$log_dir/interop.log")"

@@ -24,7 +24,8 @@ begin_chain() {
     chmod 700 "$net"
     rm -rf "$net/new"
     (umask 077 && for file in passphrase admin-passphrase; do head -c 24 /dev/urandom | base64 >"$net/$file"; done)
-    "$program" init --dir "$net/new" --bus kafka --partitions 4 --broker 127.0.0.1:9092 --producer det-1 --tenant acme --operator \
+    "$program" init --dir "$net/new" --bus kafka --partitions 4 --broker 127.0.0.1:9092 --producer det-1 --producer sensor \
+        --tenant acme --operator --policy all \
         --passphrase-file "$net/passphrase" --admin-passphrase-file "$net/admin-passphrase" &&
         mv "$net"/new/* "$net"/ && rmdir "$net/new"
 }
@@ -61,6 +62,11 @@ ready() {
     done
 }
 
+issue_ticket() {
+    [ -e "$net/agent.ticket" ] || CYBERMESH_HOME=$net "$program" agent ticket --scope acme --count 4096 --ttl 30d --out "$net/agent.ticket" \
+        --key "$net/administrators/admin-1.key" --key "$net/administrators/admin-2.key" --passphrase-file "$net/admin-passphrase"
+}
+
 say_how() {
     local genesis
     genesis=$(sed -n 's/^ *"genesis": "\([0-9a-f]*\)".*/\1/p' "$net/endpoints.json")
@@ -70,6 +76,8 @@ Four validators, Apache Kafka and Prometheus run on this machine's loopback.
   console: http://127.0.0.1:7402/#genesis=$genesis (the token is in $net/client.token)
   export CYBERMESH_HOME=$net PATH=${program%/*}:\$PATH
   cybermesh status
+  cybermesh gateway --suricata /var/log/suricata/eve.json --home-network 192.168.0.0/16
+  sudo cybermesh agent --join $net/agent.ticket --nftables
   cybermesh rule deny 198.51.100.7 --reason test              block an address; \`rule lift\` ends that
   cybermesh event sign --help                                 shows an event.json
   cybermesh event sign event.json --key $net/producers/det-1.key --passphrase-file $net/passphrase --out event.bin
@@ -92,12 +100,13 @@ start kafka broker
 max_gib=$(sed -n 's/^ *CYBERMESH_STORAGE__MAX_GIB: //p' compose.yaml)
 export CYBERMESH_STORAGE__MAX_GIB=$max_gib
 for node in node-1 node-2 node-3 node-4; do start "$node" "$program" start --home "$net/$node"; done
-if prometheus=$(command -v prometheus || echo "$(bash scripts/prometheus.sh)/usr/bin/prometheus") && [ -x "$prometheus" ]; then
+if prometheus=$(command -v prometheus || echo "$(bash scripts/unpack.sh prometheus)/usr/bin/prometheus") && [ -x "$prometheus" ]; then
     start prometheus monitor "$prometheus"
 else
     not_run prometheus "Debian's package could not be downloaded"
 fi
 step ready ready || finish
+step ticket issue_ticket || finish
 say_how
 trap finish INT TERM
 wait

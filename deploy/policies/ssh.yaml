@@ -1,53 +1,64 @@
 # yaml-language-server: $schema=policy.schema.json
 #
-# Blocks addresses that guess SSH passwords. The detector sends one `Login.Fail.v1` for each failed login, about the
-# client's address, with the labels `service` and `user`.
+# Blocks addresses that guess SSH passwords. The preset `sshd`, or your own detector, sends one `Login.Fail.v1` for each
+# failed login, about the client's address, with the labels `service` and `user`.
+# The policy `defaults` of every chain spares private ranges. Add your offices and jump hosts with `never_block`.
 policy:
   name: ssh
   version: 1.0.0
   tenant: "*"
-  # Replace these examples with your offices, jump hosts and monitoring.
-  never_block: [10.0.0.0/8, 192.0.2.0/24, {user: breakglass}]
   rules:
+    # These are the numbers of fail2ban.
     - name: brute-force
-      condition: event.type == "Login.Fail.v1" && event.labels.service == "ssh"
-      count: 20
-      within: 1m
+      condition: event.type == "Login.Fail.v1" && event.labels.service == "ssh" && event.labels.home != "true"
+      count: 5
+      within: 10m
       action: block
       for: [10m, 1h, 1d] # the first, the second and later offences
-    # A slow attacker stays below 20 in a minute, but still tries many names. An operator decides.
+    # A slow attacker stays below 5 in 10 minutes, but still tries many names. An operator decides.
     - name: many-users
-      condition: event.type == "Login.Fail.v1" && event.labels.service == "ssh"
+      condition: event.type == "Login.Fail.v1" && event.labels.service == "ssh" && event.labels.home != "true"
       count: 10
       distinct: event.labels.user
-      within: 1h
+      within: 1d
       action: propose
       for: 1d
+    # Everybody mistypes a password, so only the counts above block.
+    - name: single-failures
+      condition: event.labels.detector == "sshd"
+      action: ignore
   tests:
-    - name: the 20th failure blocks
-      repeat: 20
-      every: 3s
+    - name: the 5th failure blocks
+      repeat: 5
+      every: 2m
       event: {type: Login.Fail.v1, entity_kind: ip, entity_value: 203.0.113.7, labels: {service: ssh, user: root}}
       expect: block
-    - name: the 19th failure does not
-      repeat: 19
+    - name: the 4th failure does not
+      repeat: 4
       event: {type: Login.Fail.v1, entity_kind: ip, entity_value: 203.0.113.7, labels: {service: ssh, user: root}}
       expect: nothing
     - name: slow failures of one user do not
       repeat: 50
-      every: 4s
+      every: 3m
       event: {type: Login.Fail.v1, entity_kind: ip, entity_value: 203.0.113.7, labels: {service: ssh, user: root}}
       expect: nothing
     - name: slow failures of ten users are proposed
       repeat: 10
-      every: 5m
+      every: 1h
       event: {type: Login.Fail.v1, entity_kind: ip, entity_value: 203.0.113.7, labels: {service: ssh, user: user$n}}
       expect: propose
+    - name: one failure adds nothing to the score
+      event: {type: Login.Fail.v1, entity_kind: ip, entity_value: 203.0.113.7, labels: {service: ssh, detector: sshd}}
+      expect: ignore
     - name: other services do not count
-      repeat: 20
+      repeat: 5
       event: {type: Login.Fail.v1, entity_kind: ip, entity_value: 203.0.113.7, labels: {service: imap}}
       expect: nothing
-    - name: the office is spared
-      repeat: 20
-      event: {type: Login.Fail.v1, entity_kind: ip, entity_value: 192.0.2.7, labels: {service: ssh}}
+    - name: a private address is spared
+      repeat: 5
+      event: {type: Login.Fail.v1, entity_kind: ip, entity_value: 10.1.2.3, labels: {service: ssh}}
+      expect: nothing
+    - name: a home network is spared
+      repeat: 5
+      event: {type: Login.Fail.v1, entity_kind: ip, entity_value: 203.0.113.7, labels: {service: ssh, home: "true"}}
       expect: nothing

@@ -298,7 +298,7 @@ fn search_keys(item: &DecodedItem, code: Code) -> Option<SearchKeys> {
             Some(search_keys_of_event(event, None))
         }
         Content::Redrive(redrive) if code == Code::RedriveApplied => {
-            let event = DecodedEvent::new(redrive.origin().ok()?);
+            let event = DecodedEvent::new(redrive.origin().clone());
             Some(search_keys_of_event(&event, Some(event.id)))
         }
         _ => None,
@@ -397,7 +397,7 @@ fn item_leaf(
         Content::Event(event) => outbound::leaf_of_event(topic as u16, event, decided.outcome, now_ms),
         Content::Redrive(redrive) => outbound::leaf_of_event(
             topic as u16,
-            &DecodedEvent::new(redrive.origin().ok()?),
+            &DecodedEvent::new(redrive.event().clone()),
             decided.outcome,
             now_ms,
         ),

@@ -9,7 +9,9 @@ use cybermesh_proto::access::ALL_TENANTS;
 use crate::condition::Facts;
 use crate::counter::CounterId;
 use crate::parameters::Parameters;
-use crate::policy::{MAX_BLOCKS_DEFAULT, Per, Policy, PolicyId, Quota, Score, Thresholds};
+use crate::policy::{
+    Action, MAX_BLOCKS_DEFAULT, Per, Policy, PolicyId, PolicyRule, Quota, Score, Thresholds,
+};
 use crate::protected::Protected;
 use crate::rows::{Account, Mode, Policies, Revision, Space, keys, read};
 use crate::subject::{Kind, Subject};
@@ -42,6 +44,17 @@ impl Running {
     pub(crate) fn spares(&self, subject: &Subject) -> bool {
         let listed = &self.policy().never_block;
         !listed.is_empty() && self.never_block.get_or_init(|| Protected::of(listed.clone())).lists(subject)
+    }
+
+    /// Names one of the policy's rules for people.
+    pub(crate) fn name_of(&self, rule: &PolicyRule) -> String {
+        format!("policy {} revision {}, rule {}", self.policy().id, self.revision.number, rule.name)
+    }
+
+    /// Returns the reason for an event that one of the policy's rules denies.
+    pub(crate) fn denial(&self, rule: &PolicyRule) -> String {
+        let separator = if rule.message.is_empty() { "" } else { ": " };
+        format!("{}{separator}{}", self.name_of(rule), rule.message)
     }
 
     pub(crate) fn counter_id(&self, rule: u8) -> CounterId {
@@ -84,6 +97,17 @@ impl InForce {
     #[must_use]
     pub fn spares(&self, subject: &Subject) -> bool {
         self.policies.iter().any(|running| running.is_enabled() && running.spares(subject))
+    }
+
+    /// Returns the enabled policy rules that deny events, each with its reason, in the order in which a block tries them.
+    #[must_use]
+    pub fn deny_rules(&self) -> Vec<(PolicyRule, String)> {
+        let mut found = Vec::new();
+        for running in self.policies.iter().filter(|running| running.is_enabled()) {
+            let rules = running.policy().rules.iter().filter(|rule| rule.action == Action::Deny);
+            found.extend(rules.map(|rule| (rule.clone(), running.denial(rule))));
+        }
+        found
     }
 
     /// Returns the thresholds of the score and its `max_blocks`, or `None` if the score makes no rules. A key keeps the

@@ -6,10 +6,8 @@
 
 use cybermesh_proto::audit::Reachability;
 use cybermesh_proto::consensus::{Item, Outbox, OutboxHeads, TopicHeads};
-use cybermesh_proto::event::SignedEvent;
 use cybermesh_proto::hash::sha256;
 use cybermesh_proto::merkle::{leaf_hash, root_of};
-use cybermesh_proto::message::SignedRedrive;
 use cybermesh_proto::message::pb::control::v1 as pb;
 use cybermesh_proto::scope::tenant_of;
 use cybermesh_proto::state_proof::DELETED;
@@ -50,17 +48,7 @@ pub fn partition(key: &[u8], partitions: u32) -> u32 {
 /// Returns the key and value of the record about an event or a redrive.
 #[must_use]
 pub fn leaf_of_item(topic: u16, item: &Item, outcome: u16, decided_at_ms: u64) -> Option<(Vec<u8>, Vec<u8>)> {
-    match item {
-        Item::Event(bytes) => {
-            let signed = SignedEvent::decode_shared(bytes.share()).ok()?;
-            leaf_of_event(topic, &DecodedEvent::new(signed), outcome, decided_at_ms)
-        }
-        Item::Redrive(bytes) => {
-            let redrive = SignedRedrive::decode(bytes.as_slice()).ok()?;
-            leaf_of_event(topic, &DecodedEvent::new(redrive.origin().ok()?), outcome, decided_at_ms)
-        }
-        _ => None,
-    }
+    leaf_of_event(topic, &DecodedEvent::new(item.event()?), outcome, decided_at_ms)
 }
 
 /// Returns the key and value of the record about an event.
@@ -84,8 +72,22 @@ pub(crate) fn leaf_of_event(
         if !applied {
             nonce.extend(Secret::of_signature(signed.signature()).nonce(Purpose::Record, Height::ZERO, 0).0);
         }
-        pb::EventRecord { event_id, outcome: outcome_number, decided_at_ms, signed_event, subject, nonce }
-            .encode_to_vec()
+        let mark = signed.migrated().filter(|_| applied);
+        pb::EventRecord {
+            event_id,
+            outcome: outcome_number,
+            decided_at_ms,
+            signed_event,
+            subject,
+            nonce,
+            migration: mark.map(|_| pb::Migration {
+                schema_version: event.schema_version,
+                labels: event.labels.clone(),
+                payload: event.payload.to_vec(),
+            }),
+            migrated_by: mark.map(|mark| mark.operator.0.as_bytes().to_vec()).unwrap_or_default(),
+        }
+        .encode_to_vec()
     } else if topic == Topic::Dlq as u16 {
         let original = signed.received().to_vec();
         pb::DeadLetter { event_id, outcome: outcome_number, decided_at_ms, original, message: String::new() }

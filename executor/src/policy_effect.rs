@@ -74,8 +74,7 @@ pub(crate) fn judge(
         |action| matches.iter().find(|found| found.rule.action == action && found.running.is_enabled());
     if let Some(denial) = acting(Action::Deny) {
         count_matches(ctx, tenant, &[*denial])?;
-        let separator = if denial.rule.message.is_empty() { "" } else { ": " };
-        return Ok(Judgement::Denied(format!("{}{separator}{}", denial.name(), denial.rule.message)));
+        return Ok(Judgement::Denied(denial.running.denial(denial.rule)));
     }
     count_matches(ctx, tenant, &matches)?;
     let judgement = if acting(Action::Ignore).is_some() { Judgement::Ignored } else { Judgement::Passed };
@@ -103,8 +102,7 @@ impl Match<'_> {
     }
 
     fn name(&self) -> String {
-        let Self { running, rule, .. } = self;
-        format!("policy {} revision {}, rule {}", running.policy().id, running.revision.number, rule.name)
+        self.running.name_of(self.rule)
     }
 }
 
@@ -237,7 +235,8 @@ fn act(
         (count, None) => format!("{count} events in {} s", offence.span_ms.div_ceil(1000)),
         (count, Some(_)) => format!("{count} distinct values in {} s", offence.span_ms.div_ceil(1000)),
     };
-    let reason = format!("{}: {counted}, offence {}", found.name(), offence.number);
+    let migrated = if input.signed.migrated().is_some() { "after a migration, " } else { "" };
+    let reason = format!("{migrated}{}: {counted}, offence {}", found.name(), offence.number);
     let mut row = RuleRow {
         subject: input.subject.clone(),
         origin: Origin::Policy,

@@ -32,12 +32,9 @@ pub const ATTEMPTS_MAX: u32 = 5;
 /// Validates a redrive and retries its event. `tree` is that of the state before the block.
 pub(crate) fn apply(ctx: &mut BlockContext<'_>, tree: &Tree, signed: &SignedRedrive) -> ItemResult {
     let redrive = signed.redrive();
-    let Ok(origin) = signed.origin() else { return Ok(Code::RedriveProof) };
-    if let Some(code) = check_operator(ctx, redrive, &origin)? {
+    let origin = signed.origin();
+    if let Some(code) = check_operator(ctx, redrive, origin)? {
         return Ok(code);
-    }
-    if !redrive.transform.is_empty() {
-        return Ok(Code::RedriveTransform);
     }
     let kid = origin.producer();
     let stream = origin.event().stream;
@@ -50,7 +47,7 @@ pub(crate) fn apply(ctx: &mut BlockContext<'_>, tree: &Tree, signed: &SignedRedr
     if redrive.attempt != before.attempts || before.attempts >= ATTEMPTS_MAX {
         return Ok(Code::RedriveAttempt);
     }
-    if let Some(code) = check_proof(ctx, redrive, &origin)? {
+    if let Some(code) = check_proof(ctx, redrive, origin)? {
         return Ok(code);
     }
     // The rows stay for ever, because a proof of a rejection never expires.
@@ -59,7 +56,7 @@ pub(crate) fn apply(ctx: &mut BlockContext<'_>, tree: &Tree, signed: &SignedRedr
     if before.attempts == 0 && rows >= ctx.parameters.redrives_max {
         return Ok(Code::RedriveFull);
     }
-    let applied = attempt(ctx, &origin)?;
+    let applied = attempt(ctx, signed)?;
     let attempts = before.attempts.saturating_add(1);
     ctx.state.put(key, Redriven { attempts, applied: applied.into() })?;
     ctx.records.push(PendingRecord::Item { topic: Topic::Events, index: ctx.index });
@@ -82,8 +79,9 @@ fn check_operator(
     Ok((row.tenant.as_str() != origin.event().tenant).then_some(Code::AuthzDenyTenant))
 }
 
-/// Executes the embedded event and returns whether it was applied.
-fn attempt(ctx: &mut BlockContext<'_>, origin: &SignedEvent) -> Result<bool, ViewError> {
+/// Verifies the event as its producer signed it, executes it with its migration, and returns whether it was applied.
+fn attempt(ctx: &mut BlockContext<'_>, signed: &SignedRedrive) -> Result<bool, ViewError> {
+    let origin = signed.origin();
     // A proof of rejection never expires, so a service key could otherwise replay an operator's old command.
     if origin.event().r#type.starts_with("Rule.") {
         return Ok(false);
@@ -91,14 +89,15 @@ fn attempt(ctx: &mut BlockContext<'_>, origin: &SignedEvent) -> Result<bool, Vie
     let Ok(producer) = event::authorize_producer(ctx, origin)? else { return Ok(false) };
     // Reading the view is enough: a key registered in this block has no earlier event to redrive.
     let Some(known) = active_key_at(ctx.state.view, &producer.kid, ctx.height)? else { return Ok(false) };
-    if origin.event_bytes().len() > usize::try_from(ctx.chain.limits.event_bytes).unwrap_or(usize::MAX) {
+    let size = origin.size().max(signed.event().size());
+    if size > usize::try_from(ctx.chain.limits.event_bytes).unwrap_or(usize::MAX) {
         return Ok(false);
     }
     let signer = Signer { bundle: &known.bundle, demand: producer.demand };
     if origin.clone().verify(signer, ctx.signatures).is_err() {
         return Ok(false);
     }
-    let (code, _) = event::apply_effect(ctx, &DecodedEvent::new(origin.clone()), &producer)?;
+    let (code, _) = event::apply_effect(ctx, &DecodedEvent::new(signed.event().clone()), &producer)?;
     Ok(matches!(code, Code::EventApplied | Code::EventAppliedLate))
 }
 
@@ -151,7 +150,8 @@ fn proves_rejection(proof: &pb::RejectionProof, origin: &SignedEvent, recent: &R
 }
 
 /// Returns whether an outcome is final and means neither success nor a duplicate.
-fn is_rejection(outcome: u16) -> bool {
+#[must_use]
+pub fn is_rejection(outcome: u16) -> bool {
     Code::from_number(outcome).is_some_and(|code| {
         let effective = matches!(
             code,

@@ -2,6 +2,7 @@
 //! broker's responses.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Instant;
 
 use crate::common::chain::Chain;
@@ -10,7 +11,7 @@ use crate::proxy;
 use cybermesh_effects::Account;
 use cybermesh_effects::items::{event, signed};
 use cybermesh_executor::chain::SOURCES_FROM;
-use cybermesh_gateway::{Gateway, GatewaySigner, Settings, StreamProgress};
+use cybermesh_gateway::{DenyRules, Gateway, GatewaySigner, Settings, Source, StreamProgress};
 use cybermesh_ingest::kafka::{
     Connection, EmbeddedBroker, InboundConsumer, Reader, Sender, TopicPartition, TopicSpec, ensure_topics,
 };
@@ -80,15 +81,15 @@ fn a_topic_name_that_is_not_utf8_is_skipped_and_other_topics_are_served() {
 struct QueryRecorder(bool);
 
 impl GatewaySigner for QueryRecorder {
-    fn producer(&self) -> Kid {
-        Kid(Digest::ZERO)
+    fn producer(&self, _source: &Source) -> Result<(Kid, Arc<DenyRules>), String> {
+        Ok((Kid(Digest::ZERO), Arc::default()))
     }
 
-    fn sign(&mut self, event: Vec<u8>) -> Result<Vec<u8>, String> {
+    fn sign(&mut self, _source: &Source, event: Vec<u8>) -> Result<Vec<u8>, String> {
         Ok(event)
     }
 
-    fn progress(&mut self, _stream: u32) -> Result<StreamProgress, String> {
+    fn progress(&mut self, _source: &Source, _stream: u32) -> Result<StreamProgress, String> {
         self.0 = true;
         Ok(StreamProgress { highest_seq: 0, decided_at_ms: 0, read_at_ms: 0 })
     }
@@ -97,7 +98,7 @@ impl GatewaySigner for QueryRecorder {
 #[test]
 fn a_gateway_asks_the_chain_when_the_metadata_of_its_offset_is_not_utf8() {
     let broker = broker(&[spec("alerts", 1)]);
-    let source = "{ topic = 'alerts', number = 0, to = 'ai.anomalies.v1', format = 'ocsf' }";
+    let source = "{ topic = 'alerts', number = 0, to = 'ai.anomalies.v1', preset = 'ocsf' }";
     let settings = Settings::parse(&format!("network = 'n'\ntenant = 'acme'\nsource = [{source}]")).unwrap();
     let mut offsets = TopicPartitionList::new();
     let mut offset = offsets.add_partition("alerts", 0);

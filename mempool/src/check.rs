@@ -283,8 +283,7 @@ impl RegistryView<'_> {
     }
 
     fn check_event_size(&self, signed: &SignedEvent) -> Result<(), CheckError> {
-        let (length, max) =
-            (bytes(signed.event_bytes().len()), u64::from(self.checker.rules.limits.event_bytes));
+        let (length, max) = (bytes(signed.size()), u64::from(self.checker.rules.limits.event_bytes));
         if length > max {
             return Err(refused(
                 Code::EventTooLarge,
@@ -345,8 +344,8 @@ impl RegistryView<'_> {
 
     fn redrive(&mut self, bytes: &[u8]) -> Result<ItemInfo, CheckError> {
         let signed = SignedRedrive::decode(bytes)?;
-        let origin = signed.origin()?;
-        self.check_event_size(&origin)?;
+        self.check_event_size(signed.origin())?;
+        self.check_event_size(signed.event())?;
         let unknown = || Refusal::new(Code::RedriveField, "operator");
         let operator = Digest::from_slice(&signed.redrive().operator).map(Kid).ok_or_else(unknown)?;
         let key = self.key(operator, Role::Service)?;
@@ -356,7 +355,7 @@ impl RegistryView<'_> {
         // A rejected event was already checked in its batch, and the keys of its custodians may have been
         // revoked since.
         let is_new = matches!(signed.redrive().proof, Some(Proof::Gap(_)));
-        let has_custody = is_new && self.check_custody(&origin)?;
+        let has_custody = is_new && self.check_custody(signed.origin())?;
         Ok(ItemInfo { has_custody, ..ItemInfo::new(signed.id(), lane, owner, self.reg) })
     }
 

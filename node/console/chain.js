@@ -393,7 +393,7 @@ export class Chain {
   }
 
   /**
-   * Returns the type and the severity of a finding. If their proof fails, the failure replaces the type.
+   * Returns the type, the title and the severity of a finding. If their proof fails, the failure replaces the type.
    * @param {string} id
    * @param {AbortSignal} [signal]
    */
@@ -403,8 +403,8 @@ export class Chain {
     const found = await this.#cached(path, async () => {
       const result = await this.#prove('item', ask, ({ reply }) => ({ value: reply }));
       if (result.proof === 'failed') return result;
-      const { type = null, severity_id = null } = result.value.event ?? {};
-      return { ...result, value: { type, severity_id } };
+      const { type = null, title = null, severity_id = null } = result.value.event ?? {};
+      return { ...result, value: { type, title, severity_id } };
     });
     return found?.code ? { type: found } : found;
   }

@@ -100,6 +100,7 @@ function content(event) {
   return card('Content', facts([
     ['Subject', event.entity_value && subjectLink(event.entity_kind, event.entity_value)],
     ['Title', text(event.title)],
+    ['Migration', event.migration && `From version ${event.migration.from_version}. The service key ${short(event.migration.operator)} signed the labels and the payload; the producer did not.`],
     ['Labels', labels.length ? labels : null],
     ['Enforced height', signed && number(signed.height)],
     ['Outputs', signed && isolated(signed.outputs.join(', ') || 'none')],

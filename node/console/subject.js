@@ -122,11 +122,11 @@ function weight({ current_bp, counted, verdict, producer, producer_name }, findi
   return [nowrap(percent(current_bp)), remark && h('span', { class: 'muted' }, `, ${remark}`)];
 }
 
-/** @param {Subject} subject */
-function findingsCard({ findings, corroboration: agreed }) {
+/** @param {Subject} subject @param {boolean} isByPolicy */
+function findingsCard({ findings, corroboration: agreed }, isByPolicy) {
   const rows = findings.map((finding) => [
     nowrap(clock(finding.at_ms)),
-    eventLink(finding.event, lookedUp(finding.type ?? `event ${short(finding.event, 8)}`)),
+    eventLink(finding.event, lookedUp(finding.title || (finding.type ?? `event ${short(finding.event, 8)}`))),
     severity(finding.severity_id),
     lookedUp(finding.producer_name ?? short(finding.producer, 8)),
     isolated(finding.tenant ?? 'unknown'),
@@ -134,7 +134,7 @@ function findingsCard({ findings, corroboration: agreed }) {
   ]);
   const open = findings.filter((one) => one.counted !== false).length;
   return card('Why',
-    agreed && h('p', {},
+    agreed && !isByPolicy && h('p', {},
       `${plural(agreed.producers, 'producer')} of ${plural(agreed.tenants, 'tenant')} ${agreed.producers === 1 ? 'gives' : 'give'} `,
       `${plural(agreed.points, 'point')} of corroboration, and an automatic rule needs ${agreed.needed}. `,
       agreed.alone && 'One producer may block alone. ',
@@ -165,13 +165,19 @@ export function subjectPage(view) {
       return h('a', { ...look, href: href(['subject', subject.kind, subject.value], { tenant: name }) }, isolated(text));
     };
     const choices = subject.tenants.map((name) => choice(name, name === '*' ? 'joint score' : name));
+    const score = [
+      choices.length > 0 && h('div', { class: 'actions' }, h('span', { class: 'muted' }, 'Score of tenant:'), choices),
+      scoreCard(subject, tenant),
+    ];
+    // A policy blocks at any score, so the score would not explain its rule.
+    const isByPolicy = subject.effective?.origin === 'policy';
     view.show(
       lead(heading, h('p', {}, reason, reason && ' ', completeness(result)), proven(result)),
       switchNotice(subject.switches, ' about this subject'),
-      choices.length > 0 && h('div', { class: 'actions' }, h('span', { class: 'muted' }, 'Score of tenant:'), choices),
-      scoreCard(subject, tenant),
-      subject.findings.length > 0 && findingsCard(subject),
+      !isByPolicy && score,
+      subject.findings.length > 0 && findingsCard(subject, isByPolicy),
       card('Rules that apply', subject.rules.length > 0 ? rulesTable(subject.rules, { evidence: true }) : h('p', {}, 'No rule matches this subject.')),
+      isByPolicy && score,
       h('div', { class: 'actions' },
         linkButton('Show which agents block this subject', href(['coverage', subject.kind, subject.value], { tenant })),
         h('a', { class: 'button', href: href(['events'], { entity: `${subject.kind}:${subject.value}` }) }, 'Follow live events about this subject'),

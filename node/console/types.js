@@ -111,6 +111,7 @@
  * @property {string[]} [algorithms] The producer's signatures, such as `Ed25519` and `ML-DSA-65`.
  * @property {string} [title]
  * @property {Record<string, string>} [labels]
+ * @property {{operator: string, from_version: number}|null} [migration] Set if an operator, and not the producer, signed the labels and the payload.
  * @property {string} [resource]
  * @property {string} [device_id]
  * @property {string} [user]
@@ -263,7 +264,8 @@
  * @property {string} producer The key id.
  * @property {Lookup} producer_name
  * @property {string|null} tenant
- * @property {Lookup} type From the event's receipt; only the first findings of a list have type and severity.
+ * @property {Lookup} type From the event's receipt; only the first findings of a list have type, title and severity.
+ * @property {string|null} [title]
  * @property {number|null} severity_id
  * @property {number|null} current_bp
  * @property {'none'|'confirmed'|'refuted'|'false_positive'} verdict

@@ -9,10 +9,12 @@
 //! |---|---|
 //! | `cli` | parses the command line, calls a library crate, and prints the result |
 //! | `local`, `bench`, `produce` | local clusters, the load generator, and an in-process producer |
+//! | `presets` | the policies of the gateway's presets |
 
 mod bench;
 mod cli;
 pub mod local;
+pub mod presets;
 pub mod produce;
 
 use std::io::Write as _;

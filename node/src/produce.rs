@@ -15,8 +15,6 @@ use prost::Message as _;
 pub(crate) const BENCH_STREAM: u32 = u32::MAX;
 /// The stream of `cybermesh rule` and `cybermesh event judge`.
 pub(crate) const OPERATOR_STREAM: u32 = u32::MAX - 1;
-/// The stream of the demo.
-pub(crate) const DEMO_STREAM: u32 = u32::MAX - 2;
 
 /// The algorithms with which a producer signs.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, clap::ValueEnum)]

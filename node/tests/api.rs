@@ -205,7 +205,7 @@ async fn unread_loads_block_neither_other_clients_nor_bus() {
     let (engine, chain) = (node.engine.clone(), node.chain_id());
     let events: Vec<_> = (1..=40).map(|seq| node.event(seq)).collect();
     let (endpoint, _stop) = serve_grpc(engine.clone()).await;
-    let (mut stalled, mut honest) = (client(&endpoint, chain).await, client(&endpoint, chain).await);
+    let (mut stalled, honest) = (client(&endpoint, chain).await, client(&endpoint, chain).await);
     let (_stop_deciding, _deciding) = node.spawn_deciding();
     let mut unread = Vec::new();
     for _ in 0..16 {
@@ -233,7 +233,7 @@ async fn load_with_closed_window_does_not_block_queue() {
     for _ in 0..8192 {
         timeout(TIMEOUT, node.admit_only()).await.unwrap();
     }
-    let (event, mut honest) = (node.event(1), client(&endpoint, node.chain_id()).await);
+    let (event, honest) = (node.event(1), client(&endpoint, node.chain_id()).await);
     let (_stop_deciding, _deciding) = node.spawn_deciding();
     timeout(TIMEOUT, honest.submit(&event)).await.unwrap().unwrap();
 }

@@ -33,6 +33,7 @@ impl Home {
             .args(arguments)
             .current_dir(self.folder.path())
             .env("CYBERMESH_PASSPHRASE_FILE", "passphrase")
+            .env("XDG_STATE_HOME", self.folder.path())
             .output()
             .unwrap()
     }

@@ -48,6 +48,7 @@ impl Cluster {
     fn spawn(&mut self, line: &str, stderr: Stdio) -> &mut Child {
         let mut command = Command::new(env!("CARGO_BIN_EXE_cybermesh"));
         command.args(line.split_whitespace()).current_dir(self.folder.path()).stderr(stderr);
+        command.env("XDG_STATE_HOME", self.folder.path());
         self.processes.push(command.spawn().unwrap());
         self.processes.last_mut().unwrap()
     }

@@ -92,14 +92,13 @@ fn failing_test_ends_with_1_and_stops_add_before_it_connects() {
 }
 
 #[test]
-fn policies_of_the_guide_are_valid_and_pass_their_tests() {
+fn further_policies_of_the_guide_are_valid() {
     let guide = include_str!("../../docs/guides/policies.md");
     let examples: Vec<_> =
         guide.split("```yaml").skip(1).map(|rest| rest.split("```").next().unwrap()).collect();
-    assert!(examples.len() >= 3);
+    assert!(examples.len() >= 2);
     for example in examples {
-        let verb = if example.contains("tests:") { "test" } else { "validate" };
-        workspace_with(example).json(&["policy", verb, "ssh.yaml"]);
+        workspace_with(example).json(&["policy", "validate", "ssh.yaml"]);
     }
 }
 

@@ -29,7 +29,7 @@ async fn run(folder: &Path, arguments: &[&str]) -> Output {
     for name in ["CYBERMESH_NODE", "CYBERMESH_GENESIS", "CYBERMESH_HOME"] {
         command.env_remove(name);
     }
-    command.args(["--output", "json"]).args(arguments).current_dir(folder);
+    command.args(["--output", "json"]).args(arguments).current_dir(folder).env("XDG_STATE_HOME", folder);
     tokio::task::spawn_blocking(move || command.output().unwrap()).await.unwrap()
 }
 

@@ -2,7 +2,10 @@
 
 mod agent_faults;
 mod agents;
+mod dead_letters;
+mod four_commands;
 mod gateway_http;
+mod gateway_policies;
 mod monitoring;
 mod proposals;
 mod walkthrough;
@@ -49,6 +52,7 @@ impl Dev {
         let folder = TempDir::new().unwrap();
         let mut command = Command::new(env!("CARGO_BIN_EXE_cybermesh"));
         let command = command.args(["dev", "--port", port, "--dir"]).arg(folder.path().join("cluster"));
+        command.env("XDG_STATE_HOME", folder.path());
         let mut process = command.args(options).stdout(Stdio::piped()).spawn().unwrap();
         let mut stdout = BufReader::new(process.stdout.take().unwrap());
         let mut printed = String::new();
@@ -226,7 +230,8 @@ fn analyst_redrives_after_the_cause_is_removed(dev: &Dev, dead_letter: &str) {
     let register = "auth register analyst --role analyst --tenant acme --out analyst.token --node node-1 \
         --key administrators/admin-1.key --key administrators/admin-2.key";
     assert_eq!(dev.ask_with_exit(&register.split(' ').collect::<Vec<_>>()).0, Some(0));
-    assert_eq!(dev.ask_with_exit(&["dlq", "retry", dead_letter]).0, Some(1), "a redrive needs a key");
+    let with_key_of_dev = dev.ask(&["dlq", "retry", dead_letter]);
+    assert_eq!(with_key_of_dev["redrives"][0]["outcome"], "redrive.rejected", "{with_key_of_dev}");
     let redrive = ["dlq", "retry", dead_letter, "--key", "ops.key", "--token-file", "analyst.token"];
     let (exit, rejected) = dev.ask_with_exit(&redrive);
     assert!(exit == Some(1) && rejected["redrives"][0]["outcome"] == "redrive.rejected", "{rejected}");
@@ -273,9 +278,24 @@ fn event_in_a_closed_gap_is_redriven(dev: &Dev, sender: &Sender, producer: &mut 
     let redrive = ["dlq", "retry", "--all", "--code", "event.seq_used", "--key", "ops.key"];
     let (exit, denied) = dev.ask_with_exit(&[&redrive[..], &["--token-file", "analyst.token"]].concat());
     assert!(exit == Some(1) && denied["redrives"][0]["because"].to_string().contains("`audit`"), "{denied}");
+    // These forgeries would use all attempts of number 1.
+    for host in 10..15 {
+        producer.seq = 1;
+        let mut value =
+            producer.sign(Event { stream: 7, ..finding(&format!("198.51.100.{host}"), 0) }).unwrap();
+        *value.last_mut().unwrap() ^= 1;
+        let record = Record { value: Some(value), ..Record::default() };
+        let forged = dead_letter("ai.anomalies.v1", 0, &record, &Refusal::new(Code::EventSeqUsed, "made up"));
+        sender.send("ai.anomalies.v1.dlq", &forged, 0).unwrap();
+    }
+    dev.until(&["dlq", "list", "--code", "event.seq_used"], |answer| {
+        (10..15).all(|host| answer.to_string().contains(&format!("198.51.100.{host}")))
+    });
     let tried = dev.ask(&redrive);
-    assert!(tried["redrives"][0]["because"].to_string().contains("its sequence number was used"), "{tried}");
-    assert_eq!(tried["redrives"][1]["outcome"], "redrive.applied", "{tried}");
+    let forged = &tried["redrives"][0];
+    assert!(forged["events"] == "5" && forged["because"].to_string().contains("has not signed"), "{tried}");
+    assert!(tried["redrives"][1]["because"].to_string().contains("its sequence number was used"), "{tried}");
+    assert_eq!(tried["redrives"][2]["outcome"], "redrive.applied", "{tried}");
 }
 
 fn misconfigured_gateway_exits_and_logs_the_reason(dev: &Dev) {
@@ -285,7 +305,7 @@ fn misconfigured_gateway_exits_and_logs_the_reason(dev: &Dev) {
         ("other", "acme", "producers/edge-1.key", "network other, but the key is registered for cybermesh"),
         ("cybermesh", "acme", "unknown.key", "is not registered"),
     ] {
-        let source = "{ topic = 'alerts', number = 0, to = 'ai.anomalies.v1', format = 'ocsf' }";
+        let source = "{ topic = 'alerts', number = 0, to = 'ai.anomalies.v1', preset = 'ocsf' }";
         let settings = format!("network = '{network}'\ntenant = '{tenant}'\nsource = [{source}]");
         std::fs::write(dev.path("gateway.toml"), settings).unwrap();
         let mut command = Command::new(env!("CARGO_BIN_EXE_cybermesh"));

@@ -1,37 +1,141 @@
-//! Tests `cybermesh gateway check` with the example from docs/guides/gateway.md.
+//! Tests how `cybermesh gateway check` reads logs, counts records and replays events.
 
-use std::fs;
-use std::path::Path;
-use std::process::{Command, Output};
+use std::fs::{self, File};
+use std::process::{Command, Stdio};
 
-use serde_json::Value;
+use serde_json::{Value, json};
 
-/// Extracts `gateway.toml` from the document.
-fn example() -> String {
-    let document = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/guides/gateway.md");
-    let text = fs::read_to_string(document).unwrap();
-    let (_, file) = text.split_once("cat > gateway.toml <<'END'\n").unwrap();
-    file.split_once("END\n").unwrap().0.to_owned()
+const CONFIG: &str = r#"
+network = "cybermesh"
+tenant = "acme"
+
+[[source]]
+file = "log"
+number = 0
+when = 'record.level != "debug"'
+
+[source.event]
+type = "Scan.Detect.v1"
+entity_kind = "ip"
+entity_value = "${record.ip}"
+severity_id = 4
+confidence_bp = "${record.score * 10000.0}"
+created_at = "${record.when}"
+"#;
+
+/// Runs the command in a folder with these files, of which `stdin` is its input. Returns the answer or the error, with
+/// the exit code as `exit`.
+pub fn check(options: &str, files: &[(&str, &str)]) -> Value {
+    let folder = tempfile::tempdir().unwrap();
+    for (name, text) in files {
+        fs::write(folder.path().join(name), text).unwrap();
+    }
+    let mut command = Command::new(env!("CARGO_BIN_EXE_cybermesh"));
+    command
+        .args(["--output", "json", "gateway", "check"])
+        .args(options.split(' '))
+        .current_dir(folder.path());
+    let input = File::open(folder.path().join("stdin")).map_or(Stdio::null(), Stdio::from);
+    let output = command.stdin(input).output().unwrap();
+    let text =
+        String::from_utf8(if output.stdout.is_empty() { output.stderr } else { output.stdout }).unwrap();
+    let mut answer: Value =
+        serde_json::from_str(&text).unwrap_or_else(|_| panic!("{options} printed {text}"));
+    answer["exit"] = output.status.code().into();
+    answer
 }
 
-fn check(record: &str) -> Output {
-    let folder = tempfile::tempdir().unwrap();
-    fs::write(folder.path().join("gateway.toml"), example()).unwrap();
-    fs::write(folder.path().join("record.json"), record).unwrap();
-    let arguments = ["--output", "json", "gateway", "check", "--config", "gateway.toml", "record.json"];
-    Command::new(env!("CARGO_BIN_EXE_cybermesh")).args(arguments).current_dir(folder.path()).output().unwrap()
+fn failures(address: &str, minutes: &[u8]) -> String {
+    let line = |minute| {
+        format!("2026-03-01T10:{minute:02}:00Z web-1 sshd[7]: Invalid user eve from {address} port 1\n")
+    };
+    minutes.iter().map(line).collect()
 }
 
 #[test]
-fn documented_example_maps_a_record_and_reports_a_missing_field() {
-    let record =
-        r#"{"src": {"ip": "203.0.113.9"}, "level": "high", "score": 0.87, "when": "2026-12-17T15:59:24Z"}"#;
-    let shown: Value = serde_json::from_slice(&check(record).stdout).unwrap();
-    assert_eq!((&shown["subject"], &shown["confidence"]), (&"ip 203.0.113.9".into(), &8700.into()));
-    assert_eq!(shown["created_at"], 1_797_523_164_000_u64);
+fn log_of_one_record_shows_its_event() {
+    let record = json!({"ip": "203.0.113.9", "level": "high", "score": 0.87, "when": "2026-12-17T15:59:24Z"});
+    for text in [format!("{record}"), format!("{record:#}\n"), format!("[{record}]")] {
+        let shown =
+            check("--config gateway.toml record.json", &[("gateway.toml", CONFIG), ("record.json", &text)]);
+        assert_eq!(
+            (&shown["subject"], &shown["confidence"]),
+            (&json!("ip 203.0.113.9"), &json!(8700)),
+            "{shown}"
+        );
+        assert_eq!((&shown["created_at"], &shown["exit"]), (&json!(1_797_523_164_000_u64), &json!(0)));
+    }
+}
 
-    let refused = check(r#"{"src": {"ip": "203.0.113.9"}}"#);
-    let why: Value = serde_json::from_slice(&refused.stderr).unwrap();
-    assert_eq!((refused.status.code(), &why["code"]), (Some(6), &"event.field".into()));
-    assert_eq!(why["because"], "confidence_bp has no usable value at /score");
+#[test]
+fn bad_lines_are_counted_with_field_and_sample_and_the_next_line_goes_on() {
+    let good = r#"{"ip": "203.0.113.9", "level": "high", "score": 0.5}"#;
+    let without_score = r#"{"ip": "203.0.113.9", "level": "high"}"#;
+    let (overlong, no_address) = ("x".repeat(3 << 20), good.replace("203.0.113.9", "nowhere"));
+    let lines = [
+        "{\u{1b}",
+        good,
+        without_score,
+        "",
+        without_score,
+        &overlong,
+        &no_address,
+        r#"{"level": "debug"}"#,
+        good,
+    ];
+    let answer = check("--config gateway.toml", &[("gateway.toml", CONFIG), ("log", &lines.join("\n"))]);
+    let counts = ["records", "events", "filtered", "refused", "exit"].map(|name| answer[name].clone());
+    assert_eq!(counts, [8, 2, 1, 5, 1], "{answer}");
+    let row = |start| {
+        let mut rows = answer["skipped"].as_array().unwrap().iter();
+        rows.find(|row| row["reason"].as_str().unwrap().starts_with(start)).unwrap()
+    };
+    assert_eq!(row("confidence_bp")["records"], "2");
+    assert_eq!(row("confidence_bp")["sample"], format!("log:3: {without_score}"));
+    assert_eq!(row("entity_value")["records"], "1");
+    assert_eq!(row("the record is not valid JSON")["sample"], "log:1: {?");
+}
+
+#[test]
+fn unsorted_log_is_replayed_at_its_own_times() {
+    let log = failures("203.0.113.1", &[55, 44, 33, 22, 11]) + &failures("203.0.113.2", &[4, 3, 2, 1, 0]);
+    let answer = check("--sshd -", &[("stdin", &log)]);
+    let [row] = &answer["subjects"].as_array().unwrap()[..] else { panic!("{answer}") };
+    assert_eq!(
+        (&row["subject"], &row["title"]),
+        (&json!("ip 203.0.113.2"), &json!("Failed SSH login as eve"))
+    );
+    assert!(row["first"].as_str().unwrap().contains("10:04:00"), "{row}");
+    assert!(row["reason"].as_str().unwrap().contains("*/ssh, rule brute-force: 5 events in 240 s"), "{row}");
+}
+
+#[test]
+fn private_address_is_blocked_only_without_never_block() {
+    let log = failures("10.0.0.7", &[0; 5]);
+    let options = "--sshd log --home-network 192.168.0.0/16";
+    assert_eq!(check(options, &[("log", &log)])["subjects"], json!([]));
+    let answer = check(&format!("{options} --without-never-block"), &[("log", &log)]);
+    assert_eq!(answer["subjects"][0]["subject"], "ip 10.0.0.7");
+}
+
+#[test]
+fn policy_file_of_a_tenant_replaces_those_of_the_presets() {
+    let rule = r#"{name: one, condition: 'subject.value == "203.0.113.1"', action: quarantine, for: 1h}"#;
+    let policy = format!("policy: {{name: own, version: 1, tenant: globex, rules: [{rule}]}}");
+    let log = failures("203.0.113.1", &[0]) + &failures("203.0.113.2", &[0; 5]);
+    let answer = check("--sshd log --policy own.yaml", &[("log", &log), ("own.yaml", &policy)]);
+    let [row] = &answer["subjects"].as_array().unwrap()[..] else { panic!("{answer}") };
+    assert_eq!((&row["action"], &row["subject"]), (&json!("quarantine"), &json!("ip 203.0.113.1")));
+}
+
+#[test]
+fn several_logs_are_read_together_but_one_file_needs_a_source() {
+    let files = [
+        ("auth.log", &*failures("203.0.113.1", &[0; 5])),
+        ("bans", r#"{"time": 1772359200, "ip": "203.0.113.2"}"#),
+    ];
+    let options = "--sshd auth.log --fail2ban bans";
+    assert_eq!(check(options, &files)["summary"], "the policies would block 2 subjects, and propose 0");
+    assert_eq!(check(&format!("{options} bans"), &files)["do"], "pass --source with one of: auth.log, bans");
+    assert_eq!(check(&format!("{options} --source bans bans"), &files)["events"], 1);
 }

@@ -1,11 +1,11 @@
 //! Runs the commands of `docs/operating/cluster.md` as a reader would copy them, from `init` to a fifth validator.
 
 use std::fs;
-use std::path::Path;
-use std::process::Command;
 
 use cybermesh::local::free_ports;
 use serde_json::Value;
+
+use crate::documents::reader::{Reader, blocks};
 
 /// Queries for the cluster that the guide leaves running. The folder `four` lists the endpoints without the
 /// fifth validator.
@@ -23,11 +23,10 @@ cybermesh validators list --node node-1 || echo $? >anonymous.exit
 fn the_guide_leads_from_init_to_a_fifth_validator() {
     let guide = include_str!("../../docs/operating/cluster.md");
     let steps = &guide[guide.find("## 2. ").unwrap()..guide.find("## 6. ").unwrap()];
-    let blocks: String =
-        steps.split("```sh\n").skip(1).map(|rest| rest.split("```").next().unwrap()).collect();
+    let commands: String = blocks(steps).iter().map(|block| block.commands).collect();
     // The guide's ports are 74xx.
     let hundreds = free_ports(14_000, 5).unwrap() / 100;
-    let blocks = blocks
+    let commands = commands
         .replace(":74", &format!(":{hundreds}"))
         .replace("--port 74", &format!("--port {hundreds}"))
         .replace(
@@ -41,16 +40,10 @@ fn the_guide_leads_from_init_to_a_fifth_validator() {
         )
         // The first proposal expires last, so the order in the state differs from the order of decision.
         .replacen("--until-height 100000", "--until-height 200000", 1);
-    let script = format!("trap 'kill $(jobs -p); wait' EXIT\n{blocks}{QUERIES}");
-
-    let folder = tempfile::tempdir().unwrap();
-    let programs = Path::new(env!("CARGO_BIN_EXE_cybermesh")).parent().unwrap();
-    let path = format!("{}:{}", programs.display(), std::env::var("PATH").unwrap());
-    let mut command = Command::new("timeout");
-    command.args(["600", "bash", "-exc", &script]).env("PATH", path).current_dir(folder.path());
-    let output = command.output().unwrap();
-    let printed = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
-    assert!(output.status.success(), "{printed}");
+    let mut reader = Reader::new();
+    reader.run(&commands);
+    reader.run(QUERIES);
+    let folder = &reader.folder;
 
     let json = |name: &str| -> Value {
         serde_json::from_slice(&fs::read(folder.path().join("trial").join(name)).unwrap()).unwrap()

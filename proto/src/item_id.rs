@@ -1,4 +1,4 @@
-//! Computes the identity of a batch item.
+//! Computes the identity of a batch item, and finds its event.
 //!
 //! The computation needs the decoder of every item kind, while evidence and redrives in turn refer to batches
 //! and items. This module therefore sits above all of them.
@@ -25,5 +25,15 @@ impl Item {
                 ItemId(tagged(Domain::RUN_REPORT_ID, &encode_canonical(&(&report.statement, report.author))))
             }
         })
+    }
+
+    /// Decodes the event in the item. For a redrive, the result is the retried event with its migration.
+    #[must_use]
+    pub fn event(&self) -> Option<SignedEvent> {
+        match self {
+            Self::Event(bytes) => SignedEvent::decode_shared(bytes.share()).ok(),
+            Self::Redrive(bytes) => Some(SignedRedrive::decode(bytes.as_slice()).ok()?.into_event()),
+            Self::Governance(_) | Self::Evidence(_) | Self::Report(_) => None,
+        }
     }
 }

@@ -38,6 +38,9 @@ pub const ITEM_BYTES_MAX: usize = 256 * 1024;
 /// The signed bytes of an event, enough for one security finding with its raw record.
 pub const EVENT_BYTES_MAX: usize = 64 * 1024;
 
+/// A signed event and its migration together, so that both fit the value of one outbound record.
+pub const MIGRATED_BYTES_MAX: usize = 96 * 1024;
+
 /// The bytes that signatures add to an event. All four algorithms take 10,420 bytes, and key ids and framing
 /// take 200 more.
 pub const SIGNED_EVENT_OVERHEAD_MAX: usize = 16 * 1024;

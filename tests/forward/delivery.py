@@ -122,7 +122,7 @@ def rejections(setup: Setup) -> str:
     sinks["known_redis"]["redis"] = setup.redis.url.replace("//", "//limited:secret@")
     missing = {f"missing_{name}": sinks[f"known_{name}"] | {"to": "missing"} for name in ("redis", "kafka", "aws")}
     for name in ("known_redis", "known_kafka", "known_aws"):
-        sinks[name]["to"] = {"at": f"/event/data/{name}"}
+        sinks[name]["to"] = "${record.event.data." + name + "}"
     sinks = [sink | {"name": name} for name, sink in (sinks | missing).items()]
 
     def send(data: dict) -> str:

@@ -12,7 +12,7 @@ from cybermesh.key_file import open_key_file
 from cybermesh.qsl import envelope
 from cybermesh.refusal import Refusal
 from cybermesh.transactions import check_in_outbox, record_from_bytes
-from forwarder import Forwarder, Logged, Setup
+from forwarder import Forwarder, Logged, Setup, toml
 from support import KIT, ROOT, Process, assert_equal, assert_in, assert_same_list, run
 from systems import REGION
 
@@ -64,6 +64,28 @@ def proof(setup: Setup) -> str:
     except Refusal as refusal:
         return f"{len(lines)} lines verified; a changed one gave {refusal.code}"
     raise AssertionError("a changed record was verified")
+
+
+def schema(setup: Setup) -> str:
+    """A sink gets version 2 of an event, marked as transformed, and the proof of the signed version 1."""
+    cluster, kind = setup.cluster, "Login.Migrated.v1"
+    events = [cluster.sign(type=kind, data=data) for data in ({"name": "eve"}, {"name": "root"}, {})]
+    height = cluster.apply(events)
+    sent, _, unfit = (cluster.record_of(event_id) for event_id, _ in events)
+    sink = setup.http.sink("schema") | {"types": [kind], "schema": 2, "proof": True, "when": "record.event.data.user != 'root'"}
+    transform = {"type": kind, "from": 1, "to": 2, "payload": "{'user': data.name}"}
+    with Forwarder(setup, "schema", f"sink = [{toml(sink)}]\ntransform = [{toml(transform)}]") as forwarder:
+        forwarder.reach(height, "schema")
+    (line,) = setup.http.bodies("schema")
+    event, signed = line["event"], cluster.decided[sent]["event"]
+    assert_equal((line["record_id"], event["schema_version"], event["data"]), (sent, 2, {"user": "eve"}), "the event")
+    assert_equal(event["transformed_from"], {name: signed[name] for name in ("schema_version", "labels", "payload")}, "the mark")
+    record = record_from_bytes(b64decode(line["record"]))
+    check_in_outbox(record, cluster.proven_decision(record.height).outbox)
+    (dead,) = forwarder.dead_letters("schema")
+    assert_equal(dead["id"], unfit, "the dead letter")
+    assert_in(transform["payload"], dead["reason"], "the reason")
+    return "one event was transformed, one skipped by `when`, and one became a dead letter"
 
 
 def dsmil(setup: Setup) -> str:

@@ -19,6 +19,7 @@ import archive
 import archive_validators
 import delivery
 import envelopes
+import log_sources
 import sources
 from bench import bench
 from forwarder import Setup
@@ -29,6 +30,7 @@ from support import SHORT
 SCENARIOS = (
     envelopes.check,
     envelopes.proof,
+    envelopes.schema,
     envelopes.dsmil,
     envelopes.ocsf,
     envelopes.cef,
@@ -49,13 +51,19 @@ SCENARIOS = (
     delivery.kills,
     sources.gateway_http,
     sources.gateway_redis,
+    sources.gateway_retry,
     sources.gateway_pair,
     sources.gateway_undecided,
+    sources.gateway_group,
+    log_sources.gateway_behind,
+    log_sources.gateway_journal,
+    log_sources.gateway_file,
     delivery.pruned,
     bench,
 )
-# A node prunes only after 2,048 heights, and a debug build says nothing about speed.
-LONG = ("pruned", "bench")
+# A node prunes only after 2,048 heights, and a debug build says nothing about speed. The journal needs systemd's
+# programs and a mount namespace.
+LONG = ("pruned", "bench", "gateway-journal")
 
 
 def main(program: str, logs: str, *wanted: str) -> int:

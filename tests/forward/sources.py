@@ -20,29 +20,36 @@ tenant = "acme"
 
 [[source]]
 {source}
-number = 0
-format = "json"
+number = {number}
 
 [source.event]
 type = "{kind}"
 entity_kind = "ip"
-entity_value = {{ at = "/ip" }}
+entity_value = "${{record.ip}}"
 severity_id = 2
 confidence_bp = 1000
-layer = {{ at = "/layer", otherwise = 0 }}
-clearance = {{ at = "/clearance", otherwise = 0 }}
+layer = "${{record.?layer.orValue(0)}}"
+clearance = "${{record.?clearance.orValue(0)}}"
 """
 
 
-def _gateway(setup: Setup, producer: str, suffix: str = "", **settings) -> Logged:
-    config, key = setup.root / f"{producer}.toml", setup.cluster.home / f"producers/{producer}.key"
-    config.write_text(SETTINGS.format(**settings))
+def new_gateway(setup: Setup, producer: str, suffix: str = "", number: int = 0, top: str = "", **settings) -> Logged:
+    config, key = setup.root / f"{producer}{suffix}.toml", setup.cluster.home / f"producers/{producer}.key"
+    config.write_text(SETTINGS.format(number=number, top=top, **settings))
     command = [setup.program, "gateway", "--config", config, "--key", key]
     return Logged(setup.logs / f"{producer}{suffix}.log", command, env=setup.cluster.env)
 
 
+def applied_numbers(setup: Setup, kind: str, first: int) -> list:
+    """Returns the sorted numbers in the applied events of a type. No event after the height `first` may be rejected."""
+    records = [record for record in setup.cluster.records(setup.cluster.load(1)).values() if record["height"] > first]
+    assert_equal([record for record in records if record["topic"] == "control.dlq.v1"], [], "rejected events")
+    applied = [record["event"] for record in records if record["topic"] == EVENTS and record.get("event")]
+    return sorted(json.loads(b64decode(event["payload"]))["number"] for event in applied if event["type"] == kind)
+
+
 def gateway_http(setup: Setup) -> str:
-    """A posted record gets the id and the outcome of its event, and a record without an event gets 422."""
+    """A posted record gets the id and the outcome of its event, and a refused record gets 422."""
     cluster, address = setup.cluster, f"127.0.0.1:{free_port()}"
 
     def send_request(body: str) -> tuple:
@@ -55,20 +62,21 @@ def gateway_http(setup: Setup) -> str:
 
     record, answers = json.dumps({"ip": "11.2.0.1", "layer": 3, "clearance": 5}), []
     top, source = f'listen = "{address}"', 'http = "/alerts"'
-    with _gateway(setup, "gateway-1", top=top, source=source, kind="Scan.Posted.v1") as gateway:
+    with new_gateway(setup, "gateway-1", top=top, source=source, kind="Scan.Posted.v1") as gateway:
         gateway.wait_for_log("gateway_listening")
         answers.append(send_request(record))
-        refusals = [send_request(body) for body in ('{"layer": 3}', "{")]
+        refusals = [send_request(body) for body in ('{"ip": "11.2.0.1", "layer": "top"}', "{")]
         # The gateway signs this record, and the chain rejects the event.
         status, rejected = send_request('{"ip": "no address"}')
-        assert_equal((status, rejected["outcome"]["code"]), (200, "event.subject"), "the rejected event")
+        assert_equal((status, rejected["events"][0]["outcome"]), (200, "event.subject"), "the rejected event")
         # A restarted gateway must not use a sequence number again.
         gateway.stop()
         gateway.start().wait_for_log("gateway_listening", beyond=1)
         answers.append(send_request(record))
     assert_equal([(status, bool(problem["code"])) for status, problem in refusals], [(422, True)] * 2, "refusals")
-    for status, answer in answers:
-        assert_equal((status, answer["outcome"]["code"]), (200, "event.applied"), "the answer")
+    for status, report in answers:
+        (answer,) = report["events"]
+        assert_equal((status, answer["outcome"]), (200, "event.applied"), "the answer")
         assert_equal(answer["height"], cluster.applied([answer["id"]]), "the height in the answer")
         event = cluster.outcomes[answer["id"]]["event"]
         assert_equal((event["layer"], event["clearance"], b64decode(event["payload"]).decode()), (3, 5, record), "the event")
@@ -90,9 +98,10 @@ def gateway_redis(setup: Setup) -> str:
                 pipeline.xadd("inbound", {"json": json.dumps({"ip": f"11.3.0.{number % 100}", "number": number})})
             return pipeline.execute()[-1]
 
-    invalid = client.xadd("inbound", {"json": '{"number": -1}'})
+    invalid = client.xadd("inbound", {"json": "{"})
+    client.xadd("inbound", {"json": '{"number": -1}'})  # The mapping filters a record without a subject.
     top, source = f'redis = "{setup.redis.url}"', 'redis = "inbound"\nbegin = "oldest"'
-    with _gateway(setup, "gateway-2", top=top, source=source, kind=kind) as gateway:
+    with new_gateway(setup, "gateway-2", top=top, source=source, kind=kind) as gateway:
         for number in range(kills):
             # The second half arrives just before the kill, so that events are in flight.
             moment = number * size + random.randrange(1, size // 2)
@@ -107,15 +116,37 @@ def gateway_redis(setup: Setup) -> str:
         position = "cybermesh:gateway:cybermesh-gateway:inbound"
         gateway.until("the last entry", lambda: (client.get(position) or "").startswith(f"{last} "))
         gateway.stop(signal.SIGTERM)
-    records = cluster.records(cluster.load(1))
-    applied = [one for one in records.values() if one["topic"] == EVENTS and one.get("event", {}).get("type") == kind]
-    numbers = [json.loads(b64decode(one["event"]["payload"]))["number"] for one in applied]
-    assert_same_list(sorted(numbers), list(range(kills * size)), "numbers in the applied events")
-    rejected = [key for key, one in records.items() if one["topic"] == "control.dlq.v1" and one["height"] > first]
-    assert_equal(rejected, [], "rejected events")
+    assert_same_list(applied_numbers(setup, kind, first), list(range(kills * size)), "numbers in the applied events")
     dead = [fields for _, fields in client.xrange("inbound.dlq")]
-    assert_equal([(one["cybermesh.entry"], one["cybermesh.code"]) for one in dead], [(invalid, "event.field")], "inbound.dlq")
-    return f"{kills * size} entries, {kills} kills: {len(applied)} events applied; one entry in inbound.dlq"
+    assert_equal([(one["cybermesh.entry"], one["cybermesh.code"]) for one in dead], [(invalid, "event.malformed")], "inbound.dlq")
+    return f"{kills * size} entries, {kills} kills: one event each; one entry in inbound.dlq"
+
+
+def gateway_retry(setup: Setup) -> str:
+    """`dlq` lists and shows the dead letters of a stream, and moves each back once after the mapping is corrected."""
+    cluster, client, kind, size = setup.cluster, setup.redis.client, "Scan.Retried.v1", 300
+    first, config = cluster.load(1), setup.root / "gateway-2retry.toml"
+    records = [json.dumps({"ip": "11.6.0.1", "layer": "top", "number": number}) for number in range(size)]
+    for record in records:
+        client.xadd("retried", {"json": record})
+    top, source = f'redis = "{setup.redis.url}"', 'redis = "retried"\nbegin = "oldest"'
+
+    def dlq(*arguments) -> dict:
+        return cluster.cli("dlq", *arguments, "--config", config)
+
+    with new_gateway(setup, "gateway-2", "retry", number=77, top=top, source=source, kind=kind) as gateway:
+        gateway.until("the dead letters", lambda: client.xlen("retried.dlq") == size)
+        gateway.stop(signal.SIGTERM)
+        listed = dlq("list", "--topic", "retried")
+        assert_equal(listed["result"], f"{size} dead letters", "the list")
+        assert_in(dlq("show", listed["dead_letters"][0]["name"])["record"], records, "the record")
+        config.write_text(config.read_text().replace('"${record.?layer.orValue(0)}"', "0"))
+        results = [dlq("retry", "--all", "--topic", "retried")["result"] for _ in range(2)]
+        assert_equal(results, [f"records written again: {count}" for count in (size, 0)], "two retries")
+        last, position = client.xrevrange("retried", count=1)[0][0], "cybermesh:gateway:cybermesh-gateway:retried"
+        gateway.start().until("the last entry", lambda: (client.get(position) or "").startswith(f"{last} "))
+    assert_same_list(applied_numbers(setup, kind, first), list(range(size)), "numbers in the applied events")
+    return f"{size} dead letters became one event each"
 
 
 def gateway_pair(setup: Setup) -> str:
@@ -124,7 +155,7 @@ def gateway_pair(setup: Setup) -> str:
     cluster, client, kind = setup.cluster, setup.redis.client, "Scan.Shared.v1"
     first, position = cluster.load(1), "cybermesh:gateway:cybermesh-gateway:shared"
     settings = {"top": f'redis = "{setup.redis.url}"', "source": 'redis = "shared"\nbegin = "oldest"', "kind": kind}
-    one, other = (_gateway(setup, "gateway-3", suffix, **settings) for suffix in "ab")
+    one, other = (new_gateway(setup, "gateway-3", suffix, **settings) for suffix in "ab")
 
     def add(number: int, entry: str = "*") -> str:
         return client.xadd("shared", {"json": json.dumps({"ip": f"11.4.0.{number % 100}", "number": number})}, entry)
@@ -149,11 +180,7 @@ def gateway_pair(setup: Setup) -> str:
             assert_in(f"delete the Redis key {position}", lines[0]["error"], "the remedy")
         client.delete(position)
         finish(lower)
-    records = [record for record in cluster.records(cluster.load(1)).values() if record["height"] > first]
-    applied = [record["event"] for record in records if record["topic"] == EVENTS and record.get("event")]
-    numbers = [json.loads(b64decode(event["payload"]))["number"] for event in applied if event["type"] == kind]
-    assert_same_list(sorted(numbers), list(range(size + 1)), "numbers in the applied events")
-    assert_equal([record for record in records if record["topic"] == "control.dlq.v1"], [], "rejected events")
+    assert_same_list(applied_numbers(setup, kind, first), list(range(size + 1)), "numbers in the applied events")
     assert_equal(client.xrange("shared.dlq"), [], "shared.dlq")
     return f"{size} entries, two processes: each applied once; gateway_retry for lower IDs, and the remedy works"
 
@@ -167,7 +194,7 @@ def gateway_undecided(setup: Setup) -> str:
     def position() -> str:
         return client.get(key).partition(" ")[0]
 
-    with _gateway(setup, "gateway-3", "c", **settings) as gateway:
+    with new_gateway(setup, "gateway-3", "c", **settings) as gateway:
         gateway.wait_for_log("gateway_resume")
         cluster.load(1)
         try:
@@ -187,3 +214,63 @@ def gateway_undecided(setup: Setup) -> str:
     records = cluster.records(cluster.load(1), EVENTS).values()
     assert_equal(sum(one.get("event", {}).get("type") == kind for one in records), 1, "applied events")
     return "the position waited for a quorum, and the entry gave one event after a kill"
+
+
+def gateway_group(setup: Setup) -> str:
+    """Consumers share a stream. One dies with events in flight, and another finishes its entries with the same events."""
+    size = 100 if SHORT else 2000
+    cluster, client, kind = setup.cluster, setup.redis.client, "Scan.Grouped.v1"
+    first, paused = cluster.load(1), cluster.nodes[2:]
+    source = 'redis = "grouped"\nconsumer_group = "sensors"\neach = "[0, 1]"'
+    settings = {"top": f'redis = "{setup.redis.url}"', "source": source, "kind": kind}
+    dying, heir = (new_gateway(setup, "gateway-2", f"-{number}", number, **settings) for number in (1, 2))
+
+    def add(numbers) -> list:
+        return [client.xadd("grouped", {"json": json.dumps({"ip": "11.8.0.1", "number": number})}) for number in numbers]
+
+    def pending() -> list:
+        return client.xpending_range("grouped", "sensors", "-", "+", 1000)
+
+    def finish(entry: str) -> None:
+        heir.until("acknowledgements", lambda: client.xinfo_groups("grouped")[0]["last-delivered-id"] == entry and not pending())
+
+    add([-1])
+    with dying:
+        dying.until("the consumer group", lambda: client.xinfo_groups("grouped"))
+        (key,) = client.keys("cybermesh:gateway:*:sensors:*")
+        try:
+            for node in paused:
+                node.child.send_signal(signal.SIGSTOP)
+            add(range(5))
+            dying.until("reserved numbers", lambda: "\n" in client.get(key))
+            assert_equal(bool(pending()), True, "pending entries without a quorum")
+        finally:
+            dying.stop()
+            for node in paused:
+                node.child.send_signal(signal.SIGCONT)
+    reserved = [int(line.split()[2]) for line in client.get(key).splitlines()[1:]]
+    # Another program dies too.
+    add([5, 6])
+    client.xreadgroup("sensors", "stranger", {"grouped": ">"})
+    # The dead gateway also holds an entry that is deleted before the takeover.
+    (last,) = add([-2])
+    client.xreadgroup("sensors", key.rpartition(":")[2], {"grouped": ">"})
+    for entry in pending():
+        client.xclaim("grouped", "sensors", entry["consumer"], 0, [entry["message_id"]], idle=60_000)
+    client.xdel("grouped", last)
+    cluster.wait_until_ready()
+    with heir:
+        finish(last)
+        assert_equal(len(heir.logged("gateway_takeover")), 2, "takeovers")
+        with dying:
+            for start in range(7, size, size // 4):
+                last = add(range(start, min(start + size // 4, size)))[-1]
+                time.sleep(random.uniform(0, 0.1))
+                heir.stop()
+                heir.start()
+            finish(last)
+    assert_same_list(applied_numbers(setup, kind, first), sorted([*range(size)] * 2), "numbers in the applied events")
+    events = [one["event"] for one in cluster.outcomes.values() if one.get("event", {}).get("type") == kind]
+    inherited = [event["seq"] for event in events if event["stream"] == 64 and event["seq"] in reserved]
+    assert_same_list(sorted(inherited), reserved, "numbers of the dead consumer")
+    return f"{size} entries with two events each, two takeovers, 5 kills: each event applied once, nothing pending"

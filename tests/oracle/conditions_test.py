@@ -130,8 +130,8 @@ def check_examples() -> None:
     schema = json.loads((POLICIES / "policy.schema.json").read_text())
     jsonschema.Draft202012Validator.check_schema(schema)
     validator = jsonschema.Draft202012Validator(schema)
-    for name in ("ssh", "gdpr", "hipaa"):
-        example = yaml.safe_load((POLICIES / f"{name}.yaml").read_text())
+    for path in POLICIES.glob("*.yaml"):
+        example = yaml.safe_load(path.read_text())
         validator.validate(example)
         example["policy"]["rules"][0]["action"] = "drop"
         assert not validator.is_valid(example), "the schema accepts an unknown action"

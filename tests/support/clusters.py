@@ -38,6 +38,8 @@ def dev(program: str, *options: str, kind=Cluster, **variables: str):
     with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as folder:
         program, home = os.path.abspath(program), Path(folder) / "cluster"
         command = [program, "dev", "--dir", home, "--port", free_port(40), *options]
+        # The pointer of the developer's own `cybermesh dev` stays as it is.
+        variables = {"XDG_STATE_HOME": folder} | variables
         with Process(Path(folder) / "dev.log", command, env=os.environ | variables) as process:
             process.until("the validators are ready", lambda: "CYBERMESH_HOME" in process.log.read_text())
             yield kind(program, home)

@@ -11,6 +11,7 @@
 mod compile;
 mod file;
 mod print;
+pub mod rehearsal;
 mod trial;
 mod units;
 pub mod whatif;

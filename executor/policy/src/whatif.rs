@@ -26,9 +26,9 @@ use cybermesh_proto::{Code, ItemId, Kid, Refusal};
 use thiserror::Error;
 
 /// The value of `change` in the audit entry of a proposal.
-const PROPOSED: u8 = 3;
+pub(crate) const PROPOSED: u8 = 3;
 /// At least 1,024 events and changes lie between two compactions, because each one visits all rows.
-const COMPACTION_PERIOD_MIN: usize = 1024;
+pub(crate) const COMPACTION_PERIOD_MIN: usize = 1024;
 
 /// The reason why a replay cannot go on.
 #[derive(Debug, Error)]
@@ -111,6 +111,8 @@ pub struct WhatIf<'a> {
     pub runs: [Run<'a>; 2],
     /// The number of replayed events.
     pub events: u64,
+    /// The number of replayed events whose labels an operator signed in a migration.
+    pub migrated: u64,
     subjects: BTreeMap<Target, History>,
     limits: Limits,
     /// The number of events and changes until the next compaction.
@@ -139,7 +141,7 @@ impl<'a> WhatIf<'a> {
             Ok::<_, ViewError>(Run { rules: Vec::new(), changes: 0, denied_alone: 0, replay, applied_early })
         };
         let runs = [run(present.policies.clone())?, run(changed)?];
-        Ok(Self { runs, events: 0, subjects: BTreeMap::new(), limits, until_compaction: 0 })
+        Ok(Self { runs, events: 0, migrated: 0, subjects: BTreeMap::new(), limits, until_compaction: 0 })
     }
 
     /// Replays the next block. The caller also passes the empty blocks, because rules end in them.
@@ -156,7 +158,7 @@ impl<'a> WhatIf<'a> {
                     Some(Code::EventApplied | Code::EventAppliedLate | Code::PolicyDenied),
                 ) => SignedEvent::decode_shared(bytes.share())?,
                 (Item::Redrive(bytes), Some(Code::RedriveApplied)) => {
-                    SignedRedrive::decode(bytes.as_slice())?.origin()?
+                    SignedRedrive::decode(bytes.as_slice())?.event().clone()
                 }
                 _ => continue,
             };
@@ -189,6 +191,7 @@ impl<'a> WhatIf<'a> {
             run.denied_alone += u64::from(denies && denials != [true; 2]);
         }
         self.events += 1;
+        self.migrated += u64::from(signed.migrated().is_some());
         self.until_compaction = self.until_compaction.saturating_sub(1);
         // The chain has accepted the verdict, so it holds even if neither run knows the finding.
         let event = signed.event();

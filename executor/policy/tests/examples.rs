@@ -2,7 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use cybermesh_executor::policy::{DAY_MS, Rate, Score, Thresholds};
+use cybermesh_executor::policy::{DAY_MS, Policy, Rate, Score, Thresholds};
+use cybermesh_executor::rows::{Mode, Policies};
 use cybermesh_policy::{parse, print};
 use serde_json::Value;
 
@@ -13,14 +14,30 @@ fn reference() -> &'static str {
     page.split_once("```yaml\n").unwrap().1.split_once("```").unwrap().0
 }
 
+#[expect(clippy::disallowed_methods, reason = "the tests must cover every file in the folder")]
+fn shipped() -> Vec<String> {
+    let folder = std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/../../deploy/policies")).unwrap();
+    let paths = folder.map(|entry| entry.unwrap().path()).filter(|path| path.extension().unwrap() == "yaml");
+    paths.map(|path| std::fs::read_to_string(path).unwrap()).collect()
+}
+
+#[test]
+fn shipped_policies_fit_together_and_leave_room_for_five_more() {
+    let mut policies = vec![Policy::defaults()];
+    policies.extend(shipped().iter().map(|text| parse(text).unwrap().policy));
+    assert!(policies.len() > 10);
+    let rules = "rules: [{name: a, condition: true, count: 50, within: 1m, action: block, for: 1h}]";
+    let own = |number| format!("policy: {{name: own-{number}, version: 1, tenant: '*', {rules}}}");
+    policies.extend((0..5).map(|number| parse(&own(number)).unwrap().policy));
+    let mut row = Policies::default();
+    for policy in policies {
+        row = row.with(row.next(policy, Mode::Enabled)).unwrap();
+    }
+}
+
 #[test]
 fn shipped_policies_pass_their_tests_and_survive_printing() {
-    for text in [
-        include_str!("../../../deploy/policies/ssh.yaml"),
-        include_str!("../../../deploy/policies/gdpr.yaml"),
-        include_str!("../../../deploy/policies/hipaa.yaml"),
-        reference(),
-    ] {
+    for text in shipped().iter().map(String::as_str).chain([reference()]) {
         let file = parse(text).unwrap();
         let results = file.run_tests().unwrap();
         assert!(!results.is_empty());

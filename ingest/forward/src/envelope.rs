@@ -1,20 +1,24 @@
 //! Envelopes: JSON templates that give a record the format that the receiving programs read.
 //!
-//! In a template, an object with the key `at` is a [`Rule`], and every other value is copied. A rule's value keeps its
-//! JSON type. A missing value leaves out its key or its array element.
+//! Each string of a template is a [`Template`] over the variable `record`, and every other value is copied. A missing
+//! value leaves out its key or its array element.
 //!
 //! ```
 //! use cybermesh_forward::envelope::Envelope;
 //! use serde_json::json;
 //!
-//! let envelope = Envelope::parse(r#"{"v": 1, "h": {"at": "/height"}, "type": {"at": "/event/type"}}"#)?;
-//! assert_eq!(envelope.render(&json!({ "height": 7 })), json!({ "v": 1, "h": 7 }));
-//! # Ok::<(), String>(())
+//! let envelope = Envelope::parse(r#"{"v": 1, "h": "${record.height}", "type": "${record.event.type}"}"#)?;
+//! assert_eq!(envelope.render(&json!({ "height": 7 }))?, json!({ "v": 1, "h": 7 }));
+//! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 
-use cybermesh_service::mapping::Rule;
-use serde::Deserialize as _;
-use serde_json::Value;
+use std::borrow::Cow;
+
+use cybermesh_mapping::{MappingError, Scope, Template};
+use serde_json::{Map, Value};
+
+/// The only variable of the forwarder's expressions.
+pub(crate) const RECORD: &str = "record";
 
 /// A parsed template.
 #[derive(Clone, Debug)]
@@ -22,10 +26,8 @@ pub struct Envelope(Part);
 
 #[derive(Clone, Debug)]
 enum Part {
-    /// The whole record.
-    Record,
     Constant(Value),
-    Rule(Rule),
+    Template(Template),
     Array(Vec<Part>),
     Object(Vec<(String, Part)>),
 }
@@ -35,7 +37,7 @@ impl Envelope {
     #[must_use]
     pub fn named(name: &str) -> Option<Self> {
         let template = match name {
-            "plain" => return Some(Self(Part::Record)),
+            "plain" => return Part::parse(&"${record}".into()).map(Self).ok(),
             "cloudevents" => include_str!("envelopes/cloudevents.json"),
             "ocsf" => include_str!("envelopes/ocsf.json"),
             "dsmil" => include_str!("envelopes/dsmil.json"),
@@ -44,69 +46,62 @@ impl Envelope {
         Self::parse(template).ok()
     }
 
-    /// Parses a template. The outermost value must be an object that is not a rule, so that every record becomes an
-    /// object.
+    /// Parses a template. The outermost value must be an object, so that every record becomes an object.
     pub fn parse(template: &str) -> Result<Self, String> {
         // serde_json limits nesting to 128 levels, which bounds the recursion in this module.
         let template: Value = serde_json::from_str(template)
             .map_err(|error| format!("the template is invalid JSON: {error}"))?;
-        if !template.is_object() || template.get("at").is_some() {
-            return Err("the template must be a JSON object without the key `at`".to_owned());
+        if !template.is_object() {
+            return Err("the template must be a JSON object".to_owned());
         }
-        Part::parse(&template, "").map(Self)
+        Part::parse(&template).map(Self).map_err(|error| error.to_string())
     }
 
     /// Fills the template with the values of a record's JSON.
-    #[must_use]
-    pub fn render(&self, record: &Value) -> Value {
-        self.0.render(record).unwrap_or_default()
+    pub fn render(&self, record: &Value) -> Result<Value, MappingError> {
+        let scope = Scope { variables: &[(RECORD, record)], home_networks: &[] };
+        Ok(self.0.render(&scope)?.unwrap_or_default())
     }
 }
 
 impl Part {
-    /// Parses the value at `path`. The path serves only the error message.
-    fn parse(value: &Value, path: &str) -> Result<Self, String> {
+    fn parse(value: &Value) -> Result<Self, MappingError> {
         Ok(match value {
-            Value::Object(members) if members.contains_key("at") => {
-                let rule = Rule::deserialize(value)
-                    .map_err(|error| format!("the rule at {path} is invalid: {error}"))?;
-                if let Some(fault) = rule.validation_error() {
-                    return Err(format!("the rule at {path} {fault}"));
-                }
-                Self::Rule(rule)
+            Value::String(text) => {
+                let template = Template::parse(text)?;
+                template.check(&[RECORD])?;
+                Self::Template(template)
             }
             Value::Object(members) => {
                 let mut parts = Vec::new();
                 for (key, member) in members {
-                    parts.push((key.clone(), Self::parse(member, &format!("{path}/{key}"))?));
+                    parts.push((key.clone(), Self::parse(member)?));
                 }
                 Self::Object(parts)
             }
             Value::Array(elements) => {
-                let mut parts = Vec::new();
-                for (index, element) in elements.iter().enumerate() {
-                    parts.push(Self::parse(element, &format!("{path}/{index}"))?);
-                }
-                Self::Array(parts)
+                Self::Array(elements.iter().map(Self::parse).collect::<Result<_, _>>()?)
             }
             constant => Self::Constant(constant.clone()),
         })
     }
 
-    fn render(&self, record: &Value) -> Option<Value> {
-        match self {
-            Self::Record => Some(record.clone()),
+    fn render(&self, scope: &Scope<'_>) -> Result<Option<Value>, MappingError> {
+        Ok(match self {
             Self::Constant(value) => Some(value.clone()),
-            Self::Rule(rule) => rule.json(record),
+            Self::Template(template) => template.whole(scope)?.map(Cow::into_owned),
             Self::Array(parts) => {
-                Some(Value::Array(parts.iter().filter_map(|part| part.render(record)).collect()))
+                let elements = parts.iter().filter_map(|part| part.render(scope).transpose());
+                Some(elements.collect::<Result<_, _>>()?)
             }
             Self::Object(parts) => {
-                let members =
-                    parts.iter().filter_map(|(key, part)| Some((key.clone(), part.render(record)?)));
-                Some(Value::Object(members.collect()))
+                let mut members = Map::new();
+                for (key, part) in parts {
+                    members.extend(part.render(scope)?.map(|member| (key.clone(), member)));
+                }
+                Some(members.into())
             }
-        }
+        })
     }
 }
 
@@ -139,7 +134,7 @@ mod tests {
     }
 
     fn render(name: &str, record: &Value) -> Value {
-        Envelope::named(name).unwrap().render(record)
+        Envelope::named(name).unwrap().render(record).unwrap()
     }
 
     #[test]
@@ -167,35 +162,57 @@ mod tests {
     fn values_keep_their_type_and_missing_values_are_left_out() {
         let template = json!({
             "constants": [true, null, -1.5, "text"],
-            "whole": { "at": ["/null", "/object"] },
-            "list": [{ "at": "/absent" }, { "at": "/number" }, { "at": "/null" }],
-            "table": { "at": "/number", "table": { "3": 30 } },
-            "unlisted": { "at": "/number", "table": { "4": 40 }, "otherwise": "7" },
-            "times": { "at": "/fraction", "times": 100 },
-            "not_a_number": { "at": "/text", "times": 100 },
-            "absent": { "at": "/absent" },
+            "whole": "${record.?null_value.or(record.?object)}",
+            "list": ["${record.absent}", "${record.number}", "${record.null_value}"],
+            "table": "${{3: 30}[?record.number]}",
+            "unlisted": "${{4: 40}[?record.number].orValue('7')}",
+            "times": "${int(record.fraction * 100.0)}",
+            "text": "${record.text} of ${record.number}",
+            "absent": "${record.absent}",
         });
-        let record =
-            json!({ "null": null, "object": { "at": "/text" }, "number": 3, "fraction": 0.25, "text": "a" });
+        let record = json!({ "null_value": null, "object": { "a": "${record.text}" }, "number": 3, "fraction": 0.25, "text": "a" });
         let expected = json!({
-            "constants": [true, null, -1.5, "text"], "whole": { "at": "/text" }, "list": [3], "table": 30,
-            "unlisted": "7", "times": 25,
+            "constants": [true, null, -1.5, "text"], "whole": { "a": "${record.text}" }, "list": [3], "table": 30,
+            "unlisted": "7", "times": 25, "text": "a of 3",
         });
-        assert_eq!(Envelope::parse(&template.to_string()).unwrap().render(&record), expected);
+        assert_eq!(Envelope::parse(&template.to_string()).unwrap().render(&record).unwrap(), expected);
     }
 
     #[test]
-    fn invalid_template_is_refused_with_the_path_of_the_rule() {
+    fn invalid_template_is_refused_with_the_expression() {
         for (template, message) in [
             ("{", "invalid JSON"),
             ("[]", "must be a JSON object"),
-            (r#"{"at": "/event"}"#, "must be a JSON object"),
-            (r#"{"a": [{"at": "event"}]}"#, "the rule at /a/0 has event"),
-            (r#"{"a": {"at": "/event", "tabel": {}}}"#, "the rule at /a is invalid"),
+            (r#"{"a": ["${event.type}"]}"#, "`${event.type}`: unknown variable `event`; use record"),
+            (r#"{"a": "${record.type"}"#, "lacks its `}`"),
         ] {
             let error = Envelope::parse(template).unwrap_err();
             assert!(error.contains(message), "{error}");
         }
+    }
+
+    /// The file has decided records of every topic, each followed by its three envelopes.
+    #[test]
+    fn built_in_envelopes_keep_their_bytes() {
+        let mut lines = include_str!("envelopes/golden.jsonl").lines();
+        let mut topics = std::collections::BTreeSet::new();
+        while let Some(plain) = lines.next() {
+            let record: Value = serde_json::from_str(plain).unwrap();
+            assert_eq!(render("plain", &record).to_string(), plain);
+            for name in ["cloudevents", "ocsf", "dsmil"] {
+                let bytes = render(name, &record).to_string();
+                assert_eq!(bytes.replace(plain, r#""RECORD""#), lines.next().unwrap());
+            }
+            topics.insert(record["topic"].to_string());
+        }
+        assert_eq!(topics.len(), cybermesh_executor::chain::Topic::ALL.len());
+    }
+
+    #[test]
+    fn envelope_carries_a_record_beyond_the_limit_on_results() {
+        let mut record = event();
+        record["event"]["payload"] = "A".repeat(5 << 20).into();
+        assert_eq!(render("cloudevents", &record)["data"], record);
     }
 
     #[test]

@@ -53,6 +53,9 @@ impl Qsl {
         if event["encrypted"] == true {
             return Err("the event's payload is encrypted, but qsl needs a JSON object".to_owned());
         }
+        if !event["migration"].is_null() {
+            return Err("an operator has migrated the event's payload, but qsl cannot say so".to_owned());
+        }
         // The record's `data` has already lost duplicate keys and the last digits of large integers.
         let payload = STANDARD
             .decode(event["payload"].as_str().unwrap_or_default())

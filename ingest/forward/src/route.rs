@@ -1,21 +1,27 @@
 //! Decides whether a sink receives a record, at which destination and in which envelope. The module does no I/O.
 
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use cybermesh_mapping::{Expression, MappingError, Scope, Template, Transforms, Versioned};
 use cybermesh_proto::event_type::is_covered;
-use cybermesh_service::mapping::Rule;
-use serde_json::Value;
+use serde_json::{Value, json};
 
-use crate::envelope::Envelope;
+use crate::envelope::{Envelope, RECORD};
 use crate::qsl::Qsl;
 
 /// The records that a sink receives, and their destinations.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct Selection {
     /// The topics, or `None` for all.
     pub topics: Option<Vec<String>>,
     /// The patterns of event types, or `None` for all records.
     pub types: Option<Vec<String>>,
-    /// The rule for the destination. Without a rule the destination is empty.
-    pub to: Option<Rule>,
+    /// The schema version that the sink reads, and the transforms that lead there. `when` and `to` see their result.
+    pub schema: Option<(u32, Transforms)>,
+    /// The condition for a record.
+    pub when: Option<Expression>,
+    /// The destination. Without a template the destination is empty.
+    pub to: Option<Template>,
     /// The system accepts an empty destination.
     pub has_default_destination: bool,
 }
@@ -50,7 +56,7 @@ pub enum Routed {
     },
     /// The record is not meant for the sink, for this reason.
     Skip(&'static str),
-    /// The record is meant for the sink, but does not fit the envelope.
+    /// The record is meant for the sink, but does not fit the envelope, a transform or an expression.
     DeadLetter {
         /// The destination.
         to: String,
@@ -68,29 +74,34 @@ impl Route {
 
     /// Returns whether the settings name a destination. Any other destination is a value from a record.
     pub(crate) fn lists(&self, to: &str) -> bool {
-        to.is_empty() || self.selection.to.as_ref().is_none_or(|rule| rule.lists(to))
+        to.is_empty() || self.selection.to.as_ref().is_none_or(|template| template.lists(to))
     }
 
     /// Routes the JSON of a record. `now_ms` is the time of sending.
     #[must_use]
     pub fn apply(&self, mut record: Value, now_ms: u64) -> Routed {
-        let to = match self.destination(&record) {
-            Ok(to) => to,
-            Err(reason) => return Routed::Skip(reason),
+        if let Err(reason) = self.select(&record) {
+            return Routed::Skip(reason);
+        }
+        let to = match self.migrate(&mut record).and_then(|()| self.destination(&record)) {
+            Ok(Ok(to)) => to,
+            Ok(Err(reason)) => return Routed::Skip(reason),
+            Err(error) => return Routed::DeadLetter { to: String::new(), reason: error.to_string() },
         };
         if let Value::Object(fields) = &mut record {
             fields.insert("to".to_owned(), to.as_str().into());
         }
-        match &self.format {
-            Format::Template(envelope) => Routed::Deliver { to, body: envelope.render(&record) },
-            Format::Qsl(qsl) => match qsl.render(&record, now_ms) {
-                Ok(body) => Routed::Deliver { to, body },
-                Err(reason) => Routed::DeadLetter { to, reason },
-            },
+        let body = match &self.format {
+            Format::Template(envelope) => envelope.render(&record).map_err(|error| error.to_string()),
+            Format::Qsl(qsl) => qsl.render(&record, now_ms),
+        };
+        match body {
+            Ok(body) => Routed::Deliver { to, body },
+            Err(reason) => Routed::DeadLetter { to, reason },
         }
     }
 
-    fn destination(&self, record: &Value) -> Result<String, &'static str> {
+    fn select(&self, record: &Value) -> Result<(), &'static str> {
         if !self.has_topic(record.get("topic").and_then(Value::as_str).unwrap_or_default()) {
             return Err("the record's topic is not in `topics`");
         }
@@ -104,35 +115,77 @@ impl Route {
         if event_type.is_none() && matches!(self.format, Format::Qsl(_)) {
             return Err("the record has no event, which the envelope qsl requires");
         }
+        Ok(())
+    }
+
+    /// Brings an event whose type has a transform to the sink's schema. `transformed_from` keeps what was decided.
+    fn migrate(&self, record: &mut Value) -> Result<(), MappingError> {
+        let (Some((schema, transforms)), Some(event @ Value::Object(_))) =
+            (&self.selection.schema, record.get_mut("event"))
+        else {
+            return Ok(());
+        };
+        let event_type = event["type"].as_str().unwrap_or_default();
+        let version = event["schema_version"].as_u64().and_then(|version| u32::try_from(version).ok());
+        if version == Some(*schema) || transforms.targets().all(|(known, _)| known != event_type) {
+            return Ok(());
+        }
+        let labels = event["labels"].as_object().into_iter().flatten();
+        let labels = labels.filter_map(|(name, value)| Some((name.clone(), value.as_str()?.to_owned())));
+        let old = Versioned {
+            version: version.unwrap_or(0),
+            data: event["data"].clone(),
+            labels: labels.collect(),
+        };
+        let Versioned { version: new_version, data, labels } =
+            transforms.migrate(event_type, old, *schema)?;
+        event["transformed_from"] =
+            json!({ "schema_version": version, "labels": event["labels"], "payload": event["payload"] });
+        event["schema_version"] = new_version.into();
+        event["labels"] = Value::from_iter(labels);
+        if data != event["data"] {
+            event["payload"] = STANDARD.encode(data.to_string()).into();
+            event["data"] = data;
+        }
+        Ok(())
+    }
+
+    /// Returns the destination, or the reason to skip the record.
+    fn destination(&self, record: &Value) -> Result<Result<String, &'static str>, MappingError> {
+        let scope = Scope { variables: &[(RECORD, record)], home_networks: &[] };
+        if let Some(when) = &self.selection.when
+            && !when.holds(&scope)?
+        {
+            return Ok(Err("`when` is false for the record"));
+        }
         let to = match &self.selection.to {
-            Some(rule) => rule.value(record),
+            Some(template) => template.text(&scope)?,
             None => Some(String::new()),
         };
-        match to {
+        Ok(match to {
             Some(to) if !to.is_empty() || self.selection.has_default_destination => Ok(to),
             _ => Err("`to` gives no destination for the record"),
-        }
+        })
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
-
     use super::*;
 
     fn route(types: &[&str]) -> Route {
-        let to = json!({"at": "/event/layer", "table": {"3": "L3_IN", "5": ""}});
+        let to = "${{3: 'L3_IN', 5: '', 6: 'L6_IN'}[?record.event.layer]}";
         let selection = Selection {
             topics: Some(vec!["control.events.v1".to_owned()]),
             types: Some(types.iter().map(|pattern| (*pattern).to_owned()).collect()),
-            to: Some(serde_json::from_value(to).unwrap()),
-            has_default_destination: false,
+            when: Some(Expression::parse("record.event.layer != 6 && 12 / record.event.layer > 0").unwrap()),
+            to: Some(Template::parse(to).unwrap()),
+            ..Selection::default()
         };
         Route {
             selection,
             proof: false,
-            format: Format::Template(Envelope::parse(r#"{"s": {"at": "/to"}}"#).unwrap()),
+            format: Format::Template(Envelope::parse(r#"{"s": "${record.to}"}"#).unwrap()),
         }
     }
 
@@ -147,6 +200,69 @@ mod tests {
     }
 
     #[test]
+    fn failing_expression_makes_a_dead_letter_that_names_it() {
+        let routed = route(&["*"]).apply(event("Anomaly.Seen.v1", 0), 0);
+        assert!(
+            matches!(&routed, Routed::DeadLetter { reason, .. } if reason.contains("12 / record")),
+            "{routed:?}"
+        );
+    }
+
+    /// Routes an event to a sink with `schema = 3`, whose `when` reads the new payload.
+    fn migrated(envelope: &str, event: &Value) -> Routed {
+        let transforms = json!([
+            { "type": "Login.Fail.v1", "from": 1, "to": 2, "payload": "{'user': data.name}" },
+            { "type": "Login.Fail.v1", "from": 2, "to": 3, "labels": { "user": "${data.user}" } },
+        ]);
+        let selection = Selection {
+            schema: Some((3, serde_json::from_value(transforms).unwrap())),
+            when: Some(Expression::parse("has(record.event.data.user)").unwrap()),
+            has_default_destination: true,
+            ..Selection::default()
+        };
+        let format = Format::Template(Envelope::named(envelope).unwrap());
+        Route { selection, format, proof: false }.apply(json!({ "event": event }), 0)
+    }
+
+    fn login(event_type: &str, version: u32, data: &Value, labels: &Value) -> Value {
+        let payload = STANDARD.encode(data.to_string());
+        json!({ "type": event_type, "schema_version": version, "data": data, "payload": payload, "labels": labels })
+    }
+
+    #[test]
+    fn transformed_event_says_so_and_keeps_the_decided_fields() {
+        let old = login("Login.Fail.v1", 1, &json!({ "name": "eve" }), &json!({ "a": "b" }));
+        let mut new =
+            login("Login.Fail.v1", 3, &json!({ "user": "eve" }), &json!({ "a": "b", "user": "eve" }));
+        let mark = json!({ "schema_version": 1, "labels": { "a": "b" }, "payload": old["payload"] });
+        new["transformed_from"] = mark.clone();
+        let body = json!({ "event": new, "to": "" });
+        assert_eq!(migrated("plain", &old), Routed::Deliver { to: String::new(), body });
+        let body = json!({ "stream": "", "payload": { "user": "eve" }, "transformed_from": mark });
+        assert_eq!(migrated("dsmil", &old), Routed::Deliver { to: String::new(), body });
+    }
+
+    #[test]
+    fn event_of_the_schema_or_of_another_type_stays_as_it_is() {
+        for (event_type, version) in [("Login.Fail.v1", 3), ("Anomaly.Seen.v1", 1)] {
+            let event = login(event_type, version, &json!({ "user": "eve" }), &json!({}));
+            let body = json!({ "event": event, "to": "" });
+            assert_eq!(migrated("plain", &event), Routed::Deliver { to: String::new(), body });
+        }
+    }
+
+    #[test]
+    fn event_that_cannot_reach_the_schema_is_a_dead_letter() {
+        for (version, why) in [(1, "lacks a value"), (4, "no [[transform]]")] {
+            let routed = migrated("plain", &login("Login.Fail.v1", version, &json!({}), &json!({})));
+            assert!(
+                matches!(&routed, Routed::DeadLetter { reason, .. } if reason.contains(why)),
+                "{routed:?}"
+            );
+        }
+    }
+
+    #[test]
     fn record_outside_the_selection_is_skipped_with_the_reason() {
         for (pattern, record, why) in [
             ("*", json!({"topic": "control.audit.v1"}), "`topics`"),
@@ -155,6 +271,7 @@ mod tests {
             ("*", event("Rule.Requested.v1", 3), "no pattern"),
             ("*", event("Anomaly.Seen.v1", 4), "no destination"),
             ("*", event("Anomaly.Seen.v1", 5), "no destination"),
+            ("*", event("Anomaly.Seen.v1", 6), "`when`"),
         ] {
             let routed = route(&[pattern]).apply(record, 0);
             assert!(matches!(routed, Routed::Skip(reason) if reason.contains(why)), "{why}: {routed:?}");

@@ -8,12 +8,13 @@ use std::path::{Path, PathBuf};
 
 use cybermesh_executor::chain::Topic;
 use cybermesh_executor::outbound;
+use cybermesh_mapping::{Expression, Template, Transforms};
 use cybermesh_proto::event_type::is_type_pattern;
 use cybermesh_service::credentials::Access;
-use cybermesh_service::mapping::Rule;
 use cybermesh_service::toml_error;
 use serde::Deserialize;
 
+use crate::envelope::RECORD;
 use crate::route::Selection;
 use crate::sinks::System;
 
@@ -65,6 +66,8 @@ pub enum EnvelopeSetting {
 struct File {
     #[serde(default)]
     sink: Vec<SinkTable>,
+    #[serde(default)]
+    transform: Transforms,
 }
 
 #[derive(Deserialize)]
@@ -81,7 +84,9 @@ struct SinkTable {
     envelope: Option<String>,
     #[serde(default)]
     proof: bool,
-    to: Option<Rule>,
+    when: Option<Expression>,
+    schema: Option<u32>,
+    to: Option<Template>,
     #[serde(default)]
     begin: Begin,
     ca: Option<PathBuf>,
@@ -116,7 +121,7 @@ pub fn parse_settings(text: &str, folder: &Path) -> Result<Vec<SinkSettings>, St
         if !names.insert(name) {
             return Err(format!("two sinks have the name {name}"));
         }
-        sinks.push(table.settings(folder).map_err(|why| format!("sink {name}: {why}"))?);
+        sinks.push(table.settings(folder, &file.transform).map_err(|why| format!("sink {name}: {why}"))?);
     }
     Ok(sinks)
 }
@@ -127,13 +132,13 @@ fn is_name(name: &str) -> bool {
 }
 
 impl SinkTable {
-    fn settings(&self, folder: &Path) -> Result<SinkSettings, String> {
+    fn settings(&self, folder: &Path, transforms: &Transforms) -> Result<SinkSettings, String> {
         let system = self.system(folder)?;
         self.check_keys(system.kind())?;
         Ok(SinkSettings {
             name: self.name.clone(),
             begin: self.begin,
-            selection: self.selection(&system)?,
+            selection: self.selection(&system, transforms)?,
             envelope: self.envelope(folder)?,
             proof: self.proof,
             system,
@@ -176,11 +181,13 @@ impl SinkTable {
     fn check_keys(&self, kind: &str) -> Result<(), String> {
         const RECORDS: &[&str] = &["redis", "kafka", "http", "eventbridge"];
         const TLS: &[&str] = &["redis", "postgres", "http"];
-        let keys: [(&str, bool, &[&str]); 13] = [
+        let keys: [(&str, bool, &[&str]); 15] = [
             ("topics", self.topics.is_some(), RECORDS),
             ("types", self.types.is_some(), RECORDS),
             ("envelope", self.envelope.is_some(), RECORDS),
             ("proof", self.proof, RECORDS),
+            ("when", self.when.is_some(), RECORDS),
+            ("schema", self.schema.is_some(), RECORDS),
             ("to", self.to.is_some(), RECORDS),
             ("signing_key", self.signing_key.is_some(), RECORDS),
             ("ca", self.ca.is_some(), TLS),
@@ -202,7 +209,7 @@ impl SinkTable {
         Ok(())
     }
 
-    fn selection(&self, system: &System) -> Result<Selection, String> {
+    fn selection(&self, system: &System, transforms: &Transforms) -> Result<Selection, String> {
         for (key, list) in [("topics", &self.topics), ("types", &self.types)] {
             if list.as_ref().is_some_and(Vec::is_empty) {
                 return Err(format!("`{key}` is empty; remove the key to send all records"));
@@ -225,20 +232,21 @@ impl SinkTable {
             ));
         }
         let has_default_destination = matches!(system, System::Http { .. } | System::Postgres { .. });
-        match &self.to {
-            None if !has_default_destination => {
-                return Err("`to` is missing; it names the stream, topic or event bus".into());
-            }
-            None => {}
-            Some(rule) => {
-                if let Some(why) = rule.validation_error() {
-                    return Err(format!("`to` {why}"));
-                }
-            }
+        if self.to.is_none() && !has_default_destination {
+            return Err("`to` is missing; it names the stream, topic or event bus".into());
+        }
+        self.to.iter().try_for_each(|to| to.check(&[RECORD])).map_err(|error| error.to_string())?;
+        self.when.iter().try_for_each(|when| when.check(&[RECORD])).map_err(|error| error.to_string())?;
+        if let Some(schema) = self.schema
+            && transforms.targets().all(|(_, version)| version != schema)
+        {
+            return Err(format!("`schema` is {schema}, but no [[transform]] has `to = {schema}`"));
         }
         Ok(Selection {
             topics: self.topics.clone(),
             types: self.types.clone(),
+            schema: self.schema.map(|schema| (schema, transforms.clone())),
+            when: self.when.clone(),
             to: self.to.clone(),
             has_default_destination,
         })
@@ -249,6 +257,9 @@ impl SinkTable {
             (name @ ("qsl" | "dsmil"), _) if self.proof => Err(format!(
                 "the envelope {name} has no field for a proof; remove `proof`, or choose another envelope"
             )),
+            ("qsl", _) if self.schema.is_some() => {
+                Err("the envelope qsl vouches for the producer's own payload; remove `schema`".into())
+            }
             ("qsl", Some(key)) => Ok(EnvelopeSetting::Qsl(folder.join(key))),
             ("qsl", None) => Err("the envelope qsl needs a `signing_key`".into()),
             (_, Some(_)) => Err("`signing_key` applies only to the envelope qsl".into()),
@@ -297,6 +308,13 @@ mod tests {
             ("topics = ['control.dlq.v1']\ntypes = ['*']", "control.dlq.v1 has none; remove `types`"),
             ("envelope = 'qsl'", "needs a `signing_key`"),
             ("envelope = 'dsmil'\nproof = true", "no field for a proof"),
+            ("when = 'event.layer == 3'", "unknown variable `event`"),
+            ("when = 'record.sizes()'", "line 5: invalid expression `record.sizes()`: no function"),
+            ("schema = 2", "no [[transform]] has `to = 2`"),
+            (
+                "schema = 2\nenvelope = 'qsl'\n[[transform]]\ntype = 'A.B.v1'\nfrom = 1\nto = 2",
+                "remove `schema`",
+            ),
             ("signing_key = 'k'", "only to the envelope qsl"),
             ("[[sink]]\nname = 'a'\nhttp = 'http://h'", "two sinks"),
             ("[[sink]]\nname = '../a'\nhttp = 'http://h'", "sink 2"),
@@ -306,7 +324,8 @@ mod tests {
             ("redis = 'redis://:hunter2@bus", "line 3"),
             ("redis = 'redis://:hunter2@bus'", "`to` is missing"),
             ("kafka = 'kafka://u:hunter2@k:1'\nto = 'S'", "`kafka` takes no URL"),
-            ("kafka = 'k:1'\nto = { at = 'topic' }", "does not begin with /"),
+            ("kafka = 'k:1'\nto = '${topic}'", "unknown variable `topic`"),
+            ("kafka = 'k:1'\nto = { at = '/topic' }", "write a constant"),
             ("postgres = 'postgresql://u:hunter2@db'\nto = 'S'", "`to` does not apply to postgres"),
         ];
         let with_redis = with_redis.map(|(keys, why)| (format!("{REDIS}\n{keys}"), why));

@@ -11,7 +11,7 @@ use crate::qsl::Qsl;
 use crate::sinks::AnySink;
 use crate::{EnvelopeSetting, Format, Route, SinkFiles, SinkSettings, parse_settings};
 
-/// Maximum size of the configuration file and of a template, enough for thousands of rules.
+/// Maximum size of the configuration file and of a template, enough for thousands of expressions.
 const CONFIG_BYTES_MAX: usize = 1024 * 1024;
 const REMEDY: &str = "correct the file of --config; docs/reference/forward.md lists its keys";
 

@@ -1,74 +1,54 @@
-//! The progress of a Redis source, and the plan for its next batch.
+//! The progress of a source that can read its records again, and the plan for its next batch.
 //!
-//! Clients can delete any entry of a Redis stream, so an entry's position does not determine its sequence number.
-//! The gateway therefore stores a batch's numbers in the [`Cursor`] before it signs an event. An entry that is read
-//! again gets its reserved number only if it gives the same event. No other entry ever gets that number.
+//! Redis entries can be deleted and log files removed, so a record's position does not determine its sequence numbers.
+//! The gateway therefore stores a batch's numbers in the [`Cursor`] before it signs an event. A record that is read
+//! again gets a reserved number only if it gives the same event. No other record ever gets that number.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-use cybermesh_client::{UnsignedEvent, unused_seq};
-use cybermesh_ingest::source::Record;
-use cybermesh_proto::{Code, ItemId, Refusal};
+use cybermesh_client::submitter::{Fate, Submitter};
+use cybermesh_client::{BATCH_EVENTS_MAX, UnsignedEvent, unused_seq};
+use cybermesh_proto::message::pb::event::v1::Event;
+use cybermesh_proto::{ItemId, Refusal};
+use cybermesh_service::Failure;
 
 use super::{Checkpoint, DirectSource, Origin};
 
-/// The field that contains an entry's record.
-const RECORD_FIELD: &[u8] = b"json";
-
-/// The ID of an entry. The default, `0-0`, precedes all entries.
+/// The place of a record in its source: the ID of a Redis entry, or the number of a file and the offset after a line.
+/// The default, `0-0`, precedes all records.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
-pub struct EntryId {
-    /// The time at which Redis added the entry, unless the writer chose the ID.
-    pub time_ms: u64,
-    /// The number among the entries of that millisecond.
-    pub number: u64,
-}
+pub(crate) struct Position(pub(crate) u64, pub(crate) u64);
 
-impl EntryId {
-    /// Parses an ID such as `1790000000000-3`.
-    #[must_use]
-    pub fn parse(text: &str) -> Option<Self> {
-        let (time_ms, number) = text.split_once('-')?;
-        Some(Self { time_ms: time_ms.parse().ok()?, number: number.parse().ok()? })
+impl Position {
+    /// Parses a position such as `1790000000000-3`.
+    pub(crate) fn parse(text: &str) -> Option<Self> {
+        let (major, minor) = text.split_once('-')?;
+        Some(Self(major.parse().ok()?, minor.parse().ok()?))
     }
 }
 
-impl fmt::Display for EntryId {
+impl fmt::Display for Position {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(formatter, "{}-{}", self.time_ms, self.number)
+        write!(formatter, "{}-{}", self.0, self.1)
     }
 }
 
-/// An entry of a Redis stream.
-#[derive(Clone, Debug)]
-pub struct Entry {
-    /// The entry's ID.
-    pub id: EntryId,
-    /// The names and values of the fields.
-    pub fields: Vec<(Vec<u8>, Vec<u8>)>,
+/// A record's position and the result of its mapping. A filtered record has no events.
+pub(crate) type MappedRecord = (Position, Result<Vec<Event>, Refusal>);
+
+/// Returns the first records whose events fit into one batch.
+pub(crate) fn first_batch(records: impl Iterator<Item = MappedRecord>) -> Vec<MappedRecord> {
+    let mut count = 0_usize;
+    let fitting = records.take_while(|(_, events)| {
+        count = count.saturating_add(events.as_ref().map_or(0, Vec::len));
+        count <= BATCH_EVENTS_MAX
+    });
+    fitting.collect()
 }
 
-impl Entry {
-    /// Returns the field `json`, or else the object of all fields, with the time of the ID.
-    fn record(&self) -> Result<Record, Refusal> {
-        let value = match self.fields.iter().find(|(name, _)| name == RECORD_FIELD) {
-            Some((_, json)) => json.clone(),
-            None => self.object().ok_or_else(|| {
-                Refusal::new(Code::EventMalformed, "a field of the entry is not valid UTF-8")
-            })?,
-        };
-        Ok(Record { value: Some(value), time_ms: self.id.time_ms, ..Record::default() })
-    }
-
-    fn object(&self) -> Option<Vec<u8>> {
-        let mut object = BTreeMap::new();
-        for (name, value) in &self.fields {
-            object.insert(std::str::from_utf8(name).ok()?, std::str::from_utf8(value).ok()?);
-        }
-        serde_json::to_vec(&object).ok()
-    }
-}
+/// A record's position, and the index of one of its events.
+type Slot = (Position, usize);
 
 /// The sequence number of an event that may have been sent.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -82,54 +62,62 @@ fn id_prefix(id: ItemId) -> u128 {
     id.0.as_bytes().first_chunk().map_or(0, |bytes| u128::from_be_bytes(*bytes))
 }
 
-/// The value of a source's key: `ENTRY CHECKPOINT`, and a line `ENTRY SEQ EVENT` for each reserved number.
+/// A source's progress. Its text is `POSITION CHECKPOINT`, and a line `POSITION INDEX SEQ EVENT` for each reserved number.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Cursor {
-    /// The last entry that has a final event or a dead letter.
-    pub after: EntryId,
+pub(crate) struct Cursor {
+    /// The last record that is finished: its events are final, or it is filtered or a dead letter.
+    pub(crate) after: Position,
     /// The key, the mapping, and the lowest sequence number that was never reserved.
-    pub checkpoint: Checkpoint,
-    reserved: BTreeMap<EntryId, Reservation>,
+    pub(crate) checkpoint: Checkpoint,
+    reserved: BTreeMap<Slot, Reservation>,
 }
 
-/// The events and dead letters of consecutive entries.
+/// The events and dead letters of consecutive records.
 #[derive(Debug)]
-pub struct Plan {
+pub(crate) struct Plan {
     /// The cursor to store before any event is signed.
-    pub before: Cursor,
-    /// The cursor to store with the dead letters, once all events are final.
-    pub after: Cursor,
-    /// The entries that give an event.
-    pub events: Vec<(Entry, UnsignedEvent)>,
-    /// The entries that give no event. These entries use no new sequence number.
-    pub dead_letters: Vec<(Entry, Refusal)>,
+    pub(crate) before: Cursor,
+    pub(crate) events: Vec<UnsignedEvent>,
+    /// The slot of each event.
+    slots: Vec<Slot>,
+    /// The result, if all events become final.
+    outcome: Outcome,
+}
+
+/// The result of a batch.
+#[derive(Debug)]
+pub(crate) struct Outcome {
+    /// The cursor to store with the dead letters.
+    pub(crate) cursor: Cursor,
+    /// The number of finished records, counted from the start of the batch.
+    pub(crate) finished: usize,
+    /// The first refusal of each record that has one. The record's other events are unaffected.
+    pub(crate) dead_letters: BTreeMap<Position, Refusal>,
 }
 
 impl Cursor {
-    /// Creates the cursor of a source without a key. [`Self::plan`] skips the numbers that the chain has seen.
-    #[must_use]
-    pub const fn new(after: EntryId, origin: Origin) -> Self {
+    /// Creates the cursor of a source without a stored one. [`Self::plan`] skips the numbers that the chain has seen.
+    pub(crate) const fn new(after: Position, origin: Origin) -> Self {
         Self { after, checkpoint: Checkpoint { origin, next_seq: 1 }, reserved: BTreeMap::new() }
     }
 
-    /// Parses the value of a key. Returns `None` if the text is not a cursor.
-    #[must_use]
-    pub fn parse(text: &str) -> Option<Self> {
+    /// Returns `None` if the text is not a cursor.
+    pub(crate) fn parse(text: &str) -> Option<Self> {
         let mut lines = text.lines();
         let (after, checkpoint) = lines.next()?.split_once(' ')?;
         let mut reserved = BTreeMap::new();
         for line in lines {
-            let (entry, rest) = line.split_once(' ')?;
-            let (seq, event) = rest.split_once(' ')?;
-            let event = u128::from_str_radix(event, 16).ok()?;
-            reserved.insert(EntryId::parse(entry)?, Reservation { seq: seq.parse().ok()?, event });
+            let words: Vec<_> = line.split(' ').collect();
+            let [position, index, seq, event] = *words.as_slice() else { return None };
+            let reservation =
+                Reservation { seq: seq.parse().ok()?, event: u128::from_str_radix(event, 16).ok()? };
+            reserved.insert((Position::parse(position)?, index.parse().ok()?), reservation);
         }
-        Some(Self { after: EntryId::parse(after)?, checkpoint: Checkpoint::parse(checkpoint)?, reserved })
+        Some(Self { after: Position::parse(after)?, checkpoint: Checkpoint::parse(checkpoint)?, reserved })
     }
 
-    /// Continues at the same entry with another mapping or key. Another key has streams of its own.
-    #[must_use]
-    pub fn with_origin(mut self, origin: Origin) -> Self {
+    /// Continues at the same record with another mapping or key. Another key has streams of its own.
+    pub(crate) fn with_origin(mut self, origin: Origin) -> Self {
         if origin.producer != self.checkpoint.origin.producer {
             return Self::new(self.after, origin);
         }
@@ -137,79 +125,144 @@ impl Cursor {
         self
     }
 
-    /// Gives up the numbers of these entries, so that the next plan assigns new ones.
-    #[must_use]
-    pub fn without(mut self, entries: &BTreeSet<EntryId>) -> Self {
-        self.reserved.retain(|entry, _| !entries.contains(entry));
-        self
+    /// Returns the last record with a reserved number, or `None` if no batch is open.
+    pub(crate) fn open_until(&self) -> Option<Position> {
+        self.reserved.keys().next_back().map(|(position, _)| *position)
     }
 
-    /// Plans the batch for the entries that follow the cursor. `highest_seq` is the highest number that the chain
-    /// has seen in the stream, and `check` refuses the events that the nodes would refuse.
-    #[must_use]
-    pub fn plan(
+    /// Gives up the open batch, whose records cannot be read again. Its numbers stay used.
+    pub(crate) fn abandon(&mut self) {
+        self.reserved.clear();
+    }
+
+    /// Plans a batch with the proven state of the stream. Records without events do not wait for the nodes.
+    pub(crate) async fn plan_with(
         &self,
-        mut entries: Vec<Entry>,
-        source: &DirectSource,
+        submitter: &mut Submitter,
+        (source, stream): (&DirectSource, u32),
+        records: Vec<MappedRecord>,
+    ) -> Plan {
+        if !records.iter().any(|(_, events)| events.as_ref().is_ok_and(|events| !events.is_empty())) {
+            return self.plan(records, stream, 0, |_| Ok(()));
+        }
+        let state = submitter.state().await;
+        let highest_seq = state.stream.top;
+        if highest_seq >= self.checkpoint.next_seq {
+            tracing::warn!(event = "gateway_numbers_skipped", source = source.name.as_str(), highest_seq);
+        }
+        self.plan(records, stream, highest_seq, |event| {
+            state.check(event).inspect_err(|_| source.mapping.tally().refuse_event())
+        })
+    }
+
+    /// Plans the batch for the records that follow the cursor. `highest_seq` is the highest number that the chain
+    /// has seen in the stream, and `check` refuses the events that the nodes would refuse.
+    pub(crate) fn plan(
+        &self,
+        mut records: Vec<MappedRecord>,
+        stream: u32,
         highest_seq: u64,
         check: impl Fn(&UnsignedEvent) -> Result<(), Refusal>,
     ) -> Plan {
         // An open batch does not grow, or two processes would replace each other's reservations instead of finishing.
-        if let Some(last) = self.reserved.keys().next_back()
-            && entries.first().is_some_and(|first| first.id <= *last)
+        if let Some(last) = self.open_until()
+            && records.first().is_some_and(|(first, _)| *first <= last)
         {
-            entries.retain(|entry| entry.id <= *last);
+            records.retain(|(position, _)| *position <= last);
         }
-        let last = entries.last().map_or(self.after, |entry| entry.id);
-        let mut checkpoint = self.checkpoint.clone();
-        checkpoint.next_seq = unused_seq(checkpoint.next_seq, highest_seq);
-        // The entries may be only the start of an open batch, whose other entries keep their numbers.
-        let mut unread = self.reserved.clone();
-        unread.retain(|entry, _| *entry > last);
-        let mut reserved = unread.clone();
+        let last = records.last().map_or(self.after, |(position, _)| *position);
+        let mut before = self.clone();
+        before.checkpoint.next_seq = unused_seq(before.checkpoint.next_seq, highest_seq);
+        // The records may be only the start of an open batch, whose other records keep their numbers.
+        before.reserved.retain(|(position, _), _| *position > last);
+        let unread = before.reserved.clone();
+        let finished = records.len();
         let mut events = Vec::new();
-        let mut dead_letters = Vec::new();
-        for entry in entries {
-            match self.event(&entry, source, checkpoint.next_seq, &check) {
-                Ok(event) => {
-                    checkpoint.next_seq = checkpoint.next_seq.max(event.seq.saturating_add(1));
-                    reserved.insert(entry.id, Reservation { seq: event.seq, event: id_prefix(event.id) });
-                    events.push((entry, event));
+        let mut slots = Vec::new();
+        let mut dead_letters = BTreeMap::new();
+        for (position, mapped) in records {
+            let mut refusal = mapped.as_ref().err().cloned();
+            for (index, fields) in mapped.into_iter().flatten().enumerate() {
+                let slot = (position, index);
+                match self.event(slot, fields, (stream, before.checkpoint.next_seq), &check) {
+                    Ok(event) => {
+                        before.checkpoint.next_seq =
+                            before.checkpoint.next_seq.max(event.seq.saturating_add(1));
+                        before
+                            .reserved
+                            .insert(slot, Reservation { seq: event.seq, event: id_prefix(event.id) });
+                        events.push(event);
+                        slots.push(slot);
+                    }
+                    Err(refused) => refusal = refusal.or(Some(refused)),
                 }
-                Err(refusal) => dead_letters.push((entry, refusal)),
             }
+            dead_letters.extend(refusal.map(|refusal| (position, refusal)));
         }
-        let before = Self { after: self.after, checkpoint: checkpoint.clone(), reserved };
-        let after = Self { after: last, checkpoint, reserved: unread };
-        Plan { before, after, events, dead_letters }
+        let cursor = Self { after: last, checkpoint: before.checkpoint.clone(), reserved: unread };
+        Plan { before, events, slots, outcome: Outcome { cursor, finished, dead_letters } }
     }
 
-    /// Returns the entry's reserved event if the mapping reproduces it, or else a new event with `next_seq`.
+    /// Returns the slot's reserved event if the mapping reproduces it, or else a new event with `next_seq`.
     fn event(
         &self,
-        entry: &Entry,
-        source: &DirectSource,
-        next_seq: u64,
+        slot: Slot,
+        fields: Event,
+        (stream, next_seq): (u32, u64),
         check: &impl Fn(&UnsignedEvent) -> Result<(), Refusal>,
     ) -> Result<UnsignedEvent, Refusal> {
-        let fields = source.mapping.event(&entry.record()?)?;
         let producer = self.checkpoint.origin.producer;
-        if let Some(reservation) = self.reserved.get(&entry.id) {
-            let event = UnsignedEvent::new(fields.clone(), producer, source.stream, reservation.seq)?;
+        if let Some(reservation) = self.reserved.get(&slot) {
+            let event = UnsignedEvent::new(fields.clone(), producer, stream, reservation.seq)?;
             if id_prefix(event.id) == reservation.event {
                 return Ok(event);
             }
         }
-        let event = UnsignedEvent::new(fields, producer, source.stream, next_seq)?;
+        let event = UnsignedEvent::new(fields, producer, stream, next_seq)?;
         check(&event).map(|()| event)
+    }
+}
+
+impl Plan {
+    /// Signs and sends the events. The caller has stored [`Self::before`].
+    pub(crate) async fn settle(self, submitter: &mut Submitter, source: &str) -> Result<Outcome, Failure> {
+        let fates = submitter.settle(&self.events).await?;
+        if fates.contains(&Fate::NumberTaken) {
+            let error = "other events have used the sequence numbers; no other program may use this key";
+            tracing::warn!(event = "gateway_retry", source, error);
+        }
+        Ok(self.outcome(fates))
+    }
+
+    /// Combines the plan with the fate of each event. If other events have taken numbers, the batch stays open, and
+    /// the next plan replaces those numbers.
+    pub(crate) fn outcome(self, fates: Vec<Fate>) -> Outcome {
+        let Self { mut before, slots, mut outcome, .. } = self;
+        let mut taken = BTreeSet::new();
+        for (slot, fate) in slots.into_iter().zip(fates) {
+            match fate {
+                Fate::Decided { .. } => {}
+                Fate::Refused(refusal) => {
+                    outcome.dead_letters.entry(slot.0).or_insert(refusal);
+                }
+                Fate::NumberTaken => {
+                    taken.insert(slot);
+                }
+            }
+        }
+        if taken.is_empty() {
+            return outcome;
+        }
+        before.reserved.retain(|slot, _| !taken.contains(slot));
+        Outcome { cursor: before, finished: 0, dead_letters: BTreeMap::new() }
     }
 }
 
 impl fmt::Display for Cursor {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(formatter, "{} {}", self.after, self.checkpoint)?;
-        for (entry, Reservation { seq, event }) in &self.reserved {
-            write!(formatter, "\n{entry} {seq} {event:032x}")?;
+        for ((position, index), Reservation { seq, event }) in &self.reserved {
+            write!(formatter, "\n{position} {index} {seq} {event:032x}")?;
         }
         Ok(())
     }
@@ -217,40 +270,50 @@ impl fmt::Display for Cursor {
 
 #[cfg(test)]
 mod tests {
-    use cybermesh_proto::event::SignedEvent;
-    use cybermesh_proto::{Digest, Kid};
+    use cybermesh_proto::hash::sha256;
+    use cybermesh_proto::{Code, Digest, Kid};
 
     use super::*;
-    use crate::Settings;
 
-    fn source(severity: u32) -> DirectSource {
-        let text = format!(
-            "network = 'n'\ntenant = 't'\nredis = 'redis://bus'\n[[source]]\nredis = 'in'\nnumber = 1\nformat = 'json'
-            [source.event]\ntype = {{ at = '/type', otherwise = 'A.B.v1' }}\nentity_kind = 'host'\nconfidence_bp = 1
-            severity_id = {severity}\nentity_value = {{ at = '/host' }}"
-        );
-        Settings::parse(&text).unwrap().direct.remove(0)
+    const DECIDED: Fate = Fate::Decided { outcome: Code::EventApplied, height: 1 };
+
+    fn event(event_type: &str, severity_id: u32) -> Event {
+        Event {
+            r#type: event_type.into(),
+            schema_version: 1,
+            network: "n".into(),
+            tenant: "t".into(),
+            created_at_ms: 1,
+            entity_kind: "host".into(),
+            entity_value: "a".into(),
+            severity_id,
+            confidence_bp: 1,
+            content_sha256: sha256(&[]).as_bytes().to_vec(),
+            ..Event::default()
+        }
     }
 
-    fn entry(time_ms: u64, fields: &[(&str, &[u8])]) -> Entry {
-        let fields = fields.iter().map(|(name, value)| (name.as_bytes().to_vec(), value.to_vec()));
-        Entry { id: EntryId { time_ms, number: 0 }, fields: fields.collect() }
+    fn record(number: u64, types: &[&str]) -> MappedRecord {
+        (Position(number, 0), Ok(types.iter().map(|event_type| event(event_type, 1)).collect()))
     }
 
-    fn entries(times: &[u64]) -> Vec<Entry> {
-        times.iter().map(|time_ms| entry(*time_ms, &[("host", b"a")])).collect()
+    fn records(numbers: &[u64]) -> Vec<MappedRecord> {
+        numbers.iter().map(|number| record(*number, &["A.B.v1"])).collect()
     }
 
     fn start() -> Cursor {
-        Cursor::new(EntryId::default(), Origin { producer: Kid(Digest::ZERO), mapping: "m".into() })
+        Cursor::new(Position::default(), Origin { producer: Kid(Digest::ZERO), mapping: "m".into() })
     }
 
-    /// Plans a batch as a process that has just read the cursor from Redis.
-    fn plan(cursor: &Cursor, entries: Vec<Entry>, severity: u32, highest_seq: u64) -> Plan {
+    /// Plans a batch as a process that has just read the stored cursor.
+    fn plan(cursor: &Cursor, records: Vec<MappedRecord>, highest_seq: u64) -> Plan {
         let cursor = Cursor::parse(&cursor.to_string()).unwrap();
-        cursor.plan(entries, &source(severity), highest_seq, |event| {
-            if event.event_type == "A.B.v1" { Ok(()) } else { deny(event) }
-        })
+        cursor.plan(
+            records,
+            64,
+            highest_seq,
+            |event| if event.event_type == "A.B.v1" { Ok(()) } else { deny(event) },
+        )
     }
 
     fn deny(_: &UnsignedEvent) -> Result<(), Refusal> {
@@ -258,84 +321,90 @@ mod tests {
     }
 
     fn numbers(plan: &Plan) -> Vec<u64> {
-        plan.events.iter().map(|(_, event)| event.seq).collect()
+        plan.events.iter().map(|event| event.seq).collect()
     }
 
     #[test]
-    fn refused_entries_use_no_number() {
-        let batch = vec![
-            entry(1, &[("id", b"7"), ("json", br#"{"host":"a"}"#)]),
-            entry(2, &[("json", b"{")]),
-            entry(3, &[("host", b"\xff")]),
-            entry(4, &[("host", b"a"), ("type", b"C.D.v1")]),
-            entry(5, &[("port", b"22"), ("host", b"b")]),
-        ];
-        let plan = plan(&start(), batch, 1, 0);
-        let codes: Vec<_> = plan.dead_letters.iter().map(|(_, refusal)| refusal.code).collect();
-        assert_eq!(codes, [Code::EventMalformed, Code::EventMalformed, Code::AuthzDenyType]);
-        assert_eq!(numbers(&plan), [1, 2]);
-        let event = SignedEvent::decode_unsigned(&plan.events[1].1.bytes).unwrap();
-        assert_eq!((event.stream, event.created_at_ms), (64, 5));
-        assert_eq!(&event.payload[..], br#"{"host":"b","port":"22"}"#);
-        assert_eq!(plan.before.after, EntryId::default());
-        assert_eq!((plan.after.after.time_ms, plan.after.checkpoint.next_seq), (5, 3));
+    fn filtered_and_refused_records_use_no_number() {
+        let malformed = (Position(2, 0), Err(Refusal::new(Code::EventMalformed, "invalid JSON")));
+        let batch = vec![record(1, &["A.B.v1"]), malformed, record(3, &["C.D.v1", "A.B.v1"]), record(4, &[])];
+        let plan = plan(&start(), batch, 0);
+        assert_eq!((numbers(&plan), plan.before.after), (vec![1, 2], Position::default()));
+        let Outcome { cursor, finished, dead_letters } = plan.outcome(vec![DECIDED; 2]);
+        let codes: Vec<_> =
+            dead_letters.iter().map(|(position, refusal)| (position.0, refusal.code)).collect();
+        assert_eq!(codes, [(2, Code::EventMalformed), (3, Code::AuthzDenyType)]);
+        assert_eq!((cursor.after.0, cursor.checkpoint.next_seq, finished), (4, 3, 4));
+    }
+
+    #[test]
+    fn equal_events_of_one_record_keep_their_own_numbers() {
+        let batch = || vec![record(1, &["A.B.v1"; 3])];
+        let first = plan(&start(), batch(), 0);
+        assert_eq!(numbers(&plan(&first.before, batch(), 3)), [1, 2, 3]);
+    }
+
+    #[test]
+    fn batch_ends_before_the_record_whose_events_do_not_fit() {
+        assert_eq!(first_batch((0..100).map(|number| record(number, &["A.B.v1"; 10]))).len(), 25);
+        assert_eq!(first_batch((0..1000).map(|number| record(number, &[]))).len(), 1000);
     }
 
     #[test]
     fn restart_repeats_the_open_batch_and_then_continues_without_a_gap() {
-        let first = plan(&start(), entries(&[1, 2]), 1, 0);
-        let again = plan(&first.before, entries(&[1, 2, 3]), 1, 2);
-        assert_eq!((&again.before, &again.after), (&first.before, &first.after));
-        assert_eq!(numbers(&plan(&again.after, entries(&[3]), 1, 2)), [3]);
+        let first = plan(&start(), records(&[1, 2]), 0);
+        let again = plan(&first.before, records(&[1, 2, 3]), 2);
+        assert_eq!((&again.before, &again.outcome.cursor), (&first.before, &first.outcome.cursor));
+        assert_eq!(numbers(&plan(&again.outcome.cursor, records(&[3]), 2)), [3]);
     }
 
     #[test]
     fn open_batch_keeps_its_numbers_when_it_is_read_in_parts() {
-        let first = plan(&start(), entries(&[1, 2, 3]), 1, 0);
-        let part = plan(&first.before, entries(&[1]), 1, 3);
+        let first = plan(&start(), records(&[1, 2, 3]), 0);
+        let part = plan(&first.before, records(&[1]), 3);
         assert_eq!((numbers(&part), &part.before), (vec![1], &first.before));
-        let rest = plan(&part.after, entries(&[2, 3, 4]), 1, 3);
-        assert_eq!((numbers(&rest), &rest.after), (vec![2, 3], &first.after));
+        let rest = plan(&part.outcome.cursor, records(&[2, 3, 4]), 3);
+        assert_eq!((numbers(&rest), &rest.outcome.cursor), (vec![2, 3], &first.outcome.cursor));
     }
 
     #[test]
-    fn deleted_entries_do_not_pass_their_numbers_on() {
-        let first = plan(&start(), entries(&[1, 2, 3, 4]), 1, 0);
-        assert_eq!(numbers(&plan(&first.before, entries(&[2, 4]), 1, 0)), [2, 4]);
-        assert_eq!(numbers(&plan(&first.before, entries(&[5]), 1, 0)), [5]);
+    fn deleted_records_do_not_pass_their_numbers_on() {
+        let first = plan(&start(), records(&[1, 2, 3, 4]), 0);
+        assert_eq!(numbers(&plan(&first.before, records(&[2, 4]), 0)), [2, 4]);
+        assert_eq!(numbers(&plan(&first.before, records(&[5]), 0)), [5]);
     }
 
     #[test]
     fn changed_event_gets_a_new_number() {
-        let first = plan(&start(), entries(&[1, 2]), 1, 0);
-        assert_eq!(numbers(&plan(&first.before, entries(&[1, 2]), 2, 0)), [3, 4]);
+        let first = plan(&start(), records(&[1]), 0);
+        let changed = vec![(Position(1, 0), Ok(vec![event("A.B.v1", 2)]))];
+        assert_eq!(numbers(&plan(&first.before, changed, 0)), [2]);
     }
 
     #[test]
     fn reserved_event_stays_in_the_plan_after_its_type_is_withdrawn() {
-        let first = plan(&start(), entries(&[1]), 1, 0);
-        assert_eq!(numbers(&first.before.plan(entries(&[1]), &source(1), 1, deny)), [1]);
+        let first = plan(&start(), records(&[1]), 0);
+        assert_eq!(numbers(&first.before.plan(records(&[1]), 64, 1, deny)), [1]);
     }
 
     #[test]
-    fn entry_whose_number_was_taken_gets_a_new_one() {
-        let first = plan(&start(), entries(&[1, 2]), 1, 0);
-        let released = first.before.without(&BTreeSet::from([EntryId { time_ms: 1, number: 0 }]));
-        assert_eq!(numbers(&plan(&released, entries(&[1, 2]), 1, 2)), [3, 2]);
+    fn record_whose_number_was_taken_gets_a_new_one() {
+        let outcome = plan(&start(), records(&[1, 2]), 0).outcome(vec![Fate::NumberTaken, DECIDED]);
+        assert_eq!((outcome.finished, numbers(&plan(&outcome.cursor, records(&[1, 2]), 2))), (0, vec![3, 2]));
     }
 
     #[test]
-    fn lost_key_continues_beyond_all_events_in_flight() {
-        assert_eq!(numbers(&plan(&start(), entries(&[1]), 1, 1000)), [1257]);
+    fn lost_cursor_continues_beyond_all_events_in_flight() {
+        assert_eq!(numbers(&plan(&start(), records(&[1]), 1000)), [1257]);
     }
 
     #[test]
     fn only_another_signing_key_restarts_the_numbers() {
-        let cursor = plan(&start(), entries(&[1, 2]), 1, 0).after;
+        let cursor = plan(&start(), records(&[1, 2]), 0).outcome.cursor;
         let with = |byte| {
             let origin = Origin { producer: Kid(Digest::new([byte; 32])), mapping: "other".into() };
             let cursor = cursor.clone().with_origin(origin);
-            (cursor.after.time_ms, cursor.checkpoint.next_seq)
+            (cursor.after.0, cursor.checkpoint.next_seq)
         };
         assert_eq!([with(0), with(1)], [(2, 3), (2, 1)]);
     }

@@ -1,10 +1,10 @@
-//! Starts the sources that need no broker: Redis streams, HTTP paths and sockets.
+//! Starts the sources that need no broker: logs, Redis streams, HTTP paths and sockets.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use cybermesh_client::Counter;
 use cybermesh_client::submitter::{Submitter, first_recent_state};
-use cybermesh_client::{Counter, KeySigner};
 use cybermesh_proto::Kid;
 use cybermesh_service::credentials::Access;
 use cybermesh_service::listen::ApiSettings;
@@ -15,32 +15,21 @@ use futures::future::try_join_all;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt as _, TryFutureExt as _};
 
-use super::CONFIG_REMEDY;
-use super::http_source::HttpSources;
-use super::redis_source::RedisSource;
+use super::http_queue::submit_batches;
+use super::http_source::{Credential, HttpSources};
+use super::keys::{Keys, Start};
+use super::log_source::{self, Input};
+use super::redis_source::{Reading, RedisSource};
 use super::socket_source::{self, StreamSigner};
-use crate::{Settings, SocketSource, Transport};
+use crate::{ServerTls, Settings, Transport};
 
-/// The facts of one start that the configuration file does not contain.
-pub struct Start<'a> {
-    /// The folder at which the relative paths of the settings begin.
-    pub folder: &'a Path,
-    /// The key file, beside which the counter files lie by default.
-    pub key_file: &'a Path,
-    /// The first sequence number of a socket that has no counter file.
-    pub first_seq: Option<u64>,
-}
-
-impl Start<'_> {
-    fn counter_path(&self, configured: Option<&Path>, stream: u32) -> PathBuf {
-        configured.map_or_else(|| Counter::default_path(self.key_file, stream), |path| self.folder.join(path))
-    }
-}
+const LISTEN_REMEDY: &str =
+    "choose a free port on 127.0.0.1, or set `listen` and `tls` in the file of --config";
 
 /// Runs the sources until `stop` completes or one source fails.
 pub(super) async fn run(
     settings: &Settings,
-    signer: &Arc<KeySigner>,
+    keys: &Keys,
     start: &Start<'_>,
     stop: impl Future<Output = ()>,
 ) -> Result<(), Failure> {
@@ -49,25 +38,53 @@ pub(super) async fn run(
     let mut http = HttpSources::new(settings.tls.is_some());
     let mut tasks = FuturesUnordered::new();
     for source in &settings.direct {
-        let submitter = Submitter::new(Arc::clone(signer), &source.name, source.stream);
+        let key = keys.of(&source.key)?;
+        let submitter = Submitter::new(Arc::clone(&key.signer), &source.name, source.stream);
         let shared = Arc::new(source.clone());
+        let state = source.state_file(folder, start.key_file);
         match &source.transport {
-            Transport::Redis { url, begin } => {
-                let reader = RedisSource::new(shared, submitter, &settings.group, *begin);
+            Transport::File { begin, .. } => {
+                let path = folder.join(&source.name);
+                let file =
+                    Input::File(std::path::absolute(&path).map_err(|error| Failure::file(&path, &error))?);
+                tasks.push(log_source::start(shared, submitter, (file, *begin), state)?.boxed_local());
+            }
+            Transport::Journal { matches, begin, .. } => {
+                let journal = Input::Journal(matches.clone());
+                tasks.push(log_source::start(shared, submitter, (journal, *begin), state)?.boxed_local());
+            }
+            Transport::Redis { url, begin, consumer_group } => {
+                let reading = Reading {
+                    group: settings.group.clone(),
+                    consumer_group: consumer_group.clone(),
+                    begin: *begin,
+                };
+                let reader = RedisSource::new(shared, Arc::clone(&key.signer), reading, source.stream);
                 tasks.push(reader.run(&url.0, redis_access(settings, folder)).boxed_local());
             }
-            Transport::Http { counter } => {
-                let path = start.counter_path(counter.as_deref(), source.stream);
-                let counter = open_counter(&path, signer.kid(), source.stream)?;
-                tasks.push(http.add_path(shared, submitter, counter).boxed_local());
+            Transport::Http { counter, token_file, watcher } => {
+                let credential = match token_file.as_ref().map(|file| folder.join(file)) {
+                    file if *watcher => {
+                        let beside_key =
+                            || key.file.with_added_extension(format!("{}.crowdsec.yaml", source.stream));
+                        Credential::watcher(&file.unwrap_or_else(beside_key), &url(settings, &source.name))?
+                    }
+                    Some(file) => Credential::token(&file)?,
+                    None => Credential::None,
+                };
+                let requests = http.add_path(&source.name, credential);
+                let path = key.counter_path(counter.as_deref(), folder, source.stream);
+                let counter = open_counter(&path, key.signer.kid(), source.stream)?;
+                tasks.push(submit_batches(shared, submitter, counter, requests).boxed_local());
             }
         }
     }
     // The servers end by themselves after `stop`, once they have answered their requests and removed their sockets.
     let mut servers = Vec::new();
-    for (source, counter) in settings.sockets.iter().zip(socket_counters(settings, signer, start).await?) {
+    for (source, counter) in settings.sockets.iter().zip(socket_counters(settings, keys, start).await?) {
         let defaults = [("network", settings.network.clone()), ("tenant", settings.tenant.clone())];
-        let stream = StreamSigner { signer: Arc::clone(signer), source: source.clone(), defaults, counter };
+        let key = Arc::clone(keys.of(&source.key)?);
+        let stream = StreamSigner { key, source: source.clone(), defaults, counter };
         servers.push(socket_source::serve(stream, folder.join(&source.path), stop.clone()).boxed_local());
     }
     let served = async move {
@@ -89,19 +106,26 @@ pub(super) async fn run(
 /// new file begins at the number that the operator or a recent decision shows to be unused.
 async fn socket_counters(
     settings: &Settings,
-    signer: &KeySigner,
+    keys: &Keys,
     start: &Start<'_>,
 ) -> Result<Vec<Counter>, Failure> {
-    let paths =
-        settings.sockets.iter().map(|source| start.counter_path(source.counter.as_deref(), source.stream));
-    let missing = paths.clone().filter(|path| !path.exists()).count();
+    let mut sockets = Vec::new();
+    for source in &settings.sockets {
+        let key = keys.of(&source.key)?;
+        sockets.push((
+            &key.signer,
+            &source.stream,
+            key.counter_path(source.counter.as_deref(), start.folder, source.stream),
+        ));
+    }
+    let missing = sockets.iter().filter(|(.., path)| !path.exists()).count();
     // A start script that kept the option, or one number for two streams, would reuse numbers after the loss of a file.
     if start.first_seq.is_some() && missing != 1 {
         let what = format!("--first-seq begins one counter file, but {missing} are missing");
         return Err(Failure::usage(what, "leave --first-seq out, or add the sockets one at a time"));
     }
     let mut counters = Vec::new();
-    for (SocketSource { stream, .. }, path) in settings.sockets.iter().zip(paths) {
+    for (signer, stream, path) in sockets {
         if !path.exists() {
             let first_seq = match start.first_seq {
                 Some(first_seq) => first_seq,
@@ -125,25 +149,31 @@ async fn socket_counters(
 
 fn bind(settings: &Settings, folder: &Path) -> Result<Option<StandaloneServer>, Failure> {
     let Some(listen) = settings.listen else { return Ok(None) };
-    let tls = settings.tls.as_ref().map(|tls| TlsSettings {
-        certificate: folder.join(&tls.certificate),
-        key: folder.join(&tls.key),
-        authority: folder.join(&tls.client_ca),
-    });
-    let what = match &tls {
-        Some(tls) => format!(
-            "the gateway cannot listen on {listen} with tls.certificate {}, tls.key {} and tls.client_ca {}",
-            tls.certificate.display(),
-            tls.key.display(),
-            tls.authority.display()
-        ),
-        None => format!("the gateway cannot listen on {listen}"),
+    let server = match &settings.tls {
+        None => StandaloneServer::bind(&ApiSettings { listen, tls: None }),
+        Some(ServerTls { certificate, key, client_ca }) => {
+            let (certificate, key) = (folder.join(certificate), folder.join(key));
+            match client_ca.as_ref().map(|file| folder.join(file)) {
+                Some(authority) => StandaloneServer::bind(&ApiSettings {
+                    listen,
+                    tls: Some(TlsSettings { certificate, key, authority }),
+                }),
+                None => StandaloneServer::bind_for_tokens(listen, &certificate, &key),
+            }
+        }
     };
-    let server = StandaloneServer::bind(&ApiSettings { listen, tls });
-    server.map(Some).map_err(|refusal| Failure::refused(what, refusal).with_remedy(CONFIG_REMEDY))
+    let what = format!("the gateway cannot listen on {listen}");
+    server.map(Some).map_err(|refusal| Failure::refused(what, refusal).with_remedy(LISTEN_REMEDY))
 }
 
-fn redis_access(settings: &Settings, folder: &Path) -> Access {
+/// Returns the URL below which a source has its routes.
+fn url(settings: &Settings, path: &str) -> String {
+    let scheme = if settings.tls.is_some() { "https" } else { "http" };
+    let address = settings.listen.map(|listen| listen.to_string()).unwrap_or_default();
+    format!("{scheme}://{address}{}/", path.trim_end_matches('/'))
+}
+
+pub(super) fn redis_access(settings: &Settings, folder: &Path) -> Access {
     let resolve = |path: &Option<PathBuf>| path.as_ref().map(|path| folder.join(path));
     let files = &settings.redis_access;
     Access {

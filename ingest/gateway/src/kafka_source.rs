@@ -6,9 +6,10 @@
 //! If a partition has no checkpoint, the gateway reads nothing until the chain has decided the stream's waiting events.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use cybermesh_client::DenyRules;
 use cybermesh_ingest::kafka::{
     Connection, KafkaError, Polled, REQUEST_TIMEOUT, RETRY_BACKOFF_MS, TopicPartition, await_deliveries,
     headers, is_out_of_range, kafka_offset, kafka_partition, record, text, truncate_to_ms,
@@ -22,8 +23,8 @@ use rdkafka::types::RDKafkaRespErr;
 use rdkafka::{ClientContext, Offset, TopicPartitionList};
 
 use crate::{
-    BacklogWatch, Batch, Checkpoint, Origin, STREAMS_MAX, Settings, StartAt, Stream, StreamProgress,
-    Watermarks, resume_point,
+    BacklogWatch, Batch, Checkpoint, Origin, STREAMS_MAX, Settings, Source, StartAt, Stream, StreamProgress,
+    TRANSACTION_RECORDS_MAX, Watermarks, resume_point,
 };
 
 /// The interval at which a waiting gateway asks the chain again, and an idle gateway checks its offsets.
@@ -36,16 +37,16 @@ const HEARTBEAT_MS: &str = "1000";
 /// The transaction timeout. A gateway killed during a transaction blocks its successor for this long.
 const TRANSACTION_MS: &str = "15000";
 
-/// Signs the gateway's events and looks up its streams on the chain.
+/// Signs the events of each source with its key, and looks that key up on the chain.
 pub trait GatewaySigner {
-    /// Returns the ID of the signing key.
-    fn producer(&self) -> Kid;
+    /// Returns the ID of the signing key, and the newest known `deny` rules for it.
+    fn producer(&self, source: &Source) -> Result<(Kid, Arc<DenyRules>), String>;
 
     /// Signs an encoded event and returns the encoded signed event.
-    fn sign(&mut self, event: Vec<u8>) -> Result<Vec<u8>, String>;
+    fn sign(&mut self, source: &Source, event: Vec<u8>) -> Result<Vec<u8>, String>;
 
     /// Asks a node for the highest sequence number that the chain has seen in `stream`.
-    fn progress(&mut self, stream: u32) -> Result<StreamProgress, String>;
+    fn progress(&mut self, source: &Source, stream: u32) -> Result<StreamProgress, String>;
 }
 
 /// An error that ends a [`Gateway`]. A new instance resumes at the last commit.
@@ -58,7 +59,7 @@ pub enum GatewayError {
     #[error("{0}")]
     Signer(String),
     /// The source topics have more partitions than a key has streams. A restart does not help.
-    #[error("the sources have {0} partitions, and a key has {STREAMS_MAX} streams")]
+    #[error("the sources of one key have {0} partitions, and a key has {STREAMS_MAX} streams")]
     TooManyPartitions(usize),
     /// The group has lost the offset of an assigned partition, so the client's position may belong to another log.
     #[error(
@@ -180,27 +181,46 @@ impl<'a> Gateway<'a> {
             }
             return Ok(self);
         }
+        self.check_offsets()?;
+        self.process(batch, signer)?;
+        Ok(self)
+    }
+
+    /// Writes the events and dead letters of a batch, in as few transactions as the bound on numbers allows.
+    fn process(
+        &mut self,
+        batch: Vec<(TopicPartition, Record)>,
+        signer: &mut dyn GatewaySigner,
+    ) -> Result<(), GatewayError> {
         let mut records = Vec::with_capacity(batch.len());
         let mut checkpoints = BTreeMap::new();
         let mut dead_letters = Vec::new();
         for (tp, record) in batch {
             let Some(source) = self.settings.source(&tp.topic) else { continue };
             let Some(stream) = self.streams.get_mut(&tp) else { continue };
-            records.push(match stream.next_event(&record, &source.mapping) {
-                Ok(event) => {
-                    let value = Some(signer.sign(event).map_err(GatewayError::Signer)?);
-                    let key = Some(stream.record_key().into_bytes());
-                    (source.to.clone(), Record { key, value, ..Record::default() })
-                }
-                Err(refusal) => {
-                    let dead_letter = dead_letter(&tp.topic, tp.partition, &record, &refusal);
-                    dead_letters.push((tp.clone(), record.offset, refusal));
-                    (source.dead_letter_topic(), dead_letter)
-                }
-            });
-            checkpoints.insert(tp, (record.offset.saturating_add(1), Some(stream.checkpoint().clone())));
+            let (producer, rules) = signer.producer(source).map_err(GatewayError::Signer)?;
+            let has_new_rules = stream.adopt(Origin::of_partition(producer, &source.mapping, &rules));
+            if has_new_rules {
+                checkpoints.insert(tp.clone(), (record.offset, Some(stream.checkpoint().clone())));
+            }
+            let (events, refusal) = stream.next_events(&record, &source.mapping, &rules);
+            let (key, checkpoint) = (Some(stream.record_key().into_bytes()), stream.checkpoint().clone());
+            if has_new_rules || records.len().saturating_add(events.len()) as u64 > TRANSACTION_RECORDS_MAX {
+                self.transact(&std::mem::take(&mut records), &std::mem::take(&mut checkpoints))?;
+            }
+            for event in events {
+                let value = Some(signer.sign(source, event).map_err(GatewayError::Signer)?);
+                records.push((source.to.clone(), Record { key: key.clone(), value, ..Record::default() }));
+            }
+            if let Some(refusal) = refusal {
+                records.push((
+                    source.dead_letter_topic(),
+                    dead_letter(&tp.topic, tp.partition, &record, &refusal),
+                ));
+                dead_letters.push((tp.clone(), record.offset, refusal));
+            }
+            checkpoints.insert(tp, (record.offset.saturating_add(1), Some(checkpoint)));
         }
-        self.check_offsets()?;
         self.transact(&records, &checkpoints)?;
         if let Some((tp, offset, refusal)) = dead_letters.first() {
             let topic = &tp.topic;
@@ -208,8 +228,7 @@ impl<'a> Gateway<'a> {
             let dead_letters = dead_letters.len();
             tracing::warn!(event = "gateway_dead_letters", dead_letters, topic, partition, offset, first = %refusal);
         }
-        tracing::debug!(event = "gateway_sent", events = records.len().saturating_sub(dead_letters.len()));
-        Ok(self)
+        Ok(())
     }
 
     /// Reads the next batch. A rebalance discards the records read so far, because their partitions may have
@@ -265,9 +284,10 @@ impl<'a> Gateway<'a> {
         for Assigned { tp, committed, log, backlog } in &mut self.waiting {
             let Some(source) = self.settings.source(&tp.topic) else { continue };
             let number = source.stream(tp.partition).ok_or(GatewayError::TooManyPartitions(count))?;
-            let origin = Origin { producer: signer.producer(), mapping: source.mapping.fingerprint() };
+            let (producer, rules) = signer.producer(source).map_err(GatewayError::Signer)?;
+            let origin = Origin::of_partition(producer, &source.mapping, &rules);
             let highest_seq = || {
-                let progress = signer.progress(number)?;
+                let progress = signer.progress(source, number)?;
                 if progress.highest_seq == 0 && committed.is_none() && source.begin == StartAt::Newest {
                     starts.insert(tp.clone(), (log.high, None));
                 }
@@ -329,15 +349,14 @@ impl<'a> Gateway<'a> {
 
     /// Fails if the source topics have more partitions than a key has streams.
     fn check_partition_count(&self) -> Result<(), GatewayError> {
-        // Each Redis or HTTP source takes one stream, like a partition.
-        let mut count = self.settings.direct.len();
+        let mut keys: Vec<_> = self.settings.single_stream_keys().map(|key| (key, 1)).collect();
         for source in &self.settings.sources {
             let found = self.consumer.fetch_metadata(Some(&source.topic), REQUEST_TIMEOUT)?;
-            let partitions = found.topics().iter().map(|topic| topic.partitions().len());
-            count = partitions.fold(count, usize::saturating_add);
+            keys.extend(found.topics().iter().map(|topic| (&source.key, topic.partitions().len())));
         }
-        let fits = u32::try_from(count).is_ok_and(|count| count <= STREAMS_MAX);
-        if fits { Ok(()) } else { Err(GatewayError::TooManyPartitions(count)) }
+        let streams_of = |key| keys.iter().filter(|(other, _)| *other == key).map(|(_, count)| count).sum();
+        let count: usize = keys.iter().map(|(key, _)| streams_of(*key)).max().unwrap_or(0);
+        if count <= STREAMS_MAX as usize { Ok(()) } else { Err(GatewayError::TooManyPartitions(count)) }
     }
 
     /// Fetches the group's offsets and checkpoints. A partition without an offset is omitted.

@@ -2,41 +2,61 @@
 //!
 //! ```text
 //!   record ─▶ Mapping (fields) ─▶ Stream (sequence number) ─▶ event, to be signed and sent
-//!                └─ invalid ─▶ dead letter, which uses no sequence number
+//!                ├─ filtered ─▶ counted, and uses no sequence number
+//!                └─ invalid or denied ─▶ dead letter, which uses no sequence number
 //! ```
 //!
 //! **Guarantees**: rereading a record gives the same event, and no two records share a sequence number. Each
 //! partition has its own stream, and the next sequence number is committed together with the offset
-//! ([`Checkpoint`]), so both guarantees survive a crash. A Redis stream keeps the same in its [`Cursor`].
+//! ([`Checkpoint`]), so both guarantees survive a crash. A Redis stream keeps the same in its cursor.
 
 // Most numbers in this crate come from a broker, and an overflow would end the process.
 #![cfg_attr(not(test), deny(clippy::arithmetic_side_effects, clippy::indexing_slicing))]
 
 mod batch;
 mod cursor;
+mod dead_stream;
 mod direct;
+mod document;
+mod http_body;
+mod http_queue;
+mod http_rejection;
 mod http_source;
 mod kafka_source;
+mod keys;
+mod log_source;
 mod mapping;
+mod redis_entry;
 mod redis_source;
+mod rules;
 mod serve;
 mod settings;
 mod socket_source;
+mod source;
 mod stream;
+mod survey;
+mod tally;
+mod times;
+mod watcher;
 
 pub(crate) use batch::Batch;
-pub use cursor::{Cursor, Entry, EntryId, Plan};
-pub use direct::Start;
+
+pub use cybermesh_client::DenyRules;
+pub use dead_stream::{DeadEntry, DeadStream};
 pub use kafka_source::{Gateway, GatewayError, GatewaySigner};
-pub use mapping::{Field, Format, Mapping};
+pub use keys::Start;
+pub use log_source::{DeadLine, dead_line_files};
+pub use mapping::{Filter, Mapped, Mapping, RECORD_EVENTS_MAX};
+pub use rules::{PRESETS, Preset};
 pub use serve::serve;
-pub use settings::{
-    DirectSource, RedisAccess, RedisUrl, STREAMS_MAX, ServerTls, Settings, SocketSource, Source, Transport,
-};
+pub use settings::{RedisAccess, ServerTls, Settings};
+pub use source::{DirectSource, RedisUrl, STREAMS_MAX, SocketSource, Source, Transport};
 pub use stream::{
     BacklogWatch, Checkpoint, Origin, ResumePoint, StartAt, Stream, StreamProgress, TRANSACTION_RECORDS_MAX,
     Watermarks, resume_point,
 };
+pub use survey::{Skipped, Survey};
+pub use tally::{Counts, Tally};
 
 /// The remedy for an invalid file. The remedy of the code applies to a node's settings.
 pub const CONFIG_REMEDY: &str = "correct the file of --config; docs/reference/gateway.md lists its keys";

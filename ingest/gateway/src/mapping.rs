@@ -1,267 +1,333 @@
-//! Maps a JSON record to the fields of an event, except producer, stream and sequence number.
+//! Maps a record to the fields of its events, except producer, stream and sequence number.
 //!
-//! The mapping is deterministic. Records that exceed 1 MiB or are not valid JSON are refused.
+//! ```text
+//!   bytes ─▶ JSON or `patterns` ─▶ `when` ─▶ `each` ─▶ templates ─▶ transforms ─▶ cut to fit
+//! ```
+//!
+//! **Guarantees**: mappings with the same fingerprint give the same bytes for the same record. No text in a record
+//! makes an event invalid or too large, because a refusal would hide an attacker from all policies.
 
 use std::collections::BTreeMap;
+use std::fmt;
+use std::sync::Arc;
 
 use cybermesh_ingest::source::Record;
-use cybermesh_proto::event::is_label_name;
+use cybermesh_mapping::{MappingError, Scope, Transforms, Versioned};
 use cybermesh_proto::hash::sha256;
-use cybermesh_proto::limits::{EVENT_TEXT_MAX, LABELS_MAX};
+use cybermesh_proto::limits::{EVENT_TEXT_MAX, LABELS_BYTES_MAX, VALUE_BYTES_MAX};
 use cybermesh_proto::message::pb::event::v1::{Event, Label, Tlp, Trace};
 use cybermesh_proto::message::text_is_clean;
 use cybermesh_proto::{Code, Refusal};
-use cybermesh_service::mapping::Rule;
-use serde::{Deserialize, Serialize};
-use serde_json::{Map, Value};
-use time::OffsetDateTime;
-use time::format_description::well_known::Rfc3339;
+use ipnet::IpNet;
+use serde_json::Value;
+use tz::TimeZone;
+
+use crate::document::{Document, Parser};
+use crate::rules::{Field, Rules};
+use crate::tally::Tally;
+use crate::times::parse_time;
 
 /// Increase this version when a code change makes the same rules map a record to a different event.
-const VERSION: u8 = 1;
+const VERSION: u8 = 2;
+/// A record gives at most 16 events, an eighth of a transaction. `each` ignores further items.
+pub const RECORD_EVENTS_MAX: usize = 16;
+/// All fields of a mapped event but its payload take less than 4 KiB.
+const HEADER_BYTES_MAX: usize = 4096;
+/// The length of a W3C `traceparent`.
+const TRACEPARENT_BYTES: usize = 55;
 
-/// An event field that a rule can set.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Deserialize, Serialize)]
-#[serde(rename_all = "snake_case")]
-#[expect(missing_docs, reason = "event.proto documents the fields")]
-pub enum Field {
-    Type,
-    EntityKind,
-    EntityValue,
-    SeverityId,
-    ConfidenceBp,
-    CreatedAt,
-    Resource,
-    DeviceId,
-    CorrelationId,
-    Traceparent,
-    Tlp,
-    Layer,
-    Clearance,
-    Title,
+/// The settings that all mappings of a gateway share.
+#[derive(Debug)]
+pub(crate) struct Site {
+    pub(crate) network: String,
+    pub(crate) tenant: String,
+    pub(crate) home_networks: Vec<IpNet>,
+    pub(crate) zone: TimeZone,
+    pub(crate) transforms: Transforms,
+    /// The size of the largest event.
+    pub(crate) event_bytes: usize,
 }
 
-/// The fields that need a rule, because they give an event its subject and its weight.
-const REQUIRED: [Field; 5] =
-    [Field::Type, Field::EntityKind, Field::EntityValue, Field::SeverityId, Field::ConfidenceBp];
+/// The result of a record that is not refused.
+#[derive(Clone, PartialEq, Debug)]
+pub enum Mapped {
+    /// The record gives at least one event.
+    Events(Vec<Event>),
+    /// The record gives no event, and uses no sequence number.
+    Filtered(Filter),
+}
 
-/// The rules that turn the records of one topic into events.
+/// The reason why a record gives no event.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub enum Filter {
+    /// No pattern matches the line.
+    Patterns,
+    /// `when` does not hold.
+    When,
+    /// `each` has no item, or `entity_value` has no value.
+    NoSubject,
+}
+
+impl fmt::Display for Filter {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str(match self {
+            Self::Patterns => "no pattern matches",
+            Self::When => "not a record that the preset or `when` selects",
+            Self::NoSubject => "the record has no subject",
+        })
+    }
+}
+
+/// The rules that turn the records of one source into events.
 #[derive(Clone, Debug)]
 pub struct Mapping {
-    network: String,
-    tenant: String,
-    format: Format,
-    rules: BTreeMap<Field, Rule>,
-    labels: BTreeMap<String, Rule>,
-    /// Whether the record's value becomes the event's payload.
-    payload: bool,
+    site: Arc<Site>,
+    rules: Rules,
+    parser: Parser,
     fingerprint: String,
+    tally: Arc<Tally>,
 }
 
 impl Mapping {
-    /// Combines the format's preset rules with `rules`, which take precedence.
-    pub(super) fn new(
-        (network, tenant): (&str, &str),
-        format: Format,
-        rules: BTreeMap<Field, Rule>,
-        labels: BTreeMap<String, Rule>,
-        payload: bool,
-    ) -> Result<Self, Refusal> {
-        let presets = match format {
-            Format::Json => "",
-            Format::Ocsf => include_str!("ocsf.toml"),
-            Format::CloudEvents => include_str!("cloudevents.toml"),
-        };
-        let invalid = |why: String| Refusal::new(Code::ConfigField, why);
-        let mut all: BTreeMap<Field, Rule> =
-            toml::from_str(presets).map_err(|error| invalid(error.message().to_owned()))?;
-        all.extend(rules);
-        if let Some(missing) = REQUIRED.iter().find(|field| !all.contains_key(field)) {
-            return Err(invalid(format!("{} has no rule", name(*missing))));
-        }
-        if let Some((field, fault)) =
-            all.iter().find_map(|(field, rule)| Some((*field, rule.validation_error()?)))
-        {
-            return Err(invalid(format!("{} {fault}", name(field))));
-        }
-        check_labels(&labels).map_err(invalid)?;
-        let text = serde_json::to_vec(&(network, tenant, format, &all, &labels, payload));
-        let hash = sha256(&[&[VERSION], &text.map_err(|error| invalid(error.to_string()))?]).to_string();
+    pub(crate) fn new(site: Arc<Site>, rules: Rules, source: &str) -> Result<Self, String> {
+        rules.check()?;
+        let Site { network, tenant, home_networks, zone, transforms, event_bytes } = &*site;
+        // The zone counts with its transitions, because its name has other ones on another machine.
+        let places = format!("{home_networks:?} {zone:?}");
+        let transforms = rules.schema.map(|_| transforms);
+        let inputs = serde_json::to_vec(&(network, tenant, places, transforms, event_bytes, &rules));
+        let hash = sha256(&[&[VERSION], &inputs.map_err(|error| error.to_string())?]).to_string();
         let fingerprint = hash.chars().take(16).collect();
-        let network = network.to_owned();
-        let tenant = tenant.to_owned();
-        Ok(Self { network, tenant, format, rules: all, labels, payload, fingerprint })
+        Ok(Self {
+            parser: Parser::new(&rules)?,
+            site,
+            rules,
+            fingerprint,
+            tally: Arc::new(Tally::new(source)),
+        })
     }
 
-    /// Returns a short hash that identifies this mapping.
+    /// Returns a short hash of everything but the record that decides on an event's bytes.
     #[must_use]
     pub fn fingerprint(&self) -> String {
         self.fingerprint.clone()
     }
 
-    /// Maps a record to an event. Producer, stream and sequence number are left unset.
-    pub fn event(&self, record: &Record) -> Result<Event, Refusal> {
-        let document = self.format.document(record)?;
-        let payload = if self.payload { record.value.clone().unwrap_or_default() } else { Vec::new() };
-        let trace = Trace {
-            correlation_id: self.text(Field::CorrelationId, &document),
-            traceparent: self.text(Field::Traceparent, &document),
+    /// Returns the counts of [`Self::events`].
+    #[must_use]
+    pub fn tally(&self) -> &Tally {
+        &self.tally
+    }
+
+    /// Maps a record of the running source: counts it, and warns if its time is implausible. A filtered record gives
+    /// no event.
+    pub fn events(&self, record: &Record) -> Result<Vec<Event>, Refusal> {
+        let events = self.explain(record).map(|mapped| match mapped {
+            Mapped::Events(events) => events,
+            Mapped::Filtered(_) => Vec::new(),
+        });
+        self.tally.count(events.as_ref().ok().map(Vec::len));
+        if let Ok([first, ..]) = events.as_deref() {
+            self.tally.check_clock(first.created_at_ms, record.time_ms);
+        }
+        events
+    }
+
+    /// Maps a record without side effects. Producer, stream and sequence number are left unset.
+    pub fn explain(&self, record: &Record) -> Result<Mapped, Refusal> {
+        let Some(document) = self.parser.parse(record)? else {
+            return Ok(Mapped::Filtered(Filter::Patterns));
+        };
+        let home_networks = self.site.home_networks.as_slice();
+        let scope = Scope { variables: &[("record", &document.value)], home_networks };
+        if let Some(when) = &self.rules.when
+            && !when.holds(&scope).map_err(|error| failed("when", &error))?
+        {
+            return Ok(Mapped::Filtered(Filter::When));
+        }
+        let items = match self.rules.each.as_ref().map(|each| each.value(&scope)) {
+            None => vec![Value::Null],
+            Some(Ok(None)) => Vec::new(),
+            Some(Ok(Some(Value::Array(items)))) => items,
+            Some(Ok(Some(_))) => return Err(invalid("each", "is not a list")),
+            Some(Err(error)) => return Err(failed("each", &error)),
+        };
+        let mut events = Vec::new();
+        for item in items.iter().take(RECORD_EVENTS_MAX) {
+            let scope = Scope { variables: &[("record", &document.value), ("item", item)], home_networks };
+            events.extend(self.event(&scope, &document, record.time_ms)?);
+        }
+        Ok(if events.is_empty() { Mapped::Filtered(Filter::NoSubject) } else { Mapped::Events(events) })
+    }
+
+    /// Returns the event of one item, unless the item has no subject.
+    fn event(
+        &self,
+        scope: &Scope<'_>,
+        document: &Document<'_>,
+        read_at_ms: u64,
+    ) -> Result<Option<Event>, Refusal> {
+        let subject = self.text(Field::EntityValue, scope)?;
+        if subject.is_empty() {
+            return Ok(None);
+        }
+        let mut trace = Trace {
+            correlation_id: cleaned(self.text(Field::CorrelationId, scope)?),
+            traceparent: cleaned(self.text(Field::Traceparent, scope)?),
             ..Trace::default()
         };
-        Ok(Event {
-            r#type: self.text(Field::Type, &document),
-            schema_version: 1,
-            network: self.network.clone(),
-            tenant: self.tenant.clone(),
-            created_at_ms: self.created_at_ms(&document, record)?,
-            entity_kind: self.text(Field::EntityKind, &document),
-            entity_value: self.text(Field::EntityValue, &document),
-            resource: self.text(Field::Resource, &document),
-            severity_id: self.number(Field::SeverityId, &document)?,
-            confidence_bp: self.number(Field::ConfidenceBp, &document)?,
+        if trace.traceparent.len() != TRACEPARENT_BYTES || !trace.traceparent.is_ascii() {
+            trace.traceparent.clear();
+        }
+        let resource = self.text(Field::Resource, scope)?;
+        let mut event = Event {
+            r#type: self.text(Field::Type, scope)?,
+            schema_version: self.number(Field::SchemaVersion, scope)?.unwrap_or(1),
+            network: self.site.network.clone(),
+            tenant: self.site.tenant.clone(),
+            created_at_ms: self.created_at_ms(scope, read_at_ms)?,
+            entity_kind: self.text(Field::EntityKind, scope)?,
+            entity_value: escaped(&subject),
+            resource: if matches!(resource.split_once(':'), Some(("urn", rest)) if !rest.is_empty()) {
+                cleaned(resource)
+            } else {
+                String::new()
+            },
+            severity_id: self.number(Field::SeverityId, scope)?.unwrap_or(0),
+            confidence_bp: self.number(Field::ConfidenceBp, scope)?.unwrap_or(0),
             trace: (trace != Trace::default()).then_some(trace),
-            device_id: self.text(Field::DeviceId, &document),
-            layer: self.optional_number(Field::Layer, &document)?,
-            clearance: self.optional_number(Field::Clearance, &document)?,
-            tlp: self.tlp(&document)?,
-            content_type: if payload.is_empty() { "" } else { "application/json" }.into(),
-            content_sha256: sha256(&[&payload]).as_bytes().to_vec(),
-            payload: payload.into(),
-            labels: self.labels(&document),
-            title: cleaned(&self.text(Field::Title, &document)),
+            device_id: cleaned(self.text(Field::DeviceId, scope)?),
+            layer: self.number(Field::Layer, scope)?.unwrap_or(0),
+            clearance: self.number(Field::Clearance, scope)?.unwrap_or(0),
+            tlp: self.tlp(scope)?,
+            title: cleaned(self.text(Field::Title, scope)?),
             ..Event::default()
-        })
+        };
+        self.add_content(&mut event, scope, document)?;
+        Ok(Some(event))
     }
 
-    /// Returns the labels that have a value.
-    fn labels(&self, document: &Value) -> Vec<Label> {
-        let labels = self.labels.iter().map(|(name, rule)| Label {
-            name: name.clone(),
-            value: cleaned(&rule.value(document).unwrap_or_default()),
-        });
-        labels.filter(|label| !label.value.is_empty()).collect()
-    }
-
-    fn lookup(&self, field: Field, document: &Value) -> Option<String> {
-        self.rules.get(&field)?.value(document)
+    /// Sets labels and payload, in the schema version that the source asks for.
+    fn add_content(
+        &self,
+        event: &mut Event,
+        scope: &Scope<'_>,
+        document: &Document<'_>,
+    ) -> Result<(), Refusal> {
+        let mut labels = BTreeMap::new();
+        for (name, template) in &self.rules.labels {
+            let value = template.text(scope).map_err(|error| failed(format!("the label {name}"), &error))?;
+            labels.extend(value.map(|value| (name.clone(), value)));
+        }
+        let mut content_type = if document.is_json { "application/json" } else { "text/plain" };
+        let migrated;
+        let mut payload = document.text.as_bytes();
+        if let Some(schema) = self.rules.schema.filter(|schema| *schema != event.schema_version) {
+            let data = if document.is_data { document.value.get("data") } else { Some(&document.value) };
+            let old =
+                Versioned { version: event.schema_version, data: data.cloned().unwrap_or_default(), labels };
+            let new = self.site.transforms.migrate(&event.r#type, old, schema);
+            let new = new.map_err(|error| failed("schema", &error))?;
+            migrated = new.data.to_string();
+            (event.schema_version, labels) = (new.version, new.labels);
+            (content_type, payload) = ("application/json", migrated.as_bytes());
+        }
+        let room = if self.rules.payload == Some(false) {
+            0
+        } else {
+            self.site.event_bytes.saturating_sub(HEADER_BYTES_MAX)
+        };
+        if let Some((start, [_, ..])) = payload.split_at_checked(room) {
+            (content_type, payload) = ("application/octet-stream", start);
+        }
+        event.labels = fitted(labels);
+        event.content_type = if payload.is_empty() { "" } else { content_type }.into();
+        event.content_sha256 = sha256(&[payload]).as_bytes().to_vec();
+        event.payload = payload.to_vec().into();
+        Ok(())
     }
 
     /// Returns the field's value, or an empty string. Event validation later refuses an empty required field.
-    fn text(&self, field: Field, document: &Value) -> String {
-        self.lookup(field, document).unwrap_or_default()
+    fn text(&self, field: Field, scope: &Scope<'_>) -> Result<String, Refusal> {
+        let Some(template) = self.rules.event.get(&field) else { return Ok(String::new()) };
+        Ok(template.text(scope).map_err(|error| failed(field, &error))?.unwrap_or_default())
     }
 
-    fn number(&self, field: Field, document: &Value) -> Result<u32, Refusal> {
-        let text = self.lookup(field, document).ok_or_else(|| {
-            let pointers = self.rules.get(&field).map(Rule::pointers).unwrap_or_default();
-            field_error(field, &format!("has no usable value at {pointers}"))
-        })?;
-        text.parse().map_err(|_| field_error(field, "is not a non-negative integer"))
+    /// Returns `None` without a template. A template without a value refuses the record, because a default would
+    /// change the event's weight, or let more clients read it.
+    fn number(&self, field: Field, scope: &Scope<'_>) -> Result<Option<u32>, Refusal> {
+        let Some(template) = self.rules.event.get(&field) else { return Ok(None) };
+        match self.text(field, scope)?.parse::<f64>() {
+            Ok(number) if (0.0..=u32::MAX.into()).contains(&number) => Ok(Some(number.round() as u32)),
+            _ => Err(invalid(field, &format!("gets no non-negative number from {template}"))),
+        }
     }
 
-    /// Returns 0 without a rule. A rule without a value refuses the record, because 0 would let more clients read
-    /// the event.
-    fn optional_number(&self, field: Field, document: &Value) -> Result<u32, Refusal> {
-        if self.rules.contains_key(&field) { self.number(field, document) } else { Ok(0) }
+    /// Returns the mapped time, or else the time at which the record was first read.
+    fn created_at_ms(&self, scope: &Scope<'_>, read_at_ms: u64) -> Result<u64, Refusal> {
+        let text = self.text(Field::CreatedAt, scope)?;
+        if text.is_empty() {
+            return Ok(read_at_ms);
+        }
+        parse_time(&text, &self.site.zone, read_at_ms)
+            .ok_or_else(|| invalid(Field::CreatedAt, "is no RFC 3339 time, syslog date or time since 1970"))
     }
 
-    /// Returns the mapped time, or else the record's own timestamp. The local clock is never used, because
-    /// rereading a record must give the same event.
-    fn created_at_ms(&self, document: &Value, record: &Record) -> Result<u64, Refusal> {
-        let Some(text) = self.lookup(Field::CreatedAt, document) else { return Ok(record.time_ms) };
-        let rfc3339 = || {
-            let moment = OffsetDateTime::parse(&text, &Rfc3339).ok()?;
-            u64::try_from(moment.unix_timestamp_nanos() / 1_000_000).ok()
-        };
-        text.parse().ok().or_else(rfc3339).ok_or_else(|| {
-            field_error(Field::CreatedAt, "is neither an RFC 3339 time nor milliseconds since 1970")
-        })
-    }
-
-    fn tlp(&self, document: &Value) -> Result<i32, Refusal> {
-        let Some(word) = self.lookup(Field::Tlp, document) else { return Ok(0) };
+    fn tlp(&self, scope: &Scope<'_>) -> Result<i32, Refusal> {
+        let word = self.text(Field::Tlp, scope)?;
+        if word.is_empty() {
+            return Ok(0);
+        }
         let word = word.to_uppercase().replace([' ', '+', '-', ':'], "_");
         let word = word.strip_prefix("TLP_").unwrap_or(&word);
         let tlp = Tlp::from_str_name(&format!("TLP_{word}"));
-        tlp.map(i32::from).ok_or_else(|| field_error(Field::Tlp, "is not a TLP marking"))
+        tlp.map(i32::from).ok_or_else(|| invalid(Field::Tlp, "is not a TLP marking"))
     }
 }
 
-fn check_labels(labels: &BTreeMap<String, Rule>) -> Result<(), String> {
-    if labels.len() > LABELS_MAX {
-        return Err(format!("an event has at most {LABELS_MAX} labels"));
-    }
-    for (name, rule) in labels {
-        if !is_label_name(name) {
-            return Err(format!("the label {name} needs a name of a-z, 0-9 and _ that begins with a letter"));
-        }
-        if let Some(fault) = rule.validation_error() {
-            return Err(format!("the label {name} {fault}"));
-        }
-    }
-    Ok(())
-}
-
-/// Shortens a text and replaces its invisible characters. Attackers choose texts such as user names, so a refusal would
-/// hide their records from all policies.
-fn cleaned(text: &str) -> String {
-    let is_invisible = |character: char| !text_is_clean(character.encode_utf8(&mut [0; 4]), 1, 4);
-    text.split_at(text.floor_char_boundary(EVENT_TEXT_MAX)).0.replace(is_invisible, "?")
-}
-
-/// Returns the field's name in the configuration file.
-fn name(field: Field) -> String {
-    serde_json::to_string(&field).unwrap_or_default().replace('"', "")
-}
-
-fn field_error(field: Field, why: &str) -> Refusal {
-    Refusal::new(Code::EventField, format!("{} {why}", name(field)))
-}
-
-/// The largest accepted value: 1 MiB, the broker's default limit. The parsed JSON is about ten times larger.
-const DOCUMENT_BYTES_MAX: usize = 1024 * 1024;
-/// The prefix of Kafka headers that carry CloudEvents attributes.
-const ATTRIBUTE_PREFIX: &str = "ce_";
-
-/// The format of the records in a source topic.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Deserialize, Serialize)]
-#[serde(rename_all = "lowercase")]
-pub enum Format {
-    /// Any JSON.
-    Json,
-    /// A finding of the Open Cybersecurity Schema Framework.
-    Ocsf,
-    /// A CloudEvent, in structured mode or in binary mode (attributes in headers, data in the value).
-    CloudEvents,
-}
-
-impl Format {
-    pub(super) fn document(self, record: &Record) -> Result<Value, Refusal> {
-        let value = record.value.as_deref().unwrap_or_default();
-        if value.len() > DOCUMENT_BYTES_MAX {
-            return Err(Refusal::new(
-                Code::EventTooLarge,
-                format!("the record's value is too large: {} bytes", value.len()),
-            ));
-        }
-        // serde_json limits nesting to 128 levels.
-        let invalid_json =
-            |error| Refusal::new(Code::EventMalformed, format!("the record is not valid JSON: {error}"));
-        let parse = || serde_json::from_slice(value).map_err(invalid_json);
-        let mut event = if self == Self::CloudEvents { attributes(record) } else { Map::new() };
-        if !event.contains_key("specversion") {
-            return parse();
-        }
-        event.insert("data".into(), if value.is_empty() { Value::Null } else { parse()? });
-        Ok(Value::Object(event))
+/// Cleans the labels, and shortens the longest values until all fit. A long value cannot displace a short one.
+fn fitted(labels: BTreeMap<String, String>) -> Vec<Label> {
+    let mut labels: Vec<_> =
+        labels.into_iter().map(|(name, value)| Label { name, value: cleaned(value) }).collect();
+    let size = |label: &Label| label.name.len().saturating_add(label.value.len());
+    loop {
+        labels.retain(|label| !label.value.is_empty());
+        let is_too_large = labels.iter().map(size).sum::<usize>() > LABELS_BYTES_MAX;
+        match labels.iter_mut().max_by_key(|label| label.value.len()) {
+            Some(longest) if is_too_large => longest.value.pop(),
+            _ => return labels,
+        };
     }
 }
 
-/// Extracts the CloudEvents attributes from the record's headers.
-fn attributes(record: &Record) -> Map<String, Value> {
-    let attribute = |(name, value): &(String, Option<Vec<u8>>)| {
-        let text = String::from_utf8(value.clone()?).ok()?;
-        Some((name.strip_prefix(ATTRIBUTE_PREFIX)?.to_owned(), Value::String(text)))
-    };
-    record.headers.iter().filter_map(attribute).collect()
+/// Shortens a text, and replaces its invisible characters.
+pub(crate) fn cleaned(mut text: String) -> String {
+    text.truncate(text.floor_char_boundary(EVENT_TEXT_MAX));
+    if text_is_clean(&text, 0, EVENT_TEXT_MAX) {
+        return text;
+    }
+    text.replace(|character: char| !text_is_clean(character.encode_utf8(&mut [0; 4]), 1, 4), "?")
+}
+
+/// Shortens a subject, and escapes all but printable ASCII as `\u{e9}`, so that different names stay different.
+/// A space at either end is escaped too, because the chain would trim it.
+fn escaped(subject: &str) -> String {
+    let mut text = String::with_capacity(subject.len());
+    for (at, character) in subject.char_indices().take(VALUE_BYTES_MAX) {
+        match character {
+            '!'..='~' => text.push(character),
+            ' ' if at > 0 && at < subject.len().saturating_sub(1) => text.push(character),
+            _ => text.extend(character.escape_unicode()),
+        }
+    }
+    text.truncate(VALUE_BYTES_MAX);
+    text
+}
+
+fn invalid(key: impl fmt::Display, why: &str) -> Refusal {
+    Refusal::new(Code::EventField, format!("{key} {why}"))
+}
+
+fn failed(key: impl fmt::Display, error: &MappingError) -> Refusal {
+    invalid(key, &format!("failed: {error}"))
 }

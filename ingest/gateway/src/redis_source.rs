@@ -6,34 +6,33 @@
 //!
 //! Both writes compare the key with the value that the source has read. A process that is killed, or that loses a
 //! race against another process, leaves a key from which every process plans the same events.
+//!
+//! In a consumer group, each consumer has a key of its own and reads its pending entries. The transaction that moves
+//! the key also acknowledges them. A gateway takes over from a dead consumer with the same signing key by acting as
+//! that consumer, which is the same race.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use cybermesh_client::submitter::{Fate, Submitter};
-use cybermesh_client::{BATCH_EVENTS_MAX, Backoff};
-use cybermesh_proto::Refusal;
+use cybermesh_client::submitter::Submitter;
+use cybermesh_client::{BATCH_EVENTS_MAX, Backoff, KeySigner};
 use cybermesh_service::Failure;
 use cybermesh_service::credentials::Access;
 use cybermesh_service::process::blocking;
 use redis::aio::MultiplexedConnection;
-use redis::{ParsingError, RedisError, Value};
+use redis::{Cmd, ParsingError, RedisError, Value};
 
-use crate::{Cursor, DirectSource, Entry, EntryId, Origin, Plan, StartAt};
+use crate::cursor::{Cursor, Outcome, Position, first_batch};
+use crate::redis_entry::{Entry, next_count, parse_entries, parse_id};
+use crate::{DirectSource, Origin, StartAt};
 
 /// The source waits 5 s for a new entry, and then reads its key again.
 const BLOCK_MS: u32 = 5000;
 /// Redis has 30 s for each reply.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(30);
-/// A read aims at 16 MiB at most, the size of a full batch of the largest events.
-const READ_BYTES: usize = 16 * 1024 * 1024;
-/// A dead letter keeps 64 KiB of its entry, the size of the largest event.
-const DEAD_LETTER_BYTES_MAX: usize = 64 * 1024;
-/// A dead letter keeps 1,024 characters of its reason, which may quote the entry.
-const REASON_CHARS_MAX: usize = 1024;
-/// Each field counts 16 bytes beyond its name and value, so that empty fields are bounded too.
-const FIELD_OVERHEAD: usize = 16;
+/// A consumer counts as dead when its entry has been pending for 30 s, the time of two attempts at a batch.
+const DEAD_AFTER_MS: u32 = 30_000;
 
 /// The reason why a connection to Redis ends.
 enum SessionError {
@@ -61,13 +60,28 @@ impl From<Failure> for SessionError {
     }
 }
 
+/// The way in which a source reads its stream.
+#[derive(Clone)]
+pub(super) struct Reading {
+    /// The gateway's `group`, which is part of the key's name.
+    pub(super) group: String,
+    pub(super) consumer_group: Option<String>,
+    pub(super) begin: StartAt,
+}
+
 /// The reader of one Redis stream.
 pub(super) struct RedisSource {
     source: Arc<DirectSource>,
+    signer: Arc<KeySigner>,
     submitter: Submitter,
+    reading: Reading,
+    /// The name of the Redis stream.
     stream: String,
+    /// The stream number of the events.
+    event_stream: u32,
+    /// The name in a consumer group: the start of the signing key's ID, and the stream number of the events.
+    consumer: String,
     key: String,
-    begin: StartAt,
     origin: Origin,
     /// Whether the key has named this process's signing key and mapping.
     has_resumed: bool,
@@ -75,14 +89,41 @@ pub(super) struct RedisSource {
     count: usize,
 }
 
+fn consumer_prefix(signer: &KeySigner) -> String {
+    format!("cybermesh-{:.16}-", signer.kid().to_string())
+}
+
 impl RedisSource {
-    pub(super) fn new(source: Arc<DirectSource>, submitter: Submitter, group: &str, begin: StartAt) -> Self {
+    pub(super) fn new(
+        source: Arc<DirectSource>,
+        signer: Arc<KeySigner>,
+        reading: Reading,
+        event_stream: u32,
+    ) -> Self {
         let stream = source.name.clone();
-        let key = format!("cybermesh:gateway:{group}:{stream}");
+        let consumer = format!("{}{event_stream}", consumer_prefix(&signer));
+        let key = match &reading.consumer_group {
+            Some(group) => format!("cybermesh:gateway:{}:{stream}:{group}:{consumer}", reading.group),
+            None => format!("cybermesh:gateway:{}:{stream}", reading.group),
+        };
         // Another `number` gives other events, as another mapping does.
-        let mapping = format!("{}/{}", source.mapping.fingerprint(), source.stream);
-        let origin = Origin { producer: submitter.kid(), mapping };
-        Self { source, submitter, stream, key, begin, origin, has_resumed: false, count: 1 }
+        let mapping = format!("{}/{event_stream}", source.mapping.fingerprint());
+        let origin = Origin { producer: signer.kid(), mapping };
+        let submitter = Submitter::new(Arc::clone(&signer), &stream, event_stream);
+        let (has_resumed, count) = (false, 1);
+        Self {
+            source,
+            signer,
+            submitter,
+            reading,
+            stream,
+            event_stream,
+            consumer,
+            key,
+            origin,
+            has_resumed,
+            count,
+        }
     }
 
     /// Runs until a fatal error. The caller may drop the future at any moment.
@@ -111,37 +152,120 @@ impl RedisSource {
 
     /// Processes one batch, or waits for entries.
     async fn step(&mut self, connection: &mut MultiplexedConnection) -> Result<(), SessionError> {
-        let Some(cursor) = self.read_cursor(connection).await? else { return Ok(()) };
-        let after = cursor.after.to_string();
-        let mut range = redis::cmd("XRANGE");
-        range.arg(&self.stream).arg(format!("({after}")).arg("+").arg("COUNT").arg(self.count);
-        let entries = parse_entries(range.query_async(connection).await?)?;
+        let Some(after) = self.process_batch(connection).await? else { return Ok(()) };
+        let mut wait;
+        if let Some(group) = &self.reading.consumer_group {
+            if self.take_over(connection, group).await? {
+                return Ok(());
+            }
+            wait = self.read_group(group);
+            wait.arg("BLOCK").arg(BLOCK_MS).arg("STREAMS").arg(&self.stream).arg(">");
+        } else {
+            self.check_position(connection, after).await?;
+            wait = redis::cmd("XREAD");
+            wait.arg("COUNT").arg(1).arg("BLOCK").arg(BLOCK_MS).arg("STREAMS").arg(&self.stream);
+            wait.arg(after.to_string());
+        }
+        Ok(wait.exec_async(connection).await?)
+    }
+
+    /// Reserves the numbers of the next entries, settles their events, and moves the key. Returns the position if no
+    /// entry waits.
+    async fn process_batch(
+        &mut self,
+        connection: &mut MultiplexedConnection,
+    ) -> Result<Option<Position>, SessionError> {
+        let Some(cursor) = self.read_cursor(connection).await? else { return Ok(None) };
+        let entries = self.read_entries(connection, cursor.after).await?;
         if entries.is_empty() {
-            self.check_position(connection, cursor.after).await?;
-            let mut wait = redis::cmd("XREAD");
-            wait.arg("COUNT").arg(1).arg("BLOCK").arg(BLOCK_MS).arg("STREAMS").arg(&self.stream).arg(after);
-            return Ok(wait.exec_async(connection).await?);
+            return Ok(Some(cursor.after));
         }
         self.count = next_count(self.count, &entries);
-        let state = self.submitter.state().await;
-        let highest_seq = state.stream.top;
-        let (source, planner) = (Arc::clone(&self.source), cursor.clone());
-        let plan = move || planner.plan(entries, &source, highest_seq, |event| state.check(event));
-        let plan = blocking(plan).await?;
-        if plan.before != cursor && !self.swap(connection, Some(&cursor), &plan.before, &[]).await? {
-            return Ok(());
+        let source = Arc::clone(&self.source);
+        let map = move || (first_batch(entries.iter().map(|entry| entry.map(&source.mapping))), entries);
+        let (mapped, entries) = blocking(map).await?;
+        let plan = cursor.plan_with(&mut self.submitter, (&self.source, self.event_stream), mapped).await;
+        let before = plan.before.clone();
+        if before == cursor || self.swap(connection, Some(&cursor), &before, Vec::new()).await? {
+            let outcome = plan.settle(&mut self.submitter, &self.stream).await?;
+            self.finish(connection, &before, &entries, outcome).await?;
         }
-        if highest_seq >= cursor.checkpoint.next_seq {
-            tracing::warn!(event = "gateway_numbers_skipped", source = self.stream.as_str(), highest_seq);
+        Ok(None)
+    }
+
+    /// Returns the entries after the position, or this consumer's pending entries.
+    async fn read_entries(
+        &self,
+        connection: &mut MultiplexedConnection,
+        after: Position,
+    ) -> Result<Vec<Entry>, SessionError> {
+        let Some(group) = &self.reading.consumer_group else {
+            let mut range = redis::cmd("XRANGE");
+            range.arg(&self.stream).arg(format!("({after}")).arg("+").arg("COUNT").arg(self.count);
+            return Ok(parse_entries(range.query_async(connection).await?)?);
+        };
+        let mut pending = self.read_group(group);
+        pending.arg("STREAMS").arg(&self.stream).arg(0);
+        let streams: Vec<Value> = match pending.query_async(connection).await {
+            Err(error) if error.code() == Some("NOGROUP") => {
+                let start = if self.reading.begin == StartAt::Newest { "$" } else { "0" };
+                let mut create = redis::cmd("XGROUP");
+                create.arg("CREATE").arg(&self.stream).arg(group).arg(start).arg("MKSTREAM");
+                create.exec_async(connection).await?;
+                return Ok(Vec::new());
+            }
+            reply => reply?,
+        };
+        let (_, entries): (Value, _) =
+            redis::from_redis_value(streams.into_iter().next().unwrap_or(Value::Nil))?;
+        Ok(parse_entries(entries)?)
+    }
+
+    fn read_group(&self, group: &str) -> Cmd {
+        let mut read = redis::cmd("XREADGROUP");
+        read.arg("GROUP").arg(group).arg(&self.consumer).arg("COUNT").arg(self.count);
+        read
+    }
+
+    /// Finishes or claims the entries of one dead consumer. Returns `false` if the group has none.
+    async fn take_over(
+        &self,
+        connection: &mut MultiplexedConnection,
+        group: &str,
+    ) -> Result<bool, SessionError> {
+        let mut pending = redis::cmd("XPENDING");
+        pending
+            .arg(&self.stream)
+            .arg(group)
+            .arg("IDLE")
+            .arg(DEAD_AFTER_MS)
+            .arg("-")
+            .arg("+")
+            .arg(BATCH_EVENTS_MAX);
+        let pending: Vec<(String, Vec<u8>, u64, u64)> = pending.query_async(connection).await?;
+        let Some((_, owner, ..)) = pending.first() else { return Ok(false) };
+        let consumer = String::from_utf8_lossy(owner).into_owned();
+        tracing::warn!(event = "gateway_takeover", source = self.stream.as_str(), consumer);
+        if let Some(Ok(event_stream)) = consumer.strip_prefix(&consumer_prefix(&self.signer)).map(str::parse)
+        {
+            // The consumer may have sent events already, which only its own numbers reproduce.
+            let (source, signer) = (Arc::clone(&self.source), Arc::clone(&self.signer));
+            let mut dead = Self::new(source, signer, self.reading.clone(), event_stream);
+            while dead.process_batch(connection).await?.is_none() {}
+        } else {
+            let ids: Vec<_> = pending.iter().filter(|entry| entry.1 == *owner).map(|(id, ..)| id).collect();
+            let mut claim = redis::cmd("XCLAIM");
+            claim.arg(&self.stream).arg(group).arg(&self.consumer).arg(DEAD_AFTER_MS).arg(ids).arg("JUSTID");
+            claim.exec_async(connection).await?;
         }
-        self.finish(connection, plan).await
+        Ok(true)
     }
 
     /// Fails if the stream was replaced by one with lower IDs, whose entries no read would return.
     async fn check_position(
         &self,
         connection: &mut MultiplexedConnection,
-        after: EntryId,
+        after: Position,
     ) -> Result<(), SessionError> {
         match last_id(connection, &self.stream).await? {
             Some(last) if last < after => Err(SessionError::Redis(format!(
@@ -153,35 +277,35 @@ impl RedisSource {
         }
     }
 
-    /// Settles the events of a reserved batch, and moves the key.
+    /// Moves the key, adds the dead letters and acknowledges the finished entries, all in one transaction.
     async fn finish(
-        &mut self,
+        &self,
         connection: &mut MultiplexedConnection,
-        plan: Plan,
+        before: &Cursor,
+        entries: &[Entry],
+        Outcome { cursor, finished, dead_letters }: Outcome,
     ) -> Result<(), SessionError> {
-        let Plan { before, after, events, mut dead_letters } = plan;
-        let (entries, events): (Vec<_>, Vec<_>) = events.into_iter().unzip();
-        let fates = self.submitter.settle(&events).await?;
-        let mut taken = BTreeSet::new();
-        for (entry, fate) in entries.into_iter().zip(fates) {
-            match fate {
-                Fate::Decided { .. } => {}
-                Fate::Refused(refusal) => dead_letters.push((entry, refusal)),
-                Fate::NumberTaken => {
-                    taken.insert(entry.id);
-                }
+        let (source, dlq) = (self.stream.as_str(), format!("{}.dlq", self.stream));
+        if !dead_letters.is_empty() {
+            // Redis has no rollback, so a key of another type or without free IDs has to fail before the transaction.
+            redis::cmd("WATCH").arg(&dlq).exec_async(connection).await?;
+            if last_id(connection, &dlq).await?.is_some_and(|last| last.0 == u64::MAX) {
+                let error = format!("the stream {dlq} has used up its IDs; rename or delete that stream");
+                return Err(SessionError::Redis(error));
             }
         }
-        let source = self.stream.as_str();
-        if !taken.is_empty() {
-            let error = "other events have used the sequence numbers; no other program may use this key";
-            tracing::warn!(event = "gateway_retry", source, error);
-            self.swap(connection, Some(&before), &before.clone().without(&taken), &[]).await?;
-        } else if self.swap(connection, Some(&before), &after, &dead_letters).await?
-            && let Some((entry, refusal)) = dead_letters.first()
+        let mut commands = Vec::new();
+        for entry in entries.iter().take(finished) {
+            commands.extend(dead_letters.get(&entry.id).map(|refusal| entry.dead_letter(&dlq, refusal)));
+            if let Some(group) = &self.reading.consumer_group {
+                commands.push(redis::cmd("XACK").arg(source).arg(group).arg(entry.id.to_string()).clone());
+            }
+        }
+        if self.swap(connection, Some(before), &cursor, commands).await?
+            && let Some((entry, refusal)) = dead_letters.first_key_value()
         {
             let dead_letters = dead_letters.len();
-            tracing::warn!(event = "gateway_dead_letters", dead_letters, source, entry = %entry.id, first = %refusal);
+            tracing::warn!(event = "gateway_dead_letters", dead_letters, source, %entry, first = %refusal);
         }
         Ok(())
     }
@@ -193,14 +317,14 @@ impl RedisSource {
         connection: &mut MultiplexedConnection,
     ) -> Result<Option<Cursor>, SessionError> {
         let Some(cursor) = self.get(connection).await? else {
-            let mut after = EntryId::default();
-            if self.begin == StartAt::Newest {
+            let mut after = Position::default();
+            if self.reading.begin == StartAt::Newest {
                 let mut newest = redis::cmd("XREVRANGE");
                 newest.arg(&self.stream).arg("+").arg("-").arg("COUNT").arg(1);
                 let entries = parse_entries(newest.query_async(connection).await?)?;
                 after = entries.first().map_or(after, |entry| entry.id);
             }
-            self.swap(connection, None, &Cursor::new(after, self.origin.clone()), &[]).await?;
+            self.swap(connection, None, &Cursor::new(after, self.origin.clone()), Vec::new()).await?;
             return Ok(None);
         };
         if cursor.checkpoint.origin != self.origin {
@@ -211,13 +335,18 @@ impl RedisSource {
                     Failure::usage(what, "give all processes of a group the same file and key").into()
                 );
             }
-            self.swap(connection, Some(&cursor), &cursor.clone().with_origin(self.origin.clone()), &[])
-                .await?;
+            self.swap(
+                connection,
+                Some(&cursor),
+                &cursor.clone().with_origin(self.origin.clone()),
+                Vec::new(),
+            )
+            .await?;
             return Ok(None);
         }
         if !self.has_resumed {
             self.has_resumed = true;
-            let (source, stream) = (self.stream.as_str(), self.source.stream);
+            let (source, stream) = (self.stream.as_str(), self.event_stream);
             let seq = cursor.checkpoint.next_seq;
             tracing::info!(event = "gateway_resume", source, entry = %cursor.after, stream, seq);
         }
@@ -234,41 +363,23 @@ impl RedisSource {
         Ok(Some(Cursor::parse(&String::from_utf8_lossy(&stored)).ok_or_else(damaged)?))
     }
 
-    /// Writes the key and the dead letters atomically. Returns `false` if the key no longer has the value `old`.
+    /// Writes the key and runs the commands atomically. Returns `false` if the key no longer has the value `old`.
     async fn swap(
         &self,
         connection: &mut MultiplexedConnection,
         old: Option<&Cursor>,
         new: &Cursor,
-        dead_letters: &[(Entry, Refusal)],
+        commands: Vec<Cmd>,
     ) -> Result<bool, SessionError> {
         redis::cmd("WATCH").arg(&self.key).exec_async(connection).await?;
         if self.get(connection).await?.as_ref() != old {
             redis::cmd("UNWATCH").exec_async(connection).await?;
             return Ok(false);
         }
-        let dlq = format!("{}.dlq", self.stream);
-        if !dead_letters.is_empty() {
-            // Redis has no rollback, so a key of another type or without free IDs has to fail before the transaction.
-            redis::cmd("WATCH").arg(&dlq).exec_async(connection).await?;
-            if last_id(connection, &dlq).await?.is_some_and(|last| last.time_ms == u64::MAX) {
-                let error = format!("the stream {dlq} has used up its IDs; rename or delete that stream");
-                return Err(SessionError::Redis(error));
-            }
-        }
         let mut transaction = redis::pipe();
         transaction.atomic();
-        for (entry, refusal) in dead_letters {
-            transaction.cmd("XADD").arg(&dlq).arg("*").arg("cybermesh.entry").arg(entry.id.to_string());
-            transaction.arg("cybermesh.code").arg(refusal.code.name());
-            let reason: String = refusal.note.chars().take(REASON_CHARS_MAX).collect();
-            transaction.arg("cybermesh.reason").arg(reason);
-            if entry_bytes(entry) > DEAD_LETTER_BYTES_MAX {
-                transaction.arg("cybermesh.truncated").arg("true");
-            }
-            for (name, value) in truncated_fields(entry) {
-                transaction.arg(name).arg(value);
-            }
+        for command in commands {
+            transaction.add_command(command);
         }
         transaction.cmd("SET").arg(&self.key).arg(new.to_string());
         let reply: Value = transaction.query_async(connection).await?;
@@ -280,7 +391,7 @@ impl RedisSource {
 async fn last_id(
     connection: &mut MultiplexedConnection,
     stream: &str,
-) -> Result<Option<EntryId>, SessionError> {
+) -> Result<Option<Position>, SessionError> {
     let exists: bool = redis::cmd("EXISTS").arg(stream).query_async(connection).await?;
     if !exists {
         return Ok(None);
@@ -288,81 +399,5 @@ async fn last_id(
     let mut info: BTreeMap<String, Value> =
         redis::cmd("XINFO").arg("STREAM").arg(stream).query_async(connection).await?;
     let id: String = redis::from_redis_value(info.remove("last-generated-id").unwrap_or(Value::Nil))?;
-    Ok(Some(parse_id(&id)?).filter(|id| *id != EntryId::default()))
-}
-
-fn entry_bytes(entry: &Entry) -> usize {
-    let sizes = entry.fields.iter().flat_map(|(name, value)| [FIELD_OVERHEAD, name.len(), value.len()]);
-    sizes.fold(0, usize::saturating_add)
-}
-
-/// Returns the size of the read that follows these entries. Redis cannot limit the bytes of a reply.
-fn next_count(count: usize, entries: &[Entry]) -> usize {
-    let largest = entries.iter().map(entry_bytes).max().unwrap_or_default();
-    let fitting = READ_BYTES.checked_div(largest).unwrap_or(usize::MAX);
-    count.saturating_mul(4).min(fitting).clamp(1, BATCH_EVENTS_MAX)
-}
-
-/// Returns the fields that fit into a dead letter. The last value may lose its end.
-fn truncated_fields(entry: &Entry) -> Vec<(&[u8], &[u8])> {
-    let mut left = DEAD_LETTER_BYTES_MAX;
-    let mut fields = Vec::new();
-    for (name, value) in &entry.fields {
-        let Some(available) = left.checked_sub(name.len().saturating_add(FIELD_OVERHEAD)) else { break };
-        fields.push((name.as_slice(), value.get(..available).unwrap_or(value.as_slice())));
-        left = available.saturating_sub(value.len());
-    }
-    fields
-}
-
-fn parse_id(text: &str) -> Result<EntryId, SessionError> {
-    EntryId::parse(text).ok_or_else(|| SessionError::Redis("Redis sent an invalid ID".into()))
-}
-
-/// Parses the reply of `XRANGE`. The library's own type fails on a field name that is not UTF-8.
-fn parse_entries(reply: Vec<Value>) -> Result<Vec<Entry>, SessionError> {
-    let mut entries = Vec::new();
-    for entry in reply {
-        let (id, words): (String, Vec<Vec<u8>>) = redis::from_redis_value(entry)?;
-        let id = parse_id(&id)?;
-        let mut words = words.into_iter();
-        entries.push(Entry { id, fields: std::iter::from_fn(|| words.next().zip(words.next())).collect() });
-    }
-    Ok(entries)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn entry_with_binary_fields_is_read() {
-        let text = |bytes: &[u8]| Value::BulkString(bytes.to_vec());
-        let fields = Value::Array(vec![text(b"\xff"), text(b""), text(b"json"), text(b"{}")]);
-        let entries = parse_entries(vec![Value::Array(vec![text(b"17-2"), fields])]).ok().unwrap();
-        let entry = entries.first().unwrap();
-        assert_eq!(entry.id, EntryId { time_ms: 17, number: 2 });
-        assert_eq!(entry.fields, [(vec![0xff], Vec::new()), (b"json".to_vec(), b"{}".to_vec())]);
-    }
-
-    fn entry_of(fields: usize, value_bytes: usize) -> Entry {
-        Entry { id: EntryId::default(), fields: vec![(b"json".to_vec(), vec![0; value_bytes]); fields] }
-    }
-
-    #[test]
-    fn reads_grow_only_while_entries_are_small() {
-        let after = |count, bytes| next_count(count, &[entry_of(1, 1), entry_of(1, bytes)]);
-        assert_eq!([after(1, 100), after(256, 100)], [4, 256]);
-        assert_eq!([after(256, 2_000_000), after(256, READ_BYTES)], [8, 1]);
-    }
-
-    #[test]
-    fn dead_letter_keeps_only_the_start_of_a_large_entry() {
-        let lengths = |entry: Entry| -> Vec<usize> {
-            truncated_fields(&entry).iter().map(|(_, value)| value.len()).collect()
-        };
-        assert_eq!(lengths(entry_of(2, 100)), [100, 100]);
-        assert_eq!(lengths(entry_of(3, 40_000)), [40_000, 25_496]);
-        assert_eq!(lengths(entry_of(10_000, 0)).len(), 3276);
-    }
+    Ok(Some(parse_id(&id)?).filter(|id| *id != Position::default()))
 }

@@ -6,21 +6,28 @@ use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, TryRecvError, sync_channel};
 use std::time::Duration;
 
-use cybermesh_client::KeySigner;
+use cybermesh_client::DenyRules;
 use cybermesh_client::submitter::first_recent_state;
 use cybermesh_ingest::kafka::{Connection, TopicSpec, ensure_topics, is_embedded};
 use cybermesh_proto::Kid;
 use cybermesh_service::Failure;
 use cybermesh_service::process::{block_on, runtime, shutdown_signal};
 use cybermesh_service::time::now_ms;
+use futures::future::join_all;
 use tokio::runtime::Runtime;
 use tokio::sync::oneshot;
+use tokio::time::{interval, timeout};
 
-use super::direct::{self, Start};
+use crate::direct;
+use crate::keys::{Key, Keys, Start};
 use crate::{Gateway as Member, GatewayError, GatewaySigner, Settings, Source, StreamProgress};
 
 /// Delay between a failure and the next session.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// The start waits 5 s for the policies, so that silent nodes do not keep the sockets closed.
+const FIRST_READ_TIMEOUT: Duration = Duration::from_secs(5);
+/// A source logs its counts every 10 s, if they have changed.
+const COUNTS_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The state that all sessions in the consumer group share.
 struct Service<'a> {
@@ -32,17 +39,14 @@ struct Service<'a> {
 }
 
 /// Runs all sources until a shutdown signal arrives. `connection` is needed for the Kafka sources.
-pub fn serve(
-    settings: &Settings,
-    signer: KeySigner,
-    connection: Option<Connection>,
-    start: &Start<'_>,
-) -> Result<(), Failure> {
+pub fn serve(settings: &Settings, connection: Option<Connection>, start: &Start<'_>) -> Result<(), Failure> {
+    let keys = Keys::open(settings, start)?;
     let no_number = |error: getrandom::Error| Failure::file(Path::new("random numbers"), &error.into());
     let id = format!("{}-{:016x}", settings.group, getrandom::u64().map_err(no_number)?);
     let runtime = runtime()?;
     let kafka = connection.map(|connection| Service { settings, connection, id, runtime: &runtime });
-    let ended = run_sources(settings, &Arc::new(signer), start, &runtime, kafka);
+    let ended = run_sources(settings, &keys, start, &runtime, kafka);
+    log_counts(settings);
     match &ended {
         Ok(()) => tracing::info!(event = "gateway_stopped"),
         Err(error) => tracing::error!(event = "gateway_stopped", %error),
@@ -53,7 +57,7 @@ pub fn serve(
 /// Runs the Kafka sources on a thread, and the other sources on the runtime. The end of one part stops the other.
 fn run_sources(
     settings: &Settings,
-    signer: &Arc<KeySigner>,
+    keys: &Keys,
     start: &Start<'_>,
     runtime: &Runtime,
     kafka: Option<Service<'_>>,
@@ -62,9 +66,19 @@ fn run_sources(
         let _context = runtime.enter();
         shutdown_signal(false)
     };
-    if !settings.direct.is_empty() || !settings.sockets.is_empty() {
-        signer.check_registration(&settings.network, &settings.tenant)?;
+    for key in keys.among(settings.single_stream_keys()) {
+        key.signer.check_registration(&settings.network, &settings.tenant)?;
     }
+    let of_sockets = settings.sockets.iter().map(|source| &source.key);
+    let following = keys.among(settings.sources.iter().map(|source| &source.key).chain(of_sockets));
+    let first_reads = join_all(following.iter().map(|key| key.read_deny_rules()));
+    if runtime.block_on(async { timeout(FIRST_READ_TIMEOUT, first_reads).await }).is_err() {
+        tracing::warn!(event = "gateway_unchecked", error = "no node has proven the policies in time");
+    }
+    let upkeep = futures::future::join(
+        join_all(following.iter().map(|key| key.follow_deny_rules())),
+        keep_logging_counts(settings),
+    );
     let (shutdown_tx, shutdown) = sync_channel::<()>(1);
     let (running, kafka_ended) = oneshot::channel::<()>();
     let has_kafka = kafka.is_some();
@@ -72,29 +86,49 @@ fn run_sources(
         tokio::select! {
             () = signal => {}
             _ = kafka_ended, if has_kafka => {}
+            _ = upkeep => {}
         }
     };
     std::thread::scope(|scope| {
         let member = scope.spawn(move || {
             let _running = running;
-            kafka.map_or(Ok(()), |service| service.run(signer, &shutdown))
+            kafka.map_or(Ok(()), |service| service.run(keys, &shutdown))
         });
-        let ended = runtime.block_on(direct::run(settings, signer, start, stop));
+        let ended = runtime.block_on(direct::run(settings, keys, start, stop));
         drop(shutdown_tx);
         ended.and(member.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
     })
 }
 
+async fn keep_logging_counts(settings: &Settings) {
+    let mut ticks = interval(COUNTS_INTERVAL);
+    loop {
+        ticks.tick().await;
+        log_counts(settings);
+    }
+}
+
+fn log_counts(settings: &Settings) {
+    let of_topics = settings.sources.iter().map(|source| &source.mapping);
+    for mapping in settings.direct.iter().map(|source| &source.mapping).chain(of_topics) {
+        mapping.tally().log();
+    }
+}
+
 impl Service<'_> {
-    fn run(&self, signer: &KeySigner, shutdown: &Receiver<()>) -> Result<(), Failure> {
-        // A gateway that knows its sequence numbers keeps working while the nodes are unreachable.
-        let mut checked = false;
+    fn run(&self, keys: &Keys, shutdown: &Receiver<()>) -> Result<(), Failure> {
+        // A gateway that knows its sequence numbers and the policies keeps working while the nodes are unreachable.
+        let mut unchecked = keys.among(self.settings.sources.iter().map(|source| &source.key));
         loop {
-            checked = checked || signer.check_registration(&self.settings.network, &self.settings.tenant)?;
-            match self.run_session(signer, shutdown) {
+            while let Some(key) = unchecked.last()
+                && key.signer.check_registration(&self.settings.network, &self.settings.tenant)?
+            {
+                unchecked.pop();
+            }
+            match self.run_session(keys, shutdown) {
                 Ok(()) => break,
                 Err(error @ GatewayError::TooManyPartitions(_)) => {
-                    let remedy = "divide the topics between gateways, each with a key and a group of its own";
+                    let remedy = "give some sources another `key`";
                     return Err(Failure::usage(error.to_string(), remedy));
                 }
                 Err(error) => tracing::warn!(event = "gateway_retry", %error),
@@ -107,7 +141,7 @@ impl Service<'_> {
     }
 
     /// Runs one session in the consumer group, until shutdown or an error.
-    fn run_session(&self, mut signer: &KeySigner, shutdown: &Receiver<()>) -> Result<(), GatewayError> {
+    fn run_session(&self, mut keys: &Keys, shutdown: &Receiver<()>) -> Result<(), GatewayError> {
         let embedded = is_embedded(&self.connection)?;
         if embedded {
             // The embedded broker creates topics automatically, and does not store offsets that are sent in a
@@ -122,7 +156,7 @@ impl Service<'_> {
         let connection = Connection { embedded, ..self.connection.clone() };
         let mut member = Member::new(&connection, self.settings, &self.id)?;
         while shutdown.try_recv() == Err(TryRecvError::Empty) {
-            member = member.poll(&mut signer)?;
+            member = member.poll(&mut keys)?;
         }
         Ok(())
     }
@@ -144,17 +178,23 @@ impl Service<'_> {
     }
 }
 
-impl GatewaySigner for &KeySigner {
-    fn producer(&self) -> Kid {
-        self.kid()
+fn key_of<'k>(keys: &'k Keys, source: &Source) -> Result<&'k Arc<Key>, String> {
+    keys.of(&source.key).map_err(|failure| failure.to_string())
+}
+
+impl GatewaySigner for &Keys {
+    fn producer(&self, source: &Source) -> Result<(Kid, Arc<DenyRules>), String> {
+        let key = key_of(self, source)?;
+        Ok((key.signer.kid(), key.deny_rules().ok_or("no node has proven the policies yet")?))
     }
 
-    fn sign(&mut self, event: Vec<u8>) -> Result<Vec<u8>, String> {
-        self.signed(event).map_err(|error| error.to_string())
+    fn sign(&mut self, source: &Source, event: Vec<u8>) -> Result<Vec<u8>, String> {
+        key_of(self, source)?.signer.signed(event).map_err(|error| error.to_string())
     }
 
-    fn progress(&mut self, stream: u32) -> Result<StreamProgress, String> {
-        let asked = block_on(async { Ok(first_recent_state(self, stream).await) });
+    fn progress(&mut self, source: &Source, stream: u32) -> Result<StreamProgress, String> {
+        let signer = &key_of(self, source)?.signer;
+        let asked = block_on(async { Ok(first_recent_state(signer, stream).await) });
         let state = asked.map_err(|failure| failure.to_string())??;
         Ok(StreamProgress {
             highest_seq: state.stream.top,

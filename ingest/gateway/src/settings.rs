@@ -1,24 +1,31 @@
 //! Parses and validates the gateway's configuration file. Unknown settings are refused.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
+use std::sync::Arc;
 
+use cybermesh_mapping::{Expression, Template, Transforms};
 use cybermesh_proto::event_type::is_type_pattern;
+use cybermesh_proto::limits::EVENT_BYTES_MAX;
 use cybermesh_proto::{Code, Refusal};
-use cybermesh_service::mapping::Rule;
 use cybermesh_service::toml_error;
+use ipnet::IpNet;
 use serde::Deserialize;
 
-use super::{Field, Format, Mapping, StartAt};
+use crate::mapping::{Mapping, Site};
+use crate::rules::{Field, Preset, Rules};
+use crate::source::{DirectSource, RedisUrl, STREAMS_MAX, SocketSource, Source, Transport};
+use crate::stream::StartAt;
+use crate::times::find_zone;
 
-/// The chain's limit on the streams of one producer.
-pub const STREAMS_MAX: u32 = 64;
 /// The limit on source numbers, which keeps all stream numbers well within `u32`.
 const NUMBER_MAX: u32 = 1 << 20;
 /// The topics to which the gateway may write events.
 const OUTPUTS: [&str; 3] = ["ai.anomalies.v1", "ai.evidence.v1", "ai.policy.v1"];
+/// The journal's entries from OpenSSH. Every local user can write under these names, but not as root.
+const SSHD_MATCHES: [&str; 4] =
+    ["SYSLOG_IDENTIFIER=sshd", "SYSLOG_IDENTIFIER=sshd-session", "SYSLOG_IDENTIFIER=sshd-auth", "_UID=0"];
 
 /// The configuration of a gateway. Paths are as the file spells them.
 #[derive(Clone, Debug)]
@@ -31,7 +38,7 @@ pub struct Settings {
     pub tenant: String,
     /// The Kafka topics.
     pub sources: Vec<Source>,
-    /// The Redis streams and HTTP paths.
+    /// The files, journals, Redis streams and HTTP paths.
     pub direct: Vec<DirectSource>,
     /// The sockets on which programs get their events signed.
     pub sockets: Vec<SocketSource>,
@@ -41,77 +48,6 @@ pub struct Settings {
     pub listen: Option<SocketAddr>,
     /// The TLS files of that address.
     pub tls: Option<ServerTls>,
-}
-
-/// A topic of unsigned records.
-#[derive(Clone, Debug)]
-pub struct Source {
-    /// The topic name.
-    pub topic: String,
-    /// The source's number. The stream numbers derive from it, so it must never change.
-    pub number: u32,
-    /// The topic that receives the events.
-    pub to: String,
-    /// The starting point for a partition without a committed offset.
-    pub begin: StartAt,
-    /// The mapping from records to events.
-    pub mapping: Mapping,
-}
-
-/// A source whose events go to the nodes without a broker.
-#[derive(Clone, Debug)]
-pub struct DirectSource {
-    /// The name of the Redis stream, or the HTTP path.
-    pub name: String,
-    /// The stream number of the events.
-    pub stream: u32,
-    /// The way by which the records arrive.
-    pub transport: Transport,
-    /// The mapping from records to events.
-    pub mapping: Mapping,
-}
-
-/// A Unix socket whose clients get their events back, numbered and signed, and deliver them themselves.
-#[derive(Clone, Debug)]
-pub struct SocketSource {
-    /// The socket to create. Every program that can open it signs with the key.
-    pub path: PathBuf,
-    /// The stream number of the events.
-    pub stream: u32,
-    /// The patterns of the types to sign.
-    pub types: Vec<String>,
-    /// Whether the socket has mode 0660 instead of 0600.
-    pub group_access: bool,
-    /// The file with the next sequence number, if it does not lie beside the key file.
-    pub counter: Option<PathBuf>,
-}
-
-/// The way by which the records of a [`DirectSource`] arrive.
-#[derive(Clone, Debug)]
-pub enum Transport {
-    /// The gateway reads a Redis stream.
-    Redis {
-        /// The server.
-        url: RedisUrl,
-        /// The starting point for a stream without a cursor.
-        begin: StartAt,
-    },
-    /// Clients send POST requests.
-    Http {
-        /// The file with the next sequence number, if it does not lie beside the key file.
-        counter: Option<PathBuf>,
-    },
-}
-
-/// The URL of a Redis server. `Debug` hides the text, which may contain a password.
-#[derive(Clone, Deserialize)]
-#[serde(transparent)]
-pub struct RedisUrl(pub String);
-
-impl fmt::Debug for RedisUrl {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.write_str("RedisUrl")
-    }
 }
 
 /// The files with which the gateway authenticates to Redis.
@@ -136,91 +72,222 @@ pub struct ServerTls {
     pub certificate: PathBuf,
     /// The private key of that certificate.
     pub key: PathBuf,
-    /// The CA to which the certificate of each client must chain.
-    pub client_ca: PathBuf,
+    /// The CA to which the certificate of each client must chain. Without a CA, each source needs a token.
+    pub client_ca: Option<PathBuf>,
 }
 
-#[derive(Deserialize)]
+#[derive(Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct File {
-    #[serde(default = "group")]
-    group: String,
+    group: Option<String>,
     network: String,
     tenant: String,
+    #[serde(default)]
+    home_networks: Vec<String>,
+    time_zone: Option<String>,
+    event_bytes: Option<usize>,
     redis: Option<RedisUrl>,
     #[serde(default)]
     redis_access: RedisAccess,
     listen: Option<SocketAddr>,
     tls: Option<ServerTls>,
     source: Vec<SourceTable>,
+    #[serde(default)]
+    transform: Transforms,
 }
 
-#[derive(Deserialize)]
+#[derive(Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct SourceTable {
+    file: Option<String>,
+    journal: Option<Vec<String>>,
     topic: Option<String>,
     redis: Option<String>,
     http: Option<String>,
     socket: Option<String>,
     number: u32,
+    key: Option<PathBuf>,
     to: Option<String>,
-    format: Option<Format>,
     types: Option<Vec<String>>,
     group_access: Option<bool>,
     begin: Option<StartAt>,
     counter: Option<PathBuf>,
+    state: Option<PathBuf>,
+    consumer_group: Option<String>,
+    token_file: Option<PathBuf>,
+    watcher: Option<bool>,
+    preset: Option<String>,
+    patterns: Option<Vec<String>>,
+    when: Option<Expression>,
+    each: Option<Expression>,
+    schema: Option<u32>,
     payload: Option<bool>,
     #[serde(default)]
-    event: BTreeMap<Field, Rule>,
+    event: BTreeMap<Field, Template>,
     #[serde(default)]
-    labels: BTreeMap<String, Rule>,
+    labels: BTreeMap<String, Template>,
 }
 
-fn group() -> String {
-    "cybermesh-gateway".to_owned()
+impl SourceTable {
+    fn name(&self) -> Result<String, String> {
+        // Later errors quote the name, and a URL may contain a password.
+        if self.redis.as_ref().is_some_and(|stream| stream.contains("://")) {
+            return Err("`redis` in a source names the stream; put the URL at the top of the file".into());
+        }
+        let journal = self.journal.as_ref().map(|matches| format!("journal {}", matches.join(" ")));
+        let places = [&self.file, &journal, &self.topic, &self.redis, &self.http, &self.socket];
+        match *places.into_iter().flatten().collect::<Vec<_>>() {
+            [name] => Ok(name.clone()),
+            _ => Err("each [[source]] needs exactly one of `file`, `journal`, `http`, `redis`, `topic` and `socket`".into()),
+        }
+    }
+
+    /// Refuses the keys that this kind of source would ignore.
+    fn check(&self) -> Result<(), String> {
+        if self.number >= NUMBER_MAX {
+            return Err("`number` must be below 2^20".into());
+        }
+        let (is_http, is_socket) = (self.http.is_some(), self.socket.is_some());
+        let is_log = self.file.is_some() || self.journal.is_some();
+        let selects = self.patterns.is_some() || self.when.is_some() || self.each.is_some();
+        let fills = self.schema.is_some()
+            || self.payload.is_some()
+            || !self.event.is_empty()
+            || !self.labels.is_empty();
+        let misplaced = [
+            (self.to.is_some() && self.topic.is_none(), "`to` applies only to a Kafka topic"),
+            (
+                self.begin.is_some() && (is_http || is_socket),
+                "`begin` does not apply to an HTTP path or a socket",
+            ),
+            (
+                self.counter.is_some() && !is_http && !is_socket,
+                "`counter` applies only to an HTTP path or a socket",
+            ),
+            (self.state.is_some() && !is_log, "`state` applies only to a file or the journal"),
+            (self.consumer_group.is_some() && self.redis.is_none(), "`consumer_group` applies only to Redis"),
+            (self.token_file.is_some() && !is_http, "`token_file` applies only to an HTTP path"),
+            (self.watcher.is_some() && !is_http, "`watcher` applies only to an HTTP path"),
+            (
+                (self.preset.is_some() || selects || fills) && is_socket,
+                "a socket takes event files, so it has no mapping",
+            ),
+            (self.types.is_some() && !is_socket, "`types` applies only to a socket"),
+            (self.group_access.is_some() && !is_socket, "`group_access` applies only to a socket"),
+        ];
+        misplaced
+            .into_iter()
+            .find(|(is_misplaced, _)| *is_misplaced)
+            .map_or(Ok(()), |(_, why)| Err(why.into()))
+    }
+
+    fn transport(self, name: &str, url: Option<&RedisUrl>) -> Result<Transport, String> {
+        let Self { state, consumer_group, counter, token_file, .. } = self;
+        let begin = self.begin.unwrap_or_default();
+        if self.file.is_some() {
+            return Ok(Transport::File { begin, state });
+        }
+        if let Some(matches) = self.journal {
+            return Ok(Transport::Journal { matches, begin, state });
+        }
+        if self.redis.is_some() {
+            let url = url.ok_or("the top of the file needs `redis`, the server's URL")?;
+            if !url.0.starts_with("redis://") && !url.0.starts_with("rediss://") {
+                return Err("`redis` at the top of the file must begin with redis:// or rediss://".into());
+            }
+            return Ok(Transport::Redis { url: url.clone(), begin, consumer_group });
+        }
+        let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"/-._".contains(&byte);
+        if !name.starts_with('/') || !name.bytes().all(is_plain) {
+            return Err("a path begins with / and has only letters, digits and / - . _".into());
+        }
+        Ok(Transport::Http { counter, token_file, watcher: self.watcher.unwrap_or(false) })
+    }
 }
 
 impl Settings {
     /// Parses the TOML text of a configuration file.
     pub fn parse(text: &str) -> Result<Self, Refusal> {
-        let file: File = toml::from_str(text).map_err(|error| invalid(&toml_error(text, &error)))?;
-        let File { group, network, tenant, redis, redis_access, listen, tls, source: tables } = file;
-        if tables.is_empty() {
-            return Err(invalid("the file needs at least one [[source]]"));
+        let file = toml::from_str(text).map_err(|error| toml_error(text, &error));
+        file.and_then(Self::new).map_err(|why| Refusal::new(Code::ConfigField, why))
+    }
+
+    /// Builds the settings of options such as `--suricata FILE`, from the name and the place of each preset. A place is
+    /// the path of a log, for `sshd` also `journal`, or for `crowdsec` the address at which the gateway listens.
+    pub fn from_presets(
+        network: &str,
+        tenant: &str,
+        home_networks: &[IpNet],
+        time_zone: Option<&str>,
+        sources: &[(&str, &str)],
+    ) -> Result<Self, Refusal> {
+        let invalid = |why: String| Refusal::new(Code::ConfigField, why);
+        let mut file = File {
+            network: network.to_owned(),
+            tenant: tenant.to_owned(),
+            home_networks: home_networks.iter().map(IpNet::to_string).collect(),
+            time_zone: time_zone.map(str::to_owned),
+            ..File::default()
+        };
+        for &(name, place) in sources {
+            let number = Preset::named(name).map_err(invalid)?.number;
+            let mut table = SourceTable { number, preset: Some(name.to_owned()), ..SourceTable::default() };
+            match (name, place) {
+                ("crowdsec", _) => {
+                    file.listen = Some(place.parse().map_err(|_| {
+                        invalid(format!(
+                            "{place} is not IP:PORT; `gateway check` takes a file after the address"
+                        ))
+                    })?);
+                    (table.http, table.watcher) = (Some("/crowdsec".to_owned()), Some(true));
+                }
+                ("sshd", "journal") => table.journal = Some(SSHD_MATCHES.map(str::to_owned).into()),
+                _ => table.file = Some(place.to_owned()),
+            }
+            file.source.push(table);
         }
+        Self::new(file).map_err(invalid)
+    }
+
+    fn new(file: File) -> Result<Self, String> {
+        if file.source.is_empty() {
+            return Err("the file needs at least one [[source]]".into());
+        }
+        let site = Arc::new(Site {
+            network: file.network.clone(),
+            tenant: file.tenant.clone(),
+            home_networks: file
+                .home_networks
+                .iter()
+                .map(|text| home_network(text))
+                .collect::<Result<_, _>>()?,
+            zone: find_zone(file.time_zone.as_deref())?,
+            transforms: file.transform,
+            event_bytes: file.event_bytes.unwrap_or(EVENT_BYTES_MAX).min(EVENT_BYTES_MAX),
+        });
         let mut settings = Self {
-            group,
-            network,
-            tenant,
+            group: file.group.unwrap_or_else(|| "cybermesh-gateway".to_owned()),
+            network: file.network,
+            tenant: file.tenant,
             sources: Vec::new(),
             direct: Vec::new(),
             sockets: Vec::new(),
-            redis_access,
-            listen,
-            tls,
+            redis_access: file.redis_access,
+            listen: file.listen,
+            tls: file.tls,
         };
         let mut names = BTreeSet::new();
         let mut numbers = BTreeMap::new();
-        for table in tables {
-            // This check comes first, because later errors quote the name, and a URL may contain a password.
-            if table.redis.as_ref().is_some_and(|stream| stream.contains("://")) {
-                let why = "`redis` in a source names the stream; put the URL at the top of the file";
-                return Err(invalid(why));
-            }
-            let named = [&table.topic, &table.redis, &table.http, &table.socket].into_iter().flatten();
-            let Ok([name]) = <[String; 1]>::try_from(named.cloned().collect::<Vec<_>>()) else {
-                return Err(invalid(
-                    "each [[source]] needs exactly one of `topic`, `redis`, `http` and `socket`",
-                ));
-            };
+        for table in file.source {
+            let name = table.name()?;
             if !names.insert(name.clone()) {
-                return Err(invalid(&format!("two sources have the same topic, stream or path: {name}")));
+                return Err(format!("two sources have the same topic, stream or path: {name}"));
             }
             if let Some(other) = numbers.insert(table.number, name.clone()) {
-                return Err(invalid(&format!("the sources {other} and {name} have the same number")));
+                return Err(format!("the sources {other} and {name} have the same number"));
             }
-            let added = settings.add_source(name.clone(), table, redis.as_ref());
-            added.map_err(|refusal| invalid(&format!("source {name}: {}", refusal.note)))?;
+            let added = settings.add_source(name.clone(), table, &site, file.redis.as_ref());
+            added.map_err(|why| format!("source {name}: {why}"))?;
         }
         settings.check_transports()?;
         Ok(settings)
@@ -232,135 +299,98 @@ impl Settings {
         self.sources.iter().find(|source| source.topic == topic)
     }
 
+    /// Returns the setting `key` of each source that takes one stream, which is each source but the Kafka topics.
+    pub(crate) fn single_stream_keys(&self) -> impl Iterator<Item = &Option<PathBuf>> {
+        self.direct.iter().map(|source| &source.key).chain(self.sockets.iter().map(|source| &source.key))
+    }
+
     fn add_source(
         &mut self,
         name: String,
-        table: SourceTable,
+        mut table: SourceTable,
+        site: &Arc<Site>,
         url: Option<&RedisUrl>,
-    ) -> Result<(), Refusal> {
-        let SourceTable {
-            topic,
-            redis,
-            http,
-            socket,
-            number,
-            to,
-            format,
-            types,
-            group_access,
-            begin,
-            counter,
-            payload,
-            event,
-            labels,
-        } = table;
-        if number >= NUMBER_MAX {
-            return Err(invalid("`number` must be below 2^20"));
-        }
-        let has_counter = http.is_some() || socket.is_some();
-        let has_mapping = format.is_some() || payload.is_some() || !event.is_empty() || !labels.is_empty();
-        let misplaced = [
-            (to.is_some() && topic.is_none(), "`to` applies only to a Kafka topic"),
-            (begin.is_some() && has_counter, "`begin` does not apply to an HTTP path or a socket"),
-            (counter.is_some() && !has_counter, "`counter` applies only to an HTTP path or a socket"),
-            (
-                has_mapping && socket.is_some(),
-                "a socket takes event files, so it has no `format`, `payload`, `event` or `labels`",
-            ),
-            (types.is_some() && socket.is_none(), "`types` applies only to a socket"),
-            (group_access.is_some() && socket.is_none(), "`group_access` applies only to a socket"),
-        ];
-        if let Some((_, why)) = misplaced.into_iter().find(|(is_misplaced, _)| *is_misplaced) {
-            return Err(invalid(why));
-        }
+    ) -> Result<(), String> {
+        table.check()?;
+        let (number, key) = (table.number, table.key.take());
         let stream = number.saturating_mul(STREAMS_MAX);
-        if socket.is_some() {
-            let types = types.unwrap_or_else(|| vec!["*".to_owned()]);
+        if table.socket.is_some() {
+            let types = table.types.unwrap_or_else(|| vec!["*".to_owned()]);
             if types.is_empty() || !types.iter().all(|pattern| is_type_pattern(pattern)) {
-                return Err(invalid("`types` must list patterns such as Entity.Action.v1, Entity.* or *"));
+                return Err("`types` must list patterns such as Entity.Action.v1, Entity.* or *".into());
             }
-            let group_access = group_access.unwrap_or(false);
-            self.sockets.push(SocketSource { path: name.into(), stream, types, group_access, counter });
+            let (group_access, counter) = (table.group_access.unwrap_or(false), table.counter);
+            self.sockets.push(SocketSource { path: name.into(), stream, types, group_access, counter, key });
             return Ok(());
         }
-        let format = format.ok_or_else(|| invalid("`format` is missing"))?;
-        let mapping = Mapping::new(
-            (self.network.as_str(), self.tenant.as_str()),
-            format,
-            event,
-            labels,
-            payload.unwrap_or(true),
-        )?;
-        let begin = begin.unwrap_or_default();
-        if topic.is_some() {
-            let to = output_topic(&name, to)?;
-            self.sources.push(Source { topic: name, number, to, begin, mapping });
-            return Ok(());
-        }
-        let transport = if redis.is_some() {
-            let url = url.ok_or_else(|| invalid("the top of the file needs `redis`, the server's URL"))?;
-            if !url.0.starts_with("redis://") && !url.0.starts_with("rediss://") {
-                return Err(invalid("`redis` at the top of the file must begin with redis:// or rediss://"));
-            }
-            Transport::Redis { url: url.clone(), begin }
-        } else {
-            let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"/-._".contains(&byte);
-            if !name.starts_with('/') || !name.bytes().all(is_plain) {
-                return Err(invalid("a path begins with / and has only letters, digits and / - . _"));
-            }
-            Transport::Http { counter }
+        let mut rules = Rules {
+            patterns: table.patterns.take(),
+            cloudevents: None,
+            when: table.when.take(),
+            each: table.each.take(),
+            schema: table.schema,
+            payload: table.payload,
+            event: std::mem::take(&mut table.event),
+            labels: std::mem::take(&mut table.labels),
         };
-        self.direct.push(DirectSource { name, stream, transport, mapping });
+        if let Some(preset) = &table.preset {
+            rules = rules.over(Preset::named(preset)?)?;
+        }
+        let mapping = Mapping::new(Arc::clone(site), rules, &name)?;
+        if table.topic.is_some() {
+            let (to, begin) = (output_topic(&name, table.to)?, table.begin.unwrap_or_default());
+            self.sources.push(Source { topic: name, number, to, begin, mapping, key });
+        } else {
+            let transport = table.transport(&name, url)?;
+            self.direct.push(DirectSource { name, stream, transport, mapping, key });
+        }
         Ok(())
     }
 
-    fn check_transports(&self) -> Result<(), Refusal> {
+    fn check_transports(&self) -> Result<(), String> {
         let http = self.direct.iter().find(|source| matches!(source.transport, Transport::Http { .. }));
         if let (Some(source), None) = (http, self.listen) {
-            let why = format!("source {} needs `listen = \"IP:PORT\"` at the top of the file", source.name);
-            return Err(invalid(&why));
+            return Err(format!(
+                "source {} needs `listen = \"IP:PORT\"` at the top of the file",
+                source.name
+            ));
         }
         if http.is_none() && (self.listen.is_some() || self.tls.is_some()) {
-            return Err(invalid("`listen` and `tls` need a source with `http`"));
+            return Err("`listen` and `tls` need a source with `http`".into());
+        }
+        let is_open = |source: &&DirectSource| {
+            matches!(source.transport, Transport::Http { token_file: None, watcher: false, .. })
+        };
+        if let (Some(source), Some(ServerTls { client_ca: None, .. })) =
+            (self.direct.iter().find(is_open), &self.tls)
+        {
+            return Err(format!(
+                "source {} needs a `token_file`, because `tls` has no `client_ca`",
+                source.name
+            ));
         }
         if self.redis_access.certificate.is_some() != self.redis_access.key.is_some() {
-            return Err(invalid("`redis_access` needs both `certificate` and `key`, or neither"));
+            return Err("`redis_access` needs both `certificate` and `key`, or neither".into());
         }
-        if self.direct.len().saturating_add(self.sockets.len()) > STREAMS_MAX as usize {
-            return Err(invalid("a key has 64 streams; divide the sources between gateways"));
+        let keys = || self.single_stream_keys();
+        if keys().any(|key| keys().filter(|other| *other == key).count() > STREAMS_MAX as usize) {
+            return Err("a key has 64 streams; give some sources another `key`".into());
         }
         Ok(())
-    }
-}
-
-impl Source {
-    /// Returns the stream number of a partition, which does not depend on other sources. Returns `None` if
-    /// the number would fall into another source's range.
-    #[must_use]
-    pub fn stream(&self, partition: u32) -> Option<u32> {
-        (partition < STREAMS_MAX).then_some(self.number.saturating_mul(STREAMS_MAX).saturating_add(partition))
-    }
-
-    /// Returns the topic for records that cannot be mapped.
-    #[must_use]
-    pub fn dead_letter_topic(&self) -> String {
-        format!("{}.dlq", self.topic)
     }
 }
 
 /// Checks the two topics of a Kafka source, and returns the topic that receives the events.
-fn output_topic(topic: &str, to: Option<String>) -> Result<String, Refusal> {
+fn output_topic(topic: &str, to: Option<String>) -> Result<String, String> {
     if topic.starts_with("ai.") || topic.starts_with("control.") {
-        return Err(invalid(
-            "ai.* and control.* cannot be sources, because their records are signed already or are not events",
-        ));
+        return Err("ai.* and control.* cannot be sources, because their records are signed already or are not events".into());
     }
-    match to {
-        Some(to) if OUTPUTS.contains(&to.as_str()) => Ok(to),
-        _ => Err(invalid(&format!("`to` must be one of {}", OUTPUTS.join(", ")))),
-    }
+    to.filter(|to| OUTPUTS.contains(&to.as_str()))
+        .ok_or_else(|| format!("`to` must be one of {}", OUTPUTS.join(", ")))
 }
 
-fn invalid(why: &str) -> Refusal {
-    Refusal::new(Code::ConfigField, why.to_owned())
+/// Parses a prefix, or a single address.
+fn home_network(text: &str) -> Result<IpNet, String> {
+    let network = text.parse().or_else(|_| text.parse::<IpAddr>().map(IpNet::from));
+    network.map_err(|_| format!("`home_networks` has {text}, which is no prefix such as 192.168.0.0/16"))
 }

@@ -19,7 +19,7 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::post;
-use cybermesh_client::{Counter, DRAFT_BYTES_MAX, Draft, KeySigner};
+use cybermesh_client::{Counter, DRAFT_BYTES_MAX, Draft};
 use cybermesh_proto::event::SignedEvent;
 use cybermesh_proto::event_type::is_covered;
 use cybermesh_proto::{Code, Refusal};
@@ -37,6 +37,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
 use crate::SocketSource;
+use crate::keys::Key;
 
 /// A socket serves 64 connections, whose requests take 24 MiB at most. Further clients wait in the socket's queue.
 const CONNECTIONS_MAX: usize = 64;
@@ -45,7 +46,7 @@ const READ_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The gateway's key with the counter of one stream.
 pub(super) struct StreamSigner {
-    pub(super) signer: Arc<KeySigner>,
+    pub(super) key: Arc<Key>,
     pub(super) source: SocketSource,
     /// The network and the tenant of an event that names none.
     pub(super) defaults: [(&'static str, String); 2],
@@ -72,7 +73,10 @@ impl StreamSigner {
             let what = format!("this socket does not sign the type {event_type}");
             return Err(Failure::usage(what, "list the type in `types` of the source"));
         }
-        let signed = Draft::from_value(Value::Object(fields))?.sign(&self.signer.keys)?;
+        // A socket also works without a node. The chain applies the rules in any case.
+        let rules = self.key.deny_rules().unwrap_or_default();
+        let signed =
+            Draft::from_value(Value::Object(fields))?.sign_unless_denied(&self.key.signer.keys, &rules)?;
         let event = signed.event();
         self.counter.advance()?;
         let line = json!({

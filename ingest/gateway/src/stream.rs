@@ -6,7 +6,7 @@
 
 use std::fmt;
 
-use cybermesh_client::UnsignedEvent;
+use cybermesh_client::{DenyRules, UnsignedEvent};
 use cybermesh_ingest::source::Record;
 use cybermesh_proto::{Digest, Kid, Refusal};
 use serde::Deserialize;
@@ -18,13 +18,16 @@ use super::Mapping;
 pub struct Stream {
     number: u32,
     checkpoint: Checkpoint,
+    /// The lowest number that no earlier gateway can have used.
+    untouched_seq: u64,
 }
 
 impl Stream {
     /// Creates a stream whose next event gets `next_seq`.
     #[must_use]
     pub const fn new(number: u32, origin: Origin, next_seq: u64) -> Self {
-        Self { number, checkpoint: Checkpoint { origin, next_seq } }
+        let untouched_seq = next_seq.saturating_add(TRANSACTION_RECORDS_MAX);
+        Self { number, checkpoint: Checkpoint { origin, next_seq }, untouched_seq }
     }
 
     /// Returns the checkpoint to commit with the offset after the last processed record.
@@ -40,17 +43,51 @@ impl Stream {
         format!("{}/{}", self.checkpoint.origin.producer, self.number)
     }
 
-    /// Maps the next record to an encoded, unsigned event. A refused record uses no sequence number.
-    pub fn next_event(&mut self, record: &Record, mapping: &Mapping) -> Result<Vec<u8>, Refusal> {
-        let producer = self.checkpoint.origin.producer;
-        let event =
-            UnsignedEvent::new(mapping.event(record)?, producer, self.number, self.checkpoint.next_seq)?;
-        self.checkpoint.next_seq = self.checkpoint.next_seq.saturating_add(1);
-        Ok(event.bytes)
+    /// Continues with other `deny` rules. Returns `true` if the origin has changed: the caller must then commit the
+    /// checkpoint before it sends another event.
+    pub fn adopt(&mut self, origin: Origin) -> bool {
+        if origin == self.checkpoint.origin {
+            return false;
+        }
+        // A crashed gateway may have given the next numbers to events that the new rules do not reproduce.
+        self.checkpoint = Checkpoint { origin, next_seq: self.checkpoint.next_seq.max(self.untouched_seq) };
+        true
+    }
+
+    /// Maps the next record to encoded, unsigned events, and to the reason for its dead letter. Only the returned events
+    /// use sequence numbers.
+    pub fn next_events(
+        &mut self,
+        record: &Record,
+        mapping: &Mapping,
+        rules: &DenyRules,
+    ) -> (Vec<Vec<u8>>, Option<Refusal>) {
+        let (mut events, mut refused) = (Vec::new(), None);
+        let mapped = match mapping.events(record) {
+            Ok(mapped) => mapped,
+            Err(refusal) => return (events, Some(refusal)),
+        };
+        let Checkpoint { origin, next_seq } = &mut self.checkpoint;
+        for fields in mapped {
+            match rules
+                .check(&fields)
+                .and_then(|()| UnsignedEvent::new(fields, origin.producer, self.number, *next_seq))
+            {
+                Ok(event) => {
+                    *next_seq = next_seq.saturating_add(1);
+                    events.push(event.bytes);
+                }
+                Err(refusal) => {
+                    mapping.tally().refuse_event();
+                    refused.get_or_insert(refusal);
+                }
+            }
+        }
+        (events, refused)
     }
 }
 
-/// The maximum number of records in one transaction, and thus the most sequence numbers in use beyond the
+/// The maximum number of records that one transaction reads or writes, and thus the most sequence numbers in use beyond the
 /// last checkpoint. The chain's window still advances immediately with four gaps of this size in one chunk
 /// (docs/reference/effects.md, §3).
 pub const TRANSACTION_RECORDS_MAX: u64 = 128;
@@ -64,6 +101,14 @@ pub struct Origin {
     pub producer: Kid,
     /// The fingerprint of the mapping.
     pub mapping: String,
+}
+
+impl Origin {
+    /// Returns the origin of a partition's events. The `deny` rules belong to it, because a denied event uses no number.
+    #[must_use]
+    pub fn of_partition(producer: Kid, mapping: &Mapping, rules: &DenyRules) -> Self {
+        Self { producer, mapping: mapping.fingerprint() + rules.fingerprint() }
+    }
 }
 
 /// The metadata of a committed offset. The gateway commits it in one transaction with the preceding events.

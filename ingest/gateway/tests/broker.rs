@@ -4,11 +4,14 @@
 mod transaction;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use cybermesh_effects::Account;
 use cybermesh_effects::items::signed;
-use cybermesh_gateway::{Gateway, GatewayError, GatewaySigner, Settings, StartAt, StreamProgress};
+use cybermesh_gateway::{
+    DenyRules, Gateway, GatewayError, GatewaySigner, Settings, Source, StartAt, StreamProgress,
+};
 use cybermesh_ingest::kafka::{Connection, Polled, Reader, Sender, TopicPartition, TopicSpec, ensure_topics};
 use cybermesh_ingest::source::{Record, event_meta, parse_dead_letter};
 use cybermesh_proto::message::pb::event::v1::Event;
@@ -53,11 +56,11 @@ impl<'a> TestSigner<'a> {
 }
 
 impl GatewaySigner for TestSigner<'_> {
-    fn producer(&self) -> Kid {
-        self.account.kid()
+    fn producer(&self, _source: &Source) -> Result<(Kid, Arc<DenyRules>), String> {
+        Ok((self.account.kid(), Arc::default()))
     }
 
-    fn sign(&mut self, event: Vec<u8>) -> Result<Vec<u8>, String> {
+    fn sign(&mut self, _source: &Source, event: Vec<u8>) -> Result<Vec<u8>, String> {
         self.signed += 1;
         if self.signed == self.interrupt_at {
             (self.interrupt)()?;
@@ -65,7 +68,7 @@ impl GatewaySigner for TestSigner<'_> {
         Ok(signed(self.account, &Event::decode(event.as_slice()).unwrap()).bytes().to_vec())
     }
 
-    fn progress(&mut self, stream: u32) -> Result<StreamProgress, String> {
+    fn progress(&mut self, _source: &Source, stream: u32) -> Result<StreamProgress, String> {
         let queries = self.chain_queries.entry(stream).or_default();
         *queries += 1;
         let highest_seq = self.sent.get(&stream).map_or(0, |sent| *sent.min(&(*queries * 150)));
@@ -87,9 +90,10 @@ impl Fixture {
         let connection = Connection { bootstrap, ..Connection::default() };
         let text = format!(
             "group = 'gateway-{topic}'\nnetwork = 'effects'\ntenant = 'acme'
-            [[source]]\ntopic = '{topic}'\nnumber = 0\nto = 'ai.anomalies.v1'\nformat = 'json'\nbegin = 'oldest'
-            [source.event]\ntype = 'Scan.Detect.v1'\nentity_kind = 'ip'\nentity_value = {{ at = '/ip' }}
-            severity_id = 4\nconfidence_bp = 8000"
+            [[source]]\ntopic = '{topic}'\nnumber = 0\nto = 'ai.anomalies.v1'\nbegin = 'oldest'
+            when = '!has(record.noise)'\neach = 'record.?ports.orValue([0])'
+            [source.event]\ntype = 'Scan.Detect.v1'\nentity_kind = 'ip'\nentity_value = '${{record.ip}}'
+            severity_id = 4\nconfidence_bp = '${{record.confidence}}'"
         );
         let dead_letters = format!("{topic}.dlq");
         let settings = Settings::parse(&text).unwrap();
@@ -140,14 +144,20 @@ impl Fixture {
         }
     }
 
-    /// Writes `count` records. Every tenth record lacks its address and cannot be mapped.
+    /// Writes `count` records. Every tenth record lacks its confidence and cannot be mapped.
     fn write(&self, count: usize) {
+        self.write_values(count, |number| {
+            let name = if number.is_multiple_of(10) { "no" } else { "confidence" };
+            format!(r#"{{"ip":"10.0.{}.{}","{name}":8000}}"#, number / 250, number % 250)
+        });
+    }
+
+    fn write_values(&self, count: usize, value: impl Fn(usize) -> String) {
         let writer = Sender::new(&self.connection).unwrap();
         let started = Instant::now();
         let mut delivered = 0;
         for number in 0..count {
-            let name = if number.is_multiple_of(10) { "no" } else { "ip" };
-            let value = format!(r#"{{"{name}":"10.0.{}.{}"}}"#, number / 250, number % 250).into_bytes();
+            let value = value(number).into_bytes();
             let key = Some(number.to_be_bytes().to_vec());
             let record = Record { key, value: Some(value), ..Record::default() };
             writer.send(&self.settings.sources[0].topic, &record, number).unwrap();
@@ -300,9 +310,28 @@ fn recreated_source_is_read_from_its_start_and_waiting_events_keep_their_numbers
 }
 
 #[test]
+fn records_with_many_events_or_none_stay_within_the_numbers_of_a_transaction() {
+    let fixture = Fixture::new("many");
+    let many = r#"{"ip":"10.0.0.1","confidence":1,"ports":[1,2,3,4,5,6,7,8,9,10,11,12,13,14,15]}"#;
+    fixture.write_values(120, |number| if number % 2 == 0 { many } else { r#"{"noise":1}"# }.to_owned());
+    let mut committed_at_failure = 0;
+    let mut signer = TestSigner::new(&fixture.account, 200, || {
+        committed_at_failure = fixture.events(true).1;
+        Err("injected signer failure".to_owned())
+    });
+    fixture.run(&mut None, &mut signer, 900);
+    drop(signer);
+    assert!(committed_at_failure >= 200 - 128, "{committed_at_failure} events were committed");
+    let (events, copies) = fixture.events(true);
+    assert_eq!((events.len(), copies), (900, 900));
+    assert_eq!(fixture.events(false).0, events);
+    assert!(fixture.read(&fixture.dead_letters, 1, true).is_empty());
+}
+
+#[test]
 fn aborted_source_record_gets_no_event() {
     let fixture = Fixture::new("aborts");
-    let producer = transaction::begin(&fixture.connection, "aborts", br#"{"ip":"192.0.2.1"}"#);
+    let producer = transaction::begin(&fixture.connection, "aborts", br#"{"ip":"192.0.2.1","confidence":1}"#);
     producer.abort_transaction(TIMEOUT).unwrap();
     fixture.write(30);
     fixture.run(&mut None, &mut TestSigner::new(&fixture.account, 0, || Ok(())), 27);

@@ -1,82 +1,80 @@
-//! Tests the gateway's mapping with standard formats, hostile records and invalid configuration files.
+//! Tests the mapping of ordinary records: filters, patterns, several subjects, templates and transforms.
 
-use cybermesh_gateway::{Origin, Settings, Stream};
+use cybermesh_client::UnsignedEvent;
+use cybermesh_gateway::{Filter, Mapped, Mapping, Settings};
 use cybermesh_ingest::source::Record;
 use cybermesh_proto::event::SignedEvent;
 use cybermesh_proto::hash::sha256;
 use cybermesh_proto::message::pb::event::v1::Event;
-use cybermesh_proto::{Code, Digest, Kid, Refusal};
-use proptest::prelude::*;
+use cybermesh_proto::{Digest, Kid, Refusal};
 
-const PLAIN: &str = r#"
-type = "Scan.Detect.v1"
-entity_kind = { at = "/kind", table = { address = "ip", name = "host" }, otherwise = "ip" }
-entity_value = { at = ["/src/ip", "/who"] }
-severity_id = { at = "/level", table = { low = 2, high = 4 }, otherwise = 1 }
-confidence_bp = { at = "/score", times = 10_000 }
-created_at = { at = "/when", times = 1000 }
-tlp = "amber+strict"
-"#;
+/// The required fields, with the record's `who` as the subject. More fields and tables may follow.
+pub(crate) const EVENT: &str = "[source.event]
+type = 'Login.Fail.v1'\nentity_kind = 'user'\nentity_value = '${record.who}'\nseverity_id = 2\nconfidence_bp = 1\n";
+/// 2026-09-21T14:13:20Z.
+pub(crate) const NOW_MS: u64 = 1_790_000_000_000;
 
-fn settings(format: &str, rules: &str) -> Result<Settings, Refusal> {
-    let head =
-        "network = 'effects'\ntenant = 'acme'\n[[source]]\ntopic = 'ids'\nnumber = 2\nto = 'ai.anomalies.v1'";
-    Settings::parse(&format!("{head}\nformat = '{format}'\n[source.event]\n{rules}"))
+/// Parses a file with these keys at its top, and one source with these keys.
+pub(crate) fn parse(top: &str, source: &str) -> Result<Mapping, Refusal> {
+    let text =
+        format!("network = 'n'\ntenant = 'acme'\n{top}\n[[source]]\nfile = 'log'\nnumber = 2\n{source}");
+    Ok(Settings::parse(&text)?.direct.remove(0).mapping)
 }
 
-fn record(value: impl Into<Vec<u8>>) -> Record {
-    Record { offset: 9, value: Some(value.into()), time_ms: 1_790_000_000_000, ..Record::default() }
+pub(crate) fn record(value: impl Into<Vec<u8>>) -> Record {
+    Record { value: Some(value.into()), time_ms: NOW_MS, ..Record::default() }
 }
 
-/// Maps a record, and returns the event both decoded and encoded.
-fn map_record(settings: &Settings, record: &Record) -> Result<(Event, Vec<u8>), Refusal> {
-    let source = &settings.sources[0];
-    let author = Origin { producer: Kid(Digest::ZERO), mapping: source.mapping.fingerprint() };
-    let mut stream = Stream::new(source.stream(3).unwrap(), author, 7);
-    let bytes = stream.next_event(record, &source.mapping);
-    assert_eq!(
-        stream.checkpoint().next_seq,
-        7 + u64::from(bytes.is_ok()),
-        "only a mapped record may use a sequence number"
-    );
-    let bytes = bytes?;
-    Ok((SignedEvent::decode_unsigned(&bytes).unwrap(), bytes))
+/// Maps a record, and validates its events as a node does.
+pub(crate) fn events(mapping: &Mapping, record: &Record) -> Result<Vec<Event>, Refusal> {
+    let validated =
+        |fields| SignedEvent::decode_unsigned(&UnsignedEvent::new(fields, Kid(Digest::ZERO), 0, 1)?.bytes);
+    mapping.events(record)?.into_iter().map(validated).collect()
+}
+
+pub(crate) fn only_event(mapping: &Mapping, value: impl Into<Vec<u8>>) -> Event {
+    let [event] = events(mapping, &record(value)).unwrap().try_into().unwrap();
+    event
+}
+
+pub(crate) fn labels(event: &Event) -> String {
+    event.labels.iter().map(|label| format!("{}={}", label.name, label.value)).collect::<Vec<_>>().join(" ")
 }
 
 #[test]
-fn json_record_is_mapped_by_its_rules() {
-    let settings = settings("json", PLAIN).unwrap();
+fn json_record_gives_the_same_bytes_as_ever() {
+    let source = r#"[source.event]
+        type = "Scan.Detect.v1"
+        entity_kind = '${record.kind == "name" ? "host" : "ip"}'
+        entity_value = "${record.?src.?ip.or(record.?who)}"
+        severity_id = '${{"low": 2, "high": 4}[?record.level].orValue(1)}'
+        confidence_bp = "${record.score * 10000.0}"
+        created_at = "${record.when}"
+        tlp = "amber+strict""#;
+    let text =
+        format!("network = 'effects'\ntenant = 'acme'\n[[source]]\nfile = 'log'\nnumber = 2\n{source}");
     let value = r#"{"kind":"name","who":"evil.example","level":"high","score":0.87,"when":1790000000.25}"#;
-    let (event, bytes) = map_record(&settings, &record(value)).unwrap();
-    assert_eq!((event.stream, event.seq), (131, 7));
+    let event = only_event(&Settings::parse(&text).unwrap().direct[0].mapping, value);
     assert_eq!((event.entity_kind.as_str(), event.entity_value.as_str()), ("host", "evil.example"));
     assert_eq!((event.severity_id, event.confidence_bp, event.tlp), (4, 8700, 4));
     assert_eq!((event.created_at_ms, &event.payload[..]), (1_790_000_000_250, value.as_bytes()));
-    // If this hash changes, old records map to different events, and the mapping's `VERSION` must be
-    // increased.
-    let hash = sha256(&[&bytes]).to_string();
+    // If this hash changes, old records map to different events, and the mapping's `VERSION` must be increased.
+    let hash = sha256(&[&UnsignedEvent::new(event, Kid(Digest::ZERO), 131, 7).unwrap().bytes]).to_string();
     assert_eq!(hash, "b5068dccb0a610cb711e419546e7a3ba094b5ea0d0779a93879f7e4b4e10ed6b");
 }
 
 #[test]
-fn findings_of_ocsf_and_cloud_events_need_few_rules() {
-    let ocsf = settings("ocsf", "").unwrap();
-    let value = r#"{"class_uid":2004,"time":1790000000001,"severity_id":5,"confidence_score":90,
-        "device":{"ip":"10.0.0.1","uid":"srv-1"},"evidences":[{"src_endpoint":{"ip":"203.0.113.7"}}]}"#;
-    let (event, _) = map_record(&ocsf, &record(value)).unwrap();
-    assert_eq!((event.entity_value.as_str(), event.device_id.as_str()), ("203.0.113.7", "srv-1"));
-    assert_eq!((event.severity_id, event.confidence_bp, event.created_at_ms), (5, 9000, 1_790_000_000_001));
-
-    let rules =
-        "type = 'Login.Fail.v1'\nentity_kind = 'user'\nseverity_id = 3\nconfidence_bp = { at = '/data/bp' }";
-    let cloud = settings("cloudevents", rules).unwrap();
+fn cloud_event_maps_alike_in_structured_and_in_binary_mode() {
+    let fields =
+        "type = 'Login.Fail.v1'\nentity_kind = 'user'\nseverity_id = 3\nconfidence_bp = '${record.data.bp}'";
+    let mapping = parse("", &format!("preset = 'cloudevents'\n[source.event]\n{fields}")).unwrap();
     let whole = r#"{"specversion":"1.0","id":"a-1","subject":"mallory","time":"2026-09-21T14:13:20.5+02:00","data":{"bp":7}}"#;
     let mut parts = record(r#"{"bp":7}"#);
     let attributes = ["specversion=1.0", "id=a-1", "subject=mallory", "time=2026-09-21T12:13:20.500Z"];
     let header = |(name, value): (&str, &str)| (format!("ce_{name}"), Some(value.as_bytes().to_vec()));
-    parts.headers = attributes.iter().map(|one| header(one.split_once('=').unwrap())).collect();
+    parts.headers = attributes.iter().map(|attribute| header(attribute.split_once('=').unwrap())).collect();
     for record in [record(whole), parts] {
-        let (event, _) = map_record(&cloud, &record).unwrap();
+        let event = events(&mapping, &record).unwrap().remove(0);
         assert_eq!((event.entity_value.as_str(), event.confidence_bp), ("mallory", 7));
         assert_eq!(
             (event.created_at_ms, event.trace.unwrap().correlation_id.as_str()),
@@ -86,123 +84,120 @@ fn findings_of_ocsf_and_cloud_events_need_few_rules() {
 }
 
 #[test]
-fn labels_and_title_are_mapped_and_a_hostile_value_cannot_hide_its_record() {
-    let rules = "title = { at = '/text' }\n[source.labels]\nuser = { at = '/user' }\nservice = 'ssh'";
-    let settings = settings("json", &format!("{PLAIN}{rules}")).unwrap();
-    let mapped = |text: &str| {
-        let value = serde_json::json!({ "who": "203.0.113.7", "score": 1, "user": text, "text": text });
-        let (event, _) = map_record(&settings, &record(value.to_string())).unwrap();
-        let labels = event.labels.iter().map(|label| format!("{}={}", label.name, label.value));
-        (labels.collect::<Vec<_>>().join(" "), event.title)
-    };
-    assert_eq!(mapped("root"), ("service=ssh user=root".into(), "root".into()));
-    assert_eq!(mapped(""), ("service=ssh".into(), String::new()));
-    assert_eq!(mapped("a\n\u{202e}b"), ("service=ssh user=a??b".into(), "a??b".into()));
-    let kept = "€".repeat(85);
-    assert_eq!(mapped(&"€".repeat(1000)), (format!("service=ssh user={kept}"), kept));
+fn filtered_record_names_its_filter() {
+    let source = format!(
+        "patterns = ['^(?<what>\\w+)(?: (?<who>\\w+))?$']\nwhen = 'record.what == \"failed\"'\n{EVENT}"
+    );
+    let mapping = parse("", &source).unwrap();
+    for (line, filter) in
+        [("- -", Filter::Patterns), ("accepted bob", Filter::When), ("failed", Filter::NoSubject)]
+    {
+        assert_eq!(mapping.explain(&record(line)), Ok(Mapped::Filtered(filter)), "{line}");
+    }
+    let event = only_event(&mapping, "failed bob\r\n");
+    assert_eq!((event.entity_value.as_str(), event.content_type.as_str()), ("bob", "text/plain"));
 }
 
 #[test]
-fn a_hostile_record_is_refused_and_uses_no_number() {
-    let settings = settings("json", PLAIN).unwrap();
-    let with = |score: &str, who: &str| format!(r#"{{"who":{who},"score":{score}}}"#).into_bytes();
-    assert!(map_record(&settings, &record(with("1", r#""10.0.0.1""#))).is_ok());
-    let cases: [(&str, Vec<u8>, Code); 12] = [
-        ("nothing", Vec::new(), Code::EventMalformed),
-        ("half an object", br#"{"who":"#.to_vec(), Code::EventMalformed),
-        ("excessive nesting", [br#"{"a":"#.to_vec(), vec![b'['; 100_000]].concat(), Code::EventMalformed),
-        ("no UTF-8", b"{\"who\":\"\xff\"}".to_vec(), Code::EventMalformed),
-        ("an oversized record", vec![b' '; 2 << 20], Code::EventTooLarge),
-        ("an oversized event", with("1", &format!(r#""{}""#, "a".repeat(70_000))), Code::EventTooLarge),
-        ("a list for a name", with("1", r#"["10.0.0.1"]"#), Code::EventField),
-        ("a control character", with("1", r#""10.0.0.1\u202e""#), Code::EventField),
-        ("a score above 1", with("1.5", r#""a""#), Code::EventField),
-        ("a negative score", with("-1", r#""a""#), Code::EventField),
-        ("an overflowing score", with("1e308", r#""a""#), Code::EventField),
-        ("a non-numeric score", with(r#""NaN""#, r#""a""#), Code::EventField),
-    ];
-    for (what, value, code) in cases {
-        assert_eq!(map_record(&settings, &record(value)).unwrap_err().code, code, "{what}");
+fn first_matching_pattern_reads_the_message_of_a_journal_entry() {
+    let patterns = "patterns = ['^user (?<who>.)', '^(?<who>u.*)']";
+    let mapping = parse("", &format!("{patterns}\n{EVENT}device_id = '${{record._HOSTNAME}}'")).unwrap();
+    for (message, who) in [(r#""user x""#, "x"), (r#""u y""#, "u y"), ("[117,27]", r"u\u{1b}")] {
+        let event =
+            only_event(&mapping, format!(r#"{{"MESSAGE":{message},"_HOSTNAME":"web","who":"forged"}}"#));
+        assert_eq!((event.entity_value.as_str(), event.device_id.as_str()), (who, "web"));
+    }
+    assert_eq!(events(&mapping, &record(r#"{"MESSAGE":null,"who":"forged"}"#)), Ok(Vec::new()));
+}
+
+#[test]
+fn json_member_cannot_pass_for_the_group_of_a_pattern() {
+    let mapping = parse("", &format!("patterns = ['^user( (?<who>.))?$', '^other$']\n{EVENT}")).unwrap();
+    for line in [r#"{"who":"x"}"#, r#"{"MESSAGE":"user","who":"x"}"#, r#"{"MESSAGE":"other","who":"x"}"#] {
+        assert_eq!(events(&mapping, &record(line)), Ok(Vec::new()), "{line}");
     }
 }
 
 #[test]
-fn invalid_configuration_is_refused_with_its_reason() {
-    let rest = "\nentity_kind = 'ip'\nentity_value = 'a'\nconfidence_bp = 1";
-    let cases = [
-        ("type = 'A.B.v1'".to_owned(), "entity_kind has no rule"),
-        (format!("type = 'A.B.v1'\nseverity_id = {{ at = 'level' }}{rest}"), "severity_id has level"),
-        (format!("type = 'A.B.v1'\nseverity_id = {{ at = [] }}{rest}"), "severity_id has no JSON pointer"),
-        (format!("type = 'A.B.v1'\nseverity_id = {{ att = '/a' }}{rest}"), "expected a string, a number, or"),
-        (format!("{PLAIN}[source.labels]\nUser = 'a'"), "the label User needs a name"),
-        (format!("{PLAIN}[source.labels]\nuser = {{ at = 'a' }}"), "the label user has a"),
-        (
-            ('a'..='q').fold(format!("{PLAIN}[source.labels]"), |text, name| format!("{text}\n{name} = 1")),
-            "at most 16",
-        ),
-        ("sevrity_id = 1".to_owned(), "unknown variant `sevrity_id`"),
-    ];
-    for (rules, why) in cases {
-        let refusal = settings("json", &rules).unwrap_err();
-        assert!(refusal.note.contains(why), "{rules}: {refusal}");
-    }
-    let source = |topic: &str, number: u32, to: &str| {
-        format!("[[source]]\ntopic = '{topic}'\nnumber = {number}\nto = '{to}'\nformat = 'ocsf'\n")
+fn each_gives_one_event_for_each_of_the_first_16_items_with_a_subject() {
+    let mapping =
+        parse("", &format!("each = 'record.all'\n{}", EVENT.replace("record.who", "item"))).unwrap();
+    let subjects = |all: serde_json::Value| -> Vec<_> {
+        let events = events(&mapping, &record(serde_json::json!({ "all": all }).to_string())).unwrap();
+        events.into_iter().map(|event| event.entity_value).collect()
     };
-    for (sources, why) in [
-        (source("a", 0, "ai.anomalies.v2"), "must be one of"),
-        (source("ai.evidence.v1", 0, "ai.evidence.v1"), "signed already"),
-        (source("a", 0, "ai.evidence.v1") + &source("b", 0, "ai.evidence.v1"), "a and b have the same"),
-        (source("a", 0, "ai.evidence.v1") + &source("a", 1, "ai.evidence.v1"), "same topic"),
+    assert_eq!(subjects(serde_json::json!(["a", null, "b"])), ["a", "b"]);
+    assert_eq!(subjects((0..100).collect()), (0..16).map(|number| number.to_string()).collect::<Vec<_>>());
+    assert_eq!(events(&mapping, &record(r#"{"all":1}"#)).unwrap_err().note, "each is not a list");
+}
+
+#[test]
+fn every_way_to_read_a_record_sees_all_its_members() {
+    for (expression, expected) in [
+        ("record.?a_record.orValue(0)", "5"),
+        ("record['b']", "6"),
+        ("record . b", "6"),
+        ("size(record)", "3"),
+        ("record.size()", "3"),
+        ("\"b\" in record", "true"),
     ] {
-        let refusal = Settings::parse(&format!("network = 'n'\ntenant = 't'\n{sources}")).unwrap_err();
-        assert!(refusal.note.contains(why), "{sources}: {refusal}");
+        let mapping = parse("", &format!("{EVENT}title = '''${{{expression}}}'''")).unwrap();
+        assert_eq!(only_event(&mapping, r#"{"who":"x","a_record":5,"b":6}"#).title, expected, "{expression}");
     }
+}
+
+#[test]
+fn transforms_bring_payload_and_labels_to_the_schema_of_the_source() {
+    let transforms = r#"
+        [[transform]]
+        type = "Login.Fail.v1"
+        from = 1
+        to = 2
+        payload = '{"user": data.name}'
+        [[transform]]
+        type = "Login.Fail.v1"
+        from = 2
+        to = 3
+        payload = '{"user": {"name": data.user}}'
+        labels = { migrated = "yes" }"#;
+    let mapping =
+        parse("", &format!("schema = 3\n{EVENT}schema_version = '${{record.v}}'\n{transforms}")).unwrap();
+    for value in [r#"{"who":"x","v":1,"name":"bob"}"#, r#"{"who":"x","v":2,"user":"bob"}"#] {
+        let event = only_event(&mapping, value);
+        assert_eq!((event.schema_version, labels(&event).as_str()), (3, "migrated=yes"));
+        assert_eq!(&event.payload[..], br#"{"user":{"name":"bob"}}"#);
+    }
+    let refusal = events(&mapping, &record(r#"{"who":"x","v":4}"#)).unwrap_err();
+    assert!(refusal.note.starts_with("schema failed"), "{refusal}");
 }
 
 #[test]
 fn layer_and_clearance_are_mapped_and_never_default_silently() {
-    let settings = settings("json", &format!("{PLAIN}layer = 3\nclearance = {{ at = '/c' }}")).unwrap();
-    let (event, _) = map_record(&settings, &record(r#"{"who":"a","score":1,"c":2}"#)).unwrap();
+    let mapping = parse("", &format!("{EVENT}layer = 3\nclearance = '${{record.c}}'")).unwrap();
+    let event = only_event(&mapping, r#"{"who":"a","c":2}"#);
     assert_eq!((event.layer, event.clearance), (3, 2));
-    let refusal = map_record(&settings, &record(r#"{"who":"a","score":1}"#)).unwrap_err();
-    assert_eq!(refusal.note, "clearance has no usable value at /c");
+    let refusal = events(&mapping, &record(r#"{"who":"a"}"#)).unwrap_err();
+    assert_eq!(refusal.note, "clearance gets no non-negative number from ${record.c}");
 }
 
 #[test]
-fn invalid_redis_or_http_source_is_refused_without_quoting_a_password() {
-    let (redis, listen) = ("redis = 'redis://:secret@bus'", "listen = '127.0.0.1:1'");
-    for (top, source, why) in [
-        ("", "redis = 'in'", "needs `redis`"),
-        ("redis = 'http://:secret@bus'", "redis = 'in'", "must begin with redis://"),
-        ("", redis, "names the stream"),
-        ("redis = 'redis://:secret@bus", "redis = 'in'", "line 3"),
-        (redis, "redis = 'in'\nto = 'ai.evidence.v1'", "`to` applies only"),
-        (redis, "redis = 'in'\ntopic = 'in'", "exactly one of"),
-        ("", "http = '/in'", "source /in needs `listen = "),
-        (listen, "http = 'in'", "begins with /"),
-        (listen, "http = '/in'\nbegin = 'oldest'", "`begin` does not apply"),
-    ] {
-        let text =
-            format!("network = 'n'\ntenant = 't'\n{top}\n[[source]]\nnumber = 0\nformat = 'ocsf'\n{source}");
-        let refusal = Settings::parse(&text).unwrap_err();
-        assert!(refusal.note.contains(why) && !refusal.note.contains("secret"), "{text}: {refusal}");
-    }
-}
-
-proptest! {
-    #[test]
-    fn mapping_of_arbitrary_records_is_deterministic(
-        value in prop::collection::vec(any::<u8>(), 0..64),
-        who in ".{0,40}",
-        score in any::<f64>(),
-        when in prop_oneof![any::<u64>().prop_map(|one| one.to_string()), "\"[0-9TZ:.+-]{0,30}\""],
-    ) {
-        let settings = settings("json", PLAIN).unwrap();
-        let who = serde_json::to_string(&who).unwrap();
-        let generated = format!(r#"{{"who":{who},"score":{},"when":{when}}}"#, serde_json::to_string(&score).unwrap());
-        for record in [record(value), record(generated)] {
-            prop_assert_eq!(map_record(&settings, &record), map_record(&settings, &record));
-        }
-    }
+fn fingerprint_changes_with_each_input_of_an_event() {
+    let transform =
+        |to| format!("schema = 2\n{EVENT}[[transform]]\ntype = 'Login.Fail.v1'\nfrom = 1\nto = {to}");
+    let files = [
+        ("time_zone = 'UTC'", EVENT.to_owned()),
+        ("time_zone = '+01:00'", EVENT.to_owned()),
+        ("time_zone = 'UTC'\nhome_networks = ['10.0.0.0/8']", EVENT.to_owned()),
+        ("time_zone = 'UTC'\nevent_bytes = 9000", EVENT.to_owned()),
+        ("time_zone = 'UTC'", format!("patterns = ['a']\n{EVENT}")),
+        ("time_zone = 'UTC'", format!("when = 'true'\n{EVENT}")),
+        ("time_zone = 'UTC'", format!("each = '[1]'\n{EVENT}")),
+        ("time_zone = 'UTC'", format!("payload = false\n{EVENT}")),
+        ("time_zone = 'UTC'", format!("{EVENT}[source.labels]\na = 1")),
+        ("time_zone = 'UTC'", transform(2)),
+        ("time_zone = 'UTC'", transform(3)),
+    ];
+    let fingerprints = || files.iter().map(|(top, source)| parse(top, source).unwrap().fingerprint());
+    assert!(fingerprints().eq(fingerprints()));
+    assert_eq!(fingerprints().collect::<std::collections::BTreeSet<_>>().len(), files.len());
 }

@@ -1,23 +1,18 @@
 //! The options of a running agent, which `cybermesh agent` and `cybermesh-agent` share.
 
 use std::net::SocketAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
+use crate::home::MEMBERSHIP;
 use crate::outputs::OutputArgs;
 
 /// The options of a running agent.
 #[derive(clap::Args)]
 pub struct RunArgs {
-    /// Folder with the agent's key and its proven rules.
+    /// Folder with the agent's key and its proven rules. The default is /var/lib/cybermesh-agent.
     // The option is global, so `--home` may stand before or after a `HostCommand`.
-    #[arg(
-        long,
-        global = true,
-        value_name = "DIR",
-        env = "CYBERMESH_AGENT_HOME",
-        default_value = "/var/lib/cybermesh-agent"
-    )]
-    pub home: PathBuf,
+    #[arg(long, global = true, value_name = "DIR", env = "CYBERMESH_AGENT_HOME")]
+    pub home: Option<PathBuf>,
     /// Enrol with the ticket in this file, unless the home is enrolled in that chain already.
     #[arg(long, value_name = "FILE")]
     pub join: Option<PathBuf>,
@@ -36,6 +31,22 @@ pub struct RunArgs {
     /// Log level: `error`, `warn`, `info` or `debug`.
     #[arg(long, default_value = "info", value_name = "LEVEL")]
     pub log: String,
+}
+
+impl RunArgs {
+    /// Returns the agent's home.
+    #[must_use]
+    pub fn home(&self) -> &Path {
+        self.home.as_deref().unwrap_or(Path::new("/var/lib/cybermesh-agent"))
+    }
+
+    /// Returns whether the options name no agent, and the default home certainly has none. A closed home may have one.
+    #[must_use]
+    pub fn names_no_agent(&self) -> bool {
+        self.home.is_none()
+            && self.join.is_none()
+            && matches!(self.home().join(MEMBERSHIP).try_exists(), Ok(false))
+    }
 }
 
 fn attribute(text: &str) -> Result<(String, String), &'static str> {

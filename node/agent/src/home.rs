@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 
 use cybermesh_client::Backoff;
 use cybermesh_proto::{Code, Refusal};
-use cybermesh_service::files::{PRIVATE, replace_with_mode};
+use cybermesh_service::files::{PRIVATE, open_no_link, open_to_append, replace_with_mode};
 use cybermesh_service::{Exit, Failure};
 use cybermesh_verify::EpochMemory;
 use serde::Serialize;
@@ -70,8 +70,7 @@ impl Home {
     /// Takes the lock, or returns `None` if an agent runs.
     pub(crate) fn try_lock(&self) -> Result<Option<Lock>, Failure> {
         let path = self.0.join(LOCK);
-        let file = File::options().append(true).create(true).open(&path);
-        let file = file.map_err(|error| file_failure(&path, &error))?;
+        let file = open_to_append(&path).map_err(|error| file_failure(&path, &error))?;
         match file.try_lock() {
             Ok(()) => Ok(Some(Lock { _file: file })),
             Err(TryLockError::WouldBlock) => Ok(None),
@@ -155,7 +154,8 @@ impl Home {
         let path = self.0.join(PAUSE);
         // An agent that runs as another user must be able to read the file that root writes.
         replace_with_mode(&path, format!("{until_ms}\n").as_bytes(), 0o644)
-            .and_then(|()| fs::set_permissions(&path, fs::Permissions::from_mode(0o644)))
+            .and_then(|()| open_no_link(&path, File::options().read(true)))
+            .and_then(|file| file.set_permissions(fs::Permissions::from_mode(0o644)))
             .map_err(|error| file_failure(&path, &error))
     }
 }

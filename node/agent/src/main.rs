@@ -36,7 +36,7 @@ fn main() -> ExitCode {
 
 fn run(Cli { run, command }: Cli) -> Result<ExitCode, Failure> {
     let Some(command) = command else { return cybermesh_agent::run(run).map(|()| ExitCode::SUCCESS) };
-    let report = command.run(&run.home)?;
+    let report = command.run(run.home())?;
     write!(std::io::stdout(), "{report}")
         .map_err(|error| Failure::file("standard output".as_ref(), &error))?;
     Ok(report.exit.map_or(ExitCode::SUCCESS, |exit| ExitCode::from(exit as u8)))

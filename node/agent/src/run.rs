@@ -137,7 +137,7 @@ async fn open(args: &RunArgs) -> Result<(Home, Lock, Member), Failure> {
         Some(Err(failure)) => return Err(failure),
         None => None,
     };
-    let home = if ticket.is_some() { Home::create(&args.home) } else { Home::open(&args.home) }?;
+    let home = if ticket.is_some() { Home::create(args.home()) } else { Home::open(args.home()) }?;
     let lock = home.lock().await?;
     let member = match ticket {
         Some(ticket) => Member::join(&home, &ticket, args.name.as_deref(), &args.attributes)?,
@@ -147,7 +147,7 @@ async fn open(args: &RunArgs) -> Result<(Home, Lock, Member), Failure> {
 }
 
 fn is_enrolled(args: &RunArgs) -> bool {
-    let membership = Home::open(&args.home).and_then(|home| Membership::read(&home));
+    let membership = Home::open(args.home()).and_then(|home| Membership::read(&home));
     matches!(membership, Ok(Some(Membership { enrolled: true, .. })))
 }
 

@@ -8,6 +8,7 @@ use cybermesh_service::Failure;
 use crate::{Channels, Client, ClientError, Endpoint};
 
 /// The addresses and connection settings of a cluster.
+#[derive(Clone)]
 pub struct Cluster {
     /// The genesis hash.
     pub chain: ChainId,

@@ -41,7 +41,7 @@ impl Counter {
     /// Opens the file. The function refuses a file that is in use, is damaged, or counts for another key or stream.
     pub fn open(path: &Path, kid: Kid, stream: u32) -> Result<Self, Failure> {
         let failed = |error: io::Error| Failure::file(path, &error);
-        let file = File::options().read(true).write(true).open(path).map_err(failed)?;
+        let file = files::open_no_link(path, File::options().read(true).write(true)).map_err(failed)?;
         let remedy = "stop the other gateway, or give the source another `number`";
         file.try_lock().map_err(|error| Failure::lock(path, &error, remedy))?;
         let mut text = String::new();

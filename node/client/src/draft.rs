@@ -17,6 +17,8 @@ use prost::Message as _;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 
+use crate::DenyRules;
+
 /// JSON escapes can make an event six times as long as its bytes.
 pub const DRAFT_BYTES_MAX: usize = 6 * EVENT_BYTES_MAX;
 
@@ -99,10 +101,16 @@ impl Draft {
 
     /// Signs the event with all keys of its producer, unless the event is malformed.
     pub fn sign(self, keys: &KeySet) -> Result<SignedEvent, Failure> {
+        self.sign_unless_denied(keys, &DenyRules::default())
+    }
+
+    /// Signs the event, unless it is malformed or one of these rules denies it.
+    pub fn sign_unless_denied(self, keys: &KeySet, rules: &DenyRules) -> Result<SignedEvent, Failure> {
         let kid = keys.bundle().kid();
         let event_bytes = self.into_event(kid.0.as_bytes())?.encode_to_vec();
         let refused = |refusal| Failure::refused("the event is invalid and was not signed", refusal);
-        SignedEvent::decode_unsigned(&event_bytes).map_err(refused)?;
+        let event = SignedEvent::decode_unsigned(&event_bytes).map_err(refused)?;
+        rules.check(&event).map_err(|refusal| Failure::refused("the event was not signed", refusal))?;
         let signatures = keys.sign(&event_signing_bytes(&event_bytes))?;
         let record = SignedEvent::assemble(event_bytes, signature_list(kid, signatures));
         SignedEvent::decode(&record).map_err(refused)

@@ -1,64 +1,376 @@
-//! Builds a redrive: a request to execute an event again, signed by a service of the event's tenant.
+//! Redrives events: asks the chain, as a service of their tenant, to execute them again.
 //!
-//! A redrive contains a proof that a block rejected the event, or that the stream skipped the event's
-//! sequence number (a closed gap).
+//! A redrive contains a proof that a block rejected the event, or that the stream skipped the event's sequence number
+//! (a closed gap). The client passes a rejection proof on unverified, because an invalid proof uses no attempt. Only
+//! success is proven, by the rows of the redriven numbers. An event of a gap comes from the broker alone, and an invalid
+//! signature would use an attempt, so the client verifies that event.
 
-use cybermesh_executor::redrive::{ATTEMPTS_MAX, was_unused};
-use cybermesh_executor::rows::{KeyRow, ProducerId, Redriven, Space, keys};
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use cybermesh_api::pb;
+use cybermesh_executor::redrive::{ATTEMPTS_MAX, is_rejection, was_unused};
+use cybermesh_executor::rows::{Bundle, KeyRow, ProducerId, Redriven, Space, keys};
 use cybermesh_keys::{KeySet, Signer as _};
 use cybermesh_proto::audit::AuditEntry;
-use cybermesh_proto::consensus::{Item, ItemKind};
-use cybermesh_proto::event::SignedEvent;
+use cybermesh_proto::consensus::ItemKind;
+use cybermesh_proto::event::{Demand, SignedEvent, Signer};
 use cybermesh_proto::message::pb::control::v1::{
-    GapProof, Redrive, RejectionProof, SignedRedrive, redrive::Proof,
+    GapProof, Migration, Redrive, RejectionProof, SignedRedrive, redrive::Proof,
 };
 use cybermesh_proto::message::{redrive_signing_bytes, signature_list};
-use cybermesh_proto::receipt::{DecisionProof, Receipt};
+use cybermesh_proto::receipt::{DecisionProof, Receipt, TxLeaf};
 use cybermesh_proto::wire::{decode_canonical, encode_canonical};
-use cybermesh_proto::{Code, Digest, Refusal};
+use cybermesh_proto::{Code, Digest, ItemId, Kid, Refusal};
 use cybermesh_service::Failure;
+use cybermesh_verify::PureRust;
+use futures::{StreamExt as _, stream};
 use prost::Message as _;
+use tokio::time::Instant;
 
+use crate::rpc::CALLS_MAX;
+use crate::send::is_permanent;
 use crate::stored::read_row;
-use crate::{Backoff, Client, Cluster};
+use crate::{Backoff, Client, ClientError, Cluster};
 
-/// Number of polls for a certified height above the rejection. The polls take at least 20 s, and an idle
-/// chain makes a block every 10 s.
-const POLLS_MAX: u32 = 24;
+/// At most 1,024 redrives are in flight. They take about 12 MiB of a node's mempool.
+const GROUP_MAX: usize = 1024;
+/// A group is retried for 60 s. A proof needs a height above the rejection, and an idle chain makes one every 10 s.
+const GROUP_TIMEOUT: Duration = Duration::from_secs(60);
+/// Time to wait for outcomes from one node before trying the next node.
+const OUTCOME_WAIT: Duration = Duration::from_secs(20);
 
 /// An event that can take effect only through a redrive.
 pub struct Candidate {
     /// The event of the dead letter.
     pub event: SignedEvent,
-    /// The error code of the dead letter.
+    /// The error code of the dead letter, which is not proven.
     pub code: String,
-    /// The index of the audit leaf that closed the event's gap, if [`find_gaps`] found that leaf.
-    pub gap: Option<u64>,
+    /// The new content of the event.
+    pub migration: Option<Migration>,
+    /// The result of [`run`].
+    pub outcome: Outcome,
+    /// The number of earlier attempts.
+    attempts: u32,
+    /// The proof of the event's closed gap, or the reason why the event has none.
+    gap: Result<GapProof, String>,
+}
+
+/// What has become of a candidate.
+#[derive(Clone, Debug)]
+pub enum Outcome {
+    /// The next redrive can be sent.
+    Ready,
+    /// An earlier redrive has applied the event.
+    NotNeeded,
+    /// A block has decided the redrive.
+    Decided(Code),
+    /// No redrive can be built, for this reason.
+    Impossible(String),
+    /// A request to a node has failed.
+    Failed(ClientError),
 }
 
 impl Candidate {
-    /// Returns whether a gap proof is still missing. Nodes report the same code for a used and for a skipped
-    /// sequence number.
-    pub fn needs_gap(&self) -> bool {
-        self.gap.is_none() && self.code == Code::EventSeqUsed.name()
+    /// Returns a candidate without a migration.
+    #[must_use]
+    pub fn new(event: SignedEvent, code: String) -> Self {
+        let outcome = if event.event().r#type.starts_with("Rule.") {
+            let why =
+                "the chain never retries a request about a rule: run the `cybermesh rule` command again";
+            Outcome::Impossible(why.into())
+        } else {
+            Outcome::Ready
+        };
+        let gap = Err("no block has rejected the event".into());
+        Self { event, code, migration: None, outcome, attempts: 0, gap }
+    }
+
+    /// Returns the key of the row that counts the attempts. The last 8 bytes are the sequence number.
+    fn row_key(&self) -> Vec<u8> {
+        let event = self.event.event();
+        keys::redriven(
+            ProducerId { tenant: &event.tenant, kid: self.event.producer() },
+            event.stream,
+            event.seq,
+        )
+    }
+
+    /// Nodes report the same code for a used and for a skipped sequence number.
+    fn needs_gap(&self) -> bool {
+        self.gap.is_err() && self.code == Code::EventSeqUsed.name()
+    }
+}
+
+impl Outcome {
+    /// Returns whether a later redrive may succeed. A node that has pruned the rejection is asked only once.
+    fn can_heal(&self, has_asked_all_nodes: bool) -> bool {
+        match self {
+            Self::Ready | Self::Decided(Code::RedriveRootUnknown | Code::RedriveAttempt) => true,
+            Self::Failed(ClientError::Refused { refusal, .. }) if refusal.code == Code::ApiPruned => {
+                !has_asked_all_nodes
+            }
+            Self::Failed(ClientError::Refused { refusal, .. }) => !is_permanent(refusal.code),
+            Self::Failed(error) => !matches!(error, ClientError::InvalidReply { .. }),
+            Self::NotNeeded | Self::Decided(_) | Self::Impossible(_) => false,
+        }
+    }
+}
+
+/// Redrives the candidates, and sets their outcomes. A failure that can heal is retried with backoff, on the nodes in turn.
+pub async fn run(cluster: &Cluster, operator: &KeySet, candidates: &mut [Candidate]) -> Result<(), Failure> {
+    if let Err(failure) = find_gaps(&mut cluster.client().await?, candidates).await {
+        for candidate in candidates.iter_mut().filter(|candidate| candidate.needs_gap()) {
+            candidate.gap = Err(format!("cannot search the audit log for a closed gap: {failure}"));
+        }
+    }
+    candidates.sort_by_cached_key(Candidate::row_key);
+    for group in candidates.chunks_mut(GROUP_MAX) {
+        let (until, mut backoff) = (Instant::now() + GROUP_TIMEOUT, Backoff::default());
+        for (round, node) in cluster.nodes.iter().cycle().enumerate() {
+            let can_heal =
+                |candidate: &&mut Candidate| candidate.outcome.can_heal(round >= cluster.nodes.len());
+            let mut open: Vec<_> = group.iter_mut().filter(can_heal).collect();
+            if open.is_empty() || Instant::now() >= until {
+                break;
+            }
+            if round > 0 {
+                backoff.wait().await;
+            }
+            match Client::connect(&cluster.channels, node, cluster.chain).await {
+                Ok(mut client) => attempt(&mut client, operator, open).await?,
+                Err(error) => {
+                    open.iter_mut().for_each(|candidate| candidate.outcome = Outcome::Failed(error.clone()))
+                }
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Sends one redrive for each candidate that still needs one.
+async fn attempt(
+    client: &mut Client,
+    operator: &KeySet,
+    mut open: Vec<&mut Candidate>,
+) -> Result<(), Failure> {
+    read_rows(client, &mut open, |tried| match tried.applied {
+        0 if tried.attempts < ATTEMPTS_MAX => Outcome::Ready,
+        0 => Outcome::Impossible(format!(
+            "all {ATTEMPTS_MAX} attempts are used: sign the event again with a new seq"
+        )),
+        _ => Outcome::NotNeeded,
+    })
+    .await?;
+    open.retain(|candidate| matches!(candidate.outcome, Outcome::Ready));
+    let without_gap = open.iter().filter(|candidate| candidate.gap.is_err());
+    let rejections = rejections(client, without_gap.map(|candidate| candidate.event.id()).collect()).await;
+    let submissions = open
+        .iter()
+        .map(|candidate| submit(client, operator, candidate, rejections.get(&candidate.event.id())));
+    let submitted: Vec<_> = stream::iter(submissions).buffered(CALLS_MAX).collect().await;
+    // A node decides the items of one key in their order. The rows then show most outcomes without a call for each.
+    client.outcomes(submitted.iter().flatten().rev().take(CALLS_MAX).copied(), OUTCOME_WAIT).await;
+    read_rows(client, &mut open, |tried| match tried.applied {
+        0 => Outcome::Ready,
+        _ => Outcome::Decided(Code::RedriveApplied),
+    })
+    .await?;
+    let (mut open, submitted): (Vec<_>, Vec<_>) = open
+        .into_iter()
+        .zip(submitted)
+        .filter(|(candidate, submitted)| submitted.is_err() || matches!(candidate.outcome, Outcome::Ready))
+        .unzip();
+    let outcomes = client.outcomes(submitted.iter().flatten().copied(), OUTCOME_WAIT).await;
+    for (candidate, submitted) in open.iter_mut().zip(submitted) {
+        candidate.outcome = match submitted.map(|id| (id, outcomes.get(&id))) {
+            Ok((_, Some(Ok(code)))) => Outcome::Decided(*code),
+            Ok((_, Some(Err(error)))) => Outcome::Failed(error.clone()),
+            Ok((id, None)) => {
+                let (node, cause) = (client.name().to_owned(), "has no outcome yet".to_owned());
+                Outcome::Failed(ClientError::Undecided { node, id, cause })
+            }
+            Err(outcome) => outcome,
+        };
+    }
+    open.retain(|candidate| {
+        matches!(candidate.outcome, Outcome::Decided(Code::RedriveApplied | Code::RedriveRepeated))
+    });
+    let unproven =
+        Refusal::new(Code::ApiArgument, "the state lacks a redrive that the node reports as applied");
+    let unproven = ClientError::invalid_reply(client.name(), unproven);
+    read_rows(client, &mut open, |tried| match tried.applied {
+        0 => Outcome::Failed(unproven.clone()),
+        _ => Outcome::Decided(Code::RedriveApplied),
+    })
+    .await
+}
+
+/// Sets each outcome from the candidate's proven row. The candidates ascend by key, so each stream is one range.
+async fn read_rows(
+    client: &mut Client,
+    candidates: &mut [&mut Candidate],
+    outcome: impl Fn(&Redriven) -> Outcome,
+) -> Result<(), Failure> {
+    let stream_of =
+        |candidate: &Candidate| candidate.row_key().split_last_chunk::<8>().map(|(key, _)| key.to_vec());
+    for stream in candidates.chunk_by_mut(|a, b| stream_of(a) == stream_of(b)) {
+        let (Some(first), Some(last)) = (stream.first(), stream.last()) else { continue };
+        let rows = client.all_rows((first.row_key(), keys::successor(&last.row_key())), 0).await;
+        for candidate in stream {
+            let key = candidate.row_key();
+            candidate.outcome = match &rows {
+                Ok((_, rows)) => {
+                    let position = rows.binary_search_by(|row| row.key.as_slice().cmp(&key)).ok();
+                    let value = position.and_then(|position| rows.get(position)?.value.as_ref());
+                    let tried: Redriven =
+                        value.map(|row| read_row(row.as_slice())).transpose()?.unwrap_or_default();
+                    candidate.attempts = tried.attempts;
+                    outcome(&tried)
+                }
+                Err(error) => Outcome::Failed(error.clone()),
+            };
+        }
+    }
+    Ok(())
+}
+
+/// The outcome and the bytes of an event as a block rejected it, with the proof. A dead letter may contain a forged code
+/// and forged signatures.
+type Rejection = Result<(u16, Vec<u8>, RejectionProof), ClientError>;
+
+async fn submit(
+    client: &Client,
+    operator: &KeySet,
+    candidate: &Candidate,
+    rejection: Option<&Rejection>,
+) -> Result<ItemId, Outcome> {
+    let (origin, proof) = match (rejection, &candidate.gap) {
+        (_, Ok(gap)) => (candidate.event.received().to_vec(), Proof::Gap(gap.clone())),
+        (Some(Ok((outcome, origin, proof))), _) => {
+            let code = Code::from_number(*outcome).map_or("another code", Code::name);
+            if code != candidate.code {
+                let why = format!("a block rejected the event with {code}, not with the dead letter's code");
+                return Err(Outcome::Impossible(why));
+            }
+            (origin.clone(), Proof::Rejection(proof.clone()))
+        }
+        (Some(Err(error)), _) => return Err(Outcome::Failed(error.clone())),
+        (None, Err(why)) => return Err(Outcome::Impossible(why.clone())),
+    };
+    let kid = operator.bundle().kid();
+    let redrive = Redrive {
+        chain: client.light_client().genesis().chain().0.as_bytes().to_vec(),
+        operator: kid.0.as_bytes().to_vec(),
+        origin,
+        attempt: candidate.attempts,
+        migration: candidate.migration.clone(),
+        proof: Some(proof),
+    };
+    let redrive = redrive.encode_to_vec();
+    let halves = operator.sign(&redrive_signing_bytes(&redrive));
+    let signatures = signature_list(kid, halves.map_err(|error| Outcome::Impossible(error.to_string()))?);
+    let item = ItemKind::Redrive.item(SignedRedrive { redrive, signatures }.encode_to_vec());
+    let item = item.ok_or_else(|| Outcome::Impossible("the redrive exceeds the size limit".into()))?;
+    client.submit(&item).await.map_err(Outcome::Failed)
+}
+
+/// Fetches the proofs of those events that a block has rejected.
+async fn rejections(client: &mut Client, events: Vec<ItemId>) -> BTreeMap<ItemId, Rejection> {
+    let mut wanted = BTreeSet::from_iter(events.iter().copied());
+    let mut found = BTreeMap::new();
+    for id in events {
+        if !wanted.contains(&id) {
+            continue;
+        }
+        if let Err(error) = read_from(client, id, &mut wanted, &mut found).await {
+            // An unreachable node would make each further event wait as long.
+            let failed = if error.is_outage() {
+                std::mem::take(&mut wanted)
+            } else {
+                wanted.take(&id).into_iter().collect()
+            };
+            found.extend(failed.into_iter().map(|id| (id, Err(error.clone()))));
+        }
+    }
+    found
+}
+
+/// Moves the event `id` from `wanted` to `found`, and so the events after it in its block, until a page has none. The
+/// receipt of the first event proves the decision for all of them.
+async fn read_from(
+    client: &mut Client,
+    id: ItemId,
+    wanted: &mut BTreeSet<ItemId>,
+    found: &mut BTreeMap<ItemId, Rejection>,
+) -> Result<(), ClientError> {
+    let request =
+        pb::ItemRequest { id: id.0.as_bytes().to_vec(), wait_ms: 0, receipt: true, by_newest: true };
+    let reply = client.raw().item(request).await;
+    let Some(decided) = client.reply_of(reply)?.decided else { return Ok(()) };
+    let receipt: Receipt = client.check(decode_canonical(&decided.receipt))?;
+    let of_height = if let DecisionProof::History(newer) = &receipt.decision_proof {
+        Ok(RejectionProof {
+            decision: encode_canonical(&receipt.decision),
+            history_size: newer.decision.height.get(),
+            history_path: steps(&newer.path),
+            ..RejectionProof::default()
+        })
+    } else {
+        let note = "no height above the rejection is certified; check `cybermesh status`";
+        let refusal = Refusal::new(Code::NodeNotReady, note);
+        Err(ClientError::Refused { node: client.name().to_owned(), refusal })
+    };
+    let mut page = vec![pb::ProvenItem { leaf: encode_canonical(&receipt.leaf), path: steps(&receipt.path) }];
+    loop {
+        let (before, mut next) = (wanted.len(), 0);
+        for pb::ProvenItem { leaf, path: tx_path } in page {
+            let TxLeaf { index, outcome, item, .. } = client.check(decode_canonical(&leaf))?;
+            next = index.get().saturating_add(1);
+            if is_rejection(outcome)
+                && let Some(id) = item.identity().ok().and_then(|id| wanted.take(&id))
+            {
+                let proof = of_height.clone().map(|proof| RejectionProof { leaf, tx_path, ..proof });
+                found.insert(id, proof.map(|proof| (outcome, item.bytes().to_vec(), proof)));
+            }
+        }
+        if wanted.len() == before || wanted.is_empty() || next >= receipt.decision.tx.size.get() {
+            return Ok(());
+        }
+        let from_item = u32::try_from(next).unwrap_or(u32::MAX);
+        let reply =
+            client.raw().block(pb::BlockRequest { height: decided.height, from_item, items: u32::MAX }).await;
+        page = client.reply_of(reply)?.items;
     }
 }
 
 /// Searches the kept audit log, in one pass, for the leaves that closed the gaps of the candidates.
 ///
 /// The search needs the permission `audit` for all tenants, so it runs only if a candidate needs it.
-pub async fn find_gaps(client: &mut Client, candidates: &mut [Candidate]) -> Result<(), Failure> {
-    if !candidates.iter().any(Candidate::needs_gap) {
+async fn find_gaps(client: &mut Client, candidates: &mut [Candidate]) -> Result<(), Failure> {
+    let mut open: Vec<_> = candidates.iter_mut().filter(|candidate| candidate.needs_gap()).collect();
+    if open.is_empty() {
         return Ok(());
+    }
+    for candidate in &mut open {
+        candidate.gap = Err("its sequence number was used: sign the event again with a new seq".into());
     }
     let size = client.status().await?.1.map_or(0, |newest| newest.audit_log.size.get());
     let mut index = client.first_audit_leaf(size, 0).await?.index;
-    while candidates.iter().any(Candidate::needs_gap) {
+    while !open.is_empty() {
         let (decision, leaves, _) = client.audit_leaves(index, 0).await?;
         for leaf in leaves {
-            if let AuditEntry::GapClosed(gap) = &leaf.entry {
-                for candidate in candidates.iter_mut().filter(|candidate| was_unused(gap, &candidate.event)) {
-                    candidate.gap = Some(index);
+            if let AuditEntry::GapClosed(range) = &leaf.entry
+                && open.iter().any(|candidate| was_unused(range, &candidate.event))
+            {
+                let (proof, (bundle, demand)) =
+                    (gap(client, index).await?, producer(client, range.kid).await?);
+                for candidate in open.extract_if(.., |candidate| was_unused(range, &candidate.event)) {
+                    let signer = Signer { bundle: &bundle.0, demand };
+                    candidate.gap = match candidate.event.clone().verify(signer, &PureRust) {
+                        Ok(_) => Ok(proof.clone()),
+                        Err(refusal) => Err(format!("its producer has not signed it: {}", refusal.note)),
+                    };
                 }
             }
             index = index.saturating_add(1);
@@ -70,53 +382,23 @@ pub async fn find_gaps(client: &mut Client, candidates: &mut [Candidate]) -> Res
     Ok(())
 }
 
-/// Builds the signed redrive. The function returns `None` if an earlier redrive was applied.
-pub async fn build(
-    client: &mut Client,
-    operator: &KeySet,
-    candidate: &Candidate,
-) -> Result<Option<Item>, Failure> {
-    let refused = |refusal| Failure::refused("cannot redrive the event", refusal);
-    let event = &candidate.event;
-    if event.event().r#type.starts_with("Rule.") {
-        let note = "the chain never retries a request about a rule: run the `cybermesh rule` command again";
-        return Err(refused(Refusal::new(Code::RedriveRejected, note)));
-    }
-    let stream = event.event().stream;
-    let seq = event.event().seq;
-    let producer = ProducerId { tenant: &event.event().tenant, kid: event.producer() };
-    let tried = client.row(keys::redriven(producer, stream, seq), 0).await?.proof.value;
-    let tried: Redriven = tried.map(|row| read_row(row.as_slice())).transpose()?.unwrap_or_default();
-    if tried.applied != 0 {
-        return Ok(None);
-    }
-    if tried.attempts >= ATTEMPTS_MAX {
-        let note = format!("all {ATTEMPTS_MAX} attempts are used: sign the event again with a new seq");
-        return Err(refused(Refusal::new(Code::RedriveAttempt, note)));
-    }
-    let proof = match candidate.gap {
-        Some(index) => Proof::Gap(gap(client, index).await?),
-        None if candidate.needs_gap() => {
-            return Err(refused(Refusal::new(
-                Code::RedriveProof,
-                "its sequence number was used: sign the event again with a new seq",
-            )));
-        }
-        None => Proof::Rejection(rejection(client, event).await?),
+/// Returns the proven public keys of a producer, and the signatures that the chain demands of it now.
+async fn producer(client: &mut Client, kid: Kid) -> Result<(Bundle, Demand), Failure> {
+    let key = client.row(keys::by_kid(Space::Keys, &kid), 0).await?;
+    let bundle = client.row(keys::by_kid(Space::Bundles, &kid), 0).await?;
+    let (row, bundle) = (key.proof.value.zip(bundle.proof.value))
+        .ok_or_else(|| Failure::not_found(format!("the registry has no key {kid}")))?;
+    let row: KeyRow = read_row(row.as_slice())?;
+    let demand = row.at(key.decision.height).map_or(Demand::WholeBundle, |terms| terms.demand);
+    Ok((read_row(bundle.as_slice())?, demand))
+}
+
+async fn gap(client: &mut Client, index: u64) -> Result<GapProof, Failure> {
+    let (decision, leaves, path) = client.audit_leaves(index, 1).await?;
+    let [leaf] = leaves.as_slice() else {
+        return Err(Failure::not_found(format!("{} has no audit leaf {index}: try again", client.name())));
     };
-    let kid = operator.bundle().kid();
-    let redrive = Redrive {
-        chain: client.light_client().genesis().chain().0.as_bytes().to_vec(),
-        operator: kid.0.as_bytes().to_vec(),
-        origin: event.received().to_vec(),
-        attempt: tried.attempts,
-        transform: String::new(),
-        proof: Some(proof),
-    };
-    let redrive = redrive.encode_to_vec();
-    let signatures = signature_list(kid, operator.sign(&redrive_signing_bytes(&redrive))?);
-    let item = ItemKind::Redrive.item(SignedRedrive { redrive, signatures }.encode_to_vec());
-    item.map(Some).ok_or_else(|| refused(Refusal::new(Code::WireTooLarge, "the item exceeds the size limit")))
+    Ok(GapProof { leaf: encode_canonical(leaf), index, height: decision.height.get(), path: steps(&path) })
 }
 
 /// Returns the code with which the registry denies the event now. The key may have been revoked or amended
@@ -130,37 +412,6 @@ pub async fn denial(cluster: &Cluster, event: &SignedEvent) -> Result<Option<Cod
         Some(terms) if !terms.allows(&event.event().r#type) => Some(Code::AuthzDenyType),
         Some(_) => None,
     })
-}
-
-async fn gap(client: &mut Client, index: u64) -> Result<GapProof, Failure> {
-    let (decision, leaves, path) = client.audit_leaves(index, 1).await?;
-    let [leaf] = leaves.as_slice() else {
-        return Err(Failure::not_found(format!("{} has no audit leaf {index}: try again", client.name())));
-    };
-    Ok(GapProof { leaf: encode_canonical(leaf), index, height: decision.height.get(), path: steps(&path) })
-}
-
-async fn rejection(client: &mut Client, event: &SignedEvent) -> Result<RejectionProof, Failure> {
-    let refused = |note| Failure::refused("cannot redrive the event", Refusal::new(Code::RedriveProof, note));
-    let mut backoff = Backoff::default();
-    for _ in 0..POLLS_MAX {
-        let proven = client.item_by_newest(event.id()).await?;
-        let proven = proven.ok_or_else(|| refused("no block has rejected the event"))?;
-        let receipt: Receipt = decode_canonical(&proven.receipt)
-            .map_err(|refusal| Failure::refused("cannot decode a verified receipt", refusal))?;
-        if let DecisionProof::History(newer) = &receipt.decision_proof {
-            return Ok(RejectionProof {
-                leaf: encode_canonical(&receipt.leaf),
-                tx_path: steps(&receipt.path),
-                decision: encode_canonical(&receipt.decision),
-                history_size: newer.decision.height.get(),
-                history_path: steps(&newer.path),
-            });
-        }
-        // No height above the rejection is certified yet.
-        backoff.wait().await;
-    }
-    Err(refused("no height above the rejection is certified; check `cybermesh status`"))
 }
 
 fn steps(path: &[Digest]) -> Vec<Vec<u8>> {

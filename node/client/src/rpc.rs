@@ -1,5 +1,8 @@
 //! Sends requests to one node, and verifies the replies with [`cybermesh_verify::replies`].
 
+use std::collections::BTreeMap;
+use std::time::Duration;
+
 use cybermesh_api::pb::node_client::NodeClient;
 use cybermesh_api::{ANSWER_BYTES_MAX, pb};
 use cybermesh_proto::audit::AuditLeaf;
@@ -11,8 +14,13 @@ use cybermesh_proto::state_proof::StateProof;
 use cybermesh_proto::{ChainId, Code, Digest, ItemId, Refusal};
 use cybermesh_verify::replies::{self, CheckedItem, ClaimedDecision};
 use cybermesh_verify::{EpochMemory, LightClient, PureRust, Trust, VerifiedReceipt};
+use futures::{StreamExt as _, stream};
+use tokio::time::Instant;
 
 use super::{Channels, ClientError, Endpoint, NodeChannel};
+
+/// A client makes at most 64 calls at once, half of what a node allows for a connection.
+pub(crate) const CALLS_MAX: usize = 64;
 
 /// A connection to one node, with the epochs that the client has verified so far.
 pub struct Client {
@@ -204,9 +212,26 @@ impl Client {
         self.receipt(receipt_request(id), id).await
     }
 
-    /// Works like [`Self::past_item`], but requests a receipt under a newer decision if one exists.
-    pub async fn item_by_newest(&mut self, id: ItemId) -> Result<Option<ProvenItem>, ClientError> {
-        self.receipt(pb::ItemRequest { by_newest: true, ..receipt_request(id) }, id).await
+    /// Returns the unproven outcomes of many items, and omits an item that has no outcome after `wait`.
+    pub async fn outcomes(
+        &self,
+        ids: impl Iterator<Item = ItemId>,
+        wait: Duration,
+    ) -> BTreeMap<ItemId, Result<Code, ClientError>> {
+        let started = Instant::now();
+        let fetch = async |id: ItemId| {
+            let wait_ms = wait.saturating_sub(started.elapsed()).as_millis().try_into().unwrap_or(u32::MAX);
+            let request = pb::ItemRequest { wait_ms, receipt: false, ..receipt_request(id) };
+            let reply = self.reply_of(self.node.clone().item(request).await);
+            let code = reply.map(|reply| Code::from_number(reply.decided?.outcome.try_into().ok()?));
+            Some((id, code.transpose()?))
+        };
+        stream::iter(ids)
+            .map(fetch)
+            .buffer_unordered(CALLS_MAX)
+            .filter_map(async |found| found)
+            .collect()
+            .await
     }
 
     async fn receipt(
@@ -225,7 +250,7 @@ impl Client {
     }
 
     /// Submits an item. Admission is not proven; [`Self::item`] proves the outcome.
-    pub async fn submit(&mut self, item: &Item) -> Result<ItemId, ClientError> {
+    pub async fn submit(&self, item: &Item) -> Result<ItemId, ClientError> {
         use pb::submit_request::Item as Sent;
         let refused = |refusal| ClientError::Refused { node: "this program".into(), refusal };
         let id = item.identity().map_err(refused)?;
@@ -241,7 +266,7 @@ impl Client {
                 )));
             }
         };
-        let answer = self.node.submit(pb::SubmitRequest { item: Some(sent) }).await;
+        let answer = self.node.clone().submit(pb::SubmitRequest { item: Some(sent) }).await;
         if self.reply_of(answer)?.id == id.0.as_bytes() {
             Ok(id)
         } else {

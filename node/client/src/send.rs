@@ -120,10 +120,10 @@ fn has_lost_access(attempt: &Result<Sent, ClientError>) -> bool {
 
 /// Returns whether a node refused the item for a reason that a retry cannot change.
 fn is_permanent_refusal<T>(attempt: &Result<T, ClientError>) -> bool {
-    let Err(ClientError::Refused { refusal, .. }) = attempt else {
-        return false;
-    };
-    let code = refusal.code;
+    matches!(attempt, Err(ClientError::Refused { refusal, .. }) if is_permanent(refusal.code))
+}
+
+pub(crate) fn is_permanent(code: Code) -> bool {
     matches!(code, Code::EventSeqUsed | Code::EventTooManyStreams | Code::ConfigUnsafe)
         || code.name().starts_with("auth")
         || (code.class() == Class::NotInBlock && !code.name().starts_with("mempool"))

@@ -10,17 +10,21 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cybermesh_api::pb;
+use cybermesh_executor::in_force::InForce;
 use cybermesh_executor::rows::{
-    CHUNK_SEQS, Chunk, GROUP_SEQS, KeyRow, Marks, ProducerId, Row, RowName, Stream, Terms, decode, keys,
+    CHUNK_SEQS, Chunk, GROUP_SEQS, KeyRow, Marks, Policies, ProducerId, Row, RowName, Space, Stream, Terms,
+    decode, keys,
 };
+use cybermesh_proto::access::ALL_TENANTS;
 use cybermesh_proto::consensus::Decision;
+use cybermesh_proto::event::SignedEvent;
 use cybermesh_proto::{Class, Code, Kid, Refusal};
 use cybermesh_service::Failure;
 use cybermesh_service::process::blocking;
 use cybermesh_service::time::{format_duration, now_ms};
 use tokio::time::timeout;
 
-use crate::{Backoff, Client, ClientError, KeySigner, UnsignedEvent};
+use crate::{Backoff, Client, ClientError, DenyRules, KeySigner, UnsignedEvent};
 
 /// One node gets 15 s to decide and prove a batch.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(15);
@@ -63,14 +67,24 @@ pub struct StreamState {
     terms: Terms,
     /// The chain's limit for an event, which may be below the protocol's.
     event_bytes_max: usize,
+    /// The policy rules that deny events of this key.
+    pub deny_rules: DenyRules,
 }
 
 impl StreamState {
-    /// Refuses an event that the nodes would refuse again and again, which would block its source.
+    /// Refuses an event that the nodes would refuse, or that a policy denies. Call it before the event gets its number.
     pub fn check(&self, event: &UnsignedEvent) -> Result<(), Refusal> {
+        self.check_admission(event)?;
+        self.deny_rules.check(&SignedEvent::decode_unsigned(&event.bytes)?)
+    }
+
+    /// Refuses an event that the nodes would refuse again and again, which would block its source.
+    fn check_admission(&self, event: &UnsignedEvent) -> Result<(), Refusal> {
         let (length, max) = (event.bytes.len(), self.event_bytes_max);
         if length > max {
-            let note = format!("the event has {length} bytes; the limit of this chain is {max}");
+            let note = format!(
+                "the event has {length} bytes; the limit of this chain is {max}, so set event_bytes = {max} in the gateway's file"
+            );
             return Err(Refusal::new(Code::EventTooLarge, note));
         }
         if !self.terms.allows(&event.event_type) {
@@ -244,7 +258,8 @@ impl InFlight<'_> {
                 let note = "the gateway's grant does not cover the event's clearance, layer or device";
                 Some(Fate::Refused(Refusal::new(Code::AuthzDenyLimits, note)))
             }
-            SeqUser::Unused => state.check(self.event).err().map(Fate::Refused),
+            // A block judges an event that a new policy denies, so that its number leaves no gap.
+            SeqUser::Unused => state.check_admission(self.event).err().map(Fate::Refused),
         }
     }
 }
@@ -332,6 +347,11 @@ async fn read_state(client: &mut Client, kid: Kid, stream: u32) -> Attempt<Strea
     let producer = ProducerId { tenant: &tenant, kid };
     let height = decision.height.get();
     let (_, stream) = read_row::<Stream>(client, keys::stream(producer, stream), height).await?;
+    let mut policies = Vec::new();
+    for scope in [ALL_TENANTS, &tenant] {
+        policies.extend(read_row::<Policies>(client, keys::subtree(Space::Policies, scope), height).await?.1);
+    }
+    let deny_rules = DenyRules::new(&InForce::new(policies), key.subject.as_str(), &terms);
     let limit = client.light_client().genesis().genesis().limits.event_bytes;
     let event_bytes_max = usize::try_from(limit).unwrap_or(usize::MAX);
     Ok(StreamState {
@@ -341,6 +361,7 @@ async fn read_state(client: &mut Client, kid: Kid, stream: u32) -> Attempt<Strea
         tenant,
         terms,
         event_bytes_max,
+        deny_rules,
     })
 }
 
@@ -394,102 +415,4 @@ const fn user_of(stored: u32, mark: u32, is_used: bool) -> SeqUser {
 }
 
 #[cfg(test)]
-mod tests {
-    use cybermesh_proto::event::Demand;
-    use cybermesh_proto::genesis::Reach;
-    use cybermesh_proto::wire::{List, Text};
-    use cybermesh_proto::{Digest, Height, ItemId};
-
-    use super::*;
-
-    fn unsigned(event_type: &str, length: usize) -> UnsignedEvent {
-        UnsignedEvent {
-            seq: 1,
-            id: ItemId(Digest::ZERO),
-            event_type: event_type.into(),
-            bytes: vec![0; length],
-        }
-    }
-
-    fn state() -> StreamState {
-        let terms = Terms {
-            from: Height::ZERO,
-            types: List::new(vec![Text::new("Scan.*").unwrap()]).unwrap(),
-            demand: Demand::WholeBundle,
-            standing_bp: 0,
-            reach: Reach::default(),
-            groups: Default::default(),
-        };
-        StreamState {
-            height: 9,
-            decided_at_ms: 0,
-            stream: Stream::default(),
-            tenant: "acme".into(),
-            terms,
-            event_bytes_max: 1024,
-        }
-    }
-
-    /// Returns the fate of an event that a node has reported as applied, among four nodes.
-    fn fate(event_type: &str, user: SeqUser, denials: usize) -> Option<Fate> {
-        let event = unsigned(event_type, 0);
-        let reported = Some((Code::EventApplied, 7));
-        let denied_by = (0..denials).collect();
-        let event = InFlight {
-            event: &event,
-            signed: Vec::new(),
-            reported,
-            denied_by,
-            retry_after_ms: None,
-            fate: None,
-        };
-        event.fate_of(user, &state(), 4)
-    }
-
-    #[test]
-    fn reported_outcome_counts_only_with_the_mark_of_the_event() {
-        let with = |stored, mark, is_used| fate("Scan.Detect.v1", user_of(stored, mark, is_used), 0);
-        let decided = Some(Fate::Decided { outcome: Code::EventApplied, height: 7 });
-        assert_eq!([with(0, 5, false), with(0, 0, false)], [None, None]);
-        assert_eq!([with(5, 5, false), with(0, 0, true)], [decided.clone(), decided]);
-        assert_eq!([with(6, 5, false), with(0, 5, true)], [Some(Fate::NumberTaken), Some(Fate::NumberTaken)]);
-    }
-
-    #[test]
-    fn refusal_needs_the_proven_terms_or_a_majority() {
-        let code = |event_type, denials| match fate(event_type, SeqUser::Unused, denials) {
-            Some(Fate::Refused(refusal)) => Some(refusal.code),
-            _ => None,
-        };
-        assert_eq!(code("Login.Fail.v1", 0), Some(Code::AuthzDenyType));
-        assert_eq!(code("Scan.Detect.v1", 2), None);
-        assert_eq!(code("Scan.Detect.v1", 3), Some(Code::AuthzDenyLimits));
-    }
-
-    #[test]
-    fn event_beyond_the_limit_of_the_chain_is_refused() {
-        let check =
-            |length| state().check(&unsigned("Scan.Detect.v1", length)).map_err(|refusal| refusal.code);
-        assert_eq!([check(1024), check(1025)], [Ok(()), Err(Code::EventTooLarge)]);
-    }
-
-    #[test]
-    fn large_batch_is_sent_in_parts() {
-        let event = unsigned("Scan.Detect.v1", 0);
-        let mut batch = [(); 40].map(|()| InFlight {
-            event: &event,
-            signed: vec![0; 65_536],
-            reported: None,
-            denied_by: BTreeSet::new(),
-            retry_after_ms: None,
-            fate: None,
-        });
-        for expected in [32, 8, 0] {
-            let part = first_open(&mut batch);
-            assert_eq!(part.len(), expected);
-            for event in part {
-                event.fate = Some(Fate::NumberTaken);
-            }
-        }
-    }
-}
+mod tests;

@@ -101,7 +101,7 @@ fn outcome(
         }
         Item::Redrive(bytes) => {
             let Ok(signed) = SignedRedrive::decode(bytes.as_slice()) else { return Ok(None) };
-            let Ok(origin) = signed.origin() else { return Ok(None) };
+            let origin = signed.origin();
             let event = origin.event();
             let operator = Digest::from_slice(&signed.redrive().operator).map(Kid);
             let tenant = operator.map(|kid| tenant_of(state, &kid)).transpose()?.flatten();
@@ -271,13 +271,13 @@ mod tests {
         assert_eq!(answer(&node, event(&node, 0, SPAN + 1)), "admitted");
     }
 
-    fn redrive(node: &TestNode, tenant: &str, transform: &str, height: u64) -> Item {
+    fn redrive(node: &TestNode, tenant: &str, attempt: u32, height: u64) -> Item {
         let redrive = Redrive {
             chain: node.shared.genesis.chain().0.as_bytes().to_vec(),
             operator: node.service.bundle().kid().0.as_bytes().to_vec(),
             origin: signed(&Event { tenant: tenant.into(), ..anomaly(&node.producer, 1) }, &node.producer),
-            attempt: 0,
-            transform: transform.into(),
+            attempt,
+            migration: None,
             proof: Some(Proof::Gap(GapProof { height, index: 1, ..GapProof::default() })),
         };
         ItemKind::Redrive.item(signed_redrive(&redrive, &node.service)).unwrap()
@@ -294,21 +294,17 @@ mod tests {
         let tree = state.current().tree().update(&writes, |_| Digest::ZERO).unwrap();
         let block = block_with_state(&state, &node.owner(), &BlockShape::default(), writes, tree);
         node.state.as_mut().unwrap().commit(&block.commit()).unwrap();
-        let answers = tenants.map(|tenant| answer(&node, redrive(&node, tenant, "", 0)));
+        let answers = tenants.map(|tenant| answer(&node, redrive(&node, tenant, 0, 0)));
         assert_eq!(answers, ["redrive.repeated", "admitted"]);
     }
 
     #[test]
     fn redrive_that_used_no_attempt_is_readmitted_only_when_its_root_is_known() {
         let mut node = TestNode::new();
-        let redrive = |tenant, transform, height| redrive(&node, tenant, transform, height);
-        let decided = [
-            redrive("acme", "x", 0),
-            redrive("globex", "", 0),
-            redrive("acme", "", 9),
-            redrive("acme", "", 0),
-        ];
-        let new = redrive("acme", "", 1);
+        let redrive = |tenant, attempt, height| redrive(&node, tenant, attempt, height);
+        let decided =
+            [redrive("acme", 1, 0), redrive("globex", 0, 0), redrive("acme", 0, 9), redrive("acme", 0, 0)];
+        let new = redrive("acme", 0, 1);
         decide(&mut node, &decided);
         let expected = ["known", "authz.deny.tenant", "redrive.root_unknown", "admitted"];
         assert_eq!(decided.map(|item| answer(&node, item)), expected);

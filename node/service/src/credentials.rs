@@ -1,13 +1,19 @@
-//! The TLS configuration of the clients of other systems, and the reading of their credential files. All functions block.
+//! The TLS configuration of the clients of other systems, the reading of credential files, and the comparison of
+//! secrets. The functions that read files block.
 
 use std::fs::File;
 use std::io::Read as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use cybermesh_proto::Digest;
+use cybermesh_proto::hash::sha256;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::{ClientConfig, RootCertStore};
+use subtle::ConstantTimeEq as _;
+
+use crate::{Failure, files};
 
 /// The largest credential file. A system's whole bundle of authorities takes a quarter of this size.
 const FILE_BYTES_MAX: u64 = 1024 * 1024;
@@ -59,6 +65,27 @@ pub fn read_file(path: &Path) -> Result<Vec<u8>, String> {
         return Err(format!("{} is larger than {FILE_BYTES_MAX} bytes", path.display()));
     }
     Ok(bytes)
+}
+
+/// The hash of a secret. The time of a comparison reveals neither its content nor its length.
+pub struct Secret(Digest);
+
+impl Secret {
+    /// Hashes a password, a token or a key.
+    pub fn new(text: &[u8]) -> Self {
+        Self(sha256(&[text]))
+    }
+
+    /// Compares two secrets in constant time.
+    pub fn equals(&self, other: &Self) -> bool {
+        self.0.as_bytes().ct_eq(other.0.as_bytes()).into()
+    }
+}
+
+/// Reads a text file with credentials.
+pub fn read_text(path: &Path) -> Result<String, Failure> {
+    String::from_utf8(files::read(path, FILE_BYTES_MAX as usize)?)
+        .map_err(|_| Failure::usage(format!("{} is not text", path.display()), "write the file in UTF-8"))
 }
 
 /// The files with which a client authenticates. They are read at each connect, so an operator can rotate them.

@@ -2,10 +2,11 @@
 
 use std::fs;
 use std::io::{Read as _, Write as _};
-use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _};
+use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _};
 use std::path::Path;
 
 use cybermesh_proto::{Code, Refusal};
+use rustix::fs::OFlags;
 
 use crate::Failure;
 
@@ -52,7 +53,45 @@ pub fn create_private(path: &Path, bytes: &[u8]) -> Result<(), Failure> {
 
 /// Opens a new file that only its owner can read. The function fails if the file exists.
 pub fn open_private(path: &Path) -> std::io::Result<fs::File> {
-    fs::File::options().write(true).create_new(true).mode(PRIVATE).open(path)
+    let file = fs::File::options().write(true).create_new(true).mode(PRIVATE).open(path)?;
+    give_to_sudo_user(&file, path).map(|()| file)
+}
+
+/// Opens a file with `options`, and fails if the path is a symbolic link: a link in another user's folder must not
+/// make root write elsewhere.
+pub fn open_no_link(path: &Path, options: &mut fs::OpenOptions) -> std::io::Result<fs::File> {
+    options.custom_flags(OFlags::NOFOLLOW.bits().cast_signed()).open(path).map_err(|error| {
+        if path.is_symlink() {
+            std::io::Error::other("the file is a symbolic link; remove it")
+        } else {
+            error
+        }
+    })
+}
+
+/// Opens a file to read and append, like [`open_no_link`]. A missing file is created like [`open_private`].
+pub fn open_to_append(path: &Path) -> std::io::Result<fs::File> {
+    match open_private(path) {
+        Err(error) if error.kind() != std::io::ErrorKind::AlreadyExists => Err(error),
+        _ => open_no_link(path, fs::File::options().read(true).append(true)),
+    }
+}
+
+/// Returns the ID of the user who has called `sudo`, unless that user is root.
+#[must_use]
+pub fn sudo_user() -> Option<u32> {
+    std::env::var("SUDO_UID").ok()?.parse().ok().filter(|user| *user != 0)
+}
+
+/// Gives a file that root has just created to the caller of `sudo`, if its folder is the caller's. The caller's later
+/// commands could otherwise not use the file. The file must come from `create_new`, which follows no link.
+fn give_to_sudo_user(file: &fs::File, path: &Path) -> std::io::Result<()> {
+    let Some(user) = sudo_user() else { return Ok(()) };
+    let folder = fs::metadata(path.with_file_name("."))?;
+    if folder.uid() == user && file.metadata()?.uid() == 0 {
+        std::os::unix::fs::fchown(file, Some(user), Some(folder.gid()))?;
+    }
+    Ok(())
 }
 
 /// Works like [`replace_with_mode`] for a file without secrets, and names the file in the error.
@@ -69,9 +108,11 @@ pub fn replace_with_mode(path: &Path, bytes: &[u8], mode: u32) -> std::io::Resul
         Err(error) if error.kind() != std::io::ErrorKind::NotFound => return Err(error),
         _ => {}
     }
-    let kept = fs::metadata(path).map(|file| file.permissions()).ok();
+    // A link to a set-user-ID program must not pass that bit on.
+    let kept = fs::metadata(path).map(|file| fs::Permissions::from_mode(file.mode() & 0o777)).ok();
     let mode = kept.as_ref().map_or(mode, fs::Permissions::mode);
     let mut file = fs::File::options().write(true).create_new(true).mode(mode).open(&temporary)?;
+    give_to_sudo_user(&file, path)?;
     if let Some(kept) = kept {
         file.set_permissions(kept)?;
     }
@@ -90,6 +131,22 @@ pub fn sync_folder_of(path: &Path) -> std::io::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn link_is_neither_written_through_nor_passes_on_special_bits() {
+        let folder = tempfile::tempdir().unwrap();
+        let (link, target) = (folder.path().join("state.dlq"), folder.path().join("passwd"));
+        std::os::unix::fs::symlink(&target, &link).unwrap();
+        assert!(open_to_append(&link).is_err() && !target.exists());
+        for part in [b"ro", b"ot"] {
+            open_to_append(&target).unwrap().write_all(part).unwrap();
+        }
+        assert!(open_to_append(&link).unwrap_err().to_string().contains("symbolic link"));
+        fs::set_permissions(&target, fs::Permissions::from_mode(0o4755)).unwrap();
+        replace(&link, b"new").unwrap();
+        assert_eq!(fs::symlink_metadata(&link).unwrap().mode() & 0o7777, 0o755);
+        assert_eq!(fs::read(&target).unwrap(), b"root");
+    }
 
     #[test]
     fn replaced_file_keeps_its_permissions_despite_the_leftover_of_a_crash() {

@@ -8,7 +8,6 @@
 //! | [`problem`], [`host`] | problem documents, and the refusal of foreign web pages |
 //! | [`tls`], [`credentials`] | TLS between our programs, and towards other systems |
 //! | [`logs`], [`time`], [`files`], [`process`] | the log, the clock, atomic files, runtimes and shutdown |
-//! | [`mapping`] | the rules by which a file of settings picks values from JSON |
 //!
 //! A program ends with a [`Failure`], which tells a person what happened and what to do.
 
@@ -20,7 +19,6 @@ pub mod http;
 pub mod limiter;
 pub mod listen;
 pub mod logs;
-pub mod mapping;
 pub mod metrics;
 pub mod problem;
 pub mod process;

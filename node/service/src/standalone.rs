@@ -2,10 +2,14 @@
 //!
 //! The server has no table of rights, so it admits every client with a certificate of the CA. One certificate gets at
 //! most half of the slots, and its further connections wait. Without TLS, the server cannot tell its clients apart.
+//!
+//! With TLS but without a CA, every client may connect. A full server then evicts the connections whose handlers have
+//! not set their [`LoggedIn`].
 
 use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
+use std::path::Path;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -13,6 +17,8 @@ use axum::{Extension, Router};
 use cybermesh_proto::hash::sha256;
 use cybermesh_proto::{Code, Digest, Refusal};
 use futures::stream;
+use rustls::ServerConfig;
+use rustls::server::WebPkiClientVerifier;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Semaphore, mpsc};
 use tokio::task::JoinSet;
@@ -20,9 +26,9 @@ use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
 
 use crate::http::{self, Accepted, Limits, Socket, WhenFull};
-use crate::limiter::ConnectionTasks;
+use crate::limiter::{ConnectionTasks, LoggedIn};
 use crate::listen::{ApiSettings, accept, open};
-use crate::tls::{KeyExchange, TlsSettings};
+use crate::tls::{KeyExchange, TlsSettings, server_config};
 
 /// The server serves 256 connections. As many again may wait for their handshake or for a slot.
 const CONNECTIONS_MAX: usize = 256;
@@ -30,6 +36,7 @@ const CONNECTIONS_MAX: usize = 256;
 const SHARE: usize = CONNECTIONS_MAX / 2;
 /// A client has 5 s for its handshake, or for its first byte without TLS.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
+const PROTOCOLS: &[&[u8]] = &[b"http/1.1"];
 
 /// The shares of the certificates that have connections, by the hash of the certificate.
 #[derive(Default)]
@@ -47,6 +54,7 @@ impl Shares {
 pub struct StandaloneServer {
     tcp: TcpListener,
     tls: Option<TlsAcceptor>,
+    when_full: WhenFull,
     /// The bound address, including the actual port.
     pub address: SocketAddr,
 }
@@ -55,18 +63,28 @@ impl StandaloneServer {
     /// Binds the address, and refuses an address beyond loopback without TLS. The function needs a runtime.
     pub fn bind(settings: &ApiSettings) -> Result<Self, Refusal> {
         settings.check("listen")?;
-        let server = |tls: &TlsSettings| tls.server(&[b"http/1.1"], true, KeyExchange::default());
-        let tls = settings.tls.as_ref().map(server).transpose()?;
-        let listen = settings.listen;
+        let server = |tls: &TlsSettings| tls.server(PROTOCOLS, true, KeyExchange::default());
+        Self::open(settings.listen, settings.tls.as_ref().map(server).transpose()?, WhenFull::Wait)
+    }
+
+    /// Binds the address with TLS, and asks for no client certificates. Each route must check a credential itself.
+    pub fn bind_for_tokens(listen: SocketAddr, certificate: &Path, key: &Path) -> Result<Self, Refusal> {
+        let clients = WebPkiClientVerifier::no_client_auth();
+        let tls = server_config((certificate, key), clients, PROTOCOLS, KeyExchange::default())?;
+        Self::open(listen, Some(tls), WhenFull::Evict)
+    }
+
+    fn open(listen: SocketAddr, tls: Option<ServerConfig>, when_full: WhenFull) -> Result<Self, Refusal> {
         let failed = |cause: io::Error| Refusal::new(Code::ConfigField, format!("listen {listen}: {cause}"));
         let tcp = open(listen).map_err(failed)?;
         let address = tcp.local_addr().map_err(failed)?;
-        Ok(Self { tcp, tls: tls.map(|config| TlsAcceptor::from(Arc::new(config))), address })
+        Ok(Self { tcp, tls: tls.map(|config| TlsAcceptor::from(Arc::new(config))), when_full, address })
     }
 
     /// Serves requests until `stop` completes, and then gives the open requests some seconds to finish.
     pub async fn serve(self, router: Router, stop: impl Future<Output = ()>) {
         let (accepted, mut connections) = mpsc::channel(1);
+        let limits = Limits::new(CONNECTIONS_MAX, self.when_full);
         let mut acceptor = JoinSet::new();
         acceptor.spawn(self.accept(router, accepted));
         let connections = stream::poll_fn(move |context| {
@@ -74,7 +92,7 @@ impl StandaloneServer {
             let _acceptor = &acceptor;
             connections.poll_recv(context)
         });
-        http::serve(connections, Limits::new(CONNECTIONS_MAX, WhenFull::Wait), stop).await;
+        http::serve(connections, limits, stop).await;
     }
 
     async fn accept(self, router: Router, accepted: mpsc::Sender<Accepted>) {
@@ -91,8 +109,11 @@ impl StandaloneServer {
                             Some(certificate) => shares.of(certificate).acquire_owned().await.ok(),
                             None => None,
                         };
-                        let router = router.layer(Extension(Arc::new(permit)));
-                        drop(accepted.send(Accepted::new(socket, router)).await);
+                        let logged_in = LoggedIn::default();
+                        let router = router
+                            .layer(Extension(Arc::new(permit)))
+                            .layer(Extension(Arc::clone(&logged_in)));
+                        drop(accepted.send(Accepted { socket, router, from: from.ip(), logged_in }).await);
                     }
                     Ok(Err(cause)) => tracing::warn!(event = "http_handshake_failed", %from, %cause),
                     Ok(Ok(None)) | Err(_) => {}
@@ -118,8 +139,6 @@ async fn handshake(tcp: TcpStream, tls: Option<TlsAcceptor>) -> io::Result<Optio
 
 #[cfg(test)]
 mod tests {
-    use std::path::Path;
-
     use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair};
     use rustls::pki_types::ServerName;
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -182,6 +201,23 @@ mod tests {
         let answer = response(address, client(&tls)).await;
         assert!(answer.ends_with("served"), "{answer}");
         assert_eq!(response(address, client_config(Some(&tls.authority), None).unwrap()).await, "");
+    }
+
+    #[tokio::test]
+    async fn client_without_a_certificate_is_served_while_strangers_flood_a_server_for_tokens() {
+        let folder = tempfile::tempdir().unwrap();
+        let [tls, _] = write_identities(folder.path());
+        let listen = "127.0.0.1:0".parse().unwrap();
+        let server = StandaloneServer::bind_for_tokens(listen, &tls.certificate, &tls.key).unwrap();
+        let address = server.address;
+        let router = Router::new().route("/endless", axum::routing::get(std::future::pending::<()>));
+        tokio::spawn(server.serve(router.fallback(|| async { "served" }), std::future::pending()));
+        let (config, mut flood) = (client_config(Some(&tls.authority), None).unwrap(), Vec::new());
+        for _ in 0..CONNECTIONS_MAX {
+            flood.push(request(address, config.clone(), "/endless").await);
+        }
+        let answer = timeout(http::GRACE, response(address, config)).await.unwrap();
+        assert!(answer.ends_with("served"), "{answer}");
     }
 
     #[tokio::test]

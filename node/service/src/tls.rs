@@ -9,6 +9,7 @@ use rustls::crypto::aws_lc_rs::kx_group::{SECP256R1, SECP384R1, SECP384R1MLKEM10
 use rustls::crypto::{CryptoProvider, SupportedKxGroup, aws_lc_rs};
 use rustls::pki_types::pem::{self, PemObject as _};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::server::danger::ClientCertVerifier;
 use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
 use rustls::{RootCertStore, ServerConfig};
 use x509_parser::extensions::GeneralName;
@@ -55,11 +56,7 @@ impl TlsSettings {
 
     /// Reads all three files.
     pub fn read(&self) -> Result<Identity, Refusal> {
-        let certificates = |path: &Path| {
-            let list = CertificateDer::pem_file_iter(path).and_then(Iterator::collect::<Result<Vec<_>, _>>);
-            list.map_err(|cause| unreadable(path, &cause))
-        };
-        let key = PrivateKeyDer::from_pem_file(&self.key).map_err(|cause| unreadable(&self.key, &cause))?;
+        let key = private_key(&self.key)?;
         let mut authority = RootCertStore::empty();
         for certificate in certificates(&self.authority)? {
             authority.add(certificate).map_err(|cause| invalid_file(&self.authority, &cause))?;
@@ -74,22 +71,42 @@ impl TlsSettings {
         needs_certificate: bool,
         key_exchange: KeyExchange,
     ) -> Result<ServerConfig, Refusal> {
-        let Identity { chain, key, authority } = self.read()?;
+        let authority = self.read()?.authority;
         let provider = provider(key_exchange.server_groups());
-        let clients = WebPkiClientVerifier::builder_with_provider(authority.into(), Arc::clone(&provider));
+        let clients = WebPkiClientVerifier::builder_with_provider(authority.into(), provider);
         let clients = if needs_certificate { clients } else { clients.allow_unauthenticated() };
         let clients = clients.build().map_err(|cause| invalid_file(&self.authority, &cause))?;
-        let config = ServerConfig::builder_with_provider(provider)
-            .with_protocol_versions(&[&rustls::version::TLS13])
-            .map_err(|cause| invalid_file(&self.certificate, &cause))?;
-        let config = config.with_client_cert_verifier(clients).with_single_cert(chain, key);
-        let mut config = config.map_err(|cause| invalid_file(&self.certificate, &cause))?;
-        config.alpn_protocols = protocols.iter().map(|one| one.to_vec()).collect();
-        // Session resumption is disabled, because a resuming client presents no certificate and could connect
-        // after it has expired.
-        (config.send_tls13_tickets, config.session_storage) = (0, Arc::new(NoServerSessionStorage {}));
-        Ok(config)
+        server_config((&self.certificate, &self.key), clients, protocols, key_exchange)
     }
+}
+
+/// Builds a TLS 1.3 server configuration from the files of a certificate and its key.
+pub(crate) fn server_config(
+    (certificate, key): (&Path, &Path),
+    clients: Arc<dyn ClientCertVerifier>,
+    protocols: &[&[u8]],
+    key_exchange: KeyExchange,
+) -> Result<ServerConfig, Refusal> {
+    let config = ServerConfig::builder_with_provider(provider(key_exchange.server_groups()))
+        .with_protocol_versions(&[&rustls::version::TLS13])
+        .map_err(|cause| invalid_file(certificate, &cause))?;
+    let config = config.with_client_cert_verifier(clients);
+    let config = config.with_single_cert(certificates(certificate)?, private_key(key)?);
+    let mut config = config.map_err(|cause| invalid_file(certificate, &cause))?;
+    config.alpn_protocols = protocols.iter().map(|one| one.to_vec()).collect();
+    // Session resumption is disabled, because a resuming client presents no certificate and could connect
+    // after it has expired.
+    (config.send_tls13_tickets, config.session_storage) = (0, Arc::new(NoServerSessionStorage {}));
+    Ok(config)
+}
+
+fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, Refusal> {
+    let list = CertificateDer::pem_file_iter(path).and_then(Iterator::collect);
+    list.map_err(|cause| unreadable(path, &cause))
+}
+
+fn private_key(path: &Path) -> Result<PrivateKeyDer<'static>, Refusal> {
+    PrivateKeyDer::from_pem_file(path).map_err(|cause| unreadable(path, &cause))
 }
 
 /// Returns the TLS provider with these key exchange groups.

@@ -1,12 +1,27 @@
 //! Formats the title and labels of an event, and what agents have signed.
 
+use cybermesh_proto::event::SignedEvent;
 use cybermesh_proto::genesis::Role;
 use cybermesh_proto::message::pb::event::v1::Event;
 use cybermesh_proto::message::{AgentEvent, Attributes, Enforcement, EnforcementFailure};
 use cybermesh_proto::wire::Text;
 use cybermesh_service::time::utc_from_ms;
 
-use super::output::Answer;
+use super::output::{Answer, printable};
+
+/// Adds the new content of a migrated event, and says who signed it.
+pub(super) fn with_migration(answer: Answer, signed: &SignedEvent) -> Answer {
+    let Some(mark) = signed.migrated() else { return answer };
+    let (event, operator) = (signed.event(), mark.operator.to_string());
+    let text = format!(
+        "from version {} to {}: the service key {operator} signed the labels and the payload, and the producer did not",
+        mark.from_version, event.schema_version
+    );
+    let json = serde_json::json!({ "operator": operator, "from_version": mark.from_version });
+    answer
+        .field_as("migration", text, json)
+        .field("payload", printable(&String::from_utf8_lossy(&event.payload)))
+}
 
 /// Adds an event's title and labels, and the content of an enrolment or an acknowledgement.
 pub(super) fn with_content(mut answer: Answer, event: &Event) -> Answer {

@@ -6,6 +6,7 @@
 //! |---|---|---|
 //! | `.` | `cli` | the service `cli`: token, certificates, and the keys of administrators and producers |
 //! | `node-1` to `node-4` | `node-1` to `node-4` | one node each |
+//! | `host` | `cli` | the same; the user copies it to the host, for a gateway, an agent and queries |
 //! | `grafana` | `grafana-password` | Grafana and `cli` |
 //!
 //! **Crashes.** The file `init-volumes.unfinished` exists while the volumes are filled, and no node starts before it is gone.
@@ -20,18 +21,28 @@ use clap::Args;
 use cybermesh_client::Endpoints;
 use cybermesh_proto::Digest;
 use cybermesh_proto::genesis::Reach;
-use cybermesh_server::home::{CLIENT_TOKEN, ClusterPlan, FirstClient, NodePlan, ProducerPlan, write_cluster};
+use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
+use cybermesh_server::home::{
+    CLIENT_TOKEN, Cluster, ClusterPlan, FirstClient, KeyProtection, NodePlan, OPERATOR_KEY, ProducerPlan,
+    make_folder, write_cluster,
+};
 use cybermesh_service::{Failure, files};
 
-use super::init::write_endpoints;
-use super::nodes::read_token;
+use super::agent::first_ticket;
+use super::first_changes::{self, ALL_PRESETS, add_policies};
+use super::init::{endpoint, write_endpoints};
+use super::nodes::{read_endpoints, read_token};
 use super::output::Answer;
+use crate::local::{SENSOR, SENSOR_KEY};
 
 /// The names of the nodes, which are also their host names and their volumes.
 const NODES: [&str; 4] = ["node-1", "node-2", "node-3", "node-4"];
 const FIRST_PORT: u16 = 7400;
 const BROKER: &str = "kafka:19092";
+const PUBLISHED_BROKER: &str = "127.0.0.1:9092";
 const TENANT: &str = "acme";
+const HOST: &str = "host";
+const AUTHORITY: &str = "client/ca.crt";
 const GRAFANA: &str = "grafana";
 const GRAFANA_PASSWORD: &str = "grafana/password";
 const UNFINISHED: &str = "init-volumes.unfinished";
@@ -42,7 +53,7 @@ const EVENT: &str = r#"{"type": "Anomaly.Detected.v1", "network": "cybermesh", "
  "payload_text": "port scan"}
 "#;
 
-const FIRST_COMMANDS: [&str; 8] = [
+const FIRST_COMMANDS: [&str; 11] = [
     "docker compose run --rm cli status",
     "docker compose run --rm cli rule deny 198.51.100.7 --reason test",
     "docker compose run --rm -T cli event sign event.json --key producers/det-1.key --out - >event.bin",
@@ -51,6 +62,9 @@ const FIRST_COMMANDS: [&str; 8] = [
     "AUTH='authorization: Bearer {token}'",
     "curl --cacert ca.crt -H \"$AUTH\" 'https://127.0.0.1:7402/v1/state/ip/203.0.113.7?tenant=acme'",
     "grpcurl -cacert ca.crt -H \"$AUTH\" 127.0.0.1:7401 cybermesh.api.v1.Node/Status",
+    "docker compose cp init:/srv/cluster/host cluster && export CYBERMESH_HOME=$PWD/cluster",
+    "cybermesh gateway --suricata /var/log/suricata/eve.json --home-network 192.168.0.0/16",
+    "sudo cybermesh agent --join cluster/agent.ticket --nftables",
 ];
 
 #[derive(Args)]
@@ -81,10 +95,35 @@ pub(super) fn init(Volumes { folder }: &Volumes) -> Result<Answer, Failure> {
     write_endpoints(folder, &cluster, &[BROKER.to_owned()])?;
     files::create(&folder.join("event.json"), EVENT.as_bytes())?;
     write_grafana_password(folder)?;
+    let mut changes = add_policies(&[ALL_PRESETS.into()], None)?;
+    changes.push(write_host(folder, &cluster)?);
+    first_changes::write(&cluster, &KeyProtection::Unencrypted, changes)?;
     // If a power cut brought the marker back, the next run would delete a running chain.
     fs::remove_file(&marker).and_then(|()| fs::File::open(folder)?.sync_all()).map_err(failed)?;
     let answer = Answer::new(format!("created a chain of {} validators", NODES.len()));
     Ok(answer.field("genesis", cluster.genesis.chain().to_string()))
+}
+
+/// The host has the ports of a local cluster.
+fn published() -> impl Iterator<Item = NodePlan> {
+    (0..).take(NODES.len()).map(|index| NodePlan::local(index, FIRST_PORT))
+}
+
+/// Writes the cluster's folder for the host, and returns the change that registers its ticket.
+fn write_host(folder: &Path, cluster: &Cluster) -> Result<Action, Failure> {
+    let host = folder.join(HOST);
+    for name in [AUTHORITY, CLIENT_TOKEN, OPERATOR_KEY, SENSOR_KEY] {
+        let copy = host.join(name);
+        make_folder(copy.parent().unwrap_or(&host))?;
+        fs::copy(folder.join(name), &copy).map_err(|error| Failure::file(&copy, &error))?;
+    }
+    let nodes: Vec<_> = published().map(|node| endpoint(&node)).collect();
+    let (_, issue) = first_ticket(&host, &cluster.genesis, &nodes, Some(read_token(&host.join(AUTHORITY))?))?;
+    let brokers = vec![PUBLISHED_BROKER.to_owned()];
+    let endpoints =
+        Endpoints { genesis: cluster.genesis.chain(), nodes, brokers, tls: cluster.client.clone() };
+    endpoints.write(&host).map_err(|error| Failure::file(&host, &error))?;
+    Ok(issue)
 }
 
 /// Lists the entries of all volumes, without the mount points and the marker.
@@ -136,10 +175,11 @@ fn plan() -> ClusterPlan {
         http: at(2),
         admin: at(3),
     };
+    let producer = |name| ProducerPlan { reach: Reach::default(), ..ProducerPlan::detector(name, TENANT) };
     let settings = [("kafka.brokers", BROKER), ("access.token_replaces_certificate", "true")];
     ClusterPlan {
         nodes: NODES.map(node).into(),
-        producers: vec![ProducerPlan { reach: Reach::default(), ..ProducerPlan::detector("det-1", TENANT) }],
+        producers: ["det-1", SENSOR].map(producer).into(),
         operator_tenant: Some(TENANT.to_owned()),
         partitions: Some(4),
         first_client: FirstClient::Token,
@@ -162,11 +202,7 @@ pub(super) fn introduce(Volumes { folder }: &Volumes) -> Result<Answer, Failure>
     let password =
         read_token(&folder.join(GRAFANA_PASSWORD)).map_err(|failure| failure.with_remedy(remedy))?;
     let token = read_token(&folder.join(CLIENT_TOKEN))?;
-    let endpoints = Endpoints::from_json(&files::read(&folder.join(Endpoints::FILE), Endpoints::BYTES_MAX)?);
-    let genesis =
-        endpoints.map_err(|refusal| Failure::refused("endpoints.json is invalid", refusal))?.genesis;
-    // The host has the ports of a local cluster.
-    let published = || (0..).take(NODES.len()).map(|index| NodePlan::local(index, FIRST_PORT));
+    let genesis = read_endpoints(folder)?.genesis;
     let grpc: Vec<_> = published().map(|node| node.grpc.to_string()).collect();
     let http: Vec<_> = published().map(|node| format!("https://{}", node.http)).collect();
     let commands = FIRST_COMMANDS.map(|command| vec![command.replace("{token}", &token)]);
@@ -180,7 +216,7 @@ pub(super) fn introduce(Volumes { folder }: &Volumes) -> Result<Answer, Failure>
             "note",
             "the browser warns, because it does not know the cluster's CA; the console asks for the token",
         )
-        .field("Kafka", "127.0.0.1:9092")
+        .field("Kafka", PUBLISHED_BROKER)
         .field("Prometheus", "http://127.0.0.1:9090")
         .field("Grafana", "http://127.0.0.1:3000")
         .field("Grafana user", "admin")

@@ -24,6 +24,8 @@ use super::rule_rows::{Target, parse_scope, scope_label, subject_label, with_pro
 
 /// `--wait` reads all rules and agents again every 250 ms.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// The line of `rule explain` names at most 4 agents.
+const NAMED_MAX: usize = 4;
 
 #[derive(Args)]
 pub(super) struct Arguments {
@@ -66,12 +68,45 @@ pub(super) fn run(arguments: &Arguments) -> Result<Answer, Failure> {
 
 async fn read(client: &mut Client, scope: Option<&str>) -> Result<(ProvenRules, Vec<AgentRow>), Failure> {
     let list = client.rules_once(scope).await?;
+    let agents = agents(client, &list, scope).await?;
+    Ok((list, agents))
+}
+
+async fn agents(
+    client: &mut Client,
+    list: &ProvenRules,
+    scope: Option<&str>,
+) -> Result<Vec<AgentRow>, Failure> {
     let mut agents = Vec::new();
     for tenant in &list.tenants {
         agents.extend(client.agents(tenant, &list.decision).await?);
     }
     agents.retain(|agent| scope.is_none_or(|scope| binds(scope, agent.peer.path.as_str())));
-    Ok((list, agents))
+    Ok(agents)
+}
+
+/// Says in one line which agents enforce the rules about a subject.
+pub(super) async fn summary(
+    client: &mut Client,
+    subject: &Subject,
+    list: &ProvenRules,
+    scope: Option<&str>,
+) -> Result<String, Failure> {
+    let agents = match agents(client, list, scope.filter(|scope| *scope != ALL_TENANTS)).await {
+        Err(failure) if failure.exit == Exit::Access => return Ok("not visible".into()),
+        agents => agents?,
+    };
+    let (rules, now_ms) = (SubjectRules::new(subject, &list.rules), list.decision.time_us.get() / 1000);
+    let state =
+        |agent: &AgentRow| Some(format!("{} ({})", agent.peer.path, rules.coverage(agent, now_ms)?.1.name()));
+    let states: Vec<_> = agents.iter().filter_map(state).collect();
+    Ok(match states.split_at_checked(NAMED_MAX) {
+        _ if states.is_empty() => "none is bound".into(),
+        Some((named, more @ [_, ..])) => {
+            format!("{}, and {} more; see `cybermesh rule coverage`", named.join(", "), more.len())
+        }
+        _ => states.join(", "),
+    })
 }
 
 /// Returns the answer, and whether there are bound agents and all of them enforce the rule.

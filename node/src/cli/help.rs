@@ -132,7 +132,9 @@ mod tests {
         let (mut program, mut unknown) = (program(), Vec::new());
         // Only a built command has the global options of its parents.
         program.build();
-        for page in pages.chain(["README.md", "deploy/kits/python/README.md"].map(|page| root.join(page))) {
+        for page in pages
+            .chain(["README.md", "docs/start.md", "deploy/kits/python/README.md"].map(|page| root.join(page)))
+        {
             let text = std::fs::read_to_string(&page).unwrap();
             let lines = text.split(['`', '\n', ';']).filter_map(|line| line.strip_prefix("cybermesh "));
             // A key file begins with the name of the program, too.

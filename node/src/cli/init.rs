@@ -15,7 +15,8 @@ use cybermesh_server::home::{
 };
 use cybermesh_service::{Failure, files};
 
-use super::nodes::parse_genesis;
+use super::first_changes::{self, add_policies};
+use super::nodes::{parse_genesis, read_endpoints};
 use super::output::Answer;
 use super::passphrase::{PassphraseFile, new_protection};
 
@@ -55,6 +56,10 @@ pub(super) struct Init {
     /// --tenant.
     #[arg(long, conflicts_with = "join")]
     operator: bool,
+    /// Begin with the policy of this preset, such as suricata, with those of `all` presets, or with a policy file
+    /// (repeatable).
+    #[arg(long, value_name = "NAME|FILE", conflicts_with = "join")]
+    policy: Vec<String>,
     /// Subject that no rule may ever deny, such as ip=192.0.2.1 (repeatable).
     #[arg(long, value_name = "KIND=VALUE")]
     protect: Vec<String>,
@@ -166,9 +171,17 @@ fn create(init: &Init, protection: KeyProtection) -> Result<Answer, Failure> {
         settings: brokers(&init.broker)?,
         ..ClusterPlan::local(0, init.port)
     };
+    let has_keys = init.operator || !init.producer.is_empty();
+    let policies = add_policies(&init.policy, has_keys.then_some(&init.tenant))?;
     let cluster = make_cluster(&init.dir, &plan)?;
+    first_changes::write(&cluster, &plan.administrators_protection, policies)?;
     write_endpoints(&init.dir, &cluster, &init.broker)?;
-    Ok(answer(&init.dir, &cluster, &plan))
+    let answer = answer(&init.dir, &cluster, &plan);
+    if init.policy.is_empty() {
+        return Ok(answer);
+    }
+    Ok(answer
+        .field("policies", format!("{}; node-1 adds them once the cluster runs", init.policy.join(", "))))
 }
 
 /// Reads the administrators' passphrase. Every node stores the node passphrase, so the two passphrases must
@@ -192,7 +205,7 @@ fn administrators_protection(init: &Init, of_nodes: &KeyProtection) -> Result<Ke
     }
 }
 
-fn endpoint(node: &NodePlan) -> Endpoint {
+pub(super) fn endpoint(node: &NodePlan) -> Endpoint {
     // Clients need the node's public host, not its listen address.
     let host = node.address.rsplit_once(':').map_or("127.0.0.1", |(host, _)| host);
     let at = |local: SocketAddr| format!("{host}:{}", local.port());
@@ -209,8 +222,7 @@ fn endpoint(node: &NodePlan) -> Endpoint {
 /// Reads the endpoints of a cluster and adds a joining node, without writing them.
 fn endpoints_with(folder: &Path, plan: &JoinPlan) -> Result<Endpoints, Failure> {
     let file = folder.join(Endpoints::FILE);
-    let refused = |refusal| Failure::refused(format!("{} is invalid", file.display()), refusal);
-    let mut endpoints = Endpoints::from_json(&files::read(&file, Endpoints::BYTES_MAX)?).map_err(refused)?;
+    let mut endpoints = read_endpoints(folder)?;
     if endpoints.genesis != plan.chain {
         let what = format!("{} belongs to another chain", file.display());
         return Err(Failure::usage(what, "correct --add-to or --genesis"));

@@ -47,7 +47,7 @@ const SHARED: &[SharedArguments] = &[
         group: "NodeArgs",
         title: "Nodes",
         text: "These options select the nodes to query. The defaults come from `endpoints.json` in \
-               `$CYBERMESH_HOME` or in the working directory.",
+               `$CYBERMESH_HOME`, in the working directory, or of the running `cybermesh dev`.",
     },
     SharedArguments {
         group: "BrokerArgs",

@@ -17,6 +17,7 @@ mod debug;
 mod dlq;
 mod doctor;
 mod event;
+mod first_changes;
 mod forward;
 mod gateway;
 mod gov;
@@ -44,7 +45,9 @@ mod snapshot;
 mod state;
 mod verify;
 
+use std::io::IsTerminal as _;
 use std::process::ExitCode;
+use std::sync::atomic::Ordering;
 
 use clap::{FromArgMatches as _, Parser, Subcommand};
 use cybermesh_service::files;
@@ -152,6 +155,7 @@ enum Command {
     /// Enforce rules on this host, or manage tickets and agents.
     ///
     /// Without a subcommand, the command runs the agent until Ctrl-C, like the small program `cybermesh-agent`.
+    /// On a host without an enrolled agent, the default of --home is the agent of `cybermesh dev`.
     Agent(Box<agent::Agent>),
     /// List, show, retry and purge dead letters.
     #[command(subcommand)]
@@ -185,6 +189,8 @@ pub(crate) fn parse() -> Arguments {
 /// Runs one command, prints its result and returns the exit code.
 pub(crate) fn run(arguments: Arguments) -> ExitCode {
     let format = arguments.output;
+    // A program that reads JSON expects only a failure on standard error.
+    output::OWES_NOTE.store(format == Format::Table || std::io::stderr().is_terminal(), Ordering::Relaxed);
     let result = match arguments.command {
         Command::Keys(command) => keys::run(command),
         Command::Event(command) => event::run(command),

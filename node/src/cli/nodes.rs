@@ -14,8 +14,11 @@ use cybermesh_service::time::{format_duration, now_ms, utc_from_ms};
 use cybermesh_service::tls::TlsSettings;
 use cybermesh_service::{Failure, files};
 
-/// Options that select nodes. The defaults come from `endpoints.json` in $CYBERMESH_HOME or in the working
-/// directory.
+use super::output::note_dev;
+use crate::local::pointer;
+
+/// Options that select nodes. The defaults come from `endpoints.json` in $CYBERMESH_HOME, in the working
+/// directory, or of the running `cybermesh dev`.
 #[derive(Args, Clone)]
 pub(super) struct NodeArgs {
     /// Query only this node, given by name or as host:port of gRPC, or of HTTP for `console`.
@@ -50,7 +53,7 @@ pub(super) fn read_token(file: &Path) -> Result<String, Failure> {
 
 impl NodeArgs {
     pub(super) fn find(&self) -> Result<Cluster, Failure> {
-        let (folder, known) = read_endpoints()?;
+        let (folder, known) = self.endpoints()?;
         let genesis = match &self.genesis {
             Some(text) => Some(parse_genesis(text)?),
             None => known.as_ref().map(|known| known.genesis),
@@ -58,7 +61,7 @@ impl NodeArgs {
         let chain = genesis.ok_or_else(|| {
             Failure::usage(
                 "no trusted genesis hash is configured",
-                "set CYBERMESH_HOME to the folder of endpoints.json, or give --genesis and --node",
+                "start `cybermesh dev`, set CYBERMESH_HOME to the folder of endpoints.json, or give --genesis and --node",
             )
         })?;
         // A command for another chain must not send this cluster's token.
@@ -89,11 +92,44 @@ impl NodeArgs {
 
     /// Returns all nodes of `cluster` that endpoints.json lists, whatever `--node` selects, and the file of their CA.
     pub(super) fn listed(&self, cluster: &Cluster) -> Result<(Vec<Endpoint>, Option<PathBuf>), Failure> {
-        let (folder, known) = read_endpoints()?;
+        let (folder, known) = self.endpoints()?;
         let known = known.filter(|known| known.genesis == cluster.chain);
         let (nodes, tls) = known.map(|known| (known.nodes, known.tls)).unwrap_or_default();
         let listed = tls.map(|tls| TlsSettings::in_directory(&folder.join(tls)).authority);
         Ok((nodes, self.tls_authority.clone().or(listed)))
+    }
+
+    /// Returns the folder of the cluster, and its endpoints.
+    fn endpoints(&self) -> Result<(PathBuf, Option<Endpoints>), Failure> {
+        let home = std::env::var_os("CYBERMESH_HOME").map(PathBuf::from);
+        let mut folders = home.iter().cloned().chain([PathBuf::from(".")]);
+        if let Some(folder) = folders.find(|folder| folder.join(Endpoints::FILE).exists()) {
+            let is_trusted = |name| pointer::has_trusted_owner(&folder.join(name));
+            if home.as_ref() != Some(&folder) && ![".", Endpoints::FILE].into_iter().all(is_trusted) {
+                return Err(Failure::usage(
+                    "the working directory or its endpoints.json belongs to another user",
+                    "change to another folder, or set CYBERMESH_HOME=. if you trust that user",
+                ));
+            }
+            return read_endpoints(&folder).map(|endpoints| (folder, Some(endpoints)));
+        }
+        // Neither a mistyped CYBERMESH_HOME nor the hash of another chain may lead to the cluster of `dev`.
+        if home.is_none()
+            && let Some(folder) = pointer::follow()
+        {
+            let endpoints = read_endpoints(&folder)?;
+            if self
+                .genesis
+                .as_deref()
+                .map(parse_genesis)
+                .transpose()?
+                .is_none_or(|chain| chain == endpoints.genesis)
+            {
+                note_dev(&folder);
+                return Ok((folder, Some(endpoints)));
+            }
+        }
+        Ok((PathBuf::from("."), None))
     }
 
     /// Returns whether the user selected one node with `--node`.
@@ -149,18 +185,11 @@ pub(super) fn as_of(decision: &Decision) -> String {
     format!("height {}, {} ({} ago)", decision.height, utc_from_ms(made_ms), format_duration(age))
 }
 
-fn read_endpoints() -> Result<(PathBuf, Option<Endpoints>), Failure> {
-    // `CYBERMESH_HOME` takes precedence over the working directory.
-    let home = std::env::var_os("CYBERMESH_HOME").map(PathBuf::from);
-    let mut folders = home.into_iter().chain([PathBuf::from(".")]);
-    let Some(folder) = folders.find(|folder| folder.join(Endpoints::FILE).exists()) else {
-        return Ok((PathBuf::from("."), None));
-    };
+/// Reads `endpoints.json` in a folder.
+pub(super) fn read_endpoints(folder: &Path) -> Result<Endpoints, Failure> {
     let file = folder.join(Endpoints::FILE);
-    let what = || format!("{} is invalid", file.display());
     let endpoints = Endpoints::from_json(&files::read(&file, Endpoints::BYTES_MAX)?);
-    let endpoints = endpoints.map_err(|refusal| Failure::refused(what(), refusal))?;
-    Ok((folder, Some(endpoints)))
+    endpoints.map_err(|refusal| Failure::refused(format!("{} is invalid", file.display()), refusal))
 }
 
 fn endpoint_at(address: &str) -> Endpoint {

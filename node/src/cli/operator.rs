@@ -303,7 +303,9 @@ async fn only_rule(
     match found.as_slice() {
         [action] => Ok(*action),
         [] => Err(Failure::not_found(format!("{name} has no rule for {}", scope_label(scope)))
-            .with_remedy("see `cybermesh rule explain`, and name another scope with --scope")),
+            .with_remedy(
+                "`cybermesh rule explain` shows the rules that cover it; name a rule's prefix instead, or its scope with --scope",
+            )),
         several => {
             let actions: Vec<_> = several.iter().map(|action| action.name()).collect();
             let what = format!("{name} has several rules: {}", actions.join(", "));

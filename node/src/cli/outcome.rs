@@ -18,7 +18,7 @@ use cybermesh_service::time::utc_from_ms;
 use cybermesh_service::{Exit, Failure, files};
 use cybermesh_verify::Assurance;
 
-use super::agent_rows::with_content;
+use super::agent_rows::{with_content, with_migration};
 use super::dlq;
 use super::nodes::{BrokerArgs, NodeArgs};
 use super::output::Answer;
@@ -163,7 +163,8 @@ pub(super) fn why(arguments: &Why) -> Result<Answer, Failure> {
     };
     let answer = Answer::new(format!("event {id} was refused before it reached a block"))
         .json_field("event_id", id.to_string());
-    Ok(dlq::describe(answer.field("dead letter", dead_letter.name()), &dead_letter).with_exit(Exit::Error))
+    Ok(dlq::describe(answer.field("dead letter", dead_letter.name.clone()), &dead_letter)
+        .with_exit(Exit::Error))
 }
 
 /// Returns the message in the dead letter of a denied event. The proven outcome does not depend on a broker.
@@ -179,8 +180,8 @@ fn denial(brokers: &BrokerArgs, cluster: &Cluster, id: ItemId) -> String {
 /// Describes the outcome of a decided event and its weight.
 async fn decided(client: &mut Client, proven: ProvenItem, id: ItemId) -> Result<Answer, Failure> {
     let answer = describe(&proven);
-    let Some(event) = event_of(&proven)? else { return Ok(answer) };
-    let event = event.event();
+    let Some(signed) = proven.item.event() else { return Ok(answer) };
+    let event = signed.event();
     let answer = answer
         .field("type", event.r#type.clone())
         .field("subject", format!("{} {}", event.entity_kind, event.entity_value))
@@ -188,7 +189,7 @@ async fn decided(client: &mut Client, proven: ProvenItem, id: ItemId) -> Result<
             "producer",
             Digest::from_slice(&event.producer).map(|kid| kid.to_string()).unwrap_or_default(),
         );
-    let answer = with_content(answer, event);
+    let answer = with_migration(with_content(answer, event), &signed);
     match Subject::parse(&event.entity_kind, &event.entity_value).filter(|subject| subject.kind().has_score())
     {
         Some(subject) if proven.verified.outcome.class() == Class::Final => {

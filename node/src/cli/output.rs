@@ -1,11 +1,14 @@
 //! Prints the results and failures of commands, as aligned text or as one JSON object.
 
 use std::io::Write as _;
+use std::path::Path;
 use std::process::ExitCode;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use clap::ValueEnum;
 use cybermesh_proto::Code;
 use cybermesh_service::logs::{self, Levels, LogFormat};
+use cybermesh_service::time::{now_ms, utc_from_ms};
 use cybermesh_service::{Exit, Failure};
 use serde_json::{Map, Value, json};
 
@@ -176,6 +179,11 @@ impl Table {
     }
 }
 
+/// Replaces the control characters of a text that an attacker may have written.
+pub(super) fn printable(text: &str) -> String {
+    text.replace(char::is_control, "\u{fffd}")
+}
+
 /// Converts a label to a JSON field name: lower-case ASCII words, joined by `_`. Dots stay, because setting
 /// names contain them.
 fn field_name(label: &str) -> String {
@@ -197,6 +205,29 @@ pub(super) fn print_failure(failure: &Failure, format: Format) -> ExitCode {
         }
     }
     ExitCode::from(failure.exit as u8)
+}
+
+/// Whether a command still has to say that it uses the cluster of `cybermesh dev`.
+pub(super) static OWES_NOTE: AtomicBool = AtomicBool::new(true);
+/// Whether standard error is a log of JSON lines.
+pub(super) static IS_LOG: AtomicBool = AtomicBool::new(false);
+
+/// Says once that the command has followed the pointer of `cybermesh dev`.
+pub(super) fn note_dev(folder: &Path) {
+    if !OWES_NOTE.swap(false, Ordering::Relaxed) {
+        return;
+    }
+    let folder = printable(&folder.to_string_lossy());
+    if IS_LOG.load(Ordering::Relaxed) {
+        // The agent installs its logger only later.
+        let (time, part) = (utc_from_ms(now_ms()), module_path!());
+        eprintln!(
+            "{}",
+            json!({"time": time, "level": "info", "part": part, "event": "dev_used", "folder": folder})
+        );
+    } else {
+        eprintln!("note: using the cluster of `cybermesh dev` in {folder}");
+    }
 }
 
 /// Formats a count with a regular noun: `1 rule`, `2 rules`.
@@ -222,6 +253,7 @@ impl LogArgs {
                 "use error, warn, info or debug",
             ));
         };
+        IS_LOG.store(true, Ordering::Relaxed);
         Ok(logs::start(&levels, LogFormat::Json)?)
     }
 }

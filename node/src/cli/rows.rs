@@ -116,14 +116,22 @@ pub(super) async fn registered(
     file: &Path,
     stream: u32,
 ) -> Result<Producer, Failure> {
+    let tenant = tenant_of_key(client, &key_set, file).await?;
+    let seq = next_seq(client, ProducerId { tenant: &tenant, kid: key_set.bundle().kid() }, stream).await?;
+    let network = client.light_client().genesis().genesis().network.as_str();
+    Ok(Producer { seq, ..Producer::new(key_set, network, &tenant) })
+}
+
+/// Returns the tenant for which the keys from `file` are registered.
+pub(super) async fn tenant_of_key(
+    client: &mut Client,
+    key_set: &KeySet,
+    file: &Path,
+) -> Result<String, Failure> {
     let row = client.row(keys::by_kid(Space::Keys, &key_set.bundle().kid()), 0).await?;
     let Some(row) = row.proof.value else {
         let what = format!("the key in {} is not registered", file.display());
         return Err(Failure::usage(what, "register the key with `cybermesh gov propose register-key`"));
     };
-    let row: KeyRow = read(row.as_slice())?;
-    let producer = ProducerId { tenant: row.tenant.as_str(), kid: key_set.bundle().kid() };
-    let seq = next_seq(client, producer, stream).await?;
-    let network = client.light_client().genesis().genesis().network.as_str();
-    Ok(Producer { seq, ..Producer::new(key_set, network, row.tenant.as_str()) })
+    Ok(read::<KeyRow>(row.as_slice())?.tenant.to_string())
 }

@@ -4,12 +4,13 @@ use clap::{Args, Subcommand};
 use cybermesh_client::{Client, ProvenRules};
 use cybermesh_executor::in_force::InForce;
 use cybermesh_executor::protected::Protected;
-use cybermesh_executor::rows::{Origin, Policies, Proposal, RuleAction, RuleRow, Space, keys};
+use cybermesh_executor::rows::{KeyRow, Origin, Policies, Proposal, RuleAction, RuleRow, Space, keys};
 use cybermesh_executor::score::Corroboration;
 use cybermesh_executor::subject::Subject;
 use cybermesh_executor::winner::{matches, ranked};
 use cybermesh_proto::ItemId;
 use cybermesh_proto::access::ALL_TENANTS;
+use cybermesh_proto::message::pb::event::v1::Event;
 use cybermesh_proto::scope::{binds, tenant_of};
 use cybermesh_service::process::block_on;
 use cybermesh_service::time::utc_from_ms;
@@ -31,8 +32,8 @@ use super::rule_rows::{
 pub(super) enum Command {
     /// List the active rules, with the proof that none is missing.
     List(List),
-    /// Explain whether and why a subject is blocked, with the rule, its supporting events and the proven
-    /// height.
+    /// Explain whether and why a subject is blocked, with the rule, its policy, its events and their sensors, the
+    /// agents, and the proven height.
     Explain(Explain),
     /// Show which agents enforce the rule about a subject, and since when.
     ///
@@ -148,9 +149,15 @@ fn explain_subject(explain: &Explain) -> Result<Answer, Failure> {
                 scope == Some(ALL_TENANTS) && parameters(client, height).await?.1.shared_findings == 0;
             let tenant = scope.map(tenant_of).or(scores.first().map(|score| score.scope.as_str()));
             let policies = policies(client, tenant.unwrap_or(ALL_TENANTS), height).await?;
-            Ok((list, scores, policies, is_of_tenants))
+            let has_rule = list.matching(&subject).next().is_some();
+            let agents = if has_rule {
+                coverage::summary(client, &subject, &list, scope).await?
+            } else {
+                String::new()
+            };
+            Ok((list, scores, policies, is_of_tenants, agents))
         };
-        let (list, scores, policies, is_of_tenants) = client.at_one_height(read).await?;
+        let (list, scores, policies, is_of_tenants, agents) = client.at_one_height(read).await?;
         let mut proposed = match client.proposals(scope).await {
             Err(failure) if failure.exit == Exit::Access => Vec::new(),
             proven => proven?.proposals,
@@ -166,11 +173,10 @@ fn explain_subject(explain: &Explain) -> Result<Answer, Failure> {
             Some(first) => {
                 let answer = Answer::new(format!("{named} {}", effect(first, &rules, scope)));
                 let weaker = rules.iter().copied().skip(1).map(line).collect();
-                explain_rule(&mut client, answer, first, &scores, now_ms).await?.table(
-                    "weaker rules",
-                    &COLUMNS,
-                    weaker,
-                )
+                explain_rule(&mut client, answer, first, &scores, now_ms)
+                    .await?
+                    .field("agents", agents)
+                    .table("weaker rules", &COLUMNS, weaker)
             }
             None if !unsuspended.is_empty() => Answer::new(format!(
                 "{named} is not blocked, because a kill switch suspends its automatic rule"
@@ -238,7 +244,7 @@ async fn explain_rule(
             answer = answer.field("support now", support(score));
         }
     }
-    let columns = ["event", "type", "severity", "producer", "decided at", "verdict"];
+    let columns = ["event", "title", "sensor", "severity", "decided at", "verdict"];
     Ok(answer.table("rests on", &columns, events(client, rule, score).await?))
 }
 
@@ -401,15 +407,34 @@ async fn event(client: &mut Client, id: ItemId, score: Option<&Score>) -> Result
     let Some(event) = event_of(&found)? else { return Ok(vec![id.to_string(), "not an event".into()]) };
     let finding = score.and_then(|score| score.record.contributions.iter().find(|one| one.event == id));
     let height = found.verified.height;
-    let producer = event.producer().to_string();
-    let short = producer.chars().take(16).collect();
+    let owner = match client.row(keys::by_kid(Space::Keys, &event.producer()), 0).await {
+        Err(error) if error.is_denial() => None,
+        row => row?.proof.value.map(|value| read::<KeyRow>(value.as_slice())).transpose()?,
+    };
+    let key = owner.map_or_else(
+        || event.producer().to_string().chars().take(16).collect(),
+        |row| row.subject.to_string(),
+    );
+    let key = match event.migrated() {
+        Some(mark) => format!("{key}, migrated by service key {:.16}", mark.operator.to_string()),
+        None => key,
+    };
     let event = event.event();
     Ok(vec![
         id.to_string(),
-        event.r#type.clone(),
+        if event.title.is_empty() { &event.r#type } else { &event.title }.clone(),
+        sensor(event, &key),
         event.severity_id.to_string(),
-        short,
         format!("height {height}"),
         finding.map_or("–", |finding| verdict_label(finding.verdict)).to_owned(),
     ])
+}
+
+/// Names the detector and the device that an event claims, and the owner of the key that has signed it.
+fn sensor(event: &Event, key: &str) -> String {
+    let detector =
+        event.labels.iter().find(|label| label.name == "detector").map(|label| label.value.as_str());
+    let claimed: Vec<_> =
+        detector.into_iter().chain([event.device_id.as_str()]).filter(|name| !name.is_empty()).collect();
+    if claimed.is_empty() { format!("key {key}") } else { format!("{}, key {key}", claimed.join(" on ")) }
 }

@@ -17,7 +17,8 @@ use super::agent;
 use super::init::BusArg;
 use super::node_home::NodeHome;
 use super::output::Answer;
-use crate::local::{AGENT_HOME, AGENT_TICKET, LocalCluster, demo};
+use crate::local::{AGENT_HOME, AGENT_TICKET, LocalCluster, demo, demo_host, pointer, private_tempdir};
+use crate::presets::POLICIES;
 use crate::produce::SignatureMode;
 
 /// Time to wait for new nodes to become ready.
@@ -45,7 +46,7 @@ pub(super) struct Start {
 #[derive(Args)]
 pub(super) struct Dev {
     /// New folder for the cluster. Logs and keys stay there after the exit, but `dev` cannot resume the
-    /// chain. The default is a temporary folder.
+    /// chain. The default is a temporary folder in `~/.local/state/cybermesh`.
     #[arg(long)]
     dir: Option<PathBuf>,
     /// Number of validators.
@@ -60,12 +61,15 @@ pub(super) struct Dev {
     /// Signatures that the producers must provide.
     #[arg(long, value_enum, default_value_t = SignatureMode::Hybrid)]
     signatures: SignatureMode,
-    /// Run the demo: an attack, the resulting rule, a leader crash, an agent and a receipt.
+    /// Run the demo: an alert, a policy, a rule, a dropped packet, a killed leader and a receipt.
     #[arg(long)]
     demo: bool,
     /// Exit after the demo.
     #[arg(long, requires = "demo")]
     exit: bool,
+    /// Play the demo's host inside its network namespace, with the sockets in this folder.
+    #[arg(long, hide = true)]
+    demo_host: Option<PathBuf>,
 }
 
 /// Runs `cybermesh start`.
@@ -112,10 +116,18 @@ fn restart() -> std::io::Error {
 
 /// Runs `cybermesh dev`.
 pub(super) fn cluster(arguments: &Dev) -> Result<Answer, Failure> {
+    if let Some(sockets) = &arguments.demo_host {
+        let ended = runtime()?.block_on(demo_host::run(sockets));
+        return ended.map(|()| Answer::empty()).map_err(|error| Failure::file(sockets, &error));
+    }
     // The temporary folder is removed when this function returns, after the nodes have exited.
     let temporary = match arguments.dir {
         Some(_) => None,
-        None => Some(tempfile::tempdir().map_err(|error| Failure::file(&std::env::temp_dir(), &error))?),
+        None => {
+            // A user without a state folder leaves no pointer either, so no command comes here by itself.
+            let made = pointer::temporary_folder().or_else(|_| private_tempdir());
+            Some(made.map_err(|error| Failure::file(&std::env::temp_dir(), &error))?)
+        }
     };
     let folder = match (&arguments.dir, &temporary) {
         (Some(dir), _) => dir.clone(),
@@ -145,8 +157,7 @@ pub(super) fn cluster(arguments: &Dev) -> Result<Answer, Failure> {
 /// Starts the embedded broker, unless the cluster has no bus.
 fn broker(arguments: &Dev) -> Result<Option<EmbeddedBroker>, Failure> {
     if arguments.bus == BusArg::None {
-        let refused = || Failure::usage("the demo needs the Kafka bus", "remove --bus none");
-        return if arguments.demo { Err(refused()) } else { Ok(None) };
+        return Ok(None);
     }
     let started = EmbeddedBroker::start();
     let refused = |error: KafkaError| {
@@ -183,15 +194,20 @@ async fn show(cluster: &mut LocalCluster, arguments: &Dev) -> Result<(), Failure
         "  agent    {} is enrolled; further agents join with {AGENT_TICKET}",
         cluster.folder.join(AGENT_HOME).display()
     );
+    println!("  policies {}", Vec::from_iter(POLICIES.iter().map(|(name, _)| *name)).join(", "));
     if arguments.demo {
         demo(cluster).await?;
     }
     if arguments.exit {
-        println!("\nNext: run `cybermesh dev`, and try the commands above on your own cluster.");
+        println!("\nNext: run `make install` and `cybermesh dev`, and try these commands with your own log.");
         return Ok(());
     }
     if arguments.demo {
         println!("\nSee the attack in a browser: {}", console_url(cluster));
+    }
+    let pointer = pointer::leave(&cluster.folder);
+    if let Err(error) = &pointer {
+        eprintln!("warning: other commands find this cluster only through CYBERMESH_HOME: {error}");
     }
     print_suggestions(cluster);
     Ok(supervise(cluster).await?)
@@ -206,26 +222,33 @@ fn console_url(cluster: &LocalCluster) -> String {
 
 /// Prints commands to try on the running cluster.
 fn print_suggestions(cluster: &LocalCluster) {
-    println!("\nThe cluster runs until Ctrl-C. Try this in another shell:");
-    let home = std::path::absolute(&cluster.folder).unwrap_or_else(|_| cluster.folder.clone());
-    println!("  export CYBERMESH_HOME={}", home.display());
+    println!("\nThe cluster runs until Ctrl-C. Your other shells find it by themselves. Block attackers:");
+    // `sudo` removes the variable that names the pointer's folder.
+    let state =
+        if std::env::var_os("XDG_STATE_HOME").is_some() { " --preserve-env=XDG_STATE_HOME" } else { "" };
+    println!("  cybermesh gateway --suricata /var/log/suricata/eve.json --home-network 192.168.0.0/16");
+    println!("  sudo{state} cybermesh agent --nftables");
+    println!("  cybermesh rule explain 203.0.113.66");
+    println!("\nOr try these:");
     // `make demo` does not install the program.
     if let Ok(program) = std::env::current_exe()
         && let Some(folder) = program.parent()
+        && !std::env::split_paths(&std::env::var_os("PATH").unwrap_or_default()).any(|path| path == folder)
     {
-        println!("  export PATH=\"{}:$PATH\"", folder.display());
+        println!("  export PATH=\"{}:$PATH\"   # or run `make install`", folder.display());
     }
-    println!("  cybermesh agent --home $CYBERMESH_HOME/{AGENT_HOME} --file denied.txt --format plain &");
+    let home = std::path::absolute(&cluster.folder).unwrap_or_else(|_| cluster.folder.clone());
+    println!("  export CYBERMESH_HOME={}", home.display());
     for (command, does) in [
+        ("agent --file denied.txt --format plain", "enforce rules without root, as a list"),
         ("status", "show the state of each node"),
         ("rule deny 198.51.100.7 --reason test", "block an address for an hour"),
-        ("rule explain 198.51.100.7", "show why the address is blocked"),
         ("rule coverage 198.51.100.7", "show which agents enforce the rule"),
         ("rule lift 198.51.100.7 --reason test", "remove that rule"),
         ("event sign --help", "show an example event"),
         ("bench --highest", "measure the throughput"),
     ] {
-        println!("  cybermesh {command:<38} {does}");
+        println!("  cybermesh {command:<40} {does}");
     }
     if let Some(node) = cluster.nodes.first() {
         let url = format!("http://{}/v1/records/stream?topic=control.policy.v1", node.plan.http);

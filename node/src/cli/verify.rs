@@ -8,7 +8,7 @@ use cybermesh_keys::read_public_file;
 use cybermesh_proto::ChainId;
 use cybermesh_proto::hash::sha256;
 use cybermesh_proto::limits::RECEIPT_BYTES_MAX;
-use cybermesh_proto::wire::Wire as _;
+use cybermesh_proto::wire::{Wire as _, decode_canonical};
 use cybermesh_server::console::verify_page;
 use cybermesh_service::time::utc_from_ms;
 use cybermesh_service::{Exit, Failure, files};
@@ -16,6 +16,7 @@ use cybermesh_verify::{
     Assurance, EpochMemory, ProducerCheck, PureRust, Trust, VerifiedReceipt, verify_receipt,
 };
 
+use super::agent_rows::{with_content, with_migration};
 use super::nodes::parse_genesis;
 use super::output::Answer;
 use super::records::{self, Records};
@@ -89,7 +90,16 @@ fn check(arguments: &Receipt) -> Result<Answer, Failure> {
     let what = || format!("refused: {}", arguments.receipt.display());
     let (verified, learned) =
         verify_receipt(&bytes, trust, &PureRust).map_err(|refusal| Failure::refused(what(), refusal))?;
-    let answer = answer(&verified, arguments.accept_retired_keys);
+    let mut answer = answer(&verified, arguments.accept_retired_keys);
+    let receipt = decode_canonical::<cybermesh_proto::receipt::Receipt>(&bytes).ok();
+    if let Some(signed) =
+        receipt.and_then(|receipt| receipt.leaf.item.event()).filter(|event| event.migrated().is_some())
+    {
+        answer = with_migration(
+            with_content(answer.field("event", signed.id().to_string()), signed.event()),
+            &signed,
+        );
+    }
     let Some(path) = &arguments.memory else {
         return Ok(answer);
     };

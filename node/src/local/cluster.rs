@@ -1,8 +1,9 @@
 //! Creates a local cluster on free ports, and starts and kills its node processes.
 
-use std::fs::{File, OpenOptions};
+use std::fs::{File, OpenOptions, Permissions};
 use std::io;
 use std::net::{Ipv4Addr, TcpListener};
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 
@@ -23,6 +24,12 @@ use crate::produce::SignatureMode;
 pub const AGENT_HOME: &str = "agent";
 /// The ticket's file in the folder of `cybermesh dev`.
 pub const AGENT_TICKET: &str = "agent.ticket";
+/// The producer with whose key the gateway signs by default.
+pub const SENSOR: &str = "sensor";
+/// That producer's key file in a cluster's folder.
+pub const SENSOR_KEY: &str = "producers/sensor.key";
+/// The key file in a cluster's folder that signs redrives by default.
+pub const SERVICE_KEY: &str = "service.key";
 /// The file in a node's home that receives the node's output.
 const LOG_FILE: &str = "node.log";
 /// Partitions per topic. Two partitions are enough to exercise partitioning.
@@ -64,7 +71,7 @@ pub struct LocalCluster {
     /// The folder of the client certificate, relative to the cluster's folder.
     tls: Option<PathBuf>,
     /// The connection settings of the embedded broker, if the cluster uses that broker.
-    pub(super) embedded: Option<Connection>,
+    embedded: Option<Connection>,
     program: PathBuf,
 }
 
@@ -98,7 +105,7 @@ impl LocalCluster {
         })
     }
 
-    /// Creates the cluster of `cybermesh dev`, with three detectors, on free ports at or above `port`. If
+    /// Creates the cluster of `cybermesh dev`, with its producers, on free ports at or above `port`. If
     /// `broker` is given, the cluster uses it as its bus.
     pub fn detectors(
         folder: &Path,
@@ -270,6 +277,11 @@ impl Drop for LocalCluster {
     }
 }
 
+/// Creates a temporary folder that other users cannot enter, whatever the umask is.
+pub(crate) fn private_tempdir() -> io::Result<tempfile::TempDir> {
+    tempfile::Builder::new().permissions(Permissions::from_mode(0o700)).tempdir()
+}
+
 /// Returns the path of the running binary.
 pub(crate) fn current_exe() -> Result<PathBuf, SetupError> {
     std::env::current_exe().map_err(|error| {
@@ -277,7 +289,7 @@ pub(crate) fn current_exe() -> Result<PathBuf, SetupError> {
     })
 }
 
-/// Adds an operator and three detectors of two tenants to `plan`. No detector can block a subject alone.
+/// Adds an operator, a sensor and three detectors of two tenants to `plan`. No key's score blocks a subject alone.
 /// `demand` sets the required signatures.
 fn with_detectors(plan: ClusterPlan, demand: Demand) -> ClusterPlan {
     let detector = |name: &str, tenant: &str| ProducerPlan {
@@ -285,8 +297,12 @@ fn with_detectors(plan: ClusterPlan, demand: Demand) -> ClusterPlan {
         reach: Reach::default(),
         ..ProducerPlan::detector(name, tenant)
     };
-    let producers =
-        vec![detector("edge-1", "acme"), detector("edge-2", "acme"), detector("mail-1", "globex")];
+    let producers = vec![
+        detector("edge-1", "acme"),
+        detector("edge-2", "acme"),
+        detector("mail-1", "globex"),
+        detector(SENSOR, "acme"),
+    ];
     ClusterPlan { producers, operator_tenant: Some("acme".to_owned()), ..plan }
 }
 

@@ -5,8 +5,12 @@
 
 mod cluster;
 mod demo;
-mod demo_load;
+pub(crate) mod demo_host;
+pub(crate) mod pointer;
 
 pub use crate::bench::processor_us;
-pub use cluster::{AGENT_HOME, AGENT_TICKET, LocalCluster, LocalNode, free_ports};
+pub(crate) use cluster::private_tempdir;
+pub use cluster::{
+    AGENT_HOME, AGENT_TICKET, LocalCluster, LocalNode, SENSOR, SENSOR_KEY, SERVICE_KEY, free_ports,
+};
 pub use demo::demo;

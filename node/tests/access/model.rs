@@ -57,7 +57,7 @@ pub struct Member {
 fn event_of(item: &Item) -> Option<Event> {
     let signed = match item.kind() {
         ItemKind::Event => SignedEvent::decode(item.bytes()),
-        ItemKind::Redrive => SignedRedrive::decode(item.bytes()).unwrap().origin(),
+        ItemKind::Redrive => Ok(SignedRedrive::decode(item.bytes()).unwrap().origin().clone()),
         ItemKind::Governance | ItemKind::Evidence | ItemKind::Report => return None,
     };
     Some(signed.unwrap().event().clone())

@@ -63,6 +63,8 @@ pub fn run(folder: &Path, arguments: &[&str], variables: &[(&str, &str)]) -> Out
     Command::new(program.unwrap_or_else(|| env!("CARGO_BIN_EXE_cybermesh").into()))
         .args(arguments)
         .current_dir(folder)
+        // The test must not find the pointer of the developer's own `cybermesh dev`.
+        .env("XDG_STATE_HOME", folder)
         .envs(variables.iter().copied())
         .output()
         .unwrap()

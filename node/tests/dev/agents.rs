@@ -57,7 +57,7 @@ fn column<'a>(answer: &'a Value, table: &str, name: &str) -> Vec<&'a str> {
 #[test]
 fn administrators_enrol_watch_and_remove_a_fleet() {
     let dev = Dev::start_with("23400", &["--bus", "none"]);
-    assert!(dev.printed.contains("cybermesh agent --home $CYBERMESH_HOME/agent"), "{}", dev.printed);
+    assert!(dev.printed.contains("cybermesh agent --file denied.txt"), "{}", dev.printed);
     let ready = dev.agent("agent", "");
     ticket_waits_for_its_quorum(&dev);
     refused_ticket_leaves_no_file(&dev);

@@ -81,6 +81,7 @@ fn policies_propose_and_deny_and_two_operators_approve() {
     dev.register("bob", "producer", "--owner bob --type Rule.* --all-tenants");
     dev.register("spare", "producer", "--owner operator --type Rule.* --all-tenants");
     dev.register("ops", "service", "--owner ops");
+    dev.administer("policy remove */ssh");
     dev.administer("policy add ssh.yaml");
     dev.administer("policy add trial.yaml --shadow");
     dev.administer("auth register globex --role reader --tenant globex --out globex.token");

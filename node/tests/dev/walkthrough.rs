@@ -1,5 +1,6 @@
 //! Runs the commands that a new user tries after the demo, all on one cluster.
 
+use std::process::Command;
 use std::time::Instant;
 
 use serde_json::Value;
@@ -28,9 +29,9 @@ impl Dev {
         answer.to_string()
     }
 
-    /// Signs and sends the example event from the README.
+    /// Signs and sends the example event from the guide.
     pub(super) fn report(&self, producer: &str, tenant: &str) -> String {
-        let (_, rest) = include_str!("../../../README.md").split_once("<<'JSON'\n").unwrap();
+        let (_, rest) = include_str!("../../../docs/guides/events.md").split_once("<<'JSON'\n").unwrap();
         let event = rest.split_once("\nJSON").unwrap().0.replace("acme", tenant);
         std::fs::write(self.path("event.json"), event).unwrap();
         let sign = format!("event sign event.json --key producers/{producer}.key --out event.bin --force");
@@ -44,15 +45,19 @@ impl Dev {
 #[test]
 fn operator_creates_rules_and_reviews_findings_after_demo() {
     let dev = Dev::start_with("22600", &["--demo"]);
-    for part in [
-        "  decisions  ",
-        "  records    ",
-        "records on Kafka, 0 lost",
-        "export PATH=",
-        "is blocked by 1 of 1 bound agent",
-        "cat denied.txt",
-    ] {
-        assert!(dev.printed.contains(part), "{}", dev.printed);
+    // The demo shows connections where this machine allows a network namespace, and otherwise the agent's list.
+    let setup =
+        "PATH=$PATH:/usr/sbin:/sbin; unshare -Urn sh -ec 'ip link set lo up; nft add table inet test'";
+    let has_namespaces = Command::new("sh").args(["-c", setup]).output().unwrap().status.success();
+    let blocks = if has_namespaces {
+        ["203.0.113.66 → 192.168.0.5:80  no connection", "203.0.113.99 → 192.168.0.5:80  no connection"]
+    } else {
+        ["cat denied.txt\n    203.0.113.66\n", "203.0.113.66\n    203.0.113.99\n"]
+    };
+    let story =
+        ["suricata on fw-1, key sensor", "policy */suricata", "acme/dev (enforcing)", "takes part again"];
+    for part in blocks.into_iter().chain(story) {
+        assert!(dev.printed.contains(part), "{part}: {}", dev.printed);
     }
     // The genesis hash comes from CYBERMESH_GENESIS.
     dev.expect("verify receipt event.cmr", "result", "verified");
@@ -67,8 +72,8 @@ fn suggested_commands_have_an_answer(dev: &Dev) {
     let suggested = dev.printed.lines().filter_map(|line| line.strip_prefix("  cybermesh rule "));
     let run = |line: &str| dev.line(&format!("rule {}", line.split("  ").next().unwrap()))["result"].clone();
     let expected = [
+        "ip 203.0.113.66 is blocked",
         "rule created: deny ip 198.51.100.7, for tenant acme, expires in 60 min",
-        "ip 198.51.100.7 is blocked",
         "rule lifted: deny ip 198.51.100.7, for tenant acme",
     ];
     let mut results: Vec<_> = suggested.map(run).collect();
@@ -91,7 +96,7 @@ fn rules_are_created_and_lifted(dev: &Dev) {
     let allowed = dev.expect("rule allow 203.0.113.66 --reason ours", "result", "created");
     assert!(allowed["overridden_by"].is_null(), "{allowed}");
     dev.expect("rule deny 203.0.113.66 --priority 499 --reason weaker", "overridden_by", "allow ip");
-    dev.expect("rule explain 203.0.113.66 --tenant globex", "because", "1 producer, 2 of 3 points");
+    dev.expect("rule explain 203.0.113.66 --tenant globex", "result", "no rule");
     dev.expect("rule deny 203.0.113.66 --tenant globex --priority 1 --reason theirs", "result", "created");
     dev.expect("rule explain 203.0.113.66", "result", "is allowed for tenant acme");
     dev.expect("rule explain 203.0.113.66 --tenant globex", "result", "is blocked");
@@ -122,7 +127,6 @@ fn concurrent_commands_all_take_effect(dev: &Dev) {
 
 fn false_positive_lowers_score(dev: &Dev) {
     let explain = format!("rule explain {SUBJECT}");
-    // The demo signed with the same key, but left sequence number 1 of stream 0 unused.
     let first = dev.report("edge-1", "acme");
     dev.expect(&explain, "because", "1 producer, 2 of 3 points");
     // The command reports a reused sequence number immediately, despite a long timeout and one unreachable

@@ -2,6 +2,7 @@
 
 use std::fs;
 
+use cybermesh_agent::Ticket;
 use cybermesh_proto::hash::sha256;
 use cybermesh_server::home::Home;
 use serde_json::Value;
@@ -58,6 +59,25 @@ fn introduction_has_the_token_of_the_genesis_and_the_published_ports() {
     for secret in ["token", "grafana_password"] {
         assert_ne!(other.ask("hello")[secret], printed[secret]);
     }
+}
+
+#[test]
+fn folder_for_the_host_has_the_published_ports_and_no_key_of_an_administrator() {
+    let volumes = Volumes::empty();
+    let created = volumes.ask("init-volumes");
+    let host = volumes.0.path().join("host");
+    let ticket: Ticket = fs::read_to_string(host.join("agent.ticket")).unwrap().parse().unwrap();
+    assert_eq!(created["genesis"], ticket.info.genesis.to_string());
+    assert_eq!(
+        ticket.info.authority.unwrap(),
+        fs::read_to_string(host.join("client/ca.crt")).unwrap().trim()
+    );
+    for address in ticket.info.nodes.iter().flat_map(|node| [&node.grpc, &node.http]) {
+        assert!(COMPOSE.contains(&format!("\"{address}:")), "{address}");
+    }
+    assert!(host.join("producers/sensor.key").exists() && !host.join("administrators").exists());
+    let changes = fs::read_dir(volumes.0.path().join("node-1/first-changes")).unwrap();
+    assert_eq!(changes.count(), cybermesh::presets::POLICIES.len() + 1);
 }
 
 #[test]

@@ -1,12 +1,12 @@
 //! Reports on a receipt, and verifies the reply about an item with its outbound records.
 
 use cybermesh_executor::chain::{TOPICS, Topic};
-use cybermesh_proto::consensus::{Decision, Item, ValidatorSet};
+use cybermesh_proto::consensus::{Decision, ValidatorSet};
 use cybermesh_proto::event::SignedEvent;
 use cybermesh_proto::genesis::Genesis;
 use cybermesh_proto::keys::{KeyBundle, Scheme};
 use cybermesh_proto::message::pb::control::v1::{DeadLetter, EventRecord, PolicyRule, Reputation};
-use cybermesh_proto::message::{SignedRedrive, check_record, record_from_bytes};
+use cybermesh_proto::message::{check_record, record_from_bytes};
 use cybermesh_proto::receipt::{DecisionProof, Receipt};
 use cybermesh_proto::wire::decode_canonical;
 use cybermesh_proto::{ChainId, Code, Epoch, ItemId, Refusal};
@@ -112,7 +112,7 @@ fn facts(bytes: &[u8], verified: &VerifiedReceipt, memory: &EpochMemory) -> Resu
         "item": verified.item.to_string(),
         "item_offset": item_start + item.len() / 2,
         "outcome": views::outcome(verified.outcome),
-        "event": event_of(&receipt.leaf.item).as_ref().map(views::event),
+        "event": receipt.leaf.item.event().as_ref().map(views::event),
         "index": verified.index.get(),
         "path_length": receipt.path.len(),
         "height": verified.height.get(),
@@ -137,15 +137,6 @@ fn validators<'a>(receipt: &'a Receipt, genesis: &'a Genesis, epoch: Epoch) -> &
     start.map_or(&genesis.validators, |change| &change.next)
 }
 
-/// Returns the event in an item. For a redrive, the result is the retried event.
-fn event_of(item: &Item) -> Option<SignedEvent> {
-    match item {
-        Item::Event(bytes) => SignedEvent::decode(bytes.as_slice()).ok(),
-        Item::Redrive(bytes) => SignedRedrive::decode(bytes.as_slice()).ok()?.origin().ok(),
-        _ => None,
-    }
-}
-
 /// Verifies a reply of `/v1/events/{id}`, and the optional reply about the item's block.
 pub(crate) fn item(light_client: &LightClient, request: Fields<'_>) -> Result<Value, Refusal> {
     let reply = request.get("reply");
@@ -156,7 +147,7 @@ pub(crate) fn item(light_client: &LightClient, request: Fields<'_>) -> Result<Va
     let decision = &receipt.decision;
     let set = validators(&receipt, light_client.genesis().genesis(), verified.epoch);
     let block = check_block(&request.get("block").bytes("block")?, decision)?;
-    let event = event_of(&receipt.leaf.item);
+    let event = receipt.leaf.item.event();
     let ids = [verified.item, event.as_ref().map_or(verified.item, SignedEvent::id)];
     let records = reply.list("records").map(|one| record(&one.bytes("record")?, &ids, decision));
     let value = object!({

@@ -85,6 +85,9 @@ pub(crate) fn event(signed: &SignedEvent) -> Value {
         "type": event.r#type.as_str(),
         "tenant": event.tenant.as_str(),
         "producer": signed.producer().to_string(),
+        "migration": signed.migrated().map(|mark| {
+            object!({ "operator": mark.operator.to_string(), "from_version": mark.from_version })
+        }),
         "stream": event.stream,
         "seq": event.seq,
         "created_at_ms": event.created_at_ms,

@@ -17,7 +17,7 @@ use cybermesh_proto::message::pb::control::v1 as control;
 use cybermesh_proto::message::pb::event::v1::Event;
 use cybermesh_proto::scope::Scope;
 use cybermesh_proto::wire::decode_canonical;
-use cybermesh_proto::{Code, Digest, Height};
+use cybermesh_proto::{Code, Digest, Height, Kid};
 use prost::Message as _;
 use serde_json::{Value, json};
 use time::UtcDateTime;
@@ -57,8 +57,8 @@ fn content(topic: Topic, value: &[u8]) -> Option<Record> {
         Topic::Events => {
             let record = control::EventRecord::decode(value).ok()?;
             found.decided = Some(decided(&record.event_id, record.outcome));
+            found.event = applied_event(&record).as_ref().map(event_with_data);
             if let Some(control::Subject { kind, value }) = record.subject {
-                found.event = encoded_event(&record.signed_event);
                 found.subject = Some(Subject { kind, value });
             }
         }
@@ -91,10 +91,20 @@ pub fn outcome(number: u16) -> Outcome {
     Outcome { code: code.map(Code::name), number, meaning: code.map(Code::meaning) }
 }
 
-/// Renders the event of a record. The field `data` exists only if the payload is readable JSON.
+/// Returns the event of a record as it took effect.
+fn applied_event(record: &control::EventRecord) -> Option<SignedEvent> {
+    let signed = SignedEvent::decode(&record.signed_event).ok()?;
+    let Some(migration) = &record.migration else { return Some(signed) };
+    signed.migrate(Kid(Digest::from_slice(&record.migrated_by)?), migration).ok()
+}
+
 fn encoded_event(bytes: &[u8]) -> Option<types::Event> {
-    let signed = SignedEvent::decode(bytes).ok()?;
-    Some(types::Event { data: data(signed.event()), ..event(&signed) })
+    SignedEvent::decode(bytes).ok().as_ref().map(event_with_data)
+}
+
+/// Renders the event of a record. The field `data` exists only if the payload is readable JSON.
+fn event_with_data(signed: &SignedEvent) -> types::Event {
+    types::Event { data: data(signed.event()), ..event(signed) }
 }
 
 /// Renders an event without parsing its payload, so that a caller can keep the events of a whole block.
@@ -109,6 +119,10 @@ pub fn event(signed: &SignedEvent) -> types::Event {
         network: event.network.clone(),
         tenant: event.tenant.clone(),
         producer: signed.producer().to_string(),
+        migration: signed.migrated().map(|mark| types::Migration {
+            operator: mark.operator.to_string(),
+            from_version: mark.from_version,
+        }),
         stream: event.stream,
         seq: event.seq,
         created_at_ms: event.created_at_ms,

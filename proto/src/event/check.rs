@@ -39,6 +39,9 @@ impl SignedEvent {
     }
 
     fn check_halves(&self, signer: Signer<'_>) -> Result<(), Refusal> {
+        ensure(self.migrated().is_none(), Code::AuthnDenySignature, || {
+            "the producer has not signed the content of a migrated event".into()
+        })?;
         let known = self.producer() == signer.bundle.kid();
         ensure(known, Code::AuthnDenyUnknownKey, || "the keys do not belong to the event's producer".into())?;
         let has = |algorithm| self.halves.iter().any(|half| half.algorithm == algorithm);

@@ -11,4 +11,4 @@ pub(crate) use fields::kind_is_valid;
 pub use check::{Demand, Signer, verify_batch};
 pub use custody::custody_statement;
 pub use fields::is_label_name;
-pub use signed::{SignedEvent, event_signing_bytes};
+pub use signed::{Migrated, SignedEvent, event_signing_bytes};

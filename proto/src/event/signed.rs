@@ -8,9 +8,11 @@ use prost::Message as _;
 
 use super::fields::check_fields;
 use crate::domain::Domain;
+use crate::event_type::is_exempt;
 use crate::hash::{sha256, tagged};
 use crate::keys::Algorithm;
-use crate::limits::{EVENT_BYTES_MAX, SIGNATURES_MAX, SIGNED_EVENT_OVERHEAD_MAX};
+use crate::limits::{EVENT_BYTES_MAX, MIGRATED_BYTES_MAX, SIGNATURES_MAX, SIGNED_EVENT_OVERHEAD_MAX};
+use crate::message::pb::control::v1::Migration;
 use crate::message::pb::event::v1 as pb;
 use crate::message::{Half, StrictCodes, decode_strict, signature_halves};
 use crate::pae::pae;
@@ -31,6 +33,16 @@ pub struct SignedEvent {
     event_bytes: Bytes,
     pub(super) received: Bytes,
     pub(super) halves: Vec<Half>,
+    migrated: Option<Box<Migrated>>,
+}
+
+/// The mark of an event whose schema version, labels and payload an operator has replaced.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Migrated {
+    /// The service key that signed the new content.
+    pub operator: Kid,
+    /// The schema version that the producer signed.
+    pub from_version: u32,
 }
 
 impl SignedEvent {
@@ -61,7 +73,42 @@ impl SignedEvent {
             "a signature names a key other than the event's producer".into()
         })?;
         let id = ItemId(tagged(Domain::EVENT_ID, &signed.event));
-        Ok(Self { event, id, event_bytes: signed.event, received, halves })
+        Ok(Self { event, id, event_bytes: signed.event, received, halves, migrated: None })
+    }
+
+    /// Replaces the content that [`Self::event`] returns. The id and the bytes stay those of the producer.
+    pub fn migrate(mut self, operator: Kid, migration: &Migration) -> Result<Self, Refusal> {
+        let rule = |holds: bool, note: &'static str| ensure(holds, Code::RedriveMigration, || note.into());
+        let event = &mut self.event;
+        let is_finding = !is_exempt(&event.r#type) && !event.r#type.starts_with("Evidence.");
+        rule(is_finding, "only a finding can be migrated")?;
+        rule(event.encryption.is_none(), "the payload is encrypted")?;
+        rule(event.custody.is_empty(), "custodians have signed the payload")?;
+        rule(migration.schema_version > event.schema_version, "the schema version does not rise")?;
+        let bytes = self.received.len().saturating_add(migration.encoded_len());
+        rule(bytes <= MIGRATED_BYTES_MAX, "the event and its migration together exceed 96 KiB")?;
+        self.migrated = Some(Box::new(Migrated { operator, from_version: event.schema_version }));
+        event.schema_version = migration.schema_version;
+        event.labels = migration.labels.to_vec();
+        event.payload = migration.payload.clone().into();
+        event.content_sha256 = sha256(&[&event.payload]).as_bytes().to_vec();
+        rule(event.encoded_len() <= EVENT_BYTES_MAX, "the migrated event exceeds 64 KiB")?;
+        check_fields(event).map_err(|refusal| {
+            Refusal::new(Code::RedriveMigration, format!("the migrated event has invalid {}", refusal.note))
+        })?;
+        Ok(self)
+    }
+
+    /// Returns the mark of a migrated event. A program that shows the event must show the mark too.
+    #[must_use]
+    pub fn migrated(&self) -> Option<&Migrated> {
+        self.migrated.as_deref()
+    }
+
+    /// Returns the size of the event that takes effect, which the chain's limit `event_bytes` bounds.
+    #[must_use]
+    pub fn size(&self) -> usize {
+        if self.migrated.is_some() { self.event.encoded_len() } else { self.event_bytes.len() }
     }
 
     /// Returns the event, which is untrusted until its signatures are verified.

@@ -1,19 +1,19 @@
 //! A redrive is an operator's request to retry a rejected event, with proof of the rejection.
 
 use super::pb::control::v1 as pb;
-use super::{StrictCodes, check_by_bundle, decode_strict, number_is_valid, signature_halves, text_is_clean};
+use super::{StrictCodes, check_by_bundle, decode_strict, number_is_valid, signature_halves};
 use crate::consensus::Decision;
 use crate::domain::Domain;
 use crate::event::SignedEvent;
 use crate::hash::tagged;
 use crate::keys::{KeyBundle, SignatureCheck};
-use crate::limits::{DECISION_BYTES_MAX, ITEM_BYTES_MAX, NAME_BYTES_MAX, PROOF_STEPS_MAX, SIGNATURES_MAX};
+use crate::limits::{DECISION_BYTES_MAX, ITEM_BYTES_MAX, PROOF_STEPS_MAX, SIGNATURES_MAX};
 use crate::message::pb::event::v1::Signature;
 use crate::pae::pae;
 use crate::receipt::TxLeaf;
 use crate::refusal::ensure;
 use crate::wire::decode_canonical;
-use crate::{ChainId, Code, Digest, ItemId, Refusal};
+use crate::{ChainId, Code, Digest, ItemId, Kid, Refusal};
 
 const CODES: StrictCodes =
     StrictCodes { name: "a redrive", too_large: Code::RedriveTooLarge, malformed: Code::RedriveMalformed };
@@ -22,18 +22,29 @@ const CODES: StrictCodes =
 #[derive(Clone, PartialEq, Debug)]
 pub struct SignedRedrive {
     redrive: pb::Redrive,
+    origin: SignedEvent,
+    /// The origin with the migration, if the redrive has one.
+    migrated: Option<SignedEvent>,
     bytes: Vec<u8>,
     signatures: Vec<Signature>,
 }
 
 impl SignedRedrive {
-    /// Decodes a redrive and checks its shape; the event inside must decode too.
+    /// Decodes a redrive and checks its shape; the event inside must decode too, and must allow its migration.
     pub fn decode(bytes: &[u8]) -> Result<Self, Refusal> {
         let signed: pb::SignedRedrive = decode_strict(bytes, ITEM_BYTES_MAX, &CODES)?;
-        let redrive = decode_strict(signed.redrive.as_slice(), ITEM_BYTES_MAX, &CODES)?;
-        check_shape(&redrive)?;
+        let redrive: pb::Redrive = decode_strict(signed.redrive.as_slice(), ITEM_BYTES_MAX, &CODES)?;
+        let invalid = |name| Refusal::new(Code::RedriveField, name);
+        Digest::from_slice(&redrive.chain).ok_or_else(|| invalid("chain"))?;
+        let operator = Digest::from_slice(&redrive.operator).ok_or_else(|| invalid("operator"))?;
+        // A second decoding needs less code than a clone, which matters in the console's verifier.
+        let decode_origin = || SignedEvent::decode(&redrive.origin).map_err(|_| invalid("origin"));
+        let origin = decode_origin()?;
+        check_proof_shape(&redrive)?;
+        let migrated = redrive.migration.as_ref().map(|new| decode_origin()?.migrate(Kid(operator), new));
+        let migrated = migrated.transpose()?;
         signature_halves(signed.signatures.clone(), SIGNATURES_MAX, Code::AuthnDenySignatureList)?;
-        Ok(Self { redrive, bytes: signed.redrive, signatures: signed.signatures })
+        Ok(Self { redrive, origin, migrated, bytes: signed.redrive, signatures: signed.signatures })
     }
 
     /// Returns the id, a hash that covers the redrive but not the signatures.
@@ -48,9 +59,22 @@ impl SignedRedrive {
         &self.redrive
     }
 
-    /// Decodes the event to retry.
-    pub fn origin(&self) -> Result<SignedEvent, Refusal> {
-        SignedEvent::decode(&self.redrive.origin)
+    /// Returns the event to retry, as its producer signed it.
+    #[must_use]
+    pub const fn origin(&self) -> &SignedEvent {
+        &self.origin
+    }
+
+    /// Returns the event as it takes effect, which is with the migration.
+    #[must_use]
+    pub fn event(&self) -> &SignedEvent {
+        self.migrated.as_ref().unwrap_or(&self.origin)
+    }
+
+    /// Works like [`Self::event`], without a copy.
+    #[must_use]
+    pub fn into_event(self) -> SignedEvent {
+        self.migrated.unwrap_or(self.origin)
     }
 
     /// Verifies the chain and the operator's signatures, and returns the redrive.
@@ -76,12 +100,8 @@ pub fn redrive_signing_bytes(redrive: &[u8]) -> Vec<u8> {
     pae(Domain::REDRIVE, redrive)
 }
 
-fn check_shape(redrive: &pb::Redrive) -> Result<(), Refusal> {
+fn check_proof_shape(redrive: &pb::Redrive) -> Result<(), Refusal> {
     let field = |valid: bool, name: &'static str| ensure(valid, Code::RedriveField, || name.into());
-    field(Digest::from_slice(&redrive.chain).is_some(), "chain")?;
-    field(Digest::from_slice(&redrive.operator).is_some(), "operator")?;
-    field(SignedEvent::decode(&redrive.origin).is_ok(), "origin")?;
-    field(text_is_clean(&redrive.transform, 0, NAME_BYTES_MAX), "transform")?;
     let is_path = |path: &[Vec<u8>]| {
         path.len() <= PROOF_STEPS_MAX && path.iter().all(|step| Digest::from_slice(step).is_some())
     };

@@ -5,11 +5,10 @@
 //! [`SubtreeList`](crate::SubtreeList) proves that none is missing.
 
 use cybermesh_proto::audit::AuditLeaf;
-use cybermesh_proto::consensus::{Block, Decision, Heartbeat, HeartbeatStatement, Item, Validator};
+use cybermesh_proto::consensus::{Block, Decision, Heartbeat, HeartbeatStatement, Validator};
 use cybermesh_proto::event::SignedEvent;
 use cybermesh_proto::keys::SignatureCheck;
 use cybermesh_proto::merkle::{Path, verify_inclusion};
-use cybermesh_proto::message::SignedRedrive;
 use cybermesh_proto::receipt::{DecisionProof, HistoryProof, Receipt, TxLeaf};
 use cybermesh_proto::state_proof::StateProof;
 use cybermesh_proto::wire::{Checked as _, List, decode_canonical};
@@ -196,7 +195,8 @@ pub fn check_item(
 ) -> Result<CheckedItem, Refusal> {
     let (verified, _) = verify_receipt(bytes, trust, signatures)?;
     let receipt: Receipt = decode_canonical(bytes)?;
-    let redriven = redriven(&receipt.leaf.item, verified.outcome).filter(|event| event.id() == id);
+    let redriven = if verified.outcome == Code::RedriveApplied { receipt.leaf.item.event() } else { None };
+    let redriven = redriven.filter(|event| event.id() == id);
     if verified.item != id && redriven.is_none() {
         return Err(mismatch("the receipt belongs to another item"));
     }
@@ -224,16 +224,6 @@ pub fn check_heartbeat(
 #[must_use]
 pub fn mismatch(note: &'static str) -> Refusal {
     Refusal::new(Code::ApiArgument, note)
-}
-
-/// Returns the event of an applied redrive.
-fn redriven(item: &Item, outcome: Code) -> Option<SignedEvent> {
-    match item {
-        Item::Redrive(bytes) if outcome == Code::RedriveApplied => {
-            SignedRedrive::decode(bytes.as_slice()).ok()?.origin().ok()
-        }
-        _ => None,
-    }
 }
 
 fn listed_rows(proofs: &[Vec<u8>], decision: &Decision) -> Result<Vec<StateProof>, Refusal> {

@@ -229,7 +229,7 @@ export const tests = {
     await cluster.ask('rule', 'deny', marked('subject'), '--kind', 'process', '--reason', marked('reason'));
     for (const [route, ...fields] of [
       [`/event/${event.id}`, 'subject', 'correlation_id', 'payload', 'urn:', 'user', 'tenant_user', 'device', 'device_id', 'title', 'label', 'traceparent', 'text/'],
-      [`/subject/process/${encodeURIComponent(marked('subject'))}`, 'subject', 'reason'],
+      [`/subject/process/${encodeURIComponent(marked('subject'))}`, 'subject', 'title', 'reason'],
       [`/case/${encodeURIComponent(marked('correlation_id'))}`, 'correlation_id', 'subject'],
       [`/block/${event.height}`, 'subject'],
       ['/rules', 'subject', 'reason'],

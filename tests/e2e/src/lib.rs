@@ -26,6 +26,7 @@ mod operator;
 mod past;
 pub mod power;
 mod producers;
+mod programs;
 mod prometheus;
 mod saved;
 pub mod scenarios;

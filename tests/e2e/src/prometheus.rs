@@ -11,6 +11,7 @@ use serde_json::Value;
 use tokio::time::interval;
 
 use crate::error::ensure;
+use crate::programs::unpacked;
 use crate::{TestCluster, TestError, operator};
 
 /// The timeout for an alert to fire. A rule looks back up to five minutes, then stays pending for up to two.
@@ -30,9 +31,7 @@ impl Prometheus {
         let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
         let folder = cluster.local.folder.join("prometheus");
         fs::create_dir_all(&folder)?;
-        let found = Command::new(root.join("scripts/prometheus.sh")).output()?;
-        ensure(found.status.success(), || String::from_utf8_lossy(&found.stderr).into_owned())?;
-        let program = Path::new(String::from_utf8_lossy(&found.stdout).trim()).join("usr/bin/prometheus");
+        let program = unpacked("prometheus")?.join("usr/bin/prometheus");
 
         let rules = root.join("deploy/prometheus/rules.yml").canonicalize()?;
         let mut settings = format!(

@@ -24,7 +24,9 @@ pub(crate) enum Tag {
     Hosts,
     /// The group of `make enforce`, in network namespaces and with the release programs.
     Enforce,
-    /// The programs that `scripts/enforcers.sh` unpacks.
+    /// The group of `make detectors`, likewise, with the programs of `scripts/unpack.sh detectors`.
+    Detectors,
+    /// The programs of `scripts/unpack.sh enforcers`.
     Stock,
     /// The program `cybermesh-agent`.
     Alone,
@@ -71,7 +73,7 @@ pub(crate) fn scenario(
 }
 
 fn has_own_network(tags: &[Tag]) -> bool {
-    tags.contains(&Tag::Hosts) || tags.contains(&Tag::Enforce)
+    tags.iter().any(|tag| matches!(tag, Tag::Hosts | Tag::Enforce | Tag::Detectors))
 }
 
 /// Returns the command that provides the broker or the namespaces, unless this process already has them.

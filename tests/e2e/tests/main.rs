@@ -16,15 +16,15 @@ use cybermesh_e2e::scenarios::node_outage::{self, Down};
 use cybermesh_e2e::scenarios::{
     alerts, broker_outage, byzantine_publisher, censoring_validator, clock_skew, commits_only,
     connection_flood, consumer_acls, drill, enforce, event_flood, full, gateway_kills, go_detector,
-    governance, hosts, idle, join, kafka, kills, lanes, latency, leader_kills, long_outage, missing_acls,
-    missing_records, paused_publisher, policies, quotas, removal, retention, retired_keys, scrub,
-    steady_load, stream_failover, stream_fanout, topic_changes, wrong_password,
+    governance, hosts, idle, join, kafka, kills, lanes, latency, leader_kills, long_outage, migration,
+    missing_acls, missing_records, paused_publisher, policies, quotas, removal, retention, retired_keys,
+    scrub, steady_load, stream_failover, stream_fanout, topic_changes, wrong_password,
 };
 use libtest_mimic::{Arguments, Trial};
 
 use crate::harness::Tag::{
-    Alone, Chromium, Cluster, Enforce, Go, Hosts, Kafka, Namespaces, Prometheus, Release, Secure, Short,
-    Stock,
+    Alone, Chromium, Cluster, Detectors, Enforce, Go, Hosts, Kafka, Namespaces, Prometheus, Release, Secure,
+    Short, Stock,
 };
 use crate::harness::{scenario, size};
 
@@ -36,8 +36,18 @@ fn main() -> ExitCode {
     if !arguments.list {
         arguments.filter.get_or_insert_with(|| "short::".to_owned());
     }
-    let groups =
-        [short(), crashes(), disks(), operation(), bus(), bus_attacks(), bus_clients(), networks(), agents()];
+    let groups = [
+        short(),
+        crashes(),
+        disks(),
+        operation(),
+        bus(),
+        bus_attacks(),
+        bus_clients(),
+        networks(),
+        agents(),
+        detectors(),
+    ];
     libtest_mimic::run(&arguments, groups.into_iter().flatten().collect()).exit_code()
 }
 
@@ -184,6 +194,9 @@ fn bus_attacks() -> Vec<Trial> {
         scenario(&[Kafka], "quotas", async |plan| {
             quotas::run(&Plan { producers: 50, ..plan }, size("PHASE_SECONDS", 60)).await
         }),
+        scenario(&[Kafka, Release], "migration", async |plan| {
+            migration::run(&plan, size("EVENTS", 5000)).await
+        }),
         scenario(&[Kafka], "byzantine-publisher", async |plan| {
             Ok(tables::byzantine_publisher(&byzantine_publisher::run(&plan).await?))
         }),
@@ -266,5 +279,15 @@ fn agents() -> Vec<Trial> {
         scenario(&[Enforce, Alone], "footprint", async |plan| {
             benchmarks::footprint(&plan, size("RULES", 10_000).min(10_000)).await
         }),
+    ]
+}
+
+fn detectors() -> Vec<Trial> {
+    use enforce::detectors;
+    vec![
+        scenario(&[Detectors], "suricata", async |plan| detectors::suricata(&plan).await),
+        scenario(&[Detectors], "sshd", async |plan| detectors::sshd(&plan).await),
+        scenario(&[Detectors], "fail2ban", async |plan| detectors::fail2ban(&plan).await),
+        scenario(&[Detectors], "crowdsec", async |plan| detectors::crowdsec(&plan).await),
     ]
 }

@@ -102,7 +102,7 @@ impl History {
             operator: operator.kid().0.as_bytes().to_vec(),
             origin: origin.bytes().to_vec(),
             attempt,
-            transform: String::new(),
+            migration: None,
             proof: Some(proof),
         };
         signed(operator, &redrive)

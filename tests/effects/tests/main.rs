@@ -12,6 +12,7 @@ mod gaps;
 mod governance;
 mod limits;
 mod members;
+mod migration;
 mod outbound;
 mod policies;
 mod policy_changes;

@@ -2,7 +2,7 @@
 
 use cybermesh_effects::chain::{BEGIN_MS, genesis};
 use cybermesh_effects::items::{event, governance, id, signed, with_rule_request, with_verdict};
-use cybermesh_effects::proofs::{History, signed as signed_redrive};
+use cybermesh_effects::proofs::History;
 use cybermesh_effects::system_items::{amend, chain_of, parameters, revoke};
 use cybermesh_effects::{Account, Setup, TestChain, codes};
 use cybermesh_executor::rows::{Redriven, RuleRow, Space, Stream, keys};
@@ -11,7 +11,6 @@ use cybermesh_executor::subject::Subject;
 use cybermesh_proto::Code;
 use cybermesh_proto::consensus::{Decision, Item};
 use cybermesh_proto::genesis::Role;
-use cybermesh_proto::message::SignedRedrive;
 use cybermesh_proto::message::pb::control::v1 as pb;
 use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
 use cybermesh_proto::message::pb::control::v1::redrive::Proof;
@@ -299,16 +298,6 @@ fn only_a_service_of_the_events_tenant_may_redrive() {
         [Code::GovernanceApplied, Code::AuthnDenyRevoked],
         "a revoked operator is refused in the same block"
     );
-}
-
-#[test]
-fn redrive_with_a_transform_is_refused() {
-    let (mut history, origin) = rejected();
-    let good = history.redrive(&operator(), &origin, 0, rejection(&history));
-    let mut redrive = SignedRedrive::decode(good.bytes()).unwrap().redrive().clone();
-    redrive.transform = "lower_severity".into();
-    assert_eq!(code(&mut history, LATER, signed_redrive(&operator(), &redrive)), Code::RedriveTransform);
-    assert_eq!(code(&mut history, LATER + 1, good), Code::RedriveApplied, "the refusal consumed no attempt");
 }
 
 #[test]

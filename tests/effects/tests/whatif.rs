@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use cybermesh_effects::chain::BEGIN_MS;
 use cybermesh_effects::items::{event, governance, id, signed, with_rule_request, with_verdict};
-use cybermesh_effects::proofs::History;
+use cybermesh_effects::proofs::{History, signed as signed_redrive};
 use cybermesh_effects::system_items::{amend, parameters, revoke};
 use cybermesh_effects::{Account, Setup, TestChain, codes};
 use cybermesh_executor::chain::Topic;
@@ -15,9 +15,10 @@ use cybermesh_fixtures::rng::Rng;
 use cybermesh_policy::whatif::{Limits, Present, WhatIf, WhatIfError};
 use cybermesh_proto::consensus::Item;
 use cybermesh_proto::genesis::Role;
+use cybermesh_proto::message::SignedRedrive;
 use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
 use cybermesh_proto::message::pb::control::v1::redrive::Proof;
-use cybermesh_proto::message::pb::control::v1::{AmendKey, PolicyRule, SetPolicy};
+use cybermesh_proto::message::pb::control::v1::{AmendKey, Migration, PolicyRule, SetPolicy};
 use cybermesh_proto::message::pb::event::v1::{Event, Label, RuleAction, RuleOrigin, RuleRequest};
 use cybermesh_proto::wire::encode_canonical;
 use cybermesh_proto::{Code, Digest, Kid};
@@ -376,6 +377,22 @@ fn denied_and_then_redriven_event_counts_once_if_the_candidate_lets_it_pass() {
     assert_eq!(blocks(&past, 2), 0);
     past.report(ATTACKER, 1);
     assert_eq!([blocks(&past, 2), blocks(&past, 3)], [1, 0]);
+}
+
+#[test]
+fn migrated_event_is_replayed_with_its_new_labels_and_is_counted() {
+    let old = "\n  rules:\n    - {name: old, condition: event.schema_version < 2, action: deny}\n";
+    let mut past = Past::new(&policy(old));
+    let finding = past.event("det-1", ATTACKER);
+    assert_eq!(past.send("det-1", &finding), Code::PolicyDenied);
+    past.block(1, vec![]);
+    let mut redrive = SignedRedrive::decode(past.redrive(2, 0).bytes()).unwrap().redrive().clone();
+    let labels = vec![Label { name: "service".into(), value: "ssh".into() }];
+    redrive.migration = Some(Migration { schema_version: 2, labels, payload: Vec::new() });
+    assert_eq!(past.block(1, vec![signed_redrive(&account("service"), &redrive)]), [Code::RedriveApplied]);
+    let ssh = r#"    - {name: ssh, condition: event.labels.service == "ssh", action: block, for: 10m}"#;
+    let whatif = past.whatif(policy(&format!("{old}{ssh}\n")));
+    assert_eq!((whatif.migrated, whatif.runs.each_ref().map(|run| run.changes)), (1, [0, 1]));
 }
 
 #[test]

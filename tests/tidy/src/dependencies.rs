@@ -44,6 +44,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
         ],
     ),
     ("cybermesh-ingest", &["cybermesh-proto", "cybermesh-verify", "cybermesh-service"]),
+    ("cybermesh-mapping", &[]),
     // The gateway and the forwarder are clients of the nodes.
     (
         "cybermesh-gateway",
@@ -54,6 +55,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "cybermesh-service",
             "cybermesh-client",
             "cybermesh-ingest",
+            "cybermesh-mapping",
         ],
     ),
     (
@@ -67,6 +69,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "cybermesh-service",
             "cybermesh-client",
             "cybermesh-ingest",
+            "cybermesh-mapping",
         ],
     ),
     ("cybermesh-join", &["cybermesh-proto", "cybermesh-verify"]),
@@ -126,6 +129,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "cybermesh-executor",
             "cybermesh-state",
             "cybermesh-ingest",
+            "cybermesh-mapping",
             "cybermesh-forward",
         ],
     ),
@@ -147,7 +151,13 @@ const ALLOWED: &[(&str, &[&str])] = &[
     // The test chain of the executor also serves the tests of the stores.
     (
         "cybermesh-effects",
-        &["cybermesh-fixtures", "cybermesh-proto", "cybermesh-executor", "cybermesh-policy"],
+        &[
+            "cybermesh-fixtures",
+            "cybermesh-proto",
+            "cybermesh-executor",
+            "cybermesh-policy",
+            "cybermesh-mapping",
+        ],
     ),
     (
         "cybermesh-counts",

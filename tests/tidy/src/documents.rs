@@ -142,6 +142,13 @@ fn the_worked_example_has_the_hashes_of_its_vector() {
 }
 
 #[test]
+fn the_readme_has_at_most_700_words() {
+    // Commands and the bars of tables count too, as they do for `wc -w`.
+    let words = read("README.md").split_whitespace().count();
+    assert!(words <= 700, "README.md has {words} words. Move the details to a guide.");
+}
+
+#[test]
 fn the_index_lists_every_document_and_decision() {
     let index = read("docs/README.md");
     let paths = files("docs", ".md").into_iter().map(|file| file.path.replacen("docs/", "", 1));

@@ -2,14 +2,22 @@
 //! empty value in place of a broken bound.
 
 use crate::lexer::lex;
-use crate::tree::{assert_no_findings, binaries, files};
+use crate::tree::{assert_no_findings, binaries, files, root};
+
+/// The only binary file. The history keeps each of its versions, so it must stay small.
+const SCREENSHOT: &str = "docs/pictures/console.png";
+const SCREENSHOT_BYTES_MAX: u64 = 100 * 1024;
 
 #[test]
 fn a_binary_in_the_tree_is_refused() {
+    let mut findings = binaries();
+    findings.retain(|path| path != SCREENSHOT);
     assert_no_findings(
-        &binaries(),
+        &findings,
         "Remove the file. Vectors are text, and programs and libraries are downloaded.",
     );
+    let bytes = root().join(SCREENSHOT).metadata().unwrap().len();
+    assert!(bytes <= SCREENSHOT_BYTES_MAX, "{SCREENSHOT} has {bytes} bytes");
 }
 
 /// The recommended length of a file, in lines. The test prints longer files.

@@ -45,7 +45,7 @@ const RESTRICTIONS: &[Restriction] = &[
     },
     Restriction { library: "ciborium*", crates: &["cybermesh-proto"], tests_too: false },
     // The version of a parser must not become a rule of consensus (ADR 0049).
-    Restriction { library: "cel", crates: &["cybermesh-policy"], tests_too: false },
+    Restriction { library: "cel", crates: &["cybermesh-policy", "cybermesh-mapping"], tests_too: false },
     Restriction { library: "rs_merkle", crates: &["cybermesh-proto"], tests_too: false },
     Restriction { library: "ed25519-*", crates: &["cybermesh-keys", "cybermesh-verify"], tests_too: false },
     // This library is unmaintained and serves only as a test oracle.

@@ -267,13 +267,20 @@ GAP_PROOF = Message(
     Field(4, "path", BYTES, repeated=True),
 )
 
+MIGRATION = Message(
+    "Migration",
+    Field(1, "schema_version", UINT32),
+    Field(2, "labels", MESSAGE, LABEL, repeated=True),
+    Field(3, "payload", BYTES),
+)
+
 REDRIVE = Message(
     "Redrive",
     Field(1, "chain", BYTES),
     Field(2, "operator", BYTES),
     Field(3, "origin", BYTES),
     Field(4, "attempt", UINT32),
-    Field(5, "transform", STRING),
+    Field(5, "migration", MESSAGE, MIGRATION),
     Field(10, "rejection", MESSAGE, REJECTION_PROOF, choice="proof"),
     Field(11, "gap", MESSAGE, GAP_PROOF, choice="proof"),
 )

@@ -51,7 +51,6 @@ OUTCOMES = {
     61: "redrive.proof",
     62: "redrive.repeated",
     63: "redrive.attempt",
-    64: "redrive.transform",
     65: "redrive.rejected",
     66: "redrive.full",
     70: "evidence.applied",

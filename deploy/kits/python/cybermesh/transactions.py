@@ -16,7 +16,7 @@ from .access import (
     is_tenant,
 )
 from .consensus import Decision, Validator
-from .event import SignedEvent
+from .event import SignedEvent, decode_event
 from .event_rules import is_type_pattern
 from .keys import KeyBundle
 from .limits import (
@@ -30,6 +30,7 @@ from .limits import (
     ITEM_BYTES_MAX,
     KEY_TYPES_MAX,
     KIB,
+    MIGRATED_BYTES_MAX,
     NAME_BYTES_MAX,
     NUMBER_MAX,
     PARAMETERS_MAX,
@@ -43,8 +44,10 @@ from .limits import (
 )
 from .messages import (
     CONTROL_RECORD,
+    EVENT,
     GOVERNANCE_TRANSACTION,
     LEAF,
+    MIGRATION,
     REDRIVE,
     SIGNED_GOVERNANCE,
     SIGNED_REDRIVE,
@@ -100,7 +103,11 @@ class SignedGovernance:
 
 
 class SignedRedrive:
-    """A decoded redrive whose signatures and proof have not been verified yet."""
+    """A decoded redrive whose signatures and proof have not been verified yet.
+
+    `event` is the event as it takes effect. If `redrive.migration` is set, then `redrive.operator` has signed its schema
+    version, labels and payload, and the producer has not.
+    """
 
     def __init__(self, data: bytes):
         codes = (ITEM_BYTES_MAX, "redrive.too_large", "redrive.malformed")
@@ -108,6 +115,9 @@ class SignedRedrive:
         self.bytes, self.signatures = wrapper.redrive, wrapper.signatures
         self.redrive = decode_strict(REDRIVE, self.bytes, *codes)
         check_rules("redrive.field", _redrive_rules(self.redrive))
+        self.event = SignedEvent.decode(self.redrive.origin).event
+        if self.redrive.migration is not None:
+            _migrate(self.event, self.redrive.migration, len(self.redrive.origin))
         halves(self.signatures, SIGNATURES_MAX)
 
     def id(self) -> bytes:
@@ -251,7 +261,6 @@ def _redrive_rules(redrive):
     yield "chain", len(redrive.chain) == 32
     yield "operator", len(redrive.operator) == 32
     yield "origin", _accepts(SignedEvent.decode, redrive.origin)
-    yield "transform", text_is_clean(redrive.transform, 0, NAME_BYTES_MAX)
     if redrive.rejection is not None:
         yield "history_size", redrive.rejection.history_size <= NUMBER_MAX
         yield "decision", decodes(Decision, redrive.rejection.decision)
@@ -263,6 +272,22 @@ def _redrive_rules(redrive):
         yield "path", _is_path(redrive.gap.path)
     else:
         yield "proof", False
+
+
+def _migrate(event, migration, origin_bytes: int) -> None:
+    check_rules("redrive.migration", _migration_rules(event, migration, origin_bytes))
+    event.schema_version, event.labels, event.payload = migration.schema_version, migration.labels, migration.payload
+    event.content_sha256 = hashes.sha256(event.payload)
+    ensure(_accepts(decode_event, encode(EVENT, event)), "redrive.migration", "the migrated event is invalid")
+
+
+def _migration_rules(event, migration, origin_bytes: int):
+    is_of_agent = event.type in ("Agent.Enrol.v1", "Agent.Enforced.v1")
+    yield "type", not is_of_agent and not event.type.startswith(("Rule.", "Verdict.", "Evidence."))
+    yield "encryption", event.encryption is None
+    yield "custody", not event.custody
+    yield "schema_version", migration.schema_version > event.schema_version
+    yield "size", origin_bytes + len(encode(MIGRATION, migration)) <= MIGRATED_BYTES_MAX
 
 
 def _record_rules(record):

@@ -112,6 +112,15 @@ fn records_become_the_envelopes_of_the_vectors_and_verify() {
 }
 
 #[test]
+fn migrated_event_is_not_signed() {
+    let qsl = Qsl::new(keys(KeyRole::Forwarder)).unwrap();
+    let mut record = json!({ "event": { "type": "Door.Open.v1", "payload": STANDARD.encode("{}") } });
+    qsl.render(&record, 0).unwrap();
+    record["event"]["migration"] = json!({ "operator": "00", "from_version": 1 });
+    assert!(qsl.render(&record, 0).unwrap_err().contains("migrated"));
+}
+
+#[test]
 fn messages_have_the_outcomes_of_the_vectors() {
     let vectors = vectors();
     for case in cases(&vectors, "messages") {

@@ -157,7 +157,7 @@ struct Scenario<'a> {
 }
 
 fn route() -> Route {
-    let selection = Selection { topics: None, types: None, to: None, has_default_destination: true };
+    let selection = Selection { has_default_destination: true, ..Selection::default() };
     Route { selection, proof: false, format: Format::Template(Envelope::named("plain").unwrap()) }
 }
 

@@ -16,6 +16,7 @@ use axum::response::{IntoResponse as _, Response};
 use axum::routing::any;
 use axum::{Extension, Router};
 use cybermesh_executor::subject::Net;
+use cybermesh_service::credentials::{Secret, read_text};
 use cybermesh_service::limiter::LoggedIn;
 use cybermesh_service::time::now_ms;
 use cybermesh_service::{Failure, files, process};
@@ -24,7 +25,6 @@ use tokio::sync::watch;
 
 use super::args::parse_net;
 use super::decisions::{self, Client, Update};
-use super::secret::{self, Secret};
 use super::unread::Unread;
 use crate::effective::{Effective, changes};
 
@@ -102,7 +102,7 @@ impl Bouncers {
         effective: watch::Receiver<Arc<Effective>>,
         home: &Path,
     ) -> Result<Self, Failure> {
-        let bouncers = parse_keys(&secret::read(keys)?).map_err(|cause| {
+        let bouncers = parse_keys(&read_text(keys)?).map_err(|cause| {
             Failure::usage(format!("{}: {cause}", keys.display()), "write a line `NAME KEY` for each bouncer")
         })?;
         let recent_file = home.join("bouncer-deletions");

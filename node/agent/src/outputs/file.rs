@@ -91,12 +91,13 @@ impl FileWriter {
         };
         let Some(text) = format.revise(effective, old.as_deref(), now_ms()) else { return Ok(()) };
         if reload.is_some() {
-            fs::write(&self.marker, [])?;
+            files::open_to_append(&self.marker)?;
         }
         files::replace_with_mode(path, &text, MODE)?;
         if old.is_none() {
             // The umask of a service usually hides new files.
-            fs::set_permissions(path, fs::Permissions::from_mode(MODE))?;
+            files::open_no_link(path, fs::File::options().read(true))?
+                .set_permissions(fs::Permissions::from_mode(MODE))?;
         }
         Ok(())
     }

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use axum::{Extension, Router};
 use cybermesh_service::Failure;
+use cybermesh_service::credentials::read_text;
 use cybermesh_service::http::{self, Accepted, Limits, WhenFull};
 use cybermesh_service::limiter::{ConnectionTasks, LoggedIn};
 use cybermesh_service::tls::{KeyExchange, TlsSettings, provider};
@@ -22,7 +23,7 @@ use tokio_rustls::TlsAcceptor;
 
 use super::args::OutputArgs;
 use super::bouncers::Bouncers;
-use super::{lists, secret};
+use super::lists;
 use crate::effective::Effective;
 
 /// The port serves 256 connections. As many again may be in their handshake.
@@ -48,7 +49,7 @@ impl Port {
         effective: &watch::Sender<Arc<Effective>>,
         home: &Path,
     ) -> Result<Self, Failure> {
-        let password = args.list_password_file.as_deref().map(secret::read).transpose()?;
+        let password = args.list_password_file.as_deref().map(read_text).transpose()?;
         let password = password.as_deref().map(str::trim);
         if password == Some("") {
             return Err(Failure::usage("the password of the lists is empty", "write a long random password"));

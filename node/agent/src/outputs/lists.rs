@@ -16,6 +16,7 @@ use axum::{Extension, Router};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use cybermesh_proto::hash::sha256;
+use cybermesh_service::credentials::Secret;
 use cybermesh_service::host::check_host;
 use cybermesh_service::limiter::LoggedIn;
 use cybermesh_service::time::now_ms;
@@ -23,7 +24,6 @@ use cybermesh_service::{files, process};
 use tokio::sync::watch;
 
 use super::render::Format;
-use super::secret::Secret;
 use crate::effective::Effective;
 
 /// The first line of a zone has less than 256 bytes.

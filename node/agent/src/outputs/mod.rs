@@ -14,7 +14,6 @@ mod nftables;
 mod protected;
 mod render;
 mod report;
-mod secret;
 #[cfg(test)]
 mod tests;
 mod unread;

@@ -105,7 +105,7 @@ impl Audience {
     fn of_bytes(kind: ItemKind, bytes: &[u8]) -> Self {
         let event = match kind {
             ItemKind::Event => SignedEvent::decode(bytes),
-            ItemKind::Redrive => SignedRedrive::decode(bytes).and_then(|redrive| redrive.origin()),
+            ItemKind::Redrive => SignedRedrive::decode(bytes).map(|redrive| redrive.origin().clone()),
             ItemKind::Governance => return AUDIT,
             ItemKind::Evidence | ItemKind::Report => return NODE,
         };

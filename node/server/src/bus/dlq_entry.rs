@@ -15,10 +15,10 @@ pub const REJECTED_TOPIC: &str = "control.dlq.v1";
 
 /// A dead letter.
 pub struct DlqEntry {
-    /// The partition that contains the dead letter.
-    pub topic_partition: TopicPartition,
-    /// The offset within that partition.
-    pub offset: u64,
+    /// The topic, Redis stream or file that contains the dead letter.
+    pub queue: String,
+    /// The name that commands use, such as `topic/partition@offset`.
+    pub name: String,
     /// The time of the refusal, in Unix milliseconds.
     pub time_ms: u64,
     /// The name of the error code.
@@ -44,13 +44,29 @@ pub enum Source {
     },
     /// The original bytes of an event that a block rejected.
     Rejected(Vec<u8>),
+    /// An entry of a Redis stream that the gateway could not map.
+    Entry {
+        /// The stream and the ID of the entry.
+        origin: String,
+        /// The fields of the entry, as a JSON object.
+        content: Vec<u8>,
+        /// Whether the dead letter has only the start of the entry.
+        is_truncated: bool,
+    },
+    /// A line of a log that the gateway could not map.
+    Line {
+        /// The log and the offset of the line.
+        origin: String,
+        /// The line, or its start.
+        content: Vec<u8>,
+    },
 }
 
 impl DlqEntry {
     /// Parses a record as a dead letter. The function returns `None` for any other record.
     pub fn read(topic_partition: &TopicPartition, record: Record) -> Option<Self> {
-        let topic_partition = topic_partition.clone();
-        let offset = record.offset;
+        let queue = topic_partition.topic.clone();
+        let name = format!("{queue}/{}@{}", topic_partition.partition, record.offset);
         let time_ms = record.time_ms;
         if topic_partition.topic != REJECTED_TOPIC {
             let dead_letter = parse_dead_letter(record)?;
@@ -64,8 +80,8 @@ impl DlqEntry {
             let source =
                 Source::Record { origin, record: dead_letter.record, full_length: dead_letter.original_len };
             return Some(Self {
-                topic_partition,
-                offset,
+                queue,
+                name,
                 time_ms,
                 code: dead_letter.code,
                 note: dead_letter.note,
@@ -82,7 +98,7 @@ impl DlqEntry {
         let code = code.name().to_owned();
         let time_ms = dead_letter.decided_at_ms;
         let source = Source::Rejected(dead_letter.original);
-        Some(Self { topic_partition, offset, time_ms, code, note, event, source })
+        Some(Self { queue, name, time_ms, code, note, event, source })
     }
 
     /// Returns whether the event's sequence number is used or skipped, so that only a redrive can apply it.
@@ -90,8 +106,18 @@ impl DlqEntry {
         matches!(self.source, Source::Rejected(_)) || self.code == Code::EventSeqUsed.name()
     }
 
-    /// Returns the name that commands use: `topic/partition@offset`.
-    pub fn name(&self) -> String {
-        format!("{}/{}@{}", self.topic_partition.topic, self.topic_partition.partition, self.offset)
+    /// Returns whether the gateway has written the dead letter, for a record that gave no event.
+    pub fn is_of_gateway(&self) -> bool {
+        self.queue != REJECTED_TOPIC && !INBOUND_DLQ_TOPICS.contains(&self.queue.as_str())
+    }
+
+    /// Returns the original bytes.
+    pub fn content(&self) -> &[u8] {
+        match &self.source {
+            Source::Record { record, .. } => record.value.as_deref().unwrap_or_default(),
+            Source::Rejected(content) | Source::Entry { content, .. } | Source::Line { content, .. } => {
+                content
+            }
+        }
     }
 }

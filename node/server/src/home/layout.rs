@@ -15,6 +15,9 @@ pub(super) const KEY: &str = "keys/validator.key";
 /// The folder of the API's certificate.
 pub(super) const TLS: &str = "tls";
 
+/// The folder of the signed governance transactions that the node submits once the new chain runs.
+pub const FIRST_CHANGES: &str = "first-changes";
+
 /// The addresses that validators have announced.
 pub(super) const ADDRESSES: &str = "data/addresses";
 /// The node's audit log.

@@ -5,6 +5,7 @@
 //!   genesis.cbor           the genesis of the chain
 //!   keys/validator.key     private keys, mode 0600; the public keys are in validator.key.pub
 //!   tls/                   certificate, key and client CA of the API, if it serves remote clients
+//!   first-changes/         signed changes of a new chain, such as policies, until they are decided
 //!   data/instance          the id of this installation, also recorded in the next three directories
 //!   data/safety/           the safety record and the first-boot marker
 //!   data/payload/          batches, blocks, certificates
@@ -48,7 +49,7 @@ pub use authority::Authority;
 pub use cluster::make_cluster;
 pub use cluster::{CLIENT_TOKEN, OPERATOR_KEY, write_cluster};
 pub use connections::redacted;
-pub use layout::{AUDIT, make_folder};
+pub use layout::{AUDIT, FIRST_CHANGES, make_folder};
 pub use make::{JoinPlan, make_joining, new_keys};
 pub use open::Home;
 pub use open_keys::open_keys;

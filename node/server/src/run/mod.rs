@@ -6,6 +6,7 @@
 
 mod api_runtime;
 mod capture;
+mod first_changes;
 mod inbox;
 mod join;
 mod memory;

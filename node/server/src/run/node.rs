@@ -33,6 +33,7 @@ use tokio::task::JoinSet;
 
 use super::api_runtime::ApiRuntime;
 use super::capture::Capture;
+use super::first_changes;
 use super::inbox::Inbox;
 use super::join::{Joiner, Metrics};
 use super::memory::StoresMemory;
@@ -45,7 +46,7 @@ use crate::audit::{self, Recorder, Reporter};
 use crate::bus::Bus;
 use crate::health::home::{HomeChecks, OPEN_FILES_MIN};
 use crate::health::{Monitor, sampler};
-use crate::home::{Home, LockedData, Stores, Unusable};
+use crate::home::{FIRST_CHANGES, Home, LockedData, Stores, Unusable};
 
 /// A node that cannot open its stores on a full disk tries again at most every 5 s.
 const REOPEN_AFTER: Duration = Duration::from_secs(5);
@@ -287,6 +288,8 @@ impl RunningNode {
         let served = api::http::serve(engine.clone(), local, http, self.stopped());
         self.tasks.spawn_on(served.map_err(move |error| failed_read(&handle, &error)), &self.api.handle);
         self.tasks.spawn(Reporter::new(engine, Arc::clone(&home.keys), recorder).run(self.stop.subscribe()));
+        let folder = home.folder.join(FIRST_CHANGES);
+        self.tasks.spawn(first_changes::run(folder, engine.clone(), self.stop.subscribe()).map(Ok));
         if let Some(scrubber) = Scrubber::new(home, engine, registry).map_err(|error| unregistered(&error))? {
             self.tasks.spawn(scrubber.run(self.stop.subscribe()));
         }

@@ -4,14 +4,17 @@ mod dev;
 mod fleet;
 mod ticket;
 
+use std::sync::atomic::Ordering;
+
 use clap::{Args, Subcommand};
 use cybermesh_agent::{AFTER_REMOVAL, END_BLOCKS, HostCommand, RunArgs};
 use cybermesh_service::Failure;
 use cybermesh_service::process::block_on;
 
-use super::output::Answer;
+use super::output::{Answer, IS_LOG, note_dev};
+use crate::local::{AGENT_HOME, pointer};
 
-pub(super) use dev::prepare;
+pub(super) use dev::{first_ticket, prepare};
 
 #[derive(Args)]
 pub(super) struct Agent {
@@ -43,11 +46,19 @@ enum Command {
     Remove(fleet::Remove),
 }
 
-pub(super) fn run(Agent { run, command }: Agent) -> Result<Answer, Failure> {
+pub(super) fn run(Agent { mut run, command }: Agent) -> Result<Answer, Failure> {
+    if matches!(command, None | Some(Command::Host(_))) && run.names_no_agent() {
+        // The working directory does not count, because another user's files there would steer root.
+        IS_LOG.store(command.is_none(), Ordering::Relaxed);
+        let of_dev = || pointer::follow().inspect(|folder| note_dev(folder));
+        let cluster = std::env::var_os("CYBERMESH_HOME").map(Into::into).or_else(of_dev);
+        run.home =
+            cluster.map(|folder| folder.join(AGENT_HOME)).filter(|home| home.try_exists().unwrap_or(true));
+    }
     match &command {
         None => cybermesh_agent::run(run).map(|()| Answer::empty()),
         Some(Command::Host(command)) => {
-            let report = command.run(&run.home)?;
+            let report = command.run(run.home())?;
             let answer = report.exit.into_iter().fold(Answer::new(report.headline), Answer::with_exit);
             Ok(report.fields.into_iter().fold(answer, |answer, (name, text)| answer.field(name, text)))
         }

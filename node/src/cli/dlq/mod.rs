@@ -1,7 +1,7 @@
 //! `cybermesh dlq`: lists, shows, retries and purges dead letters.
 //!
-//! A dead letter is a record that was refused before it reached a block, or an event that a block rejected.
-//! The commands read dead letters from Kafka without proof; [`show`] asks a node for the proven outcome. A
+//! A dead letter is a record that was refused before it reached a block, by a node or by the gateway, or an event
+//! that a block rejected. The commands read dead letters without proof; [`show`] asks a node for the proven outcome. A
 //! retry writes a refused record to its topic again. A rejected event has used its sequence number and needs
 //! a signed [`redrive`] instead.
 
@@ -9,14 +9,17 @@
 #![deny(clippy::arithmetic_side_effects, clippy::indexing_slicing)]
 
 mod entry;
+mod gateway;
+mod migrate;
 mod retry;
 mod show;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use clap::{Args, Subcommand};
+use clap::{Args, Subcommand, ValueEnum};
 use cybermesh_ingest::kafka::{is_embedded, purge};
 use cybermesh_proto::Code;
+use cybermesh_proto::event::SignedEvent;
 use cybermesh_server::bus::dlq_entry::{DlqEntry, INBOUND_DLQ_TOPICS};
 use cybermesh_service::Failure;
 use cybermesh_service::process::block_on;
@@ -26,7 +29,7 @@ pub(super) use entry::find_by_event;
 pub(super) use show::describe;
 
 use super::nodes::{BrokerArgs, NodeArgs};
-use super::output::{Answer, plural};
+use super::output::{Answer, plural, printable};
 use entry::{Filter, outcomes};
 
 #[derive(Subcommand)]
@@ -42,6 +45,8 @@ pub(super) enum Command {
     /// A record that never reached a block is written to its topic again. An event that a block rejected
     /// needs a redrive: a request that contains the proof of the rejection and is signed with a service key
     /// (--key). An event that arrived after its stream had skipped its sequence number also needs a redrive.
+    ///
+    /// With --migrate-to, a redrive also replaces the schema version, the labels and the payload of its event.
     Retry(retry::Retry),
     /// Delete old dead letters of the inbound topics. Events that a block rejected stay, because they are
     /// part of the chain's history.
@@ -61,10 +66,23 @@ pub(super) struct List {
     /// Maximum number of dead letters to list.
     #[arg(long, default_value_t = 20)]
     limit: usize,
+    /// Select by what has become of the dead letter.
+    #[arg(long)]
+    status: Option<Status>,
     #[command(flatten)]
     filter: Filter,
     #[command(flatten)]
     nodes: NodeArgs,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
+enum Status {
+    /// The record has had no effect.
+    Open,
+    /// The event has been applied since.
+    Applied,
+    /// The record has been written to the topic of the gateway's source again.
+    Retried,
 }
 
 #[derive(Args)]
@@ -90,8 +108,8 @@ pub(super) fn run(command: &Command) -> Result<Answer, Failure> {
 
 fn stats(arguments: &Stats) -> Result<Answer, Failure> {
     let mut counts: BTreeMap<_, (u64, u64)> = BTreeMap::new();
-    arguments.filter.for_each(&arguments.nodes.find()?, |entry| {
-        let (count, newest) = counts.entry((entry.topic_partition.topic, entry.code)).or_default();
+    arguments.filter.open(&arguments.nodes.find()?)?.for_each(|entry| {
+        let (count, newest) = counts.entry((entry.queue, printable(&entry.code))).or_default();
         (*count, *newest) = (count.saturating_add(1), entry.time_ms.max(*newest));
     })?;
     let sum: u64 = counts.values().map(|(count, _)| count).sum();
@@ -103,12 +121,27 @@ fn stats(arguments: &Stats) -> Result<Answer, Failure> {
 }
 
 fn list(arguments: &List) -> Result<Answer, Failure> {
+    let cluster = arguments.nodes.find()?;
+    let queues = arguments.filter.open(&cluster)?;
+    let retried = queues.retried()?;
+    let mut events = BTreeSet::new();
+    if arguments.status.is_some() {
+        queues.for_each(|entry| events.extend(entry.event.as_ref().map(SignedEvent::id)))?;
+    }
+    let known = outcomes(&cluster, events.into_iter())?;
     let mut newest = BTreeMap::new();
     let mut count = 0_u64;
-    let cluster = arguments.nodes.find()?;
-    arguments.filter.for_each(&cluster, |entry| {
+    queues.for_each(|entry| {
+        let status = match entry.event.as_ref().and_then(|event| known.get(&event.id())) {
+            Some(Code::EventApplied | Code::EventAppliedLate | Code::RedriveApplied) => Status::Applied,
+            _ if retried.contains(&entry.name) => Status::Retried,
+            _ => Status::Open,
+        };
+        if arguments.status.is_some_and(|wanted| wanted != status) {
+            return;
+        }
         count = count.saturating_add(1);
-        newest.insert((entry.time_ms, entry.name()), entry);
+        newest.insert((entry.time_ms, entry.name.clone()), entry);
         if newest.len() > arguments.limit {
             newest.pop_first();
         }
@@ -121,18 +154,19 @@ fn list(arguments: &List) -> Result<Answer, Failure> {
             (event.id().to_string(), format!("{} {}", fields.entity_kind, fields.entity_value))
         });
         let now = match (&entry.event, &outcomes) {
+            (None, _) if retried.contains(&entry.name) => "retried",
             (None, _) => "no event",
             (Some(_), Err(_)) => "unknown",
             (Some(event), Ok(outcomes)) => outcomes.get(&event.id()).map_or("none known", |code| code.name()),
         };
-        let message =
-            if entry.code == Code::PolicyDenied.name() { entry.note.clone() } else { String::new() };
+        let has_message = entry.code == Code::PolicyDenied.name() || entry.is_of_gateway();
+        let message = if has_message { printable(&entry.note) } else { String::new() };
         vec![
             utc_from_ms(entry.time_ms),
-            entry.code.clone(),
+            printable(&entry.code),
             now.to_owned(),
             subject,
-            entry.name(),
+            entry.name.clone(),
             id,
             message,
         ]

@@ -6,53 +6,79 @@ use std::thread::park_timeout;
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use cybermesh_client::redrive::{self, Candidate};
-use cybermesh_client::{Cluster, send};
-use cybermesh_ingest::kafka::{KafkaError, Sender};
+use cybermesh_client::redrive::{self, Candidate, Outcome};
+use cybermesh_client::{ClientError, Cluster};
+use cybermesh_ingest::kafka::{KafkaError, Sender, TopicPartition};
 use cybermesh_ingest::source::Record;
 use cybermesh_keys::{KeyRole, KeySet};
 use cybermesh_proto::event::SignedEvent;
 use cybermesh_proto::hash::sha256;
-use cybermesh_proto::{Code, Digest, ItemId};
+use cybermesh_proto::{Class, Code, Digest, ItemId};
 use cybermesh_server::bus::dlq_entry::{DlqEntry, Source};
 use cybermesh_service::process::block_on;
 use cybermesh_service::{Exit, Failure};
-use futures::{StreamExt as _, stream};
 
-use super::entry::{Filter, outcomes};
-use super::show;
+use super::entry::{Filter, Queues, RETRIED_MARK, outcomes, place_of};
+use super::migrate::Migrator;
 use crate::cli::nodes::NodeArgs;
 use crate::cli::output::Answer;
 use crate::cli::passphrase::PassphraseFile;
+use crate::local::SERVICE_KEY;
 
 /// The Kafka header that counts the retries of a record.
 const ATTEMPT_HEADER: &str = "cybermesh.attempt";
 /// Maximum number of retries of a record, the same limit as for redrives.
 const ATTEMPTS_MAX: u32 = 5;
-/// Maximum number of concurrent redrives.
-const REDRIVES_MAX: usize = 32;
+/// The answer names at most 20 of the dead letters that are given up.
+const NAMES_MAX: usize = 20;
+/// The refusals that can pass by themselves.
+const HEALING: [Code; 3] = [Code::QuotaExceeded, Code::MempoolShare, Code::EventBeyondSpan];
+/// The pause between two retries of such a refusal doubles from 1 s to 30 s.
+const PAUSE_MIN: Duration = Duration::from_secs(1);
+const PAUSE_MAX: Duration = Duration::from_secs(30);
 /// The outcome of an event that an earlier redrive has applied.
 const NOT_NEEDED: &str = "not needed";
 /// The outcome of an event whose redrive could not be built or sent.
 const NOT_REDRIVEN: &str = "not redriven";
-/// Time to wait for the outcome of a redrive, and for the broker's last acknowledgements.
+/// Time to wait for the broker's last acknowledgements.
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// Interval between polls for the broker's acknowledgements.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// The name and the explanation of a reason why dead letters stay.
+type Reason = (&'static str, &'static str);
+const TRUNCATED: Reason = ("too large", "the dead letter contains only the start of the record");
+const UNREADABLE: Reason = ("skipped", "the record contains no readable event and would fail again");
+const RETRIED: Reason = ("already retried", "the topic has a mark; `dlq list --status retried` names them");
+const UNSETTLED: Reason =
+    ("still open", "the event has no outcome yet; run the command again, or raise --within");
+const IN_FILE: Reason =
+    ("in a file", "only its detector writes a log; `dlq show --out` saves a line for you to append");
 
 #[derive(Args)]
 pub(in crate::cli) struct Retry {
     /// Names of dead letters, as `dlq list` prints them.
     #[arg(required_unless_present = "all")]
     dead_letters: Vec<String>,
-    /// Retry all dead letters that match --topic and --code. Each record is retried once, from its newest
-    /// dead letter. Records without a readable event are skipped.
+    /// Retry all dead letters that match --topic and --code. Each record is retried from its newest dead
+    /// letter. Records of the event topics that have no readable event are skipped.
     #[arg(long, conflicts_with = "dead_letters")]
     all: bool,
     /// Service key file that signs redrives. Events need a redrive if a block rejected them or their sequence
-    /// number was skipped.
+    /// number was skipped. The default is service.key beside endpoints.json.
     #[arg(long)]
     key: Option<PathBuf>,
+    /// Redrive the events of older schema versions with their labels and payload in this version. The service key
+    /// signs the new content.
+    #[arg(long, value_name = "VERSION", requires = "transforms")]
+    migrate_to: Option<u32>,
+    /// File with the transforms for --migrate-to, such as the gateway's file.
+    #[arg(long, value_name = "FILE", requires = "migrate_to")]
+    transforms: Option<PathBuf>,
+    /// Seconds for which --all keeps retrying, with backoff, the events that a quota, a full share of the mempool or
+    /// their stream's window has refused.
+    #[arg(long, value_name = "SECONDS", default_value_t = 60)]
+    within: u64,
     #[command(flatten)]
     passphrase: PassphraseFile,
     #[command(flatten)]
@@ -63,36 +89,55 @@ pub(in crate::cli) struct Retry {
 
 pub(super) fn retry(arguments: &Retry) -> Result<Answer, Failure> {
     let cluster = arguments.nodes.find()?;
-    let filter = &arguments.filter;
-    // The key is opened first, so that a bad key fails the command before any record is written.
-    let keys =
-        arguments.key.as_deref().map(|file| open_service_keys(file, &arguments.passphrase)).transpose()?;
-    let mut retries = Retries::new(Sender::new(&filter.brokers.find(&cluster)?)?);
+    // The files are opened first, so that a bad one fails the command before any record is written.
+    let of_cluster = Some(cluster.folder.join(SERVICE_KEY)).filter(|file| file.exists());
+    let key = arguments.key.clone().or(of_cluster);
+    let keys = key.map(|file| open_service_keys(&file, &arguments.passphrase)).transpose()?;
+    let migrator = arguments.transforms.as_deref().map(Migrator::read).transpose()?;
+    let queues = arguments.filter.open(&cluster)?;
+    let mut retries =
+        Retries { sender: queues.connection.as_ref().map(Sender::new).transpose()?, ..Retries::default() };
     if arguments.all {
-        let newest = undecided(&cluster, newest(filter, &cluster)?)?;
-        filter.for_each(&cluster, |entry| {
-            if !newest.contains(&entry.name()) {
-                return;
-            }
-            if entry.event.is_some() {
-                retries.take(entry);
-            } else {
-                retries.unreadable = retries.unreadable.saturating_add(1);
-            }
-        })?;
+        retry_all(&queues, &cluster, &mut retries, Duration::from_secs(arguments.within))?;
     }
     for name in &arguments.dead_letters {
-        retries.take(show::read_by_name(name, &filter.brokers, &cluster)?);
+        retries.take(queues.read_by_name(name)?);
     }
     let written = retries.written()?;
-    let rejected = std::mem::take(&mut retries.rejected);
-    let answer = Answer::new(format!("records written again: {written}"));
-    let answer = match retries.sent.saturating_sub(written) {
+    let late = retries.sent.saturating_sub(written);
+    // The records of a gateway have no id, so a second retry would give a second event.
+    if let Some(sender) = retries.sender.as_ref().filter(|_| late == 0) {
+        sender.write_all(&retries.marks)?;
+    }
+    let requeued = queues.requeue(&retries.of_redis)?;
+    let answer = Answer::new(format!("records written again: {}", written.saturating_add(requeued)));
+    let answer = match late {
         0 => answer,
         late => answer
             .with_exit(Exit::Error)
             .field("not confirmed", format!("{late}: the broker did not answer in time")),
     };
+    let answer = match retries.given_up.len() {
+        0 => answer,
+        count => {
+            retries.given_up.truncate(NAMES_MAX);
+            let names = retries.given_up.join(" ");
+            let why =
+                format!("{count}: a header, which is not proven, counts {ATTEMPTS_MAX} retries in {names}");
+            answer.with_exit(Exit::Error).field("given up", why)
+        }
+    };
+    let mut rejected = retries.rejected;
+    if let Some((migrator, to)) = migrator.zip(arguments.migrate_to) {
+        for candidate in &mut rejected {
+            match migrator.migration(&candidate.event, to) {
+                Ok(migration) => candidate.migration = migration,
+                Err(why) => {
+                    candidate.outcome = Outcome::Impossible(format!("cannot migrate the event: {why}"))
+                }
+            }
+        }
+    }
     let answer = match keys {
         _ if rejected.is_empty() => answer,
         Some(keys) => redrive_all(answer, &cluster, &keys, rejected)?,
@@ -101,49 +146,106 @@ pub(super) fn retry(arguments: &Retry) -> Result<Answer, Failure> {
             format!("{}: the sequence number is already used or skipped; pass --key with a service key to attempt a redrive", rejected.len()),
         ),
     };
-    let others = [
-        ("too large", retries.truncated, "the dead letter contains only the start of the record"),
-        ("skipped", retries.unreadable, "the record contains no readable event and would fail again"),
-        ("given up", retries.exhausted, "the record was already retried 5 times"),
-    ];
-    let others = others.into_iter().filter(|(_, count, _)| *count > 0);
-    Ok(others.fold(answer, |answer, (name, count, why)| answer.field(name, format!("{count}: {why}"))))
+    Ok(retries
+        .left
+        .iter()
+        .fold(answer, |answer, ((name, why), count)| answer.field(name, format!("{count}: {why}"))))
 }
 
-/// The name of a dead letter and, for a refused record, the id of its event.
-type Newest = (String, Option<ItemId>);
-
-/// Returns the newest dead letter for each distinct record or event.
-fn newest(filter: &Filter, cluster: &Cluster) -> Result<Vec<Newest>, Failure> {
-    let mut newest: BTreeMap<Digest, (u32, Newest)> = BTreeMap::new();
-    filter.for_each(cluster, |entry| {
-        let (content, attempts, event) = match &entry.source {
-            Source::Record { record, .. } => {
-                let event = entry.event.as_ref().map(SignedEvent::id);
-                (record.value.as_deref().unwrap_or_default(), attempts(record), event)
+/// Retries the open dead letters. An event whose code can heal is watched, and retried again from its next dead letter.
+fn retry_all(
+    queues: &Queues,
+    cluster: &Cluster,
+    retries: &mut Retries,
+    within: Duration,
+) -> Result<(), Failure> {
+    let (begun, mut pause) = (Instant::now(), PAUSE_MIN);
+    let (mut taken, mut watched) = (BTreeSet::new(), BTreeSet::new());
+    loop {
+        let is_first = taken.is_empty();
+        let mut open = open_dead_letters(queues, cluster, |rejected| {
+            if is_first {
+                retries.take(rejected);
             }
-            Source::Rejected(original) => (original.as_slice(), 0, None),
-        };
-        let known = newest.entry(sha256(&[entry.topic_partition.topic.as_bytes(), content])).or_default();
-        if known.0 <= attempts {
-            *known = (attempts, (entry.name(), event));
+        })?;
+        for _ in queues.retried()?.iter().filter(|name| open.remove(*name) && is_first) {
+            retries.leave(RETRIED);
         }
-    })?;
-    Ok(newest.into_values().map(|(_, entry)| entry).collect())
+        if open.is_empty() {
+            return Ok(());
+        }
+        let mut waiting = 0;
+        queues.for_each(|entry| {
+            let can_heal = HEALING.iter().any(|code| code.name() == entry.code) && !entry.needs_redrive();
+            let healing = entry.event.as_ref().filter(|_| can_heal).map(SignedEvent::id);
+            if !open.contains(&entry.name) || !(is_first || healing.is_some_and(|id| watched.contains(&id))) {
+                return;
+            }
+            watched.extend(healing);
+            waiting = usize::from(healing.is_some()).saturating_add(waiting);
+            if !taken.insert(entry.name.clone()) {
+                return;
+            }
+            if entry.event.is_some() || entry.is_of_gateway() {
+                retries.take(entry);
+            } else {
+                retries.leave(UNREADABLE);
+            }
+        })?;
+        retries.written()?;
+        if waiting == 0 {
+            return Ok(());
+        }
+        if begun.elapsed().saturating_add(pause) > within {
+            retries.left.insert(UNSETTLED, waiting);
+            return Ok(());
+        }
+        park_timeout(pause);
+        pause = pause.saturating_mul(2).min(PAUSE_MAX);
+    }
 }
 
-/// Omits dead letters whose event has an outcome by now. The node's reply needs no proof, because a duplicate
-/// record is harmless.
-fn undecided(cluster: &Cluster, dead_letters: Vec<Newest>) -> Result<BTreeSet<String>, Failure> {
-    let outcomes = outcomes(cluster, dead_letters.iter().filter_map(|(_, event)| *event))?;
-    // An event that ended with `event.seq_used` had no effect, and its sequence number may be in a closed
-    // gap.
-    let is_open = |event: ItemId| outcomes.get(&event).is_none_or(|code| *code == Code::EventSeqUsed);
-    Ok(dead_letters
-        .into_iter()
-        .filter(|(_, event)| event.is_none_or(is_open))
-        .map(|(name, _)| name)
-        .collect())
+/// Returns the names of the newest dead letter of each distinct refused record, unless its event has an outcome by now.
+/// The node's reply needs no proof, because a duplicate event is harmless. Each distinct rejected event goes to
+/// `take_rejected`, so that a bulk redrive reads its topic only once.
+fn open_dead_letters(
+    queues: &Queues,
+    cluster: &Cluster,
+    mut take_rejected: impl FnMut(DlqEntry),
+) -> Result<BTreeSet<String>, Failure> {
+    let (mut names, mut rejected) = (BTreeSet::new(), BTreeSet::new());
+    let mut by_attempts: BTreeMap<_, BTreeMap<u32, (String, Option<ItemId>)>> = BTreeMap::new();
+    queues.for_each(|entry| match &entry.source {
+        Source::Rejected(_) => {
+            if rejected.insert(likeness(&entry)) {
+                take_rejected(entry);
+            }
+        }
+        Source::Record { record, .. } if !entry.is_of_gateway() => {
+            let (attempts, event) = (attempts(record), entry.event.as_ref().map(SignedEvent::id));
+            by_attempts.entry(likeness(&entry)).or_default().insert(attempts, (entry.name, event));
+        }
+        _ => names.extend([entry.name]),
+    })?;
+    // Each retry counts one up, so a count after a jump may be forged.
+    let newest = Vec::from_iter(by_attempts.into_values().filter_map(|letters| {
+        let follows = |last: &(u32, _), next: &(u32, _)| next.0.checked_sub(last.0) == Some(1);
+        Some(letters.into_iter().reduce(|last, next| if follows(&last, &next) { next } else { last })?.1)
+    }));
+    let outcomes = outcomes(cluster, newest.iter().filter_map(|(_, event)| *event))?;
+    // An event that ended with `event.seq_used` had no effect, and its sequence number may be in a closed gap.
+    let is_open = |event: ItemId| {
+        outcomes.get(&event).is_none_or(|code| *code == Code::EventSeqUsed || code.class() != Class::Final)
+    };
+    names.extend(newest.into_iter().filter(|(_, event)| event.is_none_or(is_open)).map(|(name, _)| name));
+    Ok(names)
+}
+
+/// Returns a key that is equal for dead letters whose retries are alike, so that a forged one displaces no other kind.
+fn likeness(entry: &DlqEntry) -> (Digest, Option<String>, bool) {
+    let is_truncated = matches!(entry.source, Source::Record { full_length: Some(_), .. });
+    let code = entry.needs_redrive().then(|| entry.code.clone());
+    (sha256(&[entry.queue.as_bytes(), entry.content()]), code, entry.event.is_some() && !is_truncated)
 }
 
 /// Returns the number of earlier retries of a record.
@@ -157,64 +259,71 @@ fn attempts(record: &Record) -> u32 {
 }
 
 /// The progress of one `dlq retry` command.
+#[derive(Default)]
 struct Retries {
-    sender: Sender,
+    sender: Option<Sender>,
     sent: usize,
     written: usize,
     failed: Option<KafkaError>,
     /// Events that need a redrive.
     rejected: Vec<Candidate>,
-    /// Number of dead letters without a readable event.
-    unreadable: u32,
-    /// Number of truncated records.
-    truncated: u32,
-    /// Number of records that have no retries left.
-    exhausted: u32,
+    /// The marks for the gateway's dead letters whose records were sent.
+    marks: Vec<(TopicPartition, Vec<u8>)>,
+    /// The names of the dead letters whose records have used all attempts.
+    given_up: Vec<String>,
+    /// The names of the dead letters to move back into their Redis streams.
+    of_redis: BTreeSet<String>,
+    /// The numbers of the dead letters that stay, by reason.
+    left: BTreeMap<Reason, usize>,
 }
 
 impl Retries {
-    const fn new(sender: Sender) -> Self {
-        Self {
-            sender,
-            sent: 0,
-            written: 0,
-            failed: None,
-            rejected: Vec::new(),
-            unreadable: 0,
-            truncated: 0,
-            exhausted: 0,
-        }
-    }
-
     fn take(&mut self, entry: DlqEntry) {
         if entry.needs_redrive()
             && let Some(event) = entry.event
         {
-            self.rejected.push(Candidate { event, code: entry.code, gap: None });
+            self.rejected.push(Candidate::new(event, entry.code));
             return;
         }
         // Each retry lets one more burst pass a quota, so a large backlog needs many retries.
         let is_limited = entry.code != Code::QuotaExceeded.name();
+        let is_of_gateway = entry.is_of_gateway();
         match entry.source {
-            Source::Rejected(_) => self.unreadable = self.unreadable.saturating_add(1),
-            Source::Record { full_length: Some(_), .. } => self.truncated = self.truncated.saturating_add(1),
+            Source::Rejected(_) => self.leave(UNREADABLE),
+            Source::Line { .. } => self.leave(IN_FILE),
+            Source::Record { full_length: Some(_), .. } | Source::Entry { is_truncated: true, .. } => {
+                self.leave(TRUNCATED);
+            }
+            Source::Entry { .. } => self.of_redis.extend([entry.name]),
             Source::Record { record, .. } if is_limited && attempts(&record) >= ATTEMPTS_MAX => {
-                self.exhausted = self.exhausted.saturating_add(1)
+                self.given_up.push(entry.name);
             }
             Source::Record { origin, mut record, .. } => {
                 let next = attempts(&record).saturating_add(1);
                 record.headers.retain(|(name, _)| name != ATTEMPT_HEADER);
                 record.headers.push((ATTEMPT_HEADER.to_owned(), Some(next.to_string().into_bytes())));
-                let sent = self.sender.send(&origin.topic, &record, self.sent);
-                self.sent = self.sent.saturating_add(1);
-                self.failed = self.failed.take().or(sent.err());
-                self.poll_acks();
+                self.send(&origin.topic, &record);
+                if let Some((partition, offset)) = place_of(&entry.name).filter(|_| is_of_gateway) {
+                    self.marks.push((partition, format!("{RETRIED_MARK}{offset}").into_bytes()));
+                }
             }
         }
     }
 
+    fn leave(&mut self, reason: Reason) {
+        let count = self.left.entry(reason).or_default();
+        *count = count.saturating_add(1);
+    }
+
+    fn send(&mut self, topic: &str, record: &Record) {
+        let Some(sender) = &self.sender else { return };
+        self.failed = self.failed.take().or(sender.send(topic, record, self.sent).err());
+        self.sent = self.sent.saturating_add(1);
+        self.poll_acks();
+    }
+
     fn poll_acks(&mut self) {
-        for (_, written) in self.sender.delivery_reports() {
+        for (_, written) in self.sender.iter().flat_map(Sender::delivery_reports) {
             self.written = self.written.saturating_add(written.is_ok().into());
             self.failed = self.failed.take().or(written.err());
         }
@@ -245,55 +354,58 @@ fn redrive_all(
     answer: Answer,
     cluster: &Cluster,
     keys: &KeySet,
-    mut events: Vec<Candidate>,
+    mut candidates: Vec<Candidate>,
 ) -> Result<Answer, Failure> {
-    let outcomes = block_on(async {
-        let search = redrive::find_gaps(&mut cluster.client().await?, &mut events).await;
-        let redrive_one = async |candidate: Candidate| {
-            if let Err(failure) = &search
-                && candidate.needs_gap()
-            {
-                return Ok((
-                    NOT_REDRIVEN,
-                    format!("cannot search the audit log for a closed gap: {failure}"),
-                ));
-            }
-            let item =
-                cluster.query(async |mut client| redrive::build(&mut client, keys, &candidate).await).await?;
-            let Some(item) = item else {
-                return Ok((NOT_NEEDED, "the event was already applied".to_owned()));
-            };
-            let sent = send(&cluster.channels, &cluster.nodes, cluster.chain, &item, TIMEOUT).await?;
-            let outcome = sent.proven.verified.outcome;
-            if outcome == Code::RedriveRejected
-                && let Ok(Some(code)) = redrive::denial(cluster, &candidate.event).await
-            {
-                return Ok((outcome.name(), format!("{code}: {}", code.meaning())));
-            }
-            Ok::<_, Failure>((outcome.name(), reason(outcome, &candidate)))
-        };
-        Ok(stream::iter(events).map(redrive_one).buffer_unordered(REDRIVES_MAX).collect::<Vec<_>>().await)
-    })?;
     let mut counts: BTreeMap<_, u64> = BTreeMap::new();
-    for outcome in outcomes {
-        // One failed redrive must not stop the others: any client of the broker can write a dead letter.
-        let count = counts.entry(outcome.unwrap_or_else(|why| (NOT_REDRIVEN, why.to_string()))).or_default();
-        *count = count.saturating_add(1);
-    }
-    let applied = [Code::RedriveApplied.name(), Code::RedriveRepeated.name(), NOT_NEEDED];
-    let are_all_applied = counts.keys().all(|(outcome, _)| applied.contains(outcome));
+    block_on(async {
+        redrive::run(cluster, keys, &mut candidates).await?;
+        let mut denials = BTreeMap::new();
+        for candidate in &candidates {
+            let event = &candidate.event;
+            let sender = (event.producer(), &event.event().r#type);
+            if matches!(candidate.outcome, Outcome::Decided(Code::RedriveRejected))
+                && !denials.contains_key(&sender)
+            {
+                denials.insert(sender, redrive::denial(cluster, event).await.unwrap_or_default());
+            }
+            let count =
+                counts.entry(explain(candidate, denials.get(&sender).copied().flatten())).or_default();
+            *count = count.saturating_add(1);
+        }
+        Ok(())
+    })?;
+    let are_all_applied =
+        counts.keys().all(|(outcome, _)| [Code::RedriveApplied.name(), NOT_NEEDED].contains(outcome));
     let answer = if are_all_applied { answer } else { answer.with_exit(Exit::Error) };
     let rows = counts.into_iter().map(|((code, why), count)| vec![code.to_owned(), count.to_string(), why]);
     Ok(answer.table("redrives", &["outcome", "events", "because"], rows.collect()))
 }
 
-/// Explains an outcome. The chain stores no reason for a rejected redrive, so the first rejection serves as
-/// the likely cause.
-fn reason(outcome: Code, candidate: &Candidate) -> String {
-    match Code::ALL.iter().find(|code| code.name() == candidate.code) {
-        Some(first) if outcome == Code::RedriveRejected && candidate.gap.is_none() => {
+/// Names and explains an outcome. The chain stores no reason for a rejected redrive, so the registry's denial or else the
+/// first rejection serves as the likely cause.
+fn explain(candidate: &Candidate, denial: Option<Code>) -> (&'static str, String) {
+    let code = match &candidate.outcome {
+        Outcome::Decided(code) => *code,
+        Outcome::NotNeeded => return (NOT_NEEDED, "the event was already applied".into()),
+        Outcome::Ready => return (NOT_REDRIVEN, "no node was asked".into()),
+        Outcome::Impossible(why) => return (NOT_REDRIVEN, why.clone()),
+        // The text of this error names the item, and would give each event a row.
+        Outcome::Failed(ClientError::Undecided { .. }) => {
+            return ("undecided", "no outcome came in time; the redrive may still be applied".into());
+        }
+        Outcome::Failed(error) => return (NOT_REDRIVEN, error.to_string()),
+    };
+    let first =
+        Code::ALL.iter().find(|first| first.name() == candidate.code && **first != Code::EventSeqUsed);
+    let why = match (code, denial, first, &candidate.migration) {
+        (Code::RedriveRejected, Some(denial), ..) => format!("{denial}: {}", denial.meaning()),
+        (Code::RedriveRejected, _, Some(first), _) => {
             format!("first rejected with {first}: {}", first.meaning())
         }
-        _ => outcome.meaning().to_owned(),
-    }
+        (Code::RedriveApplied, .., Some(new)) => {
+            format!("The event was migrated to version {}.", new.schema_version)
+        }
+        _ => code.meaning().to_owned(),
+    };
+    (code.name(), why)
 }

@@ -3,37 +3,36 @@
 use std::path::PathBuf;
 
 use clap::Args;
-use cybermesh_client::Cluster;
-use cybermesh_ingest::kafka::{TopicPartition, read_at};
 use cybermesh_proto::Code;
 use cybermesh_server::bus::dlq_entry::{DlqEntry, Source};
 use cybermesh_service::process::block_on;
 use cybermesh_service::time::utc_from_ms;
 use cybermesh_service::{Failure, files};
 
-use crate::cli::nodes::{BrokerArgs, NodeArgs};
-use crate::cli::output::Answer;
+use super::entry::Places;
+use crate::cli::nodes::NodeArgs;
+use crate::cli::output::{Answer, printable};
+
+/// The command prints 1,000 characters of a record, and `--out` saves all of it.
+const SHOWN_CHARS_MAX: usize = 1000;
 
 #[derive(Args)]
 pub(in crate::cli) struct Show {
-    /// Name of the dead letter, as `dlq list` prints it: topic/partition@offset.
+    /// Name of the dead letter, as `dlq list` prints it.
     dead_letter: String,
     /// Write the original bytes to this file.
     #[arg(long)]
     out: Option<PathBuf>,
     #[command(flatten)]
-    brokers: BrokerArgs,
+    places: Places,
     #[command(flatten)]
     nodes: NodeArgs,
 }
 
 pub(super) fn show(arguments: &Show) -> Result<Answer, Failure> {
     let cluster = arguments.nodes.find()?;
-    let entry = read_by_name(&arguments.dead_letter, &arguments.brokers, &cluster)?;
-    let answer = describe(
-        Answer::new(format!("dead letter {}, read from the broker (not proven)", entry.name())),
-        &entry,
-    );
+    let entry = arguments.places.open(&cluster)?.read_by_name(&arguments.dead_letter)?;
+    let answer = describe(Answer::new(format!("dead letter {} (not proven)", entry.name)), &entry);
     let answer = match &entry.event {
         Some(event) => {
             let id = event.id();
@@ -56,16 +55,15 @@ pub(super) fn show(arguments: &Show) -> Result<Answer, Failure> {
                 .field("producer", event.producer().to_string())
                 .field("current outcome", now)
         }
+        None if entry.is_of_gateway() => {
+            let start: String =
+                String::from_utf8_lossy(entry.content()).chars().take(SHOWN_CHARS_MAX).collect();
+            answer.field("record", printable(&start))
+        }
         None => answer.field("event", "cannot be decoded"),
     };
     let Some(path) = &arguments.out else { return Ok(answer) };
-    files::create(
-        path,
-        match &entry.source {
-            Source::Record { record, .. } => record.value.as_deref().unwrap_or_default(),
-            Source::Rejected(original) => original,
-        },
-    )?;
+    files::create(path, entry.content())?;
     Ok(answer.field("file", path.display().to_string()))
 }
 
@@ -73,9 +71,9 @@ pub(super) fn show(arguments: &Show) -> Result<Answer, Failure> {
 pub(in crate::cli) fn describe(answer: Answer, entry: &DlqEntry) -> Answer {
     let code = Code::ALL.iter().copied().find(|code| code.name() == entry.code);
     let answer = answer
-        .field("code", entry.code.clone())
+        .field("code", printable(&entry.code))
         .field("meaning", code.map_or("this version of cybermesh does not know the code", Code::meaning))
-        .field("because", entry.note.clone())
+        .field("because", printable(&entry.note))
         .field("do", code.map_or("use a newer version of cybermesh", Code::remedy))
         .field_as("time", utc_from_ms(entry.time_ms), entry.time_ms);
     match &entry.source {
@@ -88,23 +86,8 @@ pub(in crate::cli) fn describe(answer: Answer, entry: &DlqEntry) -> Answer {
             }
         }
         Source::Rejected(_) => answer.field("origin", "a block that rejected the event"),
+        Source::Entry { origin, .. } | Source::Line { origin, .. } => {
+            answer.field("origin", printable(origin))
+        }
     }
-}
-
-/// Reads the dead letter named `topic/partition@offset`.
-pub(super) fn read_by_name(name: &str, brokers: &BrokerArgs, cluster: &Cluster) -> Result<DlqEntry, Failure> {
-    let parts = name.rsplit_once('@').and_then(|(topic_partition, offset)| {
-        let (topic, partition) = topic_partition.rsplit_once('/')?;
-        Some((
-            TopicPartition { topic: topic.to_owned(), partition: partition.parse().ok()? },
-            offset.parse().ok()?,
-        ))
-    });
-    let unknown = || {
-        Failure::not_found(format!("no dead letter is named {name}"))
-            .with_remedy("copy a name from `cybermesh dlq list`")
-    };
-    let (topic_partition, offset) = parts.ok_or_else(unknown)?;
-    let record = read_at(&brokers.find(cluster)?, &topic_partition, offset)?;
-    record.and_then(|record| DlqEntry::read(&topic_partition, record)).ok_or_else(unknown)
 }

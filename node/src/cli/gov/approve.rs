@@ -10,7 +10,7 @@ use cybermesh_keys::{KeySet, Signer as _};
 use cybermesh_proto::consensus::ItemKind;
 use cybermesh_proto::message::SignedGovernance;
 use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
-use cybermesh_proto::{Code, Height, Refusal};
+use cybermesh_proto::{ChainId, Code, Height, Refusal};
 use cybermesh_service::{Exit, Failure, files};
 use cybermesh_verify::VerifiedReceipt;
 
@@ -106,17 +106,25 @@ impl Signing {
     }
 }
 
-/// Signs a change with open keys, and submits it. The change must be one of the chain's first 500,000 heights.
+/// Signs a change with open keys. The change must be one of the chain's first 500,000 heights.
+pub(in crate::cli) fn sign_early(
+    chain: ChainId,
+    administrators: &[KeySet],
+    reason: &str,
+    action: Action,
+) -> Result<(Vec<u8>, SignedGovernance), Failure> {
+    let proposal = unsigned(chain, VALID_HEIGHTS, reason, action)?;
+    administrators.iter().try_fold(proposal, |(_, proposal), keys| add_signature(&proposal, keys))
+}
+
+/// Signs a change as [`sign_early`] does, and submits it.
 pub(in crate::cli) async fn apply_early(
     cluster: &Cluster,
     administrators: &[KeySet],
     reason: &str,
     action: Action,
 ) -> Result<(), Failure> {
-    let (mut bytes, mut proposal) = unsigned(cluster.chain, VALID_HEIGHTS, reason, action)?;
-    for keys in administrators {
-        (bytes, proposal) = add_signature(&proposal, keys)?;
-    }
+    let (bytes, proposal) = sign_early(cluster.chain, administrators, reason, action)?;
     let verified = deliver(cluster, ItemKind::Governance, bytes, WITHIN_S).await?.proven.verified;
     check_applied(&verified, &proposal)
 }

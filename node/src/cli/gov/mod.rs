@@ -15,7 +15,7 @@ use cybermesh_service::Failure;
 
 use super::output::Answer;
 
-pub(super) use approve::{Signing, apply_early};
+pub(super) use approve::{Signing, apply_early, sign_early};
 
 #[derive(Subcommand)]
 pub(super) enum Command {

@@ -10,9 +10,9 @@ use cybermesh_executor::rows::Mode;
 use cybermesh_proto::message::pb::control::v1::SetPolicy;
 use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
 use cybermesh_proto::wire::encode_canonical;
-use cybermesh_service::{Exit, Failure};
+use cybermesh_service::Failure;
 
-use super::file::{FileArgs, load, run_tests};
+use super::file::{FileArgs, tested_policy};
 use super::proven::{Name, Proven};
 use crate::cli::access::{parse_tenant, text};
 use crate::cli::gov::Signing;
@@ -44,20 +44,15 @@ pub(in crate::cli) struct Switch {
 
 pub(super) async fn add(arguments: &Add) -> Result<Answer, Failure> {
     let Add { source: FileArgs { file: path }, shadow, tenant, signing } = arguments;
-    let mut file = load(path)?;
-    if let Some(test) = run_tests(path, &file)?.iter().find(|test| !test.passed()) {
-        let what = format!("a test of {} fails: {test}", path.display());
-        let remedy = "correct the policy or the test; `cybermesh policy test` shows all results";
-        return Err(Failure { exit: Exit::Error, ..Failure::usage(what, remedy) });
-    }
+    let mut policy = tested_policy(path)?;
     // The events of the tests belong to the file's tenant, so the tests run first.
     if let Some(tenant) = tenant {
-        file.policy.id.tenant = text("--tenant", tenant)?;
+        policy.id.tenant = text("--tenant", tenant)?;
     }
     let cluster = signing.nodes.find()?;
-    let tenant = file.policy.id.tenant.as_str();
+    let tenant = policy.id.tenant.as_str();
     let proven = Proven::query(&cluster, Some(tenant), async |_, proven| Ok(proven)).await?;
-    let id = &file.policy.id;
+    let id = &policy.id;
     if *shadow && proven.current().any(|old| old.policy.id == *id && old.mode == Mode::Enabled) {
         let what = format!("{id} is enabled, and a shadow of the same name would stop it and lift its rules");
         return Err(Failure::usage(
@@ -65,7 +60,7 @@ pub(super) async fn add(arguments: &Add) -> Result<Answer, Failure> {
             "give the trial another name, or run `cybermesh policy disable` first",
         ));
     }
-    set(&cluster, signing, &proven, &file.policy, if *shadow { Mode::Shadow } else { Mode::Enabled }).await
+    set(&cluster, signing, &proven, &policy, if *shadow { Mode::Shadow } else { Mode::Enabled }).await
 }
 
 pub(super) async fn switch(Switch { name, signing }: &Switch, mode: Mode) -> Result<Answer, Failure> {

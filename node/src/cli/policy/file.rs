@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use clap::Args;
+use cybermesh_executor::policy::Policy;
 use cybermesh_policy::{FILE_BYTES_MAX, FileError, PolicyFile, TestResult};
 use cybermesh_service::{Exit, Failure, files};
 
@@ -18,7 +19,11 @@ pub(in crate::cli) struct FileArgs {
 pub(super) fn load(path: &Path) -> Result<PolicyFile, Failure> {
     let text = String::from_utf8(files::read(path, FILE_BYTES_MAX)?)
         .map_err(|error| Failure::usage(format!("{}: {error}", path.display()), "save the file as UTF-8"))?;
-    cybermesh_policy::parse(&text).map_err(|FileError { line, column, message }| {
+    parse_policy(path, &text)
+}
+
+pub(in crate::cli) fn parse_policy(path: &Path, text: &str) -> Result<PolicyFile, Failure> {
+    cybermesh_policy::parse(text).map_err(|FileError { line, column, message }| {
         let source =
             text.lines().nth(line.saturating_sub(1)).unwrap_or_default().replace(char::is_control, " ");
         let indent = " ".repeat(column.saturating_sub(1));
@@ -32,6 +37,17 @@ pub(super) fn run_tests(path: &Path, file: &PolicyFile) -> Result<Vec<TestResult
     file.run_tests().map_err(|FileError { line, column, message }| {
         Failure::usage(format!("{}:{line}:{column}: {message}", path.display()), "correct the test's event")
     })
+}
+
+/// Reads a policy file, and refuses it if one of its tests fails.
+pub(in crate::cli) fn tested_policy(path: &Path) -> Result<Policy, Failure> {
+    let file = load(path)?;
+    if let Some(test) = run_tests(path, &file)?.iter().find(|test| !test.passed()) {
+        let what = format!("a test of {} fails: {test}", path.display());
+        let remedy = "correct the policy or the test; `cybermesh policy test` shows all results";
+        return Err(Failure { exit: Exit::Error, ..Failure::usage(what, remedy) });
+    }
+    Ok(file.policy)
 }
 
 pub(super) fn validate(FileArgs { file: path }: &FileArgs) -> Result<Answer, Failure> {

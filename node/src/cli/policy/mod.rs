@@ -16,6 +16,9 @@ use cybermesh_service::process::block_on;
 
 use super::output::{Answer, Format};
 
+pub(super) use file::{parse_policy, tested_policy};
+pub(super) use proven::enabled_policies;
+
 #[derive(Subcommand)]
 pub(super) enum Command {
     /// Check a policy file offline, and point at its first mistake.

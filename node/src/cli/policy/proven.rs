@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use clap::Args;
 use cybermesh_client::{Client, Cluster};
-use cybermesh_executor::policy::PolicyId;
-use cybermesh_executor::rows::{Policies, Revision, Row};
+use cybermesh_executor::policy::{Policy, PolicyId};
+use cybermesh_executor::rows::{Mode, Policies, Revision, Row};
 use cybermesh_proto::access::ALL_TENANTS;
 use cybermesh_proto::consensus::Decision;
 use cybermesh_service::{Exit, Failure};
@@ -71,6 +71,13 @@ impl Proven {
             .field("proven", as_of(&self.decision))
             .field("complete for", complete_for(&self.tenants, self.has_every_tenant))
     }
+}
+
+/// Returns the enabled policies of a tenant and of `*`.
+pub(in crate::cli) async fn enabled_policies(nodes: &NodeArgs, tenant: &str) -> Result<Vec<Policy>, Failure> {
+    let proven = Proven::query(&nodes.find()?, Some(tenant), async |_, proven| Ok(proven)).await?;
+    let enabled = proven.current().filter(|revision| revision.mode == Mode::Enabled);
+    Ok(enabled.map(|revision| Policy::clone(&revision.policy)).collect())
 }
 
 /// A policy's name as the user has written it, with or without its tenant.

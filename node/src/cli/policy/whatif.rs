@@ -71,6 +71,11 @@ pub(super) async fn run(arguments: &Arguments, format: Format) -> Result<Answer,
         .with_headline(headline)
         .field_as("to", as_of(&last), last.height.get())
         .field_as("events", whatif.events.to_string(), whatif.events)
+        .field_as(
+            "migrated",
+            format!("{} with labels that an operator signed", whatif.migrated),
+            whatif.migrated,
+        )
         .field_as("events/s", rate.to_string(), rate)
         .field("note", "both runs start from empty scores, and use today's parameters");
     Ok(report(answer, &whatif, arguments.limit))

@@ -77,6 +77,10 @@ pub struct Event {
     pub tenant: String,
     /// The ID of the key that signed the event.
     pub producer: String,
+    /// Only a migrated event has this member. An operator then signed `schema_version`, `labels` and the payload, and the
+    /// producer did not.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub migration: Option<Migration>,
     pub stream: u32,
     pub seq: u64,
     pub created_at_ms: u64,
@@ -105,6 +109,15 @@ pub struct Event {
     /// The parsed payload. Only records have it, and only for unencrypted JSON of a bounded size.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub data: Option<Value>,
+}
+
+/// The origin of the content with which a redrive migrated an event.
+#[derive(Serialize, ToSchema)]
+pub struct Migration {
+    /// The ID of the service key that signed the new content.
+    pub operator: String,
+    /// The schema version that the producer signed.
+    pub from_version: u32,
 }
 
 /// The identifiers that connect an event with a case, a person and a trace.

@@ -33,13 +33,12 @@ tenant = "acme"
 topic = "ids.alerts"
 number = 0
 to = "ai.anomalies.v1"
-format = "json"
 begin = "oldest"
 
 [source.event]
 type = "Scan.Detect.v1"
 entity_kind = "ip"
-entity_value = { at = "/src" }
+entity_value = "${record.src}"
 severity_id = 1
 confidence_bp = 1000
 "#;

@@ -25,6 +25,7 @@ pub mod lanes;
 pub mod latency;
 pub mod leader_kills;
 pub mod long_outage;
+pub mod migration;
 pub mod missing_acls;
 pub mod missing_records;
 pub mod node_outage;

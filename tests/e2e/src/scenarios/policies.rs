@@ -1,4 +1,4 @@
-//! Runs the example policy `ssh` on four nodes with an agent, and then replays that history with `policy whatif`.
+//! Runs a policy about SSH logins on four nodes with an agent, and then replays that history with `policy whatif`.
 //!
 //! The agent writes its blocks to a file, so the scenario needs no privileges. An agent applies heights in order, so a
 //! later block in that file shows that an earlier rule does not exist.
@@ -28,7 +28,7 @@ use crate::operator::{cli, path, run_cli};
 use crate::producers::is_applied;
 use crate::{Plan, TestCluster, TestError};
 
-const SSH: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../deploy/policies/ssh.yaml");
+const SSH: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/fixtures/ssh.yaml");
 const MINUTE_MS: u64 = 60_000;
 /// A rule that the scenario outlasts stands for 8 s, in which even a busy machine decides its last event.
 const BRIEF_MS: u64 = 8000;
@@ -89,7 +89,7 @@ async fn blocks_at_the_twentieth_event(site: &mut Site<'_>) -> Result<(), TestEr
     site.await_block("203.0.113.7", first_ms + 1 + 10 * MINUTE_MS).await.map(drop)
 }
 
-/// Only a first offence can be backdated, so the example shows two steps, and a copy with short times shows all three.
+/// Only a first offence can be backdated, so the policy `ssh` shows two steps, and a copy with short times shows all three.
 async fn escalates(site: &mut Site<'_>) -> Result<(), TestError> {
     let (ssh, ftp) = ("198.51.100.22", "198.51.100.21");
     site.offend("ssh", ssh, now_ms() + BRIEF_MS - 10 * MINUTE_MS, 10 * MINUTE_MS).await?;

@@ -127,8 +127,8 @@ async fn rotation_with_one_good_server_makes_no_dead_letter() {
 
 #[tokio::test]
 async fn only_a_path_from_a_record_can_be_the_fault_of_the_record() {
-    let listed = json!({ "at": "/height", "table": { "2": "2" }, "otherwise": "other" });
-    let from_record = json!({ "at": "/height" });
+    let listed = json!("${{2: '2'}[?record.height].orValue('other')}");
+    let from_record = json!("${record.height}");
     for (rule, status, dead_letters) in
         [(&listed, 404, ""), (&from_record, 500, ""), (&from_record, 404, "2-0")]
     {

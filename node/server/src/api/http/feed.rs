@@ -154,7 +154,7 @@ fn record(
 
 /// The filter fields come from the item, so filters also match rejected events.
 fn filter_fields(item: &TxLeaf) -> Option<FilterFields> {
-    let signed = views::event_of(&item.item)?;
+    let signed = item.item.event()?;
     let fields = signed.event();
     let (kind, value) = normalize_subject(&fields.entity_kind, &fields.entity_value);
     let trace = fields.trace.clone().unwrap_or_default();

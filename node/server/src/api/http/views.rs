@@ -8,10 +8,8 @@ use base64::engine::general_purpose::STANDARD;
 use cybermesh_api::json::types::{Event, Outcome};
 use cybermesh_api::json::{event, outcome};
 use cybermesh_api::pb;
-use cybermesh_proto::consensus::{Decision, Item};
-use cybermesh_proto::event::SignedEvent;
+use cybermesh_proto::consensus::Decision;
 use cybermesh_proto::hash::sha256;
-use cybermesh_proto::message::SignedRedrive;
 use cybermesh_proto::receipt::TxLeaf;
 use cybermesh_service::problem::Problem;
 use serde::Serialize;
@@ -140,15 +138,6 @@ pub(super) fn row_proof(reply: &pb::RowReply) -> RowProof {
     RowProof { row: base64(&reply.proof), decision: reply.decision.as_ref().map(proof) }
 }
 
-/// Returns the event in an item. For a redrive, the result is the retried event.
-pub(super) fn event_of(item: &Item) -> Option<SignedEvent> {
-    match item {
-        Item::Event(bytes) => SignedEvent::decode(bytes.as_slice()).ok(),
-        Item::Redrive(bytes) => SignedRedrive::decode(bytes.as_slice()).and_then(|one| one.origin()).ok(),
-        _ => None,
-    }
-}
-
 /// An item of a block with its outcome.
 #[derive(Serialize, ToSchema)]
 #[schema(as = Item)]
@@ -170,7 +159,7 @@ pub(super) fn item(height: u64, leaf: &TxLeaf) -> ItemView {
         kind: leaf.item.kind().name(),
         id: leaf.item.identity().map(|id| id.to_string()).ok(),
         outcome: outcome(leaf.outcome),
-        event: event_of(&leaf.item).map(|signed| event(&signed)),
+        event: leaf.item.event().map(|signed| event(&signed)),
     }
 }
 

@@ -97,7 +97,7 @@ pub async fn many_rules(plan: &Plan, rules: u64, slack: u32) -> Result<Table, Te
         fill(site, rules).await?;
         let mut figures = Vec::new();
         for home in ["an empty home", "its stored rules"] {
-            site.kill(AGENT);
+            site.programs.kill(AGENT);
             shell("nft flush ruleset")?;
             let started = Instant::now();
             site.start_agent(PATH, &["--nftables"])?;
@@ -121,7 +121,10 @@ pub async fn many_rules(plan: &Plan, rules: u64, slack: u32) -> Result<Table, Te
             ));
         }
         figures::check(figures, slack)?;
-        Ok(vec![("peak memory of the agent", format!("{:.0} MB", memory_mb(site.pid(AGENT)?, "VmHWM:")?))])
+        Ok(vec![(
+            "peak memory of the agent",
+            format!("{:.0} MB", memory_mb(site.programs.pid(AGENT)?, "VmHWM:")?),
+        )])
     })
     .await
 }
@@ -141,7 +144,7 @@ pub async fn footprint(plan: &Plan, rules: u64) -> Result<Table, TestError> {
         })
         .await?;
         let size = std::fs::metadata(&stripped)?.len() as f64 / 1e6;
-        let pid = site.pid(AGENT)?;
+        let pid = site.programs.pid(AGENT)?;
         let figures = [
             Figure::new("stripped size of cybermesh-agent", size, 15.0, " MB"),
             Figure::new(format!("memory with {rules} rules"), memory_mb(pid, "VmRSS:")?, 30.0, " MB"),

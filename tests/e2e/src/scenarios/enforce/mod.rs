@@ -5,6 +5,7 @@
 
 pub mod benchmarks;
 pub mod churn;
+pub mod detectors;
 pub mod differential;
 pub mod fleet;
 pub mod isolation;

@@ -4,15 +4,16 @@
 //!   outside                      this process's namespace: the host            inside
 //!   198.18.0.0/15  10.78.0.2 ─── 10.78.0.1                  10.79.0.1 ─── 10.79.0.2
 //!   2001:db8::/32  fd78::2       fd78::1                    fd79::1       fd79::2
+//!   203.0.113.0/24
 //! ```
 //!
-//! Every address of the two ranges is local in `outside`, so a socket there can send from it. Each probe goes one way
+//! Every address of the three ranges is local in `outside`, so a socket there can send from it. Each probe goes one way
 //! only, so it passes exactly one hook of the host.
 
 use std::fs::File;
 use std::io::{self, ErrorKind, Read as _};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, TcpListener, TcpStream, UdpSocket};
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Command, Output, Stdio};
 use std::time::Duration;
 
 use crate::TestError;
@@ -130,6 +131,7 @@ impl Network {
     pub(super) fn new() -> Result<Self, TestError> {
         ensure(is_isolated(), || "this process is in the host's network".into())?;
         let local = "ip route add local 198.18.0.0/15 dev lo; ip route add local 2001:db8::/32 dev lo
+                     ip route add local 203.0.113.0/24 dev lo
                      echo 1 >/proc/sys/net/ipv6/ip_nonlocal_bind";
         let network = Self { outside: Namespace::new(78, local)?, inside: Namespace::new(79, "")? };
         shell(
@@ -211,6 +213,11 @@ impl Network {
             }
         }
         Ok(arrived)
+    }
+
+    /// Runs a program in the outside namespace, and waits for its end.
+    pub(super) fn run_outside(&self, command: &mut Command) -> io::Result<Output> {
+        self.outside.enter(|| command.output())
     }
 
     /// Opens a TCP connection from an outside address to a port of the host.

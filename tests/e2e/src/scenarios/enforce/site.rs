@@ -1,11 +1,10 @@
 //! A cluster with a protected host, an operator, and the programs that run on that host.
 
-use std::collections::BTreeMap;
 use std::fmt::Display;
-use std::fs::{self, File};
+use std::fs;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
+use std::process::Command;
+use std::time::Duration;
 
 use cybermesh::produce::{Producer, SignatureMode};
 use cybermesh_executor::rows::{AgentRow, RuleAction, RuleRow};
@@ -17,17 +16,17 @@ use cybermesh_proto::message::pb::event::v1::{Event, RuleRequest};
 use cybermesh_server::home::ProducerPlan;
 use cybermesh_service::time::now_ms;
 use prost::Message as _;
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::Signal;
 use serde_json::Value;
-use tokio::time::{MissedTickBehavior, interval};
 
 use super::network::Network;
 use super::violation;
-use crate::cluster::{TENANT, TIMEOUT, producer};
+use crate::cluster::{TENANT, producer};
 use crate::error::ensure;
 use crate::load::{Load, finding};
 use crate::machines::Machines;
 use crate::operator::{govern, run_cli};
+use crate::programs::{Programs, Wait};
 use crate::scenarios::stream_fanout::certified;
 use crate::{Plan, TestCluster, TestError};
 
@@ -43,33 +42,14 @@ pub(super) const DAY_MS: u64 = 86_400_000;
 pub(super) const ACK_MIN_MS: u64 = 300;
 /// With this quiet period, no agent falls silent during a scenario.
 pub(super) const LONG_QUIET_MS: u64 = 600_000;
-/// The interval between checks of a condition.
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The number of events in flight while many rules are made.
 const IN_FLIGHT: usize = 2000;
-
-/// A program on the host. Dropping the value ends the program.
-struct Process {
-    child: Child,
-    end: Signal,
-}
-
-impl Drop for Process {
-    fn drop(&mut self) {
-        // The id of a process that has been waited for may belong to another one.
-        if matches!(self.child.try_wait(), Ok(None))
-            && kill_process(Pid::from_child(&self.child), self.end).is_ok()
-        {
-            drop(self.child.wait());
-        }
-    }
-}
 
 /// Everything that a scenario acts on.
 pub(super) struct Site<'a> {
     pub(super) cluster: &'a mut TestCluster,
     pub(super) network: Network,
-    processes: BTreeMap<String, Process>,
+    pub(super) programs: Programs,
     /// The next sequence number of the operator.
     seq: u64,
 }
@@ -89,7 +69,8 @@ pub(super) async fn run<T>(
     let machines = if plan.brokers.is_none() { Some(Machines::new(&plan, 4)?) } else { None };
     let plan = machines.as_ref().map_or(&plan, |machines| &machines.plan);
     TestCluster::run(plan, async |cluster| {
-        scenario(&mut Site { cluster, network, processes: BTreeMap::new(), seq: 1 }).await
+        let programs = Programs::new(&cluster.local.folder);
+        scenario(&mut Site { cluster, network, programs, seq: 1 }).await
     })
     .await
 }
@@ -124,52 +105,18 @@ impl Site<'_> {
         self.cluster.local.folder.join(name)
     }
 
-    /// Waits until `condition` is true. The call fails after [`TIMEOUT`], or when a node or another program exits.
+    /// Waits until `condition` is true. The call fails after a timeout, or when a node or another program exits.
     pub(super) async fn until(
         &mut self,
         what: &str,
         mut condition: impl AsyncFnMut(&Self) -> Result<bool, TestError>,
     ) -> Result<(), TestError> {
-        let started = Instant::now();
-        let mut ticks = interval(POLL_INTERVAL);
-        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut wait = Wait::new(what);
         while !condition(self).await? {
-            ticks.tick().await;
             self.cluster.check_alive()?;
-            for (name, process) in &mut self.processes {
-                let exit = process.child.try_wait()?;
-                ensure(exit.is_none(), || format!("{name} exited unexpectedly; see {name}.log"))?;
-            }
-            ensure(started.elapsed() < TIMEOUT, || format!("timed out waiting until {what}"))?;
+            wait.tick(&mut self.programs).await?;
         }
         Ok(())
-    }
-
-    /// Starts a program, which gets SIGTERM when the calling thread ends. The output goes to `NAME.log`.
-    pub(super) fn spawn(&mut self, name: &str, command: &Command, end: Signal) -> Result<(), TestError> {
-        let log = File::options().create(true).append(true).open(self.file(&format!("{name}.log")))?;
-        let child = Command::new("setpriv")
-            .args(["--pdeathsig", "TERM"])
-            .arg(command.get_program())
-            .args(command.get_args())
-            .envs(command.get_envs().filter_map(|(name, value)| Some((name, value?))))
-            .current_dir(&self.cluster.local.folder)
-            .stdin(Stdio::null())
-            .stdout(log.try_clone()?)
-            .stderr(log)
-            .spawn()?;
-        self.processes.insert(name.to_owned(), Process { child, end });
-        Ok(())
-    }
-
-    /// Ends a program. An agent gets SIGKILL.
-    pub(super) fn kill(&mut self, name: &str) {
-        self.processes.remove(name);
-    }
-
-    pub(super) fn pid(&self, name: &str) -> Result<u32, TestError> {
-        let process = self.processes.get(name).ok_or_else(|| violation(format!("{name} is not running")))?;
-        Ok(process.child.id())
     }
 
     /// Runs a command that two administrators sign, and returns the file of the new ticket.
@@ -209,7 +156,7 @@ impl Site<'_> {
     ) -> Result<(), TestError> {
         let (group, name) = path.rsplit_once('/').ok_or_else(|| violation("an agent's path has no name"))?;
         command.args(["--home", name, "--name", name, "--join"]).arg(self.ticket_file(group)).args(outputs);
-        self.spawn(name, &command, Signal::KILL)
+        self.programs.spawn(name, &command, Signal::KILL)
     }
 
     /// Sets the periods of acknowledgements, which are minutes by default.

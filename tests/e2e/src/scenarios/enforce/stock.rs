@@ -1,7 +1,6 @@
 //! Lets Debian's unmodified programs enforce the rules. The agent itself does not touch the kernel here.
 
 use std::net::{IpAddr, UdpSocket};
-use std::process::Command;
 use std::time::Duration;
 
 use cybermesh_service::time::now_ms;
@@ -13,6 +12,7 @@ use super::lists::{KEYS, LISTEN, STREAM_KEY};
 use super::network::{Way, v4, v6};
 use super::site::{self, Site};
 use crate::error::ensure;
+use crate::programs::{command_in, unpacked};
 use crate::{Plan, TestError};
 
 /// The port of the web servers.
@@ -89,16 +89,10 @@ four 0 A 198.18.0.9
 six 0 AAAA 2001:db8::9
 ";
 
-/// Starts a program that `scripts/enforcers.sh` has unpacked. SIGTERM also ends its workers.
+/// Starts a program of `scripts/unpack.sh enforcers`. SIGTERM also ends its workers.
 fn start(site: &mut Site<'_>, program: &str, arguments: &[&str]) -> Result<(), TestError> {
-    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../../scripts/enforcers.sh");
-    let found = Command::new(script).output()?;
-    ensure(found.status.success(), || "scripts/enforcers.sh has not unpacked the programs".into())?;
-    let tree = String::from_utf8_lossy(&found.stdout).trim().to_owned();
-    let triple = format!("{}-linux-gnu", std::env::consts::ARCH);
-    let mut command = Command::new(format!("{tree}/usr/{program}"));
-    command.args(arguments).env("LD_LIBRARY_PATH", format!("{tree}/usr/lib/{triple}:{tree}/lib/{triple}"));
-    site.spawn(program.rsplit('/').next().unwrap_or(program), &command, Signal::TERM)
+    let mut command = command_in(&unpacked("enforcers")?, program);
+    site.programs.spawn(program, command.args(arguments), Signal::TERM)
 }
 
 /// Denies an address and a /29 of IPv4, and an address and a /125 of IPv6, and lifts them again. `blocks` tells
@@ -136,7 +130,7 @@ pub async fn bouncer(plan: &Plan) -> Result<Table, TestError> {
         site.write("bouncer.keys", KEYS)?;
         site.enrol(&["--listen", LISTEN, "--bouncer-keys", "bouncer.keys"]).await?;
         site.write("bouncer.yaml", &format!("{BOUNCER}api_url: http://{LISTEN}/\napi_key: {STREAM_KEY}\n"))?;
-        start(site, "bin/crowdsec-firewall-bouncer", &["-c", "bouncer.yaml"])?;
+        start(site, "crowdsec-firewall-bouncer", &["-c", "bouncer.yaml"])?;
         let mut table =
             block_and_unblock(site, async |site, source| Ok(Some(!site.network.passes(source)?))).await?;
 
@@ -166,7 +160,7 @@ pub async fn nginx(plan: &Plan) -> Result<Table, TestError> {
         enrol_with_file(site, "nginx", "test ! -s nginx.pid || kill -HUP $(cat nginx.pid)").await?;
         site.write("nginx.conf", NGINX)?;
         let folder = site.file("").display().to_string();
-        start(site, "sbin/nginx", &["-p", &folder, "-e", "stderr", "-c", "nginx.conf"])?;
+        start(site, "nginx", &["-p", &folder, "-e", "stderr", "-c", "nginx.conf"])?;
         block_and_unblock(site, is_forbidden).await
     })
     .await
@@ -182,7 +176,7 @@ pub async fn haproxy(plan: &Plan) -> Result<Table, TestError> {
             until [ $(loads) -gt $before ]; do kill -USR2 $(cat haproxy.pid) || exit 1; sleep 0.5; done";
         enrol_with_file(site, "plain", reload).await?;
         site.write("haproxy.cfg", HAPROXY)?;
-        start(site, "sbin/haproxy", &["-W", "-db", "-f", "haproxy.cfg", "-p", "haproxy.pid"])?;
+        start(site, "haproxy", &["-W", "-db", "-f", "haproxy.cfg", "-p", "haproxy.pid"])?;
         block_and_unblock(site, is_forbidden).await
     })
     .await
@@ -214,7 +208,7 @@ pub async fn unbound(plan: &Plan) -> Result<Table, TestError> {
         site.enrol(&["--listen", LISTEN]).await?;
         site.write("unbound.conf", &format!("{UNBOUND}    url: http://{LISTEN}/lists/rpz\n"))?;
         site.write("example.zone", ZONE)?;
-        start(site, "sbin/unbound", &["-d", "-c", "unbound.conf"])?;
+        start(site, "unbound", &["-d", "-c", "unbound.conf"])?;
         let subjects = ["evil.example".to_owned(), format!("{}/29", v4(8)), v6(9).to_string()];
         for (command, code) in [(None, NO_ERROR), (Some("deny"), NO_SUCH_NAME), (Some("lift"), NO_ERROR)] {
             for (command, subject) in

@@ -1,0 +1,57 @@
+# yaml-language-server: $schema=policy.schema.json
+#
+# Blocks the attackers in the notices of the preset `zeek`, if their address cannot be forged.
+# The policy `defaults` of every chain spares private ranges and public resolvers. Add your own with `never_block`.
+policy:
+  name: zeek
+  version: 1.0.0
+  tenant: "*"
+  rules:
+    - name: guessing
+      condition: event.labels.detector == "zeek" && event.labels.role == "attacker" && event.labels.handshake == "true"
+      action: block
+      for: [1h, 4h, 1d] # the first, the second and later offences
+    # The address may be forged, so an operator decides.
+    - name: attack
+      condition: >-
+        event.labels.detector == "zeek" && event.labels.role == "attacker" && event.labels.handshake != "true"
+        && event.severity_id >= 4
+      action: propose
+      for: 1d
+    - name: unproven
+      condition: event.labels.detector == "zeek"
+      require: event.labels.role == "attacker" && event.labels.handshake == "true"
+      action: ignore
+  tests:
+    - name: password guessing blocks
+      event:
+        type: Ids.Alert.v1
+        entity_kind: ip
+        entity_value: 203.0.113.7
+        severity_id: 4
+        labels: {detector: zeek, handshake: "true", role: attacker}
+      expect: block
+    - name: an SQL injection is proposed
+      event:
+        type: Ids.Alert.v1
+        entity_kind: ip
+        entity_value: 203.0.113.7
+        severity_id: 4
+        labels: {detector: zeek, handshake: "false", role: attacker}
+      expect: propose
+    - name: a scan is ignored
+      event:
+        type: Ids.Alert.v1
+        entity_kind: ip
+        entity_value: 203.0.113.7
+        severity_id: 3
+        labels: {detector: zeek, handshake: "false", role: attacker}
+      expect: ignore
+    - name: a victim is ignored
+      event:
+        type: Ids.Alert.v1
+        entity_kind: ip
+        entity_value: 203.0.113.7
+        severity_id: 4
+        labels: {detector: zeek, handshake: "false", role: bystander}
+      expect: ignore

@@ -1,0 +1,231 @@
+//! Turns the bytes of a record into the value that expressions call `record`.
+//!
+//! Attackers write parts of logs, and must not hide by getting their records refused. The parser therefore repairs what
+//! a detector may copy into its JSON: invalid UTF-8, lone surrogates, control characters, deep nesting and long strings.
+//! The parser refuses only a record above 1 MiB, and JSON that is still invalid after the repair.
+
+use std::borrow::Cow;
+use std::collections::BTreeSet;
+use std::fmt;
+
+use cybermesh_ingest::source::Record;
+use cybermesh_proto::{Code, Refusal};
+use regex::Regex;
+use serde::Deserializer as _;
+use serde::de::{IgnoredAny, MapAccess, Visitor};
+use serde_json::{Map, Value};
+
+use crate::rules::Rules;
+
+/// A record has at most 1 MiB, the broker's default limit. The parsed JSON is about ten times larger.
+pub(crate) const RECORD_BYTES_MAX: usize = 1024 * 1024;
+/// A long string keeps 2 KiB at each end, so that its length cannot exhaust the budget of an expression.
+const STRING_END_BYTES: usize = 2048;
+/// The repair keeps 100 levels of nesting, because serde_json refuses more than 127.
+const DEPTH_MAX: usize = 100;
+/// The prefix of Kafka headers that carry CloudEvents attributes.
+const ATTRIBUTE_PREFIX: &str = "ce_";
+/// The field in which `journalctl -o json` has the line.
+const MESSAGE: &str = "MESSAGE";
+
+/// A parsed record.
+pub(crate) struct Document<'a> {
+    pub(crate) value: Value,
+    /// The record's text, after any repair.
+    pub(crate) text: Cow<'a, str>,
+    pub(crate) is_json: bool,
+    /// Whether the text is only the member `data` of the value.
+    pub(crate) is_data: bool,
+}
+
+/// The parser of one source.
+#[derive(Clone, Debug)]
+pub(crate) struct Parser {
+    patterns: Vec<Regex>,
+    reads_headers: bool,
+    /// The members of a record that the mapping reads, if these are known. Skipping the others saves most of the time.
+    members: Option<BTreeSet<String>>,
+}
+
+impl Parser {
+    pub(crate) fn new(rules: &Rules) -> Result<Self, String> {
+        let patterns = rules.patterns.iter().flatten().map(|pattern| Regex::new(pattern));
+        let patterns = patterns.collect::<Result<_, _>>().map_err(|error| format!("`patterns`: {error}"))?;
+        let members = if rules.schema.is_some() { None } else { named_members(&rules.texts().join("\n")) };
+        Ok(Self { patterns, reads_headers: rules.cloudevents.unwrap_or(false), members })
+    }
+
+    /// Returns `None` for a line that no pattern matches.
+    pub(crate) fn parse<'a>(&self, record: &'a Record) -> Result<Option<Document<'a>>, Refusal> {
+        let bytes = record.value.as_deref().unwrap_or_default();
+        if bytes.len() > RECORD_BYTES_MAX {
+            let note = format!("the record has {} bytes; the limit is {RECORD_BYTES_MAX}", bytes.len());
+            return Err(Refusal::new(Code::EventTooLarge, note));
+        }
+        // The strict check is several times as fast as the lossy one.
+        let mut text = str::from_utf8(bytes).map_or_else(|_| String::from_utf8_lossy(bytes), Cow::Borrowed);
+        let mut attributes = if self.reads_headers { attributes(record) } else { Map::new() };
+        let is_data = attributes.contains_key("specversion");
+        let is_json = is_data || self.patterns.is_empty() || text.starts_with('{');
+        let value = if is_data {
+            let data = if text.is_empty() { Value::Null } else { json(&mut text, None)? };
+            attributes.insert("data".into(), data);
+            Some(Value::Object(attributes))
+        } else if is_json {
+            self.with_message(json(&mut text, self.members.as_ref())?)
+        } else {
+            self.groups(&text).map(Value::Object)
+        };
+        let Some(mut value) = value else { return Ok(None) };
+        // Patterns have seen the whole line, so an attacker cannot move its own words to the line's end.
+        if is_data || text.len() > STRING_END_BYTES {
+            shorten_strings(&mut value);
+        }
+        Ok(Some(Document { value, text, is_json, is_data }))
+    }
+
+    /// Adds the groups of the pattern that matches an entry of the journal. No member can pass for a group.
+    fn with_message(&self, mut value: Value) -> Option<Value> {
+        if self.patterns.is_empty() {
+            return Some(value);
+        }
+        let groups = match value.get(MESSAGE)? {
+            Value::String(line) => self.groups(line)?,
+            // journalctl prints a line with unprintable characters as an array of bytes.
+            other => self
+                .groups(&String::from_utf8_lossy(&serde_json::from_value::<Vec<u8>>(other.clone()).ok()?))?,
+        };
+        let members = value.as_object_mut()?;
+        for name in self.patterns.iter().flat_map(Regex::capture_names).flatten() {
+            members.remove(name);
+        }
+        members.extend(groups);
+        Some(value)
+    }
+
+    /// Returns the named groups of the first pattern that matches.
+    fn groups(&self, line: &str) -> Option<Map<String, Value>> {
+        let line = line.trim_end_matches(['\r', '\n']);
+        let (pattern, found) =
+            self.patterns.iter().find_map(|pattern| Some((pattern, pattern.captures(line)?)))?;
+        let names = pattern.capture_names().flatten();
+        Some(names.filter_map(|name| Some((name.to_owned(), found.name(name)?.as_str().into()))).collect())
+    }
+}
+
+/// Returns each NAME of `record.NAME` and `record.?NAME`, or `None` if the expressions use `record` in another way.
+fn named_members(expressions: &str) -> Option<BTreeSet<String>> {
+    let mut members = BTreeSet::from([MESSAGE.to_owned()]);
+    for (start, word) in expressions.match_indices("record") {
+        let path = expressions.get(start..)?.strip_prefix(word)?.strip_prefix('.')?.trim_start_matches('?');
+        let rest = path.trim_start_matches(|next: char| next.is_ascii_alphanumeric() || next == '_');
+        let name = path.strip_suffix(rest)?;
+        // A bracket makes the name a method of the whole record, and a comment may hide that bracket.
+        if name.is_empty() || ["(", "//"].iter().any(|next| rest.trim_start().starts_with(next)) {
+            return None;
+        }
+        members.insert(name.to_owned());
+    }
+    Some(members)
+}
+
+/// Parses JSON, and replaces `text` if it needs a repair.
+fn json(text: &mut Cow<'_, str>, members: Option<&BTreeSet<String>>) -> Result<Value, Refusal> {
+    if let Some(members) = members {
+        let mut parser = serde_json::Deserializer::from_str(text);
+        if let Ok(value) = parser.deserialize_map(Selection(members))
+            && parser.end().is_ok()
+        {
+            return Ok(value);
+        }
+    }
+    let error = match serde_json::from_str(text) {
+        Ok(value) => return Ok(value),
+        Err(error) => error,
+    };
+    *text = Cow::Owned(repaired(text));
+    serde_json::from_str(text)
+        .map_err(|_| Refusal::new(Code::EventMalformed, format!("the record is not valid JSON: {error}")))
+}
+
+/// Reads only these members of an object.
+struct Selection<'a>(&'a BTreeSet<String>);
+
+impl<'de> Visitor<'de> for Selection<'_> {
+    type Value = Value;
+
+    fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str("an object")
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, mut members: A) -> Result<Value, A::Error> {
+        let mut object = Map::new();
+        while let Some(name) = members.next_key::<&str>()? {
+            if self.0.contains(name) {
+                object.insert(name.to_owned(), members.next_value()?);
+            } else {
+                members.next_value::<IgnoredAny>()?;
+            }
+        }
+        Ok(Value::Object(object))
+    }
+}
+
+/// Replaces escaped surrogates and control characters in strings by U+FFFD, and too deep values by `null`. The repair
+/// never moves the end of a string, so text cannot become structure.
+fn repaired(text: &str) -> String {
+    let mut result = String::with_capacity(text.len());
+    let (mut depth, mut in_string) = (0_usize, false);
+    let mut rest = text.chars();
+    while let Some(character) = rest.next() {
+        let (length, was_too_deep) = (result.len(), depth > DEPTH_MAX);
+        result.push(character);
+        match character {
+            '"' => in_string = !in_string,
+            '\\' if in_string && is_surrogate(rest.as_str()) => {
+                rest.nth(4);
+                result.push_str("ufffd");
+            }
+            '\\' if in_string => result.extend(rest.next()),
+            ..' ' if in_string => result.replace_range(length.., "\u{fffd}"),
+            '[' | '{' if !in_string => depth = depth.saturating_add(1),
+            ']' | '}' if !in_string => depth = depth.saturating_sub(1),
+            _ => {}
+        }
+        if was_too_deep || depth > DEPTH_MAX {
+            result.replace_range(length.., if was_too_deep { "" } else { "null" });
+        }
+    }
+    result
+}
+
+/// Returns whether the text after a backslash begins with `uD800` to `uDFFF`.
+fn is_surrogate(escape: &str) -> bool {
+    let digits = escape.strip_prefix('u').and_then(|rest| rest.get(..4));
+    matches!(digits.map(|digits| u16::from_str_radix(digits, 16)), Some(Ok(0xd800..=0xdfff)))
+}
+
+/// Removes the middle of each long string. The parser's limit on nesting bounds the recursion.
+fn shorten_strings(value: &mut Value) {
+    match value {
+        Value::String(text) => {
+            let from = text.floor_char_boundary(STRING_END_BYTES);
+            let to = text.ceil_char_boundary(text.len().saturating_sub(STRING_END_BYTES));
+            if from < to {
+                text.replace_range(from..to, "…");
+            }
+        }
+        Value::Array(items) => items.iter_mut().for_each(shorten_strings),
+        Value::Object(members) => members.values_mut().for_each(shorten_strings),
+        _ => {}
+    }
+}
+
+/// Extracts the CloudEvents attributes from the record's headers.
+fn attributes(record: &Record) -> Map<String, Value> {
+    let attribute = |(name, value): &(String, Option<Vec<u8>>)| {
+        let text = String::from_utf8_lossy(value.as_deref()?);
+        Some((name.strip_prefix(ATTRIBUTE_PREFIX)?.to_owned(), Value::from(text)))
+    };
+    record.headers.iter().filter_map(attribute).collect()
+}

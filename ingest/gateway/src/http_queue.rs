@@ -1,0 +1,210 @@
+//! The task of one HTTP source: it maps the queued requests, numbers their events in batches, and settles them.
+//!
+//! The task accepts a request only while a node answers, and then finishes all its records, even if the client has
+//! left. A request that was not accepted has given no event, so its client can repeat it. Only a crash or a stop with
+//! events in flight leaves a gap in the sequence numbers.
+
+use std::collections::BTreeMap;
+use std::iter::Enumerate;
+use std::sync::Arc;
+
+use cybermesh_client::submitter::{Fate, Submitter};
+use cybermesh_client::{BATCH_EVENTS_MAX, Counter, UnsignedEvent, unused_seq};
+use cybermesh_ingest::source::Record;
+use cybermesh_proto::message::pb::event::v1::Event;
+use cybermesh_proto::{Code, Refusal};
+use cybermesh_service::Failure;
+use cybermesh_service::process::blocking;
+use serde::Serialize;
+use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot, watch};
+
+use crate::DirectSource;
+use crate::http_body::Records;
+
+/// A batch ends after 16,384 records, so that its events do not wait behind a flood of filtered records.
+const BATCH_RECORDS_MAX: usize = 16_384;
+/// A report lists 8 events and 4 refusals of 320 bytes, because Fluent Bit reads only 4 KiB of an answer.
+const LISTED_EVENTS_MAX: usize = 8;
+const LISTED_REFUSALS_MAX: usize = 4;
+const DETAIL_BYTES_MAX: usize = 320;
+
+/// A request that waits for its turn, or whose records are being mapped.
+pub(crate) struct Request {
+    pub(crate) records: Enumerate<Records>,
+    /// The headers and the time of arrival, which all records share.
+    pub(crate) envelope: Record,
+    /// The signal that the task takes the request. The client's handler withdraws the request by closing the channel.
+    pub(crate) accepted: Option<oneshot::Sender<()>>,
+    pub(crate) report: watch::Sender<Report>,
+    pub(crate) _memory: OwnedSemaphorePermit,
+}
+
+/// The account of a request, and the body of its answer.
+#[derive(Clone, Default, Serialize)]
+pub(crate) struct Report {
+    pub(crate) records: usize,
+    pub(crate) filtered: usize,
+    pub(crate) refused: usize,
+    /// The records that are not mapped yet, and the events that are not final.
+    pub(crate) pending: usize,
+    /// The number of final events for each outcome.
+    pub(crate) outcomes: BTreeMap<&'static str, usize>,
+    pub(crate) events: Vec<Decided>,
+    pub(crate) refusals: Vec<Refused>,
+}
+
+#[derive(Clone, Serialize)]
+pub(crate) struct Decided {
+    record: usize,
+    pub(crate) id: String,
+    outcome: &'static str,
+    height: u64,
+}
+
+#[derive(Clone, Serialize)]
+pub(crate) struct Refused {
+    record: usize,
+    #[serde(serialize_with = "code_name")]
+    pub(crate) code: Code,
+    pub(crate) detail: String,
+}
+
+fn code_name<S: serde::Serializer>(code: &Code, serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.serialize_str(code.name())
+}
+
+impl Report {
+    fn add_mapped(&mut self, events: usize) {
+        self.pending = self.pending.saturating_add(events).saturating_sub(1);
+        self.filtered = self.filtered.saturating_add(usize::from(events == 0));
+    }
+
+    fn add_decided(&mut self, event: Decided) {
+        self.pending = self.pending.saturating_sub(1);
+        let count = self.outcomes.entry(event.outcome).or_default();
+        *count = count.saturating_add(1);
+        if self.events.len() < LISTED_EVENTS_MAX {
+            self.events.push(event);
+        }
+    }
+
+    fn add_refused(&mut self, record: usize, Refusal { code, note, .. }: &Refusal) {
+        self.pending = self.pending.saturating_sub(1);
+        self.refused = self.refused.saturating_add(1);
+        if self.refusals.len() < LISTED_REFUSALS_MAX {
+            let detail = note.split_at(note.floor_char_boundary(DETAIL_BYTES_MAX)).0.to_owned();
+            self.refusals.push(Refused { record, code: *code, detail });
+        }
+    }
+}
+
+/// An event that waits for its sequence number.
+struct Mapped {
+    fields: Event,
+    /// The index of the record in its request.
+    record: usize,
+    report: watch::Sender<Report>,
+}
+
+impl Mapped {
+    fn refuse(&self, source: &DirectSource, refusal: &Refusal) {
+        source.mapping.tally().refuse_event();
+        self.report.send_modify(|report| report.add_refused(self.record, refusal));
+    }
+}
+
+/// The work that has no sequence numbers yet.
+struct Backlog {
+    source: Arc<DirectSource>,
+    requests: mpsc::Receiver<Request>,
+    current: Option<Request>,
+    mapped: Vec<Mapped>,
+}
+
+impl Backlog {
+    /// Maps records until a batch is full or no request waits. The function blocks.
+    fn fill(mut self) -> Self {
+        for _ in 0..BATCH_RECORDS_MAX {
+            if self.mapped.len() >= BATCH_EVENTS_MAX {
+                break;
+            }
+            let Some(mut request) = self.current.take().or_else(|| self.requests.try_recv().ok()) else {
+                break;
+            };
+            let is_withdrawn = request.accepted.take().is_some_and(|accepted| accepted.send(()).is_err());
+            if !is_withdrawn && let Some((record, value)) = request.records.next() {
+                request.envelope.value = Some(value.into());
+                self.map(record, &request);
+                self.current = Some(request);
+            }
+        }
+        self
+    }
+
+    fn map(&mut self, record: usize, Request { envelope, report, .. }: &Request) {
+        match self.source.mapping.events(envelope) {
+            Ok(events) => {
+                report.send_modify(|report| report.add_mapped(events.len()));
+                self.mapped.extend(events.into_iter().map(|fields| Mapped {
+                    fields,
+                    record,
+                    report: report.clone(),
+                }));
+            }
+            Err(refusal) => report.send_modify(|report| report.add_refused(record, &refusal)),
+        }
+    }
+}
+
+/// Serves the queue of a source until its sender is dropped. The requests that arrive during a batch share the next.
+pub(crate) async fn submit_batches(
+    source: Arc<DirectSource>,
+    mut submitter: Submitter,
+    mut counter: Counter,
+    requests: mpsc::Receiver<Request>,
+) -> Result<(), Failure> {
+    let mut backlog = Backlog { source: Arc::clone(&source), requests, current: None, mapped: Vec::new() };
+    loop {
+        if backlog.current.is_none() && backlog.mapped.is_empty() {
+            let Some(request) = backlog.requests.recv().await else { return Ok(()) };
+            backlog.current = Some(request);
+        }
+        let state = submitter.state().await;
+        backlog = blocking(move || backlog.fill()).await?;
+        if backlog.mapped.is_empty() {
+            continue;
+        }
+        let highest_seq = state.stream.top;
+        let mut next_seq = unused_seq(counter.next_seq, highest_seq);
+        if next_seq != counter.next_seq {
+            tracing::warn!(event = "gateway_numbers_skipped", source = source.name.as_str(), highest_seq);
+        }
+        let (mut events, mut batch) = (Vec::new(), Vec::new());
+        for mapped in backlog.mapped.drain(..backlog.mapped.len().min(BATCH_EVENTS_MAX)) {
+            let event = UnsignedEvent::new(mapped.fields.clone(), submitter.kid(), source.stream, next_seq);
+            match event.and_then(|event| state.check(&event).map(|()| event)) {
+                Ok(event) => {
+                    next_seq = next_seq.saturating_add(1);
+                    events.push(event);
+                    batch.push(mapped);
+                }
+                Err(refusal) => mapped.refuse(&source, &refusal),
+            }
+        }
+        counter = blocking(move || counter.advance_to(next_seq).map(|()| counter)).await??;
+        let fates = submitter.settle(&events).await?;
+        for ((mapped, event), fate) in batch.into_iter().zip(events).zip(fates) {
+            match fate {
+                Fate::Decided { outcome, height } => {
+                    let (record, id, outcome) = (mapped.record, event.id.to_string(), outcome.name());
+                    mapped
+                        .report
+                        .send_modify(|report| report.add_decided(Decided { record, id, outcome, height }));
+                }
+                Fate::Refused(refusal) => mapped.refuse(&source, &refusal),
+                // Another program has used the number, so the event gets a new one.
+                Fate::NumberTaken => backlog.mapped.push(mapped),
+            }
+        }
+    }
+}

@@ -1,0 +1,101 @@
+//! The signing keys of the sources, each with the chain's `deny` rules for it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use cybermesh_client::submitter::first_recent_state;
+use cybermesh_client::{Counter, DenyRules, KeySigner};
+use cybermesh_service::Failure;
+use tokio::sync::watch;
+use tokio::time::{MissedTickBehavior, interval};
+
+use crate::Settings;
+
+/// Kafka sources and sockets learn of a changed policy within 5 s. The other sources read the policies for each batch.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The facts of one start that the configuration file does not contain.
+pub struct Start<'a> {
+    /// The folder at which the relative paths of the settings begin.
+    pub folder: &'a Path,
+    /// The key file of the sources that have no `key`.
+    pub key_file: &'a Path,
+    /// Opens a key file.
+    pub open_key: &'a dyn Fn(&Path) -> Result<KeySigner, Failure>,
+    /// The first sequence number of a socket that has no counter file.
+    pub first_seq: Option<u64>,
+}
+
+/// An open key.
+pub(crate) struct Key {
+    /// The key file, beside which the files of its sources lie by default.
+    pub(crate) file: PathBuf,
+    pub(crate) signer: Arc<KeySigner>,
+    /// The newest proven rules, with the time of their decision.
+    proven: watch::Sender<Option<(u64, Arc<DenyRules>)>>,
+}
+
+impl Key {
+    /// Returns the counter file of a stream: the configured one, or else one beside the key file.
+    pub(crate) fn counter_path(&self, configured: Option<&Path>, folder: &Path, stream: u32) -> PathBuf {
+        configured.map_or_else(|| Counter::default_path(&self.file, stream), |path| folder.join(path))
+    }
+
+    /// Returns the newest rules that a node has proven to this process.
+    pub(crate) fn deny_rules(&self) -> Option<Arc<DenyRules>> {
+        self.proven.borrow().as_ref().map(|(_, rules)| Arc::clone(rules))
+    }
+
+    /// Asks the nodes for the rules. Without an answer, the known rules stay.
+    pub(crate) async fn read_deny_rules(&self) {
+        match first_recent_state(&self.signer, 0).await {
+            Ok(state)
+                if self.proven.borrow().as_ref().is_some_and(|(at_ms, _)| *at_ms > state.decided_at_ms) => {}
+            Ok(state) => {
+                drop(self.proven.send_replace(Some((state.decided_at_ms, Arc::new(state.deny_rules)))))
+            }
+            Err(error) => tracing::debug!(event = "gateway_policies_unread", error),
+        }
+    }
+
+    /// Keeps the rules up to date, without end.
+    pub(crate) async fn follow_deny_rules(&self) {
+        let mut ticks = interval(REFRESH_INTERVAL);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        loop {
+            ticks.tick().await;
+            self.read_deny_rules().await;
+        }
+    }
+}
+
+/// The open keys, by the setting `key` of their sources.
+pub(crate) struct Keys(BTreeMap<Option<PathBuf>, Arc<Key>>);
+
+impl Keys {
+    /// Opens each key file once.
+    pub(crate) fn open(settings: &Settings, start: &Start<'_>) -> Result<Self, Failure> {
+        let mut keys = BTreeMap::new();
+        let of_topics = settings.sources.iter().map(|source| &source.key);
+        for setting in settings.single_stream_keys().chain(of_topics).collect::<BTreeSet<_>>() {
+            let file =
+                setting.as_ref().map_or_else(|| start.key_file.to_owned(), |file| start.folder.join(file));
+            let signer = Arc::new((start.open_key)(&file)?);
+            keys.insert(setting.clone(), Arc::new(Key { file, signer, proven: watch::Sender::new(None) }));
+        }
+        Ok(Self(keys))
+    }
+
+    /// Returns the key of a source with this setting.
+    pub(crate) fn of(&self, setting: &Option<PathBuf>) -> Result<&Arc<Key>, Failure> {
+        self.0.get(setting).ok_or_else(|| Failure::usage("a source has no open key", "report this as a bug"))
+    }
+
+    /// Returns the keys of the sources with these settings, each once.
+    pub(crate) fn among<'s>(&self, settings: impl Iterator<Item = &'s Option<PathBuf>>) -> Vec<&Key> {
+        let settings: BTreeSet<_> = settings.collect();
+        settings.into_iter().filter_map(|setting| self.0.get(setting)).map(Arc::as_ref).collect()
+    }
+}

@@ -1,0 +1,145 @@
+//! Reads systemd's journal through `journalctl --follow`, from a saved journal cursor.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::io::{self, BufReader};
+use std::process::{Child, Command, Stdio};
+use std::sync::mpsc::{Receiver, TryRecvError, sync_channel};
+
+use cybermesh_client::BATCH_EVENTS_MAX;
+use cybermesh_service::time::now_ms;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use super::lines::{Line, Log};
+use crate::StartAt;
+use crate::cursor::Position;
+
+/// An entry has at most 128 KiB, twice an event, so the two queues of a batch's length take at most 64 MiB.
+const ENTRY_BYTES_MAX: u64 = 128 * 1024;
+
+/// The progress in the journal.
+#[derive(Clone, Serialize, Deserialize)]
+pub(super) struct Bookmark {
+    /// The time at which the source starts while it has finished no entry.
+    since_ms: u64,
+    /// The journal's cursor of the last finished entry.
+    cursor: Option<String>,
+    /// The number of entries up to that one. The numbers serve as positions, because journal cursors have no order.
+    entries: u64,
+}
+
+/// A running `journalctl`.
+struct Process {
+    child: Child,
+    output: Receiver<Line>,
+    /// The number of the last entry received.
+    entries: u64,
+    /// The cursor of the finished entry with which the output begins.
+    repeated: Option<String>,
+}
+
+impl Drop for Process {
+    fn drop(&mut self) {
+        if let Err(error) = self.child.kill().and_then(|()| self.child.wait()) {
+            tracing::warn!(event = "gateway_journalctl_left", %error);
+        }
+    }
+}
+
+/// The reader of the entries that match.
+pub(super) struct Journal {
+    matches: Vec<String>,
+    bookmark: Bookmark,
+    process: Option<Process>,
+    /// The unfinished entries with their cursors. An overlong entry has none.
+    unfinished: VecDeque<(Line, Option<String>)>,
+}
+
+impl Journal {
+    /// Continues at the bookmark, or else starts as `begin` specifies.
+    pub(super) fn open(matches: &[String], bookmark: Option<Bookmark>, begin: StartAt) -> io::Result<Self> {
+        let since_ms = if begin == StartAt::Newest { now_ms() } else { 0 };
+        let bookmark = bookmark.unwrap_or(Bookmark { since_ms, cursor: None, entries: 0 });
+        let process = Some(start(matches, &bookmark)?);
+        Ok(Self { matches: matches.to_vec(), bookmark, process, unfinished: VecDeque::new() })
+    }
+}
+
+fn start(matches: &[String], bookmark: &Bookmark) -> io::Result<Process> {
+    // `--after-cursor` would hide that the entry is gone, and some versions then skip the next one.
+    let from = match &bookmark.cursor {
+        Some(cursor) => format!("--cursor={cursor}"),
+        None => format!("--since=@{}.{:03}", bookmark.since_ms / 1000, bookmark.since_ms % 1000),
+    };
+    let mut command = Command::new("journalctl");
+    // Without `--all`, a field beyond 4 KiB has no value, so a long user name would hide its entry.
+    command.args(["--follow", "--no-tail", "--all", "--output=json", &from]).args(matches);
+    let spawned = command.stdin(Stdio::null()).stdout(Stdio::piped()).spawn();
+    let mut child = spawned.map_err(|error| io::Error::other(format!("cannot run journalctl: {error}")))?;
+    let mut input = BufReader::new(child.stdout.take().ok_or(io::ErrorKind::BrokenPipe)?);
+    let (lines, output) = sync_channel(BATCH_EVENTS_MAX);
+    std::thread::Builder::new().name("journalctl".into()).spawn(move || {
+        while let Ok(Some(line)) = Line::read(&mut input, Position::default(), ENTRY_BYTES_MAX)
+            && lines.send(line).is_ok()
+        {}
+    })?;
+    Ok(Process { child, output, entries: bookmark.entries, repeated: bookmark.cursor.clone() })
+}
+
+/// Sorts the fields of an entry, and returns its cursor. Each run of `journalctl` prints the fields in another order,
+/// which would give the entry another event.
+fn normalize(text: &mut Vec<u8>) -> Option<String> {
+    let fields: BTreeMap<String, Value> = serde_json::from_slice(text).ok()?;
+    *text = serde_json::to_vec(&fields).ok()?;
+    fields.get("__CURSOR")?.as_str().map(str::to_owned)
+}
+
+impl Log for Journal {
+    fn read(&mut self, _: Option<Position>) -> io::Result<(String, Vec<Line>)> {
+        let mut process = match self.process.take() {
+            Some(process) => process,
+            None => start(&self.matches, &self.bookmark)?,
+        };
+        while self.unfinished.len() < BATCH_EVENTS_MAX {
+            let mut line = match process.output.try_recv() {
+                Ok(line) => line,
+                Err(TryRecvError::Empty) => break,
+                Err(TryRecvError::Disconnected) => {
+                    self.unfinished.clear();
+                    return Err(io::Error::other(
+                        "journalctl has ended; check the matches, and that this user is in the group systemd-journal",
+                    ));
+                }
+            };
+            let cursor = normalize(&mut line.text);
+            match process.repeated.take() {
+                Some(repeated) if cursor.as_ref() == Some(&repeated) => continue,
+                Some(_) => tracing::warn!(
+                    event = "gateway_lines_lost",
+                    file = "journal",
+                    note = "the journal has deleted the last finished entry, and perhaps later ones"
+                ),
+                None => {}
+            }
+            line.offset = process.entries;
+            process.entries = process.entries.saturating_add(1);
+            line.position = Position(0, process.entries);
+            self.unfinished.push_back((line, cursor));
+        }
+        self.process = Some(process);
+        Ok(("journal".into(), self.unfinished.iter().map(|(line, _)| line.clone()).collect()))
+    }
+
+    fn advance(&mut self, to: Position) {
+        let finished = self.unfinished.partition_point(|(line, _)| line.position <= to);
+        if let Some((line, cursor)) = self.unfinished.drain(..finished).rfind(|(_, cursor)| cursor.is_some())
+        {
+            self.bookmark.entries = line.position.1;
+            self.bookmark.cursor = cursor;
+        }
+    }
+
+    fn bookmark(&self) -> serde_json::Result<Value> {
+        serde_json::to_value(&self.bookmark)
+    }
+}

@@ -1,0 +1,158 @@
+//! The entries of a Redis stream: their records, their sizes and their dead letters.
+
+use std::collections::BTreeMap;
+
+use cybermesh_client::BATCH_EVENTS_MAX;
+use cybermesh_ingest::source::Record;
+use cybermesh_proto::Refusal;
+use redis::{Cmd, ParsingError, Value};
+
+use crate::Mapping;
+use crate::cursor::{MappedRecord, Position};
+use crate::log_source::{DEAD_LETTER_BYTES_MAX, REASON_CHARS_MAX};
+
+/// The field that contains an entry's record.
+const RECORD_FIELD: &[u8] = b"json";
+/// A read aims at 16 MiB at most, the size of a full batch of the largest events.
+const READ_BYTES: usize = 16 * 1024 * 1024;
+/// Each field counts 16 bytes beyond its name and value, so that empty fields are bounded too.
+const FIELD_OVERHEAD: usize = 16;
+
+/// An entry of a Redis stream.
+#[derive(Clone, Debug)]
+pub(super) struct Entry {
+    /// The ID, whose first part is the time at which Redis added the entry, unless the writer chose it.
+    pub(super) id: Position,
+    /// The names and values of the fields. Only a deleted entry that is pending in a consumer group has none.
+    pub(super) fields: Vec<(Vec<u8>, Vec<u8>)>,
+}
+
+impl Entry {
+    /// Maps the field `json`, or else the object of all fields, with the time of the ID.
+    pub(super) fn map(&self, mapping: &Mapping) -> MappedRecord {
+        if self.fields.is_empty() {
+            return (self.id, Ok(Vec::new()));
+        }
+        (
+            self.id,
+            mapping.events(&Record { value: Some(self.record()), time_ms: self.id.0, ..Record::default() }),
+        )
+    }
+
+    /// Replaces invalid UTF-8 in the fields, so that an attacker's text cannot get the entry refused.
+    pub(super) fn record(&self) -> Vec<u8> {
+        if let Some((_, json)) = self.fields.iter().find(|(name, _)| name == RECORD_FIELD) {
+            return json.clone();
+        }
+        let text = String::from_utf8_lossy;
+        let object: BTreeMap<_, _> =
+            self.fields.iter().map(|(name, value)| (text(name), text(value))).collect();
+        serde_json::to_vec(&object).unwrap_or_default()
+    }
+
+    /// Returns the command that adds the entry's dead letter to the stream `dlq`.
+    pub(super) fn dead_letter(&self, dlq: &str, refusal: &Refusal) -> Cmd {
+        let reason: String = refusal.note.chars().take(REASON_CHARS_MAX).collect();
+        let mut add = redis::cmd("XADD");
+        add.arg(dlq).arg("*").arg("cybermesh.entry").arg(self.id.to_string());
+        add.arg("cybermesh.code").arg(refusal.code.name()).arg("cybermesh.reason").arg(reason);
+        if entry_bytes(self) > DEAD_LETTER_BYTES_MAX {
+            add.arg("cybermesh.truncated").arg("true");
+        }
+        for (name, value) in truncated_fields(self) {
+            add.arg(name).arg(value);
+        }
+        add
+    }
+}
+
+fn entry_bytes(entry: &Entry) -> usize {
+    let sizes = entry.fields.iter().flat_map(|(name, value)| [FIELD_OVERHEAD, name.len(), value.len()]);
+    sizes.fold(0, usize::saturating_add)
+}
+
+/// Returns the size of the read that follows these entries. Redis cannot limit the bytes of a reply.
+pub(super) fn next_count(count: usize, entries: &[Entry]) -> usize {
+    let largest = entries.iter().map(entry_bytes).max().unwrap_or_default();
+    let fitting = READ_BYTES.checked_div(largest).unwrap_or(usize::MAX);
+    count.saturating_mul(4).min(fitting).clamp(1, BATCH_EVENTS_MAX)
+}
+
+/// Returns the fields that fit into a dead letter. The last value may lose its end.
+fn truncated_fields(entry: &Entry) -> Vec<(&[u8], &[u8])> {
+    let mut left = DEAD_LETTER_BYTES_MAX;
+    let mut fields = Vec::new();
+    for (name, value) in &entry.fields {
+        let Some(available) = left.checked_sub(name.len().saturating_add(FIELD_OVERHEAD)) else { break };
+        fields.push((name.as_slice(), value.get(..available).unwrap_or(value.as_slice())));
+        left = available.saturating_sub(value.len());
+    }
+    fields
+}
+
+pub(super) fn parse_id(text: &str) -> Result<Position, ParsingError> {
+    Position::parse(text).ok_or_else(|| "invalid ID".into())
+}
+
+/// Parses the reply of `XRANGE`. The library's own type fails on a field name that is not UTF-8.
+pub(super) fn parse_entries(reply: Vec<Value>) -> Result<Vec<Entry>, ParsingError> {
+    let mut entries = Vec::new();
+    for entry in reply {
+        let (id, words): (String, Vec<Vec<u8>>) = redis::from_redis_value(entry)?;
+        let id = parse_id(&id)?;
+        let mut words = words.into_iter();
+        entries.push(Entry { id, fields: std::iter::from_fn(|| words.next().zip(words.next())).collect() });
+    }
+    Ok(entries)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn entry_with_binary_fields_is_read() {
+        let text = |bytes: &[u8]| Value::BulkString(bytes.to_vec());
+        let fields = Value::Array(vec![text(b"\xff"), text(b""), text(b"json"), text(b"{}")]);
+        let entries = parse_entries(vec![Value::Array(vec![text(b"17-2"), fields])]).ok().unwrap();
+        let entry = entries.first().unwrap();
+        assert_eq!(entry.id, Position(17, 2));
+        assert_eq!(entry.fields, [(vec![0xff], Vec::new()), (b"json".to_vec(), b"{}".to_vec())]);
+    }
+
+    #[test]
+    fn entry_without_the_field_json_is_the_object_of_its_fields() {
+        let text = "network = 'n'\ntenant = 't'\nredis = 'redis://bus'\n[[source]]\nredis = 'in'\nnumber = 1
+            [source.event]\ntype = 'A.B.v1'\nentity_kind = 'host'\nconfidence_bp = 1\nseverity_id = 1
+            entity_value = '${record.host}'";
+        let mapping = crate::Settings::parse(text).unwrap().direct.remove(0).mapping;
+        let map = |host: &[u8]| {
+            let fields = vec![(b"port".to_vec(), b"22".to_vec()), (b"host".to_vec(), host.to_vec())];
+            Entry { id: Position(5, 0), fields }.map(&mapping).1
+        };
+        let event = map(b"b").unwrap().remove(0);
+        assert_eq!((&event.payload[..], event.created_at_ms), (&br#"{"host":"b","port":"22"}"#[..], 5));
+        assert_eq!(map(b"\xff").unwrap()[0].entity_value, r"\u{fffd}");
+    }
+
+    fn entry_of(fields: usize, value_bytes: usize) -> Entry {
+        Entry { id: Position::default(), fields: vec![(b"json".to_vec(), vec![0; value_bytes]); fields] }
+    }
+
+    #[test]
+    fn reads_grow_only_while_entries_are_small() {
+        let after = |count, bytes| next_count(count, &[entry_of(1, 1), entry_of(1, bytes)]);
+        assert_eq!([after(1, 100), after(256, 100)], [4, 256]);
+        assert_eq!([after(256, 2_000_000), after(256, READ_BYTES)], [8, 1]);
+    }
+
+    #[test]
+    fn dead_letter_keeps_only_the_start_of_a_large_entry() {
+        let lengths = |entry: Entry| -> Vec<usize> {
+            truncated_fields(&entry).iter().map(|(_, value)| value.len()).collect()
+        };
+        assert_eq!(lengths(entry_of(2, 100)), [100, 100]);
+        assert_eq!(lengths(entry_of(3, 40_000)), [40_000, 25_496]);
+        assert_eq!(lengths(entry_of(10_000, 0)).len(), 3276);
+    }
+}

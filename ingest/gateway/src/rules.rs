@@ -1,0 +1,136 @@
+//! The rules of a mapping as a file states them, and the presets that the program contains.
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+use cybermesh_mapping::{Expression, Template};
+use cybermesh_proto::event::is_label_name;
+use cybermesh_proto::limits::LABELS_MAX;
+use cybermesh_service::toml_error;
+use serde::{Deserialize, Serialize};
+
+/// The ready mapping for one detector.
+#[derive(Clone, Copy, Debug)]
+pub struct Preset {
+    /// The value of `preset` in a source.
+    pub name: &'static str,
+    /// The `number` of the source that the preset's option makes. Streams derive from it, so it must never change.
+    pub number: u32,
+    text: &'static str,
+}
+
+/// All presets.
+pub const PRESETS: [Preset; 9] = [
+    Preset { name: "suricata", number: 101, text: include_str!("../presets/suricata.toml") },
+    Preset { name: "zeek", number: 102, text: include_str!("../presets/zeek.toml") },
+    Preset { name: "wazuh", number: 103, text: include_str!("../presets/wazuh.toml") },
+    Preset { name: "falco", number: 104, text: include_str!("../presets/falco.toml") },
+    Preset { name: "sshd", number: 105, text: include_str!("../presets/sshd.toml") },
+    Preset { name: "fail2ban", number: 106, text: include_str!("../presets/fail2ban.toml") },
+    Preset { name: "crowdsec", number: 107, text: include_str!("../presets/crowdsec.toml") },
+    Preset { name: "ocsf", number: 108, text: include_str!("../presets/ocsf.toml") },
+    Preset { name: "cloudevents", number: 109, text: include_str!("../presets/cloudevents.toml") },
+];
+
+impl Preset {
+    pub(crate) fn named(name: &str) -> Result<Self, String> {
+        let unknown = || {
+            let names = PRESETS.map(|preset| preset.name).join(", ");
+            format!("no preset has the name {name}; choose one of {names}")
+        };
+        PRESETS.into_iter().find(|preset| preset.name == name).ok_or_else(unknown)
+    }
+}
+
+/// An event field that a template can set. event.proto documents the fields.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Deserialize, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Field {
+    Type,
+    SchemaVersion,
+    EntityKind,
+    EntityValue,
+    SeverityId,
+    ConfidenceBp,
+    CreatedAt,
+    Resource,
+    DeviceId,
+    CorrelationId,
+    Traceparent,
+    Tlp,
+    Layer,
+    Clearance,
+    Title,
+}
+
+impl fmt::Display for Field {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.serialize(formatter)
+    }
+}
+
+/// The fields that need a template, because they give an event its subject and its weight.
+const REQUIRED: [Field; 5] =
+    [Field::Type, Field::EntityKind, Field::EntityValue, Field::SeverityId, Field::ConfidenceBp];
+
+/// The keys of a source, or of a preset, that say how a record becomes events.
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+#[serde(default, deny_unknown_fields)]
+pub(crate) struct Rules {
+    pub(crate) patterns: Option<Vec<String>>,
+    /// Whether headers may carry the attributes of a CloudEvent.
+    pub(crate) cloudevents: Option<bool>,
+    pub(crate) when: Option<Expression>,
+    pub(crate) each: Option<Expression>,
+    /// The schema version to which the transforms bring each payload.
+    pub(crate) schema: Option<u32>,
+    /// Whether the record becomes the event's payload.
+    pub(crate) payload: Option<bool>,
+    pub(crate) event: BTreeMap<Field, Template>,
+    pub(crate) labels: BTreeMap<String, Template>,
+}
+
+impl Rules {
+    /// Takes each key that these rules lack from a preset.
+    pub(crate) fn over(self, preset: Preset) -> Result<Self, String> {
+        let base: Self = toml::from_str(preset.text)
+            .map_err(|error| format!("the preset {}, {}", preset.name, toml_error(preset.text, &error)))?;
+        Ok(Self {
+            patterns: self.patterns.or(base.patterns),
+            cloudevents: self.cloudevents.or(base.cloudevents),
+            when: self.when.or(base.when),
+            each: self.each.or(base.each),
+            schema: self.schema.or(base.schema),
+            payload: self.payload.or(base.payload),
+            event: base.event.into_iter().chain(self.event).collect(),
+            labels: base.labels.into_iter().chain(self.labels).collect(),
+        })
+    }
+
+    /// Returns the texts of all expressions and templates.
+    pub(crate) fn texts(&self) -> Vec<String> {
+        let templates = self.event.values().chain(self.labels.values()).map(Template::to_string);
+        self.when.iter().chain(&self.each).map(Expression::to_string).chain(templates).collect()
+    }
+
+    /// Refuses rules that could map no record.
+    pub(crate) fn check(&self) -> Result<(), String> {
+        if let Some(missing) = REQUIRED.iter().find(|field| !self.event.contains_key(field)) {
+            return Err(format!("{missing} has no value; set it in [source.event], or name a `preset`"));
+        }
+        if self.labels.len() > LABELS_MAX {
+            return Err(format!("an event has at most {LABELS_MAX} labels"));
+        }
+        if let Some(name) = self.labels.keys().find(|name| !is_label_name(name)) {
+            return Err(format!("the label {name} needs a name of a-z, 0-9 and _ that begins with a letter"));
+        }
+        for expression in self.when.iter().chain(&self.each) {
+            expression.check(&["record"]).map_err(|error| error.to_string())?;
+        }
+        let variables: &[&str] = if self.each.is_some() { &["record", "item"] } else { &["record"] };
+        for template in self.event.values().chain(self.labels.values()) {
+            template.check(variables).map_err(|error| error.to_string())?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,139 @@
+//! The kinds of sources, as the validated settings describe them.
+
+use std::fmt;
+use std::path::{Path, PathBuf};
+
+use serde::Deserialize;
+
+use crate::mapping::Mapping;
+use crate::stream::StartAt;
+
+/// The chain's limit on the streams of one producer.
+pub const STREAMS_MAX: u32 = 64;
+
+/// A topic of unsigned records.
+#[derive(Clone, Debug)]
+pub struct Source {
+    /// The topic name.
+    pub topic: String,
+    /// The source's number. The stream numbers derive from it, so it must never change.
+    pub number: u32,
+    /// The topic that receives the events.
+    pub to: String,
+    /// The starting point for a partition without a committed offset.
+    pub begin: StartAt,
+    /// The mapping from records to events.
+    pub mapping: Mapping,
+    /// The source's own key file.
+    pub key: Option<PathBuf>,
+}
+
+impl Source {
+    /// Returns the stream number of a partition, which does not depend on other sources. Returns `None` if
+    /// the number would fall into another source's range.
+    #[must_use]
+    pub fn stream(&self, partition: u32) -> Option<u32> {
+        (partition < STREAMS_MAX).then_some(self.number.saturating_mul(STREAMS_MAX).saturating_add(partition))
+    }
+
+    /// Returns the topic for records that cannot be mapped.
+    #[must_use]
+    pub fn dead_letter_topic(&self) -> String {
+        format!("{}.dlq", self.topic)
+    }
+}
+
+/// A source whose events go to the nodes without a broker.
+#[derive(Clone, Debug)]
+pub struct DirectSource {
+    /// The file's path, `journal` with its matches, the name of the Redis stream, or the HTTP path.
+    pub name: String,
+    /// The stream number of the events.
+    pub stream: u32,
+    /// The way by which the records arrive.
+    pub transport: Transport,
+    /// The mapping from records to events.
+    pub mapping: Mapping,
+    /// The source's own key file.
+    pub key: Option<PathBuf>,
+}
+
+impl DirectSource {
+    /// Returns the state file of a log: the configured one, or else one beside the source's key file.
+    pub(crate) fn state_file(&self, folder: &Path, default_key: &Path) -> PathBuf {
+        if let Transport::File { state: Some(path), .. } | Transport::Journal { state: Some(path), .. } =
+            &self.transport
+        {
+            return folder.join(path);
+        }
+        let key = self.key.as_ref().map_or_else(|| default_key.to_owned(), |key| folder.join(key));
+        key.with_added_extension(format!("{}.state", self.stream))
+    }
+}
+
+/// A Unix socket whose clients get their events back, numbered and signed, and deliver them themselves.
+#[derive(Clone, Debug)]
+pub struct SocketSource {
+    /// The socket to create. Every program that can open it signs with the key.
+    pub path: PathBuf,
+    /// The stream number of the events.
+    pub stream: u32,
+    /// The patterns of the types to sign.
+    pub types: Vec<String>,
+    /// Whether the socket has mode 0660 instead of 0600.
+    pub group_access: bool,
+    /// The file with the next sequence number, if it does not lie beside the key file.
+    pub counter: Option<PathBuf>,
+    /// The source's own key file.
+    pub key: Option<PathBuf>,
+}
+
+/// The way by which the records of a [`DirectSource`] arrive.
+#[derive(Clone, Debug)]
+pub enum Transport {
+    /// The gateway follows the log file that the source's name gives.
+    File {
+        /// The starting point for a source without a state file.
+        begin: StartAt,
+        /// The file with the position, if it does not lie beside the key file.
+        state: Option<PathBuf>,
+    },
+    /// The gateway follows systemd's journal.
+    Journal {
+        /// The matches for `journalctl`.
+        matches: Vec<String>,
+        /// The starting point for a source without a state file.
+        begin: StartAt,
+        /// The file with the position, if it does not lie beside the key file.
+        state: Option<PathBuf>,
+    },
+    /// The gateway reads a Redis stream.
+    Redis {
+        /// The server.
+        url: RedisUrl,
+        /// The starting point for a stream without a cursor.
+        begin: StartAt,
+        /// The consumer group through which the source reads.
+        consumer_group: Option<String>,
+    },
+    /// Clients send POST requests.
+    Http {
+        /// The file with the next sequence number, if it does not lie beside the key file.
+        counter: Option<PathBuf>,
+        /// The file with the bearer token that clients must send.
+        token_file: Option<PathBuf>,
+        /// Whether the source serves CrowdSec's routes for watchers.
+        watcher: bool,
+    },
+}
+
+/// The URL of a Redis server. `Debug` hides the text, which may contain a password.
+#[derive(Clone, Deserialize)]
+#[serde(transparent)]
+pub struct RedisUrl(pub String);
+
+impl fmt::Debug for RedisUrl {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str("RedisUrl")
+    }
+}

@@ -1,0 +1,121 @@
+//! Tells the operator what a source makes of its records, and whether their times are plausible.
+
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use cybermesh_service::time::{format_duration, utc_from_ms};
+
+/// A record's own time may differ by 5 minutes from the time of its arrival. A default chain rejects later times.
+const SKEW_MS_MAX: u64 = 5 * 60 * 1000;
+/// A source warns about times once a minute.
+const WARNING_INTERVAL: Duration = Duration::from_secs(60);
+
+/// The results of a source since the start. A record that is read again after a failure counts again.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Counts {
+    /// The events.
+    pub events: u64,
+    /// The records that rightly gave no event.
+    pub filtered: u64,
+    /// The refused records and events.
+    pub refused: u64,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    counts: Counts,
+    logged: Counts,
+    warned_at: Option<Instant>,
+}
+
+/// The counts of one source.
+#[derive(Debug)]
+pub struct Tally {
+    source: String,
+    state: Mutex<State>,
+}
+
+impl Tally {
+    pub(crate) fn new(source: &str) -> Self {
+        Self { source: source.to_owned(), state: Mutex::default() }
+    }
+
+    /// Returns the present counts.
+    #[must_use]
+    pub fn counts(&self) -> Counts {
+        self.state().counts
+    }
+
+    /// Counts a record that gave this many events, or that was refused.
+    pub(crate) fn count(&self, events: Option<usize>) {
+        let counts = &mut self.state().counts;
+        match events {
+            None => counts.refused = counts.refused.saturating_add(1),
+            Some(0) => counts.filtered = counts.filtered.saturating_add(1),
+            Some(events) => counts.events = counts.events.saturating_add(events as u64),
+        }
+    }
+
+    /// Corrects the counts for a mapped event that a later check has refused.
+    pub(crate) fn refuse_event(&self) {
+        let counts = &mut self.state().counts;
+        counts.events = counts.events.saturating_sub(1);
+        counts.refused = counts.refused.saturating_add(1);
+    }
+
+    /// Warns if a record's own time is far from the time of its arrival. Returns whether it has warned.
+    pub(crate) fn check_clock(&self, created_at_ms: u64, arrived_at_ms: u64) -> bool {
+        let skew_ms = created_at_ms.abs_diff(arrived_at_ms);
+        let mut state = self.state();
+        if skew_ms <= SKEW_MS_MAX || state.warned_at.is_some_and(|at| at.elapsed() < WARNING_INTERVAL) {
+            return false;
+        }
+        state.warned_at = Some(Instant::now());
+        let side = if created_at_ms > arrived_at_ms { "after" } else { "before" };
+        let note = format!(
+            "a record is dated {}, {} {side} its arrival, so it may block nothing; unless the source is catching up, \
+             check the detector's clock and the gateway's time zone",
+            utc_from_ms(created_at_ms),
+            format_duration(skew_ms)
+        );
+        tracing::warn!(event = "gateway_clock", source = self.source.as_str(), note);
+        true
+    }
+
+    /// Logs the counts if they have changed.
+    pub(crate) fn log(&self) {
+        let mut state = self.state();
+        if state.logged != state.counts {
+            state.logged = state.counts;
+            let Counts { events, filtered, refused } = state.counts;
+            tracing::info!(
+                event = "gateway_counts",
+                source = self.source.as_str(),
+                events,
+                filtered,
+                refused
+            );
+        }
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn time_more_than_five_minutes_off_is_reported_once() {
+        let now_ms = 1_790_000_000_000;
+        for (near, far) in [(now_ms + 300_000, now_ms + 300_001), (now_ms - 300_000, now_ms - 300_001)] {
+            let tally = Tally::new("eve.json");
+            assert_eq!(
+                [near, far, far].map(|time_ms| tally.check_clock(time_ms, now_ms)),
+                [false, true, false]
+            );
+        }
+    }
+}

@@ -1,0 +1,57 @@
+//! The chain's `deny` rules as they apply to one key, so that a producer need not sign what a block would reject.
+
+use cybermesh_executor::condition::Facts;
+use cybermesh_executor::in_force::InForce;
+use cybermesh_executor::policy::PolicyRule;
+use cybermesh_executor::rows::{Groups, Terms};
+use cybermesh_executor::subject::Subject;
+use cybermesh_proto::event_type::is_exempt;
+use cybermesh_proto::hash::sha256;
+use cybermesh_proto::message::pb::event::v1::Event;
+use cybermesh_proto::{Code, Refusal};
+
+/// The policy rules with the action `deny`, and the facts about a key that their conditions read. The default denies
+/// nothing.
+#[derive(Clone, Debug, Default)]
+pub struct DenyRules {
+    rules: Vec<(PolicyRule, String)>,
+    owner: String,
+    groups: Groups,
+    standing_bp: u16,
+    fingerprint: String,
+}
+
+impl DenyRules {
+    /// Takes the rules from the policies of the key's tenant.
+    #[must_use]
+    pub fn new(policies: &InForce, owner: &str, terms: &Terms) -> Self {
+        let rules = policies.deny_rules();
+        if rules.is_empty() {
+            return Self::default();
+        }
+        let (groups, standing_bp) = (terms.groups.clone(), terms.standing_bp);
+        let conditions: Vec<_> = rules.iter().map(|(rule, _)| (&rule.condition, &rule.require)).collect();
+        let inputs = format!("{conditions:?} {owner:?} {groups:?} {standing_bp}");
+        let fingerprint = sha256(&[inputs.as_bytes()]).to_string().chars().take(16).collect();
+        Self { rules, owner: owner.to_owned(), groups, standing_bp, fingerprint }
+    }
+
+    /// Returns a short hash that changes whenever the set of denied events may change. It is empty without rules.
+    #[must_use]
+    pub fn fingerprint(&self) -> &str {
+        &self.fingerprint
+    }
+
+    /// Refuses an event with the reason that a block would give.
+    pub fn check(&self, event: &Event) -> Result<(), Refusal> {
+        if self.rules.is_empty() || is_exempt(&event.r#type) {
+            return Ok(());
+        }
+        let subject = Subject::parse(&event.entity_kind, &event.entity_value);
+        let facts = Facts::new(event, subject.as_ref(), &self.owner, &self.groups, self.standing_bp);
+        match self.rules.iter().find(|(rule, _)| rule.matches(&facts)) {
+            Some((_, reason)) => Err(Refusal::new(Code::PolicyDenied, reason.clone())),
+            None => Ok(()),
+        }
+    }
+}

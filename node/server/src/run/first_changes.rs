@@ -1,0 +1,74 @@
+//! Submits the governance transactions that the administrators signed when they created the chain.
+//!
+//! Only the first node's home has them, so no block contains one twice. A file stays until its transaction is decided,
+//! also across restarts. The chain checks these transactions like all others.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use cybermesh_engine::{EngineHandle, NodeState, Submitter};
+use cybermesh_proto::consensus::ItemKind;
+use cybermesh_proto::limits::GOVERNANCE_BYTES_MAX;
+use cybermesh_proto::{Code, Digest, ItemId};
+use cybermesh_service::files;
+use cybermesh_state::StateError;
+use tokio::sync::watch;
+use tokio::time::timeout;
+
+/// The node repeats an undecided transaction every 500 ms.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// The folder has at most 64 files, four times the policies of a tenant.
+const FILES_MAX: usize = 64;
+
+/// Runs until the node stops.
+pub(super) async fn run(folder: PathBuf, engine: EngineHandle, mut stopped: watch::Receiver<bool>) {
+    let entries = fs::read_dir(folder).into_iter().flatten().flatten();
+    let mut open: Vec<_> = entries.take(FILES_MAX).map(|entry| entry.path()).collect();
+    open.sort();
+    while timeout(POLL_INTERVAL, stopped.wait_for(|stop| *stop)).await.is_err() {
+        if engine.status.borrow().state != NodeState::Ready {
+            continue;
+        }
+        for file in std::mem::take(&mut open) {
+            match submit(&engine, &file).await {
+                Ok(Some(Code::GovernanceApplied)) => {
+                    tracing::info!(event = "first_change_decided", file = %file.display());
+                }
+                Ok(Some(code)) => {
+                    let (code, cause) = (code.name(), code.meaning());
+                    tracing::error!(event = "first_change_failed", file = %file.display(), code, cause);
+                }
+                Ok(None) => open.push(file),
+                Err(cause) => tracing::error!(event = "first_change_failed", file = %file.display(), cause),
+            }
+        }
+    }
+}
+
+/// Returns the final outcome once the transaction has one, and then removes its file.
+async fn submit(engine: &EngineHandle, file: &Path) -> Result<Option<Code>, String> {
+    let bytes = files::read(file, GOVERNANCE_BYTES_MAX).map_err(|failure| failure.to_string())?;
+    let outcome = match engine.submit(Submitter::Principal(Digest::ZERO), ItemKind::Governance, bytes).await {
+        Ok(admitted) => final_outcome(engine, &admitted.id).map_err(|error| error.to_string())?,
+        Err(refusal) if refusal.code == Code::GovernanceRepeated => Some(refusal.code),
+        Err(refusal)
+            if matches!(refusal.code, Code::MempoolFull | Code::NodeNotReady | Code::NodeStopping) =>
+        {
+            None
+        }
+        Err(refusal) => return Err(refusal.to_string()),
+    };
+    if outcome.is_some() {
+        fs::remove_file(file).map_err(|error| error.to_string())?;
+    }
+    Ok(outcome)
+}
+
+fn final_outcome(engine: &EngineHandle, id: &ItemId) -> Result<Option<Code>, StateError> {
+    if !engine.state.has_final_outcome(id)? {
+        return Ok(None);
+    }
+    let Some(first) = engine.state.positions_of(id)?.into_iter().next() else { return Ok(None) };
+    Ok(engine.state.item(first.height, first.index)?.and_then(|item| Code::from_number(item.outcome)))
+}

@@ -1,0 +1,84 @@
+//! The options that choose the sources of `cybermesh gateway` and of `cybermesh gateway check`.
+
+use std::path::{Path, PathBuf};
+
+use clap::{ArgGroup, Args};
+use cybermesh_gateway::{CONFIG_REMEDY, Settings};
+use cybermesh_service::{Failure, files};
+use ipnet::IpNet;
+
+/// The configuration file has at most 1 MiB, enough for thousands of templates.
+const CONFIG_BYTES_MAX: usize = 1024 * 1024;
+
+/// A configuration file, or the logs of detectors that have a preset.
+#[derive(Args)]
+#[command(group(ArgGroup::new("source_options").required(true).multiple(true)))]
+#[command(group(ArgGroup::new("presets").multiple(true).conflicts_with("config")))]
+pub(super) struct SourceArgs {
+    /// Configuration file with the sources and their mappings to events.
+    #[arg(long, value_name = "FILE", group = "source_options")]
+    pub(super) config: Option<PathBuf>,
+    /// Read the alerts in Suricata's eve.json.
+    #[arg(long, value_name = "FILE", groups = ["source_options", "presets"])]
+    suricata: Option<String>,
+    /// Read Zeek's notice.log, in JSON.
+    #[arg(long, value_name = "FILE", groups = ["source_options", "presets"])]
+    zeek: Option<String>,
+    /// Read Wazuh's alerts.json.
+    #[arg(long, value_name = "FILE", groups = ["source_options", "presets"])]
+    wazuh: Option<String>,
+    /// Read Falco's JSON output.
+    #[arg(long, value_name = "FILE", groups = ["source_options", "presets"])]
+    falco: Option<String>,
+    /// Read the failed logins in a text log such as auth.log, or with `journal` in the journal.
+    #[arg(long, value_name = "FILE", groups = ["source_options", "presets"])]
+    sshd: Option<String>,
+    /// Read the file that CyberMesh's action for fail2ban writes.
+    #[arg(long, value_name = "FILE", groups = ["source_options", "presets"])]
+    fail2ban: Option<String>,
+    /// Read OCSF findings, one on each line.
+    #[arg(long, value_name = "FILE", groups = ["source_options", "presets"])]
+    ocsf: Option<String>,
+    /// Listen on this address for CrowdSec, which logs in as a watcher.
+    #[arg(long, value_name = "IP:PORT", groups = ["source_options", "presets"])]
+    crowdsec: Option<String>,
+    /// One of your own networks, such as 192.168.0.0/16 (repeatable). Presets never blame an address in it.
+    #[arg(long, value_name = "PREFIX", group = "presets")]
+    home_network: Vec<IpNet>,
+    /// Zone of the times that name none, such as Europe/Berlin or +01:00. The default is this machine's zone.
+    #[arg(long, value_name = "ZONE", group = "presets")]
+    time_zone: Option<String>,
+}
+
+impl SourceArgs {
+    /// Returns the settings. A configuration file names its own network and tenant.
+    pub(super) fn settings(&self, network: &str, tenant: &str) -> Result<Settings, Failure> {
+        if let Some(file) = &self.config {
+            return read_config(file);
+        }
+        let options = [
+            ("suricata", &self.suricata),
+            ("zeek", &self.zeek),
+            ("wazuh", &self.wazuh),
+            ("falco", &self.falco),
+            ("sshd", &self.sshd),
+            ("fail2ban", &self.fail2ban),
+            ("crowdsec", &self.crowdsec),
+            ("ocsf", &self.ocsf),
+        ];
+        let sources: Vec<_> =
+            options.iter().filter_map(|(preset, place)| Some((*preset, place.as_deref()?))).collect();
+        let settings =
+            Settings::from_presets(network, tenant, &self.home_network, self.time_zone.as_deref(), &sources);
+        settings.map_err(|refusal| {
+            Failure::usage(refusal.note, "correct the option; see `cybermesh gateway --help`")
+        })
+    }
+}
+
+pub(in crate::cli) fn read_config(file: &Path) -> Result<Settings, Failure> {
+    let text = files::read(file, CONFIG_BYTES_MAX)?;
+    let refused = |refusal| Failure::refused(format!("{} is invalid", file.display()), refusal);
+    let settings = Settings::parse(&String::from_utf8_lossy(&text));
+    settings.map_err(refused).map_err(|failure| failure.with_remedy(CONFIG_REMEDY))
+}

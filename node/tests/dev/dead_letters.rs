@@ -1,0 +1,311 @@
+//! Migrates denied events, and retries forged, refused and unmapped records, all on one cluster.
+
+use std::process::{Command, Stdio};
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use cybermesh::produce::Producer;
+use cybermesh_ingest::kafka::{Connection, Sender, TopicPartition};
+use cybermesh_ingest::source::{Record, dead_letter};
+use cybermesh_keys::Signer as _;
+use cybermesh_proto::event::SignedEvent;
+use cybermesh_proto::message::pb::control::v1::{ControlRecord, DeadLetter, Leaf};
+use cybermesh_proto::message::pb::event::v1::Event;
+use cybermesh_proto::{Code, Height, Refusal};
+use cybermesh_server::home::open_keys;
+use cybermesh_service::SetupError;
+use prost::Message as _;
+use serde_json::{Value, json};
+
+use super::{Dev, finding};
+
+const TOPIC: &str = "ai.anomalies.v1";
+/// The events fill more than one page of a block's items.
+const DENIED: u64 = 120;
+
+const POLICY: &str = r#"policy:
+  name: versions
+  version: 1.0.0
+  tenant: acme
+  rules:
+    - {name: old, condition: 'event.type == "Door.Open.v1" && event.schema_version < 3', action: deny}
+    - {name: vault, condition: event.labels.door == "vault-1", action: block, for: 1h}
+  quotas:
+    - {condition: event.type == "Door.Knock.v1", per: producer, events: 1/h}
+"#;
+
+const GATEWAY: &str = r#"network = "cybermesh"
+tenant = "acme"
+
+[[source]]
+file = "doors.log"
+number = 1
+begin = "oldest"
+preset = "ocsf"
+
+[[transform]]
+type = "Door.Open.v1"
+from = 1
+to = 2
+payload = '{"door": data.name}'
+
+[[transform]]
+type = "Door.Open.v1"
+from = 2
+to = 3
+labels = { door = "${data.door}" }
+"#;
+
+struct Scene {
+    dev: Dev,
+    producer: Producer,
+    sender: Sender,
+}
+
+impl Scene {
+    fn write(&self, topic: &str, record: &Record) {
+        self.sender.send(topic, record, 0).unwrap();
+        while self.sender.delivery_reports().is_empty() {}
+    }
+
+    /// Writes a dead letter as a node or the gateway does.
+    fn refuse(&self, topic: &str, value: &[u8], code: Code) {
+        let letter = dead_letter(topic, 0, &record(value), &Refusal::new(code, "by the test"));
+        self.write(&format!("{topic}.dlq"), &letter);
+    }
+
+    fn sign(&mut self, event_type: &str, subject: &str, payload: &Value) -> Vec<u8> {
+        let (content_type, payload) = ("application/json".into(), payload.to_string().into());
+        let event = Event { r#type: event_type.into(), content_type, payload, ..finding(subject, 0) };
+        self.producer.sign(event).unwrap()
+    }
+
+    fn await_listed(&self, options: &str, result: &str) -> Value {
+        let words: Vec<_> = ["dlq", "list"].into_iter().chain(options.split(' ')).collect();
+        self.dev.until(&words, |list| list["result"] == result)
+    }
+}
+
+fn record(value: &[u8]) -> Record {
+    Record { value: Some(value.to_vec()), ..Record::default() }
+}
+
+fn id(event: &[u8]) -> String {
+    SignedEvent::decode(event).unwrap().id().to_string()
+}
+
+/// Renders the record about an event, as the forwarder and the streams do.
+fn event_record(page: &Value) -> Value {
+    let found =
+        page["records"].as_array().unwrap().iter().find(|record| record["topic"] == "control.events.v1");
+    let bytes = STANDARD.decode(found.unwrap()["record"].as_str().unwrap()).unwrap();
+    cybermesh_api::json::record(Height::ZERO, 0, 0, &ControlRecord::decode(&bytes[..]).unwrap().leaf.unwrap())
+}
+
+/// Returns the number of redrives with an outcome.
+fn redrives(answer: &Value, outcome: &str) -> u64 {
+    let rows = answer["redrives"].as_array().unwrap_or_else(|| panic!("{answer}")).iter();
+    let rows = rows.filter(|row| row["outcome"] == outcome);
+    rows.map(|row| row["events"].as_str().unwrap().parse::<u64>().unwrap()).sum()
+}
+
+#[test]
+fn dead_letters_are_migrated_retried_with_backoff_and_read_from_the_gateway() {
+    let dev = Dev::start("25800");
+    dev.line("keys create ops.key --role service --open-keys");
+    dev.govern(&["gov", "propose", "register-key", "ops.key.pub", "--tenant", "acme", "--owner", "ops"]);
+    std::fs::write(dev.path("versions.yaml"), POLICY).unwrap();
+    std::fs::write(dev.path("gateway.toml"), GATEWAY).unwrap();
+    let add = "policy add versions.yaml --key administrators/admin-1.key --key administrators/admin-2.key";
+    dev.expect(add, "outcome", "governance.applied");
+    let keys =
+        open_keys::<SetupError>(&dev.path("producers/edge-1.key"), || panic!("the key is open")).unwrap();
+    let connection = Connection { bootstrap: dev.endpoints.brokers.join(","), ..Connection::default() };
+    let (producer, sender) = (Producer::new(keys, "cybermesh", "acme"), Sender::new(&connection).unwrap());
+    let mut scene = Scene { dev, producer, sender };
+
+    let migrated = denied_events_are_migrated_through_two_versions(&mut scene);
+    every_view_of_a_migrated_event_names_the_operator(&scene.dev, &migrated);
+    forged_seq_used_does_not_displace_a_refused_record(&mut scene);
+    forged_dead_letters_do_not_hinder_the_redrive_of_a_rejected_event(&mut scene);
+    forged_count_of_attempts_does_not_end_the_retries_unseen(&mut scene);
+    control_characters_of_a_forged_code_are_replaced(&scene);
+    event_over_its_quota_is_watched_for_a_bounded_time(&mut scene);
+    record_of_a_gateways_topic_is_written_again_only_once(&scene);
+    unreadable_line_of_a_log_is_listed_without_an_option(&scene);
+}
+
+/// Returns the id of the event whose new label makes a rule.
+fn denied_events_are_migrated_through_two_versions(scene: &mut Scene) -> String {
+    let mut events: Vec<_> = (1..=DENIED)
+        .map(|door| {
+            scene.sign(
+                "Door.Open.v1",
+                &format!("203.0.113.{door}"),
+                &json!({ "name": format!("vault-{door}") }),
+            )
+        })
+        .collect();
+    events.push(scene.sign("Door.Open.v1", "203.0.113.200", &json!({})));
+    for event in &events {
+        scene.sender.send(TOPIC, &record(event), 0).unwrap();
+    }
+    scene.await_listed("--status open", "121 dead letters");
+    scene.sender.delivery_reports();
+    let retry =
+        "dlq retry --all --topic control.dlq.v1 --key ops.key --migrate-to 3 --transforms gateway.toml";
+    let (exit, answer) = scene.dev.ask_with_exit(&Vec::from_iter(retry.split(' ')));
+    assert_eq!((exit, redrives(&answer, "redrive.applied")), (Some(1), DENIED), "{answer}");
+    assert!(answer["redrives"][0]["because"].to_string().contains("cannot migrate the event"), "{answer}");
+    assert_eq!(redrives(&scene.dev.line(retry), "not needed"), DENIED);
+    scene.await_listed("--status applied", "120 dead letters");
+    let open = scene.await_listed("--status open", "1 dead letter");
+    assert_eq!(open["dead_letters"][0]["subject"], "ip 203.0.113.200");
+    id(&events[0])
+}
+
+fn every_view_of_a_migrated_event_names_the_operator(dev: &Dev, event: &str) {
+    let keys = open_keys::<SetupError>(&dev.path("ops.key"), || panic!("the key is open")).unwrap();
+    let operator = keys.bundle().kid().to_string();
+    let expected = (json!({ "operator": operator, "from_version": 1 }), json!({ "door": "vault-1" }));
+    dev.line(&format!("receipt save {event} --out migrated.cmr"));
+    let page = dev.get(&format!("/v1/events/{event}?records=true"));
+    let (why, verified) = (dev.line(&format!("event why {event}")), dev.line("verify receipt migrated.cmr"));
+    for view in [&why, &verified, &page["event"]] {
+        assert_eq!((view["migration"].clone(), view["labels"].clone()), expected, "{view}");
+    }
+    assert_eq!([&why["payload"], &verified["payload"]], [r#"{"door":"vault-1"}"#; 2]);
+    let record = event_record(&page);
+    assert_eq!(
+        (record["event"]["migration"].clone(), record["event"]["labels"].clone()),
+        expected,
+        "{record}"
+    );
+    assert_eq!((&record["event"]["data"], &record["event"]["schema_version"]), (&expected.1, &json!(3)));
+    let rule = dev.line("rule explain 203.0.113.1").to_string();
+    assert!(rule.contains("after a migration") && rule.contains("migrated by"), "{rule}");
+    assert_eq!(dev.line("policy whatif versions.yaml --since 1h")["migrated"], DENIED);
+}
+
+fn forged_seq_used_does_not_displace_a_refused_record(scene: &mut Scene) {
+    let event = scene.sign("Door.Close.v1", "203.0.113.201", &json!({}));
+    // The dead letters have no key, so the forgeries follow the real one in some partition or in another.
+    for code in [Code::EventSeqUsed, Code::AuthnDenyUnknownKey, Code::EventSeqUsed] {
+        scene.refuse(TOPIC, &event, code);
+    }
+    let answer = scene.dev.line(&format!("dlq retry --all --topic {TOPIC}"));
+    assert_eq!(answer["result"], "records written again: 1", "{answer}");
+    scene.dev.until(&["event", "why", &id(&event)], |why| why["outcome"] == "event.applied");
+}
+
+/// Some forgeries claim another code, and the others would spend all attempts on invalid signatures.
+fn forged_dead_letters_do_not_hinder_the_redrive_of_a_rejected_event(scene: &mut Scene) {
+    let event = scene.sign("Door.Open.v1", "203.0.113.202", &json!({ "name": "gate" }));
+    scene.write(TOPIC, &record(&event));
+    scene.await_listed("--status open --code policy.denied", "2 dead letters");
+    let forgeries = (1..6).map(|flip| (Code::PolicyDenied, flip));
+    for (code, flip) in forgeries.chain([(Code::EventSeqUsed, 0), (Code::EventDatedAhead, 0)]) {
+        let mut original = event.clone();
+        *original.last_mut().unwrap() ^= flip;
+        let outcome = code.number().into();
+        let value = DeadLetter { outcome, original, ..DeadLetter::default() }.encode_to_vec();
+        let leaf = Some(Leaf { topic: "control.dlq.v1".into(), seq: 1, value, ..Leaf::default() });
+        scene.write(
+            "control.dlq.v1",
+            &record(&ControlRecord { leaf, ..ControlRecord::default() }.encode_to_vec()),
+        );
+    }
+    let retry = "dlq retry --all --key ops.key --migrate-to 3 --transforms gateway.toml";
+    let answer = scene.dev.line(&format!("{retry} --code event.seq_used --code event.dated_ahead"));
+    assert_eq!(redrives(&answer, "not redriven"), 2, "{answer}");
+    assert!(answer["redrives"][0]["because"].to_string().contains("with policy.denied, not"), "{answer}");
+    scene.dev.expect(&format!("event why {}", id(&event)), "outcome", "policy.denied");
+    assert_eq!(redrives(&scene.dev.line(&format!("{retry} --topic control.dlq.v1")), "redrive.applied"), 6);
+    scene.dev.expect(&format!("event why {}", id(&event)), "outcome", "redrive.applied");
+}
+
+fn forged_count_of_attempts_does_not_end_the_retries_unseen(scene: &mut Scene) {
+    let event = scene.sign("Door.Close.v1", "203.0.113.205", &json!({}));
+    let code = Code::AuthnDenyRevoked;
+    let headers = vec![("cybermesh.attempt".into(), Some(b"5".to_vec()))];
+    let forged = dead_letter(TOPIC, 0, &Record { headers, ..record(&event) }, &Refusal::new(code, "forged"));
+    scene.write(&format!("{TOPIC}.dlq"), &forged);
+    let retry = ["dlq", "retry", "--all", "--code", code.name()];
+    let (exit, answer) = scene.dev.ask_with_exit(&retry);
+    assert!(exit == Some(1) && answer["given_up"].to_string().contains("ai.anomalies.v1.dlq/"), "{answer}");
+    scene.refuse(TOPIC, &event, code);
+    assert_eq!(scene.dev.ask(&retry)["result"], "records written again: 1");
+}
+
+fn control_characters_of_a_forged_code_are_replaced(scene: &Scene) {
+    let mut forged = dead_letter("bells", 0, &record(b"{}"), &Refusal::new(Code::EventField, "forged"));
+    for (_, value) in forged.headers.iter_mut().filter(|(name, _)| name == "cybermesh.code") {
+        *value = Some(b"\x1b[2J".to_vec());
+    }
+    scene.write("bells.dlq", &forged);
+    let listed = &scene.await_listed("--topic bells", "1 dead letter")["dead_letters"][0];
+    let shown = scene.dev.line(&format!("dlq show {}", listed["name"].as_str().unwrap()));
+    for view in [listed, &shown, &scene.dev.line("dlq stats --topic bells")["codes"][0]] {
+        assert_eq!(view["code"], "\u{fffd}[2J", "{view}");
+    }
+}
+
+fn event_over_its_quota_is_watched_for_a_bounded_time(scene: &mut Scene) {
+    let retry = "dlq retry --all --code quota.exceeded --within";
+    let first = scene.sign("Door.Knock.v1", "203.0.113.203", &json!({}));
+    scene.refuse(TOPIC, &first, Code::QuotaExceeded);
+    assert_eq!(scene.dev.line(&format!("{retry} 100")).get("still_open"), None);
+    scene.dev.expect(&format!("event why {}", id(&first)), "outcome", "event.applied");
+
+    let second = scene.sign("Door.Knock.v1", "203.0.113.204", &json!({}));
+    scene.refuse(TOPIC, &second, Code::QuotaExceeded);
+    scene.dev.expect(&format!("{retry} 1"), "still_open", "1: ");
+}
+
+fn record_of_a_gateways_topic_is_written_again_only_once(scene: &Scene) {
+    scene.dev.expect("dlq list --topic alrets", "error", "matches no topic");
+    scene.write("alerts", &record(b"{}"));
+    scene.refuse("alerts", b"{}", Code::EventField);
+    let listed = scene.await_listed("--topic alerts --status open", "1 dead letter");
+    let name = listed["dead_letters"][0]["name"].as_str().unwrap();
+    scene.dev.expect(&format!("dlq show {name}"), "record", "{}");
+    for written in ["records written again: 1", "records written again: 0"] {
+        scene.dev.expect("dlq retry --all --topic alerts", "result", written);
+    }
+    scene.dev.expect("dlq retry --all --topic alerts", "already_retried", "1: ");
+    scene.await_listed("--topic alerts --status retried", "1 dead letter");
+
+    // The same key puts the next dead letter right behind a mark that names it.
+    let letter = dead_letter("sirens", 0, &record(b"{}"), &Refusal::new(Code::EventField, "by the test"));
+    let letter = Record { key: Some(vec![1]), ..letter };
+    scene.write("sirens.dlq", &letter);
+    let listed = scene.await_listed("--topic sirens", "1 dead letter");
+    let partition = listed["dead_letters"][0]["name"].as_str().unwrap().split(['/', '@']).nth(1).unwrap();
+    let place = TopicPartition { topic: "sirens.dlq".into(), partition: partition.parse().unwrap() };
+    scene.sender.write_all(&[(place, b"cybermesh.retried 2".to_vec())]).unwrap();
+    scene.write("sirens.dlq", &letter);
+    scene.await_listed("--topic sirens --status open", "2 dead letters");
+}
+
+fn unreadable_line_of_a_log_is_listed_without_an_option(scene: &Scene) {
+    let dev = &scene.dev;
+    std::fs::write(dev.path("doors.log"), "no \x1b[2J JSON\n").unwrap();
+    let run_until_listed = |config: &str, options: &str, result: &str| {
+        std::fs::write(dev.path("gateway.toml"), config).unwrap();
+        let mut command = Command::new(env!("CARGO_BIN_EXE_cybermesh"));
+        command.args(["gateway", "--config", "gateway.toml"]).current_dir(dev.path(""));
+        let mut gateway = command.env_clear().stderr(Stdio::null()).spawn().unwrap();
+        let listed = scene.await_listed(options, result);
+        gateway.kill().unwrap();
+        gateway.wait().unwrap();
+        listed
+    };
+    let listed = run_until_listed(GATEWAY, "--code event.malformed", "1 dead letter");
+    let own_state = GATEWAY.replace("number = 1", "number = 2\nstate = \"doors.state\"");
+    run_until_listed(&own_state, "--code event.malformed --config gateway.toml", "2 dead letters");
+    let name = listed["dead_letters"][0]["name"].as_str().unwrap();
+    let shown = dev.expect(&format!("dlq show {name} --out line.txt"), "origin", "doors.log at offset 0");
+    assert_eq!(shown["record"], "no \u{fffd}[2J JSON");
+    assert_eq!(std::fs::read(dev.path("line.txt")).unwrap(), b"no \x1b[2J JSON");
+    dev.expect(&format!("dlq retry {name}"), "in_a_file", "1: ");
+}

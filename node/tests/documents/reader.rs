@@ -1,0 +1,142 @@
+//! A reader who copies the commands of a document into a shell, block by block.
+
+use std::fs;
+use std::io::{BufRead as _, BufReader, Write as _};
+use std::path::Path;
+use std::process::{Child, ChildStdout, Command, Stdio};
+use std::time::{Duration, Instant};
+
+use tempfile::TempDir;
+
+/// The time after which a reader gives up on an output. It is generous, so that only a stall fails a test.
+const PATIENCE: Duration = Duration::from_secs(60);
+/// The pause before a block is repeated, which leaves the processor to the cluster.
+const RETRY: Duration = Duration::from_millis(200);
+
+/// An `sh` block of a document.
+pub struct Block<'a> {
+    pub commands: &'a str,
+    /// The `text` block that follows directly, and shows a part of the output.
+    pub shown: Option<&'a str>,
+}
+
+pub fn blocks(page: &str) -> Vec<Block<'_>> {
+    let mut blocks = Vec::new();
+    for rest in page.split("```sh\n").skip(1) {
+        let (commands, after) = rest.split_once("```").unwrap();
+        let shown =
+            after.trim_start().strip_prefix("```text\n").map(|text| text.split("```").next().unwrap());
+        blocks.push(Block { commands, shown });
+    }
+    blocks
+}
+
+/// Returns whether `printed` has the lines of `shown` in their order. In `shown`, `…` stands for any part of a
+/// line. The width of a space does not matter.
+fn shows(printed: &str, shown: &str) -> bool {
+    let mut printed = printed.lines().map(single_spaces);
+    shown.lines().filter(|line| !line.is_empty()).all(|line| {
+        let pattern = single_spaces(line);
+        printed.any(|line| line_matches(&line, &pattern))
+    })
+}
+
+fn single_spaces(line: &str) -> String {
+    line.split_whitespace().collect::<Vec<_>>().join(" ")
+}
+
+fn line_matches(line: &str, pattern: &str) -> bool {
+    let Some((start, pattern)) = pattern.split_once('…') else { return line == pattern };
+    let Some(rest) = line.strip_prefix(start) else { return false };
+    (0..=rest.len()).filter_map(|at| rest.get(at..)).any(|rest| line_matches(rest, pattern))
+}
+
+/// One `bash` in an empty folder, with the program on its `PATH` and no variable of the developer.
+pub struct Reader {
+    shell: Child,
+    ends: BufReader<ChildStdout>,
+    pub folder: TempDir,
+}
+
+impl Reader {
+    /// Starts a shell on this machine. Its background jobs end with it.
+    pub fn new() -> Self {
+        let mut reader = Self::start(&["bash"]);
+        reader.run("trap 'kill $(jobs -p) 2>/dev/null; wait' EXIT");
+        reader
+    }
+
+    /// Starts a shell on the machine that `machine.sh` describes. All its processes end with it.
+    pub fn on_own_machine() -> Self {
+        let namespaces = ["--map-root-user", "--net", "--mount-proc", "--pid", "--kill-child"];
+        let mut reader = Self::start(&[&["unshare"], &namespaces[..], &["bash"]].concat());
+        reader.run(include_str!("machine.sh"));
+        reader
+    }
+
+    fn start(shell: &[&str]) -> Self {
+        let folder = TempDir::new().unwrap();
+        let programs = Path::new(env!("CARGO_BIN_EXE_cybermesh")).parent().unwrap();
+        let path = format!("{}:{}:/usr/sbin:/sbin", programs.display(), std::env::var("PATH").unwrap());
+        let mut command = Command::new("timeout");
+        command.arg("600").args(shell).arg("-e").current_dir(folder.path());
+        command.env_clear().env("PATH", path).env("HOME", folder.path()).env("TMPDIR", folder.path());
+        let mut shell = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+        Self { ends: BufReader::new(shell.stdout.take().unwrap()), shell, folder }
+    }
+
+    /// Runs commands that must all succeed, and returns their output.
+    pub fn run(&mut self, commands: &str) -> String {
+        // A background job keeps writing to its file, so each call needs a new one.
+        let (_, output) = tempfile::NamedTempFile::new_in(self.folder.path()).unwrap().keep().unwrap();
+        let script = format!("{{\n{commands}\n}} </dev/null >'{}' 2>&1\necho ended\n", output.display());
+        self.shell.stdin.as_mut().unwrap().write_all(script.as_bytes()).unwrap();
+        let has_ended = self.ends.read_line(&mut String::new()).unwrap() > 0;
+        let printed = fs::read_to_string(output).unwrap();
+        // The test runner shows this transcript after a failure.
+        println!("{commands}\n{printed}");
+        assert!(has_ended, "a command failed:\n{commands}\n{printed}");
+        printed
+    }
+
+    /// Runs a block. A reader is slower than a cluster, so a block with a shown output is repeated until it prints
+    /// that output. The output then replaces the exit code of the block's last command.
+    pub fn follow(&mut self, block: &Block) {
+        let Some(shown) = block.shown else {
+            self.run(block.commands);
+            return;
+        };
+        let begun = Instant::now();
+        loop {
+            let printed = self.run(&format!("set +e\n(\nset -e\n{}\n)\nset -e", block.commands));
+            if shows(&printed, shown) {
+                return;
+            }
+            assert!(begun.elapsed() < PATIENCE, "{}\nprints\n{printed}\ninstead of\n{shown}", block.commands);
+            #[allow(clippy::disallowed_methods, reason = "backoff between retries needs a sleep")]
+            std::thread::sleep(RETRY);
+        }
+    }
+}
+
+impl Drop for Reader {
+    fn drop(&mut self) {
+        // Waiting closes the shell's input, which ends the shell.
+        drop(self.shell.wait());
+    }
+}
+
+#[test]
+fn shown_output_needs_each_line_in_order_and_in_full() {
+    let printed = "ip 203.0.113.66 is blocked\n  rule    deny\n  proven  height 12, now\n";
+    assert!(shows(printed, "ip 203.0.113.66 is blocked\n proven height …, …"));
+    for wrong in ["ip 203.0.113.6", "proven …\nrule deny", "rule allow", "… height …, then"] {
+        assert!(!shows(printed, wrong), "{wrong}");
+    }
+}
+
+#[test]
+#[should_panic(expected = "a command failed")]
+fn command_that_fails_in_the_middle_of_a_block_fails_the_test() {
+    Reader::new().follow(&blocks("```sh\ncybermesh no-such-command\ntrue\n```\n")[0]);
+}

@@ -1,0 +1,40 @@
+#!/usr/bin/env bash
+# `make install` copies the program to $PREFIX/bin, and RocksDB to $PREFIX/lib/cybermesh. The default, /usr/local/bin, is
+# on the path of `sudo`. Run the target without sudo: the script asks for it when it copies.
+#
+# The default PROFILE is that of `make demo`, whose build is reused. PROFILE=release compiles for at least 15 minutes on
+# 2 cores, and gives the faster program that lasting clusters and busy logs need.
+cd "$(dirname "$0")/.." || exit 1
+. scripts/steps.sh
+PROFILE=${PROFILE:-dev}
+. scripts/program.sh
+folder=${PREFIX:-/usr/local}/bin
+[[ $folder = /* ]] || folder=$PWD/$folder
+case ${SUDO_COMMAND:-} in
+    *make*install*) echo 'result: fail install: run `make install` without sudo, or root compiles everything again'; exit 1 ;;
+esac
+
+copy() {
+    local sudo=sudo
+    mkdir -p "$folder" 2>/dev/null && [ -w "$folder" ] && sudo=
+    if [ -n "$sudo" ] && ! command -v sudo >/dev/null; then
+        echo "install: $folder needs root, and sudo is missing; try \`make install PREFIX=\$HOME/.local\`" >&2
+        return 1
+    fi
+    # The build loads RocksDB from the user's cache, which other users cannot read and the user may delete.
+    local staged=$log_dir/cybermesh library=${folder%/bin}/lib/cybermesh/rocksdb.so cached
+    install -s "$program" "$staged" || return
+    cached=$(ldd "$staged" 2>/dev/null | awk '$1 ~ /\/rocksdb.so$/ { print $1 }')
+    if [ -n "$cached" ]; then
+        patchelf --replace-needed "$cached" "$library" "$staged" && $sudo install -D "$cached" "$library" || return
+    fi
+    $sudo mkdir -p "$folder" && $sudo install "$staged" "$folder/cybermesh" && rm "$staged" && "$folder/cybermesh" --version
+}
+
+[ -n "${BINARIES:-}" ] || announce "${profile/#dev/debug}/cybermesh" "$([ "$profile" = dev ] && echo 9 || echo 20)"
+begin install install
+step program build_program || finish
+step copy copy || finish
+[ "$(command -v cybermesh)" = "$folder/cybermesh" ] || echo "note: put $folder at the start of your PATH"
+[ "$profile" != dev ] || echo 'note: this build is for trying; `make install PROFILE=release` gives the fast one'
+finish "$folder/cybermesh"

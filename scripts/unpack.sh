@@ -1,0 +1,41 @@
+#!/usr/bin/env bash
+# `unpack.sh prometheus|enforcers|detectors` unpacks a set of Debian's programs into the cache, with the libraries that
+# this machine lacks. An installation would start services, and CrowdSec would register with its vendor. The script
+# prints the folder.
+set -euo pipefail
+cd "$(dirname "${BASH_SOURCE[0]}")/.."
+. scripts/env.sh
+
+case $1 in
+    prometheus) programs=(prometheus) ;;
+    enforcers) programs=(crowdsec-firewall-bouncer nginx haproxy unbound) ;;
+    detectors) programs=(suricata openssh-server openssh-client rsyslog fail2ban crowdsec) ;;
+    *) echo "unpack.sh: no set is named $1" >&2; exit 1 ;;
+esac
+tree=$CYBERMESH_CACHE/$1
+if [ ! -d "$tree" ]; then
+    mkdir -p "$CYBERMESH_CACHE"
+    staging=$(mktemp -d "$tree.XXXXXX")
+    trap 'rm -rf "$staging"' EXIT
+    cd "$staging"
+    apt=(apt-get -q)
+    # Debian 12 has Suricata only in its backports. Lists of our own need no root, and leave the machine's sources alone.
+    if [ "$1" = detectors ] && ! apt-get install -s suricata >/dev/null 2>&1; then
+        release=$(. /etc/os-release && echo "$VERSION_CODENAME")
+        # shellcheck disable=SC2016 # apt-get expands this
+        mirror=$(apt-get indextargets --format '$(REPO_URI)' "Codename: $release" | sed -n 1p)
+        echo "deb $mirror $release-backports main" >backports.list
+        mkdir -p lists/partial
+        apt+=(-o "Dir::Etc::SourceList=$PWD/backports.list" -o "Dir::State::Lists=$PWD/lists" -o "Dir::Cache=$PWD")
+        [ ! -f /etc/apt/sources.list ] || cat /etc/apt/sources.list >>backports.list
+        "${apt[@]}" update >&2
+        programs+=("libhtp2/$release-backports")
+    fi
+    # apt-get only simulates here.
+    libraries=$("${apt[@]}" install -s --no-install-recommends "${programs[@]}" | awk '$1 == "Inst" && $2 ~ /^lib/ { print $2 }')
+    # shellcheck disable=SC2086 # a list of words
+    "${apt[@]}" download "${programs[@]}" $libraries >&2
+    for package in *.deb; do dpkg -x "$package" tree; done
+    mv -T tree "$tree"
+fi
+echo "$tree"

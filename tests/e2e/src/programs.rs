@@ -1,0 +1,116 @@
+//! The programs that run beside the nodes of a scenario, and those that Debian's packages provide.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+use std::time::{Duration, Instant};
+
+use rustix::process::{Pid, Signal, kill_process};
+use tokio::time::{Interval, MissedTickBehavior, interval};
+
+use crate::TestError;
+use crate::cluster::TIMEOUT;
+use crate::error::ensure;
+
+/// The interval between checks of a condition.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Returns the folder into which `scripts/unpack.sh` has unpacked a set of programs.
+pub(crate) fn unpacked(set: &str) -> Result<PathBuf, TestError> {
+    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../../scripts/unpack.sh");
+    let found = Command::new(script).arg(set).output()?;
+    ensure(found.status.success(), || String::from_utf8_lossy(&found.stderr).into_owned())?;
+    Ok(String::from_utf8_lossy(&found.stdout).trim().into())
+}
+
+/// Returns a command whose program and libraries are looked for in an [`unpacked`] folder first.
+pub(crate) fn command_in(tree: &Path, program: &str) -> Command {
+    let (tree, triple) = (tree.display(), format!("{}-linux-gnu", std::env::consts::ARCH));
+    let path = std::env::var("PATH").unwrap_or_default();
+    let mut command = Command::new(program);
+    command.env("PATH", format!("{tree}/usr/bin:{tree}/usr/sbin:{path}"));
+    command.env("LD_LIBRARY_PATH", format!("{tree}/usr/lib/{triple}:{tree}/lib/{triple}"));
+    command
+}
+
+/// A running program. Dropping the value ends the program.
+struct Process {
+    child: Child,
+    end: Signal,
+}
+
+impl Drop for Process {
+    fn drop(&mut self) {
+        // The id of a process that has been waited for may belong to another one.
+        if matches!(self.child.try_wait(), Ok(None))
+            && kill_process(Pid::from_child(&self.child), self.end).is_ok()
+        {
+            drop(self.child.wait());
+        }
+    }
+}
+
+/// The running programs, by name. They share a working folder.
+pub(crate) struct Programs {
+    folder: PathBuf,
+    processes: BTreeMap<String, Process>,
+}
+
+impl Programs {
+    pub(crate) fn new(folder: &Path) -> Self {
+        Self { folder: folder.to_owned(), processes: BTreeMap::new() }
+    }
+
+    /// Starts a program, which gets SIGTERM when the calling thread ends. The output goes to `NAME.log`.
+    pub(crate) fn spawn(&mut self, name: &str, command: &Command, end: Signal) -> Result<(), TestError> {
+        let log = File::options().create(true).append(true).open(self.folder.join(format!("{name}.log")))?;
+        let child = Command::new("setpriv")
+            .args(["--pdeathsig", "TERM"])
+            .arg(command.get_program())
+            .args(command.get_args())
+            .envs(command.get_envs().filter_map(|(name, value)| Some((name, value?))))
+            .current_dir(&self.folder)
+            .stdin(Stdio::null())
+            .stdout(log.try_clone()?)
+            .stderr(log)
+            .spawn()?;
+        self.processes.insert(name.to_owned(), Process { child, end });
+        Ok(())
+    }
+
+    /// Ends a program with the signal that [`Self::spawn`] got.
+    pub(crate) fn kill(&mut self, name: &str) {
+        self.processes.remove(name);
+    }
+
+    pub(crate) fn pid(&self, name: &str) -> Result<u32, TestError> {
+        let process = self.processes.get(name);
+        Ok(process.ok_or_else(|| TestError::Violation(format!("{name} is not running")))?.child.id())
+    }
+}
+
+/// The pauses between the checks of a condition.
+pub(crate) struct Wait<'a> {
+    what: &'a str,
+    started: Instant,
+    ticks: Interval,
+}
+
+impl<'a> Wait<'a> {
+    pub(crate) fn new(what: &'a str) -> Self {
+        let mut ticks = interval(POLL_INTERVAL);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        Self { what, started: Instant::now(), ticks }
+    }
+
+    /// Waits until the next check is due. The call fails after [`TIMEOUT`], or when a program has exited.
+    pub(crate) async fn tick(&mut self, programs: &mut Programs) -> Result<(), TestError> {
+        self.ticks.tick().await;
+        for (name, process) in &mut programs.processes {
+            let exit = process.child.try_wait()?;
+            ensure(exit.is_none(), || format!("{name} exited unexpectedly; see {name}.log"))?;
+        }
+        ensure(self.started.elapsed() < TIMEOUT, || format!("timed out waiting until {}", self.what))
+    }
+}

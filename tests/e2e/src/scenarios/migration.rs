@@ -1,0 +1,102 @@
+//! A policy denies all events of schema version 1, and `dlq retry --migrate-to 2` redrives their dead letters.
+//!
+//! **Checks**: each event is denied, and then applied by a redrive. **Measures** the whole command: its start, reading the
+//! dead letters, the transforms, the proofs, signing, and the proof of success.
+
+use std::collections::BTreeSet;
+use std::time::Instant;
+
+use cybermesh_ingest::kafka::{Connection, Sender, scan};
+use cybermesh_ingest::source::Record;
+use cybermesh_proto::Code;
+
+use crate::error::ensure;
+use crate::load::finding;
+use crate::operator::{path, run_cli};
+use crate::producers::{KafkaProducers, TOPIC};
+use crate::{Plan, TestCluster, TestError, broker};
+
+const POLICY: &str = "policy:
+  name: versions
+  version: 1.0.0
+  tenant: acme
+  rules:
+    - {name: old, condition: event.schema_version < 2, action: deny}
+";
+
+const TRANSFORMS: &str = r#"[[transform]]
+type = "Anomaly.Load.v1"
+from = 1
+to = 2
+payload = '{"logins": {"failed": data.failed_logins}}'
+labels = { failures = "${data.failed_logins}" }
+"#;
+
+/// Migrates this number of dead letters.
+pub async fn run(plan: &Plan, events: usize) -> Result<Vec<(&'static str, String)>, TestError> {
+    TestCluster::run(plan, async |cluster| scenario(cluster, events).await).await
+}
+
+async fn scenario(
+    cluster: &mut TestCluster,
+    events: usize,
+) -> Result<Vec<(&'static str, String)>, TestError> {
+    let connection = cluster.brokers.clone().ok_or_else(broker::missing)?;
+    let (_, mut control) = KafkaProducers::start(cluster).await?;
+    let [policy, transforms, key, change] =
+        ["versions.yaml", "transforms.toml", "ops.key", "ops.gov"].map(|name| path(cluster, name));
+    std::fs::write(&policy, POLICY)?;
+    std::fs::write(&transforms, TRANSFORMS)?;
+    let chain = cluster.local.chain;
+    let mut lines = vec![
+        format!("keys create {key} --role service --open-keys"),
+        format!(
+            "gov propose register-key {key}.pub --tenant acme --owner ops --reason test --until-height 100000 \
+             --genesis {chain} --out {change}"
+        ),
+    ];
+    let administrators = cluster.local.administrators.iter().take(2);
+    let options: Vec<_> = administrators.map(|file| format!("--key {}", file.display())).collect();
+    lines.extend(options.iter().map(|option| format!("gov sign {change} {option}")));
+    lines.extend([format!("gov submit {change}"), format!("policy add {policy} {}", options.join(" "))]);
+    for line in lines {
+        run_cli(cluster, &Vec::from_iter(line.split(' '))).await?;
+    }
+
+    let writer = Sender::new(&connection).map_err(std::io::Error::other)?;
+    let mut producers = cluster.producers()?;
+    let share = events.div_ceil(producers.len().max(1));
+    let mut written = 0;
+    for producer in &mut producers {
+        for _ in 0..share.min(events - written) {
+            let value = Some(producer.sign(finding(written as u64)).map_err(std::io::Error::other)?);
+            writer.send(TOPIC, &Record { value, ..Record::default() }, 0).map_err(std::io::Error::other)?;
+            written += 1;
+        }
+    }
+    control.until(cluster, "every event is denied", |control| control.events.len() == events).await?;
+    ensure(control.events.values().all(|code| *code == Code::PolicyDenied), || "an event passed".into())?;
+    cluster
+        .until("every dead letter is published", async |_: &TestCluster| published(&connection) == events)
+        .await?;
+
+    let bootstrap = &connection.bootstrap;
+    let retry =
+        format!("dlq retry --all --key {key} --migrate-to 2 --transforms {transforms} --broker {bootstrap}");
+    let started = Instant::now();
+    let printed = run_cli(cluster, &Vec::from_iter(retry.split(' '))).await?;
+    let seconds = started.elapsed().as_secs_f64();
+    let applied = format!("redrive.applied {events} The event was migrated");
+    ensure(Vec::from_iter(printed.split_whitespace()).join(" ").contains(&applied), || printed.clone())?;
+    Ok(vec![(
+        "migrated",
+        format!("{events} events in {seconds:.2} s, {:.0} a second", events as f64 / seconds),
+    )])
+}
+
+/// Counts the distinct dead letters, because a change of the publisher may repeat records.
+fn published(connection: &Connection) -> usize {
+    let mut values = BTreeSet::new();
+    let scanned = scan(connection, &["control.dlq.v1".to_owned()], |_, record| values.extend(record.value));
+    if scanned.is_ok() { values.len() } else { 0 }
+}

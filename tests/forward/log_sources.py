@@ -1,0 +1,186 @@
+"""Scenarios of the gateway's sources `file` and `journal`."""
+
+import json
+import random
+import shutil
+import signal
+import socket
+import time
+from base64 import b64decode
+from pathlib import Path
+
+from forwarder import Logged, Setup
+from sources import applied_numbers, new_gateway
+from support import SHORT, Process, assert_equal, assert_in, assert_same_list, run
+
+
+class Log:
+    """A program that logs, and the logrotate beside it."""
+
+    def __init__(self, path: Path):
+        self.path, self.file, self.rotations = path, path.open("ab", buffering=0), 0
+
+    def write(self, numbers) -> None:
+        """Writes each line in two parts, and a line that the gateway filters after every tenth."""
+        for number in numbers:
+            line = json.dumps({"ip": f"11.6.{number // 250 % 250}.{number % 250}", "number": number}).encode() + b"\n"
+            self.file.write(line[:9])
+            self.file.write(line[9:] + (b"" if number % 10 else b'{"statistics": %d}\n' % number))
+
+    def rotate(self, late_numbers=(), by_copy: bool = False) -> None:
+        """Rotates the log. After a rename, the program writes some late lines to the old file."""
+        for number in range(self.rotations, 0, -1):
+            Path(f"{self.path}.{number}").rename(f"{self.path}.{number + 1}")
+        self.rotations += 1
+        if by_copy:
+            shutil.copy(self.path, f"{self.path}.1")
+            self.file.truncate(0)
+        else:
+            self.path.rename(f"{self.path}.1")
+            self.path.touch()
+        self.write(late_numbers)
+        self.file.close()
+        self.file = self.path.open("ab", buffering=0)
+
+
+class Events:
+    """Counts the decided events of one type."""
+
+    def __init__(self, setup: Setup, kind: str):
+        self.cluster, self.kind, self.first = setup.cluster, kind, setup.cluster.load(1)
+
+    def found(self) -> list:
+        return [one["event"] for one in list(self.cluster.outcomes.values()) if one.get("event", {}).get("type") == self.kind]
+
+    def wait_for(self, gateway: Logged, count: int) -> None:
+        gateway.until(f"{count} events", lambda: len(self.found()) >= count)
+
+
+def gateway_file(setup: Setup) -> str:
+    """Each line becomes one applied event, although the log is rotated and the gateway killed while it works."""
+    rounds, size = (4, 150) if SHORT else (20, 5000)
+    kind, path = "Scan.Logged.v1", setup.folder("file") / "alerts.json"
+    events, state, log = Events(setup, kind), path.with_name("state"), Log(path)
+    log.write([-1])
+    open_batches = 0
+    with new_gateway(setup, "gateway-1", "-file", 1, source=f'file = "{path}"\nstate = "{state}"', kind=kind) as gateway:
+        gateway.wait_for_log("gateway_following")
+        offset = log.file.tell()
+        log.file.write(b"no JSON\n")
+        gateway.wait_for_log("gateway_dead_letters")
+        for number in range(rounds):
+            lines = range(number * size, (number + 1) * size)
+            early, sudden, late = lines[: size // 2], lines[size // 2 : -10], lines[-10:]
+            log.write(early)
+            events.wait_for(gateway, lines[0] + random.randrange(1, size // 2))
+            # These lines arrive just before the kill, so that events are in flight.
+            log.write(sudden)
+            time.sleep(random.uniform(0, 0.1))
+            # Both kinds of rotation happen with and without a running gateway.
+            if number % 2:
+                gateway.stop()
+            log.rotate(late, by_copy=number % 4 >= 2)
+            time.sleep(random.uniform(0, 0.05))
+            gateway.stop()
+            open_batches += _has_open_batch(state)
+            gateway.start()
+            print(f"  rotation and kill {number + 1} of {rounds} after {len(events.found())} events")
+        log.write([rounds * size])
+        events.wait_for(gateway, rounds * size + 1)
+        _wait_until_finished(gateway, state)
+        assert_equal(run(gateway.command, codes=(1,), env=setup.cluster.env), "", "the output of a second gateway")
+        gateway.stop(signal.SIGTERM)
+    assert_same_list(applied_numbers(setup, kind, events.first), list(range(rounds * size + 1)), "numbers in the applied events")
+    assert_equal(gateway.logged("gateway_lines_lost") + gateway.logged("gateway_numbers_skipped"), [], "warnings")
+    dead = [json.loads(line) for line in Path(f"{state}.dlq").read_text().splitlines()]
+    found = {(one["file"], one["offset"], one["code"], one["line"]) for one in dead}
+    assert_equal(found, {(str(path), offset, "event.malformed", "no JSON")}, "dead letters")
+    return f"{rounds * size + 1} lines, {rounds} rotations, {rounds} kills ({open_batches} within a batch): one event each"
+
+
+def _has_open_batch(state: Path) -> bool:
+    return "\n" in json.loads(state.read_text())["cursor"]
+
+
+def _wait_until_finished(gateway: Logged, state: Path) -> None:
+    def is_finished() -> bool:
+        marks = json.loads(state.read_text())["bookmark"].get("files", [])
+        return not _has_open_batch(state) and all(mark["offset"] >= mark["file"]["size"] for mark in marks)
+
+    gateway.until("a state without an open batch", is_finished)
+
+
+def gateway_behind(setup: Setup) -> str:
+    """Without a quorum the source waits and warns. It keeps deleted files, and reports one that was lost while it was down."""
+    kind, path, paused = "Scan.Behind.v1", setup.folder("behind") / "alerts.json", setup.cluster.nodes[2:]
+    events, state = Events(setup, kind), path.with_name("state")
+    with new_gateway(setup, "gateway-1", "-behind", 2, source=f'file = "{path}"\nstate = "{state}"', kind=kind) as gateway:
+        assert_in("does not exist yet", gateway.wait_for_log("gateway_log_missing")["note"], "the warning")
+        try:
+            for node in paused:
+                node.child.send_signal(signal.SIGSTOP)
+            log = Log(path)
+            log.write(range(10))
+            assert_equal(gateway.wait_for_log("gateway_behind")["unread_bytes"], path.stat().st_size, "unread bytes")
+            for number in (1, 2):
+                log.rotate()
+                log.write(range(number * 10, number * 10 + 10))
+                gateway.until("a warning", lambda: gateway.logged("gateway_behind")[-1]["rotated_files"] == number)
+            for number in (1, 2):
+                Path(f"{path}.{number}").unlink()
+        finally:
+            for node in paused:
+                node.child.send_signal(signal.SIGCONT)
+        setup.cluster.wait_until_ready()
+        events.wait_for(gateway, 30)
+        _wait_until_finished(gateway, state)
+        assert_equal(gateway.logged("gateway_lines_lost"), [], "reports while the gateway ran")
+        gateway.stop()
+        log.write([30])
+        path.unlink()
+        assert_equal(gateway.start().wait_for_log("gateway_lines_lost")["file"], str(path), "the lost file")
+    assert_same_list(applied_numbers(setup, kind, events.first), list(range(30)), "numbers in the applied events")
+    return "warned at each rotation without a quorum, read two deleted files, reported a file lost while down"
+
+
+def gateway_journal(setup: Setup) -> str:
+    """Each matching entry of a real journal becomes one event, although the gateway is killed while it works."""
+    kills, size, kind, folder = 5, 400, "Scan.Journaled.v1", setup.folder("journal")
+    events, state, address = Events(setup, kind), folder / "state", folder / "run/systemd/journal/socket"
+    (folder / "run").mkdir()
+    (folder / "id").write_text("0123456789abcdef" * 2 + "\n")
+    script = "mount --bind run /run && mount --bind id /etc/machine-id && exec /lib/systemd/systemd-journald"
+    journald = Process(setup.logs / "journald.log", ["unshare", "--map-root-user", "--mount", "sh", "-c", script], cwd=folder)
+
+    def write(numbers, program: str = "detector") -> None:
+        with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sender:
+            for number in numbers:
+                padding = "x" * 5000 * (number % 100 == 0)
+                entry = f"SYSLOG_IDENTIFIER={program}\nMESSAGE={padding} from 11.7.0.1\nN={number}\n"
+                sender.sendto(entry.encode(), str(address))
+
+    directory = f"--directory={folder}/run/log/journal"
+    source = f'journal = ["{directory}", "SYSLOG_IDENTIFIER=detector"]\nstate = "{state}"\npatterns = [" from (?<ip>.*)$"]'
+    with journald:
+        journald.until("the journal's socket", address.exists)
+        write([-1])
+        journald.until("the old entry", lambda: "11.7.0.1" in run(["journalctl", directory], codes=(0, 1)))
+        with new_gateway(setup, "gateway-1", "-journal", 3, source=source, kind=kind) as gateway:
+            gateway.wait_for_log("gateway_following")
+            for first in range(0, kills * size, size):
+                write(range(first, first + size // 2))
+                write([-2], "another")
+                events.wait_for(gateway, first + 1)
+                write(range(first + size // 2, first + size))
+                gateway.until("an open batch", lambda: _has_open_batch(state) or len(events.found()) >= first + size)
+                gateway.stop()
+                if first == size:
+                    journald.child.send_signal(signal.SIGUSR2)  # The signal rotates the journal.
+                gateway.start()
+            write([kills * size])
+            events.wait_for(gateway, kills * size + 1)
+            _wait_until_finished(gateway, state)
+    numbers = sorted(int(json.loads(b64decode(event["payload"]))["N"]) for event in events.found())
+    assert_same_list(numbers, list(range(kills * size + 1)), "numbers in the events")
+    assert_equal(gateway.logged("gateway_lines_lost"), [], "warnings")
+    return f"{len(numbers)} entries, {kills} kills, one rotation: one event each"
