@@ -84,3 +84,11 @@ policy:
         severity_id: 5
         labels: {detector: ocsf, role: bystander, protocol: tcp}
       expect: ignore
+    - name: a listed product does not block a victim
+      event:
+        type: Finding.Detect.v1
+        entity_kind: ip
+        entity_value: 203.0.113.7
+        severity_id: 4
+        labels: {detector: ocsf, role: victim, protocol: tcp, product: Your product}
+      expect: ignore

@@ -62,3 +62,13 @@ policy:
       repeat: 5
       event: {type: Login.Fail.v1, entity_kind: ip, entity_value: 203.0.113.7, labels: {service: ssh, home: "true"}}
       expect: nothing
+    - name: ten users from a home address are not proposed
+      repeat: 10
+      every: 5m
+      event:
+        type: Login.Fail.v1
+        entity_kind: ip
+        entity_value: 203.0.113.7
+        severity_id: 2
+        labels: {service: ssh, home: "true", user: user$n}
+      expect: nothing

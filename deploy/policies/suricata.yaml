@@ -104,3 +104,12 @@ policy:
         severity_id: 4
         labels: {detector: suricata, handshake: "true", role: attacker}
       expect: nothing
+    - name: three signatures in packets that can be forged are ignored
+      repeat: 3
+      event:
+        type: Ids.Alert.v1
+        entity_kind: ip
+        entity_value: 203.0.113.7
+        severity_id: 3
+        labels: {detector: suricata, handshake: "false", role: attacker, signature_id: $n}
+      expect: ignore

@@ -55,3 +55,11 @@ policy:
         severity_id: 4
         labels: {detector: zeek, handshake: "false", role: bystander}
       expect: ignore
+    - name: a connected address that is not the attacker is ignored
+      event:
+        type: Ids.Alert.v1
+        entity_kind: ip
+        entity_value: 203.0.113.7
+        severity_id: 4
+        labels: {detector: zeek, handshake: "true", role: bystander}
+      expect: ignore
