@@ -3,10 +3,11 @@
 use cybermesh_effects::items::governance;
 use cybermesh_effects::system_items::{parameters, two_votes};
 use cybermesh_effects::{Account, Setup, TestChain};
-use cybermesh_mempool::{Admission, CheckedBatch, DroppedItem, Lane};
+use cybermesh_mempool::{Admission, CheckedBatch, DroppedItem, Effect, Input, Lane};
 use cybermesh_proto::event::Demand;
 use cybermesh_proto::{BatchSeq, Code, Epoch, Height, TimeUs, ValidatorIndex};
 
+use crate::common::driver::Driver;
 use crate::common::{Node, event_of, ids, sensor, small_event};
 
 fn test_sensor() -> Account {
@@ -353,4 +354,14 @@ fn critical_events_of_every_millisecond_share_a_batch_after_the_fourth() {
 fn flood_of_critical_events_waits_for_the_window_and_leaves_room_for_the_low_lane() {
     let (longest, low) = flood_with_critical_events(1, 30_000);
     assert!(longest > 100 && low > 10, "{longest} ms, {low} low events");
+}
+
+#[test]
+fn only_a_critical_event_is_packed_without_a_poll() {
+    for (severity, is_packed) in [(4, false), (5, true)] {
+        let mut node = Driver::new();
+        let event = node.registry.check(event_of(&sensor("sensor-1", "acme"), 1, severity, 0)).unwrap();
+        let effects = node.machine.step(Input::Submit(vec![event]));
+        assert_eq!(matches!(effects.first(), Some(Effect::Sign(..))), is_packed, "severity {severity}");
+    }
 }
