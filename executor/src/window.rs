@@ -12,8 +12,9 @@ use crate::marks::StreamMarks;
 use crate::rows::{CHUNK_SEQS, Chunk, Conduct, ProducerId, STREAMS_MAX, Stream, keys, read};
 use crate::view::{View, ViewError};
 
-/// The window size: a stream may run 262,144 sequence numbers ahead of its first hole.
-pub const SPAN: u64 = 1 << 18;
+/// The window size: a stream may run 524,288 sequence numbers ahead of its first hole. An advance leaves about half
+/// of them open at least, which is twice the number of records by which a node reads ahead on Kafka.
+pub const SPAN: u64 = 1 << 19;
 
 /// The maximum number of chunks in a window. A window that starts inside a chunk touches one extra chunk.
 const CHUNKS_MAX: u64 = SPAN / CHUNK_SEQS + 1;
@@ -139,9 +140,29 @@ impl Window<'_, '_> {
         if seq < self.stream.low {
             return Ok(SeqClaim::Used);
         }
-        if seq >= self.stream.low.saturating_add(SPAN) && !self.try_advance(seq)? {
+        if seq < self.stream.low.saturating_add(SPAN) {
+            return self.consume(seq);
+        }
+        let state = &mut self.ctx.state;
+        let key = |chunk| keys::chunk(self.producer, self.number, chunk);
+        if moves_at_once(&self.stream, seq, |chunk| Ok(state.get(&key(chunk))?.cloned()))? {
+            self.advance_past(seq.saturating_sub(SPAN))?;
+            return self.consume(seq);
+        }
+        let since = *self.stream.beyond_since_ms.get_or_insert(self.ctx.now_ms);
+        if self.ctx.now_ms < since.saturating_add(self.ctx.parameters.gap_ms) {
             return Ok(SeqClaim::BeyondWindow);
         }
+        // A stream that keeps losing numbers, as to a quota, would stop again at once. It gets half a window of
+        // room, and its next wait runs while it uses that room.
+        self.advance_past(seq.saturating_sub(SPAN / 2))?;
+        let claim = self.consume(seq)?;
+        self.stream.beyond_since_ms = Some(self.ctx.now_ms);
+        Ok(claim)
+    }
+
+    /// Uses a number within the window.
+    fn consume(&mut self, seq: u64) -> Result<SeqClaim, ViewError> {
         let (number, offset) = split(seq);
         if seq > self.stream.low {
             let mut chunk = self.used_in(number)?.unwrap_or_else(|| Chunk::new(self.ctx.now_ms, 0));
@@ -171,20 +192,12 @@ impl Window<'_, '_> {
         if behind { self.delete_chunk(number) } else { Ok(()) }
     }
 
-    /// Advances the window to cover `seq` if enough numbers are used or `gap_ms` has passed.
-    fn try_advance(&mut self, seq: u64) -> Result<bool, ViewError> {
-        let first = split(self.stream.low).0;
-        let new_start = seq.saturating_sub(SPAN).div_ceil(CHUNK_SEQS);
-        let since = *self.stream.beyond_since_ms.get_or_insert(self.ctx.now_ms);
-        let waited = self.ctx.now_ms >= since.saturating_add(self.ctx.parameters.gap_ms);
-        let state = &mut self.ctx.state;
-        let key = |chunk| keys::chunk(self.producer, self.number, chunk);
-        if !waited && !moves_at_once(&self.stream, seq, |chunk| Ok(state.get(&key(chunk))?.cloned()))? {
-            return Ok(false);
-        }
-        self.close_chunks(first, new_start)?;
+    /// Advances the window to the first chunk above `seq`.
+    fn advance_past(&mut self, seq: u64) -> Result<(), ViewError> {
+        let new_start = seq.div_ceil(CHUNK_SEQS);
+        self.close_chunks(split(self.stream.low).0, new_start)?;
         self.move_to(start(new_start));
-        Ok(true)
+        Ok(())
     }
 
     /// Closes the chunks `first..end` and logs their unused sequence numbers.

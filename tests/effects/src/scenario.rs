@@ -245,7 +245,7 @@ impl Scenario {
         let next = self.next.entry((kid, stream)).or_insert(1);
         let leap = match self.rng.below(400) {
             0 => self.rng.below(3000),
-            1 => 262_144 + self.rng.below(3000),
+            1 => cybermesh_executor::window::SPAN + self.rng.below(3000),
             2 => self.rng.below(1 << 40),
             3..30 => self.rng.below(5),
             _ => 0,

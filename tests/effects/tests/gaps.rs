@@ -9,6 +9,7 @@ use cybermesh_effects::{Account, Setup, TestChain, codes};
 use cybermesh_executor::rows::keys;
 use cybermesh_executor::score::ScoreRow;
 use cybermesh_executor::subject::Subject;
+use cybermesh_executor::window::SPAN;
 use cybermesh_fixtures::fake::AcceptAll;
 use cybermesh_proto::Code;
 use cybermesh_proto::audit::{AuditEntry, AuditLeaf};
@@ -44,12 +45,12 @@ fn code(history: &mut History, now: u64, item: Item) -> Code {
 }
 
 /// Returns a history whose stream has closed gaps. The three audit leaves report holes in 1–1024, close
-/// 1–1024 with a bitmap (5 and 6 are used), and close 1025–2048 without a bitmap.
+/// 1–1024 with a bitmap (5 and 6 are used), and close 1025–264192 without a bitmap.
 fn with_gaps() -> (History, Account) {
     let det = Account::producer("det-1", "acme");
     let mut history = history(&[&det, &operator()]);
     let item_for = |seq, at| signed(&det, &event(&det, 0, seq, at, "mailbox", "x@y"));
-    let far = 262_144 + 2048;
+    let far = SPAN + 2048;
     let first = history.block(NOW, vec![item_for(5, NOW), item_for(far, NOW)]);
     assert_eq!(codes(&first), [Code::EventApplied, Code::EventBeyondSpan]);
     for (seq, after) in [(6, 400_000), (far, 600_000)] {
@@ -76,7 +77,7 @@ fn closed_seq_can_be_redriven_only_if_unused() {
         (with_bitmap.first.get(), with_bitmap.last.get(), with_bitmap.bitmap.is_some()),
         (1, 1024, true)
     );
-    assert_eq!((range.first.get(), range.last.get(), range.bitmap), (1025, 2048, None));
+    assert_eq!((range.first.get(), range.last.get(), range.bitmap), (1025, 264_192, None));
     let now = NOW + 1_300_000;
     let (yes, no) = (Code::RedriveApplied, Code::RedriveProof);
     let cases = [
@@ -90,8 +91,8 @@ fn closed_seq_can_be_redriven_only_if_unused() {
         (1, 1, 1, no),
         (2, 0, 1023, no),
         (2, 0, 1025, yes),
-        (2, 0, 2048, yes),
-        (2, 0, 2049, no),
+        (2, 0, 264_192, yes),
+        (2, 0, 264_193, no),
         (2, 1, 1025, no),
         (0, 0, 8, no),
         (1, 0, i64::MAX as u64, no),
@@ -102,6 +103,22 @@ fn closed_seq_can_be_redriven_only_if_unused() {
         assert_eq!(code(&mut history, now, redrive), expected, "leaf {leaf}, stream {stream}, seq {seq}");
     }
     assert_eq!(contribution_count(&history), 6);
+}
+
+#[test]
+fn stream_that_keeps_losing_numbers_waits_only_once() {
+    let det = Account::producer("det-1", "acme");
+    let mut history = history(&[&det]);
+    // The producer uses 100 numbers a second, and one event in each minute passes its quota.
+    let mut refused = Vec::new();
+    for minute in 1..=300 {
+        let now = NOW + minute * 60_000;
+        let item = signed(&det, &event(&det, 0, minute * 6000, now, "mailbox", "x@y"));
+        if code(&mut history, now, item) != Code::EventApplied {
+            refused.push(minute);
+        }
+    }
+    assert_eq!(refused, Vec::from_iter(88..98));
 }
 
 #[test]
@@ -193,7 +210,7 @@ fn an_event_above_the_limit_of_the_chain_does_not_come_in_by_a_redrive() {
     let mut genesis = genesis(&Setup { accounts: vec![det.clone(), operator()], ..Setup::default() });
     genesis.limits.event_bytes = 1024;
     let mut history = History::new(chain_of(genesis));
-    let far = 262_144 + 2048;
+    let far = SPAN + 2048;
     let item_for = |seq, at| signed(&det, &event(&det, 0, seq, at, "mailbox", "x@y"));
     history.block(NOW, vec![item_for(far, NOW)]);
     history.block(NOW + 600_000, vec![item_for(far, NOW)]);

@@ -3,7 +3,7 @@
 from dataclasses import dataclass, field
 
 CHUNK = 1_024
-SPAN = 262_144
+SPAN = 524_288
 STREAMS_MAX = 64
 # The number of chunks that one event scans for holes.
 CHUNKS_SCANNED_MAX = 4
@@ -86,13 +86,19 @@ class Stream:
         """
         if self.is_used(seq):
             return USED, []
-        leaves = []
+        leaves, has_waited = [], False
         if seq >= self.low + SPAN:
             start = start_of(chunk_of(seq - SPAN) + 1)
-            if not self._may_move(start, now, gap_ms):
-                return BEYOND, []
+            if not self._is_half_used(start):
+                if self.beyond_ms is None:
+                    self.beyond_ms = now
+                if now < self.beyond_ms + gap_ms:
+                    return BEYOND, []
+                start, has_waited = start_of(chunk_of(seq - SPAN // 2) + 1), True
             leaves = self._advance(start)
         self._use(seq, now)
+        if has_waited:
+            self.beyond_ms = now
         return TAKEN, leaves
 
     def _use(self, seq: int, now: int) -> None:
@@ -119,15 +125,11 @@ class Stream:
         self.low, self.beyond_ms = low, None
         self.chunks = {number: chunk for number, chunk in self.chunks.items() if start_of(number + 1) > low}
 
-    def _may_move(self, start: int, now: int, gap_ms: int) -> bool:
+    def _is_half_used(self, start: int) -> bool:
         left = start - start_of(chunk_of(self.low))
         chunks = [chunk for number, chunk in self.chunks.items() if start_of(number) < start]
         used = sum(chunk.bits.bit_count() for chunk in chunks)
-        if 2 * used >= left:
-            return True
-        if self.beyond_ms is None:
-            self.beyond_ms = now
-        return now >= self.beyond_ms + gap_ms
+        return 2 * used >= left
 
     def _advance(self, start: int) -> list:
         """Advances the window.

@@ -6,6 +6,7 @@ from .fixture import MINUTE, T0, Fixture, event_id, kid, assert_equal
 
 GAP = 10 * MINUTE
 AGE = 5 * MINUTE
+HALF = SPAN // 2
 
 
 def consume(stream: Stream, *seqs, now=T0) -> list:
@@ -59,18 +60,17 @@ def the_window_moves_when_it_has_waited():
     assert_equal(stream.claim(SPAN + 1, T0, GAP)[0], "event.beyond_span")
     assert_equal(stream.claim(SPAN + 9, T0 + GAP - 1, GAP)[0], "event.beyond_span")
     leaves = consume(stream, SPAN + 1, now=T0 + GAP)
-    # seq - span is 1; the first boundary above it is 1,025.
-    assert_equal(leaves, [("gap_closed", 1, 1_024, bits(2))])
-    assert_equal((stream.low, stream.ranges(), stream.beyond_ms), (1_025, [[SPAN + 1, SPAN + 1]], None))
+    assert_equal(leaves, [("gap_closed", 1, 1_024, bits(2)), ("gap_closed", 1_025, HALF + 1_024, None)])
+    assert_equal((stream.low, stream.ranges(), stream.beyond_ms), (HALF + 1_025, [[SPAN + 1, SPAN + 1]], T0 + GAP))
     assert_equal(stream.claim(3, T0, GAP)[0], "event.seq_used")
 
 
-def the_new_start_is_a_boundary_above_seq_less_span():
+def the_new_start_is_a_boundary_above_seq_less_half_a_span():
     for seq, start in ((SPAN + 1_024, 1_025), (SPAN + 1_025, 2_049), (2 * SPAN, SPAN + 1)):
         stream = Stream()
         stream.claim(seq, T0, GAP)
         consume(stream, seq, now=T0 + GAP)
-        assert_equal(stream.low, start)
+        assert_equal(stream.low, HALF + start)
 
 
 def waiting_begins_anew_when_low_changes():
@@ -108,16 +108,16 @@ def runs_without_bitmap_become_one_leaf_and_full_chunks_none():
     stream.claim(seq, T0, GAP)
     leaves = consume(stream, seq, now=T0 + GAP)
     expected = [("gap_closed", 1, 2_048, None), ("gap_closed", 3_073, 4_096, bits(5))]
-    assert_equal(leaves, [*expected, ("gap_closed", 4_097, 6_144, None)])
-    assert_equal(stream.low, 6_145)
+    assert_equal(leaves, [*expected, ("gap_closed", 4_097, HALF + 6_144, None)])
+    assert_equal(stream.low, HALF + 6_145)
 
 
 def low_grows_after_a_move():
     stream = Stream()
-    consume(stream, 1_025, 1_026)
+    consume(stream, HALF + 1_025, HALF + 1_026)
     stream.claim(SPAN + 2, T0, GAP)
     consume(stream, SPAN + 2, now=T0 + GAP)
-    assert_equal((stream.low, stream.ranges()), (1_027, [[SPAN + 2, SPAN + 2]]))
+    assert_equal((stream.low, stream.ranges()), (HALF + 1_027, [[SPAN + 2, SPAN + 2]]))
 
 
 def distant_seq_is_accepted_after_the_wait():
@@ -126,7 +126,7 @@ def distant_seq_is_accepted_after_the_wait():
     stream.claim(far, T0, GAP)
     leaves = consume(stream, far, now=T0 + GAP)
     assert_equal(leaves, [("gap_closed", 1, stream.low - 1, None)])
-    assert_equal(far - SPAN < stream.low <= far - SPAN + 1_024, True)
+    assert_equal(far - HALF < stream.low <= far - HALF + 1_024, True)
 
 
 def a_hole_is_reported_once_when_its_chunk_is_old():
@@ -189,7 +189,7 @@ def reported_chunk_is_logged_again_when_closed():
     consume(stream, 2)
     assert_equal(len(stream.report_holes(T0 + AGE, AGE)), 1)
     stream.claim(SPAN + 1, T0, GAP)
-    assert_equal(consume(stream, SPAN + 1, now=T0 + GAP), [("gap_closed", 1, 1_024, bits(2))])
+    assert_equal(consume(stream, SPAN + 1, now=T0 + GAP)[0], ("gap_closed", 1, 1_024, bits(2)))
 
 
 def closed_chunks_are_not_scanned():
@@ -198,7 +198,7 @@ def closed_chunks_are_not_scanned():
     stream.claim(seq, T0, GAP)
     consume(stream, seq, now=T0 + GAP)
     assert_equal(stream.report_holes(T0 + GAP, AGE), [])
-    assert_equal(stream.unreported, 44)
+    assert_equal(stream.unreported, 256 + 44)
 
 
 def a_producer_has_64_streams():
