@@ -131,17 +131,21 @@ impl InForce {
         self.by_precedence().find_map(|policy| policy.weight).unwrap_or(1)
     }
 
+    /// Returns the quotas with their policies and positions, in the order in which an event looks for its first match.
+    pub fn all_quotas(&self) -> impl Iterator<Item = (&PolicyId, u8, &Quota)> {
+        self.by_precedence().flat_map(|policy| {
+            policy.quotas.iter().zip(0..).map(|(quota, position)| (&policy.id, position, quota))
+        })
+    }
+
     /// Returns the first matching quota for the producer and the first for the tenant, each with its account. The
     /// caller leaves out the events that policies [never see](cybermesh_proto::event_type::is_exempt).
     pub fn quotas(&self, facts: &Facts<'_>, kid: Kid) -> impl Iterator<Item = (Account, &Quota)> {
         let first = |per| {
-            self.by_precedence().find_map(|policy| {
-                let mut quotas = policy.quotas.iter().zip(0..);
-                let (quota, position) =
-                    quotas.find(|(quota, _)| quota.per == per && quota.condition.holds(facts))?;
-                let kid = (per == Per::Producer).then_some(kid);
-                Some((Account { policy: policy.id.clone(), quota: position, kid }, quota))
-            })
+            let (policy, position, quota) =
+                self.all_quotas().find(|(.., quota)| quota.per == per && quota.condition.holds(facts))?;
+            let kid = (per == Per::Producer).then_some(kid);
+            Some((Account { policy: policy.clone(), quota: position, kid }, quota))
         };
         [Per::Producer, Per::Tenant].map(first).into_iter().flatten()
     }

@@ -71,20 +71,22 @@ pub struct Net {
 }
 
 impl Kind {
+    /// The kinds that have a score, by their names in events.
+    pub const NAMED: [(&'static str, Self); 10] = [
+        ("ip", Self::Ip),
+        ("cidr", Self::Cidr),
+        ("host", Self::Host),
+        ("user", Self::User),
+        ("service", Self::Service),
+        ("process", Self::Process),
+        ("file", Self::File),
+        ("device", Self::Device),
+        ("producer", Self::Producer),
+        ("validator", Self::Validator),
+    ];
+
     fn of(kind: &str) -> Self {
-        match kind {
-            "ip" => Self::Ip,
-            "cidr" => Self::Cidr,
-            "host" => Self::Host,
-            "user" => Self::User,
-            "service" => Self::Service,
-            "process" => Self::Process,
-            "file" => Self::File,
-            "device" => Self::Device,
-            "producer" => Self::Producer,
-            "validator" => Self::Validator,
-            _ => Self::Other,
-        }
+        Self::NAMED.iter().find(|(name, _)| *name == kind).map_or(Self::Other, |(_, kind)| *kind)
     }
 
     /// Returns whether subjects of this kind have a score.

@@ -5,15 +5,12 @@ use cybermesh_executor::policy::{
     Action, Invalid, MAX_BLOCKS_DEFAULT, Per, Policy, PolicyId, PolicyRule, Priority, Quota, Rate, Score,
     Thresholds, Trigger,
 };
-use cybermesh_executor::subject::Subject;
+use cybermesh_executor::subject::{Kind, Subject};
 use cybermesh_proto::wire::Text;
 
 use crate::compile::{ConditionError, address, compile, compile_operand};
 use crate::units::{parse_duration, parse_rate};
 use crate::yaml::{FileError, Form, Result, Yaml};
-
-const KINDS: [&str; 10] =
-    ["ip", "cidr", "host", "user", "service", "process", "file", "device", "producer", "validator"];
 
 pub(crate) fn policy(yaml: &Yaml<'_>) -> Result<Policy> {
     yaml.allow("name version tenant score never_block max_blocks weight rules quotas tests")?;
@@ -67,7 +64,7 @@ fn score(yaml: &Yaml<'_>) -> Result<Score> {
 
 fn subject(yaml: &Yaml<'_>) -> Result<Subject> {
     if let Ok([(kind, value)]) = yaml.map() {
-        let kind = kind.choice("kind", &KINDS, |kind| kind)?;
+        let (kind, _) = kind.choice("kind", &Kind::NAMED, |(name, _)| name)?;
         return Subject::parse(kind, value.text()?)
             .ok_or_else(|| value.error(format!("this is no valid {kind}")));
     }

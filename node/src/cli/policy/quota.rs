@@ -4,8 +4,9 @@ use std::collections::BTreeMap;
 
 use clap::Subcommand;
 use cybermesh_client::{Client, read_row};
-use cybermesh_executor::policy::{Per, PolicyId, Priority, Quota};
-use cybermesh_executor::rows::{KeyRow, Meter, Mode, Revision, Space, Usage, keys};
+use cybermesh_executor::in_force::InForce;
+use cybermesh_executor::policy::{Per, Priority, Quota};
+use cybermesh_executor::rows::{KeyRow, Meter, Space, Usage, keys};
 use cybermesh_policy::{print_condition, print_rate};
 use cybermesh_proto::access::ALL_TENANTS;
 use cybermesh_proto::wire::Text;
@@ -36,7 +37,8 @@ async fn show(client: &mut Client, proven: Proven) -> Result<Answer, Failure> {
     let mut lines = Vec::new();
     for tenant in &proven.tenants {
         let usages: Vec<Usage> = client.rows_of(Space::Usage, &[tenant], &proven.decision).await?;
-        for (policy, position, quota) in in_force(&proven, tenant) {
+        let rows = [ALL_TENANTS, tenant].map(|scope| proven.rows.get(scope).cloned());
+        for (policy, position, quota) in InForce::new(rows.into_iter().flatten()).all_quotas() {
             let mut holders = Vec::new();
             for usage in usages.iter().filter(|usage| usage.account.policy == *policy) {
                 let owner = usage.account.kid.and_then(|kid| owners.get(&keys::by_kid(Space::Keys, &kid)));
@@ -62,15 +64,6 @@ async fn show(client: &mut Client, proven: Proven) -> Result<Answer, Failure> {
     let columns =
         ["tenant", "producer", "unit", "used", "limit", "percent", "priority", "policy", "condition"];
     Ok(proven.answer(headline.into()).table("usage", &columns, lines))
-}
-
-/// Returns a tenant's quotas with their positions, in the order in which admission looks for the first match.
-fn in_force<'p>(proven: &'p Proven, tenant: &str) -> impl Iterator<Item = (&'p PolicyId, u8, &'p Quota)> {
-    let rows = [tenant, ALL_TENANTS].map(|scope| proven.rows.get(scope)).into_iter().flatten();
-    let enabled = rows.flat_map(|row| &row.current).filter(|revision| revision.mode == Mode::Enabled);
-    enabled.flat_map(|Revision { policy, .. }| {
-        policy.quotas.iter().zip(0..).map(|(quota, position)| (&policy.id, position, quota))
-    })
 }
 
 /// Returns the unit, usage, limit and percentage of each rate. A quota that only sets a priority gets one entry.
