@@ -61,8 +61,9 @@ print(*(one.getsockname()[1] for one in both))'
 java_in() { # java_in <folder> <class> <arguments…>
     local folder=$1
     shift
-    exec java -Xmx"${KAFKA_HEAP:-320m}" -Dorg.slf4j.simpleLogger.defaultLogLevel=warn -cp "$jars/*" "$@" \
-        >>"$folder/log" 2>&1
+    # A test's broker lives for minutes, in which Java's optimising compiler costs more CPU time than it saves.
+    exec java -Xmx"${KAFKA_HEAP:-320m}" -XX:TieredStopAtLevel=1 -Dorg.slf4j.simpleLogger.defaultLogLevel=warn \
+        -cp "$jars/*" "$@" >>"$folder/log" 2>&1
 }
 
 # Creates the broker's certificate, the password and the client settings, and fills the array `users`.

@@ -13,7 +13,7 @@ use cybermesh_executor::redrive::{ATTEMPTS_MAX, is_rejection, was_unused};
 use cybermesh_executor::rows::{Bundle, KeyRow, ProducerId, Redriven, Space, keys};
 use cybermesh_keys::{KeySet, Signer as _};
 use cybermesh_proto::audit::AuditEntry;
-use cybermesh_proto::consensus::ItemKind;
+use cybermesh_proto::consensus::{Item, ItemKind};
 use cybermesh_proto::event::{Demand, SignedEvent, Signer};
 use cybermesh_proto::message::pb::control::v1::{
     GapProof, Migration, Redrive, RejectionProof, SignedRedrive, redrive::Proof,
@@ -165,9 +165,12 @@ async fn attempt(
     open.retain(|candidate| matches!(candidate.outcome, Outcome::Ready));
     let without_gap = open.iter().filter(|candidate| candidate.gap.is_err());
     let rejections = rejections(client, without_gap.map(|candidate| candidate.event.id()).collect()).await;
-    let submissions = open
-        .iter()
-        .map(|candidate| submit(client, operator, candidate, rejections.get(&candidate.event.id())));
+    // All redrives are signed first. A burst fills few blocks, and each block costs every node signatures and syncs.
+    let signed = Vec::from_iter(
+        open.iter().map(|candidate| sign(client, operator, candidate, rejections.get(&candidate.event.id()))),
+    );
+    let submissions =
+        signed.into_iter().map(async |item| client.submit(&item?).await.map_err(Outcome::Failed));
     let submitted: Vec<_> = stream::iter(submissions).buffered(CALLS_MAX).collect().await;
     // A node decides the items of one key in their order. The rows then show most outcomes without a call for each.
     client.outcomes(submitted.iter().flatten().rev().take(CALLS_MAX).copied(), OUTCOME_WAIT).await;
@@ -239,12 +242,12 @@ async fn read_rows(
 /// and forged signatures.
 type Rejection = Result<(u16, Vec<u8>, RejectionProof), ClientError>;
 
-async fn submit(
+fn sign(
     client: &Client,
     operator: &KeySet,
     candidate: &Candidate,
     rejection: Option<&Rejection>,
-) -> Result<ItemId, Outcome> {
+) -> Result<Item, Outcome> {
     let (origin, proof) = match (rejection, &candidate.gap) {
         (_, Ok(gap)) => (candidate.event.received().to_vec(), Proof::Gap(gap.clone())),
         (Some(Ok((outcome, origin, proof))), _) => {
@@ -271,8 +274,7 @@ async fn submit(
     let halves = operator.sign(&redrive_signing_bytes(&redrive));
     let signatures = signature_list(kid, halves.map_err(|error| Outcome::Impossible(error.to_string()))?);
     let item = ItemKind::Redrive.item(SignedRedrive { redrive, signatures }.encode_to_vec());
-    let item = item.ok_or_else(|| Outcome::Impossible("the redrive exceeds the size limit".into()))?;
-    client.submit(&item).await.map_err(Outcome::Failed)
+    item.ok_or_else(|| Outcome::Impossible("the redrive exceeds the size limit".into()))
 }
 
 /// Fetches the proofs of those events that a block has rejected.
