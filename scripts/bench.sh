@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # `make bench` measures signatures, consensus, execution, policies, the tree, the stores, API reads, access control and
 # the mapping of the gateway.
-# EVENTS (100000) is the number of events that are stored before the benchmarks of stores, reads and pruning.
+# EVENTS (100000) is the number of events that are stored before the benchmarks of stores, reads, searches and pruning.
 . "$(dirname "$0")/steps.sh"
 begin bench
 export EVENTS=${EVENTS:-100000}
@@ -17,5 +17,6 @@ step blocks bench -p cybermesh-state --bench blocks
 step reads bench -p cybermesh --bench reads
 step access bench -p cybermesh --bench access
 step gateway bench -p cybermesh --bench gateway
+step search bench -p cybermesh-state --bench search
 step pruning bench -p cybermesh-state --bench pruning
 finish

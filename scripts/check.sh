@@ -21,7 +21,7 @@ step clippy cargo clippy --workspace --all-targets $LOCKED -- -D warnings
 step docs docs
 step tidy cargo test -p cybermesh-tidy $LOCKED -- --nocapture
 if promtool=$(command -v promtool) || promtool=$(bash scripts/unpack.sh prometheus)/usr/bin/promtool; then
-    step 'alert rules' "$promtool" test rules deploy/prometheus/rules.test.yml
+    step 'alert rules' "$promtool" test rules deploy/prometheus/*.test.yml
 else
     not_run 'alert rules' 'promtool is not installed, and apt could not fetch it'
 fi

@@ -107,7 +107,7 @@ def main() -> int:
         for panel in dashboard["panels"]:
             lines = []
             for target in panel["targets"]:
-                query = target["expr"].replace("$node", options.node)
+                query = target["expr"].replace("$node", options.node).replace("$tenant", ".*")
                 found = query_range(options.prometheus, query, options.minutes)
                 lines += [(legend(target, labels), points) for labels, points in found]
             asked += 1

@@ -30,6 +30,47 @@ groups:
         for: 2m
         labels: {severity: critical}
         annotations: {summary: "more than a third of the nodes lack the older events; stop all maintenance", runbook: docs/operating/runbooks.md#eventhistoryatrisk}
+  # Two service levels, each with the objective 99.9 % in 30 days:
+  #   decisions    an event is certified within 300 ms of its admission
+  #   publishing   a record is on Kafka within 2 s of its certificate
+  # At a burn rate of 1, the misses use up the error budget in exactly 30 days.
+  - name: cybermesh-service-levels
+    interval: 30s
+    rules:
+      # Each node measures only the events that it has admitted.
+      - record: cybermesh:slo_all:rate5m
+        expr: sum(rate(cybermesh_engine_finality_seconds_count[5m]))
+        labels: {slo: decisions}
+      - record: cybermesh:slo_missed:rate5m
+        expr: sum(rate(cybermesh_engine_finality_seconds_count[5m])) - sum(rate(cybermesh_engine_finality_seconds_bucket{le="0.3"}[5m]))
+        labels: {slo: decisions}
+      # Each node measures all records. The median ignores a node that reads Kafka late, as after a restart.
+      - record: cybermesh:slo_all:rate5m
+        expr: quantile(0.5, rate(cybermesh_bus_due_records_total[5m]))
+        labels: {slo: publishing}
+      - record: cybermesh:slo_missed:rate5m
+        expr: quantile(0.5, rate(cybermesh_bus_late_records_total[5m]))
+        labels: {slo: publishing}
+      - record: cybermesh:slo_burn_rate:5m
+        expr: 1000 * cybermesh:slo_missed:rate5m / cybermesh:slo_all:rate5m
+      - record: cybermesh:slo_burn_rate:30m
+        expr: 1000 * sum_over_time(cybermesh:slo_missed:rate5m[30m]) / sum_over_time(cybermesh:slo_all:rate5m[30m])
+      - record: cybermesh:slo_burn_rate:1h
+        expr: 1000 * sum_over_time(cybermesh:slo_missed:rate5m[1h]) / sum_over_time(cybermesh:slo_all:rate5m[1h])
+      - record: cybermesh:slo_burn_rate:6h
+        expr: 1000 * sum_over_time(cybermesh:slo_missed:rate5m[6h]) / sum_over_time(cybermesh:slo_all:rate5m[6h])
+      # The short window ends an alert soon after its cause. The last condition asks for more than 10 misses, so that one
+      # slow event of a quiet cluster raises no alert. Its factor is the group's interval in seconds.
+      - alert: ErrorBudgetBurnsFast
+        expr: cybermesh:slo_burn_rate:1h > 14.4 and cybermesh:slo_burn_rate:5m > 14.4 and 30 * sum_over_time(cybermesh:slo_missed:rate5m[1h]) > 10
+        for: 2m
+        labels: {severity: critical}
+        annotations: {summary: "the service level of {{ $labels.slo }} has used 2 % of its error budget in an hour", runbook: docs/operating/runbooks.md#errorbudgetburnsfast}
+      - alert: ErrorBudgetBurnsSlowly
+        expr: cybermesh:slo_burn_rate:6h > 6 and cybermesh:slo_burn_rate:30m > 6 and 30 * sum_over_time(cybermesh:slo_missed:rate5m[6h]) > 10
+        for: 15m
+        labels: {severity: warning}
+        annotations: {summary: "the service level of {{ $labels.slo }} has used 5 % of its error budget in six hours", runbook: docs/operating/runbooks.md#errorbudgetburnsslowly}
   # These alerts need a scrape job `cybermesh-forward` for the address of `cybermesh forward --metrics`.
   - name: cybermesh-forward
     rules:

@@ -1,8 +1,9 @@
 //! The result of applying one block. The state store writes the whole result in one atomic batch.
 
 use cybermesh_proto::consensus::{Decision, OutboxHeads, ValidatorSet};
-use cybermesh_proto::{Digest, Height, ItemId, TimeUs, ValidatorIndex};
+use cybermesh_proto::{Digest, Height, ItemId, Kid, TimeUs, ValidatorIndex};
 
+use crate::history::ChangedRule;
 use crate::tree::TreeUpdate;
 pub use crate::view::{Replaced, Writes};
 
@@ -31,10 +32,24 @@ pub struct SearchKeys {
     pub tenant: String,
     /// The event's correlation id, or an empty string.
     pub correlation: String,
-    /// The kind of the event's subject.
-    pub kind: String,
-    /// The event's subject in canonical form.
-    pub value: String,
+    /// The kind of the event's subject, a space, and the subject in canonical form.
+    pub subject: String,
+    /// The key of the event's producer.
+    pub producer: Kid,
+    /// The event's type.
+    pub event_type: String,
+    /// The event's severity.
+    pub severity: u32,
+    /// The event's resource, or an empty string.
+    pub resource: String,
+    /// The event's labels, each as `name=value`.
+    pub labels: Vec<String>,
+    /// The clearance that a reader needs.
+    pub clearance: u32,
+    /// The event's layer.
+    pub layer: u32,
+    /// The event's device, or an empty string.
+    pub device: String,
 }
 
 /// One outbound record of the block, as a leaf of the outbox tree.
@@ -79,6 +94,8 @@ pub struct Applied {
     pub tree: TreeUpdate,
     /// Items in the order of the block.
     pub items: Vec<DecidedItem>,
+    /// The changes of rules and proposals, in order.
+    pub changed_rules: Vec<ChangedRule>,
     /// The leaves added to the audit log.
     pub audit_leaves: Vec<Vec<u8>>,
     /// The outbound leaves.

@@ -16,6 +16,7 @@ use crate::chain::{Chain, Topic};
 use crate::context::{BlockContext, PendingRecord};
 use crate::decoded::{Content, DecodedEvent};
 pub use crate::decoded::{DecodedBatch, DecodedItem};
+use crate::history::ChangedRule;
 use crate::rows::{LogRow, Logs, RecentRoots, Space, keys};
 use crate::secret::{Purpose, Secret};
 use crate::tree::{Tree, TreeView};
@@ -97,6 +98,7 @@ pub fn apply(
         replaced: executed.replaced,
         tree,
         items: executed.items,
+        changed_rules: executed.changed_rules,
         audit_leaves: executed.audit_leaves,
         outbound: executed.outbound,
         heads: executed.heads,
@@ -181,6 +183,7 @@ fn current_set(ctx: &mut BlockContext<'_>) -> Result<ValidatorSet, ViewError> {
 /// The result of a block before the Merkle tree is updated.
 struct Executed {
     items: Vec<DecidedItem>,
+    changed_rules: Vec<ChangedRule>,
     writes: Writes,
     replaced: Replaced,
     next: Option<ValidatorSet>,
@@ -308,11 +311,24 @@ fn search_keys(item: &DecodedItem, code: Code) -> Option<SearchKeys> {
 fn search_keys_of_event(decoded: &DecodedEvent, redriven: Option<ItemId>) -> SearchKeys {
     let event = decoded.signed.event();
     let correlation = event.trace.as_ref().map(|trace| trace.correlation_id.clone()).unwrap_or_default();
-    let (kind, value) = match &decoded.subject {
-        Some(subject) => (subject.kind.as_str().to_owned(), subject.value.as_str().to_owned()),
-        None => (event.entity_kind.clone(), event.entity_value.clone()),
+    let subject = match &decoded.subject {
+        Some(subject) => [subject.kind.as_str(), subject.value.as_str()],
+        None => [event.entity_kind.as_str(), event.entity_value.as_str()],
     };
-    SearchKeys { redriven, tenant: event.tenant.clone(), correlation, kind, value }
+    SearchKeys {
+        redriven,
+        tenant: event.tenant.clone(),
+        correlation,
+        subject: subject.join(" "),
+        producer: decoded.signed.producer(),
+        event_type: event.r#type.clone(),
+        severity: event.severity_id,
+        resource: event.resource.clone(),
+        labels: event.labels.iter().map(|label| [label.name.as_str(), &label.value].join("=")).collect(),
+        clearance: event.clearance,
+        layer: event.layer,
+        device: event.device_id.clone(),
+    }
 }
 
 /// Publishes the changed scores that consumers can no longer extrapolate.
@@ -365,6 +381,7 @@ fn finish(
     let (writes, replaced) = ctx.state.writes();
     Ok(Executed {
         items,
+        changed_rules: ctx.changed_rules,
         next,
         set_hash: set.hash(),
         history_root: history.root(),

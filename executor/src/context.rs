@@ -17,6 +17,7 @@ use cybermesh_proto::{Code, Epoch, Height, ItemId, Kid, TimeUs};
 
 use crate::chain::{Chain, Topic};
 use crate::condition::Facts;
+use crate::history::ChangedRule;
 use crate::in_force::InForce;
 use crate::parameters::Parameters;
 use crate::rows::keys;
@@ -94,6 +95,7 @@ pub(crate) struct BlockContext<'a> {
     pub(crate) index: u32,
     pub(crate) records: Vec<PendingRecord>,
     pub(crate) audit: Vec<AuditEntry>,
+    pub(crate) changed_rules: Vec<ChangedRule>,
     /// The scopes and subjects of the scores that may have moved.
     pub(crate) touched: BTreeSet<(Text<64>, Subject)>,
     /// The scopes and subjects of the automatic rules that their tenant's limit prevented.
@@ -156,6 +158,7 @@ impl<'a> BlockContext<'a> {
             index: 0,
             records: Vec::new(),
             audit: Vec::new(),
+            changed_rules: Vec::new(),
             touched: BTreeSet::new(),
             left_out: BTreeSet::new(),
             reported: BTreeSet::new(),
@@ -205,6 +208,7 @@ impl<'a> BlockContext<'a> {
         self.state.begin();
         let records = self.records.len();
         let audit = self.audit.len();
+        let changed_rules = self.changed_rules.len();
         EXECUTING_ITEM.set(true);
         let done = catch_unwind(AssertUnwindSafe(|| work(self)));
         EXECUTING_ITEM.set(false);
@@ -215,6 +219,7 @@ impl<'a> BlockContext<'a> {
         self.state.roll_back();
         self.records.truncate(records);
         self.audit.truncate(audit);
+        self.changed_rules.truncate(changed_rules);
         self.forget_policies();
         self.parameters = self.state.parameters()?;
         Ok(None)

@@ -99,6 +99,16 @@ impl DecodedItem {
         };
         Ok(Self { raw: item, id, content })
     }
+
+    /// Returns the event, or the event of a redrive.
+    #[must_use]
+    pub fn event(&self) -> Option<&SignedEvent> {
+        match &self.content {
+            Content::Event(event) => Some(&event.signed),
+            Content::Redrive(redrive) => Some(redrive.event()),
+            Content::Governance(_) | Content::Evidence(_) | Content::Report(_) => None,
+        }
+    }
 }
 
 impl DecodedEvent {

@@ -1,6 +1,7 @@
 //! Ends the rules and proposals whose time is over, and renews the rules of scores that still qualify.
 
 use crate::context::BlockContext;
+use crate::history::{self, ChangeKind};
 use crate::rows::{Due, Origin, Proposal, RuleRow, Space, keys};
 use crate::view::ViewError;
 use crate::{finding, proposal, rule};
@@ -25,13 +26,14 @@ pub(crate) fn run(ctx: &mut BlockContext<'_>) -> Result<(), ViewError> {
         let about = due.rule.as_slice();
         if Space::of(about) == Some(Space::Proposals) {
             let found = ctx.state.get_required::<Proposal>(about)?.clone();
+            history::note_proposal(&mut ctx.changed_rules, ChangeKind::Expired, &found, None);
             proposal::end(ctx, &found)?;
             continue;
         }
         let row = ctx.state.get_required::<RuleRow>(about)?.clone();
         match row.origin {
             Origin::Score => finding::renew(ctx, &row)?,
-            Origin::Requested | Origin::Policy => rule::lift(ctx, &row, "its time is over")?,
+            Origin::Requested | Origin::Policy => rule::expire(ctx, &row)?,
         }
     }
     Ok(())

@@ -12,6 +12,7 @@ use cybermesh_proto::{Class, Code, Kid};
 use crate::chain::Topic;
 use crate::context::{BlockContext, EventContext, ItemResult, PendingRecord, Producer};
 use crate::decoded::DecodedEvent;
+use crate::history::{self, Person};
 use crate::policy_effect::Judgement;
 use crate::request::{self, Request};
 use crate::rows::{Bundle, Conduct, KeyRow, RuleAction, Space, keys};
@@ -91,6 +92,8 @@ pub(crate) fn apply_effect(
     }
     let Some(subject) = &decoded.subject else { return Ok((Code::EventSubject, None)) };
     let input = EventContext { signed: &decoded.signed, id: decoded.id, subject };
+    let first_change = ctx.changed_rules.len();
+    let person = || Person { owner: producer.owner.clone(), event: decoded.id };
     let code = match kind {
         EventKind::Finding | EventKind::Evidence => {
             let is_finding = matches!(kind, EventKind::Finding);
@@ -107,8 +110,21 @@ pub(crate) fn apply_effect(
                 }
             }
         }
-        EventKind::Verdict(verdict) => finding::apply_verdict(ctx, &input, producer, verdict)?,
-        EventKind::Request(request) => request::apply(ctx, &input, producer, request)?,
+        EventKind::Verdict(verdict) => {
+            let code = finding::apply_verdict(ctx, &input, producer, verdict)?;
+            history::attribute(
+                &mut ctx.changed_rules,
+                first_change,
+                &person(),
+                Some(producer.tenant.as_str()),
+            );
+            code
+        }
+        EventKind::Request(request) => {
+            let code = request::apply(ctx, &input, producer, request)?;
+            history::attribute(&mut ctx.changed_rules, first_change, &person(), None);
+            code
+        }
         EventKind::Unknown => Code::EventTypeReserved,
     };
     if planted(Fault::ReducerPanics) && event.r#type == "Planted.Panic.v1" {

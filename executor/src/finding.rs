@@ -66,7 +66,7 @@ fn score_scope(ctx: &BlockContext<'_>, producer: &Producer) -> Result<Text<64>, 
 /// Renews or lifts a score's rule that has reached half of its lifetime.
 pub(crate) fn renew(ctx: &mut BlockContext<'_>, row: &RuleRow) -> Result<(), ViewError> {
     let Some((scope, mut record)) = rule::holder(ctx, row)? else {
-        return rule::lift(ctx, row, "its time is over");
+        return rule::expire(ctx, row);
     };
     update_automatic_rule(ctx, &scope, &row.subject, &mut record, Some(row.due_ms()))?;
     ctx.state.put(keys::score(scope.as_str(), &row.subject), record)

@@ -59,6 +59,7 @@
 //! | `event`, [`window`], `marks` | the checks of an event, and replay protection |
 //! | `finding`, [`score`], [`subject`], `subject_expiry` | findings, verdicts and scores, and the expiry of subjects |
 //! | `rule`, [`winner`], [`protected`] | rules, which of them wins, and the subjects that no rule may deny |
+//! | [`history`] | the changes of rules in a block, and the people behind them |
 //! | `request`, `proposal`, `due` | operators' requests, proposed rules and the limits of automatic ones, expiry |
 //! | [`policy`], [`condition`], [`counter`], [`in_force`] | compiled policies, and those that apply to a tenant |
 //! | `policy_effect`, `policy_change`, [`replay`] | policies and quotas for one event, their change, and trials in memory |
@@ -97,6 +98,7 @@ mod event;
 mod finding;
 pub mod genesis;
 mod governance;
+pub mod history;
 pub mod in_force;
 mod marks;
 mod members;

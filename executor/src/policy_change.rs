@@ -83,8 +83,8 @@ pub(crate) fn review(ctx: &mut BlockContext<'_>) -> Result<(), ViewError> {
         } else if let Some(key) = ctx.state.first::<Proposal>(((&from).max(&proposals), &proposals_end))? {
             let found = ctx.state.get_required::<Proposal>(&key)?.clone();
             let mode = if found.held == Held::Shadow { Mode::Shadow } else { Mode::Enabled };
-            if obsolete(ctx, &found.rule, mode)?.is_some() {
-                proposal::end(ctx, &found)?;
+            if let Some(why) = obsolete(ctx, &found.rule, mode)? {
+                proposal::withdraw(ctx, &found, why)?;
             }
             from = keys::successor(&key);
         } else {

@@ -7,6 +7,7 @@ use cybermesh_proto::scope::tenant_of;
 use cybermesh_proto::wire::Text;
 
 use crate::context::BlockContext;
+use crate::history::{self, ChangeKind};
 use crate::policy::{DAY_MS, PolicyId};
 use crate::protected::is_wider;
 use crate::rows::{Activity, Due, Held, Origin, Proposal, RuleRow, keys};
@@ -31,8 +32,16 @@ pub(crate) fn put(ctx: &mut BlockContext<'_>, rule: RuleRow, held: Held) -> Resu
     let expires_ms = ctx.now_ms.saturating_add(DAY_MS);
     rule::put_due(ctx, expires_ms, &key)?;
     rule::audit(ctx, &rule, Change::Proposed);
-    ctx.state.put(key, Proposal { rule, held, expires_ms })?;
+    let proposal = Proposal { rule, held, expires_ms };
+    history::note_proposal(&mut ctx.changed_rules, ChangeKind::Proposed, &proposal, None);
+    ctx.state.put(key, proposal)?;
     Ok(true)
+}
+
+/// Ends a proposal early, without an approval.
+pub(crate) fn withdraw(ctx: &mut BlockContext<'_>, proposal: &Proposal, why: &str) -> Result<(), ViewError> {
+    history::note_proposal(&mut ctx.changed_rules, ChangeKind::Withdrawn, proposal, Some(why));
+    end(ctx, proposal)
 }
 
 /// Deletes a proposal.
@@ -115,7 +124,7 @@ pub(crate) fn admit(
             return Ok(false);
         }
         (Some(held), _) => put(ctx, row.clone(), held)?,
-        (None, Some(earlier)) => end(ctx, &earlier).map(|()| true)?,
+        (None, Some(earlier)) => withdraw(ctx, &earlier, "a real rule replaces it").map(|()| true)?,
         (None, None) => !rule::is_full(ctx, row, false)?,
     };
     if !has_room {

@@ -10,8 +10,9 @@ use cybermesh_proto::scope::{Scope, tenant_of};
 use cybermesh_proto::wire::{Blob, List, Text};
 
 use crate::context::{BlockContext, EventContext, ItemResult, Producer};
+use crate::history::{self, ChangeKind, Person};
 use crate::protected::is_wider;
-use crate::rows::{Conduct, Held, Origin, RuleAction, RuleRow, keys};
+use crate::rows::{Conduct, Held, Origin, Proposal, RuleAction, RuleRow, keys};
 use crate::score::ScoreRow;
 use crate::subject::{Kind, Subject};
 use crate::view::ViewError;
@@ -62,7 +63,7 @@ pub(crate) fn apply(
             };
             make(ctx, row, false)
         }
-        Request::Approve => approve(ctx, input, operator, &scope, action, &request.proposal),
+        Request::Approve => approve(ctx, input, operator, &scope, action, &request),
         // Stolen keys must not free each other.
         Request::Lift if is_quarantined && (subject.producer().is_some() || !action.blocks()) => {
             Ok(Code::ProducerQuarantined)
@@ -102,32 +103,52 @@ fn make(ctx: &mut BlockContext<'_>, row: RuleRow, is_approved: bool) -> ItemResu
     Ok(Code::EventApplied)
 }
 
-/// Turns the proposal with this id into an operator's rule, whose lifetime begins now.
+/// Approves the proposal that the request names.
 fn approve(
     ctx: &mut BlockContext<'_>,
     input: &EventContext<'_>,
     operator: &Producer,
     scope: &Scope,
     action: RuleAction,
-    id: &[u8],
+    request: &RuleRequest,
 ) -> ItemResult {
     let proposals = proposal::all(ctx, input.subject, scope.as_str(), action.into())?;
     // A block ends a limited number of proposals, so the state can contain one whose day is over.
+    let id = request.proposal.as_slice();
     let named =
         proposals.into_iter().find(|found| found.id().as_bytes() == id && found.expires_ms > ctx.now_ms);
     let Some(found) = named else { return Ok(Code::RuleProposalUnknown) };
-    let proposer = found.rule.by;
-    if let Some(kid) = proposer {
+    let mut proposer = None;
+    if let Some(kid) = found.rule.by {
         match registry::live(ctx, &kid)? {
             None => return Ok(Code::RuleProposalUnknown),
             Some(key) if key.subject == operator.owner => return Ok(Code::RuleOwnProposal),
-            Some(_) => {}
+            Some(key) => proposer = Some(Person { owner: key.subject.clone(), event: input.id }),
         }
     }
+    let approval = ctx.changed_rules.len();
+    history::note_proposal(&mut ctx.changed_rules, ChangeKind::Approved, &found, Some(&request.reason));
+    let code = carry_out(ctx, input, operator, &found)?;
+    if code != Code::EventApplied {
+        ctx.changed_rules.truncate(approval);
+    } else if let Some(proposer) = proposer {
+        history::attribute(&mut ctx.changed_rules, approval.saturating_add(1), &proposer, None);
+    }
+    Ok(code)
+}
+
+/// Carries out an approved lift, or turns an approved proposal into an operator's rule, whose lifetime begins now.
+fn carry_out(
+    ctx: &mut BlockContext<'_>,
+    input: &EventContext<'_>,
+    operator: &Producer,
+    found: &Proposal,
+) -> ItemResult {
     if found.held == Held::Lift {
         let why = String::from_utf8_lossy(found.rule.reason.as_slice());
-        return lift(ctx, input.subject, scope, action, &why, false);
+        return lift(ctx, input.subject, &found.rule.scope, found.rule.action, &why, false);
     }
+    let proposer = found.rule.by;
     let lifetime_ms = found.rule.expires_ms.saturating_sub(found.rule.made_ms);
     let row = RuleRow {
         origin: Origin::Requested,
@@ -140,7 +161,7 @@ fn approve(
     };
     let code = make(ctx, row, proposer.is_some())?;
     if code == Code::EventApplied {
-        proposal::end(ctx, &found)?;
+        proposal::end(ctx, found)?;
     }
     Ok(code)
 }
@@ -167,6 +188,10 @@ fn lift(
     }
     for found in proposal::all(ctx, subject, scope, action.into())? {
         if may_lift(&found.rule) {
+            // A proposed lift has reached its goal.
+            if found.held != Held::Lift {
+                history::note_proposal(&mut ctx.changed_rules, ChangeKind::Withdrawn, &found, Some(why));
+            }
             proposal::end(ctx, &found)?;
             lifted.push(found.rule.origin);
         }

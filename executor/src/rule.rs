@@ -12,6 +12,7 @@ use cybermesh_proto::scope::tenant_of;
 use cybermesh_proto::wire::{Blob, List, Text};
 
 use crate::context::BlockContext;
+use crate::history::{self, ChangeKind};
 use crate::rows::{
     Conduct, Due, Key, KeyRow, Origin, ProducerId, RuleAction, RuleCounts, RuleRow, SCOPES_MAX, ScopeRow,
     Space, keys,
@@ -67,18 +68,34 @@ pub(crate) fn put_due(ctx: &mut BlockContext<'_>, at_ms: u64, key: &[u8]) -> Res
 /// Stores a rule, replacing any rule under the same key.
 pub(crate) fn put(ctx: &mut BlockContext<'_>, row: RuleRow) -> Result<(), ViewError> {
     let key = row.key();
-    match ctx.state.get::<RuleRow>(&key)?.map(RuleRow::due_ms) {
-        Some(due_ms) => ctx.state.delete::<Due>(keys::due(due_ms, &key))?,
-        None => count(ctx, &row, 1)?,
-    }
+    let kind = if let Some(due_ms) = ctx.state.get::<RuleRow>(&key)?.map(RuleRow::due_ms) {
+        ctx.state.delete::<Due>(keys::due(due_ms, &key))?;
+        ChangeKind::Renewed
+    } else {
+        count(ctx, &row, 1)?;
+        ChangeKind::Made
+    };
+    history::note_rule(&mut ctx.changed_rules, kind, &row, None);
     put_due(ctx, row.due_ms(), &key)?;
     ctx.state.put(key, row.clone())?;
     record_change(ctx, &row, None);
     update_quarantine(ctx, &row)
 }
 
-/// Lifts a rule, and releases the score that holds it.
+/// Ends a rule before its time.
 pub(crate) fn lift(ctx: &mut BlockContext<'_>, row: &RuleRow, why: &str) -> Result<(), ViewError> {
+    history::note_rule(&mut ctx.changed_rules, ChangeKind::Lifted, row, Some(why));
+    end(ctx, row, why)
+}
+
+/// Ends a rule whose time is over.
+pub(crate) fn expire(ctx: &mut BlockContext<'_>, row: &RuleRow) -> Result<(), ViewError> {
+    history::note_rule(&mut ctx.changed_rules, ChangeKind::Expired, row, None);
+    end(ctx, row, "its time is over")
+}
+
+/// Deletes a rule, and releases the score that holds it.
+fn end(ctx: &mut BlockContext<'_>, row: &RuleRow, why: &str) -> Result<(), ViewError> {
     let key = row.key();
     ctx.state.delete::<Due>(keys::due(row.due_ms(), &key))?;
     ctx.state.delete::<RuleRow>(key)?;

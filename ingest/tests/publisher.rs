@@ -37,7 +37,13 @@ impl OutboxReader for LongChain {
         let all = late.into_iter().chain([(self.topics.commits(), seq), (EVENTS, seq)]);
         let value = || vec![7; self.record_bytes];
         Ok(all
-            .map(|(partition, seq)| OutboundRecord { partition, seq, key: Vec::new(), value: value() })
+            .map(|(partition, seq)| OutboundRecord {
+                partition,
+                seq,
+                key: Vec::new(),
+                value: value(),
+                traceparent: None,
+            })
             .collect())
     }
 

@@ -20,16 +20,14 @@ export class ApiError extends Error {
   /**
    * @param {number} status The HTTP status, or 0 if the node did not answer.
    * @param {import('./types.js').Failure} failure
-   * @param {string[]} tenants The tenants to choose from, if the request has to name one.
    */
-  constructor(status, { code, meaning, remedy, detail }, tenants = []) {
+  constructor(status, { code, meaning, remedy, detail }) {
     super(`${code}: ${detail}`);
     this.status = status;
     this.code = code;
     this.meaning = meaning;
     this.remedy = remedy;
     this.detail = detail;
-    this.tenants = tenants;
   }
 
   /** True if the node does not answer. */
@@ -60,8 +58,7 @@ function refusal(status, problem) {
   if (status === 502 || status === 504) return unreachable(problem?.detail ?? `HTTP status ${status}`, status);
   if (typeof problem?.code !== 'string') return invalidReply(`HTTP status ${status}`, status);
   const [meaning, remedy, detail] = [problem.title, problem.remedy, problem.detail].map((text) => String(text ?? ''));
-  const tenants = Array.isArray(problem.tenants) ? problem.tenants.map(String) : [];
-  return new ApiError(status, { code: problem.code, meaning, remedy, detail }, tenants);
+  return new ApiError(status, { code: problem.code, meaning, remedy, detail });
 }
 
 /**

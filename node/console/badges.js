@@ -4,13 +4,14 @@ import { clipped, h, isolated, patch } from './dom.js';
 import { SEVERITIES, clock, listed, number, percent, plural, relative, severityName, short } from './format.js';
 import { failedProof, lead, mark, note, nowrap, tableAround, tableRow, toned } from './parts.js';
 import { lookedUp } from './proof.js';
-import { eventLink, href, subjectLink, tenantOf } from './routes.js';
+import { href, subjectLink, tenantOf } from './routes.js';
 
 /** @import { Content } from './dom.js' */
 /** @import { Extent, Failure, Outcome, Result, Rule, Switches } from './types.js' */
 
 /** An idle chain decides a block every 10 s, and `core.idle_block_ms` allows at most 60 s. An older decision is overdue. */
 const DECISION_AGE_MS = 70_000;
+export const ACTION_TONES = { deny: 'failed', quarantine: 'warning', allow: 'ok', suspend: 'warning' };
 
 /** @param {number} timeMs The time of the newest decision. */
 export function isOverdue(timeMs) {
@@ -30,7 +31,7 @@ export function unchecked(reason) {
 }
 
 /**
- * Returns the badge of a result, with the limit of every proof in the console.
+ * Returns the badge of a result.
  * @param {Exclude<Result<unknown>, {proof: 'failed'}>} result
  * @param {{past?: boolean}} [options] A `past` result shows its time of day, and all others show their age.
  */
@@ -41,13 +42,18 @@ export function proven(result, { past = false } = {}) {
   const badge = h('span', { class: 'badge ok', 'data-proof': 'verified', 'data-decided': past ? null : result.time_ms },
     mark(), `proven at height ${number(result.height)}, `, h('span', {}, clock(result.time_ms)));
   if (!past) showAge(badge);
-  return h('div', { class: 'proven' }, badge, note('A lying node can serve lying pages. For evidence, save an event’s receipt.'));
+  return h('div', { class: 'proven' }, badge);
 }
 
-/** Returns the badge of a list of items, which has no proof. */
-export function reportedList() {
+/** Returns the badge of a list or a count, which has no proof. @param {Content} [hint] */
+export function reportedList(hint = 'Select an event to verify it.') {
   const badge = h('span', { class: 'badge neutral', 'data-proof': 'unchecked' }, 'reported by the node, without proof');
-  return h('div', { class: 'proven' }, badge, note('Select an outcome to verify its event.'));
+  return h('div', { class: 'proven' }, badge, hint && note(hint));
+}
+
+/** Says from when an answer is complete, if it does not cover its whole range. @param {{complete_since_ms: number | null}} answer */
+export function partialNote({ complete_since_ms }) {
+  return complete_since_ms !== null && note(toned('warning', `The answer is complete only since ${clock(complete_since_ms)}.`));
 }
 
 /** @param {Failure} failure */
@@ -77,8 +83,8 @@ export function scopeName(scope) {
   return scope === '*' ? 'everybody' : `${scope.includes('/') ? 'path' : 'tenant'} ${scope}`;
 }
 
-/** @param {Rule} rule @returns {Content} */
-function reason(rule) {
+/** @param {Pick<Rule, 'origin' | 'reason'> & Partial<Rule>} rule @returns {Content} */
+export function reason(rule) {
   const [, score, producers] = (rule.origin === 'score' && /^score (\d+) of 10000, (by .*)$/.exec(rule.reason)) || [];
   if (score) return `score ${percent(Number(score))}, ${producers}`;
   const operator = rule.by_name ?? (rule.by && short(rule.by, 8));
@@ -111,28 +117,25 @@ export function switchNotice({ count, first }, about = '') {
     note(count > first.length && `These are the first ${first.length}. `, 'The rules of operators stay in force. ', h('code', {}, 'cybermesh rule resume'), ' ends a switch.'));
 }
 
-/** @param {Rule} rule */
-function actionCell({ action, scope, suspended_for = [] }) {
-  const tone = { deny: 'failed', quarantine: 'warning', allow: 'ok', suspend: 'warning' }[action];
+/** @param {Pick<Rule, 'action' | 'scope' | 'suspended_for'>} rule */
+export function actionCell({ action, scope, suspended_for = [] }) {
   const isOff = suspended_for.includes(scope);
   return [
-    h('span', { class: `chip ${isOff ? 'neutral' : tone}` }, action),
+    h('span', { class: `chip ${isOff ? 'neutral' : ACTION_TONES[action]}` }, action),
     suspended_for.length > 0 && note(toned('warning', isOff ? 'suspended' : isolated(`suspended for ${listed(suspended_for)}`))),
   ];
 }
 
-/** @param {Rule[]} rules @param {{evidence?: boolean}} [options] `evidence` adds the events that each rule cites. */
-export function rulesTable(rules, { evidence = false } = {}) {
+/** @param {Rule[]} rules */
+export function rulesTable(rules) {
   const columns = ['Subject', 'Action', 'Scope', 'Priority', 'Until', 'Reason', 'Agents'];
-  const cited = (/** @type {Rule} */ rule) =>
-    h('ul', { class: 'chips' }, rule.rests_on.map((id) => h('li', { class: 'mono' }, eventLink(id, `event ${short(id, 8)}`))));
   const rows = rules.map((rule) => tableRow(columns, [
     rule.action === 'suspend' ? 'all automatic rules' : subjectLink(rule.kind, rule.value, tenantOf(rule.scope), clipped),
     actionCell(rule),
     isolated(scopeName(rule.scope)),
     number(rule.priority),
-    [nowrap(clock(rule.expires_at_ms, 'minutes'), ','), ' ', nowrap(relative(rule.expires_at_ms))],
-    [h('span', {}, reason(rule)), evidence && rule.rests_on.length > 0 && cited(rule)],
+    [nowrap(clock(rule.expires_at_ms, 'minutes')), note(relative(rule.expires_at_ms))],
+    reason(rule),
     (rule.action === 'deny' || rule.action === 'quarantine')
       && h('a', { href: href(['coverage', rule.kind, rule.value], { tenant: tenantOf(rule.scope) }) }, 'coverage'),
   ], [rule.kind, rule.value, rule.scope, rule.action, rule.origin].join(' ')));

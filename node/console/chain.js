@@ -4,21 +4,21 @@
 // hash, the verifier uses the node's own genesis, and every result is `unchecked`. Without a verifier, `reported.js`
 // builds the value from the node's JSON. Refused and unanswered requests throw an `ApiError`.
 
-import { ApiError, invalidReply, nullFor } from './api.js';
+import { invalidReply, nullFor } from './api.js';
 import { atOneHeight, fetchLists } from './lists.js';
 import { reportedEpochs, reportedItem, reportedRuleList, reportedSubject, reportedValidators } from './reported.js';
 import { bytesFromBase64, loadVerifier } from './verifier.js';
 
 /** @import { Api } from './api.js' */
 /** @import { Verifier } from './verifier.js' */
-/** @import { Block, Epoch, Failure, ItemResult, Lookup, ReceiptReport, Result, Rule } from './types.js' */
+/** @import { Block, Epoch, Failure, ItemDetails, ItemResult, Lookup, ReceiptReport, Result, Rule } from './types.js' */
 /** @import { Coverage, Fleet, RuleList, Subject, Trust, Validators } from './types.js' */
 /** @typedef {{get(): string|null, set(value: string): void}} Stored A text that outlives the page. */
 
 /** Heartbeats that are older than 30 s say nothing about the present, even allowing for a wrong clock. */
 const HEARTBEAT_AGE_MS = 30_000;
 /** A page resolves at most 16 names and 16 findings, because each one costs a request. */
-export const LOOKUPS_MAX = 16;
+const LOOKUPS_MAX = 16;
 /** A full cache of names and findings is emptied. */
 const CACHED_MAX = 1024;
 
@@ -228,7 +228,7 @@ export class Chain {
     };
     const result = await this.#prove('item', ask, () => ({ height: reply.height, value: reportedItem(reply) }));
     if (result.proof !== 'failed' && result.value.event) {
-      result.value.producer_name = await this.#name(result.value.event.producer, signal);
+      result.value.producer_name = await this.name(result.value.event.producer, signal);
     }
     // The lookup may have shown a later epoch, so the report comes after it.
     const receipt = receiptOf(reply);
@@ -237,6 +237,17 @@ export class Chain {
     if (result.proof === 'failed' && report?.ok) report = null;
     if (report?.ok) this.#memory?.set(report.memory_after);
     return { ...result, receipt, report };
+  }
+
+  /**
+   * Returns an item with one request, without its records and names.
+   * @param {string} id
+   * @param {AbortSignal} [signal]
+   * @returns {Promise<Result<ItemDetails>>}
+   */
+  item(id, signal) {
+    const ask = async () => ({ id, reply: await this.#api.json(`/v1/events/${encodeURIComponent(id)}`, { receipt: Boolean(this.verifier) }, signal) });
+    return this.#prove('item', ask, ({ reply }) => ({ value: reply }));
   }
 
   /**
@@ -260,58 +271,48 @@ export class Chain {
    * @returns {Promise<Result<Subject>>}
    */
   async subject(kind, value, tenant = null, signal) {
-    const result = await atOneHeight(() => this.#highestScore(kind, value, tenant || null, signal));
+    const result = await this.score(kind, value, tenant, signal);
     if (result.proof === 'failed') return result;
-    const { findings, rules, switches } = result.value;
-    // The lookups go to the findings that count.
+    const { findings, rules, effective, switches } = result.value;
+    const cited = [...new Set([effective, ...rules].flatMap((rule) => rule?.rests_on ?? []))].slice(0, LOOKUPS_MAX);
+    const unlisted = { at_ms: null, producer: null, tenant: null, current_bp: null, verdict: /** @type {const} */ ('none'), counted: null };
+    const evidence = cited.map((event) => findings.find((one) => one.event === event) ?? { event, ...unlisted });
+    // The lookups go to the events behind the rules, and then to the findings that count.
     findings.sort((a, b) => Number(b.counted) - Number(a.counted));
-    const names = await this.#names(findings.map((finding) => finding.producer), signal);
-    for (const finding of findings) finding.producer_name = names.get(finding.producer) ?? null;
-    for (const finding of findings.slice(0, LOOKUPS_MAX)) Object.assign(finding, await this.#finding(finding.event, signal));
+    const all = [...new Set([...evidence, ...findings])];
+    for (const finding of all.slice(0, LOOKUPS_MAX)) Object.assign(finding, await this.#finding(finding.event, signal));
+    const names = await this.names(all.flatMap((finding) => finding.producer ?? []), signal);
+    for (const finding of all) finding.producer_name = names.get(finding.producer ?? '') ?? null;
     await this.#nameOperators(rules, switches, signal);
+    result.value.evidence = evidence;
     return result;
   }
 
   /**
+   * Returns a subject without the names, titles and `evidence` that need further requests.
    * @param {string} kind
    * @param {string} value
    * @param {string|null} tenant
    * @param {AbortSignal} [signal]
    * @returns {Promise<Result<Subject>>}
    */
-  async #highestScore(kind, value, tenant, signal) {
-    const path = `/v1/state/${encodeURIComponent(kind)}/${encodeURIComponent(value)}`;
-    /** The scores of all tenants share one height, so that the rules are fetched once. @type {any} */
-    let common = null;
-    /** @param {string|null} scope @returns {Promise<Result<Subject>>} */
-    const read = (scope) => {
-      const ask = async () => {
-        const epoch = this.#epoch;
-        if (common?.epoch !== epoch) common = null;
-        const score = await this.#api.json(path, { proof: true, tenant: scope, height: common?.height }, signal);
-        if (!common) {
-          const height = score.as_of?.height;
-          const [parameters, lists] = await Promise.all([
-            this.#api.json('/v1/state/parameters', { proof: true, height }, signal),
-            this.verifier
-              ? fetchLists(this.#api, this.verifier, { rules: true, tenant, height }, signal)
-              : this.#api.json('/v1/rules', { kind, value, height }, signal),
-          ]);
-          common = { epoch, height, parameters, lists };
-        }
-        return { kind, value, tenant, scope, score, parameters: common.parameters, lists: common.lists };
-      };
-      return this.#prove('subject', ask, (request) => ({ ...request.score.as_of, value: reportedSubject(request) }));
+  async score(kind, value, tenant, signal) {
+    /** @type {any} */
+    let score;
+    const ask = async () => {
+      score = await this.#api.json(`/v1/state/${encodeURIComponent(kind)}/${encodeURIComponent(value)}`, { proof: true, tenant }, signal);
+      const height = score.as_of?.height;
+      const [parameters, lists] = await Promise.all([
+        this.#api.json('/v1/state/parameters', { proof: true, height }, signal),
+        this.verifier
+          ? fetchLists(this.#api, this.verifier, { rules: true, tenant, height }, signal)
+          : this.#api.json('/v1/rules', { kind, value, height }, signal),
+      ]);
+      return { kind, value, tenant, scope: tenant, score, parameters, lists };
     };
-    return read(tenant).catch(async (error) => {
-      if (!(error instanceof ApiError) || tenant || !error.tenants.length) throw error;
-      const results = [];
-      for (const scope of error.tenants.slice(0, LOOKUPS_MAX)) results.push(await read(scope));
-      const rank = (/** @type {Result<Subject>} */ one) => (one.proof === 'failed' ? Infinity : (one.value.score_bp ?? 0));
-      const highest = results.reduce((best, one) => (rank(one) > rank(best) ? one : best));
-      if (highest.proof !== 'failed') highest.value.tenants = error.tenants;
-      return highest;
-    });
+    const result = await atOneHeight(() => this.#prove('subject', ask, (request) => ({ ...score.as_of, value: reportedSubject(request) })));
+    if (result.proof !== 'failed') result.value.tenants = score.tenants ?? [];
+    return result;
   }
 
   /**
@@ -365,18 +366,19 @@ export class Chain {
    */
   async #nameOperators(others, switches, signal) {
     const rules = [...switches.first.map(({ rule }) => rule), ...others];
-    const names = await this.#names(rules.flatMap((rule) => rule.by ?? []), signal);
+    const names = await this.names(rules.flatMap((rule) => rule.by ?? []), signal);
     for (const rule of rules) rule.by_name = names.get(rule.by ?? '') ?? null;
   }
 
   /**
+   * Returns the registered names of the first keys.
    * @param {string[]} kids
    * @param {AbortSignal} [signal]
    */
-  async #names(kids, signal) {
+  async names(kids, signal) {
     /** @type {Map<string, Lookup>} */
     const names = new Map();
-    for (const kid of [...new Set(kids)].slice(0, LOOKUPS_MAX)) names.set(kid, await this.#name(kid, signal));
+    for (const kid of [...new Set(kids)].slice(0, LOOKUPS_MAX)) names.set(kid, await this.name(kid, signal));
     return names;
   }
 
@@ -386,25 +388,24 @@ export class Chain {
    * @param {AbortSignal} [signal]
    * @returns {Promise<Lookup>}
    */
-  #name(kid, signal) {
+  name(kid, signal) {
     const path = `/v1/state/key/${encodeURIComponent(kid)}`;
     const ask = async () => ({ kid, reply: await this.#api.json(path, { proof: true }, signal) });
     return this.#cached(path, () => this.#prove('key', ask, ({ reply }) => ({ value: reply.content?.subject ?? null })));
   }
 
   /**
-   * Returns the type, the title and the severity of a finding. If their proof fails, the failure replaces the type.
+   * Returns the facts of an event that a table of findings shows. If their proof fails, the failure replaces the type.
    * @param {string} id
    * @param {AbortSignal} [signal]
    */
   async #finding(id, signal) {
-    const path = `/v1/events/${encodeURIComponent(id)}`;
-    const ask = async () => ({ id, reply: await this.#api.json(path, { receipt: Boolean(this.verifier) }, signal) });
-    const found = await this.#cached(path, async () => {
-      const result = await this.#prove('item', ask, ({ reply }) => ({ value: reply }));
+    const found = await this.#cached(`event ${id}`, async () => {
+      const result = await this.item(id, signal);
       if (result.proof === 'failed') return result;
-      const { type = null, title = null, severity_id = null } = result.value.event ?? {};
-      return { ...result, value: { type, title, severity_id } };
+      const { event, time_ms } = result.value;
+      const facts = event && { type: event.type, title: event.title, severity_id: event.severity_id, producer: event.producer, tenant: event.tenant };
+      return { ...result, value: { ...facts, decided_ms: time_ms } };
     });
     return found?.code ? { type: found } : found;
   }

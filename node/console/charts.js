@@ -1,9 +1,10 @@
 // Draws the ring of validators, bars of shares and charts over time. The charts use percentages, so they need no redraw on resize.
 
 import { h, svg } from './dom.js';
-import { number } from './format.js';
+import { DAY_MS, clock, number } from './format.js';
 import { mark } from './parts.js';
 
+/** @import { Content } from './dom.js' */
 /** @import { Tone } from './parts.js' */
 /** @typedef {[time: number, value: number]} Point */
 
@@ -50,49 +51,76 @@ export function shareBar(shares) {
 }
 
 /** Returns the smallest round number that is at least `value` and has a round half. @param {number} value */
-export function roundUp(value) {
-  const unit = 10 ** Math.floor(Math.log10(Math.max(value, 1)));
-  return unit * ([1, 2, 3, 4, 6, 8].find((step) => step * unit >= value) ?? 10);
+function roundUp(value) {
+  const unit = 10 ** Math.floor(Math.log10(Math.max(value, 2)));
+  return unit * ([1, 2, 4, 6, 8].find((step) => step * unit >= value) ?? 10);
+}
+
+/** @typedef {{label: string, from: number, to: number, top: number, format: (value: number) => string}} Axes `label` is for screen readers. */
+
+/** Returns the functions that turn a time and a value into percentages of a chart. @param {Axes} axes */
+function scales({ from, to, top }) {
+  return {
+    x: (/** @type {number} */ time) => Number(((100 * (Math.min(Math.max(time, from), to) - from)) / (to - from)).toFixed(2)),
+    y: (/** @type {number} */ value) => Number((100 - (100 * value) / top).toFixed(2)),
+  };
+}
+
+/** @param {number} y @param {string} kind */
+function level(y, kind) {
+  return svg('line', { class: kind, x1: 0, x2: '100%', y1: `${y}%`, y2: `${y}%` });
+}
+
+/** @param {Axes} axes @param {Content[]} content */
+function frame(axes, ...content) {
+  const { label, from, to, top, format } = axes;
+  const { y } = scales(axes);
+  const tick = (/** @type {number} */ time) => (to - from > 2 * DAY_MS ? clock(time).slice(0, 10) : clock(time, 'minutes').slice(11));
+  return h('div', { class: 'chart' }, svg('svg', { role: 'img', 'aria-label': label },
+    [0, top / 2, top].map((value) => [level(y(value), 'grid'), svg('text', { x: -7, y: `${y(value)}%`, dy: 4, 'text-anchor': 'end' }, format(value))]),
+    ['start', 'middle', 'end'].map((anchor, index) =>
+      svg('text', { x: `${50 * index}%`, y: '100%', dy: 19, 'text-anchor': anchor }, tick(from + (index * (to - from)) / 2))),
+    ...content));
+}
+
+/** Draws one bar for each interval. @param {string} label @param {{since: number, until: number, step_ms: number}} range @param {Point[]} bars */
+export function barChart(label, { since, until, step_ms }, bars) {
+  const peak = bars.reduce((most, [, value]) => Math.max(most, value), 0);
+  const format = (/** @type {number} */ value) => (value >= 1e6 ? `${number(value / 1e6)}M` : value >= 1000 ? `${number(value / 1000)}k` : number(value));
+  // The newest interval has only begun, and gets its full width.
+  const to = bars.reduce((end, [time]) => Math.max(end, time + step_ms), until);
+  const axes = { label: `${label}. The peak is ${number(peak)}.`, from: since, to, top: roundUp(peak), format };
+  const { x, y } = scales(axes);
+  return frame(axes, bars.filter(([, value]) => value > 0).map(([time, value]) => {
+    // A small count beside a large one must stay visible.
+    const edge = Math.min(y(value), 98.5);
+    return svg('rect', { class: 'count', x: `${x(time)}%`, width: `${0.85 * (x(time + step_ms) - x(time))}%`, y: `${edge}%`, height: `${100 - edge}%` },
+      svg('title', {}, `${clock(time)}: ${number(value)}`));
+  }));
 }
 
 /**
- * Draws values over time.
+ * Draws a score over time.
+ * @param {Axes} axes
  * @param {object} chart
- * @param {string} chart.label The text for screen readers.
- * @param {number} chart.from
- * @param {number} chart.to
- * @param {number} chart.top The value at the upper edge.
- * @param {(value: number) => string} chart.format
- * @param {[string, string, string]} chart.times The labels at the start, middle and end.
- * @param {Point[][]} chart.runs The measured stretches. The chart stays empty between them.
- * @param {Point[]} [chart.forecast]
- * @param {Point[]} [chart.dots]
- * @param {{value: number, label: string, below?: boolean}[]} [chart.thresholds]
+ * @param {Point[]} chart.past
+ * @param {Point[]} chart.forecast
+ * @param {Point[]} chart.dots
+ * @param {{value: number, label: string}[]} chart.thresholds
+ * @param {{from: number, to: number, kind: string, label: string}[]} chart.bands Stretches of time. `kind` has their classes.
  */
-export function timeChart({ label, from, to, top, format, times, runs, forecast = [], dots = [], thresholds = [] }) {
-  const x = (/** @type {number} */ time) => ((100 * (time - from)) / (to - from)).toFixed(2);
-  const y = (/** @type {number} */ value) => (100 - (100 * value) / top).toFixed(2);
+export function scoreChart(axes, { past, forecast, dots, thresholds, bands }) {
+  const { x, y } = scales(axes);
   const path = (/** @type {Point[]} */ run) => `M${run.map(([time, value]) => `${x(time)} ${y(value)}`).join('L')}`;
-  const level = (/** @type {number} */ value, /** @type {string} */ kind) =>
-    svg('line', { class: kind, x1: 0, x2: '100%', y1: `${y(value)}%`, y2: `${y(value)}%` });
-  const measured = runs.filter((run) => run.length > 0).map((run) => [
-    svg('path', { class: 'area', d: `${path(run)}V100H${x(run[0]?.[0] ?? from)}Z` }),
-    // The empty last stroke makes a single measurement visible as a dot.
-    svg('path', { class: 'curve', d: `${path(run)}h0` }),
-  ]);
-  return h('div', { class: 'chart' }, svg('svg', { role: 'img', 'aria-label': label },
-    [0, top / 2, top].map((value) => [
-      level(value, 'grid'),
-      svg('text', { x: -7, y: `${y(value)}%`, dy: 4, 'text-anchor': 'end' }, format(value)),
-    ]),
-    times.map((text, index) =>
-      svg('text', { x: `${50 * index}%`, y: '100%', dy: 19, 'text-anchor': ['start', 'middle', 'end'][index] }, text)),
+  return frame(axes,
+    bands.filter(({ to }) => to > axes.from).map(({ from, to, kind, label }) =>
+      svg('rect', { class: `band ${kind}`, x: `${x(from)}%`, width: `${Math.max(x(to) - x(from), 0.3)}%`, height: '100%' }, svg('title', {}, label))),
     svg('svg', { viewBox: '0 0 100 100', preserveAspectRatio: 'none' },
-      measured,
-      forecast.length > 0 && svg('path', { class: 'curve dashed', d: path(forecast) })),
-    thresholds.map(({ value, label: text, below }) => [
-      level(value, 'threshold'),
-      svg('text', { class: 'halo', x: 4, y: `${y(value)}%`, dy: below ? 14 : -5 }, text),
+      past.length > 0 && svg('path', { class: 'curve', d: path(past) }),
+      svg('path', { class: 'curve dashed', d: path(forecast) })),
+    thresholds.map(({ value, label }) => [
+      level(y(value), 'threshold'),
+      svg('text', { class: 'halo', x: '100%', y: `${y(value)}%`, dy: -5, 'text-anchor': 'end' }, label),
     ]),
-    dots.map(([time, value]) => svg('circle', { cx: `${x(time)}%`, cy: `${y(value)}%`, r: 4.5 }))));
+    dots.map(([time, value]) => svg('circle', { cx: `${x(time)}%`, cy: `${y(value)}%`, r: 4.5 })));
 }

@@ -10,7 +10,7 @@ const INVISIBLE = /[\p{Cc}\p{Cf}\p{Cs}\p{Zl}\p{Zp}\p{Default_Ignorable_Code_Poin
 const CLIPPED_MAX = 60;
 
 /** Replaces each invisible character with its code point. @param {string} text */
-function printable(text) {
+export function printable(text) {
   const name = (/** @type {string} */ one) => (one.codePointAt(0) ?? 0).toString(16).toUpperCase().padStart(4, '0');
   return text.replace(INVISIBLE, (one) => `‹U+${name(one)}›`);
 }

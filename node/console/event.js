@@ -2,21 +2,24 @@
 
 import { failures } from './agents.js';
 import { ApiError } from './api.js';
-import { failureSentence, outcomeName, scopeName, severity, unchecked } from './badges.js';
+import { failureSentence, outcomeName, proven, scopeName, severity, unchecked } from './badges.js';
+import { falsePositiveCommand } from './commands.js';
 import { h, isolated, quoted, replace } from './dom.js';
 import { clock, listed, number, parseHash, percent, plural, sentence, short } from './format.js';
 import { card, facts, failedProof, lead, note, refusalBox, toned } from './parts.js';
 import { COPY_REJECTED, RETIRED_KEYS, lookedUp, proofPanel, proofState, stepItem } from './proof.js';
-import { blockLink, href, subjectLink } from './routes.js';
+import { KINDS, blockLink, href, subjectLink } from './routes.js';
 import { refusalAsValue } from './view.js';
 
 /** @import { Chain } from './chain.js' */
 /** @import { Content } from './dom.js' */
-/** @import { ChainEvent, ItemDetails, ItemResult, Kafka, OutboundRecord, ReceiptReport } from './types.js' */
+/** @import { ChainEvent, ItemDetails, ItemResult, Kafka, OutboundRecord, ReceiptReport, Result, Subject } from './types.js' */
 /** @import { View } from './view.js' */
 
 /** The page shows the first 4,096 characters of a payload. The receipt has all of it. */
 const PAYLOAD_CHARS_MAX = 4096;
+/** The streams that `node/src/produce.rs` reserves. */
+const STREAMS = new Map([[2 ** 32 - 1, 'the stream for benchmarks'], [2 ** 32 - 2, 'the stream for requests of operators']]);
 
 /** @param {ItemDetails} item @returns {Content} */
 function conclusion({ kind, event, outcome }) {
@@ -26,7 +29,7 @@ function conclusion({ kind, event, outcome }) {
     const deed = event.enforcement ? `acknowledged the rules of height ${number(event.enforcement.height)}` : 'enrolled';
     return ['Agent ', quoted(event.entity_value), ` ${deed}.`];
   }
-  const name = [quoted(event.type), event.entity_value && [' about ', quoted(`${event.entity_kind} ${event.entity_value}`)]].flat();
+  const name = [quoted(event.title || event.type), event.entity_value && [' about ', quoted(`${event.entity_kind} ${event.entity_value}`)]].flat();
   if (outcome.class === 'author') return ['One copy of ', name, ` was rejected: ${code}.`];
   if (outcome.applied === undefined) return [name, ` ended as ${code}.`];
   return [name, outcome.applied ? ' was applied.' : ` was rejected: ${code}.`];
@@ -89,6 +92,28 @@ function timeline(item, report, kafka) {
     kafkaStep(item.records, kafka));
 }
 
+/** Says what a finding does now. The records of its block show only the changes at that time. @param {ChainEvent} event @param {Result<Subject> | ApiError} result */
+function effectCard({ id, tenant }, result) {
+  if (result instanceof ApiError) return null;
+  if (result.proof === 'failed') return card('Effect', failedProof(result.failure));
+  const { kind, value, findings, rules, score_bp } = result.value;
+  const finding = findings.find(({ event }) => event === id);
+  const citing = rules.filter(({ rests_on }) => rests_on.includes(id));
+  const score = [`the score of ${percent(score_bp)} for `, subjectLink(kind, value, result.value.shared ? null : tenant), '. '];
+  const share = finding?.counted ? `This finding weighs ${percent(finding.current_bp)} in ` : 'This event does not count in ';
+  return card('Effect',
+    h('p', {}, score_bp !== null && [share, score], citing.length === 0 && 'No rule in force cites this event.'),
+    citing.map((rule) => h('p', {}, `The ${rule.action} rule for ${scopeName(rule.scope)} rests on this event, and ends at ${clock(rule.expires_at_ms, 'minutes')}.`)),
+    proven(result),
+    finding?.verdict === 'none' && [note('If the finding is wrong, mark it as a false positive:'), falsePositiveCommand(id)]);
+}
+
+/** Reads the score that an event's findings go to. @param {Chain} chain @param {ChainEvent} event @param {AbortSignal} signal */
+async function scoreOf(chain, { entity_kind, entity_value, tenant }, signal) {
+  const own = await chain.score(entity_kind, entity_value, tenant, signal);
+  return own.proof !== 'failed' && own.value.shared ? chain.score(entity_kind, entity_value, null, signal) : own;
+}
+
 /** @param {ChainEvent} event */
 function content(event) {
   const text = (/** @type {string | null | undefined} */ value) => (value ? isolated(value) : null);
@@ -99,6 +124,7 @@ function content(event) {
   const labels = Object.entries(event.labels ?? {}).map(([name, value]) => h('div', {}, `${name}: `, isolated(value)));
   return card('Content', facts([
     ['Subject', event.entity_value && subjectLink(event.entity_kind, event.entity_value)],
+    ['Type', text(event.type)],
     ['Title', text(event.title)],
     ['Migration', event.migration && `From version ${event.migration.from_version}. The service key ${short(event.migration.operator)} signed the labels and the payload; the producer did not.`],
     ['Labels', labels.length ? labels : null],
@@ -111,7 +137,7 @@ function content(event) {
     ['Tenant', text(event.tenant)],
     ['Case', event.correlation_id && h('a', { href: href(['case', event.correlation_id]) }, isolated(event.correlation_id))],
     ['Producer key', h('code', {}, event.producer)],
-    ['Position', `stream ${event.stream}, number ${event.seq}`],
+    ['Position', [`number ${event.seq} in ${STREAMS.get(event.stream) ?? `stream ${event.stream}`}`, note('A key numbers its events in streams, so that a gap shows a lost event.')]],
     ['Resource', text(event.resource)],
     ['User', text(event.user)],
     ['Tenant user', text(event.tenant_user)],
@@ -170,7 +196,7 @@ function proofCard(view, chain, id, result) {
   return card('Proof', panel,
     h('div', { class: 'actions' }, h('a', { class: 'button primary', href: file, download: `${id.slice(0, 16)}.cmr` }, 'Save the receipt'), trial?.buttons),
     trial?.status,
-    note('A lying node can serve lying pages. For evidence, save the receipt and check it with ', h('code', {}, 'cybermesh verify receipt'),
+    note('Check a saved receipt with ', h('code', {}, 'cybermesh verify receipt'),
       ' or with the file that ', h('code', {}, 'cybermesh verify page'), ' writes.'));
 }
 
@@ -195,10 +221,13 @@ export function eventPage(view) {
     if (result.proof === 'failed') return view.show(lead(toned('failed', failureSentence(result.failure)), idLine), proof);
     if (result.report?.ok && result.report.retired_epoch !== null) return view.show(lead(toned('warning', `${RETIRED_KEYS}.`), idLine), proof);
     if (result.report && !result.report.ok) return view.show(lead(toned('failed', failureSentence(result.report.failure)), idLine), proof);
+    const { event, outcome } = result.value;
+    const hasScore = event && outcome.code === 'event.applied' && KINDS.includes(event.entity_kind);
     view.show(
-      lead(conclusion(result.value), result.value.outcome.class === 'author' && h('p', {}, COPY_REJECTED), idLine),
+      lead(conclusion(result.value), outcome.class === 'author' && h('p', {}, COPY_REJECTED), idLine),
+      hasScore && effectCard(event, await scoreOf(chain, event, view.signal).catch(refusalAsValue)),
       h('div', { class: 'columns' },
-        h('div', { class: 'stack' }, card('Timeline', timeline(result.value, result.report, kafka)), result.value.event && content(result.value.event)),
+        h('div', { class: 'stack' }, card('Timeline', timeline(result.value, result.report, kafka)), event && content(event)),
         proof));
   });
 }

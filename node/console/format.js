@@ -1,10 +1,10 @@
-// Formats numbers and times. A missing number is "unknown", never 0. Times are in the browser's time zone.
+// Formats numbers and times. A missing number is "unknown", never 0. Times are in UTC, as on the command line.
 
 /** @typedef {number | null | undefined} Measured */
 
 export const MINUTE_MS = 60_000;
 export const HOUR_MS = 60 * MINUTE_MS;
-const DAY_MS = 24 * HOUR_MS;
+export const DAY_MS = 24 * HOUR_MS;
 const UNKNOWN = 'unknown';
 const DIGITS = new Intl.NumberFormat('en-US', { maximumFractionDigits: 1 });
 
@@ -47,21 +47,10 @@ export function relative(ms) {
   return ahead > 0 ? `in ${span}` : `${span} ago`;
 }
 
-/**
- * Returns the time of day, after the date if that is not today.
- * @param {Measured} ms @param {'minutes' | 'seconds' | 'ms'} [precision]
- */
+/** Returns "2027-01-31 14:02:10 UTC". @param {Measured} ms @param {'minutes' | 'seconds' | 'ms'} [precision] */
 export function clock(ms, precision = 'seconds') {
-  const local = (/** @type {number} */ time) => new Date(time - new Date(time).getTimezoneOffset() * MINUTE_MS).toJSON();
-  const [day, time] = (typeof ms === 'number' && local(ms)?.split('T')) || [];
-  if (!day || !time) return UNKNOWN;
-  const shown = time.slice(0, { minutes: 5, seconds: 8, ms: 12 }[precision]);
-  return local(Date.now()).startsWith(day) ? shown : `${day} ${shown}`;
-}
-
-/** Returns a time that reads the same everywhere. @param {number} ms */
-export function utc(ms) {
-  return new Date(ms).toJSON()?.replace('T', ' ').replace(/\.\d+Z/, ' UTC') ?? UNKNOWN;
+  const [day, time] = (typeof ms === 'number' && new Date(ms).toJSON()?.split('T')) || [];
+  return day && time ? `${day} ${time.slice(0, { minutes: 5, seconds: 8, ms: 12 }[precision])} UTC` : UNKNOWN;
 }
 
 /** Shortens a hash. @param {string} hex */

@@ -1,27 +1,60 @@
 // The pages that list decided items: a case and a block. The node reports the lists without proof; each item has its own proof.
 
 import { ApiError } from './api.js';
-import { failedPage, outcomeName, proven, reportedList, severity } from './badges.js';
+import { failedPage, outcomeName, partialNote, proven, reportedList } from './badges.js';
 import { clipped, h, quoted } from './dom.js';
-import { clock, number, plural } from './format.js';
-import { card, facts, lead, linkButton, nowrap, refusalBox, table } from './parts.js';
-import { blockLink, eventLink, href, subjectLink } from './routes.js';
+import { clock, number, plural, short } from './format.js';
+import { eventsTable } from './listing.js';
+import { card, facts, lead, linkButton, note, nowrap, refusalBox, table, toned } from './parts.js';
+import { lookedUp } from './proof.js';
+import { eventLink, href } from './routes.js';
 import { refusalAsValue } from './view.js';
 
-/** @import { Content } from './dom.js' */
-/** @import { Item, Search, StreamedEvent } from './types.js' */
+/** @import { ChainEvent, ListedEvent, Search } from './types.js' */
 /** @import { View } from './view.js' */
 
 /** A page lists 50 items of a block. */
 const BLOCK_ITEMS = 50;
-export const ITEM_COLUMNS = ['Severity', 'Type', 'Subject', 'Tenant', 'Outcome'];
+/** The statuses of a case come from its newest 1,000 events, as those of `cybermesh event case` do. */
+const STATUS_EVENTS = 1000;
+/** Only an event with one of these outcomes sets a status. */
+const APPLIED = ['event.applied', 'event.applied_late', 'redrive.applied'];
 
-/** @param {Item | StreamedEvent} item @returns {Content[]} */
-export function itemCells(item) {
-  const { id, outcome, event } = item;
-  const link = id ? eventLink(id, clipped(outcomeName(outcome))) : outcomeName(outcome);
-  if (!event) return [null, h('span', { class: 'muted' }, clipped('kind' in item ? item.kind : 'rejected event')), null, null, link];
-  return [severity(event.severity_id), clipped(event.type), subjectLink(event.entity_kind, event.entity_value, null, clipped), clipped(event.tenant), link];
+/**
+ * Returns the label `status`, or else the action in the type. The action `StatusUpdated` names no status, so its JSON payload may name one.
+ * @param {ChainEvent} event @returns {string}
+ */
+function statusOf({ labels, type, payload = '' }) {
+  const action = type.split('.')[1] ?? type;
+  if (labels?.status !== undefined || action !== 'StatusUpdated') return labels?.status ?? action;
+  try {
+    const { status } = JSON.parse(new TextDecoder().decode(Uint8Array.from(atob(payload), (char) => char.charCodeAt(0))));
+    return typeof status === 'string' ? status : action;
+  } catch {
+    return action;
+  }
+}
+
+/**
+ * The producers' times decide which event is the newest, so a delayed or redriven event does not take a status back.
+ * @param {ListedEvent[]} events In the order of their decisions. @param {boolean} hasOlder
+ */
+function statusCard(events, hasOlder) {
+  const applied = events.flatMap(({ event, outcome, producer_name }) => (event && APPLIED.includes(outcomeName(outcome))
+    ? [{ event, producer_name, resource: event.resource || `${event.entity_kind} ${event.entity_value}` }]
+    : []));
+  applied.sort((a, b) => a.event.created_at_ms - b.event.created_at_ms);
+  const newest = new Map(applied.map((one) => [`${one.event.tenant} ${one.resource}`, one]));
+  const rows = [...newest.values()].map(({ event, producer_name, resource }) => [
+    clipped(resource),
+    eventLink(event.id, clipped(statusOf(event))),
+    nowrap(clock(event.created_at_ms)),
+    lookedUp(producer_name || short(event.producer, 8)),
+    clipped(event.tenant),
+  ]);
+  return rows.length > 0 && card('Resources',
+    table(['Resource', 'Newest status', 'Updated', 'By', 'Tenant'], rows),
+    hasOlder && note(toned('warning', `The statuses come from the newest ${plural(events.length, 'event')}. Older events may name further resources.`)));
 }
 
 /** @param {View} view */
@@ -30,14 +63,17 @@ export function casePage(view) {
   const from = view.route.query.get('from');
   return view.run(async () => {
     /** @type {Search} */
-    const { events, next, oldest_items } = await view.api.json('/v1/events', { correlation_id: id, from }, view.signal);
+    const found = await view.api.json('/v1/events', { correlation_id: id, order: 'oldest', from }, view.signal);
+    const { events, next } = found;
+    /** One page of a long timeline lacks the newest statuses. @type {Search | null} */
+    const newest = from || next ? await view.api.json('/v1/events', { correlation_id: id, limit: STATUS_EVENTS }, view.signal) : null;
     const count = events.length === 0 ? 'no event' : plural(events.length, from ? 'further event' : 'event');
-    const rows = events.map((item) => [nowrap(clock(item.event?.created_at_ms)), item.height ? blockLink(item.height) : null, ...itemCells(item)]);
     view.show(
       lead(['Case ', quoted(id), ` has ${next && events.length > 0 ? 'at least ' : ''}${count}.`],
-        oldest_items > 1 && h('p', {}, `The node has pruned the events below height ${number(oldest_items)}.`),
+        partialNote(found),
         reportedList()),
-      rows.length > 0 && card(null, table(['Signed', 'Block', ...ITEM_COLUMNS], rows)),
+      statusCard(newest?.events.toReversed() ?? events, Boolean(newest?.next)),
+      events.length > 0 && card('Timeline', eventsTable(events, { fold: false })),
       h('div', { class: 'actions' },
         next && linkButton('Later events', href(['case', id], { from: next })),
         linkButton('Follow this case live', href(['events'], { correlationId: id }))));
@@ -61,6 +97,8 @@ export function blockPage(view) {
     const { height } = decision;
     const hash = (/** @type {string} */ digits) => h('code', {}, digits);
     const end = (items.at(-1)?.index ?? Infinity) + 1;
+    const names = await chain.names(items.flatMap(({ event }) => event?.producer ?? []), view.signal);
+    const listed = items.map((item) => ({ ...item, time_ms: decision.time_ms, producer_name: names.get(item.event?.producer ?? '') }));
     view.show(
       lead(`Block ${number(height)} decided ${decision.items === 0 ? 'no item' : plural(decision.items, 'item')} at ${clock(decision.time_ms)}.`, proven(result, { past: true })),
       card('Decision', facts([
@@ -74,9 +112,7 @@ export function blockPage(view) {
         ['Root of state', hash(decision.state_root)],
       ])),
       listing instanceof ApiError && card('Items', refusalBox(listing)),
-      items.length > 0 && card('Items',
-        reportedList(),
-        table(['Number', ...ITEM_COLUMNS], items.map((item) => [number(item.index + 1), ...itemCells(item)]))),
+      items.length > 0 && card('Items', reportedList(), eventsTable(listed, { fold: false })),
       h('div', { class: 'actions' },
         end < decision.items && linkButton('Further items', href(['block', height], { from: String(end) })),
         height > 1 && linkButton('Previous block', href(['block', height - 1])),

@@ -94,7 +94,6 @@ export async function fetchLists(api, verifier, { rules, agents, tenant, height 
  * @param {AbortSignal} [signal]
  */
 async function grantedTenants(api, names, signal) {
-  const grants = String((await api.json('/v1/identity', {}, signal)).grants);
-  const isGranted = (/** @type {string} */ name) => grants.includes(` of tenant ${name},`);
-  return isGranted('*') ? names : names.filter(isGranted);
+  const { tenants } = await api.json('/v1/identity', {}, signal);
+  return names.filter((name) => tenants.includes('*') || tenants.includes(name));
 }

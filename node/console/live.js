@@ -3,15 +3,16 @@
 import { reportedList } from './badges.js';
 import { h, patch, replace } from './dom.js';
 import { SEVERITIES, clock, number, plural } from './format.js';
-import { ITEM_COLUMNS, itemCells } from './items.js';
-import { lead, refusalBox, tableAround, tableRow } from './parts.js';
+import { EVENT_COLUMNS, eventRow, foldInto } from './listing.js';
+import { lead, refusalBox, tableAround } from './parts.js';
 import { guessSubject, href } from './routes.js';
 import { refusalAsValue } from './view.js';
 
-/** @import { Status, StreamedEvent } from './types.js' */
+/** @import { Repeats } from './listing.js' */
+/** @import { ListedEvent, Lookup, Status } from './types.js' */
 /** @import { View } from './view.js' */
 
-/** The table and the queue behind it each keep 200 events, so the page needs constant memory. */
+/** The list keeps 200 rows and the names of 200 producers, so the page needs constant memory. */
 const ROWS_MAX = 200;
 /** The page draws four times a second, however many events arrive. */
 const DRAW_MS = 250;
@@ -21,12 +22,6 @@ const RECENT_HEIGHTS = 200;
 const CATCH_UP_HEIGHTS = 1000;
 /** This index in a stream position means the end of a height. */
 const END_OF_HEIGHT = 4294967295;
-const COLUMNS = ['Time', ...ITEM_COLUMNS];
-
-/** @param {StreamedEvent} streamed */
-function eventRow(streamed) {
-  return tableRow(COLUMNS, [clock(streamed.time_ms), ...itemCells(streamed)]);
-}
 
 /** Returns the form of the filters, and a function that reads it as the query of the stream. @param {URLSearchParams} query */
 function filterForm(query) {
@@ -48,7 +43,7 @@ function filterForm(query) {
   return { form, read };
 }
 
-/** The rows on the screen, and the events that wait for the next drawing. */
+/** The newest rows. The screen shows them as they were at the last drawing. */
 class EventList {
   body = h('tbody');
   heading = h('span');
@@ -56,28 +51,53 @@ class EventList {
   paused = false;
   filtered = false;
   skipped = false;
-  /** @type {StreamedEvent[]} */
-  #queue = [];
+  /** @type {Map<string, Repeats & {row?: HTMLElement}>} */
+  #rows = new Map();
+  /** @type {Map<string, Lookup>} */
+  #names = new Map();
+  #view;
   #waiting = 0;
   #total = 0;
   #since = Date.now();
   #timer = 0;
 
+  /** @param {View} view */
+  constructor(view) {
+    this.#view = view;
+  }
+
   /** @param {boolean} filtered */
   clear(filtered) {
     Object.assign(this, { filtered, skipped: false });
-    [this.#queue, this.#waiting, this.#total, this.#since] = [[], 0, 0, Date.now()];
+    [this.#rows, this.#waiting, this.#total, this.#since] = [new Map(), 0, 0, Date.now()];
     this.body.replaceChildren();
     this.draw();
   }
 
-  /** @param {StreamedEvent} event */
+  /** @param {ListedEvent} event */
   add(event) {
-    if (this.#queue.push(event) > ROWS_MAX) this.#queue.shift();
+    foldInto(this.#rows, event);
+    const [oldest = ''] = this.#rows.keys();
+    if (this.#rows.size > ROWS_MAX) this.#rows.delete(oldest);
+    if (event.event) this.#lookUp(event.event.producer);
     this.#waiting += 1;
     this.#total += 1;
     this.#since = Math.min(this.#since, event.time_ms);
     this.drawSoon();
+  }
+
+  /** Asks once for the name of a producer. Without an answer, its rows keep the key's id. @param {string} kid */
+  async #lookUp(kid) {
+    if (this.#names.has(kid) || this.#names.size === ROWS_MAX) return;
+    this.#names.set(kid, null);
+    this.#names.set(kid, await this.#view.chain().then((chain) => chain.name(kid, this.#view.signal)).catch(() => null));
+    for (const repeats of this.#rows.values()) if (repeats.newest.event?.producer === kid) delete repeats.row;
+    this.drawSoon();
+  }
+
+  /** @param {Repeats} repeats */
+  #render({ newest, ...rest }) {
+    return eventRow({ ...rest, newest: { ...newest, producer_name: this.#names.get(newest.event?.producer ?? '') } });
   }
 
   drawSoon() {
@@ -91,13 +111,12 @@ class EventList {
     // New rows would push the focused row off the screen and then out of the table.
     const focused = this.body.contains(document.activeElement);
     if (!this.paused && !focused) {
-      this.body.prepend(...this.#queue.splice(0).reverse().map(eventRow));
-      while (this.body.rows.length > ROWS_MAX) this.body.lastElementChild?.remove();
+      this.body.replaceChildren(...[...this.#rows.values()].reverse().map((repeats) => (repeats.row ??= this.#render(repeats))));
       this.#waiting = 0;
     }
     patch(this.heading, `Live events${this.filtered ? ' that match' : ''}: ${number(this.#total)} received since ${clock(this.#since)}.`);
     const arrived = `${plural(this.#waiting, 'new event')} arrived.`;
-    let status = `The list is live, newest first, and keeps ${ROWS_MAX} rows.`;
+    let status = `The list is live, newest first. It folds repeated events, and keeps ${ROWS_MAX} rows.`;
     if (this.paused) status = `Paused: ${arrived}`;
     else if (focused) status = `The list stands still while it has the focus: ${arrived}`;
     patch(this.status, status, this.skipped && ' The list and the count leave out events from the time when this tab was hidden.');
@@ -145,7 +164,7 @@ async function follow(view, list, filters, signal) {
 
 /** @param {View} view */
 export async function livePage(view) {
-  const list = new EventList();
+  const list = new EventList(view);
   const { form, read } = filterForm(view.route.query);
   const pause = h('button', { type: 'button', class: 'toggle' }, 'Pause');
   const problem = h('div', { hidden: '' });
@@ -187,5 +206,5 @@ export async function livePage(view) {
   apply();
   view.show(
     lead(list.heading, reportedList()),
-    h('section', { class: 'card live' }, form, problem, list.status, tableAround(COLUMNS, list.body)));
+    h('section', { class: 'card live events' }, form, problem, list.status, tableAround(EVENT_COLUMNS, list.body)));
 }

@@ -2,17 +2,22 @@
 
 import { agentsPage, coveragePage } from './agents.js';
 import { Api } from './api.js';
+import { auditPage } from './audit.js';
 import { openChain } from './chain.js';
+import { detectorsPage } from './detectors.js';
 import { h, isolated, patch, replace, select } from './dom.js';
 import { eventPage } from './event.js';
-import { clock, parseHash, sentence, short } from './format.js';
+import { clock, parseHash, plural, sentence, short } from './format.js';
+import { healthPage } from './health.js';
 import { blockPage, casePage } from './items.js';
 import { kafkaPage } from './kafka.js';
 import { livePage } from './live.js';
-import { healthPage, overviewPage } from './overview.js';
+import { overviewPage } from './overview.js';
 import { explanation, facts, lead, mark, toned } from './parts.js';
+import { policiesPage } from './policies.js';
 import { parseRoute, search } from './routes.js';
 import { rulesPage } from './rules.js';
+import { searchPage } from './search.js';
 import { subjectPage } from './subject.js';
 import { validatorsPage } from './validators.js';
 import { View } from './view.js';
@@ -24,14 +29,18 @@ import { View } from './view.js';
 /** Each page with its tab in the navigation. @type {Map<string, [(view: View) => Promise<void>, string | null]>} */
 const PAGES = new Map([
   ['overview', [overviewPage, '#/']],
+  ['search', [searchPage, '#/search']],
   ['events', [livePage, '#/events']],
   ['event', [eventPage, '#/events']],
   ['case', [casePage, '#/events']],
   ['block', [blockPage, null]],
   ['subject', [subjectPage, null]],
   ['rules', [rulesPage, '#/rules']],
+  ['detectors', [detectorsPage, '#/detectors']],
+  ['policies', [policiesPage, '#/policies']],
   ['agents', [agentsPage, '#/agents']],
   ['coverage', [coveragePage, '#/agents']],
+  ['audit', [auditPage, '#/audit']],
   ['validators', [validatorsPage, '#/validators']],
   ['kafka', [kafkaPage, '#/kafka']],
   ['health', [healthPage, '#/health']],
@@ -120,7 +129,13 @@ async function showNames() {
   ]);
   if (state.chain !== opening) return;
   replace(select('#node', HTMLElement), name && isolated(name));
-  replace(select('#principal', HTMLElement), identity && ['logged in as ', isolated(String(identity.principal))]);
+  replace(select('#principal', HTMLElement), identity && ['logged in as ', isolated(String(identity.principal)), ' · ', tenantsName(identity.tenants)]);
+}
+
+/** @param {string[]} tenants */
+function tenantsName(tenants) {
+  if (tenants.includes('*')) return 'all tenants';
+  return h('bdi', { title: tenants.join(', ') }, tenants.length === 1 ? `tenant ${tenants[0]}` : plural(tenants.length, 'tenant'));
 }
 
 /** Forgets the chain and every value that was checked against it. */

@@ -65,6 +65,11 @@ export function facts(entries) {
   return h('dl', { class: 'facts' }, filled.map(([label, value]) => [h('dt', {}, label), h('dd', {}, value)]));
 }
 
+/** Returns one entry of a list of the class `figures`. @param {string} label @param {Content} value @param {Content} remark */
+export function figure(label, value, remark) {
+  return h('div', {}, h('dt', {}, label), h('dd', { class: 'value' }, value), h('dd', { class: 'note' }, remark));
+}
+
 /** Returns a shell command with a button that copies it. `main.js` handles the click. @param {string} text */
 export function command(text) {
   const copy = navigator.clipboard && h('button', { type: 'button', 'data-action': 'copy' }, 'Copy');

@@ -1,7 +1,7 @@
 // Shows the report on a receipt as six stages, from the outcome down to the genesis. `verify.html` embeds this file.
 
 import { h, isolated } from './dom.js';
-import { number, plural, short, utc } from './format.js';
+import { clock, number, plural, short } from './format.js';
 import { explanation, failedProof, mark, toned } from './parts.js';
 
 /** @import { Content } from './dom.js' */
@@ -61,7 +61,7 @@ function stageFacts(stage, report, trusted) {
     case 'block': {
       const position = `The item is number ${number(report.index + 1)} of ${number(decision.items)} in block ${number(report.height)}`;
       const path = report.path_length > 0 && ` A Merkle path of ${plural(report.path_length, 'hash', 'hashes')} proves the position.`;
-      return [line(`${position}, dated ${utc(report.time_ms)}.`, path), hashLine('root', decision.tx_root)];
+      return [line(`${position}, dated ${clock(report.time_ms)}.`, path), hashLine('root', decision.tx_root)];
     }
     case 'decision': {
       const later = `The decision is in the history that block ${number(report.certified_height)} certifies.`;

@@ -53,7 +53,7 @@ export function reportedRuleList(reply) {
  */
 export function reportedSubject({ kind, value, scope, score, parameters, lists }) {
   const { rules, switches } = reportedRuleList(lists);
-  const unknown = { producer_name: null, tenant: null, type: null, severity_id: null, current_bp: null, counted: null };
+  const unknown = { tenant: null, current_bp: null, counted: null };
   /** @type {Finding[]} */
   const findings = (score.content?.findings ?? []).map((/** @type {any} */ finding) => ({ ...finding, ...unknown }));
   return {
@@ -71,7 +71,7 @@ export function reportedSubject({ kind, value, scope, score, parameters, lists }
     below_deny_ms: null,
     below_lift_ms: null,
     corroboration: null,
-    findings: findings.sort((a, b) => b.at_ms - a.at_ms),
+    findings: findings.sort((a, b) => Number(b.at_ms) - Number(a.at_ms)),
     folded: false,
     rules: rules.filter(({ action }) => action !== 'suspend'),
     switches,

@@ -9,7 +9,7 @@ import { number, parseHash } from './format.js';
 /** @typedef {{page: string, parts: string[], query: URLSearchParams}} Route */
 
 /** The kinds of subjects that have a score. */
-const KINDS = ['ip', 'cidr', 'host', 'user', 'service', 'process', 'file', 'device', 'producer', 'validator'];
+export const KINDS = ['ip', 'cidr', 'host', 'user', 'service', 'process', 'file', 'device', 'producer', 'validator'];
 
 /** @param {string} fragment @returns {Route} */
 export function parseRoute(fragment) {

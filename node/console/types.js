@@ -106,6 +106,7 @@
  * @property {string|null} correlation_id
  * @property {string} content_type
  * @property {string|null} [payload_text] The payload, if it is unencrypted UTF-8.
+ * @property {string} [payload] The payload in base64, in a list of the node.
  * @property {number} [payload_bytes]
  * @property {boolean} [encrypted]
  * @property {string[]} [algorithms] The producer's signatures, such as `Ed25519` and `ML-DSA-65`.
@@ -258,15 +259,18 @@
 /** @typedef {{kind: string, value: string, bound: BoundAgent[], unbound: number, switches: Switches, extent: Extent}} Coverage */
 
 /**
+ * A finding of a score, or another event that a rule cites. The optional fields come from lookups, which only the first
+ * findings of a list get.
  * @typedef {object} Finding
  * @property {string} event
- * @property {number} at_ms
- * @property {string} producer The key id.
- * @property {Lookup} producer_name
+ * @property {number|null} at_ms Null if the event is not in the score.
+ * @property {number|null} [decided_ms]
+ * @property {string|null} producer The key id.
+ * @property {Lookup} [producer_name]
  * @property {string|null} tenant
- * @property {Lookup} type From the event's receipt; only the first findings of a list have type, title and severity.
+ * @property {Lookup} [type]
  * @property {string|null} [title]
- * @property {number|null} severity_id
+ * @property {number|null} [severity_id]
  * @property {number|null} current_bp
  * @property {'none'|'confirmed'|'refuted'|'false_positive'} verdict
  * @property {boolean|null} counted False if the finding is refuted or has decayed, or its producer has a stronger one.
@@ -288,6 +292,7 @@
  * @property {number|null} below_lift_ms
  * @property {{points: number, needed: number, producers: number, tenants: number, alone: boolean}|null} corroboration
  * @property {Finding[]} findings The counted findings first, and then newest first.
+ * @property {Finding[]} [evidence] The first events that the rules cite.
  * @property {boolean} folded True if older findings were evicted from the row.
  * @property {Rule[]} rules The rules that match, most specific subject first.
  * @property {Switches} switches
@@ -320,11 +325,34 @@
  * @typedef {{enabled: boolean, publisher: string|null, inbound: Partition[], outbound: Partition[],
  *   dead_letters: {code: string, meaning: string, count: number, command: string|null}[], dead_letters_complete: boolean}} Kafka
  */
-/** @typedef {{as_of: {height: number}, oldest_items: number, events: Item[], next: string|null}} Search */
 /**
- * The data of a message of `/v1/events/stream`. A rejected event has no `event`.
- * @typedef {{id: string, height: number, time_ms: number, outcome: Outcome, event?: ChainEvent}} StreamedEvent
+ * An event of a search or a stream, or an item of a block. In a stream, a rejected event has no `event`.
+ * @typedef {{id: string|null, kind?: string, height?: number, time_ms: number, outcome: Outcome, event?: ChainEvent|null,
+ *   producer_name?: Lookup}} ListedEvent
  */
+/** @typedef {{as_of: {height: number, time_ms: number}, complete_since_ms: number|null}} Searched */
+/** @typedef {Searched & {events: ListedEvent[], next: string|null}} Search */
+/** @typedef {Searched & {events: number, groups: {key: string, events: number, newest: ListedEvent|null}[]}} Top */
+/**
+ * @typedef {Pick<Rule, 'kind'|'value'|'scope'|'action'|'origin'|'reason'|'expires_at_ms'> & {time_ms: number,
+ *   change: 'made'|'renewed'|'proposed'|'approved'|'withdrawn'|'lifted'|'expired', by: string|null, event: string|null,
+ *   held: string|null}} RuleChange `held` is null unless the change concerns a proposal.
+ */
+/** @typedef {Searched & {changes: RuleChange[], next: string|null}} RuleHistory */
+/**
+ * @typedef {{id: string, name: string, tenant: string, privileged: boolean, confirmed: number, refuted: number, false_positives: number,
+ *   conduct_bp: number, quarantined: boolean, quota: {percent: number, limit: number, unit: string, period_ms: number}|null}} Producer
+ */
+/** @typedef {{producers: Producer[], next: string|null, verdicts_complete: boolean}} Producers */
+/**
+ * @typedef {{policy: string, revision: number, mode: string, since_ms: number|null, reason: string, blocks: number, never_block: number,
+ *   quotas: number, rules: {name: string, action: string, count: number|null, within_ms: number|null, matches: number}[]}} Policy
+ */
+/** @typedef {{id: string, rule: Rule, cause: {policy: string, rule: string}|null, held: string, expires_at_ms: number}} Proposal */
+/** @typedef {{policies: Policy[], proposals: Proposal[], proposals_complete: boolean}} Policies */
+/** @typedef {Record<'at'|'kind'|'from'|'principal'|'method'|'object'|'tenant'|'result'|'reason', string> & {height: number, count: number}} AuditLine */
+/** @typedef {{lines: AuditLine[], unreadable: number, next: number|null}} AuditLines */
+/** @typedef {{principal: string, tenants: string[], permissions: string[]}} Identity `*` stands for all tenants. */
 /** @typedef {{id: string|null, event: string, data: any}} StreamMessage `data` is parsed JSON. */
 /** @typedef {Record<string, string|number|boolean|null|undefined>} Query Empty values are left out. */
 

@@ -246,7 +246,7 @@ async fn decision_stream_is_a_gapless_hash_chain() {
     }
     let (endpoint, stop) = serve_grpc(node.engine.clone()).await;
     let mut client = client(&endpoint, node.chain_id()).await;
-    let request = pb::DecisionsRequest { from_height: 1 };
+    let request = pb::DecisionsRequest { from_height: 1, since_ms: 0 };
     let mut answers = client.raw().decisions(request).await.unwrap().into_inner();
     let mut previous = DecisionHash(node.chain_id().0);
     for expected in [3, 1] {

@@ -35,7 +35,7 @@ fn framed(message: &impl prost::Message) -> Bytes {
 async fn attack(node: &Node, key: Option<&str>, connections: usize, method: &str, request: Bytes) {
     let (endpoint, _stop) = serve_grpc(node.engine.clone()).await;
     let mut honest = Client::connect(&Channels::default(), &endpoint, node.chain_id()).await.unwrap();
-    let from_now = pb::DecisionsRequest { from_height: 0 };
+    let from_now = pb::DecisionsRequest { from_height: 0, since_ms: 0 };
     let mut following = honest.raw().decisions(from_now).await.unwrap().into_inner();
     let mut calls = JoinSet::new();
     for _ in 0..connections {
@@ -69,7 +69,8 @@ async fn unread_decisions_of_one_principal_add_up_across_its_connections() {
         node.decide(Vec::new());
     }
     let key = node.register_key("flood", vec![grant("reader", "acme")]);
-    attack(&node, Some(&key), 5, "Decisions", framed(&pb::DecisionsRequest { from_height: 1 })).await;
+    attack(&node, Some(&key), 5, "Decisions", framed(&pb::DecisionsRequest { from_height: 1, since_ms: 0 }))
+        .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

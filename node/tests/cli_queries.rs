@@ -15,7 +15,7 @@ use serde_json::Value;
 use tempfile::TempDir;
 
 /// A folder with the endpoints of one node.
-fn folder(address: &str, genesis: ChainId) -> TempDir {
+pub fn folder(address: &str, genesis: ChainId) -> TempDir {
     let folder = tempfile::tempdir().unwrap();
     Endpoints { genesis, nodes: vec![endpoint_at(address)], brokers: Vec::new(), tls: None }
         .write(folder.path())
@@ -24,7 +24,7 @@ fn folder(address: &str, genesis: ChainId) -> TempDir {
 }
 
 /// Runs a command on a blocking thread, so that the in-process node can answer.
-async fn run(folder: &Path, arguments: &[&str]) -> Output {
+pub async fn run(folder: &Path, arguments: &[&str]) -> Output {
     let mut command = Command::new(env!("CARGO_BIN_EXE_cybermesh"));
     for name in ["CYBERMESH_NODE", "CYBERMESH_GENESIS", "CYBERMESH_HOME"] {
         command.env_remove(name);
@@ -33,7 +33,7 @@ async fn run(folder: &Path, arguments: &[&str]) -> Output {
     tokio::task::spawn_blocking(move || command.output().unwrap()).await.unwrap()
 }
 
-async fn answer(folder: &Path, arguments: &[&str]) -> Value {
+pub async fn answer(folder: &Path, arguments: &[&str]) -> Value {
     let output = run(folder, arguments).await;
     assert!(output.status.success(), "{arguments:?}: {}", String::from_utf8_lossy(&output.stderr));
     serde_json::from_slice(&output.stdout).unwrap()

@@ -8,6 +8,8 @@ mod gateway_http;
 mod gateway_policies;
 mod monitoring;
 mod proposals;
+mod questions;
+mod security_metrics;
 mod walkthrough;
 
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
@@ -56,7 +58,8 @@ impl Dev {
         let mut process = command.args(options).stdout(Stdio::piped()).spawn().unwrap();
         let mut stdout = BufReader::new(process.stdout.take().unwrap());
         let mut printed = String::new();
-        while !printed.contains("cybermesh bench") {
+        let last = if options.contains(&"--demo") { "cybermesh event case" } else { "cybermesh bench" };
+        while !printed.contains(last) {
             assert_ne!(stdout.read_line(&mut printed).unwrap(), 0, "dev exited early: {printed}");
         }
         // A thread drains the remaining output, because a full pipe would block the process.
@@ -333,6 +336,7 @@ fn running_node_passes_doctor_and_exports_all_dashboard_metrics() {
         ["home", "peer node-2"].into_iter().all(|check| state(&doctor_output, check).unwrap() == "ok"),
         "{doctor_output}"
     );
+    security_metrics::count_an_attack(&dev);
     let bundle = dev.ask(&[&["debug", "bundle", "--out", "-"][..], &node].concat());
     let metrics = bundle["metrics"].as_array().unwrap();
     let measured = |name: &str| metrics.iter().any(|line| line.as_str().unwrap().starts_with(name));
@@ -343,6 +347,7 @@ fn running_node_passes_doctor_and_exports_all_dashboard_metrics() {
         include_str!("../../deploy/grafana/dashboards/bus.json"),
         include_str!("../../deploy/grafana/dashboards/cluster.json"),
         include_str!("../../deploy/grafana/dashboards/node.json"),
+        include_str!("../../deploy/grafana/dashboards/security.json"),
     ]
     .concat();
     let words = queries.split(|character: char| !character.is_ascii_alphanumeric() && character != '_');
@@ -352,4 +357,10 @@ fn running_node_passes_doctor_and_exports_all_dashboard_metrics() {
     let unknown: Vec<_> =
         names.filter(|name| !measured(&format!("{name} ")) && !measured(&format!("{name}{{"))).collect();
     assert!(unknown.is_empty(), "the node does not export {unknown:?}");
+    assert!(measured("cybermesh_engine_finality_seconds_bucket{le=\"0.3\"}"), "a service level needs it");
+    let words =
+        queries.split(|character: char| !character.is_ascii_alphanumeric() && !"_:".contains(character));
+    for name in words.filter(|word| word.starts_with("cybermesh:")) {
+        assert!(queries.contains(&format!("record: {name}\n")), "rules.yml does not record {name}");
+    }
 }

@@ -87,6 +87,11 @@ mod pages {
     }
 
     #[test]
+    fn guide_investigates() {
+        follow("docs/guides/investigate.md");
+    }
+
+    #[test]
     fn guide_audits() {
         follow("docs/guides/audit.md");
     }

@@ -1,6 +1,7 @@
 //! A proxy between node and client forges replies. The client must return the decided data or an error.
 
 mod forged_heights;
+mod forged_lists;
 mod forged_rules;
 
 use std::process::Command;
@@ -122,6 +123,9 @@ forward_calls! {
     row: RowRequest => RowReply,
     rows: RowsRequest => RowsReply,
     subtree: SubtreeRequest => SubtreeReply,
+    search: SearchRequest => SearchReply,
+    top: TopRequest => TopReply,
+    rule_history: RuleHistoryRequest => RuleHistoryReply,
     item: ItemRequest => ItemReply,
     submit: SubmitRequest => SubmitReply,
     audit_leaves: AuditLeavesRequest => AuditLeavesReply,

@@ -100,7 +100,7 @@ async fn every_documented_path_answers_with_the_members_of_its_schema() {
         let asked = asked.replace("{height}", "1").replace("{id}", &id).replace("{correlation}", "none");
         let asked = asked.replace("{kind}/{scope}", "rules/acme");
         let asked = asked.replace("{kind}/{value}", "ip/203.0.113.7").replace("{kind}", "parameters");
-        let asked = if asked == "/v1/events" { format!("{asked}?kind=ip&value=203.0.113.7") } else { asked };
+        let asked = asked.replace("{group}", "subjects");
         let (status, answer) = get(address, &asked).await;
         let described = members(&document, schema);
         assert_eq!(status, 200, "{asked}");
@@ -133,7 +133,19 @@ async fn refusals_are_problem_documents() {
         ("/v1/blocks/0", 400, "api.argument"),
         ("/v1/blocks/1?pages=3", 400, "api.argument"),
         ("/v1/events/abc", 400, "api.argument"),
-        ("/v1/events", 400, "api.argument"),
+        ("/v1/events?value=203.0.113.7", 400, "api.argument"),
+        ("/v1/events?since=yesterday", 400, "api.argument"),
+        ("/v1/events?since=2&until=1", 400, "api.argument"),
+        ("/v1/events?severity=7", 400, "api.argument"),
+        ("/v1/events?label=env", 400, "api.argument"),
+        ("/v1/events?outcome=applied", 400, "api.argument"),
+        ("/v1/events?producer=nobody", 400, "api.argument"),
+        ("/v1/events?limit=1&limit=2", 400, "api.argument"),
+        ("/v1/events?step_ms=1", 400, "api.argument"),
+        ("/v1/events?from=x", 400, "api.argument"),
+        ("/v1/top/time", 400, "api.argument"),
+        ("/v1/top/tenants", 400, "api.argument"),
+        ("/v1/events/stream?from=start&since=1", 400, "api.argument"),
         ("/v1/state/ip/nonsense", 400, "api.argument"),
         ("/v1/events/stream?after=x", 400, "api.argument"),
         ("/v1/records/stream", 400, "api.argument"),

@@ -10,6 +10,7 @@ mod cli;
 mod cli_access;
 mod cli_policies;
 mod cli_queries;
+mod cli_stories;
 mod common;
 mod dev;
 mod documents;

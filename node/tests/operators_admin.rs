@@ -12,7 +12,7 @@ use cybermesh_server::admin;
 use cybermesh_server::api::{AddressFilter, PeerList};
 use cybermesh_server::audit::Recorder;
 use cybermesh_server::health::Monitor;
-use prometheus::{IntCounter, Registry};
+use prometheus::{IntCounter, Opts, Registry};
 use serde_json::Value;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
@@ -105,6 +105,28 @@ async fn metrics_health_and_readiness_are_answered_until_the_node_stops() {
     assert!(code == 400 && text.contains("api.host"), "{text}");
     stop.send(()).unwrap();
     served.await.unwrap();
+}
+
+#[tokio::test]
+async fn port_that_any_machine_may_reach_names_no_tenant() {
+    for (listen, allowed, names_tenants) in
+        [("127.0.0.1:0", "", true), ("0.0.0.0:0", "", false), ("0.0.0.0:0", "127.0.0.1", true)]
+    {
+        let registry = Registry::new();
+        let of_tenant = Opts::new("cybermesh_secret_total", "A test.").const_label("tenant", "acme");
+        for options in [of_tenant, Opts::new("cybermesh_test_total", "A test.")] {
+            registry.register(Box::new(IntCounter::with_opts(options).unwrap())).unwrap();
+        }
+        let filter = AddressFilter::new("admin.listen", &allowed.parse().unwrap(), &registry).unwrap();
+        let listener = admin::bind(listen.parse().unwrap()).await.unwrap();
+        let at = SocketAddr::from(([127, 0, 0, 1], listener.local_addr().unwrap().port()));
+        let (readiness, stop) =
+            (readiness(watch::channel(status(NodeState::Ready)).1), std::future::pending());
+        tokio::spawn(admin::serve(listener, filter, registry, readiness, Recorder::default(), stop));
+        let (_, text) = get(at, "/metrics").await;
+        assert!(text.contains("cybermesh_test_total 0"), "{text}");
+        assert_eq!(text.contains("acme"), names_tenants, "{listen} with {allowed:?}: {text}");
+    }
 }
 
 #[tokio::test]

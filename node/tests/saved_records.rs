@@ -83,7 +83,7 @@ async fn pruned_data_gives_410_with_the_oldest_height_and_its_time() {
         ("/v1/blocks/3", 4),
         ("/v1/decisions/1", node.engine.state.oldest_decision().get()),
         ("/v1/events/stream?after=2-0", 4),
-        (&format!("{search}&from=2-0"), 4),
+        (&format!("{search}&order=oldest&from=2-0"), 4),
         ("/v1/state/parameters?height=5", 6),
         ("/v1/rules?height=5", 6),
     ] {

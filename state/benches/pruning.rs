@@ -68,6 +68,7 @@ impl Node {
         let reclaimer = std::thread::spawn(move || {
             for () in steps {
                 while reader.reclaim(&payload, 0).unwrap() {}
+                reader.merge_segments(true).unwrap();
             }
         });
         for _ in 0..blocks {

@@ -68,6 +68,19 @@ impl<'a> Reader<'a> {
         self.0.split_off(..length)
     }
 
+    /// Decodes `count` entries of at least one byte each.
+    pub(crate) fn repeat<T>(
+        &mut self,
+        count: usize,
+        mut entry: impl FnMut(&mut Self) -> Option<T>,
+    ) -> Option<Vec<T>> {
+        let mut entries = Vec::with_capacity(count.min(self.0.len()));
+        for _ in 0..count {
+            entries.push(entry(self)?);
+        }
+        Some(entries)
+    }
+
     /// Decodes entries until no bytes are left.
     pub(crate) fn list<T>(mut self, mut entry: impl FnMut(&mut Self) -> Option<T>) -> Option<Vec<T>> {
         std::iter::from_fn(|| (!self.is_empty()).then(|| entry(&mut self))).collect()

@@ -47,5 +47,5 @@ pub use payload::{Payload, PayloadStore};
 pub use record::{FoundRecord, RecordFile, SafetyRecordStatus, record_status};
 pub use store::{
     Commit, HeadSummary, Horizon, InitialLoader, InitialState, ItemPosition, Page, SOURCES_MAX,
-    SourcePosition, StateReader, StateStore, Version, is_final,
+    SourcePosition, StateReader, StateStore, Version, is_final, search,
 };

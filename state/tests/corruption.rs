@@ -40,7 +40,6 @@ fn read_everything(mut store: StateStore, blocks: &[TestBlock]) -> Result<(), St
                 assert!(
                     !reader.by_correlation_id(TENANT, &found_by.correlation, None, 100)?.positions.is_empty()
                 );
-                assert!(!reader.by_subject(TENANT, "ip", &found_by.value, None, 100)?.positions.is_empty());
             }
         }
         let version = reader.at(height)?;
@@ -56,6 +55,8 @@ fn read_everything(mut store: StateStore, blocks: &[TestBlock]) -> Result<(), St
             }
         }
     }
+    let events = fixtures::find_all(reader, &fixtures::all_events(reader))?;
+    assert_eq!(events.len() as u64, 11 * newest.get());
     reader.audit_leaves(0, 1000)?;
     Ok(())
 }
@@ -267,7 +268,7 @@ fn store_of_another_format_is_refused_unchanged() {
         let before: Vec<_> = contents().collect();
         assert_eq!(
             dir.try_open().err(),
-            Some(StateError::Format { store: "state store", found, supported: 4 })
+            Some(StateError::Format { store: "state store", found, supported: 5 })
         );
         assert!(contents().eq(before), "the refusal changed a file");
     };

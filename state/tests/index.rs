@@ -1,12 +1,12 @@
-//! The indexes by ID, case and subject give the same answers from memory and from table files, for each tenant.
+//! The indexes by ID and by case give the same answers from memory and from table files, for each tenant.
 
 use std::collections::BTreeMap;
 
 use cybermesh_proto::{Digest, ItemId};
-use cybermesh_state::fixtures::{self, BlockShape, TENANT, TestBlock};
+use cybermesh_state::fixtures::{BlockShape, TENANT, TestBlock};
 use cybermesh_state::{ItemPosition, Page, PayloadStore, StateReader, StateStore};
 
-use crate::common::{TestDir, commit_blocks, memory, owner};
+use crate::common::{CASE, TestDir, commit_blocks, commit_edited, commit_one_case, memory, owner};
 
 /// One name is a prefix of the other. The longest name fills the prefix that the bloom filter covers.
 const TENANTS: [&str; 3] = [TENANT, "acme2", "a-tenant-with-a-name-of-more-than-34-bytes"];
@@ -20,17 +20,13 @@ const SHAPE: BlockShape = BlockShape {
     delete_one_in: 0,
 };
 
-/// Commits blocks in which all tenants use the same subjects and cases.
+/// Commits blocks in which all tenants use the same cases.
 fn commit_for_tenants(store: &mut StateStore, blocks: &mut Vec<TestBlock>, count: usize) {
-    for _ in 0..count {
-        let mut block = fixtures::next_block(store.reader(), &owner(), &SHAPE).unwrap();
-        let searchable = block.applied.items.iter_mut().filter_map(|item| item.search_keys.as_mut());
-        for (found_by, tenant) in searchable.zip(TENANTS.iter().cycle()) {
-            found_by.tenant = (*tenant).to_owned();
-        }
-        store.commit(&block.commit()).unwrap();
-        blocks.push(block);
-    }
+    let mut tenants = TENANTS.iter().cycle();
+    blocks.extend(commit_edited(store, &SHAPE, count, |event| {
+        event.tenant = (*tenants.next().unwrap()).to_owned();
+        event.correlation = format!("case of {}", event.subject);
+    }));
 }
 
 /// Collects all pages of a search.
@@ -48,33 +44,25 @@ fn all_pages(search: impl Fn(Option<ItemPosition>, usize) -> Page) -> Vec<ItemPo
 
 fn expect_all_found(reader: &StateReader, blocks: &[TestBlock]) {
     let mut cases: BTreeMap<_, Vec<_>> = BTreeMap::new();
-    let mut subjects: BTreeMap<_, Vec<_>> = BTreeMap::new();
     for block in blocks {
         for (index, item) in (0..).zip(&block.applied.items) {
             let position = ItemPosition { height: block.header.height, index };
             assert_eq!(reader.positions_of(&item.id).unwrap(), [position]);
             if let Some(found_by) = &item.search_keys {
                 cases.entry((&found_by.tenant, &found_by.correlation)).or_default().push(position);
-                subjects.entry((&found_by.tenant, &found_by.value)).or_default().push(position);
             }
         }
     }
-    assert!(subjects.values().any(|positions| positions.len() > 6));
+    assert!(cases.values().any(|positions| positions.len() > 6));
     for ((tenant, case), expected) in cases {
         assert_eq!(
             all_pages(|from, limit| reader.by_correlation_id(tenant, case, from, limit).unwrap()),
             expected
         );
+        assert_eq!(reader.by_correlation_id("globex", case, None, 10).unwrap(), Page::default());
     }
-    for ((tenant, value), expected) in subjects {
-        assert_eq!(
-            all_pages(|from, limit| reader.by_subject(tenant, "ip", value, from, limit).unwrap()),
-            expected
-        );
-        assert_eq!(reader.by_subject("globex", "ip", value, None, 10).unwrap(), Page::default());
-    }
-    let by_prefix = reader.by_subject(TENANT, "ip", "10.0.0", None, 10).unwrap();
-    assert_eq!(by_prefix, Page::default(), "a prefix is another subject");
+    let by_prefix = reader.by_correlation_id(TENANT, "case of ip 10.0.0", None, 10).unwrap();
+    assert_eq!(by_prefix, Page::default(), "a prefix is another case");
     assert_eq!(reader.positions_of(&ItemId(Digest::ZERO)).unwrap(), []);
     assert!(reader.by_correlation_id(TENANT, "x", None, 1001).is_err());
 }
@@ -87,7 +75,7 @@ fn memory_and_table_files_give_the_same_answers_for_each_tenant() {
     for round in 0..3 {
         commit_for_tenants(&mut store, &mut blocks, 10);
         let in_files = store.reader().count_rows("index").unwrap();
-        assert_eq!(in_files, round * 10 * (30 + 2 * 29), "a commit writes no key of the index");
+        assert_eq!(in_files, round * 10 * (30 + 29), "a commit writes no key of the index");
         expect_all_found(store.reader(), &blocks);
         drop(store);
         store = dir.open();
@@ -107,8 +95,7 @@ fn search_during_the_writing_of_a_file_misses_no_key() {
     let mut store = dir.open();
     let reader = store.reader().clone();
     std::thread::scope(|scope| {
-        let writer =
-            scope.spawn(|| commit_blocks(&mut store, &BlockShape { items: 2, subjects: 1, ..SHAPE }, 100));
+        let writer = scope.spawn(|| commit_one_case(&mut store, &BlockShape { items: 2, ..SHAPE }, 100));
         scope.spawn(|| {
             for _ in 0..50 {
                 reader.flush_index().unwrap();
@@ -116,16 +103,13 @@ fn search_during_the_writing_of_a_file_misses_no_key() {
         });
         while !writer.is_finished() {
             let newest = reader.newest().height.get();
-            let found = reader.by_subject(TENANT, "ip", "10.0.0.0", None, 1000).unwrap().positions;
+            let found = reader.by_correlation_id(TENANT, CASE, None, 1000).unwrap().positions;
             let heights: Vec<_> = found.iter().map(|position| position.height.get()).collect();
             assert_eq!(heights, Vec::from_iter(1..=newest.max(found.len() as u64)));
         }
     });
     drop((store, reader));
-    assert_eq!(
-        dir.open().reader().by_subject(TENANT, "ip", "10.0.0.0", None, 1000).unwrap().positions.len(),
-        100
-    );
+    assert_eq!(dir.open().reader().by_correlation_id(TENANT, CASE, None, 1000).unwrap().positions.len(), 100);
 }
 
 #[test]
@@ -136,15 +120,15 @@ fn keys_leave_memory_when_a_file_is_due_or_their_limit_is_reached() {
     PayloadStore::create(&path, &owner(), &memory()).unwrap();
     let payload = PayloadStore::open(&path, &owner(), &memory()).unwrap();
     let in_files = |store: &StateStore| store.reader().count_rows("index").unwrap();
-    // A block has 74,998 keys. A file is due at 131,072 keys, and a commit writes it at twice that number.
-    let large = BlockShape { items: 25_000, batch_items: 1000, subjects: 100_000, ..SHAPE };
+    // A block has 74,999 keys. A file is due at 131,072 keys, and a commit writes it at twice that number.
+    let large = BlockShape { items: 37_500, batch_items: 1000, subjects: 100_000, ..SHAPE };
     for blocks_in_files in [0, 2] {
         commit_blocks(&mut store, &large, 1);
         store.reader().reclaim(&payload, 0).unwrap();
-        assert_eq!(in_files(&store), blocks_in_files * 74_998);
+        assert_eq!(in_files(&store), blocks_in_files * 74_999);
     }
     commit_blocks(&mut store, &large, 4);
-    assert_eq!(in_files(&store), 2 * 74_998);
+    assert_eq!(in_files(&store), 2 * 74_999);
     commit_blocks(&mut store, &SHAPE, 1);
-    assert_eq!(in_files(&store), 6 * 74_998);
+    assert_eq!(in_files(&store), 6 * 74_999);
 }

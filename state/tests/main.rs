@@ -12,6 +12,7 @@ mod record;
 mod refusals;
 mod scenarios;
 mod scrub;
+mod search;
 mod snapshot;
 mod start;
 mod store;

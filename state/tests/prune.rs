@@ -9,7 +9,7 @@ use cybermesh_state::fixtures::{self, BlockShape, TENANT};
 use cybermesh_state::store::Log;
 use cybermesh_state::{Horizon, StateError, StateStore};
 
-use crate::common::{TestDir, commit_blocks, horizon};
+use crate::common::{CASE, TestDir, commit_blocks, commit_one_case, horizon};
 
 #[test]
 fn undo_records_and_heads_follow_their_own_floors() {
@@ -62,8 +62,8 @@ fn lower_horizon_does_not_lower_floor() {
 fn pruned_journal_is_invisible_before_and_after_compaction() {
     let dir = TestDir::new(10);
     let mut store = dir.open();
-    let blocks = commit_blocks(&mut store, &BlockShape { subjects: 1, ..BlockShape::default() }, 12);
-    let cursor = store.reader().by_subject(TENANT, "ip", "10.0.0.0", None, 1).unwrap().next;
+    let blocks = commit_one_case(&mut store, &BlockShape::default(), 12);
+    let cursor = store.reader().by_correlation_id(TENANT, CASE, None, 1).unwrap().next;
     store.prune(&horizon(10, 9)).unwrap();
     drop(store);
     let store = dir.open();
@@ -80,15 +80,15 @@ fn pruned_journal_is_invisible_before_and_after_compaction() {
             assert_eq!(is_pruned(reader.header(height)), number < 8);
         }
         let floor = Height::new(9);
-        assert_eq!(reader.by_subject(TENANT, "ip", "10.0.0.0", None, 1).unwrap().positions[0].height, floor);
-        assert!(is_pruned(reader.by_subject(TENANT, "ip", "10.0.0.0", cursor, 1)));
+        assert_eq!(reader.by_correlation_id(TENANT, CASE, None, 1).unwrap().positions[0].height, floor);
+        assert!(is_pruned(reader.by_correlation_id(TENANT, CASE, cursor, 1)));
         assert_eq!(reader.outbox_from(Height::ZERO).unwrap(), Some(floor));
         assert_eq!(reader.outbox_above(2, 0, 0, 1).unwrap()[0].height, floor);
         assert_eq!(reader.time_of(floor).unwrap(), blocks[8].applied.decision.time_us);
         if round == 0 { reader.flush_index() } else { store.compact() }.unwrap();
     }
     let rows = ["index", "unindexed", "outbox", "decisions"].map(|name| reader.count_rows(name).unwrap());
-    assert_eq!(rows, [4 * (40 + 2 * 39), 0, 4, 5]);
+    assert_eq!(rows, [4 * (40 + 39), 0, 4, 5]);
 }
 
 fn is_pruned<T>(result: Result<T, StateError>) -> bool {
@@ -202,10 +202,14 @@ fn pruning_nine_tenths_shrinks_the_disk_in_proportion() {
         let all = store.reader().table_bytes().unwrap();
         all.iter().filter(|(name, _)| names.contains(name)).map(|(_, bytes)| *bytes).sum()
     };
-    let of_height = ["index", "items", "outbox"];
+    let of_height = ["index", "items", "outbox", "segments"];
     let of_state = ["undo"];
     let before = [size(&store, &of_height), size(&store, &of_state)];
     store.prune(&horizon(91, 91)).unwrap();
+    store.reader().merge_all_segments(true).unwrap();
+    // The snapshots of the versions keep deleted rows.
+    drop(store);
+    let store = dir.open();
     store.compact().unwrap();
     let after = [size(&store, &of_height), size(&store, &of_state)];
     assert!(after[0] * 100 < before[0] * 15, "{before:?} bytes shrank only to {after:?}");

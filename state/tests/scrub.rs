@@ -263,6 +263,7 @@ fn commits_and_pruning_during_reads_look_like_no_damage() {
                 state.prune(&horizon(floor + 10, floor)).unwrap();
                 if floor % 50 == 0 {
                     reader.flush_index().unwrap();
+                    reader.merge_all_segments(true).unwrap();
                 }
                 reader.reclaim(&payload, 0).unwrap();
             }

@@ -25,9 +25,9 @@ try {
   await eventually(async () => assert.equal((await cluster.get('/v1/rules')).rules.length, 1));
 
   const tab = await openConsole(cluster.origin, cluster.genesis);
-  await tab.page.setViewportSize({ width: 1000, height: 600 });
+  await tab.page.setViewportSize({ width: 1100, height: 748 });
   await tab.visit(`/subject/ip/${ATTACKER}`);
-  await tab.shows(`ip ${ATTACKER} is blocked`, 'suricata', 'ET EXPLOIT Log4j attempt');
+  await tab.shows(`ip ${ATTACKER} is blocked`, 'suricata', 'ET EXPLOIT Log4j attempt', 'logged in as');
   await tab.page.screenshot({ path: PICTURE });
   await closeTabs();
 } finally {

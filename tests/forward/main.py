@@ -21,12 +21,13 @@ import delivery
 import envelopes
 import log_sources
 import sources
+import traces
 from bench import bench
 from forwarder import Setup
 from support import SHORT
 
-# All scenarios but `equivocation`, `epochs` and `bench` share one chain, and most sinks replay it from the start.
-# Large loads therefore come late.
+# All scenarios but `equivocation`, `epochs`, `bench` and those of traces share one chain, and most sinks replay it from
+# the start. Large loads therefore come late.
 SCENARIOS = (
     envelopes.check,
     envelopes.proof,
@@ -58,12 +59,14 @@ SCENARIOS = (
     log_sources.gateway_behind,
     log_sources.gateway_journal,
     log_sources.gateway_file,
+    traces.traces,
     delivery.pruned,
     bench,
+    traces.traces_cost,
 )
 # A node prunes only after 2,048 heights, and a debug build says nothing about speed. The journal needs systemd's
 # programs and a mount namespace.
-LONG = ("pruned", "bench", "gateway-journal")
+LONG = ("pruned", "bench", "traces-cost", "gateway-journal")
 
 
 def main(program: str, logs: str, *wanted: str) -> int:
@@ -71,8 +74,8 @@ def main(program: str, logs: str, *wanted: str) -> int:
     if unknown := set(wanted) - known.keys():
         sys.exit(f"unknown scenarios: {' '.join(sorted(unknown))}; choose among: {' '.join(known)}")
     chosen = [name for name in known if (name in wanted if wanted else not (SHORT and name in LONG))]
-    # The user's own cluster and AWS account must stay out of the test.
-    for name in [name for name in os.environ if name.startswith(("AWS_", "CYBERMESH_")) and name != "CYBERMESH_CACHE"]:
+    # The user's own cluster, collector and AWS account must stay out of the test.
+    for name in [name for name in os.environ if name.startswith(("AWS_", "CYBERMESH_", "OTEL_")) and name != "CYBERMESH_CACHE"]:
         del os.environ[name]
     os.environ.update(AWS_ACCESS_KEY_ID="test", AWS_SECRET_ACCESS_KEY="test", no_proxy="127.0.0.1,localhost")
     # The exception unwinds the stack, which ends all children.

@@ -24,7 +24,7 @@ def send_finding(cluster) -> str:
     cluster.cli("event", "sign", draft, "--key", cluster.home / "producers/edge-1.key", "--out", signed)
     cluster.cli("event", "send", signed)
     cluster.cli("rule", "deny", ADDRESS, "--reason", "scanning")
-    return cluster.get("/v1/events", kind="ip", value=ADDRESS)["events"][0]["id"]
+    return cluster.get("/v1/events", kind="ip", value=ADDRESS, type=FINDING["type"])["events"][0]["id"]
 
 
 def generated_client_reads_typed_fields(cluster, event_id):
@@ -45,6 +45,10 @@ def generated_client_reads_typed_fields(cluster, event_id):
     assert_equal([(rule.value, rule.action) for rule in rules if rule.reason == "scanning"], [(ADDRESS, "deny")])
     kinds = importlib.import_module("generated.models").SubtreeKind
     assert_equal(len(call("subtree", kinds.SCORES, "acme").rows) > 0, True)
+    found = call("search_events", producer=["edge-1"], type_=[FINDING["type"], "Other.Type.v1"], since="1h")
+    assert_equal([(event.id, event.producer_name) for event in found.events], [(event_id, "edge-1")])
+    groups = importlib.import_module("generated.models").TopEventsGroup
+    assert_equal([group.key for group in call("top_events", groups.SUBJECTS, value=ADDRESS, kind="ip").groups], [f"ip {ADDRESS}"])
     assert_equal(call("block", "999999").code, "api.not_found")
 
 

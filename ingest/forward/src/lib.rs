@@ -38,6 +38,7 @@ mod sink;
 pub mod sinks;
 mod skip;
 mod task;
+mod traces;
 
 pub use clock::Timing;
 pub use files::SinkFiles;

@@ -123,6 +123,7 @@ pub(crate) mod tests {
             to: (*to).to_owned(),
             key: b"key".to_vec(),
             body: json!({ "text": text }).to_string(),
+            traceparent: None,
         };
         list.iter().enumerate().map(record).collect()
     }

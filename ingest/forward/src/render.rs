@@ -96,7 +96,7 @@ pub(crate) fn render<'a>(
             match route.apply(origin.json(), now_ms()) {
                 Routed::Deliver { to, body } => {
                     let (id, body) = (origin.id().to_string(), body.to_string());
-                    rendered.records.push(Record { id, to, key: leaf.key.clone(), body });
+                    rendered.records.push(Record { id, to, key: leaf.key.clone(), body, traceparent: None });
                     rendered.origins.push(origin);
                 }
                 Routed::DeadLetter { to, reason } => rendered.unfit.push((origin, to, reason)),
@@ -117,7 +117,7 @@ pub(crate) fn render_again(route: &Route, dead_letter: &DeadLetter) -> Result<Re
     let record = serde_json::from_str(&dead_letter.record).map_err(|error| error.to_string())?;
     match route.apply(record, now_ms()) {
         Routed::Deliver { to, body } => {
-            Ok(Record { id: dead_letter.id.clone(), to, key, body: body.to_string() })
+            Ok(Record { id: dead_letter.id.clone(), to, key, body: body.to_string(), traceparent: None })
         }
         Routed::DeadLetter { reason, .. } => Err(reason),
         Routed::Skip(reason) => Err(format!("the settings now skip the record: {reason}")),

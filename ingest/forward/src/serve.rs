@@ -12,9 +12,9 @@ use cybermesh_client::{Cluster, HeightSource};
 use cybermesh_executor::rows::{KeyRow, RowName, decode};
 use cybermesh_proto::Kid;
 use cybermesh_proto::genesis::Role;
-use cybermesh_service::Failure;
 use cybermesh_service::metrics::serve_alone;
 use cybermesh_service::process::{runtime, shutdown_signal};
+use cybermesh_service::{Failure, traces};
 use prometheus::Registry;
 use tokio::net::TcpListener;
 use tokio::runtime::Runtime;
@@ -60,6 +60,7 @@ impl Forwarder<'_> {
         let ended = self.run(sinks, &runtime);
         // A name lookup or a sync that hangs must not keep the process alive.
         runtime.shutdown_background();
+        traces::flush();
         match &ended {
             Ok(()) => tracing::info!(event = "forward_stopped"),
             Err(error) => tracing::error!(event = "forward_stopped", %error),
@@ -69,6 +70,7 @@ impl Forwarder<'_> {
 
     fn run(&mut self, sinks: &[SinkSettings], runtime: &Runtime) -> Result<(), Failure> {
         let registry = Registry::new();
+        traces::start(&[("service.name", "cybermesh-forward")], &registry)?;
         let mut prepared = Vec::new();
         for settings in sinks {
             prepared.push(self.prepare(settings, runtime, &registry)?);

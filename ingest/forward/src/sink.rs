@@ -59,6 +59,8 @@ pub struct Record {
     pub key: Vec<u8>,
     /// The envelope, which is a JSON object. A batch keeps texts, because a tree can take 125 times their memory.
     pub body: String,
+    /// The header with which the receiver continues the trace of a traced record.
+    pub traceparent: Option<String>,
 }
 
 /// One delivery.

@@ -9,6 +9,8 @@ use std::time::Duration;
 use axum::body::{Body, Bytes, to_bytes};
 use axum::http::{HeaderMap, StatusCode, header};
 use cybermesh_proto::Code;
+use cybermesh_service::http::percent_decoded;
+use cybermesh_service::traces::TRACEPARENT;
 use flate2::read::MultiGzDecoder;
 use serde::de::IgnoredAny;
 use tokio::time::timeout;
@@ -134,32 +136,17 @@ fn element_length(text: &[u8]) -> usize {
     text.len()
 }
 
-/// Returns the attributes of a CloudEvent in binary mode, under the names of their Kafka headers.
+/// Returns `traceparent` and the attributes of a CloudEvent in binary mode, under the names of their Kafka headers.
 pub(crate) fn attributes(headers: &HeaderMap) -> Vec<(String, Option<Vec<u8>>)> {
     let mut attributes = Vec::new();
     for (name, value) in headers {
         if let Some(attribute) = name.as_str().strip_prefix("ce-") {
             attributes.push((format!("ce_{attribute}"), Some(percent_decoded(value.as_bytes()))));
+        } else if name == TRACEPARENT {
+            attributes.push((TRACEPARENT.to_owned(), Some(value.as_bytes().to_vec())));
         }
     }
     attributes
-}
-
-fn percent_decoded(mut rest: &[u8]) -> Vec<u8> {
-    let digit = |byte: &u8| char::from(*byte).to_digit(16).and_then(|digit| u8::try_from(digit).ok());
-    let mut decoded = Vec::new();
-    while let [first, tail @ ..] = rest {
-        if let [b'%', high, low, after @ ..] = rest
-            && let (Some(high), Some(low)) = (digit(high), digit(low))
-        {
-            decoded.push((high << 4) | low);
-            rest = after;
-        } else {
-            decoded.push(*first);
-            rest = tail;
-        }
-    }
-    decoded
 }
 
 /// Returns a header's value in lower case, without its parameters.

@@ -16,6 +16,8 @@ use cybermesh_ingest::kafka::{
 };
 use cybermesh_ingest::source::{Record, dead_letter};
 use cybermesh_proto::Kid;
+use cybermesh_service::time::now_us;
+use cybermesh_service::traces;
 use rdkafka::consumer::{BaseConsumer, Consumer as _, ConsumerContext, ConsumerGroupMetadata};
 use rdkafka::error::KafkaError as Error;
 use rdkafka::producer::{BaseProducer, BaseRecord, Producer as _};
@@ -195,6 +197,7 @@ impl<'a> Gateway<'a> {
         let mut records = Vec::with_capacity(batch.len());
         let mut checkpoints = BTreeMap::new();
         let mut dead_letters = Vec::new();
+        let (start_us, mut spans) = (now_us(), Vec::new());
         for (tp, record) in batch {
             let Some(source) = self.settings.source(&tp.topic) else { continue };
             let Some(stream) = self.streams.get_mut(&tp) else { continue };
@@ -209,6 +212,7 @@ impl<'a> Gateway<'a> {
                 self.transact(&std::mem::take(&mut records), &std::mem::take(&mut checkpoints))?;
             }
             for event in events {
+                spans.extend(traces::gateway_span(&event, &source.topic, start_us));
                 let value = Some(signer.sign(source, event).map_err(GatewayError::Signer)?);
                 records.push((source.to.clone(), Record { key: key.clone(), value, ..Record::default() }));
             }
@@ -222,6 +226,7 @@ impl<'a> Gateway<'a> {
             checkpoints.insert(tp, (record.offset.saturating_add(1), Some(checkpoint)));
         }
         self.transact(&records, &checkpoints)?;
+        spans.into_iter().for_each(|span| traces::end(span, now_us()));
         if let Some((tp, offset, refusal)) = dead_letters.first() {
             let topic = &tp.topic;
             let partition = tp.partition;

@@ -18,6 +18,7 @@ use cybermesh_proto::limits::{EVENT_TEXT_MAX, LABELS_BYTES_MAX, VALUE_BYTES_MAX}
 use cybermesh_proto::message::pb::event::v1::{Event, Label, Tlp, Trace};
 use cybermesh_proto::message::text_is_clean;
 use cybermesh_proto::{Code, Refusal};
+use cybermesh_service::traces::TRACEPARENT;
 use ipnet::IpNet;
 use serde_json::Value;
 use tz::TimeZone;
@@ -28,7 +29,7 @@ use crate::tally::Tally;
 use crate::times::parse_time;
 
 /// Increase this version when a code change makes the same rules map a record to a different event.
-const VERSION: u8 = 2;
+const VERSION: u8 = 3;
 /// A record gives at most 16 events, an eighth of a transaction. `each` ignores further items.
 pub const RECORD_EVENTS_MAX: usize = 16;
 /// All fields of a mapped event but its payload take less than 4 KiB.
@@ -155,7 +156,7 @@ impl Mapping {
         let mut events = Vec::new();
         for item in items.iter().take(RECORD_EVENTS_MAX) {
             let scope = Scope { variables: &[("record", &document.value), ("item", item)], home_networks };
-            events.extend(self.event(&scope, &document, record.time_ms)?);
+            events.extend(self.event(&scope, &document, record)?);
         }
         Ok(if events.is_empty() { Mapped::Filtered(Filter::NoSubject) } else { Mapped::Events(events) })
     }
@@ -165,7 +166,7 @@ impl Mapping {
         &self,
         scope: &Scope<'_>,
         document: &Document<'_>,
-        read_at_ms: u64,
+        record: &Record,
     ) -> Result<Option<Event>, Refusal> {
         let subject = self.text(Field::EntityValue, scope)?;
         if subject.is_empty() {
@@ -176,6 +177,11 @@ impl Mapping {
             traceparent: cleaned(self.text(Field::Traceparent, scope)?),
             ..Trace::default()
         };
+        if trace.traceparent.is_empty()
+            && let Some((_, Some(header))) = record.headers.iter().find(|(name, _)| name == TRACEPARENT)
+        {
+            trace.traceparent = cleaned(String::from_utf8_lossy(header).into_owned());
+        }
         if trace.traceparent.len() != TRACEPARENT_BYTES || !trace.traceparent.is_ascii() {
             trace.traceparent.clear();
         }
@@ -185,7 +191,7 @@ impl Mapping {
             schema_version: self.number(Field::SchemaVersion, scope)?.unwrap_or(1),
             network: self.site.network.clone(),
             tenant: self.site.tenant.clone(),
-            created_at_ms: self.created_at_ms(scope, read_at_ms)?,
+            created_at_ms: self.created_at_ms(scope, record.time_ms)?,
             entity_kind: self.text(Field::EntityKind, scope)?,
             entity_value: escaped(&subject),
             resource: if matches!(resource.split_once(':'), Some(("urn", rest)) if !rest.is_empty()) {

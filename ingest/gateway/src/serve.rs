@@ -10,9 +10,9 @@ use cybermesh_client::DenyRules;
 use cybermesh_client::submitter::first_recent_state;
 use cybermesh_ingest::kafka::{Connection, TopicSpec, ensure_topics, is_embedded};
 use cybermesh_proto::Kid;
-use cybermesh_service::Failure;
 use cybermesh_service::process::{block_on, runtime, shutdown_signal};
 use cybermesh_service::time::now_ms;
+use cybermesh_service::{Failure, traces};
 use futures::future::join_all;
 use tokio::runtime::Runtime;
 use tokio::sync::oneshot;
@@ -41,11 +41,14 @@ struct Service<'a> {
 /// Runs all sources until a shutdown signal arrives. `connection` is needed for the Kafka sources.
 pub fn serve(settings: &Settings, connection: Option<Connection>, start: &Start<'_>) -> Result<(), Failure> {
     let keys = Keys::open(settings, start)?;
+    // The gateway serves no metrics, so only its log counts the dropped spans.
+    traces::start(&[("service.name", "cybermesh-gateway")], &Default::default())?;
     let no_number = |error: getrandom::Error| Failure::file(Path::new("random numbers"), &error.into());
     let id = format!("{}-{:016x}", settings.group, getrandom::u64().map_err(no_number)?);
     let runtime = runtime()?;
     let kafka = connection.map(|connection| Service { settings, connection, id, runtime: &runtime });
     let ended = run_sources(settings, &keys, start, &runtime, kafka);
+    traces::flush();
     log_counts(settings);
     match &ended {
         Ok(()) => tracing::info!(event = "gateway_stopped"),

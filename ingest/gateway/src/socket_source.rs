@@ -26,8 +26,8 @@ use cybermesh_proto::{Code, Refusal};
 use cybermesh_service::http::{self, Accepted, Limits, WhenFull};
 use cybermesh_service::listen::accept;
 use cybermesh_service::problem::Problem;
-use cybermesh_service::time::{now_ms, utc_from_ms};
-use cybermesh_service::{Exit, Failure};
+use cybermesh_service::time::{now_ms, now_us, utc_from_ms};
+use cybermesh_service::{Exit, Failure, traces};
 use futures::stream;
 use rustix::fs::Mode;
 use rustix::process::umask;
@@ -56,6 +56,7 @@ pub(super) struct StreamSigner {
 impl StreamSigner {
     /// Signs an event file that has no stream and no sequence number.
     fn sign(&mut self, json: &[u8]) -> Result<SignedEvent, Failure> {
+        let start_us = now_us();
         let mut fields: Map<String, Value> = serde_json::from_slice(json).map_err(|error| {
             Failure::usage(format!("invalid event JSON: {error}"), "send one JSON object")
         })?;
@@ -90,6 +91,9 @@ impl StreamSigner {
         });
         // The log drops lines under load, and this line must not be lost.
         eprintln!("{line}");
+        if let Some(span) = traces::gateway_span(signed.event_bytes(), "socket", start_us) {
+            traces::end(span, now_us());
+        }
         Ok(signed)
     }
 }

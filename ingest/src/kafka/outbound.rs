@@ -133,9 +133,9 @@ impl Relay {
         let has_proof = records.iter().any(|record| record.partition == topics.commits());
         let step = if has_proof { "commits" } else { "records" };
         tracing::debug!(event = "publisher", step, records = records.len());
-        for OutboundRecord { partition, key, value, .. } in records {
-            let topic = topics.name(partition.topic);
-            if let Err(error) = sender.send_to(topic, *partition, key, value) {
+        for record in records {
+            let topic = topics.name(record.partition.topic);
+            if let Err(error) = sender.send_to(topic, record) {
                 log_failure(topic, &error);
                 return false;
             }

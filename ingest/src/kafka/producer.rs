@@ -4,6 +4,7 @@ use std::sync::{Mutex, PoisonError};
 use std::thread::park_timeout;
 use std::time::{Duration, Instant};
 
+use cybermesh_service::traces::TRACEPARENT;
 use cybermesh_verify::Partition;
 use rdkafka::ClientContext;
 use rdkafka::error::{KafkaError as Error, RDKafkaErrorCode};
@@ -13,6 +14,7 @@ use rdkafka::producer::{BaseProducer, BaseRecord, DeliveryResult, Producer as _,
 use super::connection::cluster_id;
 use super::reader::kafka_partition;
 use super::{Connection, KafkaError, REQUEST_TIMEOUT, TopicPartition};
+use crate::relay::OutboundRecord;
 use crate::source::Record;
 
 /// The time after which a topic counts as missing. The time is below the delivery timeout, so that the error names the
@@ -104,16 +106,15 @@ impl Sender<Partition> {
         Ok(Self { producer: config.create_with_context(DeliveryReports(Mutex::default()))? })
     }
 
-    /// Sends a record to a partition of `topic`.
-    pub(super) fn send_to(
-        &self,
-        topic: &str,
-        partition: Partition,
-        key: &[u8],
-        value: &[u8],
-    ) -> Result<(), KafkaError> {
-        let message = BaseRecord::with_opaque_to(topic, Box::new(partition));
-        self.enqueue(message.partition(kafka_partition(partition.number)).key(key).payload(value))
+    /// Sends a record to its partition of `topic`.
+    pub(super) fn send_to(&self, topic: &str, record: &OutboundRecord) -> Result<(), KafkaError> {
+        let OutboundRecord { partition, key, value, traceparent, .. } = record;
+        let mut message = BaseRecord::with_opaque_to(topic, Box::new(*partition));
+        if traceparent.is_some() {
+            let header = Header { key: TRACEPARENT, value: traceparent.as_ref() };
+            message = message.headers(OwnedHeaders::new().insert(header));
+        }
+        self.enqueue(message.partition(kafka_partition(partition.number)).key(&key[..]).payload(&value[..]))
     }
 }
 

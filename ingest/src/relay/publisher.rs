@@ -367,6 +367,8 @@ pub struct OutboundRecord {
     pub key: Vec<u8>,
     /// The Kafka value.
     pub value: Vec<u8>,
+    /// The Kafka header `traceparent`, if the record belongs to a traced event.
+    pub traceparent: Option<String>,
 }
 
 impl OutboundRecord {

@@ -99,6 +99,7 @@ impl Chain {
             let partition = self.topics.epochs();
             let seq = epoch.next().get();
             last = Some(OutboundRecord {
+                traceparent: None,
                 partition,
                 seq,
                 key: Vec::new(),
@@ -115,7 +116,7 @@ impl Chain {
             let record = CommitsRecord { decision: decision.clone(), decision_proof, heads };
             let partition = self.topics.commits();
             let value = encode_canonical(&record);
-            sent.push(OutboundRecord { partition, seq, key: Vec::new(), value });
+            sent.push(OutboundRecord { partition, seq, key: Vec::new(), value, traceparent: None });
             sent.extend(self.leaves(&items, &applied).into_iter().chain(last));
             self.heights.extend(sent.iter().map(|one| ((one.partition, one.seq), height)));
             self.sent.insert(height, sent);
@@ -148,7 +149,7 @@ impl Chain {
             let height = applied.decision.height.get();
             let record = ControlRecord { leaf: Some(leaf), height, index: index as u64, path };
             let partition = Partition { topic: row.topic, number: row.partition };
-            OutboundRecord { partition, seq: row.seq, key, value: record.encode_to_vec() }
+            OutboundRecord { partition, seq: row.seq, key, value: record.encode_to_vec(), traceparent: None }
         };
         applied.outbound.iter().enumerate().map(leaf).collect()
     }

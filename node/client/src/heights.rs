@@ -106,7 +106,7 @@ impl HeightSource {
         self.epochs = Some(Arc::clone(&epochs));
         let channel = within(node, self.queries.channels.open(node)).await?;
         let mut connection = NodeClient::new(channel).max_decoding_message_size(HEIGHTS_REPLY_BYTES_MAX);
-        let request = pb::HeightsRequest { from_height: from.get(), items: self.with_items };
+        let request = pb::HeightsRequest { from_height: from.get(), items: self.with_items, since_ms: 0 };
         let call = async {
             connection.heights(request).await.map_err(|status| ClientError::from_status(&node.name, &status))
         };

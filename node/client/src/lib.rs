@@ -34,6 +34,7 @@ mod error;
 mod heights;
 mod key_signer;
 mod numbering;
+pub mod producers;
 mod pruning;
 pub mod redrive;
 mod rpc;

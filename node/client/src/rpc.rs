@@ -198,6 +198,27 @@ impl Client {
         Ok((decision, leaves, path.to_vec()))
     }
 
+    /// Returns a page of the events that match a filter. The page is unproven; [`Self::past_item`] proves an event.
+    pub async fn search(&mut self, request: pb::SearchRequest) -> Result<pb::SearchReply, ClientError> {
+        let answer = self.node.search(request).await;
+        self.reply_of(answer)
+    }
+
+    /// Returns the node's unproven counts of the events that match a filter.
+    pub async fn top(&mut self, request: pb::TopRequest) -> Result<pb::TopReply, ClientError> {
+        let answer = self.node.top(request).await;
+        self.reply_of(answer)
+    }
+
+    /// Returns an unproven page of the changes of rules and proposals.
+    pub async fn rule_history(
+        &mut self,
+        request: pb::RuleHistoryRequest,
+    ) -> Result<pb::RuleHistoryReply, ClientError> {
+        let answer = self.node.rule_history(request).await;
+        self.reply_of(answer)
+    }
+
     /// Returns the outcome and receipt of an item. For a redriven event, the outcome belongs to the redrive.
     /// The function returns `None` if the node has no certified outcome within `wait_ms`, or has pruned it.
     pub async fn item(&mut self, id: ItemId, wait_ms: u32) -> Result<Option<ProvenItem>, ClientError> {

@@ -19,9 +19,9 @@ use cybermesh_proto::access::ALL_TENANTS;
 use cybermesh_proto::consensus::Decision;
 use cybermesh_proto::event::SignedEvent;
 use cybermesh_proto::{Class, Code, Kid, Refusal};
-use cybermesh_service::Failure;
 use cybermesh_service::process::blocking;
-use cybermesh_service::time::{format_duration, now_ms};
+use cybermesh_service::time::{format_duration, now_ms, now_us};
+use cybermesh_service::{Failure, traces};
 use tokio::time::timeout;
 
 use crate::{Backoff, Client, ClientError, DenyRules, KeySigner, UnsignedEvent};
@@ -146,7 +146,7 @@ impl Submitter {
 
     /// Signs the events, and sends them to the nodes in turn until each event has a fate.
     pub async fn settle(&mut self, events: &[UnsignedEvent]) -> Result<Vec<Fate>, Failure> {
-        let signer = Arc::clone(&self.signer);
+        let (signer, start_us) = (Arc::clone(&self.signer), now_us());
         let unsigned: Vec<_> = events.iter().map(|event| event.bytes.clone()).collect();
         let sign =
             move || unsigned.into_iter().map(|event| signer.signed(event)).collect::<Result<Vec<_>, _>>();
@@ -169,6 +169,15 @@ impl Submitter {
                 backoff
                     .wait_for(batch.iter_mut().filter_map(|event| event.retry_after_ms.take()).min())
                     .await;
+            }
+        }
+        for InFlight { event, fate, .. } in &batch {
+            match (traces::gateway_span(&event.bytes, &self.name, start_us), fate) {
+                (Some(span), Some(Fate::Decided { .. })) => traces::end(span, now_us()),
+                (Some(span), Some(Fate::Refused(refusal))) => {
+                    traces::end(span.failed(refusal.code.name()), now_us())
+                }
+                _ => {}
             }
         }
         Ok(batch.into_iter().filter_map(|event| event.fate).collect())

@@ -25,10 +25,12 @@ use cybermesh_state::{Commit, Horizon, StateError, StateStore, is_final};
 
 use crate::backlog::backlog;
 use crate::bus_feed::{AppliedBlock, BusFeed};
+use crate::clock;
 use crate::handle::Rebuild;
 use crate::mailbox::Taken;
 use crate::messages::{ApplyMsg, MempoolMsg};
 use crate::shared::Shared;
+use crate::timed::TimedBlock;
 
 /// The thread prunes after the next commit, or after 5 ms without a message.
 const PRUNE_PAUSE: Duration = Duration::from_millis(5);
@@ -42,7 +44,7 @@ pub(crate) struct Applier {
     next: Option<Arc<Block>>,
     /// The executed block whose result is not written yet. The flag says whether the block had capacity for
     /// another batch.
-    result: Option<(Arc<Block>, Applied, bool)>,
+    result: Option<(Arc<Block>, Applied, Vec<DecodedBatch>, bool)>,
     /// The horizon that pruning has not reached yet.
     horizon: Option<Horizon>,
 }
@@ -95,11 +97,11 @@ impl Applier {
         self.next = None;
         let begin = Instant::now();
         match self.execute(&block) {
-            Ok((applied, had_capacity)) => {
+            Ok((applied, batches, had_capacity)) => {
                 let duration = begin.elapsed();
                 self.shared.metrics.execute.observe(duration.as_secs_f64());
                 self.shared.consensus.send(Input::Executed(Box::new(execution(&applied)), duration).into());
-                self.result = Some((block, applied, had_capacity));
+                self.result = Some((block, applied, batches, had_capacity));
             }
             Err(reason) => {
                 self.shared.halt(format!("height {} cannot be executed: {reason}", block.header.height))
@@ -119,7 +121,7 @@ impl Applier {
         Some(missing)
     }
 
-    fn execute(&self, block: &Block) -> Result<(Applied, bool), String> {
+    fn execute(&self, block: &Block) -> Result<(Applied, Vec<DecodedBatch>, bool), String> {
         let newest = self.store.reader().newest();
         let parent =
             Parent { height: newest.height, decision: newest.decision, state_root: newest.state_root };
@@ -129,7 +131,7 @@ impl Applier {
         let is_open = backlog(&self.shared, newest.height).leader_policy() == PayloadPolicy::Any;
         let had_capacity = is_open && bytes + u64::from(limits.batch_bytes) <= u64::from(limits.block_bytes);
         let applied = apply(&self.store, &self.shared.chain, &Fast, &parent, &block.header, &batches);
-        Ok((applied.map_err(|error| self.failed_read(&error.into()))?, had_capacity))
+        Ok((applied.map_err(|error| self.failed_read(&error.into()))?, batches, had_capacity))
     }
 
     /// Requests a snapshot if a read has met a damaged row, and returns the text of the error.
@@ -155,7 +157,7 @@ impl Applier {
     }
 
     fn commit(&mut self, id: BlockId) {
-        let Some((block, applied, had_capacity)) =
+        let Some((block, applied, batches, had_capacity)) =
             self.result.take().filter(|one| one.1.decision.block == id)
         else {
             return self.shared.halt(format!("block {id} cannot be committed, because it was not executed"));
@@ -187,8 +189,17 @@ impl Applier {
         metrics.left_out.inc_by(applied.left_out);
         self.bus_feed.push(|| applied_block(&applied, had_capacity));
         self.shared.status.send_modify(|status| status.applied = height);
+        let timed = TimedBlock {
+            height,
+            proposed: applied.decision.time_us,
+            applied: clock::now(),
+            outbound: applied.outbound,
+            batches,
+            items: applied.items,
+            admitted: Vec::new(),
+        };
         // The mempool must know this height before consensus stops excluding its batches, or uses it as an anchor.
-        self.shared.mempool.send(MempoolMsg::Applied(block, applied.items));
+        self.shared.mempool.send(MempoolMsg::Applied(block, Box::new(timed)));
         self.shared.consensus.send(Input::Committed(height).into());
         self.prune();
     }

@@ -16,6 +16,14 @@ pub(crate) fn monotonic() -> TimeUs {
     TimeUs::new(wall.get().saturating_add(passed))
 }
 
+/// Converts times of [`monotonic`] to the wall clock.
+pub(crate) fn to_wall<'a>(times: impl Iterator<Item = &'a mut TimeUs>) {
+    let (wall, monotonic) = (now().get(), monotonic().get());
+    for time in times {
+        *time = TimeUs::new(wall.saturating_sub(monotonic.saturating_sub(time.get())));
+    }
+}
+
 /// Returns the wall time in µs.
 pub(crate) fn now() -> TimeUs {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();

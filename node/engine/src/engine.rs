@@ -25,6 +25,7 @@ use crate::metrics::Metrics;
 use crate::recovery::{Recovered, Recovery};
 use crate::retention::Pruner;
 use crate::shared::{Shared, SharedParts};
+use crate::timed::TimedBlocks;
 use crate::verifier::InboundSink;
 use crate::{admission, payload_writer, verifier};
 
@@ -148,6 +149,12 @@ impl Engine {
         let thread = std::thread::Builder::new().name(name.into()).spawn(move || work(&shared))?;
         self.threads.push((name, thread));
         Ok(())
+    }
+
+    /// Returns the queue of applied blocks, for the node's metrics and traces.
+    #[must_use]
+    pub fn timed_blocks(&self) -> TimedBlocks {
+        self.shared.timed.clone()
     }
 
     /// Returns the handle for reading the chain and submitting items.

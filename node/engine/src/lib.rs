@@ -69,6 +69,7 @@ mod spent;
 mod surplus;
 #[cfg(test)]
 mod test_node;
+mod timed;
 mod verifier;
 
 pub use bus_feed::{AppliedBlock, BusFeed};
@@ -81,4 +82,5 @@ pub use handle::{
     Rebuild, SUBMISSION_BYTES, Status, Submission, Submissions, Submitter, answer,
 };
 pub use heartbeats::Heartbeats;
+pub use timed::{TimedBlock, TimedBlocks, TimedEvent};
 pub use verifier::InboundSink;

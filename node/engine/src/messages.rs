@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use cybermesh_consensus::Input;
-use cybermesh_executor::applied::DecidedItem;
 use cybermesh_mempool::{BatchData, CheckedItem, Input as BatchInput};
 use cybermesh_proto::consensus::{Batch, Block, Branch, EpochChange};
 use cybermesh_proto::network::{Peer, RawMessage};
@@ -13,6 +12,7 @@ use cybermesh_state::Horizon;
 use tokio::sync::oneshot;
 
 use crate::handle::AdmissionReply;
+use crate::timed::TimedBlock;
 
 /// A message to the `consensus` thread.
 pub(crate) enum ConsensusMsg {
@@ -39,7 +39,7 @@ pub(crate) enum MempoolMsg {
     /// A peer's request for a batch that a worker did not find.
     Requested(BatchId, Peer),
     /// An applied block with the outcomes of its items.
-    Applied(Arc<Block>, Vec<DecidedItem>),
+    Applied(Arc<Block>, Box<TimedBlock>),
 }
 
 impl From<BatchInput> for MempoolMsg {

@@ -1,7 +1,8 @@
 //! The `retention` thread, which decides how far the stores are pruned and returns the space to the disk.
 //!
 //! ```text
-//!   measure ─▶ Retention::floors ─▶ `apply` prunes between commits ─▶ drop payload, delete files, write index files
+//!   measure ─▶ Retention::floors ─▶ `apply` prunes between commits ─▶ drop payload, delete files, write index files,
+//!                                                                     merge segments
 //! ```
 //!
 //! Deleting and merging files can take long, so no commit and no vote waits for them. A restart continues from
@@ -27,6 +28,8 @@ use crate::shared::Shared;
 
 /// The thread pauses for 5 ms between steps in the payload store, so that the payload writer gets its turn.
 const STEP_PAUSE: Duration = Duration::from_millis(5);
+/// The thread pauses for 50 ms between the merges of one pass, because a commit waits while a merge is synced.
+const SEGMENT_PAUSE: Duration = Duration::from_millis(50);
 /// The thread looks for small files only every 20 s, because RocksDB holds its lock while it lists all files.
 const MERGE_PAUSE: Duration = Duration::from_secs(20);
 /// The node keeps the undo records of 256 certified heights, from which a restarted mempool reads the backlogs.
@@ -96,7 +99,9 @@ impl Pruner {
         if state.reclaim(payload, 2 * u64::from(chain.limits.registry_lag))? {
             return Ok(STEP_PAUSE);
         }
-        if self.last_merge.elapsed() >= MERGE_PAUSE && disk.space() == DiskSpace::Ample {
+        let has_space = disk.space() == DiskSpace::Ample;
+        let is_merging = state.merge_segments(has_space)?;
+        if self.last_merge.elapsed() >= MERGE_PAUSE && has_space {
             state.merge_small_files()?;
             payload.merge_small_files()?;
             self.last_merge = Instant::now();
@@ -118,7 +123,7 @@ impl Pruner {
                 apply.send(ApplyMsg::Prune(goal));
             }
         }
-        Ok(ROUND_PAUSE)
+        Ok(if is_merging { SEGMENT_PAUSE } else { ROUND_PAUSE })
     }
 
     /// Returns the newest certified height on disk with the kept history, or `None` before the first certificate.

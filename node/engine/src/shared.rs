@@ -25,6 +25,7 @@ use crate::heartbeats::Heartbeats;
 use crate::mailbox::{ITEM_COST, Mailbox, Sender};
 use crate::messages::{ApplyMsg, ConsensusMsg, MempoolMsg, PayloadWrite, WorkerTask};
 use crate::metrics::Metrics;
+use crate::timed::TimedBlocks;
 
 /// The mailboxes, stores, caches and handles that more than one thread uses.
 pub(crate) struct Shared {
@@ -57,6 +58,7 @@ pub(crate) struct Shared {
     pub(crate) apply: Mailbox<ApplyMsg>,
     /// The `retention` thread receives no messages, and pauses here until the mailbox is closed.
     pub(crate) retention: Mailbox<std::convert::Infallible>,
+    pub(crate) timed: TimedBlocks,
 
     pub(crate) certified: watch::Sender<CertifiedHead>,
     pub(crate) status: watch::Sender<Status>,
@@ -123,6 +125,7 @@ impl Shared {
             payload_writer: Mailbox::new(dropped("payload_writer")),
             apply: Mailbox::new(dropped("apply")),
             retention: Mailbox::new(dropped("retention")),
+            timed: TimedBlocks::new(dropped("telemetry")),
             certified: watch::Sender::new(head),
             status: watch::Sender::new(status),
             rebuild: watch::Sender::new(None),
@@ -213,6 +216,7 @@ impl Shared {
         self.payload_writer.close();
         self.apply.close();
         self.retention.close();
+        self.timed.close();
         self.disk.close();
     }
 

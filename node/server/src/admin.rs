@@ -13,7 +13,8 @@
 //!
 //! **Access**: on loopback the port refuses every host name except `localhost`, to prevent DNS rebinding. Only
 //! `admin.allowed_ips` limits its clients. The default address is loopback, and responses contain no secrets and no
-//! events.
+//! events. The metrics with the label `tenant` show one tenant's activity to all others, so a port that is neither on
+//! loopback nor limited by that list leaves them out.
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -32,6 +33,7 @@ use cybermesh_service::host::check_host;
 use cybermesh_service::problem::Problem;
 use cybermesh_service::{SetupError, metrics};
 use prometheus::Registry;
+use prometheus::proto::MetricFamily;
 use serde_json::json;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
@@ -71,8 +73,13 @@ pub async fn serve(
     recorder: Recorder,
     stop: impl Future<Output = ()> + Send + 'static,
 ) {
-    let mut router = routes(registry, readiness);
-    if listener.local_addr().is_ok_and(|address| address.ip().is_loopback()) {
+    let is_loopback = listener.local_addr().is_ok_and(|address| address.ip().is_loopback());
+    let names_tenants = is_loopback || filter.has_list();
+    if !names_tenants {
+        tracing::warn!(event = "tenant_metrics_hidden", remedy = "list your Prometheus in admin.allowed_ips");
+    }
+    let mut router = routes(registry, names_tenants, readiness);
+    if is_loopback {
         router = router.layer(from_fn_with_state(("admin.listen", recorder), check_host_header));
     }
     tokio::select! {
@@ -81,8 +88,18 @@ pub async fn serve(
     }
 }
 
-fn routes(registry: Registry, readiness: Readiness) -> Router {
-    metrics::routes(registry)
+fn has_tenants(family: &MetricFamily) -> bool {
+    let mut labels = family.get_metric().iter().flat_map(|metric| metric.get_label());
+    labels.any(|label| label.name() == "tenant")
+}
+
+fn routes(registry: Registry, names_tenants: bool, readiness: Readiness) -> Router {
+    let gather = move || {
+        let mut families = registry.gather();
+        families.retain(|family| names_tenants || !has_tenants(family));
+        families
+    };
+    metrics::routes(gather)
         .route("/v1/health", get(health).with_state(readiness.clone()))
         .route("/readyz", get(ready).with_state(readiness))
         .route("/livez", get(|| async { "alive\n" }))

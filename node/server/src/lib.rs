@@ -8,6 +8,7 @@
 //! | [`console`] | the pages for a browser, and the server of `cybermesh console` |
 //! | [`access`] | principals, and the rights of a request |
 //! | [`health`], [`admin`] | the node's checks and history, and the port for metrics and probes |
+//! | `telemetry` | the metrics and traces of certified blocks |
 //! | [`audit`] | the node's audit log |
 //! | `reports` | a validator's reports to the chain |
 //! | [`snapshot`] | snapshot files |
@@ -25,3 +26,4 @@ pub mod home;
 mod reports;
 pub mod run;
 pub mod snapshot;
+mod telemetry;

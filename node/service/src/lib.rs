@@ -8,6 +8,7 @@
 //! | [`problem`], [`host`] | problem documents, and the refusal of foreign web pages |
 //! | [`tls`], [`credentials`] | TLS between our programs, and towards other systems |
 //! | [`logs`], [`time`], [`files`], [`process`] | the log, the clock, atomic files, runtimes and shutdown |
+//! | [`traces`] | OpenTelemetry traces of events |
 //!
 //! A program ends with a [`Failure`], which tells a person what happened and what to do.
 
@@ -28,6 +29,7 @@ mod setup;
 pub mod standalone;
 pub mod time;
 pub mod tls;
+pub mod traces;
 
 pub use failure::{EXIT_CLOSED_PIPE, Exit, Failure};
 pub use setup::{SetupError, toml_error};

@@ -4,11 +4,12 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use axum::Router;
-use axum::extract::{Request, State};
+use axum::extract::Request;
 use axum::http::{StatusCode, header};
 use axum::middleware::{Next, from_fn};
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::get;
+use prometheus::proto::MetricFamily;
 use prometheus::{Encoder as _, Registry, TextEncoder};
 use tokio::net::TcpListener;
 
@@ -30,16 +31,16 @@ pub async fn serve(listener: TcpListener, router: Router, allows: impl Fn(IpAddr
 
 /// Serves only `/metrics`, for a process that is no node. On loopback, the port refuses foreign host names.
 pub async fn serve_alone(listener: TcpListener, registry: Registry) {
-    let mut router = routes(registry);
+    let mut router = routes(move || registry.gather());
     if listener.local_addr().is_ok_and(|address| address.ip().is_loopback()) {
         router = router.layer(from_fn(refuse_foreign_host));
     }
     serve(listener, router, |_| true).await;
 }
 
-/// Returns the route `/metrics`.
-pub fn routes(registry: Registry) -> Router {
-    Router::new().route("/metrics", get(metrics).with_state(registry))
+/// Returns the route `/metrics`, which answers with the result of `gather`.
+pub fn routes(gather: impl Fn() -> Vec<MetricFamily> + Clone + Send + Sync + 'static) -> Router {
+    Router::new().route("/metrics", get(move || std::future::ready(encode(&gather()))))
 }
 
 async fn refuse_foreign_host(request: Request, next: Next) -> Response {
@@ -49,10 +50,10 @@ async fn refuse_foreign_host(request: Request, next: Next) -> Response {
     }
 }
 
-async fn metrics(State(registry): State<Registry>) -> Response {
+fn encode(families: &[MetricFamily]) -> Response {
     let encoder = TextEncoder::new();
     let mut text = Vec::new();
-    match encoder.encode(&registry.gather(), &mut text) {
+    match encoder.encode(families, &mut text) {
         Ok(()) => ([(header::CONTENT_TYPE, encoder.format_type().to_owned())], text).into_response(),
         Err(error) => (StatusCode::INTERNAL_SERVER_ERROR, format!("{error}\n")).into_response(),
     }

@@ -13,19 +13,12 @@ use tonic::Status;
 #[derive(Debug)]
 pub struct Problem {
     refusal: Refusal,
-    tenants: Vec<String>,
 }
 
 impl Problem {
     /// Creates an `api.argument` problem for an invalid request.
     pub fn argument(note: impl Into<String>) -> Self {
         Refusal::new(Code::ApiArgument, note.into()).into()
-    }
-
-    /// Creates the problem of a request that has to name one of these tenants.
-    pub fn choose_tenant(tenants: Vec<String>) -> Self {
-        let note = format!("tenant: choose one of {}", tenants.join(", "));
-        Self { tenants, ..Self::argument(note) }
     }
 
     fn status(&self) -> StatusCode {
@@ -71,7 +64,6 @@ impl Problem {
             code: code.name(),
             number: code.number(),
             remedy: code.remedy(),
-            tenants: self.tenants.clone(),
         })
     }
 }
@@ -93,7 +85,7 @@ impl IntoResponse for Problem {
 
 impl From<Refusal> for Problem {
     fn from(refusal: Refusal) -> Self {
-        Self { refusal, tenants: Vec::new() }
+        Self { refusal }
     }
 }
 

@@ -32,13 +32,12 @@ pub fn ms_from_rfc3339(text: &str) -> Option<u64> {
     u64::try_from(OffsetDateTime::parse(text, &Rfc3339).ok()?.unix_timestamp_nanos() / 1_000_000).ok()
 }
 
-/// Parses a time of RFC 3339, or an age such as `2h`, into Unix time in milliseconds.
+/// Parses a time of RFC 3339 or of the console (`2026-11-21 11:54:22 UTC`), or an age such as `2h`, into Unix time in milliseconds.
 pub fn parse_time(text: &str) -> Result<u64, &'static str> {
     match duration_ms(text) {
         Ok(age_ms) => Ok(now_ms().saturating_sub(age_ms)),
-        Err(_) => {
-            ms_from_rfc3339(text).ok_or("write a time such as 2026-11-21T12:00:00Z, or an age such as 2h")
-        }
+        Err(_) => ms_from_rfc3339(&text.replace(" UTC", "Z").replacen(' ', "T", 1))
+            .ok_or("write a time such as 2026-11-21T12:00:00Z, or an age such as 2h"),
     }
 }
 
@@ -76,5 +75,6 @@ mod tests {
             assert_eq!(utc_from_ms(ms), text);
             assert_eq!(parse_time(text), Ok(ms));
         }
+        assert_eq!(parse_time("2000-02-29 00:00:00 UTC"), Ok(951_782_400_000));
     }
 }

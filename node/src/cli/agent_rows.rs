@@ -85,3 +85,12 @@ pub(super) fn joined(names: &[Text<32>]) -> String {
     }
     names.iter().map(Text::as_str).collect::<Vec<_>>().join(", ")
 }
+
+/// Names the detector and the device that an event claims, and the owner of the key that has signed it.
+pub(super) fn sensor(event: &Event, key: &str) -> String {
+    let detector =
+        event.labels.iter().find(|label| label.name == "detector").map(|label| label.value.as_str());
+    let claimed: Vec<_> =
+        detector.into_iter().chain([event.device_id.as_str()]).filter(|name| !name.is_empty()).collect();
+    if claimed.is_empty() { format!("key {key}") } else { format!("{}, key {key}", claimed.join(" on ")) }
+}

@@ -176,7 +176,12 @@ fn plan() -> ClusterPlan {
         admin: at(3),
     };
     let producer = |name| ProducerPlan { reach: Reach::default(), ..ProducerPlan::detector(name, TENANT) };
-    let settings = [("kafka.brokers", BROKER), ("access.token_replaces_certificate", "true")];
+    let settings = [
+        ("kafka.brokers", BROKER),
+        ("access.token_replaces_certificate", "true"),
+        // Only the services of the private network reach the admin port, and Docker chooses their addresses.
+        ("admin.allowed_ips", "0.0.0.0/0,::/0"),
+    ];
     ClusterPlan {
         nodes: NODES.map(node).into(),
         producers: ["det-1", SENSOR].map(producer).into(),

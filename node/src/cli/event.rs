@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use clap::{Args, Subcommand};
 use cybermesh_client::{DRAFT_BYTES_MAX, Draft};
 use cybermesh_keys::{Fast, read_public_file};
+use cybermesh_proto::Digest;
 use cybermesh_proto::event::{Demand, SignedEvent, Signer};
 use cybermesh_proto::keys::Algorithm;
 use cybermesh_proto::limits::{EVENT_BYTES_MAX, SIGNED_EVENT_OVERHEAD_MAX};
@@ -15,14 +16,27 @@ use cybermesh_service::{Failure, files};
 use super::agent_rows::with_content;
 use super::operator;
 use super::outcome;
-use super::output::{Answer, plural};
+use super::output::{Answer, Format, plural, severity_name};
 use super::passphrase::PassphraseFile;
+use super::rows::format_bp;
+use super::search::{case, list};
 
 /// Maximum size of a record on `ai.*`.
 const RECORD_BYTES_MAX: usize = EVENT_BYTES_MAX + SIGNED_EVENT_OVERHEAD_MAX;
 
 #[derive(Subcommand)]
 pub(super) enum Command {
+    /// List what happened, from whom and when: the events that match a filter, newest first.
+    ///
+    /// The command proves each listed event. That no event is missing is only the node's word. For an export, add
+    /// --all and --output csv or --output jsonl.
+    List(Box<list::List>),
+    /// Show where a case stands: its timeline, and the newest status of each resource.
+    ///
+    /// A case consists of the events with one correlation id. The status of an event is its label `status`, or else the
+    /// action in its type, such as Settled in Payment.Settled.v1. Only applied events set a status. The command proves each
+    /// event. That no event is missing is only the node's word.
+    Case(case::Case),
     /// Sign an event written as JSON with the field names of event.proto.
     ///
     /// The required fields are type, network, tenant, seq, entity_kind and entity_value. The command fills in
@@ -85,8 +99,10 @@ pub(super) struct Show {
     event: PathBuf,
 }
 
-pub(super) fn run(command: Command) -> Result<Answer, Failure> {
+pub(super) fn run(command: Command, format: Format) -> Result<Answer, Failure> {
     match command {
+        Command::List(arguments) => list::run(&arguments, format),
+        Command::Case(arguments) => case::run(&arguments),
         Command::Sign(sign) => sign_event(&sign),
         Command::Verify(verify) => verify_event(&verify),
         Command::Show(show) => show_event(&show),
@@ -141,7 +157,14 @@ fn verify_event(verify: &Verify) -> Result<Answer, Failure> {
 }
 
 fn show_event(show: &Show) -> Result<Answer, Failure> {
-    let record = files::read(&show.event, RECORD_BYTES_MAX)?;
+    let record = files::read(&show.event, RECORD_BYTES_MAX).map_err(|failure| {
+        match show.event.to_str().and_then(Digest::from_hex) {
+            Some(id) => {
+                failure.with_remedy(format!("`event show` reads a file; run `cybermesh event why {id}`"))
+            }
+            None => failure,
+        }
+    })?;
     let what = || format!("cannot decode {}", show.event.display());
     let event = SignedEvent::decode(&record).map_err(|refusal| Failure::refused(what(), refusal))?;
     Ok(describe(Answer::new(format!("not verified: event {}", event.id())), &event))
@@ -153,8 +176,8 @@ fn describe(answer: Answer, signed: &SignedEvent) -> Answer {
         .json_field("event_id", signed.id().to_string())
         .field("type", event.r#type.clone())
         .field("subject", format!("{} {}", event.entity_kind, event.entity_value))
-        .field_as("severity", severity(event.severity_id), event.severity_id)
-        .field_as("confidence", percent(event.confidence_bp), event.confidence_bp)
+        .field_as("severity", severity_name(event.severity_id), event.severity_id)
+        .field_as("confidence", format_bp(event.confidence_bp), event.confidence_bp)
         .field("network", event.network.clone())
         .field("tenant", event.tenant.clone())
         .field("producer", signed.producer().to_string())
@@ -184,22 +207,5 @@ fn marking(event: &Event) -> String {
     match Tlp::try_from(event.tlp) {
         Ok(Tlp::Unspecified) | Err(_) => "none".to_owned(),
         Ok(tlp) => tlp.as_str_name().replacen("TLP_", "TLP:", 1).replace('_', "+"),
-    }
-}
-
-fn percent(basis_points: u32) -> String {
-    format!("{}.{:02} %", basis_points / 100, basis_points % 100)
-}
-
-const fn severity(id: u32) -> &'static str {
-    match id {
-        0 => "unknown",
-        1 => "informational",
-        2 => "low",
-        3 => "medium",
-        4 => "high",
-        5 => "critical",
-        6 => "fatal",
-        _ => "other",
     }
 }

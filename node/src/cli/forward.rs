@@ -168,12 +168,11 @@ fn check(arguments: &Check) -> Result<Answer, Failure> {
                 (format!("dead letter: {reason}"), json!({"to": to, "dead_letter": reason}))
             }
         };
-        rows.push(format!("{}  {text}", settings.name));
+        rows.push(format!("{}: {text}", settings.name));
         results.insert(settings.name.clone(), result);
     }
     let answer = Answer::new(format!("{} is valid", arguments.config.display()));
-    // The values of a field start in one column.
-    Ok(answer.field_as("sinks", rows.join("\n         "), results))
+    Ok(answer.field_as("sinks", rows.join("; "), results))
 }
 
 /// Reads the JSON of a record, alone or as a server-sent event.

@@ -10,7 +10,8 @@ use super::Arguments;
 /// The titled groups. Each top-level command is in one group.
 const GROUPS: &[(&str, &[&str])] = &[
     ("Try and watch", &["dev", "status", "console"]),
-    ("Events, rules and proofs", &["event", "rule", "state", "block", "receipt", "verify", "records"]),
+    ("Investigate and respond", &["event", "top", "rule", "producer"]),
+    ("Proofs", &["state", "block", "receipt", "verify", "records"]),
     ("Policies and quotas", &["policy", "quota"]),
     ("Enforce rules", &["agent"]),
     ("Connect other systems", &["gateway", "forward", "dlq"]),
@@ -18,6 +19,15 @@ const GROUPS: &[(&str, &[&str])] = &[
     ("Run a cluster", &["init", "validators", "peers", "recover", "bench", "init-volumes", "hello"]),
     ("Keys, governance and access", &["keys", "gov", "auth", "authz", "audit"]),
     ("Reference", &["man", "completions"]),
+];
+
+/// An analyst's daily questions, each with the command that answers it.
+const QUESTIONS: [(&str, &str); 5] = [
+    ("What happened, from whom, when?", "event list --since 24h"),
+    ("Who are the worst?", "top subjects --since 24h --kind ip --severity 1"),
+    ("What is this subject's story?", "rule history SUBJECT"),
+    ("Are my detectors alive, and any good?", "producer list"),
+    ("Where does this case stand?", "event case CASE"),
 ];
 
 /// The structs of connection options, each with its heading.
@@ -39,7 +49,13 @@ pub(super) fn program() -> Command {
             template.push_str(&format!("  {:<14}{about}\n", command.get_name()));
         }
     }
-    program.help_template(format!("{template}\n{style}Options:{style:#}\n{{options}}"))
+    let questions = format!("{style}Daily questions:{style:#}\n{}", questions());
+    program.help_template(format!("{template}\n{style}Options:{style:#}\n{{options}}\n\n{questions}"))
+}
+
+/// Returns one line for each daily question.
+pub(super) fn questions() -> String {
+    QUESTIONS.map(|(question, command)| format!("  {question:<39}cybermesh {command}")).join("\n")
 }
 
 /// Adds the verbs of a noun to the error about an unknown one.

@@ -29,7 +29,8 @@ pub(super) fn run(arguments: &Man, program: Command) -> Result<Answer, Failure> 
 const HEAD: &str = "# Commands\n\n\
     This page lists every command of `cybermesh`, with the same text as `cybermesh COMMAND --help`. \
     `cybermesh man --dir DIR` writes man pages, and `cybermesh completions` prints a completion script.\n\n\
-    With `--output json`, a command prints one JSON object. The exit codes are 0 ok, 1 error, 2 usage, \
+    With `--output json`, a command prints one JSON object. With `--output csv` or `--output jsonl`, it prints \
+    the rows of its first table, and the rest of its answer to standard error. The exit codes are 0 ok, 1 error, 2 usage, \
     3 unhealthy, 4 access, 5 not found, 6 verification failed, and 141 output closed by its reader. \
     An environment variable in brackets supplies the value of an omitted option.\n\n\
     `make bless` generates this page from the program.\n\n";

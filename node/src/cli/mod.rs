@@ -14,6 +14,7 @@ mod config;
 mod console;
 mod coverage;
 mod debug;
+mod demo_data;
 mod dlq;
 mod doctor;
 mod event;
@@ -41,8 +42,10 @@ mod rows;
 mod rule_rows;
 mod rules;
 mod run;
+mod search;
 mod snapshot;
 mod state;
+mod table;
 mod verify;
 
 use std::io::IsTerminal as _;
@@ -70,9 +73,15 @@ enum Command {
     /// Create keys and TLS certificates. `gov propose` registers, renews and revokes keys.
     #[command(subcommand)]
     Keys(keys::Command),
-    /// Sign, send, verify and show events.
+    /// List events, follow a case, judge findings, and sign, send and verify events.
     #[command(subcommand)]
     Event(event::Command),
+    /// List the worst attackers, the most frequent types of events, and the busiest producers.
+    #[command(subcommand)]
+    Top(Box<search::top::Command>),
+    /// Show whether your detectors are alive, and any good.
+    #[command(subcommand)]
+    Producer(Box<search::producers::Command>),
     /// Verify proofs offline against a trusted genesis hash.
     #[command(subcommand)]
     Verify(verify::Command),
@@ -143,7 +152,7 @@ enum Command {
     /// Save, verify and load backups of the state.
     #[command(subcommand)]
     Snapshot(snapshot::Command),
-    /// Create, lift, list and explain rules, and show which agents enforce them.
+    /// Create, lift, list and explain rules, and show their history and which agents enforce them.
     #[command(subcommand)]
     Rule(rules::Command),
     /// Write, test and add the policies that say what gets blocked.
@@ -190,10 +199,13 @@ pub(crate) fn parse() -> Arguments {
 pub(crate) fn run(arguments: Arguments) -> ExitCode {
     let format = arguments.output;
     // A program that reads JSON expects only a failure on standard error.
-    output::OWES_NOTE.store(format == Format::Table || std::io::stderr().is_terminal(), Ordering::Relaxed);
+    let is_text = matches!(format, Format::Table | Format::Csv);
+    output::OWES_NOTE.store(is_text || std::io::stderr().is_terminal(), Ordering::Relaxed);
     let result = match arguments.command {
         Command::Keys(command) => keys::run(command),
-        Command::Event(command) => event::run(command),
+        Command::Event(command) => event::run(command, format),
+        Command::Top(command) => search::top::run(&command),
+        Command::Producer(command) => search::producers::run(&command, format),
         Command::Verify(command) => verify::run(command),
         Command::Dev(arguments) => run::cluster(&arguments),
         Command::Start(arguments) => run::node(&arguments),
@@ -217,7 +229,7 @@ pub(crate) fn run(arguments: Arguments) -> ExitCode {
         Command::Receipt(outcome::ReceiptCommand::Save(arguments)) => outcome::receipt(&arguments),
         Command::State(command) => state::run(&command),
         Command::Snapshot(command) => snapshot::run(&command),
-        Command::Rule(command) => rules::run(&command),
+        Command::Rule(command) => rules::run(&command, format),
         Command::Policy(command) => policy::run(&command, format),
         Command::Quota(command) => policy::quota::run(&command),
         Command::Agent(arguments) => agent::run(*arguments),

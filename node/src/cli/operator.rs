@@ -3,6 +3,7 @@
 
 use clap::{Args, ValueEnum};
 use cybermesh_client::Client;
+use cybermesh_client::producers::FINDING_URN;
 use cybermesh_executor::rows::{Origin, RuleAction, RuleRow, keys};
 use cybermesh_executor::subject::Subject;
 use cybermesh_executor::winner::overrides;
@@ -57,6 +58,9 @@ pub(super) struct Approve {
     /// The id that `rule list --proposed` shows. With it, the command fails if the proposal has changed since.
     #[arg(long)]
     id: Option<String>,
+    /// Approve only a proposal to do this.
+    #[arg(long, value_parser = ["deny", "allow", "quarantine", "lift"])]
+    action: Option<String>,
     #[command(flatten)]
     scope: ScopeArg,
     #[command(flatten)]
@@ -171,13 +175,14 @@ fn way_to_win(stronger: &RuleRow, action: RuleAction) -> String {
 }
 
 /// Runs `cybermesh rule approve`.
-pub(super) fn approve(Approve { target, id, scope, operator }: &Approve) -> Result<Answer, Failure> {
+pub(super) fn approve(Approve { target, id, action, scope, operator }: &Approve) -> Result<Answer, Failure> {
     let subject = target.read()?;
     block_on(async {
         let mut sender = operator.connect().await?;
         let mut payload = scope.payload("approved", &sender);
         let mut found = sender.proposals(&subject, &payload.scope).await?;
         found.retain(|proposal| id.as_ref().is_none_or(|id| *id == proposals::short_id(proposal)));
+        found.retain(|proposal| action.as_ref().is_none_or(|action| action == proposals::action(proposal)));
         let [proposal] = found.as_slice() else {
             let name = format!("{} for {}", subject.value, scope_label(&payload.scope));
             let remedy = "take --scope and --id from `cybermesh rule list --proposed`";
@@ -272,7 +277,8 @@ pub(super) fn judge(arguments: &Judge) -> Result<Answer, Failure> {
             r#type: event_type.into(),
             entity_kind: finding.event().entity_kind.clone(),
             entity_value: finding.event().entity_value.clone(),
-            resource: format!("urn:cybermesh:event:{id}"),
+            resource: format!("{FINDING_URN}{id}"),
+            title: format!("A finding is {verdict}"),
             ..Event::default()
         };
         sender.send(event, format!("finding {id} is {verdict}")).await

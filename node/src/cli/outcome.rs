@@ -22,7 +22,7 @@ use super::agent_rows::{with_content, with_migration};
 use super::dlq;
 use super::nodes::{BrokerArgs, NodeArgs};
 use super::output::Answer;
-use super::rows::{Score, format_bp, scores};
+use super::rows::{Owners, Score, format_bp, scores};
 
 /// `--within` is capped at one year, so that the deadline cannot overflow the clock.
 const WITHIN_S_MAX: u64 = 365 * 86_400;
@@ -181,14 +181,14 @@ fn denial(brokers: &BrokerArgs, cluster: &Cluster, id: ItemId) -> String {
 async fn decided(client: &mut Client, proven: ProvenItem, id: ItemId) -> Result<Answer, Failure> {
     let answer = describe(&proven);
     let Some(signed) = proven.item.event() else { return Ok(answer) };
-    let event = signed.event();
+    let (event, kid) = (signed.event(), signed.producer());
+    // The outcome is worth showing even if the client may not read the key.
+    let owner = Owners::default().read(client, kid).await;
+    let producer = owner.map_or_else(|_| kid.to_string(), |owner| format!("{owner} ({kid})"));
     let answer = answer
         .field("type", event.r#type.clone())
         .field("subject", format!("{} {}", event.entity_kind, event.entity_value))
-        .field(
-            "producer",
-            Digest::from_slice(&event.producer).map(|kid| kid.to_string()).unwrap_or_default(),
-        );
+        .field_as("producer", producer, kid.to_string());
     let answer = with_migration(with_content(answer, event), &signed);
     match Subject::parse(&event.entity_kind, &event.entity_value).filter(|subject| subject.kind().has_score())
     {

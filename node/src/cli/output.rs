@@ -1,32 +1,21 @@
-//! Prints the results and failures of commands, as aligned text or as one JSON object.
+//! Prints the results and failures of commands, as aligned text, JSON, CSV or JSON lines.
 
-use std::io::Write as _;
 use std::path::Path;
 use std::process::ExitCode;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use clap::ValueEnum;
 use cybermesh_proto::Code;
 use cybermesh_service::logs::{self, Levels, LogFormat};
 use cybermesh_service::time::{now_ms, utc_from_ms};
 use cybermesh_service::{Exit, Failure};
 use serde_json::{Map, Value, json};
 
-/// Output format.
-#[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub(crate) enum Format {
-    /// Aligned text.
-    Table,
-    /// One JSON object.
-    Json,
-}
+pub(super) use super::table::{Format, printable};
+use super::table::{Table, field_name, write_out};
 
-/// A named table in the output of a command.
-struct Table {
-    name: &'static str,
-    columns: Vec<&'static str>,
-    rows: Vec<Vec<String>>,
-}
+/// The severities of events, by their number.
+pub(super) const SEVERITIES: [&str; 7] =
+    ["unknown", "informational", "low", "medium", "high", "critical", "fatal"];
 
 /// The output of a command: a headline, then labelled fields, then tables.
 pub(super) struct Answer {
@@ -96,13 +85,14 @@ impl Answer {
     }
 
     /// Adds a table, which JSON represents as a list of objects under `name`.
-    pub(super) fn table(
-        mut self,
-        name: &'static str,
-        columns: &[&'static str],
-        rows: Vec<Vec<String>>,
-    ) -> Self {
-        self.tables.push(Table { name, columns: columns.to_vec(), rows });
+    pub(super) fn table(self, name: &'static str, columns: &[&'static str], rows: Vec<Vec<String>>) -> Self {
+        let rows = rows.into_iter().map(|row| row.into_iter().map(Value::String).collect());
+        self.list(Table::new(name, columns, &[], rows.collect()))
+    }
+
+    /// Adds a table whose cells are JSON values. CSV and JSON lines have only the first table of an answer.
+    pub(super) fn list(mut self, table: Table) -> Self {
+        self.tables.push(table);
         self
     }
 
@@ -124,21 +114,34 @@ impl Answer {
         if self.headline.is_empty() {
             return Ok(());
         }
-        let text = match format {
-            Format::Table => self.to_text(),
-            Format::Json => format!("{}\n", self.to_json()),
-        };
-        let mut out = std::io::stdout().lock();
-        let written = out.write_all(text.as_bytes()).and_then(|()| out.flush());
-        written.map_err(|error| Failure::file(std::path::Path::new("standard output"), &error))
+        match (format, self.tables.first()) {
+            (Format::Table, _) => write_out(&self.to_text()),
+            (Format::Json, _) => write_out(&format!("{}\n", self.to_json())),
+            (Format::Csv | Format::Jsonl, Some(list)) => {
+                write_out(&list.to_lines(format))?;
+                eprint!("{}{}", self.head(), printable_lines(&self.ending));
+                Ok(())
+            }
+            (Format::Csv | Format::Jsonl, None) => {
+                let fields = self.fields.iter().map(|(name, _, value)| (*name, value.clone()));
+                let (names, row): (Vec<_>, _) =
+                    [("result", json!(self.headline))].into_iter().chain(fields).unzip();
+                write_out(&Table::new("", &names, &[], vec![row]).to_lines(format))
+            }
+        }
+    }
+
+    /// Renders the headline and the fields.
+    fn head(&self) -> String {
+        let width = self.fields.iter().map(|(name, ..)| name.len()).max().unwrap_or_default();
+        let lines =
+            self.fields.iter().map(|(name, text, _)| format!("  {name:width$}  {}\n", printable(text)));
+        format!("{}\n{}", printable(&self.headline), String::from_iter(lines))
     }
 
     fn to_text(&self) -> String {
-        let width = self.fields.iter().map(|(name, ..)| name.len()).max().unwrap_or_default();
-        let lines = self.fields.iter().map(|(name, text, _)| format!("  {name:width$}  {text}\n"));
-        let tables = self.tables.iter().filter(|table| !table.rows.is_empty()).map(Table::to_text);
-        let body = String::from_iter(lines.chain([self.document.clone()]).chain(tables));
-        format!("{}\n{body}{}", self.headline, self.ending)
+        let tables = String::from_iter(self.tables.iter().map(Table::to_text));
+        format!("{}{}{tables}{}", self.head(), printable_lines(&self.document), printable_lines(&self.ending))
     }
 
     /// The answer as one JSON object.
@@ -149,55 +152,22 @@ impl Answer {
             object.insert(field_name(name), value.clone());
         }
         for table in &self.tables {
-            object.insert(field_name(table.name), table.to_json());
+            object.insert(field_name(table.name), table.objects().collect());
         }
         Value::Object(object)
     }
 }
 
-impl Table {
-    /// Renders an empty line, the header and the rows, with aligned columns.
-    fn to_text(&self) -> String {
-        let names = self.columns.iter().map(|name| (*name).to_owned()).collect();
-        let all: Vec<&Vec<String>> = std::iter::once(&names).chain(&self.rows).collect();
-        let width = |column| {
-            let cells = all.iter().filter_map(|row| row.get(column));
-            cells.map(|cell: &String| cell.chars().count()).max().unwrap_or_default()
-        };
-        let widths: Vec<usize> = (0..self.columns.len()).map(width).collect();
-        let line = |row: &&Vec<String>| {
-            let cells = row.iter().zip(&widths).map(|(cell, width)| format!("  {cell:width$}"));
-            format!("{}\n", cells.collect::<String>().trim_end())
-        };
-        std::iter::once("\n".to_owned()).chain(all.iter().map(line)).collect()
-    }
-
-    fn to_json(&self) -> Value {
-        let names = self.columns.iter().map(|name| field_name(name));
-        let object = |row: &Vec<String>| names.clone().zip(row.iter().cloned().map(Value::String)).collect();
-        Value::Array(self.rows.iter().map(|row| Value::Object(object(row))).collect())
-    }
-}
-
-/// Replaces the control characters of a text that an attacker may have written.
-pub(super) fn printable(text: &str) -> String {
-    text.replace(char::is_control, "\u{fffd}")
-}
-
-/// Converts a label to a JSON field name: lower-case ASCII words, joined by `_`. Dots stay, because setting
-/// names contain them.
-fn field_name(label: &str) -> String {
-    let plain = label.replace("'s", "").replace('µ', "u").replace('/', " per ").to_ascii_lowercase();
-    let words = plain.split(|character: char| !character.is_ascii_alphanumeric() && character != '.');
-    words.filter(|word| !word.is_empty()).collect::<Vec<_>>().join("_")
+fn printable_lines(text: &str) -> String {
+    text.lines().map(|line| printable(line) + "\n").collect()
 }
 
 /// Prints a failure to standard error and returns its exit code.
 pub(super) fn print_failure(failure: &Failure, format: Format) -> ExitCode {
     match format {
         _ if failure.exit == Exit::ClosedPipe => {}
-        Format::Table => eprintln!("{}", failure.explanation()),
-        Format::Json => {
+        Format::Table | Format::Csv => eprint!("{}", printable_lines(&failure.explanation())),
+        Format::Json | Format::Jsonl => {
             let note = failure.because.as_ref().map(|refusal| refusal.note.as_ref());
             let code = failure.refusal_code().map(Code::name);
             let remedy = failure.next_step();
@@ -237,6 +207,11 @@ pub(super) fn plural(count: impl std::fmt::Display, noun: &str) -> String {
     format!("{count} {noun}{suffix}")
 }
 
+/// Returns the name of an event's severity.
+pub(super) fn severity_name(id: u32) -> &'static str {
+    SEVERITIES.get(id as usize).unwrap_or(&"other")
+}
+
 /// The option of the programs that write a log instead of an answer.
 #[derive(clap::Args)]
 pub(super) struct LogArgs {
@@ -274,6 +249,12 @@ mod tests {
         let lines = "two\n\n  node        peers seen\n  node-1      7\n  münchen-12  12\n";
         assert_eq!(answer.to_text(), lines);
         assert_eq!(answer.to_json()["nodes"][1]["peers_seen"], "12");
+    }
+
+    #[test]
+    fn headline_and_fields_cannot_move_the_cursor_or_forge_a_line() {
+        let answer = Answer::new("a\u{1b}[2J").field("title", "b\n  proven  yes");
+        assert_eq!(answer.to_text(), "a\u{fffd}[2J\n  title  b\u{fffd}  proven  yes\n");
     }
 
     #[test]

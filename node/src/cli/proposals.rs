@@ -1,16 +1,13 @@
 //! Finds and formats proposals, the rules that bind no agent until an operator approves them.
 
-use std::collections::BTreeMap;
-use std::collections::btree_map::Entry;
-
 use cybermesh_client::Client;
-use cybermesh_executor::rows::{Held, KeyRow, Proposal, Space, keys};
+use cybermesh_executor::rows::{Held, Proposal};
 use cybermesh_executor::subject::Kind;
 use cybermesh_service::Failure;
 use cybermesh_service::time::{format_duration, utc_from_ms};
 
 use super::output::Answer;
-use super::rows::read;
+use super::rows::Owners;
 use super::rule_rows::{creator, describe_rule, reason};
 
 /// Returns the first 16 hex digits of a proposal's id, too many for a forged proposal to match.
@@ -28,6 +25,11 @@ pub(super) fn effect(Proposal { rule, held, .. }: &Proposal) -> String {
         describe_rule(rule),
         format_duration(rule.expires_ms.saturating_sub(rule.made_ms))
     )
+}
+
+/// Returns the word for what an approval does.
+pub(super) fn action(Proposal { rule, held, .. }: &Proposal) -> &'static str {
+    if *held == Held::Lift { "lift" } else { rule.action.name() }
 }
 
 /// Returns the command that approves exactly this proposal.
@@ -48,15 +50,11 @@ pub(super) async fn with_table(
     answer: Answer,
     proposals: &[Proposal],
 ) -> Result<Answer, Failure> {
-    let (mut owners, mut lines) = (BTreeMap::new(), Vec::new());
+    let owners = Owners::of(client, proposals.iter().map(|proposal| &proposal.rule)).await?;
+    let mut lines = Vec::new();
     for proposal in proposals {
         let Proposal { rule, held, expires_ms } = proposal;
-        if let Some(Entry::Vacant(unknown)) = rule.by.map(|kid| owners.entry(kid))
-            && let Some(row) = client.row(keys::by_kid(Space::Keys, unknown.key()), 0).await?.proof.value
-        {
-            unknown.insert(read::<KeyRow>(row.as_slice())?.subject.to_string());
-        }
-        let by = rule.by.and_then(|kid| owners.get(&kid).cloned()).unwrap_or_else(|| creator(rule));
+        let by = creator(rule, &owners);
         let (id, ends) = (short_id(proposal), utc_from_ms(*expires_ms));
         lines.push(vec![id, effect(proposal), held.name().into(), by, ends, reason(rule)]);
     }

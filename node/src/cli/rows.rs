@@ -1,15 +1,16 @@
 //! Reads the proven state rows that several commands need: scores, registered keys and streams.
 
 use std::cmp::Reverse;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use cybermesh_client::{Client, ClientError, next_seq};
 use cybermesh_executor::parameters::Parameters;
-use cybermesh_executor::rows::{KeyRow, ProducerId, Space, keys};
+use cybermesh_executor::rows::{KeyRow, ProducerId, RuleRow, Space, keys};
 use cybermesh_executor::score::{ReviewStatus as FindingVerdict, ScoreRow};
 use cybermesh_executor::subject::Subject;
 use cybermesh_keys::{KeySet, Signer as _};
+use cybermesh_proto::Kid;
 use cybermesh_proto::access::{ADMINISTRATOR, ALL_TENANTS};
 use cybermesh_proto::consensus::Decision;
 use cybermesh_service::Failure;
@@ -25,6 +26,39 @@ pub(super) async fn require_audit(client: &mut Client) -> Result<(), ClientError
     match client.row(keys::by_name(Space::Roles, ADMINISTRATOR), 0).await {
         Err(error) if error.is_denial() => Err(error),
         _ => Ok(()),
+    }
+}
+
+/// The proven owners of the keys that a command has met.
+#[derive(Default)]
+pub(super) struct Owners(BTreeMap<Kid, String>);
+
+impl Owners {
+    /// Reads the owners of the keys that have requested these rules.
+    pub(super) async fn of<'a>(
+        client: &mut Client,
+        rules: impl IntoIterator<Item = &'a RuleRow>,
+    ) -> Result<Self, Failure> {
+        let mut owners = Self::default();
+        for kid in rules.into_iter().filter_map(|rule| rule.by) {
+            owners.read(client, kid).await?;
+        }
+        Ok(owners)
+    }
+
+    /// Returns the owner of a key, and asks the node only once for each key.
+    pub(super) async fn read(&mut self, client: &mut Client, kid: Kid) -> Result<String, Failure> {
+        if !self.0.contains_key(&kid)
+            && let Some(value) = client.row(keys::by_kid(Space::Keys, &kid), 0).await?.proof.value
+        {
+            self.0.insert(kid, read::<KeyRow>(value.as_slice())?.subject.to_string());
+        }
+        Ok(self.name(kid))
+    }
+
+    /// Returns the owner of a key that has been read, or else the beginning of the key's id.
+    pub(super) fn name(&self, kid: Kid) -> String {
+        self.0.get(&kid).cloned().unwrap_or_else(|| format!("key {:.16}", kid.to_string()))
     }
 }
 
@@ -93,9 +127,14 @@ pub(super) async fn scores(
     Ok(scores)
 }
 
-/// Formats basis points as a fraction, such as `0.8100`.
-pub(super) fn format_bp(basis_points: u16) -> String {
-    format!("{}.{:04}", basis_points / 10_000, basis_points % 10_000)
+/// Formats basis points as the console does: `96.3 %`, `45 %`. The function rounds down, so that a score below a
+/// threshold never looks equal to it.
+pub(super) fn format_bp(basis_points: impl Into<u64>) -> String {
+    let permille = basis_points.into() / 10;
+    match permille % 10 {
+        0 => format!("{} %", permille / 10),
+        tenths => format!("{}.{tenths} %", permille / 10),
+    }
 }
 
 /// Returns the label of a verdict for tables.
@@ -134,4 +173,17 @@ pub(super) async fn tenant_of_key(
         return Err(Failure::usage(what, "register the key with `cybermesh gov propose register-key`"));
     };
     Ok(read::<KeyRow>(row.as_slice())?.tenant.to_string())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::format_bp;
+
+    #[test]
+    fn scores_round_down_to_one_decimal() {
+        assert_eq!(
+            [0_u16, 4500, 7999, 9639, 10_000].map(format_bp),
+            ["0 %", "45 %", "79.9 %", "96.3 %", "100 %"]
+        );
+    }
 }

@@ -15,9 +15,10 @@ use tokio::time::timeout;
 
 use super::nodes::as_of;
 use super::output::Answer;
+use super::rows::{Owners, format_bp};
 
 /// A hint delays an operator's request by at most 5 s, however many rules the chain has.
-const HINT_TIMEOUT: Duration = Duration::from_secs(5);
+pub(super) const HINT_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Args)]
 pub(super) struct Target {
@@ -31,17 +32,21 @@ pub(super) struct Target {
 
 impl Target {
     pub(super) fn read(&self) -> Result<Subject, Failure> {
-        let text = self.subject.as_str();
-        let guess = if text.contains('/') { "cidr" } else { "host" };
-        let subject = Subject::parse(self.kind.as_deref().unwrap_or(guess), text);
-        subject.ok_or_else(|| {
-            let kind = self.kind.as_deref().unwrap_or("address, prefix or host name");
-            Failure::usage(
-                format!("{text} is not a valid {kind}"),
-                "correct the subject, or set its kind with --kind",
-            )
-        })
+        parse_subject(&self.subject, self.kind.as_deref())
     }
+}
+
+/// Parses a subject. Without a `kind`, the subject is an address, a prefix or a host.
+pub(super) fn parse_subject(text: &str, kind: Option<&str>) -> Result<Subject, Failure> {
+    let guess = if text.contains('/') { "cidr" } else { "host" };
+    let subject = Subject::parse(kind.unwrap_or(guess), text);
+    subject.ok_or_else(|| {
+        let kind = kind.unwrap_or("address, prefix or host name");
+        Failure::usage(
+            format!("{text} is not a valid {kind}"),
+            "correct the subject, or set its kind with --kind",
+        )
+    })
 }
 
 /// Parses the value of `--scope`.
@@ -99,10 +104,14 @@ pub(super) async fn strongest(
     ranked(rules, path, list.decision.time_us.get() / 1000).first().copied().cloned()
 }
 
+/// Describes a rule with its scope.
+pub(super) fn summary(rule: &RuleRow) -> String {
+    format!("{} {}, for {}", rule.action.name(), subject_label(rule), scope_label(rule.scope.as_str()))
+}
+
 /// Describes a rule with its scope and its priority.
 pub(super) fn describe_rule(rule: &RuleRow) -> String {
-    let scope_label = scope_label(rule.scope.as_str());
-    format!("{} {}, for {scope_label}, priority {}", rule.action.name(), subject_label(rule), rule.priority)
+    format!("{}, priority {}", summary(rule), rule.priority)
 }
 
 /// Returns whether a scope provably binds no agent. The result is only a hint, like that of [`strongest`].
@@ -145,7 +154,7 @@ pub(super) fn describe_switch(switch: &RuleRow, list: &ProvenRules) -> String {
 /// The columns of [`line()`].
 pub(super) const COLUMNS: [&str; 7] = ["subject", "action", "for", "priority", "made by", "until", "reason"];
 
-pub(super) fn line(rule: &RuleRow) -> Vec<String> {
+pub(super) fn line(rule: &RuleRow, owners: &Owners) -> Vec<String> {
     let action = rule.action.name().to_owned();
     let priority = rule.priority.to_string();
     vec![
@@ -153,7 +162,7 @@ pub(super) fn line(rule: &RuleRow) -> Vec<String> {
         action,
         scope_label(rule.scope.as_str()),
         priority,
-        creator(rule),
+        creator(rule, owners),
         utc_from_ms(rule.expires_ms),
         reason(rule),
     ]
@@ -174,21 +183,30 @@ pub(super) fn scope_label(scope: &str) -> String {
     }
 }
 
-pub(super) fn creator(rule: &RuleRow) -> String {
+/// Names the score, the policy or the operator behind a rule.
+pub(super) fn creator(rule: &RuleRow, owners: &Owners) -> String {
     match (rule.origin, rule.by) {
         (Origin::Score, _) => "the score of its subject".into(),
         (Origin::Policy, _) => {
             rule.cause.as_ref().map_or("a policy".into(), |cause| format!("policy {}", cause.policy))
         }
-        (Origin::Requested, Some(kid)) => {
-            format!("operator {}", kid.to_string().chars().take(16).collect::<String>())
-        }
+        (Origin::Requested, Some(kid)) => owners.name(kid),
         (Origin::Requested, None) => "an operator".into(),
     }
 }
 
 pub(super) fn reason(rule: &RuleRow) -> String {
-    String::from_utf8_lossy(rule.reason.as_slice()).into_owned()
+    let text = String::from_utf8_lossy(rule.reason.as_slice());
+    if rule.origin == Origin::Score { with_percent(&text) } else { text.into_owned() }
+}
+
+/// Rewrites the chain's `score 9639 of 10000, …` in the format of all other scores.
+pub(super) fn with_percent(reason: &str) -> String {
+    let parts = reason.strip_prefix("score ").and_then(|rest| rest.split_once(" of 10000"));
+    match parts.map(|(score, rest)| (score.parse::<u16>(), rest)) {
+        Some((Ok(score), rest)) => format!("score {}{rest}", format_bp(score)),
+        _ => reason.to_owned(),
+    }
 }
 
 pub(super) fn until(rule: &RuleRow, now_ms: u64) -> String {

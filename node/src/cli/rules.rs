@@ -1,32 +1,33 @@
-//! `cybermesh rule`: lists the active and the proposed rules, and explains why a subject is blocked.
+//! `cybermesh rule`: lists the active and the proposed rules, and explains whether and why a subject is blocked.
 
 use clap::{Args, Subcommand};
 use cybermesh_client::{Client, ProvenRules};
 use cybermesh_executor::in_force::InForce;
 use cybermesh_executor::protected::Protected;
-use cybermesh_executor::rows::{KeyRow, Origin, Policies, Proposal, RuleAction, RuleRow, Space, keys};
+use cybermesh_executor::rows::{Origin, Policies, Proposal, RuleAction, RuleRow, Space, keys};
 use cybermesh_executor::score::Corroboration;
 use cybermesh_executor::subject::Subject;
 use cybermesh_executor::winner::{matches, ranked};
 use cybermesh_proto::ItemId;
 use cybermesh_proto::access::ALL_TENANTS;
-use cybermesh_proto::message::pb::event::v1::Event;
 use cybermesh_proto::scope::{binds, tenant_of};
 use cybermesh_service::process::block_on;
 use cybermesh_service::time::utc_from_ms;
 use cybermesh_service::{Exit, Failure};
 
+use super::agent_rows::sensor;
 use super::coverage;
 use super::nodes::{NodeArgs, as_of};
 use super::operator;
 use super::outcome::event_of;
-use super::output::{Answer, plural};
+use super::output::{Answer, Format, plural, severity_name};
 use super::proposals;
-use super::rows::{Score, format_bp, parameters, read, scores, verdict_label};
+use super::rows::{Owners, Score, format_bp, parameters, read, scores, verdict_label};
 use super::rule_rows::{
-    COLUMNS, Target, creator, describe_switch, line, parse_scope, reason, scope_label, subject_label,
-    suspending, switches, until, with_proof,
+    COLUMNS, Target, creator, describe_switch, line, parse_scope, reason, scope_label, summary, suspending,
+    switches, until, with_proof,
 };
+use super::search::history;
 
 #[derive(Subcommand)]
 pub(super) enum Command {
@@ -35,6 +36,11 @@ pub(super) enum Command {
     /// Explain whether and why a subject is blocked, with the rule, its policy, its events and their sensors, the
     /// agents, and the proven height.
     Explain(Explain),
+    /// Tell a subject's story: who has made, renewed, approved and lifted its rules, when and why.
+    ///
+    /// The list includes proposals, and the rules about prefixes that contain the subject. It is only the node's word,
+    /// and reaches as far back as the node keeps events.
+    History(history::History),
     /// Show which agents enforce the rule about a subject, and since when.
     ///
     /// The command proves what each agent has signed, and not what its host does. `cybermesh receipt save ID` saves
@@ -89,11 +95,12 @@ pub(super) struct Explain {
     nodes: NodeArgs,
 }
 
-pub(super) fn run(command: &Command) -> Result<Answer, Failure> {
+pub(super) fn run(command: &Command, format: Format) -> Result<Answer, Failure> {
     match command {
         Command::List(list) if list.proposed => list_proposals(list),
         Command::List(list) => list_rules(list),
         Command::Explain(explain) => explain_subject(explain),
+        Command::History(arguments) => history::run(arguments, format),
         Command::Deny(create) => operator::create(create, RuleAction::Deny),
         Command::Allow(create) => operator::create(create, RuleAction::Allow),
         Command::Quarantine(create) => operator::create(create, RuleAction::Quarantine),
@@ -108,14 +115,16 @@ pub(super) fn run(command: &Command) -> Result<Answer, Failure> {
 fn list_rules(list: &List) -> Result<Answer, Failure> {
     let cluster = list.nodes.find()?;
     block_on(async {
-        let proven = cluster.client().await?.rules(list.scope.as_deref()).await?;
+        let mut client = cluster.client().await?;
+        let proven = client.rules(list.scope.as_deref()).await?;
+        let owners = Owners::of(&mut client, &proven.rules).await?;
         let now_ms = proven.decision.time_us.get() / 1000;
         let switches = switches(&proven);
         let mut lines = Vec::new();
         for rule in &proven.rules {
             let switches = suspending(&switches, rule, now_ms);
             let scopes: Vec<_> = switches.iter().map(|switch| switch.scope.as_str()).collect();
-            lines.push([line(rule), vec![scopes.join(", ")]].concat());
+            lines.push([line(rule, &owners), vec![scopes.join(", ")]].concat());
         }
         let answer = with_proof(Answer::new(plural(proven.rules.len(), "active rule")), &proven);
         Ok(answer.table("rules", &[&COLUMNS[..], &["suspended for"]].concat(), lines))
@@ -168,12 +177,14 @@ fn explain_subject(explain: &Explain) -> Result<Answer, Failure> {
         let mut unsuspended =
             ranked(list.matching(&subject).filter(|rule| rule.action != RuleAction::Suspend), None, now_ms);
         let binds_scope = |rule: &RuleRow| scope.is_none_or(|scope| binds(rule.scope.as_str(), scope));
+        let owners = Owners::of(&mut client, list.matching(&subject)).await?;
+        let line = |rule| line(rule, &owners);
         let narrower: Vec<_> = unsuspended.extract_if(.., |rule| !binds_scope(rule)).map(line).collect();
         let answer = match rules.first() {
             Some(first) => {
                 let answer = Answer::new(format!("{named} {}", effect(first, &rules, scope)));
                 let weaker = rules.iter().copied().skip(1).map(line).collect();
-                explain_rule(&mut client, answer, first, &scores, now_ms)
+                explain_rule(&mut client, answer, first, &owners, &scores, now_ms)
                     .await?
                     .field("agents", agents)
                     .table("weaker rules", &COLUMNS, weaker)
@@ -181,7 +192,16 @@ fn explain_subject(explain: &Explain) -> Result<Answer, Failure> {
             None if !unsuspended.is_empty() => Answer::new(format!(
                 "{named} is not blocked, because a kill switch suspends its automatic rule"
             )),
-            None => explain_no_rule(&client, scope, &subject, &scores, &policies, &proposed, is_of_tenants),
+            None => {
+                let answer = Answer::new(format!("no rule about {named}"));
+                let answer = match history::last_ending(&mut client, &subject, scope, &list.decision).await {
+                    Some(ending) => answer.field("last rule", ending),
+                    None => answer,
+                };
+                let because =
+                    why_no_rule(&client, scope, &subject, &scores, &policies, &proposed, is_of_tenants);
+                with_counts(answer.field("because", because), &scores, &policies)
+            }
         };
         let answer = proposals::with_table(&mut client, answer, &proposed).await?;
         Ok(with_proof(with_suspensions(answer, &unsuspended, &list), &list).table(
@@ -226,12 +246,13 @@ async fn explain_rule(
     client: &mut Client,
     answer: Answer,
     rule: &RuleRow,
+    owners: &Owners,
     scores: &[Score],
     now_ms: u64,
 ) -> Result<Answer, Failure> {
     let mut answer = answer
         .field("rule", summary(rule))
-        .field("made by", creator(rule))
+        .field("made by", creator(rule, owners))
         .json_field("origin", rule.origin.name())
         .field("reason", reason(rule))
         .field_as("since", utc_from_ms(rule.made_ms), rule.made_ms)
@@ -246,10 +267,6 @@ async fn explain_rule(
     }
     let columns = ["event", "title", "sensor", "severity", "decided at", "verdict"];
     Ok(answer.table("rests on", &columns, events(client, rule, score).await?))
-}
-
-fn summary(rule: &RuleRow) -> String {
-    format!("{} {}, for {}", rule.action.name(), subject_label(rule), scope_label(rule.scope.as_str()))
 }
 
 /// Adds each of `rules` that a kill switch suspends for any path, with that switch.
@@ -277,7 +294,7 @@ fn with_score(answer: Answer, score: &Score) -> Answer {
 }
 
 /// Explains why no rule applies. `is_of_tenants` says that the scope is `*`, for which this chain makes no automatic rule.
-fn explain_no_rule(
+fn why_no_rule(
     client: &Client,
     scope: Option<&str>,
     subject: &Subject,
@@ -285,7 +302,7 @@ fn explain_no_rule(
     policies: &[Policies],
     proposed: &[Proposal],
     is_of_tenants: bool,
-) -> Answer {
+) -> String {
     let tenant = scope.map(tenant_of);
     let score = scores.iter().find(|score| score.is_in_use());
     // The rule of the joint score can bind a single tenant.
@@ -295,7 +312,7 @@ fn explain_no_rule(
     let sparing = policies.iter().flat_map(|row| &row.current).find(|revision| {
         InForce::new([Policies { changes: 0, current: vec![(*revision).clone()] }]).spares(subject)
     });
-    let because = if let Some(proposal) = proposed.iter().find(|proposal| proposal.rule.subject == *subject) {
+    if let Some(proposal) = proposed.iter().find(|proposal| proposal.rule.subject == *subject) {
         format!("its rule is only proposed ({}); see `cybermesh rule approve`", proposal.held.name())
     } else if binds_another && tenant == Some(ALL_TENANTS) {
         "the automatic rule applies to only one tenant".to_owned()
@@ -309,14 +326,21 @@ fn explain_no_rule(
         "only an operator makes a rule for all tenants, because each tenant has its own score (shared_findings is 0)".to_owned()
     } else {
         let missing = |score| missing_condition(score, &InForce::new(policies.to_vec()), subject);
-        score.map_or_else(|| "this client can read no score of the subject".to_owned(), missing)
-    };
-    let mut answer =
-        Answer::new(format!("no rule about {} {}", subject.kind.as_str(), subject.value.as_str()));
-    if let Some(score) = score {
-        answer = with_score(answer, score);
+        let missing = score.map_or_else(|| "this client can read no score of it".to_owned(), missing);
+        format!("no operator and no policy rule blocks the subject now, and {missing}")
     }
-    let answer = answer.field("because", because);
+}
+
+/// Adds how close a subject is to a rule of the score and of each policy.
+fn with_counts(mut answer: Answer, scores: &[Score], policies: &[Policies]) -> Answer {
+    if let Some(score) = scores.iter().find(|score| score.is_in_use()) {
+        answer = with_score(answer, score);
+        let lifted_ms = score.record.counts_from_ms;
+        if lifted_ms > 0 {
+            let text = format!("{}; a lift has made earlier events void", utc_from_ms(lifted_ms));
+            answer = answer.field_as("counts from", text, lifted_ms);
+        }
+    }
     let counted = Vec::from_iter(scores.iter().flat_map(|score| counters(score, policies)));
     if counted.is_empty() {
         return answer;
@@ -345,12 +369,12 @@ fn counters<'a>(score: &'a Score, policies: &'a [Policies]) -> impl Iterator<Ite
 /// Names the first condition of an automatic rule that a score does not meet.
 fn missing_condition(score: &Score, policies: &InForce, subject: &Subject) -> String {
     let Some((thresholds, _)) = policies.score(&score.parameters, subject) else {
-        return "no policy rule blocks the subject now, and a policy has turned the score off".into();
+        return "a policy has turned the score off".into();
     };
     let found = corroboration(score);
     if u64::from(score.basis_points()) < thresholds.deny {
         let needed = format_bp(u16::try_from(thresholds.deny).unwrap_or(u16::MAX));
-        format!("an automatic rule needs a score of {needed}")
+        format!("a rule from the score needs a score of {needed}")
     } else if !found.alone && u64::from(found.points) < score.parameters.corroboration {
         format!("too few producers agree: {}", support(score))
     } else {
@@ -389,14 +413,20 @@ async fn events(
     rule: &RuleRow,
     score: Option<&Score>,
 ) -> Result<Vec<Vec<String>>, Failure> {
+    let mut owners = Owners::default();
     let mut rows = Vec::new();
     for id in rule.rests_on.iter() {
-        rows.push(event(client, *id, score).await?);
+        rows.push(event(client, &mut owners, *id, score).await?);
     }
     Ok(rows)
 }
 
-async fn event(client: &mut Client, id: ItemId, score: Option<&Score>) -> Result<Vec<String>, Failure> {
+async fn event(
+    client: &mut Client,
+    owners: &mut Owners,
+    id: ItemId,
+    score: Option<&Score>,
+) -> Result<Vec<String>, Failure> {
     let found = match client.item(id, 0).await {
         Ok(Some(found)) => found,
         Ok(None) => return Ok(vec![id.to_string(), "no longer stored on this node, or not visible".into()]),
@@ -406,15 +436,7 @@ async fn event(client: &mut Client, id: ItemId, score: Option<&Score>) -> Result
     };
     let Some(event) = event_of(&found)? else { return Ok(vec![id.to_string(), "not an event".into()]) };
     let finding = score.and_then(|score| score.record.contributions.iter().find(|one| one.event == id));
-    let height = found.verified.height;
-    let owner = match client.row(keys::by_kid(Space::Keys, &event.producer()), 0).await {
-        Err(error) if error.is_denial() => None,
-        row => row?.proof.value.map(|value| read::<KeyRow>(value.as_slice())).transpose()?,
-    };
-    let key = owner.map_or_else(
-        || event.producer().to_string().chars().take(16).collect(),
-        |row| row.subject.to_string(),
-    );
+    let key = owners.read(client, event.producer()).await?;
     let key = match event.migrated() {
         Some(mark) => format!("{key}, migrated by service key {:.16}", mark.operator.to_string()),
         None => key,
@@ -424,17 +446,8 @@ async fn event(client: &mut Client, id: ItemId, score: Option<&Score>) -> Result
         id.to_string(),
         if event.title.is_empty() { &event.r#type } else { &event.title }.clone(),
         sensor(event, &key),
-        event.severity_id.to_string(),
-        format!("height {height}"),
+        severity_name(event.severity_id).to_owned(),
+        utc_from_ms(found.verified.time_us.get() / 1000),
         finding.map_or("–", |finding| verdict_label(finding.verdict)).to_owned(),
     ])
-}
-
-/// Names the detector and the device that an event claims, and the owner of the key that has signed it.
-fn sensor(event: &Event, key: &str) -> String {
-    let detector =
-        event.labels.iter().find(|label| label.name == "detector").map(|label| label.value.as_str());
-    let claimed: Vec<_> =
-        detector.into_iter().chain([event.device_id.as_str()]).filter(|name| !name.is_empty()).collect();
-    if claimed.is_empty() { format!("key {key}") } else { format!("{}, key {key}", claimed.join(" on ")) }
 }

@@ -13,12 +13,13 @@ use cybermesh_service::process::{runtime, shutdown_signal};
 use cybermesh_service::{Failure, SetupError};
 use tokio::time::interval;
 
-use super::agent;
+use super::first_changes::{ALL_PRESETS, named_policies};
 use super::init::BusArg;
 use super::node_home::NodeHome;
 use super::output::Answer;
-use crate::local::{AGENT_HOME, AGENT_TICKET, LocalCluster, demo, demo_host, pointer, private_tempdir};
-use crate::presets::POLICIES;
+use super::{agent, demo_data};
+use crate::local::demo::demo;
+use crate::local::{AGENT_HOME, AGENT_TICKET, LocalCluster, demo_host, pointer, private_tempdir};
 use crate::produce::SignatureMode;
 
 /// Time to wait for new nodes to become ready.
@@ -61,7 +62,7 @@ pub(super) struct Dev {
     /// Signatures that the producers must provide.
     #[arg(long, value_enum, default_value_t = SignatureMode::Hybrid)]
     signatures: SignatureMode,
-    /// Run the demo: an alert, a policy, a rule, a dropped packet, a killed leader and a receipt.
+    /// Run the demo: an alert, a policy, a rule, a dropped packet, a killed leader, a receipt, and data to investigate.
     #[arg(long)]
     demo: bool,
     /// Exit after the demo.
@@ -194,22 +195,33 @@ async fn show(cluster: &mut LocalCluster, arguments: &Dev) -> Result<(), Failure
         "  agent    {} is enrolled; further agents join with {AGENT_TICKET}",
         cluster.folder.join(AGENT_HOME).display()
     );
-    println!("  policies {}", Vec::from_iter(POLICIES.iter().map(|(name, _)| *name)).join(", "));
+    let policies = named_policies(&[ALL_PRESETS.into()])?;
+    println!(
+        "  policies {}",
+        Vec::from_iter(policies.iter().map(|policy| policy.id.name.as_str())).join(", ")
+    );
     if arguments.demo {
         demo(cluster).await?;
+        demo_data::add(cluster).await?;
     }
     if arguments.exit {
         println!("\nNext: run `make install` and `cybermesh dev`, and try these commands with your own log.");
         return Ok(());
     }
     if arguments.demo {
-        println!("\nSee the attack in a browser: {}", console_url(cluster));
+        println!(
+            "\nThe demo's gateway and agent have stopped, so the console will show the agent as silent."
+        );
+        println!("See the attack in a browser: {}", console_url(cluster));
     }
     let pointer = pointer::leave(&cluster.folder);
     if let Err(error) = &pointer {
         eprintln!("warning: other commands find this cluster only through CYBERMESH_HOME: {error}");
     }
     print_suggestions(cluster);
+    if arguments.demo {
+        demo_data::print_questions();
+    }
     Ok(supervise(cluster).await?)
 }
 

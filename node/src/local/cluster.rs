@@ -222,6 +222,13 @@ impl LocalCluster {
         Endpoints { genesis: self.chain, nodes, brokers, tls: self.tls.clone() }
     }
 
+    /// Returns the settings with which a command reaches the nodes.
+    pub(crate) fn to_cluster(&self) -> cybermesh_client::Cluster {
+        let Endpoints { nodes, brokers, .. } = self.endpoints();
+        let (folder, channels) = (self.folder.clone(), self.channels.clone());
+        cybermesh_client::Cluster { chain: self.chain, folder, nodes, brokers, channels }
+    }
+
     /// Connects to a node. The function returns `None` if the connection fails.
     pub async fn client(&self, index: usize) -> Option<Client> {
         let endpoint = self.nodes.get(index)?.endpoint();

@@ -31,7 +31,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const ATTACK_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Runs the demo on a cluster that has the presets' policies and an agent's home. The last step verifies a receipt.
-pub async fn demo(cluster: &mut LocalCluster) -> Result<(), Failure> {
+pub(crate) async fn demo(cluster: &mut LocalCluster) -> Result<(), Failure> {
     let program = current_exe()?;
     let nodes: Vec<_> = cluster.nodes.iter().map(|node| node.plan.grpc).collect();
     let mut host = Host::start(&program, &nodes).await.ok();
@@ -159,7 +159,7 @@ async fn until<T>(
     Err(failed(&format!("it has waited {} s for {what}", TIMEOUT.as_secs())))
 }
 
-fn failed(why: &str) -> Failure {
+pub(crate) fn failed(why: &str) -> Failure {
     Failure::unhealthy(
         format!("the demo has failed: {why}"),
         "run it with --dir, and read node.log in each home",
@@ -184,7 +184,8 @@ fn spawn(cluster: &LocalCluster, program: Command, line: &str) -> Result<Child, 
     started.map_err(|error| failed(&format!("`{line}` cannot start: {error}")))
 }
 
-async fn output(cluster: &LocalCluster, line: &str) -> Result<String, Failure> {
+/// Runs a command, and returns its output.
+pub(crate) async fn output(cluster: &LocalCluster, line: &str) -> Result<String, Failure> {
     let done = in_cluster(cluster, Command::new(current_exe()?), line).output().await;
     let done = done.map_err(|error| failed(&format!("`{line}` cannot start: {error}")))?;
     let text = String::from_utf8_lossy(&[done.stdout, done.stderr].concat()).into_owned();
@@ -192,7 +193,7 @@ async fn output(cluster: &LocalCluster, line: &str) -> Result<String, Failure> {
 }
 
 /// Prints a command and its output.
-async fn run(cluster: &LocalCluster, line: &str) -> Result<(), Failure> {
+pub(crate) async fn run(cluster: &LocalCluster, line: &str) -> Result<(), Failure> {
     println!("  $ cybermesh {line}");
     print_indented(&output(cluster, line).await?);
     Ok(())

@@ -4,7 +4,7 @@
 //! created the cluster.
 
 mod cluster;
-mod demo;
+pub(crate) mod demo;
 pub(crate) mod demo_host;
 pub(crate) mod pointer;
 
@@ -13,4 +13,3 @@ pub(crate) use cluster::private_tempdir;
 pub use cluster::{
     AGENT_HOME, AGENT_TICKET, LocalCluster, LocalNode, SENSOR, SENSOR_KEY, SERVICE_KEY, free_ports,
 };
-pub use demo::demo;

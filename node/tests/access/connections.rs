@@ -71,7 +71,8 @@ async fn token_logs_in_and_streams_go_on_during_a_flood_without_credentials() {
     let ((mut node, key), authority) = (node_with_readers(), Authority::new());
     let (anonymous, _) = serve_tls(&node, &authority, PqcMode::On).await;
     let mut early = anonymous.with_token(&key).grpc().await;
-    let mut stream = early.decisions(pb::DecisionsRequest { from_height: 3 }).await.unwrap().into_inner();
+    let mut stream =
+        early.decisions(pb::DecisionsRequest { from_height: 3, since_ms: 0 }).await.unwrap().into_inner();
     let _flood = idle_connections(&anonymous, GRPC_SLOTS + 8, NO_CREDENTIAL).await;
     assert_eq!(anonymous.with_token(&key).status().await, OK);
     node.decide(Vec::new());
@@ -95,7 +96,8 @@ async fn api_key_logs_in_while_local_uses_every_slot() {
     let (node, key) = node_with_readers();
     let local = serve(node.engine.clone(), settings()).await;
     let mut first = local.grpc().await;
-    let mut oldest = first.decisions(pb::DecisionsRequest { from_height: 3 }).await.unwrap().into_inner();
+    let mut oldest =
+        first.decisions(pb::DecisionsRequest { from_height: 3, since_ms: 0 }).await.unwrap().into_inner();
     let _flood = idle_connections(&local, GRPC_SLOTS - 1, OK).await;
     assert_eq!(local.with_token(&key).grpc_status().await, OK);
     assert!(timeout(TIMEOUT, oldest.message()).await.unwrap().is_err(), "the oldest connection is closed");

@@ -31,6 +31,7 @@ impl Haul {
         let mut grpc = client.grpc().await;
         self.add(grpc.status(pb::StatusRequest {}).await);
         self.add(grpc.block(pb::BlockRequest { height: 0, from_item: 0, items: 100 }).await);
+        self.add(grpc.rule_history(pb::RuleHistoryRequest::default()).await);
         self.add(grpc.audit_leaves(pb::AuditLeavesRequest::default()).await);
         let mut from = vec![0];
         while !from.is_empty() {
@@ -72,7 +73,9 @@ impl Haul {
                 self.0.insert(reply.piece);
             }
         }
-        if let Ok(mut pages) = grpc.heights(pb::HeightsRequest { from_height: 1, items: true }).await {
+        if let Ok(mut pages) =
+            grpc.heights(pb::HeightsRequest { from_height: 1, items: true, since_ms: 0 }).await
+        {
             while let Some(page) = pages.get_mut().message().await.unwrap() {
                 self.0.insert(page.encode_to_vec());
             }

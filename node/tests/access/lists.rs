@@ -214,7 +214,6 @@ async fn list_of_one_tenant_reads_no_rule_of_another() {
     assert_eq!(local.get("/v1/rules?tenant=acme").await.answer().await, "503 node.halted");
 }
 
-/// A page ends after 10,000 hidden events, so a search that passed over the flood would need two pages.
 #[tokio::test(flavor = "multi_thread")]
 async fn flood_of_another_tenant_does_not_hide_the_events_of_a_case_or_subject() {
     let (mut node, [acme, producer, _], _, globex) = start().await;
@@ -232,7 +231,7 @@ async fn flood_of_another_tenant_does_not_hide_the_events_of_a_case_or_subject()
 #[tokio::test(flavor = "multi_thread")]
 async fn search_of_all_tenants_returns_their_events_in_the_order_of_the_chain() {
     let (mut node, accounts, local, _) = start().await;
-    // The index of the first tenant has three pages, and the others lie between its events.
+    // The events of the other tenants lie between those of the first.
     let events: Vec<_> = (1..=300)
         .map(|seq| finding(&accounts[[1, 0, 0, 0, 0, 0, 0, 2, 0, 0][seq % 10]], seq as u64, ADDRESS))
         .collect();

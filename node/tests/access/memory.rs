@@ -160,7 +160,8 @@ async fn flood_of_one_principal_costs_less_than_100_mib_and_stops_no_other_clien
     let large = pb::submit_request::Item::Event(vec![0; 4 * 1024 * 1024]);
     let large = framed(&pb::SubmitRequest { item: Some(large) });
     let tiny: Bytes = framed(&pb::LoadRequest { events: vec![vec![0]; 8192] }).repeat(4).into();
-    let _unread = flooder.open("Decisions", &framed(&pb::DecisionsRequest { from_height: 1 })).await;
+    let _unread =
+        flooder.open("Decisions", &framed(&pb::DecisionsRequest { from_height: 1, since_ms: 0 })).await;
     let half_sent = flooder.open("Submit", &large.slice(..large.len() / 2)).await;
     let loads = flooder.open("Load", &tiny).await;
     flooder.start.send_replace(true);

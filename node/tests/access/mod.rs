@@ -2,6 +2,7 @@
 
 mod agents;
 mod allowed_ips;
+mod analysis;
 mod attacks;
 pub mod client;
 mod connections;
@@ -9,6 +10,7 @@ mod console;
 mod credentials;
 mod enrolment;
 mod haul;
+mod history;
 mod issuer;
 mod lists;
 mod log;
@@ -19,6 +21,8 @@ mod proofs;
 mod reads;
 mod rounds;
 mod routes;
+mod search;
+mod search_model;
 pub mod server;
 mod streams;
 mod table;

@@ -334,7 +334,8 @@ async fn fleet_from_one_address_shares_one_encoding_and_evicts_no_client() {
         node.enrol(&ticket, std::array::from_fn::<_, AGENTS, _>(|host| format!("acme/edge/h{host}")));
     let (local, registry) = serve_metered(&node).await;
     let mut reader = local.with_token(&key).grpc().await;
-    let mut decisions = reader.decisions(pb::DecisionsRequest { from_height: 5 }).await.unwrap().into_inner();
+    let mut decisions =
+        reader.decisions(pb::DecisionsRequest { from_height: 5, since_ms: 0 }).await.unwrap().into_inner();
     let mut mirrors = Vec::new();
     for agent in &agents {
         let mut mirror = Mirror::follow(&local.with_token(&agent.token()), &agent.path, 0).await;

@@ -46,7 +46,8 @@ impl OpenStreams {
         let mut grpc = NodeClient::new(connection.clone());
         let health =
             HealthClient::new(connection).watch(HealthCheckRequest::default()).await.ok()?.into_inner();
-        let decisions = grpc.decisions(pb::DecisionsRequest { from_height }).await.ok()?.into_inner();
+        let decisions =
+            grpc.decisions(pb::DecisionsRequest { from_height, since_ms: 0 }).await.ok()?.into_inner();
         let (requests, unsent) = mpsc::channel(1);
         let load = grpc.load(ReceiverStream::new(unsent)).await.ok()?.into_inner();
         let mut replies = Vec::new();

@@ -50,8 +50,13 @@ const TABLE: &[(&str, &str)] = &[
     ("x x x x x x x . .", "GET /v1/state/{kind}/{value}"),
     ("x x x x x x x . .", "GET /v1/events/{id}"),
     ("x x x x x x x . .", "GET /keys/jwks-pqc"),
+    ("x x x x x . . . .", "Search"),
+    ("x x x x x . . . .", "Top"),
     ("x x x x x . . . .", "GET /v1/events"),
+    ("x x x x x . . . .", "GET /v1/top/{group}"),
     ("x x x x x . . . .", "GET /events/{correlation}"),
+    ("x x x x x . . . .", "GET /v1/producers"),
+    ("x x x x x . . . .", "GET /v1/policies"),
     ("x x x x x . . . .", "GET /v1/events/stream"),
     ("x x x x x . . . .", "GET /events/stream"),
     ("x x x x x . . . .", "GET /events/stream/user"),
@@ -59,6 +64,9 @@ const TABLE: &[(&str, &str)] = &[
     ("x x x x x . . . .", "GET /v1/records/stream?topic=control.dlq.v1"),
     ("x x x x x . . . .", "GET /v1/records/stream?topic=control.evidence.v1"),
     ("x x x x x . x . .", "GET /v1/rules"),
+    ("x x x x x . x . .", "GET /v1/rules/history"),
+    ("x x x x x . x . .", "GET /v1/top/blocks"),
+    ("x x x x x . x . .", "RuleHistory"),
     ("x x x x x . x . .", "GET /v1/subtrees/{kind}/{scope}"),
     ("x x x x x . x . .", "GET /v1/records/stream?topic=control.policy.v1"),
     ("x x x x x . x . .", "GET /v1/records/stream?topic=control.reputation.v1"),
@@ -215,9 +223,8 @@ async fn call(client: &Client, connection: Connection, call: &str, [event, enrol
         let path = route.replace("{height}", "1").replace("{id}", &id.to_string());
         let path = path.replace("{kind}/{scope}", "rules/*");
         let path = path.replace("{kind}/{value}", "epoch/0").replace("{kind}", "parameters");
-        let query = if call == "GET /v1/events" { "?correlation_id=case-1" } else { "" };
-        let path =
-            format!("{}{query}", path.replace("{correlation}", "case-1").replace("{name}", "console.css"));
+        let path = path.replace("{correlation}", "case-1").replace("{name}", "console.css");
+        let path = path.replace("{group}", "subjects");
         let body = if verb == "POST" { event.bytes() } else { &[] };
         return client.request(verb, &path, body).await.answer().await;
     }
@@ -230,6 +237,10 @@ async fn call(client: &Client, connection: Connection, call: &str, [event, enrol
         }
         "Item" => {
             invoke(connection, call, pb::ItemRequest { id: id.0.as_bytes().to_vec(), ..Default::default() })
+                .await
+        }
+        "Top" => {
+            invoke(connection, call, pb::TopRequest { by: pb::Group::Types.into(), ..Default::default() })
                 .await
         }
         "AgentState" | "AgentEvents" => {

@@ -22,7 +22,7 @@ impl Drop for Agent {
 
 impl Dev {
     /// Runs an agent with the home `name`, which writes its list to `name.txt`.
-    fn agent(&self, name: &str, options: &str) -> Agent {
+    pub(super) fn agent(&self, name: &str, options: &str) -> Agent {
         let line = format!("agent --home {name} --file {name}.txt --format plain --log warn {options}");
         let mut command = Command::new(env!("CARGO_BIN_EXE_cybermesh"));
         Agent(command.args(line.split_whitespace()).current_dir(self.path("")).spawn().unwrap())

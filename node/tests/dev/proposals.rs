@@ -28,7 +28,7 @@ const TRIAL: &str = r#"policy:
 
 impl Dev {
     /// Sends a finding of `edge-1` with the label `service`, and returns its outcome.
-    fn send_finding(&self, seq: u64, subject: &str, service: &str) -> Value {
+    pub(super) fn send_finding(&self, seq: u64, subject: &str, service: &str) -> Value {
         let kind = if subject.contains('/') { "cidr" } else { "ip" };
         let event = json!({
             "type": "Login.Fail.v1", "network": "cybermesh", "tenant": "acme", "seq": seq,
@@ -52,7 +52,7 @@ impl Dev {
         self.settled(self.expect(line, "result", headline))
     }
 
-    fn administer(&self, line: &str) {
+    pub(super) fn administer(&self, line: &str) {
         self.settled(self.expect(&format!("{line} {TWO_KEYS}"), "outcome", "governance.applied"));
     }
 
@@ -64,6 +64,13 @@ impl Dev {
         let mut cells: Vec<_> = rows.map(|row| row[column].as_str().unwrap().to_owned()).collect();
         cells.sort();
         cells
+    }
+
+    /// Returns the kind and the author of each change in `rule history`.
+    fn story(&self, arguments: &str) -> Vec<String> {
+        let history = self.line(&format!("rule history {arguments}"));
+        let changes = history["changes"].as_array().unwrap_or_else(|| panic!("{history}")).iter();
+        changes.map(|change| ["change", "by"].map(|name| change[name].as_str().unwrap()).join(" ")).collect()
     }
 
     fn register(&self, name: &str, role: &str, terms: &str) {
@@ -115,7 +122,12 @@ fn rule_of_a_policy_names_its_cause_and_can_be_lifted(dev: &Dev) {
     assert_eq!((&listed["rule"]["origin"], &listed["cause"]), (&json!("policy"), &cause));
 
     dev.act("rule lift 203.0.113.7 --reason ours", "rule lifted: deny ip 203.0.113.7");
-    dev.expect("rule explain 203.0.113.7", "result", "no rule");
+    dev.expect("rule explain 203.0.113.7", "last_rule", "lifted by operator at");
+    let story =
+        ["withdrawn operator", "lifted operator", "made policy acme/ssh", "proposed policy acme/trial"];
+    assert_eq!(dev.story("203.0.113.7"), story);
+    assert_eq!(dev.story("203.0.113.7 --token-file firewall.token"), story[1..3]);
+    assert_eq!(dev.get("/v1/rules/history")["changes"][2]["cause"], cause);
     assert_eq!(dev.proposed("203.0.113.7", "id"), [""; 0], "the lift also ends the shadow's proposal");
 }
 
@@ -134,6 +146,7 @@ fn limits_only_propose_and_one_operator_approves(dev: &Dev) {
 
     dev.expect("rule approve 203.0.113.8", "error", "has 2 proposals");
     dev.expect("rule approve 203.0.113.9", "error", "no such proposal");
+    dev.expect("rule approve 203.0.113.8 --action allow", "error", "no such proposal");
     let id = id_of(dev, "203.0.113.8", "shadow");
     dev.act(&format!("rule approve 203.0.113.8 --id {id}"), "approved: deny ip 203.0.113.8, for tenant acme");
     let rule = dev.expect("rule explain 203.0.113.8", "result", "is blocked");
@@ -151,8 +164,8 @@ fn absent_rule_is_explained_by_the_policies(dev: &Dev) {
     dev.expect("rule explain 10.1.2.3", "because", "policy */defaults revision");
     let spared = "policy acme/ssh revision 1 has the subject in never_block";
     dev.expect("rule explain 192.0.2.3 --scope acme", "because", spared);
-    dev.expect("rule explain 192.0.2.99 --scope acme", "because", "needs a score of 0.9900");
-    dev.expect("rule explain 192.0.2.3 --scope globex", "because", "needs a score of 0.8000");
+    dev.expect("rule explain 192.0.2.99 --scope acme", "because", "needs a score of 99 %");
+    dev.expect("rule explain 192.0.2.3 --scope globex", "because", "needs a score of 80 %");
 }
 
 /// Returns the command that the answer of a proposal suggests.
@@ -187,6 +200,15 @@ fn lift_of_a_wide_allow_needs_a_second_operator(dev: &Dev) {
     dev.expect("rule explain 100.64.0.1", "result", "is allowed");
     dev.act(&format!("{} --key bob.key", next_command(&lift)), "approved: lift allow");
     dev.expect("rule explain 100.64.0.1", "result", "no rule");
+    let story = [
+        "lifted operator",
+        "approved bob",
+        "proposed operator",
+        "made operator",
+        "approved bob",
+        "proposed operator",
+    ];
+    assert_eq!(dev.story("100.64.0.1"), story);
 }
 
 fn wide_automatic_proposal_needs_two_operators(dev: &Dev) {

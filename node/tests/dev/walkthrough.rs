@@ -61,6 +61,7 @@ fn operator_creates_rules_and_reviews_findings_after_demo() {
     }
     // The genesis hash comes from CYBERMESH_GENESIS.
     dev.expect("verify receipt event.cmr", "result", "verified");
+    super::questions::demo_has_an_answer_to_each_question(&dev);
     suggested_commands_have_an_answer(&dev);
     rules_are_created_and_lifted(&dev);
     mistakes_are_explained(&dev);

@@ -100,6 +100,10 @@ impl Fuzzer {
         self.near(&edges.map(|height| height.get()))
     }
 
+    fn time_ms(&self, height: u64) -> u64 {
+        (self.engine.genesis.genesis().time_us.get() / 1000).saturating_add(height.saturating_mul(1000))
+    }
+
     /// Returns a height at which a stream has a first message.
     fn certified_height(&mut self) -> u64 {
         let certified = self.engine.certified.borrow().height.get();
@@ -160,10 +164,15 @@ impl Fuzzer {
                     pb::ItemRequest { id, wait_ms: 0, receipt: true, by_newest: self.rng.once_in(2) };
                 grpc.item(request).await.map(drop)
             }
-            "Decisions" => first(grpc.decisions(pb::DecisionsRequest { from_height }).await).await,
+            "Decisions" => {
+                first(grpc.decisions(pb::DecisionsRequest { from_height, since_ms: 0 }).await).await
+            }
             _ => {
-                first(grpc.heights(pb::HeightsRequest { from_height, items: self.rng.once_in(2) }).await)
-                    .await
+                first(
+                    grpc.heights(pb::HeightsRequest { from_height, items: self.rng.once_in(2), since_ms: 0 })
+                        .await,
+                )
+                .await
             }
         };
         let kind = match result.as_ref().map_err(Status::code) {
@@ -178,7 +187,7 @@ impl Fuzzer {
 
     async fn http(&mut self, client: Client) {
         let (height, index, address) = (self.height(), self.count(), self.address());
-        let path = match self.rng.below(11) {
+        let path = match self.rng.below(13) {
             0 => format!("/v1/decisions/{height}"),
             1 => format!("/v1/blocks/{height}?from={index}"),
             2 => format!("/v1/state/ip/{address}?height={height}&proof=true"),
@@ -189,6 +198,8 @@ impl Fuzzer {
             7 => format!("/v1/epoch-changes?from_epoch={}", self.near(&[2])),
             8 => self.rng.pick(&["/v1/validators", "/keys/jwks-pqc"]).to_string(),
             9 => format!("/v1/subtrees/{}/acme?height={height}", self.rng.pick(&["rules", "scores"])),
+            10 => format!("/v1/top/subjects?since={}", self.time_ms(height)),
+            11 => format!("/v1/events?order=oldest&until={}", self.time_ms(height)),
             _ => format!("/v1/decisions/stream?after={}-{}", self.certified_height() - 1, u32::MAX),
         };
         let mut reply = client.get(&path).await;

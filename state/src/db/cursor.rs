@@ -111,6 +111,28 @@ impl Snapshot {
         self.borrow_owner().get_opt(family, key, &self.options(), |value| Ok(value.to_vec()))
     }
 
+    /// Like [`Self::get`], but the value does not displace other blocks from the cache.
+    pub(crate) fn get_uncached(&self, family: &Family, key: &[u8]) -> Result<Option<Vec<u8>>, StateError> {
+        let mut options = self.options();
+        options.fill_cache(false);
+        self.borrow_owner().get_opt(family, key, &options, |value| Ok(value.to_vec()))
+    }
+
+    /// Opens a cursor at the last row with `from <= key < below`.
+    pub(crate) fn cursor_at_last(
+        &self,
+        family: &Family,
+        from: &[u8],
+        below: &[u8],
+    ) -> Result<RowCursor<'_>, StateError> {
+        let mut options = self.options();
+        options.set_iterate_lower_bound(from);
+        let below = below.max(from);
+        let mut rows = self.borrow_owner().cursor_opt(family, below, below, options)?;
+        rows.inner.seek_to_last();
+        Ok(rows)
+    }
+
     /// Opens a cursor at the first row with `from <= key < below`.
     pub(crate) fn cursor(
         &self,

@@ -18,7 +18,7 @@ use super::head::{Head, HeadSummary};
 use super::reads::{ConsensusContext, SourcePosition};
 use super::{
     AUDIT, DECISIONS, HEADERS, HEADS, ITEMS, Log, MARKS, StateStore, Version, index, items, journal, keys,
-    outbox, rows, tiles,
+    outbox, rows, search, tiles,
 };
 use crate::db::{Batch, Snapshot};
 use crate::error::{StateError, ensure_equal, ensure_within};
@@ -63,6 +63,7 @@ impl StateStore {
         rows::put_block(&mut batch, applied, self.newest.tree());
         let index_keys = journal::keys_of(height, &applied.items);
         index::put(&mut batch, height, &index_keys);
+        search::put(&mut batch, applied);
         batch.put(&HEADS, &keys::at(height), &encode_canonical(&applied.heads));
         outbox::put(&mut batch, applied.decision.height, &applied.outbound);
         put_block(&mut batch, &applied.decision, commit.header, commit.batches, &applied.items)?;

@@ -1,4 +1,4 @@
-//! The journal, which indexes decided items by ID, by correlation ID (case) and by subject.
+//! The journal, which indexes decided items by ID and by correlation ID (case).
 //!
 //! The ID index encodes the position in the key, so a write needs no read. The entries of one ID sort in this
 //! order:
@@ -7,8 +7,8 @@
 //! 2. Positions with a final outcome: the original first, then its duplicates.
 //! 3. Attempts without a final outcome, newest first.
 //!
-//! The first entry is therefore the authoritative one, however often the item was batched. The keys of the case and
-//! subject indexes begin with the tenant, so a search never passes over the events of another tenant.
+//! The first entry is therefore the authoritative one, however often the item was batched. The keys of the case
+//! index begin with the tenant, so a search never passes over the events of another tenant.
 
 use std::ops::RangeInclusive;
 
@@ -25,8 +25,7 @@ pub(crate) const PAGE_MAX: usize = 1000;
 const COPIES_MAX: usize = 16;
 /// The byte after the layout version says to which index a key belongs.
 const BY_ID: u8 = 0;
-const BY_SUBJECT: u8 = 1;
-const BY_CASE: u8 = 2;
+const BY_CASE: u8 = 1;
 /// The keys of one ID share 34 bytes, which a bloom filter covers.
 pub(super) const ID_BYTES: usize = 34;
 /// Each key ends with a height and an index.
@@ -63,9 +62,8 @@ pub(super) fn keys_of(height: Height, items: &[DecidedItem]) -> Vec<Box<[u8]>> {
         keys.push(key_of(by_id(&item.id, tag), position));
         let Some(found) = &item.search_keys else { continue };
         keys.extend(found.redriven.map(|event| key_of(by_id(&event, REDRIVEN), position)));
-        keys.push(key_of(by_name(BY_SUBJECT, &[&found.tenant, &found.kind, &found.value]), position));
         if !found.correlation.is_empty() {
-            keys.push(key_of(by_name(BY_CASE, &[&found.tenant, &found.correlation]), position));
+            keys.push(key_of(by_case(&found.tenant, &found.correlation), position));
         }
     }
     keys
@@ -86,13 +84,13 @@ fn by_id(id: &ItemId, tag: u8) -> Vec<u8> {
     name
 }
 
-/// Returns the beginning of a key in the case or subject index, with room for a position. Each text has a length
-/// prefix, so that adjacent texts are unambiguous.
-fn by_name(index: u8, texts: &[&str]) -> Vec<u8> {
-    let mut name =
-        Vec::with_capacity(2 + texts.iter().map(|text| 1 + text.len()).sum::<usize>() + POSITION_BYTES);
-    name.extend([keys::KEY_VERSION, index]);
-    texts.iter().for_each(|text| put_bytes(&mut name, text.as_bytes()));
+/// Returns the beginning of a key in the case index, with room for a position. Each text has a length prefix, so that
+/// adjacent texts are unambiguous.
+fn by_case(tenant: &str, correlation: &str) -> Vec<u8> {
+    let mut name = Vec::with_capacity(4 + tenant.len() + correlation.len() + POSITION_BYTES);
+    name.extend([keys::KEY_VERSION, BY_CASE]);
+    put_bytes(&mut name, tenant.as_bytes());
+    put_bytes(&mut name, correlation.as_bytes());
     name
 }
 
@@ -141,23 +139,8 @@ impl StateReader {
         from: Option<ItemPosition>,
         limit: usize,
     ) -> Result<Page, StateError> {
-        self.page(by_name(BY_CASE, &[tenant, correlation]), from, limit)
-    }
-
-    /// Returns a page of a tenant's items about a subject, starting at `from`.
-    pub fn by_subject(
-        &self,
-        tenant: &str,
-        kind: &str,
-        value: &str,
-        from: Option<ItemPosition>,
-        limit: usize,
-    ) -> Result<Page, StateError> {
-        self.page(by_name(BY_SUBJECT, &[tenant, kind, value]), from, limit)
-    }
-
-    fn page(&self, name: Vec<u8>, from: Option<ItemPosition>, limit: usize) -> Result<Page, StateError> {
         ensure_within("page size", limit, PAGE_MAX)?;
+        let name = by_case(tenant, correlation);
         let below = [name.as_slice(), &[0xff; POSITION_BYTES]].concat();
         loop {
             let first = from.unwrap_or(ItemPosition { height: self.oldest_journal(), index: 0 });

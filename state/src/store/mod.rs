@@ -31,6 +31,7 @@ mod reads;
 mod restore;
 pub(crate) mod rows;
 mod scrub;
+pub mod search;
 mod tiles;
 mod versions;
 
@@ -73,6 +74,7 @@ pub(crate) const UNDO: Family = Family::new("undo", AccessPattern::Ordered);
 pub(crate) const HEADS: Family = Family::new("heads", AccessPattern::Ordered);
 pub(crate) const INDEX: Family = Family::new("index", AccessPattern::Grouped(journal::ID_BYTES));
 pub(crate) const UNINDEXED: Family = Family::new("unindexed", AccessPattern::Ordered);
+pub(crate) const SEGMENTS: Family = Family::new("segments", AccessPattern::Bodies);
 pub(crate) const TILES: Family = Family::new("tiles", AccessPattern::Hashes);
 pub(crate) const AUDIT: Family = Family::new("audit", AccessPattern::Ordered);
 pub(crate) const ITEMS: Family = Family::new("items", AccessPattern::Ordered);
@@ -83,7 +85,7 @@ pub(crate) const SPEC: DbSpec = DbSpec {
     name: NAME,
     families: &[
         MARKS, DECISIONS, HEADERS, HEADS, ROWS, KEYS, ENTRIES, UNDO, TILES, AUDIT, ITEMS, INDEX, UNINDEXED,
-        OUTBOX, RUNS, DEFAULT,
+        SEGMENTS, OUTBOX, RUNS, DEFAULT,
     ],
     expiring: &[
         Expiry(UNDO, Floor::Undo, HeightAt::Start),
@@ -115,6 +117,9 @@ pub struct StateReader {
     floors: Floors,
     versions: Arc<RwLock<versions::Versions>>,
     index: Arc<index::Index>,
+    merger: Arc<search::Merger>,
+    /// Each count that takes much memory holds a weak reference to this token.
+    large_counts: Arc<()>,
     cache: Arc<Mutex<cache::RowCache>>,
 }
 

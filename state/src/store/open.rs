@@ -47,6 +47,8 @@ pub(super) fn open(
         floors,
         versions: Arc::new(RwLock::new(versions)),
         index: Arc::default(),
+        merger: Arc::default(),
+        large_counts: Arc::default(),
         cache: Arc::new(Mutex::new(RowCache::new(memory.row_bytes))),
     };
     reader.consensus_context()?;

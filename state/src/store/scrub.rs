@@ -10,7 +10,11 @@ use cybermesh_proto::state_proof::{key_hash, value_hash};
 use cybermesh_proto::{Digest, Height};
 
 use super::tiles::TILE;
-use super::{AUDIT, DECISIONS, ENTRIES, ITEMS, KEYS, Log, OUTBOX, ROWS, StateReader, TILES, keys, rows};
+use super::{
+    AUDIT, DECISIONS, ENTRIES, ITEMS, KEYS, Log, OUTBOX, ROWS, SEGMENTS, StateReader, TILES, keys, rows,
+    search,
+};
+use crate::db::Snapshot;
 use crate::error::StateError;
 use crate::expiry::Floor;
 use crate::family::Family;
@@ -21,9 +25,12 @@ fn ensure(is_valid: bool, family: &Family, key: &[u8], cause: &'static str) -> R
 }
 
 impl StateReader {
-    /// Compares a row of `rows` or `entries` with the newest tree, which finds damaged and extra rows. Returns the
-    /// bytes read.
+    /// Compares a row of `rows` or `entries` with the newest tree, which finds damaged and extra rows, and
+    /// decodes a segment. Returns the bytes read.
     pub(crate) fn scrub_row(&self, family: &Family, name: &[u8]) -> Result<usize, StateError> {
+        if *family == SEGMENTS {
+            return search::scrub(&Snapshot::of(&self.db), name);
+        }
         if ![ROWS, ENTRIES].contains(family) {
             return Ok(0);
         }

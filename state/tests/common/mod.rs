@@ -2,6 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
+use cybermesh_executor::applied::SearchKeys;
 use cybermesh_proto::{ChainId, Digest, Height};
 use cybermesh_state::fixtures::{self, BlockShape, TestBlock};
 use cybermesh_state::{Horizon, InstanceId, MemoryBudget, Owner, StateError, StateStore};
@@ -72,11 +73,30 @@ impl TestDir {
 
 /// Generates and commits `blocks` blocks, and returns them.
 pub fn commit_blocks(store: &mut StateStore, shape: &BlockShape, blocks: usize) -> Vec<TestBlock> {
+    commit_edited(store, shape, blocks, |_| {})
+}
+
+/// The correlation ID of all events of [`commit_one_case`].
+pub const CASE: &str = "case";
+
+/// Commits blocks whose events all belong to [`CASE`].
+pub fn commit_one_case(store: &mut StateStore, shape: &BlockShape, blocks: usize) -> Vec<TestBlock> {
+    commit_edited(store, shape, blocks, |event| CASE.clone_into(&mut event.correlation))
+}
+
+/// Commits blocks after `edit` has changed the search keys of each event.
+pub fn commit_edited(
+    store: &mut StateStore,
+    shape: &BlockShape,
+    blocks: usize,
+    mut edit: impl FnMut(&mut SearchKeys),
+) -> Vec<TestBlock> {
     (0..blocks)
         .map(|_| {
-            let generated = fixtures::next_block(store.reader(), &owner(), shape).unwrap();
-            store.commit(&generated.commit()).unwrap();
-            generated
+            let mut block = fixtures::next_block(store.reader(), &owner(), shape).unwrap();
+            block.applied.items.iter_mut().filter_map(|item| item.search_keys.as_mut()).for_each(&mut edit);
+            store.commit(&block.commit()).unwrap();
+            block
         })
         .collect()
 }

@@ -35,19 +35,11 @@ function row(tab, text) {
   return tab.page.locator('tbody tr', { hasText: text });
 }
 
-/** Loads a route again and again, until the page has the text or pattern. */
-function loadUntil(tab, route, pattern) {
-  return eventually(async () => {
-    await tab.visit(route);
-    assert.match(await tab.text(), pattern);
-  });
-}
-
 export const tests = {
   async 'coverage shows the agents that enforce a rule, and an acknowledgement has a verified receipt'() {
     const { cluster, agents } = await fleet();
     const tab = await openConsole(cluster.origin, cluster.genesis);
-    await loadUntil(tab, COVERAGE, /2 of 2 agents block ip/);
+    await tab.visitUntil(COVERAGE, /2 of 2 agents block ip/);
     // The agent falls silent while the next tests run.
     await agents[STOPPED].kill();
     await tab.shows('2 enforcing', /enforcing since .*\d\d:\d\d/, 'what the agents have signed', 'rules and agents is proven complete for all tenants');
@@ -77,7 +69,7 @@ export const tests = {
     const { cluster } = await fleet();
     const tab = await openConsole(cluster.origin, cluster.genesis);
     await cluster.ask('rule', 'suspend', '--scope', SCOPE, '--ttl', '1h', '--reason', 'false alarms');
-    await loadUntil(tab, '/rules', /A kill switch stands\./);
+    await tab.visitUntil('/rules', /A kill switch stands\./);
     await tab.shows(`The agents of path ${SCOPE} ignore automatic rules until`, 'false alarms');
     assert.match(await row(tab, ATTACKER).innerText(), /suspended for acme\/pop/);
     assert.doesNotMatch(await row(tab, SOURCE).innerText(), /suspended/);
@@ -86,17 +78,20 @@ export const tests = {
     await tab.visit(`/subject/ip/${ATTACKER}`);
     await tab.shows('A kill switch stands.', `A kill switch suspends the rule for path ${SCOPE}.`);
     await cluster.ask('rule', 'resume', '--scope', SCOPE);
-    await loadUntil(tab, `/subject/ip/${ATTACKER}`, /^(?!.*kill switch).*is blocked for/s);
+    await tab.visitUntil(`/subject/ip/${ATTACKER}`, /^(?!.*kill switch).*is blocked for/s);
   },
 
   async 'a stopped agent turns silent, and both pages filter and are accessible'() {
     const { cluster, agents } = await fleet();
     await agents[STOPPED].kill();
     const tab = await openConsole(cluster.origin, cluster.genesis);
-    await loadUntil(tab, COVERAGE, /1 enforcing.*1 silent/s);
+    await tab.visitUntil(COVERAGE, /1 enforcing.*1 silent/s);
     assert.equal(await tab.heading(), `1 of 2 agents blocks ip ${SOURCE}.`);
     assert.match(await tab.page.locator('tbody tr').first().innerText(), /ams-1.*silent since/s);
     await expectAccessible(tab, 'coverage');
+    await tab.visit('/');
+    await tab.shows(/Silent agents\s+[1-9]\s+of \d agents/, `${SCOPE}/${STOPPED}`);
+    assert.ok(!(await tab.text()).includes(RUNNING));
     await tab.visit('/agents');
     await tab.shows(`site=${RUNNING}${MARKUP}`, 'The list of agents is proven complete for all tenants.');
     assert.match(await row(tab, STOPPED).innerText(), /stale|unreachable/);

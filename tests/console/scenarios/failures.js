@@ -5,7 +5,7 @@ import { expectAccessible } from '../support/accessibility.js';
 import { openConsole, openTab } from '../support/browser.js';
 import { ownCluster } from '../support/cluster.js';
 
-const HEALTHY = 'Healthy. Events are being decided.';
+const HEALTHY = 'The cluster is healthy. Events are being decided.';
 
 export const tests = {
   async 'the overview names a killed node, the lost quorum and the recovery'(t) {
@@ -14,8 +14,8 @@ export const tests = {
     async function after(change, action, sentence, ...texts) {
       const begin = Date.now();
       await action();
-      await tab.concludes(sentence);
-      await tab.shows(...texts);
+      await tab.concludes(sentence === HEALTHY ? 'No rule is in force.' : sentence);
+      await tab.shows(sentence, ...texts);
       t.diagnostic(`${change}: "${sentence}" after ${((Date.now() - begin) / 1000).toFixed(1)} s`);
     }
 
@@ -34,7 +34,7 @@ export const tests = {
     await other.visit('/validators');
     await other.concludes('No quorum: 2 of 4 validators are online; 3 are needed.');
     await other.visit('/health');
-    await other.shows('cybermesh peers list');
+    await other.shows('node-4 is missing', 'cybermesh doctor');
     assert.doesNotMatch(await other.text(), /unknown command/);
     await after('both back', () => cluster.start('node-3', 'node-4'), HEALTHY, '4 of 4');
     await cluster.send({ entity_value: '192.0.2.2' });

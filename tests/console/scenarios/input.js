@@ -68,7 +68,7 @@ export const tests = {
       await tab.shows('genesis.other', OTHER_GENESIS, cluster.genesis);
       assert.equal(await tab.main.locator('.card:visible, .notice').count(), 1, route);
       assert.equal(await tab.proofs('verified').count(), 0, route);
-      assert.doesNotMatch(await tab.text(), new RegExp(`Healthy|is blocked|${REASON}|412 failed`), route);
+      assert.doesNotMatch(await tab.text(), new RegExp(`The cluster is healthy|is blocked|${REASON}|412 failed`), route);
     }
     await expectAccessible(tab, 'another genesis');
   },
@@ -112,14 +112,14 @@ export const tests = {
     await tab.shows('4 of 4');
     assert.equal(await stale.count(), 0);
     const colour = (selector) => tab.page.locator(selector).first().evaluate((element) => getComputedStyle(element).color);
-    assert.notEqual(await colour('h1 .toned'), await colour('#page .note'));
+    assert.notEqual(await colour('.lead .toned'), await colour('#page .note'));
     proxy.isDown = true;
     await stale.waitFor();
     await tab.shows('4 of 4');
     const notice = await tab.page.locator('#notices').innerText();
-    assert.match(notice, /The node does not answer\.\s+The grey values are from [\d: -]{8,}\./);
-    assert.ok((await tab.heading()).startsWith(`At ${notice.match(/from ([\d: -]+)\./)[1]}: `));
-    assert.equal(await colour('h1 .toned'), await colour('#page .note'));
+    assert.match(notice, /The node does not answer\.\s+The grey values are from [\d: -]{19} UTC\./);
+    assert.ok((await tab.heading()).startsWith(`At ${notice.match(/from ([\d: -]+UTC)\./)[1]}: `));
+    assert.equal(await colour('.lead .toned'), await colour('#page .note'));
     assert.equal(await tab.page.locator('#page .ok .mark:visible').count(), 0);
     await expectAccessible(tab, 'stale overview');
     proxy.isDown = false;
@@ -129,15 +129,15 @@ export const tests = {
 
   async 'an unknown number is "unknown", never 0'() {
     const { proxy, tab } = await throughProxy();
-    async function overviewWith(value) {
+    async function healthWith(value) {
       proxy.rewrite = ({ path, json }) => {
         if (path === '/v1/health') for (const name of Object.keys(json.current)) json.current[name] = value;
       };
-      await tab.visit('/');
+      await tab.visit('/health');
       const text = await tab.text();
       return { known: text.split('731').length - 1, unknown: text.split('unknown').length - 1 };
     }
-    const [measured, unmeasured] = [await overviewWith(731), await overviewWith(null)];
+    const [measured, unmeasured] = [await healthWith(731), await healthWith(null)];
     assert.ok(measured.known >= 5, 'finality p50 and p99, events/s, waiting items and Kafka lag');
     assert.ok(unmeasured.unknown - measured.unknown >= 5);
   },
@@ -162,7 +162,7 @@ export const tests = {
     const { proxy, tab } = await throughProxy(FORWARDED);
     const usedOther = () => proxy.requests.some(({ headers }) => headers.authorization === 'Bearer other');
     await tab.load(`#token=${token}`);
-    await tab.shows('logged in as key:viewer');
+    await tab.shows('logged in as key:viewer · all tenants');
     await tab.load('#token=other');
     await tab.shows('The link contains a different token.', 'logged in as key:viewer');
     assert.ok(!usedOther());

@@ -73,6 +73,20 @@ export const tests = {
     }
   },
 
+  async 'repeated events fold into one row, which links to the newest'() {
+    const { cluster, tab, rows } = await openLive('?entity=ip:192.0.2.83');
+    const repeated = { entity_value: '192.0.2.83', title: 'Failed login', severity_id: 2 };
+    await cluster.send(repeated);
+    await cluster.send(repeated, 'edge-2');
+    const { id } = await cluster.send(repeated);
+    await eventually(async () => assert.match(await rows.first().innerText(), /^\d{4}-\d\d-\d\d .*edge-1.*2 times/s));
+    assert.equal(await rows.count(), 2);
+    assert.equal(await rows.first().getByRole('link', { name: 'Failed login' }).getAttribute('href'), `#/event/${id}`);
+    await tab.page.getByRole('link', { name: '2 times' }).click();
+    await tab.settled('search');
+    assert.equal(await tab.page.getByRole('link', { name: 'Failed login' }).count(), 2);
+  },
+
   async 'the form sets a filter'() {
     const { proxy, tab } = await openLive();
     await tab.page.getByLabel('Subject').fill('192.0.2.85');

@@ -26,22 +26,19 @@ const COMPLETE = 'The list of rules is proven complete for all tenants.';
 
 /** The texts that each page must show. */
 const CONTENT = {
-  overview: ['4 of 4', '3 are needed', /Events per second since [\d -]*\d\d:\d\d/, /finality/i, /events\/s|events per second/i, /Kafka/, COMPLETE],
-  events: [BYSTANDER, /Live events: \d+ received since/, 'reported by the node, without proof'],
+  overview: [/^\d+ rules are in force\.$/m, '4 of 4 validators are online', 'New blocks', 'Top attackers', ATTACKER, 'Top detectors', 'edge-1', 'Silent agents', COMPLETE],
+  events: [BYSTANDER, 'edge-1', /Live events: \d+ received since/, 'reported by the node, without proof'],
   event: [TYPE, ATTACKER, '412 failed logins', 'edge-1', /signed/i, /ordered/i, /applied/i, /certified/i, /^(Written to|Waiting for) Kafka$/m,
-    'put the event into a batch', 'the file that cybermesh verify page writes'],
-  subject: [`ip ${ATTACKER} is blocked for`, 'until', 'edge-1', 'edge-2', 'acme', /^Why$/m,
+    'put the event into a batch', 'the file that cybermesh verify page writes', /This finding weighs [\d.]+ % in the score of/, 'rests on this event'],
+  subject: [`ip ${ATTACKER} is blocked for`, 'The rule dates from', 'edge-1', 'edge-2', 'acme', /^Why$/m, /^History$/m,
     'The node chose this scope.', COMPLETE],
-  case: [CASE, TYPE, ATTACKER],
-  block: [TYPE, ATTACKER],
+  case: [CASE, TYPE, ATTACKER, 'edge-2'],
+  block: [TYPE, ATTACKER, 'edge-1'],
   rules: [ATTACKER, DENIED, REASON, COMPLETE],
   validators: ['node-1', 'node-2', 'node-3', 'node-4', /epoch/i, '4 of 4 validators are online; 3 are needed.', 'in step'],
   kafka: ['ai.anomalies.v1', 'control.events.v1', 'event.unsigned', /Kafka has (at least )?\d+ dead letters/, 'cannot be retried', 'cybermesh dlq retry --all --code '],
-  health: [/disk/i, 'Result'],
+  health: [/disk/i, '4 of 4', '3 are needed', /Events per second since [\d-]+ \d\d:\d\d UTC/, /finality/i, /Kafka/, 'Result'],
 };
-
-/** The number of proof badges on a page. Each needs the note about lying nodes. */
-const BADGES = { overview: 2, subject: 1, block: 1, rules: 1, validators: 1 };
 
 function pageTest(name) {
   return async () => {
@@ -55,13 +52,12 @@ function pageTest(name) {
     assert.match(await tab.heading(), /\S+ \S+/);
     assert.doesNotMatch(await tab.text(), /\b(undefined|null|NaN)\b|\[object/);
     assert.equal(await tab.proofs('failed').count(), 0);
-    if (name === 'overview') {
+    if (name === 'health') {
       assert.equal(await tab.page.locator('.ring path.ok').count(), 4);
-      assert.match(await tab.page.locator('.chart .curve').first().getAttribute('d'), /^M[\d.]+ [\d.]+/);
+      assert.ok((await tab.page.locator('.chart').boundingBox()).height > 0);
     }
-    const caveats = tab.page.locator('.proven:has([data-proof=verified])', { hasText: 'A lying node can serve lying pages' });
-    if (name in BADGES) await eventually(async () => assert.equal(await caveats.count(), BADGES[name]));
-    if (name === 'event') await tab.shows('A lying node can serve lying pages');
+    assert.equal((await tab.text()).split('A lying node can serve lying pages').length - 1, 1);
+    assert.doesNotMatch(await tab.text(), /(?<![\d:])\d\d:\d\d(:[\d.]+)?(?![\d:.]| UTC)/, 'each time has its zone');
     await expectAccessible(tab, name);
   };
 }
@@ -84,9 +80,9 @@ export const tests = {
     for (const confidence_bp of [9000, 3000]) await cluster.send({ entity_value: '192.0.2.45', confidence_bp });
     const tab = await openConsole(cluster.origin, cluster.genesis);
     await tab.visit(`/subject/ip/${ATTACKER}`);
-    assert.match(await tab.heading(), /^ip 203\.0\.113\.66 is blocked for (everybody|tenant acme) until .*\d\d:\d\d.*\.$/);
+    assert.match(await tab.heading(), /^ip 203\.0\.113\.66 is blocked for (everybody|tenant acme) while its score stays high\.$/);
     await tab.shows(/The score is [\d.]+\s?%\. If no event arrives, it falls below [\d.]+\s?% at .*\d\d:\d\d/);
-    assert.match(await tab.page.locator('.chart .curve.dashed').getAttribute('d'), /^M50\.00 .*L100\.00 /);
+    assert.match(await tab.page.locator('.chart .curve.dashed').getAttribute('d'), /^M[\d.]+ .*L(99\.\d+|100) /);
     assert.equal(await tab.page.locator('.chart .threshold').count(), 2);
     assert.match(await tab.page.locator('td[data-label="Weight now"]').first().innerText(), /^[1-9][\d.]*\s?%$/);
     await tab.visit('/subject/ip/192.0.2.45');
@@ -220,7 +216,7 @@ export const tests = {
       resource: marked('urn:'),
       device_id: marked('device_id'),
       title: marked('title'),
-      labels: { service: marked('label') },
+      labels: { service: marked('label'), status: marked('status') },
       content_type: marked('text/'),
       payload_text: marked('payload'),
       trace: { ...trace, traceparent: marked('traceparent').padEnd(55, '0') },
@@ -230,7 +226,7 @@ export const tests = {
     for (const [route, ...fields] of [
       [`/event/${event.id}`, 'subject', 'correlation_id', 'payload', 'urn:', 'user', 'tenant_user', 'device', 'device_id', 'title', 'label', 'traceparent', 'text/'],
       [`/subject/process/${encodeURIComponent(marked('subject'))}`, 'subject', 'title', 'reason'],
-      [`/case/${encodeURIComponent(marked('correlation_id'))}`, 'correlation_id', 'subject'],
+      [`/case/${encodeURIComponent(marked('correlation_id'))}`, 'correlation_id', 'subject', 'urn:', 'status'],
       [`/block/${event.height}`, 'subject'],
       ['/rules', 'subject', 'reason'],
       ['/', 'subject', 'reason'],

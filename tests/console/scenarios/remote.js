@@ -39,8 +39,7 @@ export const tests = {
 
     const tab = await openTab(origin);
     await tab.load(fragment);
-    await tab.concludes('Healthy. Events are being decided.');
-    await tab.shows('4 of 4');
+    await tab.shows('The cluster is healthy. Events are being decided.', '4 of 4');
     assert.ok(!tab.page.url().includes(token));
     assert.deepEqual(await tab.page.context().cookies(), []);
 

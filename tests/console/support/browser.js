@@ -49,6 +49,14 @@ class Tab {
     return this.load(`#${route}`);
   }
 
+  /** Loads a route again and again, until the page has the pattern. */
+  visitUntil(route, pattern) {
+    return eventually(async () => {
+      await this.visit(route);
+      assert.match(await this.text(), pattern);
+    });
+  }
+
   settled(name) {
     return this.page.locator(`main${name ? `[data-page=${name}]` : ''}[aria-busy=false]`).waitFor();
   }

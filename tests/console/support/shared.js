@@ -47,12 +47,16 @@ export const shared = lazy(async () => {
 export function routes(event) {
   return {
     overview: '/',
+    search: '/search',
     events: '/events',
     event: `/event/${event.id}`,
     subject: `/subject/ip/${ATTACKER}`,
     case: `/case/${CASE}`,
     block: `/block/${event.height}`,
     rules: '/rules',
+    detectors: '/detectors',
+    policies: '/policies',
+    audit: '/audit',
     validators: '/validators',
     kafka: '/kafka',
     health: '/health',

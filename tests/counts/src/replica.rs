@@ -192,6 +192,7 @@ impl<'a> Replica<'a> {
         let floor = Height::new(newest.get().saturating_sub(self.options.keep));
         self.state.prune(&Horizon { blocks: floor, undo: floor, journal: Height::ZERO }).unwrap();
         while self.state.reader().reclaim(&self.payload, 0).unwrap() {}
+        self.state.reader().merge_segments(true).unwrap();
         if newest.get().is_multiple_of(MERGE_BLOCKS) {
             self.state.reader().merge_small_files().unwrap();
             self.payload.merge_small_files().unwrap();

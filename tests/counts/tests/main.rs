@@ -70,9 +70,9 @@ fn policy_with_counters_adds_no_key_for_an_event() {
         let [without, with] =
             ["", " --policy"].map(|flag| run(&format!("--state-only --subjects {subjects}{flag}")));
         let added = |name| figure(&with, name, 1) - figure(&without, name, 1);
-        // A block of 2,048 events writes the policy's activity once.
+        // A block of 2,048 events writes the policy's activity once. The labels of its events take one more key.
         assert!(
-            (1.0..=2.0).contains(&added("puts and deletes")) && added("reads") == 0.0,
+            (1.0..=3.0).contains(&added("puts and deletes")) && added("reads") == 0.0,
             "{without}\n{with}"
         );
     }

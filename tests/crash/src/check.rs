@@ -11,7 +11,7 @@ use cybermesh_proto::consensus::BatchRef;
 use cybermesh_proto::hash::sha256;
 use cybermesh_proto::merkle::{leaf_hash, verify_inclusion};
 use cybermesh_proto::{BatchId, Digest, Height, ItemId};
-use cybermesh_state::fixtures::{TENANT, key, leaf_bytes};
+use cybermesh_state::fixtures::{TENANT, all_events, find_all, key, leaf_bytes};
 use cybermesh_state::store::Log;
 use cybermesh_state::{ItemPosition, SafetyRecordStatus, StateError, StateReader, record_status};
 use cybermesh_verify::check_state;
@@ -125,7 +125,7 @@ fn block_complete(stores: &Stores, height: Height) -> Result<(), CrashError> {
     Ok(())
 }
 
-/// Checks that the indexes by ID, by subject and by case list every kept item exactly once.
+/// Checks that the indexes by ID, by column and by case list every kept item exactly once.
 fn indexes(stores: &Stores, seed: u64) -> Result<(), CrashError> {
     let reader = stores.state.reader();
     let mut searchable = Vec::new();
@@ -141,16 +141,12 @@ fn indexes(stores: &Stores, seed: u64) -> Result<(), CrashError> {
         }
     }
     let shape = shape(seed);
-    let mut by_subject = Vec::new();
-    for subject in 0..shape.subjects {
-        by_subject
-            .extend(reader.by_subject(TENANT, "ip", &format!("10.0.0.{subject}"), None, 1000)?.positions);
-    }
+    let by_column = find_all(reader, &all_events(reader))?;
     let mut by_case = Vec::new();
     for case in 0..4 * shape.items {
         by_case.extend(reader.by_correlation_id(TENANT, &format!("case-{case}"), None, 1000)?.positions);
     }
-    for (name, mut found) in [("subject", by_subject), ("case", by_case)] {
+    for (name, mut found) in [("column", by_column), ("case", by_case)] {
         found.sort_unstable();
         ensure(found == searchable, || {
             format!("the index by {name} lists {found:?} instead of {searchable:?}")

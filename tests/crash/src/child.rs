@@ -14,7 +14,8 @@ use crate::{CrashError, ensure};
 
 /// The pruning interval in heights.
 const PRUNED_EVERY: u64 = 6;
-/// The index keys enter a table file every 5 heights, so a crash finds keys in memory and in files.
+/// The index keys enter a table file every 5 heights, so a crash finds keys in memory and in files. The
+/// segments are merged as often.
 const INDEXED_EVERY: u64 = 5;
 /// The number of recent heights whose payload and undo records survive pruning.
 pub const RETAINED_HEIGHTS: u64 = 8;
@@ -70,6 +71,7 @@ fn run_heights(stores: &mut Stores, shape: &BlockShape, heights: u64) -> Result<
         commit(stores, generation, height, &generated)?;
         if height.is_multiple_of(INDEXED_EVERY) {
             stores.state.reader().flush_index()?;
+            stores.state.reader().merge_all_segments(true)?;
         }
         if height.is_multiple_of(PRUNED_EVERY) && height > RETAINED_HEIGHTS {
             prune(stores, height - RETAINED_HEIGHTS)?;

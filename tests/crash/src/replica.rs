@@ -24,7 +24,9 @@ use cybermesh_proto::keys::{Algorithm, Scheme};
 use cybermesh_proto::snapshot::{SnapshotPiece, SnapshotRequest};
 use cybermesh_proto::wire::{List, encode_canonical};
 use cybermesh_proto::{BatchSeq, Count, Epoch, Height, TimeUs, ValidatorIndex, View};
+use cybermesh_state::fixtures::{all_events, find_all};
 use cybermesh_state::scrub::Scrub;
+use cybermesh_state::search::Query;
 use cybermesh_state::snapshot::{SnapshotImport, install, read_piece};
 use cybermesh_state::{
     Commit, Horizon, InitialState, ItemPosition, Owner, Payload, PayloadStore, StateStore,
@@ -182,11 +184,11 @@ impl Replica {
         Ok(Block { header, qc, batches: List::new(batches).ok_or_else(|| failed("too many batches"))? })
     }
 
-    /// Prunes both stores.
+    /// Prunes both stores, and merges the remaining segments.
     pub(crate) fn prune(&mut self, horizon: &Horizon) -> Result<(), CrashError> {
         self.state.prune(horizon)?;
         while self.state.reader().reclaim(&self.payload, 0)? {}
-        Ok(())
+        Ok(self.state.reader().merge_all_segments(true)?)
     }
 
     /// Builds a snapshot of this replica beside the stores in `directory`.
@@ -242,6 +244,7 @@ impl Replica {
                 format!("the block or the certificate of the kept height {height} is missing")
             })?;
         }
+        let mut positions = Vec::new();
         for height in (reader.oldest_journal().get().max(1)..=newest.get()).map(Height::new) {
             let leaves = reader.tx_leaves(height, |batch| self.payload.batch(&batch.id))?;
             ensure(leaves.len() == usize::from(height.get() % 4 == 1), || {
@@ -253,8 +256,11 @@ impl Replica {
                 ensure(is_listed && reader.has_final_outcome(&id)?, || {
                     format!("the event of the kept height {height} has not exactly one outcome")
                 })?;
+                positions.push(ItemPosition { height, index: 0 });
             }
         }
-        Ok(())
+        let tenants = vec![events::anomaly(&producer(), 1).tenant];
+        let found = find_all(reader, &Query { tenants, ..all_events(reader) })?;
+        ensure(found == positions, || format!("the segments list {found:?} instead of {positions:?}"))
     }
 }

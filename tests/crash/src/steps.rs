@@ -47,7 +47,7 @@ pub(crate) const IMPORT_POINTS: [Failpoint; 5] = [
 /// An operation of several writes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Operation {
-    /// A node prunes both stores.
+    /// A node prunes both stores, and merges and deletes segments.
     Prune,
     /// A node without stores joins by snapshot.
     Join,
@@ -94,7 +94,7 @@ impl Operation {
 
     fn failpoints(self) -> Vec<Failpoint> {
         let own: &[_] = match self {
-            Self::Prune => &[Failpoint::Pruning, Failpoint::RangeDropped],
+            Self::Prune => &[Failpoint::Pruning, Failpoint::RangeDropped, Failpoint::StateAfter],
             Self::Join | Self::Replace => &IMPORT_POINTS,
             Self::Index => {
                 return vec![Failpoint::IndexWritten, Failpoint::IndexIngested, Failpoint::StateAfter];

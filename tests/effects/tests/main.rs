@@ -10,6 +10,7 @@ mod enrolment;
 mod fleet;
 mod gaps;
 mod governance;
+mod history;
 mod limits;
 mod members;
 mod migration;

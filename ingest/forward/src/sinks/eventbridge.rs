@@ -321,6 +321,7 @@ mod tests {
             to: "qsl-core".to_owned(),
             key: Vec::new(),
             body: body.to_string(),
+            traceparent: None,
         })
     }
 

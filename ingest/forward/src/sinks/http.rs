@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 
 use cybermesh_service::credentials::{Access, read_file};
 use cybermesh_service::logs::shortened;
+use cybermesh_service::traces::TRACEPARENT;
 use http_body_util::{BodyExt as _, Full, Limited};
 use hyper::body::Bytes;
 use hyper::header::{AUTHORIZATION, CONTENT_TYPE, HeaderValue};
@@ -62,6 +63,7 @@ struct Line {
     id: String,
     url: Uri,
     text: String,
+    traceparent: Option<HeaderValue>,
 }
 
 enum Answer {
@@ -114,8 +116,10 @@ impl HttpSink {
             }
         };
         let body: String = lines.iter().map(|line| line.text.as_str()).collect();
-        let answer =
-            endpoint.send(last.url.clone(), body).await.map_err(|why| self.unavailable(lines, &why))?;
+        // A request for each traced record would let a producer slow the sink down.
+        let traceparent = lines.iter().find_map(|line| line.traceparent.clone());
+        let answer = endpoint.send(last.url.clone(), traceparent, body).await;
+        let answer = answer.map_err(|why| self.unavailable(lines, &why))?;
         self.endpoint = Some(endpoint);
         Ok(answer)
     }
@@ -168,7 +172,9 @@ impl HttpSink {
             match with_path(&self.url, &record.to) {
                 Some(_) if self.position.is_accepted(&record.id) => {}
                 Some(url) => {
-                    lines.push(Line { index, id: record.id.clone(), url, text: format!("{}\n", record.body) })
+                    let (id, text) = (record.id.clone(), format!("{}\n", record.body));
+                    let traceparent = record.traceparent.as_ref().and_then(|value| value.parse().ok());
+                    lines.push(Line { index, id, url, text, traceparent });
                 }
                 None => failures.refused.push((
                     index,
@@ -275,13 +281,16 @@ impl Endpoint {
     }
 
     /// Sends one request. An error means an outage.
-    async fn send(&self, url: Uri, body: String) -> Result<Answer, String> {
+    async fn send(&self, url: Uri, traceparent: Option<HeaderValue>, body: String) -> Result<Answer, String> {
         let mut request = Request::new(Full::new(Bytes::from(body)));
         *request.method_mut() = Method::POST;
         *request.uri_mut() = url.clone();
         request.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/x-ndjson"));
         if let Some(value) = &self.authorization {
             request.headers_mut().insert(AUTHORIZATION, value.clone());
+        }
+        if let Some(value) = traceparent {
+            request.headers_mut().insert(TRACEPARENT, value);
         }
         let response = timeout(REQUEST_TIMEOUT, self.client.request(request))
             .await

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use cybermesh_ingest::kafka::{Connection, KafkaError, Sender};
 use cybermesh_ingest::source::Record as KafkaRecord;
 use cybermesh_service::credentials::read_file;
+use cybermesh_service::traces::TRACEPARENT;
 
 use crate::position_file::{PositionFile, blocking};
 use crate::sink::{Batch, Cause, Failures, Position, Record, Rejection, Sink, SinkError};
@@ -159,12 +160,15 @@ fn topic_error(topic: &str) -> Option<&'static str> {
 }
 
 fn message(record: &Record) -> (String, KafkaRecord) {
-    let message = KafkaRecord {
+    let mut message = KafkaRecord {
         key: Some(record.key.clone()),
         value: Some(record.body.clone().into_bytes()),
         headers: vec![("id".to_owned(), Some(record.id.clone().into_bytes()))],
         ..KafkaRecord::default()
     };
+    if let Some(traceparent) = &record.traceparent {
+        message.headers.push((TRACEPARENT.to_owned(), Some(traceparent.clone().into_bytes())));
+    }
     (record.to.clone(), message)
 }
 

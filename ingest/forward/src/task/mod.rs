@@ -27,7 +27,10 @@ use crate::route::Route;
 use crate::settings::Begin;
 use crate::sink::{Batch, Position, RecordId, Sink, SinkError};
 use crate::skip::skipped_records;
+use crate::traces::begin_spans;
 use cybermesh_client::Source;
+use cybermesh_service::time::now_us;
+use cybermesh_service::traces::{self, Sampler};
 use trial::Trial;
 
 #[cfg(test)]
@@ -62,6 +65,8 @@ pub struct Task<S, K> {
     sink: K,
     refused: RefusedRecords,
     trial: Trial,
+    /// The sampler as of the position, if tracing is on.
+    sampler: Option<Sampler>,
     /// The content of `NAME.begin`, which stands in for a missing position.
     begin: Option<Position>,
     position: Option<Position>,
@@ -90,6 +95,7 @@ impl<S: Source, K: Sink> Task<S, K> {
                 unsaved: Vec::new(),
             },
             trial: Trial::default(),
+            sampler: traces::sampler(),
             begin: None,
             position: None,
             knows_position: false,
@@ -197,6 +203,9 @@ impl<S: Source, K: Sink> Task<S, K> {
             None => Rendered::default(),
         };
         self.refused.store_unfit(std::mem::take(&mut rendered.unfit), &self.options);
+        let mut sampler = self.sampler.clone();
+        let routed = self.options.route.is_some().then_some(&mut rendered);
+        let spans = sampler.as_mut().map(|sampler| begin_spans(self.name(), sampler, heights, routed));
         let batch = Batch { after: self.position, heights, records: &rendered.records };
         let mut result = timing.limit(self.sink.deliver(batch)).await;
         let failing_for = self.failing_since.unwrap_or(self.started_at).elapsed();
@@ -234,7 +243,8 @@ impl<S: Source, K: Sink> Task<S, K> {
                 None => heights.iter().map(|height| height.leaves.len()).sum(),
             };
             self.options.metrics.records.inc_by(count as u64);
-            self.position = batch.end();
+            (self.position, self.sampler) = (batch.end(), sampler);
+            spans.into_iter().flatten().for_each(|span| traces::end(span, now_us()));
         }
         if let Err(SinkError::Rejected(rejections)) = &result
             && let Some(first) = rejections.first()

@@ -35,6 +35,7 @@ use crate::mailbox::Taken;
 use crate::messages::{ApplyMsg, MempoolMsg, PayloadWrite, WorkerTask};
 use crate::registry::StateRegistry;
 use crate::shared::Shared;
+use crate::timed::TimedBlock;
 
 /// The thread updates the metrics of the pool and the queues about every 100 ms.
 const METRICS_INTERVAL: Duration = Duration::from_millis(100);
@@ -125,11 +126,11 @@ impl MempoolTask {
                     self.step(Input::Requested(id, peer));
                 }
             }
-            MempoolMsg::Applied(block, items) => self.on_applied(&block, items),
+            MempoolMsg::Applied(block, timed) => self.on_applied(&block, *timed),
         }
     }
 
-    fn on_applied(&mut self, block: &Block, items: Vec<DecidedItem>) {
+    fn on_applied(&mut self, block: &Block, mut timed: TimedBlock) {
         // The executor may have read a batch from disk just before the batch entered the cache.
         for batch in block.batches.iter() {
             self.shared.batch_cache.take(&batch.id);
@@ -138,9 +139,11 @@ impl MempoolTask {
             Some(ItemOutcome { id: item.id, code: Code::from_number(item.outcome)?, batch: item.batch })
         };
         // Only events with a final outcome have search keys. The next step removes them from the pool.
-        let events = items.iter().filter(|item| item.search_keys.is_some());
-        self.finality
-            .on_applied(block.header.height, events.filter_map(|item| self.machine.admitted_at(item.id)));
+        let items = &timed.items;
+        let admitted_at =
+            |item: &DecidedItem| item.search_keys.as_ref().and_then(|_| self.machine.admitted_at(item.id));
+        timed.admitted = items.iter().map(admitted_at).collect();
+        self.finality.on_applied(block.header.height, timed.admitted.iter().flatten().copied());
         let summary = BlockSummary::new(block, backlog(&self.shared, block.header.height));
         self.step(Input::Applied(summary, items.iter().filter_map(outcome).collect()));
         // This thread also answers the submitters, so no outcome overtakes the admission of its item.
@@ -152,6 +155,8 @@ impl MempoolTask {
             let outcomes = BlockOutcomes { height: block.header.height, outcomes };
             drop(self.handle.outcomes.send(Arc::new(outcomes)));
         }
+        clock::to_wall(timed.admitted.iter_mut().flatten());
+        self.shared.timed.offer(timed);
     }
 
     fn step(&mut self, input: Input) {

@@ -105,7 +105,7 @@ fn batch_for_executor_is_written_and_cached_until_its_block_is_applied() {
     cache.put(id, cache.take(&id).unwrap());
     let block =
         Block { batches: List::new(batches).unwrap(), ..Arc::unwrap_or_clone(node.chain(1).remove(0)) };
-    task.handle(MempoolMsg::Applied(Arc::new(block), Vec::new()));
+    task.handle(MempoolMsg::Applied(Arc::new(block), Box::default()));
     assert!(cache.take(&id).is_none());
 }
 

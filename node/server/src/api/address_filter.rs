@@ -20,6 +20,11 @@ impl AddressFilter {
         Ok(Self(Some((allowed.clone(), blocked))))
     }
 
+    /// Returns whether the operator has listed any address.
+    pub(crate) fn has_list(&self) -> bool {
+        self.0.as_ref().is_some_and(|(allowed, _)| *allowed != AllowedIps::default())
+    }
+
     /// Returns whether the caller must close a new connection, and counts such a connection.
     pub(crate) fn blocks(&self, from: IpAddr) -> bool {
         match &self.0 {

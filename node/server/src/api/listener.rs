@@ -21,6 +21,7 @@ use super::agents::AgentFeed;
 use super::budget::Budget;
 use super::connection::Incoming;
 use super::metrics::Metrics;
+use super::queues::Searches;
 use super::slots::{ServiceLimits, Slots};
 use crate::access::{Access, AccessSettings, TableCache};
 use crate::audit::Recorder;
@@ -39,11 +40,12 @@ pub struct Listener {
     shared: Shared,
 }
 
-/// The access control, memory budget, key exchange, metrics and agents' feed that the gRPC and HTTP servers of a node have in common.
+/// The access control, memory budget, queues of searches, key exchange, metrics and agents' feed that the gRPC and HTTP servers of a node have in common.
 #[derive(Clone)]
 pub struct Shared {
     access: Access,
     budget: Arc<Budget>,
+    searches: Arc<Searches>,
     key_exchange: KeyExchange,
     metrics: Metrics,
     /// The feed, while a server uses it.
@@ -56,7 +58,15 @@ impl Shared {
         let budget = Budget::new(recorder.clone());
         let metrics = Metrics::new().map_err(|error| Refusal::new(Code::ConfigHome, error.to_string()))?;
         let access = Access::new(settings, recorder)?;
-        Ok(Self { budget, access, key_exchange: KeyExchange::default(), metrics, feed: Arc::default() })
+        let searches = Arc::new(Searches::new());
+        Ok(Self {
+            budget,
+            searches,
+            access,
+            key_exchange: KeyExchange::default(),
+            metrics,
+            feed: Arc::default(),
+        })
     }
 
     /// Publishes the metrics of the listeners.
@@ -119,6 +129,10 @@ impl Listener {
 
     pub(super) const fn access(&self) -> &Access {
         &self.shared.access
+    }
+
+    pub(super) fn searches(&self) -> Arc<Searches> {
+        Arc::clone(&self.shared.searches)
     }
 
     /// Returns the node's one feed for agents.

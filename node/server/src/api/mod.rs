@@ -8,7 +8,7 @@
 //! [right](crate::access), oversized requests, and all store reads after the node has halted.
 //!
 //! **Limits.** The server allows 256 connections and 2,048 of agents, and each client 64 MiB for requests and replies. At most 16 row
-//! reads and 2 block reads run at once, so clients cannot starve consensus of disk I/O. Each call declares
+//! reads, 2 block reads and 4 searches run at once, so clients cannot starve consensus of disk I/O. Each call declares
 //! its other limits as constants.
 //!
 //! **Crashes.** The API has no persistent state. A client without an outcome queries the item ID again or
@@ -36,8 +36,10 @@ mod log;
 mod metered;
 mod metrics;
 mod needs;
+mod queues;
 mod reads;
 mod rows;
+mod search;
 mod serve;
 mod service;
 mod slots;

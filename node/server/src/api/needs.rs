@@ -12,6 +12,10 @@ const ANY: Needs = &[];
 const CHAIN: Needs = &[(Permission::Chain, Label::Common)];
 const EVENTS: Needs = &[(Permission::Events, Label::Common)];
 const RULES: Needs = &[(Permission::Rules, Label::Common)];
+/// The history of rules names the owners of keys, which belong to the chain.
+const HISTORY: Needs = &[(Permission::Rules, Label::Common), (Permission::Chain, Label::Common)];
+/// Proposals need `events` beside `rules`, and so does a list of producers with their quotas.
+const ANALYSIS: Needs = &[(Permission::Events, Label::Common), (Permission::Rules, Label::Common)];
 const SUBMIT: Needs = &[(Permission::Submit, Label::Common)];
 const NODE: Needs = &[(Permission::Node, Label::Common)];
 const AUDIT: Needs = &[(Permission::Audit, Label::Mixed)];
@@ -44,6 +48,9 @@ const METHODS: &[(&str, Needs)] = &[
     ("Snapshot", SNAPSHOT),
     ("AgentState", RULES),
     ("AgentEvents", RULES),
+    ("Search", EVENTS),
+    ("Top", EVENTS),
+    ("RuleHistory", HISTORY),
     ("Item", CHAIN),
     ("Submit", SUBMIT),
     ("Load", SUBMIT),
@@ -85,6 +92,8 @@ const ROUTES: &[(&str, Needs)] = &[
     ("GET /v1/state/{kind}", CHAIN),
     ("GET /v1/state/{kind}/{*value}", CHAIN),
     ("GET /v1/rules", RULES),
+    ("GET /v1/rules/history", HISTORY),
+    ("GET /v1/top/blocks", RULES),
     ("GET /v1/subtrees/{kind}/{scope}", RULES),
     ("GET /v1/nodes/{id}/state", RULES),
     ("GET /v1/nodes/{id}/events", RULES),
@@ -92,6 +101,9 @@ const ROUTES: &[(&str, Needs)] = &[
     ("GET /v1/events/{id}", CHAIN),
     ("GET /v1/events", EVENTS),
     ("GET /events/{correlation}", EVENTS),
+    ("GET /v1/top/{group}", EVENTS),
+    ("GET /v1/producers", ANALYSIS),
+    ("GET /v1/policies", ANALYSIS),
     ("GET /v1/events/stream", EVENTS),
     ("GET /events/stream", EVENTS),
     ("GET /events/stream/user", EVENTS),

@@ -1,9 +1,9 @@
 //! Runs store reads on blocking threads with bounded concurrency. Each read sees one certified height,
 //! and runs only for a client whose rights are valid at that height.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::ops::Deref;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::Arc;
 
 use cybermesh_api::status;
 use cybermesh_engine::{EngineHandle, Submitter};
@@ -15,6 +15,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tonic::Status;
 
 use super::admitted::RecentlyAdmitted;
+use super::queues::{Queues, Searches, Turn, at_low_priority};
 use super::visibility::Audience;
 use crate::access::{Checked, Rights};
 use crate::chain::{CertifiedView, ReadError};
@@ -25,8 +26,6 @@ pub(super) const READS_MAX: usize = 16;
 /// At most 2 reads rebuild a block's Merkle tree at once. Each rebuild takes tens of milliseconds and loads
 /// the whole block.
 const TREES_MAX: usize = 2;
-/// The pool forgets idle clients when it knows 4,096, which is more than the connections of a service.
-const CLIENTS_MAX: usize = 4096;
 
 /// The cost class of a read, which selects its concurrency limit.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -35,6 +34,8 @@ pub(super) enum Cost {
     Rows,
     /// The read loads all items of a block.
     Block,
+    /// The read scans the search index, in the [queues of searches](super::queues).
+    Search,
 }
 
 /// The chain at one certified height, with the rights of the client that reads it.
@@ -86,19 +87,25 @@ pub(super) struct ReadPool {
     acknowledgements: RecentlyAdmitted,
     rows: Arc<Semaphore>,
     trees: Arc<Semaphore>,
-    /// Each client may use half of the permits of a class, and its further reads wait in its own queue.
-    shares: Mutex<BTreeMap<(Submitter, Cost), Weak<Semaphore>>>,
+    searches: Arc<Searches>,
+    /// Each client may use a part of the permits of a class, and its further reads wait in its own queue.
+    shares: Queues<(Submitter, Cost)>,
     /// Publishes the first fatal store error, which stops the server.
     fatal_error: watch::Sender<Option<StateError>>,
 }
 
 impl ReadPool {
-    pub(super) fn new(engine: EngineHandle, fatal_error: watch::Sender<Option<StateError>>) -> Self {
+    pub(super) fn new(
+        engine: EngineHandle,
+        searches: Arc<Searches>,
+        fatal_error: watch::Sender<Option<StateError>>,
+    ) -> Self {
         let genesis = cybermesh_proto::wire::encode_canonical(engine.genesis.genesis()).into();
         let rows = Arc::new(Semaphore::new(READS_MAX));
         let trees = Arc::new(Semaphore::new(TREES_MAX));
-        let (admitted, acknowledgements, shares) = Default::default();
-        Self { engine, genesis, admitted, acknowledgements, rows, trees, shares, fatal_error }
+        let (admitted, acknowledgements) = Default::default();
+        let shares = Queues::new();
+        Self { engine, genesis, admitted, acknowledgements, rows, trees, searches, shares, fatal_error }
     }
 
     /// Returns the list that remembers this client's submissions.
@@ -114,10 +121,35 @@ impl ReadPool {
         cost: Cost,
         read: impl FnOnce(&ClientView) -> Result<T, ReadError> + Send + 'static,
     ) -> Result<T, Status> {
+        if cost == Cost::Search {
+            return self.run_slice(rights, &self.search_turn(rights).await?, read).await;
+        }
         let turn = self.turn(rights, cost).await?;
         self.run_for_all(rights, cost, move |view| {
             let _turn = turn;
             read(view)
+        })
+        .await
+    }
+
+    /// Waits until the client may begin a search.
+    pub(super) async fn search_turn(&self, rights: &Rights) -> Result<Turn, Status> {
+        let own = self.turn(rights, Cost::Search).await?;
+        let checked = rights.check().await.map_err(|refusal| status::from_refusal(&refusal))?;
+        self.searches.turn(own, &checked.grants).await.map_err(|_| stopping())
+    }
+
+    /// Runs one slice of a search at a low priority.
+    pub(super) async fn run_slice<T: Send + 'static>(
+        &self,
+        rights: &Rights,
+        turn: &Turn,
+        read: impl FnOnce(&ClientView) -> Result<T, ReadError> + Send + 'static,
+    ) -> Result<T, Status> {
+        let turn = turn.clone();
+        self.run_for_all(rights, Cost::Search, move |view| {
+            let _turn = turn;
+            at_low_priority(|| read(view))?
         })
         .await
     }
@@ -162,6 +194,7 @@ impl ReadPool {
         let semaphore = match cost {
             Cost::Rows => &self.rows,
             Cost::Block => &self.trees,
+            Cost::Search => &self.searches.places,
         };
         let permit = Arc::clone(semaphore).acquire_owned().await.map_err(|_| stopping())?;
         match self.engine.status.borrow().refusal() {
@@ -176,16 +209,12 @@ impl ReadPool {
     }
 
     fn share(&self, client: Submitter, cost: Cost) -> Arc<Semaphore> {
-        let mut shares = self.shares.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(share) = shares.get(&(client, cost)).and_then(Weak::upgrade) {
-            return share;
-        }
-        if shares.len() >= CLIENTS_MAX {
-            shares.retain(|_, share| share.strong_count() > 0);
-        }
-        let share = Arc::new(Semaphore::new(if cost == Cost::Rows { READS_MAX / 2 } else { TREES_MAX / 2 }));
-        shares.insert((client, cost), Arc::downgrade(&share));
-        share
+        let permits = match cost {
+            Cost::Rows => READS_MAX / 2,
+            Cost::Block => TREES_MAX / 2,
+            Cost::Search => 1,
+        };
+        self.shares.of((client, cost), permits)
     }
 
     fn view(&self) -> CertifiedView {

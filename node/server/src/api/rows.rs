@@ -1,14 +1,17 @@
 //! Builds the replies that contain proven state rows: a single row, key ranges, or a whole subtree. A list of ranges
 //! leaves out the rows that the client may not see, and its `next` key never names such a row.
 
+use std::collections::BTreeSet;
+
 use cybermesh_api::pb;
 use cybermesh_executor::rows::keys::Bounds;
 use cybermesh_executor::rows::{Space, keys};
 use cybermesh_executor::tree;
 use cybermesh_executor::tree::TreeView as _;
 use cybermesh_executor::view::View as _;
+use cybermesh_proto::access::{ALL_TENANTS, Label, Permission};
 use cybermesh_proto::limits::STATE_KEY_BYTES_MAX;
-use cybermesh_proto::scope::tenant_of;
+use cybermesh_proto::scope::{is_scope, tenant_of};
 use cybermesh_proto::snapshot::{PartRequest, TreeName};
 use cybermesh_proto::state_proof::{scope_of, subtree_of};
 use cybermesh_proto::wire::encode_canonical;
@@ -127,6 +130,42 @@ pub(super) fn paths_of(space: Space, tenant: &str) -> Bounds {
     let from = [&[space as u8], tenant.as_bytes(), b"/"].concat();
     let below = prefix_end(&from);
     (from, below)
+}
+
+/// Refuses a scope that is invalid, of an unknown tenant, or outside the client's grants.
+pub(super) fn check_scope(view: &ClientView, version: &Version, scope: &str) -> Result<(), Refusal> {
+    if !is_scope(scope) {
+        return Err(Refusal::new(Code::ApiArgument, "invalid tenant or scope"));
+    }
+    let tenant = tenant_of(scope);
+    if tenant == ALL_TENANTS {
+        return Ok(());
+    }
+    view.rights.decide(&view.checked, Permission::Rules, Label::Tenant(tenant))?;
+    if !version.tree().has_tenant(tenant) {
+        return Err(unknown_tenant(&keys::subtree(Space::Rules, tenant)));
+    }
+    Ok(())
+}
+
+/// Returns `*`, and the named tenant or else all tenants of the client.
+pub(super) fn tenants(
+    view: &ClientView,
+    version: &Version,
+    named: Option<&str>,
+) -> Result<BTreeSet<String>, Refusal> {
+    let mut tenants = match named {
+        None => view.scopes(Permission::Rules, version.tree()),
+        Some(path) if path.contains('/') => {
+            return Err(Refusal::new(Code::ApiArgument, "tenant: invalid name; use `scope` for a path"));
+        }
+        Some(tenant) => {
+            check_scope(view, version, tenant)?;
+            [tenant.to_owned()].into()
+        }
+    };
+    tenants.insert(ALL_TENANTS.to_owned());
+    Ok(tenants)
 }
 
 fn prove(version: &Version, key: &[u8]) -> Result<Vec<u8>, ReadError> {

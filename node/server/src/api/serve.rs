@@ -74,7 +74,7 @@ pub async fn serve(
     let authorizer =
         Authorizer { protocol: Protocol::Grpc, access: listener.access().clone(), table: Arc::clone(&table) };
     let feed = listener.agent_feed(&engine);
-    let reads = Arc::new(ReadPool::new(engine, fatal_error));
+    let reads = Arc::new(ReadPool::new(engine, listener.searches(), fatal_error));
     let snapshots = snapshot::Streams::default();
     let service = Service { reads, feed, peers, snapshots, shutdown: shutdown.clone() };
     let service = NodeServer::new(service)

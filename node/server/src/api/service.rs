@@ -14,7 +14,7 @@ use tonic::{Request, Response, Status, Streaming};
 use super::agents::{self, AgentFeed, Mode, Reader};
 use super::budget::Account;
 use super::reads::{ClientView, Cost, ReadPool};
-use super::{chain, heights, items, load, log, rows, snapshot};
+use super::{chain, heights, items, load, log, rows, search, snapshot};
 use crate::access::{Credential, Rights};
 use crate::chain::ReadError;
 
@@ -69,6 +69,16 @@ impl Service {
         read: fn(&ClientView, &T) -> Result<R, ReadError>,
     ) -> RpcResult<R> {
         self.reads.run(&rights, cost, move |view| read(view, &request)).await.map(Response::new)
+    }
+
+    /// Returns the first height of a stream, where 0 means the next one, and names it for the audit log.
+    async fn start(&self, rights: &Rights, from_height: u64, since_ms: u64) -> Result<u64, Status> {
+        let height = match since_ms {
+            0 => from_height,
+            _ => search::first_height(&self.reads, rights, since_ms).await?.get(),
+        };
+        rights.set_object(format!("from height {height}"));
+        Ok(height)
     }
 
     async fn rounds(&self, request: Request<pb::AgentRequest>, mode: Mode) -> RpcResult<agents::Unframed> {
@@ -128,7 +138,8 @@ impl pb::node_server::Node for Service {
         let reads = Arc::clone(&self.reads);
         let shutdown = self.shutdown.clone();
         let unread = extension::<Arc<Account>>(&request)?.charge(0);
-        let (rights, wanted) = open(request, |wanted| format!("from height {}", wanted.from_height))?;
+        let (rights, mut wanted) = (extension(&request)?, request.into_inner());
+        wanted.from_height = self.start(&rights, wanted.from_height, wanted.since_ms).await?;
         // The task ends when the client disconnects or the server shuts down.
         tokio::spawn(async move {
             tokio::select! {
@@ -144,7 +155,8 @@ impl pb::node_server::Node for Service {
         let reads = Arc::clone(&self.reads);
         let shutdown = self.shutdown.clone();
         let unread = extension::<Arc<Account>>(&request)?.charge(0);
-        let (rights, wanted) = open(request, |wanted| format!("from height {}", wanted.from_height))?;
+        let (rights, mut wanted) = (extension(&request)?, request.into_inner());
+        wanted.from_height = self.start(&rights, wanted.from_height, wanted.since_ms).await?;
         // The task ends when the client disconnects or the server shuts down.
         tokio::spawn(async move {
             tokio::select! {
@@ -209,6 +221,24 @@ impl pb::node_server::Node for Service {
 
     async fn agent_events(&self, request: Request<pb::AgentRequest>) -> RpcResult<Self::AgentEventsStream> {
         self.rounds(request, Mode::Follow).await
+    }
+
+    async fn search(&self, request: Request<pb::SearchRequest>) -> RpcResult<pb::SearchReply> {
+        let page = search::find(&self.reads, &extension(&request)?, request.into_inner()).await?;
+        Ok(Response::new(page.into()))
+    }
+
+    async fn top(&self, request: Request<pb::TopRequest>) -> RpcResult<pb::TopReply> {
+        let top = search::top(&self.reads, &extension(&request)?, request.into_inner()).await?;
+        Ok(Response::new(top.into()))
+    }
+
+    async fn rule_history(
+        &self,
+        request: Request<pb::RuleHistoryRequest>,
+    ) -> RpcResult<pb::RuleHistoryReply> {
+        let page = search::rules::history(&self.reads, &extension(&request)?, request.into_inner()).await?;
+        Ok(Response::new(page.into()))
     }
 
     async fn item(&self, request: Request<pb::ItemRequest>) -> RpcResult<pb::ItemReply> {

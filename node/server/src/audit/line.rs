@@ -1,8 +1,10 @@
 //! The format of a line of the audit log.
 
+use cybermesh_api::json::AuditFields;
 use cybermesh_proto::Digest;
+use cybermesh_proto::audit::AuditLeaf;
 use cybermesh_proto::merkle::Frontier;
-use cybermesh_service::time::ms_from_rfc3339;
+use cybermesh_service::time::{ms_from_rfc3339, utc_from_ms};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -17,7 +19,7 @@ const FIXED_BYTES_MAX: u64 = 400;
 /// The `previous` hash of line 0.
 pub(super) const INITIAL_HASH: Digest = Digest::ZERO;
 
-/// The content of a line. The commands also show the leaves of the chain's audit log in this form.
+/// The content of a line. The leaves of the chain's audit log are also shown in this form.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]
 #[schema(as = AuditLine)]
 pub struct Record {
@@ -54,6 +56,26 @@ impl Record {
     pub const OK: &str = "ok";
     /// The reason of a line that counts the entries beyond a principal's budget.
     pub(super) const SUMMARY: &str = "summary beyond the budget";
+
+    /// Describes a leaf of the chain's audit log.
+    #[must_use]
+    pub fn of_leaf(index: u64, leaf: &AuditLeaf) -> Self {
+        let AuditFields { kind, method, object, reason, principal, tenant } = AuditFields::of(&leaf.entry);
+        Self {
+            index,
+            at: utc_from_ms(leaf.time_us.get() / 1000),
+            result: Self::OK.into(),
+            height: leaf.height.get(),
+            count: 1,
+            kind,
+            method,
+            object,
+            reason,
+            principal,
+            tenant,
+            ..Self::default()
+        }
+    }
 
     /// Returns an upper bound of the size of this record's line.
     pub(super) fn bytes(&self) -> u64 {
@@ -146,8 +168,6 @@ pub(super) fn printable(text: String) -> String {
 
 #[cfg(test)]
 mod tests {
-    use cybermesh_service::time::utc_from_ms;
-
     use super::*;
 
     #[test]

@@ -1,9 +1,9 @@
 //! The `cybermesh_bus_…` metrics.
 
 use cybermesh_ingest::kafka::InboundStats;
-use prometheus::{IntGauge, Registry};
+use prometheus::{IntCounter, IntGauge, Registry};
 
-/// The gauges of both bus threads. The help texts in [`Self::new`] describe them.
+/// The metrics of both bus threads. The help texts in [`Self::new`] describe them.
 #[derive(Clone)]
 pub(super) struct Metrics {
     lag: IntGauge,
@@ -13,15 +13,21 @@ pub(super) struct Metrics {
     pub(super) term: IntGauge,
     pub(super) is_publisher: IntGauge,
     pub(super) unpublished: IntGauge,
+    pub(super) due: IntCounter,
+    pub(super) late: IntCounter,
     pub(super) topic_problems: IntGauge,
 }
 
 impl Metrics {
-    /// Creates and registers the gauges.
+    /// Creates and registers the metrics.
     pub(super) fn new(registry: &Registry) -> Result<Self, prometheus::Error> {
         let gauge = |name: &str, help: &str| {
             let gauge = IntGauge::new(format!("cybermesh_bus_{name}"), help)?;
             registry.register(Box::new(gauge.clone())).map(|()| gauge)
+        };
+        let counter = |name: &str, help: &str| {
+            let counter = IntCounter::new(format!("cybermesh_bus_{name}"), help)?;
+            registry.register(Box::new(counter.clone())).map(|()| counter)
         };
         Ok(Self {
             lag: gauge("source_lag", "Records of ai.* that are not final for this node")?,
@@ -33,6 +39,11 @@ impl Metrics {
             unpublished: gauge(
                 "unpublished_records",
                 "Decided records that this node has not seen on control.*",
+            )?,
+            due: counter("due_records_total", "Records whose certificate is more than 2 s old")?,
+            late: counter(
+                "late_records_total",
+                "Records that were not on control.* 2 s after their certificate",
             )?,
             topic_problems: gauge(
                 "topic_problems",

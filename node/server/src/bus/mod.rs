@@ -16,6 +16,7 @@
 #![deny(clippy::arithmetic_side_effects, clippy::indexing_slicing)]
 
 mod dead_letters;
+mod deadline;
 pub mod dlq_entry;
 mod inbound;
 mod membership;

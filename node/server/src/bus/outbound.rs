@@ -4,9 +4,11 @@
 //! The thread builds records from the node's stores, and only for certified heights. The follower's
 //! checkpoints are stored with the next block, so verification resumes there after a restart.
 
+use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::PoisonError;
+use std::time::Instant;
 
 use cybermesh_executor::chain::EPOCHS;
 use cybermesh_executor::rows::{Confirmed, ConfirmedEnd, Publisher, Space, keys, read};
@@ -17,13 +19,15 @@ use cybermesh_proto::consensus::{EpochChange, OutboxHeads};
 use cybermesh_proto::keys::Algorithm;
 use cybermesh_proto::wire::{List, decode_canonical, encode_canonical};
 use cybermesh_proto::{Count, Epoch, Height, ValidatorIndex};
+use cybermesh_service::traces;
 use cybermesh_state::{StateError, StateReader};
 use cybermesh_verify::{CheckedRecord, LightClient, Partition, RecordVerifier};
 use tokio::time::timeout;
 
+use super::deadline::Deadlines;
 use super::membership::{Membership, Substitution};
 use super::metrics::set;
-use super::outbox::{StoredOutbox, height_of_commit};
+use super::outbox::{Samplers, StoredOutbox, height_of_commit};
 use super::reports::Reporter;
 use super::{Bus, now_us, outbound_topics, position_key, store_error};
 use crate::chain::{CertifiedView, ReadError};
@@ -48,6 +52,8 @@ pub(super) fn run(bus: Bus) -> Result<(), StoreReadError> {
     let mut heads = OutboxHeads(List::default());
     let (mut term, mut publisher) = (Term::default(), None);
     let mut substitution = Substitution::default();
+    let mut deadlines = Deadlines::default();
+    let sampler = traces::sampler().map(Samplers::new).map(RefCell::new);
     let mut certified = bus.engine.certified.clone();
     while !bus.is_stopped() {
         certified.mark_unchanged();
@@ -66,17 +72,22 @@ pub(super) fn run(bus: Bus) -> Result<(), StoreReadError> {
             term = newest;
             set(&bus.metrics.term, term.number);
             heads = read_heads(&view).map_err(store_error)?;
+            deadlines.on_certified(Instant::now(), heads.clone());
             let confirmed = confirmed(&bus, &view).map_err(store_error)?;
             confirmed.into_iter().for_each(|(one, end)| relay.follower().on_confirmed(one, end.seq));
         }
-        set(&bus.metrics.unpublished, count_unpublished(&heads, &relay.follower().last_seqs()));
+        let last_seqs = relay.follower().last_seqs();
+        set(&bus.metrics.unpublished, count_unpublished(&heads, &last_seqs));
+        let (due, late) = deadlines.judge(Instant::now(), &last_seqs);
+        bus.metrics.due.inc_by(due);
+        bus.metrics.late.inc_by(late);
         for (source, until) in bus.source_gaps.lock().unwrap_or_else(PoisonError::into_inner).drain(..) {
             relay.follower().lost(source, until);
         }
         reports.step(relay.follower(), &view, &membership, term.number, &bus.keys)?;
         let now_ms = now_us() / 1000;
         let published = Epoch::new(relay.follower().records().last(bus.topics.epochs()).unwrap_or(0));
-        let outbox = StoredOutbox { view, topics: &bus.topics, published };
+        let outbox = StoredOutbox { view, topics: &bus.topics, published, sampler: sampler.as_ref() };
         let has_turn = membership.retirement.is_some_and(|retirement| retirement.has_turn(published, now_ms));
         let is_due = publisher.is_some_and(|one| membership.is_substitute(one, &bus.engine.status.borrow()));
         let is_substitute = publisher.is_some() && substitution.step(term.number, is_due, now_ms);

@@ -2,6 +2,9 @@
 //!
 //! A node can build the records of the certified heights above its oldest block, and all epoch changes.
 
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+
 use cybermesh_consensus::retention::partition_point;
 use cybermesh_executor::outbound;
 use cybermesh_ingest::relay::{OutboundRecord, OutboxReader, StoreReadError};
@@ -9,11 +12,38 @@ use cybermesh_proto::commits::CommitsRecord;
 use cybermesh_proto::consensus::{Decision, EpochChange};
 use cybermesh_proto::wire::{decode_canonical, encode_canonical};
 use cybermesh_proto::{Epoch, Height};
+use cybermesh_service::traces::{Sampler, Stage};
 use cybermesh_state::{StateError, StateReader};
 use cybermesh_verify::{Partition, Topics};
 
 use super::store_error;
 use crate::chain::{CertifiedView, ReadError, missing_data};
+
+/// The publisher keeps the samplers of 1,024 heights, as far as it runs ahead of the bus.
+const SAMPLERS_MAX: usize = 1024;
+
+/// The sampler after each recent height. After a failed send, the publisher builds heights again, and their events must
+/// not count twice against the limit of traces.
+pub(super) struct Samplers<S = Sampler> {
+    fresh: S,
+    after: BTreeMap<Height, S>,
+}
+
+impl<S: Clone> Samplers<S> {
+    pub(super) const fn new(fresh: S) -> Self {
+        Self { fresh, after: BTreeMap::new() }
+    }
+
+    /// Returns a sampler for `height` that has counted only the heights below it.
+    fn at(&mut self, height: Height) -> &mut S {
+        drop(self.after.split_off(&height));
+        let sampler = self.after.values().next_back().unwrap_or(&self.fresh).clone();
+        if self.after.len() >= SAMPLERS_MAX {
+            self.after.pop_first();
+        }
+        self.after.entry(height).or_insert(sampler)
+    }
+}
 
 /// The outbox as of the newest certified height.
 pub(super) struct StoredOutbox<'a> {
@@ -21,6 +51,8 @@ pub(super) struct StoredOutbox<'a> {
     pub(super) topics: &'a Topics,
     /// The newest epoch that this node has seen on the bus.
     pub(super) published: Epoch,
+    /// Chooses the records that carry a `traceparent`, if tracing is on.
+    pub(super) sampler: Option<&'a RefCell<Samplers>>,
 }
 
 impl OutboxReader for StoredOutbox<'_> {
@@ -65,11 +97,19 @@ impl StoredOutbox<'_> {
         let partition = self.topics.commits();
         let seq = partition.head(&heads);
         let leaves = self.view.outbound(height, decision.time_us.get() / 1000)?;
+        let traces = self.sampler.map(|sampler| {
+            sampler
+                .borrow_mut()
+                .at(height)
+                .sample_records(&decision, leaves.iter().map(|record| &record.leaf))
+        });
+        let mut traces = traces.into_iter().flatten();
         let value = encode_canonical(&CommitsRecord { decision, decision_proof, heads });
-        records.push(OutboundRecord { partition, seq, key: Vec::new(), value });
+        records.push(OutboundRecord { partition, seq, key: Vec::new(), value, traceparent: None });
         records.extend(leaves.into_iter().map(|one| {
             let partition = Partition { topic: one.topic, number: one.leaf.partition };
-            OutboundRecord { partition, seq: one.leaf.seq, key: one.leaf.key, value: one.record }
+            let traceparent = traces.next().flatten().map(|trace| trace.traceparent(Stage::Record, ""));
+            OutboundRecord { partition, seq: one.leaf.seq, key: one.leaf.key, value: one.record, traceparent }
         }));
         records.extend(last);
         Ok(records)
@@ -84,6 +124,7 @@ impl StoredOutbox<'_> {
             seq: epoch.next().get(),
             key: Vec::new(),
             value,
+            traceparent: None,
         })
     }
 
@@ -161,6 +202,15 @@ mod tests {
     use cybermesh_state::{Horizon, InstanceId, MemoryBudget, Owner, StateStore};
 
     use super::*;
+
+    #[test]
+    fn rebuilt_height_is_counted_once() {
+        let mut samplers = Samplers::new(Vec::new());
+        for height in [1, 2, 4, 2, 4, 4] {
+            samplers.at(Height::new(height)).push(height);
+        }
+        assert_eq!(*samplers.at(Height::new(5)), [1, 2, 4]);
+    }
 
     #[test]
     fn decision_outlives_the_heads_of_its_height() {

@@ -160,7 +160,8 @@ settings! {
     admin: Admin {
         /// The listen address for `/metrics`, `/livez` and `/readyz`.
         listen: SocketAddr = "127.0.0.1:7403";
-        /// The IP addresses and prefixes that may connect to this port. Without a list, all may.
+        /// The IP addresses and prefixes that may connect to this port. Without a list, all may,
+        /// and a port outside loopback serves no metric with the label `tenant`.
         /// `cybermesh health` needs the node's own address.
         allowed_ips: AllowedIps = "";
     }

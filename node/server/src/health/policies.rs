@@ -1,6 +1,6 @@
 //! Turns the chain's rows about policies and quotas into metrics, for the alerts `RulesHeldBack` and `QuotaNearlyUsed`.
 //!
-//! All nodes show the same numbers. The bounds of policies limit the labels, and no label names a producer.
+//! All nodes show the same numbers. Only the tenants of [`TenantLabels`] have series, and no label names a producer.
 
 use std::collections::BTreeMap;
 use std::sync::OnceLock;
@@ -14,6 +14,7 @@ use prometheus::{IntCounter, IntGauge, IntGaugeVec, Opts, Registry};
 
 use super::memory::for_each_row;
 use super::sample::{HELD_BACK, QUOTA_USED};
+use crate::telemetry::{OTHER, TenantLabels};
 
 /// The metrics.
 pub(super) struct Gauges {
@@ -32,17 +33,28 @@ pub(super) struct Rows {
     policies: BTreeMap<PolicyId, Revision>,
     activity: Vec<(String, Activity)>,
     usage: Vec<(String, Usage)>,
+    labels: TenantLabels,
 }
 
 impl Rows {
     pub(super) fn read(version: &Version) -> Result<Self, ViewError> {
-        let mut rows = Self::default();
+        let mut rows = Self { labels: TenantLabels::of(version), ..Self::default() };
         for_each_row(version, |_, row: Policies| {
             rows.policies.extend(row.current.into_iter().map(|found| (found.policy.id.clone(), found)));
         })?;
         for_each_row(version, |tenant, row| rows.activity.push((tenant.into(), row)))?;
         for_each_row(version, |tenant, row| rows.usage.push((tenant.into(), row)))?;
         Ok(rows)
+    }
+
+    /// Raises a gauge to at least this value, and returns the value. The first label is the tenant.
+    fn raise(&self, list: &IntGaugeVec, labels: [&str; 3], value: u64) -> i64 {
+        let value = i64::try_from(value).unwrap_or(i64::MAX);
+        if self.labels.get(labels[0]) != OTHER {
+            let gauge = list.with_label_values(&labels);
+            gauge.set(gauge.get().max(value));
+        }
+        value
     }
 }
 
@@ -82,11 +94,11 @@ impl Gauges {
             for (result, count) in
                 [("made", blocks), ("late", late), ("too_wide", too_wide), ("too_many", too_many)]
             {
-                raise(&self.rules, [tenant, &policy, result], count);
+                rows.raise(&self.rules, [tenant, &policy, result], count);
             }
             let matched = current.filter(|revision| revision.number == activity.revision);
             for (rule, count) in matched.iter().flat_map(|found| &found.policy.rules).zip(&activity.matches) {
-                raise(&self.matches, [tenant, &policy, rule.name.as_str()], *count);
+                rows.raise(&self.matches, [tenant, &policy, rule.name.as_str()], *count);
             }
         }
         let since_start = held_back.saturating_sub(*self.held_back_before.get_or_init(|| held_back));
@@ -105,18 +117,11 @@ impl Gauges {
                 let Some(meter) = meter.filter(|meter| Some(meter.rate) == rate) else { continue };
                 let (_, percent) = meter.recent(now_ms);
                 let (policy, number) = (account.policy.to_string(), (position + 1).to_string());
-                highest = highest.max(raise(&self.usage, [tenant, &policy, &number], percent));
+                highest = highest.max(rows.raise(&self.usage, [tenant, &policy, &number], percent));
             }
         }
         highest
     }
-}
-
-/// Raises a gauge to at least this value, and returns its value.
-fn raise(list: &IntGaugeVec, labels: [&str; 3], value: u64) -> i64 {
-    let gauge = list.with_label_values(&labels);
-    gauge.set(gauge.get().max(i64::try_from(value).unwrap_or(i64::MAX)));
-    gauge.get()
 }
 
 #[cfg(test)]

@@ -22,8 +22,8 @@ use cybermesh_net::{EventReceiver, NetworkHandle};
 use cybermesh_proto::Code;
 use cybermesh_proto::keys::Algorithm;
 use cybermesh_proto::network::NetworkEvent;
-use cybermesh_service::SetupError;
 use cybermesh_service::listen::ApiSettings;
+use cybermesh_service::{SetupError, traces};
 use cybermesh_state::StateError;
 use futures::{FutureExt as _, TryFutureExt as _};
 use prometheus::Registry;
@@ -47,6 +47,7 @@ use crate::bus::Bus;
 use crate::health::home::{HomeChecks, OPEN_FILES_MIN};
 use crate::health::{Monitor, sampler};
 use crate::home::{FIRST_CHANGES, Home, LockedData, Stores, Unusable};
+use crate::telemetry;
 
 /// A node that cannot open its stores on a full disk tries again at most every 5 s.
 const REOPEN_AFTER: Duration = Duration::from_secs(5);
@@ -91,6 +92,7 @@ pub async fn start(
     cybermesh_service::logs::start(&home.config.log.level, home.config.log.format)?;
     let recorder = Recorder::default();
     let registry = Registry::new();
+    traces::start(&[("service.name", "cybermesh-node"), ("service.instance.id", &home.name())], &registry)?;
     let listeners = bind_apis(&home, &recorder, &registry).await?;
     let admin_listener = admin::bind(home.config.admin.listen).await?;
     let admin_filter = AddressFilter::new("admin.listen", &home.config.admin.allowed_ips, &registry);
@@ -270,7 +272,10 @@ impl RunningNode {
         registry: &Registry,
         monitor: &Monitor,
     ) -> Result<(), SetupError> {
-        let Some(engine) = self.engine.as_ref().map(Engine::handle) else { return Ok(()) };
+        let Some(engine) = &self.engine else { return Ok(()) };
+        let reporting = telemetry::start(engine, registry, self.stop.subscribe());
+        self.tasks.spawn(reporting.map_err(|error| unregistered(&error))?);
+        let engine = engine.handle();
         let memory = StoresMemory::new(engine).and_then(|memory| registry.register(Box::new(memory)));
         memory.map_err(|error| unregistered(&error))?;
         let counting = sampler::count_rows(&engine.state, registry, self.stop.subscribe());
@@ -414,6 +419,7 @@ impl RunningNode {
         if tokio::task::spawn_blocking(move || engine.stop()).await.is_err() {
             tracing::error!(event = "engine_panicked");
         }
+        drop(tokio::task::spawn_blocking(traces::flush).await);
     }
 }
 

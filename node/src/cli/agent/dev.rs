@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use cybermesh_agent::{Ticket, TicketInfo, enrol};
-use cybermesh_client::{Cluster, Endpoint};
+use cybermesh_client::Endpoint;
 use cybermesh_keys::{KeyRole, Signer as _};
 use cybermesh_proto::genesis::TrustedGenesis;
 use cybermesh_proto::keys::Algorithm;
@@ -49,15 +49,8 @@ pub(in crate::cli) fn first_ticket(
 
 /// Applies the first changes of a running cluster, and enrols the agent `acme/dev`.
 pub(in crate::cli) async fn prepare(local: &LocalCluster) -> Result<(), Failure> {
-    let nodes = local.endpoints().nodes;
-    let (ticket, issue) = first_ticket(&local.folder, &local.genesis, &nodes, None)?;
-    let cluster = Cluster {
-        chain: local.chain,
-        folder: local.folder.clone(),
-        nodes,
-        brokers: Vec::new(),
-        channels: local.channels.clone(),
-    };
+    let cluster = local.to_cluster();
+    let (ticket, issue) = first_ticket(&local.folder, &local.genesis, &cluster.nodes, None)?;
     let open = KeyProtection::Unencrypted;
     let administrators = open_all(&local.administrators, &open)?;
     let (service, _) =

@@ -6,11 +6,12 @@ use std::path::{Path, PathBuf};
 use clap::{Args, ValueEnum};
 use cybermesh_server::audit::Record;
 use cybermesh_service::{Failure, files};
-use serde_json::{Value, json};
+use serde_json::json;
 
 use super::ocsf;
 use super::sources::Selection;
 use crate::cli::output::{Answer, plural};
+use crate::cli::table::csv_cell;
 
 /// The columns of a CSV file, which are also the fields of a JSON line.
 const COLUMNS: [&str; 14] = [
@@ -99,16 +100,10 @@ fn line(format: Format, log: &str, record: &Record) -> String {
     }
 }
 
-/// Quotes a text. An apostrophe defuses a text that a spreadsheet would run as a formula, because clients choose texts.
-fn csv_cell(value: &Value) -> String {
-    let Some(text) = value.as_str() else { return value.to_string() };
-    let is_formula =
-        text.trim_start().starts_with(['=', '+', '-', '@']) || text.starts_with(['\t', '\r', '\n']);
-    format!("\"{}{}\"", if is_formula { "'" } else { "" }, text.replace('"', "\"\""))
-}
-
 #[cfg(test)]
 mod tests {
+    use serde_json::Value;
+
     use super::*;
 
     #[test]
@@ -123,7 +118,7 @@ mod tests {
         };
         let expected = concat!(
             r#""node-1",7,"","","","","'=cmd|' /C calc'!A0","","a,""b"""#,
-            "\n",
+            "\u{fffd}",
             r#"c","","","' @SUM(1)",0,2"#,
             "\r\n"
         );

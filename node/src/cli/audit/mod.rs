@@ -3,7 +3,6 @@
 //! Every command names each log that it could not read in full, and then exits with an error code.
 
 mod export;
-mod leaves;
 mod notes;
 mod ocsf;
 mod sources;
@@ -16,9 +15,8 @@ use cybermesh_server::audit::Record;
 use cybermesh_service::Failure;
 
 use super::output::{Answer, plural};
-use leaves::CHAIN;
 use notes::plain;
-use sources::Selection;
+use sources::{CHAIN, Selection};
 
 #[derive(Subcommand)]
 pub(super) enum Command {

@@ -19,13 +19,14 @@ use cybermesh_service::{Exit, Failure};
 use futures::future::join_all;
 use tokio::time::timeout;
 
-use super::leaves::{self, CHAIN};
 use super::notes::Notes;
 use crate::cli::access::auth::parse_key_name;
 use crate::cli::node_home::NodeHome;
 use crate::cli::nodes::NodeArgs;
 use crate::cli::rows::require_audit;
 
+/// The name of the chain's audit log among the logs of the nodes.
+pub(super) const CHAIN: &str = "(chain)";
 /// A command waits 10 minutes in all for the pages of one node, because a lying node can invent lines without end.
 const WAIT_MAX: Duration = Duration::from_secs(600);
 /// A node must serve 64 KiB for each page. An honest page has 256 KiB, unless it ends a file of at least 1 MiB.
@@ -78,7 +79,7 @@ impl Selection {
                 Some(home) => vec![NodeLog::in_home(home)?],
                 None => {
                     let mut nodes = connect(&self.nodes, &mut notes).await?;
-                    let leaf = |index: u64, leaf: &AuditLeaf| visit(CHAIN, leaves::record(index, leaf));
+                    let leaf = |index: u64, leaf: &AuditLeaf| visit(CHAIN, Record::of_leaf(index, leaf));
                     read_chain(&mut nodes, self.since, &mut notes, leaf).await?;
                     nodes.into_iter().map(NodeLog::of).collect()
                 }

@@ -23,7 +23,7 @@ use cybermesh_proto::event::SignedEvent;
 use cybermesh_server::bus::dlq_entry::{DlqEntry, INBOUND_DLQ_TOPICS};
 use cybermesh_service::Failure;
 use cybermesh_service::process::block_on;
-use cybermesh_service::time::{now_ms, utc_from_ms};
+use cybermesh_service::time::{duration_ms, now_ms, utc_from_ms};
 
 pub(super) use entry::find_by_event;
 pub(super) use show::describe;
@@ -88,7 +88,7 @@ enum Status {
 #[derive(Args)]
 pub(super) struct Purge {
     /// Delete dead letters older than this age, such as 30m, 12h or 7d.
-    #[arg(long, value_name = "AGE", value_parser = age_ms)]
+    #[arg(long, value_name = "AGE", value_parser = duration_ms)]
     older_than: u64,
     #[command(flatten)]
     brokers: BrokerArgs,
@@ -188,13 +188,4 @@ fn purge_old(arguments: &Purge) -> Result<Answer, Failure> {
     let topics = INBOUND_DLQ_TOPICS.map(str::to_owned);
     let count = block_on(async { Ok(purge(&connection, &topics, before).await?) })?;
     Ok(Answer::new(format!("deleted {} older than {}", plural(count, "dead letter"), utc_from_ms(before))))
-}
-
-fn age_ms(text: &str) -> Result<u64, String> {
-    let units = [("m", 60_000), ("h", 3_600_000), ("d", 86_400_000)];
-    let age = units.into_iter().find_map(|(unit, ms)| {
-        let number: u64 = text.strip_suffix(unit)?.parse().ok()?;
-        number.checked_mul(ms)
-    });
-    age.ok_or_else(|| "write a number with the unit m, h or d, such as 12h".to_owned())
 }

@@ -22,8 +22,9 @@ use cybermesh_service::{Exit, Failure};
 use super::sources::SourceArgs;
 use crate::cli::first_changes::{ALL_PRESETS, named_policies};
 use crate::cli::nodes::NodeArgs;
-use crate::cli::output::{Answer, plural};
+use crate::cli::output::{Answer, plural, severity_name};
 use crate::cli::policy::enabled_policies;
+use crate::cli::rows::format_bp;
 
 /// A terminal gets one line of progress in 2 s.
 const PROGRESS_PERIOD: Duration = Duration::from_secs(2);
@@ -162,8 +163,8 @@ fn with_event(answer: Answer, event: Event) -> Answer {
         .field("title", event.title)
         .field("labels", labels.join(" "))
         .field("device", event.device_id)
-        .field_as("severity", event.severity_id.to_string(), event.severity_id)
-        .field_as("confidence", format!("{} of 10000", event.confidence_bp), event.confidence_bp)
+        .field_as("severity", severity_name(event.severity_id), event.severity_id)
+        .field_as("confidence", format_bp(event.confidence_bp), event.confidence_bp)
         .field_as("layer", event.layer.to_string(), event.layer)
         .field_as("clearance", event.clearance.to_string(), event.clearance)
         .field_as("created at", utc_from_ms(event.created_at_ms), event.created_at_ms)

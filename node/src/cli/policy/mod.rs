@@ -17,7 +17,7 @@ use cybermesh_service::process::block_on;
 use super::output::{Answer, Format};
 
 pub(super) use file::{parse_policy, tested_policy};
-pub(super) use proven::enabled_policies;
+pub(super) use proven::{Proven, enabled_policies};
 
 #[derive(Subcommand)]
 pub(super) enum Command {

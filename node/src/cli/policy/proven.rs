@@ -25,18 +25,18 @@ pub(in crate::cli) struct Tenants {
 }
 
 /// The policies that a command covers.
-pub(super) struct Proven {
-    pub(super) decision: Decision,
+pub(in crate::cli) struct Proven {
+    pub(in crate::cli) decision: Decision,
     /// The covered tenants, without `*`.
-    pub(super) tenants: Vec<String>,
+    pub(in crate::cli) tenants: Vec<String>,
     pub(super) has_every_tenant: bool,
     /// The row of `*` and of each covered tenant.
-    pub(super) rows: BTreeMap<String, Policies>,
+    pub(in crate::cli) rows: BTreeMap<String, Policies>,
 }
 
 impl Proven {
     /// Reads the policies of one tenant or of all readable ones, and lets `more` read further rows at that height.
-    pub(super) async fn query<T>(
+    pub(in crate::cli) async fn query<T>(
         cluster: &Cluster,
         tenant: Option<&str>,
         more: impl AsyncFn(&mut Client, Self) -> Result<T, Failure>,

@@ -20,6 +20,7 @@ use prost::Message as _;
 use super::{GENESIS_FILE, for_each_record, open_genesis, segments, show_progress};
 use crate::cli::outcome::identity;
 use crate::cli::output::{Answer, plural};
+use crate::cli::rule_rows::with_percent;
 
 #[derive(Args)]
 pub(in crate::cli) struct Records {
@@ -138,7 +139,8 @@ fn rule_row(value: &[u8], subject: &str, height: Height) -> Option<Vec<String>> 
     }
     let what = format!("{} {} {}", rule.action?, rule.kind, rule.value);
     let how = if change.lifted { "lifted" } else { "made" };
-    Some(vec![height.to_string(), how.into(), what, rule.scope, utc_from_ms(rule.expires_at_ms), rule.reason])
+    let reason = with_percent(&rule.reason);
+    Some(vec![height.to_string(), how.into(), what, rule.scope, utc_from_ms(rule.expires_at_ms), reason])
 }
 
 fn with_outcome(answer: Answer, id: ItemId, found: Option<(Code, Height)>) -> Answer {
@@ -200,7 +202,7 @@ fn answer(report: &Report, arguments: &Records) -> Answer {
 
 fn row(finding: &Defect) -> Vec<String> {
     let Defect { topic, partition, offset, number, refusal } = finding;
-    let or_dash = |number: &Option<u64>| number.map_or_else(|| "-".into(), |number| number.to_string());
+    let or_dash = |number: &Option<u64>| number.map_or_else(|| "–".into(), |number| number.to_string());
     let code = refusal.code.name().into();
     let note = refusal.note.to_string();
     vec![topic.clone(), partition.to_string(), or_dash(offset), or_dash(number), code, note]

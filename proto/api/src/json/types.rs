@@ -232,7 +232,4 @@ pub struct ProblemDocument {
     pub code: &'static str,
     pub number: u16,
     pub remedy: &'static str,
-    /// The tenants to choose from, if a request for a score has to name one.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub tenants: Vec<String>,
 }

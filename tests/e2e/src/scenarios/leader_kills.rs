@@ -68,7 +68,7 @@ async fn measure(cluster: &mut TestCluster, kills: u64) -> Result<Pauses, TestEr
 async fn longest_pause(cluster: &TestCluster, witness: usize) -> Result<Duration, TestError> {
     let gone = || TestError::Violation(format!("{} does not stream decisions", cluster.name(witness)));
     let mut client = cluster.local.client(witness).await.ok_or_else(gone)?;
-    let request = cybermesh_api::pb::DecisionsRequest { from_height: 0 };
+    let request = cybermesh_api::pb::DecisionsRequest { from_height: 0, since_ms: 0 };
     let mut decisions = client.raw().decisions(request).await.map_err(|_| gone())?.into_inner();
     let mut last = Instant::now();
     let mut longest = Duration::ZERO;

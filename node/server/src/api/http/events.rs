@@ -1,4 +1,4 @@
-//! HTTP handlers that submit an event, return its outcome, and search events by case or subject.
+//! HTTP handlers that submit an event and return its outcome.
 
 use std::sync::Arc;
 
@@ -9,14 +9,11 @@ use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use cybermesh_api::pb;
 use cybermesh_executor::chain::Topic;
-use cybermesh_executor::subject::Subject;
-use cybermesh_executor::tree::TreeView as _;
-use cybermesh_proto::access::Permission;
 use cybermesh_proto::consensus::ItemKind;
 use cybermesh_proto::message::pb::control::v1::{DeadLetter, PolicyRule};
 use cybermesh_proto::{Digest, Height};
 use cybermesh_service::problem::Problem;
-use cybermesh_state::{ItemPosition, Page, StateError, is_final};
+use cybermesh_state::{ItemPosition, is_final};
 use prost::Message as _;
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
@@ -28,12 +25,6 @@ use crate::api::reads::{ClientView, Cost};
 use crate::api::visibility::Audience;
 use crate::api::{items, needs};
 use crate::chain::ReadError;
-
-/// The maximum number of items per page.
-const PAGE_MAX: u32 = 100;
-/// A page ends early after 10,000 items that lie beyond the limits of the client's grants, which bounds the work for
-/// one request. A search never passes over the items of other tenants.
-const HIDDEN_MAX: usize = 10_000;
 
 /// The query parameters of an outcome lookup.
 #[derive(Deserialize, IntoParams)]
@@ -89,22 +80,6 @@ struct EventRecord {
     seq: u64,
     /// The same bytes as on Kafka, in base64.
     record: String,
-}
-
-/// A page of decided events, oldest first.
-#[derive(Serialize, ToSchema)]
-pub(super) struct EventPage {
-    as_of: SearchedHeight,
-    /// The oldest height whose events the node keeps.
-    oldest_items: u64,
-    events: Vec<ItemView>,
-    next: Option<String>,
-}
-
-/// The newest height that a search has covered.
-#[derive(Serialize, ToSchema)]
-struct SearchedHeight {
-    height: u64,
 }
 
 /// Returns the signed event in a request's body, which is JSON or the event itself.
@@ -229,146 +204,4 @@ fn records_of(view: &ClientView, position: ItemPosition, id: &Digest) -> Result<
         }
     }
     Ok(found)
-}
-
-/// The query parameters of an event search.
-#[derive(Deserialize, IntoParams)]
-#[into_params(parameter_in = Query)]
-#[serde(deny_unknown_fields)]
-pub(super) struct SearchQuery {
-    /// The ID of a case. A search names either a case, or a subject by `kind` and `value`.
-    correlation_id: Option<String>,
-    /// The kind of the subject, such as `ip`.
-    kind: Option<String>,
-    /// The value of the subject, such as `10.0.0.5`.
-    value: Option<String>,
-    /// The `next` value of the previous page.
-    #[param(pattern = "^[0-9]{1,19}-[0-9]{1,9}$")]
-    from: Option<String>,
-    /// The number of events, at most 100.
-    #[serde(default = "default_limit")]
-    limit: u32,
-}
-
-const fn default_limit() -> u32 {
-    PAGE_MAX
-}
-
-/// Returns the decided events of a case or a subject.
-#[utoipa::path(get, path = "/v1/events", params(SearchQuery), responses((status = OK, body = EventPage)))]
-pub(super) async fn search_events(
-    State(app): State<Arc<AppState>>,
-    Extension(rights): Extension<Rights>,
-    query: Result<Query<SearchQuery>, QueryRejection>,
-) -> Result<Json<EventPage>, Problem> {
-    let Query(params) = query?;
-    page(&app, &rights, params).await
-}
-
-/// Returns the timeline of a case.
-#[utoipa::path(
-    get, path = "/events/{correlation}",
-    params(("correlation" = String, Path), ("from" = Option<String>, Query), ("limit" = Option<u32>, Query)),
-    responses((status = OK, body = EventPage)),
-)]
-pub(super) async fn case_timeline(
-    State(app): State<Arc<AppState>>,
-    Extension(rights): Extension<Rights>,
-    path: Result<Path<String>, PathRejection>,
-    query: Result<Query<SearchQuery>, QueryRejection>,
-) -> Result<Json<EventPage>, Problem> {
-    let (Path(correlation), Query(params)) = (path?, query?);
-    page(&app, &rights, SearchQuery { correlation_id: Some(correlation), ..params }).await
-}
-
-async fn page(app: &AppState, rights: &Rights, params: SearchQuery) -> Result<Json<EventPage>, Problem> {
-    let bad_position =
-        || Problem::argument("from: expected <height>-<index>, as in `next` of the previous page");
-    let from =
-        params.from.as_deref().map(|text| parse_position(text).ok_or_else(bad_position)).transpose()?;
-    let limit = params.limit.clamp(1, PAGE_MAX) as usize;
-    let subject =
-        params.kind.as_ref().zip(params.value.as_ref()).map(|(kind, value)| normalize_subject(kind, value));
-    rights.set_object(match (&params.correlation_id, &subject) {
-        (Some(case), _) => format!("case {case}"),
-        (None, Some((kind, value))) => format!("{kind} {value}"),
-        (None, None) => String::new(),
-    });
-    let read = move |view: &ClientView| {
-        let state = &view.engine.state;
-        let step = PAGE_MAX as usize;
-        let (items, next) = match (&params.correlation_id, &subject) {
-            (Some(case), None) => {
-                collect(view, from, limit, |tenant, from| state.by_correlation_id(tenant, case, from, step))?
-            }
-            (None, Some((kind, value))) => {
-                collect(view, from, limit, |tenant, from| state.by_subject(tenant, kind, value, from, step))?
-            }
-            _ => return Ok(None),
-        };
-        let next = next.map(|position| format!("{}-{}", position.height, position.index));
-        let as_of = SearchedHeight { height: view.certified.height.get() };
-        Ok(Some(EventPage { as_of, oldest_items: state.oldest_journal().get(), events: items, next }))
-    };
-    let found = app.reads.run(rights, Cost::Rows, read).await?;
-    found.map(Json).ok_or_else(|| Problem::argument("specify either correlation_id, or both kind and value"))
-}
-
-/// Returns up to `limit` certified items of an index that the client may see, and the position of the next one.
-fn collect(
-    view: &ClientView,
-    mut from: Option<ItemPosition>,
-    limit: usize,
-    index: impl Fn(&str, Option<ItemPosition>) -> Result<Page, StateError>,
-) -> Result<(Vec<ItemView>, Option<ItemPosition>), ReadError> {
-    let mut items = Vec::new();
-    let mut hidden = 0;
-    let tenants = view.scopes(Permission::Events, view.engine.state.current().tree());
-    loop {
-        let page = merge(tenants.iter().map(|tenant| index(tenant, from)))?;
-        for position in page.positions {
-            if position.height > view.certified.height {
-                return Ok((items, None));
-            }
-            let leaf = view.item_at(position)?;
-            let is_visible = view.sees(&Audience::of_item(&leaf.item));
-            if hidden == HIDDEN_MAX || (is_visible && items.len() == limit) {
-                return Ok((items, Some(position)));
-            }
-            if is_visible {
-                items.push(views::item(position.height.get(), &leaf));
-            } else {
-                hidden += 1;
-            }
-        }
-        let Some(next) = page.next else { return Ok((items, None)) };
-        from = Some(next);
-    }
-}
-
-/// Merges one page of each tenant. The result ends at the first position at which any tenant continues.
-fn merge(pages: impl Iterator<Item = Result<Page, StateError>>) -> Result<Page, StateError> {
-    let mut merged = Page::default();
-    for page in pages {
-        let page = page?;
-        merged.positions.extend(page.positions);
-        merged.next = merged.next.into_iter().chain(page.next).min();
-    }
-    merged.positions.retain(|position| merged.next.is_none_or(|next| *position < next));
-    merged.positions.sort_unstable();
-    Ok(merged)
-}
-
-/// Returns a subject in the canonical form that the journal indexes. An invalid subject is returned
-/// unchanged.
-pub(super) fn normalize_subject(kind: &str, value: &str) -> (String, String) {
-    let unchanged = || (kind.to_owned(), value.to_owned());
-    Subject::parse(kind, value)
-        .map_or_else(unchanged, |one| (one.kind.as_str().into(), one.value.as_str().into()))
-}
-
-/// Parses a position of the form `<height>-<index>`.
-pub(super) fn parse_position(text: &str) -> Option<ItemPosition> {
-    let (height, index) = text.split_once('-')?;
-    Some(ItemPosition { height: Height::new(height.parse().ok()?), index: index.parse().ok()? })
 }

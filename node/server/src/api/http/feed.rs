@@ -14,11 +14,11 @@ use cybermesh_service::problem::Problem;
 use serde_json::{Value, json};
 use tokio::sync::OnceCell;
 
-use super::events::normalize_subject;
 use super::views::{self, base64};
 use crate::access::Rights;
 use crate::api::budget::{Account, Charge};
 use crate::api::reads::{Cost, ReadPool};
+use crate::api::search::filter::normalize_subject;
 use crate::api::visibility::Audience;
 use crate::chain::{CertifiedView, ProvenRecord, ReadError, decode_stored, missing_data};
 

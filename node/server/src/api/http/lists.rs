@@ -11,10 +11,8 @@ use cybermesh_executor::chain::Topic;
 use cybermesh_executor::rows::keys::{Bounds, Key};
 use cybermesh_executor::rows::{Cause, RuleRow, ScopeRow, Space, decode, keys};
 use cybermesh_executor::subject::Subject;
-use cybermesh_executor::tree::TreeView as _;
 use cybermesh_executor::view::View as _;
-use cybermesh_proto::access::{ALL_TENANTS, Label, Permission};
-use cybermesh_proto::scope::{is_scope, prefixes, tenant_of};
+use cybermesh_proto::scope::{prefixes, tenant_of};
 use cybermesh_proto::state_proof::{StateProof, scope_of};
 use cybermesh_proto::{Code, Digest, Refusal};
 use cybermesh_service::problem::Problem;
@@ -26,7 +24,7 @@ use super::AppState;
 use super::views::{self, AsOf, Json, Proof, base64, decode_or_problem};
 use crate::access::Rights;
 use crate::api::reads::{ClientView, Cost};
-use crate::api::rows::{self, ROWS_MAX};
+use crate::api::rows::{self, ROWS_MAX, check_scope, tenants};
 use crate::chain::ReadError;
 
 /// A page of a subject's rules searches at most 64 paths, each with up to 130 seeks.
@@ -163,7 +161,7 @@ struct ProvenRule {
 
 /// The policy rule that made a rule, or that proposed an approved rule.
 #[derive(Serialize, ToSchema)]
-struct RuleCause {
+pub(super) struct RuleCause {
     /// The tenant and the name, such as `acme/ssh`.
     policy: String,
     revision: u64,
@@ -248,38 +246,6 @@ pub(super) async fn rules(
     }))
 }
 
-/// Refuses a scope that is invalid, of an unknown tenant, or outside the client's grants.
-fn check_scope(view: &ClientView, version: &Version, scope: &str) -> Result<(), Refusal> {
-    if !is_scope(scope) {
-        return Err(Refusal::new(Code::ApiArgument, "invalid tenant or scope"));
-    }
-    let tenant = tenant_of(scope);
-    if tenant == ALL_TENANTS {
-        return Ok(());
-    }
-    view.rights.decide(&view.checked, Permission::Rules, Label::Tenant(tenant))?;
-    if !version.tree().has_tenant(tenant) {
-        return Err(rows::unknown_tenant(&keys::subtree(Space::Rules, tenant)));
-    }
-    Ok(())
-}
-
-/// Returns `*`, and the named tenant or else all tenants of the client.
-fn tenants(view: &ClientView, version: &Version, named: Option<&str>) -> Result<BTreeSet<String>, Refusal> {
-    let mut tenants = match named {
-        None => view.scopes(Permission::Rules, version.tree()),
-        Some(path) if path.contains('/') => {
-            return Err(Refusal::new(Code::ApiArgument, "tenant: invalid name; use `scope` for a path"));
-        }
-        Some(tenant) => {
-            check_scope(view, version, tenant)?;
-            [tenant.to_owned()].into()
-        }
-    };
-    tenants.insert(ALL_TENANTS.to_owned());
-    Ok(tenants)
-}
-
 fn ranges_of(scope: &str, subject: Option<&Subject>) -> Vec<Bounds> {
     match subject {
         Some(subject) => keys::matching_rules(scope, subject),
@@ -317,7 +283,7 @@ fn rule_ranges(
     Ok((ranges, None))
 }
 
-fn rule_view(rule: &RuleRow) -> Rule {
+pub(super) fn rule_view(rule: &RuleRow) -> Rule {
     Rule {
         kind: rule.subject.kind.as_str().into(),
         value: rule.subject.value.as_str().into(),
@@ -332,6 +298,6 @@ fn rule_view(rule: &RuleRow) -> Rule {
     }
 }
 
-fn cause_view(&Cause { ref policy, revision, ref rule, count, offence }: &Cause) -> RuleCause {
+pub(super) fn cause_view(&Cause { ref policy, revision, ref rule, count, offence }: &Cause) -> RuleCause {
     RuleCause { policy: policy.to_string(), revision, rule: rule.to_string(), count, offence }
 }

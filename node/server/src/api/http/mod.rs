@@ -24,6 +24,10 @@ mod health;
 mod jwks;
 mod lists;
 mod openapi;
+mod policies;
+mod producers;
+mod rule_history;
+mod search;
 mod server;
 mod state;
 mod stream;
@@ -116,12 +120,17 @@ fn operations() -> OpenApiRouter<Arc<AppState>> {
         .routes(routes!(chain::decision))
         .routes(routes!(chain::block))
         .routes(routes!(lists::rules))
+        .routes(routes!(rule_history::rule_history))
+        .routes(routes!(rule_history::top_blocks))
         .routes(routes!(lists::subtree))
         .routes(routes!(state::single_row))
         .routes(routes!(state::row))
-        .routes(routes!(events::submit_event, events::search_events))
+        .routes(routes!(events::submit_event, search::search_events))
         .routes(routes!(events::event))
-        .routes(routes!(events::case_timeline))
+        .routes(routes!(search::case_timeline))
+        .routes(routes!(search::top_events))
+        .routes(routes!(producers::producers))
+        .routes(routes!(policies::policies))
         .routes(routes!(audit::identity))
         .routes(routes!(audit::audit_lines))
         .routes(routes!(health::health))

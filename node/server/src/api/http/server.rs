@@ -52,7 +52,8 @@ pub async fn serve(
     let authorizer =
         Authorizer { protocol: Protocol::Http, access: listener.access().clone(), table: Arc::clone(&table) };
     let agents = listener.agent_feed(&engine);
-    let app = Arc::new(AppState::new(Arc::new(ReadPool::new(engine, fatal_error)), agents, node, shutdown));
+    let reads = Arc::new(ReadPool::new(engine, listener.searches(), fatal_error));
+    let app = Arc::new(AppState::new(reads, agents, node, shutdown));
     let router = routes(app, authorizer);
     let connections = listener.accept(table).filter_map(|connection| {
         let connection = connection.ok()?;

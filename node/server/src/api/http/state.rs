@@ -1,5 +1,6 @@
 //! HTTP handlers for named state rows.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -10,11 +11,11 @@ use cybermesh_executor::rows::{Conduct, EpochRow, KeyRow, Row, RowName, Space, S
 use cybermesh_executor::score::{ReviewStatus, ScoreRow};
 use cybermesh_executor::subject::Subject;
 use cybermesh_executor::tree::TreeView as _;
-use cybermesh_executor::view::View as _;
 use cybermesh_proto::access::{ALL_TENANTS, Label, Permission};
 use cybermesh_proto::state_proof::StateProof;
 use cybermesh_proto::{Code, Kid, Refusal};
 use cybermesh_service::problem::Problem;
+use cybermesh_service::time::now_ms;
 use cybermesh_state::store::Version;
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
@@ -37,7 +38,7 @@ pub(super) struct RowQuery {
     /// Whether the answer includes the proof.
     #[serde(default)]
     proof: bool,
-    /// The tenant of a score, or `*` for the joint score. The default is the only visible tenant that has a score.
+    /// The tenant of a score, or `*` for the joint score. The default is the visible tenant with the highest score.
     /// For a conduct or a stream, the default is the tenant of the key.
     tenant: Option<String>,
 }
@@ -51,6 +52,9 @@ pub(super) struct StateRow {
     /// The canonical value in base64.
     value: Option<String>,
     content: Option<RowContent>,
+    /// If several visible tenants have a score and the request names none: these tenants, highest score first.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    tenants: Vec<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     proof: Option<RowProof>,
 }
@@ -160,12 +164,13 @@ async fn read_row(
     let (height, has_tenant) = (params.height, params.tenant.is_some());
     let read = move |view: &ClientView| {
         let version = view.version(height)?;
+        let mut tenants = Vec::new();
         let row = match row {
             RowName::Subject(_, subject) if !has_tenant => {
-                match <[String; 1]>::try_from(default_scopes(view, &version, &subject)?) {
-                    Ok([scope]) => RowName::Subject(scope, subject),
-                    Err(scopes) => return Ok(Err(Problem::choose_tenant(scopes))),
-                }
+                tenants = scored_scopes(view, &version, &subject)?;
+                let own = view.checked.grants.find(Permission::Rules, Label::Common);
+                let own = own.map_or(ALL_TENANTS, |active| active.grant.tenant.as_str());
+                RowName::Subject(tenants.first().map_or(own, String::as_str).to_owned(), subject)
             }
             RowName::Conduct(_, kid) if !has_tenant => RowName::Conduct(tenant_of(&version, &kid)?, kid),
             RowName::Stream(_, kid, stream) if !has_tenant => {
@@ -174,15 +179,16 @@ async fn read_row(
             row => row,
         };
         view.rights.set_object(rows::describe(&row.key()));
-        Ok(Ok((view.row_in(&version, &row.key())?, row)))
+        Ok((view.row_in(&version, &row.key())?, row, tenants))
     };
-    let (reply, row) = app.reads.run(rights, Cost::Rows, read).await??;
+    let (reply, row, tenants) = app.reads.run(rights, Cost::Rows, read).await?;
     let found: StateProof = decode_or_problem(&reply.proof)?;
     Ok(Json(StateRow {
         as_of: AsOf::of(reply.decision.as_ref())?,
         key: base64(found.key.as_slice()),
         value: found.value.as_ref().map(|value| base64(value.as_slice())),
         content: found.value.as_ref().and_then(|value| describe(&row, value.as_slice())),
+        tenants: if tenants.len() > 1 { tenants } else { Vec::new() },
         proof: params.proof.then(|| views::row_proof(&reply)),
     }))
 }
@@ -193,22 +199,21 @@ fn tenant_of(version: &Version, kid: &Kid) -> Result<String, ReadError> {
 }
 
 /// Lists the scopes that a request without a tenant can mean: the joint score while findings are shared, or else the
-/// visible tenants with a score for the subject. Without any such score, the reply proves an absence.
-fn default_scopes(view: &ClientView, version: &Version, subject: &Subject) -> Result<Vec<String>, ReadError> {
+/// visible tenants with a score for the subject, highest score first.
+fn scored_scopes(view: &ClientView, version: &Version, subject: &Subject) -> Result<Vec<String>, ReadError> {
     let grants = &view.checked.grants;
     let parameters: Parameters = read(version, &keys::single(Space::Parameters))?.unwrap_or_default();
     if parameters.shared_findings != 0 && grants.allow(Permission::Rules, Label::Mixed) {
         return Ok(vec![ALL_TENANTS.into()]);
     }
-    let mut scopes = Vec::new();
+    let (mut scores, now_ms) = (Vec::new(), now_ms());
     for scope in view.scopes(Permission::Rules, version.tree()) {
-        if version.get(&keys::score(&scope, subject))?.is_some() {
-            scopes.push(scope);
+        if let Some(row) = read::<ScoreRow>(version, &keys::score(&scope, subject))? {
+            scores.push((Reverse(row.score(now_ms, parameters.half_life_ms)), scope));
         }
     }
-    let own =
-        grants.find(Permission::Rules, Label::Common).map_or(ALL_TENANTS, |one| one.grant.tenant.as_str());
-    Ok(if scopes.is_empty() { vec![own.into()] } else { scopes })
+    scores.sort();
+    Ok(scores.into_iter().map(|(_, scope)| scope).collect())
 }
 
 /// Renders a row as readable JSON, or returns `None` if this version cannot decode it.

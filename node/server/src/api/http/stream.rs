@@ -33,11 +33,12 @@ use tokio::time::{Instant, timeout};
 use utoipa::{IntoParams, ToSchema};
 
 use super::AppState;
-use super::events::{normalize_subject, parse_position};
 use super::feed::{EVENTS, FeedCursor, FeedEntry};
+use super::search::time_ms;
 use crate::access::{Grants, Rights};
 use crate::api::budget::Account;
-use crate::api::needs;
+use crate::api::search::filter::{normalize_subject, parse_position, severity_rank};
+use crate::api::{needs, search};
 
 /// An idle stream sends a comment every 15 s, because proxies close silent connections.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
@@ -47,9 +48,6 @@ const LAG_TIMEOUT: Duration = Duration::from_secs(30);
 const CHUNK_BYTES: usize = 256 * 1024;
 /// Chunks shrink to 16 KiB while the memory budget is nearly exhausted.
 const LOW_MEMORY_CHUNK_BYTES: usize = 16 * 1024;
-/// Severity 99 means "other". Filters rank it as severity 2 ("low"), which has the same default weight.
-const SEVERITY_OTHER: u32 = 99;
-const SEVERITY_LOW: u32 = 2;
 
 /// The query parameters of a stream: topic, filters and start position.
 #[derive(Clone, Default, Deserialize, IntoParams)]
@@ -74,6 +72,8 @@ pub(super) struct StreamQuery {
     /// The start without an ID: `tail`, or `start` for the oldest retained height.
     #[param(pattern = "^(tail|start)$")]
     from: Option<String>,
+    /// The start without an ID, as the time of a decision: ms since 1970, RFC 3339, or an age such as `2h`.
+    since: Option<String>,
     /// Whether messages carry their `record` or `proof`. The default is true.
     proof: Option<bool>,
     /// The `trace.user` to match, which only the token can set.
@@ -86,7 +86,7 @@ impl StreamQuery {
     pub(super) fn applies(path: &str, parameter: &str) -> bool {
         match parameter {
             "topic" => path == "/v1/records/stream",
-            "after" | "from" | "proof" => true,
+            "after" | "from" | "since" | "proof" => true,
             _ => path != "/v1/decisions/stream",
         }
     }
@@ -109,14 +109,13 @@ impl StreamQuery {
             return true;
         }
         let Some(event) = &entry.event else { return false };
-        let severity = if event.severity == SEVERITY_OTHER { SEVERITY_LOW } else { event.severity };
         let same =
             |params: &Option<String>, found: &String| params.as_ref().is_none_or(|entry| entry == found);
         same(&self.correlation, &event.correlation)
             && same(&self.user, &event.user)
             && same(&self.r#type, &event.r#type)
             && entity.is_none_or(|(kind, value)| kind == event.kind && value == event.value)
-            && self.severity.is_none_or(|least| severity >= least)
+            && self.severity.is_none_or(|least| severity_rank(event.severity) >= least)
     }
 }
 
@@ -151,7 +150,7 @@ pub(super) async fn stream_decisions(
     query: Result<Query<StreamQuery>, QueryRejection>,
 ) -> Result<Response, Problem> {
     let Query(params) = query?;
-    open(app.0, (rights, account), &headers, StreamQuery { topic: None, ..params }, "decision")
+    open(app.0, (rights, account), &headers, StreamQuery { topic: None, ..params }, "decision").await
 }
 
 /// Streams the decided events with their outcomes. `/events/stream` is another name of this path.
@@ -169,6 +168,7 @@ pub(super) async fn stream_events(
 ) -> Result<Response, Problem> {
     let Query(params) = query?;
     open(app.0, (rights, account), &headers, StreamQuery { topic: Some(EVENTS.into()), ..params }, "event")
+        .await
 }
 
 /// Streams the events whose `trace.user` is the user of the token.
@@ -194,7 +194,7 @@ pub(super) async fn stream_user_events(
         return Err(Problem::argument("this stream needs the token of a user"));
     };
     let params = StreamQuery { topic: Some(EVENTS.into()), user: Some(user.to_owned()), ..query?.0 };
-    open(app.0, (rights, account), &headers, params, "event")
+    open(app.0, (rights, account), &headers, params, "event").await
 }
 
 /// Streams the records of an outbound topic.
@@ -219,12 +219,12 @@ pub(super) async fn stream_records(
     rights.set_object(outbound::name(topic as u16).into());
     let rights = rights.with_needs(needs::of_topic(topic));
     let checked = rights.check().await?;
-    let opened = open(app.0, (rights.clone(), account), &headers, params, "record");
+    let opened = open(app.0, (rights.clone(), account), &headers, params, "record").await;
     rights.record_call(&checked)?;
     opened
 }
 
-fn open(
+async fn open(
     app: Arc<AppState>,
     (rights, account): (Rights, Arc<Account>),
     headers: &HeaderMap,
@@ -252,12 +252,15 @@ fn open(
     rights.set_object(filters.clone());
     let certified = app.reads.engine.certified.clone();
     let last = headers.get("last-event-id").map(|id| id.to_str().unwrap_or("-").to_owned());
-    let next = start_position(
-        &app,
-        certified.borrow().height,
-        last.or(params.after.clone()),
-        params.from.as_deref(),
-    )?;
+    let newest = certified.borrow().height;
+    let next = match (last.or(params.after.clone()), &params.from, &params.since) {
+        (_, Some(_), Some(_)) => return Err(Problem::argument("specify either `from` or `since`")),
+        (None, None, Some(since)) => {
+            let height = search::first_height(&app.reads, &rights, time_ms("since", Some(since))?).await?;
+            ItemPosition { height, index: 0 }
+        }
+        (after, from, _) => start_position(&app, newest, after, from.as_deref())?,
+    };
     // The position comes first, because the log cuts off the end of a long filter.
     rights.set_object(format!("from {}-{} {filters}", next.height, next.index).trim_end().to_owned());
     let shutdown = app.shutdown.clone();

@@ -64,7 +64,7 @@ impl IntoResponse for Binary {
 #[derive(Serialize, ToSchema)]
 pub(super) struct AsOf {
     pub(super) height: u64,
-    time_ms: u64,
+    pub(super) time_ms: u64,
 }
 
 impl AsOf {

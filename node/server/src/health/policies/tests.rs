@@ -27,6 +27,7 @@ fn rows(mode: Mode, rate: Rate) -> Rows {
         usage: vec![usage(90), usage(10)],
         activity: vec![("acme".into(), activity)],
         policies: [(policy.id.clone(), Policies::default().next(policy, mode))].into(),
+        labels: TenantLabels::new(["acme"]),
     }
 }
 
@@ -41,6 +42,16 @@ fn usage_is_that_of_the_busiest_producer_and_falls_with_time() {
     assert_eq!(used(rows(Mode::Enabled, RATE), 90_000), (45, 45));
     assert_eq!(used(rows(Mode::Disabled, RATE), 0), (0, 0));
     assert_eq!(used(rows(Mode::Enabled, Rate { amount: 500, ..RATE }), 0), (0, 0));
+}
+
+#[test]
+fn tenant_without_a_label_has_no_series_and_still_raises_the_alert() {
+    let registry = Registry::new();
+    let gauges = Gauges::new(&registry).unwrap();
+    gauges.set(&Rows { labels: TenantLabels::new(["globex"]), ..rows(Mode::Enabled, RATE) }, 0);
+    let names: Vec<_> = registry.gather().iter().map(|family| family.name().to_owned()).collect();
+    assert_eq!(names, [HELD_BACK, QUOTA_USED]);
+    assert_eq!(gauges.usage_max.get(), 90);
 }
 
 #[test]

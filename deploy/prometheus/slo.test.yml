@@ -1,0 +1,74 @@
+# promtool test rules deploy/prometheus/slo.test.yml
+# These tests span hours, so they have their own file with a longer interval.
+rule_files: [rules.yml]
+evaluation_interval: 30s
+tests:
+  - name: a tenth of slow decisions for half an hour raises a critical alert, which ends soon after its cause
+    interval: 1m
+    input_series:
+      - {series: 'cybermesh_engine_finality_seconds_count{node="node-1"}', values: 0+1000x120}
+      - {series: 'cybermesh_engine_finality_seconds_bucket{node="node-1", le="0.3"}', values: 0+1000x60 60800+800x29 85000+1000x29}
+      - {series: 'cybermesh_engine_finality_seconds_bucket{node="node-1", le="0.4"}', values: 0+1000x120}
+      - {series: 'cybermesh_engine_finality_seconds_count{node="node-2"}', values: 0+1000x120}
+      - {series: 'cybermesh_engine_finality_seconds_bucket{node="node-2", le="0.3"}', values: 0+1000x120}
+    alert_rule_test:
+      - {eval_time: 68m, alertname: ErrorBudgetBurnsFast, exp_alerts: []}
+      - eval_time: 75m
+        alertname: ErrorBudgetBurnsFast
+        exp_alerts:
+          - exp_labels: {severity: critical, slo: decisions}
+            exp_annotations: {summary: "the service level of decisions has used 2 % of its error budget in an hour", runbook: docs/operating/runbooks.md#errorbudgetburnsfast}
+      - {eval_time: 97m, alertname: ErrorBudgetBurnsFast, exp_alerts: []}
+  - name: one percent of slow decisions raises only the warning, after hours
+    interval: 1m
+    input_series:
+      - {series: 'cybermesh_engine_finality_seconds_count{node="node-1"}', values: 0+1000x480}
+      - {series: 'cybermesh_engine_finality_seconds_bucket{node="node-1", le="0.3"}', values: 0+1000x150 150990+990x269 418300+1000x59}
+    alert_rule_test:
+      - {eval_time: 6h, alertname: ErrorBudgetBurnsSlowly, exp_alerts: []}
+      - eval_time: 6h50m
+        alertname: ErrorBudgetBurnsSlowly
+        exp_alerts:
+          - exp_labels: {severity: warning, slo: decisions}
+            exp_annotations: {summary: "the service level of decisions has used 5 % of its error budget in six hours", runbook: docs/operating/runbooks.md#errorbudgetburnsslowly}
+      - {eval_time: 6h50m, alertname: ErrorBudgetBurnsFast, exp_alerts: []}
+      - {eval_time: 7h25m, alertname: ErrorBudgetBurnsSlowly, exp_alerts: []}
+  - name: five slow events of a quiet cluster raise no alert
+    interval: 1m
+    input_series:
+      - {series: 'cybermesh_engine_finality_seconds_count{node="node-1"}', values: 0+1x100}
+      - {series: 'cybermesh_engine_finality_seconds_bucket{node="node-1", le="0.3"}', values: 0+1x60 60x4 61+1x34}
+    alert_rule_test:
+      - {eval_time: 66m, alertname: ErrorBudgetBurnsFast, exp_alerts: []}
+      - {eval_time: 85m, alertname: ErrorBudgetBurnsSlowly, exp_alerts: []}
+  - name: an outage of Kafka raises a critical alert while it lasts
+    interval: 1m
+    input_series:
+      - {series: 'cybermesh_bus_due_records_total{node="node-1"}', values: 0+1000x90}
+      - {series: 'cybermesh_bus_late_records_total{node="node-1"}', values: 0x60 1000+1000x9 10000x19}
+      - {series: 'cybermesh_bus_due_records_total{node="node-2"}', values: 0+1000x90}
+      - {series: 'cybermesh_bus_late_records_total{node="node-2"}', values: 0x60 1000+1000x9 10000x19}
+      - {series: 'cybermesh_bus_due_records_total{node="node-3"}', values: 0+1000x90}
+      - {series: 'cybermesh_bus_late_records_total{node="node-3"}', values: 0x60 1000+1000x9 10000x19}
+    alert_rule_test:
+      - {eval_time: 60m, alertname: ErrorBudgetBurnsFast, exp_alerts: []}
+      - eval_time: 66m
+        alertname: ErrorBudgetBurnsFast
+        exp_alerts:
+          - exp_labels: {severity: critical, slo: publishing}
+            exp_annotations: {summary: "the service level of publishing has used 2 % of its error budget in an hour", runbook: docs/operating/runbooks.md#errorbudgetburnsfast}
+      - {eval_time: 77m, alertname: ErrorBudgetBurnsFast, exp_alerts: []}
+  - name: one node that reads Kafka late raises no alert
+    interval: 1m
+    input_series:
+      - {series: 'cybermesh_bus_due_records_total{node="node-1"}', values: 0+1000x30}
+      - {series: 'cybermesh_bus_late_records_total{node="node-1"}', values: 0+1000x30}
+      - {series: 'cybermesh_bus_due_records_total{node="node-2"}', values: 0+1000x30}
+      - {series: 'cybermesh_bus_late_records_total{node="node-2"}', values: 0x30}
+      - {series: 'cybermesh_bus_due_records_total{node="node-3"}', values: 0+1000x30}
+      - {series: 'cybermesh_bus_late_records_total{node="node-3"}', values: 0x30}
+      - {series: 'cybermesh_bus_due_records_total{node="node-4"}', values: 0+1000x30}
+      - {series: 'cybermesh_bus_late_records_total{node="node-4"}', values: 0x30}
+    alert_rule_test:
+      - {eval_time: 25m, alertname: ErrorBudgetBurnsFast, exp_alerts: []}
+      - {eval_time: 25m, alertname: ErrorBudgetBurnsSlowly, exp_alerts: []}

@@ -1,0 +1,95 @@
+// The page of detectors: whether each one is alive, and how good its findings are. The node reports it without proof.
+
+import { partialNote, reportedList } from './badges.js';
+import { clipped, h } from './dom.js';
+import { HOUR_MS, clock, duration, number, percent, plural, relative } from './format.js';
+import { card, lead, note, nowrap, table, toned } from './parts.js';
+import { rangeLinks, timeRange } from './range.js';
+import { eventLink, href } from './routes.js';
+
+/** @import { Content } from './dom.js' */
+/** @import { Range } from './range.js' */
+/** @import { ListedEvent, Producer, Producers, Search, Top } from './types.js' */
+/** @import { View } from './view.js' */
+/** @typedef {Producer & {events: number | null, last?: ListedEvent | null}} Entry `last` is null if the node keeps no event. */
+
+/** The page looks up the last event of at most 16 silent keys, because each one costs a search. */
+const LOOKUPS_MAX = 16;
+/** A count has at most 1,000 groups. */
+const GROUPS_MAX = 1000;
+const COLUMNS = ['Name', 'Tenant', 'State', 'Last event', 'Events', 'Per hour', 'Verdicts', 'Conduct', 'Quota'];
+
+/** @param {Entry} entry */
+function needsAttention({ quarantined, events, privileged }) {
+  return quarantined || (events === 0 && !privileged);
+}
+
+/** @param {Entry} entry @returns {Content} */
+function lastEvent({ last }) {
+  if (!last?.id) return last === null ? 'never, or pruned' : 'unknown';
+  return [eventLink(last.id, nowrap(relative(last.time_ms))), note(nowrap(clock(last.time_ms)))];
+}
+
+/** @param {Entry} entry @param {Range} range @param {number} hours @returns {Content[]} */
+function cells(entry, range, hours) {
+  const { id, name, tenant, events, confirmed, refuted, false_positives, conduct_bp, quarantined, quota } = entry;
+  const verdicts = [confirmed > 0 && `${number(confirmed)} confirmed`, refuted > 0 && `${number(refuted)} refuted`, false_positives > 0 && plural(false_positives, 'false positive')];
+  const state = events === 0 ? toned(entry.privileged ? 'neutral' : 'warning', 'silent') : toned('ok', 'active');
+  return [
+    h('a', { href: href(['search'], { since: range.name, producer: id }) }, clipped(name)),
+    clipped(tenant),
+    nowrap(quarantined ? toned('failed', 'in quarantine') : state),
+    lastEvent(entry),
+    number(events),
+    number(events && Math.ceil((10 * events) / hours) / 10),
+    verdicts.some(Boolean) ? verdicts.map((text) => text && h('div', {}, nowrap(text))) : 'none',
+    nowrap(percent(conduct_bp)),
+    quota ? [nowrap(percent(100 * quota.percent)), note(`of ${number(quota.limit)} ${quota.unit} in ${duration(quota.period_ms)}`)] : 'unused',
+  ];
+}
+
+/** @param {Entry[]} detectors @param {Range} range */
+function conclusion(detectors, range) {
+  const [total, open] = [detectors.length, detectors.filter(needsAttention).length];
+  if (total === 0) return 'No detector is registered.';
+  if (open === 0) return toned('ok', `${total === 1 ? 'The only detector has' : `All ${number(total)} detectors have`} reported ${range.label}.`);
+  return toned('warning', `${number(open)} of ${plural(total, 'detector')} ${open === 1 ? 'is' : 'are'} silent${detectors.some((one) => one.quarantined) ? ' or in quarantine' : ''}.`);
+}
+
+/** @param {View} view */
+export function detectorsPage(view) {
+  const { api, route, signal } = view;
+  return view.run(async () => {
+    const range = timeRange(route.query);
+    if (!range) return view.show(lead('The time range is invalid.', h('p', {}, h('a', { href: '#/detectors' }, 'Show the last 24 h'))));
+    const filter = { since: range.since, until: route.query.get('until') && range.until, tenant: route.query.get('tenant') };
+    /** @type {[Producers, Top]} */
+    const [list, top] = [await api.json('/v1/producers', filter, signal), await api.json('/v1/top/producers', { ...filter, limit: GROUPS_MAX }, signal)];
+    const groups = new Map(top.groups.map((group) => [group.key, group]));
+    /** @type {Entry[]} */
+    const entries = list.producers.map((producer) => {
+      const group = groups.get(producer.id);
+      return { ...producer, events: group?.events ?? (groups.size < GROUPS_MAX ? 0 : null), last: group?.newest ?? undefined };
+    });
+    entries.sort((a, b) => Number(needsAttention(b)) - Number(needsAttention(a)) || Number(b.events) - Number(a.events));
+    for (const entry of entries.filter(({ last }) => !last).slice(0, LOOKUPS_MAX)) {
+      /** @type {Search} */
+      const { events, next } = await api.json('/v1/events', { tenant: entry.tenant, producer: entry.id, limit: 1 }, signal);
+      entry.last = events[0] ?? (next ? undefined : null);
+    }
+    const hours = Math.max(range.until - Math.max(range.since, top.complete_since_ms ?? 0), 1000) / HOUR_MS;
+    const tableOf = (/** @type {Entry[]} */ rows, /** @type {string[]} */ columns) =>
+      table(columns, rows.map((entry) => cells(entry, range, hours).slice(0, columns.length)));
+    const [detectors, people] = [entries.filter((one) => !one.privileged), entries.filter((one) => one.privileged)];
+    view.show(
+      lead(conclusion(detectors, range),
+        h('p', {}, `The page counts the events and verdicts ${range.label}. Conduct falls with each wrong finding, and scales the weight of later findings.`),
+        partialNote(top),
+        list.next && note(toned('warning', `The list has only ${plural(entries.length, 'key')}.`), ' ', h('code', {}, 'cybermesh producer list --all'), ' lists all.'),
+        !list.verdicts_complete && note(toned('warning', 'Only the newest 200 verdicts are counted. Choose a shorter range.')),
+        reportedList([h('code', {}, 'cybermesh producer list'), ' proves keys, conduct and quotas.'])),
+      rangeLinks(route, range),
+      detectors.length > 0 && card('Detectors', tableOf(detectors, COLUMNS)),
+      people.length > 0 && card('Keys of analysts and operators', tableOf(people, COLUMNS.slice(0, COLUMNS.indexOf('Per hour')))));
+  });
+}

@@ -1,0 +1,56 @@
+// Saves the events of a search as CSV or JSON lines, with the columns of `cybermesh event list`.
+
+import { outcomeName } from './badges.js';
+import { h, printable } from './dom.js';
+import { clock, plural, severityName } from './format.js';
+
+/** @import { ListedEvent, Query, Search } from './types.js' */
+/** @import { View } from './view.js' */
+
+/** The browser keeps a whole file in memory, so an export ends after 10,000 events. */
+const EVENTS_MAX = 10_000;
+/** A page may be empty, so an export also ends after 100 requests. */
+const PAGES_MAX = 100;
+const COLUMNS = ['time', 'producer', 'subject', 'severity', 'title', 'outcome', 'case', 'event', 'tenant', 'type', 'resource', 'labels', 'height'];
+
+/** @param {ListedEvent} listed */
+function values({ id, event, outcome, time_ms, height, producer_name }) {
+  return [
+    new Date(time_ms).toJSON(), producer_name, event && `${event.entity_kind} ${event.entity_value}`, event && severityName(event.severity_id),
+    event?.title || event?.type, outcomeName(outcome), event?.correlation_id, id, event?.tenant, event?.type, event?.resource, event?.labels, height,
+  ].map((value) => value ?? null);
+}
+
+/** Attackers choose the texts, so a cell has no control character, and a spreadsheet never runs it as a formula. @param {unknown} value */
+function csvCell(value) {
+  if (value === null || typeof value === 'number') return value ?? '';
+  const text = printable(typeof value === 'string' ? value : JSON.stringify(value));
+  return `"${/^\s*[=+\-@＝＋－＠]/.test(text) ? "'" : ''}${text.replaceAll('"', '""')}"`;
+}
+
+/** @param {unknown[]} row */
+function jsonLine(row) {
+  return `${JSON.stringify(Object.fromEntries(COLUMNS.map((name, index) => [name, row[index]])))}\n`;
+}
+
+/**
+ * Fetches the pages of a search and saves them as one file. The result says what the file contains.
+ * @param {View} view @param {Query} filter @param {'csv' | 'jsonl'} format
+ */
+export async function exportEvents({ api, signal }, filter, format) {
+  const rows = [];
+  /** @type {Search | undefined} */
+  let page;
+  let completeSince = null;
+  for (let pages = 0; pages < PAGES_MAX && rows.length < EVENTS_MAX && page?.next !== null; pages++) {
+    page = /** @type {Search} */ (await api.json('/v1/events', { ...filter, from: page?.next, limit: Math.min(1000, EVENTS_MAX - rows.length) }, signal));
+    rows.push(...page.events.map(values));
+    completeSince = page.complete_since_ms ?? completeSince;
+  }
+  const lines = format === 'csv' ? [COLUMNS, ...rows.map((row) => row.map(csvCell))].map((cells) => `${cells.join(',')}\r\n`) : rows.map(jsonLine);
+  const file = URL.createObjectURL(new Blob(lines, { type: 'application/octet-stream' }));
+  signal.addEventListener('abort', () => URL.revokeObjectURL(file));
+  h('a', { href: file, download: `events.${format}` }).click();
+  if (page?.next) return [`The file has only the newest ${plural(rows.length, 'event')}. `, h('code', {}, `cybermesh event list --all --output ${format}`), ' exports all.'];
+  return `The file has ${plural(rows.length, 'event')}, without proof.${completeSince === null ? '' : ` It is complete only since ${clock(completeSince)}.`}`;
+}

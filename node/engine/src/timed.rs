@@ -1,0 +1,95 @@
+//! Hands each applied block, with the times that only this node knows, to the node's metrics and traces.
+//!
+//! The `apply` thread moves what it has decoded, and copies nothing. The reader can delay no thread of the engine: at
+//! most 24 MiB of items and records wait, and further blocks are dropped and counted.
+
+use std::sync::Arc;
+
+use cybermesh_executor::applied::{DecidedItem, OutboundBody, OutboundRow};
+use cybermesh_executor::block::DecodedBatch;
+use cybermesh_proto::event::SignedEvent;
+use cybermesh_proto::{Code, Height, TimeUs, ValidatorIndex};
+use prometheus::IntCounter;
+
+use crate::mailbox::{ITEM_COST, Mailbox, Taken};
+
+/// An applied block, which may not be certified yet. All times are of the wall clock.
+#[derive(Default)]
+pub struct TimedBlock {
+    /// The height of the block.
+    pub height: Height,
+    /// The time that the leader gave the block.
+    pub proposed: TimeUs,
+    /// The time at which this node had stored the result.
+    pub applied: TimeUs,
+    /// The outbound records, in the order in which the executor made them.
+    pub outbound: Vec<OutboundRow>,
+    pub(crate) batches: Vec<DecodedBatch>,
+    pub(crate) items: Vec<DecidedItem>,
+    /// The admission time of each item.
+    pub(crate) admitted: Vec<Option<TimeUs>>,
+}
+
+/// An event of a block, or the event of a redrive.
+#[derive(Clone, Copy)]
+pub struct TimedEvent<'a> {
+    /// The index of the item in its block.
+    pub index: u32,
+    /// The event.
+    pub signed: &'a SignedEvent,
+    /// The outcome of the item.
+    pub outcome: Code,
+    /// The author of the item's batch.
+    pub author: ValidatorIndex,
+    /// The time at which this node admitted the event, if it did so and the outcome is the event's first final one.
+    pub admitted: Option<TimeUs>,
+}
+
+impl TimedBlock {
+    /// Returns the events in the order of the block, including duplicates and the events of agents.
+    pub fn events(&self) -> impl Iterator<Item = TimedEvent<'_>> {
+        let items = self.batches.iter().flat_map(|batch| batch.items.iter().map(|item| (batch.author, item)));
+        let results = self.items.iter().zip(&self.admitted);
+        (0..).zip(items).zip(results).filter_map(|((index, (author, item)), (decided, &admitted))| {
+            let outcome = Code::from_number(decided.outcome)?;
+            Some(TimedEvent { index, signed: item.event()?, outcome, author, admitted })
+        })
+    }
+}
+
+/// The queue of applied blocks, for one reader.
+#[derive(Clone)]
+pub struct TimedBlocks(Arc<Mailbox<TimedBlock, ()>>);
+
+impl TimedBlocks {
+    pub(crate) fn new(dropped: IntCounter) -> Self {
+        Self(Arc::new(Mailbox::with_item_cost(ITEM_COST, dropped)))
+    }
+
+    /// Queues a block, unless it is empty or the queue is full.
+    pub(crate) fn offer(&self, block: TimedBlock) {
+        let items = block.batches.iter().map(|batch| batch.bytes() as usize);
+        let records = block.outbound.iter().map(|row| match &row.body {
+            OutboundBody::Inline(leaf) => leaf.len(),
+            OutboundBody::Item { .. } => 0,
+        });
+        let bytes = items.chain(records).sum();
+        if bytes > 0 {
+            self.0.offer((), bytes, block);
+        }
+    }
+
+    /// Waits for the next block. The function returns `None` once the queue is closed.
+    #[must_use]
+    pub fn take(&self) -> Option<TimedBlock> {
+        match self.0.take(None) {
+            Taken::Item(block) => Some(block),
+            Taken::TimedOut | Taken::Closed => None,
+        }
+    }
+
+    /// Closes the queue, which wakes its reader.
+    pub fn close(&self) {
+        self.0.close();
+    }
+}

@@ -1,0 +1,209 @@
+//! Turns a client's filter into a query of the index. Every query of events contains the test of the client's grants.
+
+use std::ops::Range;
+
+use cybermesh_api::pb;
+use cybermesh_executor::rows::{KeyRow, Space, decode, keys};
+use cybermesh_executor::subject::Subject;
+use cybermesh_executor::tree::TreeView as _;
+use cybermesh_proto::access::{ALL_TENANTS, Label, Permission};
+use cybermesh_proto::{Code, Digest, Height, Refusal};
+use cybermesh_service::time::utc_from_ms;
+use cybermesh_state::ItemPosition;
+use cybermesh_state::search::{Condition, Query, Table, events};
+
+use crate::api::reads::ClientView;
+use crate::chain::ReadError;
+
+/// A repeated field has at most 32 values, because a search compares each with each value of a dictionary.
+const VALUES_MAX: usize = 32;
+/// The highest severity of OCSF is 6 ("fatal").
+const SEVERITY_MAX: u32 = 6;
+/// Severity 99 means "other". Filters rank it as severity 2 ("low"), which has the same default weight.
+const SEVERITY_OTHER: u32 = 99;
+const SEVERITY_LOW: u32 = 2;
+
+pub(in crate::api) fn argument(note: impl Into<String>) -> Refusal {
+    Refusal::new(Code::ApiArgument, note.into())
+}
+
+/// Returns the severity that a filter compares with its minimum.
+pub(in crate::api) const fn severity_rank(severity: u32) -> u32 {
+    if severity == SEVERITY_OTHER { SEVERITY_LOW } else { severity }
+}
+
+/// Returns a subject in the canonical form that the index has. An invalid subject is returned unchanged, because a
+/// rejected event can have one.
+pub(in crate::api) fn normalize_subject(kind: &str, value: &str) -> (String, String) {
+    let unchanged = || (kind.to_owned(), value.to_owned());
+    Subject::parse(kind, value)
+        .map_or_else(unchanged, |subject| (subject.kind.as_str().into(), subject.value.as_str().into()))
+}
+
+/// Parses a position of the form `<height>-<index>`.
+pub(in crate::api) fn parse_position(text: &str) -> Option<ItemPosition> {
+    let (height, index) = text.split_once('-')?;
+    Some(ItemPosition { height: Height::new(height.parse().ok()?), index: index.parse().ok()? })
+}
+
+/// Parses the `from` of a request, which is empty for the first page.
+pub(in crate::api) fn parse_cursor(from: &str) -> Result<Option<ItemPosition>, Refusal> {
+    match parse_position(from) {
+        None if !from.is_empty() => {
+            Err(argument("from: expected <height>-<index>, as in `next` of the previous page"))
+        }
+        position => Ok(position),
+    }
+}
+
+/// Returns the `next` of an answer.
+pub(in crate::api) fn format_cursor(next: ItemPosition) -> String {
+    format!("{}-{}", next.height, next.index)
+}
+
+/// Returns the times of a request, in which an `until_ms` of 0 means now.
+pub(in crate::api) fn times(since_ms: u64, until_ms: u64) -> Result<Range<u64>, Refusal> {
+    match until_ms {
+        0 => Ok(since_ms..u64::MAX),
+        _ if since_ms <= until_ms => Ok(since_ms..until_ms),
+        _ => Err(argument("since is later than until; swap them")),
+    }
+}
+
+/// Names a filter for the audit log. The times come first, because the log cuts off the end of a long text.
+pub(super) fn describe(filter: &pb::Filter) -> String {
+    let time = |ms: u64| if ms == 0 { String::new() } else { utc_from_ms(ms) };
+    let fields = [
+        ("since", time(filter.since_ms)),
+        ("until", time(filter.until_ms)),
+        ("subject", format!("{} {}", filter.kind, filter.value).trim().to_owned()),
+        ("case", filter.correlation_id.clone()),
+        ("producer", filter.producers.join(",")),
+        ("type", filter.types.join(",")),
+        ("severity", if filter.severity == 0 { String::new() } else { filter.severity.to_string() }),
+        ("outcome", filter.outcomes.join(",")),
+        ("resource", filter.resource.clone()),
+        ("label", filter.labels.join(",")),
+    ];
+    let set = fields.iter().filter(|(_, value)| !value.is_empty());
+    set.map(|(name, value)| format!("{name} {value}")).collect::<Vec<_>>().join(", ")
+}
+
+impl ClientView {
+    /// Returns the query for the events that match a filter and that the client may read.
+    pub(super) fn query_of_events(&self, filter: &pb::Filter) -> Result<Query, ReadError> {
+        let tenants = self.searched_tenants(&filter.tenant)?;
+        let mut conditions = conditions(filter)?;
+        if !filter.producers.is_empty() {
+            conditions.push(Condition::one_of(events::PRODUCER, self.keys_of(&filter.producers)?));
+        }
+        // The grants come first, so the work of a search does not depend on the values in a segment that is all hidden.
+        let grants = self.checked.grants.clone();
+        conditions.insert(0, events::visible(move |label| grants.allow(Permission::Events, label)));
+        let times_ms = times(filter.since_ms, filter.until_ms)?;
+        Ok(Query { table: Table::Events, tenants, times_ms, newest: self.certified.height, conditions })
+    }
+
+    /// Returns the named tenant, or else all tenants of the client.
+    pub(super) fn searched_tenants(&self, tenant: &str) -> Result<Vec<String>, Refusal> {
+        let tenants = self.scopes(Permission::Events, self.engine.state.current().tree());
+        if tenant.is_empty() || tenant == ALL_TENANTS {
+            return Ok(tenants.into_iter().collect());
+        }
+        self.rights.decide(&self.checked, Permission::Events, Label::Tenant(tenant))?;
+        if tenants.contains(tenant) {
+            Ok(vec![tenant.to_owned()])
+        } else {
+            Err(Refusal::new(Code::ApiNotFound, format!("the chain has no tenant {tenant:.64}")))
+        }
+    }
+
+    /// Returns the IDs of the named keys. The name of an owner stands for all of its keys, including revoked ones.
+    fn keys_of(&self, producers: &[String]) -> Result<Vec<Vec<u8>>, ReadError> {
+        let mut kids = Vec::new();
+        let mut owners = Vec::new();
+        for producer in producers {
+            match Digest::from_hex(producer) {
+                Some(kid) => kids.push(kid.as_bytes().to_vec()),
+                None => owners.push(producer.as_str()),
+            }
+        }
+        if owners.is_empty() {
+            return Ok(kids);
+        }
+        let mut unknown = owners.clone();
+        let state = self.engine.state.current();
+        for row in state.rows_from(&keys::single(Space::Keys), Digest::ZERO)? {
+            let (key, value) = row?;
+            let KeyRow { subject: owner, .. } = decode(&key, &value)?;
+            if owners.contains(&owner.as_str()) {
+                kids.push(keys::name_of(&key).to_vec());
+                unknown.retain(|name| *name != owner.as_str());
+            }
+        }
+        match unknown.first() {
+            Some(name) => Err(argument(format!(
+                "producer: no key has the owner `{name:.64}`; see `cybermesh producer list`, or select a detector with \
+                 --label detector=NAME"
+            )).into()),
+            None => Ok(kids),
+        }
+    }
+}
+
+/// Returns the conditions that need no state, with the most selective first.
+fn conditions(filter: &pb::Filter) -> Result<Vec<Condition>, Refusal> {
+    let pb::Filter { producers, types, outcomes, labels, kind, value, severity, .. } = filter;
+    if [producers, types, outcomes, labels].iter().any(|values| values.len() > VALUES_MAX) {
+        return Err(argument(format!(
+            "a filter has at most {VALUES_MAX} producers, types, outcomes and labels each"
+        )));
+    }
+    if let Some(label) = labels.iter().find(|label| !label.contains('=')) {
+        return Err(argument(format!("label: write name=value instead of `{label:.64}`")));
+    }
+    let mut conditions = Vec::new();
+    match (kind.is_empty(), value.is_empty()) {
+        (true, true) => {}
+        (true, false) => return Err(argument("value: also specify the subject's kind, such as ip")),
+        (false, true) => {
+            let prefix = format!("{kind} ");
+            conditions
+                .push(Condition::new(events::SUBJECT, move |_, found| found.starts_with(prefix.as_bytes())));
+        }
+        (false, false) => {
+            let (kind, value) = normalize_subject(kind, value);
+            conditions.push(Condition::one_of(events::SUBJECT, [format!("{kind} {value}")]));
+        }
+    }
+    for (column, text) in [(events::CASE, &filter.correlation_id), (events::RESOURCE, &filter.resource)] {
+        if !text.is_empty() {
+            conditions.push(Condition::one_of(column, [text.as_str()]));
+        }
+    }
+    if !labels.is_empty() {
+        conditions.push(events::labelled(labels.clone()));
+    }
+    if !types.is_empty() {
+        conditions.push(Condition::one_of(events::TYPE, types.clone()));
+    }
+    if !outcomes.is_empty() {
+        let numbers: Result<Vec<_>, _> = outcomes.iter().map(|name| outcome_number(name)).collect();
+        conditions.push(Condition::one_of(events::OUTCOME, numbers?));
+    }
+    match *severity {
+        0 => {}
+        least @ 1..=SEVERITY_MAX => {
+            conditions.push(events::severity(move |found| severity_rank(found) >= least))
+        }
+        _ => return Err(argument("severity: expected a number from 1 (informational) to 6 (fatal)")),
+    }
+    Ok(conditions)
+}
+
+fn outcome_number(name: &str) -> Result<[u8; 2], Refusal> {
+    match Code::ALL.iter().find(|code| code.name() == name) {
+        Some(code) => Ok(code.number().to_be_bytes()),
+        None => Err(argument(format!("outcome: `{name:.64}` is no code; write one such as event.applied"))),
+    }
+}

@@ -1,0 +1,292 @@
+//! Finds and counts the kept events, for gRPC and HTTP.
+//!
+//! **Guarantees.** An answer equals a filter over the certified events that the client may read. A cursor is the
+//! position of such an event or the edge of a block. If an answer lacks the older part of its range, it says since when
+//! it is complete. No proof covers the completeness or a count.
+//!
+//! **Limits.** A page reads one slice of the index, and then returns a cursor. A count reads slice after slice, and
+//! gives up its place in the [queues](super::queues) between them. A client that disconnects ends its count.
+
+pub(super) mod filter;
+pub(super) mod rules;
+
+use std::num::NonZeroU64;
+
+use cybermesh_api::{pb, status};
+use cybermesh_executor::rows::{KeyRow, Space, keys, read};
+use cybermesh_proto::receipt::TxLeaf;
+use cybermesh_proto::{Height, Refusal};
+use cybermesh_state::search::{Counted, GroupBy, Order, Paging, Query, SLICE_BYTES, events};
+use cybermesh_state::{ItemPosition, StateError};
+use tonic::Status;
+
+use super::reads::{ClientView, Cost, ReadPool};
+use super::visibility::Audience;
+use crate::access::Rights;
+use crate::chain::{ReadError, missing_data, pruned};
+use filter::{argument, describe, format_cursor, parse_cursor};
+
+/// An answer has at most 1,000 events or groups.
+const LIMIT_MAX: usize = 1000;
+const PAGE_DEFAULT: usize = 100;
+const GROUPS_DEFAULT: usize = 10;
+/// An answer's events end with the one that reaches 3 MiB, so it fits the default limit of gRPC clients.
+const EVENTS_BYTES: usize = 3 * 1024 * 1024;
+
+/// An event of an answer.
+pub(super) struct Listed {
+    pub(super) height: Height,
+    pub(super) time_ms: u64,
+    pub(super) leaf: TxLeaf,
+    /// The owner of the producer's key, or nothing if the key is unknown.
+    pub(super) producer: String,
+    /// The event as its producer signed it.
+    signed: Vec<u8>,
+}
+
+/// A page of events.
+pub(super) struct Page {
+    pub(super) searched: pb::Searched,
+    pub(super) events: Vec<Listed>,
+    pub(super) next: Option<String>,
+}
+
+/// The answer of a count.
+pub(super) struct Top {
+    pub(super) searched: pb::Searched,
+    pub(super) groups: Vec<Group>,
+    pub(super) events: u64,
+}
+
+/// The events that have one key.
+pub(super) struct Group {
+    pub(super) key: String,
+    pub(super) events: u64,
+    pub(super) newest: Option<Listed>,
+}
+
+/// Returns the number of entries in a page.
+pub(super) fn page_size(limit: u32) -> usize {
+    if limit == 0 { PAGE_DEFAULT } else { LIMIT_MAX.min(limit as usize) }
+}
+
+/// Returns a page of the events that match.
+pub(super) async fn find(
+    reads: &ReadPool,
+    rights: &Rights,
+    request: pb::SearchRequest,
+) -> Result<Page, Status> {
+    let filter = request.filter.unwrap_or_default();
+    rights.set_object(describe(&filter));
+    let from = parse_cursor(&request.from).map_err(|refusal| status::from_refusal(&refusal))?;
+    let limit = page_size(request.limit);
+    let (tenant, case) = (filter.tenant.clone(), filter.correlation_id.clone());
+    let only_case =
+        pb::Filter { tenant: tenant.clone(), correlation_id: case.clone(), ..pb::Filter::default() };
+    if request.oldest_first && !case.is_empty() && filter == only_case {
+        let read = move |view: &ClientView| view.timeline(&tenant, &case, from, limit);
+        if let Some(page) = reads.run(rights, Cost::Rows, read).await? {
+            return Ok(page);
+        }
+    }
+    let order = if request.oldest_first { Order::OldestFirst } else { Order::NewestFirst };
+    let paging = Paging { order, from, limit, budget: SLICE_BYTES, columns: &[] };
+    reads.run(rights, Cost::Search, move |view| view.scan_events(&filter, &paging)).await
+}
+
+/// Counts the events that match.
+pub(super) async fn top(reads: &ReadPool, rights: &Rights, request: pb::TopRequest) -> Result<Top, Status> {
+    count(reads, rights, request, ClientView::query_of_events).await
+}
+
+/// Counts the rows that `query_of` selects. Only events have other groups than intervals.
+pub(super) async fn count(
+    reads: &ReadPool,
+    rights: &Rights,
+    request: pb::TopRequest,
+    query_of: fn(&ClientView, &pb::Filter) -> Result<Query, ReadError>,
+) -> Result<Top, Status> {
+    let (name, by, limit) = grouping(&request).map_err(|refusal| status::from_refusal(&refusal))?;
+    let filter = request.filter.unwrap_or_default();
+    rights.set_object(format!("by {name} {}", describe(&filter)).trim_end().to_owned());
+    let turn = reads.search_turn(rights).await?;
+    let begin = move |view: &ClientView| {
+        Ok((view.engine.state.count(&query_of(view, &filter)?, by, limit)?, view.searched(None)))
+    };
+    let (mut count, searched) = reads.run_slice(rights, &turn, begin).await?;
+    loop {
+        let step = move |view: &ClientView| match count.step(SLICE_BYTES)? {
+            Some(counted) => Ok((Some(view.top(searched, by, counted)?), count)),
+            None => Ok((None, count)),
+        };
+        match reads.run_slice(rights, &turn, step).await? {
+            (Some(top), _) => return Ok(top),
+            (None, unfinished) => count = unfinished,
+        }
+    }
+}
+
+/// Returns the name of the groups, their kind, and their greatest number.
+fn grouping(request: &pb::TopRequest) -> Result<(&'static str, GroupBy, usize), Refusal> {
+    let (name, by, default) = match (request.by(), NonZeroU64::new(request.step_ms)) {
+        (pb::Group::Subjects, _) => ("subject", GroupBy::Column(events::SUBJECT), GROUPS_DEFAULT),
+        (pb::Group::Types, _) => ("type", GroupBy::Column(events::TYPE), GROUPS_DEFAULT),
+        (pb::Group::Producers, _) => ("producer", GroupBy::Column(events::PRODUCER), GROUPS_DEFAULT),
+        (pb::Group::Time, Some(step_ms)) => ("time", GroupBy::Time(step_ms), LIMIT_MAX),
+        (pb::Group::Time, None) => return Err(argument("step_ms: specify the length of an interval")),
+        (pb::Group::Unspecified, _) => {
+            return Err(argument("by: specify subjects, types, producers or time"));
+        }
+    };
+    Ok((name, by, if request.limit == 0 { default } else { page_size(request.limit) }))
+}
+
+/// Returns the height at which a stream starts for a time. A stream has no gap, so a pruned time is refused.
+pub(super) async fn first_height(reads: &ReadPool, rights: &Rights, since_ms: u64) -> Result<Height, Status> {
+    let read = move |view: &ClientView| {
+        let state = &view.engine.state;
+        let height = state.first_height_at(since_ms)?;
+        if state.complete_since_ms(since_ms)?.is_some() {
+            return Err(
+                pruned(&view.engine, "the time to start from was pruned", state.oldest_journal()).into()
+            );
+        }
+        Ok(height.min(view.certified.height.next()))
+    };
+    reads.run(rights, Cost::Rows, read).await
+}
+
+impl ClientView {
+    /// Describes the part of the chain that an answer of this view covers.
+    pub(super) fn searched(&self, complete_since_ms: Option<u64>) -> pb::Searched {
+        pb::Searched {
+            height: self.certified.height.get(),
+            time_ms: self.certified.time_us.get() / 1000,
+            complete_since_ms: complete_since_ms.unwrap_or(0),
+        }
+    }
+
+    fn scan_events(&self, filter: &pb::Filter, paging: &Paging<'_>) -> Result<Page, ReadError> {
+        let found = self.engine.state.find(&self.query_of_events(filter)?, paging)?;
+        let oldest = self.engine.state.oldest_journal();
+        // Events between the pages would be missing. In the other order, the list only ends earlier.
+        if let (Order::OldestFirst, Some(from)) = (paging.order, paging.from)
+            && from.height < oldest
+        {
+            return Err(StateError::Pruned { height: from.height, oldest }.into());
+        }
+        let positions = found.hits.iter().map(|hit| hit.place.position);
+        let (events, next) = self.visible(positions, paging.limit)?;
+        let next = next.or(found.next).map(format_cursor);
+        Ok(Page { searched: self.searched(found.complete_since_ms), events, next })
+    }
+
+    /// Reads a page of a case from its keys, which needs no scan. Returns `None` if the keys that one read may take do
+    /// not fill the page, because a cursor among them could point to a hidden event.
+    fn timeline(
+        &self,
+        tenant: &str,
+        case: &str,
+        from: Option<ItemPosition>,
+        limit: usize,
+    ) -> Result<Option<Page>, ReadError> {
+        let state = &self.engine.state;
+        let mut positions = Vec::new();
+        let mut unread = None;
+        for tenant in self.searched_tenants(tenant)? {
+            let page = state.by_correlation_id(&tenant, case, from, LIMIT_MAX)?;
+            positions.extend(page.positions);
+            unread = unread.into_iter().chain(page.next).min();
+        }
+        positions.retain(|position| position.height <= self.certified.height);
+        positions.sort_unstable();
+        if let Some(beyond) = positions.get(LIMIT_MAX) {
+            unread = unread.into_iter().chain([*beyond]).min();
+        }
+        positions.retain(|position| unread.is_none_or(|unread| *position < unread));
+        let (events, next) = self.visible(positions.into_iter(), limit)?;
+        if next.is_none() && unread.is_some() {
+            return Ok(None);
+        }
+        Ok(Some(Page {
+            searched: self.searched(state.complete_since_ms(0)?),
+            events,
+            next: next.map(format_cursor),
+        }))
+    }
+
+    /// Returns a page of the events that the client may see, and the position of the next such event. The item decides
+    /// here once more, so a wrong index cannot disclose an event.
+    fn visible(
+        &self,
+        positions: impl Iterator<Item = ItemPosition>,
+        limit: usize,
+    ) -> Result<(Vec<Listed>, Option<ItemPosition>), ReadError> {
+        let mut events = Vec::new();
+        let mut bytes = 0;
+        for position in positions {
+            let Some(event) = self.listed(position)? else { continue };
+            if events.len() == limit || bytes >= EVENTS_BYTES {
+                return Ok((events, Some(position)));
+            }
+            bytes += event.leaf.item.bytes().len();
+            events.push(event);
+        }
+        Ok((events, None))
+    }
+
+    /// Returns the event at a position, or `None` if the client may not see it.
+    fn listed(&self, position: ItemPosition) -> Result<Option<Listed>, ReadError> {
+        let (state, height) = (&self.engine.state, position.height);
+        let leaf = self.item_at(position)?;
+        if !self.sees(&Audience::of_item(&leaf.item)) {
+            return Ok(None);
+        }
+        let signed =
+            leaf.item.event().ok_or_else(|| missing_data(format!("event {}", format_cursor(position))))?;
+        let key: Option<KeyRow> = read(&state.current(), &keys::by_kid(Space::Keys, &signed.producer()))?;
+        let producer = key.map(|key| key.subject.to_string()).unwrap_or_default();
+        let time_ms = state.time_of(height)?.get() / 1000;
+        Ok(Some(Listed { height, time_ms, leaf, producer, signed: signed.received().to_vec() }))
+    }
+
+    fn top(&self, searched: pb::Searched, by: GroupBy, counted: Counted) -> Result<Top, ReadError> {
+        let mut groups = Vec::new();
+        let mut bytes = 0;
+        for group in counted.groups {
+            let key = match (by, group.key.first_chunk()) {
+                (GroupBy::Time(_), Some(start_ms)) => u64::from_be_bytes(*start_ms).to_string(),
+                (GroupBy::Column(events::PRODUCER), _) => hex::encode(&group.key),
+                _ => String::from_utf8_lossy(&group.key).into_owned(),
+            };
+            let has_event = matches!(by, GroupBy::Column(_)) && bytes < EVENTS_BYTES;
+            let newest = if has_event { self.listed(group.newest)? } else { None };
+            bytes += key.len() + newest.as_ref().map_or(0, |event| event.leaf.item.bytes().len());
+            groups.push(Group { key, events: group.rows, newest });
+        }
+        let complete_since_ms = counted.complete_since_ms.unwrap_or(0);
+        Ok(Top { searched: pb::Searched { complete_since_ms, ..searched }, groups, events: counted.rows })
+    }
+}
+
+impl From<Listed> for pb::FoundEvent {
+    fn from(Listed { height, time_ms, leaf, producer, signed }: Listed) -> Self {
+        let index = u32::try_from(leaf.index.get()).unwrap_or(u32::MAX);
+        Self { height: height.get(), index, time_ms, outcome: leaf.outcome.into(), event: signed, producer }
+    }
+}
+
+impl From<Page> for pb::SearchReply {
+    fn from(Page { searched, events, next }: Page) -> Self {
+        let events = events.into_iter().map(Into::into).collect();
+        Self { searched: Some(searched), events, next: next.unwrap_or_default() }
+    }
+}
+
+impl From<Top> for pb::TopReply {
+    fn from(Top { searched, groups, events }: Top) -> Self {
+        let counted =
+            |Group { key, events, newest }| pb::Counted { key, events, newest: newest.map(Into::into) };
+        Self { searched: Some(searched), groups: groups.into_iter().map(counted).collect(), events }
+    }
+}

@@ -1,0 +1,204 @@
+//! Renders a table as aligned text, JSON, CSV or JSON lines.
+//!
+//! Attackers choose titles, subjects and labels. Text and CSV therefore contain no control character, and no cell that a
+//! spreadsheet would run. JSON has the exact values.
+
+use std::io::Write as _;
+use std::path::Path;
+
+use clap::ValueEnum;
+use cybermesh_proto::message::text_is_clean;
+use cybermesh_service::Failure;
+use serde_json::Value;
+
+/// Text and JSON keep at most 100,000 rows of a list in memory.
+const ROWS_MAX: usize = 100_000;
+/// A longer cell than 300 characters does not widen its column, because a node chooses the text.
+const WIDTH_MAX: usize = 300;
+
+/// Output format.
+#[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub(crate) enum Format {
+    /// Aligned text.
+    Table,
+    /// One JSON object.
+    Json,
+    /// The rows of a list as CSV, with a header. The rest of the answer goes to standard error.
+    Csv,
+    /// Like csv, but with one JSON object on each line.
+    Jsonl,
+}
+
+/// A named table in the output of a command.
+pub(super) struct Table {
+    pub(super) name: &'static str,
+    columns: Vec<&'static str>,
+    /// The number of leading columns that aligned text has.
+    shown: usize,
+    rows: Vec<Vec<Value>>,
+    /// Whether standard output already has the header and earlier rows.
+    is_continued: bool,
+}
+
+impl Table {
+    /// Creates a table. Only CSV and JSON have the `exported` columns, which follow the `shown` ones in each row.
+    pub(super) fn new(
+        name: &'static str,
+        shown: &[&'static str],
+        exported: &[&'static str],
+        rows: Vec<Vec<Value>>,
+    ) -> Self {
+        Self { name, columns: [shown, exported].concat(), shown: shown.len(), rows, is_continued: false }
+    }
+
+    /// Adds a page of rows. CSV and JSON lines print the page at once, so an export of any size needs little memory.
+    pub(super) fn add_page(&mut self, rows: Vec<Vec<Value>>, format: Format) -> Result<(), Failure> {
+        self.rows.extend(rows);
+        if matches!(format, Format::Csv | Format::Jsonl) {
+            write_out(&self.to_lines(format))?;
+            self.rows.clear();
+            self.is_continued = true;
+        }
+        if self.rows.len() > ROWS_MAX {
+            let what = format!("the list has more than {ROWS_MAX} rows");
+            return Err(Failure::usage(what, "export it with --output csv or --output jsonl"));
+        }
+        Ok(())
+    }
+
+    /// Renders an empty line, the header and the rows, with aligned columns. An empty table has no text.
+    pub(super) fn to_text(&self) -> String {
+        if self.rows.is_empty() {
+            return String::new();
+        }
+        let cell = |value: &Value| if value.is_null() { "–".into() } else { defused(&plain(value)) };
+        let mut all = vec![Vec::from_iter(self.columns.iter().map(|name| (*name).to_owned()))];
+        all.extend(self.rows.iter().map(|row| row.iter().map(cell).collect()));
+        let width = |column| {
+            let cells = all.iter().filter_map(|row| row.get(column));
+            cells.map(|cell: &String| cell.chars().count()).max().unwrap_or_default().min(WIDTH_MAX)
+        };
+        let widths: Vec<usize> = (0..self.shown).map(width).collect();
+        let line = |row: &Vec<String>| {
+            let cells = row.iter().zip(&widths).map(|(cell, width)| format!("  {cell:width$}"));
+            format!("{}\n", cells.collect::<String>().trim_end())
+        };
+        std::iter::once("\n".to_owned()).chain(all.iter().map(line)).collect()
+    }
+
+    /// Returns one JSON object for each row.
+    pub(super) fn objects(&self) -> impl Iterator<Item = Value> {
+        self.rows.iter().map(|row| Value::Object(self.names().zip(row.iter().cloned()).collect()))
+    }
+
+    /// Renders CSV, or else JSON lines.
+    pub(super) fn to_lines(&self, format: Format) -> String {
+        if format != Format::Csv {
+            return self.objects().map(|object| format!("{object}\n")).collect();
+        }
+        let mut lines = Vec::new();
+        if !self.is_continued {
+            lines.push(Vec::from_iter(self.names()));
+        }
+        for row in &self.rows {
+            let cells = (0..self.columns.len()).map(|column| row.get(column).unwrap_or(&Value::Null));
+            lines.push(cells.map(csv_cell).collect());
+        }
+        lines.iter().map(|cells| cells.join(",") + "\r\n").collect()
+    }
+
+    fn names(&self) -> impl Iterator<Item = String> {
+        self.columns.iter().map(|name| field_name(name))
+    }
+}
+
+/// Writes to standard output, and flushes it.
+pub(super) fn write_out(text: &str) -> Result<(), Failure> {
+    let mut out = std::io::stdout().lock();
+    let written = out.write_all(text.as_bytes()).and_then(|()| out.flush());
+    written.map_err(|error| Failure::file(Path::new("standard output"), &error))
+}
+
+/// Replaces the control, invisible and reordering characters of a text that an attacker may have written.
+pub(super) fn printable(text: &str) -> String {
+    text.replace(|character: char| !text_is_clean(character.encode_utf8(&mut [0; 4]), 1, 4), "\u{fffd}")
+}
+
+/// Makes a text printable, and puts an apostrophe before a text that a spreadsheet would run as a formula.
+fn defused(text: &str) -> String {
+    let text = printable(text);
+    let is_formula = text.trim_start().starts_with(['=', '+', '-', '@', '＝', '＋', '－', '＠']);
+    if is_formula { format!("'{text}") } else { text }
+}
+
+/// Formats a cell of RFC 4180.
+pub(super) fn csv_cell(value: &Value) -> String {
+    match value {
+        Value::Null => String::new(),
+        Value::Bool(_) | Value::Number(_) => value.to_string(),
+        _ => format!("\"{}\"", defused(&plain(value)).replace('"', "\"\"")),
+    }
+}
+
+fn plain(value: &Value) -> String {
+    value.as_str().map_or_else(|| value.to_string(), str::to_owned)
+}
+
+/// Converts a label to a JSON field name: lower-case ASCII words, joined by `_`. Dots stay, because setting
+/// names contain them.
+pub(super) fn field_name(label: &str) -> String {
+    let plain = label.replace("'s", "").replace('µ', "u").replace('/', " per ").to_ascii_lowercase();
+    let words = plain.split(|character: char| !character.is_ascii_alphanumeric() && character != '.');
+    words.filter(|word| !word.is_empty()).collect::<Vec<_>>().join("_")
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    const HOSTILE: &str = " =cmd|\"x\",\u{1b}[2J\r\n\u{9b}\u{202e}";
+
+    fn table() -> Table {
+        let rows =
+            vec![vec![json!(HOSTILE), json!(7), json!({"user": "root"})], vec![json!("@a"), Value::Null]];
+        Table::new("events", &["title", "per hour"], &["labels"], rows)
+    }
+
+    #[test]
+    fn text_has_no_control_character_no_formula_and_no_exported_column() {
+        let text =
+            "\n  title                per hour\n  ' =cmd|\"x\",�[2J����  7\n  '@a                  –\n";
+        assert_eq!(table().to_text(), text);
+    }
+
+    #[test]
+    fn csv_quotes_and_defuses_texts_and_fills_short_rows() {
+        let lines =
+            ["title,per_hour,labels", r#""' =cmd|""x"",�[2J����",7,"{""user"":""root""}""#, r#""'@a",,"#, ""];
+        assert_eq!(table().to_lines(Format::Csv), lines.join("\r\n"));
+    }
+
+    #[test]
+    fn json_lines_keep_the_exact_values() {
+        let lines = table().to_lines(Format::Jsonl);
+        let first: Value = serde_json::from_str(lines.lines().next().unwrap()).unwrap();
+        assert_eq!(first, json!({"title": HOSTILE, "per_hour": 7, "labels": {"user": "root"}}));
+        assert_eq!(lines.lines().count(), 2);
+    }
+
+    #[test]
+    fn only_the_first_page_of_an_export_has_the_header() {
+        let mut table = Table::new("events", &["title"], &[], Vec::new());
+        assert_eq!(table.to_lines(Format::Csv), "title\r\n");
+        table.add_page(Vec::new(), Format::Csv).unwrap();
+        assert_eq!(table.to_lines(Format::Csv), "");
+    }
+
+    #[test]
+    fn list_beyond_the_memory_limit_asks_for_an_export() {
+        let failure = table().add_page(vec![Vec::new(); ROWS_MAX], Format::Json).unwrap_err();
+        assert!(failure.next_step().contains("--output csv"));
+    }
+}

@@ -1,0 +1,134 @@
+//! Asks an analyst's daily questions about the demo's data, with the commands that the demo suggests.
+
+use serde_json::{Value, json};
+
+use super::Dev;
+use crate::common::run;
+
+/// Returns the values of one column of a table.
+fn column<'a>(answer: &'a Value, table: &str, name: &str) -> Vec<&'a Value> {
+    answer[table].as_array().unwrap_or_else(|| panic!("{answer}")).iter().map(|row| &row[name]).collect()
+}
+
+impl Dev {
+    /// Returns the standard output and the standard error of a command that succeeds.
+    fn text(&self, line: &str) -> (String, String) {
+        let home = self.path("");
+        let output =
+            run(&home, &Vec::from_iter(line.split(' ')), &[("CYBERMESH_HOME", home.to_str().unwrap())]);
+        assert!(output.status.success(), "{line}: {output:?}");
+        (String::from_utf8(output.stdout).unwrap(), String::from_utf8(output.stderr).unwrap())
+    }
+}
+
+pub(super) fn demo_has_an_answer_to_each_question(dev: &Dev) {
+    let (_, asked) = dev.printed.split_once("Ask about the demo's data:\n").unwrap();
+    let commands = Vec::from_iter(asked.lines().map(|line| line.split_once("cybermesh ").unwrap().1));
+    let expected: [&[&str]; 5] = [
+        &["sshd on web-1, key edge-1", "Failed password for root", "INC-1042", "only the word of node-1"],
+        &["ip 198.51.100.23", "Scan::Port_Scan"],
+        &["lifted", "alice", "*/suricata"],
+        &["mail-1", "silent"],
+        &["urn:acme:host:web-1", "isolated", "investigating"],
+    ];
+    assert_eq!(commands.len(), expected.len(), "{asked}");
+    for (command, parts) in commands.into_iter().zip(expected) {
+        let (answer, _) = dev.text(command);
+        assert!(
+            parts.iter().all(|part| answer.contains(part)),
+            "{command} lacks one of {parts:?}:\n{answer}"
+        );
+    }
+    assert_eq!(column(&dev.line("rule list --proposed"), "proposals", "because"), ["shadow"]);
+    each_filter_selects_its_events(dev);
+    top_lists_count_by_name(dev);
+    producers_show_verdicts_conduct_and_quota(dev);
+    pages_add_up_to_the_export(dev);
+    formula_in_a_title_is_defused_except_in_json(dev);
+}
+
+fn each_filter_selects_its_events(dev: &Dev) {
+    for (options, count) in [
+        ("--producer edge-2 --producer alice", 12),
+        ("--type Network.Scan.v1 --outcome event.applied", 5),
+        ("--type Network.Scan.v1 --outcome policy.denied", 0),
+        ("--severity critical", 1),
+        ("--label detector=sshd --label user=admin", 7),
+        ("--resource urn:acme:host:web-1", 2),
+        ("--subject deploy --kind user", 2),
+        ("--kind user", 2),
+        ("--case INC-1042 --since 2000-01-01", 5),
+        ("--case INC-1042 --since 1h", 5),
+        ("--until 1h", 0),
+        ("--tenant globex", 0),
+    ] {
+        assert_eq!(
+            column(&dev.line(&format!("event list {options}")), "events", "event").len(),
+            count,
+            "{options}"
+        );
+    }
+    dev.expect("event list --since 1h --until 2h", "error", "range of time is empty");
+    dev.expect("event list --subject deploy", "searched", "kind host; try another, such as --kind user");
+    dev.expect("event case inc-1042", "note", "case-sensitive");
+    dev.expect(&format!("event show {}", "ab".repeat(32)), "do", "cybermesh event why abab");
+}
+
+fn top_lists_count_by_name(dev: &Dev) {
+    for (options, noun, name, events) in [
+        ("subjects --label detector=sshd", "subject", "ip 198.51.100.23", 16),
+        ("types", "type", "Login.Fail.v1", 24),
+        ("producers", "producer", "edge-1", 25),
+    ] {
+        let top = dev.line(&format!("top {options} --since 1h --limit 1"));
+        assert_eq!(
+            [column(&top, "groups", noun), column(&top, "groups", "events")],
+            [[&json!(name)], [&json!(events)]]
+        );
+    }
+}
+
+fn producers_show_verdicts_conduct_and_quota(dev: &Dev) {
+    let list = dev.line("producer list");
+    let of = |name: &str| {
+        list["producers"].as_array().unwrap().iter().find(|row| row["producer"] == name).unwrap()
+    };
+    assert_eq!([&of("edge-2")["confirmed"], &of("edge-2")["false_positives"]], [1, 0], "{list}");
+    assert_eq!([&of("sensor")["confirmed"], &of("sensor")["false_positives"]], [0, 1], "{list}");
+    assert!(of("edge-2")["conduct"] == "100 %" && of("sensor")["conduct"] != "100 %", "{list}");
+    assert!(of("edge-1")["quota_used"].as_str().unwrap().contains("% of 100/"), "{list}");
+    assert_eq!([&of("edge-1")["state"], &of("mail-1")["state"]], ["active", "silent"], "{list}");
+
+    let later = dev.line("producer list --since 2100-01-01T00:00:00Z --tenant acme --limit 1 --from 1");
+    let row = &later["producers"][0];
+    assert_eq!([&row["producer"], &row["state"], &later["next"]], ["edge-1", "silent", "2"], "{later}");
+    assert_eq!(row["last_event_at"], of("edge-1")["last_event_at"]);
+}
+
+fn pages_add_up_to_the_export(dev: &Dev) {
+    let list = "event list --producer edge-1";
+    let first = dev.line(&format!("{list} --limit 20"));
+    let second = dev.line(&format!("{list} --limit 20 --from {}", first["next"].as_str().unwrap()));
+    assert!(second["next"].is_null(), "{second}");
+    let paged =
+        [first["events"].as_array().unwrap().clone(), second["events"].as_array().unwrap().clone()].concat();
+    let (lines, notes) = dev.text(&format!("{list} --all --oldest-first --no-verify --output jsonl"));
+    let exported: Vec<Value> = lines.lines().rev().map(|line| serde_json::from_str(line).unwrap()).collect();
+    assert_eq!((exported.len(), &exported), (25, &paged));
+    assert!(notes.contains("25 events") && notes.contains("only the word of"), "{notes}");
+}
+
+fn formula_in_a_title_is_defused_except_in_json(dev: &Dev) {
+    let event = json!({
+        "type": "Anomaly.Found.v1", "network": "cybermesh", "tenant": "acme", "stream": 2, "seq": 1,
+        "entity_kind": "user", "entity_value": "mallory", "title": "=HYPERLINK(\"x\")",
+    });
+    std::fs::write(dev.path("formula.json"), event.to_string()).unwrap();
+    dev.line("event sign formula.json --key producers/sensor.key --out formula.bin");
+    dev.expect("event send formula.bin", "outcome", "event.applied");
+    let list = "event list --subject mallory --kind user";
+    assert_eq!(dev.line(list)["events"][0]["title"], event["title"]);
+    let (csv, _) = dev.text(&format!("{list} --output csv"));
+    assert!(csv.starts_with("time,producer,subject,") && csv.lines().count() == 2, "{csv}");
+    assert!(csv.contains(r#","'=HYPERLINK(""x"")","#), "{csv}");
+}

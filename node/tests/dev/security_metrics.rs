@@ -1,0 +1,56 @@
+//! Follows an attack through the metrics of a running node.
+
+use super::Dev;
+
+const WEB: &str = r#"policy:
+  name: web
+  version: 1.0.0
+  tenant: acme
+  rules:
+    - {name: probe, condition: event.labels.service == "web", action: block, for: 10m}
+    - {name: pii, condition: event.labels.service == "crm", action: deny, message: No personal data}
+"#;
+
+/// Waits until each series of the first node meets the condition, which gets the value and the expected number.
+fn until_all(dev: &Dev, series: &[(&str, f64)], condition: fn(&f64, &f64) -> bool) {
+    dev.until_line("debug bundle --out - --home node-1", |bundle| {
+        let lines = bundle["metrics"].as_array().unwrap();
+        series.iter().all(|(name, expected)| {
+            let prefix = format!("cybermesh_{name} ");
+            let value = lines.iter().find_map(|line| line.as_str()?.strip_prefix(&prefix)?.parse().ok());
+            value.is_some_and(|value| condition(&value, expected))
+        })
+    });
+}
+
+/// Makes a rule of each origin, a denial and a verdict, and checks their metrics.
+pub(super) fn count_an_attack(dev: &Dev) {
+    let _agent = dev.agent("agent", "");
+    std::fs::write(dev.path("web.yaml"), WEB).unwrap();
+    dev.administer("policy add web.yaml");
+    let finding = dev.report("edge-1", "acme");
+    dev.report("edge-2", "acme");
+    // The node does not measure an agent's first acknowledgement.
+    dev.exits(0, "rule coverage 203.0.113.7 --wait 120s");
+    dev.send_finding(101, "198.51.100.1", "web");
+    assert_eq!(dev.send_finding(102, "198.51.100.2", "crm")["outcome"], "policy.denied");
+    dev.exits(0, "rule deny 198.51.100.3 --scope acme/edge --reason test");
+    dev.exits(0, &format!("event judge {finding} false-positive"));
+    let exact = [
+        (r#"outcomes_total{code="event.applied",tenant="acme"}"#, 5.0),
+        (r#"outcomes_total{code="policy.denied",tenant="acme"}"#, 1.0),
+        (r#"verdicts_total{tenant="acme",verdict="false_positive"}"#, 1.0),
+        (r#"verdicts_total{tenant="acme",verdict="confirmed"}"#, 0.0),
+        (r#"rules_made_total{action="deny",origin="score",tenant="acme"}"#, 1.0),
+        (r#"rules_made_total{action="deny",origin="policy",tenant="acme"}"#, 1.0),
+        (r#"rules_made_total{action="deny",origin="requested",tenant="acme"}"#, 1.0),
+        // The verdict has lifted the rule of the score.
+        (r#"rules{action="deny",origin="score",tenant="acme"}"#, 0.0),
+        (r#"rules{action="deny",origin="policy",tenant="acme"}"#, 1.0),
+        (r#"rules{action="deny",origin="requested",tenant="acme"}"#, 1.0),
+        (r#"policy_matches{policy="acme/web",rule="probe",tenant="acme"}"#, 1.0),
+        ("rule_delay_seconds_count", 3.0),
+    ];
+    until_all(dev, &exact, f64::eq);
+    until_all(dev, &[("enforcement_delay_seconds_count", 1.0), ("bus_due_records_total", 6.0)], f64::ge);
+}

@@ -1,0 +1,90 @@
+//! The columns of [`Table::Rules`]. The index of a row is the number of the change in its block, and its tenant is that
+//! of the rule's scope, or `*`.
+
+use cybermesh_executor::history::{ChangeKind, ChangedRule, Person};
+use cybermesh_executor::rows::{Held, RuleAction, decode, keys};
+use cybermesh_executor::subject::Subject;
+use cybermesh_proto::scope::tenant_of;
+use cybermesh_proto::wire::{Text, encode_canonical};
+use cybermesh_proto::{Digest, ItemId};
+
+use super::find::Hit;
+use super::query::{Column, Condition, Table};
+use super::segment::BlockRows;
+use crate::error::StateError;
+use crate::store::SEGMENTS;
+
+/// The kind of the subject, a space, and the subject in canonical form.
+const SUBJECT: Column = Column(0);
+/// Three numbers: the kind of the change, the action, and why a proposal is held or else 0.
+const CHANGE: Column = Column(1);
+/// The rule's row.
+const RULE: Column = Column(2);
+/// The id of the person's event and then the person's name, or nothing.
+const PERSON: Column = Column(3);
+
+/// The columns that [`changed_rule`] needs.
+pub const COLUMNS: [Column; 3] = [CHANGE, RULE, PERSON];
+
+pub(super) fn add_rows<'a>(block: &mut BlockRows<'a>, changes: &'a [ChangedRule]) {
+    for (index, ChangedRule { kind, rule, held, by }) in (0..).zip(changes) {
+        let change = [u8::from(*kind), rule.action.into(), held.map_or(0, u8::from)];
+        let mut person = Vec::new();
+        if let Some(Person { owner, event }) = by {
+            person.extend(event.0.as_bytes());
+            person.extend(owner.as_str().as_bytes());
+        }
+        let subject = name_of(&rule.subject);
+        let values: [&[u8]; 4] = [subject.as_bytes(), &change, &encode_canonical(rule), &person];
+        block.add(Table::Rules, tenant_of(rule.scope.as_str()), index, &values);
+    }
+}
+
+fn name_of(subject: &Subject) -> String {
+    format!("{} {}", subject.kind, subject.value)
+}
+
+/// Decodes a row that has the values of [`COLUMNS`].
+pub fn changed_rule(hit: &Hit) -> Result<ChangedRule, StateError> {
+    let height = hit.place.position.height.get().to_be_bytes();
+    decode_change(&hit.values).ok_or_else(|| SEGMENTS.damaged(&height, "invalid change of a rule"))
+}
+
+fn decode_change(values: &[Vec<u8>]) -> Option<ChangedRule> {
+    let [change, rule, person] = values else { return None };
+    let &[kind, _, held] = change.as_slice() else { return None };
+    let by = match person.split_first_chunk() {
+        Some((event, owner)) => Some(Person {
+            owner: Text::new(str::from_utf8(owner).ok()?)?,
+            event: ItemId(Digest::new(*event)),
+        }),
+        None => None,
+    };
+    Some(ChangedRule {
+        kind: kind.try_into().ok()?,
+        rule: decode(&[], rule).ok()?,
+        held: Held::try_from(held).ok(),
+        by,
+    })
+}
+
+/// Accepts the changes that concern a subject, or an address prefix that contains it.
+#[must_use]
+pub fn about(subject: &Subject) -> Condition {
+    Condition::one_of(SUBJECT, keys::covering(subject).iter().map(name_of))
+}
+
+/// Accepts the changes of rules, and the changes of the proposals of these tenants.
+#[must_use]
+pub fn with_proposals_of(tenants: Vec<String>) -> Condition {
+    Condition::new(CHANGE, move |tenant, change| {
+        change.last() == Some(&0) || tenants.iter().any(|allowed| allowed == tenant)
+    })
+}
+
+/// Accepts the making of each rule that denies or quarantines, but no renewal.
+#[must_use]
+pub fn new_blocks() -> Condition {
+    let actions = RuleAction::ALL.iter().filter(|action| action.blocks());
+    Condition::one_of(CHANGE, actions.map(|action| [ChangeKind::Made.into(), u8::from(*action), 0]))
+}

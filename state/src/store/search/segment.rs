@@ -1,0 +1,312 @@
+//! The format of a segment, which contains the rows of one table and tenant in a range of heights.
+//!
+//! ```text
+//!   key     slot, table, length-prefixed tenant, last height
+//!   head    first height, rows, bytes of all parts, then each part with a length prefix     (slot 0)
+//!   places  for each row: height step, time step if the height changed, index step           (part 0)
+//!   column  number of distinct values, the values with length prefixes, each row's value number
+//! ```
+//!
+//! The value numbers of a column are little-endian and have one width, so they decode without branches. All other
+//! numbers in values are varints. A large part is empty in the head, and has a row of its own in the slot after
+//! its number. A small block thus costs one key, and a search in a large segment reads only the parts that it needs.
+
+use std::borrow::Cow;
+use std::collections::{BTreeMap, HashMap};
+
+use cybermesh_proto::Height;
+
+use super::query::{Column, Place, Table};
+use crate::bytes::{Reader, put_bytes, put_varint};
+use crate::db::{Batch, Snapshot};
+use crate::error::StateError;
+use crate::store::journal::ItemPosition;
+use crate::store::{SEGMENTS, keys};
+
+/// A part of up to 4 KiB stays in the head, because a read of its own would cost more than its bytes.
+const INLINE_BYTES_MAX: usize = 4096;
+/// The slot is the byte after the layout version.
+const SLOT_AT: usize = 1;
+/// The common beginning of the keys of all heads.
+pub(super) const HEADS: &[u8] = &[keys::KEY_VERSION, 0];
+
+/// Returns the common beginning of the keys of a tenant's heads.
+pub(super) fn series(table: Table, tenant: &str) -> Vec<u8> {
+    let mut series = [HEADS, &[table as u8]].concat();
+    put_bytes(&mut series, tenant.as_bytes());
+    series
+}
+
+/// Returns the key of the head of the segment that ends at `last`.
+pub(super) fn head_key(series: &[u8], last: Height) -> Vec<u8> {
+    [series, &last.get().to_be_bytes()].concat()
+}
+
+fn part_key(series: &[u8], last: Height, part: usize) -> Vec<u8> {
+    let mut key = head_key(series, last);
+    key[SLOT_AT] = part as u8 + 1;
+    key
+}
+
+#[derive(Default)]
+struct ColumnWriter {
+    numbers: HashMap<Box<[u8]>, u32>,
+    values: Vec<u8>,
+    rows: Vec<u32>,
+}
+
+/// Returns the bytes of each value number in a column with `count` distinct values.
+const fn width(count: usize) -> usize {
+    match count {
+        0..=1 => 0,
+        2..=0x100 => 1,
+        0x101..=0x1_0000 => 2,
+        _ => 4,
+    }
+}
+
+impl ColumnWriter {
+    fn add(&mut self, value: &[u8]) {
+        let number = self.numbers.get(value).copied().unwrap_or_else(|| {
+            let number = self.numbers.len() as u32;
+            self.numbers.insert(value.into(), number);
+            put_bytes(&mut self.values, value);
+            number
+        });
+        self.rows.push(number);
+    }
+
+    /// A column with a single value needs no numbers.
+    fn finish(self) -> Vec<u8> {
+        let mut part = Vec::new();
+        put_varint(&mut part, self.numbers.len() as u64);
+        part.extend(self.values);
+        let width = width(self.numbers.len());
+        part.extend(self.rows.iter().flat_map(|number| number.to_le_bytes().into_iter().take(width)));
+        part
+    }
+}
+
+/// A segment that receives its rows.
+#[derive(Default)]
+pub(super) struct SegmentWriter {
+    /// The height of the first row, and the place of the last one.
+    span: Option<(Height, Place)>,
+    rows: usize,
+    places: Vec<u8>,
+    columns: Vec<ColumnWriter>,
+}
+
+const ORIGIN: Place = Place { position: ItemPosition { height: Height::ZERO, index: 0 }, time_ms: 0 };
+
+impl SegmentWriter {
+    /// Appends a row. The positions must ascend, and all rows must have the same columns.
+    pub(super) fn add(&mut self, place: Place, values: &[&[u8]]) {
+        let ItemPosition { height, index } = place.position;
+        let (first, before) = self.span.unwrap_or((height, ORIGIN));
+        put_varint(&mut self.places, height.get().wrapping_sub(before.position.height.get()));
+        if height != before.position.height {
+            put_varint(&mut self.places, place.time_ms.wrapping_sub(before.time_ms));
+            put_varint(&mut self.places, index.into());
+        } else {
+            put_varint(&mut self.places, index.wrapping_sub(before.position.index).into());
+        }
+        self.span = Some((first, place));
+        self.rows += 1;
+        self.columns.resize_with(values.len(), ColumnWriter::default);
+        self.columns.iter_mut().zip(values).for_each(|(column, value)| column.add(value));
+    }
+
+    /// Writes the segment, unless it has no row.
+    pub(super) fn put(self, batch: &mut Batch<'_>, series: &[u8]) {
+        let Some((first, Place { position: ItemPosition { height: last, .. }, .. })) = self.span else {
+            return;
+        };
+        let mut parts = vec![self.places];
+        parts.extend(self.columns.into_iter().map(ColumnWriter::finish));
+        let mut head = Vec::new();
+        for number in [first.get(), self.rows as u64, parts.iter().map(|part| part.len() as u64).sum()] {
+            put_varint(&mut head, number);
+        }
+        for (number, part) in parts.iter().enumerate() {
+            if part.len() <= INLINE_BYTES_MAX {
+                put_bytes(&mut head, part);
+            } else {
+                put_bytes(&mut head, &[]);
+                batch.put(&SEGMENTS, &part_key(series, last, number), part);
+            }
+        }
+        batch.put(&SEGMENTS, &head_key(series, last), &head);
+    }
+}
+
+/// The head of a stored segment.
+pub(super) struct Segment {
+    pub(super) series: Vec<u8>,
+    pub(super) first: Height,
+    pub(super) last: Height,
+    pub(super) rows: usize,
+    pub(super) bytes: usize,
+    parts: Vec<Vec<u8>>,
+}
+
+/// A column whose distinct values are decoded.
+pub(super) struct Dictionary<'a> {
+    pub(super) values: Vec<&'a [u8]>,
+    numbers: &'a [u8],
+}
+
+impl Segment {
+    pub(super) fn decode(key: &[u8], head: &[u8]) -> Result<Self, StateError> {
+        let decode = || {
+            let (series, last) = key.split_last_chunk()?;
+            let mut reader = Reader::new(head);
+            Some(Self {
+                series: series.to_vec(),
+                first: Height::new(reader.varint()?),
+                last: Height::new(u64::from_be_bytes(*last)),
+                rows: reader.varint_u32()? as usize,
+                bytes: reader.varint_u32()? as usize,
+                parts: reader.list(|reader| reader.bytes().map(<[u8]>::to_vec))?,
+            })
+        };
+        // Each row has bytes in the places, and a walk relies on the order of the heights.
+        let segment =
+            decode().filter(|segment| segment.rows <= segment.bytes && segment.first <= segment.last);
+        segment.ok_or_else(|| SEGMENTS.damaged(key, "invalid head of a segment"))
+    }
+
+    pub(super) fn key(&self) -> Vec<u8> {
+        head_key(&self.series, self.last)
+    }
+
+    fn damaged(&self) -> StateError {
+        SEGMENTS.damaged(&self.key(), "a part of the segment is missing or invalid")
+    }
+
+    pub(super) fn delete(&self, batch: &mut Batch<'_>) {
+        batch.delete(&SEGMENTS, &self.key());
+        for (number, _) in self.parts.iter().enumerate().filter(|(_, part)| part.is_empty()) {
+            batch.delete(&SEGMENTS, &part_key(&self.series, self.last, number));
+        }
+    }
+
+    fn part(&self, snapshot: &Snapshot, number: usize) -> Result<Cow<'_, [u8]>, StateError> {
+        let inline = self.parts.get(number).ok_or_else(|| self.damaged())?;
+        if !inline.is_empty() {
+            return Ok(Cow::Borrowed(inline));
+        }
+        let part = snapshot.get_uncached(&SEGMENTS, &part_key(&self.series, self.last, number))?;
+        part.map(Cow::Owned).ok_or_else(|| self.damaged())
+    }
+
+    /// Decodes all parts, and passes the place and the values of each row to `visit`.
+    pub(super) fn for_each_row(
+        &self,
+        snapshot: &Snapshot,
+        mut visit: impl FnMut(Place, &[&[u8]]),
+    ) -> Result<(), StateError> {
+        let parts = (1..self.parts.len()).map(|number| self.part(snapshot, number));
+        let parts = parts.collect::<Result<Vec<_>, _>>()?;
+        let columns = parts.iter().map(|part| self.values(part)).collect::<Result<Vec<_>, _>>()?;
+        let mut values = Vec::new();
+        for (row, place) in self.places(snapshot)?.into_iter().enumerate() {
+            values.clear();
+            values.extend(columns.iter().map(|column| column[row]));
+            visit(place, &values);
+        }
+        Ok(())
+    }
+
+    /// Returns the encoding of a column.
+    pub(super) fn column(&self, snapshot: &Snapshot, column: Column) -> Result<Cow<'_, [u8]>, StateError> {
+        self.part(snapshot, usize::from(column.0) + 1)
+    }
+
+    /// Returns the place of each row.
+    pub(super) fn places(&self, snapshot: &Snapshot) -> Result<Vec<Place>, StateError> {
+        let part = self.part(snapshot, 0)?;
+        let mut place = ORIGIN;
+        let places = Reader::new(&part).repeat(self.rows, |reader| {
+            let step = reader.varint()?;
+            if step > 0 {
+                let height = Height::new(place.position.height.get().wrapping_add(step));
+                let time_ms = place.time_ms.wrapping_add(reader.varint()?);
+                place = Place { position: ItemPosition { height, index: 0 }, time_ms };
+            }
+            place.position.index = place.position.index.wrapping_add(reader.varint_u32()?);
+            Some(place)
+        });
+        places.ok_or_else(|| self.damaged())
+    }
+
+    pub(super) fn dictionary<'a>(&self, column: &'a [u8]) -> Result<Dictionary<'a>, StateError> {
+        let mut reader = Reader::new(column);
+        let count = reader.varint_u32().ok_or_else(|| self.damaged())?;
+        let values = reader.repeat(count as usize, Reader::bytes).ok_or_else(|| self.damaged())?;
+        Ok(Dictionary { values, numbers: reader.rest() })
+    }
+
+    /// Returns the index of each row's value in the dictionary.
+    pub(super) fn numbers(&self, dictionary: &Dictionary<'_>) -> Result<Vec<usize>, StateError> {
+        let count = dictionary.values.len();
+        let bytes = dictionary.numbers;
+        let numbers: Vec<usize> = match width(count) {
+            0 => vec![0; self.rows],
+            1 => bytes.iter().map(|byte| usize::from(*byte)).collect(),
+            2 => bytes.as_chunks().0.iter().map(|bytes| u16::from_le_bytes(*bytes).into()).collect(),
+            _ => bytes.as_chunks().0.iter().map(|bytes| u32::from_le_bytes(*bytes) as usize).collect(),
+        };
+        let is_valid = numbers.len() == self.rows && numbers.iter().all(|number| *number < count);
+        if is_valid { Ok(numbers) } else { Err(self.damaged()) }
+    }
+
+    /// Returns the value of each row.
+    pub(super) fn values<'a>(&self, column: &'a [u8]) -> Result<Vec<&'a [u8]>, StateError> {
+        let dictionary = self.dictionary(column)?;
+        Ok(self.numbers(&dictionary)?.into_iter().map(|number| dictionary.values[number]).collect())
+    }
+}
+
+/// Decodes the whole segment if `key` is a head, which finds missing parts. Returns the bytes read.
+pub(in crate::store) fn scrub(snapshot: &Snapshot, key: &[u8]) -> Result<usize, StateError> {
+    if !key.starts_with(HEADS) {
+        return Ok(0);
+    }
+    // A merge may have replaced the segment since the caller read its key.
+    let Some(head) = snapshot.get_uncached(&SEGMENTS, key)? else { return Ok(0) };
+    let segment = Segment::decode(key, &head)?;
+    segment.for_each_row(snapshot, |_, _| {})?;
+    Ok(segment.bytes)
+}
+
+/// The segments of the block that is being committed.
+pub(super) struct BlockRows<'a> {
+    height: Height,
+    time_ms: u64,
+    segments: BTreeMap<(Table, Cow<'a, str>), SegmentWriter>,
+}
+
+impl<'a> BlockRows<'a> {
+    pub(super) fn new(height: Height, time_ms: u64) -> Self {
+        Self { height, time_ms, segments: BTreeMap::new() }
+    }
+
+    /// Adds a row with one value for each column. The indexes of a table must ascend, across all tenants.
+    pub(super) fn add(
+        &mut self,
+        table: Table,
+        tenant: impl Into<Cow<'a, str>>,
+        index: u32,
+        values: &[&[u8]],
+    ) {
+        let place = Place { position: ItemPosition { height: self.height, index }, time_ms: self.time_ms };
+        self.segments.entry((table, tenant.into())).or_default().add(place, values);
+    }
+
+    pub(super) fn put(self, batch: &mut Batch<'_>) {
+        for ((table, tenant), segment) in self.segments {
+            segment.put(batch, &series(table, &tenant));
+        }
+    }
+}

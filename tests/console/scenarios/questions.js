@@ -1,0 +1,202 @@
+// The pages that answer an analyst's questions: search, detectors, policies and audit.
+
+import assert from 'node:assert/strict';
+import { readFileSync, writeFileSync } from 'node:fs';
+import { join } from 'node:path';
+import { expectAccessible } from '../support/accessibility.js';
+import { openConsole } from '../support/browser.js';
+import { run } from '../support/processes.js';
+import { startProxy } from '../support/proxy.js';
+import { shared } from '../support/shared.js';
+import { eventually, lazy } from '../support/wait.js';
+
+const MARKUP = '<img src=x onerror=alert(1)>';
+const FORMULA = `=cmd|"x",${MARKUP}`;
+const TYPE = 'Anomaly.Probe.v1';
+const PROBER = '192.0.2.201';
+const ADMINISTRATORS = ['--key', 'administrators/admin-1.key', '--key', 'administrators/admin-2.key'];
+const SEARCH = `/search?type=${TYPE}`;
+
+const POLICY = `policy:
+  name: probes
+  version: 1.0.0
+  tenant: acme
+  rules:
+    - {name: probing, condition: event.type == "${TYPE}", count: 2, within: 10m, action: block, for: 1h}
+`;
+
+/** Adds a shadow policy, two equal findings that make it propose a rule, and a false positive with a hostile title. */
+const data = lazy(async () => {
+  const { cluster } = await shared();
+  writeFileSync(join(cluster.folder, 'probes.yaml'), POLICY);
+  await cluster.ask('policy', 'add', 'probes.yaml', '--shadow', '--reason', `trial${MARKUP}`, ...ADMINISTRATORS);
+  const probe = { type: TYPE, entity_value: PROBER, severity_id: 2, confidence_bp: 1000, title: 'Probe of port 22' };
+  for (let count = 0; count < 2; count += 1) await cluster.send(probe);
+  const wrong = await cluster.send({ ...probe, entity_value: '192.0.2.202', title: FORMULA, labels: { site: 'fra' } }, 'edge-2');
+  await cluster.ask('event', 'judge', wrong.id, 'false-positive');
+  await eventually(async () => assert.equal((await cluster.get('/v1/audit?log=chain&kinds=verdict&order=newest')).lines[0].object, wrong.id));
+  return cluster;
+});
+
+async function open(route) {
+  const cluster = await data();
+  const proxy = await startProxy(cluster.origin);
+  const tab = await openConsole(proxy.origin, cluster.genesis);
+  await tab.visit(route);
+  return { cluster, proxy, tab };
+}
+
+const rows = (tab) => tab.page.locator('#page tbody tr');
+const cell = (tab, row, column) => rows(tab).filter({ hasText: row }).locator(`td[data-label="${column}"]`).innerText();
+/** Makes the node answer each search with pages of two events. */
+const inPagesOfTwo = (path) => (path.startsWith('/v1/events?') ? `${path.replace(/&limit=\d+/, '')}&limit=2` : path);
+
+function flip(parent, field) {
+  const bytes = Buffer.from(parent[field], 'base64');
+  bytes[bytes.length >> 1] ^= 1;
+  parent[field] = bytes.toString('base64');
+}
+
+/** The route of each page, and the texts that it must show. */
+const CONTENT = {
+  search: [SEARCH, '3 events match in the last 24 h.', 'Probe of port 22', '2 times', 'edge-1', FORMULA],
+  detectors: ['/detectors', /\d+ of \d+ detectors (is|are) silent\./, 'edge-1', '1 false positive', 'mail-1', 'never, or pruned'],
+  policies: ['/policies', 'runs as a shadow', 'acme/probes', 'block after 2 matches in 10 min', 'it would have made 1 rule', PROBER, `trial${MARKUP}`],
+  audit: ['/audit?show=governance', 'governance: set policy', 'acme/probes', `trial${MARKUP}`],
+};
+
+function pageTest([name, [route, ...texts]]) {
+  async function body() {
+    const { tab } = await open(route);
+    await tab.settled(name);
+    await tab.shows(...texts, 'reported by the node, without proof');
+    assert.doesNotMatch(await tab.text(), /\b(undefined|null|NaN)\b|\[object|[0-9a-f]{64}/);
+    assert.equal(await tab.page.locator('#page :is(img, [data-proof=verified], [data-proof=failed])').count(), 0);
+    await expectAccessible(tab, name);
+  }
+  return [`${name} shows its data as the node's word, and is accessible`, body];
+}
+
+export const tests = {
+  ...Object.fromEntries(Object.entries(CONTENT).map(pageTest)),
+
+  async 'the form of the search filters, and keeps a refused filter'() {
+    const { tab } = await open(SEARCH);
+    async function enter(label, text) {
+      await tab.page.getByLabel(label, { exact: true }).fill(text);
+      await tab.page.keyboard.press('Enter');
+    }
+    await enter('Subject', PROBER);
+    await tab.concludes('2 events match in the last 24 h.');
+    await enter('Producer', 'nobody');
+    await tab.shows('The node refuses this filter.', 'api.argument', 'nobody');
+    await enter('Producer', 'edge-2');
+    await tab.concludes('No event matches in the last 24 h.');
+    await enter('Until (UTC)', 'tomorrow');
+    await tab.concludes('The time range is invalid.');
+    await tab.visit(`${SEARCH}&since=2020-01-01&until=2020-01-02`);
+    await tab.concludes('No event matches from 2020-01-01 00:00:00 UTC to 2020-01-02 00:00:00 UTC.');
+  },
+
+  async 'a search unfolds, pages, and says from when it is complete'() {
+    const { proxy, tab } = await open(SEARCH);
+    await tab.page.getByRole('link', { name: '2 times' }).click();
+    await tab.shows(/^2 events match from/m, 'Fold repeated events');
+    assert.equal(await rows(tab).count(), 2);
+    proxy.redirect = inPagesOfTwo;
+    proxy.rewrite = ({ path, json }) => path.startsWith('/v1/top/') && (json.complete_since_ms = 1e12);
+    await tab.visit(`${SEARCH}&fold=no`);
+    await tab.shows('At least 3 events match', 'complete only since 2001-09-09 01:46:40 UTC');
+    assert.equal(await rows(tab).count(), 2);
+    await tab.page.getByRole('link', { name: 'Older events' }).click();
+    await tab.shows('Newest events');
+    assert.equal(await rows(tab).count(), 1);
+    assert.doesNotMatch(await tab.text(), /Older events/);
+  },
+
+  async 'an export has all pages, equals that of the command line, and defuses a formula'() {
+    const { cluster, proxy, tab } = await open(SEARCH);
+    proxy.redirect = inPagesOfTwo;
+    async function both(button, format) {
+      const download = tab.page.waitForEvent('download');
+      await tab.button(button).click();
+      const saved = readFileSync(await (await download).path(), 'utf8');
+      await tab.shows('The file has 3 events');
+      return [saved, await run(cluster.folder, 'event', 'list', '--type', TYPE, '--output', format)];
+    }
+    const [csv, printedCsv] = await both('Export CSV', 'csv');
+    assert.ok(csv.includes(`"'=cmd|""x"",${MARKUP}"`), csv);
+    assert.equal(csv, printedCsv);
+    const [lines, printedLines] = (await both('Export JSON lines', 'jsonl')).map((text) => text.trim().split('\n').map((line) => JSON.parse(line)));
+    assert.equal(lines[0].title, FORMULA);
+    assert.deepEqual(lines, printedLines);
+  },
+
+  async 'verifying a search replaces forged rows, and shows a code after a flipped bit'() {
+    const { proxy, tab } = await open(SEARCH);
+    async function verifyWith(rewrite, proof) {
+      proxy.rewrite = rewrite;
+      await tab.visit(SEARCH);
+      const before = await tab.text();
+      await tab.button('Verify 3 events').click();
+      await tab.main.locator(`[data-proof=${proof}]`).first().waitFor();
+      return [before, await tab.text()];
+    }
+    const forge = (one) => Object.assign(one, { producer_name: 'forged', event: { ...one.event, title: 'forged' } });
+    const [listed, proven] = await verifyWith(({ path, json }) => path.startsWith('/v1/events?') && json.events.forEach(forge), 'verified');
+    assert.ok(listed.includes('forged') && !proven.includes('forged') && proven.includes('Probe of port 22'), proven);
+    const [, refused] = await verifyWith(({ path, json }) => path.startsWith('/v1/events/') && flip(json, 'receipt'), 'failed');
+    assert.ok(!refused.includes('Probe of port 22') && !refused.includes('is proven'), refused);
+    const [, nameless] = await verifyWith(({ path, json }) => path.startsWith('/v1/state/key/') && flip(json.proof, 'row'), 'failed');
+    assert.ok(!nameless.includes('edge-1'), nameless);
+  },
+
+  async 'a false positive lowers the conduct of its detector, and a silent detector comes first'() {
+    const { tab } = await open('/detectors');
+    assert.match(await cell(tab, 'edge-2', 'Conduct'), /^\d\d(\.\d)? %$/);
+    assert.equal(await cell(tab, 'edge-2', 'State'), 'active');
+    assert.match(await rows(tab).first().innerText(), /silent/);
+    await tab.visit('/detectors?since=2020-01-01&until=2020-01-02');
+    assert.equal(await cell(tab, 'edge-2', 'State'), 'silent');
+    assert.match(await cell(tab, 'edge-2', 'Last event'), / UTC$/);
+  },
+
+  async 'the audit page names an analyst only with a proof, and finds a refusal'() {
+    const { cluster, proxy, tab } = await open('/audit');
+    const details = () => rows(tab).filter({ hasText: 'verdict: false positive' }).first().locator('td[data-label=Details]');
+    assert.equal(await details().innerText(), 'by operator');
+    proxy.rewrite = ({ path, json }) => path.startsWith('/v1/state/key/') && flip(json.proof, 'row');
+    await tab.visit('/audit');
+    assert.equal(await details().locator('[data-proof=failed]').count(), 1);
+    assert.equal((await fetch(`${cluster.origin}/v1/status`, { headers: { authorization: 'Bearer wrong' } })).status, 401);
+    await tab.visitUntil('/audit?show=refused', /authn\.deny/);
+    assert.equal(await tab.page.locator('#page td .ok').count(), 0);
+  },
+
+  async 'markup in any text of a node appears as text, and no command runs it'() {
+    const { proxy, tab } = await open('/health');
+    const free = ['name', 'tenant', 'policy', 'reason', 'held', 'value', 'title', 'producer_name', 'principal', 'object', 'method', 'result', 'unit', 'id'];
+    proxy.rewrite = (answer) => {
+      if (!/^\/v1\/(events\?|producers|policies|audit)/.test(answer.path)) return;
+      answer.json = JSON.parse(JSON.stringify(answer.json), (name, value) =>
+        (free.includes(name) && typeof value === 'string' && (name !== 'id' || answer.path.includes('policies')) ? `${MARKUP}';evil` : value));
+    };
+    proxy.redirect = (path) => path.replace(/tenant=[^&]*evil&/, '');
+    for (const route of [SEARCH, '/detectors', '/policies', '/audit', '/audit?show=node']) {
+      await tab.visit(route);
+      await tab.shows(MARKUP);
+      assert.equal(await tab.page.locator('img, [onerror]').count(), 0, route);
+      assert.doesNotMatch((await tab.page.locator('.command').allInnerTexts()).join(), /evil/, route);
+    }
+  },
+
+  async 'the copied command approves the rule that a shadow proposes'() {
+    const { cluster, tab } = await open('/policies');
+    assert.equal(await cell(tab, 'probing', 'Matches of this revision'), '3');
+    const [, ...words] = (await tab.page.locator('.command code', { hasText: PROBER }).innerText()).split(' ');
+    await cluster.ask(...words);
+    await tab.visitUntil('/policies', /The shadow has no open proposal/);
+    await tab.visit('/rules');
+    await tab.shows(PROBER);
+  },
+};

@@ -1,0 +1,125 @@
+//! Tests the notes about changed rules, and the people that they name.
+
+use cybermesh_effects::items::{id, with_verdict};
+use cybermesh_executor::history::ChangedRule;
+use cybermesh_executor::rows::RuleAction::{Allow, Deny};
+use cybermesh_executor::rows::{Mode, Origin};
+use cybermesh_proto::Code;
+use cybermesh_proto::message::pb::event::v1::Event;
+
+use crate::policies::at_once;
+use crate::site::{DAY, EVE, HOUR, Site};
+
+/// Describes the changes of the newest block, such as `proposal approved by bob`.
+fn story(site: &Site) -> Vec<String> {
+    let describe = |changed: &ChangedRule| {
+        let what = if changed.held.is_some() { "proposal" } else { "rule" };
+        let by = changed.by.as_ref().map_or(changed.rule.origin.name(), |person| person.owner.as_str());
+        format!("{what} {} by {by}", changed.kind.name())
+    };
+    site.last.changed_rules.iter().map(describe).collect()
+}
+
+fn reason(site: &Site) -> String {
+    String::from_utf8_lossy(site.last.changed_rules[0].rule.reason.as_slice()).into_owned()
+}
+
+#[test]
+fn making_renewal_and_lift_each_name_their_operator() {
+    let mut site = Site::new();
+    site.make("ann-2", "Deny", "acme", EVE);
+    assert_eq!(story(&site), ["rule made by ann"]);
+    site.make("bob", "Deny", "acme", EVE);
+    assert_eq!(story(&site), ["rule renewed by bob"]);
+    site.lift("cy", Deny, "acme", EVE);
+    assert_eq!(story(&site), ["rule lifted by cy"]);
+    assert_eq!(site.last.changed_rules[0].by.as_ref().unwrap().event, site.last.items[0].id);
+}
+
+#[test]
+fn operator_is_not_named_for_a_rule_that_expires_in_the_block_of_the_request() {
+    let mut site = Site::new();
+    site.make("ann", "Deny", "acme", EVE);
+    site.now += HOUR;
+    site.make("bob", "Deny", "acme", EVE);
+    assert_eq!(story(&site), ["rule expired by requested", "rule made by bob"]);
+}
+
+#[test]
+fn approval_names_the_approver_and_its_result_names_the_proposer() {
+    let mut site = Site::new();
+    site.set("approvals", 2);
+    site.make("ann", "Allow", "*", EVE);
+    assert_eq!(story(&site), ["proposal proposed by ann"]);
+    assert_eq!(site.approve("ann-2", &site.proposal()), Code::RuleOwnProposal);
+    assert_eq!(story(&site), [""; 0]);
+    site.approve("bob", &site.proposal());
+    assert_eq!(story(&site), ["proposal approved by bob", "rule made by ann"]);
+    site.lift("bob", Allow, "*", EVE);
+    assert_eq!(story(&site), ["proposal proposed by bob"]);
+    site.approve("ann", &site.proposal());
+    assert_eq!(story(&site), ["proposal approved by ann", "rule lifted by bob"]);
+}
+
+#[test]
+fn approval_that_finds_no_room_leaves_no_note() {
+    let mut site = Site::new();
+    site.set("approvals", 2);
+    site.report(&["sole"], "198.48.0.0/12", 6);
+    site.make("ann", "Deny", "acme", EVE);
+    site.set("rules_max", 1);
+    assert_eq!(site.approve("ann", &site.proposal()), Code::RuleFull);
+    assert_eq!(story(&site), [""; 0]);
+}
+
+#[test]
+fn proposal_of_a_policy_is_approved_withdrawn_or_expires() {
+    let mut site = Site::with(&at_once("propose"));
+    site.fail("a", 1);
+    assert_eq!(story(&site), ["proposal proposed by policy"]);
+    site.wait(DAY);
+    assert_eq!(story(&site), ["proposal expired by policy"]);
+    site.fail(EVE, 1);
+    site.lift("cy", Deny, "acme", EVE);
+    assert_eq!((story(&site), reason(&site)), (vec!["proposal withdrawn by cy".into()], "test".into()));
+    site.fail("b", 1);
+    site.approve("cy", &site.proposal());
+    assert_eq!(story(&site), ["proposal approved by cy", "rule made by cy"]);
+    assert_eq!(site.last.changed_rules[1].rule.cause.as_ref().unwrap().policy.to_string(), "acme/ssh");
+}
+
+#[test]
+fn removal_of_a_policy_lifts_its_rule_and_says_why() {
+    let mut site = Site::with(&at_once("block"));
+    site.fail(EVE, 1);
+    assert_eq!(story(&site), ["rule made by policy"]);
+    site.put("acme/ssh", "", Mode::Removed);
+    assert_eq!(story(&site), ["rule lifted by policy"]);
+    assert_eq!(reason(&site), "its policy rule is no longer in force");
+}
+
+#[test]
+fn score_renews_its_rule_and_a_verdict_that_lifts_it_names_the_analyst() {
+    let mut site = Site::new();
+    let finding = Event { severity_id: 6, ..site.event("sole", "eve") };
+    site.apply(std::slice::from_ref(&finding));
+    assert_eq!(story(&site), ["rule made by score"]);
+    site.wait(site.rule().due_ms() - site.now);
+    assert_eq!(story(&site), ["rule renewed by score"]);
+    let verdict = with_verdict(site.event("analyst", "eve"), "Verdict.FalsePositive.v1", id(&finding));
+    site.apply(&[verdict]);
+    assert_eq!(story(&site), ["rule lifted by analyst"]);
+    assert_eq!(site.last.changed_rules[0].rule.origin, Origin::Score);
+}
+
+#[test]
+fn verdict_on_the_joint_score_does_not_show_its_analyst_to_other_tenants() {
+    let mut site = Site::new();
+    site.set("shared_findings", 1);
+    let findings = ["det", "globex"].map(|name| Event { severity_id: 6, ..site.event(name, EVE) });
+    site.apply(&findings);
+    assert_eq!(site.rule().scope.as_str(), "*");
+    let verdict = with_verdict(site.event("analyst", EVE), "Verdict.Refute.v1", id(&findings[0]));
+    site.apply(&[verdict]);
+    assert_eq!(story(&site), ["rule lifted by score"]);
+}
