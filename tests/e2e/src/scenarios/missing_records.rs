@@ -35,24 +35,31 @@ async fn empty_all_but_one(cluster: &mut TestCluster) -> Result<String, TestErro
     broker::set_state("down")?;
     load.await_events(cluster, EVENTS).await?;
     load.finish().await?;
-    let homes: Vec<_> = cluster.local.nodes.iter().map(|node| node.home.clone()).collect();
-    for (index, home) in homes.iter().enumerate().skip(1) {
-        cluster.kill(index)?;
-        fs::remove_dir_all(home.join("data"))?;
-        cluster.start_node(index)?;
-        cluster.ready().await?;
-        await_participation(cluster, index).await?;
+    for index in 1..cluster.n() {
+        empty(cluster, index).await?;
         let lacks_records =
             async |cluster: &TestCluster| matches!(metric(cluster, index, MISSING_RECORDS).await, Ok(1..));
         cluster.until("the emptied node reports missing records", lacks_records).await?;
     }
-    let joined = homes.len() - 1;
+    let joined = cluster.n() - 1;
     broker::set_state("up")?;
     await_bus(cluster, 0).await?;
     Ok(format!("{joined} nodes joined by snapshot; {}", save(cluster, &[]).await?))
 }
 
+async fn empty(cluster: &mut TestCluster, index: usize) -> Result<(), TestError> {
+    cluster.kill(index)?;
+    let data = cluster.local.nodes.get(index).map(|node| node.home.join("data"));
+    data.map(fs::remove_dir_all).transpose()?;
+    cluster.start_node(index)?;
+    cluster.ready().await?;
+    await_participation(cluster, index).await
+}
+
 async fn replace_all(cluster: &mut TestCluster) -> Result<String, TestError> {
+    // A successor that replayed the whole chain from this node would have all records.
+    empty(cluster, 0).await?;
+    await_bus(cluster, 0).await?;
     broker::set_state("down")?;
     let old = cluster.n();
     cluster.replace_validators("second").await?;

@@ -98,6 +98,8 @@ fn published(cluster: &TestCluster) -> Result<Vec<String>, TestError> {
     };
     let mut all = all.into_iter().map(with_position).collect::<Result<Vec<_>, _>>()?;
     all.sort();
+    // A new publisher may repeat records.
+    all.dedup();
     Ok(all.into_iter().map(|(_, hash)| hash).collect())
 }
 
