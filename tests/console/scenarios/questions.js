@@ -5,9 +5,9 @@ import { readFileSync, writeFileSync } from 'node:fs';
 import { join } from 'node:path';
 import { expectAccessible } from '../support/accessibility.js';
 import { openConsole } from '../support/browser.js';
+import { devCluster } from '../support/cluster.js';
 import { run } from '../support/processes.js';
 import { startProxy } from '../support/proxy.js';
-import { shared } from '../support/shared.js';
 import { eventually, lazy } from '../support/wait.js';
 
 const MARKUP = '<img src=x onerror=alert(1)>';
@@ -27,7 +27,8 @@ const POLICY = `policy:
 
 /** Adds a shadow policy, two equal findings that make it propose a rule, and a false positive with a hostile title. */
 const data = lazy(async () => {
-  const { cluster } = await shared();
+  // The load on the shared cluster leaves no detector silent.
+  const cluster = await devCluster();
   writeFileSync(join(cluster.folder, 'probes.yaml'), POLICY);
   await cluster.ask('policy', 'add', 'probes.yaml', '--shadow', '--reason', `trial${MARKUP}`, ...ADMINISTRATORS);
   const probe = { type: TYPE, entity_value: PROBER, severity_id: 2, confidence_bp: 1000, title: 'Probe of port 22' };
