@@ -2,7 +2,7 @@
 # `make test` runs the Rust tests, the simulator and the Python tests, and compares the two implementations.
 . "$(dirname "$0")/steps.sh"
 . "$(dirname "$0")/effects.sh"
-announce debug/cybermesh-sim 15
+announce debug/cybermesh-sim 30
 begin test
 
 # The tests with real nodes wait half of their time, so each core runs two tests.
