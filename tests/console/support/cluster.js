@@ -82,7 +82,7 @@ class Cluster {
 
 /** Starts `cybermesh dev`, which has a broker and restarts a node that exits. */
 export async function devCluster() {
-  const folder = join(scratch, 'dev');
+  const folder = join(mkdtempSync(join(scratch, 'cluster-')), 'dev');
   const dev = start('dev', scratch, ['dev', '--dir', folder, '--port', await freePorts()]);
   await eventually(() => assert.match(dev.output, /cybermesh bench/));
   return Object.assign(new Cluster(folder), { printed: dev.output });
