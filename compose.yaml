@@ -1,4 +1,4 @@
-# Four validators, Apache Kafka, Prometheus and Grafana on one machine. docs/operating/containers.md is the guide.
+# Four validators with their bridges, Apache Kafka, Prometheus and Grafana on one machine. docs/operating/containers.md is the guide.
 #
 #   docker compose up --wait             builds the image, creates a chain once, and starts everything
 #   docker compose run --rm cli hello    prints the addresses, the credentials and the first commands
@@ -27,6 +27,19 @@ x-node: &node
     CYBERMESH_STORAGE__MAX_GIB: 20
   depends_on:
     init: {condition: service_completed_successfully}
+
+# A bridge connects one node with Kafka. Its volume has only a certificate with the role `bridge`, and the addresses.
+x-bridge: &bridge
+  <<: *program
+  restart: unless-stopped
+  mem_limit: 512m
+  pids_limit: 512
+  environment:
+    CYBERMESH_HOME: /srv/bridge
+  # The node reports the health of its bridge.
+  healthcheck: {disable: true}
+  depends_on:
+    init: {condition: service_completed_successfully}
     kafka: {condition: service_healthy}
 
 services:
@@ -44,6 +57,10 @@ services:
       - node-2:/srv/cluster/node-2
       - node-3:/srv/cluster/node-3
       - node-4:/srv/cluster/node-4
+      - bridge-1:/srv/cluster/bridge-1
+      - bridge-2:/srv/cluster/bridge-2
+      - bridge-3:/srv/cluster/bridge-3
+      - bridge-4:/srv/cluster/bridge-4
       - grafana-password:/srv/cluster/grafana
 
   node-1:
@@ -62,6 +79,23 @@ services:
     <<: *node
     volumes: ["node-4:/srv/node"]
     ports: ["127.0.0.1:7431:7401", "127.0.0.1:7432:7402"]
+
+  bridge-1:
+    <<: *bridge
+    command: [bridge, --node, node-1]
+    volumes: ["bridge-1:/srv/bridge:ro"]
+  bridge-2:
+    <<: *bridge
+    command: [bridge, --node, node-2]
+    volumes: ["bridge-2:/srv/bridge:ro"]
+  bridge-3:
+    <<: *bridge
+    command: [bridge, --node, node-3]
+    volumes: ["bridge-3:/srv/bridge:ro"]
+  bridge-4:
+    <<: *bridge
+    command: [bridge, --node, node-4]
+    volumes: ["bridge-4:/srv/bridge:ro"]
 
   # `docker compose run --rm cli status` runs a command as the cluster's administrator. The profile keeps `up` from starting it.
   cli:
@@ -153,6 +187,10 @@ volumes:
   node-2:
   node-3:
   node-4:
+  bridge-1:
+  bridge-2:
+  bridge-3:
+  bridge-4:
   cli:
   kafka:
   kafka-config:

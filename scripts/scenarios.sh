@@ -43,6 +43,7 @@ need ::go:: Go go version
 need ::chromium:: Chromium sh -c 'command -v chromium || command -v google-chrome'
 need ::prometheus:: "Debian's package of Prometheus" scripts/unpack.sh prometheus
 need ::namespaces:: 'user namespaces' unshare -Urm true
+need ::isolated:: 'network namespaces' unshare -Urn ip link set lo up
 need ^hosts:: 'network namespaces with nftables' \
     unshare -Urn sh -ec 'ip link add name lan type bridge; ip link add type veth; nft add table bridge faults'
 need '^enforce::|^detectors::' 'network namespaces with nftables and IPv6' \
@@ -51,7 +52,7 @@ need ::stock:: "Debian's packages of the stock programs" scripts/unpack.sh enfor
 need ^detectors:: "Debian's packages of the detectors" scripts/unpack.sh detectors
 need ::alone:: 'the release program, which SHORT does not build' test -z "${SHORT:-}"
 # A scenario cannot download anything from its namespace.
-! has ^enforce::kafka:: || step 'Apache Kafka' scripts/kafka.sh fetch || finish
+! has '^enforce::kafka::|::isolated::' || step 'Apache Kafka' scripts/kafka.sh fetch || finish
 
 if has ::ingest; then
     chosen=$(grep -v ::ingest <<<"$chosen")
@@ -61,7 +62,7 @@ has . || finish
 
 if [ -z "${BINARIES:-}" ]; then
     # `cybermesh` is built alone, so that it gets no features from test crates.
-    release='::release::|^hosts::|^enforce::|^detectors::'
+    release='::release::|::isolated::|^hosts::|^enforce::|^detectors::'
     if [ -n "${SHORT:-}" ] || grep -vE "$release" <<<"$chosen" | grep -q .; then
         step program cargo build -q -p cybermesh $LOCKED || finish
     fi

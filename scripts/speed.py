@@ -2,7 +2,7 @@
 
     python speed.py [--runs 5] [--seconds 10] [--stored 1000000] PROGRAM [PROGRAM ...]
 
-Each run starts a new cluster without a bus, and stores the subjects with `cybermesh bench`. The measured events then
+Each run starts a new cluster without Kafka, and stores the subjects with `cybermesh bench`. The measured events then
 follow Zipf's law over these subjects, while the nodes prune. All events have Ed25519 signatures. The runs of several
 programs alternate, so that a change in the machine's load affects all programs alike. The table shows medians.
 `make speed` runs this script, with tests/support on PYTHONPATH.

@@ -24,7 +24,7 @@ begin_chain() {
     chmod 700 "$net"
     rm -rf "$net/new"
     (umask 077 && for file in passphrase admin-passphrase; do head -c 24 /dev/urandom | base64 >"$net/$file"; done)
-    "$program" init --dir "$net/new" --bus kafka --partitions 4 --broker 127.0.0.1:9092 --producer det-1 --producer sensor \
+    "$program" init --dir "$net/new" --partitions 4 --broker 127.0.0.1:9092 --producer det-1 --producer sensor \
         --tenant acme --operator --policy all \
         --passphrase-file "$net/passphrase" --admin-passphrase-file "$net/admin-passphrase" &&
         mv "$net"/new/* "$net"/ && rmdir "$net/new"

@@ -26,7 +26,7 @@ pub struct Config {
     /// The delay before an idle leader proposes an empty block. The default is 10 s, because each block takes
     /// 28 KB on every disk.
     pub idle_block: Duration,
-    /// The delay before an empty block while submitted items are not yet decided, certified and published.
+    /// The delay before an empty block while submitted items are not yet decided and certified.
     /// The default is 1 s.
     pub settling_block: Duration,
     /// The delay before an empty block while pending work cannot enter a block, and the longest pace. The

@@ -182,8 +182,7 @@ pub enum Input {
     Persisted(Generation),
     /// Whether any item waits for ordering: the item is read, admitted or batched, but not final.
     PayloadAvailable(bool),
-    /// Whether the node needs further blocks even without payload. Unpublished records and bus events that
-    /// wait for a later height both need blocks.
+    /// Whether items that were submitted to this node still wait for their outcome.
     Unsettled(bool),
     /// The batches chosen for the proposal of this view.
     Built(Epoch, View, Vec<BatchRef>),

@@ -79,7 +79,7 @@
 //!   20 to 100 ms. A leader without payload proposes an empty block after a pause. The leader skips the pause if
 //!   a *due time*, a deadline that the executor reported, has passed. The leader also skips the pause if a block
 //!   with payload is undecided, and that block's view or a later one has a TC. The pause is long
-//!   only when all submitted items are decided, certified and published. Until then, the short timer also
+//!   only when all submitted items are decided and certified. Until then, the short timer also
 //!   applies to a leader whose heartbeats have stopped. A leader adds no payload on top of more than two
 //!   undecided blocks, so refused payload cannot prevent decisions.
 //! - **R14 bounded ordering:** a header names its **anchor**, the newest certified result on the leader's

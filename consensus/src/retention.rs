@@ -9,7 +9,7 @@
 //! ```
 //!
 //! **Guarantees.** A floor never falls. No setting raises a floor into the heights that consensus or an
-//! unconfirmed record needs. The events floor never passes the blocks floor, because a peer cannot replay a
+//! unpublished record needs. The events floor never passes the blocks floor, because a peer cannot replay a
 //! block without its batches.
 //!
 //! Ages are differences of block times, so a leap of the local clock prunes nothing. A leap of all clocks reaches
@@ -67,7 +67,7 @@ pub struct History {
     pub floors: Floors,
     /// The anchor of the newest certified block. A restart reads all decisions from this height on.
     pub settled: Height,
-    /// The newest height up to which all outbound records are confirmed.
+    /// The newest height up to which the node needs no outbound record for Kafka any more.
     pub published: Height,
     /// The end of the windows: the time of the newest certified block, limited by a [`WindowClock`].
     pub now: TimeUs,
@@ -248,7 +248,7 @@ mod tests {
     }
 
     #[test]
-    fn consensus_and_unconfirmed_records_limit_both_floors() {
+    fn consensus_and_unpublished_records_limit_both_floors() {
         assert_eq!(floors(windows(1, 1), KEPT), [7952; 2]);
         assert_eq!(floors(windows(1, 1), History { registry_lag: 2000, ..KEPT }), [6000; 2]);
         assert_eq!(floors(windows(1, 1), History { validators: 100, ..KEPT }), [7599; 2]);

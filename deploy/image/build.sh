@@ -35,4 +35,4 @@ python3 scripts/sbom.py "$program" --features aws >"$image/usr/share/doc/cyberme
 echo 'node:x:65532:65532::/srv/node:' >"$image/etc/passwd"
 install -d -m 1777 "$image/tmp"
 # A new volume gets the owner of the folder on which it is first mounted.
-install -d -o 65532 -g 65532 "$image"/srv/{node,cluster,cluster/{grafana,node-{1..4}}}
+install -d -o 65532 -g 65532 "$image"/srv/{node,bridge,cluster,cluster/{grafana,{node,bridge}-{1..4}}}

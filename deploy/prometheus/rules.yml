@@ -157,16 +157,46 @@ groups:
         for: 30s
         labels: {severity: critical}
         annotations: {summary: "{{ $labels.node }}: topics would lose records and are not used; problems: {{ $value | printf `%.0f` }}", runbook: docs/operating/runbooks.md#topicsunusable}
-      - alert: PublishingBacklog
-        expr: quantile(0.5, cybermesh_bus_unpublished_records) > 1000
-        for: 120s
+      - alert: BridgeDown
+        expr: cybermesh_bus_bridge_up == 0
+        for: 30s
+        labels: {severity: critical}
+        annotations: {summary: "{{ $labels.node }}: the bridge is down", runbook: docs/operating/runbooks.md#bridgedown}
+      - alert: BridgeRestarts
+        expr: increase(cybermesh_bus_bridge_exits_total[5m]) > 5
+        for: 0s
         labels: {severity: warning}
-        annotations: {summary: "{{ $value | printf `%.0f` }} decided records are not on Kafka yet", runbook: docs/operating/runbooks.md#publishingbacklog}
+        annotations: {summary: "{{ $labels.node }}: the bridge has ended {{ $value | printf `%.0f` }} times in five minutes", runbook: docs/operating/runbooks.md#bridgerestarts}
+      - alert: RecordsUnwritten
+        expr: cybermesh_bus_unpublished_seconds > 60
+        for: 60s
+        labels: {severity: warning}
+        annotations: {summary: "{{ $labels.node }}: a decided record has waited {{ $value | printf `%.0f` }} s for Kafka", runbook: docs/operating/runbooks.md#recordsunwritten}
+      - alert: RecordGap
+        expr: increase(cybermesh_bus_passed_records_total[5m]) > 0
+        for: 0s
+        labels: {severity: critical}
+        annotations: {summary: "{{ $labels.node }}: the bridge went on without records that Kafka lacks; records in five minutes: {{ $value | printf `%.0f` }}", runbook: docs/operating/runbooks.md#recordgap}
+      - alert: SourceExpired
+        expr: increase(cybermesh_bus_source_gaps_total[5m]) > 0
+        for: 0s
+        labels: {severity: critical}
+        annotations: {summary: "{{ $labels.node }}: source records have expired unread; ranges in five minutes: {{ $value | printf `%.0f` }}", runbook: docs/operating/runbooks.md#sourceexpired}
+      - alert: SourceStalled
+        expr: cybermesh_bus_source_stalled_seconds > 120
+        for: 0s
+        labels: {severity: warning}
+        annotations: {summary: "{{ $labels.node }}: a source partition with waiting records has not advanced for {{ $value | printf `%.0f` }} s", runbook: docs/operating/runbooks.md#sourcestalled}
+      - alert: EventsWaiting
+        expr: cybermesh_engine_oldest_waiting_seconds > 60
+        for: 60s
+        labels: {severity: warning}
+        annotations: {summary: "{{ $labels.node }}: an admitted event has waited {{ $value | printf `%.0f` }} s for its outcome", runbook: docs/operating/runbooks.md#eventswaiting}
       - alert: RecordsMissing
         expr: cybermesh_storage_missing_records > 0
         for: 300s
         labels: {severity: critical}
-        annotations: {summary: "{{ $labels.node }}: the node lacks {{ $value | printf `%.0f` }} of the records that Kafka has not confirmed", runbook: docs/operating/runbooks.md#recordsmissing}
+        annotations: {summary: "{{ $labels.node }}: the node has yet to fetch records that wait for Kafka; heights: at least {{ $value | printf `%.0f` }}", runbook: docs/operating/runbooks.md#recordsmissing}
       - alert: DeadLetters
         expr: sum(increase(cybermesh_bus_dead_letters[5m])) > 100
         for: 0s

@@ -108,7 +108,7 @@ pub struct Applied {
     pub left_out: u64,
     /// The current and past quarantines that can still affect leader selection.
     pub quarantines: Vec<Quarantined>,
-    /// The earliest time at which a rule expires or the publisher's term ends.
+    /// The earliest time at which a rule expires, or at which a review of policies or the agents' clock needs a block.
     pub due: Option<TimeUs>,
 }
 

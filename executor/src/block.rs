@@ -22,7 +22,7 @@ use crate::secret::{Purpose, Secret};
 use crate::tree::{Tree, TreeView};
 use crate::view::{View, ViewError};
 use crate::{
-    due, event, finding, governance, members, outbound, policy_change, publisher, reachability, redrive,
+    due, event, finding, governance, log_report, members, outbound, policy_change, reachability, redrive,
     rule, subject_expiry,
 };
 
@@ -140,7 +140,7 @@ pub struct Outlook {
     pub next: Option<ValidatorSet>,
     /// The quarantines that can still affect leader selection.
     pub quarantines: Vec<Quarantined>,
-    /// The earliest time at which a rule expires, the publisher's term ends or the agents' clock needs a block.
+    /// The earliest time at which a rule expires, or at which a review of policies or the agents' clock needs a block.
     pub due: Option<TimeUs>,
 }
 
@@ -154,23 +154,13 @@ pub fn outlook(
 ) -> Result<Outlook, ViewError> {
     let mut ctx = BlockContext::new(chain, signatures, view, header)?;
     let set = current_set(&mut ctx)?;
-    let heads = publisher::seqs_of(&mut ctx)?;
-    look_ahead(&mut ctx, &set, &heads)
+    look_ahead(&mut ctx, &set)
 }
 
-fn look_ahead(
-    ctx: &mut BlockContext<'_>,
-    set: &ValidatorSet,
-    heads: &publisher::Seqs,
-) -> Result<Outlook, ViewError> {
+fn look_ahead(ctx: &mut BlockContext<'_>, set: &ValidatorSet) -> Result<Outlook, ViewError> {
     let next = members::next_set(ctx, set)?;
     let quarantines = members::prune_and_list_quarantines(ctx, next.as_ref().unwrap_or(set))?;
-    let due = earliest([
-        due::next(ctx)?,
-        policy_change::next_due(ctx)?,
-        publisher::next_due(ctx, heads)?,
-        reachability::next_due(ctx)?,
-    ]);
+    let due = earliest([due::next(ctx)?, policy_change::next_due(ctx)?, reachability::next_due(ctx)?]);
     Ok(Outlook { next, quarantines, due })
 }
 
@@ -218,7 +208,6 @@ fn execute(
         ctx.state.get::<RecentRoots>(&keys::recent(parent.height))?.map_or(0, |row| row.settled_ms);
     due::run(&mut ctx)?;
     reachability::tick(&mut ctx)?;
-    publisher::rotate_term(&mut ctx)?;
     governance::prune(&mut ctx)?;
     let (items, tx) = execute_items(&mut ctx, view.tree(), batches)?;
     policy_change::review(&mut ctx)?;
@@ -258,7 +247,7 @@ fn execute_item(ctx: &mut BlockContext<'_>, tree: &Tree, item: &DecodedItem) -> 
             Content::Event(event) => event::apply(ctx, event)?,
             Content::Governance(transaction) => governance::apply(ctx, transaction)?,
             Content::Evidence(evidence) => members::apply_evidence(ctx, evidence, item.raw.bytes())?,
-            Content::Report(report) => publisher::apply_report(ctx, report)?,
+            Content::Report(report) => log_report::apply(ctx, report)?,
             Content::Redrive(redrive) => redrive::apply(ctx, tree, redrive)?,
         };
         record_outcome(ctx, item, code);
@@ -366,18 +355,15 @@ fn finish(
     logs.audit = LogRow::of(&audit, logs.audit.last)?;
     ctx.state.put(keys::single(Space::Logs), logs)?;
 
-    let heads_before = publisher::seqs_of(&mut ctx)?;
     let records = std::mem::take(&mut ctx.records);
     let now_ms = ctx.now_ms;
     let epoch = ctx.epoch;
     let item_leaf = |topic, index| item_leaf(batches, &items, topic, index, now_ms);
     let numbered =
         outbound::number_leaves(ctx.chain, &mut ctx.state, epoch, parent.decision, records, item_leaf)?;
-    let heads = publisher::to_seqs(&numbered.heads);
-    publisher::update_cursors(&mut ctx, &heads_before, &heads)?;
 
     let set = current_set(&mut ctx)?;
-    let Outlook { next, quarantines, due } = look_ahead(&mut ctx, &set, &heads)?;
+    let Outlook { next, quarantines, due } = look_ahead(&mut ctx, &set)?;
     let (writes, replaced) = ctx.state.writes();
     Ok(Executed {
         items,
@@ -447,6 +433,6 @@ fn log_state(log: &Frontier) -> LogState {
     LogState { size: Count::new(log.size()), root: log.root() }
 }
 
-fn earliest(times_ms: [Option<u64>; 4]) -> Option<TimeUs> {
+fn earliest(times_ms: [Option<u64>; 3]) -> Option<TimeUs> {
     times_ms.into_iter().flatten().min().map(|ms| TimeUs::new(ms.saturating_mul(1000)))
 }

@@ -1,33 +1,14 @@
 //! The constants of a chain: its topics and the values that its genesis fixes.
 
-use cybermesh_proto::genesis::{Bus, Genesis, Limits, TrustedGenesis};
+pub use cybermesh_proto::genesis::{COMMITS, EPOCHS, TOPICS};
+use cybermesh_proto::genesis::{Limits, TrustedGenesis};
 use cybermesh_proto::keys::Scheme;
 use cybermesh_proto::{ChainId, DecisionHash, Digest, PROTOCOL_VERSION, TimeUs};
 
 use crate::protected::Protected;
 
-/// The topics of outbound records, in the order of the genesis.
-pub const TOPICS: [&str; 9] = [
-    "control.audit.v1",
-    "control.commits.v1",
-    "control.dlq.v1",
-    "control.epochs.v1",
-    "control.events.v1",
-    "control.evidence.v1",
-    "control.policy.v1",
-    "control.reputation.v1",
-    "control.agents.v1",
-];
-
-/// The inbound topics of signed events. Reports number these topics from [`SOURCES_FROM`].
+/// The inbound topics of signed events.
 pub const SOURCES: [&str; 3] = ["ai.anomalies.v1", "ai.evidence.v1", "ai.policy.v1"];
-/// The number of the first inbound topic, which is above the numbers of all outbound topics.
-pub const SOURCES_FROM: u16 = 16;
-
-/// Returns the name of the inbound topic with this number.
-pub(crate) fn source(topic: u16) -> Option<&'static str> {
-    SOURCES.get(usize::from(topic.checked_sub(SOURCES_FROM)?)).copied()
-}
 
 /// The constants of a chain.
 #[derive(Clone, Debug)]
@@ -38,15 +19,13 @@ pub struct Chain {
     pub network: String,
     /// The signature scheme of the validators.
     pub scheme: Scheme,
-    /// The bus to which records are published.
-    pub bus: Bus,
     /// The size and lag limits.
     pub limits: Limits,
     /// The version of the execution rules.
     pub protocol_version: u32,
     /// The time of the genesis.
     pub time_us: TimeUs,
-    partitions: [u32; TOPICS.len()],
+    partitions: Vec<u32>,
     pub(crate) protected: Protected,
 }
 
@@ -59,11 +38,10 @@ impl Chain {
             id: trusted.chain(),
             network: genesis.network.as_str().to_owned(),
             scheme: genesis.scheme,
-            bus: genesis.bus,
             limits: genesis.limits,
             protocol_version: genesis.protocol_version,
             time_us: genesis.time_us,
-            partitions: TOPICS.map(|topic| partitions(genesis, topic)),
+            partitions: genesis.topics.iter().map(|topic| topic.partitions).collect(),
             protected: Protected::new(&genesis.protected),
         }
     }
@@ -75,11 +53,10 @@ impl Chain {
             id: ChainId(Digest::ZERO),
             network: String::new(),
             scheme: Scheme::Hybrid,
-            bus: Bus::None,
             limits: Limits::default(),
             protocol_version: PROTOCOL_VERSION,
             time_us: TimeUs::ZERO,
-            partitions: [1; TOPICS.len()],
+            partitions: vec![1; TOPICS.len()],
             protected: Protected::new(&[]),
         }
     }
@@ -96,13 +73,6 @@ impl Chain {
     pub const fn root_decision(&self) -> DecisionHash {
         DecisionHash(self.id.0)
     }
-}
-
-/// Returns a topic's partition count from the genesis. Without a bus each topic has one partition, so records
-/// still have sequence numbers and proofs.
-fn partitions(genesis: &Genesis, topic: &str) -> u32 {
-    let found = genesis.topics.iter().find(|one| one.topic.as_str() == topic);
-    found.map_or(1, |one| one.partitions.max(1))
 }
 
 /// The topics whose records are leaves of the outbox tree. Each value is an index into [`TOPICS`].
@@ -130,10 +100,3 @@ impl Topic {
     pub const ALL: [Self; 7] =
         [Self::Audit, Self::Dlq, Self::Events, Self::Evidence, Self::Policy, Self::Reputation, Self::Agents];
 }
-
-/// The index of `control.commits.v1`. Commit records carry their own certificate and are not outbox leaves.
-pub const COMMITS: u16 = 1;
-
-/// The index of `control.epochs.v1`. Epoch records carry their own certificate, and their sequence number is
-/// the epoch.
-pub const EPOCHS: u16 = 3;

@@ -100,8 +100,6 @@ pub(crate) struct BlockContext<'a> {
     pub(crate) touched: BTreeSet<(Text<64>, Subject)>,
     /// The scopes and subjects of the automatic rules that their tenant's limit prevented.
     pub(crate) left_out: BTreeSet<(Text<64>, Subject)>,
-    /// Topics and partitions whose confirmed cursor may have moved.
-    pub(crate) reported: BTreeSet<(u16, u32)>,
     /// The policies of the tenants that this block has needed so far.
     in_force: BTreeMap<String, Arc<InForce>>,
 }
@@ -161,7 +159,6 @@ impl<'a> BlockContext<'a> {
             changed_rules: Vec::new(),
             touched: BTreeSet::new(),
             left_out: BTreeSet::new(),
-            reported: BTreeSet::new(),
             in_force: BTreeMap::new(),
         })
     }

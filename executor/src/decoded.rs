@@ -4,7 +4,7 @@
 
 use std::sync::Arc;
 
-use cybermesh_proto::consensus::{Batch, Evidence, Item, RunReport};
+use cybermesh_proto::consensus::{Batch, Evidence, Item, LogReport};
 use cybermesh_proto::event::SignedEvent;
 use cybermesh_proto::message::{SignedGovernance, SignedRedrive};
 use cybermesh_proto::wire::decode_canonical;
@@ -31,7 +31,7 @@ pub(crate) enum Content {
     Event(DecodedEvent),
     Governance(Box<SignedGovernance>),
     Evidence(Box<Evidence>),
-    Report(Box<RunReport>),
+    Report(Box<LogReport>),
     Redrive(Box<SignedRedrive>),
 }
 

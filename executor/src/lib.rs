@@ -11,8 +11,8 @@
 //! block header. Voters verified the items' signatures before the block was decided.
 //!
 //! ```text
-//! block ─▶ expire rules, rotate the publisher ─▶ items in order ─▶ scores ─▶ logs ─▶ outbox
-//!                                                         changed rows ─▶ tree ─▶ decision
+//! block ─▶ expire rules ─▶ items in order ─▶ scores ─▶ logs ─▶ outbox
+//!                                   changed rows ─▶ tree ─▶ decision
 //! ```
 //!
 //! # Example
@@ -66,7 +66,8 @@
 //! | `governance`, [`registry`], `members`, `access` | changes of keys, administrators, validators and rights |
 //! | [`agent`], [`reachability`], [`coverage`] | tickets and agents, their silence, and which rules they enforce |
 //! | [`redrive`] | retries of rejected events |
-//! | [`outbound`], [`publisher`] | outbound records, and the validator that publishes them |
+//! | [`log_report`] | the reports of validators about their own audit logs |
+//! | [`outbound`] | outbound records |
 //! | [`rows`], [`parameters`], `numbered`, `state` | the schema of the state, and the write buffer of a block |
 //! | [`view`], [`tree`], [`secret`], [`memory`] | the store interface, the Merkle tree, its salts and an in-memory store |
 //! | [`genesis`], [`chain`] | the initial state and the constants of a chain |
@@ -100,6 +101,7 @@ pub mod genesis;
 mod governance;
 pub mod history;
 pub mod in_force;
+pub mod log_report;
 mod marks;
 mod members;
 pub mod memory;
@@ -111,7 +113,6 @@ mod policy_change;
 mod policy_effect;
 mod proposal;
 pub mod protected;
-pub mod publisher;
 pub mod reachability;
 pub mod redrive;
 pub mod registry;

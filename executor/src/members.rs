@@ -10,12 +10,11 @@ use cybermesh_proto::wire::{List, decode_canonical};
 use cybermesh_proto::{Code, Epoch, Height, ValidatorIndex};
 
 use crate::applied::Quarantined;
-use crate::chain::{SOURCES, SOURCES_FROM, TOPICS};
 use crate::context::{ActionResult, BlockContext, ItemResult};
 use crate::outbound;
 use crate::registry::{any_in_use, parts_of, parts_of_validator, reserve_parts};
 use crate::rows::{
-    Administrators, EpochRow, Offense, RecentRoots, Reported, Runs, Space, ValidatorQuarantine, keys,
+    Administrators, EpochRow, Offense, RecentRoots, Reported, Space, ValidatorQuarantine, keys,
 };
 use crate::view::ViewError;
 
@@ -39,7 +38,7 @@ pub(crate) fn set_of(ctx: &mut BlockContext<'_>, epoch: Epoch) -> Result<Option<
 }
 
 /// Returns the validator set, including the changes made so far in this block.
-pub(crate) fn newest_set(ctx: &mut BlockContext<'_>) -> Result<ValidatorSet, ViewError> {
+fn newest_set(ctx: &mut BlockContext<'_>) -> Result<ValidatorSet, ViewError> {
     with_newest_set(ctx, ValidatorSet::clone)
 }
 
@@ -108,7 +107,9 @@ pub(crate) fn change_validators(ctx: &mut BlockContext<'_>, change: &pb::ChangeV
     }
     reserve_parts(&mut ctx.state, ctx.height, &parts)?;
     ctx.state.put(keys::epoch(ctx.epoch.next()), EpochRow { root: ctx.height, set: next })?;
-    leaving.into_iter().try_for_each(|one| delete_reports(ctx, one))?;
+    for validator in leaving {
+        ctx.state.delete::<Reported>(keys::by_validator(Space::Reported, validator))?;
+    }
     prune_epochs(ctx)?;
     Ok(None)
 }
@@ -273,7 +274,7 @@ pub(crate) fn prune_offenses(ctx: &mut BlockContext<'_>) -> Result<(), ViewError
 }
 
 /// Returns whether a validator has a quarantine that ends after the current height.
-pub(crate) fn is_quarantined(ctx: &mut BlockContext<'_>, validator: &Validator) -> Result<bool, ViewError> {
+fn is_quarantined(ctx: &mut BlockContext<'_>, validator: &Validator) -> Result<bool, ViewError> {
     let (from, below) = keys::quarantines_after(&validator.ed25519.0, ctx.height);
     Ok(ctx.state.first::<ValidatorQuarantine>((&from, &below))?.is_some())
 }
@@ -318,13 +319,4 @@ fn oldest_anchor(ctx: &mut BlockContext<'_>) -> Result<Height, ViewError> {
     };
     let row = ctx.state.get::<RecentRoots>(&keys::recent(height))?.filter(|row| row.height == height);
     Ok(row.map_or(Height::ZERO, |row| row.anchor))
-}
-
-/// Deletes the reports of a removed validator.
-fn delete_reports(ctx: &mut BlockContext<'_>, validator: &Validator) -> Result<(), ViewError> {
-    ctx.state.delete::<Reported>(keys::by_validator(Space::Reported, validator))?;
-    let topics = (0_u16..).zip(TOPICS).chain((SOURCES_FROM..).zip(SOURCES));
-    topics
-        .map(|(topic, _)| topic)
-        .try_for_each(|topic| ctx.state.delete::<Runs>(keys::runs(validator, topic)))
 }

@@ -36,7 +36,7 @@ pub fn name(topic: u16) -> &'static str {
 /// The partition of a key.
 #[must_use]
 pub fn partition(key: &[u8], partitions: u32) -> u32 {
-    // Without a bus every topic has one partition, so this shortcut saves a hash for each event.
+    // This shortcut saves a hash for each event.
     if partitions <= 1 {
         return 0;
     }
@@ -256,15 +256,7 @@ pub(crate) fn number_leaves(
 
 /// Returns the newest sequence number of every partition. A decision's `heads_hash` covers these heads.
 pub fn heads(chain: &Chain, view: &dyn View, epoch: Epoch) -> Result<OutboxHeads, ViewError> {
-    buffered_heads(chain, &mut State::new(view), epoch)
-}
-
-/// Returns the [`heads`] through the buffer of a block, which loads each row once.
-pub(crate) fn buffered_heads(
-    chain: &Chain,
-    state: &mut State<'_>,
-    epoch: Epoch,
-) -> Result<OutboxHeads, ViewError> {
+    let state = &mut State::new(view);
     let heads = read_heads(chain, state)?;
     let commits = state.get_required::<Logs>(&keys::single(Space::Logs))?.commits;
     all_heads(&heads, commits, epoch)
@@ -336,6 +328,6 @@ fn all_heads(heads: &TopicSeqs, commits: u64, epoch: Epoch) -> Result<OutboxHead
 }
 
 /// Wraps a topic's values, one for each partition.
-pub(crate) fn by_partition<T, const MAX: usize>(values: Vec<T>) -> Result<List<T, MAX>, ViewError> {
+fn by_partition<T, const MAX: usize>(values: Vec<T>) -> Result<List<T, MAX>, ViewError> {
     List::new(values).ok_or(ViewError::Bound("a topic's partitions"))
 }

@@ -88,14 +88,6 @@ parameters! {
     gap_ms: 600_000 in 60_000..=86_400_000,
     /// The number of heights for which a validator does not lead after an offense.
     quarantine_heights: 10_000 in 100..=10_000_000,
-    /// The length of a publisher's term.
-    term_ms: 60_000 in 1_000..=86_400_000,
-    /// The initial stall timeout. A partition that makes no progress for this long ends the term.
-    stall_ms: 1_500 in 1_000..=86_400_000,
-    /// The maximum stall timeout.
-    stall_cap_ms: 300_000 in 1_000..=86_400_000,
-    /// The number of unconfirmed records above which leaders defer payload.
-    backlog: 100_000 in 1_000..=100_000_000,
     /// A flag that is 1 if the findings of all tenants make up one joint score for each subject.
     shared_findings: 0 in 0..=1,
     /// The number of scores of one tenant above which its oldest scores without a rule are deleted.

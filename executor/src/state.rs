@@ -9,11 +9,10 @@ use cybermesh_proto::wire::{Wire, encode_canonical};
 
 use crate::parameters::Parameters;
 use crate::rows::{
-    Activity, Administrators, AgentClock, AgentDue, AgentRow, Bundle, Chunk, Conduct, Confirmed, Due,
-    EpochRow, Heads, Key, KeyPart, KeyRow, Logs, Marks, Offense, Peer, Policies, PrincipalRow, Proposal,
-    Publisher, RecentRoots, Redriven, Reported, Review, Revision, RightsRevision, RoleRow, Row, RuleCounts,
-    RuleRow, Runs, ScopeRow, SeenTransaction, Stream, Tenant, TicketRow, Usage, ValidatorQuarantine, decode,
-    keys,
+    Activity, Administrators, AgentClock, AgentDue, AgentRow, Bundle, Chunk, Conduct, Due, EpochRow, Heads,
+    Key, KeyPart, KeyRow, Logs, Marks, Offense, Peer, Policies, PrincipalRow, Proposal, RecentRoots,
+    Redriven, Reported, Review, Revision, RightsRevision, RoleRow, Row, RuleCounts, RuleRow, ScopeRow,
+    SeenTransaction, Stream, Tenant, TicketRow, Usage, ValidatorQuarantine, decode, keys,
 };
 use crate::score::ScoreRow;
 use crate::secret::Secret;
@@ -90,10 +89,7 @@ state! {
     heads: Heads,
     logs: Logs,
     recent: RecentRoots,
-    publisher: Publisher,
     reported: Reported,
-    runs: Runs,
-    confirmed: Confirmed,
     marks: Marks,
     roles: RoleRow,
     principals: PrincipalRow,

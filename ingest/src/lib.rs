@@ -1,8 +1,7 @@
 //! Connects a node to Apache Kafka: events come in on `ai.*`, and proven records go out on `control.*`.
 //!
 //! [`source`] (inbound) and [`relay`] (outbound) are pure state machines, and [`kafka`] drives them against a
-//! broker.
-//! `docs/internals/bus.md` describes the threads and limits.
+//! broker. [`bridge`] runs both for one node. `docs/internals/bus.md` describes the threads and limits.
 //!
 //! # Guarantees
 //!
@@ -14,6 +13,8 @@
 // Most numbers in this crate come from the broker, and an overflow would end the process.
 #![cfg_attr(not(test), deny(clippy::arithmetic_side_effects, clippy::indexing_slicing))]
 
+pub mod bridge;
+pub mod dlq_entry;
 pub mod kafka;
 pub mod relay;
 pub mod source;

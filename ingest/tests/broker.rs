@@ -1,22 +1,18 @@
 //! Tests the inbound and outbound loops against a real broker: `make kafka SCENARIOS=ingest`.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use crate::common::chain::Chain;
+use crate::common::bridges::Bridges;
 use crate::common::instant_node::{InstantNode, TIMEOUT};
 use crate::common::{raw, transaction};
 use cybermesh_effects::Account;
 use cybermesh_effects::items::{event, signed};
-use cybermesh_fixtures::fake::AcceptAll;
 use cybermesh_ingest::kafka::{
-    Connection, InboundConsumer, Polled, Reader, Relay, Sender, TopicPartition, TopicSpec, ensure_topics,
-    purge, read_at, scan,
+    Connection, InboundConsumer, Polled, Reader, Sender, TopicPartition, TopicSpec, ensure_topics, purge,
+    read_at, scan,
 };
-use cybermesh_ingest::relay::{Follower, Term};
 use cybermesh_ingest::source::{Limits, Record};
-use cybermesh_proto::{Count, Height};
-use cybermesh_verify::{LightClient, RecordVerifier};
 use rdkafka::admin::{AdminClient, AdminOptions, NewTopic, TopicReplication};
 use rdkafka::client::DefaultClientContext;
 use rdkafka::producer::Producer as _;
@@ -95,78 +91,59 @@ fn read_all(reader: &Reader, tp: &TopicPartition) -> Vec<Record> {
     records
 }
 
+/// One test covers all cases, because the genesis fixes the names of the topics.
 #[test]
-fn alternating_publishers_leave_no_gap_and_restarted_follower_misses_no_epoch() {
-    let mut chain = Chain::new();
-    let topics = chain.topics.clone();
-    let names: BTreeMap<_, u32> = topics.partitions().fold(BTreeMap::new(), |mut names, one| {
-        *names.entry(topics.name(one.topic).to_owned()).or_default() += 1;
-        names
-    });
-    create(&names.into_iter().collect::<Vec<_>>());
-    let relay = |name: &str, checkpoints: &BTreeMap<_, _>| {
-        let from = topics.partitions().map(|one| (one, Some(0)));
-        let light_client = LightClient::new(Chain::new().test_chain.trusted);
-        let follower = Follower::new(RecordVerifier::new(topics.clone(), light_client, from, 10_000));
-        Relay::new(connection(), name, follower, checkpoints, None).unwrap()
-    };
-    let mut relays = ["cybermesh-1", "cybermesh-2"].map(|name| relay(name, &BTreeMap::new()));
-    let started = Instant::now();
-    let mut number = 0;
-    loop {
-        number += 1;
-        if number == 50 {
-            chain.change_validators();
-        }
-        if number <= 96 && number % 4 == 0 {
-            for subject in 0..4 {
-                let items = (0..5).map(|one| chain.event(subject * 5 + one)).collect();
-                chain.block(200, items);
-            }
-        }
-        let seen = chain.up_to(chain.height());
-        for (index, relay) in relays.iter_mut().enumerate() {
-            // In every third term, the previous publisher has not yet learned that its term is over.
-            let ours = number / 8 % 2 == index as u64 || number / 8 % 3 == 2;
-            let term = Term { number: number / 8 + 1, ours, stall_ms: 10_000, certified_ms: chain.now_ms };
-            let anomaly = relay.poll(chain.now_ms + number, term, &seen, &AcceptAll).unwrap();
-            assert!(anomaly.is_empty(), "{anomaly:?}");
-        }
-        chain.now_ms += 500;
-        std::thread::park_timeout(relays[0].pause());
-        let heads = chain.heads();
-        let done =
-            |relay: &mut Relay| heads.iter().all(|(one, head)| relay.follower().last_seqs()[one] >= *head);
-        if number > 96 && relays.iter_mut().all(done) {
-            break;
-        }
-        assert!(started.elapsed() < TIMEOUT, "not all records were published");
+fn records_survive_a_takeover_expiry_and_the_recreation_of_topics_after_an_epoch_change() {
+    let mut bridges = Bridges::new(connection());
+    let topics: Vec<_> = bridges.topics().into_iter().map(|spec| (spec.name, spec.partitions)).collect();
+    create(&topics);
+    for rank in 0..3 {
+        bridges.start(rank, &BTreeMap::new());
     }
-    let reader = Reader::new(&connection(), "check", true).unwrap();
-    for (partition, head) in chain.heads() {
-        let tp =
-            TopicPartition { topic: topics.name(partition.topic).to_owned(), partition: partition.number };
-        let mut found: Vec<_> = read_all(&reader, &tp).into_iter().map(|one| one.value.unwrap()).collect();
-        let mut seen = BTreeSet::new();
-        found.retain(|value| seen.insert(value.clone()));
-        let expected = (1..=head).map(|seq| chain.record(partition, seq).unwrap().value.clone());
-        assert!(found.iter().cloned().eq(expected), "{tp:?}: {} records, {head} were sent", found.len());
+    bridges.expect_all_records();
+
+    let saved = bridges.stop(0);
+    bridges.decide();
+    bridges.expect_all_records();
+
+    for name in ["control.epochs.v1", "control.commits.v1", "control.events.v1"] {
+        recreate(topics.iter().find(|(topic, _)| topic == name).unwrap());
+        bridges.decide();
+        bridges.expect_all_records();
     }
 
-    // The checkpoint is past the epoch change, but the node's store, and so its light client, is still in epoch 0.
-    let mut checkpoints = relays[0].follower().checkpoints();
-    checkpoints.retain(|partition, _| *partition == topics.epochs());
-    let epochs = TopicPartition { topic: topics.name(topics.epochs().topic).to_owned(), partition: 0 };
-    checkpoints.get_mut(&topics.epochs()).unwrap().offset =
-        Count::new(reader.watermarks(&epochs).unwrap().1 - 1);
-    let mut restarted = relay("cybermesh-3", &checkpoints);
+    // This bridge was down meanwhile, and the new logs are longer than its offsets.
+    bridges.drivers.clear();
+    bridges.start(0, &saved);
+    bridges.decide();
+    bridges.expect_all_records();
+
+    // The next records expire before the stopped bridge reads them.
+    let saved = bridges.stop(0);
+    bridges.start(1, &saved);
+    bridges.decide();
+    bridges.expect_all_records();
+    bridges.stop(1);
+    let tp = TopicPartition { topic: "control.events.v1".into(), partition: 0 };
+    expire(&tp, Reader::new(&connection(), "check", false).unwrap().watermarks(&tp).unwrap().1);
+    bridges.start(0, &saved);
+    bridges.decide();
     let started = Instant::now();
-    while chain.heads().iter().any(|(one, head)| restarted.follower().last_seqs()[one] < *head) {
-        let suspicious = restarted.poll(0, Term::default(), &chain.up_to(Height::ZERO), &AcceptAll).unwrap();
-        assert!(suspicious.is_empty(), "{:?}", suspicious[0].status);
-        assert!(started.elapsed() < TIMEOUT, "the restarted follower has not read all records");
-        std::thread::park_timeout(restarted.pause());
+    while bridges.drivers[&0].relay().present() != bridges.heads() {
+        bridges.poll();
+        assert!(started.elapsed() < TIMEOUT, "the bridge has not gone on after the expired records");
+        std::thread::park_timeout(bridges.drivers[&0].pause());
     }
+}
+
+/// Deletes a topic, and creates it again.
+fn recreate(topic: &(String, u32)) {
+    futures::executor::block_on(admin().delete_topics(&[&topic.0], &AdminOptions::new())).unwrap();
+    let (reader, started) = (Reader::new(&connection(), "check", false).unwrap(), Instant::now());
+    while !reader.partitions(&topic.0).unwrap_or_default().is_empty() {
+        assert!(started.elapsed() < TIMEOUT, "the topic was not deleted");
+    }
+    create(std::slice::from_ref(topic));
 }
 
 /// A dedicated topic, because the test suites share a broker and need different partition counts.
@@ -176,8 +153,7 @@ const TOPIC: &str = "read.events.v1";
 fn start_and_read(node: &mut InstantNode, ends: &BTreeMap<TopicPartition, u64>) {
     let mut sources =
         InboundConsumer::new(&connection(), "cybermesh-1", &[TOPIC], Limits::default()).unwrap();
-    let begin = node.positions.clone();
-    node.read_until(&mut sources, &begin, ends);
+    node.read_until(&mut sources, ends);
 }
 
 #[test]
@@ -225,12 +201,7 @@ fn positions_advance_over_final_records_and_recreated_topic_is_detected() {
     start_and_read(&mut node, &ends());
     assert_eq!((node.submitted.len(), node.anomalies.len()), (990, 0), "a restart must not resubmit events");
 
-    futures::executor::block_on(admin().delete_topics(&[TOPIC], &AdminOptions::new())).unwrap();
-    let started = Instant::now();
-    while !reader.partitions(TOPIC).unwrap_or_default().is_empty() {
-        assert!(started.elapsed() < TIMEOUT, "the topic was not deleted");
-    }
-    create(&[(TOPIC.into(), 3)]);
+    recreate(&(TOPIC.into(), 3));
     write(600);
     node.submitted.clear();
     start_and_read(&mut node, &ends());
@@ -305,20 +276,19 @@ fn expired_records_are_reported_and_reading_continues() {
     let at = |end: u64| BTreeMap::from([(tp.clone(), end)]);
     let mut node = InstantNode::default();
     write_noise(&tp.topic, 10, 100);
-    node.read_until(&mut sources(), &BTreeMap::new(), &at(10));
+    node.read_until(&mut sources(), &at(10));
 
     // Records expire while the node is down, so its position is before the start of the log.
     write_noise(&tp.topic, 10, 100);
     expire(&tp, 15);
     let mut reads = sources();
-    let begin = node.positions.clone();
-    node.read_until(&mut reads, &begin, &at(20));
+    node.read_until(&mut reads, &at(20));
     assert_eq!(node.anomalies.pop_first().as_deref(), Some("Expired { from: 10, to: 15 }"));
 
     // Records expire while the node is reading. The volume exceeds the client's prefetch queue.
     write_noise(&tp.topic, 40, 900_000);
     expire(&tp, 59);
-    node.read_until(&mut reads, &begin, &at(60));
+    node.read_until(&mut reads, &at(60));
     let anomaly = node.anomalies.pop_first().unwrap_or_default();
     assert!(anomaly.starts_with("Expired") && anomaly.ends_with("to: 59 }"), "{anomaly}");
 }
@@ -333,7 +303,7 @@ fn record_with_non_utf8_header_name_is_read_without_headers() {
     let mut node = InstantNode::default();
     let mut sources =
         InboundConsumer::new(&connection(), "cybermesh-1", &[&tp.topic], Limits::default()).unwrap();
-    node.read_until(&mut sources, &BTreeMap::new(), &BTreeMap::from([(tp, 1)]));
+    node.read_until(&mut sources, &BTreeMap::from([(tp, 1)]));
     assert_eq!(node.submitted.len(), 1);
 }
 
@@ -348,7 +318,7 @@ fn events_of_open_and_aborted_transactions_are_submitted() {
         let mut node = InstantNode::default();
         let mut sources =
             InboundConsumer::new(&connection(), "cybermesh-1", &[&tp.topic], Limits::default()).unwrap();
-        node.read_until(&mut sources, &BTreeMap::new(), &BTreeMap::from([(tp.clone(), 1)]));
+        node.read_until(&mut sources, &BTreeMap::from([(tp.clone(), 1)]));
         node.submitted
     };
     let producer = transaction::begin(&connection(), &tp.topic, finding.bytes());

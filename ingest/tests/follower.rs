@@ -1,111 +1,185 @@
-//! Tests when a follower takes the root of a height from its node's store.
+//! Tests what a bridge's verifier takes from its node, and which positions the bridge reports and trusts.
 
-use crate::common::chain::{Chain, certificate};
+use std::collections::{BTreeMap, BTreeSet};
+
 use cybermesh_fixtures::fake::AcceptAll;
-use cybermesh_ingest::relay::{Follower, OutboundRecord, OutboxReader, StoreReadError};
+use cybermesh_ingest::relay::{
+    Effect, HeightRecords, Input, OutboxReader, Position, Relay, Resume, Start, StoreReadError,
+};
 use cybermesh_proto::commits::CommitsRecord;
-use cybermesh_proto::consensus::Decision;
+use cybermesh_proto::consensus::{Decision, EpochChange, OutboxHeads};
 use cybermesh_proto::receipt::DecisionProof;
 use cybermesh_proto::wire::{decode_canonical, encode_canonical};
-use cybermesh_proto::{Digest, Height};
-use cybermesh_verify::{LightClient, Partition, RecordVerifier};
+use cybermesh_proto::{Digest, Epoch, Height};
+use cybermesh_verify::Partition;
 
-/// Returns a chain with events in eight blocks, and a follower that keeps the roots of two heights.
-fn setup() -> (Chain, Follower) {
+use crate::common::chain::{Chain, certificate};
+
+/// Returns a chain with events in eight blocks.
+fn chain() -> Chain {
     let mut chain = Chain::new();
     for _ in 0..8 {
         let items = (0..4).map(|subject| chain.event(subject)).collect();
         chain.block(100, items);
     }
-    let from = chain.topics.partitions().map(|one| (one, Some(0)));
-    let light_client = LightClient::new(chain.test_chain.trusted.clone());
-    let follower = Follower::new(RecordVerifier::new(chain.topics.clone(), light_client, from, 2));
-    (chain, follower)
+    chain
 }
 
-/// Passes all commits records, or all other records, to the follower.
-fn push(chain: &Chain, follower: &mut Follower, commits: bool) {
+/// Returns the start of a bridge without positions, which answers for all records.
+fn start(chain: &Chain) -> Start {
+    Start {
+        genesis: chain.test_chain.trusted.clone(),
+        standing: chain.up_to(chain.height()).standing(1),
+        saved: BTreeMap::new(),
+        recreated: BTreeSet::new(),
+        duty_since_ms: 0,
+        seed: 0,
+    }
+}
+
+fn relay(chain: &Chain, start: Start) -> Relay {
+    Relay::new(start, chain.now_ms, &chain.up_to(chain.height()), &AcceptAll).unwrap()
+}
+
+fn read(chain: &Chain, relay: &mut Relay, partition: Partition, offset: u64, value: Vec<u8>) {
+    let input = Input::Read(partition, offset, value);
+    relay.step(chain.now_ms, input, &chain.up_to(chain.height()), &AcceptAll).unwrap();
+}
+
+/// Passes all commits records, or all other records, to the relay.
+fn read_all(chain: &Chain, relay: &mut Relay, commits: bool) {
     let heads = chain.heads().into_iter();
     for (partition, head) in heads.filter(|(one, _)| (*one == chain.topics.commits()) == commits) {
         for seq in 1..=head {
-            follower.records().push(partition, seq, chain.record(partition, seq).unwrap().value.clone());
+            read(chain, relay, partition, seq, chain.record(partition, seq).unwrap().value.clone());
         }
     }
 }
 
 /// Verifies the buffered records, and refuses those without a proof. Returns the number of suspicious records.
-fn settle(follower: &mut Follower, store: &dyn OutboxReader) -> Result<usize, StoreReadError> {
-    follower.records().mark_pending();
-    follower.records().expire_marked();
-    Ok(follower.verify(&AcceptAll, store)?.len())
+fn settle(chain: &Chain, relay: &mut Relay, outbox: &dyn OutboxReader) -> Result<usize, StoreReadError> {
+    relay.records().mark_pending();
+    relay.records().expire_marked();
+    let effects = relay.step(chain.now_ms, Input::Tick, outbox, &AcceptAll)?;
+    Ok(effects.iter().filter(|effect| matches!(effect, Effect::Suspicious(_))).count())
 }
 
-/// Returns a follower that has consumed all commits records, and has the other records in its buffer.
-fn after_flood_of_commits() -> (Chain, Follower) {
-    let (chain, mut follower) = setup();
-    push(&chain, &mut follower, true);
-    assert_eq!(settle(&mut follower, &chain.up_to(chain.height())), Ok(0));
-    push(&chain, &mut follower, false);
-    (chain, follower)
+fn present(relay: &Relay) -> BTreeMap<Partition, u64> {
+    relay.present().into_iter().filter(|(_, seq)| *seq > 0).collect()
 }
 
-#[test]
-fn flood_of_commits_records_leaves_older_records_provable() {
-    let (chain, mut follower) = after_flood_of_commits();
-    assert_eq!(settle(&mut follower, &chain.up_to(chain.height())), Ok(0));
-    assert_eq!(follower.records().behind(), []);
-}
-
-#[test]
-fn follower_that_restarts_after_the_flood_proves_the_older_records() {
-    let (chain, _) = setup();
+/// Returns a relay that has restarted after all commits records, and has the other records in its buffer.
+fn restarted_after_the_commits(chain: &Chain) -> Relay {
     let commits = chain.topics.commits();
-    let last = |one| (one, Some(if one == commits { chain.heads()[&commits] } else { 0 }));
-    let light_client = LightClient::new(chain.test_chain.trusted.clone());
-    let records =
-        RecordVerifier::new(chain.topics.clone(), light_client, chain.topics.partitions().map(last), 2);
-    let mut follower = Follower::new(records);
-    push(&chain, &mut follower, false);
-    assert_eq!(settle(&mut follower, &chain.up_to(chain.height())), Ok(0));
-    assert_eq!(follower.last_seqs().values().sum::<u64>(), chain.heads().values().sum::<u64>());
+    let saved = [(commits, Position { seq: chain.heads()[&commits], offset: Some(100) })].into();
+    let mut relay = relay(chain, Start { saved, ..start(chain) });
+    read_all(chain, &mut relay, false);
+    relay
 }
 
 #[test]
-fn record_without_its_commits_record_is_refused_although_the_store_has_its_root() {
-    let (chain, mut follower) = setup();
-    push(&chain, &mut follower, false);
-    assert!(settle(&mut follower, &chain.up_to(chain.height())).unwrap() > 0);
-    assert!(follower.last_seqs().values().all(|seq| *seq == 0));
+fn restarted_bridge_proves_older_records_with_the_roots_of_its_node() {
+    let chain = chain();
+    let mut relay = restarted_after_the_commits(&chain);
+    assert_eq!(settle(&chain, &mut relay, &chain.up_to(chain.height())), Ok(0));
+    assert_eq!(present(&relay), chain.heads());
 }
 
 #[test]
-fn certified_commits_record_that_contradicts_the_store_is_refused() {
+fn record_without_its_commits_record_is_refused_although_the_node_has_its_root() {
+    let chain = chain();
+    let mut relay = relay(&chain, start(&chain));
+    read_all(&chain, &mut relay, false);
+    assert!(settle(&chain, &mut relay, &chain.up_to(chain.height())).unwrap() > 0);
+    assert_eq!(present(&relay), BTreeMap::new());
+}
+
+#[test]
+fn certified_commits_record_that_contradicts_the_node_is_refused() {
     let forgeries: [fn(&mut Decision); 2] =
         [|decision| decision.outbox.root = Digest::ZERO, |decision| decision.tx.root = Digest::ZERO];
+    let chain = chain();
+    let (commits, outbox) = (chain.topics.commits(), chain.up_to(chain.height()));
     for forge in forgeries {
-        let (chain, mut follower) = setup();
-        let commits = chain.topics.commits();
+        let mut relay = relay(&chain, start(&chain));
         let mut forged: CommitsRecord = decode_canonical(&chain.record(commits, 1).unwrap().value).unwrap();
         forge(&mut forged.decision);
         forged.decision_proof = DecisionProof::Certificate(certificate(&forged.decision));
-        follower.records().push(commits, 0, encode_canonical(&forged));
-        assert_eq!(settle(&mut follower, &chain.up_to(chain.height())), Ok(1));
-        push(&chain, &mut follower, true);
-        push(&chain, &mut follower, false);
-        assert_eq!(settle(&mut follower, &chain.up_to(chain.height())), Ok(0));
-        assert_eq!(follower.records().behind(), []);
+        read(&chain, &mut relay, commits, 0, encode_canonical(&forged));
+        assert_eq!(settle(&chain, &mut relay, &outbox), Ok(1));
+        read_all(&chain, &mut relay, true);
+        read_all(&chain, &mut relay, false);
+        assert_eq!(settle(&chain, &mut relay, &outbox), Ok(0));
+        assert_eq!(present(&relay), chain.heads());
     }
 }
 
-/// A store whose every read fails.
+#[test]
+fn retired_keys_prove_no_later_height_although_kafka_lacks_their_epoch_change() {
+    let mut chain = chain();
+    chain.change_validators();
+    let (commits, end) = (chain.topics.commits(), chain.height());
+    let head = chain.heads()[&commits];
+    let saved = [(commits, Position { seq: head - 1, offset: Some(0) })].into();
+    let mut relay = relay(&chain, Start { saved, ..start(&chain) });
+    let mut forged: CommitsRecord = decode_canonical(&chain.record(commits, head).unwrap().value).unwrap();
+    forged.decision.height = end.next();
+    forged.decision.next_validator_set_hash = forged.decision.validator_set_hash;
+    forged.decision_proof = DecisionProof::Certificate(certificate(&forged.decision));
+    read(&chain, &mut relay, commits, 0, encode_canonical(&forged));
+    assert_eq!(settle(&chain, &mut relay, &chain.up_to(end)), Ok(1));
+    assert_eq!(relay.present()[&commits], head - 1);
+}
+
+#[test]
+fn saved_position_above_the_head_is_ignored_with_its_offset() {
+    let chain = chain();
+    let commits = chain.topics.commits();
+    let saved = [(commits, Position { seq: chain.heads()[&commits] + 1, offset: Some(7) })].into();
+    let relay = relay(&chain, Start { saved, ..start(&chain) });
+    assert_eq!((relay.present()[&commits], relay.resume(commits)), (0, Resume::Since(0)));
+}
+
+#[test]
+fn bridge_ahead_of_its_node_reports_a_position_once_the_node_has_reached_it() {
+    let chain = chain();
+    let (commits, behind, outbox) =
+        (chain.topics.commits(), chain.up_to(Height::new(2)), chain.up_to(chain.height()));
+    let mut relay = relay(&chain, Start { standing: behind.standing(1), ..start(&chain) });
+    read_all(&chain, &mut relay, true);
+    assert_eq!(settle(&chain, &mut relay, &behind), Ok(0));
+    assert_eq!(relay.positions()[&commits], Position { seq: 0, offset: None });
+
+    relay.step(chain.now_ms, Input::Certified(outbox.standing(1)), &outbox, &AcceptAll).unwrap();
+    assert_eq!(settle(&chain, &mut relay, &outbox), Ok(0));
+    let seq = chain.heads()[&commits];
+    assert_eq!(relay.positions()[&commits], Position { seq, offset: Some(seq + 1) });
+}
+
+#[test]
+fn recreated_commits_log_begins_with_the_proof_of_the_oldest_missing_record() {
+    let chain = chain();
+    let (commits, outbox) = (chain.topics.commits(), chain.up_to(chain.height()));
+    let position = |partition| {
+        let height = if partition == commits { chain.height() } else { Height::new(4) };
+        (partition, Position { seq: chain.head_at(partition, height), offset: Some(9) })
+    };
+    let saved = chain.topics.partitions().map(position).collect();
+    let start = Start { saved, recreated: [commits].into(), ..start(&chain) };
+    let relay = Relay::new(start, chain.now_ms + 3_600_000, &outbox, &AcceptAll).unwrap();
+    let seq = chain.head_at(commits, Height::new(4));
+    assert_eq!(relay.positions()[&commits], Position { seq, offset: Some(0) });
+}
+
+/// A node whose every answer is an error.
 struct Failing(StoreReadError);
 
 impl OutboxReader for Failing {
-    fn next_height(&self, _: Height) -> Result<Option<Height>, StoreReadError> {
+    fn records(&self, _: Height) -> Result<Vec<HeightRecords>, StoreReadError> {
         Err(self.0.clone())
     }
 
-    fn records(&self, _: Height) -> Result<Vec<OutboundRecord>, StoreReadError> {
+    fn epoch_change(&self, _: Epoch) -> Result<Option<EpochChange>, StoreReadError> {
         Err(self.0.clone())
     }
 
@@ -116,14 +190,19 @@ impl OutboxReader for Failing {
     fn decision(&self, _: Height) -> Result<Option<(u64, Decision)>, StoreReadError> {
         Err(self.0.clone())
     }
+
+    fn heads_at(&self, _: u64) -> Result<(Height, OutboxHeads), StoreReadError> {
+        Err(self.0.clone())
+    }
 }
 
 #[test]
-fn pruned_root_refuses_the_record_but_failed_store_stops_the_follower() {
-    let (_, mut follower) = after_flood_of_commits();
-    assert!(settle(&mut follower, &Failing(StoreReadError::Pruned)).unwrap() > 0);
+fn pruned_root_refuses_the_record_but_failed_node_stops_the_relay() {
+    let chain = chain();
+    let mut relay = restarted_after_the_commits(&chain);
+    assert!(settle(&chain, &mut relay, &Failing(StoreReadError::Pruned)).unwrap() > 0);
 
-    let (_, mut follower) = after_flood_of_commits();
+    let mut relay = restarted_after_the_commits(&chain);
     let fault = StoreReadError::Fault("input/output error".to_owned());
-    assert_eq!(settle(&mut follower, &Failing(fault.clone())), Err(fault));
+    assert_eq!(settle(&chain, &mut relay, &Failing(fault.clone())), Err(fault));
 }

@@ -5,21 +5,16 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Instant;
 
-use crate::common::chain::Chain;
 use crate::common::instant_node::{InstantNode, TIMEOUT};
 use crate::proxy;
 use cybermesh_effects::Account;
 use cybermesh_effects::items::{event, signed};
-use cybermesh_executor::chain::SOURCES_FROM;
 use cybermesh_gateway::{DenyRules, Gateway, GatewaySigner, Settings, Source, StreamProgress};
 use cybermesh_ingest::kafka::{
     Connection, EmbeddedBroker, InboundConsumer, Reader, Sender, TopicPartition, TopicSpec, ensure_topics,
 };
-use cybermesh_ingest::relay::Follower;
 use cybermesh_ingest::source::Limits;
-use cybermesh_proto::limits::PARTITIONS_MAX;
 use cybermesh_proto::{Digest, Kid};
-use cybermesh_verify::{LightClient, Partition, RecordVerifier};
 use rdkafka::consumer::{BaseConsumer, CommitMode, Consumer as _};
 use rdkafka::{ClientConfig, Offset, TopicPartitionList};
 
@@ -38,7 +33,7 @@ fn broker(topics: &[TopicSpec]) -> EmbeddedBroker {
 /// Returns a connection that replaces `honest` by `hostile` in every response. The two byte strings must have
 /// the same length.
 fn altered(broker: &EmbeddedBroker, honest: &[u8], hostile: &[u8]) -> Connection {
-    let bootstrap = proxy::start(&broker.address(), vec![(honest.to_vec(), hostile.to_vec())], None);
+    let bootstrap = proxy::start(&broker.address(), vec![(honest.to_vec(), hostile.to_vec())]);
     Connection { bootstrap, ..Connection::default() }
 }
 
@@ -61,8 +56,8 @@ fn three_partitions_that_end_at_the_largest_offset_are_read_and_counted() {
     let connection = altered(&broker, &end(7), &end(i64::MAX));
     let mut sources = InboundConsumer::new(&connection, "cybermesh-1", &[TOPIC], Limits::default()).unwrap();
     let mut node = InstantNode::default();
-    node.read_until(&mut sources, &BTreeMap::new(), &ends);
-    assert_eq!((sources.stats().lag, node.submitted.len()), (u64::MAX, 21));
+    node.read_until(&mut sources, &ends);
+    assert_eq!((sources.take_stats().lag, node.submitted.len()), (u64::MAX, 21));
 }
 
 #[test]
@@ -115,16 +110,4 @@ fn a_gateway_asks_the_chain_when_the_metadata_of_its_offset_is_not_utf8() {
         gateway = gateway.poll(&mut recorder).unwrap();
         assert!(started.elapsed() < TIMEOUT, "the gateway got no partition");
     }
-}
-
-#[test]
-fn a_loss_in_a_partition_beyond_the_limit_does_not_invalidate_reports() {
-    let chain = Chain::new();
-    let mut follower =
-        Follower::new(RecordVerifier::new(chain.topics, LightClient::new(chain.test_chain.trusted), [], 1));
-    for number in [0, PARTITIONS_MAX] {
-        follower.lost(Partition { topic: SOURCES_FROM, number }, 5);
-    }
-    let reported: Vec<_> = follower.report().unwrap().iter().map(|end| end.partition).collect();
-    assert_eq!(reported, [0]);
 }

@@ -32,10 +32,9 @@ fn leaderless_partition_blocks_no_other_and_starts_later() {
     };
     let sources = || InboundConsumer::new(&connection, "cybermesh-1", &[TOPIC], Limits::default()).unwrap();
     let mut node = InstantNode::default();
-    node.read_until(&mut sources(), &BTreeMap::new(), &write(0));
+    node.read_until(&mut sources(), &write(0));
 
     broker.partition_leader(TOPIC, 1, Some(1)).unwrap();
-    let begin = node.positions.clone();
-    node.read_until(&mut sources(), &begin, &write(1));
+    node.read_until(&mut sources(), &write(1));
     assert_eq!((node.submitted.len(), node.anomalies.len()), (20, 0), "each event is submitted once");
 }

@@ -3,13 +3,15 @@
 
 mod broker;
 mod common;
+mod confinement;
+mod driver;
 mod follower;
 mod hostile_broker;
+mod inbound;
+mod leader;
 mod leaderless;
 mod partition;
 mod proxy;
-mod publisher;
 mod records;
 mod relay;
-mod unknown_codes;
 mod values;

@@ -10,7 +10,6 @@
 //! | `reg` | at most the anchor; h ≤ reg + R | at most the anchor; h ≤ reg + 2R |
 //! | total bytes | at most `block_bytes` | the same |
 //! | order and share | oldest first; 1/n for each author while others wait | – |
-//! | while outbound records lag | system items only | system items only |
 //!
 //! A voter accepts a batch that an earlier block has already ordered, because a restarted node may not know
 //! about that block. The repeated items have no effect.
@@ -30,56 +29,7 @@ use crate::rules::{block_share, fresh_until, readable_until};
 /// batches that do not fit into a block.
 const MISSING_MAX: usize = 32;
 
-/// The kinds of items that a block may order.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum PayloadPolicy {
-    /// The block may order all kinds.
-    Any,
-    /// The block may order only [system items](crate::Lane::System), because the outbound topics lag too far.
-    SystemOnly,
-}
-
-/// The number of outbound records that wait to be published, relative to the chain's limit.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Backlog {
-    /// Every record is published, and the reports of f+1 nodes confirm it.
-    Empty,
-    /// The backlog is within the limit.
-    Normal,
-    /// The backlog exceeds the limit, so leaders propose no events.
-    High,
-    /// The backlog exceeds twice the limit, so voters refuse events. Voters allow this margin because a
-    /// leader may have seen different reports.
-    Excessive,
-}
-
-impl Backlog {
-    /// Classifies a number of unpublished records.
-    #[must_use]
-    pub const fn new(records: u64, limit: u64) -> Self {
-        if records == 0 {
-            Self::Empty
-        } else if records <= limit {
-            Self::Normal
-        } else if records <= limit.saturating_mul(2) {
-            Self::High
-        } else {
-            Self::Excessive
-        }
-    }
-
-    /// Returns the kinds of items that a leader proposes with this backlog.
-    #[must_use]
-    pub const fn leader_policy(self) -> PayloadPolicy {
-        match self {
-            Self::Empty | Self::Normal => PayloadPolicy::Any,
-            Self::High | Self::Excessive => PayloadPolicy::SystemOnly,
-        }
-    }
-}
-
-/// The properties of a block that restrict its payload. These properties follow from the block's header and
-/// from the state at its anchor.
+/// The properties of a block that restrict its payload. These properties follow from the block's header.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct BlockParams {
     /// The epoch of the block.
@@ -88,8 +38,6 @@ pub struct BlockParams {
     pub height: Height,
     /// The height of the block's anchor.
     pub anchor: Height,
-    /// The kinds of items that the block may order.
-    pub policy: PayloadPolicy,
 }
 
 /// The result of validating the payload of a block.
@@ -111,10 +59,10 @@ pub(crate) fn choose(
     limits: &Limits,
     n: usize,
     params: &BlockParams,
-    is_excluded: impl Fn(&BatchId) -> bool,
+    is_excluded: impl Fn(&BatchId, &IndexEntry) -> bool,
 ) -> Vec<BatchRef> {
     let fits = |id: &BatchId, entry: &IndexEntry| {
-        may_order(limits, params, entry) && entry.header().reg <= params.anchor && !is_excluded(id)
+        may_order(limits, params, entry) && entry.header().reg <= params.anchor && !is_excluded(id, entry)
     };
     let waiting: Vec<_> = index.open().filter(|(id, entry)| fits(id, entry)).collect();
     let mut block = BlockBuilder {
@@ -137,7 +85,6 @@ pub(crate) fn may_order(limits: &Limits, params: &BlockParams, entry: &IndexEntr
     entry.status == Status::Open
         && header.epoch == params.epoch
         && params.height <= fresh_until(limits, header.reg)
-        && (entry.system || params.policy == PayloadPolicy::Any)
 }
 
 /// The payload that a leader has chosen so far.
@@ -207,9 +154,6 @@ pub(crate) fn validate(
         }
         if header.reg > params.anchor || params.height > readable_until(limits, header.reg) {
             return refused("the registry height of a batch is too old, or newer than the block's anchor");
-        }
-        if !entry.system && params.policy == PayloadPolicy::SystemOnly {
-            return refused("the block orders events although the outbound records lag too far");
         }
         bytes = bytes.saturating_add(header.bytes.get());
         if bytes > limits.block_bytes.into() && !planted(Fault::PayloadUnbounded) {

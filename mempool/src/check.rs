@@ -19,7 +19,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use cybermesh_proto::consensus::{Batch, BatchHeader, Evidence, Item, ItemKind, RunReport};
+use cybermesh_proto::consensus::{Batch, BatchHeader, Evidence, Item, ItemKind, LogReport};
 use cybermesh_proto::event::{SignedEvent, Signer, verify_batch};
 use cybermesh_proto::event_type::{AGENT_ENFORCED, is_covered};
 use cybermesh_proto::genesis::Role;
@@ -244,7 +244,7 @@ impl RegistryView<'_> {
                 Ok(Prechecked::Done(self.system_info(item.identity()?, Owner::Validator(epoch, author))))
             }
             Item::Report(bytes) => {
-                let report = Received::<RunReport>::new(bytes.as_slice().to_vec()).decode()?;
+                let report = Received::<LogReport>::new(bytes.as_slice().to_vec()).decode()?;
                 let (author, epoch) = (report.untrusted().author, report.untrusted().statement.epoch);
                 self.verify(report, epoch)?;
                 Ok(Prechecked::Done(self.system_info(item.identity()?, Owner::Validator(epoch, author))))

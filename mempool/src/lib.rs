@@ -63,7 +63,7 @@ mod queue;
 mod quota;
 mod rules;
 
-pub use block::{Availability, Backlog, BlockParams, PayloadPolicy};
+pub use block::{Availability, BlockParams};
 pub use check::{CheckError, Checker};
 pub use checked::{BatchDraft, CheckedBatch, CheckedItem, Lane, Rechecked, StreamPosition, UnsignedBatch};
 pub use disk::DiskSpace;

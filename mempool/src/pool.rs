@@ -18,7 +18,7 @@ use cybermesh_proto::{
 };
 
 use crate::allowance::Allowances;
-use crate::block::{Availability, BlockParams, PayloadPolicy, choose, may_order, validate};
+use crate::block::{Availability, BlockParams, choose, may_order, validate};
 use crate::checked::{BatchDraft, CheckedBatch, CheckedItem, Lane};
 use crate::disk::DiskSpace;
 use crate::index::{BatchIndex, RecentIds, Status};
@@ -322,11 +322,14 @@ impl Pool {
         self.index.put(batch.batch().signed(), batch.is_system(), status)
     }
 
-    /// Chooses the batches for a proposal, omitting those that its ancestors have ordered.
+    /// Chooses the batches for a proposal, omitting those that its ancestors have ordered. A leader that is short of
+    /// disk space chooses only system items.
     #[must_use]
     pub fn choose(&self, params: &BlockParams, exclude: &[BatchId]) -> Vec<BatchRef> {
         let exclude: BTreeSet<_> = exclude.iter().collect();
-        choose(&self.index, &self.settings.limits, self.n, params, |id| exclude.contains(id))
+        choose(&self.index, &self.settings.limits, self.n, params, |id, entry| {
+            exclude.contains(id) || (!entry.system && self.disk != DiskSpace::Ample)
+        })
     }
 
     /// Validates the batches of a block. Unless the block is refused, its batches stay pinned until it is
@@ -411,7 +414,7 @@ impl Pool {
     #[must_use]
     pub fn has_payload(&self, params: &BlockParams) -> bool {
         self.own.has_waiting(true)
-            || (params.policy == PayloadPolicy::Any && self.own.has_waiting(false))
+            || self.own.has_waiting(false)
             || self.index.open().any(|(id, entry)| {
                 !self.decided.contains(&id) && may_order(&self.settings.limits, params, entry)
             })
@@ -437,8 +440,8 @@ impl Pool {
     }
 
     /// Returns the parameters of the block that would follow the last applied one.
-    pub(crate) fn next_block(&self, policy: PayloadPolicy) -> BlockParams {
-        BlockParams { epoch: self.epoch, height: self.applied.next(), anchor: self.certified, policy }
+    pub(crate) fn next_block(&self) -> BlockParams {
+        BlockParams { epoch: self.epoch, height: self.applied.next(), anchor: self.certified }
     }
 
     /// Returns the validator with the index `rotation` modulo n, unless that validator is this node.

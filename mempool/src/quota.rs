@@ -79,9 +79,8 @@ const ITEM_OVERHEAD: u64 = 1024;
 const TENANT_PARTS: u64 = 2;
 /// A report or a piece of evidence counts at least 16 KiB, whatever the signature scheme.
 const SYSTEM_BYTES_MIN: u64 = 16 * 1024;
-/// The reports of one validator and the evidence against it may use 80 KiB: two of the largest reports, or
-/// four pieces of evidence. Further items add nothing, and a Byzantine validator can cause any number of
-/// them.
+/// The reports of one validator and the evidence against it may use 80 KiB: four or five items. Further
+/// items add nothing, and a Byzantine validator can cause any number of them.
 const VALIDATOR_BYTES_MAX: u64 = 80 * 1024;
 /// A ticket may have 256 undecided enrolments. The state limits its count only once they are decided.
 const ENROLMENTS_MAX: u64 = 256;

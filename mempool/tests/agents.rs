@@ -3,12 +3,12 @@
 use cybermesh_effects::items::{event, governance, signed, with_payload, with_rule_request};
 use cybermesh_effects::system_items::parameters;
 use cybermesh_effects::{Account, BEGIN_MS};
-use cybermesh_mempool::{Admission, Availability, BlockParams, DiskSpace, Effect, Input, PayloadPolicy};
+use cybermesh_mempool::{Admission, DiskSpace, Effect, Input, Lane};
+use cybermesh_proto::Code;
 use cybermesh_proto::consensus::Item;
 use cybermesh_proto::event_type::{AGENT_ENFORCED, AGENT_ENROL};
 use cybermesh_proto::genesis::Role;
 use cybermesh_proto::message::pb::event::v1::{Event, RuleRequest};
-use cybermesh_proto::{BlockId, Code, Digest};
 
 use crate::common::driver::Driver;
 use crate::common::{Node, code};
@@ -60,17 +60,12 @@ fn agent_has_one_undecided_acknowledgement_and_a_ticket_256_enrolments() {
 }
 
 #[test]
-fn acknowledgement_is_ordered_while_events_and_enrolments_are_deferred() {
+fn acknowledgement_is_a_system_item_but_an_enrolment_is_not() {
     let (agent, ticket) = (account("agent", AGENT_ENFORCED), account("ticket", AGENT_ENROL));
-    let mut node = Node::new(&[&agent, &ticket]);
-    node.submit(agent_event(&ticket, AGENT_ENROL, 0, 1));
-    node.submit(agent_event(&agent, AGENT_ENFORCED, 0, 1));
-    let [acknowledgement, _enrolment] = [(); 2].map(|()| node.pack().unwrap());
-    let params = BlockParams { policy: PayloadPolicy::SystemOnly, ..node.next_block() };
-    let chosen = node.pool.choose(&params, &[]);
-    assert_eq!(chosen, [acknowledgement.reference()]);
-    assert_eq!(acknowledgement.items()[0].agent_event().unwrap().producer(), agent.kid());
-    assert_eq!(node.pool.validate(BlockId(Digest::ZERO), &params, &chosen), Availability::Available);
+    let node = Node::new(&[&agent, &ticket]);
+    let lane = |account, kind| node.registry.check(agent_event(account, kind, 0, 1)).unwrap().lane();
+    assert_eq!(lane(&agent, AGENT_ENFORCED), Lane::System);
+    assert_ne!(lane(&ticket, AGENT_ENROL), Lane::System);
 }
 
 #[test]

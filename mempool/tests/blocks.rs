@@ -1,8 +1,7 @@
 //! Tests of the payload that leaders choose and voters accept.
 
-use cybermesh_effects::system_items::two_votes;
-use cybermesh_effects::{Account, Setup, TestChain};
-use cybermesh_mempool::{Availability, BlockParams, CheckedBatch, PayloadPolicy, Pool, PoolSettings};
+use cybermesh_effects::Account;
+use cybermesh_mempool::{Availability, BlockParams, CheckedBatch, Pool, PoolSettings};
 use cybermesh_proto::consensus::BatchRef;
 use cybermesh_proto::{BatchId, BatchSeq, BlockId, Code, Digest, Epoch, Height, ValidatorIndex};
 
@@ -106,37 +105,12 @@ fn wrong_author_number_epoch_or_duplicate_is_refused() {
     let right = batch.reference();
     let mut validate =
         |next_block: &BlockParams, one: BatchRef| node.pool.validate(BLOCK, next_block, &[one]);
-    let next_block = BlockParams {
-        epoch: Epoch::ZERO,
-        height: Height::new(1001),
-        anchor: Height::new(1000),
-        policy: PayloadPolicy::Any,
-    };
+    let next_block = BlockParams { epoch: Epoch::ZERO, height: Height::new(1001), anchor: Height::new(1000) };
     assert_eq!(validate(&next_block, right), Availability::Available);
     assert!(refused(&validate(&next_block, BatchRef { author: ValidatorIndex::new(2).unwrap(), ..right })));
     assert!(refused(&validate(&next_block, BatchRef { batch_seq: BatchSeq::new(8), ..right })));
     assert!(refused(&validate(&BlockParams { epoch: Epoch::new(1), ..next_block }, right)));
     assert!(refused(&node.pool.validate(BLOCK, &next_block, &[right, right])));
-}
-
-#[test]
-fn outbound_backlog_restricts_blocks_to_system_items() {
-    let account = test_sensor();
-    let test_chain = TestChain::new(&Setup::default());
-    let mut node = Node::new(&[&account]);
-    let events = small(&node, 1, 1, 1000);
-    let evidence = |view| node.registry.check(two_votes(&test_chain, 2, 0, view)).unwrap();
-    let system = node.registry.batch(1, 2, 1000, vec![evidence(1)]);
-    let hidden = vec![evidence(2), node.registry.check(small_event(&account, 5, 4)).unwrap()];
-    let mixed = node.registry.batch(1, 3, 1000, hidden);
-    [&events, &system, &mixed].into_iter().for_each(|batch| drop(node.pool.add_batch(batch)));
-    let next_block = BlockParams { policy: PayloadPolicy::SystemOnly, ..node.next_block() };
-    assert_eq!(node.pool.choose(&next_block, &[]), names(&[&system]));
-    assert_eq!(node.pool.validate(BLOCK, &next_block, &names(&[&system])), Availability::Available);
-    assert!(refused(&node.pool.validate(BLOCK, &next_block, &names(&[&mixed]))));
-    node.apply(&[&system], Code::EvidenceApplied);
-    assert!(!node.pool.has_payload(&BlockParams { policy: PayloadPolicy::SystemOnly, ..node.next_block() }));
-    assert!(node.pool.has_payload(&node.next_block()));
 }
 
 #[test]

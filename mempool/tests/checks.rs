@@ -2,7 +2,7 @@
 
 use cybermesh_effects::items::{event, governance, signed, signed_with};
 use cybermesh_effects::system_items::{
-    administrators, log_report, report, revoke_principal, set_principal, two_votes,
+    administrators, log_report, revoke_principal, set_principal, two_votes,
 };
 use cybermesh_effects::{Account, BEGIN_MS, Setup, TestChain};
 use cybermesh_mempool::{BatchDraft, CheckError, Lane};
@@ -256,22 +256,12 @@ fn one_administrator_can_revoke_a_principal_but_not_set_one() {
 }
 
 #[test]
-fn log_report_and_bus_report_of_one_number_are_different_items() {
-    let test_chain = TestChain::new(&Setup::default());
-    let registry = TestRegistry::new(&[], 4);
-    let reports = [log_report(&test_chain, 1, 1, 7), report(&test_chain, 1, 1, &[])];
-    let [log, bus] = reports.map(|item| registry.check(item).unwrap());
-    assert_eq!((log.lane(), bus.lane()), (Lane::System, Lane::System));
-    assert_ne!(log.id(), bus.id());
-}
-
-#[test]
 fn evidence_and_reports_are_valid_until_a_registry_lag_after_their_epoch() {
     let test_chain = TestChain::new(&Setup::default());
     let mut registry = TestRegistry::new(&[], 4);
     registry.change_epoch(900, 4);
-    let (evidence, run_report) = (two_votes(&test_chain, 2, 0, 5), report(&test_chain, 1, 1, &[(0, 0, 1)]));
-    for item in [evidence, run_report] {
+    let (evidence, report) = (two_votes(&test_chain, 2, 0, 5), log_report(&test_chain, 1, 1, 7));
+    for item in [evidence, report] {
         let at = |reg| registry.checker().check_items(vec![item.clone()], Height::new(reg)).pop().unwrap();
         assert_eq!(at(1000).unwrap().lane(), Lane::System);
         assert!(at(1000).is_ok());

@@ -60,8 +60,11 @@ fn low_disk_proposes_and_votes_only_for_system_items_until_it_has_space() {
     node.run(Input::Disk(Low));
     let events = node.batch(1, 1, 1000);
     let system = node.registry.batch(2, 1, 1000, vec![system_item(&node)]);
+    let hidden = node.registry.check(small_event(&sensor("sensor-1", "acme"), 5, 4)).unwrap();
+    let mixed = node.registry.batch(3, 1, 1000, vec![system_item(&node), hidden]);
     node.push(&events);
     node.push(&system);
+    node.push(&mixed);
     let anchor = node.registry.applied;
     let build =
         Input::Build { epoch: Epoch::ZERO, view: View::ZERO, height: anchor.next(), anchor, exclude: vec![] };

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use cybermesh_mempool::{Backlog, BlockSummary, CheckedBatch, Effect, Input, Source};
+use cybermesh_mempool::{CheckedBatch, Effect, Input, Source};
 use cybermesh_proto::consensus::{BatchRef, Committee, Evidence, Pair, ValidatorSet};
 use cybermesh_proto::network::Peer;
 use cybermesh_proto::{Epoch, View};
@@ -185,41 +185,6 @@ fn batches_of_decided_block_skip_the_check_and_expire_only_if_it_is_void() {
         }
         node.apply(2000, &[]);
         assert_eq!(node.disk.len(), if is_void { 0 } else { 2 });
-    }
-}
-
-#[test]
-fn leaders_stop_events_at_the_backlog_limit_and_voters_at_twice_the_limit() {
-    for (records, proposed, refused) in [(10, 1, false), (11, 0, false), (20, 0, false), (21, 0, true)] {
-        let mut node = Driver::new();
-        let batch = flood(&mut node, 1, 1000, 1).remove(0);
-        node.apply_summary(BlockSummary::new(&node.block(1001, &[]), Backlog::new(records, 10)));
-        assert_eq!(propose(&mut node).len(), proposed);
-        // The backlog at the anchor counts, also after it has shrunk and after a restart.
-        let mut block = Arc::unwrap_or_clone(node.block(1002, &[&batch]));
-        block.header.height = block.header.height.next();
-        node.apply(1002, &[]);
-        let reloads = node.restart();
-        node.perform(reloads);
-        assert_eq!(
-            contains!(node.run(Input::Fetch(Arc::new(block), None)), Effect::BlockRefused(..)),
-            refused
-        );
-    }
-}
-
-#[test]
-fn vote_near_the_backlog_limit_waits_for_the_result_of_the_anchor() {
-    for (records, refused) in [(20, false), (21, true)] {
-        let mut node = Driver::new();
-        let batch = flood(&mut node, 1, 1000, 1).remove(0);
-        node.apply_summary(BlockSummary::new(&node.block(1001, &[]), Backlog::new(20, 10)));
-        let effects = node.run(Input::Fetch(node.block(1003, &[&batch]), None));
-        assert!(!contains!(effects, Effect::BatchesAvailable(_)));
-        let anchor = BlockSummary::new(&node.block(1002, &[]), Backlog::new(records, 10));
-        let effects = node.run(Input::Applied(anchor, Vec::new()));
-        assert_eq!(contains!(effects, Effect::BlockRefused(..)), refused);
-        assert_eq!(contains!(effects, Effect::BatchesAvailable(_)), !refused);
     }
 }
 

@@ -62,7 +62,9 @@ function kafkaStep(records, kafka) {
   if (records.length === 0) return stepItem('neutral', 'No record for Kafka', h('p', {}, 'The node reports no record of this item that you may read.'));
   const states = records.map(({ topic, partition, seq }) => {
     const offset = known?.outbound.find((one) => one.topic === topic && one.partition === partition)?.offset ?? null;
-    return offset === null ? 'unknown' : seq <= offset ? 'written' : 'waiting';
+    if (offset !== null && seq <= offset) return 'written';
+    // While this node's bridge is down, another bridge may have written the record.
+    return offset === null || known?.bridge === 'down' ? 'unknown' : 'waiting';
   });
   const written = states.every((one) => one === 'written');
   const title = written ? 'Written to Kafka' : states.includes('waiting') ? 'Waiting for Kafka' : 'Decided for Kafka';

@@ -1,9 +1,9 @@
-// The page of Kafka: lag, publisher and dead letters. The node reports all of it without proof.
+// The page of Kafka: bridge, lag and dead letters. The node reports all of it without proof.
 
 import { suggestedCommand } from './commands.js';
 import { h, isolated } from './dom.js';
 import { clock, number, plural } from './format.js';
-import { card, lead, nowrap, table } from './parts.js';
+import { card, lead, nowrap, table, toned } from './parts.js';
 
 /** @import { Kafka, Partition } from './types.js' */
 /** @import { View } from './view.js' */
@@ -15,6 +15,13 @@ function partitionsTable(partitions, position) {
   if (partitions.length === 0) return h('p', { class: 'muted' }, 'The node reports no partition.');
   return table(['Topic', 'Partition', position, 'Lag'], partitions.map(({ topic, partition, offset, lag }) =>
     [isolated(topic), number(partition), number(offset), lag ? h('strong', {}, number(lag)) : number(lag)]));
+}
+
+/** @param {Kafka} kafka */
+function bridgeSentence({ enabled, bridge, leads }) {
+  if (!enabled) return 'Events arrive over the API, and streams carry the records.';
+  if (bridge === 'down') return 'The node goes on deciding, but its figures about Kafka are out of date.';
+  return leads ? 'The bridge of this node writes the records.' : 'The bridge of this node is ready to write missing records.';
 }
 
 /** @param {Kafka} kafka */
@@ -38,13 +45,12 @@ export function kafkaPage(view) {
   return view.run(async () => {
     /** @type {Kafka} */
     const kafka = await view.api.json('/v1/kafka', {}, view.signal);
-    const publisher = kafka.publisher ? [isolated(kafka.publisher), ' is the publisher. '] : 'The publisher is unknown. ';
     const atLeast = !kafka.dead_letters_complete && 'at least ';
     const deadLetters = kafka.dead_letters.map(({ code, meaning, count, command: retry }) =>
       [nowrap(h('code', {}, code)), nowrap(atLeast, number(count)), isolated(meaning), retry ? suggestedCommand(retry) : NO_RETRY]);
     view.show(
-      lead([lagSentence(kafka), kafka.enabled && ` ${deadLetterSentence(kafka)}`],
-        h('p', {}, kafka.enabled ? publisher : 'Events arrive over the API, and streams carry the records. ', `The node reported this at ${clock(Date.now())}.`)),
+      lead(kafka.bridge === 'down' ? toned('failed', 'The bridge of this node is down.') : [lagSentence(kafka), kafka.enabled && ` ${deadLetterSentence(kafka)}`],
+        h('p', {}, bridgeSentence(kafka), ` The node reported this at ${clock(Date.now())}.`)),
       card('Dead letters', deadLetters.length > 0
         ? table(['Code', 'Count', 'Meaning', 'Next step'], deadLetters)
         : h('p', { class: 'muted' }, deadLetterSentence(kafka))),

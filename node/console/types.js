@@ -322,7 +322,7 @@
 /** @typedef {{rows: (Load & {time_ms: number, height: number|null})[]}} History */
 /** @typedef {{topic: string, partition: number, offset: number|null, lag: number|null}} Partition */
 /**
- * @typedef {{enabled: boolean, publisher: string|null, inbound: Partition[], outbound: Partition[],
+ * @typedef {{enabled: boolean, bridge: 'up'|'down'|null, leads: boolean, inbound: Partition[], outbound: Partition[],
  *   dead_letters: {code: string, meaning: string, count: number, command: string|null}[], dead_letters_complete: boolean}} Kafka
  */
 /**

@@ -260,7 +260,7 @@ fn check_names_the_deciding_or_the_missing_grant(cluster: &Cluster) {
     cluster.change("authz role create watcher --permissions chain,events");
     let roles = cluster.ok("authz role list");
     assert_eq!(
-        roles["roles"][7],
+        roles["roles"][8],
         json!({"role": "watcher", "permissions": "chain, events", "inherits": ""}),
         "{roles}"
     );

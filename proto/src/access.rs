@@ -58,6 +58,8 @@ pub enum Permission {
     Node = 16,
     /// Audit logs, rights and governance transactions.
     Audit = 32,
+    /// The place of a node's bridge, which submits events and reads the records of all tenants.
+    Bridge = 64,
 }
 
 /// A set of permissions, encoded as the sum of their numbers.
@@ -66,13 +68,14 @@ pub enum Permission {
 pub struct Permissions(u8);
 
 /// The roles with which every chain begins, sorted by name.
-pub const FIRST_ROLES: [(&str, &[Permission]); 7] = {
-    use Permission::{Audit, Chain, Events, Node, Rules, Submit};
+pub const FIRST_ROLES: [(&str, &[Permission]); 8] = {
+    use Permission::{Audit, Bridge, Chain, Events, Node, Rules, Submit};
     [
         (ADMINISTRATOR, &Permission::ALL),
         ("agent", &[Chain, Rules, Submit]),
         ("analyst", &[Chain, Events, Rules, Submit]),
         ("auditor", &[Chain, Events, Rules, Node, Audit]),
+        ("bridge", &[Chain, Bridge]),
         ("operator", &[Chain, Events, Rules, Submit, Node]),
         ("producer", &[Chain, Submit]),
         ("reader", &[Chain, Events, Rules]),
@@ -234,8 +237,8 @@ impl fmt::Display for Grant {
 
 impl Permission {
     /// All permissions, in the order of their numbers.
-    pub const ALL: [Self; 6] =
-        [Self::Chain, Self::Events, Self::Rules, Self::Submit, Self::Node, Self::Audit];
+    pub const ALL: [Self; 7] =
+        [Self::Chain, Self::Events, Self::Rules, Self::Submit, Self::Node, Self::Audit, Self::Bridge];
 
     /// Returns the name that commands, logs and documents use.
     #[must_use]
@@ -247,6 +250,7 @@ impl Permission {
             Self::Submit => "submit",
             Self::Node => "node",
             Self::Audit => "audit",
+            Self::Bridge => "bridge",
         }
     }
 

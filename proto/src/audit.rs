@@ -90,26 +90,6 @@ pub struct AnalystVerdict {
     pub verdict: u8,
 }
 
-/// The beginning of a publisher's term.
-#[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize_tuple, Deserialize_tuple)]
-pub struct Term {
-    /// The term number.
-    pub term: Count,
-    /// The name of the validator that publishes.
-    pub publisher: Text<NAME_BYTES_MAX>,
-}
-
-/// Inbound records that the broker deleted before f + 1 validators could read them.
-#[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize_tuple, Deserialize_tuple)]
-pub struct SourceGap {
-    /// The topic.
-    pub topic: Text<NAME_BYTES_MAX>,
-    /// The partition.
-    pub partition: u32,
-    /// The first offset that was still available.
-    pub until: Count,
-}
-
 /// A validator's report on its own audit log. The chain records the claim, and cannot check it.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize_tuple, Deserialize_tuple)]
 pub struct NodeLog {
@@ -206,10 +186,6 @@ pub enum AuditEntry {
     AnalystVerdict(AnalystVerdict),
     /// Executing this item failed.
     Fault(ItemId),
-    /// A publisher's term began.
-    Term(Term),
-    /// Inbound records were lost before they reached the cluster.
-    SourceGap(SourceGap),
     /// A validator reported the size and root of its own audit log.
     NodeLog(NodeLog),
     /// A block left out automatic rules, because their tenants had reached the limit.
@@ -226,8 +202,6 @@ union!(AuditEntry {
     5 => Isolation(Isolation),
     6 => AnalystVerdict(AnalystVerdict),
     7 => Fault(ItemId),
-    8 => Term(Term),
-    9 => SourceGap(SourceGap),
     10 => NodeLog(NodeLog),
     11 => RulesLeftOut(RulesLeftOut),
     12 => Agent(AgentChange),

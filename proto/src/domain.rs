@@ -81,10 +81,10 @@ domains! {
     EVIDENCE = "cybermesh/evidence/v1";
     /// Signature of a recovery report.
     RECOVERY_REPORT = "cybermesh/amnesia-report/v1";
-    /// Signature of a run report.
-    RUN_REPORT = "cybermesh/run-report/v1";
-    /// Hash that identifies a run report.
-    RUN_REPORT_ID = "cybermesh/run-report-id/v1";
+    /// Signature of a log report.
+    LOG_REPORT = "cybermesh/log-report/v1";
+    /// Hash that identifies a log report.
+    LOG_REPORT_ID = "cybermesh/log-report-id/v1";
     /// Signature of an administrator over a governance transaction.
     GOVERNANCE = "cybermesh/governance/v1";
     /// Hash that identifies a governance transaction.

@@ -3,7 +3,7 @@
 //! The computation needs the decoder of every item kind, while evidence and redrives in turn refer to batches
 //! and items. This module therefore sits above all of them.
 
-use crate::consensus::{Evidence, Item, RunReport};
+use crate::consensus::{Evidence, Item, LogReport};
 use crate::domain::Domain;
 use crate::event::SignedEvent;
 use crate::hash::tagged;
@@ -21,8 +21,8 @@ impl Item {
             Self::Redrive(_) => SignedRedrive::decode(bytes)?.id(),
             Self::Evidence(_) => decode_canonical::<Evidence>(bytes)?.identity(),
             Self::Report(_) => {
-                let report: RunReport = decode_canonical(bytes)?;
-                ItemId(tagged(Domain::RUN_REPORT_ID, &encode_canonical(&(&report.statement, report.author))))
+                let report: LogReport = decode_canonical(bytes)?;
+                ItemId(tagged(Domain::LOG_REPORT_ID, &encode_canonical(&(&report.statement, report.author))))
             }
         })
     }

@@ -63,7 +63,7 @@ pub mod state_range;
 pub mod wire;
 
 /// The version of all rules and bytes that replicas and verifiers must have in common. The genesis of a chain names it.
-pub const PROTOCOL_VERSION: u32 = 13;
+pub const PROTOCOL_VERSION: u32 = 14;
 
 pub use code::{Class, Code};
 pub use hash::Digest;

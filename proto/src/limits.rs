@@ -106,9 +106,6 @@ pub const RESPONSE_BLOCKS_MAX: usize = 64;
 /// A governance transaction contains a bundle or a validator with all keys, and up to 16 hybrid signatures.
 pub const GOVERNANCE_BYTES_MAX: usize = 128 * 1024;
 
-/// The number of run ends in one report. A chain with more partitions needs several reports.
-pub const REPORT_ENDS_MAX: usize = 1024;
-
 /// A state key contains up to two texts of [`VALUE_BYTES_MAX`], and framing.
 pub const STATE_KEY_BYTES_MAX: usize = 600;
 

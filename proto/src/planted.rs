@@ -128,7 +128,7 @@ pub enum Fault {
     NoTakeover,
     /// Dead letters are trusted without validation.
     DeadLettersTrusted,
-    /// A publisher sends a record before the broker has acknowledged its commits record.
+    /// A bridge sends a record before the broker has acknowledged its commits record.
     RecordBeforeProof,
     /// Any proven record is accepted as the next record of its partition, even after a gap.
     TailTrusted,

@@ -129,7 +129,6 @@ impl Bench {
             batches: &[BatchRef { id, author, batch_seq }],
             synced_generation: 0,
             certified: header.height,
-            positions: &[],
         };
         cost.write += measured(|| self.store.commit(&commit).unwrap()).1;
         cost.keys += applied.writes.len();

@@ -21,7 +21,6 @@ fn read_everything(mut store: StateStore, blocks: &[TestBlock]) -> Result<(), St
     let reader = store.reader();
     let newest = reader.newest().height;
     reader.consensus_context()?;
-    reader.source_positions()?;
     read_state(&reader.at(Height::ZERO)?)?;
     for block in blocks.iter().take(newest.get() as usize) {
         let applied = &block.applied;
@@ -91,9 +90,7 @@ fn closed_store_with(halfway: impl Fn(&StateStore)) -> (TestDir, Vec<TestBlock>)
     let mut blocks = Vec::new();
     for _ in 0..BLOCKS {
         let generated = fixtures::next_block(store.reader(), &owner(), &shape).unwrap();
-        let positions = [cybermesh_state::SourcePosition { source: b"s".to_vec(), position: b"p".to_vec() }];
-        let commit = cybermesh_state::Commit { positions: &positions, ..generated.commit() };
-        store.commit(&commit).unwrap();
+        store.commit(&generated.commit()).unwrap();
         blocks.push(generated);
         if blocks.len() == BLOCKS / 2 {
             halfway(&store);
@@ -268,7 +265,7 @@ fn store_of_another_format_is_refused_unchanged() {
         let before: Vec<_> = contents().collect();
         assert_eq!(
             dir.try_open().err(),
-            Some(StateError::Format { store: "state store", found, supported: 5 })
+            Some(StateError::Format { store: "state store", found, supported: 6 })
         );
         assert!(contents().eq(before), "the refusal changed a file");
     };

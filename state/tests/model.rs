@@ -101,7 +101,7 @@ fn expect_equal_states(height: Height, found: &dyn TreeView, expected: &dyn Tree
     }
 }
 
-fn expect_equal_history(store: &StateStore, memory: &MemoryStore, certified: u64, floor: u64) {
+fn expect_equal_history(store: &StateStore, memory: &MemoryStore, certified: u64) {
     let reader = store.reader();
     let oldest = reader.oldest_version();
     assert!(oldest.get() <= certified);
@@ -111,14 +111,6 @@ fn expect_equal_history(store: &StateStore, memory: &MemoryStore, certified: u64
             expect_equal_states(height, &reader.at(height).unwrap(), &expected);
         } else {
             assert_eq!(reader.at(height).err(), Some(StateError::Pruned { height, oldest }));
-        }
-        if height >= oldest.min(Height::new(floor)) {
-            expect_equal_rows(&reader.rows_at(height).unwrap(), &expected);
-        } else {
-            assert_eq!(
-                reader.rows_at(height).err(),
-                Some(StateError::Pruned { height, oldest: Height::new(floor) })
-            );
         }
     }
 }
@@ -148,12 +140,12 @@ proptest! {
                 Step::Restart => {
                     drop(store);
                     store = dir.open_from(certified);
-                    expect_equal_history(&store, &memory, certified, floor);
+                    expect_equal_history(&store, &memory, certified);
                 }
             }
             expect_equal_states(store.reader().newest().height, &store, &memory);
         }
-        expect_equal_history(&store, &memory, certified, floor);
+        expect_equal_history(&store, &memory, certified);
         // A store keeps no past row or key outside its undo records.
         let ordered = memory.tree().entries().filter(|(id, _)| Space::of(id) == Some(Space::Rules));
         let expected = [memory.tree().row_count(), ordered.map(|(_, entry)| entry.rows).sum()];

@@ -26,7 +26,6 @@ fn undo_records_and_heads_follow_their_own_floors() {
         let pruned = |oldest| StateError::Pruned { height, oldest: Height::new(oldest) };
         let heads = if height.get() < 3 { Err(pruned(3)) } else { Ok(block.applied.heads.clone()) };
         assert_eq!(reader.heads(height), heads);
-        assert_eq!(reader.rows_at(height).err(), (height.get() < 8).then(|| pruned(8)));
     }
     assert_eq!(["undo", "heads"].map(|name| reader.count_rows(name).unwrap()), [4, 10]);
     store.restore_from(Height::new(8)).unwrap();
@@ -151,10 +150,6 @@ fn height_pruned_during_read_returns_pruned() {
                 let key = fixtures::key(subject);
                 let results = [
                     reader.at(reader.oldest_version()).and_then(|version| version.proof(&key)).map(drop),
-                    reader
-                        .rows_at(Height::new(reader.oldest_version().get().saturating_sub(1)))
-                        .and_then(|rows| Ok(rows.get(&key)?))
-                        .map(drop),
                     reader.heads(reader.oldest()).map(drop),
                 ];
                 read += results.into_iter().map(is_pruned).filter(|is_pruned| !is_pruned).count();
@@ -184,8 +179,8 @@ fn key_deleted_again_above_horizon_is_still_scanned() {
     commit_blocks(&mut store, &shape, 3);
     store.prune(&horizon(2, 0)).unwrap();
     drop(store);
-    let store = dir.open();
-    let first = |height| store.reader().rows_at(Height::new(height)).unwrap().first(&[], &[0xff]).unwrap();
+    let store = dir.open_from(2);
+    let first = |height| store.reader().at(Height::new(height)).unwrap().first(&[], &[0xff]).unwrap();
     assert!(first(2).is_some(), "a scan at a retained height missed the key");
     assert!(first(3).is_none());
 }

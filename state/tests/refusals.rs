@@ -3,7 +3,7 @@
 use cybermesh_executor::tree::Tree;
 use cybermesh_proto::{ChainId, Count, DecisionHash, Digest, Height, View};
 use cybermesh_state::fixtures::{self, BlockShape, TestBlock};
-use cybermesh_state::{Commit, InstanceId, MemoryBudget, Owner, SourcePosition, StateError, StateStore};
+use cybermesh_state::{Commit, InstanceId, MemoryBudget, Owner, StateError, StateStore};
 
 use crate::common::{TestDir, commit_blocks, memory, owner};
 
@@ -112,20 +112,6 @@ fn lower_synced_generation_is_refused() {
         Err(StateError::Mismatch { .. })
     ));
     store.commit(&Commit { synced_generation: 5, ..generated.commit() }).unwrap();
-}
-
-#[test]
-fn oversized_positions_are_refused() {
-    let dir = TestDir::new(10);
-    let mut store = dir.open();
-    let generated = next(&store);
-    let long = SourcePosition { source: Vec::new(), position: vec![0; 513] };
-    let named_long = SourcePosition { source: vec![0; 513], position: Vec::new() };
-    let many = vec![SourcePosition { source: Vec::new(), position: Vec::new() }; 4097];
-    for positions in [vec![long], vec![named_long], many] {
-        let commit = Commit { positions: &positions, ..generated.commit() };
-        assert!(matches!(store.commit(&commit), Err(StateError::TooLarge { .. })));
-    }
 }
 
 #[test]

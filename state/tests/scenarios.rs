@@ -88,7 +88,6 @@ fn commit(
         batches: &batches,
         synced_generation: 0,
         certified: Height::ZERO,
-        positions: &[],
     };
     store.commit(&commit).unwrap();
     applied.decision

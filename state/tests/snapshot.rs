@@ -15,7 +15,6 @@ use cybermesh_fixtures::fake::{self, AcceptAll};
 use cybermesh_proto::consensus::{
     BatchRef, Decision, DecisionCertificate, Header, Proposal, QuorumSignatures,
 };
-use cybermesh_proto::genesis::Bus;
 use cybermesh_proto::snapshot::{PartRequest, SnapshotPiece, SnapshotRequest, TreeName};
 use cybermesh_proto::wire::encode_canonical;
 use cybermesh_proto::{BlockId, Count, Digest, Height, ValidatorIndex};
@@ -53,14 +52,7 @@ fn execute(state: &mut StateStore, chain: &TestChain, block: &Block) -> Decision
     let applied =
         apply(state, &chain.chain, &AcceptAll, &parent, header, std::slice::from_ref(batch)).unwrap();
     let batches = &[*reference];
-    let commit = Commit {
-        applied: &applied,
-        header,
-        batches,
-        synced_generation: 0,
-        certified: CERTIFIED,
-        positions: &[],
-    };
+    let commit = Commit { applied: &applied, header, batches, synced_generation: 0, certified: CERTIFIED };
     state.commit(&commit).unwrap();
     applied.decision
 }
@@ -69,7 +61,7 @@ impl Source {
     fn new() -> Self {
         let mut load = Load::new(4, false, Subjects::Zipf(300));
         let mut chain =
-            TestChain::new(&Setup { accounts: load.accounts.clone(), bus: Bus::Kafka, ..Setup::default() });
+            TestChain::new(&Setup { accounts: load.accounts.clone(), partitions: 12, ..Setup::default() });
         let owner = Owner { chain: chain.chain.id, ..common::owner() };
         let directory = TempDir::new().unwrap();
         let [path, payload] = ["source", "source-payload"].map(|name| directory.path().join(name));
@@ -179,7 +171,7 @@ fn snapshot_of_a_node_ahead_of_its_certificate_keeps_rows_salts_and_heads() {
     assert!(state.tree().entries().eq(expected.tree().entries()));
     assert_eq!(all_rows(&state), all_rows(&expected));
     assert_eq!(state.reader().heads(CERTIFIED), source.state.reader().heads(CERTIFIED));
-    assert!(matches!(state.reader().rows_at(Height::new(5)), Err(StateError::Pruned { .. })));
+    assert!(matches!(state.restore_from(Height::new(5)), Err(StateError::Pruned { .. })));
     for block in &source.blocks[6..] {
         let decision = execute(&mut state, &source.chain, block);
         assert_eq!(source.state.reader().decision(decision.height), Ok(Some(decision)));

@@ -9,7 +9,7 @@ use cybermesh_proto::state_proof::StateProof;
 use cybermesh_proto::{Code, Height, ItemId};
 use cybermesh_state::fixtures::{self, BlockShape, TestBlock};
 use cybermesh_state::store::Log;
-use cybermesh_state::{Commit, ItemPosition, SourcePosition, StateError, StateReader};
+use cybermesh_state::{Commit, ItemPosition, StateError, StateReader};
 
 use crate::common::{TestDir, commit_blocks, owner};
 
@@ -293,15 +293,12 @@ fn node_metadata_survives_restart() {
     let dir = TestDir::new(10);
     let mut store = dir.open();
     let generated = fixtures::next_block(store.reader(), &owner(), &BlockShape::default()).unwrap();
-    let positions = [SourcePosition { source: b"ai.anomalies.v1/3".to_vec(), position: b"17".to_vec() }];
-    let commit = Commit { synced_generation: 12, positions: &positions, ..generated.commit() };
+    let commit = Commit { synced_generation: 12, ..generated.commit() };
     store.commit(&commit).unwrap();
     drop(store);
     let store = dir.open();
     let reader = store.reader();
     assert_eq!(reader.synced_generation(), 12);
-    assert_eq!(reader.source_position(b"ai.anomalies.v1/3").unwrap().as_deref(), Some(b"17".as_slice()));
-    assert_eq!(reader.source_positions().unwrap(), positions);
     assert_eq!(reader.newest().decision, generated.applied.decision.hash());
     assert_eq!(reader.consensus_context().unwrap(), cybermesh_state::store::ConsensusContext::default());
 }
@@ -313,6 +310,5 @@ fn future_height_returns_ahead() {
     assert_eq!(store.reader().decision(Height::new(31)).unwrap_err(), ahead);
     assert_eq!(store.reader().items(Height::new(31)).unwrap_err(), ahead);
     assert_eq!(store.reader().heads(Height::new(31)).unwrap_err(), ahead);
-    assert_eq!(store.reader().at(Height::new(31)).err(), Some(ahead.clone()));
-    assert_eq!(store.reader().rows_at(Height::new(31)).err(), Some(ahead));
+    assert_eq!(store.reader().at(Height::new(31)).err(), Some(ahead));
 }

@@ -36,7 +36,7 @@ SENDERS = 16
 
 
 class Cluster(clusters.Cluster):
-    """A chain without a bus, because the forwarder needs none.
+    """A cluster without Kafka, because the forwarder needs none.
 
     The scenarios stop nodes and change their files, so `cybermesh dev`, which restarts nodes, cannot run this chain.
     """

@@ -11,6 +11,7 @@ import os
 import runpy
 import sys
 import tempfile
+import time
 from pathlib import Path
 from types import SimpleNamespace
 from unittest.mock import patch
@@ -67,6 +68,7 @@ def main() -> int:
         expired_beginning_is_reported_as_a_gap,
         expired_proofs_and_partitions_are_gaps,
         records_after_their_commits_record_are_no_gap,
+        records_just_before_their_commits_record_are_applied,
         the_agent_denies,
         the_agent_blocks_a_quarantine,
     )
@@ -196,7 +198,7 @@ def expired_proofs_and_partitions_are_gaps(_settings: dict, _folder: Path) -> No
 
 
 def records_after_their_commits_record_are_no_gap(_settings: dict, _folder: Path) -> None:
-    """The publisher has died after a commits record, and the next publisher writes the records of that height."""
+    """A bridge has died after a commits record, and another bridge writes the records of that height."""
     inner, broker = _mock_broker()
     case = _vector()
     kept = [(one, value) for one, _offset, value in read_saved(io.BytesIO(bytes.fromhex(case["bytes"])))]
@@ -217,6 +219,33 @@ def records_after_their_commits_record_are_no_gap(_settings: dict, _folder: Path
 
     records = Late(bytes.fromhex(case["genesis"]), bytes.fromhex(case["chain"]), [POLICY[0]])
     found = next(follow_records(settings, records))
+    assert_equal([(read.status, read.number) for read in found], [(NEXT, number) for number in range(1, 5)])
+    inner.flush()
+
+
+def records_just_before_their_commits_record_are_applied(_settings: dict, _folder: Path) -> None:
+    """A lying bridge writes the only copies of records, and their proofs when the consumer has read to the end."""
+    inner, broker = _mock_broker()
+    case = _vector()
+    kept = [(one, value) for one, _offset, value in read_saved(io.BytesIO(bytes.fromhex(case["bytes"])))]
+    settings = {"bootstrap.servers": broker, "log_level": 0}
+    _publish(settings, [record for record in kept if record[0] != COMMITS])
+
+    class Premature(RecordVerifier):
+        """Publishes the commits records in the third round in which rules wait, and then lets the clock run."""
+
+        rounds = 0
+
+        def poll(self):
+            self.rounds += bool(self.streams[POLICY].waiting)
+            if self.rounds == 3:
+                _publish(settings, [record for record in kept if record[0] == COMMITS])
+            return super().poll()
+
+    records = Premature(bytes.fromhex(case["genesis"]), bytes.fromhex(case["chain"]), [POLICY[0]])
+    clock = SimpleNamespace(monotonic=lambda: time.monotonic() if records.rounds >= 3 else 0, sleep=time.sleep)
+    with patch("cybermesh.kafka.time", clock):
+        found = next(follow_records(settings, records))
     assert_equal([(read.status, read.number) for read in found], [(NEXT, number) for number in range(1, 5)])
     inner.flush()
 

@@ -154,7 +154,7 @@ impl Core {
         }
     }
 
-    /// R13: returns whether all decided blocks are certified and the driver needs no further block. An epoch
+    /// R13: returns whether all decided blocks are certified and no item of this node waits. An epoch
     /// is not settled before its first decision.
     fn is_settled(&self) -> bool {
         let root = self.tree.root();
@@ -284,7 +284,7 @@ impl Core {
     }
 
     /// R14: returns the newest certified decision whose result is on disk, or the parent's anchor if that is
-    /// newer. The mempool knows the backlog only of heights that are on disk.
+    /// newer. The mempool checks batches only against heights that are on disk.
     fn anchor_on(&self, parent: &BlockInfo) -> cybermesh_proto::consensus::Anchor {
         // R14
         self.ledger

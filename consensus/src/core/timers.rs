@@ -38,9 +38,8 @@ impl Core {
         self.peer_is_recovering().then_some(BlockDemand::Local)
     }
 
-    /// R13: returns whether the driver needs further blocks while the leader's heartbeats have stopped. Other
-    /// nodes take over a dead node's share of the bus only as blocks pass, so the dead node's views must be
-    /// shorter than idle views.
+    /// R13: returns whether items of this node wait while the leader's heartbeats have stopped. A dead leader's views
+    /// must then be shorter than idle views.
     ///
     /// Safety does not depend on timers. Liveness holds, because the short timer grows with each view without
     /// a decision, up to the same cap as the idle timer. Heartbeats go directly to each validator, so only

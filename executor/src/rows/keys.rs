@@ -371,12 +371,6 @@ pub fn quarantines_after(ed25519: &[u8; 32], height: Height) -> Bounds {
     (quarantine(ed25519, height.next()), below)
 }
 
-/// Returns the key of the positions that a validator reported for a topic.
-#[must_use]
-pub fn runs(validator: &Validator, topic: u16) -> Key {
-    key_of(Space::Runs, &[&validator.ed25519.0, &topic.to_be_bytes()])
-}
-
 /// Returns the key of a row that is indexed by topic.
 #[must_use]
 pub fn by_topic(space: Space, topic: u16) -> Key {

@@ -1,4 +1,4 @@
-//! The rows for log frontiers, outbound heads and recent roots.
+//! The rows for log frontiers, outbound heads, recent roots and the log reports of validators.
 
 use cybermesh_proto::limits::PARTITIONS_MAX;
 use cybermesh_proto::merkle::Frontier;
@@ -87,9 +87,19 @@ impl RecentRoots {
     pub const KEPT: u64 = 4096;
 }
 
+/// The newest log report of a validator.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize_tuple, Deserialize_tuple)]
+pub struct Reported {
+    /// The report's number, or 0 before the first report.
+    pub seq: u64,
+    /// The report's block time, in ms.
+    pub at_ms: u64,
+}
+
 /// The size limit of two frontiers with at most 64 hashes each.
 const LOGS_BYTES: usize = 8 * 1024;
 
 row!(Logs, Logs, "logs row", LOGS_BYTES);
 row!(Heads, Heads, "heads row", 64 * 1024);
 row!(RecentRoots, Recent, "recent row", 128);
+row!(Reported, Reported, "reported row", 32);

@@ -9,7 +9,6 @@ pub mod keys;
 mod log;
 mod name;
 mod policy;
-mod publisher;
 mod registry;
 mod rule;
 mod stream;
@@ -17,10 +16,9 @@ mod stream;
 pub use access::{PrincipalRow, RightsRevision, RoleRow, effective_permissions};
 pub use agent::{Acknowledgement, AgentClock, AgentDue, AgentRow, Peer, STEPS_MAX, TicketRow};
 pub use keys::{Key, ProducerId};
-pub use log::{Heads, LogRow, Logs, RecentRoots};
+pub use log::{Heads, LogRow, Logs, RecentRoots, Reported};
 pub use name::RowName;
 pub use policy::{Account, Activity, Meter, Mode, Policies, Review, Revision, Usage};
-pub use publisher::{Confirmed, ConfirmedEnd, Publisher, Reported, Runs};
 pub use registry::{
     Administrators, Bundle, Conduct, EpochRow, Groups, KeyPart, KeyRow, Offense, Redriven, SeenTransaction,
     Tenant, Terms, ValidatorQuarantine,
@@ -74,14 +72,8 @@ pub enum Space {
     Logs = 18,
     /// Roots of the newest heights.
     Recent = 19,
-    /// The publisher's term.
-    Publisher = 20,
-    /// The sequence numbers of each validator's newest reports.
+    /// The newest log report of each validator.
     Reported = 21,
-    /// The positions that each validator reported, by topic.
-    Runs = 22,
-    /// Confirmed cursor, by topic.
-    Confirmed = 23,
     /// The id prefixes of the events that used recent sequence numbers.
     Marks = 24,
     /// Roles, by name.
@@ -124,7 +116,7 @@ pub enum Space {
 
 impl Space {
     /// All spaces, ascending.
-    pub const ALL: [Self; 42] = [
+    pub const ALL: [Self; 39] = [
         Self::Parameters,
         Self::Epochs,
         Self::Administrators,
@@ -144,10 +136,7 @@ impl Space {
         Self::Heads,
         Self::Logs,
         Self::Recent,
-        Self::Publisher,
         Self::Reported,
-        Self::Runs,
-        Self::Confirmed,
         Self::Marks,
         Self::Roles,
         Self::Principals,
@@ -172,7 +161,8 @@ impl Space {
     /// Returns the space of a key or of a subtree id.
     #[must_use]
     pub fn of(key: &[u8]) -> Option<Self> {
-        Self::ALL.get(usize::from(*key.first()?).checked_sub(1)?).copied()
+        let number = *key.first()?;
+        Self::ALL.into_iter().find(|space| *space as u8 == number)
     }
 }
 

@@ -47,6 +47,11 @@ impl Anchors {
         }
     }
 
+    /// Returns the anchor of a partition.
+    pub(super) fn get(&self, tp: &TopicPartition) -> Option<Position> {
+        self.anchors.get(tp).copied()
+    }
+
     /// Takes a record as the anchor of a partition that has none.
     pub(super) fn on_read(&mut self, tp: &TopicPartition, record: &Record) {
         if !self.anchors.contains_key(tp) {

@@ -1,66 +1,38 @@
 //! Reads the `ai.*` topics and drives one [`PartitionState`] for each partition.
 //!
 //! The consumer executes the effects: it submits events through a [`SourceHandler`], writes dead letters and
-//! pauses partitions. After a restart, reading resumes at the positions in the node's state store. Expired
+//! pauses partitions. After a restart, reading resumes at the handler's positions. Expired
 //! records and replaced logs are reported, and reading continues.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use cybermesh_proto::{Digest, ItemId, Refusal};
+use cybermesh_proto::Digest;
 
 use super::acls::log_missing_acl;
 use super::anchors::Anchors;
+use super::handler::{InboundError, InboundStats, Notification, SourceHandler};
 use super::reader::{Polled, Reader};
-use super::{Connection, KafkaError, PollError, Sender, TopicPartition};
-use crate::relay::StoreReadError;
+use super::{Connection, KafkaError, Sender, TopicPartition};
 use crate::source::{
-    Effect, EventMeta, Input, Limits, LogAnomaly, PartitionState, Position, Record, dead_letter,
-    dead_letter_ref, event_meta, parse_dead_letter, resume_point, signed_event,
+    Effect, Input, Limits, LogAnomaly, PartitionState, Position, Record, dead_letter, dead_letter_ref,
+    event_meta, parse_dead_letter, resume_point, signed_event,
 };
 
 /// The maximum number of records read in one poll, so that the node's notifications are handled regularly.
 const POLL_RECORDS_MAX: usize = 512;
-/// The longest wait in one poll. After the timeout, the poll takes only prefetched records.
+/// A poll also ends with the record that reaches 1 MiB, because a partition can pause only after the poll.
+const POLL_BYTES: usize = 1024 * 1024;
+/// The longest wait for the first record of a poll.
 const POLL_TIMEOUT: Duration = Duration::from_millis(10);
+/// The time in which a poll collects records that another node submits first, so that they share one lookup.
+const COLLECT_TIMEOUT: Duration = Duration::from_millis(40);
 /// The interval between checks for new partitions and replaced logs.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(30);
 /// The interval between retries of a failed broker request, and between commits of the group's offsets.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// The suffix that turns a topic name into the name of its dead-letter topic.
 const DLQ_SUFFIX: &str = ".dlq";
-
-/// A message from the node to the inbound consumer.
-#[derive(Clone, Debug)]
-pub enum Notification {
-    /// Admission has accepted or refused one event of this partition.
-    Answered(TopicPartition),
-    /// Admission refused the record at this offset.
-    Refused(TopicPartition, u64, ItemId, Refusal),
-    /// An input for all partitions.
-    Broadcast(Input),
-}
-
-/// The node's side of the inbound path.
-pub trait SourceHandler {
-    /// Submits a record's event. Exactly one [`Notification::Answered`] follows.
-    ///
-    /// The result arrives as [`Input::Decided`], [`Input::Dropped`] or [`Notification::Refused`], even if the
-    /// event was decided before this call.
-    fn submit(&mut self, tp: &TopicPartition, offset: u64, id: ItemId, event: Vec<u8>);
-
-    /// Returns whether the event has a final outcome in a certified block. A pruned outcome counts, too.
-    fn is_decided(&mut self, meta: &EventMeta) -> Result<bool, StoreReadError>;
-
-    /// Returns this node's current [rank](crate::source::rank) for a partition.
-    fn rank(&self, partition: u32) -> usize;
-
-    /// Receives a partition's new position, which the node stores with the next block.
-    fn on_position(&mut self, tp: &TopicPartition, position: Position);
-
-    /// Receives an anomaly that an operator should know about.
-    fn on_anomaly(&mut self, tp: &TopicPartition, anomaly: LogAnomaly);
-}
 
 struct AssignedPartition {
     state: PartitionState,
@@ -79,24 +51,13 @@ struct AssignedPartition {
     end: u64,
 }
 
-/// Statistics of the inbound consumer, summed over all partitions.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct InboundStats {
-    /// Records after this node's positions.
-    pub lag: u64,
-    /// Records after the positions that this node has already read.
-    pub pending: u64,
-    /// Records read since the start.
-    pub read: u64,
-    /// Dead letters written since the start.
-    pub dead_letters: u64,
-}
-
 /// A node's consumer of the source topics. The inbound thread calls [`Self::poll`] in a loop.
 pub struct InboundConsumer {
     limits: Limits,
     topics: Vec<String>,
     reader: Reader,
+    /// A client without partitions. The requests of `reader` would each wait behind a fetch.
+    idle: Reader,
     /// Whether a log was replaced, so that `reader` needs [a new client](Reader::reconnect).
     is_reader_stale: bool,
     sources: BTreeMap<TopicPartition, AssignedPartition>,
@@ -112,7 +73,7 @@ pub struct InboundConsumer {
     uncommitted: BTreeMap<TopicPartition, u64>,
     last_retry: Option<Instant>,
     last_delivery_id: usize,
-    /// The counts since the start. [`Self::stats`] adds the lag and the pending records.
+    /// The counts since the previous statistics. [`Self::take_stats`] adds the lag and the pending records.
     totals: InboundStats,
     last_refresh: Option<Instant>,
     /// Whether the last refresh lost a partition or found a topic without available partitions.
@@ -144,6 +105,7 @@ impl InboundConsumer {
             topics: topics.iter().map(|&topic| topic.to_owned()).collect(),
             // Aborted events count, because any writer could otherwise block a partition with an open transaction.
             reader: Reader::new(connection, group, false)?,
+            idle: Reader::new(connection, group, false)?,
             is_reader_stale: false,
             sources: BTreeMap::new(),
             anchors: Anchors::new(connection, group)?,
@@ -161,10 +123,9 @@ impl InboundConsumer {
         })
     }
 
-    /// Returns the current statistics. The lag uses the log ends of the last refresh.
-    #[must_use]
-    pub fn stats(&self) -> InboundStats {
-        let mut stats = self.totals;
+    /// Returns the statistics, and restarts the counts. The lag uses the log ends of the last refresh.
+    pub fn take_stats(&mut self) -> InboundStats {
+        let mut stats = std::mem::take(&mut self.totals);
         for source in self.sources.values() {
             stats.lag = stats.lag.saturating_add(source.lag());
             stats.pending = stats.pending.saturating_add(source.next.saturating_sub(source.final_below));
@@ -177,15 +138,8 @@ impl InboundConsumer {
         self.sources.iter().map(|(tp, source)| (tp, source.final_below, source.lag()))
     }
 
-    /// Handles the notifications, then reads one batch of records. `positions` looks up the stored position
-    /// of a newly assigned partition.
-    pub fn poll(
-        &mut self,
-        notifications: &[Notification],
-        positions: &dyn Fn(&TopicPartition) -> Result<Option<Position>, StoreReadError>,
-        handler: &mut dyn SourceHandler,
-    ) -> Result<(), PollError> {
-        // Notifications are delivered only once, so they are handled before any call that can fail.
+    /// Handles the node's notifications.
+    pub fn notify(&mut self, notifications: &[Notification], handler: &mut dyn SourceHandler) {
         let tps: Vec<_> = self.sources.keys().cloned().collect();
         for notification in notifications {
             match notification {
@@ -198,6 +152,10 @@ impl InboundConsumer {
                 }
             }
         }
+    }
+
+    /// Reads one batch of records, and looks up their outcomes together.
+    pub fn poll(&mut self, handler: &mut dyn SourceHandler) -> Result<(), InboundError> {
         self.poll_dead_letter_deliveries(handler);
         if self.last_retry.is_none_or(|last_retry| last_retry.elapsed() >= RETRY_INTERVAL) {
             self.last_retry = Some(Instant::now());
@@ -210,13 +168,14 @@ impl InboundConsumer {
                 }
             }
         }
-        self.refresh_partitions(positions, handler)?;
+        self.refresh_partitions(handler)?;
         while let Some((tp, anchor)) = self.anchors.next_replaced()? {
             self.rewind(&tp, anchor, handler);
         }
         if self.is_reader_stale {
             self.sources.values_mut().for_each(|source| source.lost_offset = true);
             self.reader.reconnect()?;
+            self.idle.reconnect()?;
             self.is_reader_stale = false;
         }
         for _ in 0..POLL_RECORDS_MAX {
@@ -230,14 +189,42 @@ impl InboundConsumer {
             let tp = TopicPartition { topic, partition: source_ref.partition };
             self.step(&tp, Input::DeadLetterSeen(source_ref.offset, source_ref.hash), handler);
         }
-        let started = Instant::now();
+        let mut batch = Vec::new();
+        // The client delivers no record twice, so the batch counts also if a later request has failed.
+        let collected = self.collect(&mut batch, handler);
+        let metas: Vec<_> = batch.iter().map(|(_, record)| event_meta(record)).collect();
+        let mut answers = handler.are_decided(&metas.iter().flatten().collect::<Vec<_>>())?.into_iter();
+        for ((tp, record), meta) in batch.into_iter().zip(metas) {
+            let decided = meta.is_ok() && answers.next() == Some(true);
+            let rank = handler.rank(tp.partition);
+            self.step(&tp, Input::Read { record, meta, decided, rank }, handler);
+        }
+        Ok(collected?)
+    }
+
+    /// Reads records into the batch. After a record that this node submits at once, only prefetched records follow.
+    fn collect(
+        &mut self,
+        batch: &mut Vec<(TopicPartition, Record)>,
+        handler: &mut dyn SourceHandler,
+    ) -> Result<(), KafkaError> {
+        let (started, mut timeout, mut bytes) = (Instant::now(), POLL_TIMEOUT, 0_usize);
         for _ in 0..POLL_RECORDS_MAX {
-            match self.reader.poll(POLL_TIMEOUT.saturating_sub(started.elapsed()))? {
-                Polled::Record(tp, record) => self.read(&tp, record, handler)?,
+            match self.reader.poll(timeout.saturating_sub(started.elapsed()))? {
+                Polled::Record(tp, record) if self.is_new(&tp, &record, handler)? => {
+                    let is_urgent = timeout.is_zero() || handler.rank(tp.partition) == 0;
+                    timeout = if is_urgent { Duration::ZERO } else { COLLECT_TIMEOUT };
+                    bytes = bytes.saturating_add(record.memory_size());
+                    batch.push((tp, record));
+                }
+                Polled::Record(..) => {}
                 Polled::OutOfRange | Polled::TopicDeleted => {
                     self.sources.values_mut().for_each(|source| source.lost_offset = true);
                 }
                 Polled::Empty => break,
+            }
+            if bytes >= POLL_BYTES {
+                break;
             }
         }
         Ok(())
@@ -277,13 +264,10 @@ impl InboundConsumer {
     }
 
     /// Assigns new partitions, and reassigns partitions whose offset the client has lost.
-    fn refresh_partitions(
-        &mut self,
-        positions: &dyn Fn(&TopicPartition) -> Result<Option<Position>, StoreReadError>,
-        handler: &mut dyn SourceHandler,
-    ) -> Result<(), PollError> {
+    fn refresh_partitions(&mut self, handler: &mut dyn SourceHandler) -> Result<(), KafkaError> {
         let lost_offset = self.sources.values().any(|source| source.lost_offset);
-        let pause = if lost_offset || self.partitions_missing { RETRY_INTERVAL } else { REFRESH_INTERVAL };
+        let is_recovering = lost_offset || self.partitions_missing;
+        let pause = if is_recovering { RETRY_INTERVAL } else { REFRESH_INTERVAL };
         if self.last_refresh.is_some_and(|last_refresh| last_refresh.elapsed() < pause) {
             return Ok(());
         }
@@ -292,14 +276,15 @@ impl InboundConsumer {
         self.last_refresh = self.last_refresh.map(|_| Instant::now());
         self.partitions_missing = false;
         for topic in self.topics.clone() {
-            let partitions = self.reader.partitions(&topic)?;
+            // The request also renews the client's metadata, which a recovering reader needs.
+            let partitions = if is_recovering { &self.reader } else { &self.idle }.partitions(&topic)?;
             self.unassign_missing(&topic, &partitions)?;
             for partition in partitions {
                 let tp = TopicPartition { topic: topic.clone(), partition };
                 let result = if self.sources.contains_key(&tp) {
                     self.refresh_partition(&tp, handler)
                 } else {
-                    self.start_partition(&tp, positions(&tp)?.as_ref(), handler)
+                    self.start_partition(&tp, handler.position(&tp).as_ref(), handler)
                 };
                 // A failing partition must not block the others.
                 if let Err(error) = result {
@@ -311,7 +296,7 @@ impl InboundConsumer {
                 for partition in self.dlq_reader.partitions(&dead_letters)? {
                     let tp = TopicPartition { topic: dead_letters.clone(), partition };
                     // Skipping older dead letters is safe, because this node writes its own if necessary.
-                    self.dlq_reader.assign(&tp, self.reader.watermarks(&tp)?.1)?;
+                    self.dlq_reader.assign(&tp, self.idle.watermarks(&tp)?.1)?;
                 }
             }
         }
@@ -341,7 +326,7 @@ impl InboundConsumer {
         tp: &TopicPartition,
         handler: &mut dyn SourceHandler,
     ) -> Result<(), KafkaError> {
-        let (low, high) = self.reader.watermarks(tp)?;
+        let (low, high) = self.idle.watermarks(tp)?;
         let Some(source) = self.sources.get_mut(tp) else { return Ok(()) };
         source.end = high;
         if !source.lost_offset {
@@ -350,7 +335,10 @@ impl InboundConsumer {
             }
             return Ok(());
         }
-        let resume = resume_point(source.newest().as_ref(), low, high);
+        let mut resume = resume_point(source.newest().as_ref(), low, high);
+        if source.newest().is_none() && source.next < low {
+            resume.anomaly = Some(LogAnomaly::Expired { from: source.next, to: low });
+        }
         if resume.anomaly == Some(LogAnomaly::Replaced) {
             handler.on_anomaly(tp, LogAnomaly::Replaced);
             self.is_reader_stale = true;
@@ -377,7 +365,7 @@ impl InboundConsumer {
         position: Option<&Position>,
         handler: &mut dyn SourceHandler,
     ) -> Result<(), KafkaError> {
-        let (low, high) = self.reader.watermarks(tp)?;
+        let (low, high) = self.idle.watermarks(tp)?;
         let resume = resume_point(position, low, high);
         self.reader.assign(tp, resume.offset)?;
         self.reader.pause(tp, false)?;
@@ -398,7 +386,7 @@ impl InboundConsumer {
             verify_next,
             lost_offset: false,
             next,
-            // The record that is read again is final. If it counted as pending, the chain would never idle.
+            // The record that is read again is final.
             final_below: next.saturating_add(verify_next.into()),
             end: high,
         };
@@ -406,37 +394,34 @@ impl InboundConsumer {
         Ok(())
     }
 
-    fn read(
+    /// Notes a record that the client has delivered, and returns whether the partition must handle it.
+    fn is_new(
         &mut self,
         tp: &TopicPartition,
-        record: Record,
+        record: &Record,
         handler: &mut dyn SourceHandler,
-    ) -> Result<(), PollError> {
+    ) -> Result<bool, KafkaError> {
         // Until the offset is recovered, records may come from a replaced log. The consumer reads them again
         // later.
-        let Some(source) = self.sources.get_mut(tp) else { return Ok(()) };
+        let Some(source) = self.sources.get_mut(tp) else { return Ok(false) };
         if source.lost_offset {
-            return Ok(());
+            return Ok(false);
         }
         source.next = record.offset.saturating_add(1);
         self.totals.read = self.totals.read.saturating_add(1);
         if std::mem::take(&mut source.verify_next) {
-            if source.newest() == Some(Position::of(&record)) {
-                return Ok(());
+            if source.newest() == Some(Position::of(record)) {
+                return Ok(false);
             }
             // If the next call fails, the flag makes a later refresh repeat the check.
             source.lost_offset = true;
             self.start_partition(tp, None, handler)?;
             handler.on_anomaly(tp, LogAnomaly::Replaced);
             self.is_reader_stale = true;
-            return Ok(());
+            return Ok(false);
         }
-        self.anchors.on_read(tp, &record);
-        let meta = event_meta(&record);
-        let decided = meta.as_ref().map_or(Ok(false), |meta| handler.is_decided(meta))?;
-        let rank = handler.rank(tp.partition);
-        self.step(tp, Input::Read { record, meta, decided, rank }, handler);
-        Ok(())
+        self.anchors.on_read(tp, record);
+        Ok(true)
     }
 
     fn step(&mut self, tp: &TopicPartition, input: Input, handler: &mut dyn SourceHandler) {
@@ -447,7 +432,7 @@ impl InboundConsumer {
                 Effect::Submit(record) => {
                     // Decoding succeeded when the record was read, so it succeeds again.
                     if let (Ok(meta), Ok(event)) = (event_meta(&record), signed_event(&record)) {
-                        handler.submit(tp, record.offset, meta.id, event.into_owned());
+                        handler.submit(tp, record.offset, meta, event.into_owned());
                     }
                     Ok(())
                 }

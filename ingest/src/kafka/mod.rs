@@ -14,31 +14,33 @@ mod anchors;
 mod connection;
 mod control;
 mod embedded;
+mod handler;
 mod inbound;
+mod logs;
 mod outbound;
 mod producer;
 mod reader;
 mod scan;
 pub mod text;
 mod topics;
+mod verifying;
 
 pub use acls::missing_acls;
 pub use connection::{Connection, RETRY_BACKOFF_MS};
-pub use control::{VerifyingConsumer, outcome};
 pub use embedded::{EmbeddedBroker, is_embedded};
-pub use inbound::{InboundConsumer, InboundStats, Notification, SourceHandler};
-pub use outbound::Relay;
+pub use handler::{InboundError, InboundStats, Notification, SourceHandler};
+pub use inbound::InboundConsumer;
+pub use outbound::{Bookmark, PollError, RelayCounts, RelayDriver};
 pub use producer::{Sender, await_deliveries, headers};
 pub use reader::{Polled, Reader, is_out_of_range, kafka_offset, kafka_partition, record, truncate_to_ms};
 pub use scan::{PartitionScan, purge, read_at, scan};
 pub use text::is_decoding_broker_text;
-pub use topics::{TopicSpec, ensure_topics};
+pub use topics::{TopicSpec, ensure_topics, has_topics, review_topics};
+pub use verifying::{VerifyingConsumer, outcome};
 
 use std::time::Duration;
 
 use cybermesh_service::Failure;
-
-use crate::relay::StoreReadError;
 
 /// The timeout of one broker request. Retrying is up to the caller.
 pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
@@ -99,15 +101,4 @@ pub struct TopicPartition {
     pub topic: String,
     /// The partition number.
     pub partition: u32,
-}
-
-/// An error from one iteration of the inbound or outbound loop.
-#[derive(Clone, Debug, thiserror::Error)]
-pub enum PollError {
-    /// The broker is unreachable or refused a request. The caller can retry.
-    #[error(transparent)]
-    Kafka(#[from] KafkaError),
-    /// The node's own store cannot be read.
-    #[error(transparent)]
-    Store(#[from] StoreReadError),
 }

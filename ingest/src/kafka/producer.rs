@@ -8,7 +8,7 @@ use cybermesh_service::traces::TRACEPARENT;
 use cybermesh_verify::Partition;
 use rdkafka::ClientContext;
 use rdkafka::error::{KafkaError as Error, RDKafkaErrorCode};
-use rdkafka::message::{Header, OwnedHeaders};
+use rdkafka::message::{Header, Message as _, OwnedHeaders};
 use rdkafka::producer::{BaseProducer, BaseRecord, DeliveryResult, Producer as _, ProducerContext};
 
 use super::connection::cluster_id;
@@ -21,8 +21,11 @@ use crate::source::Record;
 /// cause.
 const MISSING_TOPIC_MS: &str = "5000";
 
-/// Collects the delivery result of each record, with the tag under which it was sent.
-struct DeliveryReports<T>(Mutex<Vec<(T, Result<(), KafkaError>)>>);
+/// The tag under which a record was sent, and its offset if the broker has told it.
+type Report<T> = (T, Result<Option<u64>, KafkaError>);
+
+/// Collects the delivery result of each record.
+struct DeliveryReports<T>(Mutex<Vec<Report<T>>>);
 
 impl<T: Send> ClientContext for DeliveryReports<T> {}
 
@@ -30,7 +33,10 @@ impl<T: Send + Sync> ProducerContext for DeliveryReports<T> {
     type DeliveryOpaque = Box<T>;
 
     fn delivery(&self, result: &DeliveryResult<'_>, tag: Box<T>) {
-        let result = result.as_ref().map(drop).map_err(|(error, _)| error.clone().into());
+        let result = match result {
+            Ok(message) => Ok(message.offset().try_into().ok()),
+            Err((error, _)) => Err(error.clone().into()),
+        };
         self.0.lock().unwrap_or_else(PoisonError::into_inner).push((*tag, result));
     }
 }
@@ -103,6 +109,8 @@ impl Sender<Partition> {
     pub(super) fn gapless(connection: &Connection) -> Result<Self, KafkaError> {
         let mut config = connection.producer(None);
         config.set("enable.gapless.guarantee", "true").set("delivery.timeout.ms", "0");
+        // The records of a height come at once, and two writes in series precede a consumer's read.
+        config.set("linger.ms", "0");
         Ok(Self { producer: config.create_with_context(DeliveryReports(Mutex::default()))? })
     }
 
@@ -121,6 +129,11 @@ impl Sender<Partition> {
 impl<T: Send + Sync> Sender<T> {
     /// Returns the delivery results that have arrived since the last call.
     pub fn delivery_reports(&self) -> Vec<(T, Result<(), KafkaError>)> {
+        self.delivery_offsets().into_iter().map(|(tag, result)| (tag, result.map(drop))).collect()
+    }
+
+    /// Returns the same results as [`Self::delivery_reports`], with the offsets.
+    pub(super) fn delivery_offsets(&self) -> Vec<Report<T>> {
         // A poll handles one event, which may be a log line or an error. The count includes the queued events.
         let mut open = self.producer.in_flight_count();
         while open > 0 {

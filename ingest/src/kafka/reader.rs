@@ -46,7 +46,7 @@ impl Reader {
     /// Replaces the client by one without partitions. A client never forgets the leader epoch of a partition, and
     /// cannot read a recreated topic whose epoch is lower.
     pub fn reconnect(&mut self) -> Result<(), KafkaError> {
-        self.consumer = self.config.create()?;
+        drop_elsewhere(std::mem::replace(&mut self.consumer, self.config.create()?));
         Ok(())
     }
 
@@ -82,6 +82,23 @@ impl Reader {
         let found = self.consumer.offsets_for_times(list_at(tp, time_ms)?, REQUEST_TIMEOUT)?;
         let first = found.elements().first().and_then(|entry| entry.offset().to_raw()?.try_into().ok());
         first.map_or_else(|| Ok(self.watermarks(tp)?.1), Ok)
+    }
+
+    /// Looks up an offset in each partition, with one request to each broker. The question is the beginning, the end, or
+    /// a time in ms. The answer leaves out a partition whose records are all older than the time.
+    pub(super) fn look_up<'a>(
+        &self,
+        questions: impl IntoIterator<Item = (&'a TopicPartition, Offset)>,
+        timeout: Duration,
+    ) -> Result<BTreeMap<TopicPartition, u64>, KafkaError> {
+        let mut list = TopicPartitionList::new();
+        for (tp, question) in questions {
+            list.add_partition_offset(&tp.topic, kafka_partition(tp.partition), question)?;
+        }
+        if list.count() == 0 {
+            return Ok(BTreeMap::new());
+        }
+        Ok(offsets_in(&self.consumer.offsets_for_times(list, timeout)?))
     }
 
     /// Starts reading a partition at `offset`, replacing any earlier assignment of the partition.
@@ -136,18 +153,28 @@ impl Reader {
     /// Returns the next offset of each partition, counting transaction markers as read. Partitions that have
     /// not been read yet are omitted.
     pub fn positions(&self) -> Result<BTreeMap<TopicPartition, u64>, KafkaError> {
-        let positions = self.consumer.position()?;
-        let position = |entry: TopicPartitionListElem<'_>| {
-            let offset = entry.offset().to_raw()?.try_into().ok()?;
-            Some((text::partition_of(&entry)?, offset))
-        };
-        Ok(positions.elements().into_iter().filter_map(position).collect())
+        Ok(offsets_in(&self.consumer.position()?))
     }
 
     /// Commits an offset asynchronously, for monitoring tools. Correctness never depends on this offset.
     pub fn commit_offset(&self, tp: &TopicPartition, next: u64) -> Result<(), KafkaError> {
         Ok(self.consumer.commit(&list_at(tp, next)?, CommitMode::Async)?)
     }
+}
+
+/// Drops a client on a thread of its own, because closing can wait 45 s for an unreachable broker.
+pub(super) fn drop_elsewhere(client: impl Send + 'static) {
+    // A thread that cannot start drops the client in place.
+    drop(std::thread::Builder::new().name("kafka-close".to_owned()).spawn(move || drop(client)));
+}
+
+/// Returns the entries of a list that have an offset.
+fn offsets_in(list: &TopicPartitionList) -> BTreeMap<TopicPartition, u64> {
+    let with_offset = |entry: TopicPartitionListElem<'_>| {
+        let offset = entry.offset().to_raw()?.try_into().ok()?;
+        Some((text::partition_of(&entry)?, offset))
+    };
+    list.elements().into_iter().filter_map(with_offset).collect()
 }
 
 /// Rounds down to whole milliseconds, because the client would busy-wait for the remainder.

@@ -1,6 +1,6 @@
 //! Creates missing topics, and checks existing topics for settings that can lose records.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
 use rdkafka::admin::{
@@ -30,6 +30,21 @@ pub struct TopicSpec {
 /// Creates missing topics if the ACLs allow it, and checks all topics. Returns one message for each problem
 /// that an operator has to fix.
 pub async fn ensure_topics(connection: &Connection, specs: &[TopicSpec]) -> Result<Vec<String>, KafkaError> {
+    review_topics(connection, specs, &mut BTreeSet::new()).await
+}
+
+/// Returns whether all topics exist.
+pub fn has_topics(connection: &Connection, specs: &[TopicSpec]) -> Result<bool, KafkaError> {
+    let found = partitions(&connection.admin()?.0)?;
+    Ok(specs.iter().all(|spec| found.contains_key(&spec.name)))
+}
+
+/// Repeats [`ensure_topics`]. `warned` remembers the warnings, so that each is logged once.
+pub async fn review_topics(
+    connection: &Connection,
+    specs: &[TopicSpec],
+    warned: &mut BTreeSet<String>,
+) -> Result<Vec<String>, KafkaError> {
     let (admin, options) = connection.admin()?;
     let mut problems = Vec::new();
     let found = partitions(&admin)?;
@@ -63,7 +78,7 @@ pub async fn ensure_topics(connection: &Connection, specs: &[TopicSpec]) -> Resu
             Some(_) => {}
         }
     }
-    problems.extend(unsafe_settings(&admin, specs, &found, &options).await?);
+    problems.extend(unsafe_settings(&admin, specs, &found, &options, warned).await?);
     Ok(problems)
 }
 
@@ -114,28 +129,35 @@ async fn unsafe_settings(
     specs: &[TopicSpec],
     served: &BTreeMap<String, TopicLayout>,
     options: &AdminOptions,
+    warned: &mut BTreeSet<String>,
 ) -> Result<Vec<String>, KafkaError> {
     let resources: Vec<_> = specs.iter().map(|spec| ResourceSpecifier::Topic(&spec.name)).collect();
     let described = admin.describe_configs(&resources, options).await?;
     let mut problems = Vec::new();
     for (spec, described) in specs.iter().zip(described) {
+        let mut is_new = |warning: &str| warned.insert(format!("{} {warning}", spec.name));
         match described {
             Ok(resource) => {
                 // Compression risks memory but loses no records, so it only causes a warning.
-                if setting(&resource, "compression.type") != Some("uncompressed") {
+                if setting(&resource, "compression.type") != Some("uncompressed") && is_new("compressed") {
                     let remedy = "set compression.type=uncompressed: a decompression bomb can exhaust the memory of every consumer";
                     tracing::warn!(event = "topic_compressed", topic = spec.name, remedy);
                 }
                 // A single copy only causes a warning, because a cluster with one broker cannot avoid it.
                 let replicas = served.get(&spec.name).map(|served| served.replicas);
-                if let Some(setting) = single_copy(replicas, setting(&resource, "min.insync.replicas")) {
+                if let Some(setting) = single_copy(replicas, setting(&resource, "min.insync.replicas"))
+                    && is_new(setting)
+                {
                     let remedy = "acknowledged records can be lost with one broker: use 3 replicas and min.insync.replicas=2";
                     tracing::warn!(event = "topic_single_copy", topic = spec.name, setting, remedy);
                 }
                 problems.extend(check_settings(spec, &resource));
             }
             // If the node cannot read the settings, the operator is responsible for them.
-            Err(why) => tracing::warn!(event = "topic_not_described", topic = spec.name, %why),
+            Err(why) if is_new("not described") => {
+                tracing::warn!(event = "topic_not_described", topic = spec.name, %why)
+            }
+            Err(_) => {}
         }
     }
     Ok(problems)

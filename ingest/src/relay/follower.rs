@@ -1,148 +1,93 @@
-//! Tracks how far each outbound partition has been published correctly.
+//! Verifies `control.*` like any consumer, but with the knowledge of the bridge's node.
 //!
-//! Each node verifies `control.*` like any other consumer and reports its progress to the chain. A sequence
-//! number that f+1 nodes have reported becomes the *confirmed cursor*, and a lagging follower skips ahead to
-//! that cursor. A node without a checkpoint takes the cursor as the last accepted sequence number.
+//! The node supplies the roots that a restarted bridge has lost, and the ends of the epochs. Retired keys can therefore
+//! prove nothing that contradicts the node, even if Kafka gets their epoch change much later.
 
 use std::collections::BTreeMap;
 
-use cybermesh_proto::consensus::RunEnd;
+use cybermesh_proto::genesis::TrustedGenesis;
 use cybermesh_proto::keys::SignatureCheck;
-use cybermesh_proto::limits::{PARTITIONS_MAX, REPORT_ENDS_MAX};
 use cybermesh_proto::message::record_from_bytes;
-use cybermesh_proto::wire::{List, Wire};
-use cybermesh_proto::{Code, Count};
-use cybermesh_verify::{CheckedRecord, Partition, RecordStatus, RecordVerifier};
-use serde_tuple::{Deserialize_tuple, Serialize_tuple};
+use cybermesh_proto::{Code, Epoch};
+use cybermesh_verify::{CheckedRecord, LightClient, Partition, RecordStatus, RecordVerifier, Topics};
 
-use super::{OutboxReader, StoreReadError};
+use super::messages::Position;
+use super::outbox::{OutboxReader, StoreReadError, if_kept};
 
-/// The follower's progress in one partition. The state store keeps it beside the source positions.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize_tuple, Deserialize_tuple)]
-pub struct Checkpoint {
-    /// The offset of the last checked record.
-    pub offset: Count,
-    /// The last accepted sequence number.
-    pub seq: Count,
-}
+/// The verifier keeps the roots of 10,000 heights, so that it can read ahead of its node. The node has the older roots.
+const ROOTS_MAX: usize = 10_000;
 
-impl Wire for Checkpoint {
-    const NAME: &'static str = "checkpoint of a follower";
-    /// The limit covers two encoded integers.
-    const BYTES_MAX: usize = 32;
-}
-
-/// A node's verifying consumer of the outbound topics.
-pub struct Follower {
-    records: RecordVerifier,
-    checkpoints: BTreeMap<Partition, Checkpoint>,
-    /// The last reported value for each partition.
-    reported: BTreeMap<Partition, u64>,
-    /// The offset in each source partition below which records expired unread.
-    lost: BTreeMap<Partition, u64>,
+/// A bridge's verifier.
+pub(super) struct Follower {
+    pub(super) records: RecordVerifier,
+    /// The verifier knows the ends of the epochs below this one.
+    trusted_epoch: u64,
 }
 
 impl Follower {
-    /// Creates a follower that continues from the state of `records`.
-    #[must_use]
-    pub const fn new(records: RecordVerifier) -> Self {
-        Self { records, checkpoints: BTreeMap::new(), reported: BTreeMap::new(), lost: BTreeMap::new() }
-    }
-
-    /// Returns the verifier, which also buffers the records that wait for a proof.
-    pub const fn records(&mut self) -> &mut RecordVerifier {
-        &mut self.records
-    }
-
-    /// Verifies the buffered records. Returns the suspicious ones: invalid records, and records after a gap.
-    pub fn verify(
-        &mut self,
-        signatures: &dyn SignatureCheck,
+    /// Creates a follower that has accepted the records up to `positions`.
+    pub(super) fn new(
+        genesis: TrustedGenesis,
+        topics: &Topics,
+        positions: &BTreeMap<Partition, Position>,
         outbox: &dyn OutboxReader,
+        signatures: &dyn SignatureCheck,
+    ) -> Result<Self, StoreReadError> {
+        let last = |partition| positions.get(&partition).map_or(0, |position| position.seq);
+        let mut client = LightClient::new(genesis);
+        for epoch in 0..last(topics.epochs()) {
+            let invalid =
+                || StoreReadError::Fault(format!("the node has no valid change out of epoch {epoch}"));
+            let change = outbox.epoch_change(Epoch::new(epoch))?.ok_or_else(invalid)?;
+            client.enter(&change, signatures).map_err(|_| invalid())?;
+        }
+        let from = topics.partitions().map(|partition| (partition, Some(last(partition))));
+        let mut records = RecordVerifier::new(topics.clone(), client, from, ROOTS_MAX);
+        let read = last(topics.commits());
+        if read > 0
+            && let Some(height) = if_kept(outbox.height_of(topics.commits(), read))?
+        {
+            records.resume_after(height);
+        }
+        Ok(Self { records, trusted_epoch: last(topics.epochs()) })
+    }
+
+    /// Tells the verifier where the epochs below `epoch` have ended.
+    pub(super) fn trust_ends(&mut self, epoch: u64, outbox: &dyn OutboxReader) -> Result<(), StoreReadError> {
+        while self.trusted_epoch < epoch
+            && let Some(change) = outbox.epoch_change(Epoch::new(self.trusted_epoch))?
+        {
+            self.records.trust_end(&change.decision);
+            self.trusted_epoch = self.trusted_epoch.saturating_add(1);
+        }
+        Ok(())
+    }
+
+    /// Verifies the buffered records, and returns those whose status is now known.
+    pub(super) fn verify(
+        &mut self,
+        outbox: &dyn OutboxReader,
+        signatures: &dyn SignatureCheck,
     ) -> Result<Vec<CheckedRecord>, StoreReadError> {
         let mut failure = None;
-        let checked = self.records.poll_with_store(signatures, &mut |height| match outbox.decision(height) {
-            Ok(found) => found,
-            Err(StoreReadError::Pruned) => None,
-            Err(error) => {
+        let checked = self.records.poll_with_store(signatures, &mut |height| {
+            if_kept(outbox.decision(height)).unwrap_or_else(|error| {
                 failure = Some(error);
                 None
-            }
+            })
         });
-        if let Some(error) = failure {
-            return Err(error);
-        }
-        let mut suspicious = Vec::new();
-        for read in checked {
-            // The checkpoint also passes records that were not accepted. Rechecking them after a restart
-            // could accept a record that other consumers have dropped.
-            let seq = self.records.last(read.partition).unwrap_or(0);
-            let checkpoint = Checkpoint { offset: Count::new(read.offset), seq: Count::new(seq) };
-            self.checkpoints.insert(read.partition, checkpoint);
-            if is_suspicious(&read, seq) {
-                suspicious.push(read);
-            }
-        }
-        Ok(suspicious)
-    }
-
-    /// Takes the checkpoints that have changed since the last call.
-    pub fn checkpoints(&mut self) -> BTreeMap<Partition, Checkpoint> {
-        std::mem::take(&mut self.checkpoints)
-    }
-
-    /// Advances a partition to a sequence number that f+1 nodes have confirmed.
-    pub fn on_confirmed(&mut self, partition: Partition, seq: u64) {
-        self.records.skip_to(partition, seq);
-    }
-
-    /// Notes for the next report that source records below `until` expired unread.
-    pub fn lost(&mut self, source: Partition, until: u64) {
-        // The broker chooses partition numbers. A number beyond the limit would invalidate every report that
-        // contains it.
-        if source.number >= PARTITIONS_MAX {
-            return;
-        }
-        let known = self.lost.entry(source).or_default();
-        *known = until.max(*known);
-    }
-
-    /// Returns the last accepted sequence number of each partition.
-    #[must_use]
-    pub fn last_seqs(&self) -> BTreeMap<Partition, u64> {
-        let partitions = self.records.topics().partitions();
-        partitions.map(|part| (part, self.records.last(part).unwrap_or(0))).collect()
-    }
-
-    /// Returns up to `REPORT_ENDS_MAX` partitions that have advanced since their last report, or `None` if
-    /// there are none.
-    pub fn report(&mut self) -> Option<List<RunEnd, REPORT_ENDS_MAX>> {
-        let ends = self.last_seqs().into_iter().chain(self.lost.clone());
-        let moved = ends.filter(|(part, end)| self.reported.get(part).copied().unwrap_or(0) < *end);
-        let moved: Vec<_> = moved.take(REPORT_ENDS_MAX).collect();
-        self.reported.extend(moved.iter().copied());
-        let end = |(part, seq): (Partition, u64)| RunEnd {
-            topic: part.topic,
-            partition: part.number,
-            seq: Count::new(seq),
-        };
-        List::new(moved.into_iter().map(end).collect()).filter(|ends| !ends.is_empty())
-    }
-
-    /// Makes the next reports cover all partitions again. Call this method when a report was lost.
-    pub fn reset_reported(&mut self) {
-        self.reported.clear();
+        failure.map_or(Ok(checked), Err)
     }
 }
 
-/// Returns whether an honest publisher would not have written a record. `last` is the last accepted number.
-fn is_suspicious(read: &CheckedRecord, last: u64) -> bool {
-    match &read.status {
+/// Returns whether an honest bridge would not have written a record. `present` is the last accepted number.
+pub(super) fn is_suspicious(record: &CheckedRecord, present: u64) -> bool {
+    match &record.status {
         RecordStatus::Next | RecordStatus::Repeated => false,
         // An old record can outlive its commits record.
         RecordStatus::Refused(refusal) if refusal.code == Code::RecordUnproven => {
-            let leaf = record_from_bytes(&read.value).ok().and_then(|record| record.leaf);
-            leaf.is_none_or(|leaf| leaf.seq > last)
+            let leaf = record_from_bytes(&record.value).ok().and_then(|record| record.leaf);
+            leaf.is_none_or(|leaf| leaf.seq > present)
         }
         RecordStatus::Refused(_) | RecordStatus::Gap { .. } => true,
     }

@@ -52,7 +52,7 @@ pub enum Input {
     Refused(u64, ItemId, Refusal),
     /// The mempool dropped an event without a final outcome.
     Dropped(ItemId, Refusal),
-    /// A block was decided. The value is the time of the takeover clock, in ms.
+    /// A block was decided, or the chain is idle. The value is the time of the takeover clock, in ms.
     Block(u64),
     /// The dead-letter topic contains a committed dead letter for this offset and record hash.
     DeadLetterSeen(u64, Digest),
@@ -65,7 +65,7 @@ pub enum Input {
 /// An action that the caller must perform for the partition.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Effect {
-    /// Submit this record's event to the engine.
+    /// Submit this record's event to the node.
     Submit(Record),
     /// Write a dead letter for this record.
     DeadLetter(Record, Refusal),

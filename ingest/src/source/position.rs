@@ -1,19 +1,17 @@
 //! The stored position of a source partition, and the offset at which reading resumes.
 //!
-//! The node writes positions atomically with a block, so they survive a crash.
+//! The bridge reports its positions to the node, which stores them.
 
-use cybermesh_proto::wire::Wire;
 use cybermesh_proto::{Count, Digest};
-use serde_tuple::{Deserialize_tuple, Serialize_tuple};
 
 use super::Record;
 
 /// The last record of a partition's final prefix.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize_tuple, Deserialize_tuple)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Position {
     /// The record's offset. This record and all earlier ones are final.
     pub offset: Count,
-    /// The record's hash. The node rereads the record on resuming, to detect a replaced log.
+    /// The record's hash. The bridge rereads the record on resuming, to detect a replaced log.
     pub hash: Digest,
 }
 
@@ -23,12 +21,6 @@ impl Position {
     pub fn of(record: &Record) -> Self {
         Self { offset: Count::new(record.offset), hash: record.hash() }
     }
-}
-
-impl Wire for Position {
-    const NAME: &'static str = "position of a source";
-    /// The limit covers an encoded integer and a hash.
-    const BYTES_MAX: usize = 64;
 }
 
 /// An unexpected change of a partition's log, which is reported to the operator.

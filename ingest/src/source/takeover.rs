@@ -7,6 +7,8 @@ use cybermesh_proto::{Epoch, Height, TimeUs};
 const ROTATION_HEIGHTS: u64 = 1024;
 /// The most time that one block adds to the clock, even after a long stall.
 const BLOCK_MS_MAX: u64 = 1000;
+/// The most time that one tick of an idle chain adds to the clock, twice the interval between ticks.
+const TICK_MS_MAX: u64 = 500;
 
 /// Returns the rank of the validator with index `validator`, out of `n`, for a partition. Rank 0 submits
 /// immediately, and each further rank waits one more takeover delay.
@@ -24,12 +26,13 @@ const UNCOUNTED_MS_MAX: u64 = 3000;
 
 /// Measures the time in which an event could have been decided.
 ///
-/// The clock counts only intervals that end in a block with spare capacity, and never runs ahead of real
-/// time. Otherwise a node that catches up on hours of blocks would resubmit events that are already decided.
+/// The clock counts only intervals that end in a block with spare capacity or in a tick of an idle chain, and never
+/// runs ahead of real time. Otherwise a node that catches up on hours of blocks would resubmit events that are already
+/// decided.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct TakeoverClock {
     last: Option<TimeUs>,
-    /// The local time at which the last block arrived.
+    /// The local time at which the last block or tick arrived.
     now_ms: u64,
     /// Real time that has elapsed but has not been counted yet.
     uncounted_ms: u64,
@@ -54,6 +57,15 @@ impl TakeoverClock {
         }
         self.ms
     }
+
+    /// Counts a tick of an idle chain that arrived at the monotonic time `now_ms`. Returns the clock's value in ms.
+    pub fn on_idle(&mut self, now_ms: u64) -> u64 {
+        let since = now_ms.saturating_sub(std::mem::replace(&mut self.now_ms, now_ms));
+        // The node has caught up, so no later block may count the time before this tick.
+        self.uncounted_ms = 0;
+        self.ms = self.ms.saturating_add(since.min(TICK_MS_MAX));
+        self.ms
+    }
 }
 
 #[cfg(test)]
@@ -76,6 +88,17 @@ mod tests {
         let before = block(500, 5000);
         let caught_up = (0..3600).map(|number| block(1000, 5000 + number / 4)).last().unwrap();
         assert!(caught_up - before <= UNCOUNTED_MS_MAX + 900, "{caught_up}");
+    }
+
+    #[test]
+    fn idle_chain_counts_real_time_once_but_not_a_stall() {
+        let mut takeover = TakeoverClock::default();
+        takeover.on_block(TimeUs::new(0), true, 0);
+        assert_eq!((1..=8).map(|tick| takeover.on_idle(tick * 250)).last(), Some(2000));
+        takeover.on_block(TimeUs::new(1), false, 60_000);
+        assert_eq!(takeover.on_idle(120_000), 2000 + TICK_MS_MAX, "the chain has stalled for two minutes");
+        let after_block = takeover.on_block(TimeUs::new(120_100_000), true, 120_100);
+        assert_eq!(after_block, 2000 + TICK_MS_MAX + 100, "the block counts only the time since the tick");
     }
 
     #[test]

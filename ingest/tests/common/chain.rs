@@ -7,20 +7,18 @@ use cybermesh_effects::system_items::{parameters, validators};
 use cybermesh_effects::{Account, Setup, TestChain};
 use cybermesh_executor::applied::{Applied, OutboundBody};
 use cybermesh_executor::outbound::{heads, leaf_of_item, name};
-use cybermesh_executor::rows::{Confirmed, Publisher, Space, keys};
 use cybermesh_fixtures::fake::validator;
-use cybermesh_ingest::relay::{OutboundRecord, OutboxReader, StoreReadError};
+use cybermesh_ingest::relay::{HeightRecords, OutboundRecord, OutboxReader, Standing, StoreReadError};
 use cybermesh_proto::commits::CommitsRecord;
 use cybermesh_proto::consensus::{
-    AttestationStatement, Decision, DecisionCertificate, EpochChange, Item, QuorumSignatures,
+    AttestationStatement, Decision, DecisionCertificate, EpochChange, Item, OutboxHeads, QuorumSignatures,
 };
-use cybermesh_proto::genesis::Bus;
 use cybermesh_proto::keys::ValidatorSignature;
 use cybermesh_proto::merkle::BlockTree;
 use cybermesh_proto::message::pb::control::v1::{ControlRecord, Leaf};
 use cybermesh_proto::receipt::DecisionProof;
 use cybermesh_proto::wire::encode_canonical;
-use cybermesh_proto::{Height, ValidatorIndex};
+use cybermesh_proto::{Epoch, Height, ValidatorIndex};
 use cybermesh_verify::{Partition, Topics};
 use prost::Message as _;
 
@@ -33,20 +31,25 @@ pub struct Chain {
     sent: BTreeMap<Height, Vec<OutboundRecord>>,
     heights: BTreeMap<(Partition, u64), Height>,
     decisions: BTreeMap<Height, (u64, Decision)>,
-    /// The publisher term, the confirmed cursor and the time after each height.
-    pub states: BTreeMap<Height, (Publisher, BTreeMap<Partition, u64>, u64)>,
+    /// The time and the heads of each height, from the genesis on.
+    blocks: Vec<(u64, OutboxHeads)>,
     pub epoch_changes: Vec<(Height, EpochChange)>,
 }
 
 impl Chain {
     pub fn new() -> Self {
+        Self::with_partitions(12)
+    }
+
+    pub fn with_partitions(partitions: u32) -> Self {
         let det = Account::producer("det-1", "acme");
         let test_chain =
-            TestChain::new(&Setup { accounts: vec![det.clone()], bus: Bus::Kafka, ..Setup::default() });
-        let topics = Topics::new(&test_chain.trusted).unwrap();
-        // Terms are short, because most bugs show when the publisher changes.
-        let short = parameters(&[("stall_cap_ms", 6000), ("stall_ms", 2000), ("term_ms", 3000)]);
-        let short = governance(test_chain.chain.id, 50, 1, short, &["admin-1", "admin-2"]);
+            TestChain::new(&Setup { accounts: vec![det.clone()], partitions, ..Setup::default() });
+        let topics = Topics::new(&test_chain.trusted);
+        let first_heads = heads(&test_chain.chain, &test_chain.store, Epoch::ZERO).unwrap();
+        // The first block has a record, too.
+        let change = parameters(&[("ahead_ms", 360_000)]);
+        let change = governance(test_chain.chain.id, 50, 1, change, &["admin-1", "admin-2"]);
         let mut chain = Self {
             test_chain,
             topics,
@@ -56,20 +59,22 @@ impl Chain {
             sent: BTreeMap::new(),
             heights: BTreeMap::new(),
             decisions: BTreeMap::new(),
-            states: BTreeMap::new(),
+            blocks: vec![(0, first_heads)],
             epoch_changes: Vec::new(),
         };
-        chain.block(1, vec![short]);
+        chain.block(1, vec![change]);
         chain
     }
 
     /// Replaces one validator, which ends the epoch.
     pub fn change_validators(&mut self) {
-        let action = validators(&["node-4"], &[validator("node-5")]);
-        let until = self.height().get() + 50;
-        let change = governance(self.test_chain.chain.id, until, 2, action, &["admin-1", "admin-2"]);
+        let ended = self.epoch_changes.len();
+        let (old, new) = (format!("node-{}", 4 + ended), format!("node-{}", 5 + ended));
+        let action = validators(&[&old], &[validator(&new)]);
+        let (until, nonce) = (self.height().get() + 50, 2 + ended as u64);
+        let change = governance(self.test_chain.chain.id, until, nonce, action, &["admin-1", "admin-2"]);
         self.block(1, vec![change]);
-        assert_eq!(self.epoch_changes.len(), 1);
+        assert_eq!(self.epoch_changes.len(), ended + 1);
     }
 
     pub fn height(&self) -> Height {
@@ -107,8 +112,9 @@ impl Chain {
             });
             self.epoch_changes.push((height, epoch_change));
         }
+        let heads = heads(&self.test_chain.chain, &self.test_chain.store, epoch).unwrap();
+        self.blocks.push((self.now_ms, heads.clone()));
         if !applied.outbound.is_empty() {
-            let heads = heads(&self.test_chain.chain, &self.test_chain.store, epoch).unwrap();
             let seq =
                 heads.0.iter().find(|one| one.topic == self.topics.commits().topic).unwrap().seqs[0].get();
             self.decisions.insert(height, (seq, decision.clone()));
@@ -121,13 +127,6 @@ impl Chain {
             self.heights.extend(sent.iter().map(|one| ((one.partition, one.seq), height)));
             self.sent.insert(height, sent);
         }
-        let term = self.test_chain.row(&keys::single(Space::Publisher)).unwrap();
-        let confirmed = |partition: Partition| {
-            let row = self.test_chain.row::<Confirmed>(&keys::by_topic(Space::Confirmed, partition.topic));
-            let end = row.and_then(|row| row.ends.get(partition.number as usize).copied());
-            (partition, end.unwrap_or_default().seq)
-        };
-        self.states.insert(height, (term, self.topics.partitions().map(confirmed).collect(), self.now_ms));
         applied
     }
 
@@ -156,7 +155,30 @@ impl Chain {
 
     /// Returns the outbox of a node that knows the chain up to `height`.
     pub const fn up_to(&self, height: Height) -> ChainView<'_> {
-        ChainView { chain: self, height }
+        ChainView { chain: self, height, floor: Height::ZERO }
+    }
+
+    /// Returns the newest height that was decided at or before this time.
+    pub fn height_at(&self, time_ms: u64) -> Height {
+        Height::new(self.blocks.partition_point(|(decided_ms, _)| *decided_ms <= time_ms) as u64 - 1)
+    }
+
+    /// Returns the newest number of a partition at a height.
+    pub fn head_at(&self, partition: Partition, height: Height) -> u64 {
+        if partition == self.topics.epochs() {
+            return self.epoch_changes.iter().filter(|(end, _)| *end <= height).count() as u64;
+        }
+        partition.head(&self.blocks[height.get() as usize].1)
+    }
+
+    /// Returns the time at which a record was decided.
+    pub fn decided_ms(&self, partition: Partition, seq: u64) -> u64 {
+        self.blocks[self.heights[&(partition, seq)].get() as usize].0
+    }
+
+    /// Returns the records of a height in an order in which each follows its proof.
+    pub fn records_of(&self, height: Height) -> &[OutboundRecord] {
+        self.sent.get(&height).map_or(&[], Vec::as_slice)
     }
 
     /// Returns the highest sequence number of each partition.
@@ -165,16 +187,13 @@ impl Chain {
         self.heights.keys().copied().collect()
     }
 
-    /// Returns the records that must be on the broker before this one: the earlier epoch changes and the commits
-    /// record of its height, or all earlier records for an epoch change.
-    pub fn needed_by(&self, partition: Partition, seq: u64) -> Vec<(Partition, u64)> {
+    /// Returns the records that must be on the broker before this one: its predecessor and its proof. The number 0 stands
+    /// for no record.
+    pub fn needed_by(&self, partition: Partition, seq: u64) -> [(Partition, u64); 2] {
         let (commits, epochs) = (self.topics.commits(), self.topics.epochs());
-        let height = self.heights[&(partition, seq)];
-        let is_needed = |(one, _): (Partition, u64), at: Height| {
-            if one == epochs { at < height } else { partition == epochs || (one == commits && at == height) }
-        };
-        let earlier = self.heights.iter().filter(|(one, at)| **at <= height && **one != (partition, seq));
-        earlier.filter(|(one, at)| is_needed(**one, **at)).map(|(one, _)| *one).collect()
+        let (commits_seq, decision) = &self.decisions[&self.heights[&(partition, seq)]];
+        let is_leaf = partition != commits && partition != epochs;
+        [(partition, seq - 1), if is_leaf { (commits, *commits_seq) } else { (epochs, decision.epoch.get()) }]
     }
 
     /// Returns the record with this sequence number, as a node's API would.
@@ -192,25 +211,59 @@ pub fn certificate(decision: &Decision) -> DecisionCertificate {
     DecisionCertificate { epoch, view, height, decision, attestations }
 }
 
+/// The outbox of a node that keeps the heights above `floor`, up to `height`.
+#[derive(Clone, Copy)]
 pub struct ChainView<'a> {
     chain: &'a Chain,
-    height: Height,
+    pub height: Height,
+    pub floor: Height,
+}
+
+impl ChainView<'_> {
+    /// Returns the standing of one of four validators.
+    pub fn standing(&self, rank: u32) -> Standing {
+        let head = |partition| self.chain.head_at(partition, self.height);
+        Standing { rank, validators: 4, heads: self.chain.topics.partitions().map(head).collect() }
+    }
 }
 
 impl OutboxReader for ChainView<'_> {
-    fn next_height(&self, from: Height) -> Result<Option<Height>, StoreReadError> {
-        Ok(self.chain.sent.range(from..).next().map(|(height, _)| *height).filter(|one| *one <= self.height))
+    fn records(&self, from: Height) -> Result<Vec<HeightRecords>, StoreReadError> {
+        let kept = self.chain.sent.range(from.max(self.floor.next())..);
+        let page = kept.take_while(|(height, _)| **height <= self.height).take(16);
+        let whole = |(height, records): (&Height, &Vec<OutboundRecord>)| HeightRecords {
+            height: *height,
+            epoch: self.chain.decisions[height].1.epoch,
+            records: records
+                .iter()
+                .filter(|one| one.partition != self.chain.topics.epochs())
+                .cloned()
+                .collect(),
+        };
+        Ok(page.map(whole).collect())
     }
 
-    fn records(&self, height: Height) -> Result<Vec<OutboundRecord>, StoreReadError> {
-        Ok(self.chain.sent.get(&height).cloned().unwrap_or_default())
+    fn epoch_change(&self, epoch: Epoch) -> Result<Option<EpochChange>, StoreReadError> {
+        let change = self.chain.epoch_changes.get(epoch.get() as usize);
+        Ok(change.filter(|(height, _)| *height <= self.height).map(|(_, change)| change.clone()))
     }
 
     fn height_of(&self, partition: Partition, seq: u64) -> Result<Option<Height>, StoreReadError> {
-        Ok(self.chain.heights.get(&(partition, seq)).copied().filter(|one| *one <= self.height))
+        match self.chain.heights.get(&(partition, seq)).copied() {
+            Some(height) if height <= self.floor => Err(StoreReadError::Pruned),
+            height => Ok(height.filter(|height| *height <= self.height)),
+        }
     }
 
     fn decision(&self, height: Height) -> Result<Option<(u64, Decision)>, StoreReadError> {
+        if height <= self.floor {
+            return Err(StoreReadError::Pruned);
+        }
         Ok(self.chain.decisions.get(&height).cloned().filter(|_| height <= self.height))
+    }
+
+    fn heads_at(&self, time_ms: u64) -> Result<(Height, OutboxHeads), StoreReadError> {
+        let height = self.chain.height_at(time_ms.saturating_sub(1)).min(self.height).max(self.floor);
+        Ok((height, self.chain.blocks[height.get() as usize].1.clone()))
     }
 }

@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use cybermesh_ingest::kafka::{InboundConsumer, Notification, SourceHandler, TopicPartition};
-use cybermesh_ingest::relay::StoreReadError;
 use cybermesh_ingest::source::{EventMeta, Input, LogAnomaly, Position};
 use cybermesh_proto::{Code, ItemId, Refusal};
+use tonic::Status;
 
 /// The timeout for every wait, long enough for a heavily loaded machine.
 pub const TIMEOUT: Duration = Duration::from_secs(120);
@@ -14,13 +14,15 @@ pub const TIMEOUT: Duration = Duration::from_secs(120);
 #[derive(Default)]
 pub struct InstantNode {
     pub submitted: Vec<ItemId>,
+    /// The events that were decided before the consumer reads them.
+    pub decided: BTreeSet<ItemId>,
     notifications: Vec<Notification>,
     pub positions: BTreeMap<TopicPartition, Position>,
     pub anomalies: BTreeSet<String>,
 }
 
 impl SourceHandler for InstantNode {
-    fn submit(&mut self, tp: &TopicPartition, offset: u64, id: ItemId, event: Vec<u8>) {
+    fn submit(&mut self, tp: &TopicPartition, offset: u64, EventMeta { id, .. }: EventMeta, event: Vec<u8>) {
         self.submitted.push(id);
         let forged = event.windows(6).any(|some| some == b"forged");
         let refusal = Refusal::new(Code::AuthnDenySignature, "forged");
@@ -32,8 +34,12 @@ impl SourceHandler for InstantNode {
         });
     }
 
-    fn is_decided(&mut self, _claim: &EventMeta) -> Result<bool, StoreReadError> {
-        Ok(false)
+    fn are_decided(&mut self, events: &[&EventMeta]) -> Result<Vec<bool>, Status> {
+        Ok(events.iter().map(|meta| self.decided.contains(&meta.id)).collect())
+    }
+
+    fn position(&self, tp: &TopicPartition) -> Option<Position> {
+        self.positions.get(tp).copied()
     }
 
     fn rank(&self, _partition: u32) -> usize {
@@ -50,20 +56,16 @@ impl SourceHandler for InstantNode {
 }
 
 impl InstantNode {
-    /// Polls until the positions reach `ends`. Partitions resume at the positions in `begin`.
-    pub fn read_until(
-        &mut self,
-        sources: &mut InboundConsumer,
-        begin: &BTreeMap<TopicPartition, Position>,
-        ends: &BTreeMap<TopicPartition, u64>,
-    ) {
+    /// Polls until the positions reach `ends`.
+    pub fn read_until(&mut self, sources: &mut InboundConsumer, ends: &BTreeMap<TopicPartition, u64>) {
         let started = Instant::now();
         let reached = |node: &Self, tp, end: u64| {
             node.positions.get(tp).is_some_and(|one: &Position| one.offset.get() + 1 == end)
         };
         while !ends.iter().all(|(tp, end)| reached(self, tp, *end)) {
             let notifications = std::mem::take(&mut self.notifications);
-            sources.poll(&notifications, &|tp| Ok(begin.get(tp).copied()), self).unwrap();
+            sources.notify(&notifications, self);
+            sources.poll(self).unwrap();
             assert!(started.elapsed() < TIMEOUT, "{:?} of {ends:?}", self.positions);
         }
     }

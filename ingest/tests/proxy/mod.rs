@@ -6,50 +6,32 @@ use std::thread::spawn;
 
 /// Honest bytes, and the hostile bytes of the same length that replace them.
 type Change = (Vec<u8>, Vec<u8>);
-/// The API key of a Kafka request, and the body of its response.
-type Invented = (u8, Vec<u8>);
 
-/// Starts a proxy and returns its address. The proxy applies `changes` to every response, and sends the
-/// `invented` response itself.
-pub fn start(broker: &str, mut changes: Vec<Change>, invented: Option<Invented>) -> String {
+/// Starts a proxy and returns its address. The proxy applies `changes` to every response.
+pub fn start(broker: &str, mut changes: Vec<Change>) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let proxy = listener.local_addr().unwrap();
     let broker = broker.parse().unwrap();
     // The broker advertises its own address, so clients would otherwise bypass the proxy.
     let named = |at: SocketAddr| [b"127.0.0.1".as_slice(), &u32::from(at.port()).to_be_bytes()].concat();
     changes.push((named(broker), named(proxy)));
-    if let Some((key, _)) = invented {
-        // The proxy offers version 1 of this request kind in place of ShareFetch, which has key 78.
-        changes.push((vec![0, 78, 0, 1, 0, 1], vec![0, key, 0, 1, 0, 1]));
-    }
     spawn(move || -> io::Result<()> {
         loop {
             let client = listener.accept()?.0;
             let server = TcpStream::connect(broker)?;
             let changes = changes.clone();
-            let invented = invented.clone();
-            spawn(move || serve(client, server, &changes, invented.as_ref()));
+            spawn(move || serve(client, server, &changes));
         }
     });
     proxy.to_string()
 }
 
-fn serve(
-    mut client: TcpStream,
-    mut server: TcpStream,
-    changes: &[Change],
-    invented: Option<&Invented>,
-) -> io::Result<()> {
+fn serve(mut client: TcpStream, mut server: TcpStream, changes: &[Change]) -> io::Result<()> {
     loop {
         // A request begins with API key, version and correlation id. A response begins with that id.
         let request = read(&mut client)?;
-        let mut body = match invented {
-            Some((key, body)) if *key == request[1] => body.clone(),
-            _ => {
-                write(&mut server, &request)?;
-                read(&mut server)?.split_off(4)
-            }
-        };
+        write(&mut server, &request)?;
+        let mut body = read(&mut server)?.split_off(4);
         for (old, new) in changes {
             while let Some(at) = body.windows(old.len()).position(|bytes| bytes == old) {
                 body[at..at + new.len()].copy_from_slice(new);

@@ -12,7 +12,6 @@ use cybermesh_proto::{
     BatchId, BatchSeq, BlockId, Epoch, Height, ItemId, Refusal, TimeUs, ValidatorIndex, View,
 };
 
-use crate::block::Backlog;
 use crate::checked::{BatchDraft, CheckedBatch, CheckedItem};
 use crate::disk::DiskSpace;
 use crate::own::{Admission, DroppedItem};
@@ -50,20 +49,13 @@ pub struct BlockSummary {
     pub height: Height,
     /// The batches that the block ordered.
     pub batches: Vec<BatchRef>,
-    /// The backlog of outbound records after the block.
-    pub backlog: Backlog,
 }
 
 impl BlockSummary {
     /// Summarizes a block.
     #[must_use]
-    pub fn new(block: &Block, backlog: Backlog) -> Self {
-        Self {
-            epoch: block.header.epoch,
-            height: block.header.height,
-            batches: block.batches.to_vec(),
-            backlog,
-        }
+    pub fn new(block: &Block) -> Self {
+        Self { epoch: block.header.epoch, height: block.header.height, batches: block.batches.to_vec() }
     }
 }
 

@@ -20,18 +20,16 @@ use std::sync::Arc;
 
 use cybermesh_executor::view::{View, ViewError};
 use cybermesh_proto::consensus::{Block, Committee, Evidence};
-use cybermesh_proto::genesis::Limits;
 use cybermesh_proto::planted::{Fault, planted};
 use cybermesh_proto::wire::Fixed;
 use cybermesh_proto::{BatchId, BatchSeq, BlockId, Epoch, Height, ItemId, Refusal, TimeUs, ValidatorIndex};
 
-use crate::block::{Backlog, BlockParams, PayloadPolicy};
+use crate::block::BlockParams;
 use crate::checked::{CheckedBatch, CheckedItem, Lane};
 use crate::disk::DiskSpace;
 use crate::own::later;
 use crate::pool::{ItemOutcome, Pool, PoolLoad};
 use crate::quota::UnorderedBatches;
-use crate::rules::readable_until;
 pub use io::{BatchData, BlockSummary, Effect, Input, Source, Start};
 use pipeline::{Pending, Pushes};
 
@@ -91,7 +89,7 @@ const SECOND_US: u64 = 1_000_000;
 pub struct BatchMachine {
     /// The stage of every batch that is on its way to the disk.
     pending: BTreeMap<BatchId, Pending>,
-    /// The live blocks whose votes wait only for disk space, or for the backlog at their anchor. Consensus bounds their number.
+    /// The live blocks whose votes wait only for disk space. Consensus bounds their number.
     withheld: BTreeMap<BlockId, Arc<Block>>,
     /// The validators whose pushes are worth a wait, and the peers that wait for this node.
     pushes: Pushes,
@@ -102,14 +100,9 @@ pub struct BatchMachine {
     /// The disk usage of this node's unordered batches.
     own_unordered: UnorderedBatches,
 
-    limits: Limits,
     key: Fixed<32>,
     /// The index of this node in each recent epoch in which it was a validator.
     own_index: BTreeMap<Epoch, ValidatorIndex>,
-    /// The backlog after the last applied block.
-    backlog: Backlog,
-    /// The heights of the last two registry lags after which the backlog was [`Backlog::Excessive`].
-    excessive_backlog: BTreeSet<Height>,
 
     /// The highest number that this node has given to a batch.
     last_number: BatchSeq,
@@ -147,11 +140,8 @@ impl BatchMachine {
             pool: Pool::new(start.settings),
             unordered: UnorderedBatches::new(limits),
             own_unordered: UnorderedBatches::new(limits),
-            limits,
             key: start.key,
             own_index: BTreeMap::new(),
-            backlog: Backlog::Empty,
-            excessive_backlog: BTreeSet::new(),
             last_number: BatchSeq::ZERO,
             stored_numbers: BTreeMap::new(),
             signing: Vec::new(),
@@ -213,12 +203,7 @@ impl BatchMachine {
             }
             Input::Forget(blocks) => self.forget(&blocks),
             Input::Build { epoch, view, height, anchor, exclude } => {
-                // A leader never proposes a payload that voters would refuse, even if the backlog has shrunk since.
-                let policy = match self.backlog.leader_policy() {
-                    PayloadPolicy::Any if self.pool.disk == DiskSpace::Ample => self.voter_policy(anchor),
-                    _ => PayloadPolicy::SystemOnly,
-                };
-                let batches = self.pool.choose(&BlockParams { epoch, height, anchor, policy }, &exclude);
+                let batches = self.pool.choose(&BlockParams { epoch, height, anchor }, &exclude);
                 self.effects.push(Effect::Built(epoch, view, batches));
             }
             Input::Decided(block) => {
@@ -290,18 +275,8 @@ impl BatchMachine {
         self.pool.own.oldest_since()
     }
 
-    /// Returns the backlog of outbound records after the last applied block.
-    #[must_use]
-    pub const fn backlog(&self) -> Backlog {
-        self.backlog
-    }
-
     fn on_disk(&mut self, space: DiskSpace) {
         self.pool.disk = space;
-        self.validate_withheld();
-    }
-
-    fn validate_withheld(&mut self) {
         for block in std::mem::take(&mut self.withheld).into_values() {
             self.validate_block(block, None);
         }
@@ -346,7 +321,7 @@ impl BatchMachine {
             self.effects.extend(self.pool.due_resends(self.now).into_iter().map(Effect::Resend));
         }
         self.effects.extend(self.pool.take_dropped().into_iter().map(Effect::Dropped));
-        let has_payload = self.pool.has_payload(&self.pool.next_block(self.backlog.leader_policy()));
+        let has_payload = self.pool.has_payload(&self.pool.next_block());
         let has_new_batch = std::mem::take(&mut self.has_new_batch);
         if has_payload != self.payload_announced || (has_payload && has_new_batch) {
             self.payload_announced = has_payload;
@@ -413,23 +388,8 @@ impl BatchMachine {
         }
         let expired = self.unordered.take_expired(block.height);
         self.delete(expired);
-
-        self.backlog = block.backlog;
-        if block.backlog == Backlog::Excessive {
-            self.excessive_backlog.insert(block.height);
-        }
-        // A block with an older anchor can name no batch at all.
-        self.excessive_backlog.retain(|anchor| readable_until(&self.limits, *anchor) > block.height);
-
         self.forget_applied(block);
         self.resume_deferred(block.height);
-        self.validate_withheld();
-    }
-
-    /// Returns the payload that voters accept in a block with this anchor. An anchor that is not applied yet
-    /// permits any payload.
-    fn voter_policy(&self, anchor: Height) -> PayloadPolicy {
-        if self.excessive_backlog.contains(&anchor) { PayloadPolicy::SystemOnly } else { PayloadPolicy::Any }
     }
 
     fn is_own(&self, epoch: Epoch, author: ValidatorIndex) -> bool {

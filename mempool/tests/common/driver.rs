@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use cybermesh_effects::{Setup, genesis};
 use cybermesh_mempool::{
-    Backlog, BatchMachine, BlockSummary, CheckError, CheckedBatch, Effect, Input, PoolSettings, Start,
+    BatchMachine, BlockSummary, CheckError, CheckedBatch, Effect, Input, PoolSettings, Start,
 };
 use cybermesh_proto::consensus::{Batch, BatchHeader, Block, Header, Qc, Signed};
 use cybermesh_proto::wire::{List, decode_canonical};
@@ -39,12 +39,7 @@ impl Driver {
             now: TimeUs::new(START_US),
             committees: vec![committee],
             certified: height,
-            applied: vec![BlockSummary {
-                epoch: Epoch::ZERO,
-                height,
-                batches: Vec::new(),
-                backlog: Backlog::Empty,
-            }],
+            applied: vec![BlockSummary { epoch: Epoch::ZERO, height, batches: Vec::new() }],
             unordered: Vec::new(),
             final_items: Vec::new(),
         };
@@ -178,10 +173,7 @@ impl Driver {
 
     /// Applies and certifies a block. The block's items get no outcome.
     pub fn apply(&mut self, height: u64, batches: &[&CheckedBatch]) {
-        self.apply_summary(BlockSummary::new(&self.block(height, batches), Backlog::Empty));
-    }
-
-    pub fn apply_summary(&mut self, block: BlockSummary) {
+        let block = BlockSummary::new(&self.block(height, batches));
         self.registry.applied = block.height;
         self.start.applied.push(block.clone());
         self.run(Input::Applied(block, Vec::new()));

@@ -10,7 +10,7 @@ use cybermesh_effects::{Account, BEGIN_MS, Setup, genesis};
 use cybermesh_fixtures::fake::{AcceptAll, bundle, validators};
 use cybermesh_mempool::{
     Admission, BatchDraft, BlockParams, CheckError, CheckedBatch, CheckedItem, Checker, ItemOutcome,
-    KnownKey, PastCommittee, PayloadPolicy, Pool, PoolSettings, Registry, Rules, Unreadable,
+    KnownKey, PastCommittee, Pool, PoolSettings, Registry, Rules, Unreadable,
 };
 use cybermesh_proto::consensus::{Batch, BatchRef, Committee, EpochRoot, Item, Signed};
 use cybermesh_proto::genesis::{AdministratorSet, Limits, TrustedGenesis};
@@ -226,7 +226,7 @@ impl Node {
     /// Returns the parameters of the next block, which may order any items.
     pub fn next_block(&self) -> BlockParams {
         let anchor = self.registry.applied;
-        BlockParams { epoch: Epoch::ZERO, height: anchor.next(), anchor, policy: PayloadPolicy::Any }
+        BlockParams { epoch: Epoch::ZERO, height: anchor.next(), anchor }
     }
 
     /// Applies a block of these batches, every item with this outcome, and certifies it.

@@ -49,7 +49,7 @@ pub use audit::FirstLeaf;
 pub use backoff::Backoff;
 pub use channel::NodeChannel;
 pub use cluster::Cluster;
-pub use connect::{Channels, connect, is_loopback};
+pub use connect::{Channels, connect, connect_parent, is_loopback};
 pub use counter::Counter;
 pub use deny_rules::DenyRules;
 pub use draft::{DRAFT_BYTES_MAX, Draft};

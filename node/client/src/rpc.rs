@@ -73,6 +73,12 @@ impl Client {
         Ok(Self { name, channel, node: client, light_client: LightClient::new(genesis) })
     }
 
+    /// Returns the connection, for the calls of another service.
+    #[must_use]
+    pub fn channel(&self) -> NodeChannel {
+        self.channel.clone()
+    }
+
     /// Sends the token of `channels` from now on. The connection stays.
     pub fn renew_token(&mut self, channels: &Channels) {
         // `Channels::open` has checked that the connection protects a token only if it had one.

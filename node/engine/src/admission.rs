@@ -115,9 +115,9 @@ fn check(shared: &Shared, group: Vec<(Item, AdmissionReply)>) -> Vec<(CheckedIte
 mod tests {
     use cybermesh_fixtures::events::{anomaly, signed};
     use cybermesh_keys::sign_statement;
-    use cybermesh_proto::consensus::{ItemKind, RunReportStatement};
-    use cybermesh_proto::wire::{List, encode_canonical};
-    use cybermesh_proto::{Count, Epoch, ValidatorIndex};
+    use cybermesh_proto::consensus::{ItemKind, LogReportStatement, LogState};
+    use cybermesh_proto::wire::encode_canonical;
+    use cybermesh_proto::{Count, Digest, Epoch, ValidatorIndex};
 
     use super::*;
     use crate::handle::Submitter;
@@ -127,15 +127,15 @@ mod tests {
     /// Returns a report signed by the test node.
     fn report(node: &TestNode) -> Vec<u8> {
         let (chain, committee) = (node.shared.genesis.chain(), node.shared.committees.current().unwrap());
-        let (report_seq, term, ends) = (Count::new(1), Count::new(0), List::default());
+        let audit_log = LogState { size: Count::new(1), root: Digest::ZERO };
         let statement =
-            RunReportStatement { chain, epoch: Epoch::ZERO, report_seq, term, ends, audit_log: None };
+            LogReportStatement { chain, epoch: Epoch::ZERO, report_seq: Count::new(1), audit_log };
         let (me, signer) = (ValidatorIndex::default(), &*node.members[0].signer);
         encode_canonical(&sign_statement(statement, me, committee.scheme, signer).unwrap())
     }
 
     #[test]
-    fn flooding_client_does_not_delay_bus_reports_or_other_clients() {
+    fn flooding_client_does_not_delay_the_bridge_reports_or_other_clients() {
         let node = TestNode::new();
         let put = |from, kind, bytes| {
             let (answer, answered) = oneshot::channel();

@@ -17,13 +17,12 @@ use cybermesh_executor::applied::Applied;
 use cybermesh_executor::block::{DecodedBatch, Parent, apply};
 use cybermesh_executor::rows::{Space, keys};
 use cybermesh_keys::Fast;
-use cybermesh_mempool::{BatchData, Input as BatchInput, PayloadPolicy};
+use cybermesh_mempool::{BatchData, Input as BatchInput};
 use cybermesh_proto::BlockId;
 use cybermesh_proto::consensus::{BatchRef, Block};
 use cybermesh_proto::wire::decode_canonical;
 use cybermesh_state::{Commit, Horizon, StateError, StateStore, is_final};
 
-use crate::backlog::backlog;
 use crate::bus_feed::{AppliedBlock, BusFeed};
 use crate::clock;
 use crate::handle::Rebuild;
@@ -128,8 +127,7 @@ impl Applier {
         let batches = block.batches.iter().map(|one| self.batch(one)).collect::<Result<Vec<_>, _>>()?;
         let bytes: u64 = batches.iter().map(DecodedBatch::bytes).sum();
         let limits = &self.shared.chain.limits;
-        let is_open = backlog(&self.shared, newest.height).leader_policy() == PayloadPolicy::Any;
-        let had_capacity = is_open && bytes + u64::from(limits.batch_bytes) <= u64::from(limits.block_bytes);
+        let had_capacity = bytes + u64::from(limits.batch_bytes) <= u64::from(limits.block_bytes);
         let applied = apply(&self.store, &self.shared.chain, &Fast, &parent, &block.header, &batches);
         Ok((applied.map_err(|error| self.failed_read(&error.into()))?, batches, had_capacity))
     }
@@ -175,7 +173,6 @@ impl Applier {
             batches: &block.batches,
             synced_generation: self.shared.synced.load(Ordering::Acquire),
             certified: self.shared.certified_height(),
-            positions: &self.bus_feed.take_positions(),
         });
         if self.shared.or_halt(written).is_none() {
             return;

@@ -1,21 +1,19 @@
-//! The exchange between the Kafka consumer and the `apply` thread.
+//! The applied blocks that the `apply` thread buffers for the bridge, which gets them once they are certified.
 //!
-//! The consumer sets source positions, which the `apply` thread persists with one of the next blocks. The
-//! `apply` thread pushes applied blocks, which the consumer can take once they are certified.
-//!
-//! **Limits**: a block carries at most 4,096 positions, chosen round-robin. The feed buffers 32 MiB of item
-//! ids. A slow consumer misses the oldest blocks and finds those outcomes in the state instead.
+//! **Limits**: the feed buffers 32 MiB of item ids. A slow bridge misses the oldest blocks and looks up those outcomes
+//! instead.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use cybermesh_proto::{Height, ItemId, TimeUs};
-use cybermesh_state::{SOURCES_MAX, SourcePosition};
 
 /// The feed buffers 1,048,576 ids of 32 bytes, which is one minute at the highest rate.
 const ITEMS_MAX: usize = 1 << 20;
+/// The feed buffers 16,384 blocks, so that empty blocks are limited, too.
+const BLOCKS_MAX: usize = 1 << 14;
 
-/// The summary of an applied block for the Kafka consumer.
+/// The summary of an applied block for the bridge.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct AppliedBlock {
     /// The height of the block.
@@ -28,92 +26,54 @@ pub struct AppliedBlock {
     pub finalized: Vec<ItemId>,
 }
 
-/// The state that the Kafka consumer and the `apply` thread share.
+/// The buffer between the `apply` thread and the bridge's call. The buffer is `None` while no bridge is attached.
 #[derive(Default)]
-pub struct BusFeed(Mutex<Inner>);
+pub struct BusFeed(Mutex<Option<Buffer>>);
 
 #[derive(Default)]
-struct Inner {
-    positions: BTreeMap<Vec<u8>, Vec<u8>>,
-    /// The key at which the round-robin over the sources continues.
-    next_source: Vec<u8>,
-    /// Whether the consumer has read events that have no final outcome yet.
-    pending: bool,
-    /// The buffered blocks, or `None` until the consumer subscribes.
-    applied: Option<VecDeque<AppliedBlock>>,
+struct Buffer {
+    blocks: VecDeque<AppliedBlock>,
     items: usize,
 }
 
 impl BusFeed {
-    fn lock(&self) -> MutexGuard<'_, Inner> {
+    fn lock(&self) -> MutexGuard<'_, Option<Buffer>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Sets the position up to which a source is finished. The position replaces an unwritten one and is
-    /// persisted with one of the next blocks.
-    pub fn set_position(&self, source: Vec<u8>, position: Vec<u8>) {
-        self.lock().positions.insert(source, position);
-    }
-
-    /// Sets whether consumed events are waiting for further blocks. The chain keeps its fast pace while they
-    /// are.
-    pub fn set_pending(&self, pending: bool) {
-        self.lock().pending = pending;
-    }
-
-    pub(crate) fn has_pending(&self) -> bool {
-        self.lock().pending
     }
 
     /// Starts buffering applied blocks.
     pub fn subscribe(&self) {
-        self.lock().applied.get_or_insert_default();
+        self.lock().get_or_insert_default();
+    }
+
+    /// Stops buffering, and drops the buffered blocks.
+    pub fn unsubscribe(&self) {
+        *self.lock() = None;
     }
 
     /// Removes and returns the buffered blocks up to the certified height.
     pub fn take_certified(&self, certified: Height) -> Vec<AppliedBlock> {
-        let mut inner = self.lock();
-        let mut blocks = Vec::new();
-        while let Some(applied) =
-            inner.applied.as_mut().and_then(|applied| applied.pop_front_if(|one| one.height <= certified))
-        {
-            inner.items -= applied.finalized.len();
-            blocks.push(applied);
+        let mut taken = Vec::new();
+        if let Some(Buffer { blocks, items }) = &mut *self.lock() {
+            while let Some(block) = blocks.pop_front_if(|block| block.height <= certified) {
+                *items -= block.finalized.len();
+                taken.push(block);
+            }
         }
-        blocks
+        taken
     }
 
-    /// Buffers an applied block if the consumer has subscribed.
+    /// Buffers an applied block if a bridge is attached.
     pub(crate) fn push(&self, applied: impl FnOnce() -> AppliedBlock) {
-        let mut inner = self.lock();
-        let Inner { applied: Some(waiting), items, .. } = &mut *inner else { return };
+        let Some(Buffer { blocks, items }) = &mut *self.lock() else { return };
         let applied = applied();
         *items += applied.finalized.len();
-        waiting.push_back(applied);
-        while *items > ITEMS_MAX
-            && let Some(missed) = waiting.pop_front()
+        blocks.push_back(applied);
+        while (*items > ITEMS_MAX || blocks.len() > BLOCKS_MAX)
+            && let Some(missed) = blocks.pop_front()
         {
             *items -= missed.finalized.len();
         }
-    }
-
-    /// Takes up to [`SOURCES_MAX`] positions for the block that is being written. Sources take turns, so busy
-    /// sources cannot starve the others.
-    pub(crate) fn take_positions(&self) -> Vec<SourcePosition> {
-        let Inner { positions, next_source, .. } = &mut *self.lock();
-        let mut next = positions.split_off(next_source);
-        let mut chosen = Vec::new();
-        while chosen.len() < SOURCES_MAX
-            && let Some((source, position)) = next.pop_first().or_else(|| positions.pop_first())
-        {
-            chosen.push(SourcePosition { source, position });
-        }
-        positions.append(&mut next);
-        if let Some(last) = chosen.last() {
-            next_source.clone_from(&last.source);
-            next_source.push(0);
-        }
-        chosen
     }
 }
 
@@ -149,31 +109,16 @@ mod tests {
     }
 
     #[test]
-    fn positions_are_written_once_with_the_next_block() {
+    fn applied_block_reaches_only_an_attached_bridge() {
         let (mut node, bus_feed) =
             (crate::test_node::TestNode::new(), std::sync::Arc::new(BusFeed::default()));
         bus_feed.subscribe();
-        bus_feed.set_position(b"a topic/0".to_vec(), vec![1]);
-        bus_feed.set_position(b"a topic/0".to_vec(), vec![2]);
         node.apply_first(&bus_feed);
-        assert_eq!(node.shared.state.source_position(b"a topic/0").unwrap(), Some(vec![2]));
-        assert_eq!((bus_feed.take_positions(), heights(&bus_feed, 1)), (vec![], vec![1]));
-    }
-
-    #[test]
-    fn excess_positions_are_written_round_robin() {
-        let (mut node, bus_feed) =
-            (crate::test_node::TestNode::new(), std::sync::Arc::new(BusFeed::default()));
-        let name = |number: usize| format!("{number:04}").into_bytes();
-        let set_all = || (0..=SOURCES_MAX).for_each(|number| bus_feed.set_position(name(number), vec![1]));
-        set_all();
-        node.apply_first(&bus_feed);
-        let position = |number| node.shared.state.source_position(&name(number)).unwrap();
-        assert_eq!((position(SOURCES_MAX - 1), position(SOURCES_MAX)), (Some(vec![1]), None));
-        set_all();
-        let second = bus_feed.take_positions();
-        assert_eq!((second.len(), &second[0].source), (SOURCES_MAX, &name(SOURCES_MAX)));
-        assert_eq!((bus_feed.take_positions().len(), bus_feed.take_positions().len()), (1, 0));
+        assert_eq!(heights(&bus_feed, 1), [1]);
+        bus_feed.push(|| applied(2, 1));
+        bus_feed.unsubscribe();
+        bus_feed.push(|| applied(3, 1));
+        assert!(heights(&bus_feed, 3).is_empty());
     }
 
     #[test]
@@ -182,5 +127,7 @@ mod tests {
         bus_feed.subscribe();
         (1..=5).for_each(|height| bus_feed.push(|| applied(height, ITEMS_MAX / 2)));
         assert_eq!(heights(&bus_feed, 9), [4, 5]);
+        (0..=BLOCKS_MAX as u64).for_each(|height| bus_feed.push(|| applied(height, 0)));
+        assert_eq!(heights(&bus_feed, 1), [1], "empty blocks are limited, too");
     }
 }

@@ -42,7 +42,7 @@ use crate::{clock, disk};
 const BURST: Duration = Duration::from_millis(1);
 /// The status is updated at most every 50 ms.
 const STATUS_EVERY: Duration = Duration::from_millis(50);
-/// A removed validator may link for 60 s, so that it learns of its removal and can publish its last records.
+/// A removed validator may link for 60 s, so that it learns of its removal.
 const REMOVAL_GRACE: Duration = Duration::from_secs(60);
 
 /// The state of the `consensus` thread.
@@ -67,6 +67,8 @@ pub(crate) struct ConsensusTask {
     readiness: Readiness,
     /// The time at which the validators of the previous epoch lose their links.
     grace_ends: Option<Instant>,
+    /// Whether those validators may link because this node fetches records.
+    is_fetching: bool,
     /// The number of sync requests so far, which rotates their destination.
     requests: usize,
     status_updated: Option<Instant>,
@@ -96,6 +98,7 @@ impl ConsensusTask {
             surplus: Surplus::default(),
             readiness: Readiness::default(),
             grace_ends: None,
+            is_fetching: false,
             requests: 0,
             status_updated: None,
         }
@@ -145,8 +148,10 @@ impl ConsensusTask {
     /// Does the work that is due once per heartbeat.
     fn before_heartbeat(&mut self) {
         self.step(Input::Pruned(self.shared.state.oldest()));
-        if self.grace_ends.take_if(|end| *end <= Instant::now()).is_some() {
-            self.shared.update_members(false);
+        let was_fetching = std::mem::replace(&mut self.is_fetching, self.shared.published.is_fetching());
+        if self.grace_ends.take_if(|end| *end <= Instant::now()).is_some() || was_fetching != self.is_fetching
+        {
+            self.shared.update_members(self.is_fetching || self.grace_ends.is_some());
         }
         // The heartbeat may reveal silent validators, and no other event may follow for a second.
         self.status_updated = None;
@@ -381,7 +386,9 @@ impl ConsensusTask {
         let is_removed =
             self.grace_ends.is_none() && self.shared.committees.removal_of(&self.shared.key).is_some();
         let obstacle = self.readiness.obstacle(&self.shared, &self.core, &linked);
+        let is_caught_up = obstacle.is_none() || self.readiness.follows_chain(&self.core);
         self.shared.status.send_if_modified(|status| {
+            status.has_caught_up |= is_caught_up;
             let state = match &status.state {
                 NodeState::Halted(reason) => NodeState::Halted(reason.clone()),
                 _ => obstacle.map_or(NodeState::Ready, NodeState::Waiting),

@@ -49,6 +49,8 @@ pub struct EngineParts {
     pub state: StateStore,
     /// The amount of history to keep.
     pub retention: Retention,
+    /// Whether the node has a bridge, so that pruning waits for [`Publishing::release`](crate::Publishing::release).
+    pub has_bridge: bool,
     /// The function that measures the disk of the stores.
     pub disk: DiskProbe,
     /// The network through which the engine reaches its peers.
@@ -100,6 +102,7 @@ impl Engine {
             state: reader,
             payload: Arc::new(parts.payload),
             metrics,
+            has_bridge: parts.has_bridge,
             certified,
         }));
         shared.update_members(false);

@@ -25,6 +25,7 @@ use tokio::sync::{broadcast, oneshot, watch};
 use crate::bus_feed::BusFeed;
 use crate::heartbeats::Heartbeats;
 use crate::mailbox::{Mailbox, Taken};
+use crate::published::Publishing;
 
 /// The newest certified decision.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -74,6 +75,9 @@ pub struct Status {
     pub decided_qc: Option<QcSummary>,
     /// Whether the node was removed from the validators more than a minute ago, or before it started.
     pub is_removed: bool,
+    /// Whether the node has caught up with the chain since the engine started. Unlike readiness, this needs neither a
+    /// quorum nor a place among the validators.
+    pub has_caught_up: bool,
 }
 
 impl Status {
@@ -81,6 +85,7 @@ impl Status {
     #[must_use]
     pub const fn new(state: NodeState) -> Self {
         Self {
+            has_caught_up: matches!(state, NodeState::Ready),
             state,
             epoch: Epoch::ZERO,
             view: View::ZERO,
@@ -194,7 +199,7 @@ pub struct EngineHandle {
     pub certified: watch::Receiver<CertifiedHead>,
     /// The status of the engine.
     pub status: watch::Receiver<Status>,
-    /// The exchange between the Kafka consumer and the `apply` thread.
+    /// The applied blocks that wait for the bridge.
     pub bus_feed: Arc<BusFeed>,
     /// The gravest pending reason to fetch a snapshot. The engine only asks, and goes on with its stores.
     pub rebuild: watch::Sender<Option<Rebuild>>,
@@ -202,6 +207,8 @@ pub struct EngineHandle {
     pub signatures: Arc<dyn SignatureCheck>,
     /// The newest heartbeat of each validator.
     pub heartbeats: Heartbeats,
+    /// The limit of pruning, and the exchange of records with peers.
+    pub publishing: Publishing,
     pub(crate) dropped: broadcast::Sender<Dropped>,
     pub(crate) outcomes: broadcast::Sender<Arc<BlockOutcomes>>,
     pub(crate) submissions: Submissions,
@@ -232,6 +239,7 @@ impl EngineHandle {
             rebuild,
             signatures: Arc::new(Fast),
             heartbeats: Heartbeats::default(),
+            publishing: Publishing::default(),
             dropped,
             outcomes,
             submissions,
@@ -301,9 +309,9 @@ pub enum Submitter {
     Connection(u64),
     /// An agent, or all agents of a tenant, identified by the SHA-256 of the path or the tenant.
     Agent(Digest),
-    /// The Kafka consumer of this node.
+    /// The bridge of this node.
     Bus,
-    /// This node, when it reports the outbound records that it has seen on Kafka.
+    /// This node, when it reports on its own audit log.
     Reports,
 }
 

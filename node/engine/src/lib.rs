@@ -28,7 +28,7 @@
 //! |---|---|---|---|
 //! | `consensus` | verifies small messages, drives the core, signs, writes the safety record | 24 MiB per peer | drops; the peer resends |
 //! | `worker` (one or more) | verifies batches and blocks, serves sync requests | 24 MiB per peer | drops; the peer resends |
-//! | `snapshots` | serves pieces of snapshots, and pins their versions | 6 requests per peer | drops; the peer resends |
+//! | `snapshots` | serves pieces of snapshots and old records, and pins versions | 6 requests per peer | drops; the peer resends |
 //! | `mempool` | drives the batch state machine | 24 MiB per peer | drops; the batch is requested later |
 //! | `payload_writer` | writes the payload store | the senders' work in flight | – |
 //! | `apply` | executes blocks, writes the state store | one execution at a time, ordered by the core | – |
@@ -40,7 +40,6 @@
 
 mod admission;
 mod apply;
-mod backlog;
 mod bus_feed;
 mod caches;
 mod clock;
@@ -82,5 +81,6 @@ pub use handle::{
     Rebuild, SUBMISSION_BYTES, Status, Submission, Submissions, Submitter, answer,
 };
 pub use heartbeats::Heartbeats;
+pub use published::{Peers, Publishing};
 pub use timed::{TimedBlock, TimedBlocks, TimedEvent};
 pub use verifier::InboundSink;

@@ -5,8 +5,8 @@
 use std::time::{Duration, Instant};
 
 use cybermesh_consensus::Core;
-use cybermesh_proto::ValidatorIndex;
 use cybermesh_proto::consensus::Validator;
+use cybermesh_proto::{Epoch, Height, ValidatorIndex};
 
 use crate::committees::validator_index;
 use crate::handle::NodeState;
@@ -14,11 +14,15 @@ use crate::shared::Shared;
 
 /// A ready node may be behind for 1 s before it stops being ready, because blocks often arrive out of order.
 const BEHIND_GRACE: Duration = Duration::from_secs(1);
+/// A node that is not ready gives its peers 5 s to show newer blocks, before it counts as caught up.
+const LISTEN_TIME: Duration = Duration::from_secs(5);
 
 /// The time since which the node has been behind the chain.
 #[derive(Default)]
 pub(crate) struct Readiness {
     behind_since: Option<Instant>,
+    /// The epoch in which the node listens for newer blocks, and the time at which it began.
+    listening: Option<(Epoch, Instant)>,
 }
 
 impl Readiness {
@@ -71,6 +75,17 @@ impl Readiness {
         })
     }
 
+    /// Returns whether the node has a certified block and learns of no block that it lacks.
+    pub(crate) fn follows_chain(&mut self, core: &Core) -> bool {
+        let has_blocks = core.certified() > Height::ZERO && core.missing_blocks_above().is_none();
+        self.has_listened(has_blocks.then(|| core.committee().epoch), Instant::now()) && core.is_caught_up()
+    }
+
+    fn has_listened(&mut self, epoch: Option<Epoch>, now: Instant) -> bool {
+        self.listening = self.listening.filter(|(known, _)| Some(*known) == epoch).or(epoch.zip(Some(now)));
+        self.listening.is_some_and(|(_, since)| now.duration_since(since) >= LISTEN_TIME)
+    }
+
     /// Returns whether the node is behind the chain. A starting node gets no grace period, because a rolling
     /// restart relies on its readiness.
     fn is_behind(&mut self, shared: &Shared, core: &Core) -> bool {
@@ -95,4 +110,20 @@ fn reached(shared: &Shared, core: &Core, linked: &[[u8; 32]]) -> usize {
         .zip(core.committee().set.iter())
         .filter(|(index, validator)| is_reached(*index, validator))
         .count()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn node_listens_anew_in_each_epoch_and_never_without_blocks() {
+        let (mut readiness, start) = (Readiness::default(), Instant::now());
+        let steps =
+            [(0, None), (9, None), (10, Some(0)), (14, Some(0)), (15, Some(0)), (16, Some(1)), (21, Some(1))];
+        let listened = steps.map(|(second, epoch)| {
+            readiness.has_listened(epoch.map(Epoch::new), start + Duration::from_secs(second))
+        });
+        assert_eq!(listened, [false, false, false, false, true, false, true]);
+    }
 }

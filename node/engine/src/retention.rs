@@ -8,6 +8,9 @@
 //! Deleting and merging files can take long, so no commit and no vote waits for them. A restart continues from
 //! the floors in the state store.
 //!
+//! A node with a bridge keeps the heights whose records are not published, whatever its windows and its size limit
+//! say. It gives them up, oldest first, once its disk is near the reserve, so an outage of Kafka stops no decision.
+//!
 //! The thread measures the two databases and not their folder, so a foreign file costs no history.
 
 use std::sync::Arc;
@@ -23,7 +26,6 @@ use crate::clock;
 use crate::mailbox::Taken;
 use crate::messages::ApplyMsg;
 use crate::metrics::register;
-use crate::published::{missing_records, published};
 use crate::shared::Shared;
 
 /// The thread pauses for 5 ms between steps in the payload store, so that the payload writer gets its turn.
@@ -32,8 +34,12 @@ const STEP_PAUSE: Duration = Duration::from_millis(5);
 const SEGMENT_PAUSE: Duration = Duration::from_millis(50);
 /// The thread looks for small files only every 20 s, because RocksDB holds its lock while it lists all files.
 const MERGE_PAUSE: Duration = Duration::from_secs(20);
-/// The node keeps the undo records of 256 certified heights, from which a restarted mempool reads the backlogs.
+/// A restart needs the undo records from the certified height on. The node keeps 256 earlier ones as a margin.
 const UNDO_HEIGHTS: u64 = 256;
+/// Near the reserve, the node gives up 1/4 of the unpublished heights at a time.
+const GIVE_UP_SHARES: u64 = 4;
+/// The stores then have 10 s to free the space.
+const GIVE_UP_PAUSE: Duration = Duration::from_secs(10);
 
 /// The state of the `retention` thread.
 pub(crate) struct Pruner {
@@ -46,10 +52,13 @@ pub(crate) struct Pruner {
     /// The last horizon.
     goal: Horizon,
     last_merge: Instant,
+    /// The height up to which the node has given up its unpublished records, until the disk recovers.
+    given_up: Height,
+    /// The earliest time at which the node gives up more.
+    next_give_up: Instant,
     bytes: Gauge,
     oldest: GaugeVec,
     kept: GaugeVec,
-    missing: Gauge,
 }
 
 impl Pruner {
@@ -72,10 +81,11 @@ impl Pruner {
             last_step: Instant::now(),
             goal: Horizon { blocks: Height::ZERO, undo: Height::ZERO, journal: Height::ZERO },
             last_merge: Instant::now(),
+            given_up: Height::ZERO,
+            next_give_up: Instant::now(),
             bytes: gauge("cybermesh_storage_bytes", "Size of the state store and the payload store")?,
             oldest: by_window("cybermesh_storage_oldest_height", "Oldest kept height, by window")?,
             kept: by_window("cybermesh_storage_kept_seconds", "Age of the oldest kept height, by window")?,
-            missing: gauge("cybermesh_storage_missing_records", "Unconfirmed records that this node lacks")?,
         })
     }
 
@@ -95,6 +105,7 @@ impl Pruner {
 
     /// Frees the space of pruned heights, and then sets the next horizon. Returns the pause that follows.
     fn round(&mut self) -> Result<Duration, StateError> {
+        self.give_up_records(Instant::now());
         let Shared { state, payload, chain, apply, disk, .. } = &*self.shared;
         if state.reclaim(payload, 2 * u64::from(chain.limits.registry_lag))? {
             return Ok(STEP_PAUSE);
@@ -126,6 +137,24 @@ impl Pruner {
         Ok(if is_merging { SEGMENT_PAUSE } else { ROUND_PAUSE })
     }
 
+    /// Lets pruning pass unpublished records: a share of them near the reserve, and all of them at the reserve.
+    fn give_up_records(&mut self, now: Instant) {
+        let Shared { state, disk, published, .. } = &*self.shared;
+        let Some(published) = published.height() else { return };
+        if !disk.is_near_reserve() {
+            self.given_up = Height::ZERO;
+            return;
+        }
+        if now < self.next_give_up {
+            return;
+        }
+        self.next_give_up = now + GIVE_UP_PAUSE;
+        let from = published.max(self.given_up).max(state.oldest()).get();
+        let shares = if disk.space() == DiskSpace::Ample { GIVE_UP_SHARES } else { 1 };
+        let heights = self.shared.certified_height().get().saturating_sub(from).div_ceil(shares);
+        self.given_up = Height::new(from + heights);
+    }
+
     /// Returns the newest certified height on disk with the kept history, or `None` before the first certificate.
     fn history(&self) -> Result<Option<(Height, History)>, StateError> {
         let Shared { state, payload, chain, committees, .. } = &*self.shared;
@@ -141,7 +170,7 @@ impl Pruner {
         let history = History {
             floors: Floors { blocks: state.oldest(), events },
             settled: header.anchor_height,
-            published: published(&self.shared, certified)?,
+            published: self.shared.published.height().map_or(certified, |height| height.max(self.given_up)),
             now: state.time_of(certified)?,
             cut: Cut::NONE,
             validators: committee.set.n(),
@@ -153,7 +182,6 @@ impl Pruner {
     fn update_metrics(&self, bytes: u64) -> Result<(), StateError> {
         let state = &self.shared.state;
         self.bytes.set(bytes as f64);
-        self.missing.set(missing_records(&self.shared)? as f64);
         let now = state.time_of(state.newest().height)?;
         for (window, floor) in [("blocks", state.oldest()), ("events", state.oldest_journal())] {
             let age = Duration::from_micros(now.get().saturating_sub(state.time_of(floor)?.get()));
@@ -167,19 +195,47 @@ impl Pruner {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::disk::DiskReading;
     use crate::test_node::TestNode;
 
+    fn pruner(node: &TestNode) -> Pruner {
+        let retention = Retention { blocks: None, events: None, bytes_max: None, heights_min: 0 };
+        Pruner::new(Arc::clone(&node.shared), retention, &Registry::new()).unwrap()
+    }
+
     #[test]
-    fn unconfirmed_record_keeps_the_floors_below_the_certified_height() {
+    fn height_is_kept_until_it_is_released_or_the_disk_is_near_its_reserve() {
         let mut node = TestNode::new();
         let batch = node.batch(1, 1, &node.producer);
         node.apply_first_with(&Arc::default(), &[batch]);
         node.shared.certified.send_modify(|head| head.height = Height::new(1));
-        let retention = Retention { blocks: None, events: None, bytes_max: None, heights_min: 0 };
-        let pruner = Pruner::new(Arc::clone(&node.shared), retention, &Registry::new()).unwrap();
+        let mut pruner = pruner(&node);
         node.shared.payload.defer_certificate(Height::new(1), vec![1]);
         assert!(pruner.history().unwrap().is_none(), "a crash would lose the certificate");
         node.shared.payload.put(&[]).unwrap();
-        assert_eq!(pruner.history().unwrap().unwrap().1.published, Height::ZERO);
+        let published = |pruner: &Pruner| pruner.history().unwrap().unwrap().1.published.get();
+        assert_eq!(published(&pruner), 0);
+        for height in [1, 0] {
+            node.shared.handle().publishing.release(Height::new(height));
+            assert_eq!(published(&pruner), height);
+        }
+        node.shared.disk.on_reading(DiskReading { free: 199, reserve: 100 });
+        pruner.give_up_records(Instant::now());
+        assert_eq!(published(&pruner), 1);
+    }
+
+    #[test]
+    fn short_disk_gives_up_a_quarter_at_a_time_and_everything_at_the_reserve_until_it_recovers() {
+        let node = TestNode::new();
+        node.shared.certified.send_modify(|head| head.height = Height::new(1600));
+        let mut pruner = pruner(&node);
+        let start = Instant::now();
+        let given_up =
+            [(0, 200), (1, 199), (2, 199), (11, 150), (30, 500), (40, 99)].map(|(second, free)| {
+                node.shared.disk.on_reading(DiskReading { free, reserve: 100 });
+                pruner.give_up_records(start + Duration::from_secs(second));
+                pruner.given_up.get()
+            });
+        assert_eq!(given_up, [0, 400, 400, 700, 0, 1600]);
     }
 }

@@ -96,6 +96,7 @@ impl TestNode {
             state: state.reader().clone(),
             payload: Arc::new(payload),
             metrics: Metrics::new(&prometheus::Registry::new()).unwrap(),
+            has_bridge: true,
             certified: None,
             genesis,
         });

@@ -1,10 +1,10 @@
-//! Signs and submits a validator's report, and follows it to its outcome. The bus and the audit log both report.
+//! Signs and submits a validator's log report, and follows it to its outcome.
 
 use std::time::{Duration, Instant};
 
 use cybermesh_engine::{EngineHandle, PendingAdmission, Submitter};
 use cybermesh_keys::{KeySet, sign_statement};
-use cybermesh_proto::consensus::{ItemKind, RunReportStatement};
+use cybermesh_proto::consensus::{ItemKind, LogReportStatement};
 use cybermesh_proto::wire::encode_canonical;
 use cybermesh_proto::{Code, Count, ItemId, Refusal, ValidatorIndex};
 use cybermesh_service::time::now_ms;
@@ -44,7 +44,7 @@ impl PendingReport {
     /// Signs and submits a report. The function returns `None` if the engine takes no item now.
     pub(crate) fn submit(
         engine: &EngineHandle,
-        statement: RunReportStatement,
+        statement: LogReportStatement,
         author: ValidatorIndex,
         keys: &KeySet,
     ) -> Result<Option<Self>, ReadError> {

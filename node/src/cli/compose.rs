@@ -6,6 +6,7 @@
 //! |---|---|---|
 //! | `.` | `cli` | the service `cli`: token, certificates, and the keys of administrators and producers |
 //! | `node-1` to `node-4` | `node-1` to `node-4` | one node each |
+//! | `bridge-1` to `bridge-4` | `bridge-1` to `bridge-4` | one bridge each: its certificate, and the addresses |
 //! | `host` | `cli` | the same; the user copies it to the host, for a gateway, an agent and queries |
 //! | `grafana` | `grafana-password` | Grafana and `cli` |
 //!
@@ -37,6 +38,8 @@ use crate::local::{SENSOR, SENSOR_KEY};
 
 /// The names of the nodes, which are also their host names and their volumes.
 const NODES: [&str; 4] = ["node-1", "node-2", "node-3", "node-4"];
+/// The names of the bridges, their volumes and their certificates.
+const BRIDGES: [&str; 4] = ["bridge-1", "bridge-2", "bridge-3", "bridge-4"];
 const FIRST_PORT: u16 = 7400;
 const BROKER: &str = "kafka:19092";
 const PUBLISHED_BROKER: &str = "127.0.0.1:9092";
@@ -93,6 +96,10 @@ pub(super) fn init(Volumes { folder }: &Volumes) -> Result<Answer, Failure> {
     }
     let cluster = write_cluster(folder, &plan())?;
     write_endpoints(folder, &cluster, &[BROKER.to_owned()])?;
+    let listed = Endpoints { tls: Some(".".into()), ..read_endpoints(folder)? };
+    for bridge in BRIDGES {
+        listed.write(&folder.join(bridge)).map_err(failed)?;
+    }
     files::create(&folder.join("event.json"), EVENT.as_bytes())?;
     write_grafana_password(folder)?;
     let mut changes = add_policies(&[ALL_PRESETS.into()], None)?;
@@ -132,7 +139,7 @@ fn contents(folder: &Path) -> io::Result<Vec<PathBuf>> {
     for entry in fs::read_dir(folder)? {
         let entry = entry?;
         let name = entry.file_name();
-        if name == GRAFANA || NODES.iter().any(|node| name == *node) {
+        if name == GRAFANA || NODES.iter().chain(&BRIDGES).any(|volume| name == *volume) {
             for inner in fs::read_dir(entry.path())? {
                 paths.push(inner?.path());
             }
@@ -177,7 +184,6 @@ fn plan() -> ClusterPlan {
     };
     let producer = |name| ProducerPlan { reach: Reach::default(), ..ProducerPlan::detector(name, TENANT) };
     let settings = [
-        ("kafka.brokers", BROKER),
         ("access.token_replaces_certificate", "true"),
         // Only the services of the private network reach the admin port, and Docker chooses their addresses.
         ("admin.allowed_ips", "0.0.0.0/0,::/0"),
@@ -186,7 +192,8 @@ fn plan() -> ClusterPlan {
         nodes: NODES.map(node).into(),
         producers: ["det-1", SENSOR].map(producer).into(),
         operator_tenant: Some(TENANT.to_owned()),
-        partitions: Some(4),
+        partitions: 4,
+        bridges: BRIDGES.map(str::to_owned).into(),
         first_client: FirstClient::Token,
         settings: settings.map(|(name, value)| (name.to_owned(), value.to_owned())).into(),
         ..ClusterPlan::local(0, FIRST_PORT)
@@ -211,7 +218,7 @@ pub(super) fn introduce(Volumes { folder }: &Volumes) -> Result<Answer, Failure>
     let grpc: Vec<_> = published().map(|node| node.grpc.to_string()).collect();
     let http: Vec<_> = published().map(|node| format!("https://{}", node.http)).collect();
     let commands = FIRST_COMMANDS.map(|command| vec![command.replace("{token}", &token)]);
-    Ok(Answer::new("four validators, Apache Kafka, Prometheus and Grafana, on this machine's loopback")
+    Ok(Answer::new("four validators with their bridges, Apache Kafka, Prometheus and Grafana, on this machine's loopback")
         .field("genesis", genesis.to_string())
         .field("token", token)
         .field_as("gRPC", grpc.join("  "), grpc)

@@ -1,4 +1,4 @@
-//! `cybermesh debug bundle`: collects a node's diagnostics in one file for a support request.
+//! `cybermesh debug`: collects a node's diagnostics in one file for a support request, and resets its bridge.
 //!
 //! The bundle contains no keys, passphrases or events, only the paths of secret files. The bundle does
 //! contain names and addresses, so review it before you share it.
@@ -6,7 +6,9 @@
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
+use cybermesh_server::bridge::reset_positions;
 use cybermesh_server::config::Config;
+use cybermesh_server::home::Home;
 use cybermesh_service::time::{now_ms, utc_from_ms};
 use cybermesh_service::{Failure, files};
 use serde_json::{Value, json};
@@ -19,6 +21,8 @@ use super::{config, doctor, health};
 pub(super) enum Command {
     /// Write the settings, checks, status and metrics of a node to one file, without secrets.
     Bundle(Bundle),
+    /// Make the bridge of a stopped node forget its positions, after a broker or the bridge has lied.
+    ResetPositions(ResetPositions),
 }
 
 #[derive(Args)]
@@ -30,8 +34,26 @@ pub(super) struct Bundle {
     out: PathBuf,
 }
 
+#[derive(Args)]
+pub(super) struct ResetPositions {
+    #[command(flatten)]
+    home: NodeHome,
+    /// The bridge checks the records of this many hours against Kafka, and writes the missing ones.
+    #[arg(long)]
+    hours: u32,
+}
+
 pub(super) fn run(command: &Command) -> Result<Answer, Failure> {
-    let Command::Bundle(Bundle { home, out }) = command;
+    match command {
+        Command::Bundle(arguments) => bundle(arguments),
+        Command::ResetPositions(ResetPositions { home, hours }) => {
+            reset_positions(&Home::open(home.folder()?, &[])?, *hours)?;
+            Ok(Answer::new("reset the positions of the bridge").field("next", "start the node"))
+        }
+    }
+}
+
+fn bundle(Bundle { home, out }: &Bundle) -> Result<Answer, Failure> {
     let home = home.folder()?;
     // The bundle is useful even if the settings do not load: the checks then report the reason.
     let admin = Config::load(&home.join("config.toml"), &[]).ok().map(|config| config.admin.listen);

@@ -9,7 +9,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use clap::Args;
-use cybermesh_ingest::kafka::is_embedded;
+use cybermesh_ingest::kafka::{Connection, is_embedded};
 use cybermesh_server::health::checks;
 use cybermesh_server::health::checks::{Check, SETTINGS, Severity};
 use cybermesh_server::health::home::HomeChecks;
@@ -57,9 +57,11 @@ fn run_checks(home: &Home) -> Vec<Check> {
         Err(_) => check_stopped(home),
     };
     // The admin port does not repeat a broker's text, so the command asks the brokers for the cause of a failure.
-    if !results.iter().any(|result| result.name == "bus" && result.state == Severity::Ok) {
+    if !results.iter().any(|result| result.name == "bus" && result.state == Severity::Ok)
+        && let Some(bus) = check_bus(home)
+    {
         results.retain(|result| result.name != "bus");
-        results.extend(check_bus(home));
+        results.push(bus);
     }
     results
 }
@@ -119,7 +121,9 @@ fn check_peer(name: &str, address: &str) -> Check {
 }
 
 fn check_bus(home: &Home) -> Option<Check> {
-    let connection = home.brokers().ok()??;
+    let settings = home.child_settings().ok()??;
+    let properties = settings.properties.into_iter().collect();
+    let connection = Connection { bootstrap: settings.brokers, properties, embedded: false };
     Some(match is_embedded(&connection) {
         Ok(is_embedded) => checks::broker(is_embedded),
         Err(error) => Check::warning("bus", error, "check kafka.brokers and the credentials", SETTINGS),

@@ -14,7 +14,7 @@ const GROUPS: &[(&str, &[&str])] = &[
     ("Proofs", &["state", "block", "receipt", "verify", "records"]),
     ("Policies and quotas", &["policy", "quota"]),
     ("Enforce rules", &["agent"]),
-    ("Connect other systems", &["gateway", "forward", "dlq"]),
+    ("Connect other systems", &["gateway", "forward", "bridge", "dlq"]),
     ("Run a node", &["start", "health", "doctor", "config", "snapshot", "debug"]),
     ("Run a cluster", &["init", "validators", "peers", "recover", "bench", "init-volumes", "hello"]),
     ("Keys, governance and access", &["keys", "gov", "auth", "authz", "audit"]),

@@ -63,14 +63,14 @@ pub(super) struct Init {
     /// Subject that no rule may ever deny, such as ip=192.0.2.1 (repeatable).
     #[arg(long, value_name = "KIND=VALUE")]
     protect: Vec<String>,
-    /// Message bus for inbound events and outbound records, in addition to the API. The bus cannot be changed
-    /// later.
-    #[arg(long, value_enum, default_value_t = BusArg::None)]
-    bus: BusArg,
+    /// Message bus for inbound events and outbound records, in addition to the API. The default is `kafka` with
+    /// --broker, and otherwise `none`. The setting kafka.brokers adds Kafka later.
+    #[arg(long, value_enum)]
+    bus: Option<BusArg>,
     /// Number of partitions of each outbound topic. The number cannot be changed later.
     #[arg(long, default_value_t = 12, value_parser = clap::value_parser!(u32).range(1..=4096))]
     partitions: u32,
-    /// Address of a Kafka broker (repeatable). A chain with a bus requires this option, also with --join.
+    /// Address of a Kafka broker (repeatable). With this option, each new node runs a bridge to Kafka.
     #[arg(long, value_name = "HOST:PORT")]
     broker: Vec<String>,
     /// Join the existing chain that has this genesis file.
@@ -116,6 +116,10 @@ enum SchemeArg {
 }
 
 pub(super) fn run(init: &Init) -> Result<Answer, Failure> {
+    if init.bus.is_some_and(|bus| (bus == BusArg::Kafka) == init.broker.is_empty()) {
+        let remedy = "pass --broker with --bus kafka, and no --broker with --bus none";
+        return Err(Failure::usage("--bus and --broker contradict each other", remedy));
+    }
     let protection =
         if init.open_keys { KeyProtection::Unencrypted } else { init.passphrase.protection()? };
     match &init.join {
@@ -132,10 +136,6 @@ fn create(init: &Init, protection: KeyProtection) -> Result<Answer, Failure> {
             init.nodes
         );
         return Err(Failure::usage(what, "give one --host for each node, or none"));
-    }
-    if (init.bus == BusArg::Kafka) == init.broker.is_empty() {
-        let remedy = "pass both for a chain with a bus, or neither; the choice cannot be changed later";
-        return Err(Failure::usage("--bus kafka and --broker must be used together", remedy));
     }
     let node = |index: u16| match init.host.get(usize::from(index)) {
         Some(host) => {
@@ -164,7 +164,7 @@ fn create(init: &Init, protection: KeyProtection) -> Result<Answer, Failure> {
         producers: init.producer.iter().map(producer).collect(),
         operator_tenant: init.operator.then(|| init.tenant.clone()),
         protected: pairs(&init.protect, "--protect", "kind=value")?,
-        partitions: (init.bus == BusArg::Kafka).then_some(init.partitions),
+        partitions: init.partitions,
         administrators_protection: administrators_protection(init, &protection)?,
         protection,
         first_client: if init.host.is_empty() { FirstClient::Token } else { FirstClient::Certificate },
@@ -324,6 +324,7 @@ fn join(init: &Init, genesis: &Path, protection: &KeyProtection) -> Result<Answe
         .field("public keys", public.display().to_string())
         .field("network key", validator.libp2p.to_string())
         .field("clients", clients)
+        .field("Kafka", if init.broker.is_empty() { "no bridge; kafka.brokers adds one" } else { "a bridge" })
         .field("next", format!("the administrators add the validator: {propose} …")))
 }
 

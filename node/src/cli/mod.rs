@@ -8,6 +8,7 @@ mod agent;
 mod agent_rows;
 mod audit;
 mod bench;
+mod bridge;
 mod cluster;
 mod compose;
 mod config;
@@ -112,7 +113,7 @@ enum Command {
     /// List, export and verify the audit logs of the chain and of the nodes.
     #[command(subcommand)]
     Audit(audit::Command),
-    /// Collect diagnostics for a support request.
+    /// Collect diagnostics for a support request, and reset a bridge.
     #[command(subcommand)]
     Debug(debug::Command),
     /// Show the settings of a node, and validate its home.
@@ -172,6 +173,11 @@ enum Command {
     /// Save the records of `control.*` to files.
     #[command(subcommand)]
     Records(records::Command),
+    /// Connect one node with Kafka, from another process, user or machine.
+    ///
+    /// The node needs the setting kafka.bridge_apart, and the credential needs the role `bridge`. A node with
+    /// kafka.brokers runs this command by itself, as a confined child.
+    Bridge(Box<bridge::Bridge>),
     /// Deliver verified records to Redis, PostgreSQL, EventBridge, Kafka and HTTP endpoints.
     Forward(Box<forward::Forward>),
     /// Turn unsigned records from Kafka, Redis, HTTP or a Unix socket into signed events.
@@ -235,6 +241,7 @@ pub(crate) fn run(arguments: Arguments) -> ExitCode {
         Command::Agent(arguments) => agent::run(*arguments),
         Command::Dlq(command) => dlq::run(&command),
         Command::Records(command) => records::run(&command),
+        Command::Bridge(arguments) => bridge::run(&arguments),
         Command::Forward(arguments) => forward::run(&arguments),
         Command::Gateway(arguments) => gateway::run(&arguments),
         Command::Bench(arguments) => bench::run(&arguments),

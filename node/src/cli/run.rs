@@ -107,7 +107,7 @@ pub(super) fn node(arguments: &Start) -> Result<Answer, Failure> {
 
 /// Runs the same command again in this process, and returns only after a failure.
 ///
-/// A stalled client or Kafka call can keep the old stores open. A new process image closes them for certain.
+/// A stalled client can keep the old stores open. A new process image closes them for certain.
 fn restart() -> std::io::Error {
     match std::env::current_exe() {
         Ok(program) => Command::new(program).args(std::env::args_os().skip(1)).exec(),

@@ -9,11 +9,11 @@ use std::process::{Child, Command, ExitStatus, Stdio};
 
 use cybermesh_api::pb;
 use cybermesh_client::{Channels, Client, Endpoint, Endpoints};
+use cybermesh_ingest::bridge::{inbound_topics, outbound_topics};
 use cybermesh_ingest::kafka::{Connection, EmbeddedBroker};
 use cybermesh_proto::event::Demand;
 use cybermesh_proto::genesis::{Reach, TrustedGenesis};
 use cybermesh_proto::{ChainId, Code};
-use cybermesh_server::bus::{inbound_topics, outbound_topics};
 use cybermesh_server::home::{Cluster, ClusterPlan, NodePlan, ProducerPlan, make_cluster};
 use cybermesh_service::SetupError;
 use cybermesh_service::tls::TlsSettings;
@@ -32,8 +32,6 @@ pub const SENSOR_KEY: &str = "producers/sensor.key";
 pub const SERVICE_KEY: &str = "service.key";
 /// The file in a node's home that receives the node's output.
 const LOG_FILE: &str = "node.log";
-/// Partitions per topic. Two partitions are enough to exercise partitioning.
-const PARTITIONS: u32 = 2;
 /// The nodes keep only 256 MiB free, because the disk of a laptop is often nearly full.
 const RESERVE_MIB: u64 = 256;
 /// Each node reserves 10 ports and uses four.
@@ -124,8 +122,9 @@ impl LocalCluster {
         let mut plan = with_detectors(ClusterPlan::local(nodes, port), signatures.demand());
         plan.settings.push(("storage.reserve_mib".to_owned(), RESERVE_MIB.to_string()));
         if let Some(broker) = broker {
-            plan.partitions = Some(PARTITIONS);
             plan.settings.push(("kafka.brokers".to_owned(), broker.address()));
+            // The broker is part of this program, and macOS has no Landlock.
+            plan.settings.push(("kafka.allow_unconfined".to_owned(), true.to_string()));
         }
         let mut cluster = Self::make(folder, &current_exe()?, &plan)?;
         if let Some(broker) = broker {

@@ -77,7 +77,7 @@ async fn local_has_the_role_of_the_settings() {
     let (node, key) = node_with_reader();
     let identity = serve(node.engine.clone(), settings()).await.identity().await;
     assert_eq!(identity.principal, "local");
-    assert_eq!(identity.permissions, ["chain", "events", "rules", "submit", "node", "audit"]);
+    assert_eq!(identity.permissions, ["chain", "events", "rules", "submit", "node", "audit", "bridge"]);
     for (role, status, audit) in [
         (Some("reader"), OK, NO_PERMISSION),
         (Some("unknown"), NO_PERMISSION, NO_PERMISSION),

@@ -133,7 +133,7 @@ impl Member {
             _ if scope != "*" => self.has_unlimited("events"),
             Space::Due | Space::AgentDue | Space::AgentClock | Space::Review => self.has_for("rules", "*"),
             Space::Roles | Space::Principals | Space::RightsRevision => self.has_for("audit", "*"),
-            Space::Offenses | Space::Reported | Space::Runs => self.has("node"),
+            Space::Offenses | Space::Reported => self.has("node"),
             Space::Secret => self.sees_snapshots(),
             _ => self.has("chain"),
         }

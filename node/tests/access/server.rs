@@ -56,7 +56,7 @@ pub async fn serve_with(engine: EngineHandle, shared: &Shared, tls: Option<TlsSe
     let grpc = api::bind(&settings, shared).await.unwrap();
     let http = api::http::bind(&settings, shared).await.unwrap();
     let client = Client::new(grpc.address(), http.address(), authority);
-    tokio::spawn(api::serve(engine.clone(), Arc::new(Vec::new), grpc, pending()));
+    tokio::spawn(api::serve(engine.clone(), Arc::new(Vec::new), grpc, None, pending()));
     tokio::spawn(api::http::serve(engine, api::http::AnsweringNode::alone("node-1"), http, pending()));
     client
 }

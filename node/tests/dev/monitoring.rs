@@ -87,7 +87,7 @@ fn node_reports_its_checks_its_finality_and_the_dead_letters_on_kafka() {
             && rows(kafka, "dead_letters").count() == 3
             && kafka["dead_letters_complete"] == true
     });
-    assert!(kafka["enabled"] == true && kafka["publisher"].as_str().unwrap().starts_with("node-"), "{kafka}");
+    assert!(kafka["enabled"] == true && kafka["bridge"] == "up", "{kafka}");
     let command = |code: &str| {
         rows(&kafka, "dead_letters").find(|row| row["code"] == code).unwrap()["command"].as_str()
     };

@@ -3,6 +3,7 @@
 use std::fs;
 
 use cybermesh_agent::Ticket;
+use cybermesh_client::Endpoints;
 use cybermesh_proto::hash::sha256;
 use cybermesh_server::home::Home;
 use serde_json::Value;
@@ -11,13 +12,14 @@ use tempfile::TempDir;
 use crate::common::run;
 
 const COMPOSE: &str = include_str!("../../../compose.yaml");
+const BRIDGES: [&str; 4] = ["bridge-1", "bridge-2", "bridge-3", "bridge-4"];
 
 struct Volumes(TempDir);
 
 impl Volumes {
     fn empty() -> Self {
         let folder = TempDir::new().unwrap();
-        for name in ["node-1", "node-2", "node-3", "node-4", "grafana"] {
+        for name in ["node-1", "node-2", "node-3", "node-4", "grafana"].into_iter().chain(BRIDGES) {
             fs::create_dir(folder.path().join(name)).unwrap();
         }
         Self(folder)
@@ -49,7 +51,6 @@ fn introduction_has_the_token_of_the_genesis_and_the_published_ports() {
     assert!(home.genesis.genesis().principals.iter().any(|principal| principal.api_keys.contains(&hash)));
     assert_eq!(home.config.access.local_role, "none");
     assert!(home.tls().unwrap().is_some());
-    assert!(COMPOSE.contains(&format!("CONTAINERS://{},", home.brokers().unwrap().unwrap().bootstrap)));
     for rest in printed.to_string().split("127.0.0.1:").skip(1) {
         assert!(COMPOSE.contains(&format!("\"127.0.0.1:{}:", &rest[..4])), "{rest}");
     }
@@ -78,6 +79,33 @@ fn folder_for_the_host_has_the_published_ports_and_no_key_of_an_administrator() 
     assert!(host.join("producers/sensor.key").exists() && !host.join("administrators").exists());
     let changes = fs::read_dir(volumes.0.path().join("node-1/first-changes")).unwrap();
     assert_eq!(changes.count(), cybermesh::presets::POLICIES.len() + 1);
+}
+
+#[test]
+fn each_bridge_gets_the_addresses_and_a_certificate_with_only_its_role() {
+    let volumes = Volumes::empty();
+    volumes.ask("init-volumes");
+    let home = volumes.home("node-3");
+    assert_eq!(home.config.kafka.bridge_apart.as_deref(), Some("cert:bridge-3"));
+    assert!(home.child_settings().unwrap().is_none());
+    for (bridge, node) in BRIDGES.into_iter().zip(1..) {
+        let folder = volumes.0.path().join(bridge);
+        assert_eq!(
+            fs::read_dir(&folder).unwrap().count(),
+            4,
+            "a certificate, its key, the CA and the addresses"
+        );
+        let listed = Endpoints::from_json(&fs::read(folder.join(Endpoints::FILE)).unwrap()).unwrap();
+        assert!(COMPOSE.contains(&format!("CONTAINERS://{},", listed.brokers[0])));
+        let name = &listed.nodes[node - 1].name;
+        assert!(
+            COMPOSE.contains(&format!("[bridge, --node, {name}]\n    volumes: [\"{bridge}:/srv/bridge:ro"))
+        );
+        let principals = &home.genesis.genesis().principals;
+        let principal =
+            principals.iter().find(|found| found.name.as_str() == format!("cert:{bridge}")).unwrap();
+        assert_eq!(Vec::from_iter(principal.grants.iter().map(|grant| grant.role.as_str())), ["bridge"]);
+    }
 }
 
 #[test]

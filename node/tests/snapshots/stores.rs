@@ -72,7 +72,6 @@ impl Target {
             batches: &batches,
             synced_generation: GENERATION,
             certified: parent.height,
-            positions: &[],
         };
         store.commit(&commit).unwrap();
     }

@@ -18,7 +18,7 @@ use cybermesh_fixtures::keys::NamedSigner;
 use cybermesh_keys::{Fast, Signer as _, sign_statement};
 use cybermesh_proto::consensus::*;
 use cybermesh_proto::domain::Domain;
-use cybermesh_proto::genesis::{Bus, Genesis, Reach, TrustedGenesis};
+use cybermesh_proto::genesis::{Genesis, Reach, TopicPartitions, TrustedGenesis};
 use cybermesh_proto::keys::{Algorithm, Scheme};
 use cybermesh_proto::message::pb::control::v1 as control;
 use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
@@ -70,8 +70,7 @@ fn first(members: &[Member], producer: &NamedSigner) -> TrustedGenesis {
         key
     });
     let registry = List::new(registry.collect()).unwrap();
-    TrustedGenesis::from_local(Genesis { bus: Bus::None, topics: List::default(), registry, ..plain }, &Fast)
-        .unwrap()
+    TrustedGenesis::from_local(Genesis { topics: TopicPartitions::all(1), registry, ..plain }, &Fast).unwrap()
 }
 
 impl Node {
@@ -215,7 +214,6 @@ impl Node {
             batches,
             synced_generation: self.store.reader().synced_generation(),
             certified: self.pinned.unwrap_or(self.anchor.height),
-            positions: &[],
         };
         self.store.commit(&commit).unwrap();
         self.parent = Parent::of(&applied.decision);
@@ -412,7 +410,7 @@ pub async fn serve_grpc_with(engine: EngineHandle, shared: &Shared) -> (Endpoint
     let listener = bind(&settings, shared).await.unwrap();
     let endpoint = endpoint_at(&listener.address().to_string());
     let (stop, stopped) = oneshot::channel::<()>();
-    tokio::spawn(serve(engine, Arc::new(Vec::new), listener, async move { drop(stopped.await) }));
+    tokio::spawn(serve(engine, Arc::new(Vec::new), listener, None, async move { drop(stopped.await) }));
     (endpoint, stop)
 }
 

@@ -6,6 +6,8 @@ use cybermesh_proto::{Code, Refusal};
 use prost::Message as _;
 use tonic::Status;
 
+use crate::pb;
+
 /// The `ErrorInfo` domain of CyberMesh's codes.
 const DOMAIN: &str = "cybermesh";
 const ERROR_INFO: &str = "type.googleapis.com/google.rpc.ErrorInfo";
@@ -66,6 +68,13 @@ pub fn to_refusal(status: &Status) -> Option<Refusal> {
     let code = Code::from_number(number.parse().ok()?)?;
     let retry_after_ms = info.metadata.get(RETRY_AFTER_MS).and_then(|ms| ms.parse().ok());
     Some(Refusal { retry_after_ms, ..Refusal::new(code, status.message().to_owned()) })
+}
+
+/// Encodes the refusal of the event with this number in a stream.
+#[must_use]
+pub fn refused(number: u64, Refusal { code, note, retry_after_ms }: Refusal) -> pb::Refused {
+    let retry_after_ms = retry_after_ms.unwrap_or(0);
+    pb::Refused { number, code: code.number().into(), note: note.into_owned(), retry_after_ms }
 }
 
 /// Maps a code to the gRPC code that tells a generic client whether and where to retry.

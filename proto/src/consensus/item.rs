@@ -17,7 +17,7 @@ pub enum Item {
     Governance(Bytes),
     /// Evidence against a validator.
     Evidence(Bytes),
-    /// A validator's report on the publisher's progress, or on its own audit log.
+    /// A validator's report on its own audit log.
     Report(Bytes),
     /// An operator's redrive of a rejected event (protobuf).
     Redrive(Bytes),
@@ -42,7 +42,7 @@ pub enum ItemKind {
     Governance = 2,
     /// Evidence against a validator.
     Evidence = 3,
-    /// A run report.
+    /// A log report.
     Report = 4,
     /// A redrive.
     Redrive = 5,

@@ -50,7 +50,7 @@ pub use recovery::{
     EntryCertificate, OwnStatements, OwnStatementsRequest, RecoveryReport, RecoveryReportStatement,
     RecoveryRequest,
 };
-pub use report::{RunEnd, RunReport, RunReportStatement};
+pub use report::{LogReport, LogReportStatement};
 pub use statement::{Signed, Slotted, Statement};
 pub use timeout::{Claim, Tc, Timeout, TimeoutStatement};
 pub use validator_set::ValidatorSet;

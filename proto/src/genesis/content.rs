@@ -2,7 +2,7 @@
 
 use serde_tuple::{Deserialize_tuple, Serialize_tuple};
 
-use super::RegisteredKey;
+use super::{RegisteredKey, TopicPartitions};
 use crate::access::FirstPrincipal;
 use crate::consensus::{Anchor, Decision, Header, IndexSet, ValidatorSet};
 use crate::domain::Domain;
@@ -15,17 +15,6 @@ use crate::limits::{
 use crate::merkle::empty_root;
 use crate::wire::{Fixed, List, Text, Wire, encode_canonical};
 use crate::{BlockId, ChainId, Count, DecisionHash, Digest, Epoch, Height, TimeUs, ValidatorIndex, View};
-
-/// The message bus for inbound events and outbound records.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, serde::Serialize, serde::Deserialize)]
-#[serde(try_from = "u8", into = "u8")]
-#[repr(u8)]
-pub enum Bus {
-    /// The chain has no bus. Events and records use only the API.
-    None = 0,
-    /// Kafka carries both events and records.
-    Kafka = 1,
-}
 
 /// The administrators, who may change the registry, the validators and the parameters.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize_tuple, Deserialize_tuple)]
@@ -51,15 +40,6 @@ pub struct Limits {
     pub registry_lag: u32,
 }
 
-/// The number of partitions of an outbound topic, fixed for the life of the chain.
-#[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize_tuple, Deserialize_tuple)]
-pub struct TopicPartitions {
-    /// The topic.
-    pub topic: Text<NAME_BYTES_MAX>,
-    /// The number of partitions.
-    pub partitions: u32,
-}
-
 /// A subject that no rule may ever deny.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize_tuple, Deserialize_tuple)]
 pub struct Protected {
@@ -82,15 +62,13 @@ pub struct Genesis {
     pub time_us: TimeUs,
     /// The signature scheme of the validators.
     pub scheme: Scheme,
-    /// The message bus.
-    pub bus: Bus,
     /// The validators of epoch 0.
     pub validators: ValidatorSet,
     /// The administrators.
     pub administrators: AdministratorSet,
     /// The limits.
     pub limits: Limits,
-    /// Partition counts, ascending by topic.
+    /// The partition counts, in the order of [`TOPICS`](super::TOPICS).
     pub topics: List<TopicPartitions, TOPICS_MAX>,
     /// The first registered keys, ascending by kid.
     pub registry: List<RegisteredKey, GENESIS_KEYS_MAX>,
@@ -153,23 +131,5 @@ impl Wire for Genesis {
         crate::refusal::ensure(self.version == Self::VERSION, crate::Code::WireVersion, || {
             format!("unsupported genesis version {}", self.version).into()
         })
-    }
-}
-
-impl From<Bus> for u8 {
-    fn from(bus: Bus) -> Self {
-        bus as Self
-    }
-}
-
-impl TryFrom<u8> for Bus {
-    type Error = &'static str;
-
-    fn try_from(number: u8) -> Result<Self, Self::Error> {
-        match number {
-            0 => Ok(Self::None),
-            1 => Ok(Self::Kafka),
-            _ => Err("unknown bus"),
-        }
     }
 }

@@ -3,8 +3,10 @@
 mod content;
 mod registry;
 mod rules;
+mod topics;
 mod trusted;
 
-pub use content::{AdministratorSet, Bus, Genesis, Limits, Protected, TopicPartitions};
+pub use content::{AdministratorSet, Genesis, Limits, Protected};
 pub use registry::{Reach, RegisteredKey, Role, STANDING_MAX};
+pub use topics::{COMMITS, EPOCHS, TOPICS, TopicPartitions};
 pub use trusted::TrustedGenesis;

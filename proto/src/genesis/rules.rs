@@ -3,14 +3,13 @@
 
 use std::collections::BTreeSet;
 
-use super::{Bus, Genesis, Limits, Protected, Role, TopicPartitions};
+use super::{Genesis, Limits, Protected, Role, topics};
 use crate::access::{FIRST_ROLES, FirstPrincipal, Grant, api_keys_are_valid, is_principal};
 use crate::consensus::{Decision, ValidatorSet};
 use crate::event::{Demand, kind_is_valid};
 use crate::keys::{Algorithm, KeyBundle, SignatureCheck};
 use crate::limits::{
-    BATCH_BYTES_MAX, BLOCK_BYTES_MAX, EVENT_BYTES_MAX, GOVERNANCE_BYTES_MAX, PARTITIONS_MAX,
-    SIGNED_EVENT_OVERHEAD_MAX,
+    BATCH_BYTES_MAX, BLOCK_BYTES_MAX, EVENT_BYTES_MAX, GOVERNANCE_BYTES_MAX, SIGNED_EVENT_OVERHEAD_MAX,
 };
 use crate::refusal::ensure;
 use crate::wire::Wire;
@@ -27,18 +26,6 @@ const ANCHOR_LAG_MIN: u32 = 8;
 const ANCHOR_LAG_MAX: u32 = 1024;
 /// The state keeps a revoked registry entry for twice the registry lag.
 const REGISTRY_LAG_MAX: u32 = 16 * 1024;
-/// The topics of a Kafka bus, in the order of their numbers, with the most partitions each may have.
-const TOPICS: [(&str, u32); 9] = [
-    ("control.audit.v1", PARTITIONS_MAX),
-    ("control.commits.v1", 1),
-    ("control.dlq.v1", PARTITIONS_MAX),
-    ("control.epochs.v1", 1),
-    ("control.events.v1", PARTITIONS_MAX),
-    ("control.evidence.v1", PARTITIONS_MAX),
-    ("control.policy.v1", PARTITIONS_MAX),
-    ("control.reputation.v1", PARTITIONS_MAX),
-    ("control.agents.v1", PARTITIONS_MAX),
-];
 
 impl Genesis {
     /// Checks every rule of a genesis.
@@ -55,7 +42,7 @@ impl Genesis {
         self.check_principals()?;
         self.check_keys_distinct()?;
         check_limits(&self.limits, &self.validators)?;
-        self.check_topics()?;
+        topics::check(&self.topics)?;
         let ascending = self.protected.windows(2).all(|pair| matches!(pair, [a, b] if a < b));
         ensure(ascending, Code::GenesisField, || "the protected subjects are not strictly ascending".into())?;
         let possible = |one: &Protected| kind_is_valid(one.kind.as_str()) && !one.value.as_str().is_empty();
@@ -117,22 +104,6 @@ impl Genesis {
         let distinct =
             self.validators.all_keys().map(<[u8]>::to_vec).chain(others).all(|key| seen.insert(key));
         ensure(distinct, Code::KeyDuplicate, || "the genesis contains a key twice".into())
-    }
-
-    fn check_topics(&self) -> Result<(), Refusal> {
-        let names = self.topics.iter().map(|topic| topic.topic.as_str());
-        let complete = match self.bus {
-            Bus::None => self.topics.is_empty(),
-            Bus::Kafka => names.eq(TOPICS.iter().map(|(name, _)| *name)),
-        };
-        ensure(complete, Code::GenesisTopics, || "the topics do not match the bus".into())?;
-        let known = |name: &str| TOPICS.iter().find(|(topic, _)| *topic == name).map(|(_, max)| *max);
-        let valid = |topic: &TopicPartitions| {
-            known(topic.topic.as_str()).is_some_and(|max| (1..=max).contains(&topic.partitions))
-        };
-        ensure(self.topics.iter().all(valid), Code::GenesisTopics, || {
-            "a partition count is out of range".into()
-        })
     }
 
     fn check_continuation(&self, decision: &Decision) -> Result<(), Refusal> {

@@ -12,13 +12,13 @@
 //! **Pending records.** A record is buffered until its commits record arrives, and blocks only its own
 //! partition. To time out pending records, the caller calls [`RecordVerifier::mark_pending`], reads commits
 //! and epochs up to their high watermarks, and calls [`RecordVerifier::expire_marked`]. Marked records that
-//! are still unproven are then refused with `record.unproven`. Publishers write a commits record
+//! are still unproven are then refused with `record.unproven`. Bridges write a commits record
 //! before the other records of its height, so a genuine record never expires. A forged record costs one such
 //! round.
 //!
 //! **Limits.** The caller pauses a partition while [`RecordVerifier::has_capacity`] is false, which bounds
 //! its buffer by [`WAITING_MAX`] and [`WAITING_BYTES_MAX`]. The caller also sets the number of outbox roots
-//! to keep. A hostile publisher can write so many commits records in advance that needed roots are dropped, so a
+//! to keep. A hostile bridge can write so many commits records in advance that needed roots are dropped, so a
 //! node looks such roots up in its own store ([`RecordVerifier::poll_with_store`]).
 
 use std::collections::{BTreeMap, VecDeque};

@@ -7,7 +7,7 @@
 //! | rewritten and signed with retired keys | `record.link` |
 //! | modified or forged | the code of the violated rule: `proof.root`, `record.malformed`, `record.unproven`, … |
 //!
-//! A repeated record is no defect, because a new publisher may write records again. [`Report::repeated`] counts
+//! A repeated record is no defect, because a bridge may write records again. [`Report::repeated`] counts
 //! the repeats. A repeated commits record or epoch change must have the decision of its first copy. Its certificate
 //! is not verified again.
 //!
@@ -200,7 +200,7 @@ impl SavedCheck {
         self.note(read, is_new_decision)
     }
 
-    /// Returns whether a partial check began after the commits record `seq`. A new publisher may repeat that record.
+    /// Returns whether a partial check began after the commits record `seq`. A bridge may repeat that record.
     fn precedes_first_commit(&self, seq: u64) -> bool {
         self.scope.partial && self.first_commit.is_some_and(|(first, _)| seq < first)
     }

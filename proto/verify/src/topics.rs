@@ -1,7 +1,7 @@
 //! The outbound topics of a chain, and their partitions.
 
 use cybermesh_proto::consensus::OutboxHeads;
-use cybermesh_proto::genesis::TrustedGenesis;
+use cybermesh_proto::genesis::{COMMITS, EPOCHS, TrustedGenesis};
 
 /// A partition of an outbound topic.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -26,22 +26,14 @@ impl Partition {
 #[derive(Clone, Debug)]
 pub struct Topics {
     names: Vec<(String, u32)>,
-    commits: Partition,
-    epochs: Partition,
 }
 
 impl Topics {
-    /// Returns the topics of a genesis, or `None` for a chain without a bus.
+    /// Returns the topics of a genesis.
     #[must_use]
-    pub fn new(genesis: &TrustedGenesis) -> Option<Self> {
+    pub fn new(genesis: &TrustedGenesis) -> Self {
         let topics = genesis.genesis().topics.iter();
-        let names: Vec<_> = topics.map(|one| (one.topic.as_str().to_owned(), one.partitions)).collect();
-        let only = |wanted: &str| {
-            let index = names.iter().position(|(name, _)| name == wanted)?;
-            Some(Partition { topic: u16::try_from(index).ok()?, number: 0 })
-        };
-        let (commits, epochs) = (only("control.commits.v1")?, only("control.epochs.v1")?);
-        Some(Self { names, commits, epochs })
+        Self { names: topics.map(|one| (one.topic.as_str().to_owned(), one.partitions)).collect() }
     }
 
     /// Returns the index of a topic in the genesis.
@@ -66,12 +58,12 @@ impl Topics {
     /// The partition of `control.commits.v1`.
     #[must_use]
     pub const fn commits(&self) -> Partition {
-        self.commits
+        Partition { topic: COMMITS, number: 0 }
     }
 
     /// The partition of `control.epochs.v1`.
     #[must_use]
     pub const fn epochs(&self) -> Partition {
-        self.epochs
+        Partition { topic: EPOCHS, number: 0 }
     }
 }

@@ -15,19 +15,13 @@ use cybermesh_proto::wire::encode_canonical;
 use cybermesh_proto::{ChainId, Height};
 
 use super::head::{Head, HeadSummary};
-use super::reads::{ConsensusContext, SourcePosition};
+use super::reads::ConsensusContext;
 use super::{
     AUDIT, DECISIONS, HEADERS, HEADS, ITEMS, Log, MARKS, StateStore, Version, index, items, journal, keys,
     outbox, rows, search, tiles,
 };
 use crate::db::{Batch, Snapshot};
 use crate::error::{StateError, ensure_equal, ensure_within};
-
-/// One commit updates at most 4,096 source positions. A chain with more sources spreads the updates over
-/// several blocks.
-pub const SOURCES_MAX: usize = 4096;
-/// A source name and a source position are each limited to 512 bytes.
-const POSITION_BYTES_MAX: usize = 512;
 
 /// A block's execution result and the node-local data that is written with it.
 #[derive(Clone, Copy, Debug)]
@@ -42,8 +36,6 @@ pub struct Commit<'a> {
     pub synced_generation: u64,
     /// The newest certified height. The store keeps the versions from this height on.
     pub certified: Height,
-    /// The source positions that changed.
-    pub positions: &'a [SourcePosition],
 }
 
 impl StateStore {
@@ -69,9 +61,6 @@ impl StateStore {
         put_block(&mut batch, &applied.decision, commit.header, commit.batches, &applied.items)?;
         let context = ConsensusContext::of(applied.next.as_ref(), &applied.quarantines, applied.due)?;
         put_head(&mut batch, head.newest, &context, head.synced_generation);
-        for one in commit.positions {
-            batch.put(&MARKS, &[keys::POSITIONS, &one.source].concat(), &one.position);
-        }
         reader.db.write(batch)?;
         let mut cache = reader.cache();
         for ((_, value), hash) in applied.writes.iter().zip(&applied.tree.key_hashes) {
@@ -135,7 +124,7 @@ fn validate(chain: ChainId, head: &Head, commit: &Commit<'_>) -> Result<(), Stat
             &commit.synced_generation,
         )?;
     }
-    check_sizes(commit)
+    Ok(())
 }
 
 /// Checks that the keys ascend and that the tree update has a hash for each key.
@@ -148,14 +137,6 @@ fn check_items(applied: &Applied, batches: &[BatchRef]) -> Result<(), StateError
     ensure_equal("items of the block", &applied.decision.tx.size.get(), &(applied.items.len() as u64))?;
     let batch = applied.items.iter().map(|item| item.batch as usize + 1).max().unwrap_or(0);
     ensure_within("batch of an item", batch, batches.len())
-}
-
-fn check_sizes(commit: &Commit<'_>) -> Result<(), StateError> {
-    ensure_within("sources", commit.positions.len(), SOURCES_MAX)?;
-    commit.positions.iter().try_for_each(|one| {
-        ensure_within("name of a source", one.source.len(), POSITION_BYTES_MAX)?;
-        ensure_within("position of a source", one.position.len(), POSITION_BYTES_MAX)
-    })
 }
 
 /// Checks the number of outbound leaves, and advances each partition's sequence number, which must have no gap.

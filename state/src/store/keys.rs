@@ -20,8 +20,6 @@ pub(crate) const FLOOR_UNDO: &[u8] = &[KEY_VERSION, 0, b'u'];
 pub(crate) const FLOOR_UNINDEXED: &[u8] = &[KEY_VERSION, 0, b'i'];
 pub(crate) const FLOOR_JOURNAL: &[u8] = &[KEY_VERSION, 0, b'j'];
 pub(crate) const FLOOR_DECISIONS: &[u8] = &[KEY_VERSION, 0, b'd'];
-/// The key prefix of source positions. The source name follows it.
-pub(crate) const POSITIONS: &[u8] = &[KEY_VERSION, 1];
 
 /// Concatenates the layout version and `parts`.
 pub(crate) fn key(parts: &[&[u8]]) -> Vec<u8> {

@@ -1,7 +1,7 @@
 //! The state store, which persists the result of each decided block in one atomic, synced batch.
 //!
 //! **Guarantees.** When [`StateStore::commit`] returns, the block's whole result is on disk: decision, rows,
-//! undo record, logs, journal, outcomes, outbox, source positions and synced generation. A crash during
+//! undo record, logs, journal, outcomes, outbox and synced generation. A crash during
 //! a commit leaves either the whole result or no part of it. A read returns the written value or reports
 //! corruption.
 //!
@@ -47,7 +47,7 @@ use crate::failpoints::{Failpoint, SyncKind};
 use crate::family::{AccessPattern, DEFAULT, Family, MemoryBudget};
 use crate::owner::Owner;
 
-pub use commit::{Commit, SOURCES_MAX};
+pub use commit::Commit;
 pub use head::HeadSummary;
 pub use items::{ItemEntry, TxProof};
 pub use journal::{ItemPosition, Page, is_final};
@@ -55,9 +55,9 @@ pub use keys::prefix_end;
 pub use load::{InitialLoader, InitialState};
 pub use outbox::OutboxLeaf;
 pub use prune::Horizon;
-pub use reads::{ConsensusContext, SourcePosition};
+pub use reads::ConsensusContext;
 pub use tiles::Log;
-pub use versions::{Rows, Version};
+pub use versions::Version;
 
 pub(crate) use head::Head;
 pub(crate) use restore::Restore;

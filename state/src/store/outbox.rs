@@ -1,4 +1,4 @@
-//! The outbox, which stores each block's outbound records until they are confirmed and pruned.
+//! The outbox, which stores each block's outbound records until they are pruned.
 //!
 //! One row per block lists its leaves in order. An entry has a topic, partition, sequence number and hash,
 //! plus either a small inline leaf or the index of the item from which the leaf is rebuilt. One row per

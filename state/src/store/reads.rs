@@ -1,4 +1,4 @@
-//! Reads of decisions, headers, audit leaves, source positions and the consensus context.
+//! Reads of decisions, headers, audit leaves and the consensus context.
 
 use cybermesh_executor::applied::Quarantined;
 use cybermesh_proto::consensus::{Decision, Header, OutboxHeads, ValidatorSet};
@@ -12,15 +12,6 @@ use super::journal::PAGE_MAX;
 use super::{AUDIT, DECISIONS, HEADERS, HEADS, Log, MARKS, StateReader, keys};
 use crate::error::{StateError, ensure_equal, ensure_within};
 use crate::expiry::Floor;
-
-/// The read position of an inbound source. Only the bus interprets the two fields.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct SourcePosition {
-    /// The name of the source.
-    pub source: Vec<u8>,
-    /// The encoded position.
-    pub position: Vec<u8>,
-}
 
 /// The part of the newest block's result that consensus needs to resume after a restart.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize_tuple, Deserialize_tuple)]
@@ -118,18 +109,6 @@ impl StateReader {
         let below = from.saturating_add(limit as u64).min(self.log_size(Log::Audit));
         let leaves = (from..below).map(|index| self.db.get_required(&AUDIT, &keys::number(index))).collect();
         if from < self.oldest_audit_leaf()? { Err(self.before_journal()) } else { leaves }
-    }
-
-    /// Returns the last committed position of a source.
-    pub fn source_position(&self, source: &[u8]) -> Result<Option<Vec<u8>>, StateError> {
-        self.db.get(&MARKS, &[keys::POSITIONS, source].concat())
-    }
-
-    /// Returns the last committed positions of all sources.
-    pub fn source_positions(&self) -> Result<Vec<SourcePosition>, StateError> {
-        let rows = self.db.scan(&MARKS, keys::POSITIONS, &keys::prefix_end(keys::POSITIONS))?;
-        let source = |key: Vec<u8>| key.get(2..).unwrap_or_default().to_vec();
-        rows.map(|row| row.map(|(key, position)| SourcePosition { source: source(key), position })).collect()
     }
 
     /// Returns the consensus context after the newest block.

@@ -31,7 +31,7 @@ const UNCERTIFIED_MAX: usize = 128;
 
 /// The rows after one height, without their tree.
 #[derive(Clone)]
-pub struct Rows {
+struct Rows {
     snapshot: Arc<Snapshot>,
     /// The values that blocks between this height and the snapshot replaced, lowest block last.
     undone: Vec<Arc<Layer>>,
@@ -173,16 +173,6 @@ impl Rows {
     }
 }
 
-impl View for Rows {
-    fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, ViewError> {
-        Ok(self.read(key, &key_hash(key))?)
-    }
-
-    fn first(&self, from: &[u8], below: &[u8]) -> Result<Option<Row>, ViewError> {
-        self.first_of(self, from, below)
-    }
-}
-
 impl View for Version {
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, ViewError> {
         self.value(key, |hash| self.rows.read(key, &hash))
@@ -260,29 +250,6 @@ impl StateReader {
             let found = versions.earlier.get((height.get() - oldest.get()) as usize);
             Ok(found.map_or(&versions.newest, |(version, ..)| version).clone())
         })
-    }
-
-    /// Returns the rows after any height that the undo records reach. The call reads one record for each height below
-    /// the oldest version, so no request of a client or a peer may cause it.
-    pub fn rows_at(&self, height: Height) -> Result<Rows, StateError> {
-        let oldest = match self.at(height) {
-            Err(StateError::Pruned { .. }) => self.versions(|versions| versions.oldest().clone()),
-            found => return Ok(found?.rows),
-        };
-        let mut rows = oldest.rows;
-        let known = rows.undone.len();
-        // The lowest record comes first, so a pruned height costs no read.
-        for below in (height.get()..oldest.height.get()).map(Height::new) {
-            rows.undone.insert(known, Arc::new(self.undo(below)?.rows.into_iter().collect()));
-        }
-        Ok(rows)
-    }
-
-    /// Turns the rows after the block at `height` into the rows before that block.
-    pub fn rows_before(&self, mut rows: Rows, height: Height) -> Result<Rows, StateError> {
-        let undo = self.undo(Height::new(height.get().saturating_sub(1)))?;
-        rows.undone.push(Arc::new(undo.rows.into_iter().collect()));
-        Ok(rows)
     }
 
     fn undo(&self, height: Height) -> Result<Undo, StateError> {

@@ -274,6 +274,20 @@ export const tests = {
     }
   },
 
+  async 'a bridge that is down is named, and its old positions show no record as waiting'() {
+    const { cluster, event } = await shared();
+    const proxy = await startProxy(cluster.origin);
+    const tab = await openConsole(proxy.origin, cluster.genesis);
+    for (const [bridge, heading, step] of [['up', 'waiting for Kafka.', 'Waiting for Kafka'], ['down', 'The bridge of this node is down.', 'Decided for Kafka']]) {
+      proxy.rewrite = ({ path, json }) =>
+        path === '/v1/kafka' && Object.assign(json, { bridge, outbound: json.outbound.map((one) => ({ ...one, offset: 0, lag: 1 })) });
+      await tab.visit('/kafka');
+      assert.ok((await tab.heading()).includes(heading), bridge);
+      await tab.visit(routes(event).event);
+      await tab.shows(step);
+    }
+  },
+
   async 'a heartbeat with a flipped bit does not count'() {
     const target = await attack('overview', '4 of 4');
     for (const position of POSITIONS) {

@@ -134,7 +134,6 @@ impl<'a> Replica<'a> {
                 batches: &references,
                 synced_generation: 0,
                 certified,
-                positions: &[],
             };
             self.state.commit(&commit).unwrap();
             drop(applied);

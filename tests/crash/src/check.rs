@@ -116,12 +116,6 @@ fn block_complete(stores: &Stores, height: Height) -> Result<(), CrashError> {
             version.proof(&key(subject))?.is_some_and(|proof| check_state(&proof, &decision).is_ok());
         ensure(is_proven, || format!("invalid proof for row {subject} at height {height}"))?;
     }
-    if height == reader.newest().height {
-        let position = height.get().to_be_bytes();
-        ensure(reader.source_position(b"source")?.as_deref() == Some(&position), || {
-            format!("wrong source position at height {height}")
-        })?;
-    }
     Ok(())
 }
 

@@ -6,7 +6,7 @@ use std::path::Path;
 
 use cybermesh_proto::Height;
 use cybermesh_state::fixtures::{self, BlockShape, TestBlock};
-use cybermesh_state::{Commit, Horizon, MemoryBudget, Payload, SourcePosition, StateError};
+use cybermesh_state::{Commit, Horizon, MemoryBudget, Payload, StateError};
 
 use crate::acks::Ack;
 use crate::stores::{Stores, block, owner, record, shape};
@@ -50,7 +50,7 @@ pub fn run_until_full(directory: &Path, seed: u64) -> Result<(), CrashError> {
     ensure(failed, || "the run did not end with a poisoned store".to_owned())?;
     let reader = stores.state.reader();
     let refuses = poisoned(reader.decision(reader.newest().height).map(drop))
-        && poisoned(reader.source_positions().map(drop))
+        && poisoned(reader.consensus_context().map(drop))
         && poisoned(stores.state.compact());
     ensure(refuses, || "the store still works after a failed write".to_owned())?;
     println!("{POISONED_LINE}");
@@ -113,8 +113,7 @@ fn commit(
     height: u64,
     generated: &TestBlock,
 ) -> Result<(), CrashError> {
-    let positions = [SourcePosition { source: b"source".to_vec(), position: height.to_be_bytes().to_vec() }];
-    let commit = Commit { synced_generation: generation, positions: &positions, ..generated.commit() };
+    let commit = Commit { synced_generation: generation, ..generated.commit() };
     stores.state.commit(&commit)?;
     print_ack(Ack::State(height))
 }

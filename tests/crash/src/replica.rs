@@ -146,7 +146,6 @@ impl Replica {
             batches: &block.batches,
             synced_generation: GENERATION,
             certified: parent.height,
-            positions: &[],
         })?;
         let Decision { epoch, view, height, .. } = applied.decision;
         let certificate = DecisionCertificate {
@@ -222,7 +221,7 @@ impl Replica {
     }
 
     /// Checks that the stores pass a scrub, serve a snapshot, and contain all blocks and events above their floors.
-    pub(crate) fn check(&self) -> Result<(), CrashError> {
+    pub(crate) fn check(&mut self) -> Result<(), CrashError> {
         let reader = self.state.reader();
         let mut scrub = Scrub::default();
         while !scrub.is_done() {
@@ -235,7 +234,6 @@ impl Replica {
         }
         self.snapshot()?;
         ensure(reader.synced_generation() == GENERATION, || "the synced generation is lost".to_owned())?;
-        reader.rows_at(reader.oldest())?;
         for height in (reader.oldest().next().get()..=newest.get()).map(Height::new) {
             let decision =
                 reader.decision(height)?.ok_or_else(|| failed(format!("height {height} has no decision")))?;
@@ -261,6 +259,7 @@ impl Replica {
         }
         let tenants = vec![events::anomaly(&producer(), 1).tenant];
         let found = find_all(reader, &Query { tenants, ..all_events(reader) })?;
-        ensure(found == positions, || format!("the segments list {found:?} instead of {positions:?}"))
+        ensure(found == positions, || format!("the segments list {found:?} instead of {positions:?}"))?;
+        Ok(self.state.restore_from(reader.oldest())?)
     }
 }

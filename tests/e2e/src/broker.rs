@@ -27,6 +27,12 @@ pub(crate) fn set_state(subcommand: &str) -> Result<(), TestError> {
     script(subcommand, &[])
 }
 
+/// Returns the broker's process id.
+pub(crate) fn pid() -> Result<u32, TestError> {
+    let folder = std::env::var("KAFKA_FOLDER").map_err(|_| missing())?;
+    Ok(std::fs::read_to_string(format!("{folder}/pid"))?.trim().parse().map_err(std::io::Error::other)?)
+}
+
 /// Adds or removes an ACL for all nodes.
 pub(crate) fn acls(cluster: &TestCluster, action: &str, acl: &[&str]) -> Result<(), TestError> {
     let mut arguments: Vec<_> =

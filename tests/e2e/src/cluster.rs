@@ -28,11 +28,9 @@ use crate::statements::Statements;
 /// The `network` field of all test events.
 const NETWORK: &str = "cybermesh";
 
-/// The log filter under which nodes log their publisher steps and certified heights.
-const LOG_LEVEL: (&str, &str) = (
-    "log.level",
-    "info,cybermesh_server::bus=debug,cybermesh_ingest::kafka=debug,cybermesh_engine::consensus=debug",
-);
+/// The log filter under which bridges log their steps, and nodes their certified heights.
+const LOG_LEVEL: (&str, &str) =
+    ("log.level", "info,cybermesh_ingest=debug,cybermesh_engine::consensus=debug");
 /// The disk reserve of the nodes in MiB, which is small enough for a test machine.
 pub(crate) const RESERVE_MIB: u64 = 256;
 /// The tenant of all test producers.
@@ -69,7 +67,7 @@ pub struct Plan {
     pub hosts: Vec<IpAddr>,
     /// Whether each kill also simulates a power loss.
     pub power: bool,
-    /// The Kafka connection, if the chain uses Kafka as its bus.
+    /// The Kafka connection, if the nodes run bridges.
     pub brokers: Option<Connection>,
     /// Settings of all nodes, which override those of the test cluster.
     pub settings: Vec<(String, String)>,
@@ -125,7 +123,7 @@ impl TestCluster {
         };
         let mut plan_of_cluster = ClusterPlan {
             producers: (1..=plan.producers).map(producer).chain(plan.keys.clone()).collect(),
-            partitions: plan.brokers.as_ref().map(|_| 3),
+            partitions: 3,
             // Idle blocks are frequent, because scenarios wait for heights without any load.
             settings: [("log.capture", CAPTURE_FILE), ("core.idle_block_ms", "1000"), LOG_LEVEL]
                 .into_iter()

@@ -7,17 +7,16 @@ use cybermesh::local::LocalCluster;
 use cybermesh_ingest::kafka::{Connection, Polled, Reader, TopicPartition, VerifyingConsumer, outcome};
 use cybermesh_ingest::source::Record;
 use cybermesh_keys::Fast;
-use cybermesh_proto::audit::{AuditEntry, AuditLeaf, SourceGap};
-use cybermesh_proto::message::pb::control::v1::{AuditRecord, PolicyRule};
+use cybermesh_proto::message::pb::control::v1::PolicyRule;
 use cybermesh_proto::message::record_from_bytes;
-use cybermesh_proto::wire::decode_canonical;
 use cybermesh_proto::{Code, Height, ItemId};
 use cybermesh_verify::{CheckedRecord, RecordStatus, Topics};
 use prost::Message as _;
 
 use crate::cluster::TIMEOUT;
 use crate::error::ensure;
-use crate::{TestCluster, TestError};
+use crate::figures::Figure;
+use crate::{TestCluster, TestError, broker};
 
 /// The duration of one read.
 const POLL_TIMEOUT: Duration = Duration::from_millis(20);
@@ -40,8 +39,6 @@ pub(crate) struct ControlObserver {
     newest: Height,
     /// Dead letters of the sources.
     pub(crate) dead_letters: Vec<Record>,
-    /// The ranges of source records that the chain reports as expired unread.
-    pub(crate) gaps: Vec<SourceGap>,
     /// The records of `control.policy.v1` with their heights, in the order of each partition.
     pub(crate) rules: Vec<(Height, PolicyRule)>,
     /// The number of dropped records. With `None`, any dropped record fails the scenario.
@@ -49,9 +46,18 @@ pub(crate) struct ControlObserver {
 }
 
 impl ControlObserver {
+    /// Waits until the bridges have created the topics and read them.
+    pub(crate) async fn start(cluster: &mut TestCluster) -> Result<Self, TestError> {
+        let connection = cluster.brokers.clone().ok_or_else(broker::missing)?;
+        let reads = async |cluster: &TestCluster| {
+            (0..cluster.n()).all(|index| cluster.count_log_lines(index, "\"inbound_started\"") > 0)
+        };
+        cluster.until("the bridges read from Kafka", reads).await?;
+        Self::new(&connection, &cluster.local)
+    }
+
     pub(crate) fn new(connection: &Connection, cluster: &LocalCluster) -> Result<Self, TestError> {
-        let topics = Topics::new(&cluster.genesis)
-            .ok_or_else(|| TestError::Violation("the chain has no bus".into()))?;
+        let topics = Topics::new(&cluster.genesis);
         let consumer = VerifyingConsumer::new(connection, "cybermesh-e2e", cluster.genesis.clone(), topics);
         let dlq_reader = Reader::new(connection, "cybermesh-e2e", true).map_err(std::io::Error::other)?;
         let dead_letters = TopicPartition { topic: "ai.anomalies.v1.dlq".to_owned(), partition: 0 };
@@ -65,7 +71,6 @@ impl ControlObserver {
             repeated: 0,
             newest: Height::ZERO,
             dead_letters: Vec::new(),
-            gaps: Vec::new(),
             rules: Vec::new(),
             dropped: None,
         })
@@ -108,7 +113,6 @@ impl ControlObserver {
             self.newest = self.newest.max(read.height);
             match topic.as_str() {
                 "control.events.v1" => self.event(&read.value, read.height)?,
-                "control.audit.v1" => self.gaps.extend(source_gap(&read.value)),
                 "control.policy.v1" => self.rules.push((read.height, policy_rule(&read.value)?)),
                 _ => {}
             }
@@ -135,8 +139,30 @@ impl ControlObserver {
 
     /// Waits for the record of one more event.
     pub(crate) async fn await_next_event(&mut self, cluster: &mut TestCluster) -> Result<(), TestError> {
-        let goal = self.events.len() + 1;
-        self.until(cluster, "another record is published", |control| control.events.len() >= goal).await
+        self.await_events(cluster, 1).await
+    }
+
+    /// Waits for the records of `events` more events.
+    pub(crate) async fn await_events(
+        &mut self,
+        cluster: &mut TestCluster,
+        events: usize,
+    ) -> Result<(), TestError> {
+        let goal = self.events.len() + events;
+        self.until(cluster, "more records are published", |control| control.events.len() >= goal).await
+    }
+
+    /// Returns the numbers of accepted records and of repeats so far.
+    pub(crate) const fn counts(&self) -> (u64, u64) {
+        (self.read, self.repeated)
+    }
+
+    /// Returns the share of repeats among the records since earlier [`Self::counts`].
+    pub(crate) fn repeats_since(&self, (read, repeated): (u64, u64), when: &str, percent_max: f64) -> Figure {
+        let repeats = self.repeated - repeated;
+        let all = self.read - read + repeats;
+        let name = format!("repeats {when}, {repeats} of {all} records");
+        Figure::new(name, 100.0 * repeats as f64 / all as f64, percent_max, " %")
     }
 
     /// Waits for a record of a height above `height`, and returns at the first one.
@@ -176,14 +202,4 @@ fn policy_rule(record: &[u8]) -> Result<PolicyRule, TestError> {
     let leaf = record_from_bytes(record).ok().and_then(|record| record.leaf);
     let rule = leaf.and_then(|leaf| PolicyRule::decode(leaf.value.as_slice()).ok());
     rule.ok_or_else(|| TestError::Violation("a proven rule is not readable".into()))
-}
-
-/// Decodes a record of `control.audit.v1` if it reports a source gap.
-fn source_gap(record: &[u8]) -> Option<SourceGap> {
-    let value = record_from_bytes(record).ok()?.leaf?.value;
-    let leaf = AuditRecord::decode(value.as_slice()).ok()?.leaf;
-    match decode_canonical::<AuditLeaf>(&leaf).ok()?.entry {
-        AuditEntry::SourceGap(gap) => Some(gap),
-        _ => None,
-    }
 }

@@ -170,7 +170,7 @@ impl TestCluster {
     /// Runs the final checks of a scenario and stops the nodes.
     ///
     /// - All nodes have the same decisions, and thus the same state.
-    /// - Each event in `sent` was applied exactly once, and was published if the chain has a bus.
+    /// - Each event in `sent` was applied exactly once, and was published if the cluster uses Kafka.
     /// - No node logged misbehaviour, or a data loss that the scenario did not cause.
     /// - No validator equivocated.
     pub async fn check_invariants(&mut self, sent: &Sent) -> Result<ChainSummary, TestError> {

@@ -13,7 +13,9 @@
 //!     └─────────▶ ChainSummary ◀── blocks with proofs ─────┘   └──▶ Statements
 //! ```
 
+mod bridges;
 pub mod broker;
+mod broker_proxy;
 pub mod cluster;
 mod control;
 pub mod error;
@@ -35,6 +37,7 @@ pub mod statements;
 pub mod steps;
 mod stolen_key;
 mod successors;
+mod throttle;
 
 pub use cluster::{Plan, TestCluster};
 pub use error::TestError;

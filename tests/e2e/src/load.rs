@@ -151,6 +151,26 @@ impl Load {
         sessions
     }
 
+    /// Keeps the load for `time`, and returns the longest pause between two outcomes. The function calls `look` after
+    /// each outcome, and fails if a pause exceeds [`SILENCE_MAX`].
+    pub(crate) async fn longest_pause(
+        &mut self,
+        cluster: &mut TestCluster,
+        time: Duration,
+        mut look: impl FnMut(&TestCluster),
+    ) -> Result<Duration, TestError> {
+        let started = Instant::now();
+        let mut longest = Duration::ZERO;
+        while started.elapsed() < time {
+            let since = Instant::now();
+            self.await_events(cluster, 1).await?;
+            longest = longest.max(since.elapsed());
+            ensure(longest < SILENCE_MAX, || format!("no event was decided for {longest:.1?}"))?;
+            look(cluster);
+        }
+        Ok(longest)
+    }
+
     /// Stops generating events, waits for all outcomes, and returns the sent sequence numbers.
     pub async fn finish(&mut self) -> Result<Sent, TestError> {
         self.end.send_replace(true);

@@ -76,22 +76,34 @@ pub(crate) async fn await_rest(cluster: &mut TestCluster, rest: Duration) -> Res
 
 /// Replaces a text in the `config.toml` of every node.
 pub(crate) fn edit_settings(cluster: &TestCluster, old: &str, new: &str) -> Result<(), TestError> {
-    for node in &cluster.local.nodes {
-        let file = node.home.join("config.toml");
-        let settings = std::fs::read_to_string(&file)?;
-        ensure(settings.contains(old), || format!("{} does not contain {old}", file.display()))?;
-        std::fs::write(file, settings.replace(old, new))?;
+    (0..cluster.n()).try_for_each(|index| edit_node_settings(cluster, index, old, new))
+}
+
+/// Replaces a text in the `config.toml` of one node.
+pub(crate) fn edit_node_settings(
+    cluster: &TestCluster,
+    index: usize,
+    old: &str,
+    new: &str,
+) -> Result<(), TestError> {
+    let file = cluster.local.folder.join(cluster.name(index)).join("config.toml");
+    let settings = std::fs::read_to_string(&file)?;
+    ensure(settings.contains(old), || format!("{} does not contain {old}", file.display()))?;
+    Ok(std::fs::write(file, settings.replace(old, new))?)
+}
+
+/// Returns the largest value of a metric among the running nodes.
+pub(crate) async fn largest(cluster: &TestCluster, name: &str) -> Result<u64, TestError> {
+    let mut largest = 0;
+    for index in cluster.running() {
+        largest = largest.max(metric(cluster, index, name).await?);
     }
-    Ok(())
+    Ok(largest)
 }
 
 /// Returns the highest source lag that any node reports.
 pub(crate) async fn lag(cluster: &TestCluster) -> Result<u64, TestError> {
-    let mut most = 0;
-    for index in 0..cluster.n() {
-        most = most.max(metric(cluster, index, "cybermesh_bus_source_lag").await?);
-    }
-    Ok(most)
+    largest(cluster, "cybermesh_bus_source_lag").await
 }
 
 /// Runs a `cybermesh` command as a client of the cluster.
@@ -116,30 +128,11 @@ pub(crate) async fn run_cli<S: AsRef<OsStr>>(
     Ok(output)
 }
 
-/// Returns the newest publisher term and its node, according to the logs.
-pub(crate) fn publisher(cluster: &TestCluster) -> Option<(u64, usize)> {
-    let term = |index: usize| {
-        let lines = cluster.log_lines(index, "\"publisher_term_started\"");
-        let (_, after) = lines.last()?.split_once("\"term\":")?;
-        after.split(|c: char| !c.is_ascii_digit()).next()?.parse::<u64>().ok()
-    };
-    cluster.running().filter_map(|index| Some((term(index)?, index))).max()
-}
-
-/// Pauses the current publisher with SIGSTOP and returns its index.
-pub(crate) fn pause_publisher(cluster: &TestCluster) -> Result<usize, TestError> {
-    let (_, index) =
-        publisher(cluster).ok_or_else(|| TestError::Violation("no node is the publisher".into()))?;
-    signal(cluster, index, Signal::STOP)?;
-    Ok(index)
-}
-
-/// Sends a signal to a node's process.
-pub(crate) fn signal(cluster: &TestCluster, index: usize, signal: Signal) -> Result<(), TestError> {
-    let pid = cluster.local.nodes.get(index).and_then(|node| node.pid());
-    let pid = pid.and_then(|pid| Pid::from_raw(pid.try_into().ok()?));
-    ensure(pid.is_some(), || format!("{} is not running", cluster.name(index)))?;
-    pid.map_or(Ok(()), |pid| Ok(kill_process(pid, signal).map_err(std::io::Error::from)?))
+/// Sends a signal to a process.
+pub(crate) fn signal_process(pid: u32, signal: Signal) -> Result<(), TestError> {
+    let pid = pid.try_into().ok().and_then(Pid::from_raw);
+    let pid = pid.ok_or_else(|| std::io::Error::other("invalid process id"))?;
+    Ok(kill_process(pid, signal).map_err(std::io::Error::from)?)
 }
 
 /// Reads a memory figure of a process from `/proc`, in MB: `VmRSS:` (current) or `VmHWM:` (peak).

@@ -132,7 +132,6 @@ impl<'a> Past<'a> {
             batches: &batches,
             synced_generation: 0,
             certified: header.height,
-            positions: &[],
         };
         self.stores.state.commit(&commit).map_err(Error::other)?;
         Ok(applied)

@@ -8,13 +8,13 @@ use cybermesh::produce::Producer;
 use cybermesh_ingest::kafka::{Connection, Sender};
 use cybermesh_ingest::source::{Record, event_meta};
 use cybermesh_keys::Signer as _;
+use cybermesh_proto::consensus::ItemKind;
 use cybermesh_proto::{Code, ItemId};
 
 use crate::control::ControlObserver;
 use crate::error::ensure;
 use crate::load::Sent;
 use crate::load::finding;
-use crate::operator::publisher;
 use crate::{TestCluster, TestError, broker};
 
 /// The topic that producers write to.
@@ -48,15 +48,14 @@ impl KafkaProducers {
     /// Waits until the nodes use Kafka, then returns the producers and an observer of the outbound topics.
     pub(crate) async fn start(cluster: &mut TestCluster) -> Result<(Self, ControlObserver), TestError> {
         let connection = cluster.brokers.clone().ok_or_else(broker::missing)?;
-        // Nodes start reading and publishing only after they have created the topics.
-        let ready = async |cluster: &TestCluster| {
-            (0..cluster.n()).all(|index| cluster.count_log_lines(index, "\"inbound_started\"") > 0)
-                && publisher(cluster).is_some()
-        };
-        cluster.until("nodes read and publish", ready).await?;
-        let producers = Self {
+        let control = ControlObserver::start(cluster).await?;
+        Ok((Self::new(cluster, &connection)?, control))
+    }
+
+    pub(crate) fn new(cluster: &TestCluster, connection: &Connection) -> Result<Self, TestError> {
+        Ok(Self {
             producers: cluster.producers()?,
-            writer: Sender::new(&connection).map_err(std::io::Error::other)?,
+            writer: Sender::new(connection).map_err(std::io::Error::other)?,
             written: 0,
             bytes: 0,
             unacknowledged: 0,
@@ -64,8 +63,15 @@ impl KafkaProducers {
             dated_ahead: BTreeSet::new(),
             invalid: BTreeSet::new(),
             foreign_records: false,
-        };
-        Ok((producers, ControlObserver::new(&connection, &cluster.local)?))
+        })
+    }
+
+    /// Continues the streams on which a load has sent events.
+    pub(crate) fn continue_after(&mut self, sent: &Sent) {
+        self.foreign_records = true;
+        for producer in &mut self.producers {
+            producer.seq = sent.get(&producer.keys.bundle().kid().0).map_or(1, |last| last + 1);
+        }
     }
 
     /// Writes `records` records, rotating through the producers.
@@ -82,6 +88,18 @@ impl KafkaProducers {
     ) -> Result<(), TestError> {
         self.write(records)?;
         control.until(cluster, "every event has its record", |control| self.all_published(control)).await
+    }
+
+    /// Submits `events` events of the first producer through the API.
+    pub(crate) async fn submit(&mut self, cluster: &TestCluster, events: u64) -> Result<(), TestError> {
+        let producer = self.producers.first_mut().ok_or_else(|| std::io::Error::other("no producers"))?;
+        let client = cluster.client().await?;
+        for number in 0..events {
+            let event = ItemKind::Event.item(producer.sign(finding(number)).map_err(std::io::Error::other)?);
+            let event = event.ok_or_else(|| std::io::Error::other("the event is too large"))?;
+            self.events.insert(client.submit(&event).await?);
+        }
+        Ok(())
     }
 
     /// Returns whether every event in `events` has its outbound record.

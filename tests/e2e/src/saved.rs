@@ -16,9 +16,10 @@ use cybermesh_proto::message::pb::event::v1::Event;
 use cybermesh_verify::Topics;
 use tokio::process::Command;
 
+use crate::bridges::await_bus;
 use crate::error::ensure;
 use crate::load::finding;
-use crate::operator::{lag, metric, path, run_cli};
+use crate::operator::{path, run_cli};
 use crate::{TestCluster, TestError, broker};
 
 /// The exit code of a failed verification.
@@ -27,8 +28,6 @@ const VERIFICATION_FAILED: i32 = 6;
 const TAMPERED_TOPIC: &str = "control.events.v1";
 /// The topic of the events that accompany the replacements.
 const SOURCE: &str = "ai.anomalies.v1";
-/// The metric of the unconfirmed records that a node lacks.
-pub(crate) const MISSING_RECORDS: &str = "cybermesh_storage_missing_records";
 
 /// A record with its partition.
 type Saved = (TopicPartition, Record);
@@ -51,7 +50,7 @@ fn alter(all: &mut [Saved], one: usize) {
 /// records.
 pub(crate) async fn check(cluster: &TestCluster) -> Result<usize, TestError> {
     let connection = cluster.brokers.clone().ok_or_else(broker::missing)?;
-    let topics = Topics::new(&cluster.local.genesis).ok_or_else(broker::missing)?;
+    let topics = Topics::new(&cluster.local.genesis);
     let names: BTreeSet<_> = topics.partitions().map(|one| topics.name(one.topic).to_owned()).collect();
     let mut saved = Vec::new();
     let take = |tp: &TopicPartition, record| saved.push((tp.clone(), record));
@@ -136,23 +135,6 @@ pub(crate) async fn verify_after_replacements(
             .await?;
     ensure(answer.contains("event.applied"), || format!("the first event has another outcome: {answer}"))?;
     Ok(answer.lines().next().unwrap_or_default().to_owned())
-}
-
-/// Waits until every node has finished at least `events` source records, has seen all its records published,
-/// and depends on no other node for a record.
-pub(crate) async fn await_bus(cluster: &mut TestCluster, events: u64) -> Result<(), TestError> {
-    for index in 0..cluster.n() {
-        let is_done = async |cluster: &TestCluster| {
-            let read = async |name| metric(cluster, index, &format!("cybermesh_bus_{name}")).await.ok();
-            read("term").await > Some(0)
-                && read("source_read").await >= Some(events)
-                && lag(cluster).await.is_ok_and(|lag| lag == 0)
-                && read("unpublished_records").await == Some(0)
-                && metric(cluster, index, MISSING_RECORDS).await.is_ok_and(|missing| missing == 0)
-        };
-        cluster.until("all events are read and all records are published", is_done).await?;
-    }
-    Ok(())
 }
 
 /// Writes the records in the file format that `docs/guides/saved-records.md` describes.

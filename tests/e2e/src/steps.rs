@@ -1,4 +1,4 @@
-//! Follows the nodes' debug logs, to catch the publisher during a chosen step.
+//! Follows the nodes' debug logs, to catch the writing bridge during a chosen step.
 
 use std::fs::File;
 use std::io::{Read as _, Seek as _, SeekFrom};
@@ -9,32 +9,28 @@ use tokio::time::interval;
 
 use crate::cluster::TIMEOUT;
 use crate::error::ensure;
-use crate::operator::publisher;
 use crate::{TestCluster, TestError};
 
 /// The interval between reads of the logs. A step lasts at least a few ms.
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
-/// A step of the publisher.
+/// A step of the writing bridge.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Step {
-    /// The publisher sends commits records, which the other records wait for.
+    /// The bridge sends commits records, which the other records wait for.
     Commits,
-    /// The publisher sends the other records.
+    /// The bridge sends the other records.
     Records,
-    /// The publisher reports its progress to the chain.
-    Report,
 }
 
 impl Step {
     /// All steps.
-    pub const ALL: [Self; 3] = [Self::Commits, Self::Records, Self::Report];
+    pub const ALL: [Self; 2] = [Self::Commits, Self::Records];
 
     const fn line(self) -> &'static str {
         match self {
             Self::Commits => r#""step":"commits""#,
             Self::Records => r#""step":"records""#,
-            Self::Report => r#""step":"report""#,
         }
     }
 }
@@ -49,15 +45,12 @@ pub(crate) struct StepWatcher {
 impl StepWatcher {
     /// Starts watching.
     pub(crate) fn start(step: Step, cluster: &TestCluster) -> Self {
-        let holder = publisher(cluster).map(|(_, index)| index);
-        // All nodes log reports, but only the publisher logs the other steps.
-        let may = |index: &usize| step != Step::Report || holder.is_none_or(|holder| holder == *index);
         let log = |index: usize| {
             let log = cluster.local.nodes.get(index)?.log_file();
             let old = std::fs::metadata(&log).map_or(0, |file| file.len());
             Some((index, log, old))
         };
-        Self { step, nodes: cluster.running().filter(may).filter_map(log).collect() }
+        Self { step, nodes: cluster.running().filter_map(log).collect() }
     }
 
     /// Waits until a node is in the step, and returns its index.

@@ -36,6 +36,8 @@ pub(crate) enum Tag {
     Release,
     /// User namespaces, for `unshare -Urm`.
     Namespaces,
+    /// A network namespace with only a loopback interface, and the release program.
+    Isolated,
     Go,
     Chromium,
     Prometheus,
@@ -73,7 +75,7 @@ pub(crate) fn scenario(
 }
 
 fn has_own_network(tags: &[Tag]) -> bool {
-    tags.iter().any(|tag| matches!(tag, Tag::Hosts | Tag::Enforce | Tag::Detectors))
+    tags.iter().any(|tag| matches!(tag, Tag::Hosts | Tag::Enforce | Tag::Detectors | Tag::Isolated))
 }
 
 /// Returns the command that provides the broker or the namespaces, unless this process already has them.

@@ -8,23 +8,25 @@
 mod harness;
 mod tables;
 
+use std::path::PathBuf;
 use std::process::ExitCode;
 
 use cybermesh_e2e::Plan;
 use cybermesh_e2e::scenarios::disk_faults::{self, DiskFault};
 use cybermesh_e2e::scenarios::node_outage::{self, Down};
 use cybermesh_e2e::scenarios::{
-    alerts, broker_outage, byzantine_publisher, censoring_validator, clock_skew, commits_only,
-    connection_flood, consumer_acls, drill, enforce, event_flood, full, gateway_kills, go_detector,
-    governance, hosts, idle, join, kafka, kills, lanes, latency, leader_kills, long_outage, migration,
-    missing_acls, missing_records, paused_publisher, policies, quotas, removal, retention, retired_keys,
-    scrub, steady_load, stream_failover, stream_fanout, topic_changes, wrong_password,
+    alerts, bridge_setups, broker_outage, bus_cost, censoring_validator, clock_skew, commits_only,
+    connection_flood, consumer_acls, control_topics, drill, enforce, event_flood, full, gateway_kills,
+    go_detector, governance, hostile_broker, hosts, idle, join, kafka, kills, lanes, latency, leader_kills,
+    long_outage, lying_bridge, migration, missing_acls, missing_records, policies, quotas, removal,
+    retention, retired_keys, scrub, steady_load, stream_failover, stream_fanout, takeover, throttled,
+    topic_changes, wrong_password,
 };
 use libtest_mimic::{Arguments, Trial};
 
 use crate::harness::Tag::{
-    Alone, Chromium, Cluster, Detectors, Enforce, Go, Hosts, Kafka, Namespaces, Prometheus, Release, Secure,
-    Short, Stock,
+    Alone, Chromium, Cluster, Detectors, Enforce, Go, Hosts, Isolated, Kafka, Namespaces, Prometheus,
+    Release, Secure, Short, Stock,
 };
 use crate::harness::{scenario, size};
 
@@ -42,6 +44,7 @@ fn main() -> ExitCode {
         disks(),
         operation(),
         bus(),
+        bridges(),
         bus_attacks(),
         bus_clients(),
         networks(),
@@ -143,7 +146,6 @@ fn operation() -> Vec<Trial> {
         scenario(&[Cluster, Release], "lanes", async |plan| {
             lanes::run(&plan, size("CRITICAL_EVENTS", 1000)).await
         }),
-        // Two minutes cover two publisher terms.
         scenario(&[Cluster, Release], "idle", async |plan| idle::run(&plan, 120, 20).await),
         scenario(&[Kafka, Release], "idle", async |plan| idle::run(&plan, 120, 20).await),
         scenario(&[Kafka, Prometheus], "alerts", async |plan| Ok(tables::alerts(alerts::run(&plan).await?))),
@@ -152,17 +154,12 @@ fn operation() -> Vec<Trial> {
 
 fn bus() -> Vec<Trial> {
     let kills = async |plan: Plan| {
-        Ok(tables::kafka(&kafka::run(&plan, size("KILLS", 4), size("EVENTS", 3000)).await?))
+        Ok(tables::kafka(&kafka::run(&plan, size("KILLS", 5), size("EVENTS", 3000)).await?))
     };
     vec![
         scenario(&[Kafka], "kafka", kills),
         scenario(&[Kafka, Secure], "kafka-secure", kills),
-        scenario(&[Kafka], "paused-publisher", async |plan| {
-            Ok(tables::paused_publisher(&paused_publisher::run(&plan, 3).await?))
-        }),
-        scenario(&[Kafka], "broker-outage", async |plan| {
-            Ok(tables::broker_outage(&broker_outage::run(&plan, 60).await?))
-        }),
+        scenario(&[Kafka], "broker-outage", async |plan| broker_outage::run(&plan, 60).await),
         scenario(&[Kafka], "long-outage", async |plan| {
             Ok(tables::long_outage(&long_outage::run(&plan).await?))
         }),
@@ -183,6 +180,35 @@ fn bus() -> Vec<Trial> {
     ]
 }
 
+/// A scenario without a table prints its figures beside their limits.
+fn bridges() -> Vec<Trial> {
+    vec![
+        scenario(&[Kafka, Release], "takeover", async |plan| {
+            takeover::run(&plan, size("EVENTS", 3000), size("ROUNDS", 3), size("SLACK", 1)).await?;
+            Ok(Vec::new())
+        }),
+        scenario(&[Kafka, Release], "throttled", async |plan| {
+            throttled::run(&plan, size("PHASE_SECONDS", 120)).await?;
+            Ok(Vec::new())
+        }),
+        scenario(&[Kafka, Isolated], "hostile-broker", async |plan| {
+            hostile_broker::run(&plan, size("PHASE_SECONDS", 300)).await
+        }),
+        scenario(&[Kafka], "recreated-topics", async |plan| {
+            control_topics::recreate(&plan, size("TOPICS", 9)).await
+        }),
+        scenario(&[Kafka], "compacted-topic", async |plan| {
+            Ok(vec![("noticed after", format!("{} s", control_topics::compact(&plan).await?.as_secs()))])
+        }),
+        scenario(&[Kafka], "kafka-added", async |plan| bridge_setups::add_kafka(&plan).await),
+        scenario(&[Kafka, Isolated], "bridge-apart", async |plan| bridge_setups::apart(&plan).await),
+        scenario(&[Kafka, Release], "bus-cost", async |plan| {
+            let base = std::env::var_os("BASE").filter(|base| !base.is_empty()).map(PathBuf::from);
+            bus_cost::run(&plan, base.as_deref(), size("RUNS", 3), size("PHASE_SECONDS", 20)).await
+        }),
+    ]
+}
+
 fn bus_attacks() -> Vec<Trial> {
     vec![
         scenario(&[Kafka], "censoring-validator", async |plan| {
@@ -197,8 +223,8 @@ fn bus_attacks() -> Vec<Trial> {
         scenario(&[Kafka, Release], "migration", async |plan| {
             migration::run(&plan, size("EVENTS", 5000)).await
         }),
-        scenario(&[Kafka], "byzantine-publisher", async |plan| {
-            Ok(tables::byzantine_publisher(&byzantine_publisher::run(&plan).await?))
+        scenario(&[Kafka], "lying-bridge", async |plan| {
+            Ok(tables::lying_bridge(&lying_bridge::run(&plan).await?))
         }),
         scenario(&[Kafka], "retired-keys", async |plan| {
             Ok(vec![("height of the fork", retired_keys::run(&plan).await?.to_string())])

@@ -4,9 +4,8 @@ use std::time::Duration;
 
 use cybermesh_e2e::scenarios::steady_load::{self, Usage};
 use cybermesh_e2e::scenarios::{
-    alerts, broker_outage, byzantine_publisher, censoring_validator, connection_flood, event_flood,
-    gateway_kills, kafka, kills, latency, leader_kills, long_outage, node_outage, paused_publisher,
-    stream_failover, stream_fanout, topic_changes,
+    alerts, censoring_validator, connection_flood, event_flood, gateway_kills, kafka, kills, latency,
+    leader_kills, long_outage, lying_bridge, node_outage, stream_failover, stream_fanout, topic_changes,
 };
 
 /// Rows of a label and a value.
@@ -36,16 +35,8 @@ pub(super) fn kafka(report: &kafka::Report) -> Table {
         ("records go on after", spread(&report.failovers)),
         ("checked offline", format!("{}, in Rust and Python; all 3 forgeries detected", report.saved)),
         ("kills of each node", format!("{:?}; once simultaneously", report.kills)),
-        ("kills of the publisher", format!("{:?}", report.publishers)),
+        ("victims", format!("{:?}", report.victims)),
         ("under load", format!("{} s", report.seconds)),
-    ]
-}
-
-pub(super) fn paused_publisher(report: &paused_publisher::Report) -> Table {
-    vec![
-        ("events", format!("{}; each once", report.events)),
-        ("records", format!("{}, proven and without a gap", report.records)),
-        ("time to publish the backlog", spread(&report.waited)),
     ]
 }
 
@@ -98,7 +89,7 @@ pub(super) fn long_outage(report: &long_outage::Report) -> Table {
     ]
 }
 
-pub(super) fn byzantine_publisher(report: &byzantine_publisher::Report) -> Table {
+pub(super) fn lying_bridge(report: &lying_bridge::Report) -> Table {
     vec![
         ("events", format!("{}; each once", report.events)),
         ("records dropped", report.dropped.to_string()),
@@ -127,7 +118,7 @@ pub(super) fn event_flood(report: &event_flood::Report) -> Table {
 pub(super) fn topic_changes(report: &topic_changes::Report) -> Table {
     vec![
         ("events", format!("{}; each once", report.events)),
-        ("losses found and proven", format!("in {} partitions", report.gaps)),
+        ("losses found and logged", format!("in {} partitions", report.gaps)),
     ]
 }
 
@@ -139,18 +130,6 @@ pub(super) fn latency(report: &latency::Report) -> Table {
         ("events to proven records", spread(&report.events)),
         ("time to drain", format!("{} ms", report.drain.as_millis())),
         ("CPU µs per event", each.collect::<Vec<_>>().join(", ")),
-    ]
-}
-
-pub(super) fn broker_outage(report: &broker_outage::Report) -> Table {
-    vec![
-        ("events applied", format!("{}; lost 0, duplicated 0", report.applied)),
-        (
-            "decided during the outage",
-            format!("{}; at most {} records were unpublished", report.decided_in_outage, report.waiting),
-        ),
-        ("time to resume", format!("{} ms", report.resumed.as_millis())),
-        ("lines in each log", format!("{:?}", report.lines)),
     ]
 }
 

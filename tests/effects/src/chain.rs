@@ -11,7 +11,7 @@ use cybermesh_executor::tree::TreeView as _;
 use cybermesh_fixtures::fake::{AcceptAll, bundle, validators};
 use cybermesh_proto::consensus::{Batch, BatchHeader, Header, IndexSet, Item};
 use cybermesh_proto::genesis::{
-    AdministratorSet, Bus, Genesis, Limits, Protected, TopicPartitions, TrustedGenesis,
+    AdministratorSet, Genesis, Limits, Protected, TopicPartitions, TrustedGenesis,
 };
 use cybermesh_proto::keys::{Scheme, ValidatorSignature};
 use cybermesh_proto::merkle::empty_root;
@@ -32,15 +32,15 @@ pub struct Setup {
     pub accounts: Vec<Account>,
     /// The protected subjects, as kind and value.
     pub protected: Vec<(&'static str, &'static str)>,
-    /// The bus named in the genesis.
-    pub bus: Bus,
+    /// The number of partitions of the outbound topics.
+    pub partitions: u32,
     /// The number of validators.
     pub n: usize,
 }
 
 impl Default for Setup {
     fn default() -> Self {
-        Self { accounts: Vec::new(), protected: Vec::new(), bus: Bus::None, n: 4 }
+        Self { accounts: Vec::new(), protected: Vec::new(), partitions: 1, n: 4 }
     }
 }
 
@@ -192,7 +192,6 @@ pub fn genesis(setup: &Setup) -> Genesis {
         nonce: Fixed([7; 32]),
         time_us: TimeUs::new(BEGIN_MS * 1000),
         scheme: Scheme::Ed25519,
-        bus: setup.bus,
         validators: validators(setup.n),
         administrators: AdministratorSet { threshold: 2, keys: List::new(keys).unwrap() },
         limits: Limits {
@@ -202,20 +201,12 @@ pub fn genesis(setup: &Setup) -> Genesis {
             anchor_lag: 32,
             registry_lag: 128,
         },
-        topics: List::new(topics(setup.bus)).unwrap(),
+        topics: TopicPartitions::all(setup.partitions),
         registry: List::new(registry).unwrap(),
         principals: List::default(),
         protected: List::new(protected).unwrap(),
         // The last version that changed the rules of execution. The golden decisions depend on this number.
-        protocol_version: 11,
+        protocol_version: 14,
         continues: None,
     }
-}
-
-fn topics(bus: Bus) -> Vec<TopicPartitions> {
-    let partitions = |topic: &str| if topic.contains("commits") || topic.contains("epochs") { 1 } else { 12 };
-    let all = cybermesh_executor::chain::TOPICS.iter();
-    let all =
-        all.map(|topic| TopicPartitions { topic: Text::new(topic).unwrap(), partitions: partitions(topic) });
-    if bus == Bus::None { Vec::new() } else { all.collect() }
 }

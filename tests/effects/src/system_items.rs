@@ -12,14 +12,14 @@ use cybermesh_fixtures::fake::AcceptAll;
 use cybermesh_proto::access::{Grant, Permission, Permissions};
 use cybermesh_proto::consensus::VoteStatement;
 use cybermesh_proto::consensus::{
-    Evidence, Header, Item, ItemKind, LogState, Pair, RunEnd, RunReportStatement, Signed, Validator,
+    Evidence, Header, Item, ItemKind, LogReportStatement, LogState, Pair, Signed, Validator,
 };
 use cybermesh_proto::event::Demand;
 use cybermesh_proto::genesis::{Genesis, TrustedGenesis};
 use cybermesh_proto::keys::{KeyBundle, SignatureCheck, ValidatorSignature};
 use cybermesh_proto::message::pb::control::v1 as control;
 use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
-use cybermesh_proto::wire::{List, Text, encode_canonical};
+use cybermesh_proto::wire::{Text, encode_canonical};
 use cybermesh_proto::{BlockId, Count, Digest, Epoch, Height, Kid, ValidatorIndex, View};
 
 use crate::accounts::Account;
@@ -224,48 +224,15 @@ pub fn two_votes(fixture: &TestChain, author: u16, epoch: u64, view: u64) -> Ite
     ItemKind::Evidence.item(encode_canonical(&evidence)).unwrap()
 }
 
-/// Returns a report of `(topic, partition, seq)` positions in the current epoch.
-#[must_use]
-pub fn report(fixture: &TestChain, author: u16, report_seq: u64, ends: &[(u16, u32, u64)]) -> Item {
-    report_of(fixture, fixture.epoch, author, report_seq, ends)
-}
-
-/// Returns a report for the given epoch.
-#[must_use]
-pub fn report_of(
-    fixture: &TestChain,
-    epoch: Epoch,
-    author: u16,
-    report_seq: u64,
-    ends: &[(u16, u32, u64)],
-) -> Item {
-    let end = |&(topic, partition, seq): &(u16, u32, u64)| RunEnd { topic, partition, seq: Count::new(seq) };
-    let statement = RunReportStatement {
-        chain: fixture.chain.id,
-        epoch,
-        report_seq: Count::new(report_seq),
-        term: Count::ZERO,
-        ends: List::new(ends.iter().map(end).collect()).unwrap(),
-        audit_log: None,
-    };
-    signed_report(statement, author)
-}
-
 /// Returns a report of the current epoch about a log of `size` lines.
 #[must_use]
 pub fn log_report(fixture: &TestChain, author: u16, report_seq: u64, size: u64) -> Item {
-    let statement = RunReportStatement {
+    let statement = LogReportStatement {
         chain: fixture.chain.id,
         epoch: fixture.epoch,
         report_seq: Count::new(report_seq),
-        term: Count::ZERO,
-        ends: List::default(),
-        audit_log: Some(LogState { size: Count::new(size), root: Digest::new([9; 32]) }),
+        audit_log: LogState { size: Count::new(size), root: Digest::new([9; 32]) },
     };
-    signed_report(statement, author)
-}
-
-fn signed_report(statement: RunReportStatement, author: u16) -> Item {
     let author = ValidatorIndex::try_from(author).unwrap();
     let signature = ValidatorSignature::new(vec![0; 64]).unwrap();
     ItemKind::Report.item(encode_canonical(&Signed { statement, author, signature })).unwrap()

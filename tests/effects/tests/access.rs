@@ -3,15 +3,17 @@
 use cybermesh_effects::chain::BEGIN_MS;
 use cybermesh_effects::items::governance;
 use cybermesh_effects::system_items::{
-    chain_of, grant, log_report, principal_change, report, revoke_principal, role_change, set_principal,
-    set_rights, set_role, validators,
+    chain_of, grant, log_report, principal_change, revoke_principal, role_change, set_principal, set_rights,
+    set_role, validators,
 };
 use cybermesh_effects::{Setup, TestChain, codes, genesis};
 use cybermesh_executor::applied::Applied;
-use cybermesh_executor::rows::{PrincipalRow, RightsRevision, RoleRow, Space, effective_permissions, keys};
+use cybermesh_executor::rows::{
+    PrincipalRow, Reported, RightsRevision, RoleRow, Space, effective_permissions, keys,
+};
 use cybermesh_proto::access::{FIRST_ROLES, FirstPrincipal, Grant, Permission, Permissions, ROLES_MAX};
 use cybermesh_proto::audit::{AuditEntry, AuditLeaf, NodeLog};
-use cybermesh_proto::genesis::{Bus, Genesis};
+use cybermesh_proto::genesis::Genesis;
 use cybermesh_proto::message::pb::control::v1::SetPrincipal;
 use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
 use cybermesh_proto::wire::{List, Text, decode_canonical};
@@ -220,12 +222,12 @@ fn audit_leaf_names_the_changed_role_or_principal() {
 }
 
 #[test]
-fn log_report_becomes_an_audit_leaf_without_a_bus() {
+fn log_report_becomes_an_audit_leaf() {
     let mut chain = chain();
     let validator = chain.trusted.genesis().validators.iter().nth(2).unwrap().name.clone();
-    let items = vec![log_report(&chain, 2, 1, 70), report(&chain, 2, 2, &[])];
+    let items = vec![log_report(&chain, 2, 1, 70)];
     let applied = chain.batches(NOW, vec![items]);
-    assert_eq!(codes(&applied), [Code::ReportApplied, Code::ReportNoBus]);
+    assert_eq!(codes(&applied), [Code::ReportApplied]);
     let expected = NodeLog { validator, size: Count::new(70), root: Digest::new([9; 32]) };
     assert_eq!(entries(&applied), [AuditEntry::NodeLog(expected)]);
 }
@@ -246,16 +248,22 @@ fn log_report_needs_a_higher_number_and_30_seconds_but_no_growth() {
 }
 
 #[test]
-fn log_reports_and_bus_reports_do_not_displace_each_other() {
-    let mut chain = TestChain::new(&Setup { bus: Bus::Kafka, ..Setup::default() });
-    let first = vec![report(&chain, 0, 50, &[]), log_report(&chain, 0, 40, 1)];
-    assert_eq!(chain.block(NOW, first), [Code::ReportApplied; 2]);
-    let second = vec![report(&chain, 0, 50, &[]), report(&chain, 0, 51, &[]), log_report(&chain, 0, 60, 2)];
-    assert_eq!(chain.block(NOW + 1, second), [Code::ReportStale, Code::ReportApplied, Code::ReportStale]);
-    let third = vec![log_report(&chain, 0, 60, 2), report(&chain, 0, 52, &[])];
-    let applied = chain.batches(NOW + 30_000, vec![third]);
-    assert_eq!(codes(&applied), [Code::ReportApplied; 2]);
-    assert_eq!(entries(&applied).iter().filter(|entry| matches!(entry, AuditEntry::NodeLog(_))).count(), 1);
+fn log_report_with_number_zero_or_of_an_unknown_author_is_stale() {
+    let mut chain = chain();
+    let items = [(0, 0), (4, 1), (127, 1)].map(|(author, seq)| log_report(&chain, author, seq, 1));
+    assert_eq!(chain.block(NOW, items.to_vec()), [Code::ReportStale; 3]);
+}
+
+#[test]
+fn removal_of_a_validator_deletes_only_its_own_report() {
+    let mut chain = TestChain::new(&Setup { n: 5, ..Setup::default() });
+    let set: Vec<_> = chain.trusted.genesis().validators.iter().cloned().collect();
+    let items = vec![log_report(&chain, 0, 7, 1), log_report(&chain, 1, 8, 1)];
+    chain.block(NOW, items);
+    let removal = governance(chain.chain.id, 100, 1, validators(&[set[0].name.as_str()], &[]), &TWO);
+    chain.block(NOW + 1, vec![removal]);
+    let row = |index: usize| chain.row::<Reported>(&keys::by_validator(Space::Reported, &set[index]));
+    assert_eq!([row(0), row(1)], [None, Some(Reported { seq: 8, at_ms: NOW })]);
 }
 
 #[test]

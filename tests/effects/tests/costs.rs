@@ -15,7 +15,6 @@ use cybermesh_executor::view::{Row, View, ViewError};
 use cybermesh_executor::window::SPAN;
 use cybermesh_fixtures::fake::AcceptAll;
 use cybermesh_proto::consensus::Item;
-use cybermesh_proto::genesis::Bus;
 use cybermesh_proto::message::pb::event::v1::RuleRequest;
 use cybermesh_proto::{Code, Digest};
 
@@ -66,10 +65,10 @@ fn detector() -> Account {
     Account::producer("det", "acme")
 }
 
-/// Returns a chain with a bus, and with scores of the users 1 to 500.
+/// Returns a chain with 12 partitions, and with scores of the users 1 to 500.
 fn chain_with_scores() -> TestChain {
     let mut fixture =
-        TestChain::new(&Setup { accounts: vec![detector()], bus: Bus::Kafka, ..Setup::default() });
+        TestChain::new(&Setup { accounts: vec![detector()], partitions: 12, ..Setup::default() });
     fixture.block(NOW, findings(1..=500, |seq| seq));
     fixture
 }

@@ -18,7 +18,6 @@ mod outbound;
 mod policies;
 mod policy_changes;
 mod proposals;
-mod publisher;
 mod quotas;
 mod redrive;
 mod registry;

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use cybermesh_effects::chain::BEGIN_MS;
 use cybermesh_effects::items::{event, governance, id, signed, with_verdict};
 use cybermesh_effects::proofs::History;
-use cybermesh_effects::system_items::{parameters, report, two_votes, validators};
+use cybermesh_effects::system_items::{log_report, parameters, two_votes, validators};
 use cybermesh_effects::{Account, Setup, TestChain};
 use cybermesh_executor::applied::{Applied, OutboundBody};
 use cybermesh_executor::chain::TOPICS;
@@ -16,7 +16,7 @@ use cybermesh_executor::subject::Subject;
 use cybermesh_fixtures::fake::validator;
 use cybermesh_fixtures::rng::Rng;
 use cybermesh_proto::consensus::{Item, OutboxHeads};
-use cybermesh_proto::genesis::{Bus, Role};
+use cybermesh_proto::genesis::Role;
 use cybermesh_proto::merkle::{BlockTree, leaf_hash};
 use cybermesh_proto::message::pb::control::v1::redrive::Proof;
 use cybermesh_proto::message::pb::control::v1::{AuditRecord, EventRecord, Leaf, PolicyRule, Reputation};
@@ -54,7 +54,7 @@ impl Generator {
     fn new(seed: u64) -> Self {
         let det = Account::producer("det-1", "acme").denies_alone();
         let accounts = vec![det.clone(), operator()];
-        let history = History::new(TestChain::new(&Setup { accounts, bus: Bus::Kafka, ..Setup::default() }));
+        let history = History::new(TestChain::new(&Setup { accounts, partitions: 12, ..Setup::default() }));
         Self { history, rng: Rng::new(seed), det, seq: 0, bad: Vec::new() }
     }
 
@@ -65,7 +65,7 @@ impl Generator {
             items.push(two_votes(&self.history.fixture, 2, 0, height));
         }
         if self.rng.once_in(9) {
-            items.push(report(&self.history.fixture, 0, height, &[]));
+            items.push(log_report(&self.history.fixture, 0, height, height));
         }
         // A rejection is provable only after a later block has added it to the history.
         let ripe = self.bad.first().is_some_and(|(rejected, _, _)| rejected + 1 < height);
@@ -220,7 +220,7 @@ fn event_record_contains_the_event_only_if_applied() {
 
 #[test]
 fn heads_count_heights_with_leaves_and_epochs() {
-    let mut fixture = TestChain::new(&Setup { bus: Bus::Kafka, ..Setup::default() });
+    let mut fixture = TestChain::new(&Setup { partitions: 12, ..Setup::default() });
     let of = |fixture: &TestChain, topic: usize| {
         heads(&fixture.chain, &fixture.store, fixture.epoch).unwrap().0[topic]
             .seqs
@@ -229,8 +229,9 @@ fn heads_count_heights_with_leaves_and_epochs() {
             .collect::<Vec<_>>()
     };
     assert_eq!((of(&fixture, 1), of(&fixture, 3)), (vec![0], vec![0]));
-    let applied = fixture.batches(NOW, vec![vec![]]);
-    assert_eq!((applied.outbound.len(), of(&fixture, 1)), (1, vec![1]), "the first term has its audit leaf");
+    let report = log_report(&fixture, 0, 1, 1);
+    let applied = fixture.batches(NOW, vec![vec![report]]);
+    assert_eq!((applied.outbound.len(), of(&fixture, 1)), (1, vec![1]), "the report has its audit leaf");
     let applied = fixture.batches(NOW + 1, vec![vec![]]);
     assert_eq!(
         (applied.outbound.len(), of(&fixture, 1)),
@@ -250,12 +251,24 @@ fn heads_count_heights_with_leaves_and_epochs() {
     let now = heads(&fixture.chain, &fixture.store, applied.decision.epoch).unwrap();
     assert_eq!(
         (now.hash(), of(&fixture, 1), of(&fixture, 3)),
-        (applied.decision.outbox.heads_hash, vec![3], vec![1])
+        (applied.decision.outbox.heads_hash, vec![2], vec![1])
     );
 }
 
 #[test]
-fn without_a_bus_every_topic_has_one_partition_and_its_numbers() {
+fn records_of_a_lone_event_need_no_further_block() {
+    let det = Account::producer("det-1", "acme");
+    let mut fixture =
+        TestChain::new(&Setup { accounts: vec![det.clone()], partitions: 12, ..Setup::default() });
+    let lone = signed(&det, &event(&det, 0, 1, NOW, "mailbox", "a"));
+    let applied = fixture.batches(NOW, vec![vec![lone]]);
+    assert_eq!((applied.outbound.len(), applied.due), (1, None));
+    let later = fixture.batches(NOW + 3_600_000, vec![vec![]]);
+    assert_eq!((later.outbound.len(), later.due), (0, None));
+}
+
+#[test]
+fn topic_with_one_partition_numbers_all_its_records() {
     let det = Account::producer("det-1", "acme");
     let mut fixture = TestChain::new(&Setup { accounts: vec![det.clone()], ..Setup::default() });
     let item_for = |seq, value: &str| signed(&det, &event(&det, 0, seq, NOW, "mailbox", value));
@@ -295,7 +308,7 @@ fn scope_change_lifts_the_rule_of_the_old_scope() {
     let [acme, globex] = ["acme", "globex"].map(|tenant| Account::producer(tenant, tenant).denies_alone());
     let analyst = Account::analyst("ana", "globex");
     let accounts = vec![acme.clone(), globex.clone(), analyst.clone()];
-    let mut fixture = TestChain::new(&Setup { accounts, bus: Bus::Kafka, ..Setup::default() });
+    let mut fixture = TestChain::new(&Setup { accounts, partitions: 12, ..Setup::default() });
     let share = parameters(&[("shared_findings", 1)]);
     fixture.block(NOW, vec![governance(fixture.chain.id, 50, 1, share, &["admin-1", "admin-2"])]);
     let finding = |account: &Account, seq, now| {

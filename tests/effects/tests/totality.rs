@@ -5,18 +5,19 @@ use std::collections::BTreeSet;
 use cybermesh_effects::chain::BEGIN_MS;
 use cybermesh_effects::items::{event, signed};
 use cybermesh_effects::scenario::Scenario;
+use cybermesh_effects::system_items::log_report;
 use cybermesh_effects::{Account, Setup, TestChain, codes};
 use cybermesh_executor::rows::{
     Activity, Mode, Origin, Proposal, Revision, Row, RuleRow, Space, Usage, decode,
 };
 use cybermesh_executor::score::ScoreRow;
 use cybermesh_proto::audit::{AuditEntry, AuditLeaf};
-use cybermesh_proto::consensus::{Evidence, Item, ItemKind, Pair, RunReportStatement, Signed, VoteStatement};
+use cybermesh_proto::consensus::{Evidence, Item, ItemKind, Pair, Signed, VoteStatement};
 use cybermesh_proto::keys::ValidatorSignature;
 use cybermesh_proto::message::pb::event::v1::Event;
 use cybermesh_proto::planted::{Fault, plant};
-use cybermesh_proto::wire::{List, decode_canonical, encode_canonical};
-use cybermesh_proto::{BlockId, Code, Count, Digest, Epoch, Height, ValidatorIndex, View};
+use cybermesh_proto::wire::{decode_canonical, encode_canonical};
+use cybermesh_proto::{BlockId, Code, Digest, Epoch, Height, ValidatorIndex, View};
 
 const NOW: u64 = BEGIN_MS + 1000;
 
@@ -124,26 +125,14 @@ fn meaningless_system_items_end_with_a_code() {
         let pair = Evidence::Votes(Pair::new(vote(author, epoch, 1), vote(author, epoch, 2)));
         ItemKind::Evidence.item(encode_canonical(&pair)).unwrap()
     };
-    let report = Signed {
-        statement: RunReportStatement {
-            chain,
-            epoch: Epoch::ZERO,
-            report_seq: Count::new(1),
-            term: Count::ZERO,
-            ends: List::default(),
-            audit_log: None,
-        },
-        author: ValidatorIndex::default(),
-        signature: ValidatorSignature::new(vec![0; 64]).unwrap(),
-    };
-    let report = ItemKind::Report.item(encode_canonical(&report)).unwrap();
+    let report = log_report(&fixture, 0, 1, 1);
     let items = vec![evidence(2, 0), evidence(2, 0), evidence(99, 0), evidence(1, 7), report];
     let expected = [
         Code::EvidenceApplied,
         Code::EvidenceRepeated,
         Code::EvidenceEpoch,
         Code::EvidenceEpoch,
-        Code::ReportNoBus,
+        Code::ReportApplied,
     ];
     assert_eq!(fixture.block(NOW, items), expected);
 }

@@ -24,7 +24,7 @@ use cybermesh_executor::subject::Subject;
 use cybermesh_executor::tree::TreeView as _;
 use cybermesh_fixtures::fake::{AcceptAll, bundle};
 use cybermesh_proto::consensus::{Decision, Item};
-use cybermesh_proto::genesis::{Bus, Genesis, TrustedGenesis};
+use cybermesh_proto::genesis::{Genesis, TrustedGenesis};
 use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
 use cybermesh_proto::message::pb::event::v1::RuleRequest;
 use cybermesh_proto::wire::List;
@@ -42,7 +42,7 @@ fn detector(name: &str) -> Account {
 fn chain() -> TestChain {
     let accounts =
         vec![detector("det"), detector("stolen"), detector("renewed"), Account::operator("op", "acme")];
-    TestChain::new(&Setup { accounts, bus: Bus::Kafka, n: 5, ..Setup::default() })
+    TestChain::new(&Setup { accounts, partitions: 12, n: 5, ..Setup::default() })
 }
 
 fn finding_by(name: &str, seq: u64, user: &str) -> Item {

@@ -30,7 +30,7 @@ def a_role_is_replaced_only_at_its_revision():
 def the_administrator_is_fixed_at_any_revision():
     rights = Rights()
     for revision in (0, 1):
-        assert_equal(rights.set_rights({"administrator": Role(revision, 63)}, {}), "governance.role_fixed")
+        assert_equal(rights.set_rights({"administrator": Role(revision, 127)}, {}), "governance.role_fixed")
     assert_equal(rights.revision, 0)
 
 
@@ -65,5 +65,5 @@ def inheritance_has_no_cycle_and_the_roles_have_a_limit():
     assert_equal(rights.set_rights({"a": Role(0, 0, ("b",))}, {}), "governance.role_unknown")
     assert_equal(rights.set_rights({"a": Role(0, 0, ("b",)), "b": Role(0, 0, ("reader",))}, {}), None)
     assert_equal(rights.set_rights({"reader": Role(1, 0, ("a",))}, {}), "governance.role_cycle")
-    assert_equal(rights.set_rights({f"r{number}": Role() for number in range(248)}, {}), "governance.role_limit")
-    assert_equal(rights.set_rights({f"r{number}": Role() for number in range(247)}, {}), None)
+    assert_equal(rights.set_rights({f"r{number}": Role() for number in range(247)}, {}), "governance.role_limit")
+    assert_equal(rights.set_rights({f"r{number}": Role() for number in range(246)}, {}), None)

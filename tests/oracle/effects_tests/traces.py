@@ -190,5 +190,5 @@ def invalid_parameters_are_refused():
         lines[1]["block"]["items"].append(govern("change_parameters", parameters={name: value}))
         assert_equal((name, result_of(lines)[:10]), (name, "unreadable"))
     lines = sample_trace()
-    del lines[0]["genesis"]["parameters"]["backlog"]
+    del lines[0]["genesis"]["parameters"]["approvals"]
     assert_equal(result_of(lines)[:10], "unreadable")

@@ -9,7 +9,7 @@ use cybermesh_executor::genesis::GenesisState;
 use cybermesh_mempool::Rules;
 use cybermesh_proto::TimeUs;
 use cybermesh_proto::consensus::{Validator, ValidatorSet};
-use cybermesh_proto::genesis::{AdministratorSet, Bus, Genesis, Limits, TrustedGenesis};
+use cybermesh_proto::genesis::{AdministratorSet, Genesis, Limits, TopicPartitions, TrustedGenesis};
 use cybermesh_proto::wire::{Fixed, List, Text};
 
 use crate::accounts::{Accounts, NETWORK};
@@ -89,7 +89,6 @@ fn make(Shape { n, spares, anchor_lag, keys }: Shape) -> Setup {
         nonce: Fixed([7; 32]),
         time_us: TimeUs::new(START_US - 1_000_000),
         scheme: scheme.scheme(),
-        bus: Bus::None,
         validators: ValidatorSet::new(validators).expect("a small set"),
         administrators: AdministratorSet {
             threshold: 1,
@@ -103,7 +102,7 @@ fn make(Shape { n, spares, anchor_lag, keys }: Shape) -> Setup {
             anchor_lag,
             registry_lag: 4 * anchor_lag,
         },
-        topics: List::default(),
+        topics: TopicPartitions::all(1),
         registry: List::new(accounts.registry()).expect("the registry fits"),
         principals: List::default(),
         protected: List::default(),

@@ -62,13 +62,14 @@ fn no_service_uses_the_network_of_the_host_or_of_another_service() {
 }
 
 #[test]
-fn the_volume_of_a_node_is_mounted_only_by_that_node_and_by_init() {
+fn the_volume_of_a_node_or_bridge_is_mounted_only_by_that_service_and_by_init() {
     let mut findings = Vec::new();
     for (service, mounts) in lists("volumes").into_iter().filter(|(service, _)| service != "init") {
         for mount in mounts {
             let volume = mount.split(':').next().unwrap();
-            let has_keys = |name: &str| name.starts_with("node-") || name == "cli";
-            if (has_keys(volume) || service.starts_with("node-")) && volume != service {
+            let is_single = |name: &str| name.starts_with("node-") || name.starts_with("bridge-");
+            let has_keys = |name: &str| is_single(name) || name == "cli";
+            if (has_keys(volume) || is_single(&service)) && volume != service {
                 findings.push(format!("{service} mounts {mount}"));
             }
         }

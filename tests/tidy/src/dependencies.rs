@@ -43,7 +43,19 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "cybermesh-client",
         ],
     ),
-    ("cybermesh-ingest", &["cybermesh-proto", "cybermesh-verify", "cybermesh-service"]),
+    // The bridge is a client of its node.
+    (
+        "cybermesh-ingest",
+        &[
+            "cybermesh-proto",
+            "cybermesh-verify",
+            "cybermesh-keys",
+            "cybermesh-executor",
+            "cybermesh-api",
+            "cybermesh-service",
+            "cybermesh-client",
+        ],
+    ),
     ("cybermesh-mapping", &[]),
     // The gateway and the forwarder are clients of the nodes.
     (
@@ -102,7 +114,6 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "cybermesh-api",
             "cybermesh-service",
             "cybermesh-client",
-            "cybermesh-ingest",
             "cybermesh-join",
             "cybermesh-net",
             "cybermesh-engine",

@@ -25,7 +25,14 @@ const RESTRICTIONS: &[Restriction] = &[
     Restriction { library: "libp2p*", crates: &["cybermesh-net"], tests_too: false },
     Restriction {
         library: "tonic*",
-        crates: &["cybermesh-api", "cybermesh-service", "cybermesh-client", "cybermesh-server", "cybermesh"],
+        crates: &[
+            "cybermesh-api",
+            "cybermesh-service",
+            "cybermesh-client",
+            "cybermesh-ingest",
+            "cybermesh-server",
+            "cybermesh",
+        ],
         tests_too: false,
     },
     Restriction {
@@ -34,6 +41,7 @@ const RESTRICTIONS: &[Restriction] = &[
             "cybermesh-service",
             "cybermesh-client",
             "cybermesh-agent",
+            "cybermesh-ingest",
             "cybermesh-gateway",
             "cybermesh-forward",
             "cybermesh-net",
@@ -118,5 +126,15 @@ fn a_pure_crate_links_no_c() {
     assert_no_findings(
         &findings,
         "Pure crates must run in browsers. Move the code that needs C to another crate.",
+    );
+}
+
+#[test]
+fn the_server_cannot_call_the_kafka_client() {
+    let packages = crate::shipped::packages("cybermesh-server", &["normal"]);
+    let clients = packages.into_iter().map(|package| package.name).filter(|name| name.starts_with("rdkafka"));
+    assert_no_findings(
+        &Vec::from_iter(clients),
+        "A broker must not reach a validator. Use Kafka in the bridge.",
     );
 }

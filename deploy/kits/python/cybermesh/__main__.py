@@ -99,7 +99,7 @@ def _verify_records(options) -> int:
     for (topic, partition), count in report.unchecked.items():
         print(f"{topic}/{partition}: its first {count} records are older than every commits record, not checked")
     if report.repeated:
-        print(f"{report.repeated} records are repeats, which a change of the publisher can cause")
+        print(f"{report.repeated} records are repeats, which a takeover by another bridge can cause")
     doubts = ["partly checked"] if report.unchecked else []
     if report.retired is not None:
         doubts.append(f"rests on retired keys of epoch {report.retired}")

@@ -19,13 +19,14 @@ from .schema import HASH, U32, U64, ListOf, Maybe, Record, Text, ascending
 ALL_TENANTS = "*"
 ADMINISTRATOR = "administrator"
 # A role stores the sum of its permissions.
-CHAIN, EVENTS, RULES, SUBMIT, NODE, AUDIT = 1, 2, 4, 8, 16, 32
-ALL_PERMISSIONS = CHAIN + EVENTS + RULES + SUBMIT + NODE + AUDIT
+CHAIN, EVENTS, RULES, SUBMIT, NODE, AUDIT, BRIDGE = 1, 2, 4, 8, 16, 32, 64
+ALL_PERMISSIONS = CHAIN + EVENTS + RULES + SUBMIT + NODE + AUDIT + BRIDGE
 FIRST_ROLES = {
     ADMINISTRATOR: ALL_PERMISSIONS,
     "agent": CHAIN + RULES + SUBMIT,
     "analyst": CHAIN + EVENTS + RULES + SUBMIT,
     "auditor": CHAIN + EVENTS + RULES + NODE + AUDIT,
+    "bridge": CHAIN + BRIDGE,
     "operator": CHAIN + EVENTS + RULES + SUBMIT + NODE,
     "producer": CHAIN + SUBMIT,
     "reader": CHAIN + EVENTS + RULES,

@@ -48,7 +48,6 @@ from .schema import (
     decode_canonical,
 )
 
-BUS_NONE, BUS_KAFKA = 0, 1
 ROLE_PRODUCER, ROLE_SERVICE, ROLE_AGENT = 1, 2, 3
 DEMAND_WHOLE_BUNDLE, DEMAND_ED25519 = 1, 2
 # The reach of a key is the sum of its rights.
@@ -63,7 +62,7 @@ ANCHOR_LAG_MIN, ANCHOR_LAG_MAX, REGISTRY_LAG_MAX = 8, 1024, 16 * 1024
 # The space reserved for the proofs, decision and signatures of a redrive.
 PROOFS_BYTES = 32 * KIB
 
-# The topics of a Kafka bus, in the order of their numbers, with the most partitions each may have.
+# The outbound topics, in the order of their numbers, with the most partitions each may have.
 TOPICS = {
     "control.audit.v1": PARTITIONS_MAX,
     "control.commits.v1": 1,
@@ -182,7 +181,6 @@ class Genesis(Record):
         "nonce": HASH,
         "time_us": NUMBER,
         "scheme": Choice(1, 2),
-        "bus": Choice(BUS_NONE, BUS_KAFKA),
         "validators": ValidatorSet,
         "administrators": AdministratorSet,
         "limits": Limits,
@@ -260,8 +258,7 @@ class Genesis(Record):
 
     def _check_topics(self) -> None:
         found = [one.topic for one in self.topics]
-        wanted = list(TOPICS) if self.bus == BUS_KAFKA else []
-        ensure(found == wanted, "genesis.topics", "the topics do not match the bus")
+        ensure(found == list(TOPICS), "genesis.topics", "the topics are not the nine outbound topics in order")
         valid = all(1 <= one.partitions <= TOPICS[one.topic] for one in self.topics)
         ensure(valid, "genesis.topics", "partitions out of range")
 

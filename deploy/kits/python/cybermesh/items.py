@@ -8,7 +8,7 @@ from .event import SignedEvent
 from .payload import EVENT, EVIDENCE, GOVERNANCE, REDRIVE, Item
 from .peers import Evidence
 from .schema import decode_canonical
-from .statements import RunReport
+from .statements import LogReport
 from .transactions import SignedGovernance, SignedRedrive
 
 
@@ -23,5 +23,5 @@ def identity(item: Item) -> bytes:
         return SignedRedrive(data).id()
     if kind == EVIDENCE:
         return decode_canonical(Evidence, data).identity()
-    statement, author, _ = RunReport.to_cbor(decode_canonical(RunReport, data))
-    return hashes.tagged(hashes.RUN_REPORT_ID, cbor.encode([statement, author]))
+    statement, author, _ = LogReport.to_cbor(decode_canonical(LogReport, data))
+    return hashes.tagged(hashes.LOG_REPORT_ID, cbor.encode([statement, author]))

@@ -22,8 +22,11 @@ from .seqs import Seqs
 # The timeout of broker requests.
 WAIT_S = 30
 TAIL_RECORDS = 1000
-# A commits record precedes the other records of its height. 5 s cover a change of the publisher between them.
+# A commits record precedes the other records of its height. 5 s cover a takeover by another bridge between them.
 LATE_S = 5
+# A lying bridge can write a record just before its commits record. The other bridges may accept that copy and write no
+# other, so a consumer waits this long for a proof.
+PROOF_WAIT_S = 1
 
 
 def highest_of_cluster(kid: bytes, stream: int) -> int:
@@ -199,6 +202,8 @@ def follow_records(settings: dict, records: RecordVerifier, tail: int | None = N
     parts = {partition_id: client.TopicPartition(*partition_id) for partition_id in records.streams}
     # `reached` is each partition's read position. `proofs` has the offsets below which awaited proofs must be.
     reached, proofs = dict.fromkeys(parts, 0), None
+    # The time at which the buffered records were marked, until `proofs` is read for them.
+    marked = None
     paused, found, gaps = set(), [], _Gaps(records)
     # The first pass reads the existing records. Each later pass reads the records announced in the previous pass.
     passes, announced = 0, {}
@@ -236,8 +241,10 @@ def follow_records(settings: dict, records: RecordVerifier, tail: int | None = N
                 # too.
                 proofs = proofs if records.has_capacity(COMMITS) else None
             found += gaps.poll()
-            if proofs is None and records.mark_pending():
-                proofs = ends((COMMITS, EPOCHS))
+            if proofs is None and marked is None and records.mark_pending():
+                marked = time.monotonic()
+            if marked is not None and time.monotonic() - marked >= PROOF_WAIT_S:
+                marked, proofs = None, ends((COMMITS, EPOCHS))
             full = {partition_id for partition_id in parts if not records.has_capacity(partition_id)}
             reader.pause([parts[partition_id] for partition_id in full - paused])
             reader.resume([parts[partition_id] for partition_id in paused - full])

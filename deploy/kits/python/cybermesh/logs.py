@@ -17,8 +17,6 @@ ENTRY = Tagged(
         5: Row(NAME, HASH, NUMBER),  # validator quarantine
         6: Row(HASH, HASH, U8),  # verdict
         7: HASH,  # executor fault
-        8: Row(NUMBER, NAME),  # publisher's term
-        9: Row(NAME, U32, NUMBER),  # source gap
         10: Row(NAME, NUMBER, HASH),  # node log
         11: Row(NUMBER, ListOf(NAME, 8)),  # rules left out
         12: Row(SCOPE, REACHABILITY, REACHABILITY),  # agent

@@ -58,8 +58,6 @@ OUTCOMES = {
     72: "evidence.epoch",
     80: "report.applied",
     81: "report.stale",
-    82: "report.ahead",
-    83: "report.no_bus",
     90: "authn.deny.revoked",
     91: "authn.deny.demand_raised",
     92: "authz.deny.type",

@@ -7,7 +7,8 @@
 whose proof has not arrived is buffered, together with the later records of its partition.
 
 A buffered record is refused as `record.unproven` only after `mark_pending` and `expire_marked`. Between these calls
-the caller reads commits and epochs to their ends. The caller should pause a partition while `has_capacity` is false.
+the caller waits for late proofs, and then reads commits and epochs to their ends. The caller should pause a partition
+while `has_capacity` is false.
 
 The refusal codes are `record.*`, `wire.*`, `proof.*`, `epoch_change.*`, `certificate.*` and `receipt.*`.
 """
@@ -114,7 +115,6 @@ class RecordVerifier:
         trusted = open_genesis(genesis, chain)
         self.chain, self.known = chain, KnownEpochs(trusted, [], None)
         self.topics = [(one.topic, one.partitions) for one in trusted.topics]
-        ensure(bool(self.topics), "record.partition", "a chain without a bus has no records")
         named = {COMMITS[0], EPOCHS[0], *(topics or [topic for topic, _ in self.topics])}
         partition_ids = [
             (topic, number) for topic, count in self.topics if topic in named for number in range(count)

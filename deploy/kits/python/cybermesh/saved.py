@@ -132,7 +132,7 @@ class _SavedCheck:
             return
         proof = _decoded(partition_id, value)
         if self.part and partition_id == COMMITS and proof and self.first_commit:
-            # A new publisher may repeat commits records from before the beginning of the export.
+            # A bridge that takes over may repeat commits records from before the beginning of the export.
             if self.records.by_partition(proof.heads).get(COMMITS, 0) < self.first_commit.number:
                 self.unchecked[partition_id] += 1
                 return

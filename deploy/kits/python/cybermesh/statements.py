@@ -6,9 +6,8 @@ statement type that allows equivocation defines its slot and the content that mu
 
 from . import hashes
 from .keys import SCHEME_BYTES
-from .limits import KIB, PARTITIONS_MAX, REPORT_ENDS_MAX, TOPICS_MAX
 from .refusal import ensure
-from .schema import HASH, INDEX, NUMBER, U16, U32, Blob, ListOf, Maybe, Record, Row, ascending
+from .schema import HASH, INDEX, NUMBER, Blob, Record, Row
 
 # A validator's signature is Ed25519, followed by ML-DSA-65 on a hybrid chain.
 SIGNATURE = Blob(max(SCHEME_BYTES.values()))
@@ -135,36 +134,12 @@ class RecoveryReportStatement(Statement):
     }
 
 
-class RunEnd(Record):
-    """The position up to which a validator has verified one partition without a gap."""
+class LogReportStatement(Statement):
+    """A validator's report of the size and the root of its own audit log."""
 
-    FIELDS = {"topic": U16, "partition": U32, "seq": NUMBER}
-
-
-class RunReportStatement(Statement):
-    """A validator's report of positions, strictly ascending by topic and partition.
-
-    A log report has no positions, and states the size and the root of its author's own audit log.
-    """
-
-    NAME, SIGNED_NAME = "run report statement", "run report"
-    BYTES_MAX = 32 * KIB
-    DOMAIN = hashes.RUN_REPORT
-    FIELDS = {
-        "chain": HASH,
-        "epoch": NUMBER,
-        "report_seq": NUMBER,
-        "term": NUMBER,
-        "ends": ListOf(RunEnd, REPORT_ENDS_MAX),
-        "audit_log": Maybe(Row(NUMBER, HASH)),
-    }
-
-    def check_shape(self) -> None:
-        ensure(self.audit_log is None or not self.ends, "report.ends", "a log report has run ends")
-        partitions = [(end.topic, end.partition) for end in self.ends]
-        ensure(ascending(partitions), "report.ends", "run ends are not strictly ascending")
-        known = all(topic < TOPICS_MAX and partition < PARTITIONS_MAX for topic, partition in partitions)
-        ensure(known, "report.ends", "no such topic or partition")
+    NAME, SIGNED_NAME = "log report statement", "log report"
+    DOMAIN = hashes.LOG_REPORT
+    FIELDS = {"chain": HASH, "epoch": NUMBER, "report_seq": NUMBER, "audit_log": Row(NUMBER, HASH)}
 
 
 class Signed(Record):
@@ -196,7 +171,7 @@ Heartbeat = _signed(HeartbeatStatement)
 SignedBatchHeader = _signed(BatchHeader)
 Attestation = _signed(AttestationStatement)
 SignedRecoveryReport = _signed(RecoveryReportStatement)
-RunReport = _signed(RunReportStatement)
+LogReport = _signed(LogReportStatement)
 
 STATEMENTS = (
     ProposalStatement,
@@ -206,7 +181,7 @@ STATEMENTS = (
     BatchHeader,
     AttestationStatement,
     RecoveryReportStatement,
-    RunReportStatement,
+    LogReportStatement,
 )
 SIGNED = (
     SignedProposal,
@@ -216,5 +191,5 @@ SIGNED = (
     SignedBatchHeader,
     Attestation,
     SignedRecoveryReport,
-    RunReport,
+    LogReport,
 )

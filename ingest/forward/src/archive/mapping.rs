@@ -11,7 +11,7 @@ use cybermesh_executor::chain::Topic;
 use cybermesh_executor::outbound;
 use cybermesh_executor::rows::keys;
 use cybermesh_executor::subject::Subject;
-use cybermesh_proto::consensus::{Decision, Evidence, Item, RunReport, ValidatorSet};
+use cybermesh_proto::consensus::{Decision, Evidence, Item, LogReport, ValidatorSet};
 use cybermesh_proto::event::SignedEvent;
 use cybermesh_proto::message::SignedRedrive;
 use cybermesh_proto::message::pb::control::v1::{AgentRecord, EvidenceRecord, Leaf, PolicyRule, Reputation};
@@ -109,7 +109,7 @@ fn transaction(decision: &Decision, validators: &ValidatorSet, leaf: &TxLeaf) ->
             }
         }
         Item::Report(_) => {
-            if let Ok(report) = decode_canonical::<RunReport>(item) {
+            if let Ok(report) = decode_canonical::<LogReport>(item) {
                 parts = Some((encode_canonical(&report.statement), report.signature.0.as_slice().to_vec()));
                 // An index identifies a validator only within its epoch.
                 if report.statement.epoch == decision.epoch {

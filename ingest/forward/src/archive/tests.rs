@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime};
 use cybermesh_client::{Contents, ProvenHeight};
 use cybermesh_effects::agents::{kid, signed_by};
 use cybermesh_effects::items::{event, governance, id, signed, with_payload, with_rule_request};
-use cybermesh_effects::system_items::{parameters, report, two_votes};
+use cybermesh_effects::system_items::{log_report, parameters, two_votes};
 use cybermesh_effects::{Account, BEGIN_MS, Setup, TestChain};
 use cybermesh_executor::applied::OutboundBody;
 use cybermesh_executor::outbound::{leaf_of_item, name};
@@ -129,7 +129,7 @@ fn evidence_and_reports_name_their_parties() {
     let mut chain = new_chain();
     let mut capture = event(&producer(), 0, 1, NOW_MS, "ip", "10.0.0.5");
     capture.r#type = "Evidence.Captured.v1".into();
-    let items = vec![two_votes(&chain, 2, 0, 7), signed(&producer(), &capture), report(&chain, 3, 1, &[])];
+    let items = vec![two_votes(&chain, 2, 0, 7), signed(&producer(), &capture), log_report(&chain, 3, 1, 1)];
     let rows = rows_of(&decide(&mut chain, items));
 
     assert_eq!(rows.transactions[2].producer_id, Some(validator("node-4").ed25519.to_string()));

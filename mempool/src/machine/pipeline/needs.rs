@@ -10,7 +10,7 @@ use cybermesh_proto::planted::{Fault, planted};
 use cybermesh_proto::{BatchId, BlockId, TimeUs};
 
 use super::{Need, Pending, Stage};
-use crate::block::{Availability, BlockParams, PayloadPolicy};
+use crate::block::{Availability, BlockParams};
 use crate::machine::BatchMachine;
 use crate::machine::io::{BlockSummary, Effect, Source};
 use crate::own::later;
@@ -38,19 +38,9 @@ impl BatchMachine {
     pub(in crate::machine) fn validate_block(&mut self, block: Arc<Block>, peer: Option<Peer>) {
         let header = &block.header;
         let id = header.id();
-        let anchor = header.anchor_height;
-        let params = BlockParams {
-            epoch: header.epoch,
-            height: header.height,
-            anchor,
-            policy: self.voter_policy(anchor),
-        };
-        // Consensus accepts an anchor before its result is on disk. Near the limit, the vote waits for the backlog
-        // at the anchor, or a leader could evade the limit by always naming the newest anchor.
-        let awaits_anchor =
-            anchor > self.pool.applied_height() && self.backlog.leader_policy() == PayloadPolicy::SystemOnly;
+        let params = BlockParams { epoch: header.epoch, height: header.height, anchor: header.anchor_height };
         match self.pool.validate(id, &params, &block.batches) {
-            Availability::Available if awaits_anchor || !self.pool.has_space_for(&block.batches) => {
+            Availability::Available if !self.pool.has_space_for(&block.batches) => {
                 self.withheld.insert(id, block);
             }
             // R2: the vote waits for the disk. The block is validated again after this write.

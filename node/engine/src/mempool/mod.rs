@@ -15,8 +15,8 @@ use cybermesh_executor::rows::keys;
 use cybermesh_executor::view::View as _;
 use cybermesh_keys::sign_statement;
 use cybermesh_mempool::{
-    Admission, Backlog, BatchDraft, BatchMachine, BlockSummary, DroppedItem, Effect, Input, ItemOutcome,
-    PoolSettings, Rechecked, Source, Start,
+    Admission, BatchDraft, BatchMachine, BlockSummary, DroppedItem, Effect, Input, ItemOutcome, PoolSettings,
+    Rechecked, Source, Start,
 };
 use cybermesh_proto::consensus::{Batch, BatchHeader, Block, Evidence, ItemKind, Signed, SyncRequest};
 use cybermesh_proto::network::Destination;
@@ -26,7 +26,6 @@ use cybermesh_proto::{BatchId, BatchSeq, Code, Height, ItemId};
 use cybermesh_state::{StateError, is_final};
 
 use crate::admission::refuse;
-use crate::backlog::{backlog, backlogs};
 use crate::clock;
 use crate::committees::validator_index;
 use crate::finality::{Finality, seconds_between};
@@ -49,8 +48,6 @@ pub(crate) struct MempoolTask {
     handle: EngineHandle,
     /// The submitters of the items that the machine is admitting.
     submitters: Vec<AdmissionReply>,
-    /// Whether the pool contained items at the last update of the metrics.
-    has_items: bool,
     /// The last value of `Input::Unsettled` that consensus received.
     unsettled: bool,
     finality: Finality,
@@ -61,8 +58,7 @@ impl MempoolTask {
     pub(crate) fn new(shared: Arc<Shared>, handle: EngineHandle) -> Self {
         let (machine, effects) = BatchMachine::start(recover(&shared));
         let (submitters, finality) = (Vec::new(), Finality::default());
-        let mut task =
-            Self { shared, machine, handle, submitters, has_items: false, unsettled: false, finality };
+        let mut task = Self { shared, machine, handle, submitters, unsettled: false, finality };
         task.perform_all(effects);
         task
     }
@@ -94,7 +90,6 @@ impl MempoolTask {
                 next_metrics = Instant::now() + METRICS_INTERVAL;
                 self.update_metrics();
             }
-            self.report_unsettled();
         }
     }
 
@@ -144,7 +139,7 @@ impl MempoolTask {
             |item: &DecidedItem| item.search_keys.as_ref().and_then(|_| self.machine.admitted_at(item.id));
         timed.admitted = items.iter().map(admitted_at).collect();
         self.finality.on_applied(block.header.height, timed.admitted.iter().flatten().copied());
-        let summary = BlockSummary::new(block, backlog(&self.shared, block.header.height));
+        let summary = BlockSummary::new(block);
         self.step(Input::Applied(summary, items.iter().filter_map(outcome).collect()));
         // This thread also answers the submitters, so no outcome overtakes the admission of its item.
         if self.handle.outcomes.receiver_count() > 0 {
@@ -304,16 +299,6 @@ impl MempoolTask {
         state.first(&from, &below).is_ok_and(|row| row.is_some())
     }
 
-    /// Tells consensus whether items or records are still in flight, so that it keeps up the fast pace of blocks.
-    fn report_unsettled(&mut self) {
-        let unsettled =
-            self.has_items || self.machine.backlog() != Backlog::Empty || self.handle.bus_feed.has_pending();
-        if unsettled != self.unsettled {
-            self.unsettled = unsettled;
-            self.shared.consensus.send(ConsensusInput::Unsettled(unsettled).into());
-        }
-    }
-
     fn update_metrics(&mut self) {
         let shared = &self.shared;
         let depths = [
@@ -342,7 +327,11 @@ impl MempoolTask {
         for (label, value) in contents {
             shared.metrics.pool.with_label_values(&[label]).set(i64::try_from(value).unwrap_or(i64::MAX));
         }
-        self.has_items = items > 0;
+        // Consensus keeps up the fast pace of blocks while items are in flight.
+        if self.unsettled != (items > 0) {
+            self.unsettled = items > 0;
+            shared.consensus.send(ConsensusInput::Unsettled(self.unsettled).into());
+        }
         shared.status.send_if_modified(|status| {
             status.waiting = items;
             false
@@ -394,16 +383,12 @@ fn oldest_recent(shared: &Shared, applied: Height) -> Height {
 
 /// Returns the blocks from [`oldest_recent`] on.
 fn recent_blocks(shared: &Shared, applied: Height) -> Vec<BlockSummary> {
-    let oldest_anchor =
-        Height::new(applied.get().saturating_sub(2 * u64::from(shared.chain.limits.registry_lag)));
     let first = oldest_recent(shared, applied);
-    let backlogs = backlogs(shared, oldest_anchor.max(first), applied);
     let summary = |height| {
         let decision = shared.or_halt(shared.state.decision(height)).flatten();
         let epoch = decision.as_ref().map(|decision| decision.epoch).unwrap_or_default();
         let batches = decision.and_then(|_| shared.or_halt(shared.state.batches(height))).unwrap_or_default();
-        let backlog = backlogs.get(&height).copied().unwrap_or(Backlog::Empty);
-        BlockSummary { epoch, height, batches, backlog }
+        BlockSummary { epoch, height, batches }
     };
     (first.get()..=applied.get()).map(Height::new).map(summary).collect()
 }

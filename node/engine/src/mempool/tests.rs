@@ -126,12 +126,3 @@ fn batch_is_served_while_it_waits_for_the_disk() {
     crate::serve::batch(&node.shared, cybermesh_proto::network::Peer(2), id);
     assert_eq!(node.network.sent.lock().unwrap().last(), Some(&Kind::Batch));
 }
-
-#[test]
-fn unpublished_record_counts_as_backlog() {
-    let mut node = TestNode::new();
-    // The first block begins a publisher's term, which yields a record.
-    node.apply_first(&Arc::default());
-    let backlogs = [0, 1, 2].map(|height| backlog(&node.shared, Height::new(height)));
-    assert_eq!(backlogs, [Backlog::Empty, Backlog::Normal, Backlog::Empty]);
-}

@@ -150,8 +150,6 @@ impl Cluster {
         let producer = NamedSigner::new("detector", &[Algorithm::Ed25519, Algorithm::MlDsa44]);
         let mut genesis = cluster::genesis(&members[..n], Scheme::Hybrid, &[(producer.bundle(), "detector")]);
         genesis.time_us = now();
-        genesis.bus = cybermesh_proto::genesis::Bus::None;
-        genesis.topics = Default::default();
         let genesis = Arc::new(TrustedGenesis::from_local(genesis, &Fast).unwrap());
         let keys = members.iter().map(|member| member.entry.libp2p).collect();
         let all = n + spare;
@@ -250,6 +248,7 @@ impl Cluster {
             },
             record: RecordFile::open(&open("safety"), &owner).unwrap(),
             retention: self.retention,
+            has_bridge: false,
             lost_store: self.is_recovering(index),
             on_recovered: Box::new(move || {
                 lost.store(false, Ordering::Release);

@@ -271,7 +271,7 @@ impl LoadState {
                 }
                 None
             }
-            Err(refusal) => Some(refused(number, refusal)),
+            Err(refusal) => Some(status::refused(number, refusal)),
         }
     }
 
@@ -285,7 +285,7 @@ impl LoadState {
         for Dropped { id, reason } in
             std::iter::once(first).chain(std::iter::from_fn(|| dropped_rx.try_recv().ok()))
         {
-            ours.extend(self.take(id).map(|number| refused(number, reason.clone())));
+            ours.extend(self.take(id).map(|number| status::refused(number, reason.clone())));
         }
         ours
     }
@@ -346,11 +346,6 @@ fn refusals(refused: Vec<pb::Refused>) -> Option<pb::LoadReply> {
         return None;
     }
     Some(pb::LoadReply { refused, ..pb::LoadReply::default() })
-}
-
-fn refused(number: u64, Refusal { code, note, retry_after_ms }: Refusal) -> pb::Refused {
-    let retry_after_ms = retry_after_ms.unwrap_or(0);
-    pb::Refused { number, code: code.number().into(), note: note.into_owned(), retry_after_ms }
 }
 
 impl CertifiedView {

@@ -19,7 +19,7 @@ use super::agents::Framed;
 use super::budget::{Account, Charge};
 
 /// A gRPC request may contain 4 MiB of events plus 64 KiB of framing.
-pub(super) const REQUEST_BYTES_MAX: usize = 4 * 1024 * 1024 + 64 * 1024;
+pub(crate) const REQUEST_BYTES_MAX: usize = 4 * 1024 * 1024 + 64 * 1024;
 /// Each gRPC call is charged 32 KiB for its headers, its tasks and the codec's initial buffers.
 const CALL_BYTES: usize = 32 * 1024;
 /// Each response frame is charged 512 extra bytes for its entry in the connection's queue.

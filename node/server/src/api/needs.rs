@@ -19,6 +19,8 @@ const ANALYSIS: Needs = &[(Permission::Events, Label::Common), (Permission::Rule
 const SUBMIT: Needs = &[(Permission::Submit, Label::Common)];
 const NODE: Needs = &[(Permission::Node, Label::Common)];
 const AUDIT: Needs = &[(Permission::Audit, Label::Mixed)];
+/// A bridge reads every record, and submits the events of every tenant.
+const BRIDGE: Needs = &[(Permission::Bridge, Label::Everything)];
 /// A snapshot leaves no row out and a whole height no record, so both need every permission that any part needs.
 pub(super) const SNAPSHOT: Needs = &[
     (Permission::Audit, Label::Everything),
@@ -30,6 +32,8 @@ pub(super) const SNAPSHOT: Needs = &[
 
 /// The path of every method of the `Node` service begins with this text.
 const NODE_SERVICE: &str = "/cybermesh.api.v1.Node/";
+/// All methods of the `Bridge` service have the same needs, and one name in the audit log.
+pub(super) const BRIDGE_SERVICE: &str = "/cybermesh.api.v1.Bridge/";
 
 const METHODS: &[(&str, Needs)] = &[
     ("Status", CHAIN),
@@ -118,6 +122,7 @@ const ROUTES: &[(&str, Needs)] = &[
 pub(super) fn of_method(path: &str) -> Option<(&'static str, Needs)> {
     match path.strip_prefix(NODE_SERVICE) {
         Some(name) => find(METHODS, name),
+        None if path.starts_with(BRIDGE_SERVICE) => Some(("Bridge", BRIDGE)),
         None => find(OTHER_METHODS, path),
     }
 }

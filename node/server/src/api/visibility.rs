@@ -201,11 +201,9 @@ impl Audience {
             | Space::Seen
             | Space::Heads
             | Space::Logs
-            | Space::Recent
-            | Space::Publisher
-            | Space::Confirmed => CHAIN,
+            | Space::Recent => CHAIN,
             Space::Tenants => Self::fixed(&[Permission::Chain, Permission::Rules], Label::Common),
-            Space::Offenses | Space::Reported | Space::Runs => NODE,
+            Space::Offenses | Space::Reported => NODE,
             Space::Roles | Space::Principals | Space::RightsRevision => AUDIT,
             Space::Due | Space::AgentDue | Space::AgentClock | Space::Review => {
                 Self::fixed(&[Permission::Rules], Label::Mixed)

@@ -4,12 +4,11 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use cybermesh_engine::{EngineHandle, NodeState};
-use cybermesh_executor::publisher::LOG_REPORT_INTERVAL_MIN_MS;
+use cybermesh_executor::log_report::LOG_REPORT_INTERVAL_MIN_MS;
 use cybermesh_executor::rows::{EpochRow, Reported, Space, keys, read};
 use cybermesh_keys::{KeySet, Signer as _};
-use cybermesh_proto::consensus::{LogState, RunReportStatement};
+use cybermesh_proto::consensus::{LogReportStatement, LogState};
 use cybermesh_proto::keys::Algorithm;
-use cybermesh_proto::wire::List;
 use cybermesh_proto::{Count, Height, ValidatorIndex};
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
@@ -116,7 +115,7 @@ impl Reporter {
         &self,
         view: &CertifiedView,
         log: LogState,
-    ) -> Result<Option<(RunReportStatement, ValidatorIndex)>, ReadError> {
+    ) -> Result<Option<(LogReportStatement, ValidatorIndex)>, ReadError> {
         let Some(decision) = self.engine.state.decision(view.certified.height)? else { return Ok(None) };
         let state = self.engine.state.at(decision.height)?;
         let Some(EpochRow { set, .. }) = read::<EpochRow>(&state, &keys::epoch(decision.epoch))? else {
@@ -127,16 +126,14 @@ impl Reporter {
         let Some(author) = position.and_then(ValidatorIndex::new) else { return Ok(None) };
         let key = keys::by_validator(Space::Reported, set.get(author)?);
         let last = read::<Reported>(&state, &key)?.unwrap_or_default();
-        if decision.time_us.get() / 1000 < last.log_at_ms.saturating_add(LOG_REPORT_INTERVAL_MIN_MS) {
+        if decision.time_us.get() / 1000 < last.at_ms.saturating_add(LOG_REPORT_INTERVAL_MIN_MS) {
             return Ok(None);
         }
-        let statement = RunReportStatement {
+        let statement = LogReportStatement {
             chain: self.engine.genesis.chain(),
             epoch: decision.epoch,
-            report_seq: next_seq(last.log_seq),
-            term: Count::ZERO,
-            ends: List::default(),
-            audit_log: Some(log),
+            report_seq: next_seq(last.seq),
+            audit_log: log,
         };
         Ok(Some((statement, author)))
     }

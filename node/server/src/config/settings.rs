@@ -139,9 +139,10 @@ settings! {
         /// The requests per second that each principal but `local` may send to this node.
         requests_per_second: Bounded<1, 1_000_000> = "1000";
     }
-    /// Apache Kafka, on chains whose genesis names it as their bus.
+    /// The bridge, which connects the node with Apache Kafka. Without `brokers` and `bridge_apart`, the node has none.
     kafka: Kafka {
         /// The bootstrap brokers. One broker is enough to discover the others.
+        /// With brokers, the node runs its bridge as a confined child process.
         brokers: Vec<Host> = "";
         /// Additional librdkafka properties, such as `security.protocol`, `sasl.username` and
         /// `ssl.ca.location`.
@@ -152,8 +153,13 @@ settings! {
         key_password_file: Option<PathBuf> = "";
         /// Other secret librdkafka properties. Each property maps to a file whose first line is the value.
         secret_files: Pairs = "";
-        /// Gives up the unpublished records up to this height. Set it only as the runbook of `RecordsMissing` says.
-        skip_to_height: Bounded<0, { 1 << 53 }> = "0";
+        /// The limit of the child's address space, in MiB. The child reserves about 20 MiB for each broker of the cluster.
+        memory_mib: Bounded<512, 1_048_576> = "2048";
+        /// Run the child also on a system without Landlock or seccomp. A broker that takes over the child can then
+        /// read the node's keys.
+        allow_unconfined: bool = "false";
+        /// The principal of this node's `cybermesh bridge`, such as `cert:bridge-1`, if the bridge runs apart.
+        bridge_apart: Option<String> = "";
     }
     /// The port for metrics and health probes. The port has no access control, so only the operator's
     /// machines should reach it.
@@ -219,8 +225,7 @@ settings! {
         timeout_max_ms: Bounded<1_000, 600_000> = "20000";
         /// The delay after which an idle leader proposes an empty block, in ms.
         idle_block_ms: Bounded<10, 60_000> = "10000";
-        /// The delay of empty blocks while submitted items are not yet decided, certified and published, in
-        /// ms.
+        /// The delay of empty blocks while submitted items are not yet decided and certified, in ms.
         settling_block_ms: Bounded<10, 60_000> = "1000";
         /// The interval at which timeouts and attestations are resent, in ms.
         resend_ms: Bounded<10, 60_000> = "250";
@@ -242,6 +247,11 @@ impl Config {
     #[must_use]
     pub fn text(&self, key: &Key) -> String {
         self.values.text(key.name).unwrap_or(key.default).to_owned()
+    }
+
+    /// Returns the text of `log.level`, for a child process. An empty text stands for the default.
+    pub(crate) fn log_level(&self) -> String {
+        self.values.text("log.level").unwrap_or_default().to_owned()
     }
 }
 
@@ -269,6 +279,14 @@ impl Access {
             requests_per_second: rate.unwrap_or(NonZeroU32::MIN),
             ..AccessSettings::default()
         }
+    }
+}
+
+impl Kafka {
+    /// Returns whether the node has a bridge, as its child or apart.
+    #[must_use]
+    pub const fn has_bridge(&self) -> bool {
+        self.bridge_apart.is_some() || !self.brokers.is_empty()
     }
 }
 

@@ -1,4 +1,4 @@
-//! The node's view of Kafka. The tasks of the bus write it, and `/v1/kafka` shows it.
+//! The node's view of Kafka. The reports of its bridge fill it, and `/v1/kafka` shows it.
 
 use std::collections::BTreeMap;
 
@@ -20,15 +20,25 @@ pub(crate) struct PartitionLag {
 /// The node's view of Kafka.
 #[derive(Serialize, ToSchema)]
 pub(crate) struct Kafka {
-    /// Whether the chain has a bus.
+    /// Whether the node has a bridge.
     enabled: bool,
-    /// The validator whose turn it is to publish.
-    publisher: Option<String>,
+    /// Whether the bridge reports, or null without a bridge.
+    bridge: Option<Liveness>,
+    /// Whether this node's bridge writes the records.
+    leads: bool,
     inbound: Vec<PartitionLag>,
     outbound: Vec<PartitionLag>,
     dead_letters: Vec<DeadLetters>,
     /// Whether the node has read the dead-letter topics to their ends.
     dead_letters_complete: bool,
+}
+
+/// The state of a bridge.
+#[derive(Serialize, ToSchema)]
+#[serde(rename_all = "lowercase")]
+enum Liveness {
+    Up,
+    Down,
 }
 
 /// The dead letters with one code, and the command that retries them.
@@ -51,12 +61,6 @@ pub(crate) struct DeadLetterCount {
 }
 
 impl DeadLetterCount {
-    pub(crate) fn include(&mut self, other: Self) {
-        self.count = self.count.saturating_add(other.count);
-        self.can_retry |= other.can_retry;
-        self.needs_key |= other.needs_key;
-    }
-
     fn command(self, code: Code) -> Option<String> {
         let key = if self.needs_key { " --key SERVICE_KEY_FILE" } else { "" };
         self.can_retry.then(|| format!("cybermesh dlq retry --all --code {}{key}", code.name()))
@@ -68,9 +72,11 @@ impl DeadLetterCount {
 pub(crate) struct KafkaStatus {
     pub(crate) enabled: bool,
     pub(crate) is_embedded: bool,
-    /// Whether the brokers have answered the last request for the ends of the dead-letter topics.
+    /// Whether the bridge reports.
+    pub(crate) is_up: bool,
+    /// Whether the bridge reports that the brokers answer.
     pub(crate) is_reachable: bool,
-    pub(crate) publisher: Option<String>,
+    pub(crate) leads: bool,
     pub(crate) inbound: Vec<PartitionLag>,
     pub(crate) outbound: Vec<PartitionLag>,
     /// A code is a key only if this program knows it, so the writer of a dead letter cannot choose a command.
@@ -80,7 +86,7 @@ pub(crate) struct KafkaStatus {
 }
 
 impl KafkaStatus {
-    /// Returns the number of decided records that are not confirmed on Kafka.
+    /// Returns the number of decided records that the bridge has not seen on Kafka.
     pub(super) fn lag(&self) -> Option<u64> {
         self.outbound.iter().filter_map(|partition| partition.lag).reduce(u64::saturating_add)
     }
@@ -88,6 +94,10 @@ impl KafkaStatus {
     pub(super) fn check(&self) -> Option<Check> {
         if !self.enabled {
             return None;
+        }
+        if !self.is_up {
+            let remedy = "read the log lines of the bridge; see docs/operating/runbooks.md#bridgedown";
+            return Some(Check::warning("bus", "the bridge is down", remedy, DOCTOR));
         }
         if self.is_reachable {
             return Some(checks::broker(self.is_embedded));
@@ -111,7 +121,8 @@ impl KafkaStatus {
         });
         Kafka {
             enabled: self.enabled,
-            publisher: self.publisher.clone(),
+            bridge: self.enabled.then_some(if self.is_up { Liveness::Up } else { Liveness::Down }),
+            leads: self.leads,
             inbound,
             outbound: self.outbound.clone(),
             dead_letters: dead_letters.collect(),

@@ -3,7 +3,7 @@
 //! ```text
 //! metrics ─▶ sampler ─▶ Tracker: alerts, history ─┐
 //! disk    ─▶ sampler ─▶ checks ───────────────────┼▶ Monitor ─▶ HTTP port, admin port ─▶ cybermesh doctor
-//! Kafka   ─▶ bus     ─▶ KafkaStatus ──────────────┘
+//! bridge  ─▶ reports ─▶ KafkaStatus ──────────────┘
 //! ```
 //!
 //! **Guarantees.** A request reads only memory, so a halted node and a node with a slow disk or broker still

@@ -7,6 +7,7 @@ use prometheus::proto::{MetricFamily, MetricType};
 pub(super) const HEIGHT: &str = "cybermesh_engine_certified_height";
 pub(super) const EVENTS: &str = "cybermesh_engine_events_total";
 pub(super) const FINALITY: &str = "cybermesh_engine_finality_seconds";
+pub(super) const OLDEST_WAITING: &str = "cybermesh_engine_oldest_waiting_seconds";
 pub(super) const DISK_FREE: &str = "cybermesh_disk_free_bytes";
 pub(super) const EVENTS_KEPT: &str = r#"cybermesh_storage_kept_seconds{window="events"}"#;
 pub(super) const SILENT_AGENTS: &str = "cybermesh_agents_silent";
@@ -32,7 +33,7 @@ pub(super) struct Sample {
     pub(super) values: BTreeMap<String, f64>,
     /// The upper bound and the cumulative count of each bucket, by histogram. The last bound is infinite.
     pub(super) histograms: BTreeMap<String, Vec<(f64, u64)>>,
-    /// The decided records that the chain has not confirmed on Kafka.
+    /// The decided records that the bridge has not seen on Kafka.
     pub(super) kafka_lag: Option<u64>,
 }
 

@@ -7,10 +7,9 @@ use utoipa::ToSchema;
 
 use super::alerts::Alerts;
 use super::checks::Check;
-use super::sample::{DAY_MS, EVENTS, FINALITY, HEIGHT, MINUTE_MS, Sample, Samples};
+use super::sample::{DAY_MS, EVENTS, FINALITY, HEIGHT, MINUTE_MS, OLDEST_WAITING, Sample, Samples};
 
 const WAITING: &str = r#"cybermesh_engine_pool{what="items"}"#;
-const OLDEST_WAITING: &str = "cybermesh_engine_oldest_waiting_seconds";
 /// The current rate of events covers 10 s, which is several blocks.
 const RATE_MS: u64 = 10_000;
 

@@ -15,12 +15,11 @@
 
 use std::path::{Path, PathBuf};
 
-use cybermesh_executor::chain::TOPICS;
 use cybermesh_keys::{Fast, KeyRole, KeySet, Signer as _};
 use cybermesh_proto::access::{ADMINISTRATOR, FirstPrincipal, Grant};
 use cybermesh_proto::consensus::ValidatorSet;
 use cybermesh_proto::genesis::{
-    AdministratorSet, Bus, Genesis, Limits, Protected, RegisteredKey, Role, TopicPartitions, TrustedGenesis,
+    AdministratorSet, Genesis, Limits, Protected, RegisteredKey, Role, TopicPartitions, TrustedGenesis,
 };
 use cybermesh_proto::keys::Algorithm;
 use cybermesh_proto::limits::{BATCH_BYTES_MAX, BLOCK_BYTES_MAX, EVENT_BYTES_MAX};
@@ -83,7 +82,11 @@ pub fn write_cluster(folder: &Path, plan: &ClusterPlan) -> Result<Cluster, Setup
         settings.push(("access.local_role".to_owned(), ADMINISTRATOR.to_owned()));
     }
     settings.extend_from_slice(&plan.settings);
-    for node in &plan.nodes {
+    for (index, node) in plan.nodes.iter().enumerate() {
+        let mut settings = settings.clone();
+        if let Some(bridge) = plan.bridges.get(index) {
+            settings.push(("kafka.bridge_apart".to_owned(), format!("cert:{bridge}")));
+        }
         let home_plan =
             HomePlan { genesis: &bytes, chain: genesis.chain(), node, peers: &peers, settings: &settings };
         write_home(&home(node), &home_plan, &plan.protection)?;
@@ -97,7 +100,7 @@ pub fn write_cluster(folder: &Path, plan: &ClusterPlan) -> Result<Cluster, Setup
     Ok(Cluster { genesis, nodes, administrators, producers, client })
 }
 
-/// Issues certificates for the nodes that serve remote clients, and one client certificate.
+/// Issues certificates for the nodes that serve remote clients, for the bridges, and for one client.
 fn certify(folder: &Path, plan: &ClusterPlan) -> Result<Option<PathBuf>, SetupError> {
     let serving: Vec<_> = plan.nodes.iter().filter(|node| node.serves_others()).collect();
     if serving.is_empty() {
@@ -106,6 +109,9 @@ fn certify(folder: &Path, plan: &ClusterPlan) -> Result<Option<PathBuf>, SetupEr
     let authority = Authority::make(&folder.join(AUTHORITY), &plan.network, &plan.administrators_protection)?;
     for node in serving {
         authority.issue(&folder.join(&node.name).join(TLS), &node.name, &node.hosts())?;
+    }
+    for bridge in &plan.bridges {
+        authority.issue(&folder.join(bridge), bridge, &[])?;
     }
     authority.issue(&folder.join(CLIENT), CLIENT, &[])?;
     Ok(Some(CLIENT.into()))
@@ -163,14 +169,13 @@ fn genesis(
         nonce: Fixed(new_nonce()?),
         time_us: TimeUs::new(now_us()),
         scheme: plan.scheme,
-        bus: if plan.partitions.is_some() { Bus::Kafka } else { Bus::None },
         validators,
         administrators: AdministratorSet {
             threshold: plan.administrators.threshold,
             keys: list(keys, "administrators")?,
         },
         limits,
-        topics: list(topics(plan.partitions)?, "topics")?,
+        topics: TopicPartitions::all(plan.partitions),
         registry: list(registry, "producers")?,
         principals: list(principals, "principals")?,
         protected: list(protected, "protected subjects")?,
@@ -180,34 +185,31 @@ fn genesis(
 }
 
 /// Writes the first API key, and makes that key and the client certificate of [`certify`] administrators.
+/// The certificates of bridges get their own role.
 fn first_principals(folder: &Path, plan: &ClusterPlan) -> Result<Vec<FirstPrincipal>, SetupError> {
     let mut principals = Vec::new();
+    for bridge in &plan.bridges {
+        check_file_name(bridge)?;
+        principals.push(principal(&format!("cert:{bridge}"), "bridge", Vec::new())?);
+    }
     if plan.nodes.iter().any(NodePlan::serves_others) {
-        principals.push(administrator_principal(&format!("cert:{CLIENT}"), Vec::new())?);
+        principals.push(principal(&format!("cert:{CLIENT}"), ADMINISTRATOR, Vec::new())?);
     }
     if plan.first_client == FirstClient::Token {
         let (key, hash) = api_key(CLIENT, new_nonce()?);
         layout::write_new(&folder.join(CLIENT_TOKEN), format!("{key}\n").as_bytes(), Readers::Owner)?;
-        principals.push(administrator_principal(&format!("key:{CLIENT}"), vec![hash])?);
+        principals.push(principal(&format!("key:{CLIENT}"), ADMINISTRATOR, vec![hash])?);
     }
+    principals.sort_by(|a, b| a.name.cmp(&b.name));
     Ok(principals)
 }
 
-fn administrator_principal(name: &str, api_keys: Vec<Digest>) -> Result<FirstPrincipal, SetupError> {
+fn principal(name: &str, role: &str, api_keys: Vec<Digest>) -> Result<FirstPrincipal, SetupError> {
     Ok(FirstPrincipal {
         name: text(name, "a principal")?,
-        grants: list(vec![Grant::unlimited(text(ADMINISTRATOR, "a role")?)], "grants")?,
+        grants: list(vec![Grant::unlimited(text(role, "a role")?)], "grants")?,
         api_keys: list(api_keys, "API keys")?,
     })
-}
-
-/// Returns the outbound topics. Commits and epochs get one partition each, because they are totally ordered.
-fn topics(partitions: Option<u32>) -> Result<Vec<TopicPartitions>, SetupError> {
-    let topic = |(name, partitions): (&str, u32)| {
-        let single = ["control.commits.v1", "control.epochs.v1"].contains(&name);
-        Ok(TopicPartitions { topic: text(name, "a topic")?, partitions: if single { 1 } else { partitions } })
-    };
-    partitions.into_iter().flat_map(|count| TOPICS.map(|name| (name, count))).map(topic).collect()
 }
 
 fn registered(keys: &KeySet, plan: &ProducerPlan) -> Result<RegisteredKey, SetupError> {

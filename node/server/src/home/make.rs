@@ -5,10 +5,10 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use cybermesh_keys::{Fast, KeyRole, KeySet, PublicKeys, write_key_file};
+use cybermesh_proto::ChainId;
 use cybermesh_proto::consensus::Validator;
-use cybermesh_proto::genesis::{Bus, TrustedGenesis};
+use cybermesh_proto::genesis::TrustedGenesis;
 use cybermesh_proto::keys::Algorithm;
-use cybermesh_proto::{ChainId, Code};
 use cybermesh_service::SetupError;
 use cybermesh_service::tls::TlsSettings;
 
@@ -44,10 +44,6 @@ pub fn make_joining(
         |refusal| SetupError { what: "the genesis is not valid for the chain to join".into(), refusal };
     let genesis = TrustedGenesis::open(&plan.genesis, plan.chain, &Fast).map_err(refused)?;
     check_protocol_version(&genesis)?;
-    if genesis.genesis().bus == Bus::Kafka && plan.settings.iter().all(|(name, _)| name != "kafka.brokers") {
-        let note = "this chain has Apache Kafka as its bus: give --broker host:port";
-        return Err(SetupError::new(Code::ConfigField, "--broker is missing", note));
-    }
     for (name, _) in plan.peers.iter().filter(|(name, _)| *name != plan.node.name) {
         peer_key(&genesis, name)?;
     }

@@ -12,6 +12,8 @@
 //!   data/state/            the results of all applied blocks
 //!   data/audit             the audit log; older lines are in audit.1, audit.2, …
 //!   data/addresses         the addresses that validators have announced
+//!   data/positions         the positions of the bridge
+//!   data/spool             records from before the stores that Kafka may lack
 //!   data/lost              the lost-store marker, present until recovery has finished
 //!   data/lock              locked by the process that uses this home
 //! ```
@@ -35,6 +37,7 @@ mod authority;
 mod cluster;
 mod connections;
 mod disk;
+mod kafka;
 mod layout;
 mod load;
 mod make;
@@ -48,8 +51,10 @@ mod stores;
 pub use authority::Authority;
 pub use cluster::make_cluster;
 pub use cluster::{CLIENT_TOKEN, OPERATOR_KEY, write_cluster};
-pub use connections::redacted;
+pub(crate) use kafka::inode;
+pub use kafka::redacted;
 pub use layout::{AUDIT, FIRST_CHANGES, make_folder};
+pub(crate) use layout::{POSITIONS, SPOOL};
 pub use make::{JoinPlan, make_joining, new_keys};
 pub use open::Home;
 pub use open_keys::open_keys;

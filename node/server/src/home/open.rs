@@ -51,7 +51,7 @@ impl Home {
             Self { folder: folder.to_owned(), config, genesis: Arc::new(genesis), keys: Arc::new(keys) };
         home.check_member()?;
         home.peers()?;
-        home.brokers()?;
+        home.child_settings()?;
         home.certificate()?;
         home.check_listeners()?;
         Ok(home)

@@ -28,14 +28,16 @@ pub struct ClusterPlan {
     pub operator_tenant: Option<String>,
     /// Kind and value of subjects that no rule may deny.
     pub protected: Vec<(String, String)>,
-    /// Partitions of each outbound topic of Apache Kafka; `None` for a chain without a bus.
-    pub partitions: Option<u32>,
+    /// The partitions of each outbound topic, also if no node has a bridge yet.
+    pub partitions: u32,
     /// The limits of the chain, or `None` for the defaults.
     pub limits: Option<Limits>,
     /// The protection of the private keys of nodes and producers.
     pub protection: KeyProtection,
     /// The protection of the private keys in `administrators/`.
     pub administrators_protection: KeyProtection,
+    /// The names of the bridges that run apart, in the order of their nodes. Each gets a folder with a certificate.
+    pub bridges: Vec<String>,
     /// The way in which the first client gets its rights.
     pub first_client: FirstClient,
     /// Further settings of every `config.toml`.
@@ -196,10 +198,11 @@ impl ClusterPlan {
             producers: Vec::new(),
             operator_tenant: None,
             protected: Vec::new(),
-            partitions: None,
+            partitions: 2,
             limits: None,
             protection: KeyProtection::Unencrypted,
             administrators_protection: KeyProtection::Unencrypted,
+            bridges: Vec::new(),
             first_client: FirstClient::Local,
             settings: Vec::new(),
         }

@@ -4,12 +4,16 @@
 //! flood therefore displaces only the responses of its sender.
 
 use std::collections::BTreeMap;
-use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
+use cybermesh_engine::InboundSink;
 use cybermesh_join::PEERS_MAX;
+use cybermesh_net::EventReceiver;
 use cybermesh_proto::network::{NetworkEvent, Peer};
 use cybermesh_proto::peer::Kind;
+
+use super::capture::Capture;
 
 /// The messages that the join claims.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -72,6 +76,23 @@ impl Inbox {
         let waited =
             self.arrived.wait_timeout_while(self.lock(), timeout, |inner| inner.responses.is_empty());
         std::mem::take(&mut waited.unwrap_or_else(PoisonError::into_inner).0.responses)
+    }
+}
+
+/// Forwards the events of the network to the join and the engine until the network stops.
+pub(super) async fn forward_events(
+    mut events: EventReceiver,
+    inbox: Arc<Inbox>,
+    sink: Option<InboundSink>,
+    mut capture: Option<Capture>,
+) {
+    while let Some(event) = events.next().await {
+        if let (Some(capture), NetworkEvent::Message(message)) = (&mut capture, &event) {
+            capture.append(message.kind, &message.bytes);
+        }
+        if let (Some(event), Some(sink)) = (inbox.divert(event), &sink) {
+            sink.on_event(event);
+        }
     }
 }
 

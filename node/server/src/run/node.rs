@@ -14,14 +14,14 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use cybermesh_api::pb::ChildSettings;
 use cybermesh_engine::{
-    Engine, EngineError, EngineHandle, EngineParts, InboundSink, NodeState, Rebuild, Status, report_full_disk,
+    Engine, EngineError, EngineHandle, EngineParts, NodeState, Rebuild, Status, report_full_disk,
 };
 use cybermesh_keys::Signer as _;
-use cybermesh_net::{EventReceiver, NetworkHandle};
+use cybermesh_net::NetworkHandle;
 use cybermesh_proto::Code;
 use cybermesh_proto::keys::Algorithm;
-use cybermesh_proto::network::NetworkEvent;
 use cybermesh_service::listen::ApiSettings;
 use cybermesh_service::{SetupError, traces};
 use cybermesh_state::StateError;
@@ -30,11 +30,12 @@ use prometheus::Registry;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
+use tonic::service::Routes;
 
 use super::api_runtime::ApiRuntime;
 use super::capture::Capture;
 use super::first_changes;
-use super::inbox::Inbox;
+use super::inbox::{Inbox, forward_events};
 use super::join::{Joiner, Metrics};
 use super::memory::StoresMemory;
 use super::scrub::{Scrubber, report_damage};
@@ -43,7 +44,8 @@ use crate::admin::{self, Readiness};
 use crate::api::http::AnsweringNode;
 use crate::api::{self, AddressFilter, Listener, PeerList, ServeError};
 use crate::audit::{self, Recorder, Reporter};
-use crate::bus::Bus;
+use crate::bridge::child::Supervisor;
+use crate::bridge::{BridgeService, BridgeState};
 use crate::health::home::{HomeChecks, OPEN_FILES_MIN};
 use crate::health::{Monitor, sampler};
 use crate::home::{FIRST_CHANGES, Home, LockedData, Stores, Unusable};
@@ -205,6 +207,7 @@ fn start_engine(
         signer: home.keys.clone(),
         core: home.core_settings(),
         retention: home.config.storage.retention(),
+        has_bridge: home.config.kafka.has_bridge(),
         record: (record, found),
         lost_store: lost.is_set(),
         on_recovered: Box::new(move || lost.clear().map_err(|error| error.to_string())),
@@ -272,6 +275,7 @@ impl RunningNode {
         registry: &Registry,
         monitor: &Monitor,
     ) -> Result<(), SetupError> {
+        let bridge = self.start_bridge(home, embedded, recorder, registry, monitor)?;
         let Some(engine) = &self.engine else { return Ok(()) };
         let reporting = telemetry::start(engine, registry, self.stop.subscribe());
         self.tasks.spawn(reporting.map_err(|error| unregistered(&error))?);
@@ -281,7 +285,7 @@ impl RunningNode {
         let counting = sampler::count_rows(&engine.state, registry, self.stop.subscribe());
         self.tasks.spawn(counting.map_err(|error| unregistered(&error))?);
         let handle = engine.clone();
-        let served = api::serve(engine.clone(), self.peers(), grpc, self.stopped());
+        let served = api::serve(engine.clone(), self.peers(), grpc, bridge, self.stopped());
         let served = served.map_err(move |error| match error {
             ServeError::Store(error) => failed_read(&handle, &error),
             other => other.to_string(),
@@ -298,13 +302,41 @@ impl RunningNode {
         if let Some(scrubber) = Scrubber::new(home, engine, registry).map_err(|error| unregistered(&error))? {
             self.tasks.spawn(scrubber.run(self.stop.subscribe()));
         }
-        if let Some(bus) = Bus::new(home, embedded, engine, registry, monitor, self.stop.subscribe())? {
-            self.tasks.spawn(bus.clone().count_dead_letters());
-            self.tasks.spawn(bus.clone().sample_progress());
-            self.tasks.spawn(bus.clone().run_inbound());
-            self.tasks.spawn(bus.run_outbound());
-        }
         Ok(())
+    }
+
+    /// Starts the tasks around the node's bridge. If the bridge runs apart, the function returns its service for the API.
+    fn start_bridge(
+        &mut self,
+        home: &Home,
+        embedded: bool,
+        recorder: &Recorder,
+        registry: &Registry,
+        monitor: &Monitor,
+    ) -> Result<Option<Routes>, SetupError> {
+        let Some(engine) = self.engine.as_ref().filter(|_| home.config.kafka.has_bridge()) else {
+            return Ok(None);
+        };
+        let state = BridgeState::open(home, engine.handle(), recorder, registry, monitor)?;
+        monitor.update_kafka(|kafka| kafka.is_embedded = embedded);
+        self.tasks.spawn(state.clone().run(self.stop.subscribe()));
+        let service = BridgeService::new(
+            engine.handle().clone(),
+            node_name(home),
+            state.clone(),
+            self.stop.subscribe(),
+        );
+        let routes = service.into_routes(home.config.kafka.bridge_apart.clone());
+        let Some(settings) = home.child_settings()? else { return Ok(Some(routes)) };
+        let supervisor = Supervisor {
+            settings: ChildSettings { embedded, ..settings },
+            log_level: home.config.log_level(),
+            log_format: home.config.log.format,
+            routes,
+            state,
+        };
+        self.tasks.spawn_on(supervisor.run(self.stop.subscribe()).map(Ok), &self.api.handle);
+        Ok(None)
     }
 
     /// Starts the task that ends when the disk has space for the write buffers, which opening the stores flushes.
@@ -454,21 +486,4 @@ fn raise_open_file_limit() {
 fn capture(home: &Home) -> Result<Option<Capture>, SetupError> {
     let path = home.config.log.capture.as_ref().map(|file| home.folder.join(file));
     path.map(|path| Capture::open(&path).map_err(|error| SetupError::file(&path, &error))).transpose()
-}
-
-/// Forwards the events of the network to the join and the engine until the network stops.
-async fn forward_events(
-    mut events: EventReceiver,
-    inbox: Arc<Inbox>,
-    sink: Option<InboundSink>,
-    mut capture: Option<Capture>,
-) {
-    while let Some(event) = events.next().await {
-        if let (Some(capture), NetworkEvent::Message(message)) = (&mut capture, &event) {
-            capture.append(message.kind, &message.bytes);
-        }
-        if let (Some(event), Some(sink)) = (inbox.divert(event), &sink) {
-            sink.on_event(event);
-        }
-    }
 }

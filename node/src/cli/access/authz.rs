@@ -50,8 +50,8 @@ pub(in crate::cli) struct CreateRole {
     /// Name of the role.
     #[arg(value_parser = parse_name)]
     name: String,
-    /// Permissions, separated by commas: chain, events, rules, submit, node, audit. Nearly every command needs
-    /// `chain`.
+    /// Permissions, separated by commas: chain, events, rules, submit, node, audit, bridge. Nearly every command
+    /// needs `chain`.
     #[arg(long, required_unless_present = "inherits", value_delimiter = ',', value_parser = parse_permission)]
     permissions: Vec<Permission>,
     /// Roles whose permissions this role also has, now and after their changes, separated by commas.

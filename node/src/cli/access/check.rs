@@ -23,7 +23,7 @@ pub(in crate::cli) struct Check {
     /// A group in the user's token, such as group:corp/soc (repeatable).
     #[arg(long, value_parser = parse_principal)]
     group: Vec<String>,
-    /// The permission: chain, events, rules, submit, node or audit.
+    /// The permission: chain, events, rules, submit, node, audit or bridge.
     #[arg(long, value_parser = parse_permission)]
     permission: Permission,
     /// Tenant of the object, or `*` for an object that mixes tenants. Without this option, any tenant suffices,
@@ -96,7 +96,11 @@ impl Check {
 
     fn label(&self) -> Label<'_> {
         let Some(tenant) = self.tenant.as_deref() else {
-            return if self.permission == Permission::Audit { Label::Mixed } else { Label::Common };
+            return match self.permission {
+                Permission::Audit => Label::Mixed,
+                Permission::Bridge => Label::Everything,
+                _ => Label::Common,
+            };
         };
         match self.permission {
             Permission::Events | Permission::Submit => Label::Event {
@@ -108,6 +112,7 @@ impl Check {
             Permission::Rules => Label::Tenant(tenant),
             Permission::Chain | Permission::Node => Label::Common,
             Permission::Audit => Label::Mixed,
+            Permission::Bridge => Label::Everything,
         }
     }
 }

@@ -7,9 +7,9 @@ use std::time::Duration;
 use clap::Args;
 use cybermesh_client::Cluster;
 use cybermesh_gateway::DeadStream;
+use cybermesh_ingest::dlq_entry::{DlqEntry, INBOUND_DLQ_TOPICS, REJECTED_TOPIC};
 use cybermesh_ingest::kafka::{Connection, KafkaError, Reader, TopicPartition, read_at, scan};
 use cybermesh_proto::{Code, ItemId};
-use cybermesh_server::bus::dlq_entry::{DlqEntry, INBOUND_DLQ_TOPICS, REJECTED_TOPIC};
 use cybermesh_service::Failure;
 use cybermesh_service::process::block_on;
 

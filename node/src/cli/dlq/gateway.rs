@@ -5,7 +5,7 @@ use std::io::{BufRead as _, BufReader};
 use std::path::{Path, PathBuf};
 
 use cybermesh_gateway::{DeadEntry, DeadLine, DeadStream, Settings, dead_line_files};
-use cybermesh_server::bus::dlq_entry::{DlqEntry, Source};
+use cybermesh_ingest::dlq_entry::{DlqEntry, Source};
 use cybermesh_service::Failure;
 
 /// Returns the files of dead letters beside `default_key`, and those of the sources in the settings.

@@ -17,10 +17,10 @@ mod show;
 use std::collections::{BTreeMap, BTreeSet};
 
 use clap::{Args, Subcommand, ValueEnum};
+use cybermesh_ingest::dlq_entry::{DlqEntry, INBOUND_DLQ_TOPICS};
 use cybermesh_ingest::kafka::{is_embedded, purge};
 use cybermesh_proto::Code;
 use cybermesh_proto::event::SignedEvent;
-use cybermesh_server::bus::dlq_entry::{DlqEntry, INBOUND_DLQ_TOPICS};
 use cybermesh_service::Failure;
 use cybermesh_service::process::block_on;
 use cybermesh_service::time::{duration_ms, now_ms, utc_from_ms};

@@ -8,13 +8,13 @@ use std::time::{Duration, Instant};
 use clap::Args;
 use cybermesh_client::redrive::{self, Candidate, Outcome};
 use cybermesh_client::{ClientError, Cluster};
+use cybermesh_ingest::dlq_entry::{DlqEntry, Source};
 use cybermesh_ingest::kafka::{KafkaError, Sender, TopicPartition};
 use cybermesh_ingest::source::Record;
 use cybermesh_keys::{KeyRole, KeySet};
 use cybermesh_proto::event::SignedEvent;
 use cybermesh_proto::hash::sha256;
 use cybermesh_proto::{Class, Code, Digest, ItemId};
-use cybermesh_server::bus::dlq_entry::{DlqEntry, Source};
 use cybermesh_service::process::block_on;
 use cybermesh_service::{Exit, Failure};
 

@@ -3,8 +3,8 @@
 use std::path::PathBuf;
 
 use clap::Args;
+use cybermesh_ingest::dlq_entry::{DlqEntry, Source};
 use cybermesh_proto::Code;
-use cybermesh_server::bus::dlq_entry::{DlqEntry, Source};
 use cybermesh_service::process::block_on;
 use cybermesh_service::time::utc_from_ms;
 use cybermesh_service::{Failure, files};

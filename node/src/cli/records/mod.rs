@@ -51,8 +51,7 @@ fn open_genesis(file: &Path, chain: ChainId) -> Result<(TrustedGenesis, Topics),
     let inner = decode_canonical::<Receipt>(&bytes).map(|receipt| receipt.genesis.as_slice().to_vec());
     let genesis = TrustedGenesis::open(&inner.unwrap_or(bytes), chain, &Fast)
         .map_err(|refusal| Failure::refused(format!("refused: {}", file.display()), refusal))?;
-    let remedy = "a chain without a bus publishes no records; use `cybermesh verify receipt`";
-    let topics = Topics::new(&genesis).ok_or_else(|| Failure::usage("this chain has no bus", remedy))?;
+    let topics = Topics::new(&genesis);
     Ok((genesis, topics))
 }
 

@@ -35,10 +35,10 @@ const CURSORS_FILE: &str = ".cursors.json";
 const UNFINISHED_FILE: &str = ".unfinished";
 /// The limit covers nine topics of 4,096 partitions.
 const CURSORS_BYTES_MAX: usize = 4 * 1024 * 1024;
-/// A gap counts as final after 100,000 later numbers. By default, a chain has no more unconfirmed records that
-/// a publisher could write too early.
+/// A gap counts as final after 100,000 later numbers, which bounds the memory for records that a lying bridge has
+/// written too early.
 const EARLY_RECORDS_MAX: usize = 100_000;
-/// A commits record precedes the other records of its height. 5 s cover a change of the publisher between them.
+/// A commits record precedes the other records of its height. 5 s cover a takeover by another bridge between them.
 const LATE_RECORDS_WAIT: Duration = Duration::from_secs(5);
 const LATE_RECORDS_POLL: Duration = Duration::from_millis(100);
 
@@ -298,7 +298,7 @@ impl Saver<'_> {
     }
 
     /// Copies the records that are next in sequence. Returns the offsets of the other proven and unsaved records,
-    /// by number. A Byzantine publisher may write a record too early, so the scan goes on behind a gap.
+    /// by number. A Byzantine bridge may write a record too early, so the scan goes on behind a gap.
     fn copy_in_sequence(
         &mut self,
         partition: Partition,

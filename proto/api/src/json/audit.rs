@@ -54,13 +54,6 @@ fn describe(entry: &AuditEntry) -> AuditFields {
         AuditEntry::Fault(item) => {
             fields("fault", "execute", item.to_string(), "the execution failed".into())
         }
-        AuditEntry::Term(term) => {
-            fields("term", "begin", term.publisher.to_string(), format!("term {}", term.term))
-        }
-        AuditEntry::SourceGap(gap) => {
-            let reason = format!("the broker deleted unread records before offset {}", gap.until);
-            fields("source_gap", "skip", format!("{}/{}", gap.topic, gap.partition), reason)
-        }
         AuditEntry::NodeLog(log) => {
             let reason = format!("size {}, root {}", log.size, log.root);
             fields("node_log", "report", log.validator.to_string(), reason)

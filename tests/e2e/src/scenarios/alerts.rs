@@ -12,7 +12,7 @@ use cybermesh_state::Store;
 use crate::cluster::RESERVE_MIB;
 use crate::faulty_machine::{self, FaultyMachines};
 use crate::load::Load;
-use crate::operator::metric;
+use crate::operator::{edit_node_settings, metric};
 use crate::producers::{self, KafkaProducers};
 use crate::prometheus::Prometheus;
 use crate::scenarios::{scrub, topic_changes};
@@ -59,11 +59,12 @@ async fn scenario(cluster: &mut TestCluster) -> Result<Fired, TestError> {
     broker::write(&connection, vec![(tp, b"no event".to_vec()); INVALID_RECORDS])?;
     alerts.await_firing(cluster).await?;
 
-    // These two alerts are slow, so they are triggered together.
-    alerts.expect(&["PublishingBacklog", "NodeBehind"]).await?;
+    // These alerts are slow, so they are triggered together.
+    alerts.expect(&["RecordsUnwritten", "BridgeDown", "NodeBehind"]).await?;
     broker::set_state("down")?;
     cluster.kill(FAULTY)?;
     let (file, original) = isolate(cluster)?;
+    edit_node_settings(cluster, FAULTY, "brokers = ", "bridge_apart = \"local\"\n# ")?;
     cluster.start_node(FAULTY)?;
     alerts.await_firing(cluster).await?;
     broker::set_state("up")?;

@@ -37,8 +37,8 @@ async fn scenario(cluster: &mut TestCluster) -> Result<Report, TestError> {
     let (mut producers, mut control) = KafkaProducers::start(cluster).await?;
     producers.foreign_records = true;
     let mut report = Report::default();
-    // Publisher terms rotate in ascending order. The reverse order avoids killing the publisher, so the
-    // measurement covers only the takeover of the source partitions.
+    // The first validator writes the records. It comes last, so that the other rounds measure only the takeover of
+    // the source partitions.
     for index in (0..cluster.n()).rev() {
         // A killed node submits nothing. `Censor` performs the Kafka writes in the node's name.
         cluster.kill(index)?;

@@ -1,23 +1,23 @@
-//! Lets commits records reach the broker without the records of their events, as a hostile publisher can. A restart
+//! Lets commits records reach the broker without the records of their events, as a hostile bridge can. A restart
 //! of all nodes then drops the roots of these heights from memory, as a flood of commits records does.
 //!
-//! **Checks**: the nodes verify the records of these events with the roots in their stores, and no record stays
+//! **Checks**: the bridges verify the records of these events with the roots of their nodes, and no record stays
 //! unpublished.
 
 use std::time::Duration;
 
+use crate::bridges::{UNPUBLISHED, await_bus};
 use crate::error::ensure;
 use crate::operator::{await_rest, metric};
 use crate::producers::KafkaProducers;
-use crate::saved::await_bus;
 use crate::{Plan, TestCluster, TestError, broker};
 
 /// The number of records in each write.
 const RECORDS: u64 = 100;
-/// Without this ACL, publishers write commits records but no records of events.
+/// Without this ACL, bridges write commits records but no records of events.
 const ACL: [&str; 4] = ["--operation", "Write", "--topic", "control.events.v1"];
-/// The heights before the restart. A follower can lag, and its checkpoint is stored only with the next block.
-const CHECKPOINT_HEIGHTS: u64 = 5;
+/// The heights before the restart. A bridge can lag, and it reports its positions only once a second.
+const POSITION_HEIGHTS: u64 = 5;
 /// Without events, blocks are further apart than this.
 const REST: Duration = Duration::from_millis(300);
 
@@ -42,10 +42,10 @@ async fn scenario(cluster: &mut TestCluster) -> Result<u64, TestError> {
         .until(cluster, "a commits record announces missing records", |control| !control.has_all(0))
         .await?;
     await_rest(cluster, REST).await?;
-    let height = cluster.height().await + CHECKPOINT_HEIGHTS;
+    let height = cluster.height().await + POSITION_HEIGHTS;
     let has_stored = async |cluster: &TestCluster| cluster.all(|status| status.certified >= height).await;
-    cluster.until("the checkpoints are stored", has_stored).await?;
-    let unpublished = metric(cluster, 0, "cybermesh_bus_unpublished_records").await?;
+    cluster.until("the positions are stored", has_stored).await?;
+    let unpublished = metric(cluster, 0, UNPUBLISHED).await?;
     ensure(unpublished > 0, || "all records were published without the ACL".to_owned())?;
 
     cluster.kill_all()?;

@@ -1,5 +1,5 @@
-//! Sends events through Kafka while nodes are killed and the broker restarts. Every second kill hits the
-//! publisher, at each of its steps in turn. At one point all nodes are killed simultaneously.
+//! Sends events through Kafka while nodes, bridges and the broker are killed. The writing bridge and its node die at
+//! each of their steps in turn. At one point all nodes are killed simultaneously.
 //!
 //! **Checks**: the applied events, rejected events and dead letters match exactly what the producers wrote.
 //! Every record on `control.*` is proven and follows no gap. The saved topics verify offline.
@@ -8,16 +8,36 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use cybermesh_proto::Height;
+use rustix::process::Signal;
 
-use crate::operator::metric;
+use crate::control::ControlObserver;
+use crate::operator::{largest, signal_process};
 use crate::producers::KafkaProducers;
 use crate::steps::{Step, StepWatcher};
-use crate::{Plan, TestCluster, TestError, broker, saved};
+use crate::{Plan, TestCluster, TestError, bridges, broker, saved};
 
 /// The longest downtime of a killed node. Random downtimes fall on both sides of the takeover delay.
 const DOWN_MS_MAX: u64 = 3000;
-/// The number of events that follow a publisher's death, so that records wait for the next publisher.
+/// The number of events that follow the writer's death, so that records wait for the next writer.
 const AFTER_KILL: u64 = 20;
+/// The victims take turns in this order.
+const VICTIMS: [Victim; 5] =
+    [Victim::WritersNode, Victim::Bridge, Victim::Writer, Victim::Node, Victim::Broker];
+
+/// The process that a kill hits.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub enum Victim {
+    /// The bridge that writes the records.
+    Writer,
+    /// The node of that bridge.
+    WritersNode,
+    /// A random bridge.
+    Bridge,
+    /// The node with the fewest kills.
+    Node,
+    /// The broker.
+    Broker,
+}
 
 /// The results of a run.
 #[derive(Clone, Debug, Default)]
@@ -36,19 +56,19 @@ pub struct Report {
     pub records: u64,
     /// The number of further copies of these records.
     pub repeated: u64,
-    /// The times from a publisher's death to the first record of a later height, sorted.
+    /// The times from the writer's death to the first record of a later height, sorted.
     pub failovers: Vec<Duration>,
     /// The number of kills of each node.
     pub kills: Vec<u64>,
-    /// The number of kills of the publisher at each of its steps.
-    pub publishers: BTreeMap<Step, u64>,
+    /// The number of kills of each kind.
+    pub victims: BTreeMap<Victim, u64>,
     /// The time until every event had an outcome, in seconds.
     pub seconds: u64,
     /// The number of records verified offline.
     pub saved: usize,
 }
 
-/// Spreads `kills` kills over `events` events, restarts the broker once, and runs the final checks.
+/// Spreads `kills` kills over `events` events, and runs the final checks.
 pub async fn run(plan: &Plan, kills: u64, events: u64) -> Result<Report, TestError> {
     TestCluster::run(plan, async |cluster| scenario(cluster, kills, events).await).await
 }
@@ -56,54 +76,42 @@ pub async fn run(plan: &Plan, kills: u64, events: u64) -> Result<Report, TestErr
 async fn scenario(cluster: &mut TestCluster, kills: u64, events: u64) -> Result<Report, TestError> {
     let started = Instant::now();
     let (mut producers, mut control) = KafkaProducers::start(cluster).await?;
-    let mut publishers = BTreeMap::new();
+    let mut victims = BTreeMap::new();
     let mut failovers = Vec::new();
-    let mut steps = Step::ALL.into_iter().cycle();
-    for kill in 0..kills {
-        let share = events / (kills + 1);
-        if kill == kills / 2 {
-            broker::set_state("down")?;
-            broker::set_state("up")?;
-        }
+    let share = events / (kills + 1);
+    // The number of victims is odd, so each victim meets each step.
+    let turns = VICTIMS.into_iter().cycle().zip(Step::ALL.into_iter().cycle());
+    for (kill, (victim, step)) in (0..kills).zip(turns) {
         if kill == kills / 4 {
             producers.write(share / 2)?;
             control.await_next_event(cluster).await?;
             cluster.kill_all()?;
             cluster.start_all()?;
         }
-        let index = if kill % 2 == 0
-            && let Some(step) = steps.next()
-        {
-            // With all four nodes up, the measurement shows the death of the publisher alone.
-            cluster.ready().await?;
+        *victims.entry(victim).or_default() += 1;
+        // With all processes up, the measurement shows the death of the writer alone.
+        cluster.ready().await?;
+        bridges::await_up(cluster).await?;
+        if matches!(victim, Victim::Writer | Victim::WritersNode) {
             producers.write_and_wait(cluster, &mut control, 1).await?;
             let expected = StepWatcher::start(step, cluster);
             producers.write(share)?;
-            *publishers.entry(step).or_default() += 1;
-            let index = expected.wait(cluster).await?;
-            cluster.kill(index)?;
-            let killed = Instant::now();
-            let other = usize::from(index == 0);
-            let height = metric(cluster, other, "cybermesh_engine_certified_height").await?;
-            // The dead node may have published one height more. Each group of events causes a further height. Their
-            // partitions belong to all nodes, so the dead node delays only some of them.
-            for height in [height, height + 1] {
-                producers.write(AFTER_KILL)?;
-                control.await_height_above(Height::new(height))?;
-            }
-            failovers.push(killed.elapsed());
-            index
+            let writer = expected.wait(cluster).await?;
+            victim.kill(cluster, writer)?;
+            failovers.push(await_records(cluster, &mut producers, &mut control).await?);
         } else {
             producers.write(share)?;
-            // The kill should hit a node while events are in flight.
+            // The kill should hit a process while events are in flight.
             control.await_next_event(cluster).await?;
             let index = cluster.least_killed();
-            cluster.kill(index)?;
-            index
-        };
+            victim.kill(cluster, index)?;
+        }
         let up = Instant::now() + Duration::from_millis(cluster.random_below(DOWN_MS_MAX));
         cluster.until("the downtime is over", async |_| Instant::now() >= up).await?;
-        cluster.start_node(index)?;
+        if victim == Victim::Broker {
+            broker::set_state("up")?;
+        }
+        cluster.start_all()?;
     }
     producers.write(events.saturating_sub(producers.written))?;
     let rejected = producers.check_outcomes(cluster, &mut control).await?;
@@ -121,8 +129,40 @@ async fn scenario(cluster: &mut TestCluster, kills: u64, events: u64) -> Result<
         repeated: control.repeated,
         failovers,
         kills: cluster.kills.clone(),
-        publishers,
+        victims,
         seconds,
         saved,
     })
+}
+
+impl Victim {
+    /// Kills the broker, or the process that belongs to the node `index`.
+    fn kill(self, cluster: &mut TestCluster, index: usize) -> Result<(), TestError> {
+        match self {
+            Self::Writer | Self::Bridge => bridges::signal(cluster, index, Signal::KILL),
+            Self::WritersNode | Self::Node => cluster.kill(index),
+            Self::Broker => {
+                signal_process(broker::pid()?, Signal::KILL)?;
+                // The script waits until the process has ended.
+                broker::set_state("down")
+            }
+        }
+    }
+}
+
+/// Returns the time until a record appears that the dead writer cannot have written.
+async fn await_records(
+    cluster: &TestCluster,
+    producers: &mut KafkaProducers,
+    control: &mut ControlObserver,
+) -> Result<Duration, TestError> {
+    let killed = Instant::now();
+    let height = largest(cluster, "cybermesh_engine_certified_height").await?;
+    // A dead node may have published one height more. Each group of events causes a further height. Their
+    // partitions belong to all bridges, so the dead one delays only some of them.
+    for height in [height, height + 1] {
+        producers.write(AFTER_KILL)?;
+        control.await_height_above(Height::new(height))?;
+    }
+    Ok(killed.elapsed())
 }

@@ -10,7 +10,8 @@ use std::time::{Duration, Instant};
 use cybermesh::local::processor_us;
 use cybermesh::produce::Producer;
 use cybermesh_ingest::kafka::{
-    Connection, Polled, Reader, Sender, TopicPartition, TopicSpec, VerifyingConsumer, ensure_topics, outcome,
+    Connection, KafkaError, Polled, Reader, Sender, TopicPartition, TopicSpec, VerifyingConsumer,
+    ensure_topics, outcome,
 };
 use cybermesh_ingest::source::{Record, event_meta};
 use cybermesh_keys::{Fast, Signer as _};
@@ -22,16 +23,16 @@ use crate::error::ensure;
 use crate::invariants::ChainSummary;
 use crate::load::finding;
 use crate::producers::TOPIC;
-use crate::{Plan, TestCluster, TestError, broker};
+use crate::{Plan, TestCluster, TestError, bridges, broker};
 
 /// The topic for measuring the broker's own latency.
 const PLAIN: &str = "plain";
 /// The payload size of each event and plain record, in bytes.
 const PAYLOAD: usize = 512;
 /// The warm-up time before each measurement.
-const WARM_SECONDS: u64 = 5;
+pub(super) const WARM_SECONDS: u64 = 5;
 /// The poll timeout. The client does not wait during the last millisecond, so 2 ms is the minimum.
-const POLL_TIMEOUT: Duration = Duration::from_millis(2);
+pub(super) const POLL_TIMEOUT: Duration = Duration::from_millis(2);
 
 /// The results of a run.
 #[derive(Clone, Debug, Default)]
@@ -44,7 +45,7 @@ pub struct Report {
     pub blocks: Vec<Duration>,
     /// The time from the last event until all records had arrived.
     pub drain: Duration,
-    /// The CPU time per event of the broker, each node and this process, in µs.
+    /// The CPU time per event of the broker, each node, each bridge and this process, in µs.
     pub cpu_times: Vec<(String, u64)>,
 }
 
@@ -69,13 +70,20 @@ async fn measure(cluster: &mut TestCluster, rate: u64, seconds: u64) -> Result<R
     let mut plain = Plain::new(&connection)?;
     plain.measure(pace, WARM_SECONDS * rate)?;
     let (plain, _) = plain.measure(pace, count)?;
-    let mut events = Events::new(cluster, &connection)?;
+    let genesis = &cluster.local.genesis;
+    let consumer =
+        VerifyingConsumer::new(&connection, "cybermesh-e2e", genesis.clone(), Topics::new(genesis));
+    let mut consumer = consumer.map_err(std::io::Error::other)?;
+    let mut events = Events::new(cluster.producers()?, &connection, move || {
+        Ok(consumer.read(POLL_TIMEOUT, &Fast)?.into_iter().map(|record| record.value).collect())
+    })?;
     // The broker's JVM needs a warm-up.
     events.measure(pace, WARM_SECONDS * rate)?;
     let before = cpu_times(cluster)?;
     let (events, drain) = events.measure(pace, count)?;
     let spent = before.into_iter().zip(cpu_times(cluster)?);
-    let cpu_times = spent.map(|((name, before), (_, now))| (name, (now - before) / count.max(1))).collect();
+    let cpu_times =
+        spent.map(|((name, before), (_, now))| (name, now.saturating_sub(before) / count.max(1))).collect();
     let height = cluster.height().await;
     let mut blocks = ChainSummary::read(&mut cluster.client().await?, height).await?.latencies;
     blocks.sort_unstable();
@@ -83,7 +91,7 @@ async fn measure(cluster: &mut TestCluster, rate: u64, seconds: u64) -> Result<R
 }
 
 /// A path on which numbered messages are written and read back.
-trait RoundTrip {
+pub(super) trait RoundTrip {
     /// Writes the message with this number.
     fn write(&mut self, number: u64) -> Result<(), TestError>;
 
@@ -152,28 +160,22 @@ impl RoundTrip for Plain {
     }
 }
 
-struct Events {
+/// Signed events, and a function that briefly polls for the values of records.
+pub(super) struct Events<F> {
     producers: Vec<Producer>,
     writer: Sender,
-    consumer: VerifyingConsumer,
+    poll: F,
     in_flight: BTreeMap<ItemId, u64>,
 }
 
-impl Events {
-    fn new(cluster: &TestCluster, connection: &Connection) -> Result<Self, TestError> {
-        let genesis = &cluster.local.genesis;
-        let topics = Topics::new(genesis).ok_or_else(broker::missing)?;
-        let consumer = VerifyingConsumer::new(connection, "cybermesh-e2e", genesis.clone(), topics);
-        Ok(Self {
-            producers: cluster.producers()?,
-            writer: Sender::new(connection).map_err(std::io::Error::other)?,
-            consumer: consumer.map_err(std::io::Error::other)?,
-            in_flight: BTreeMap::new(),
-        })
+impl<F: FnMut() -> Result<Vec<Vec<u8>>, KafkaError>> Events<F> {
+    pub(super) fn new(producers: Vec<Producer>, connection: &Connection, poll: F) -> Result<Self, TestError> {
+        let writer = Sender::new(connection).map_err(std::io::Error::other)?;
+        Ok(Self { producers, writer, poll, in_flight: BTreeMap::new() })
     }
 }
 
-impl RoundTrip for Events {
+impl<F: FnMut() -> Result<Vec<Vec<u8>>, KafkaError>> RoundTrip for Events<F> {
     fn write(&mut self, number: u64) -> Result<(), TestError> {
         self.producers.rotate_left(1);
         let Some(producer) = self.producers.last_mut() else { return Ok(()) };
@@ -189,20 +191,19 @@ impl RoundTrip for Events {
 
     fn read(&mut self) -> Result<Vec<u64>, TestError> {
         self.writer.delivery_reports();
-        let read = self.consumer.read(POLL_TIMEOUT, &Fast).map_err(std::io::Error::other)?;
-        let ended = read.iter().filter_map(|read| outcome(&read.value));
+        let read = (self.poll)().map_err(std::io::Error::other)?;
+        let ended = read.iter().filter_map(|value| outcome(value));
         Ok(ended.filter_map(|(id, _)| self.in_flight.remove(&id)).collect())
     }
 }
 
 /// Returns the CPU time that each process has used so far, in µs.
 fn cpu_times(cluster: &TestCluster) -> Result<Vec<(String, u64)>, TestError> {
-    let folder = std::env::var("KAFKA_FOLDER").map_err(|_| broker::missing())?;
-    let pid = std::fs::read_to_string(format!("{folder}/pid"))?;
-    let mut all = vec![("the broker".to_owned(), pid.trim().to_owned())];
-    let nodes =
-        cluster.local.nodes.iter().filter_map(|node| Some((node.plan.name.clone(), node.pid()?.to_string())));
-    all.extend(nodes);
+    let mut all = vec![("the broker".to_owned(), broker::pid()?.to_string())];
+    for (index, node) in cluster.local.nodes.iter().enumerate() {
+        all.extend(node.pid().map(|pid| (node.plan.name.clone(), pid.to_string())));
+        all.extend(bridges::pid(cluster, index).map(|pid| ("its bridge".to_owned(), pid.to_string())));
+    }
     all.push(("this program".to_owned(), "self".to_owned()));
     Ok(all.into_iter().map(|(name, pid)| (name, processor_us(&pid).unwrap_or_default())).collect())
 }

@@ -1,5 +1,5 @@
-//! Stops the broker for three times the maximum event age while producers keep writing. The resulting backlog
-//! far exceeds the nodes' prefetch queues.
+//! Stops the broker for three times the maximum event age while producers keep writing. The waiting events
+//! far exceed the bridges' prefetch queues.
 //!
 //! **Checks**: no event is lost, and old events end with `event.applied_late`. Every node catches up within
 //! its memory limits.
@@ -11,11 +11,11 @@ use cybermesh_proto::Code;
 use crate::error::ensure;
 use crate::operator::{govern, lag, memory_mb, metric};
 use crate::producers::KafkaProducers;
-use crate::{Plan, TestCluster, TestError, broker};
+use crate::{Plan, TestCluster, TestError, bridges, broker};
 
 /// The age from which an event counts as late.
 const AGE: Duration = Duration::from_secs(5);
-/// The size of the backlog, ten times a node's prefetch queue.
+/// The size of the waiting events, ten times a bridge's prefetch queue.
 const BYTES: u64 = 10_000_000;
 /// The allowed memory growth, which covers the partition buffers, the mempool and the store caches.
 const MEMORY_MB: f64 = 256.0;
@@ -31,7 +31,7 @@ pub struct Report {
     pub late: usize,
     /// The time from the broker's return until all outcomes were published.
     pub catch_up: Duration,
-    /// The peak memory of any node before the outage and after catching up, in MB.
+    /// The peak memory of any node with its bridge before the outage and after catching up, in MB.
     pub memory: [f64; 2],
 }
 
@@ -78,8 +78,12 @@ async fn scenario(cluster: &mut TestCluster) -> Result<Report, TestError> {
     Ok(Report { events, late, catch_up, memory: [before, most] })
 }
 
-/// Returns the highest peak memory of any node, in MB.
+/// Returns the highest peak memory of any node with its bridge, in MB.
 fn memory(cluster: &TestCluster) -> Result<f64, TestError> {
-    let pids = cluster.local.nodes.iter().filter_map(|node| node.pid());
-    pids.map(|pid| memory_mb(pid, "VmHWM:")).try_fold(0.0, |most: f64, memory| Ok(most.max(memory?)))
+    let mut most: f64 = 0.0;
+    for node in cluster.local.nodes.iter().filter_map(|node| node.pid()) {
+        let processes = bridges::children(node).into_iter().chain([node]);
+        most = most.max(processes.map(|pid| memory_mb(pid, "VmHWM:")).sum::<Result<_, _>>()?);
+    }
+    Ok(most)
 }

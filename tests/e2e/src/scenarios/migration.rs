@@ -94,7 +94,7 @@ async fn scenario(
     )])
 }
 
-/// Counts the distinct dead letters, because a change of the publisher may repeat records.
+/// Counts the distinct dead letters, because a takeover by another bridge may repeat records.
 fn published(connection: &Connection) -> usize {
     let mut values = BTreeSet::new();
     let scanned = scan(connection, &["control.dlq.v1".to_owned()], |_, record| values.extend(record.value));

@@ -3,9 +3,9 @@
 //! **Checks**: a node logs which ACL to grant. Once the ACL is restored, the nodes continue without losing a
 //! record.
 
-use crate::operator::{metric, publisher};
+use crate::operator::metric;
 use crate::producers::KafkaProducers;
-use crate::{Plan, TestCluster, TestError, broker};
+use crate::{Plan, TestCluster, TestError, bridges, broker};
 
 /// The number of records in each write, enough to include invalid ones.
 const RECORDS: u64 = 850;
@@ -48,7 +48,7 @@ async fn scenario(cluster: &mut TestCluster) -> Result<Vec<String>, TestError> {
         let before = logged(cluster).len();
         broker::acls(cluster, "--remove", acl)?;
         // The restart makes the node check its read access again.
-        let index = publisher(cluster).map_or_else(|| cluster.least_killed(), |(_, index)| index);
+        let index = bridges::writer(cluster).await.unwrap_or_else(|| cluster.least_killed());
         let reads = cluster.count_log_lines(index, "\"inbound_started\"");
         cluster.kill(index)?;
         cluster.start_node(index)?;

@@ -21,9 +21,9 @@ use cybermesh_server::home::Home;
 use tokio::process::{Child, Command};
 
 use super::disk_faults::copy_folder;
+use crate::bridges::await_bus;
 use crate::error::ensure;
 use crate::producers::KafkaProducers;
-use crate::saved::await_bus;
 use crate::stolen_key::sign_by_quorum;
 use crate::{Plan, TestCluster, TestError, broker};
 

@@ -11,9 +11,9 @@ use cybermesh_ingest::kafka::scan;
 use cybermesh_proto::message::record_from_bytes;
 use sha2::{Digest as _, Sha256};
 
+use crate::control::ControlObserver;
 use crate::error::ensure;
 use crate::load::Load;
-use crate::operator::metric;
 use crate::{Plan, TestCluster, TestError, broker};
 
 /// The topic with which the streams are compared.
@@ -60,11 +60,9 @@ async fn scenario(cluster: &mut TestCluster, kills: u64, events: u64) -> Result<
     }
     load.await_events(cluster, events.saturating_sub(load.done())).await?;
     let sent = load.finish().await?;
-    cluster
-        .until("every record is published", async |cluster| {
-            matches!(metric(cluster, 0, "cybermesh_bus_unpublished_records").await, Ok(0))
-        })
-        .await?;
+    let events = usize::try_from(load.done()).unwrap_or(usize::MAX);
+    let mut control = ControlObserver::start(cluster).await?;
+    control.until(cluster, "every record is published", |control| control.has_all(events)).await?;
     let published = published(cluster)?;
     for reader in &mut readers {
         cluster
@@ -98,7 +96,7 @@ fn published(cluster: &TestCluster) -> Result<Vec<String>, TestError> {
     };
     let mut all = all.into_iter().map(with_position).collect::<Result<Vec<_>, _>>()?;
     all.sort();
-    // A new publisher may repeat records.
+    // A bridge that takes over may repeat records.
     all.dedup();
     Ok(all.into_iter().map(|(_, hash)| hash).collect())
 }

@@ -1,13 +1,13 @@
 //! Changes the source topic of a cluster: adds partitions, deletes the group offsets, expires unread records,
-//! and recreates the topic three times. The nodes are paused for the last two, so that their clients miss the deletion.
+//! and recreates the topic three times. The bridges are paused for the last two, so that their clients miss the deletion.
 //!
-//! **Checks**: every readable event gets exactly one outcome. Expired records appear as proven gaps in the
+//! **Checks**: every readable event gets exactly one outcome. Each node enters the expired records into its
 //! audit log.
 
-use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use cybermesh_ingest::kafka::{Connection, Reader, TopicPartition};
+use cybermesh_server::home::AUDIT;
 use rdkafka::admin::{AdminClient, AdminOptions, NewPartitions, NewTopic, TopicReplication};
 use rdkafka::client::DefaultClientContext;
 use rdkafka::error::{KafkaResult, RDKafkaErrorCode};
@@ -17,15 +17,13 @@ use rustix::process::Signal;
 use tokio::time::interval;
 
 use crate::cluster::TIMEOUT;
-use crate::control::ControlObserver;
 use crate::error::ensure;
-use crate::operator::signal;
 use crate::producers::{KafkaProducers, TOPIC};
-use crate::{Plan, TestCluster, TestError, broker};
+use crate::{Plan, TestCluster, TestError, bridges, broker};
 
 /// The number of records after each change.
 const RECORDS: u64 = 300;
-/// The number of blocks after which every node has stored its positions.
+/// The number of blocks after which every node has stored the positions of its bridge.
 const BLOCKS: u64 = 3;
 /// The increased partition count.
 const PARTITIONS: usize = 5;
@@ -57,7 +55,7 @@ async fn scenario(cluster: &mut TestCluster) -> Result<Report, TestError> {
     producers.reconnect(&connection)?;
     producers.write(RECORDS)?;
     producers.check_outcomes(cluster, &mut control).await?;
-    // Positions are stored with the next block.
+    bridges::await_bus(cluster, producers.written).await?;
     let goal = cluster.height().await + BLOCKS;
     cluster
         .until("positions are on disk", async |cluster| cluster.all(|status| status.certified >= goal).await)
@@ -71,8 +69,11 @@ async fn scenario(cluster: &mut TestCluster) -> Result<Report, TestError> {
     broker::write(&connection, partition_list.iter().map(|tp| (tp.clone(), vec![7])).collect())?;
     topic.expire(&partition_list).await?;
     cluster.start_all()?;
-    control
-        .until(cluster, "the gaps are reported", |control| losses(control) == partition_list.len())
+    let gaps = partition_list.len();
+    cluster
+        .until("each node has the gaps in its audit log", async |cluster| {
+            (0..cluster.n()).all(|index| count_logged_gaps(cluster, index) >= gaps)
+        })
         .await?;
     producers.write(RECORDS)?;
     producers.check_outcomes(cluster, &mut control).await?;
@@ -87,7 +88,7 @@ async fn scenario(cluster: &mut TestCluster) -> Result<Report, TestError> {
     recreate_unnoticed(cluster, &connection, &mut producers, 10 * RECORDS).await?;
     producers.check_outcomes(cluster, &mut control).await?;
 
-    // A restart raises the leader epochs above those of the next log, so that the nodes' clients stall.
+    // A restart raises the leader epochs above those of the next log, so that the bridges' clients stall.
     broker::set_state("down")?;
     broker::set_state("up")?;
     producers.write(RECORDS)?;
@@ -95,10 +96,10 @@ async fn scenario(cluster: &mut TestCluster) -> Result<Report, TestError> {
     recreate_unnoticed(cluster, &connection, &mut producers, RECORDS).await?;
     producers.check_outcomes(cluster, &mut control).await?;
     cluster.check_invariants(&producers.sent_by_correct()).await?;
-    Ok(Report { events: control.events.len(), gaps: losses(&control) })
+    Ok(Report { events: control.events.len(), gaps })
 }
 
-/// Recreates the topic and writes `records` records to it while all nodes are paused.
+/// Recreates the topic and writes `records` records to it while all bridges are paused.
 async fn recreate_unnoticed(
     cluster: &mut TestCluster,
     connection: &Connection,
@@ -106,19 +107,20 @@ async fn recreate_unnoticed(
     records: u64,
 ) -> Result<(), TestError> {
     let topic = Topic::new(connection)?;
-    (0..cluster.n()).try_for_each(|index| signal(cluster, index, Signal::STOP))?;
+    (0..cluster.n()).try_for_each(|index| bridges::signal(cluster, index, Signal::STOP))?;
     // These records answer the fetches in flight, which would otherwise report the deletion.
     broker::write(connection, topic.used()?.into_iter().map(|tp| (tp, vec![7])).collect())?;
     topic.recreate().await?;
     producers.reconnect(connection)?;
     producers.write(records)?;
     producers.await_delivery(cluster).await?;
-    (0..cluster.n()).try_for_each(|index| signal(cluster, index, Signal::CONT))
+    (0..cluster.n()).try_for_each(|index| bridges::signal(cluster, index, Signal::CONT))
 }
 
-/// Counts the partitions with a proven gap.
-fn losses(control: &ControlObserver) -> usize {
-    control.gaps.iter().map(|gap| gap.partition).collect::<BTreeSet<_>>().len()
+/// Counts the source gaps in a node's audit log.
+fn count_logged_gaps(cluster: &TestCluster, index: usize) -> usize {
+    let log = std::fs::read_to_string(cluster.local.folder.join(cluster.name(index)).join(AUDIT));
+    log.unwrap_or_default().lines().filter(|line| line.contains("expired unread")).count()
 }
 
 /// Administrative access to the source topic.
@@ -127,7 +129,7 @@ struct Topic {
     reader: Reader,
 }
 
-type Admin = AdminClient<DefaultClientContext>;
+pub(super) type Admin = AdminClient<DefaultClientContext>;
 
 /// Creates an admin client with the superuser's credentials.
 pub(crate) fn admin(connection: &Connection) -> Result<Admin, TestError> {
@@ -214,7 +216,7 @@ impl Topic {
 }
 
 /// Fails if any operation of an admin request failed.
-fn check_results(
+pub(super) fn check_results(
     answers: KafkaResult<Vec<Result<String, (String, RDKafkaErrorCode)>>>,
 ) -> Result<(), TestError> {
     let refused = answers.map_err(std::io::Error::other)?.into_iter().find_map(Result::err);

@@ -11,7 +11,7 @@ use cybermesh_consensus::Input as ConsensusInput;
 use cybermesh_consensus::codec::Inbound;
 use cybermesh_executor::applied::DecidedItem;
 use cybermesh_mempool::{
-    Admission, Backlog, BatchData, BatchDraft, BatchMachine, BlockSummary, CheckError, CheckedItem, Checker,
+    Admission, BatchData, BatchDraft, BatchMachine, BlockSummary, CheckError, CheckedItem, Checker,
     DiskSpace, Effect, Input, ItemOutcome, PoolSettings, Rechecked, Source, Start,
 };
 use cybermesh_proto::consensus::{Batch, BatchHeader, Evidence, Item, ItemKind, SyncRequest};
@@ -285,7 +285,7 @@ impl Node {
             Some(ItemOutcome { id: item.id, code: Code::from_number(item.outcome)?, batch: item.batch })
         };
         let outcomes = applied.executed.items.iter().filter_map(outcome).collect();
-        self.feed_mempool(env, Input::Applied(BlockSummary::new(&applied.block, Backlog::Empty), outcomes));
+        self.feed_mempool(env, Input::Applied(BlockSummary::new(&applied.block), outcomes));
         env.checker.check_expired_batches(self.number, self.process.applied, &self.disks.payload);
     }
 
@@ -398,12 +398,7 @@ impl Node {
     }
 }
 
-/// Summarizes an applied block. A simulated chain has no bus, so it has no backlog.
+/// Summarizes an applied block.
 fn summary(PastBlock { header, batches, .. }: &PastBlock) -> BlockSummary {
-    BlockSummary {
-        epoch: header.epoch,
-        height: header.height,
-        batches: batches.to_vec(),
-        backlog: Backlog::Empty,
-    }
+    BlockSummary { epoch: header.epoch, height: header.height, batches: batches.to_vec() }
 }

@@ -63,7 +63,7 @@ plans!(
     "split-result",
     "single-events",
     "idle-and-wake",
-    "idle-bus-waits",
+    "idle-items-wait",
     "due-times",
     "due-slow-executor",
     "agents",

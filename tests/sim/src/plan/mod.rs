@@ -229,7 +229,7 @@ pub struct Settings {
     pub timeout_max_ms: Option<u64>,
     /// The delay before an idle leader proposes an empty block.
     pub idle_block_ms: Option<u64>,
-    /// The probability, in percent, that a node's bus needs further blocks. A node draws again whenever it
+    /// The probability, in percent, that a node reports waiting items. A node draws again whenever it
     /// gains or runs out of payload.
     pub unsettled_percent: Option<u64>,
 }

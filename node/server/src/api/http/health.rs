@@ -22,7 +22,7 @@ pub(super) async fn history(State(app): State<Arc<AppState>>) -> Json<History> {
     Json(app.monitor.history())
 }
 
-/// Returns the offset and lag of each partition, the publisher, and the dead letters by code.
+/// Returns the state of the bridge, the offset and lag of each partition, and the dead letters by code.
 #[utoipa::path(get, path = "/v1/kafka", responses((status = OK, body = Kafka)))]
 pub(super) async fn kafka(State(app): State<Arc<AppState>>) -> Json<Kafka> {
     Json(app.monitor.kafka())

@@ -7,7 +7,8 @@ use std::collections::BTreeMap;
 
 use super::checks::{Check, DEBUG_BUNDLE, DOCTOR, FREE_SPACE, SETTINGS, STATUS, Severity};
 use super::sample::{
-    DAY_MS, EVENTS_KEPT, HEIGHT, HELD_BACK, MINUTE_MS, QUOTA_USED, SILENT_AGENTS, Samples, WINDOW_MS,
+    DAY_MS, EVENTS_KEPT, HEIGHT, HELD_BACK, MINUTE_MS, OLDEST_WAITING, QUOTA_USED, SILENT_AGENTS, Samples,
+    WINDOW_MS,
 };
 
 const MISSING_RECORDS: &str = "cybermesh_storage_missing_records";
@@ -27,6 +28,8 @@ enum Condition {
     Above(&'static str, f64),
     /// A gauge has reached a level.
     AtLeast(&'static str, f64),
+    /// A gauge is zero.
+    Zero(&'static str),
     /// A counter has grown by more than a limit within five minutes.
     Increase(&'static str, f64),
     /// The certified height equals the height of a minute ago.
@@ -37,8 +40,6 @@ enum Condition {
     FillsSoon,
     /// The stores exceed their size limit.
     AboveSizeLimit,
-    /// The unconfirmed records exceed a limit. The chain's count replaces the median over all nodes.
-    Backlog(f64),
     /// The node keeps events for less than half of its longest time.
     EventsHalved,
 }
@@ -51,6 +52,7 @@ impl Condition {
         match self {
             Self::Above(gauge, limit) => Some(above(now.value(gauge)?, limit)),
             Self::AtLeast(gauge, level) => now.value(gauge).map(|value| (value >= level, value)),
+            Self::Zero(gauge) => now.value(gauge).map(|value| (value == 0.0, value)),
             Self::Increase(counter, limit) => {
                 Some(above(now.increase(counter, samples.ago(WINDOW_MS))?, limit))
             }
@@ -70,7 +72,6 @@ impl Condition {
                 let (bytes, limit) = (now.value(STORED)?, now.value(STORED_MAX)?);
                 Some((limit > 0.0 && bytes > limit, bytes / MIB))
             }
-            Self::Backlog(limit) => Some(above(now.kafka_lag? as f64, limit)),
             Self::EventsHalved => {
                 let kept = now.value(EVENTS_KEPT)?;
                 Some((kept < samples.events_kept_max() / 2.0, kept / 3600.0))
@@ -181,7 +182,7 @@ const ALERTS: &[Alert] = &[
         for_s: 900,
         severity: Severity::Warning,
         seen: ["the stores have {} MiB", "the stores have {} MiB, which exceeds storage.max_gib"],
-        remedy: "resolve a publishing backlog, or raise storage.max_gib",
+        remedy: "resolve RecordsUnwritten, or raise storage.max_gib",
         command: SETTINGS,
     },
     Alert {
@@ -228,14 +229,83 @@ const ALERTS: &[Alert] = &[
         command: DEBUG_BUNDLE,
     },
     Alert {
-        name: "PublishingBacklog",
-        check: "publishing",
-        condition: Condition::Backlog(1000.0),
-        for_s: 120,
-        severity: Severity::Warning,
-        seen: ["{} decided records wait for Kafka", "{} decided records are not on Kafka yet"],
-        remedy: "check that Kafka is reachable and that the publisher may write",
+        name: "BridgeDown",
+        check: "bus",
+        condition: Condition::Zero("cybermesh_bus_bridge_up"),
+        for_s: 30,
+        severity: Severity::Failed,
+        seen: ["the bridge reports", "the bridge is down"],
+        remedy: "read the log lines of the bridge",
         command: DOCTOR,
+    },
+    Alert {
+        name: "BridgeRestarts",
+        check: "bus",
+        condition: Condition::Increase("cybermesh_bus_bridge_exits_total", 5.0),
+        for_s: 0,
+        severity: Severity::Warning,
+        seen: ["the bridge runs steadily", "the bridge has ended {} times in five minutes"],
+        remedy: "read the log lines with event=bridge_ended, and check the brokers",
+        command: DOCTOR,
+    },
+    Alert {
+        name: "RecordsUnwritten",
+        check: "publishing",
+        condition: Condition::Above("cybermesh_bus_unpublished_seconds", 60.0),
+        for_s: 60,
+        severity: Severity::Warning,
+        seen: ["the oldest record has waited {} s for Kafka", "a decided record has waited {} s for Kafka"],
+        remedy: "check that Kafka is reachable and that the bridges may write",
+        command: DOCTOR,
+    },
+    Alert {
+        name: "RecordGap",
+        check: "gaps",
+        condition: Condition::Increase("cybermesh_bus_passed_records_total", 0.0),
+        for_s: 0,
+        severity: Severity::Failed,
+        seen: [
+            "the bridge passed no gap in five minutes",
+            "the bridge went on without records that Kafka lacks; records in five minutes: {}",
+        ],
+        remedy: "tell the owners of the consumers",
+        command: DEBUG_BUNDLE,
+    },
+    Alert {
+        name: "SourceExpired",
+        check: "sources",
+        condition: Condition::Increase("cybermesh_bus_source_gaps_total", 0.0),
+        for_s: 0,
+        severity: Severity::Failed,
+        seen: [
+            "no source record expired unread in five minutes",
+            "source records have expired unread; ranges in five minutes: {}",
+        ],
+        remedy: "ask the producers to send the events again",
+        command: DEBUG_BUNDLE,
+    },
+    Alert {
+        name: "SourceStalled",
+        check: "sources",
+        condition: Condition::Above("cybermesh_bus_source_stalled_seconds", 120.0),
+        for_s: 0,
+        severity: Severity::Warning,
+        seen: [
+            "no source partition is stalled",
+            "a source partition with waiting records has not advanced for {} s",
+        ],
+        remedy: "find the partition in /v1/kafka",
+        command: DOCTOR,
+    },
+    Alert {
+        name: "EventsWaiting",
+        check: "waiting events",
+        condition: Condition::Above(OLDEST_WAITING, 60.0),
+        for_s: 60,
+        severity: Severity::Warning,
+        seen: ["the oldest event has waited {} s", "an admitted event has waited {} s for its outcome"],
+        remedy: "check the load and the other nodes",
+        command: STATUS,
     },
     Alert {
         name: "RecordsMissing",
@@ -245,7 +315,7 @@ const ALERTS: &[Alert] = &[
         severity: Severity::Failed,
         seen: [
             "the node has every record that waits for Kafka",
-            "the node lacks {} of the records that Kafka has not confirmed",
+            "the node has yet to fetch records that wait for Kafka; heights: at least {}",
         ],
         remedy: "keep all other nodes, also removed ones, and their data",
         command: STATUS,

@@ -14,6 +14,7 @@ fn expression(condition: Condition) -> (String, bool) {
     let for_each_node = match condition {
         Condition::Above(gauge, limit) => format!("{gauge} > {limit}"),
         Condition::AtLeast(gauge, level) => format!("{gauge} >= {level}"),
+        Condition::Zero(gauge) => format!("{gauge} == 0"),
         // Each node writes only a part of the dead letters.
         Condition::Increase(DEAD_LETTERS, limit) => {
             return (format!("sum(increase({DEAD_LETTERS}{window})) > {limit}"), false);
@@ -35,10 +36,6 @@ fn expression(condition: Condition) -> (String, bool) {
             )
         }
         Condition::AboveSizeLimit => format!("({STORED} > ({STORED_MAX} > 0)) / {MIB}"),
-        // The median ignores a restarted node, whose count is still zero or stale.
-        Condition::Backlog(limit) => {
-            return (format!("quantile(0.5, cybermesh_bus_unpublished_records) > {limit}"), false);
-        }
         Condition::EventsHalved => {
             let peak = format!("cybermesh:events_kept_seconds:max{}d", PEAK_MS / DAY_MS);
             format!("(max by (node) ({EVENTS_KEPT}) < {peak} / 2) / 3600")
@@ -117,10 +114,16 @@ fn alarm_before_the_first_sample_fails_for_five_minutes() {
 }
 
 #[test]
-fn break_in_a_backlog_restarts_its_duration() {
-    let lag =
-        |second| Sample { kafka_lag: Some(if second == 100 { 1000 } else { 1001 }), ..Sample::default() };
-    assert_eq!(changes("publishing", 300, lag), [(230, Severity::Warning)]);
+fn break_in_a_condition_restarts_its_duration() {
+    let age = |second| values(&[("cybermesh_bus_unpublished_seconds", if second == 50 { 60 } else { 61 })]);
+    assert_eq!(changes("publishing", 300, age), [(120, Severity::Warning)]);
+}
+
+#[test]
+fn bridge_that_stays_down_fails_after_30_s_and_a_node_without_one_never() {
+    let up = |second: u64| values(&[("cybermesh_bus_bridge_up", u64::from(!(100..200).contains(&second)))]);
+    assert_eq!(changes("bus", 300, up), [(130, Severity::Failed), (200, Severity::Ok)]);
+    assert!(changes("bus", 300, |_| Sample::default()).is_empty());
 }
 
 #[test]

@@ -1,0 +1,264 @@
+//! The inbound thread, which submits the events of `ai.*` to the node and feeds their results back to the consumer.
+//!
+//! Only certified outcomes count as decided. The positions reach the node with the next report.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::time::{Duration, Instant};
+
+use cybermesh_api::{OUTCOMES_MAX, pb};
+use cybermesh_executor::chain::SOURCES;
+use cybermesh_proto::{Code, Count, Digest, Epoch, Height, ItemId, Refusal, TimeUs};
+use tokio::sync::mpsc;
+use tonic::Status;
+
+use super::inbox::{Inbox, Replies};
+use super::link::{BridgeError, Link};
+use crate::kafka::{InboundConsumer, InboundError, Notification, SourceHandler, TopicPartition};
+use crate::source::{EventMeta, Input, Limits, LogAnomaly, Position, TakeoverClock, rank};
+
+/// A request ends with the event that reaches 1 MiB, which is far below the node's limit.
+const REQUEST_BYTES: usize = 1024 * 1024;
+/// A request has at most 1,024 events.
+const REQUEST_EVENTS_MAX: usize = 1024;
+/// The interval between updates of the report.
+const UPDATE_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Runs the inbound loop until the bridge stops.
+pub(super) fn run(
+    link: &Link,
+    inbox: &Inbox,
+    requests: &mpsc::Sender<pb::AttachRequest>,
+) -> Result<(), BridgeError> {
+    link.await_topics();
+    let new = || InboundConsumer::new(&link.connection, &link.group, &SOURCES, Limits::default());
+    let Some(mut consumer) = link.retry(new) else { return Ok(()) };
+    let mut node = RemoteNode::new(link);
+    tracing::info!(event = "inbound_started", topics = ?SOURCES);
+    let mut last_update = Instant::now();
+    while !link.is_stopped() {
+        let notifications = node.notifications(inbox.take())?;
+        consumer.notify(&notifications, &mut node);
+        node.send(requests);
+        let polled = consumer.poll(&mut node);
+        node.send(requests);
+        match polled {
+            Ok(()) => {}
+            Err(InboundError::Kafka(error)) => link.back_off(&error),
+            Err(InboundError::Lookup(failed)) => return Err(failed.into()),
+        }
+        if last_update.elapsed() >= UPDATE_INTERVAL {
+            last_update = Instant::now();
+            node.update_report(&mut consumer);
+        }
+        link.await_topics();
+    }
+    Ok(())
+}
+
+/// An event that waits for admission.
+struct Submitted {
+    tp: TopicPartition,
+    offset: u64,
+    meta: EventMeta,
+}
+
+/// The [`SourceHandler`] that connects the consumer to the node.
+struct RemoteNode<'a> {
+    link: &'a Link,
+    takeover: TakeoverClock,
+    started: Instant,
+    /// The events that are not sent yet.
+    unsent: VecDeque<Vec<u8>>,
+    /// The events without an answer, in the order of their numbers.
+    submitted: VecDeque<Submitted>,
+    /// The number of the first event in `submitted`.
+    answered: u64,
+    positions: BTreeMap<TopicPartition, Position>,
+}
+
+impl<'a> RemoteNode<'a> {
+    fn new(link: &'a Link) -> Self {
+        let saved = link.welcome.positions.iter().flat_map(|positions| &positions.sources);
+        Self {
+            link,
+            takeover: TakeoverClock::default(),
+            started: Instant::now(),
+            unsent: VecDeque::new(),
+            submitted: VecDeque::new(),
+            answered: 0,
+            positions: saved.filter_map(saved_position).collect(),
+        }
+    }
+
+    /// Sends the submitted events. A failed send means that the call has ended, which stops the bridge.
+    fn send(&mut self, requests: &mpsc::Sender<pb::AttachRequest>) {
+        while !self.unsent.is_empty() {
+            let (mut events, mut bytes) = (Vec::new(), 0_usize);
+            while bytes < REQUEST_BYTES
+                && events.len() < REQUEST_EVENTS_MAX
+                && let Some(event) = self.unsent.pop_front()
+            {
+                bytes = bytes.saturating_add(event.len());
+                events.push(event);
+            }
+            self.link.until_stopped(requests.send(pb::AttachRequest { events, report: None }));
+        }
+    }
+
+    /// Translates the answers of admission, the dropped events, the certified blocks and the ticks.
+    fn notifications(&mut self, replies: Replies) -> Result<Vec<Notification>, Status> {
+        let mut notifications = self.on_answers(replies.answered, replies.refused, replies.known)?;
+        let mut inputs = Vec::new();
+        for pb::DroppedEvent { id, code, note } in replies.dropped {
+            inputs
+                .extend(Digest::from_slice(&id).map(|id| Input::Dropped(ItemId(id), refusal(code, note, 0))));
+        }
+        let now_ms = u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX);
+        for block in replies.blocks {
+            let (ids, _) = block.final_ids.as_chunks();
+            inputs.extend(ids.iter().map(|id| Input::Decided(ItemId(Digest::new(*id)))));
+            let now = self.takeover.on_block(TimeUs::new(block.time_us), block.had_capacity, now_ms);
+            inputs.push(Input::Block(now));
+        }
+        if replies.idle {
+            inputs.push(Input::Block(self.takeover.on_idle(now_ms)));
+        }
+        notifications.extend(inputs.into_iter().map(Notification::Broadcast));
+        Ok(notifications)
+    }
+
+    /// Handles the answers below the number `answered`. A known or refused event may have been decided earlier, or
+    /// the bridge may have missed its block, so the node is asked for its outcome.
+    fn on_answers(
+        &mut self,
+        answered: u64,
+        refused: Vec<pb::Refused>,
+        known: Vec<u64>,
+    ) -> Result<Vec<Notification>, Status> {
+        let mut refused: BTreeMap<_, _> = refused.into_iter().map(|answer| (answer.number, answer)).collect();
+        let known = BTreeSet::from_iter(known);
+        let (mut notifications, mut doubtful) = (Vec::new(), Vec::new());
+        while self.answered < answered
+            && let Some(event) = self.submitted.pop_front()
+        {
+            notifications.push(Notification::Answered(event.tp.clone()));
+            let answer = refused.remove(&self.answered);
+            if answer.is_some() || known.contains(&self.answered) {
+                doubtful.push((event, answer));
+            }
+            self.answered = self.answered.saturating_add(1);
+        }
+        let events: Vec<_> = doubtful.iter().map(|(event, _)| &event.meta).collect();
+        let decided = self.are_decided(&events)?;
+        for ((Submitted { tp, offset, meta }, answer), is_decided) in doubtful.into_iter().zip(decided) {
+            if is_decided {
+                notifications.push(Notification::Broadcast(Input::Decided(meta.id)));
+            } else if let Some(pb::Refused { code, note, retry_after_ms, .. }) = answer {
+                notifications.push(Notification::Refused(
+                    tp,
+                    offset,
+                    meta.id,
+                    refusal(code, note, retry_after_ms),
+                ));
+            }
+        }
+        Ok(notifications)
+    }
+
+    fn update_report(&self, consumer: &mut InboundConsumer) {
+        let sources = self.positions.iter().map(|(tp, position)| pb::SourcePosition {
+            topic: topic_index(tp),
+            partition: tp.partition,
+            offset: position.offset.get(),
+            hash: position.hash.as_bytes().to_vec(),
+        });
+        let stats = consumer.take_stats();
+        let partitions = consumer.progress().map(|(tp, offset, lag)| pb::SourceLag {
+            topic: topic_index(tp),
+            partition: tp.partition,
+            offset,
+            lag,
+        });
+        self.link.report(|report| {
+            report.positions.get_or_insert_default().sources = sources.collect();
+            let inbound = report.inbound.get_or_insert_default();
+            inbound.partitions = partitions.collect();
+            inbound.pending = stats.pending;
+            inbound.read = inbound.read.saturating_add(stats.read);
+            inbound.dead_letters = inbound.dead_letters.saturating_add(stats.dead_letters);
+        });
+    }
+}
+
+impl SourceHandler for RemoteNode<'_> {
+    fn submit(&mut self, tp: &TopicPartition, offset: u64, meta: EventMeta, event: Vec<u8>) {
+        self.unsent.push_back(event);
+        self.submitted.push_back(Submitted { tp: tp.clone(), offset, meta });
+    }
+
+    fn are_decided(&mut self, events: &[&EventMeta]) -> Result<Vec<bool>, Status> {
+        let mut decided = Vec::with_capacity(events.len());
+        for chunk in events.chunks(OUTCOMES_MAX) {
+            let request = pb::OutcomesRequest { events: chunk.iter().copied().map(event_name).collect() };
+            let reply = self.link.call(self.link.client().outcomes(request))?;
+            if reply.is_final.len() != chunk.len() {
+                return Err(Status::internal("the node has not answered for each event"));
+            }
+            decided.extend(reply.is_final);
+        }
+        Ok(decided)
+    }
+
+    fn rank(&self, partition: u32) -> usize {
+        let standing = self.link.standing.borrow();
+        let (index, validators) = (standing.index as usize, standing.validators as usize);
+        // A node that is not a validator ranks last.
+        if index >= validators {
+            return validators;
+        }
+        rank(partition, Epoch::new(standing.epoch), Height::new(standing.certified), index, validators)
+    }
+
+    fn position(&self, tp: &TopicPartition) -> Option<Position> {
+        self.positions.get(tp).copied()
+    }
+
+    fn on_position(&mut self, tp: &TopicPartition, position: Position) {
+        self.positions.insert(tp.clone(), position);
+    }
+
+    fn on_anomaly(&mut self, tp: &TopicPartition, anomaly: LogAnomaly) {
+        tracing::error!(event = "source_gap", topic = tp.topic, partition = tp.partition, problem = ?anomaly);
+        if let LogAnomaly::Expired { from, to } = anomaly {
+            let gap = pb::SourceGap { topic: topic_index(tp), partition: tp.partition, from, until: to };
+            self.link.report(|report| report.inbound.get_or_insert_default().gaps.push(gap));
+        }
+    }
+}
+
+fn saved_position(saved: &pb::SourcePosition) -> Option<(TopicPartition, Position)> {
+    let topic = (*SOURCES.get(saved.topic as usize)?).to_owned();
+    let position = Position { offset: Count::new(saved.offset), hash: Digest::from_slice(&saved.hash)? };
+    Some((TopicPartition { topic, partition: saved.partition }, position))
+}
+
+/// Returns the index of a partition's topic among the inbound topics.
+fn topic_index(tp: &TopicPartition) -> u32 {
+    SOURCES.iter().take_while(|topic| **topic != tp.topic).fold(0, |index: u32, _| index.saturating_add(1))
+}
+
+fn event_name(meta: &EventMeta) -> pb::EventName {
+    pb::EventName {
+        id: meta.id.0.as_bytes().to_vec(),
+        producer: meta.producer.0.as_bytes().to_vec(),
+        stream: meta.stream,
+        seq: meta.seq,
+        created_at_ms: meta.created_at_ms,
+    }
+}
+
+/// Restores a refusal. The code of a newer node must not make a dead letter, so it counts as temporary.
+fn refusal(code: u32, note: String, retry_after_ms: u64) -> Refusal {
+    let code = u16::try_from(code).ok().and_then(Code::from_number).unwrap_or(Code::NodeNotReady);
+    Refusal { retry_after_ms: (retry_after_ms > 0).then_some(retry_after_ms), ..Refusal::new(code, note) }
+}

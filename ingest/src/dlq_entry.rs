@@ -1,0 +1,124 @@
+//! Parses the records of the dead-letter topics, for `cybermesh dlq` and the bridge's counts. The content is not proven.
+
+use cybermesh_proto::Code;
+use cybermesh_proto::event::SignedEvent;
+use cybermesh_proto::message::pb::control::v1::DeadLetter;
+use cybermesh_proto::message::record_from_bytes;
+use prost::Message as _;
+
+use crate::kafka::TopicPartition;
+use crate::source::{Record, parse_dead_letter, signed_event};
+
+/// The dead-letter topics for records that were refused before they reached a block.
+pub const INBOUND_DLQ_TOPICS: [&str; 3] = ["ai.anomalies.v1.dlq", "ai.evidence.v1.dlq", "ai.policy.v1.dlq"];
+/// The dead-letter topic for events that a block rejected.
+pub const REJECTED_TOPIC: &str = "control.dlq.v1";
+
+/// A dead letter.
+pub struct DlqEntry {
+    /// The topic, Redis stream or file that contains the dead letter.
+    pub queue: String,
+    /// The name that commands use, such as `topic/partition@offset`.
+    pub name: String,
+    /// The time of the refusal, in Unix milliseconds.
+    pub time_ms: u64,
+    /// The name of the error code.
+    pub code: String,
+    /// The human-readable reason.
+    pub note: String,
+    /// The event, if the original bytes decode.
+    pub event: Option<SignedEvent>,
+    /// The refused record or rejected event.
+    pub source: Source,
+}
+
+/// The original input behind a dead letter.
+pub enum Source {
+    /// A record that was refused before it reached a block.
+    Record {
+        /// The partition that the record came from.
+        origin: TopicPartition,
+        /// The original record, possibly truncated.
+        record: Record,
+        /// The original length in bytes, if the record is truncated.
+        full_length: Option<u64>,
+    },
+    /// The original bytes of an event that a block rejected.
+    Rejected(Vec<u8>),
+    /// An entry of a Redis stream that the gateway could not map.
+    Entry {
+        /// The stream and the ID of the entry.
+        origin: String,
+        /// The fields of the entry, as a JSON object.
+        content: Vec<u8>,
+        /// Whether the dead letter has only the start of the entry.
+        is_truncated: bool,
+    },
+    /// A line of a log that the gateway could not map.
+    Line {
+        /// The log and the offset of the line.
+        origin: String,
+        /// The line, or its start.
+        content: Vec<u8>,
+    },
+}
+
+impl DlqEntry {
+    /// Parses a record as a dead letter. The function returns `None` for any other record.
+    pub fn read(topic_partition: &TopicPartition, record: Record) -> Option<Self> {
+        let queue = topic_partition.topic.clone();
+        let name = format!("{queue}/{}@{}", topic_partition.partition, record.offset);
+        let time_ms = record.time_ms;
+        if topic_partition.topic != REJECTED_TOPIC {
+            let dead_letter = parse_dead_letter(record)?;
+            // A forged dead letter must not redirect a retry to another topic.
+            if topic_partition.topic.strip_suffix(".dlq") != Some(dead_letter.topic.as_str()) {
+                return None;
+            }
+            let event =
+                signed_event(&dead_letter.record).ok().and_then(|bytes| SignedEvent::decode(&bytes).ok());
+            let origin = TopicPartition { topic: dead_letter.topic, partition: dead_letter.partition };
+            let source =
+                Source::Record { origin, record: dead_letter.record, full_length: dead_letter.original_len };
+            return Some(Self {
+                queue,
+                name,
+                time_ms,
+                code: dead_letter.code,
+                note: dead_letter.note,
+                event,
+                source,
+            });
+        }
+        let leaf = record_from_bytes(&record.value?).ok()?.leaf?;
+        let dead_letter = DeadLetter::decode(leaf.value.as_slice()).ok()?;
+        let code = u16::try_from(dead_letter.outcome).ok().and_then(Code::from_number)?;
+        let event = SignedEvent::decode(&dead_letter.original).ok();
+        let note =
+            if dead_letter.message.is_empty() { code.meaning().to_owned() } else { dead_letter.message };
+        let code = code.name().to_owned();
+        let time_ms = dead_letter.decided_at_ms;
+        let source = Source::Rejected(dead_letter.original);
+        Some(Self { queue, name, time_ms, code, note, event, source })
+    }
+
+    /// Returns whether the event's sequence number is used or skipped, so that only a redrive can apply it.
+    pub fn needs_redrive(&self) -> bool {
+        matches!(self.source, Source::Rejected(_)) || self.code == Code::EventSeqUsed.name()
+    }
+
+    /// Returns whether the gateway has written the dead letter, for a record that gave no event.
+    pub fn is_of_gateway(&self) -> bool {
+        self.queue != REJECTED_TOPIC && !INBOUND_DLQ_TOPICS.contains(&self.queue.as_str())
+    }
+
+    /// Returns the original bytes.
+    pub fn content(&self) -> &[u8] {
+        match &self.source {
+            Source::Record { record, .. } => record.value.as_deref().unwrap_or_default(),
+            Source::Rejected(content) | Source::Entry { content, .. } | Source::Line { content, .. } => {
+                content
+            }
+        }
+    }
+}

@@ -1,0 +1,66 @@
+//! The interface between the inbound consumer and its node.
+
+use cybermesh_proto::{ItemId, Refusal};
+use tonic::Status;
+
+use super::{KafkaError, TopicPartition};
+use crate::source::{EventMeta, Input, LogAnomaly, Position};
+
+/// A message from the node to the inbound consumer.
+#[derive(Clone, Debug)]
+pub enum Notification {
+    /// Admission has accepted or refused one event of this partition.
+    Answered(TopicPartition),
+    /// Admission refused the record at this offset.
+    Refused(TopicPartition, u64, ItemId, Refusal),
+    /// An input for all partitions.
+    Broadcast(Input),
+}
+
+/// The node's side of the inbound path.
+pub trait SourceHandler {
+    /// Submits a record's event. Exactly one [`Notification::Answered`] follows.
+    ///
+    /// The result arrives as [`Input::Decided`], [`Input::Dropped`] or [`Notification::Refused`], even if the
+    /// event was decided before this call.
+    fn submit(&mut self, tp: &TopicPartition, offset: u64, meta: EventMeta, event: Vec<u8>);
+
+    /// Returns for each event whether it has a final outcome in a certified block. A pruned outcome counts, too.
+    fn are_decided(&mut self, events: &[&EventMeta]) -> Result<Vec<bool>, Status>;
+
+    /// Returns this node's current [rank](crate::source::rank) for a partition.
+    fn rank(&self, partition: u32) -> usize;
+
+    /// Returns a partition's newest position, at which reading resumes.
+    fn position(&self, tp: &TopicPartition) -> Option<Position>;
+
+    /// Receives a partition's new position.
+    fn on_position(&mut self, tp: &TopicPartition, position: Position);
+
+    /// Receives an anomaly that an operator should know about.
+    fn on_anomaly(&mut self, tp: &TopicPartition, anomaly: LogAnomaly);
+}
+
+/// Statistics of the inbound consumer, summed over all partitions.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct InboundStats {
+    /// Records after this node's positions.
+    pub lag: u64,
+    /// Records after the positions that this node has already read.
+    pub pending: u64,
+    /// Records read since the previous statistics.
+    pub read: u64,
+    /// Dead letters written since the previous statistics.
+    pub dead_letters: u64,
+}
+
+/// An error from one poll of the inbound consumer.
+#[derive(Debug, thiserror::Error)]
+pub enum InboundError {
+    /// The broker is unreachable or refused a request. The caller can poll again.
+    #[error(transparent)]
+    Kafka(#[from] KafkaError),
+    /// The node did not answer for the records that were read. The caller must drop the consumer.
+    #[error("the lookup of outcomes failed: {}", .0.message())]
+    Lookup(#[from] Status),
+}

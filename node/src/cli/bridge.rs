@@ -1,0 +1,120 @@
+//! `cybermesh bridge`: connects one node with Kafka, as the node's child or apart.
+
+use std::io::{self, Read as _};
+use std::os::fd::AsFd as _;
+use std::os::unix::net::UnixStream;
+use std::time::{Duration, Instant};
+
+use clap::Args;
+use cybermesh_api::pb::ChildSettings;
+use cybermesh_client::{Backoff, connect_parent};
+use cybermesh_ingest::bridge::{self, Settings, confinement};
+use cybermesh_ingest::kafka::Connection;
+use cybermesh_service::process::{runtime, shutdown_signal};
+use cybermesh_service::{Exit, Failure};
+use prost::Message as _;
+
+use super::nodes::{BrokerArgs, NodeArgs};
+use super::output::{Answer, LogArgs};
+
+/// After a session of 10 s, the pauses between attempts are short again.
+const STABLE_SESSION: Duration = Duration::from_secs(10);
+
+#[derive(Args)]
+pub(super) struct Bridge {
+    /// Serve the parent `cybermesh start`, through the socket on standard input.
+    #[arg(long, hide = true)]
+    child: bool,
+    #[command(flatten)]
+    log: LogArgs,
+    #[command(flatten)]
+    nodes: NodeArgs,
+    #[command(flatten)]
+    brokers: BrokerArgs,
+}
+
+pub(super) fn run(arguments: &Bridge) -> Result<Answer, Failure> {
+    arguments.log.start()?;
+    if !arguments.child {
+        return apart(arguments);
+    }
+    let Err(failure) = child() else { return Ok(Answer::empty()) };
+    // The node's log takes one line better than the explanation for a terminal.
+    log(&failure);
+    Ok(Answer::empty().with_exit(Exit::Error))
+}
+
+fn child() -> Result<(), Failure> {
+    let failed = |error: io::Error| Failure::file("the socket of the parent node".as_ref(), &error);
+    confinement::shrink_stacks().map_err(|error| Failure::file("the running program".as_ref(), &error))?;
+    let settings = read_settings().map_err(failed)?;
+    confinement::confine(&settings)?;
+    let ChildSettings { brokers, properties, embedded, .. } = settings;
+    let connection =
+        Connection { bootstrap: brokers, properties: properties.into_iter().collect(), embedded };
+    let socket = parent_socket().map_err(failed)?;
+    until_ended(async {
+        bridge::run(connect_parent(socket).await?, Settings { connection }, std::future::pending()).await
+    })
+}
+
+fn parent_socket() -> io::Result<UnixStream> {
+    io::stdin().as_fd().try_clone_to_owned().map(UnixStream::from)
+}
+
+/// Reads without a buffer, because gRPC follows on the same socket.
+fn read_settings() -> io::Result<ChildSettings> {
+    let mut socket = parent_socket()?;
+    let mut length = [0; 4];
+    socket.read_exact(&mut length)?;
+    let mut settings = Vec::new();
+    socket.take(u32::from_be_bytes(length).into()).read_to_end(&mut settings)?;
+    Ok(ChildSettings::decode(settings.as_slice())?)
+}
+
+fn apart(arguments: &Bridge) -> Result<Answer, Failure> {
+    if !arguments.nodes.is_single() {
+        return Err(Failure::usage("a bridge serves one node", "name the node with --node"));
+    }
+    let connection = arguments.brokers.find(&arguments.nodes.find()?)?;
+    until_ended(async {
+        tokio::select! {
+            () = attach_forever(&arguments.nodes, &connection) => Ok(()),
+            () = shutdown_signal(false) => Ok(()),
+        }
+    })?;
+    Ok(Answer::new("stopped"))
+}
+
+async fn attach_forever(nodes: &NodeArgs, connection: &Connection) {
+    let mut backoff = Backoff::default();
+    loop {
+        let began = Instant::now();
+        if let Err(failure) = attach(nodes, connection.clone()).await {
+            log(&failure);
+        }
+        if began.elapsed() > STABLE_SESSION {
+            backoff = Backoff::default();
+        }
+        backoff.wait().await;
+    }
+}
+
+/// Runs one session. The function reads the credentials anew, so a renewal needs no restart.
+async fn attach(nodes: &NodeArgs, connection: Connection) -> Result<(), Failure> {
+    // The client has checked that the node serves the trusted chain.
+    let channel = nodes.find()?.client().await?.channel();
+    bridge::run(channel, Settings { connection }, std::future::pending()).await
+}
+
+/// Runs `work`, and then abandons the threads that still wait for a broker. The node has the bridge's positions.
+fn until_ended(work: impl Future<Output = Result<(), Failure>>) -> Result<(), Failure> {
+    let runtime = runtime()?;
+    let ended = runtime.block_on(work);
+    runtime.shutdown_background();
+    ended
+}
+
+fn log(failure: &Failure) {
+    tracing::error!(event = "bridge_failed", error = %failure, remedy = failure.next_step());
+}

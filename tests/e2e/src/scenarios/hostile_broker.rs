@@ -1,0 +1,61 @@
+//! A proxy corrupts the broker's answers to all bridges, while events arrive by gRPC.
+//!
+//! **Checks**: no node ends, and events are decided throughout. When the answers are intact again, every record is
+//! published. The scenario has a network of its own, because a corrupted answer can name any host.
+
+use std::collections::BTreeSet;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use crate::broker_proxy::BrokerProxy;
+use crate::control::ControlObserver;
+use crate::error::ensure;
+use crate::load::Load;
+use crate::{Plan, TestCluster, TestError, bridges};
+
+/// The load in events per second, and the number of events in one step.
+const RATE: u64 = 40;
+const IN_FLIGHT: usize = 100;
+
+/// Corrupts answers for `seconds`, and returns the rows of the report.
+pub async fn run(plan: &Plan, seconds: u64) -> Result<Vec<(&'static str, String)>, TestError> {
+    TestCluster::run(plan, async |cluster| scenario(cluster, Duration::from_secs(seconds)).await).await
+}
+
+async fn scenario(
+    cluster: &mut TestCluster,
+    time: Duration,
+) -> Result<Vec<(&'static str, String)>, TestError> {
+    let proxies = BrokerProxy::for_each_node(cluster).await?;
+    let mut control = ControlObserver::start(cluster).await?;
+    let mut load = Load::paced(cluster, IN_FLIGHT, RATE)?;
+    control.await_next_event(cluster).await?;
+
+    proxies.iter().for_each(|proxy| proxy.corrupts.store(true, Ordering::Relaxed));
+    let mut processes = BTreeSet::new();
+    let longest = load
+        .longest_pause(cluster, time, |cluster| {
+            processes.extend(cluster.running().filter_map(|index| bridges::pid(cluster, index)));
+        })
+        .await?;
+    proxies.iter().for_each(|proxy| proxy.corrupts.store(false, Ordering::Relaxed));
+    let corrupted: Vec<_> = proxies.iter().map(|proxy| proxy.corrupted.load(Ordering::Relaxed)).collect();
+    ensure(!corrupted.contains(&0), || format!("a bridge got no corrupted answer: {corrupted:?}"))?;
+
+    // A forged acknowledgement can make a bridge write a record too early.
+    control.dropped = Some(0);
+    cluster.expects_forgeries = true;
+    let started = Instant::now();
+    let sent = load.finish().await?;
+    let events = usize::try_from(load.done()).unwrap_or(usize::MAX);
+    control.until(cluster, "every record is published", |control| control.has_all(events)).await?;
+    let caught_up = started.elapsed();
+    bridges::await_bus(cluster, 0).await?;
+    let applied = cluster.check_invariants(&sent).await?.applied;
+    Ok(vec![
+        ("corrupted answers", format!("{corrupted:?}")),
+        ("processes that ended", format!("{} bridges, no node", processes.len().saturating_sub(cluster.n()))),
+        ("events applied", format!("{applied}; the longest pause took {} ms", longest.as_millis())),
+        ("all records published after", format!("{} s", caught_up.as_secs())),
+    ])
+}

@@ -1,0 +1,143 @@
+//! An attacker with a bridge's credentials writes to `control.*`.
+//!
+//! **Checks**: a verifying consumer drops the forgeries and still gets every record once. The bridges log the
+//! forgeries and keep publishing.
+
+use std::time::{Duration, Instant};
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use cybermesh_ingest::kafka::{Connection, TopicPartition, scan};
+use rdkafka::ClientConfig;
+use rdkafka::producer::{BaseProducer, BaseRecord, Producer as _};
+use rustix::process::Signal;
+
+use crate::cluster::TIMEOUT;
+use crate::error::ensure;
+use crate::operator::get;
+use crate::producers::KafkaProducers;
+use crate::{Plan, TestCluster, TestError, bridges, broker};
+
+/// The attacked topics: the topic of proofs, and one topic of proven records.
+const TOPICS: [&str; 2] = ["control.commits.v1", "control.events.v1"];
+/// The number of honest records between two attacks.
+const RECORDS: u64 = 300;
+/// The number of forged records in one attack.
+const FORGERIES: u64 = 50;
+/// The longest transaction timeout that the broker allows.
+const OPEN_MS: &str = "60000";
+
+/// The results of a run.
+#[derive(Clone, Debug, Default)]
+pub struct Report {
+    /// The number of events with an outcome.
+    pub events: usize,
+    /// Records that a consumer dropped.
+    pub dropped: u64,
+    /// The number of suspicious records that each node logged.
+    pub logged: Vec<usize>,
+    /// The delay that an open transaction caused for the consumer.
+    pub waited: Duration,
+}
+
+/// Runs all attacks in sequence.
+pub async fn run(plan: &Plan) -> Result<Report, TestError> {
+    TestCluster::run(plan, async |cluster| scenario(cluster).await).await
+}
+
+async fn scenario(cluster: &mut TestCluster) -> Result<Report, TestError> {
+    let connection = cluster.brokers.clone().ok_or_else(broker::missing)?;
+    let (mut producers, mut control) = KafkaProducers::start(cluster).await?;
+    cluster.expects_forgeries = true;
+    control.dropped = Some(0);
+    producers.write_and_wait(cluster, &mut control, RECORDS).await?;
+    write_forgeries(cluster, &connection)?;
+    producers.write_and_wait(cluster, &mut control, RECORDS).await?;
+    write_premature(cluster, &connection, &mut producers).await?;
+    producers.write_and_wait(cluster, &mut control, RECORDS).await?;
+    // The transaction stays open until it times out, as after a crash.
+    let open = leave_open(&connection)?;
+    let started = Instant::now();
+    producers.write_and_wait(cluster, &mut control, RECORDS).await?;
+    let waited = started.elapsed();
+    drop(open);
+    producers.check_outcomes(cluster, &mut control).await?;
+    let logged: Vec<_> =
+        (0..cluster.n()).map(|index| cluster.count_log_lines(index, "suspicious_record")).collect();
+    ensure(logged.iter().all(|lines| *lines > 0), || format!("not every node logged a forgery: {logged:?}"))?;
+    cluster.check_invariants(&producers.sent_by_correct()).await?;
+    Ok(Report { events: control.events.len(), dropped: control.dropped.unwrap_or_default(), logged, waited })
+}
+
+/// Writes replayed, altered and misrouted records, and garbage.
+fn write_forgeries(cluster: &mut TestCluster, connection: &Connection) -> Result<(), TestError> {
+    let mut known = Vec::new();
+    let topics = TOPICS.map(str::to_owned);
+    scan(connection, &topics, |tp, record| known.push((tp.clone(), record.value.unwrap_or_default())))
+        .map_err(std::io::Error::other)?;
+    let mut forgeries = Vec::new();
+    for _ in 0..FORGERIES {
+        let chosen = usize::try_from(cluster.random_below(known.len() as u64)).unwrap_or_default();
+        let Some((mut tp, mut value)) = known.get(chosen).cloned() else { continue };
+        match cluster.random_below(4) {
+            0 => {}
+            1 => value.last_mut().into_iter().for_each(|byte| *byte ^= 1),
+            2 => tp = TopicPartition { topic: "control.audit.v1".to_owned(), partition: 0 },
+            _ => value = vec![7; 20],
+        }
+        forgeries.push((tp, value));
+    }
+    broker::write(connection, forgeries)
+}
+
+/// Writes genuine records before the bridges do, in reverse order and without their commits records.
+async fn write_premature(
+    cluster: &mut TestCluster,
+    connection: &Connection,
+    producers: &mut KafkaProducers,
+) -> Result<(), TestError> {
+    // Paused bridges submit nothing, so the events go through the API.
+    (0..cluster.n()).try_for_each(|index| bridges::signal(cluster, index, Signal::STOP))?;
+    producers.submit(cluster, FORGERIES).await?;
+    let events = producers.events.len();
+    let node = cluster.local.nodes.first().map(|node| node.plan.http);
+    let node = node.ok_or_else(|| TestError::Violation("no node".into()))?;
+    let mut lines = get(node, "/v1/records/stream?topic=control.events.v1&from=start").await?;
+    let mut received = Vec::new();
+    while received.len() < events {
+        let line = tokio::time::timeout(TIMEOUT, lines.next_line()).await.map_err(std::io::Error::from)??;
+        let line = line.ok_or_else(|| TestError::Violation("a stream of records ended".into()))?;
+        received.extend(line.strip_prefix("data:").and_then(record));
+    }
+    let early =
+        received.split_off(received.len().saturating_sub(usize::try_from(FORGERIES).unwrap_or_default()));
+    broker::write(connection, early.into_iter().rev().collect())?;
+    (0..cluster.n()).try_for_each(|index| bridges::signal(cluster, index, Signal::CONT))
+}
+
+/// Parses a record from the node's HTTP stream.
+fn record(data: &str) -> Option<(TopicPartition, Vec<u8>)> {
+    let data: serde_json::Value = serde_json::from_str(data).ok()?;
+    let partition = data.get("partition")?.as_u64()?.try_into().ok()?;
+    let tp = TopicPartition { topic: data.get("topic")?.as_str()?.to_owned(), partition };
+    Some((tp, STANDARD.decode(data.get("record")?.as_str()?).ok()?))
+}
+
+/// Opens a transaction and never ends it.
+fn leave_open(connection: &Connection) -> Result<BaseProducer, TestError> {
+    let open = || {
+        let mut config = ClientConfig::new();
+        config.extend(connection.properties.clone());
+        config.set("bootstrap.servers", &connection.bootstrap);
+        config.set("transactional.id", "attacker").set("transaction.timeout.ms", OPEN_MS);
+        let producer: BaseProducer = config.create()?;
+        producer.init_transactions(TIMEOUT)?;
+        producer.begin_transaction()?;
+        for topic in TOPICS {
+            let record = BaseRecord::<(), _>::to(topic).partition(0).payload("open");
+            producer.send(record).map_err(|(error, _)| error)?;
+        }
+        producer.flush(TIMEOUT).map(|()| producer)
+    };
+    open().map_err(|error| std::io::Error::other(error).into())
+}
