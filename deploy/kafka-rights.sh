@@ -1,11 +1,11 @@
 #!/usr/bin/env bash
-# Grants the principal of one node, or of one consumer group, the minimal Kafka ACLs. The caller must be allowed to manage ACLs:
+# Grants the principal of one node's bridge, or of one consumer group, the minimal Kafka ACLs. The caller must be allowed to manage ACLs:
 #
 #   deploy/kafka-rights.sh node-1 User:node-1 --bootstrap-server kafka-1:9093 --command-config admin.properties
 #   deploy/kafka-rights.sh --consumer GROUP User:siem [--all-tenants] --bootstrap-server kafka-1:9093 …
 #
 # A consumer reads control.commits.v1 and control.epochs.v1. The other topics of control.* mix all tenants and clearances, and need
-# --all-tenants. The script only adds ACLs. MAKES_TOPICS=1 also lets a node create missing topics. KAFKA_ACLS names kafka-acls.sh
+# --all-tenants. The script only adds ACLs. MAKES_TOPICS=1 also lets a bridge create missing topics. KAFKA_ACLS names kafka-acls.sh
 # if that tool is not on the PATH.
 set -euo pipefail
 usage() { sed -n '2,9s/^# \{0,1\}//p' "$0"; exit 2; }

@@ -291,6 +291,11 @@ fn expired_records_are_reported_and_reading_continues() {
     node.read_until(&mut reads, &at(60));
     let anomaly = node.anomalies.pop_first().unwrap_or_default();
     assert!(anomaly.starts_with("Expired") && anomaly.ends_with("to: 59 }"), "{anomaly}");
+
+    // Without a position, the consumer names the oldest offset, which the bridge compares with an earlier one.
+    let mut new_node = InstantNode::default();
+    new_node.read_until(&mut sources(), &at(60));
+    assert_eq!((node.oldest, new_node.oldest), (at(0), at(59)));
 }
 
 #[test]

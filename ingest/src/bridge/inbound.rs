@@ -7,12 +7,13 @@ use std::time::{Duration, Instant};
 
 use cybermesh_api::{OUTCOMES_MAX, pb};
 use cybermesh_executor::chain::SOURCES;
-use cybermesh_proto::{Code, Count, Digest, Epoch, Height, ItemId, Refusal, TimeUs};
+use cybermesh_proto::{Code, Digest, Epoch, Height, ItemId, Refusal, TimeUs};
 use tokio::sync::mpsc;
 use tonic::Status;
 
 use super::inbox::{Inbox, Replies};
 use super::link::{BridgeError, Link};
+use super::positions::{Positions, topic_index};
 use crate::kafka::{InboundConsumer, InboundError, Notification, SourceHandler, TopicPartition};
 use crate::source::{EventMeta, Input, Limits, LogAnomaly, Position, TakeoverClock, rank};
 
@@ -73,12 +74,13 @@ struct RemoteNode<'a> {
     submitted: VecDeque<Submitted>,
     /// The number of the first event in `submitted`.
     answered: u64,
-    positions: BTreeMap<TopicPartition, Position>,
+    positions: Positions,
 }
 
 impl<'a> RemoteNode<'a> {
     fn new(link: &'a Link) -> Self {
-        let saved = link.welcome.positions.iter().flat_map(|positions| &positions.sources);
+        let saved =
+            link.welcome.positions.as_ref().map(|positions| Positions::from_saved(&positions.sources));
         Self {
             link,
             takeover: TakeoverClock::default(),
@@ -86,7 +88,7 @@ impl<'a> RemoteNode<'a> {
             unsent: VecDeque::new(),
             submitted: VecDeque::new(),
             answered: 0,
-            positions: saved.filter_map(saved_position).collect(),
+            positions: saved.unwrap_or_default(),
         }
     }
 
@@ -166,12 +168,6 @@ impl<'a> RemoteNode<'a> {
     }
 
     fn update_report(&self, consumer: &mut InboundConsumer) {
-        let sources = self.positions.iter().map(|(tp, position)| pb::SourcePosition {
-            topic: topic_index(tp),
-            partition: tp.partition,
-            offset: position.offset.get(),
-            hash: position.hash.as_bytes().to_vec(),
-        });
         let stats = consumer.take_stats();
         let partitions = consumer.progress().map(|(tp, offset, lag)| pb::SourceLag {
             topic: topic_index(tp),
@@ -180,7 +176,7 @@ impl<'a> RemoteNode<'a> {
             lag,
         });
         self.link.report(|report| {
-            report.positions.get_or_insert_default().sources = sources.collect();
+            report.positions.get_or_insert_default().sources = self.positions.to_report();
             let inbound = report.inbound.get_or_insert_default();
             inbound.partitions = partitions.collect();
             inbound.pending = stats.pending;
@@ -220,11 +216,17 @@ impl SourceHandler for RemoteNode<'_> {
     }
 
     fn position(&self, tp: &TopicPartition) -> Option<Position> {
-        self.positions.get(tp).copied()
+        self.positions.get(tp)
     }
 
     fn on_position(&mut self, tp: &TopicPartition, position: Position) {
-        self.positions.insert(tp.clone(), position);
+        self.positions.set(tp, position);
+    }
+
+    fn on_oldest(&mut self, tp: &TopicPartition, offset: u64) {
+        if let Some(expired) = self.positions.begin_at(tp, offset) {
+            self.on_anomaly(tp, expired);
+        }
     }
 
     fn on_anomaly(&mut self, tp: &TopicPartition, anomaly: LogAnomaly) {
@@ -234,17 +236,6 @@ impl SourceHandler for RemoteNode<'_> {
             self.link.report(|report| report.inbound.get_or_insert_default().gaps.push(gap));
         }
     }
-}
-
-fn saved_position(saved: &pb::SourcePosition) -> Option<(TopicPartition, Position)> {
-    let topic = (*SOURCES.get(saved.topic as usize)?).to_owned();
-    let position = Position { offset: Count::new(saved.offset), hash: Digest::from_slice(&saved.hash)? };
-    Some((TopicPartition { topic, partition: saved.partition }, position))
-}
-
-/// Returns the index of a partition's topic among the inbound topics.
-fn topic_index(tp: &TopicPartition) -> u32 {
-    SOURCES.iter().take_while(|topic| **topic != tp.topic).fold(0, |index: u32, _| index.saturating_add(1))
 }
 
 fn event_name(meta: &EventMeta) -> pb::EventName {

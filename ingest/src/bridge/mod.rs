@@ -22,6 +22,7 @@ mod inbox;
 mod link;
 pub mod outbound;
 mod outbox;
+mod positions;
 mod topics;
 
 pub use link::{BridgeError, Link};

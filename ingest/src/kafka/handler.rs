@@ -37,6 +37,10 @@ pub trait SourceHandler {
     /// Receives a partition's new position.
     fn on_position(&mut self, tp: &TopicPartition, position: Position);
 
+    /// Receives the offset of the oldest record, when a partition is read from its beginning. Without a position, only
+    /// this offset reveals that records have expired.
+    fn on_oldest(&mut self, tp: &TopicPartition, offset: u64);
+
     /// Receives an anomaly that an operator should know about.
     fn on_anomaly(&mut self, tp: &TopicPartition, anomaly: LogAnomaly);
 }

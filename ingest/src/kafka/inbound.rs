@@ -335,9 +335,9 @@ impl InboundConsumer {
             }
             return Ok(());
         }
-        let mut resume = resume_point(source.newest().as_ref(), low, high);
-        if source.newest().is_none() && source.next < low {
-            resume.anomaly = Some(LogAnomaly::Expired { from: source.next, to: low });
+        let resume = resume_point(source.newest().as_ref(), low, high);
+        if source.newest().is_none() {
+            handler.on_oldest(tp, low);
         }
         if resume.anomaly == Some(LogAnomaly::Replaced) {
             handler.on_anomaly(tp, LogAnomaly::Replaced);
@@ -367,6 +367,9 @@ impl InboundConsumer {
     ) -> Result<(), KafkaError> {
         let (low, high) = self.idle.watermarks(tp)?;
         let resume = resume_point(position, low, high);
+        if position.is_none() {
+            handler.on_oldest(tp, low);
+        }
         self.reader.assign(tp, resume.offset)?;
         self.reader.pause(tp, false)?;
         if let Some(anomaly) = resume.anomaly {

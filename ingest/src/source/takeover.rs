@@ -1,8 +1,8 @@
-//! The order in which nodes submit a partition's events, and the clock that times a takeover.
+//! The order in which bridges submit a partition's events, and the clock that times a takeover.
 
 use cybermesh_proto::{Epoch, Height, TimeUs};
 
-/// The number of heights for which one node submits all events of a partition, which preserves their order.
+/// The number of heights for which one bridge submits all events of a partition, which preserves their order.
 /// The period is about half a minute under load and several hours when idle.
 const ROTATION_HEIGHTS: u64 = 1024;
 /// The most time that one block adds to the clock, even after a long stall.

@@ -18,6 +18,7 @@ pub struct InstantNode {
     pub decided: BTreeSet<ItemId>,
     notifications: Vec<Notification>,
     pub positions: BTreeMap<TopicPartition, Position>,
+    pub oldest: BTreeMap<TopicPartition, u64>,
     pub anomalies: BTreeSet<String>,
 }
 
@@ -48,6 +49,10 @@ impl SourceHandler for InstantNode {
 
     fn on_position(&mut self, tp: &TopicPartition, position: Position) {
         self.positions.insert(tp.clone(), position);
+    }
+
+    fn on_oldest(&mut self, tp: &TopicPartition, offset: u64) {
+        self.oldest.insert(tp.clone(), offset);
     }
 
     fn on_anomaly(&mut self, _partition: &TopicPartition, anomaly: LogAnomaly) {

@@ -181,9 +181,9 @@ impl KafkaProducers {
     fn all_delivered(&mut self) -> Result<bool, TestError> {
         let acknowledged = self.writer.delivery_reports();
         self.unacknowledged -= acknowledged.len();
-        ensure(acknowledged.iter().all(|(_, written)| written.is_ok()), || {
-            "the broker refused a record".into()
-        })?;
+        if let Some(error) = acknowledged.into_iter().find_map(|(_, written)| written.err()) {
+            return Err(TestError::Violation(format!("the broker refused a record: {error}")));
+        }
         Ok(self.unacknowledged == 0)
     }
 

@@ -82,6 +82,7 @@ impl Supervisor {
 
     /// Runs one child, and returns the reason of its end.
     async fn run_child(&self) -> io::Result<String> {
+        self.state.await_service().await;
         let (socket, inherited) = UnixStream::pair()?;
         let inherited = inherited.into_std()?;
         inherited.set_nonblocking(false)?;

@@ -103,7 +103,7 @@ impl Positions {
     pub(super) fn take_sources(&mut self, reported: Vec<pb::SourcePosition>) {
         for position in reported {
             if source_name(position.topic, position.partition).is_some()
-                && Digest::from_slice(&position.hash).is_some()
+                && (position.hash.is_empty() || Digest::from_slice(&position.hash).is_some())
             {
                 self.sources.insert((position.topic, position.partition), position);
             }
@@ -159,7 +159,7 @@ mod tests {
 
     fn reported() -> Positions {
         let mut positions = Positions { is_settled: true, ..Positions::since(1000) };
-        positions.take_sources(vec![source(2, 11, 32)]);
+        positions.take_sources(vec![source(1, 0, 0), source(2, 11, 32)]);
         positions.take_records(vec![record(0, 9, 40)], |_| Some(9));
         positions
     }
@@ -199,7 +199,7 @@ mod tests {
         positions.extend_duty(1000);
         assert_eq!(positions, reported());
         positions.extend_duty(999);
-        let kept = pb::Positions { sources: vec![source(2, 11, 32)], records: Vec::new() };
+        let kept = pb::Positions { sources: vec![source(1, 0, 0), source(2, 11, 32)], records: Vec::new() };
         assert_eq!((positions.duty_since_ms, positions.message()), (999, Some(kept)));
     }
 }

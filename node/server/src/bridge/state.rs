@@ -173,6 +173,14 @@ impl BridgeState {
         self.0.metrics.exits.inc();
     }
 
+    /// Waits while the node would refuse a bridge, because it has halted or was removed.
+    pub(crate) async fn await_service(&self) {
+        let mut status = self.0.engine.status.clone();
+        if status.wait_for(|status| status.refusal().is_none()).await.is_err() {
+            std::future::pending().await
+        }
+    }
+
     pub(crate) fn last_report(&self) -> Option<Instant> {
         lock(&self.0.live).last_report
     }

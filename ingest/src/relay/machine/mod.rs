@@ -1,5 +1,8 @@
 //! The state machine that verifies `control.*`, and decides when this bridge probes, leads and yields.
 
+mod lead;
+mod write;
+
 use std::collections::BTreeMap;
 use std::mem::take;
 
@@ -7,13 +10,13 @@ use cybermesh_proto::keys::SignatureCheck;
 use cybermesh_verify::{Partition, RecordStatus, RecordVerifier, Topics};
 
 use super::follower::{Follower, is_suspicious};
-use super::lag::{Lag, Look};
+use super::lag::Lag;
 use super::messages::{Delivery, Effect, End, Input, Loss, Position, Resume, Standing, Takeover};
 use super::outbox::{OutboxReader, StoreReadError};
 use super::pipeline::{Pipeline, Tracks};
 use super::stall::Stall;
 use super::start::{Start, recent_since_ms};
-use super::track::{Track, Writer};
+use super::track::Track;
 
 /// The interval between requests for the log ends. A bridge asks only while it has a reason.
 const ASK_MS: u64 = 250;
@@ -21,8 +24,6 @@ const ASK_MS: u64 = 250;
 const STEP_MAX_MS: u64 = 100;
 /// Another bridge may have taken over during a longer pause of this process.
 const PAUSE_MS: u64 = 400;
-/// A new leader ignores foreign copies for this long. The last copies of the old leader would otherwise leave no leader.
-const GRACE_MS: u64 = 500;
 /// The interval between questions for the oldest record that the node keeps.
 const FLOOR_MS: u64 = 1000;
 
@@ -307,57 +308,6 @@ impl Relay {
         Ok(())
     }
 
-    /// Leads or yields, depending on whose copy became present.
-    fn on_judged(&mut self, partition: Partition, writer: Writer) {
-        match (writer, self.probe) {
-            (Writer::Own, Some(probe)) if probe.partition == partition => self.on_probe_won(probe),
-            (Writer::Foreign, _) if self.leads && self.may_yield(partition) => self.step_down(),
-            _ => {}
-        }
-    }
-
-    fn may_yield(&self, partition: Partition) -> bool {
-        let is_blind = self.tracks.get(&partition).is_some_and(Track::is_blind);
-        !is_blind && !self.lag.is_contesting() && self.clock_ms >= self.grace_until_ms
-    }
-
-    fn on_probe_won(&mut self, probe: Probe) {
-        if probe.reason == Takeover::Lag {
-            self.lag.on_probe_won();
-        }
-        self.lead(probe.reason);
-    }
-
-    fn lead(&mut self, reason: Takeover) {
-        (self.leads, self.probe) = (true, None);
-        self.grace_until_ms = self.clock_ms.saturating_add(GRACE_MS);
-        self.effects.push(Effect::TookOver(reason));
-    }
-
-    fn step_down(&mut self) {
-        if take(&mut self.leads) {
-            self.effects.push(Effect::Yielded);
-        }
-        self.start_over();
-    }
-
-    /// Drops the producer, whose queue could arrive much later, and returns to the first record that is not acknowledged.
-    fn start_over(&mut self) {
-        if self.tracks.values().any(Track::has_unreported) {
-            self.effects.push(Effect::Abandon);
-        }
-        self.tracks.values_mut().for_each(Track::abandon);
-        self.pipeline.clear();
-        self.probe = None;
-        self.stall.restart();
-        self.doubt();
-    }
-
-    fn doubt(&mut self) {
-        self.tracks.values_mut().for_each(Track::doubt);
-        self.next_ask_ms = 0;
-    }
-
     /// Updates the partitions after the verification, and ends a probe whose result is known.
     fn settle(&mut self, outbox: &dyn OutboxReader) -> Result<(), StoreReadError> {
         if self.clock_ms >= self.next_floor_ms
@@ -392,108 +342,5 @@ impl Relay {
             }
         }
         Ok(())
-    }
-
-    fn watch_for_stall(&mut self) {
-        let is_wanted = |track: &Track| track.is_missing() && !track.is_paused(self.clock_ms);
-        let is_missing = !self.leads && self.tracks.values().any(is_wanted);
-        if self.stall.update(is_missing, self.standing.rank, self.tracks.values().any(Track::lacks)) {
-            self.doubt();
-        }
-    }
-
-    fn watch_for_lag(&mut self, outbox: &dyn OutboxReader) -> Result<(), StoreReadError> {
-        if self.lag.is_due(self.clock_ms) {
-            self.tracks.values_mut().for_each(Track::on_look);
-            let is_overdue = self.tracks.values().any(Track::is_overdue);
-            let oldest_ms = self.pipeline.oldest_missing_ms(&self.tracks, outbox)?;
-            self.lag.on_look(
-                Look { now_ms: self.wall_ms, oldest_ms },
-                is_overdue,
-                &self.standing,
-                self.clock_ms,
-            );
-            if !self.leads && (self.lag.allowance > 0 || self.lag.is_contesting()) {
-                self.doubt();
-            }
-            if !self.leads && self.lag.is_contesting() {
-                self.lead(Takeover::Lag);
-            }
-        }
-        if self.lag.allowance > 0 && (self.leads || !self.tracks.values().any(Track::is_overdue)) {
-            self.lag.allowance = 0;
-        }
-        Ok(())
-    }
-
-    /// Sends all records that need not wait if this bridge leads, or else a probe if it has a reason.
-    fn write(&mut self, outbox: &dyn OutboxReader) -> Result<(), StoreReadError> {
-        if !self.is_writing() {
-            self.pipeline.clear();
-            return Ok(());
-        }
-        self.pipeline.load(&self.tracks, outbox)?;
-        let mut records = Vec::new();
-        for partition in self.pipeline.partitions() {
-            loop {
-                let reason = self.probe_reason(partition);
-                if (reason.is_none() && !self.leads) || self.is_contest_full(partition) {
-                    break;
-                }
-                let Some(record) = self.pipeline.take(partition, &mut self.tracks, self.clock_ms, outbox)?
-                else {
-                    break;
-                };
-                if let Some(reason) = reason {
-                    self.probe = Some(Probe { partition, seq: record.seq, reason });
-                    self.lag.allowance = self.lag.allowance.saturating_sub(1);
-                }
-                records.push(record);
-            }
-        }
-        if !records.is_empty() {
-            self.effects.push(Effect::Send(records));
-        }
-        Ok(())
-    }
-
-    /// A contest begins with one unread copy in each partition, and each arrival allows another. A bridge whose reader is
-    /// slow would otherwise repeat all that the old leader writes meanwhile.
-    fn is_contest_full(&self, partition: Partition) -> bool {
-        self.lag.is_contesting()
-            && self.tracks.get(&partition).is_some_and(|track| track.outstanding() > 0)
-            && self.tracks.values().map(Track::outstanding).sum::<u64>() > self.lag.arrivals
-    }
-
-    fn is_writing(&self) -> bool {
-        self.leads || self.stall.is_stalled() || self.probe.is_some() || self.lag.allowance > 0
-    }
-
-    /// Returns why the bridge may send the next record of a partition as a probe. A probe stays in one partition.
-    fn probe_reason(&self, partition: Partition) -> Option<Takeover> {
-        let track = self.tracks.get(&partition)?;
-        if self.leads || self.probe.is_some_and(|probe| probe.partition != partition) {
-            None
-        } else if self.stall.is_stalled() && self.probe.is_none() {
-            Some(Takeover::Stall)
-        } else if self.lag.allowance > 0 && track.is_next_overdue() {
-            Some(Takeover::Lag)
-        } else {
-            None
-        }
-    }
-
-    /// Asks for the log ends if the bridge cannot write without them, or must know whether the broker answers.
-    fn ask(&mut self) {
-        if self.asked_ms.is_some() || self.clock_ms < self.next_ask_ms {
-            return;
-        }
-        let is_unseen = |track: &Track| track.present() < track.head && !track.is_current(self.clock_ms);
-        if self.stall.is_suspected()
-            || self.tracks.values().any(|track| track.lacks() || (self.is_writing() && is_unseen(track)))
-        {
-            self.asked_ms = Some(self.clock_ms);
-            self.effects.push(Effect::AskEnds);
-        }
     }
 }
